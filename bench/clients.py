@@ -1,4 +1,4 @@
-"""Measures the clients in services. `scripts/bench clients` builds everything and calls it."""
+"""Benchmarks the client libraries inside web services. `scripts/bench clients` builds everything and calls it."""
 
 import argparse
 import asyncio
@@ -16,19 +16,19 @@ from harness import PLENTY, dev_cluster, free_port
 
 ORDERS = Request("GET", "/api/orders", headers=KEY)
 CALLERS = 10
-# The run with killed clients: a `strict` limit, and more requests than it allows.
+# Parameters of the `kills` benchmark, which offers more requests than its `strict` limit allows.
 CLIENTS, QUOTA, WINDOW, WINDOWS, PER_SECOND = 20, 15_000, 10, 6, 2_000
 
 
 def speed(arguments, directory, keep):
     """The service has one core. The load generator shares the other one with the node and Redis."""
     redis = keep(Redis(directory))
-    # The usual file's quota is too large for the short path of Redis' script, which real limits take.
+    # The file's quota is too large for the Redis script's fast path, which realistic limits use.
     policies = directory / "policies.toml"
     policies.write_text((HERE / "one-limit.toml").read_text().replace("1_000_000_000_000", str(PLENTY)))
     start = lambda store: keep(Node(arguments.tidegate, directory, policies, store, core=GENERATOR_CORE))
     node, on_redis = start(None), start(redis)
-    # The argument of a service, and the servers behind it.
+    # Each limiter's command-line argument and backend servers.
     limiters = {
         "none": ("nothing", [node]),
         "governor": ("governor", [node]),
@@ -64,7 +64,7 @@ def speed(arguments, directory, keep):
 
 
 def measure(directory, connections, service, backends):
-    """Requests a second, p50 and p99, and the CPU time of the service and of its backends for a request."""
+    """Returns requests per second, p50, p99, and the CPU time per request of the service and its backends."""
     used = lambda: [cpu_seconds(service.pid), sum(cpu_seconds(server.pid) for server in backends)]
     before = used()
     found = Load(directory, connections).run(service, ORDERS, CALLERS, 2)
@@ -75,7 +75,7 @@ def measure(directory, connections, service, backends):
 
 
 async def send(reader, writer):
-    """Sends one request. Returns the status and the headers of its answer."""
+    """Sends one request and returns the response's status and headers."""
     writer.write(b"GET /api/orders HTTP/1.1\r\nHost: service\r\nX-API-Key: k\r\n\r\n")
     status, *lines = (await reader.readuntil(b"\r\n\r\n")).decode().strip().split("\r\n")
     headers = dict(line.split(": ", 1) for line in lines)
@@ -84,7 +84,7 @@ async def send(reader, writer):
 
 
 async def failures(arguments, directory, keep):
-    """What a request costs while the only node is healthy, dead, frozen, or 50 ms late."""
+    """Measures request latency while the only node is healthy, dead, frozen, or 50 ms late."""
     start = lambda: keep(Node(arguments.tidegate, directory, HERE / "one-limit.toml", core=GENERATOR_CORE))
     node, frozen = start(), start()
     frozen.signal(signal.SIGSTOP)
@@ -110,7 +110,7 @@ async def failures(arguments, directory, keep):
             first, later = statistics.median(times[:5]), statistics.median(times[5:])
             print(f"| {state} | {mode} | {first:.2f} ms | {later:.2f} ms | {', '.join(statuses)} |")
             server.end()
-    # The proxy's connections end.
+    # Let the proxy's connections close.
     await asyncio.sleep(0.1)
 
 
@@ -130,7 +130,8 @@ async def kills(arguments, nodes):
                     status, headers = await send(*connection)
                     offered[sent // WINDOW] += 1
                     if status == 200:
-                        # By this program's clock, so that a lease that is spent late counts in the later window.
+                        # Use our own clock, so that a lease spent late counts against the later
+                        # window.
                         admitted[max(sent // WINDOW, int(headers["x-ratelimit-reset"]) // WINDOW - 1)] += 1
                     due += random.expovariate(PER_SECOND / CLIENTS)
                     await asyncio.sleep(due - time.time())
@@ -139,7 +140,7 @@ async def kills(arguments, nodes):
             killed[dies // WINDOW] += 1
 
     await asyncio.gather(*(run(f"http://{nodes[at % len(nodes)]['http']}") for at in range(CLIENTS)))
-    print(f"| requests | admitted, of {QUOTA:,} | held in vain | clients killed |\n|--:|--:|--:|--:|")
+    print(f"| requests | admitted, of {QUOTA:,} | leased but unused | clients killed |\n|--:|--:|--:|--:|")
     for window in range(first, first + WINDOWS):
         in_vain = (min(QUOTA, offered[window]) - admitted[window]) / QUOTA
         print(f"| {offered[window]:,} | {admitted[window]:,} | {in_vain:.2%} | {killed[window]} |")

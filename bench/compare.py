@@ -1,4 +1,4 @@
-"""Measures Tidegate beside what one could use instead, in one run. `scripts/bench` builds everything and calls it.
+"""Benchmarks Tidegate against alternative rate limiters. `scripts/bench` builds everything and calls it.
 
 Each measurement puts one server under load for one or two seconds. Measurements of different servers alternate, so that
 disturbances affect all servers alike. The table compares the medians over all rounds.
@@ -22,8 +22,8 @@ from harness import GENERATOR_CORE, HERE, MANY, ONE, PLENTY, REQUESTS, SERVER_CO
 from harness import Server, core_seconds, cpu_seconds, free_port
 
 WARM_UP = 1
-# If other processes take more than this part of the server's core, the measurement is repeated once. The better one
-# counts.
+# Retry a measurement once if other processes use more than this fraction of the server's core, and
+# keep the less disturbed result.
 DISTURBED, TRIES = 0.03, 2
 
 
@@ -102,7 +102,7 @@ class Contender:
         used = [sum(map(cpu_seconds, of)) - at for of, at in zip(pids, before)]
         others = core_seconds(SERVER_CORE) - core - used[0]
         elapsed = time.monotonic() - started
-        # Requests under way end before the server is paused.
+        # Let in-flight requests finish before pausing the server.
         time.sleep(0.05)
         self.server.signal(signal.SIGSTOP)
         checks = max(result["requests"], 1) * self.request.checks
@@ -183,7 +183,7 @@ def measure(arguments, directory, redis):
 def table(results):
     """The medians, and their ratios to those of the bare handler, as Markdown."""
     lines = [
-        "| server | callers | checks/s | of bare | CPU µs a check | of bare | Redis CPU µs | p50 µs | p99 µs |",
+        "| server | callers | checks/s | of bare | CPU µs per check | of bare | Redis CPU µs | p50 µs | p99 µs |",
         "|---|--:|--:|--:|--:|--:|--:|--:|--:|",
     ]
     bare = None
@@ -225,7 +225,7 @@ def main():
     errors = sum(one.errors for one in results)
     print(
         f"\n{len(results)} measurements of {arguments.seconds} s. In {disturbed} of them others took more than "
-        f"{DISTURBED:.0%} of the server's core. {errors} errors, {failed:.0f} failed calls of a store."
+        f"{DISTURBED:.0%} of the server's core. {errors} errors, {failed:.0f} failed store calls."
     )
     if arguments.json:
         machine = {"system": platform.platform(), "cores": os.cpu_count()}

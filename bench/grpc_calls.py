@@ -1,4 +1,4 @@
-"""Measures Envoy's rate-limit service beside an empty tonic service. `scripts/bench scale grpc` builds both and calls it.
+"""Measures Envoy's rate-limit service against an empty tonic service. `scripts/bench scale grpc` builds both and calls it.
 
 The generator writes prepared HTTP/2 frames, since a gRPC library would be slower than the servers.
 """
@@ -26,7 +26,7 @@ FIELDS = {
     "te": "trailers",
     "grpc-timeout": "1000m",
 }
-# How an answer begins, after its prefix, if the call has passed.
+# The first bytes of an OK response, after the gRPC length prefix.
 PASSES = b"\x08\x01"
 
 
@@ -52,7 +52,7 @@ def message(caller):
 
 
 class Connection:
-    """Keeps `STREAMS` calls under way."""
+    """Keeps `STREAMS` calls in flight."""
 
     def __init__(self, port, messages):
         self.socket = socket.create_connection(("127.0.0.1", port))
@@ -71,7 +71,7 @@ class Connection:
         self.socket.sendall(b"".join(frames))
 
     def receive(self):
-        """Reads answers, and replaces the calls that have ended. Returns how many calls have passed."""
+        """Reads responses and replaces completed calls. Returns the number of allowed calls."""
         data, at, ended, passed = self.unread + self.socket.recv(1 << 16), 0, 0, 0
         while at + 9 <= len(data):
             head, flags = struct.unpack_from(">IB", data, at)
@@ -93,7 +93,7 @@ class Connection:
 
 
 def measure(server, messages):
-    """Passed calls per second, and the server's microseconds of processor time for each."""
+    """Returns allowed calls per second and the server's CPU microseconds per call."""
     server.signal(signal.SIGCONT)
     with selectors.DefaultSelector() as selector:
         connections = [Connection(server.port, messages) for _ in range(CONNECTIONS)]
@@ -139,6 +139,6 @@ def compare(tidegate, directory):
         for server in (empty, small, large):
             server.end()
     medians = [[statistics.median(figures) for figures in zip(*row)] for row in zip(*rounds)]
-    print("| server | calls/s | of the empty service | CPU a call, µs |\n|---|--:|--:|--:|")
+    print("| server | calls/s | of the empty service | CPU µs per call |\n|---|--:|--:|--:|")
     for name, (rate, cpu) in zip(rows, medians):
         print(f"| {name} | {rate:,.0f} | {rate / medians[0][0]:.2f} | {cpu:.1f} |")

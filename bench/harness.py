@@ -1,4 +1,4 @@
-"""What all measurements share: servers that are pinned to a core, and three ways to load them.
+"""Shared benchmark harness: servers pinned to a core, and three load generators.
 
 `Load` finds the highest rate, `open_loop` keeps a given rate, and `send_callers` fills a store.
 """
@@ -17,23 +17,23 @@ from urllib.request import urlopen
 SERVER_CORE, GENERATOR_CORE = 0, 1
 CONNECTIONS = 64
 ONE, MANY = 1, 100_000
-# The checks in a batch of `send_callers`.
+# Checks per batch in `send_callers`.
 BATCH = 1_000
 TICKS = os.sysconf("SC_CLK_TCK")
 HERE = Path(__file__).resolve().parent
-# No limit is ever used up, so that all requests cost the same.
+# A quota that is never exhausted, so that all requests cost the same.
 PLENTY = 1_000_000_000
 
 
 @dataclass(frozen=True)
 class Request:
-    """What the load generator sends. `key-000000` becomes the caller's key."""
+    """A request template. `key-000000` becomes the caller's key."""
 
     method: str
     path: str
     body: str = ""
     headers: dict = field(default_factory=dict)
-    # How many checks it has.
+    # Checks per request.
     checks: int = 1
 
 
@@ -142,7 +142,7 @@ class RedisStore:
     """The Redis `servers` of one region."""
 
     def query(self, *command):
-        """The answers of all servers."""
+        """Runs a command on every server and returns the replies."""
         return [subprocess.check_output(["redis-cli", "-p", str(one.port), *command], text=True) for one in self.servers]
 
     def memory(self):
@@ -180,7 +180,7 @@ class RedisCluster(RedisStore):
         deadline = time.monotonic() + 30
         while not all("cluster_state:ok" in answer for answer in self.query("cluster", "info")):
             if time.monotonic() > deadline:
-                raise SystemExit("the Redis Cluster does not become ready")
+                raise SystemExit("the Redis Cluster did not become ready")
             time.sleep(0.1)
 
     def end(self):
@@ -189,7 +189,7 @@ class RedisCluster(RedisStore):
 
 
 class Node(Server):
-    """A node. `settings` may have more of the top level, and further tables. `listen` is added to `[listen]`."""
+    """A node. `settings` adds top-level keys and tables. `listen` is added to `[listen]`."""
 
     def __init__(self, tidegate, directory, policies, redis=None, store="", core=SERVER_CORE, settings="", listen='deadline = "10s"', flags=()):
         http, self.admin = free_port(), free_port()
@@ -204,7 +204,7 @@ class Node(Server):
 
     @staticmethod
     def store(redis, http):
-        # With a long timeout, a pause of the machine does not count as a failed store.
+        # A long timeout keeps host stalls from counting as store failures.
         return (
             f'[store]\nkind = "redis"\nurl = "redis://127.0.0.1:{redis.port}/0"\n'
             f'timeout = "1s"\nnamespace = "bench-{http}"\n'
@@ -221,7 +221,7 @@ class Node(Server):
         deadline = time.monotonic() + 10
         while self.get("/readyz") is None:
             if time.monotonic() > deadline:
-                raise SystemExit("a node does not become ready")
+                raise SystemExit("a node did not become ready")
             time.sleep(0.02)
 
     def metric(self, name, label=""):
@@ -235,7 +235,7 @@ class Node(Server):
         return self.metric("tidegate_store_errors_")
 
     def resident(self):
-        """Its resident memory, in bytes."""
+        """Returns the resident memory in bytes."""
         status = Path(f"/proc/{self.pid}/status").read_text()
         return int(status.split("VmRSS:")[1].split()[0]) * 1024
 
@@ -314,7 +314,7 @@ class Load:
 
 
 def open_loop(tidegate, node, rate, seconds, callers, *more):
-    """Sends `rate` checks a second by `tidegate bench`, on the generator's core. Returns its report."""
+    """Sends `rate` checks per second with `tidegate bench`, on the generator's core. Returns its report."""
     command = ["taskset", "-c", GENERATOR_CORE, tidegate, "bench", "--url", node.url, "--json"]
     command += ["--rate", rate, "--duration", f"{seconds}s", "--keys", callers, *more]
     return json.loads(subprocess.check_output(list(map(str, command)), stderr=subprocess.DEVNULL))

@@ -57,7 +57,7 @@ def post(connection, path, body):
 
 
 class Trial(ExitStack):
-    """The processes of one measurement. They end with it."""
+    """Owns the processes of one measurement and stops them on exit."""
 
     def __init__(self, arguments, program):
         super().__init__()
@@ -70,7 +70,7 @@ class Trial(ExitStack):
         return server
 
     def node(self, policies, redis, timeout="1s", **more):
-        """With the long timeout, a pause of the machine does not count as a failed store."""
+        """Starts a node. The long timeout keeps host stalls from counting as store failures."""
         path = self.directory / "policies.toml"
         path.write_text(policies)
         store = f'[store]\nkind = "redis"\nurl = "{redis.url}"\n'
@@ -105,14 +105,14 @@ class Trial(ExitStack):
 
 
 def checks(trial):
-    """Redis' CPU for a check, in textbook scripts."""
+    """Redis CPU per check, relative to the textbook INCR script."""
     redis = trial.own(Redis(trial.directory))
     for name, limits in LIMITS.items():
         redis.query("flushall")
         with Trial(trial.arguments, trial.program) as row:
             node = row.node(policy(limits), redis)
             send_callers(node.port, 0, MANY, name="key-{:06}")
-            # The node's limit on concurrent calls adapts meanwhile.
+            # Let the node's concurrency limit adapt.
             row.load.run(node, CHECK, MANY, 1)
             failed = node.store_errors()
             requests, of_redis, of_node = row.cost(node, [redis.servers, [node]])
@@ -120,11 +120,11 @@ def checks(trial):
             yield f"{name}: textbook scripts", of_redis / textbook
             yield f"{name}: µs of Redis", of_redis
             yield f"{name}: µs of the node", of_node
-            yield f"{name}: checks a second", requests / trial.arguments.seconds
+            yield f"{name}: checks per second", requests / trial.arguments.seconds
             yield "the textbook script: µs", textbook
             yield f"{name}: % failed or shed", (node.store_errors() - failed) / requests * 100
             if limits == [HOURLY]:
-                yield "CPU of the node for a fixed window, of the bare handler's", of_node / row.bare()
+                yield "node CPU for a fixed window, relative to the bare handler", of_node / row.bare()
 
 
 def cluster(trial):
@@ -160,7 +160,7 @@ def sample_batching(trial, node, redis):
     return {
         "µs of Redis": cpu,
         "checks per call": requests / (script_calls(redis) - calls),
-        "checks a second": requests / trial.arguments.seconds,
+        "checks per second": requests / trial.arguments.seconds,
         "% failed or shed": (node.store_errors() - failed) / requests * 100,
     }
 
@@ -194,7 +194,7 @@ def memory(trial):
 
 
 def latency(trial):
-    """Milliseconds of a check at 2,000 a second. That is a tenth of the highest rate of 0.1, or less."""
+    """Check latency in milliseconds at 2,000 checks per second, well below saturation."""
     node = trial.node(policy([HOURLY]), trial.own(Redis(trial.directory)))
     found = open_loop(trial.program, node, 2_000, 5, MANY)["latency_us"]
     return [(name, found[name] / 1000) for name in ("p50", "p99")]
@@ -211,7 +211,7 @@ MULTIPLY = """local hashes = redis.call('KEYS', '*}????????????')
 
 def expiry(trial):
     """Checks of 100,000 callers at 5,000 a second, while ten million others expire. The timeouts are the defaults."""
-    # Counts live for two windows. So the run takes a window that has just begun.
+    # Counters live for two windows, so pick a window that has just started.
     length = min(range(30, 45), key=lambda length: time.time() % length)
     expires = (time.time() // length + 2) * length
     redis = trial.own(Redis(trial.directory))
@@ -246,7 +246,7 @@ def refusals(trial):
 
 
 def holds(trial):
-    """Microseconds of Redis for a call of one caller, by what it has done before."""
+    """Redis CPU microseconds per call, depending on the caller's reservations and log size."""
     redis = trial.own(Redis(trial.directory))
     budget = policy([f'quota = {PLENTY}, window = "400d", consistency = "strict"'])
     log = policy(['quota = 1000, window = "400d", algorithm = "sliding-log"'], "user", "region")
@@ -286,7 +286,7 @@ def batches(trial):
         while not all(flood.done() for flood in floods):
             refused.append(not post(connection, "/v1/check", {"attributes": {"customer": f"{len(refused)}"}})["allowed"])
             time.sleep(0.005)
-    yield "% of the other's checks that are refused", statistics.mean(refused) * 100
+    yield "% of the other service's checks denied", statistics.mean(refused) * 100
 
 
 def named(policies):
@@ -307,7 +307,7 @@ def show(trial):
                     before = cpu_of(node, redis)
                     send_callers(node.port, first, callers, name="key-{:06}")
                     new.append(cpu_of(node, redis) - before)
-                # In turn, since the machine's speed drifts.
+                # Alternate between the nodes, since the machine's speed drifts.
                 cost = lambda node, redis: sum(row.cost(node, [[redis], [node]], callers=callers)[1:])
                 turns = [list(map(cost, nodes, stores)) for _ in range(5)]
                 yield f"{name}, {callers:,} callers", statistics.median(own / plain for plain, own in turns) * 100
@@ -315,7 +315,7 @@ def show(trial):
 
 
 def lists(trial):
-    """Three regions, and a million named callers. Seconds of each query, and what checks notice of an export."""
+    """Three regions, and a million named callers. Query times in seconds, and check latency during an export."""
     stores, nodes = start_regions(trial, named(policy([MONTHLY])))
     for at, node in enumerate(nodes):
         send_callers(node.port, at * 10 * MANY // 3, (at + 1) * 10 * MANY // 3, per_second=20_000)
@@ -354,11 +354,11 @@ def main():
     parser = argparse.ArgumentParser(description=f"{__doc__}\nparts:\n{listed}", formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--tidegate", required=True, type=Path)
     parser.add_argument("--bare", required=True, type=Path)
-    parser.add_argument("--before", type=Path, metavar="PROGRAM", help="the program `tidegate` of another build")
+    parser.add_argument("--before", type=Path, metavar="PROGRAM", help="another `tidegate` binary to compare with")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=int, default=3, help="of each full load")
-    parser.add_argument("--connections", type=int, default=64, help="of each full load")
-    parser.add_argument("parts", nargs="*", metavar="PART", help="all, if none is named")
+    parser.add_argument("--seconds", type=int, default=3, help="duration of each load")
+    parser.add_argument("--connections", type=int, default=64, help="concurrent connections")
+    parser.add_argument("parts", nargs="*", metavar="PART", help="default: all")
     arguments = parser.parse_args()
     if unknown := set(arguments.parts) - set(PARTS):
         parser.error(f"there is no part {unknown.pop()}; there are {', '.join(PARTS)}")

@@ -15,7 +15,7 @@ CALLERS = 200_000
 REGION_NAMES = ["eu", "us", "ap", "sa", "af", "me"]
 MIN_DRAIN_SECONDS = 2
 MAX_DRAIN_SECONDS = 15
-# More than routine anti-entropy causes in one region.
+# Above the merge rate of routine anti-entropy in one region.
 MAX_IDLE_MERGES_PER_SECOND = 2_000
 
 

@@ -39,7 +39,7 @@ def many_policies(arguments, directory):
     for round_ in range(3):
         for number, node in nodes.items():
             found[number].append(Contender(str(number), node, REQUESTS["check"]).measure(load, ONE, round_, 1))
-    print("| policies | checks/s | CPU µs a check |\n|--:|--:|--:|")
+    print("| policies | checks/s | CPU µs per check |\n|--:|--:|--:|")
     for number, rounds in found.items():
         median = lambda field: statistics.median(getattr(one, field) for one in rounds)
         print(f"| {number:,} | {median('per_second'):,.0f} | {median('server_us'):.1f} |")
@@ -53,7 +53,7 @@ def main():
     commands.add_parser("policies", help="checks per second with 1 to 1,000 policies")
     commands.add_parser("grpc", help="calls from Envoy, beside an empty tonic service")
     against = commands.add_parser("against", help="processor time of a check, compared with another build")
-    against.add_argument("other", help="the program `tidegate` of that build")
+    against.add_argument("other", help="the `tidegate` binary to compare with")
     arguments = parser.parse_args()
     os.sched_setaffinity(0, {GENERATOR_CORE})
     with tempfile.TemporaryDirectory(prefix="tidegate-scale-") as name:

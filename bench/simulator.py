@@ -24,7 +24,7 @@ class Size:
     nodes_per_region: int
     per_second: int
     seconds: int
-    # For each caller, in a minute.
+    # Per caller per minute.
     quota: int
 
 

@@ -1,4 +1,4 @@
-"""Compares the processor time of two builds of a node, to show what a change brings.
+"""Compares the CPU time of two node builds to show the effect of a change.
 
 Both nodes are under load at the same time, on the same core. The speed of a shared machine changes within seconds, and
 this way each change affects both. They share the core's caches, so only the ratio counts.

@@ -3,14 +3,14 @@ CREATE TABLE rate_limits (
     policy     text NOT NULL CHECK (policy <> ''),  -- the name of a policy
     client     text NOT NULL,  -- the value of the first attribute in its `key`
     tier       text,           -- one of its tiers, or NULL
-    quotas jsonb,          -- such as {"hourly": 5000, "daily": "unlimited"}, or NULL
+    quotas     jsonb,          -- such as {"hourly": 5000, "daily": "unlimited"}, or NULL
     until      timestamptz,    -- when the tier and the quotas end, or NULL
     anchor     date CHECK (isfinite(anchor)),  -- a date on which the client's months begin, or NULL
     PRIMARY KEY (policy, client)
 );
 
--- The transaction that has last changed each client. Nodes poll it, and read only the rows that it names.
--- Its name is that of the table, with "_changes". Empty names mean that all rows have changed.
+-- Records the last transaction that changed each client. Nodes poll this table and reload only those rows.
+-- Its name must be the main table's plus "_changes". An empty policy and client mean that all rows changed.
 CREATE TABLE rate_limits_changes (
     policy text NOT NULL,
     client text NOT NULL,
@@ -19,11 +19,11 @@ CREATE TABLE rate_limits_changes (
 );
 CREATE INDEX ON rate_limits_changes (xid);
 
--- It runs with the rights of its owner, so writers need none on the table of changes.
+-- Runs with its owner's privileges, so writers need no access to the changes table.
 CREATE FUNCTION rate_limits_changed() RETURNS trigger LANGUAGE plpgsql
 SECURITY DEFINER SET search_path = public, pg_temp AS $$  -- the schema of both tables
 BEGIN
-    -- The old and the new name of a row. TRUNCATE has neither.
+    -- Record both the old and the new key of the row. TRUNCATE has neither.
     INSERT INTO rate_limits_changes (policy, client)
     SELECT coalesce(OLD.policy, NEW.policy, ''), coalesce(OLD.client, NEW.client, '')
     UNION SELECT NEW.policy, NEW.client WHERE TG_OP = 'UPDATE'
@@ -36,5 +36,5 @@ REVOKE ALL ON FUNCTION rate_limits_changed() FROM PUBLIC;
 CREATE TRIGGER row_changed AFTER INSERT OR UPDATE OR DELETE ON rate_limits
     FOR EACH ROW EXECUTE FUNCTION rate_limits_changed();
 CREATE TRIGGER truncated AFTER TRUNCATE ON rate_limits EXECUTE FUNCTION rate_limits_changed();
--- Also for changes that logical replication brings.
+-- Also fire for changes that arrive through logical replication.
 ALTER TABLE rate_limits ENABLE ALWAYS TRIGGER row_changed, ENABLE ALWAYS TRIGGER truncated;

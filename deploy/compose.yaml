@@ -6,27 +6,27 @@
 
 name: tidegate
 
-# What the three nodes have in common.
+# Settings shared by all three nodes.
 x-node: &node
   image: tidegate
-  pull_policy: never # it was built here
+  pull_policy: never # built locally
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   restart: unless-stopped
-  # Compose only shows the result. The image has no health check, since a node is not ready while Redis is down: Docker
-  # Swarm would then replace all nodes at once.
+  # Compose only reports health. The image defines no health check, because nodes are not ready while Redis is down, and
+  # Docker Swarm would replace them all at once.
   healthcheck: { test: ["CMD", "tidegate", "ready"], interval: 10s, timeout: 3s, start_period: 5s }
   stop_grace_period: 30s # longer than `listen.drain`, the 10 s for current requests, and 5 s to hand over counts
   depends_on:
     certificates:
       condition: service_completed_successfully
   volumes:
-    # The folder, and not single files: otherwise a node does not see a file that an editor has replaced.
+    # Mount the directory rather than individual files, so that nodes see files that an editor has replaced.
     - ./compose/node:/etc/tidegate:ro
     - certificates:/certificates:ro
 
-# Redis holds the counts, so it writes them to its disk. With `maxmemory`, an alert fires before it has no room.
+# Persist the counts to disk. Setting `maxmemory` lets an alert fire before Redis is full.
 x-redis: &redis
   image: redis:7.4
   command: ["--appendonly", "yes", "--maxmemory", "256mb"]
@@ -58,8 +58,8 @@ services:
     <<: *redis
     networks: [ap]
 
-  # Makes the certificates and the secret of the nodes, and ends. The nodes' image has no shell, so this runs in another
-  # one, and takes the program from a volume.
+  # A one-off job that generates the certificates and cluster secret. The node image has no shell, so this uses another
+  # image and mounts the binary from a volume.
   certificates:
     image: redis:7.4
     entrypoint: ["sh", "/make-certificates"]
@@ -71,7 +71,7 @@ services:
       - program:/usr/local/bin:ro
       - ./compose/make-certificates:/make-certificates:ro
       - certificates:/certificates
-  # Docker fills the new volume with what the image has at that path.
+  # Docker populates the new volume from the image's contents at that path.
   program:
     image: tidegate
     pull_policy: never
@@ -99,8 +99,8 @@ services:
       - ./compose/grafana/dashboards.yaml:/etc/grafana/provisioning/dashboards/tidegate.yaml:ro
       - ./helm/tidegate/dashboard.json:/var/lib/grafana/dashboards/tidegate.json:ro
 
-# Each region has a network for its node and its Redis. The nodes reach each other over `wan`, by names that exist only
-# there: `eu` alone may be the node's address in its region.
+# Each region has a network for its node and Redis. Nodes reach each other over `wan` using aliases that exist only
+# there, since plain `eu` may resolve to the node's regional address.
 networks:
   wan:
   eu:

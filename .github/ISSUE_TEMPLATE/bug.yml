@@ -1,15 +1,15 @@
 name: Bug
-description: Tidegate does not do what its documents say.
+description: Tidegate does not behave as documented.
 labels: [bug]
 body:
   - type: markdown
     attributes:
-      value: Report a vulnerability privately, on the tab **Security**. Remove passwords, tokens and callers' keys from what you paste here.
+      value: Report vulnerabilities privately through the **Security** tab. Remove passwords, tokens and callers' keys from what you paste here.
   - type: textarea
     id: problem
     attributes:
       label: What did you do, what did you expect, and what happened?
-      description: Commands that show it with `tidegate dev` help most.
+      description: Steps to reproduce with `tidegate dev` are especially helpful.
     validations:
       required: true
   - type: input
@@ -33,5 +33,5 @@ body:
   - type: textarea
     id: log
     attributes:
-      label: The node's log, and its answer to /v1/status
+      label: Node logs and /v1/status output
       render: text

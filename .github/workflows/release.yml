@@ -1,4 +1,4 @@
-# A tag vVERSION makes a release. A run by hand builds and tries all files, and publishes nothing.
+# Pushing a vVERSION tag publishes a release. A manual run builds and tests every artifact without publishing.
 name: Release
 
 on:
@@ -49,7 +49,7 @@ jobs:
           persist-credentials: false
       - if: endsWith(matrix.target, '-musl')
         run: sudo apt-get update && sudo apt-get install --yes musl-tools
-      # Only trial runs use the cache. What is published is built from the sources alone.
+      # Only dry runs use the cache. Published artifacts are built from scratch.
       - if: github.event_name != 'push'
         uses: ./.github/actions/cached-rust
         with:
@@ -63,7 +63,7 @@ jobs:
           path: target/files
           if-no-files-found: error
 
-  # Only this job may write, and it compiles nothing of Tidegate.
+  # This is the only job with write permissions, and it compiles no Tidegate code.
   publish:
     if: github.event_name == 'push'
     needs: [test, build]

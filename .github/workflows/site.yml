@@ -1,4 +1,4 @@
-# Publishes the documents on GitHub Pages. docs/reference/releases.md says how to turn that on.
+# Publishes the documentation to GitHub Pages. See docs/reference/releases.md for setup.
 name: Site
 
 on: workflow_dispatch

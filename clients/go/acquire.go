@@ -13,10 +13,10 @@ const (
 	jitterMax  = 250 * time.Millisecond
 )
 
-// Acquire waits until the request is allowed, and then for a shaper's delay. The deadline of ctx bounds the wait.
+// Acquire blocks until the request is allowed, including any shaper delay, or until ctx is done.
 //
-// It returns a [*DeniedError] at once if the request is invalid, or if it cannot pass before that deadline.
-// If ctx ends, the error matches that of ctx, and also wraps the last denial if there was one.
+// It returns a [*DeniedError] immediately if the request is invalid or cannot be allowed before the context's deadline.
+// If ctx is done, the error wraps ctx.Err() and the last denial, if any.
 func (c *Client) Acquire(ctx context.Context, request Request) (Result, error) {
 	var denied *DeniedError
 	for backoff := backoffMin; ; backoff = min(2*backoff, backoffMax) {

@@ -8,25 +8,25 @@ type Attributes map[string]string
 // Costs are amounts by unit, such as {"tokens": 800}.
 type Costs map[string]int64
 
-// A Request is what a service wants to do for one caller.
+// A Request describes an operation to be rate limited.
 type Request struct {
 	Attributes Attributes `json:"attributes"`
-	// Cost is charged to limits without a unit. Nil means 1. [Cost] makes the pointer.
+	// Cost is charged to limits without a unit. Nil means 1. Use [Cost] to set it.
 	Cost *int64 `json:"cost,omitempty"`
 	// Costs are charged to the limits of their units.
 	Costs Costs `json:"costs,omitempty"`
-	// Limits replace or add to those of the policy. They need [WithToken].
+	// Limits override or extend the policy's limits. Requires [WithToken].
 	Limits []Limit `json:"limits,omitempty"`
-	// IdempotencyKey makes a repeated request count once. It has up to 255 printable ASCII characters.
+	// IdempotencyKey ensures that a retried request is charged once. At most 255 printable ASCII characters.
 	IdempotencyKey string `json:"-"`
-	// OnFailure replaces the client's setting for this request, unless it is zero.
+	// OnFailure, if nonzero, overrides the client's setting for this request.
 	OnFailure OnFailure `json:"-"`
 }
 
 // Cost returns a pointer to n, for [Request].
 func Cost(n int64) *int64 { return &n }
 
-// A Limit comes with a request. With a name that the policy has, it needs only a Quota.
+// A Limit is a per-request limit. To override one of the policy's limits, only Name and Quota are required.
 type Limit struct {
 	Name      string `json:"name"`
 	Quota     int64  `json:"quota"`
@@ -38,7 +38,7 @@ type Limit struct {
 	Ban       string `json:"ban,omitempty"` // how long a caller who exceeds the limit is denied, such as "15m"
 }
 
-// OnFailure chooses what happens to a request that no node decides.
+// OnFailure controls whether requests are allowed when no node is available.
 type OnFailure int
 
 const (
@@ -46,18 +46,18 @@ const (
 	FailClosed                      // The request is denied, with the status 503.
 )
 
-// Millis is a time in milliseconds, as nodes send it.
+// Millis is a duration in milliseconds, as used on the wire.
 type Millis int64
 
-// Duration converts m.
+// Duration converts m to a time.Duration.
 func (m Millis) Duration() time.Duration { return time.Duration(m) * time.Millisecond }
 
-// A Decision is a node's answer to a request. What the node sends as null is zero here.
+// A Decision is a node's response to a check. JSON nulls decode to zero values.
 //
-// The fields from Policy to RetryAfter describe one limit: the one that refused, or the one with the least room.
+// The fields Policy through RetryAfter describe the limit that denied the request, or else the most constrained one.
 type Decision struct {
 	Allowed bool `json:"allowed"`
-	// Reason is why the request was refused, or decided without the store, such as "limit" or "banned".
+	// Reason explains a denial or a degraded decision, such as "limit" or "banned".
 	Reason     string       `json:"reason"`
 	Policy     string       `json:"policy"`
 	Limit      string       `json:"limit"`
@@ -84,13 +84,13 @@ type LimitState struct {
 	ResetAfter Millis `json:"reset_after_ms"`
 }
 
-// Usage is what a caller has used of all policies that apply.
+// Usage is a caller's usage under all matching policies.
 type Usage struct {
 	Region   string        `json:"region"`
 	Policies []PolicyUsage `json:"policies"`
 }
 
-// PolicyUsage is what a caller has used of one policy.
+// PolicyUsage is a caller's usage under one policy.
 type PolicyUsage struct {
 	Policy string       `json:"policy"`
 	Limits []LimitState `json:"limits"`

@@ -15,7 +15,7 @@ import (
 const (
 	bodyBytesMax  = 16 << 10
 	batchBytesMax = 1 << 20
-	// patience is the shortest deadline of a call that is no check.
+	// minCallTimeout is the minimum timeout for calls other than checks.
 	patience = time.Second
 )
 
@@ -23,15 +23,15 @@ const (
 type call struct {
 	path, key string
 	body      []byte
-	// checks is how many checks the call decides. A call without any tries down nodes as a last resort.
+	// checks is the number of checks in the call. If it is zero, nodes marked down are tried as a last resort.
 	checks int
-	// patience raises the client's deadline for this call.
+	// minTimeout extends the client's timeout for this call.
 	patience time.Duration
-	// first is the node to begin with. Nil means the one whose turn it is.
+	// first is the node to try first. Nil means round robin.
 	first *node
-	// read takes the answer. It reports whether that is the expected one, and not an error or a proxy's page.
+	// read parses the response. It returns false for anything unexpected, such as a proxy's error page.
 	read func(answer) bool
-	// abandoned receives an answer that has come after its caller has left. It may be nil.
+	// abandoned, if non-nil, receives a response that arrives after the caller has stopped waiting.
 	abandoned func(answer)
 }
 
@@ -42,7 +42,7 @@ type answer struct {
 	node   *node
 }
 
-// newCall encodes a body. It finds the mistakes that would otherwise look like failures of a node.
+// newCall validates and encodes a body, so that invalid input is not mistaken for a node failure.
 func newCall(path, key string, body any, bytesMax int) (call, error) {
 	if request, ok := body.(interface{ validate() error }); ok {
 		if err := request.validate(); err != nil {
@@ -69,7 +69,7 @@ func (r Request) validate() error {
 	return nil
 }
 
-// encodable returns the request with attributes that are not null in JSON.
+// encodable replaces nil attributes, which would be encoded as null.
 func (r Request) encodable() Request {
 	if r.Attributes == nil {
 		r.Attributes = Attributes{}
@@ -77,12 +77,12 @@ func (r Request) encodable() Request {
 	return r
 }
 
-// decode reports whether the answer is a 200 with JSON that fits into value.
+// decode unmarshals a 200 response into value and reports whether it succeeded.
 func (a answer) decode(value any) bool {
 	return a.status == http.StatusOK && json.Unmarshal(a.body, value) == nil
 }
 
-// failure explains an answer that is not the expected one.
+// failure converts an unexpected response to an error.
 func (a answer) failure() error {
 	problem := &NodeError{}
 	isProblem := strings.HasPrefix(a.header.Get("Content-Type"), problemType)
@@ -97,7 +97,7 @@ func (a answer) failure() error {
 	return fmt.Errorf("%w: %s: %w", ErrUnavailable, a.node.name, problem)
 }
 
-// send makes a call at the next node (round robin with failover). If ctx ends first, it returns the error of ctx.
+// send sends a call using round robin with failover. It returns ctx.Err() if ctx is done first.
 func (c *Client) send(ctx context.Context, call call) error {
 	if err := ctx.Err(); err != nil {
 		return err

@@ -9,11 +9,11 @@ import (
 	"time"
 )
 
-// resetPatience is the shortest deadline of a reset. A node takes a second to lift a ban.
+// minResetTimeout allows for the second that a node takes to lift a ban.
 const resetPatience = 3 * time.Second
 
-// Batch decides 1 to 1,000 requests in one call, and returns their decisions in order. It never fails open.
-// A mistake in one request makes the batch invalid, and so does an idempotency key.
+// Batch checks 1 to 1,000 requests in one call and returns their decisions in order. It never fails open. The whole
+// batch is rejected if any request is invalid or has an idempotency key.
 func (c *Client) Batch(ctx context.Context, requests []Request) ([]Decision, error) {
 	checks := make([]Request, len(requests))
 	for i, request := range requests {
@@ -34,7 +34,7 @@ func (c *Client) Batch(ctx context.Context, requests []Request) ([]Decision, err
 	return body.Results, err
 }
 
-// Usage returns what the caller with these attributes has used. It charges nothing.
+// Usage returns a caller's current usage without charging anything.
 func (c *Client) Usage(ctx context.Context, attributes Attributes) (Usage, error) {
 	values := url.Values{}
 	for name, value := range attributes {
@@ -47,8 +47,8 @@ func (c *Client) Usage(ctx context.Context, attributes Attributes) (Usage, error
 	return query(ctx, c, call{path: path}, func(u Usage) bool { return u.Policies != nil })
 }
 
-// Report counts use that has happened, also beyond the limit. The decision shows whether there is room for more.
-// It needs [WithToken]. Set the cost to 0 if a check has counted the request already.
+// Report records usage after the fact, even if it exceeds the limit. The decision shows whether any quota remains. It
+// requires [WithToken]. Set the cost to 0 if a check has already counted the request.
 func (c *Client) Report(ctx context.Context, request Request) (Decision, error) {
 	call, err := newCall("/v1/report", request.IdempotencyKey, request.encodable(), bodyBytesMax)
 	if err != nil {
@@ -57,8 +57,8 @@ func (c *Client) Report(ctx context.Context, request Request) (Decision, error) 
 	return query(ctx, c, call, func(d Decision) bool { return d.Limits != nil })
 }
 
-// Reset clears one limit of one caller, such as after a good login. It needs [WithToken].
-// The name of the policy may be empty, unless several could be meant.
+// Reset clears a caller's usage of one limit, for example after a successful login. It requires [WithToken]. The policy
+// may be empty if the limit name is unambiguous.
 func (c *Client) Reset(ctx context.Context, attributes Attributes, limit, policy string) error {
 	call, err := newCall("/v1/reset", "", struct {
 		Request
@@ -78,7 +78,7 @@ func (c *Client) Reset(ctx context.Context, attributes Attributes, limit, policy
 	return err
 }
 
-// query makes a call that decides no single request. It returns the body of the answer, if valid accepts that.
+// query sends a call other than a check, and returns the decoded response if it satisfies valid.
 func query[T any](ctx context.Context, c *Client, call call, valid func(T) bool) (T, error) {
 	var body, none T
 	call.patience = max(call.patience, patience)

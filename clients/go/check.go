@@ -11,7 +11,7 @@ import (
 	"time"
 )
 
-// An Outcome is how a request was decided.
+// An Outcome classifies the result of a check.
 type Outcome string
 
 const (
@@ -21,14 +21,14 @@ const (
 	Invalid     Outcome = "invalid"     // The request has a mistake. It never fails open.
 )
 
-// A Result is the decision about one request.
+// A Result is the result of checking one request.
 type Result struct {
 	// Allowed is whether the request may proceed: it is admitted, or fails open.
 	Allowed bool
 	Outcome Outcome
-	// Header has the rate-limit headers for the customer.
+	// Header contains the rate limit headers to add to your response.
 	Header http.Header
-	// Decision is the node's answer. It is nil if no node has decided.
+	// Decision is the node's decision, or nil if none was received.
 	Decision *Decision
 	// Err is the cause of the outcomes Unavailable and Invalid.
 	Err error
@@ -38,16 +38,16 @@ type Result struct {
 	release     func() // nil unless a check holds concurrency slots
 }
 
-// customerHeaders are the headers that a service passes on, as net/http spells them.
+// customerHeaders are the headers to forward to the customer, in canonical form.
 var customerHeaders = [...]string{
 	"Ratelimit", "Ratelimit-Policy", "X-Ratelimit-Limit", "X-Ratelimit-Remaining", "X-Ratelimit-Reset", "Retry-After",
 }
 
-// Check decides a request, and charges it if it is admitted. Concurrent checks share HTTP requests.
+// Check allows or denies a request, and charges it if it is allowed. Concurrent checks are coalesced.
 //
-// A denial and a failure of the nodes are results. Check returns an error only if ctx ends, and then nothing is
-// allowed. With a shaper, wait for [Result.Delay] before you proceed. With a concurrency limit,
-// call [Result.Release] when the work is done.
+// Denials and node failures are reported in the result. Check returns an error only if ctx is done, in which case the
+// request is not allowed. With a shaper, wait for [Result.Delay] before you proceed. With a concurrency limit, call
+// [Result.Release] when the work is done.
 func (c *Client) Check(ctx context.Context, request Request) (Result, error) {
 	call, err := newCall("/v1/check", request.IdempotencyKey, request.encodable(), bodyBytesMax)
 	result := Result{Err: err}
@@ -111,14 +111,14 @@ func (c *Client) decide(ctx context.Context, call call) (result Result) {
 	return result
 }
 
-// decisionBody is the body of an answer to a check, a reservation or a settlement.
+// decisionBody is the response body of a check, reservation or settlement.
 type decisionBody struct {
 	Decision
 	Reservation string `json:"reservation"`
 	Settled     bool   `json:"settled"`
 }
 
-// readResult reads a node's decision. It reports whether the answer is one.
+// readResult parses a response and reports whether it contains a valid decision.
 func readResult(a answer) (Result, bool) {
 	var body decisionBody
 	if json.Unmarshal(a.body, &body) != nil || body.Limits == nil {
@@ -147,7 +147,7 @@ func (c *Client) conclude(ctx context.Context, result Result, mode OnFailure) (R
 	case result.Err == nil:
 		return result, nil
 	case ctx.Err() != nil:
-		// A customer ends the context by closing the connection, and must not pass in this way.
+		// A customer can cancel the context by disconnecting, which must not bypass the limit.
 		return Result{}, ctx.Err()
 	case errors.Is(result.Err, ErrInvalid):
 		result.Outcome = Invalid
@@ -156,7 +156,7 @@ func (c *Client) conclude(ctx context.Context, result Result, mode OnFailure) (R
 		c.warn(ctx, "failing open: requests are not being limited", result.Err)
 		return result, nil
 	default:
-		// A denial because of the store is the choice of the node's policy, so it never fails open.
+		// The policy has already chosen to deny on store failure, so do not override it by failing open.
 		result.Outcome = Unavailable
 		result.Header = http.Header{"Retry-After": {cmp.Or(result.Header.Get("Retry-After"), "1")}}
 	}

@@ -1,9 +1,9 @@
-// Package tidegate limits requests by the policies of Tidegate nodes.
+// Package tidegate is the Go client for the Tidegate rate limiter.
 //
-// Make one [Client] for the life of the process. [Client.Middleware] limits a net/http server, [Client.Check] any
-// other work. [Client.Acquire] waits for a limit, and [Client.Reserve] charges a cost that is known only afterwards.
+// Create one [Client] and reuse it. Use [Client.Middleware] to limit a net/http server and [Client.Check] for anything
+// else. [Client.Acquire] waits for quota, and [Client.Reserve] handles costs that are not known up front.
 //
-// If no node responds within 1 s, the request is allowed. [WithTimeout] and [WithOnFailure] change that.
+// By default, a request is allowed if no node responds within 1 s. See [WithTimeout] and [WithOnFailure].
 package tidegate
 
 import (
@@ -18,7 +18,7 @@ import (
 	"time"
 )
 
-// warningInterval is the least time between equal warnings, so that an outage cannot flood the log.
+// warningInterval throttles repeated warnings, so that an outage cannot flood the log.
 const warningInterval = 10 * time.Second
 
 // A Client calls the nodes of one region. It is safe for concurrent use.
@@ -52,13 +52,13 @@ func WithConnectTimeout(timeout time.Duration) Option {
 	return func(c *Client) { c.connectTimeout = timeout }
 }
 
-// WithOnFailure chooses what happens to requests that no node decides. The default is [FailOpen].
+// WithOnFailure sets the behavior when no node is available. The default is [FailOpen].
 func WithOnFailure(mode OnFailure) Option { return func(c *Client) { c.onFailure = mode } }
 
-// WithToken sends the gateways' token with every call. Reports, resets and limits in a request need it.
+// WithToken sets the service token, which is required for reports, resets and per-request limits.
 func WithToken(token string) Option { return func(c *Client) { c.token = strings.TrimSpace(token) } }
 
-// WithTLS sets the authorities and the client certificate for https URLs.
+// WithTLS sets the CAs and client certificate for https URLs.
 func WithTLS(config *tls.Config) Option { return func(c *Client) { c.tls = config } }
 
 // WithLogger sets the logger for failures. The default is [slog.Default].
@@ -98,8 +98,8 @@ func New(urls []string, options ...Option) (*Client, error) {
 	return c, nil
 }
 
-// Close ends the client's calls, connections and goroutines. Later calls find no node available.
-// So close it after your server has shut down, when all reservations are settled.
+// Close cancels in-flight calls and releases the client's connections and goroutines. Later calls behave as if no node
+// were available, so shut down your server and settle all reservations first.
 func (c *Client) Close() {
 	c.end()
 	for _, n := range c.nodes {

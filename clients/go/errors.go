@@ -5,13 +5,13 @@ import (
 	"fmt"
 )
 
-// The errors of calls match one of these with [errors.Is], unless the caller's context has ended.
+// Apart from context errors, every error returned by a call matches one of these with [errors.Is].
 var (
-	// ErrDenied means that a limit has refused the request.
+	// ErrDenied means that a limit denied the request.
 	ErrDenied = errors.New("tidegate: denied")
-	// ErrUnavailable means that no node has answered, or that a node's store has failed.
+	// ErrUnavailable means that no node responded, or that a node's store failed.
 	ErrUnavailable = errors.New("tidegate: unavailable")
-	// ErrInvalid means that the request or the token has a mistake. Repeating it does not help.
+	// ErrInvalid means that the request or token is invalid. Retrying will not help.
 	ErrInvalid = errors.New("tidegate: invalid")
 )
 
@@ -24,8 +24,8 @@ var (
 	errNotUTF8 = fmt.Errorf("%w: attributes must be valid UTF-8", ErrInvalid)
 )
 
-// A DeniedError is the error of [Client.Acquire] and [Client.Reserve] for a request that may not proceed.
-// [WriteError] turns it into the answer for a customer.
+// A DeniedError is returned by [Client.Acquire] and [Client.Reserve] when a request is not allowed. [WriteError] turns
+// it into an HTTP response.
 type DeniedError struct {
 	Result Result
 }
@@ -45,11 +45,11 @@ func (e *DeniedError) Unwrap() error {
 	return ErrDenied
 }
 
-// A NodeError is an error that a node has answered with.
+// A NodeError is an error response from a node.
 type NodeError struct {
 	Status int    `json:"status"`
 	Detail string `json:"detail"`
-	// Mistakes lists the wrong fields of the request.
+	// Errors lists the invalid request fields.
 	Mistakes []struct{ Field, Message string } `json:"errors"`
 }
 

@@ -12,9 +12,9 @@ import (
 // maxReleaseWait bounds how long releasing a concurrency slot may delay the end of a response.
 const maxReleaseWait = 100 * time.Millisecond
 
-// A MiddlewareOption is a setting for [Client.Middleware].
+// A MiddlewareOption configures [Client.Middleware].
 //
-// Functions that receive a route should compare that, and not r.URL.Path: it is equal for all spellings of a path.
+// Callbacks should match on their route argument, which is normalized, rather than on r.URL.Path.
 type MiddlewareOption func(*middleware)
 
 type middleware struct {
@@ -27,7 +27,7 @@ type middleware struct {
 	deny      func(http.ResponseWriter, *http.Request, Result)
 }
 
-// KeyHeader takes the attribute api_key from a header, such as "X-API-Key". A request that has it twice gets a 400.
+// KeyHeader reads the api_key attribute from a header, such as "X-API-Key". Duplicate headers are rejected with a 400.
 func KeyHeader(name string) MiddlewareOption { return func(m *middleware) { m.header = name } }
 
 // KeyFunc adds the attributes that identify the caller. They may replace route, method and ip.
@@ -41,7 +41,7 @@ func CostFunc(cost func(r *http.Request, route string) int64) MiddlewareOption {
 	return func(m *middleware) { m.cost = cost }
 }
 
-// SkipFunc chooses the requests that pass without a check.
+// SkipFunc exempts requests from rate limiting.
 func SkipFunc(skip func(r *http.Request, route string) bool) MiddlewareOption {
 	return func(m *middleware) { m.skip = skip }
 }
@@ -51,22 +51,23 @@ func OnFailureFunc(choose func(r *http.Request, route string) OnFailure) Middlew
 	return func(m *middleware) { m.onFailure = choose }
 }
 
-// DenyFunc answers each check that is not allowed, instead of [Result.Problem]. The rate-limit headers are set.
+// DenyFunc replaces the default [Result.Problem] response to requests that are not allowed. It is called with the rate
+// limit headers already set.
 func DenyFunc(deny func(w http.ResponseWriter, r *http.Request, result Result)) MiddlewareOption {
 	return func(m *middleware) { m.deny = deny }
 }
 
 type resultKey struct{}
 
-// FromContext returns the result of the middleware's check, within the handler of a request that it has allowed.
+// FromContext returns the result that the middleware stored in an allowed request's context.
 func FromContext(ctx context.Context) (Result, bool) {
 	result, ok := ctx.Value(resultKey{}).(Result)
 	return result, ok
 }
 
-// Middleware returns a middleware that checks each request, with the attributes route, method and ip.
-// It sets the rate-limit headers, and answers a request that may not proceed with its [Problem].
-// Concurrency slots are released when the handler returns or panics.
+// Middleware returns middleware that checks each request using the route, method and ip attributes. It sets the rate
+// limit headers and responds with a [Problem] if the request is not allowed. Concurrency slots are released when the
+// handler returns or panics.
 func (c *Client) Middleware(options ...MiddlewareOption) func(http.Handler) http.Handler {
 	m := &middleware{deny: func(w http.ResponseWriter, _ *http.Request, result Result) { result.Problem().write(w) }}
 	for _, option := range options {
@@ -105,7 +106,7 @@ func (m *middleware) serve(c *Client, next http.Handler, w http.ResponseWriter, 
 		err = sleep(r.Context(), result.Delay())
 	}
 	if err != nil {
-		// The customer may still read, and net/http would answer 200.
+		// The customer may still be reading, and net/http would default to a 200.
 		WriteError(w, err)
 		return
 	}

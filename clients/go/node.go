@@ -19,13 +19,13 @@ import (
 )
 
 const (
-	// underWayMax bounds the checks under way to each node, and also its other calls.
+	// maxInFlight caps in-flight checks per node. Other calls have a separate cap of the same size.
 	underWayMax = 64
-	// answerBytesMax has room for the answer to the largest batch.
+	// maxResponseBytes is large enough for the largest batch response.
 	answerBytesMax = 16 << 20
 	// linger is how long a timed-out call stays open, so that slots granted by a late response can be released.
 	linger = 30 * time.Second
-	// maxLingering bounds those calls for each node. It has room for all that are in flight when a node stalls.
+	// maxLingering caps lingering calls per node. It covers everything in flight when a node stalls.
 	maxLingering = 2 * underWayMax
 )
 
@@ -37,7 +37,7 @@ type node struct {
 	name, base string
 	transport  *http.Transport
 	health     health
-	// Slow calls must not take the places of checks.
+	// Separate semaphores keep slow calls from starving checks.
 	checks, others semaphore
 	lingering      atomic.Int32
 }
@@ -87,7 +87,7 @@ func newNode(address string, config *tls.Config, connectTimeout time.Duration) (
 		}
 		return nil, fmt.Errorf("%w: %w", errNoConnection, err)
 	}
-	// A bare transport follows no redirect, and this one takes no proxy from the environment.
+	// Using a bare transport disables redirects and ignores proxy environment variables.
 	n.transport = &http.Transport{
 		DialContext:         connect,
 		DialTLSContext:      connect,
@@ -171,7 +171,7 @@ func (c *Client) attempt(n *node, call call, failures chan<- error, release func
 	response, err := c.roundTrip(ctx, n, call, timer)
 	switch {
 	case ctx.Err() != nil, errors.Is(err, ErrOverloaded):
-	// Neither is news about the node.
+	// Neither says anything about the node's health.
 	case errors.Is(err, errNoConnection) && isSilent():
 		c.markDown(n, err)
 	case err != nil, response.status >= http.StatusInternalServerError:

@@ -12,19 +12,19 @@ import (
 
 const problemType = "application/problem+json"
 
-// A Problem is the body of the answer to a customer whose request may not proceed (RFC 9457).
+// A Problem is the RFC 9457 response body for a request that is not allowed.
 type Problem struct {
 	Type   string `json:"type"`
 	Title  string `json:"title"`
 	Status int    `json:"status"`
 	Detail string `json:"detail,omitempty"`
-	// ViolatedPolicies has the name of the limit that has refused the request.
+	// ViolatedPolicies names the limit that denied the request.
 	ViolatedPolicies []string `json:"violated-policies,omitempty"`
-	// RetryAfter is the header Retry-After of a denial, in seconds. It is 0 if waiting does not help.
+	// RetryAfter mirrors the Retry-After header, in seconds. It is 0 if waiting will not help.
 	RetryAfter int64 `json:"retry_after,omitempty"`
 }
 
-// Problem returns the default answer to the customer, or nil if the request is allowed.
+// Problem returns the default error response, or nil if the request is allowed.
 func (r Result) Problem() *Problem {
 	switch {
 	case r.Allowed:
@@ -42,11 +42,11 @@ func (r Result) Problem() *Problem {
 	}
 	switch r.Decision.Reason {
 	case "quota_elsewhere", "max_reserve", "too_many_reservations":
-		sentence = `The limit "%s" has no room at the moment.`
+		sentence = `The limit "%s" has no capacity at the moment.`
 	case "banned":
 		sentence = `You have exceeded the limit "%s", and are locked out.`
 	case "blocked":
-		sentence = `The limit "%s" allows you no requests.`
+		sentence = `The limit "%s" blocks all your requests.`
 	case "cost_exceeds_limit":
 		sentence = `This request needs more than the limit "%s" allows.`
 	}
@@ -60,19 +60,19 @@ func (r Result) Problem() *Problem {
 	return p
 }
 
-// advice tells when to come back. A retry may be due before a fixed window ends, since reservations may be refunded.
+// advice says when to retry. That may be before a fixed window ends, since reservations can be refunded.
 func advice(d *Decision, seconds int64) string {
 	isFixed := func(l LimitState) bool {
 		return l.Policy == d.Policy && l.Name == d.Limit && l.Algorithm == "fixed-window"
 	}
 	if d.Reason == "limit" && d.ResetAfter > d.RetryAfter+1000 && slices.ContainsFunc(d.Limits, isFixed) {
-		return " It starts anew in " + inWords((int64(d.ResetAfter)+999)/1000) + ", or has room sooner if open requests use less."
+		return " It resets in " + inWords((int64(d.ResetAfter)+999)/1000) + ", but quota may free up sooner as in-flight requests finish."
 	}
 	return " Try again in " + inWords(seconds) + "."
 }
 
-// WriteError answers a customer after an error of [Client.Reserve] or [Client.Acquire].
-// A [*DeniedError] gets its rate-limit headers and its [Problem]. Any other error gets a 503.
+// WriteError writes the response for an error from [Client.Reserve] or [Client.Acquire]: rate limit headers and a
+// [Problem] for a [*DeniedError], or a 503 for anything else.
 func WriteError(w http.ResponseWriter, err error) {
 	var denied *DeniedError
 	if !errors.As(err, &denied) || denied.Result.Allowed {
@@ -92,7 +92,7 @@ func (p *Problem) write(w http.ResponseWriter) {
 	_ = json.NewEncoder(w).Encode(p) // It fails only if the customer has left.
 }
 
-// inWords rounds a time up to a unit that suits its length.
+// formatDuration formats a duration for humans, rounding up.
 func inWords(seconds int64) string {
 	switch {
 	case seconds == 1:

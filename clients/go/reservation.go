@@ -19,7 +19,7 @@ const (
 	maxRenewalPeriod = 24 * time.Hour
 )
 
-// settlePauses are the pauses before the tries of a final settlement.
+// settleBackoff is the delay before each attempt at a final settlement.
 var settlePauses = [...]time.Duration{0, 50 * time.Millisecond, 300 * time.Millisecond, time.Second}
 
 // A ReserveOption is a setting for [Client.Reserve].
@@ -71,9 +71,9 @@ type scope struct {
 	ended     bool
 }
 
-// Reserve charges the request's cost as an estimate, and waits for a shaper's delay. Defer [Reservation.Settle].
+// Reserve charges the request's cost as an estimate and waits for any shaper delay. Defer [Reservation.Settle].
 //
-// It fails open or closed like [Client.Check]. The error is a [*DeniedError], or that of ctx.
+// It fails open or closed like [Client.Check]. The error is either a [*DeniedError] or ctx.Err().
 func (c *Client) Reserve(ctx context.Context, request Request, options ...ReserveOption) (*Reservation, error) {
 	body := reserveBody{request.encodable(), 5 * 60_000, "charge"}
 	for _, option := range options {
@@ -104,7 +104,7 @@ func (c *Client) Reserve(ctx context.Context, request Request, options ...Reserv
 	for try := 1; err == nil; try++ {
 		result = c.decide(ctx, call)
 		d := result.Decision
-		// Units that another region holds are on their way.
+		// Retry only while quota is being transferred from another region.
 		if try == reserveTries || d == nil || d.Allowed || d.Reason != "quota_elsewhere" || d.RetryAfter > 1000 {
 			break
 		}
@@ -201,12 +201,11 @@ func (s *scope) renew(ctx context.Context) {
 	}
 }
 
-// Use adds cost to the use so far, for limits without a unit. It reports whether there is room for more.
-// An expired reservation has no room.
+// Use records cost against limits without a unit and reports whether more may be consumed. It returns false once the
+// reservation has expired.
 //
-// About once a second it sends the usage so far to a node. A failure of the nodes is no error.
-// An amount below 0, or after the reservation's end, is [ErrInvalid]. If ctx has ended, the amount still counts,
-// and Use returns the error of ctx.
+// Usage is sent to a node about once a second, and node failures are not returned as errors. Use returns [ErrInvalid]
+// if cost is negative or the reservation has ended. If ctx is done, it still records the cost and returns ctx.Err().
 func (r *Reservation) Use(ctx context.Context, cost int64) (room bool, err error) {
 	return r.use(ctx, &cost, nil)
 }
@@ -267,7 +266,7 @@ func (s *scope) settlePartially(ctx context.Context, try int) error {
 	return err
 }
 
-// add counts all amounts or none. A wrong one would spoil every later settlement.
+// add records all amounts or none, because an invalid one would make every later settlement fail.
 func (s *scope) add(cost *int64, costs Costs) error {
 	if s.ended {
 		return fmt.Errorf("%w: the reservation has ended: use Report", ErrInvalid)

@@ -7,10 +7,10 @@ import (
 	"strings"
 )
 
-// routeOf returns a request's path in one spelling, so that a customer cannot escape a policy by another one.
-// It merges slashes, strips a trailing one, and encodes the same characters as a node does for gateways.
+// routeOf normalizes a request's path, so that an alternative encoding cannot bypass a policy. It merges slashes,
+// strips a trailing slash, and percent-encodes the same characters as a node does for gateways.
 //
-// It reports false for a path with a dot segment. A router reads /a/../b as a path below /a, and a proxy as /b.
+// It returns false for dot segments, which are ambiguous: a router sees /a/../b as under /a, but a proxy sees /b.
 func routeOf(r *http.Request) (string, bool) {
 	// http.StripPrefix removes the mount point from r.URL.
 	whole, err := url.ParseRequestURI(r.RequestURI)

@@ -13,7 +13,7 @@ const maxQueued = 10_000
 
 var errNodeDown = errors.New("the node is down")
 
-// A semaphore has underWayMax places, and serves its waiters in order. A shared request takes one for each check.
+// A semaphore hands out maxInFlight permits in FIFO order. A coalesced request takes one per check.
 type semaphore struct {
 	mu      sync.Mutex
 	taken   int

@@ -11,17 +11,17 @@ import (
 
 const linesMax = 32
 
-// A group is the checks that share one HTTP request (request coalescing).
+// A group is a set of checks coalesced into one HTTP request.
 type group struct {
 	lines [][]byte
 	size  int
 	done  chan struct{}
-	// When done is closed, one of these is set: an answer for each line, or the same result for all.
+	// Once done is closed, there is either one response per line or a single result for the whole group.
 	answers []answer
 	result  Result
 }
 
-// share decides a check together with those that other goroutines make at this moment.
+// coalesce sends a check together with concurrent checks from other goroutines.
 func (c *Client) share(ctx context.Context, check call) Result {
 	if err := ctx.Err(); err != nil {
 		return Result{Err: err}
@@ -70,7 +70,7 @@ func (c *Client) abandonLine(g *group, line int) {
 
 func (c *Client) sendGroup(g *group, first call) {
 	defer close(g.done)
-	// Goroutines that are ready to run add their checks now. Without any, this returns at once.
+	// Yield so that runnable goroutines can add their checks. This returns immediately if there are none.
 	runtime.Gosched()
 	c.mu.Lock()
 	if c.gathering == g {
@@ -98,8 +98,8 @@ func (c *Client) sendGroup(g *group, first call) {
 	})
 }
 
-// splitLines returns the answers within that to a shared request, or nil if it does not have count of them.
-// A line has a status, headers and a body, separated by tabs.
+// splitLines splits a coalesced response, returning nil unless it has count valid lines. Each line contains a status,
+// headers and a body, separated by tabs.
 func splitLines(whole answer, count int) []answer {
 	lines := strings.Split(strings.TrimSuffix(string(whole.body), "\n"), "\n")
 	if whole.status != http.StatusOK || len(lines) != count {

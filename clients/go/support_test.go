@@ -64,14 +64,14 @@ func equal(t *testing.T, what string, got, want any) {
 	}
 }
 
-// connect makes a client with a long deadline. Commas separate its URLs.
+// connect creates a client with long timeouts from comma-separated URLs.
 func connect(t *testing.T, urls string, options ...Option) *Client {
 	c := must(New(strings.Split(urls, ","), append([]Option{WithTimeout(time.Minute), WithConnectTimeout(time.Minute)}, options...)...))
 	t.Cleanup(c.Close)
 	return c
 }
 
-// A fake plays a node, and records each request as its path, a space and its body.
+// A fake is a stub node that records each request as "PATH BODY".
 type fake struct {
 	url      string
 	mu       sync.Mutex
@@ -116,7 +116,7 @@ func (f *fake) received() []string {
 	return append([]string{}, f.requests...)
 }
 
-// admit answers a check, or each line of a shared request.
+// admit allows every check, including coalesced ones.
 func admit(w http.ResponseWriter, r *http.Request, body string) {
 	if r.URL.Path == "/v1/check/lines" {
 		io.WriteString(w, strings.Repeat("200\t"+admitted+"\n", strings.Count(body, "\n")+1))

@@ -77,7 +77,7 @@ func (t *ioTimer) tick() {
 	}
 }
 
-// sleep waits for a time. It returns the error of ctx if that has ended.
+// sleep waits for duration or until ctx is done, and returns ctx.Err().
 func sleep(ctx context.Context, duration time.Duration) error {
 	if duration > 0 {
 		timer := time.NewTimer(duration)

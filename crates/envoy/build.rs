@@ -1,11 +1,11 @@
-//! Makes Rust types, and descriptors for reflection, from the files in `proto`.
+//! Generates Rust types and reflection descriptors from the files in `proto`.
 
 use std::{env, error::Error, fs, path::Path};
 
 use prost::Message as _;
 use prost_types::{DescriptorProto, field_descriptor_proto::Type};
 
-/// Fields whose text a client of Envoy writes.
+/// String fields that Envoy's downstream clients control.
 const FROM_CLIENTS: [&str; 2] = ["value", "path"];
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -18,8 +18,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(prost_build::compile_fds(protox::compile(["xds.proto"], ["proto"])?)?)
 }
 
-/// Reads the text of clients as bytes. Otherwise invalid UTF-8 would fail the call, and Envoy would let the request
-/// pass.
+/// Decodes client-controlled strings as bytes. Invalid UTF-8 would otherwise fail the call, and Envoy would fail open.
 fn accept_any_bytes(message: &mut DescriptorProto) {
     for field in &mut message.field {
         if field.r#type() == Type::String && FROM_CLIENTS.contains(&field.name()) {

@@ -4,7 +4,7 @@ global:
 
 rule_files: [alerts.yaml]
 
-# The alerts and the dashboard need this name of the job, and both labels.
+# The alerts and dashboard rely on this job name and both labels.
 scrape_configs:
   - job_name: tidegate
     static_configs:

@@ -241,7 +241,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="TidegateBrokenInvariant", severity="ticket"}', value: 1}
 
-  - name: Redis does not answer, so no node is ready
+  - name: Redis is unreachable, so no node is ready
     interval: 30s
     input_series:
       - {series: 'up{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x200'}
@@ -368,15 +368,15 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, policy: public-api, limit: hourly}
             exp_annotations:
-              summary: Limit public-api/hourly refuses far more than before
+              summary: Limit public-api/hourly is denying far more requests than usual
               description: >-
-                The refused part of its requests has grown by 45% of all. Either a few clients send too much, which is
-                what the limit is for, or the limit is too low for paying customers. See who is refused on the first
-                page of any node's console, or with `tidegate top --by denied --policy public-api --limit hourly`.
-                Both need `labels` in the policy. If the policies were changed, change them back.
+                It is denying an additional 45% of its requests. Either a few clients are sending too much and the limit
+                is working, or it is too low for paying customers. See who is being denied in any node's console, or
+                with `tidegate top --by denied --policy public-api --limit hourly`. Both require `labels` in the policy.
+                If the policies changed recently, roll them back.
               runbook_url: docs/reference/runbook.md#tidegatehighdenialrate
 
-  - name: a new limit refuses half of all requests
+  - name: a new limit denies half of all requests
     interval: 30s
     input_series:
       - {series: 'up{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x200'}
@@ -391,7 +391,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="TidegateHighDenialRate", severity="page"}', value: 1}
 
-  - name: a limit that always refuses half of all requests is silent when the rules are new
+  - name: a limit that always denies half of all requests is silent when the rules are new
     interval: 30s
     input_series:
       - {series: 'up{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x200'}
@@ -411,7 +411,7 @@ tests:
         eval_time: 40m
         exp_samples: []
 
-  - name: a few refusals at night are silent
+  - name: a few denials at night are silent
     interval: 30s
     input_series:
       - {series: 'up{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x200'}

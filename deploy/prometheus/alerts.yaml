@@ -6,34 +6,34 @@
 # If one Prometheus watches several clusters, such as production and staging, all their regions need different names,
 # such as `eu` and `staging-eu`. Otherwise a healthy region hides a broken one of the same name.
 #
-# severity: page     customers are refused wrongly, or limits do not hold. Act now.
+# severity: page     requests are wrongly denied, or limits are not enforced. Act now.
 # severity: ticket   nothing is lost yet. Act within days.
 #
-# `runbook_url` is a path in Tidegate's repository. To make links of them, insert the address where you keep it:
+# `runbook_url` is a path in Tidegate's repository. To turn it into a link, prefix your repository's URL:
 #
 #     sed -i 's|runbook_url: |&https://git.example/tidegate/blob/main/|' alerts.yaml
 #
-# All alerts stay silent while nodes are restarted one after the other. alerts.test.yaml tests that.
+# No alert fires during a rolling restart, which alerts.test.yaml verifies.
 
 groups:
   - name: tidegate-recorded
     rules:
-      # Which part of a region's nodes is ready. A node that cannot be scraped has no `tidegate_ready`. Then `up` counts,
-      # which is 0. The dashboard takes this for a sign that these rules are loaded.
+      # The fraction of a region's nodes that are ready. A node that cannot be scraped has no `tidegate_ready`, so its
+      # `up` (0) is used. The dashboard uses this series to detect that these rules are loaded.
       - record: tidegate:ready:ratio
         expr: avg by (tidegate_region) (tidegate_ready or up{job="tidegate"})
-      # Which part of the checks each limit has refused.
+      # The fraction of checks that each limit denied.
       - record: tidegate:denied:ratio5m
         expr: |
           sum by (policy, limit) (rate(rate_limit_requests_total{result="denied"}[5m]))
             / (sum by (policy, limit) (rate(rate_limit_requests_total[5m])) > 0)
-      # Which part of its room the store of each region uses.
+      # The fraction of each region's store capacity in use.
       - record: tidegate:store_fill:ratio
         expr: |
           max by (tidegate_region) (
             tidegate_store_used_bytes / tidegate_store_max_bytes or tidegate_store_records / tidegate_store_max_records
           )
-      # For how long each certificate is still valid.
+      # The time until each certificate expires.
       - record: tidegate:certificate_left:seconds
         expr: |
           label_replace(tidegate_certificate_expiry_timestamp_seconds, "certificate", "cluster.cert", "", "") - time()
@@ -54,11 +54,11 @@ groups:
         labels:
           severity: page
         annotations:
-          summary: No node of region {{ $labels.tidegate_region }} is ready
+          summary: No nodes are ready in region {{ $labels.tidegate_region }}
           description: >-
-            Requests in region {{ $labels.tidegate_region }} are not limited, or all refused: that depends on its
-            gateways. Send its traffic to another region first. Then read /readyz on a node, which has the reason. If it
-            does not answer, read the node's log.
+            Depending on its gateways, requests in region {{ $labels.tidegate_region }} are either unlimited or all
+            denied. Shift its traffic to another region first. Then check /readyz on a node for the reason, or the
+            node's logs if it does not respond.
           runbook_url: docs/reference/runbook.md#tidegateregiondown
 
       - alert: TidegateNodeDown
@@ -70,9 +70,9 @@ groups:
         annotations:
           summary: Node {{ $labels.tidegate_node }} is down or not ready
           description: >-
-            The other nodes of region {{ $labels.tidegate_region }} do its work, and customers notice nothing. But one
-            more failure may take the region down. `curl {{ $labels.instance }}/readyz` has the reason. If it does not
-            answer, read the node's log.
+            The other nodes in region {{ $labels.tidegate_region }} are handling its traffic, so customers are
+            unaffected, but another failure may take the region down. Run `curl {{ $labels.instance }}/readyz` for the
+            reason, or check the node's logs if it does not respond.
           runbook_url: docs/reference/runbook.md#tidegatenodedown
 
       - alert: TidegateNotScraped
@@ -81,10 +81,10 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: Prometheus scrapes no node of Tidegate
+          summary: Prometheus is not scraping any Tidegate nodes
           description: >-
-            No other alert of Tidegate can fire. Check that Prometheus has a job `tidegate`, and that its service
-            discovery finds nodes.
+            No other Tidegate alert can fire. Check that Prometheus has a `tidegate` job and that service discovery
+            finds the nodes.
           runbook_url: docs/reference/runbook.md#tidegatenotscraped
 
       - alert: TidegateChecksSlow
@@ -96,9 +96,8 @@ groups:
         annotations:
           summary: Checks in region {{ $labels.tidegate_region }} are slow
           description: >-
-            One check in a hundred takes longer than {{ $value | humanizeDuration }}, and each request of a customer
-            waits for its check. Compare it with the time of the store on the dashboard: usually Redis is slow or far
-            away, or the nodes need more CPU.
+            The p99 check latency is {{ $value | humanizeDuration }}, which adds directly to request latency. Compare it
+            with the store latency on the dashboard. Usually Redis is slow or far away, or the nodes need more CPU.
           runbook_url: docs/reference/runbook.md#tidegatechecksslow
 
       - alert: TidegateClientsRejected
@@ -109,10 +108,11 @@ groups:
         labels:
           severity: page
         annotations:
-          summary: Nodes in region {{ $labels.tidegate_region }} turn gateways away
+          summary: Nodes in region {{ $labels.tidegate_region }} are rejecting clients
           description: >-
-            {{ $value | humanize }} connections or requests got a 503 in 5 minutes, and no decision. The nodes have as
-            many connections or request bodies as they accept. Add nodes, or raise `listen.max_connections`.
+            {{ $value | humanize }} connections or requests got a 503 instead of a decision in the last 5 minutes. The
+            nodes have reached their limit on connections or request bodies. Add nodes, or raise
+            `listen.max_connections`.
           runbook_url: docs/reference/runbook.md#tidegateclientsrejected
 
       - alert: TidegateTableFull
@@ -123,10 +123,10 @@ groups:
         labels:
           severity: page
         annotations:
-          summary: Nodes in region {{ $labels.tidegate_region }} have no room for new callers
+          summary: The store in region {{ $labels.tidegate_region }} has no capacity for new callers
           description: >-
-            `on_store_failure` answers for new callers, and their counts from other regions are missing. Known callers
-            are limited as usual. Look for a policy that counts callers by a value that clients can make up.
+            New callers are decided by `on_store_failure`, and their usage in other regions is not counted. Existing
+            callers are unaffected. Look for a policy whose key is a client-controlled value.
           runbook_url: docs/reference/runbook.md#tidegatetablefull
 
       - alert: TidegateBrokenInvariant
@@ -136,23 +136,23 @@ groups:
         annotations:
           summary: Tidegate has a bug ({{ $labels.invariant }})
           description: >-
-            A node found a state that cannot be, and decided {{ $value | humanize }} checks without the store. Please
-            report it, with the log line `an invariant was broken`.
+            A node detected an invariant violation and decided {{ $value | humanize }} checks without the store. Please
+            report this, and include the node's log line about the invariant.
           runbook_url: docs/reference/runbook.md#tidegatebrokeninvariant
 
   - name: tidegate-store
     rules:
       - alert: TidegateStoreDown
-        # 0 is closed, 1 half open, 2 open. The average also finds a breaker that opens again and again.
+        # 0 is closed, 1 half-open, 2 open. Averaging also catches a flapping breaker.
         expr: max by (tidegate_region) (avg_over_time(tidegate_breaker_state[5m])) > 0.5
         for: 2m
         labels:
           severity: page
         annotations:
-          summary: Redis in region {{ $labels.tidegate_region }} does not answer, or is too slow
+          summary: Redis in region {{ $labels.tidegate_region }} is unreachable or too slow
           description: >-
-            `strict` limits refuse everything. All others follow `on_store_failure`, and may admit too
-            much. Check that Redis runs and is not overloaded. /readyz on a node has the error.
+            `strict` limits are denying all requests. Other limits follow `on_store_failure` and may over-admit. Check
+            that Redis is running and not overloaded. /readyz on a node shows the error.
           runbook_url: docs/reference/runbook.md#tidegatestoredown
 
       - alert: TidegateStoreFilling
@@ -161,11 +161,11 @@ groups:
         labels:
           severity: ticket
         annotations: &filling
-          summary: The store of region {{ $labels.tidegate_region }} is {{ $value | humanizePercentage }} full
+          summary: The store in region {{ $labels.tidegate_region }} is {{ $value | humanizePercentage }} full
           description: >-
-            A full Redis fails for all callers, and a full memory store for new ones. Every region's store holds the
-            callers of all regions. Raise `maxmemory` or `store.max_records`. If it has grown suddenly, look for a
-            policy that counts callers by a value that clients can make up.
+            A full Redis fails for all callers, and a full memory store for new ones. Each region's store holds the
+            callers of all regions. Raise `maxmemory` or `store.max_records`. If usage grew suddenly, look for a policy
+            whose key is a client-controlled value.
           runbook_url: docs/reference/runbook.md#tidegatestorefilling
 
       - alert: TidegateStoreFilling
@@ -211,15 +211,15 @@ groups:
         annotations:
           summary: Node {{ $labels.tidegate_node }} cannot save its counts
           description: >-
-            If it restarts now, customers can use their limits again. Check that the folder of `store.snapshot` exists,
-            that the node may write there, and that the disk has room. The node's log has the error.
+            If it restarts now, customers can spend their quotas again. Check that the `store.snapshot` directory exists
+            and is writable, and that the disk is not full. The node's logs show the error.
           runbook_url: docs/reference/runbook.md#tidegatesnapshotfailed
 
   - name: tidegate-limits
     rules:
       - alert: TidegateHighDenialRate
-        # Compared with the day before. A limit that is new began with no refusals. The second condition ignores limits
-        # that few requests reach. The last one waits until these rules have recorded something to compare with.
+        # Compares with the previous day, using a baseline of zero for new limits. The second condition ignores
+        # low-traffic limits, and the last waits until these rules have recorded a baseline.
         expr: |
           tidegate:denied:ratio5m
             - (avg_over_time(tidegate:denied:ratio5m[1d] offset 15m) or tidegate:denied:ratio5m * 0) > 0.2
@@ -230,13 +230,12 @@ groups:
         labels:
           severity: page
         annotations:
-          summary: Limit {{ $labels.policy }}/{{ $labels.limit }} refuses far more than before
+          summary: Limit {{ $labels.policy }}/{{ $labels.limit }} is denying far more requests than usual
           description: >-
-            The refused part of its requests has grown by {{ $value | humanizePercentage }} of all. Either a few clients
-            send too much, which is what the limit is for, or the limit is too low for paying customers. See who is
-            refused on the first page of any node's console, or with
-            `tidegate top --by denied --policy {{ $labels.policy }} --limit {{ $labels.limit }}`. Both need `labels` in
-            the policy. If the policies were changed, change them back.
+            It is denying an additional {{ $value | humanizePercentage }} of its requests. Either a few clients are
+            sending too much and the limit is working, or it is too low for paying customers. See who is being denied in
+            any node's console, or with `tidegate top --by denied --policy {{ $labels.policy }} --limit
+            {{ $labels.limit }}`. Both require `labels` in the policy. If the policies changed recently, roll them back.
           runbook_url: docs/reference/runbook.md#tidegatehighdenialrate
 
       - alert: TidegateStrictLimitsUnavailable
@@ -247,7 +246,7 @@ groups:
         labels:
           severity: page
         annotations:
-          summary: Region {{ $labels.tidegate_region }} refuses all requests under `strict` limits
+          summary: Region {{ $labels.tidegate_region }} is denying all requests under `strict` limits
           description: >-
             Customers are denied although they have quota left. A clock or the region weights are wrong, or Redis keeps
             losing data. /readyz on a node has the reason.
@@ -276,13 +275,13 @@ groups:
         annotations:
           summary: The strict limit {{ $labels.policy }}/{{ $labels.limit }} was exceeded
           description: >-
-            All regions together admitted {{ $value | humanize }} units more than the limit allows, and it promises
-            none. Did Redis lose data, or did someone delete keys? If not, it may go on: check that
-            Redis evicts nothing, and that its clocks are right.
+            The regions admitted {{ $value | humanize }} units beyond the quota, which a strict limit should never do.
+            Check whether Redis lost data or keys were deleted. If not, the problem may be ongoing: verify that Redis is
+            not evicting keys and that its clocks are correct.
           runbook_url: docs/reference/runbook.md#tidegatestrictlimitexceeded
 
       - alert: TidegateLimitExceeded
-        # Several nodes may measure the same excess. So the largest value counts, not the sum.
+        # Several nodes may measure the same excess, so take the maximum rather than the sum.
         expr: |
           max by (policy, limit) (increase(tidegate_over_admitted_total[1d]))
             / on (policy, limit) sum by (policy, limit) (increase(rate_limit_requests_total{result="allowed"}[1d]))
@@ -291,10 +290,10 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: The global limit {{ $labels.policy }}/{{ $labels.limit }} does not hold
+          summary: The global limit {{ $labels.policy }}/{{ $labels.limit }} is over-admitting
           description: >-
-            In the last day, {{ $value | humanizePercentage }} of what it admitted was above the limit. Normal is less
-            than 1 % for `eventual`. Check for a partition between regions. For a hard cap, use `strict`.
+            In the last day, {{ $value | humanizePercentage }} of admitted usage was over the quota. Under 1% is normal
+            for `eventual`. Check for a partition between regions. For a hard cap, use `strict`.
           runbook_url: docs/reference/runbook.md#tidegatelimitexceeded
 
   - name: tidegate-regions
@@ -305,10 +304,10 @@ groups:
         labels:
           severity: page
         annotations:
-          summary: Region {{ $labels.tidegate_region }} receives no counts from region {{ $labels.region }}
+          summary: Region {{ $labels.tidegate_region }} is not receiving counts from region {{ $labels.region }}
           description: >-
-            Customers who use both regions can use up their limits in each of them, and `strict` limits may refuse too
-            early. Check that region {{ $labels.region }} runs, and that UDP between the regions gets through.
+            Customers who use both regions can spend their quota in each, and `strict` limits may deny requests early.
+            Check that region {{ $labels.region }} is up and that UDP traffic between the regions is not blocked.
           runbook_url: docs/reference/runbook.md#tidegateregionpartitioned
 
       - alert: TidegateSecretsDiffer
@@ -317,10 +316,10 @@ groups:
         labels:
           severity: page
         annotations:
-          summary: Some nodes have another secret
+          summary: Nodes have different cluster secrets
           description: >-
-            They refuse each other's connections. So a customer can use up a global limit once with each secret.
-            The log names the nodes. Give all of them the same `cluster.secret_file`, and restart them.
+            They reject each other's connections, so a customer can spend a global quota once per secret. The logs
+            identify the nodes. Give them all the same `cluster.secret_file` and restart them.
           runbook_url: docs/reference/runbook.md#tidegatesecretsdiffer
 
       - alert: TidegatePoliciesDiffer
@@ -329,10 +328,10 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: Some nodes have other policies
+          summary: Nodes have different policies
           description: >-
-            The same customer has different limits, depending on the node. /readyz names the nodes. Usually a new
-            policy file has not reached all of them.
+            A customer's limits depend on which node handles the request. /readyz lists the nodes. Usually a new policy
+            file has not reached all of them.
           runbook_url: docs/reference/runbook.md#tidegatepoliciesdiffer
 
       - alert: TidegatePeerQuarantined
@@ -343,8 +342,8 @@ groups:
         annotations:
           summary: Node {{ $labels.node }} of region {{ $labels.region }} sent impossible counts
           description: >-
-            Either it runs another release, or an attacker has its certificate. Other nodes ignore it for a while. If
-            the node is not yours, or was not upgraded just now, revoke its certificate.
+            Either it is running a different release, or its certificate is compromised. Other nodes have quarantined it
+            temporarily. If you do not recognize the node, or it was not just upgraded, revoke its certificate.
           runbook_url: docs/reference/runbook.md#tidegatepeerquarantined
 
       - alert: TidegateClockSkew
@@ -353,12 +352,11 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: The clock of Redis in region {{ $labels.tidegate_region }} is wrong
+          summary: The Redis clock in region {{ $labels.tidegate_region }} is skewed
           description: >-
             {{ with printf "tidegate_clock_skew_seconds{tidegate_region='%s'}" $labels.tidegate_region | query }}It is
-            {{ . | first | value | humanizeDuration }} ahead of the other regions. {{ end }}In a cluster,
-            the region refuses all requests under `strict` limits until that is mended. Synchronize the
-            clock of the machine that Redis runs on (NTP).
+            {{ . | first | value | humanizeDuration }} ahead of the other regions. {{ end }}In a cluster, the region
+            denies all requests under `strict` limits until this is fixed. Synchronize the Redis host's clock with NTP.
           runbook_url: docs/reference/runbook.md#tidegateclockskew
 
   - name: tidegate-files
@@ -374,9 +372,8 @@ groups:
         annotations:
           summary: Node {{ $labels.tidegate_node }} has rejected new {{ $labels.file }}
           description: >-
-            The old ones stay in force, so the last change has no effect. But no node can start with the new ones:
-            restart none before the file is correct. `curl {{ $labels.instance }}/readyz` has the file, the line and the
-            mistake.
+            The previous version remains in effect. Nodes cannot start with the new file, so do not restart any until it
+            is fixed. `curl {{ $labels.instance }}/readyz` shows the file, line and error.
           runbook_url: docs/reference/runbook.md#tidegatefilerejected
 
       - alert: TidegatePolicySourceDown
@@ -397,10 +394,10 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: Wrong rows in the table of clients are ignored, {{ $value }} in all
+          summary: Ignoring {{ $value }} invalid rows in the clients table
           description: >-
-            Their clients have the usual quotas, also those that a row should block. /readyz names the first rows
-            and their mistakes.
+            These clients get the default quotas, even if their row should block them. /readyz lists the first invalid
+            rows and their errors.
           runbook_url: docs/reference/runbook.md#tidegatepolicyrowsignored
 
       - alert: TidegateCanaryRolledBack
@@ -410,8 +407,8 @@ groups:
         annotations:
           summary: New policies were rolled back
           description: >-
-            The old policies are in force, but the source still has the new ones. Correct it, before a node starts
-            without its cache. `tidegate policy canary status` has the reason.
+            The previous policies are in effect, but the source still has the new ones. Fix the source before a node
+            starts without its cache. `tidegate policy canary status` shows the reason.
           runbook_url: docs/reference/runbook.md#tidegatecanaryrolledback
 
       - alert: TidegateCertificateExpiring
@@ -422,9 +419,9 @@ groups:
         annotations: &certificate
           summary: A certificate of node {{ $labels.tidegate_node }} expires in {{ $value | humanizeDuration }}
           description: >-
-            After that, {{ if eq $labels.certificate "cluster.cert" }}other nodes refuse this one, and its region may be
-            cut off{{ else }}clients refuse its connections, and get no decision{{ end }}. Replace the file of
-            `{{ $labels.certificate }}`. The node loads it without a restart.
+            Once it expires, {{ if eq $labels.certificate "cluster.cert" }}peers will reject this node, which may
+            partition its region{{ else }}clients will be unable to connect{{ end }}. Replace the
+            `{{ $labels.certificate }}` file. The node reloads it without a restart.
           runbook_url: docs/reference/runbook.md#tidegatecertificateexpiring
 
       - alert: TidegateCertificateExpiring
@@ -448,7 +445,7 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "{{ $value }} events of region {{ $labels.tidegate_region }} wait for their receiver"
+          summary: "{{ $value }} events in region {{ $labels.tidegate_region }} are awaiting delivery"
           description: >-
             The receiver at `notify.url` is down or rejects them, so callers reach their thresholds without a warning.
             The console of a node there shows the last error. Events are dropped after three days.
@@ -483,10 +480,10 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: Webhooks of {{ $labels.sender }} have waited for {{ $value | humanizeDuration }}
+          summary: Webhooks from {{ $labels.sender }} have been queued for {{ $value | humanizeDuration }}
           description: >-
-            The receiver is down, or deliveries come faster than their policy allows. They fail after
-            `webhook.max_age`, and a full queue refuses new ones.
+            The receiver is down, or webhooks are arriving faster than their policy allows. They fail after
+            `webhook.max_age`, and a full queue rejects new ones.
           runbook_url: docs/reference/runbook.md#tidegatewebhooksdelayed
 
       - alert: TidegateWebhooksFailed
@@ -494,7 +491,7 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "{{ $value }} webhooks of {{ $labels.sender }} have failed"
+          summary: "{{ $value }} webhooks from {{ $labels.sender }} have failed"
           description: >-
             The receiver has rejected them, or they have waited too long. They are kept until you retry or discard them.
           runbook_url: docs/reference/runbook.md#tidegatewebhooksfailed

@@ -1,4 +1,4 @@
-# Every value of the chart, or another one than its default.
+# Sets every chart value, to a non-default where possible.
 region: eu
 replicaCount: 3
 autoscaling: { enabled: true, minReplicas: 4, maxReplicas: 5, targetCPUUtilizationPercentage: 50, behavior: { scaleUp: { stabilizationWindowSeconds: 30 } } }

@@ -14,7 +14,7 @@ from pathlib import Path
 # Programs that scripts/internal/tools.sh has unpacked start from this folder.
 TOOLS = os.environ["TIDEGATE_TOOLS"]
 
-# What every container sees of the machine.
+# Host paths that are mounted into every container.
 DEVICES = ["/proc", "/dev/null", "/dev/urandom"]
 
 
@@ -24,7 +24,7 @@ def run(*command, **options):
 
 
 def mount(source, place, writable):
-    """The commands that show a file or folder at another place, which they create if need be."""
+    """Returns the commands that bind-mount a path, creating the mount point if needed."""
     create = f"mkdir -p {place}" if Path(source).is_dir() else f"mkdir -p {Path(place).parent}; touch {place}"
     commands = [f"test -e {place} || {{ {create}; }}", f"mount --bind {source} {place}"]
     return commands if writable else [*commands, f"mount -o remount,bind,ro {place}"]
@@ -125,7 +125,7 @@ class Containers:
         return result
 
     def get(self, name, url, query=""):
-        """What a container answers to itself, or an empty text."""
+        """Fetches a URL from within a container's network. Returns an empty string on failure."""
         curl = ["curl", "--silent", "--max-time", "2", "--get", "--data-urlencode", query, url]
         return subprocess.run(self.beside(name, *curl), text=True, stdout=subprocess.PIPE).stdout
 

@@ -16,7 +16,7 @@ from image import COMMAND, DEPLOY, PROGRAM
 CHART = DEPLOY / "helm/tidegate"
 RECIPE = DEPLOY.parent / "docs/recipes/kubernetes.md"
 
-# cert-manager's names for the uses of a key, and those of OpenSSL.
+# Maps cert-manager's key usage names to OpenSSL's.
 USAGES = {"digital signature": "digitalSignature"}
 EXTENDED_USAGES = {"server auth": "serverAuth", "client auth": "clientAuth"}
 

@@ -1,4 +1,4 @@
-"""The Helm chart: what it renders is valid for Kubernetes and for a node, and what does not fit together is refused."""
+"""The Helm chart: its output is valid for Kubernetes and for a node, and conflicting values are rejected."""
 
 import json
 import re
@@ -14,7 +14,7 @@ from pods import CHART
 
 # The oldest that Chart.yaml allows, and the newest that the schemas know.
 KUBERNETES = ["1.25", "1.37"]
-# Their schemas are not Kubernetes' own. With their groups.
+# Custom resource kinds and their API groups.
 OTHER_KINDS = {
     "PrometheusRule": "monitoring.coreos.com",
     "ServiceMonitor": "monitoring.coreos.com",
@@ -30,17 +30,17 @@ CLUSTER = {"cluster": {"enabled": True, "existingSecret": "tidegate"}}
 AUTOSCALING = {**REDIS, "autoscaling": {"enabled": True}}
 NEEDS_TOKEN = '[[policy]]\nname = "p"\nkey = ["k"]\nrequest_limits = true'
 
-# Values that must be refused, and the beginning of the error.
-REFUSED = [
+# Invalid values, each with the start of its expected error.
+INVALID = [
     ({"replicas": 3}, "additional properties 'replicas' not allowed"),
     ({"replicaCount": "three"}, "at '/replicaCount': got string, want integer"),
     ({"region": "e u"}, "at '/region': 'e u' does not match"),
     ({"store": {"kind": "postgres"}}, "at '/store/kind': value must be one of 'memory', 'redis'"),
     ({"cluster": {"seeds": ["us.example.com"]}}, "at '/cluster/seeds/0'"),
-    ({"replicaCount": 2}, "replicaCount: a region that counts in memory has one node"),
+    ({"replicaCount": 2}, "replicaCount: the memory store supports only one node"),
     ({"store": {"kind": "redis"}}, "store.url: is missing"),
     ({"store": {"url": "redis://redis"}}, 'store.kind: "memory" has no URL'),
-    ({"store": {**REDIS["store"], "existingSecret": "redis"}}, "store.url: store.existingSecret has a URL too"),
+    ({"store": {**REDIS["store"], "existingSecret": "redis"}}, "store.url: conflicts with store.existingSecret"),
     ({**REDIS, "persistence": {"enabled": True}}, "persistence.enabled: only a memory store needs a volume"),
     ({"cluster": {"enabled": True}}, "cluster.existingSecret: is missing"),
     ({"cluster": {"seeds": ["us:7946"]}}, "cluster.enabled: must be true"),
@@ -48,7 +48,7 @@ REFUSED = [
     ({"cluster": {"address": "eu:7946"}}, "cluster.enabled: must be true"),
     ({"cluster": {"certManager": {"issuerName": "i"}}}, "cluster.enabled: must be true"),
     ({"cluster": {**CLUSTER["cluster"], "address": "eu.example.com"}}, "at '/cluster/address'"),
-    ({"autoscaling": {"enabled": True}}, "autoscaling.enabled: a region that counts in memory has one node"),
+    ({"autoscaling": {"enabled": True}}, "autoscaling.enabled: the memory store supports only one node"),
     ({**REDIS, "autoscaling": {"enabled": True, "maxReplicas": 1}}, "autoscaling.minReplicas: is above"),
     ({**AUTOSCALING, "resources": {"requests": {"cpu": None}}}, "resources.requests.cpu: is missing"),
     ({"store": {**REDIS["store"], "url": "redis://:word@redis"}}, "store.url: its password would be readable"),
@@ -169,17 +169,17 @@ class Chart(unittest.TestCase):
         self.assertEqual(settings(self.render({}))["node"], "tidegate")
         self.assertEqual(settings(self.render(REDIS))["node"], "${POD_NAME}")
 
-    def test_the_job_finds_mistakes(self):
-        for values, mistake in [
+    def test_job_detects_invalid_files(self):
+        for values, expected_error in [
             ({"policies": "this is not toml"}, "policies.toml"),
             ({"policies": NEEDS_TOKEN}, "needs a token"),
             ({"config": {"listen": {"dedline": "1s"}}}, "dedline"),
             ({**CLUSTER, "region": "us"}, "cluster.cert"),
         ]:
-            with self.subTest(mistake):
+            with self.subTest(expected_error):
                 checked = self.check(self.render(values), "Job", "tidegate-check")
                 self.assertEqual(checked.returncode, 2)
-                self.assertIn(mistake, checked.stdout)
+                self.assertIn(expected_error, checked.stdout)
         self.assertNotIn(("Job", "tidegate-check"), self.render({"check": {"enabled": False}}))
 
     def test_ports_tokens_and_dashboard(self):
@@ -206,8 +206,8 @@ class Chart(unittest.TestCase):
         self.assertEqual(sources({"networkPolicy": {"enabled": True}}), {8080: [{"podSelector": {}}]})
         self.assertEqual(sources({"networkPolicy": {"enabled": True, "clients": []}}), {})
 
-    def test_what_does_not_fit_is_refused(self):
-        for values, message in REFUSED:
+    def test_rejects_invalid_values(self):
+        for values, message in INVALID:
             with self.subTest(values), self.assertRaisesRegex(helm.HelmError, re.escape(message)):
                 self.render(values)
 

@@ -11,7 +11,7 @@ import yaml
 from compose_spec import PyCompose
 from containers import Containers, run
 
-# The programs of this machine that stand in for other images, as those start them.
+# Host programs that stand in for other images, with the arguments that those images use.
 OTHER_IMAGES = {
     "redis": ["redis-server", "--protected-mode", "no", "--dir", "/tmp"],
     "prom/prometheus": ["prometheus", "--config.file=/etc/prometheus/prometheus.yml", "--storage.tsdb.path=/tmp"],
@@ -62,7 +62,7 @@ class Project:
         assert source in self.volumes, f"there is no volume {source}"
         path = self.containers.directory / f"volume-{source}"
         if not path.exists():
-            # A new volume begins with what the image has at that path.
+            # A new volume is populated from the image's contents at that path.
             begin = f"{self.files}{target}"
             if ours and Path(begin).exists():
                 run("cp", "--archive", begin, str(path))
@@ -98,7 +98,7 @@ class Compose(unittest.TestCase):
             self.assertEqual(health_check[:2], ["CMD", "tidegate"])
             run(*containers.beside("eu", image.PROGRAM, *health_check[2:]))
 
-            # One region admits all that the limit allows. Then another one refuses.
+            # One region exhausts the quota, and another then denies.
             def check(region, cost):
                 command = containers.beside(region, image.PROGRAM, "check", "--cost", str(cost), "api_key=k")
                 return subprocess.run(command, stdout=subprocess.DEVNULL).returncode
@@ -118,8 +118,8 @@ class Compose(unittest.TestCase):
 
 def is_connected(readyz):
     """Whether a node is ready and connected with both other regions."""
-    answer = json.loads(readyz or "{}")
-    return answer.get("ready") and list(answer["peers"].values()) == ["connected"] * 2
+    response = json.loads(readyz or "{}")
+    return response.get("ready") and list(response["peers"].values()) == ["connected"] * 2
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The container image: what is in it, and whether it runs without rights on a read-only file system."""
+"""The container image: what is in it, and whether it runs unprivileged on a read-only file system."""
 
 import tempfile
 import unittest

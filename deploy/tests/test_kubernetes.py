@@ -13,7 +13,7 @@ from processes import WithProcesses, free_ports
 
 TOKEN = "administrator"
 POLICIES = '[[policy]]\nname = "p"\nkey = ["k"]\n[[policy.limit]]\nname = "l"\nquota = {}\nwindow = "1m"\n'
-# The API server has a certificate of its own making.
+# The API server uses a self-signed certificate.
 UNVERIFIED = ssl._create_unverified_context()
 
 
@@ -56,8 +56,8 @@ class Kubernetes(WithProcesses):
         kind = "merge-patch+json" if method == "PATCH" else "json"
         headers = {"Authorization": f"Bearer {TOKEN}", "Content-Type": f"application/{kind}"}
         request = urllib.request.Request(self.url + path, body and json.dumps(body).encode(), headers, method=method)
-        with urllib.request.urlopen(request, context=UNVERIFIED, timeout=30) as answer:
-            return json.load(answer) if "json" in answer.headers["Content-Type"] else answer.read()
+        with urllib.request.urlopen(request, context=UNVERIFIED, timeout=30) as response:
+            return json.load(response) if "json" in response.headers["Content-Type"] else response.read()
 
     def define(self, kind, group):
         """Defines a kind of another project, without its schema."""
@@ -109,11 +109,11 @@ class Kubernetes(WithProcesses):
         self.assertEqual(self.helm(values), (0, ""), self.job_log)
         self.assertIsNotNone(self.job_log, "the Job has run")
 
-    def fails(self, values, mistake):
+    def fails(self, values, expected_error):
         code, errors = self.helm(values)
         self.assertEqual(code, 1)
         self.assertIn("tidegate-check", errors)
-        self.assertIn(mistake, self.job_log)
+        self.assertIn(expected_error, self.job_log)
 
     def test_examples_install_and_upgrade(self):
         for number, (title, values) in enumerate(test_chart.examples()):

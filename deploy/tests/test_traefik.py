@@ -12,7 +12,7 @@ from image import DEPLOY, PROGRAM
 from processes import WithProcesses, free_ports
 
 PAGE = (DEPLOY / "../docs/recipes/gateways/traefik.md").read_text()
-REFUSED = [200, 200, 200, 429]
+DENIED = [200, 200, 200, 429]
 # A service that admits every request.
 SERVICE = """
 import sys, wsgiref.simple_server as server
@@ -78,9 +78,9 @@ class Traefik(WithProcesses):
             for header in headers:
                 connection.putheader(*header.split(": "))
             connection.endheaders()
-            answer = connection.getresponse()
-            answer.read()
-            return answer
+            response = connection.getresponse()
+            response.read()
+            return response
         finally:
             connection.close()
 
@@ -89,12 +89,12 @@ class Traefik(WithProcesses):
         self.clients += 1
         return [self.send(*(line.replace("#", str(number)) for line in lines)).status for number in range(4)]
 
-    def test_the_fourth_request_is_refused(self):
+    def test_fourth_request_is_denied(self):
         self.assertEqual(self.four("GET /free"), [200] * 4)
-        self.assertEqual(self.four("GET /login"), REFUSED)
-        refused = self.send("GET /login").headers
-        self.assertIn(int(refused["Retry-After"]), range(1, 21))
-        self.assertRegex(refused["RateLimit"], '^"per-minute";r=0;')
+        self.assertEqual(self.four("GET /login"), DENIED)
+        denied = self.send("GET /login").headers
+        self.assertIn(int(denied["Retry-After"]), range(1, 21))
+        self.assertRegex(denied["RateLimit"], '^"per-minute";r=0;')
 
         log = self.folder / "traefik.log"
         line = self.wait_until(lambda: re.search('^.*"DownstreamStatus":429.*\n', log.read_text(), re.M), "the log")
@@ -109,13 +109,13 @@ class Traefik(WithProcesses):
         self.assertEqual(self.four("GET /headers", "X-API-Key: #"), [200] * 4, "the node sees this header")
         for header in FORGED:
             with self.subTest(header):
-                self.assertEqual(self.four("GET /headers", header), REFUSED)
+                self.assertEqual(self.four("GET /headers", header), DENIED)
         for request in SAME_REQUEST:
             with self.subTest(request):
-                self.assertEqual(self.four(request), REFUSED)
+                self.assertEqual(self.four(request), DENIED)
         self.assertEqual(self.send("GET /free", "X-API-Key: a", "X-API-Key: b").status, 400)
 
-    def test_requests_are_refused_without_the_node(self):
+    def test_fails_closed_without_the_node(self):
         self.node.send_signal(signal.SIGSTOP)
         time.sleep(0.5)
         self.assertLess(self.seconds_until_error(), 5)

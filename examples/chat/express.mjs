@@ -26,5 +26,5 @@ app.post("/chat", express.json(), async (req, res) => {
   res.end();
 });
 
-app.use(errorHandler); // A refusal becomes a 429 that names the limit, and says when to try again.
+app.use(errorHandler); // Turns a denial into a 429 with the limit's name and Retry-After.
 const server = app.listen(PORT, "127.0.0.1").on("listening", () => console.log(`Port ${server.address().port}`));

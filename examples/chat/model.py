@@ -1,4 +1,4 @@
-"""A pretended language model. Each word is one token."""
+"""A mock language model. Each word is one token."""
 
 import asyncio
 from itertools import cycle, islice
@@ -11,7 +11,7 @@ def count_tokens(text):
 
 
 async def generate(prompt, max_tokens):
-    """Repeats the words of the prompt, until the answer is complete or has `max_tokens`."""
+    """Repeats the words of the prompt, until the response is complete or reaches `max_tokens`."""
     for word in islice(cycle(prompt.split() or ["tide"]), min(max_tokens, ANSWER_TOKENS)):
         await asyncio.sleep(0.001)
         yield f"{word} "

@@ -3,7 +3,7 @@
 
     POST /  {"customer": "acme", "prompt": "the tide comes in", "max_tokens": 4000}
 
-It streams the model's answer, one line of JSON for each piece, or answers 429.
+It streams the model's response as JSON lines, or returns 429.
 """
 
 import argparse
@@ -30,7 +30,7 @@ class Tidegate:
         self.nodes, self.token = nodes, token
 
     def call(self, path, body):
-        """Returns the answer of any node. The idempotency key makes it safe to try another one."""
+        """Calls any available node. The idempotency key makes failover safe."""
         headers = {"Authorization": f"Bearer {self.token}", "Idempotency-Key": str(uuid.uuid4())}
         for node in random.sample(self.nodes, len(self.nodes)):
             try:
@@ -44,7 +44,7 @@ class Tidegate:
                 return answer
             if response.status != 503:
                 raise (LookupError if response.status == 404 else ValueError)(answer["detail"])
-        raise ConnectionError("no Tidegate node answers")
+        raise ConnectionError("no Tidegate node is reachable")
 
     def admit(self, path, body):
         """Like `call`, and waits for units from other regions."""

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""A pretended language model. It streams answers of random length, mostly far shorter than `max_tokens`."""
+"""A mock language model. It streams responses of random length, mostly far shorter than `max_tokens`."""
 
 import json
 import random

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Customers spend their budgets in three regions, through a cut, a killed gateway and a restart of Redis.
+"""Customers spend their budgets in three regions, through a partition, a killed gateway and a restart of Redis.
 
 Exit code 0 means that no customer received more than docs/recipes/token-budget.md states, and that most of each budget was usable.
 """
@@ -91,7 +91,7 @@ class World:
                 assert admin.getresponse().status == 200
 
     def ask(self, region, customer):
-        """Streams one answer. Returns whether the request was admitted."""
+        """Streams one response. Returns whether the request was admitted."""
         try:
             with closing(HTTPConnection(self.gateways[region][1], timeout=30)) as gateway:
                 request = {"customer": customer, "prompt": "the tide comes in", "max_tokens": MAX_TOKENS}
@@ -106,7 +106,7 @@ class World:
             return False
 
     def is_quiet(self):
-        """Whether all requests were refused for longer than a reservation lasts."""
+        """Whether all requests were denied for longer than a reservation lasts."""
         return time.monotonic() - self.last_piece > TTL_MS / 1000 + 2
 
     def spend(self, region, turns):

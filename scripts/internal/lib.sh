@@ -89,7 +89,7 @@ count_passed_tests() {
 }
 
 need_cargo() {
-    # A Rust that was just installed is not in the path of an older shell.
+    # A fresh Rust installation may not be on this shell's PATH yet.
     if ! command -v cargo >/dev/null && [[ -f "$HOME/.cargo/env" ]]; then
         # shellcheck source=/dev/null
         source "$HOME/.cargo/env"

@@ -95,15 +95,15 @@ class Page:
         for name, value in ((one["name"], one["example"]) for one in parameters if "example" in one):
             query |= value if isinstance(value, dict) else {name: value}
         request = media(operation.get("requestBody", {})).get("example")
-        answer = media(operation["responses"]["200"]).get("example")
-        if not request and not answer:
+        response = media(operation["responses"]["200"]).get("example")
+        if not request and not response:
             return None
         url = url.removeprefix("http://")
         command = ["$ curl", f"'{url}?{urlencode(query)}'" if query else url]
         command += [f"-X {method.upper()}"] if method in ("put", "delete") else []
         command += ['-H "Authorization: Bearer $TOKEN"'] if self.access(operation) else []
         command += [f"-d '{compact(request)}'"] if request else []
-        return "\n".join(["```console", " ".join(command), *([compact(answer)] if answer else []), "```"])
+        return "\n".join(["```console", " ".join(command), *([compact(response)] if response else []), "```"])
 
     def parameters(self, operation):
         parameters = [self.follow(one) for one in operation.get("parameters", [])]
@@ -115,10 +115,10 @@ class Page:
         ]
 
     def responses(self, operation):
-        """The statuses with a meaning of their own, and then the fields of the answer."""
+        """The statuses with a meaning of their own, and then the fields of the response."""
         own = {status: one for status, one in operation["responses"].items() if "description" in one}
         statuses = " ".join(f"**{status}** {one['description']}" for status, one in own.items())
-        return [f"Answer: {statuses}", "\n".join(self.body(own["200"], is_request=False))]
+        return [f"Response: {statuses}", "\n".join(self.body(own["200"], is_request=False))]
 
     def body(self, message, is_request):
         schema = self.follow(media(message).get("schema", {}))

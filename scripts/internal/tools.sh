@@ -18,7 +18,7 @@ have() {
         { mkdir -p "$tools/bin" && echo "$tools" >"$tools/home"; } 2>/dev/null || die "cannot write to $tools"
     fi
     for tool in "$@"; do
-        # What `provide` writes to descriptor 3 is for the user.
+        # `provide` writes user-facing messages to descriptor 3.
         provide "$tool" 3>&2 >>"$tools/log" 2>&1 || return 1
     done
 }
@@ -78,7 +78,7 @@ provide() {
         ;;
     actionlint) found actionlint || { from_conda actionlint actionlint=1.7.12 && ln -sf ../actionlint/bin/actionlint "$tools/bin"; } ;;
     mdbook)
-        # The theme depends on the version, so a program of the system does not count.
+        # The theme depends on the version, so ignore any system installation.
         missing="install micromamba, which fetches mdBook"
         from_conda mdbook mdbook=0.5.2 && ln -sf ../mdbook/bin/mdbook "$tools/bin"
         ;;
@@ -176,7 +176,7 @@ from_debian() {
         [[ ! -d "$path" ]] || libraries+="$path:"
     done
     for program in "$@"; do
-        # The programs in usr/lib come first: their starters in usr/bin have absolute paths.
+        # Prefer usr/lib, because the launchers in usr/bin use absolute paths.
         for path in "$folder"/{usr/lib/chromium,usr/lib/postgresql/*/bin,usr/bin,usr/sbin,bin}/"$program"; do
             [[ -x "$path" ]] && break
         done

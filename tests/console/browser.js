@@ -1,4 +1,4 @@
-// Starts the browser of the tests.
+// Launches the browser for the tests.
 
 import { execSync } from "node:child_process";
 import { chromium } from "playwright-core";

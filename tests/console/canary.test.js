@@ -1,4 +1,4 @@
-// A canary in the console, in a real browser.
+// Browser test for the console's view of a canary rollout.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
@@ -17,18 +17,18 @@ test("the console shows old and new policies side by side, and why they were rol
   const [browser, cluster] = await Promise.all([launchBrowser(), startCluster(["eu", "us"], policies(100), source)]);
   t.after(() => Promise.all([browser.close(), cluster.stop()]));
   const page = await browser.newPage();
-  const mistakes = [];
-  page.on("pageerror", (error) => mistakes.push(error.message));
+  const errors = [];
+  page.on("pageerror", (error) => errors.push(error.message));
   await page.goto(cluster.eu.admin);
   const shows = (text) => page.locator("#release").getByText(text).waitFor();
-  await shows("In force: 1 policy");
+  await shows("Active: 1 policy");
   await page.getByText("Add labels to a policy").waitFor();
 
   cluster.write("policies.toml", policies(10));
-  await shows("New policies hold for 100 % of callers");
+  await shows("New policies apply to 100 % of callers");
   for (let sent = 0; sent < 20; sent++) await (await fetch(`${cluster.eu.http}/check?api_key=k`)).text();
   await page.getByRole("heading", { name: "New policies were rolled back", level: 1 }).waitFor();
   await shows("Of the same 20 requests");
   assert.match(await page.locator(".comparison").innerText(), /would have denied\s0\s%[^]*denied\s50\s%/);
-  assert.deepEqual(mistakes, []);
+  assert.deepEqual(errors, []);
 });

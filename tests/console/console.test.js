@@ -57,14 +57,14 @@ async function inConsole(view, steps) {
   const origin = cluster.eu.admin.replace("127.0.0.1", "console.test");
   const page = await context.newPage();
   page.setDefaultTimeout(15_000);
-  const mistakes = [];
-  page.on("pageerror", (error) => mistakes.push(error.message));
+  const errors = [];
+  page.on("pageerror", (error) => errors.push(error.message));
   page.on("request", (request) => {
     const url = new URL(request.url());
     const hasOtherQuery = url.search && !/^\?policy=\w+&limit=\w+&by=\w+&count=\d+$/.test(url.search);
-    if (url.origin !== origin || hasOtherQuery) mistakes.push(`request to ${url}`);
+    if (url.origin !== origin || hasOtherQuery) errors.push(`request to ${url}`);
   });
-  await page.exposeFunction("violated", (directive) => mistakes.push(`violation of ${directive}`));
+  await page.exposeFunction("violated", (directive) => errors.push(`violation of ${directive}`));
   await page.addInitScript(() =>
     addEventListener("securitypolicyviolation", (event) => violated(event.violatedDirective)),
   );
@@ -73,7 +73,7 @@ async function inConsole(view, steps) {
     await steps(page, (name) => page.getByRole("heading", { name, exact: true }).first().waitFor());
   } finally {
     await page.close();
-    assert.deepEqual(mistakes, []);
+    assert.deepEqual(errors, []);
   }
 }
 
@@ -97,16 +97,16 @@ async function setPartition(node, to, partition) {
   assert.equal((await fetch(`${node.admin}/v1/faults`, request)).status, 200);
 }
 
-test("a caller is looked up, freed after a confirmation, and admitted again", () =>
+test("a caller is looked up, reset after a confirmation, and admitted again", () =>
   inConsole("caller", async (page, heading) => {
-    // The name must stay text.
+    // The name must be escaped.
     const name = "<img src=x onerror=alert(1)>";
     const caller = { api_key: name, route: "/api/orders", tier: "premium" };
     for (const node of [cluster.eu, cluster.eu, cluster.us]) assert.equal(await check(node, caller), true);
 
     await lookUp(page, caller);
     await enterToken(page, "a-wrong-token-of-a-stranger");
-    await page.getByText("The node has rejected this token.").waitFor();
+    await page.getByText("The node rejected this token.").waitFor();
     await enterToken(page, TOKEN);
     await heading(`${name} is denied`);
     assert.match(
@@ -114,44 +114,44 @@ test("a caller is looked up, freed after a confirmation, and admitted again", ()
       /3 of 3, used up.*ap 0.*eu 2.*us 1.*tier premium, instead of 2/s,
     );
     assert.equal(await check(cluster.eu, caller), false);
-    await page.getByText("quota of api had no room").waitFor();
+    await page.getByText("quota of api was exceeded").waitFor();
 
     const resets = [];
     const isReset = (request) => request.url().endsWith("/v1/reset") && !request.postDataJSON().dry_run;
     page.on("request", (request) => isReset(request) && resets.push(request));
-    await page.getByRole("button", { name: "Free this caller" }).click();
+    await page.getByRole("button", { name: "Reset this caller" }).click();
     const box = page.getByRole("checkbox", { name: /quota of api 3 of 3, used up/ });
     await box.uncheck();
-    assert.equal(await page.getByRole("button", { name: "Free", exact: true }).isDisabled(), true);
+    assert.equal(await page.getByRole("button", { name: "Reset", exact: true }).isDisabled(), true);
     await page.getByRole("button", { name: "Cancel" }).click();
-    await page.getByRole("button", { name: "Free this caller" }).click();
+    await page.getByRole("button", { name: "Reset this caller" }).click();
     assert.equal(resets.length, 0);
     assert.equal(await box.isChecked(), true);
-    await page.getByRole("button", { name: "Free", exact: true }).click();
-    await heading(`${name} passes`);
+    await page.getByRole("button", { name: "Reset", exact: true }).click();
+    await heading(`${name} is allowed`);
     await page.locator(".limit").getByText("0 of 3").waitFor();
 
-    // A try charges nothing: the whole quota is left after it.
+    // A dry run charges nothing, so the full quota remains afterwards.
     await page.getByLabel("Cost").fill("4");
     await page.getByText("Would be denied. Waiting does not help.").waitFor();
     await page.getByLabel("Cost").fill("3");
-    await page.getByText("Would pass.").waitFor();
+    await page.getByText("Would be allowed.").waitFor();
     for (const allowed of [true, true, true, false]) assert.equal(await check(cluster.eu, caller), allowed);
   }));
 
-test("the first page lists the callers of all regions, and a click or a name opens one", () =>
+test("the overview lists the callers of all regions, and a click or a name opens one", () =>
   inConsole("overview", async (page, heading) => {
     const of = (customer, tier) => ({ api_key: `key of ${customer}`, route: "/plan", customer, tier });
-    // The name must stay text, and must not widen the page.
+    // The name must be escaped, and must not widen the page.
     const near = `<img src=x onerror=alert(1)>${"w".repeat(220)}`;
     assert.equal(await check(cluster.us, of(near, "free"), 9), true);
-    // Only the bucket refuses, which is not the chosen limit.
+    // The denial comes from the token bucket, which is not the selected limit.
     for (const allowed of [true, false]) assert.equal(await check(cluster.ap, of("acme", "premium"), 40), allowed);
 
     await page.setViewportSize({ width: 390, height: 800 });
     await page.locator("#region-traffic").getByText("ap", { exact: true }).waitFor();
     await enterToken(page, "a-wrong-token-of-a-stranger");
-    await page.locator("#top-notice").getByText("The node has rejected this token.").waitFor();
+    await page.locator("#top-notice").getByText("The node rejected this token.").waitFor();
     await enterToken(page, TOKEN);
     const first = (list, name) => page.locator(`#top-${list} li:first-child`).getByRole("link", { name });
     await first("share", /^<img .* 90\s% 9 of 10$/).waitFor();
@@ -192,7 +192,7 @@ test("a caller's page shows all its policies and grants a credit", () =>
     assert.equal(await check(cluster.us, { ...globex, route: "/reports" }), true);
   }));
 
-test("the first page lists a caller that another region has banned", () =>
+test("the overview lists a caller that another region has banned", () =>
   inConsole("overview", async (page) => {
     const guesser = { api_key: "guesser", route: "/login", ip: "203.0.113.9" };
     for (const allowed of [true, false]) assert.equal(await check(cluster.us, guesser), allowed);
@@ -200,21 +200,21 @@ test("the first page lists a caller that another region has banned", () =>
     await page.locator("#top-banned").getByRole("link", { name: /^203\.0\.113\.9 (59|1).* failures of login$/ }).waitFor();
   }));
 
-test("the first page shows a region that refuses more than the others", () =>
+test("the overview shows a region that denies more than the others", () =>
   inConsole("overview", async (page) => {
     const blocked = { api_key: "banned", route: "/api/orders" };
     const load = setInterval(() => check(cluster.ap, blocked).catch(() => {}), 100);
-    await page.locator("#facts").getByText(/^ap refuses 100\s%$/).waitFor().finally(() => clearInterval(load));
+    await page.locator("#facts").getByText(/^ap denies 100\s%$/).waitFor().finally(() => clearInterval(load));
   }));
 
-test("a look-up without a tier gets no green tick", () =>
+test("a lookup without a tier gets no green tick", () =>
   inConsole("caller", async (page, heading) => {
     await lookUp(page, { api_key: "paying", route: "/plan" });
     await enterToken(page, TOKEN);
-    await heading("paying may pass: attributes are missing");
+    await heading("paying may be allowed: attributes are missing");
     await page.getByText("This assumes requests without tier.").waitFor();
     await lookUp(page, { tier: "premium" });
-    await heading("paying passes");
+    await heading("paying is allowed");
   }));
 
 test("a blocked caller and a request without a policy are explained", () =>
@@ -247,7 +247,7 @@ test("Swagger UI lists every endpoint, and loads nothing from another host", () 
     assert.match(await endpoint.innerText(), /Request body.*"attributes".*Responses.*"allowed"/s);
   }));
 
-test("a region that is cut off is shown within 5 s, and so is its return", (t) =>
+test("shows a partition within 5 s, and its recovery", (t) =>
   inConsole("overview", async (page, heading) => {
     await heading("All is well");
     await enterToken(page, TOKEN);
@@ -257,9 +257,9 @@ test("a region that is cut off is shown within 5 s, and so is its return", (t) =
     const took = Math.round(performance.now() - start);
     t.diagnostic(`shown after ${took} ms`);
     assert.ok(took <= 5_000, `${took} ms`);
-    await page.locator("#map").getByLabel(/ap: cut off, for .* us: .* ms/).waitFor();
-    await page.locator("#region-traffic").getByText("does not answer").waitFor();
-    await page.locator("#top-used").getByText("No answer from ap.").waitFor();
+    await page.locator("#map").getByLabel(/ap: no link, for .* us: .* ms/).waitFor();
+    await page.locator("#region-traffic").getByText("unreachable").waitFor();
+    await page.locator("#top-used").getByText("No response from ap.").waitFor();
 
     await Promise.all([
       setPartition(cluster.ap, "*", false),
@@ -277,5 +277,5 @@ test("a rejected file and a lost node are shown", () =>
       .getByText(/Correct the file.*field "window".*Affects ap-0/)
       .waitFor();
     cluster.eu.child.kill("SIGKILL");
-    await heading("The console has lost its node");
+    await heading("Lost connection to the node");
   }));

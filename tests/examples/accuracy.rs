@@ -1,5 +1,5 @@
-//! Measures how far global limits are from one central limiter, on real clusters and in the simulator.
-//! Both have the same delays between regions. `scripts/bench accuracy` runs this program.
+//! Measures the accuracy of global limits against a central limiter, on real clusters and in the simulator, with the
+//! same inter-region latency. Run by `scripts/bench accuracy`.
 
 use std::{
     env,
@@ -34,7 +34,7 @@ const MODES: [(&str, &str); 2] =
 const MULTIPLES: [f64; 2] = [1.0, 3.0];
 /// The distribution of requests over the regions, by the simulator's names.
 const SPREADS: [&str; 2] = ["uniform", "80/20"];
-/// Windows at the start that are not measured, as in the simulator.
+/// Initial windows excluded from the measurement, as in the simulator.
 const WARM_UP: usize = 2;
 /// Windows that are simulated.
 const SIMULATED: usize = 100;
@@ -49,16 +49,16 @@ struct Arguments {
     /// How many windows are measured for each mode and load.
     #[arg(long, default_value_t = 20)]
     windows: u64,
-    /// Instead, measures every algorithm in every consistency, on both stores, and simulates the same requests.
+    /// Compare real and simulated results for every algorithm, consistency mode and store.
     #[arg(long)]
     algorithms: bool,
-    /// Instead, plays the simulator's customers on Redis with default settings, and simulates them too.
+    /// Compare real and simulated results for the customer profiles, on Redis with default settings.
     #[arg(long)]
     customers: bool,
-    /// The window of the customers who burst and spray. The run takes ten of these, and three minutes.
+    /// The window for the burst and spray profiles. The run takes ten windows plus three minutes.
     #[arg(long, default_value = "1m")]
     window: String,
-    /// The path of `tidegate-sim`. By default, the one of the same build.
+    /// Path to `tidegate-sim`. Defaults to the binary from the same build.
     #[arg(long, value_name = "PATH")]
     sim: Option<PathBuf>,
 }
@@ -121,7 +121,7 @@ async fn main() -> Result<ExitCode, Failed> {
     Ok(if over == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Prints what real and simulated regions admit, in percent of what one central limiter admits of the same requests.
+/// Prints real and simulated admissions as a percentage of a central limiter's.
 async fn all_algorithms(arguments: &Arguments) -> Result<ExitCode, Failed> {
     let algorithms = ["fixed-window", "sliding-window", "token-bucket", "leaky-bucket"];
     let all = GlobalPolicy::all(arguments.quota, 1);
@@ -171,7 +171,7 @@ async fn all_algorithms(arguments: &Arguments) -> Result<ExitCode, Failed> {
     Ok(if widest <= 1.0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Prints what each customer gets of each algorithm and consistency, on real nodes and in the simulator.
+/// Prints each customer profile's real and simulated results for each algorithm and consistency mode.
 async fn all_customers(window: &str) -> Result<ExitCode, Failed> {
     let variants = [
         "algorithm = 'fixed-window'",
@@ -180,7 +180,7 @@ async fn all_customers(window: &str) -> Result<ExitCode, Failed> {
         "algorithm = 'sliding-window'",
         "algorithm = 'token-bucket'",
     ];
-    // Each with its own region, its limit, and its delay in 25ths of the window.
+    // Profile, home region, quota, window, and start delay in 25ths of the window.
     let customers = [
         (Customer::Sprays, 0, 60, window, 0),
         (Customer::Bursts, 2, 60, window, 9),
@@ -204,7 +204,7 @@ async fn all_customers(window: &str) -> Result<ExitCode, Failed> {
     for node in cluster.nodes() {
         node.admits(&[("route", "/1"), ("api_key", &node.name)], SOON).await;
     }
-    // Those without a fault play together, and then those of each fault.
+    // Run the fault-free trials together, then one batch per fault.
     let each = variants.len();
     let mut outcomes = Vec::new();
     let (calm, faulty) = trials.split_at(3 * each);

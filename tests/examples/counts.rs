@@ -1,5 +1,5 @@
-//! Measures three regions with two nodes and a Redis each, and very many callers: memory, the time to start, rolling
-//! restarts, and the time to heal after a wiped Redis and after a cut. `scripts/bench scale counts` runs it.
+//! Scale benchmark for three regions, each with two nodes and a Redis. Measures memory, startup time, rolling restarts,
+//! and recovery from a Redis wipe or a partition. Run by `scripts/bench scale counts`.
 
 use std::{
     collections::BTreeMap, error::Error, fs, io::Write as _, ops::Range, path::PathBuf,
@@ -24,7 +24,7 @@ type Failed = Box<dyn Error>;
 const REGIONS: [&str; 3] = ["eu", "us", "ap"];
 const ROUTE: &str = "/api";
 const TIMEOUT: Duration = Duration::from_secs(900);
-/// The callers that are read again and again while a store is healed. All are read once afterwards.
+/// The number of callers polled during recovery. All callers are verified afterwards.
 const SAMPLED: usize = 1_000;
 /// The most callers that send a request after each restart.
 const MAX_RESTART_CALLERS: usize = 10_000;
@@ -37,9 +37,9 @@ enum Row {
     Strict,
     /// Memory after the first and the last of the rolling restarts.
     Restarts,
-    /// The time until a wiped Redis has all quiet callers again.
+    /// Time to restore all idle callers to a wiped Redis.
     Wipe,
-    /// The time until the callers of a cut are counted on its other side.
+    /// Time to converge after a partition heals.
     Partition,
 }
 
@@ -49,13 +49,13 @@ struct Arguments {
     /// What to measure, each with a new cluster.
     #[arg(default_values = ["eventual", "strict", "restarts", "wipe", "partition"])]
     rows: Vec<Row>,
-    /// The program `tidegate` to measure.
+    /// Path to the `tidegate` binary.
     #[arg(long)]
     tidegate: PathBuf,
     /// The number of callers.
     #[arg(long, default_value_t = 1_000_000)]
     callers: usize,
-    /// How often all nodes are restarted, one after the other.
+    /// The number of rolling restarts.
     #[arg(long, default_value_t = 30)]
     restarts: u64,
 }
@@ -148,7 +148,7 @@ async fn rolling_restarts(
 
 async fn wiped_redis(cluster: &mut Cluster, callers: usize) -> Result<Value, Failed> {
     charge(cluster.nodes(), 0..callers).await;
-    // New nodes have no quiet caller in their caches.
+    // Restart the nodes to clear idle callers from their caches.
     for name in ["eu-0", "eu-1"] {
         cluster.restart(name).await;
     }
@@ -159,7 +159,7 @@ async fn wiped_redis(cluster: &mut Cluster, callers: usize) -> Result<Value, Fai
     let active = Callers::new(ROUTE, callers..callers + SAMPLED);
     active.charge(eu, 1).await;
 
-    // It returns at once, so the time to free the memory is not counted.
+    // ASYNC excludes the time spent freeing memory.
     cluster.redis("eu").command::<()>(&["FLUSHALL", "ASYNC"]).await?;
     let wiped = Instant::now();
     active.wait_for_usage(eu, 1, TIMEOUT).await;
@@ -176,7 +176,7 @@ async fn long_partition(cluster: &Cluster, callers: usize) -> Result<Value, Fail
     healing(cluster, cluster.node("eu-0"), callers, Instant::now()).await
 }
 
-/// Waits until a node's store has a unit of every caller. Another caller's checks are timed meanwhile.
+/// Waits until the node's store has every caller's usage, while measuring check latency for another caller.
 async fn healing(
     cluster: &Cluster,
     node: &NodeClient,
@@ -215,7 +215,7 @@ async fn healing(
     }))
 }
 
-/// Sends one check of each caller. The nodes share them. Returns how many were admitted.
+/// Sends one check per caller, spread across the nodes, and returns how many were allowed.
 async fn charge(nodes: impl Iterator<Item = &NodeClient>, numbers: Range<usize>) -> usize {
     let nodes: Vec<_> = nodes.cloned().collect();
     let part = numbers.len().div_ceil(nodes.len());

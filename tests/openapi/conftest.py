@@ -1,4 +1,4 @@
-"""The OpenAPI document, and real nodes to hold it to."""
+"""Fixtures for validating real nodes against the OpenAPI document."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""Sends requests that schemathesis makes from /openapi.json to a node, and compares the answers with the document."""
+"""Generates requests with schemathesis, and validates the responses against /openapi.json."""
 
 import pytest
 from conftest import CHECKS, TOKEN
@@ -35,7 +35,7 @@ def url(tmp_path_factory, start_node):
     return start_node("serve", "--config", home / "node.toml")["http"]
 
 
-def test_generated_requests_get_documented_answers(api, url):
+def test_generated_requests_get_documented_responses(api, url):
     operations = [result.ok() for result in api.get_all_operations()]
     operations = [operation for operation in operations if "operators" not in operation.tags]
     assert len(operations) == 12
@@ -49,7 +49,7 @@ def test_generated_requests_get_documented_answers(api, url):
         check()
 
 
-def test_answers_that_need_a_history_are_documented(api, url):
+def test_stateful_responses_are_documented(api, url):
     def send(path, status=200, **parts):
         case = api[path]["POST" if "body" in parts else "GET"].Case(**parts)
         response = case.call_and_validate(base_url=url, headers=GATEWAY, checks=CHECKS)

@@ -1,4 +1,4 @@
-"""Calls each endpoint for operators on real nodes, and compares the answers with the document."""
+"""Calls each admin endpoint on real nodes, and validates the responses against /openapi.json."""
 
 import hmac
 import json
@@ -54,7 +54,7 @@ def free_port(kind):
 
 
 def eventually(read):
-    """The first result that is true."""
+    """Polls `read` until it returns a truthy value."""
     deadline = time.monotonic() + 30
     while not (result := read()):
         assert time.monotonic() < deadline, "it did not happen within 30 s"
@@ -101,7 +101,7 @@ def hooks(home, eu, spawn, start_node):
     return start_node("webhook", "--config", home / "hooks.toml") | {"webhook": f"http://127.0.0.1:{port}"}
 
 
-def test_answers_to_operators_are_documented(api, document, home, eu, hooks):
+def test_admin_responses_are_documented(api, document, home, eu, hooks):
     operations = {result.ok().label: result.ok() for result in api.get_all_operations()}
     called = set()
 
@@ -125,7 +125,7 @@ def test_answers_to_operators_are_documented(api, document, home, eu, hooks):
     assert send("GET /v1/cluster/regions").json()["regions"]
     send("POST /v1/cluster/regions", body={"add": [], "weights": {"eu": 1}, "remove": [], "force_remove": []})
 
-    # A refusal is always among the recent checks, which a plan reads.
+    # Denials are always kept among the recent checks that the plan endpoint reads.
     assert requests.post(f"{eu['http']}/v1/check", json=CALLER | {"cost": 9}).status_code == 429
     query = {"policy": "plan", "limit": "monthly"}
     (top,) = eventually(lambda: send("GET /v1/top", query=query | {"by": "share", "count": 5}).json()["callers"])

@@ -1,4 +1,4 @@
-"""Holds the schemas of `tidegate schema` to the files of this repository, and to typical mistakes."""
+"""Tests `tidegate schema` against this repository's files and common configuration errors."""
 
 import json
 import os
@@ -45,7 +45,7 @@ def validator(kind):
     return jsonschema_rs.Draft7Validator(schema)
 
 
-def mistakes(kind, text):
+def errors(kind, text):
     return [error.message for error in validator(kind).iter_errors(tomllib.loads(text))]
 
 
@@ -55,7 +55,7 @@ def test_the_files_of_the_repository_are_valid(folder):
     assert files
     for file in files:
         text = file.read_text(encoding="utf-8")
-        assert mistakes("policies" if "policy" in tomllib.loads(text) else "node", text) == [], file
+        assert errors("policies" if "policy" in tomllib.loads(text) else "node", text) == [], file
 
 
 @pytest.mark.parametrize(
@@ -94,7 +94,7 @@ def test_the_files_of_the_repository_are_valid(folder):
         ("node", "secret_file =", "# secret_file ="),
     ],
 )
-def test_typical_mistakes_are_found(kind, right, wrong):
+def test_typical_errors_are_found(kind, right, wrong):
     text = {"policies": POLICIES, "node": NODE}[kind]
-    assert mistakes(kind, text) == []
-    assert mistakes(kind, text.replace(right, wrong))
+    assert errors(kind, text) == []
+    assert errors(kind, text.replace(right, wrong))

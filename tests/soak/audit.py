@@ -1,4 +1,4 @@
-"""What an operator does after the faults: wait for the cluster, and read each account's use."""
+"""Post-fault audit: waits for the cluster to recover, then reads each account's usage."""
 
 import itertools
 import json
@@ -23,7 +23,7 @@ def serves_strict(node):
 
 
 def troubles(cluster):
-    """Why nodes are not at ease."""
+    """Returns the status of each unhealthy node."""
     found = {}
     for node in cluster.nodes:
         try:
@@ -37,7 +37,7 @@ def troubles(cluster):
 
 def recover(cluster, history, round):
     """Waits until all nodes are ready and connected, and `strict` serves again without any help."""
-    require("the stores are whole", lambda: all(store.is_whole() for store in cluster.stores.values()))
+    require("the stores are healthy", lambda: all(store.is_whole() for store in cluster.stores.values()))
     if not wait_until(lambda: all(map(serves_strict, cluster.nodes)), MAX_STRICT_DOWNTIME):
         reasons = {node.name: node.readiness()["reasons"] for node in cluster.nodes}
         history.add(Incident(round, f"strict still denies after {MAX_STRICT_DOWNTIME} s: {reasons}"))
@@ -47,7 +47,7 @@ def recover(cluster, history, round):
 
 class Auditor:
     def __init__(self, cluster, history, random, convergence):
-        """`convergence` is how long the right sums and the events may take, in seconds."""
+        """`convergence` is the time allowed for totals to converge and events to arrive, in seconds."""
         self.cluster, self.history, self.random, self.convergence = cluster, history, random, convergence
 
     def audit(self, accounts):
@@ -61,7 +61,8 @@ class Auditor:
         """`read` returns the accounts that it could not read."""
         deadline, unread, is_last = time.monotonic() + self.convergence, set(), False
         while accounts and not is_last:
-            # The last reading begins after the deadline. A slow one that began earlier may show open reservations.
+            # Always read once more after the deadline, since an earlier read may still show open
+            # reservations.
             is_last = time.monotonic() >= deadline
             unread = read(accounts)
             accounts = [name for name in accounts if name in unread or findings_of(Account(self.history, name))]
@@ -83,7 +84,8 @@ class Auditor:
         return {name for name in accounts if not self.read_usage(name)}
 
     def read_usage(self, account):
-        # A threshold that only the sum of regions reaches is sent at the caller's next check.
+        # If only the global total crosses a threshold, the event is sent on the caller's next
+        # check.
         if any(limit.notify for limit in self.history.limits[kind_of(account)]):
             self.check_for_free(account, self.cluster.nodes)
         for region in REGIONS:
@@ -126,9 +128,9 @@ class Auditor:
         return True
 
     def restore_name(self, name, rows):
-        """A name is written just after its first check, so a node that ends may take it along. A free check brings it.
+        """Restores labels with a zero-cost check. They can be lost if a node dies just after the first check.
 
-        That check may also repair counts. So it is sent only if one of the rows without a name has the account's use.
+        That check may also repair counts, so it is only sent if an unlabeled row matches the account's usage.
         """
         account = Account(self.history, name)
         for used in rows:

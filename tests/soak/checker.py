@@ -1,6 +1,6 @@
-"""Proves Tidegate's promises from a history alone. It shares no code with Tidegate.
+"""Verifies Tidegate's guarantees against a recorded history. Shares no code with Tidegate.
 
-A history has one JSON object a line, and history.py has their fields. A wrong sum is named by its likeliest cause.
+The history is in JSON Lines (see history.py). Incorrect totals are reported under their most likely cause.
 The exit code is 0 without findings, 1 with some, and 2 for wrong input.
 """
 
@@ -16,7 +16,7 @@ from ledger import Risks, by_request
 
 # The region whose store has several servers.
 REDIS_CLUSTER = "ap"
-# The kinds of accounts whose use is read back. Their windows outlast the soak.
+# The account kinds whose usage is audited. Their windows outlast the soak test.
 BOOKED = ("plan", "money", "local", "strict")
 
 CHARGED_ONCE = "charged once"
@@ -31,7 +31,7 @@ NO_INCIDENT = "nothing breaks"
 
 
 class Finding(NamedTuple):
-    """A promise that the history contradicts."""
+    """A violated guarantee."""
 
     promise: str
     account: str
@@ -63,7 +63,7 @@ def is_denied_without_store(call):
 
 
 class Account:
-    """All that a history has of one customer."""
+    """One customer's history."""
 
     def __init__(self, history, name):
         self.name = name
@@ -74,7 +74,7 @@ class Account:
         self.risks = {region: Risks(self.faults, region, history.uncertainties[region]) for region in REGIONS}
         self.operations = [self.reconcile(call) for call in history.operations[name]]
         self.is_booked = kind_of(name) in BOOKED
-        # By region: all that the account may have used.
+        # The account's possible usage totals, by region.
         self.possible = {
             region: ledger.possible_use(self.operations_in(region), self.risks[region])
             for region in REGIONS
@@ -105,7 +105,7 @@ class Account:
         return [Finding(promise, self.name, text) for each in checks for promise, text in each()]
 
     def check_repeats(self):
-        """A repeat of a request that the store or the same node has admitted gets the first answer."""
+        """Retrying a request admitted by the store or the same node must return the original decision."""
         for calls in by_request(self.operations):
             repeats = [call for call in calls if call.keyed and call.call in ("check", "reserve")]
             for call in repeats:
@@ -118,7 +118,7 @@ class Account:
                     yield CHARGED_ONCE, f"{call.client} refused a repeat of the admitted request {call.request}"
 
     def check_readings(self, sources=(*REGIONS, "export")):
-        """Each region and the export show a use that the operations explain."""
+        """The usage in each region and in the export must be consistent with the operations."""
         for source in sources:
             for limit in self.limits.values():
                 if reading := self.readings.get((source, limit.name)):
@@ -149,12 +149,13 @@ class Account:
             )
 
     def check_all_or_none(self):
-        """All limits have the same use. That holds also for requests whose result is unknown."""
+        """All limits must have the same usage, even after requests with unknown outcomes."""
         for region in (region for region in REGIONS if not self.risks[region].loses_counts):
             groups = defaultdict(dict)
             for (source, name), reading in self.readings.items():
                 if source == region:
-                    # A two-phase commit may break off between two servers. One policy's limits are on one server.
+                    # A two-phase commit may be interrupted between servers, but a policy's limits
+                    # share one server.
                     group = self.limits[name].policy if region == REDIS_CLUSTER else None
                     groups[group][name] = reading.used.get(region, 0)
             differences = ledger.possible_differences(self.operations_in(region), self.risks[region])
@@ -177,7 +178,7 @@ class Account:
                     yield EVENTS, f"an event for {threshold}, although at most {most} of {limit.quota} are used"
 
     def totals_shown(self, limit):
-        """The use in all regions, as each region shows it."""
+        """Returns the global usage as seen by each region."""
         readings = (self.readings.get((region, limit.name)) for region in REGIONS)
         return [sum(reading.used.values()) for reading in readings if reading]
 
@@ -206,7 +207,7 @@ class Account:
         for calls in by_request(self.operations):
             first = calls[0]
             if first.call != "credit" and any(call.result == DONE for call in calls):
-                # Use beyond a reservation needs no room.
+                # Usage beyond the reservation is charged regardless of the quota.
                 units = min(first.amount, *ledger.left_by_request(calls, self.risks[first.region]))
                 if first.call == "reserve" and not ledger.is_settled(calls):
                     # Its expiry may have freed units for others, before a late settlement charged them.
@@ -216,7 +217,7 @@ class Account:
 
 
 def show(history, name):
-    """Prints all that the history has of an account."""
+    """Prints an account's history."""
     entries = sorted(history.operations[name] + history.faults[round_of(name)], key=lambda each: each.begin)
     for each in entries:
         if isinstance(each, Fault):

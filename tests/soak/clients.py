@@ -1,4 +1,4 @@
-"""The clients of a soak. They write each call into the history, and keep no sums."""
+"""Soak test clients. They record every call in the history and leave totals to the checker."""
 
 import base64
 import hmac
@@ -16,7 +16,7 @@ from cluster import ADMIN, GRPC, HTTP, RECEIVER, NotSent
 from history import DONE, FAILED, RESERVATION_MS, STORE_REASONS, UNKNOWN, Event, Incident, Operation, kind_of, round_of
 
 DRIVERS = Path(__file__).parent / "drivers"
-# How long a driver may take for a request, in seconds. A run of checks with leases may meet a paused node many times.
+# Driver call timeout, in seconds. A series of leased checks may hit a paused node many times.
 MAX_CALL = 180
 PATHS = {"check": "/v1/check", "report": "/v1/report", "reserve": "/v1/reserve", "credit": "/v1/credit"}
 REQUEST_NUMBERS = itertools.count()
@@ -38,7 +38,7 @@ class Client:
         self.begun = time.monotonic()
 
     def account(self, kind):
-        """An account lives for ten seconds. So it meets a few faults, and its use is still known exactly."""
+        """Accounts are active for ten seconds: long enough to see faults, short enough to audit exactly."""
         return f"{kind}-{self.round}-{int(time.monotonic() - self.begun) + self.random.randrange(10)}"
 
     def operation(self, account, call, amount, request=None, client="", **more):
@@ -57,7 +57,7 @@ class Client:
 
 class HttpClient(Client):
     def send(self, operation, path, body):
-        """Sends an operation to any node of its region, and records it. Returns the answer if it is done."""
+        """Sends an operation to any node of its region, and records it. Returns the response on success."""
         node = self.random.choice(self.cluster.nodes_in(operation.region))
         operation.client, answer = node.name, None
         key = f"{operation.call}-{operation.request}" if operation.keyed else None
@@ -81,7 +81,8 @@ class HttpClient(Client):
             elif status == 404 and operation.call == "settle":
                 operation.result, operation.reason = FAILED, "expired"
             elif status == 422 and operation.keyed and kind_of(operation.account) == "mixed":
-                # Changed policies add or remove a limit of these accounts, and a repeat is then refused.
+                # A policy change can add or remove a limit on these accounts, which causes a retry
+                # to be rejected.
                 operation.reason = "limits changed"
             elif status != 503:
                 self.history.add(Incident(self.round, f"{node.name} has answered {operation} with {status} {text}"))
@@ -89,7 +90,7 @@ class HttpClient(Client):
         return answer if operation.result == DONE else None
 
     def repeat(self, account, call, amount, path, body, request=None, **more):
-        """Sends a request again while its result is unknown, and at times although it is known."""
+        """Retries a request while its outcome is unknown, and sometimes even when it is known."""
         answer = None
         for _ in range(4):
             operation = self.operation(account, call, amount, request, **more)
@@ -102,7 +103,7 @@ class HttpClient(Client):
         return request, answer
 
     def use_a_plan(self):
-        """A check with the default of `on_store_failure`. Some have a key, and some use is reported afterwards."""
+        """Uses the default `on_store_failure`, mixing plain checks, idempotent checks and reports."""
         account, cost = self.account("plan"), self.random.randint(1, 20)
         body = {"attributes": attributes(account), "cost": cost}
         if self.chance(0.4):
@@ -162,7 +163,7 @@ class HttpClient(Client):
 
 
 class Driver:
-    """A process with one of the client libraries. It reads a request a line, and writes an answer a line."""
+    """A subprocess that wraps a client library and speaks JSON Lines over stdin and stdout."""
 
     def __init__(self, language, cluster, region, programs):
         commands = {
@@ -196,14 +197,14 @@ class LibraryClient(Client):
         results = {"admitted": DONE, "denied": result_of_denial(operation.reason)}
         operation.result = results.get(answer["outcome"], UNKNOWN)
         if answer["outcome"] == "invalid":
-            self.history.add(Incident(self.round, f"a client takes its request for invalid: {operation}"))
+            self.history.add(Incident(self.round, f"a client rejected its request as invalid: {operation}"))
         self.finish(operation)
         return answer
 
     def use_the_library(self):
         kind, cost = self.random.choice(["plan", "money", "strict"]), self.random.randint(1, 20)
         account = self.account(kind)
-        # An answer over gRPC does not show whether it is degraded, so its policy must fail closed.
+        # gRPC responses have no degraded flag, so only use a policy that fails closed.
         if kind == "money" and self.driver.language == "JavaScript":
             address = f"{self.random.choice(self.cluster.nodes_in(self.region)).address}:{GRPC}"
             self.send(self.operation(account, "check", cost), call="grpc", address=address)

@@ -1,4 +1,4 @@
-"""The processes of a soak: three regions of two nodes, each with another kind of Redis.
+"""The soak test cluster: three regions of two nodes, each with a different Redis topology.
 
 Nodes have the default settings, and `--enable-faults` is off.
 """
@@ -19,11 +19,12 @@ from network import ROUTER, run
 
 HTTP, GRPC, ADMIN, RECEIVER = 8080, 8081, 9090, 3000
 TOKEN = secrets.token_hex(16)
-# How long a client waits for an answer, in seconds.
+# Client request timeout, in seconds.
 TIMEOUT = 3
-# How long a node may take to stop, by its documents: `listen.drain` and 15 s.
+# The documented maximum shutdown time: `listen.drain` plus 15 s.
 MAX_STOP = 20
-# Redis writes before it replies, and the kernel keeps that over a kill. With `everysec`, it may postpone the write.
+# With `no`, Redis writes before replying, so the data survives a kill. With `everysec`, it may
+# defer the write.
 APPEND_ONLY = "appendonly yes\nappendfsync no"
 
 
@@ -47,7 +48,7 @@ def wait_until(condition, seconds):
 
 def require(what, condition, seconds=60):
     if not wait_until(condition, seconds):
-        raise TimeoutError(f"not within {seconds} s: {what}")
+        raise TimeoutError(f"timed out after {seconds} s waiting until {what}")
 
 
 class Process:
@@ -182,7 +183,7 @@ class Node(Process):
         replace(self.folder / "clock", f"{seconds:+d}\n")
 
     def call(self, method, path, body=None, key=None, port=HTTP, timeout=TIMEOUT):
-        """Returns the status and the body of the answer. Raises `NotSent`, or another `OSError` if none arrives."""
+        """Returns the response's status and body. Raises `NotSent` or another `OSError` if there is no response."""
         connections = vars(self._connections)
         connection = connections.pop(port, None)
         # An idle connection is readable only if the node has closed it.
@@ -213,7 +214,7 @@ class Node(Process):
 
 
 def replace(path, text):
-    """Replaces a file, so that no reader sees half of it."""
+    """Replaces a file atomically."""
     path.with_suffix(".new").write_text(text)
     path.with_suffix(".new").rename(path)
 
@@ -235,7 +236,7 @@ class Cluster:
         self.etcd.command = ["etcd", "--listen-client-urls", url, "--advertise-client-urls", url]
         self.etcd.start()
         require("etcd takes the policies", lambda: self.write_policies(policies) or True)
-        require("the stores are whole", lambda: all(store.is_whole() for store in self.stores.values()))
+        require("the stores are healthy", lambda: all(store.is_whole() for store in self.stores.values()))
         self.nodes = [Node(self, f"{region}-{number}", region) for region in REGIONS for number in range(2)]
         for node in self.nodes:
             node.start()

@@ -1,6 +1,6 @@
-"""The faults of a soak, all from outside the nodes. Each lasts some seconds, and undoes itself.
+"""Soak test faults. Each is injected from outside the nodes, and reverted after a few seconds.
 
-Those of the network, of nodes and of stores come from three decks, which are played at the same time.
+Network, node and store faults are drawn concurrently from three shuffled decks.
 """
 
 import signal
@@ -14,7 +14,7 @@ from watch import OVERFLOWS
 
 # How long a flood may take, in seconds.
 MAX_FLOOD = 300
-# By deck: the names of its faults.
+# Fault names, by deck.
 DECKS = {"network": [], "nodes": [], "stores": []}
 
 
@@ -34,7 +34,7 @@ class Injection:
     """One fault in one round. It strikes a random region, and a random node there."""
 
     def __init__(self, cluster, history, receiver, round, random, spared):
-        """`spared` is a node that must not end, since its memory is watched, or `None`."""
+        """`spared` is an optional node that must stay up because its memory is being monitored."""
         self.cluster, self.history, self.receiver, self.random, self.spared = cluster, history, receiver, random, spared
         self.round = round
         self.node = random.choice([node for node in cluster.nodes if node is not spared])
@@ -79,7 +79,8 @@ class Injection:
 
     def flood(self):
         """Sends new callers to an isolated node until its outbox overflows. Returns whether it has."""
-        # Another fault may end the node. It then has no outbox until it has met the other regions again.
+        # Another fault may restart the node, which then has no outbox until it reconnects to the
+        # other regions.
         child, before = self.node.child, self.node.metrics()[OVERFLOWS]
         if set(self.node.readiness()["peers"].values()) != {"connected"}:
             return False
@@ -96,7 +97,8 @@ class Injection:
     @fault("network")
     def node_cut_from_its_store(self):
         addresses = ", ".join(server.address for server in self.store.servers)
-        # The second loses only replies, so Redis carries out calls that the node takes for failed.
+        # The second rule drops only replies, so Redis executes calls that the node considers
+        # failed.
         self.drop(
             self.random.choice([f"iifname {self.node.name} ip daddr", f"oifname {self.node.name} ip saddr"])
             + f" {{ {addresses} }}"
@@ -112,7 +114,7 @@ class Injection:
 
     @fault("network")
     def small_mtu(self):
-        # No ICMP message says so, as in a tunnel behind a careless firewall.
+        # An MTU black hole: oversized packets are dropped without an ICMP error.
         self.drop("iifname wan ip length > 1280")
 
     @fault("network")
@@ -197,13 +199,13 @@ class Injection:
     def strike_primary(self, region):
         """Returns a primary of a region, once its store has recovered from the last fault."""
         self.record.regions, self.store = [region], self.cluster.stores[region]
-        require(f"the store of {region} is whole", self.store.is_whole)
+        require(f"the store in {region} is healthy", self.store.is_whole)
         server = self.random.choice(self.store.primaries())
         self.record.detail = server.name
         return server
 
     def may_lose(self, region, effect):
-        """Notes the effect. Counts are safe only while some region has them, so a round has one loss."""
+        """Records the effect. Allows one data loss per round, so that some region always has the counts."""
         if any(fault.effect in (LOSES_STORE, EVICTS) for fault in self.history.faults[self.round]):
             raise Postponed
         self.record.effect = effect
@@ -219,7 +221,7 @@ class Injection:
 
     @fault("stores")
     def redis_killed(self):
-        """It has its append-only file, and so loses nothing."""
+        """Loses no data, thanks to the append-only file."""
         server = self.strike_primary(self.random.choice(["us", "ap"]))
         self.record.effect = RESTARTS_STORE
         server.end()
@@ -253,7 +255,8 @@ class Injection:
         server.call("config", "set", "maxmemory-policy", "noeviction")
 
     def demote(self, old):
-        # Redis refuses this while it loads data, also if the sentinel was quicker.
+        # Retry, because Redis rejects this while loading data, including when Sentinel demoted it
+        # first.
         require(f"{old.name} is a replica", lambda: old.call("replicaof", self.store.primaries()[0].address, 6379))
 
     @fault("stores")
@@ -270,7 +273,7 @@ class Injection:
 
     @fault("stores")
     def failover_with_two_primaries(self):
-        """The old primary goes on, and nodes still reach it."""
+        """Split brain: the old primary stays up and reachable by the nodes."""
         self.record.two_primaries = True
         old = self.may_lose("eu", LOSES_STORE)
         rest = ", ".join(server.address for server in (*self.store.servers, self.store.sentinel))
@@ -281,4 +284,4 @@ class Injection:
 
 
 class Postponed(Exception):
-    """A fault does not fit into this round."""
+    """The fault must wait for a later round."""

@@ -1,4 +1,4 @@
-"""The record of a soak: all that its clients and operators did and saw. The checker reads nothing else.
+"""The history of a soak test: every action and observation. It is the checker's only input.
 
 Times are seconds of one monotonic clock. The file has one JSON object a line.
 """
@@ -12,11 +12,12 @@ from dataclasses import dataclass, field
 REGIONS = ("eu", "us", "ap")
 # The time to live of every reservation.
 RESERVATION_MS = 3_000
-# The results of an operation. A failed one has had no effect. An unknown one may take effect, also after its end.
+# Operation outcomes. A failed operation had no effect. An unknown one may take effect even after it
+# returns.
 DONE, FAILED, UNKNOWN = "done", "failed", "unknown"
 # Denials for these reasons are recorded as unknown, because the store may have charged them.
 STORE_REASONS = ("store_unavailable", "store_recovering", "overload")
-# The effects of faults that the documents allow to lose something.
+# Fault effects for which the documentation permits some data loss.
 ENDS_NODE, RESTARTS_STORE, LOSES_STORE, EVICTS = "ends a node", "restarts the store", "loses the store", "evicts"
 
 
@@ -49,15 +50,15 @@ class Operation:
     # The node, or the client library that chose one.
     client: str
     keyed: bool = False
-    # What stays charged if a reservation expires.
+    # The amount that stays charged if the reservation expires.
     at_expiry: int = 0
     begin: float = 0
     end: float = 0
     result: str = UNKNOWN
     reason: str | None = None
-    # Whether the node has answered without its store.
+    # Whether the node decided without its store.
     degraded: bool = False
-    # The number of the window that the answer names.
+    # The window ID in the response.
     window: int | None = None
 
     def __post_init__(self):
@@ -92,14 +93,14 @@ class Uncertainty:
 
 @dataclass(slots=True)
 class Reading:
-    """An account's use of a limit, after the faults of its round. A later reading of the same source replaces it."""
+    """An account's usage of a limit, after the faults of its round. A later reading of the same source replaces it."""
 
     round: int
     account: str
-    # `export`, or the region that has answered `/v1/usage`.
+    # `export`, or the region that served `/v1/usage`.
     source: str
     limit: str
-    # By region: the units that were charged and not refunded.
+    # Usage net of refunds, by region.
     used: dict[str, int]
     credit: int | None = None
 
@@ -115,7 +116,7 @@ class Event:
 
 @dataclass(slots=True)
 class Incident:
-    """What must never happen, whatever the sums: a panic, an undocumented answer, a cluster that does not recover."""
+    """A failure regardless of totals, such as a panic, an undocumented response or a failed recovery."""
 
     round: int
     text: str
@@ -134,7 +135,7 @@ def round_of(account):
 
 
 class History:
-    """The entries, by what the checker looks up. Threads may add to it at the same time."""
+    """A thread-safe collection of entries, indexed for the checker."""
 
     def __init__(self, file=None):
         self.limits = defaultdict(list)  # by kind
@@ -156,7 +157,7 @@ class History:
                     fields = json.loads(line)
                     history.add(TYPES[fields.pop("type")](**fields))
                 except (ValueError, KeyError, TypeError, AttributeError) as error:
-                    raise ValueError(f"line {number} is no entry of a history: {error}") from error
+                    raise ValueError(f"line {number} is not a valid history entry: {error}") from error
         return history
 
     def add(self, entry):

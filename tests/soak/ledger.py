@@ -1,4 +1,4 @@
-"""What an account may have used in one region, by the answers that its clients have received.
+"""Computes an account's possible usage in one region from the responses that its clients received.
 
 Each request leaves one of a few amounts charged. An account may have any sum of one amount for each request.
 Every amount beyond the obvious one is an exception that docs/how-it-works/proofs.md lists.
@@ -9,7 +9,7 @@ from collections import defaultdict
 
 from history import DONE, ENDS_NODE, EVICTS, FAILED, LOSES_STORE, RESERVATION_MS, RESTARTS_STORE, UNKNOWN, kind_of
 
-# The kinds of accounts whose checks are admitted if the store does not answer.
+# Account kinds that fail open when the store is unavailable.
 FAILS_OPEN = ("plan",)
 # The default of `store.timeout`, in seconds.
 STORE_TIMEOUT = 0.03
@@ -22,7 +22,7 @@ MAX_UNCERTAINTY_DELAY = 45
 
 
 class Risks:
-    """What the faults of a round may have cost one region."""
+    """The data that one region may have lost to a round's faults."""
 
     def __init__(self, faults, region, uncertainties=()):
         self.uncertainties = uncertainties
@@ -34,7 +34,8 @@ class Risks:
         self.new_epochs = [fault for fault in faults if fault.effect in (RESTARTS_STORE, LOSES_STORE, EVICTS)]
         # Nodes write back what a store has lost, so counts are gone only if a node is gone too.
         self.loses_counts = self.evicts or (self.ends_node and bool(self.losses))
-        # Requests that begin from then on are safe. After an eviction, later use is lost in the maximum too.
+        # Requests that start after `safe_from` cannot be lost. After an eviction, merging by
+        # maximum can hide later usage too.
         ends = [fault.end for fault in faults if fault.effect in (ENDS_NODE, LOSES_STORE) and self.loses_counts]
         self.safe_from = math.inf if self.evicts else max(ends, default=-math.inf)
 
@@ -89,9 +90,10 @@ def may_be_lost_uncached(repeats, risks, settlements=()):
     is_unanswered = first.result == UNKNOWN or may_be_resent
     if kind == "local":
         return is_unanswered and any(first.begin < loss.end for loss in risks.losses)
-    # A node soon reads a global limit again, for the other regions. Under `strict`, a repeat brings the counts.
+    # Nodes soon reread a global limit to replicate it. Under `strict`, a retry caches the counts.
     cached = repeats[-1].end + REREAD
-    # So does the first settlement that was sent. After a timeout a node queues it, and answers as degraded.
+    # The first settlement also caches them, unless it times out and the node queues it (a degraded
+    # response).
     sent = [call for call in settlements if call.result != FAILED]
     cached = min([cached, *(call.end for call in stored_settlements(sent[:1]))])
     is_near = any(first.begin < loss.end and loss.begin < cached for loss in risks.losses)
@@ -108,9 +110,9 @@ def times_counted(repeats, risks, settlements=()):
         # The store has lost the key.
         times |= set(range(1, len(repeats) + 1))
     if may_be_lost_uncached(repeats, risks, settlements):
-        # A repeat gets only the stored answer, so no node has cached the count.
+        # A retry only returns the stored decision, so no node has cached the count.
         times |= {0}
-    # A client without an answer does not know whether its node has admitted it without the store.
+    # Without a response, the client cannot tell whether the node failed open.
     may_be_degraded = repeats[0].call == "check" and kind_of(repeats[0].account) in FAILS_OPEN
     if degraded := [call for call in repeats if (call.degraded if call.result == DONE else may_be_degraded)]:
         # The node writes it later, unless it exits first. A check without a key also needs the store's reply.
@@ -118,11 +120,13 @@ def times_counted(repeats, risks, settlements=()):
         may_be_unwritten = risks.may_be_unreconciled if needs_reply else risks.may_exit_after
         if len(degraded) == len(repeats) and all(map(may_be_unwritten, degraded)):
             times |= {0}
-        # Without its store, a node knows only the repeats that it has admitted so since its start.
+        # Without its store, a node can only deduplicate requests that it admitted in degraded mode
+        # since it started.
         by_nodes = len(degraded) if risks.ends_node else len({call.client for call in degraded})
         by_store = any(not call.degraded for call in repeats)
         times |= set(range(1, min(len(repeats), by_nodes + by_store) + 1))
-        # The node repeats its write if a reply is lost. The store may have lost that key, and a sibling kept the count.
+        # The node retries its write if the reply is lost. The store may have lost the key while a
+        # sibling kept the count.
         times |= {max(times) + 1} if risks.may_forget(repeats) else set()
     return times
 
@@ -134,13 +138,14 @@ def is_settled(calls):
 
 
 def left_by_reservation(repeats, settlements, risks):
-    """What one reservation may leave charged in the end."""
+    """Returns the possible final charges for a reservation."""
     reservation = repeats[0]
     settlements = [call for call in settlements if call.result != FAILED]
     amounts = {call.amount for call in settlements}
     may_expire = not is_settled(repeats + settlements)
     if may_expire:
-        # A late settlement refunds nothing, but its use is charged. One that waits at a node ends with that node.
+        # A late settlement charges its usage but refunds nothing. A queued one is lost if its node
+        # exits.
         accepted = (call for call in settlements if call.result == DONE)
         certain = (call for call in accepted if not (call.degraded and risks.may_exit_after(call)))
         amounts.add(max([reservation.at_expiry, *(call.amount for call in certain)]))
@@ -148,14 +153,14 @@ def left_by_reservation(repeats, settlements, risks):
     if risks.may_forget(repeats + settlements, risks.new_epochs) or (risks.new_epochs and may_expire):
         amounts.add(reservation.amount)
     if settlements and risks.may_forget(settlements):
-        # The store has lost the settlement, so a repeat charges the use beyond the reservation again.
+        # The store lost the settlement, so a retry charges the excess over the reservation again.
         beyond = max(0, settlements[0].amount - reservation.amount)
         amounts |= {settlements[0].amount + beyond * repeats for repeats in range(len(settlements))}
     return amounts
 
 
 def left_by_request(calls, risks):
-    """What one request may leave charged in the end, after all its repeats, settlements and refunds."""
+    """Returns the possible final charges for a request, after all retries, settlements and refunds."""
     first = calls[0]
     repeats, settlements, refunds = (
         [call for call in calls if call.call == name] for name in (first.call, "settle", "refund")
@@ -163,13 +168,13 @@ def left_by_request(calls, risks):
     each = left_by_reservation(repeats, settlements, risks) if first.call == "reserve" else {first.amount}
     charged = set().union(*(sums([each] * times) for times in times_counted(repeats, risks, settlements)))
     if first.call == "reserve" and may_be_lost_uncached(repeats, risks, settlements):
-        # A settlement still charges the use beyond a reservation that was lost.
+        # A settlement still charges the excess over a lost reservation.
         charged |= {max(0, call.amount - first.amount) for call in settlements if call.result != FAILED}
     return sums([charged, {-first.amount * times for times in times_counted(refunds, risks)}])
 
 
 def charged_without_room(calls):
-    """The most that a request's settlement may have charged, although its limit had no room."""
+    """Returns the most that a settlement may have charged beyond the quota."""
     reservation = calls[0]
     settlements = [call for call in calls if call.call == "settle" and call.result != FAILED]
     # A settlement that waits in a node's queue is charged even after the reservation has expired, and freed its units.
@@ -203,12 +208,13 @@ def max_strict_excess(operations, faults, quota):
 
 
 def possible_use(operations, risks):
-    """All that these operations of one region may leave charged."""
+    """Returns the possible usage totals for one region's operations."""
 
     def amounts(calls):
         if calls[0].begin >= risks.safe_from:
             return left_by_request(calls, risks)
-        # Its charge may be gone, or its refund. A refund without its charge takes from other requests.
+        # Either the charge or the refund may be lost. An orphaned refund reduces other requests'
+        # usage.
         charges = [call for call in calls if call.call != "refund"]
         most = max(left_by_request(charges, risks) | {call.amount for call in charges if call.result != FAILED})
         refunds = sum(call.amount for call in calls if call.call == "refund" and call.result != FAILED)
@@ -220,12 +226,12 @@ def possible_use(operations, risks):
 
 
 def left_by_holds(operations, risks):
-    """What two-phase commits may leave charged besides. A hold whose rollback has failed stays if an epoch begins."""
+    """Returns the possible charges from two-phase commit holds that were not rolled back before a new epoch."""
     last = max((fault.end for fault in risks.new_epochs), default=-math.inf)
     holds = []
     for calls in by_request(operations):
         sent = [call for call in calls if call.call in ("check", "reserve") and call.reason != "not sent"]
-        # One call of a request that was not refused has the request's own charge.
+        # Unless the request was denied, one of its calls accounts for the legitimate charge.
         own = next((call for call in sent if call.result != FAILED), None)
         holds += [{0, call.amount} for call in sent if call is not own and call.begin < last]
     return sums(holds)
@@ -236,12 +242,12 @@ def possible_differences(operations, risks):
     choices = []
     for calls in by_request(operations):
         reservation = calls[0]
-        # After a lost reply, each limit's count comes into a cache by itself.
+        # After a lost reply, each limit's count is cached independently.
         repeats = [call for call in calls if call.call == calls[0].call and call.result != FAILED]
         settlements = [call for call in calls if call.call == "settle"]
         if repeats and repeats[0].call != "credit" and may_be_lost_uncached(repeats, risks, settlements):
             choices.append({-repeats[0].amount, 0, repeats[0].amount})
-        # A reservation expires in each limit by itself.
+        # A reservation expires independently in each limit.
         is_made = any(call.call == "reserve" and call.result != FAILED for call in calls)
         if is_made and not is_settled(calls) and any(reservation.begin < fault.end for fault in risks.new_epochs):
             refund = reservation.amount - reservation.at_expiry
@@ -250,7 +256,7 @@ def possible_differences(operations, risks):
 
 
 def possible_credit(operations, risks_by_region):
-    """All that the credits among these operations may add up to. Repeats count once, in all regions."""
+    """Returns the possible credit totals. Retries count once, even across regions."""
 
     def amounts(repeats):
         repeats = [call for call in repeats if call.result != FAILED]

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from history import REGIONS
 
-# The address of the router, which is also that of clients and of the receiver of events.
+# The router's address, shared by the clients and the event receiver.
 ROUTER = "10.0.0.1"
 # One-way delays in seconds, by the sum of two regions' numbers: eu and us, eu and ap, us and ap.
 DISTANCES = {3: 0.040, 4: 0.090, 5: 0.075}
@@ -62,7 +62,7 @@ class Network:
             "-",
             script="link set lo up\nlink set wan up txqueuelen 20000\nroute add default dev wan table 9",
         )
-        # By the number of the sending region: a further delay in seconds, of which up to half is random.
+        # Extra delay in seconds, indexed by source region. Up to half of it is jitter.
         self.delays = multiprocessing.RawArray("d", len(REGIONS) + 1)
         multiprocessing.get_context("fork").Process(target=delay_line, args=(tun, self.delays), daemon=True).start()
 
@@ -79,7 +79,7 @@ class Network:
         return self._add_address(name, region)
 
     def move(self, name, region):
-        """Gives a host a new address, to which its name then leads. The previous one leads nowhere."""
+        """Points a host's name at a new address, and makes the old address unreachable."""
         if old := self._addresses.get(name):
             run("ip", "route", "delete", old)
         self._addresses[name] = self._add_address(name, region)
@@ -98,7 +98,7 @@ class Network:
 
     @contextlib.contextmanager
     def dropping(self, *conditions):
-        """Meanwhile the router drops the packets that fit one of these conditions of nftables."""
+        """Drops packets that match any of these nftables conditions while the context is active."""
         table = f"fault{next(self._numbers)}"
         rules = "".join(f"{condition} drop; " for condition in conditions)
         run("nft", f"table ip {table} {{ chain forward {{ type filter hook forward priority 0; {rules}}}; }}")

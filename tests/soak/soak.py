@@ -31,9 +31,10 @@ from watch import MAX_GROWTH, MAX_LEVEL_GROWTH, RARE_STATES, Watch, fill_tables
 
 POLICIES = (Path(__file__).parent / "policies.toml").read_text()
 LANGUAGES = ("Rust", "Go", "JavaScript", "Python")
-# For how long faults begin in a round, in seconds.
+# How long each round keeps injecting faults, in seconds.
 ROUND = 15
-# A soak of so many seconds must reach every rare state, and a longer one must show memory that levels off.
+# Run lengths in seconds. A LONG run must reach every rare state, and a VERY_LONG one must also show
+# stable memory.
 LONG, VERY_LONG = 600, 1_800
 
 
@@ -53,7 +54,7 @@ class Soak:
         self.lessees = [Driver("Rust", self.cluster, region, arguments) for region in REGIONS]
         self.watch = Watch(self.cluster, history)
         self.auditor = Auditor(self.cluster, history, self.fork(), arguments.convergence)
-        # By deck: the faults that are still to come. So each fault occurs before any is repeated.
+        # The faults remaining in each deck, so that all of them occur before any repeats.
         self.cards = {deck: [] for deck in DECKS}
         self.round = 0
 
@@ -73,7 +74,7 @@ class Soak:
             self.play_round()
             if time.monotonic() - begun > self.arguments.seconds:
                 break
-        # A regional limit has no copy that would outlast later losses of its store.
+        # Regional limits are not replicated, so a later store loss may erase them.
         accounts = [name for name in self.judged_accounts() if kind_of(name) != "local"]
         # New readings must not replace those that have shown a finding.
         self.auditor.audit([name for name in accounts if not Account(self.history, name).findings()])
@@ -111,7 +112,7 @@ class Soak:
         print(f"round {self.round}: {faults}; {times}", *findings[:10], sep="\n  ", file=sys.stderr, flush=True)
 
     def clients(self):
-        """What each client does again and again, and its pause in seconds."""
+        """Yields each client's action, and the pause between calls in seconds."""
         common = (self.cluster, self.history, self.round)
         for region in REGIONS:
             yield HttpClient(*common, region, self.fork()).use_a_plan, 0.15
@@ -151,7 +152,7 @@ class Soak:
         }
 
     def close(self):
-        """Adds what only the whole run can show to the history."""
+        """Records the incidents that can only be detected over the whole run."""
         self.watch.sample()
         texts = list(self.watch.incidents())
         if self.arguments.seconds >= VERY_LONG:
@@ -182,10 +183,10 @@ def report(soak, findings):
     for title, counts in (("faults", dict(sorted(faults.items()))), ("rare states", soak.rare_states())):
         print(f"\n{title}", *(f"{name:<40}{count:>10,}" for name, count in counts.items()), sep="\n")
     if memory := soak.watch.memory():
-        print(f"\n{soak.watch.spared.name} after its last start: the least in each third")
+        print(f"\n{soak.watch.spared.name} after its last start: minimum in each third of the run")
         for name, values in memory.items():
             print(f"{name:<40}" + "".join(f"{value:>10.1f}" for value in values))
-    print(f"\n{len(findings)} findings{', by the promise that is broken' if findings else ''}")
+    print(f"\n{len(findings)} findings{', by violated guarantee' if findings else ''}")
     for promise, group in itertools.groupby(sorted(findings), key=lambda finding: finding.promise):
         group = list(group)
         print(f"{promise}: {len(group)}", *(f"{each.account}: {each.text}" for each in group[:5]), sep="\n  ")
@@ -194,16 +195,16 @@ def report(soak, findings):
 
 def main():
     parser = argparse.ArgumentParser(prog="scripts/internal/soak", description=__doc__)
-    parser.add_argument("seconds", type=int, nargs="?", default=LONG, help="for how long rounds begin")
+    parser.add_argument("seconds", type=int, nargs="?", default=LONG, help="how long to keep starting new rounds")
     parser.add_argument("seed", type=int, nargs="?", default=random.randrange(1_000_000), help="chooses the faults")
     every_fault = [*itertools.chain(*DECKS.values()), "none"]
     parser.add_argument("--faults", nargs="+", choices=every_fault, metavar="FAULT", help=f"only some of {every_fault}")
     parser.add_argument(
-        "--store-timeout", type=int, metavar="MS", help="for a debug build, which the default is too short for"
+        "--store-timeout", type=int, metavar="MS", help="raise the store timeout, for debug builds"
     )
-    parser.add_argument("--convergence", type=int, default=90, metavar="SECONDS", help="how long the sums may be wrong")
-    parser.add_argument("--memory", action="store_true", help="accounts end, and memory is judged in place of sums")
-    parser.add_argument("--tidegate", type=Path, required=True, help="the node's program")
+    parser.add_argument("--convergence", type=int, default=90, metavar="SECONDS", help="time allowed to converge")
+    parser.add_argument("--memory", action="store_true", help="expire accounts, and check memory instead of totals")
+    parser.add_argument("--tidegate", type=Path, required=True, help="the node binary")
     for name in ("--rust-driver", "--go-driver", "--folder"):
         parser.add_argument(name, type=Path, required=True, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
@@ -211,7 +212,8 @@ def main():
         parser.error(f"{arguments.seconds} seconds are too few; give 1 or more")
     if arguments.memory and arguments.seconds < VERY_LONG:
         parser.error(f"{arguments.seconds} seconds are too few to judge memory; give {VERY_LONG} or more")
-    # Only now, so that a mistyped command keeps the last history.
+    # Clear the directory only after validation, so that a typo does not delete the previous
+    # history.
     shutil.rmtree(arguments.folder, ignore_errors=True)
     arguments.folder.mkdir(parents=True)
     print(f"seed {arguments.seed}", flush=True)

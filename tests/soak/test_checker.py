@@ -1,4 +1,4 @@
-"""The checker finds each broken promise in a small history, and accepts what the documents allow.
+"""Tests that the checker detects each violated guarantee, and accepts documented exceptions.
 
 `scripts/internal/mutations` tests it against broken nodes too.
 """
@@ -39,7 +39,7 @@ class Story:
         return self
 
     def broken(self, used=0, large=None, exported=None, credit=0):
-        """The promises that are broken if the regions show this use."""
+        """Returns the guarantees violated if the regions report this usage."""
         for source, limit in itertools.product((*checker.REGIONS, "export"), ("small", "large")):
             other = exported if source == "export" else large if limit == "large" else None
             shown = {"eu": used if other is None else other}
@@ -47,7 +47,7 @@ class Story:
         return {finding.promise for finding in checker.check(self.history)}
 
     def allowed(self):
-        """Each use that breaks no promise."""
+        """Returns every usage total that violates no guarantee."""
         return [used for used in range(40) if not self.broken(used)]
 
 
@@ -113,7 +113,7 @@ class CheckerTest(unittest.TestCase):
         self.assertEqual(Story("plan").call("check", "a", 3, degraded=True).allowed(), [3])
         self.assertEqual(Story("plan").call("check", "a", 3, degraded=True).fault(LOSES_STORE).allowed(), [3, 6])
 
-    def test_only_a_repeat_that_was_answered_without_the_store_counts_again(self):
+    def test_only_degraded_retries_count_twice(self):
         story = Story("plan").call("check", "a", 3).call("check", "a", 3)
         self.assertEqual(story.allowed(), [3])
         self.assertEqual(story.call("check", "a", 3, degraded=True).allowed(), [3, 6])
@@ -153,7 +153,7 @@ class CheckerTest(unittest.TestCase):
 
         self.assertEqual((allowed(end=2.9), allowed(end=3.1)), ([2], [2, 6]))
 
-    def test_a_repeat_of_an_admitted_request_is_not_refused(self):
+    def test_retry_of_admitted_request_is_not_denied(self):
         story = Story().call("check", "a", 3).call("check", "a", 3, FAILED, reason="limit")
         self.assertEqual(story.broken(3), {checker.CHARGED_ONCE})
 
@@ -174,7 +174,7 @@ class CheckerTest(unittest.TestCase):
         story = Story().call("check", "a", 3).fault(LOSES_STORE)
         self.assertIn(checker.ALL_OR_NONE, story.broken(3, large=0))
 
-    def test_an_operation_that_would_not_be_judged_is_refused(self):
+    def test_rejects_invalid_operations(self):
         for wrong in ({"result": "Done"}, {"region": "mars"}, {"amount": "3"}):
             fields = {"round": 1, "account": "a", "request": "1", "call": "check", "amount": 3, "region": "eu"}
             with self.assertRaises(ValueError):
@@ -225,7 +225,7 @@ class CheckerTest(unittest.TestCase):
         without_peer = spent().fault(ENDS_NODE).fault(LOSES_STORE).fault(None, "us", lasts=30)
         self.assertEqual(allowed_excess(without_peer), 10)
 
-    def test_the_export_must_fit_too(self):
+    def test_export_must_match_history(self):
         self.assertEqual(Story().call("check", "a", 3).broken(3, exported=4), {checker.EXPORT})
 
     def test_an_event_is_sent_if_and_only_if_its_threshold_is_reached(self):

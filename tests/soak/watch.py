@@ -10,17 +10,17 @@ from history import Uncertainty
 OVERFLOWS = "tidegate_outbox_dropped_total"
 # The counters that show each rare state.
 RARE_STATES = {
-    "changes sent by a sweep": "tidegate_anti_entropy_changes_total",
+    "changes sent by anti-entropy": "tidegate_anti_entropy_changes_total",
     "read repairs": "tidegate_read_repairs_total",
     "changes that overflowed an outbox": OVERFLOWS,
     "checks that passed after a wait": 'tidegate_waited_checks_total{result="allowed"}',
 }
 INVARIANTS = "tidegate_broken_invariants_total"
 UNCERTAIN = "tidegate_uncertain_units_total"
-# How much each figure may grow from the second third of the watch to the last. The tables grow with the accounts,
-# whose windows never end.
+# Allowed growth between the middle and last thirds of the run. Tables grow because accounts never
+# expire.
 MAX_GROWTH = {"MiB allocated besides tables": 2, "MiB of tables": 8, "MiB resident": 16, "open files": 8}
-# The same if the accounts end.
+# Allowed growth when accounts do expire.
 MAX_LEVEL_GROWTH = {"MiB allocated besides tables": 0.5, "MiB of tables": 0.5, "MiB resident": 4, "open files": 8}
 # `MAX_UPDATES` of the core, and more than the recent checks that a node records.
 REMEMBERED_REPORTS, RECORDED_CHECKS = 65_536, 25_000
@@ -37,7 +37,7 @@ def fill_tables(node):
     for number in range(REMEMBERED_REPORTS):
         node.call("POST", "/v1/report", {"attributes": {"kind": "flood", "customer": "one"}, "cost": 1}, str(number))
     for number in range(RECORDED_CHECKS):
-        # Each refusal is recorded.
+        # Denials are always recorded.
         node.call("POST", "/v1/check", {"attributes": {"kind": "local", "customer": f"local-0-{number}"}, "cost": 99})
 
 
@@ -93,11 +93,12 @@ class Watch:
         return int(sum(counters[name] for counters in list(self._counters.values())))
 
     def memory(self):
-        """The least of each figure in three equal times. A leak raises that, and a flood does not."""
+        """Returns each metric's minimum in each third of the run. Leaks raise the minimum, but spikes do not."""
         count, thirds = len(self._samples), []
         for third in range(3) if count >= 3 else ():
             allocated, tables, *others = map(min, zip(*self._samples[count * third // 3 : count * (third + 1) // 3]))
-            # Not sample by sample: outboxes share their changes, so the tables' figure is too high while they are full.
+            # Subtract minima rather than samples: outboxes share their changes, so table size is
+            # overstated while they are full.
             thirds.append((allocated - tables, tables, *others))
         return dict(zip(MAX_GROWTH, zip(*thirds)))
 
@@ -105,7 +106,7 @@ class Watch:
         for node in self.cluster.nodes:
             yield from (f"{node.name}: {line}" for line in node.log.read_text().splitlines() if "panicked" in line)
         if not self._sampler.is_alive():
-            yield "the watch of the metrics has ended early"
+            yield "the metrics sampler exited early"
         if broken := self.count(INVARIANTS):
             yield f"nodes have counted {broken} broken invariants"
 

@@ -11,21 +11,21 @@ use std::{
 
 static PATH: OnceLock<PathBuf> = OnceLock::new();
 
-/// Chooses another executable for all nodes that this process starts.
+/// Overrides the executable for all nodes that this process starts.
 ///
 /// # Panics
 ///
-/// If one was used already.
+/// If an executable has already been selected.
 pub fn choose(path: PathBuf) {
     PATH.set(path).expect("it is chosen before the first use");
 }
 
-/// The path of the executable of the same build profile. The first call of a process builds it if it is missing or
-/// older than its sources. The environment variable `TIDEGATE` selects another build, by its absolute path.
+/// Returns the path of the executable for the current build profile. The first call builds it if it is missing or
+/// stale. Set `TIDEGATE` to an absolute path to use a different build.
 ///
 /// # Panics
 ///
-/// If it cannot be built.
+/// If the build fails.
 pub fn tidegate() -> &'static Path {
     PATH.get_or_init(|| {
         if let Some(path) = env::var_os("TIDEGATE") {

@@ -1,4 +1,4 @@
-//! Many callers of one route, who are charged and read in batches.
+//! A set of callers on one route, charged and queried in batches.
 
 use std::{iter::StepBy, ops::Range, time::Duration};
 
@@ -6,7 +6,7 @@ use hyper::Method;
 
 use crate::{ensure, eventually, node::NodeClient};
 
-/// Checks in one batch. A node that has just started sheds checks beyond 64 at a time.
+/// Checks per batch. A freshly started node sheds load above 64 concurrent checks.
 const BATCH: usize = 50;
 
 /// The callers with the API keys `c0`, `c1` and so on.
@@ -28,7 +28,7 @@ impl Callers {
         Self { route, numbers: numbers.step_by(step) }
     }
 
-    /// Sends one check of each caller. Returns how many the store has admitted.
+    /// Sends one check per caller and returns how many the store admitted.
     pub async fn charge(&self, node: &NodeClient, cost: u64) -> usize {
         let mut admitted = 0;
         for body in self.batches(cost) {
@@ -40,13 +40,13 @@ impl Callers {
         admitted
     }
 
-    /// Waits until a node's store has this use under every limit of every caller.
+    /// Waits until the node's store reports `used` for every limit of every caller.
     ///
-    /// It reads by checks without a cost, which are not sent to other regions. So they cause no read repair.
+    /// Uses zero-cost checks, which are not replicated and therefore trigger no read repair.
     ///
     /// # Panics
     ///
-    /// If one batch of callers takes longer than `within`.
+    /// If any batch takes longer than `within`.
     pub async fn wait_for_usage(&self, node: &NodeClient, used: u64, within: Duration) {
         let what = format!("{} counts {used}", node.name);
         let expected = used.to_string();
@@ -61,7 +61,7 @@ impl Callers {
                 if is_read && wrong.is_empty() {
                     return Ok(());
                 }
-                // The store needs its time for merges.
+                // Back off so that the store has time to process merges.
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 ensure(is_read, || format!("{response:.300}"))?;
                 Err(format!("{} of {} differ, such as {}", wrong.len(), numbers.len(), wrong[0]))

@@ -1,4 +1,4 @@
-//! A child process that ends with its test, and whose log is shown when the test fails.
+//! A child process that is killed when its test ends, and prints its log if the test fails.
 
 use std::{
     ffi::OsString,
@@ -73,7 +73,7 @@ impl Process {
         Self { child, name: name.into(), log: open_log(log) }
     }
 
-    /// Starts `tidegate` under the name `ratelimit`, by a link in `home`, with these variables and no others.
+    /// Starts `tidegate` through a `ratelimit` symlink in `home`, with only the given environment variables.
     ///
     /// # Panics
     ///
@@ -93,26 +93,26 @@ impl Process {
         }
     }
 
-    /// Its standard output.
+    /// Takes the process's stdout.
     ///
     /// # Panics
     ///
-    /// On the second call.
+    /// If called twice.
     pub fn stdout(&mut self) -> ChildStdout {
         self.child.stdout.take().expect("it is taken once")
     }
 
-    /// Its process id.
+    /// Returns the process ID.
     pub fn pid(&self) -> i32 {
         self.child.id().expect("it has not been waited for").cast_signed()
     }
 
-    /// Whether it has ended.
+    /// Whether the process has exited.
     pub fn has_ended(&mut self) -> bool {
         self.child.try_wait().is_ok_and(|status| status.is_some())
     }
 
-    /// Its log.
+    /// Returns the log output so far.
     pub fn log(&self) -> String {
         let read = self.log.metadata().and_then(|file| {
             let mut bytes = vec![0; file.len() as usize];
@@ -132,16 +132,16 @@ impl Process {
         signal(self.pid(), Signal::INT);
     }
 
-    /// Kills it as `kill -9` does, and waits until it is gone.
+    /// Sends SIGKILL and waits for the process to exit.
     pub async fn kill(&mut self) {
         self.child.kill().await.expect("a child of ours can be killed");
     }
 
-    /// Waits until it ends by itself.
+    /// Waits for the process to exit.
     ///
     /// # Panics
     ///
-    /// If it does not end in time.
+    /// On timeout.
     pub async fn wait_for_exit(&mut self, within: Duration) -> ExitStatus {
         match time::timeout(within, self.child.wait()).await {
             Ok(ended) => ended.expect("a child can be waited for"),
@@ -169,7 +169,7 @@ fn command(program: &Path, arguments: &[OsString], log: &Path, scratch: &Path) -
         .env("PATH", programs::path())
         .stdin(Stdio::null())
         .stderr(open_log(log))
-        // A process group of its own: ^C is for the test.
+        // Use a separate process group so that Ctrl-C only reaches the test.
         .process_group(0)
         .kill_on_drop(true);
     command
@@ -206,7 +206,7 @@ pub fn resume(pid: i32) {
     signal(pid, Signal::CONT);
 }
 
-/// Sends SIGHUP to any process, which reloads its files.
+/// Sends SIGHUP, which makes a node reload its files.
 ///
 /// # Panics
 ///
@@ -220,7 +220,7 @@ fn signal(pid: i32, signal: Signal) {
     kill_process(pid, signal).expect("the process runs");
 }
 
-/// Whether a process is running, or has ended without having been waited for.
+/// Whether the process exists, possibly as a zombie.
 pub fn runs(pid: i32) -> bool {
     Pid::from_raw(pid).is_some_and(|pid| test_kill_process(pid).is_ok())
 }

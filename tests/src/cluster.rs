@@ -1,4 +1,4 @@
-//! The cluster launcher of tests and measurements: regions of `tidegate serve` processes, with their stores.
+//! Launches multi-region clusters of `tidegate serve` processes and their stores, for tests and benchmarks.
 
 use std::{collections::BTreeMap, fmt::Write as _, fs, path::PathBuf, time::Duration};
 
@@ -20,7 +20,7 @@ use crate::{
 pub struct ClusterBuilder {
     regions: Vec<RegionSpec>,
     policies: String,
-    /// The lines of `[store]` for a region's own Redis, besides its address.
+    /// Extra `[store]` settings for the Redis servers that the cluster starts.
     redis_settings: String,
     has_delays: bool,
 }
@@ -36,14 +36,14 @@ struct RegionSpec {
 enum StoreSpec {
     /// A Redis server that the cluster starts.
     OwnRedis,
-    /// The lines of `[store]`.
+    /// The body of the `[store]` section.
     Settings(String),
 }
 
 impl ClusterBuilder {
-    /// Regions with one node and a memory store each, and the text of their policies.
+    /// Creates a builder with one memory-store node per region.
     ///
-    /// The nodes of the region `eu` are called `eu-0`, `eu-1` and so on.
+    /// Nodes in region `eu` are named `eu-0`, `eu-1` and so on.
     pub fn new(regions: &[&str], policies: &str) -> Self {
         let store = StoreSpec::Settings("kind = \"memory\"".into());
         let region =
@@ -72,7 +72,7 @@ impl ClusterBuilder {
         self
     }
 
-    /// Gives one region this number of nodes, and these lines of `[store]`. The test runs that store.
+    /// Sets one region's node count and `[store]` section. The test must run that store itself.
     ///
     /// # Panics
     ///
@@ -84,7 +84,7 @@ impl ClusterBuilder {
         self
     }
 
-    /// Delays datagrams between regions as between continents.
+    /// Adds intercontinental latency between regions.
     #[must_use]
     pub const fn far_apart(mut self) -> Self {
         self.has_delays = true;
@@ -98,11 +98,11 @@ impl ClusterBuilder {
         cluster
     }
 
-    /// Starts the Redis servers, and no node.
+    /// Starts the Redis servers but not the nodes.
     ///
     /// # Panics
     ///
-    /// If a server does not start.
+    /// If a server fails to start.
     pub async fn prepare(self) -> Cluster {
         let site = Site::new(&self.policies);
         let mut redis = BTreeMap::new();
@@ -135,7 +135,7 @@ impl ClusterBuilder {
         Cluster { members, redis, regions, site }
     }
 
-    /// The file for `--wan`. It lists near regions too, so that a fault towards a region finds its addresses.
+    /// Renders the `--wan` file. Regions without added latency are listed too, so that faults can target them by name.
     fn wan_file(&self, own: &TestNodeSpec, all: &[&TestNodeSpec]) -> String {
         let mut text = String::new();
         for RegionSpec { name, .. } in self.regions.iter().filter(|one| one.name != own.region) {
@@ -161,14 +161,14 @@ struct Member {
     running: Option<TestNode>,
 }
 
-/// The nodes and Redis servers of a cluster. They are killed when this is dropped.
+/// A cluster's nodes and Redis servers, all killed on drop.
 ///
-/// Methods panic if a name is unknown, if they need a node that does not run, or if they wait longer than [`SOON`].
+/// Methods panic if a name is unknown, a required node is not running, or a wait exceeds [`SOON`].
 #[derive(Debug)]
 pub struct Cluster {
     members: BTreeMap<String, Member>,
     redis: BTreeMap<String, RedisServer>,
-    /// The lines of `[cluster]` about regions.
+    /// The region settings in `[cluster]`.
     regions: String,
     site: Site,
 }
@@ -220,20 +220,20 @@ impl Cluster {
         fs::rename(next, self.policies()).expect("a file can be renamed");
     }
 
-    /// The logs of all nodes, with those of earlier runs.
+    /// Returns the logs of all nodes, including earlier runs.
     pub fn logs(&self) -> String {
         let read = |member: &Member| fs::read_to_string(self.site.log_of(&member.spec)).ok();
         self.members.values().filter_map(read).collect()
     }
 
-    /// Changes the configuration of each node, from its next start on.
+    /// Edits each node's configuration. Takes effect at its next start.
     pub fn configure(&mut self, mut change: impl FnMut(&TestNodeSpec, &str) -> String) {
         for member in self.members.values_mut() {
             member.config = change(&member.spec, &member.config);
         }
     }
 
-    /// Sets the lines of `[cluster]` about regions, for nodes that start from now on. At first all have weight 1.
+    /// Sets the region settings in `[cluster]` for nodes started later. By default every region has weight 1.
     pub fn set_regions(&mut self, settings: &str) {
         self.regions = settings.into();
     }
@@ -247,12 +247,12 @@ impl Cluster {
         member.running = Some(self.site.serve_in_wan(&member.spec, &config, &member.wan));
     }
 
-    /// Starts the nodes of these regions that do not run, and waits until all running nodes are ready.
+    /// Starts any stopped nodes in `regions` and waits until all running nodes are ready.
     pub async fn start_regions(&mut self, regions: &[&str]) {
         self.start_where(|spec| regions.contains(&&*spec.region)).await;
     }
 
-    /// Starts all nodes that do not run, and waits until they are ready and connected with every other region.
+    /// Starts all stopped nodes and waits until they are ready and connected to every other region.
     pub async fn start_all(&mut self) {
         self.start_where(|_| true).await;
         self.wait_connected().await;
@@ -334,7 +334,7 @@ impl Cluster {
         self.stop_all().await;
     }
 
-    /// Like [`stop`](Self::stop), but the stores go on, and nodes can be started again.
+    /// Like [`stop`](Self::stop), but leaves the stores running so that nodes can be restarted.
     pub async fn stop_all(&mut self) {
         let mut nodes: Vec<_> =
             self.members.values_mut().filter_map(|member| member.running.take()).collect();
@@ -347,18 +347,18 @@ impl Cluster {
         assert_eq!(logs.lines().find(|line| line.contains("panicked")), None);
     }
 
-    /// Sends checks to all nodes in turn until `min` are admitted, and then until all nodes refuse.
+    /// Sends checks round-robin until at least `min` are admitted and every node denies.
     ///
-    /// Returns the number of admissions. Under `strict`, a node may deny checks while units are on their way to it.
+    /// Returns the number admitted. Under `strict`, a node may deny checks while a transfer to it is in flight.
     pub async fn spend_all(&self, attributes: &Attributes<'_>, min: u64) -> u64 {
-        /// The rounds of refusals at the end. They give units too many the time to show.
+        /// Consecutive fully denied rounds required, so that any over-admission has time to show.
         const DENIED_ROUNDS: u32 = 10;
         let mut admitted = 0;
         let mut denied_rounds = 0;
         eventually(SOON, &format!("{min} of {attributes:?} are admitted"), async || {
             let before = admitted;
             for node in self.nodes() {
-                // The last units go to the region that has refused last. A client retries there.
+                // The last units go to the region that denied most recently, so retry there as a client would.
                 for _ in 0..2 {
                     while node.check(attributes, 1).await.allowed {
                         admitted += 1;
@@ -373,7 +373,7 @@ impl Cluster {
         admitted
     }
 
-    /// Cuts a region off, in both directions.
+    /// Partitions a region from all others, in both directions.
     pub async fn cut_off(&self, region: &str) {
         for node in self.nodes() {
             let to = if node.region == region { "*" } else { region };
@@ -381,7 +381,7 @@ impl Cluster {
         }
     }
 
-    /// Removes all faults of the network.
+    /// Clears all network faults.
     pub async fn heal(&self) {
         for node in self.nodes() {
             node.clear_faults().await;
@@ -395,7 +395,7 @@ impl Cluster {
         }
     }
 
-    /// Waits until every node reaches all servers of its store. A node is ready before that.
+    /// Waits until every node can reach all of its store's servers. Readiness alone does not guarantee this.
     pub async fn wait_for_stores(&self) {
         for node in self.nodes() {
             eventually(SOON, &format!("{} reaches its whole store", node.name), async || {
@@ -429,12 +429,12 @@ impl Cluster {
         wait_connected(self.nodes()).await;
     }
 
-    /// Waits until every running node reports this use by region.
+    /// Waits until every running node reports the given per-region usage.
     pub async fn wait_for_usage(&self, attributes: &Attributes<'_>, by_region: &[(&str, u64)]) {
         wait_for_usage(self.nodes(), attributes, by_region).await;
     }
 
-    /// Waits until each running node of a region has received current frames of its siblings.
+    /// Waits until each running node in `region` has received a fresh frame from every sibling.
     pub async fn wait_for_siblings(&self, region: &str) {
         let nodes = self.nodes_in(region);
         let pairs = nodes.iter().flat_map(|to| nodes.iter().map(move |from| (*to, &from.name)));
@@ -447,7 +447,7 @@ impl Cluster {
             eventually(SOON, &format!("{} receives frames of {from}", to.name), async || {
                 let now = to.metric(&series).await?;
                 if now < before {
-                    // The sibling has restarted, and its frames are counted from 0.
+                    // The sibling restarted, which reset its frame counter.
                     before = 0.0;
                 }
                 // The next frame may have been sent before this call, so it takes two.
@@ -494,7 +494,7 @@ pub async fn wait_connected<'a>(nodes: impl IntoIterator<Item = &'a NodeClient>)
     }
 }
 
-/// Waits until every one of these nodes reports this use by region.
+/// Waits until all of `nodes` report the given per-region usage.
 pub async fn wait_for_usage<'a>(
     nodes: impl IntoIterator<Item = &'a NodeClient>,
     attributes: &Attributes<'_>,

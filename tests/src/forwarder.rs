@@ -21,7 +21,7 @@ use tokio::{
     time::{self, Instant},
 };
 
-/// How many chunks may wait in one direction of a connection. Beyond that, the proxy reads no more.
+/// The maximum number of chunks buffered per direction before the proxy stops reading.
 const MAX_CHUNKS: usize = 4_096;
 
 /// A running proxy. It stops when this is dropped.
@@ -50,12 +50,12 @@ impl Forwarder {
         Ok(Self { address, to, delay_ms, task })
     }
 
-    /// Its URL, for a node's store.
+    /// Returns the URL to use in a node's store settings.
     pub fn url(&self) -> String {
         format!("redis://{}/0", self.address)
     }
 
-    /// Its port.
+    /// Returns the listening port.
     pub const fn port(&self) -> u16 {
         self.address.port()
     }
@@ -65,7 +65,7 @@ impl Forwarder {
         self.to.send_replace(port);
     }
 
-    /// Delays answers by this time from now on.
+    /// Sets the delay applied to subsequent responses.
     pub fn delay(&self, by: Duration) {
         let ms = u64::try_from(by.as_millis()).expect("a short time");
         self.delay_ms.store(ms, Ordering::Relaxed);
@@ -92,7 +92,7 @@ async fn forward(client: TcpStream, mut target: watch::Receiver<u16>, delay_ms: 
     }
 }
 
-/// Delays each chunk by the delay at its arrival, and keeps the order.
+/// Copies chunks in order, delaying each by the delay in effect when it arrived.
 async fn copy(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, delay_ms: &AtomicU64) {
     let (sender, mut chunks) = tokio::sync::mpsc::channel::<(Instant, Vec<u8>)>(MAX_CHUNKS);
     let read = async move {

@@ -1,4 +1,4 @@
-//! Gateways in front of a node, run with the files of their pages in `docs/recipes/gateways/`.
+//! Runs gateways in front of a node, using the configuration from the recipes in `docs/recipes/gateways/`.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -28,17 +28,18 @@ use crate::{
     site::{Site, TestNode, TestNodeSpec, redis_store},
 };
 
-/// How long a gateway or a node may take to start, and a client waits at most.
+/// The timeout for gateway and node startup, and for client requests.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The policies of all pages also count by headers that a client must not be able to set, and limit `/login` also with
-/// encoded characters after it.
+/// Edits applied to every recipe's policies: also key on headers that clients must not be able to spoof, and match
+/// `/login` followed by percent-encoded characters.
 const STRICTER: [(&str, &str); 2] = [
     (r#"key = ["ip"]"#, r#"key = ["tenant", "user", "device", "ip"]"#),
     (r#""/login""#, r#"{ in = ["/login", "/login%**"] }"#),
 ];
 
-/// What stands around nginx's files in `/etc/nginx/conf.d`. One process, so that nothing is left behind when it is killed.
+/// The main nginx configuration that wraps the recipe's `/etc/nginx/conf.d` files. Runs as a single process so that
+/// killing it leaves no orphans.
 const NGINX: &str = "daemon off; master_process off; pid nginx.pid; events {} http {
 client_body_temp_path body; proxy_temp_path proxy; fastcgi_temp_path fastcgi; uwsgi_temp_path uwsgi; scgi_temp_path scgi;
 include tidegate.conf; }";
@@ -61,7 +62,7 @@ pub enum Gateway {
 }
 
 impl Gateway {
-    /// The name of its page, without `.md`.
+    /// Returns the name of the gateway's docs page, without `.md`.
     const fn page(self) -> &'static str {
         match self {
             Self::Nginx => "nginx",
@@ -73,7 +74,7 @@ impl Gateway {
         }
     }
 
-    /// The path of its program.
+    /// Returns the path of the gateway's executable.
     fn program(self) -> PathBuf {
         programs::find(match self {
             Self::Nginx | Self::Kong => "nginx",
@@ -113,7 +114,7 @@ fn nginx_modules() -> PathBuf {
     if unpacked.exists() { unpacked } else { Path::new("/").join(MODULES) }
 }
 
-/// The files of a page: every fenced block after a line with nothing but a file's name and a colon.
+/// Extracts the files from a docs page: every fenced block preceded by a line containing only a file name and a colon.
 ///
 /// # Panics
 ///
@@ -141,7 +142,7 @@ pub fn files_of(page: &str) -> HashMap<String, String> {
     files
 }
 
-/// An answer that a client received from a gateway.
+/// A response that a client received from a gateway.
 #[derive(Debug)]
 pub struct ClientResponse {
     /// The status.
@@ -161,7 +162,7 @@ impl ClientResponse {
     }
 }
 
-/// A service, a node, and a gateway between them and the test's clients.
+/// An upstream service and a node behind a gateway.
 #[derive(Debug)]
 pub struct GatewaySetup {
     /// The process of the gateway.
@@ -183,11 +184,11 @@ pub struct GatewaySetup {
 const PORTS: [&str; 6] = ["8000", "9000", "8080", "9090", "8081", "9091"];
 
 impl GatewaySetup {
-    /// Starts a gateway as its page describes, with these changes to its own files: `(from, to)`.
+    /// Starts a gateway as documented, applying the `(from, to)` replacements to its files.
     ///
     /// # Panics
     ///
-    /// If the page does not have what is to be changed, or if something does not start.
+    /// If a replacement matches nothing or a process fails to start.
     pub async fn start(gateway: Gateway, changes: &[(&str, &str)]) -> Self {
         Self::start_from(gateway, files_of(gateway.page()), changes).await
     }
@@ -220,11 +221,11 @@ impl GatewaySetup {
             }
             Gateway::Caddy => {
                 let file = files.get_mut("Caddyfile").expect("the page has it");
-                // As the page demands for headers in `identity.headers`.
+                // The recipe requires stripping every header listed in `identity.headers`.
                 let removed = "request_header -X-User-ID";
                 *file =
                     file.replace(removed, &format!("{removed}\n\t\trequest_header -X-Device-ID"));
-                // Another Caddy may use the port of this interface.
+                // Another Caddy instance may be using the admin port.
                 *file = file.replacen("{\n", "{\n\tadmin off\n", 1);
             }
             Gateway::Envoy | Gateway::EnvoyGrpc | Gateway::HaProxy => {}
@@ -308,16 +309,16 @@ impl GatewaySetup {
         redis.kill().expect("redis-server runs");
     }
 
-    /// An address of a client that has sent nothing yet.
+    /// Returns an unused client address.
     pub fn new_client(&self) -> Ipv4Addr {
         Ipv4Addr::new(127, 0, 0, self.clients.fetch_add(1, Ordering::Relaxed) + 1)
     }
 
-    /// Sends a request with these lines after the first one, and this body.
+    /// Sends a request with the given request line, header lines and body.
     ///
     /// # Panics
     ///
-    /// If there is no answer.
+    /// If there is no response.
     pub async fn request(
         &self,
         client: Ipv4Addr,
@@ -334,7 +335,7 @@ impl GatewaySetup {
             let lines: String = lines.iter().map(|line| format!("{line}\r\n")).collect();
             let head =
                 format!("{first} HTTP/1.1\r\nHost: shop.example\r\nConnection: close\r\n{lines}");
-            // Only with a body: a test sends as many headers as a gateway accepts.
+            // Omit the header when there is no body, because one test sends the maximum number of headers.
             let length = match body.len() {
                 0 => String::new(),
                 length => format!("Content-Length: {length}\r\n"),
@@ -383,12 +384,12 @@ impl GatewaySetup {
         self.served.load(Ordering::Relaxed)
     }
 
-    /// `GET` of a path without headers, by a new client.
+    /// Sends `GET path` from a new client, with no extra headers.
     pub async fn get(&self, path: &str) -> ClientResponse {
         self.request(self.new_client(), &format!("GET {path}"), &[], "").await
     }
 
-    /// The statuses of four equal requests of a new client. `#` in them is the number of the request.
+    /// Sends a request four times from a new client and returns the statuses. `#` is replaced with the request's index.
     pub async fn four(&self, first: &str, lines: &[&str]) -> [u16; 4] {
         let client = self.new_client();
         let mut statuses = [0; 4];
@@ -423,7 +424,7 @@ impl Drop for GatewaySetup {
     }
 }
 
-/// Replaces the ports of the pages by these.
+/// Replaces the documented ports with `ports`.
 pub fn with_ports(text: &str, ports: &[u16; 6]) -> String {
     replace_ports(text, &PORTS, ports)
 }
@@ -441,7 +442,7 @@ pub(crate) fn replace_ports(text: &str, examples: &[&str], ports: &[u16]) -> Str
         .fold(marked, |text, (index, port)| text.replace(&format!("<{index}>"), &port.to_string()))
 }
 
-/// A service whose answers have the received request as their body.
+/// Starts a service that echoes each request in the response body.
 async fn serve_echo(port: u16, served: Arc<AtomicUsize>) -> JoinHandle<()> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.expect("the port is free");
     tokio::spawn(async move {

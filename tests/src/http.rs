@@ -1,4 +1,4 @@
-//! An HTTP client that returns the answer unchanged.
+//! An HTTP client that returns raw responses.
 
 use std::{io, time::Duration};
 
@@ -15,11 +15,11 @@ use tokio::time;
 /// How long a request may take.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A client that keeps its connections.
+/// A client with connection pooling.
 #[derive(Debug, Clone)]
 pub struct HttpClient(Client<HttpConnector, Full<Bytes>>);
 
-/// An answer.
+/// A fully buffered response.
 #[derive(Debug, Clone)]
 pub struct HttpResponse {
     /// The status.
@@ -65,7 +65,7 @@ impl HttpClient {
     ///
     /// # Errors
     ///
-    /// If no complete answer came within ten seconds.
+    /// If no complete response arrives within ten seconds.
     pub async fn request(
         &self,
         method: Method,

@@ -1,8 +1,8 @@
-//! Shared code of the whole-cluster tests: real processes, real Redis, real QUIC, on ports that no other test uses.
+//! The end-to-end test harness: real processes, Redis and QUIC, on ports reserved for each test.
 //!
-//! A test starts its nodes by [`cluster`], or a single node by [`site`]. It sends requests by [`node::NodeClient`] or by
-//! [`load`], and waits for results with [`eventually`]. Every process ends with its test. If the test fails, the logs of
-//! its nodes are shown.
+//! Start nodes with [`cluster`], or a single node with [`site`]. Send requests with [`node::NodeClient`] or [`load`],
+//! and wait for results with [`eventually`]. Processes are killed when their test ends, and node logs are printed if it
+//! fails.
 
 pub mod binary;
 pub mod callers;

@@ -1,4 +1,4 @@
-//! A client of one node.
+//! An HTTP client for a single node.
 
 use std::{io, time::Duration};
 
@@ -15,23 +15,23 @@ use crate::{
     http::{HttpClient, HttpResponse},
 };
 
-/// A running node, used over HTTP.
+/// A handle to a running node's HTTP API.
 #[derive(Debug, Clone)]
 pub struct NodeClient {
-    /// Its region.
+    /// The node's region.
     pub region: String,
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// The address for checks: host and port.
+    /// The check API's `host:port`.
     pub http: String,
-    /// The address for operators: host and port.
+    /// The admin API's `host:port`.
     pub admin: String,
-    /// The address for peers: host and port, UDP.
+    /// The UDP `host:port` for peer traffic.
     pub cluster: String,
     client: HttpClient,
 }
 
-/// A client that sends every check at once, also to a node that fails.
+/// Builds a client that sends every check immediately, even to a failing node.
 ///
 /// # Panics
 ///
@@ -46,7 +46,7 @@ pub fn direct_client(address: &str, timeout: Duration) -> Client {
         .expect("a URL")
 }
 
-/// Waits until this address accepts connections. A node that starts refuses them until it can decide checks.
+/// Waits until `address` accepts connections. A starting node refuses them until it can serve checks.
 pub async fn accepts(address: &str, within: Duration) {
     eventually(within, &format!("{address} accepts connections"), async || {
         TcpStream::connect(address).await.map_err(|error| error.to_string())
@@ -54,11 +54,12 @@ pub async fn accepts(address: &str, within: Duration) {
     .await;
 }
 
-/// Posts a request with an idempotency key to these nodes in turn, from the index `first` on, until a store decides it.
+/// Posts an idempotent request to `nodes` round-robin, starting at index `first`, until it gets a store-backed
+/// decision.
 ///
 /// # Panics
 ///
-/// If no store does.
+/// On timeout.
 pub async fn post_until_decided(
     nodes: &[NodeClient],
     first: usize,
@@ -96,11 +97,11 @@ impl NodeClient {
         Self { region, name, http, admin, cluster, client: HttpClient::default() }
     }
 
-    /// Sends a request to the address for checks: `/v1/check?…` and the like.
+    /// Sends a request to the check API.
     ///
     /// # Panics
     ///
-    /// If there is no answer.
+    /// If there is no response.
     pub async fn request(
         &self,
         method: Method,
@@ -113,11 +114,11 @@ impl NodeClient {
         response.unwrap_or_else(|error| panic!("{} {path}: {error}", self.name))
     }
 
-    /// Sends a request to the address for operators.
+    /// Sends a request to the admin API.
     ///
     /// # Errors
     ///
-    /// If there is no answer.
+    /// If there is no response.
     pub async fn request_admin(
         &self,
         method: Method,
@@ -127,17 +128,17 @@ impl NodeClient {
         self.client.request(method, &format!("http://{}{path}", self.admin), &[], body).await
     }
 
-    /// `POST /v1/check`, with the answer unchanged.
+    /// Calls `POST /v1/check` and returns the raw response.
     pub async fn check_raw(&self, attributes: &Attributes<'_>, cost: u64) -> HttpResponse {
         let body = json!({ "attributes": object(attributes), "cost": cost });
         self.request(Method::POST, "/v1/check", &[], body.to_string()).await
     }
 
-    /// `POST /v1/check`.
+    /// Calls `POST /v1/check`.
     ///
     /// # Panics
     ///
-    /// If the answer is an error.
+    /// On an error response.
     pub async fn check(&self, attributes: &Attributes<'_>, cost: u64) -> Decision {
         let response = self.check_raw(attributes, cost).await;
         let check: Decision = serde_json::from_slice(&response.body).unwrap_or_else(|error| {
@@ -147,11 +148,11 @@ impl NodeClient {
         check
     }
 
-    /// `POST /v1/check` for one unit, without a panic.
+    /// Calls `POST /v1/check` with a cost of 1.
     ///
     /// # Errors
     ///
-    /// The error, or an answer that neither admits nor refuses.
+    /// If the request fails or the response is not a decision.
     pub async fn try_check(&self, attributes: &Attributes<'_>) -> Result<Decision, String> {
         let body = json!({ "attributes": object(attributes) }).to_string();
         let url = format!("http://{}/v1/check", self.http);
@@ -163,7 +164,7 @@ impl NodeClient {
             .ok_or_else(|| format!("{}: {} {}", self.name, response.status, response.text()))
     }
 
-    /// Sends this number of checks for one unit, one after the other. Returns how many were admitted.
+    /// Sends `times` sequential unit-cost checks and returns how many were admitted.
     pub async fn spend(&self, attributes: &Attributes<'_>, times: u64) -> u64 {
         let mut admitted = 0;
         for _ in 0..times {
@@ -181,7 +182,8 @@ impl NodeClient {
         .await;
     }
 
-    /// Waits until its store and the other regions have all its changes, and no fast sweep is due in its region.
+    /// Waits until the node has flushed all changes to its store and to other regions, and no fast anti-entropy pass is
+    /// pending in its region.
     pub async fn replicated(&self, within: Duration) {
         const WAITING: [&str; 3] = [
             "tidegate_pending_write_backs",
@@ -214,21 +216,21 @@ impl NodeClient {
         self.request(Method::POST, "/v1/check/batch", &[], body).await
     }
 
-    /// The limits of the first policy, by `GET /v1/usage`.
+    /// Returns the first policy's limits from `GET /v1/usage`.
     ///
     /// # Errors
     ///
-    /// The answer, if its status is not 200, such as when the store does not answer.
+    /// If the status is not 200, for example because the store is unavailable.
     pub async fn usages(&self, attributes: &Attributes<'_>) -> Result<Vec<Value>, String> {
         let all = self.usages_by_policy(attributes).await?;
         all.into_iter().next().ok_or_else(|| format!("{}: no policy", self.name))
     }
 
-    /// The limits of each policy, by `GET /v1/usage`.
+    /// Returns each policy's limits from `GET /v1/usage`.
     ///
     /// # Errors
     ///
-    /// As for [`usages`](Self::usages).
+    /// See [`usages`](Self::usages).
     pub async fn usages_by_policy(
         &self,
         attributes: &Attributes<'_>,
@@ -246,37 +248,37 @@ impl NodeClient {
         limits.collect::<Option<_>>().ok_or_else(|| format!("{}: no limits in {body}", self.name))
     }
 
-    /// The last limit of the first policy, by `GET /v1/usage`.
+    /// Returns the first policy's last limit from `GET /v1/usage`.
     ///
     /// # Errors
     ///
-    /// As for [`usages`](Self::usages).
+    /// See [`usages`](Self::usages).
     pub async fn usage(&self, attributes: &Attributes<'_>) -> Result<Value, String> {
         self.usages(attributes).await?.pop().ok_or_else(|| format!("{}: no limit", self.name))
     }
 
-    /// The use of the first policy's last limit, over all regions if it is global.
+    /// Returns the usage of the first policy's last limit, summed across regions if it is global.
     ///
     /// # Errors
     ///
-    /// As for [`usage`](Self::usage).
+    /// See [`usage`](Self::usage).
     pub async fn used(&self, attributes: &Attributes<'_>) -> Result<u64, String> {
         let usage = self.usage(attributes).await?;
         usage["used"].as_u64().ok_or_else(|| format!("{}: {usage}", self.name))
     }
 
-    /// `/readyz`: status and body.
+    /// Returns the status and body of `/readyz`.
     ///
     /// # Errors
     ///
-    /// If there is no answer.
+    /// If there is no response.
     pub async fn readyz(&self) -> Result<(u16, Value), String> {
         let response = self.request_admin(Method::GET, "/readyz", "").await;
         let response = response.map_err(|error| format!("{}: {error}", self.name))?;
         Ok((response.status, response.json()))
     }
 
-    /// Waits until `/readyz` answers 200.
+    /// Waits until `/readyz` returns 200.
     pub async fn ready(&self, within: Duration) {
         eventually(within, &format!("{} is ready", self.name), async || {
             let (status, body) = self.readyz().await?;
@@ -285,26 +287,27 @@ impl NodeClient {
         .await;
     }
 
-    /// Waits until checks are accepted, also by a node that is not ready.
+    /// Waits until the node accepts checks, whether or not it is ready.
     pub async fn accepts(&self, within: Duration) {
         accepts(&self.http, within).await;
     }
 
-    /// `/v1/cluster`.
+    /// Fetches `/v1/cluster`.
     ///
     /// # Errors
     ///
-    /// If there is no answer.
+    /// If there is no response.
     pub async fn cluster(&self) -> Result<Value, String> {
         let response = self.request_admin(Method::GET, "/v1/cluster", "").await;
         response.map(|response| response.json()).map_err(|error| format!("{}: {error}", self.name))
     }
 
-    /// The node's connection to another region: `connected`, `half_open`, `missing`, or null for an unknown one.
+    /// Returns the state of the connection to `region`: `connected`, `half_open`, `missing`, or null if the region is
+    /// unknown.
     ///
     /// # Errors
     ///
-    /// If there is no answer.
+    /// If there is no response.
     pub async fn state_of(&self, region: &str) -> Result<Value, String> {
         let view = self.cluster().await?;
         let mut regions = view["regions"].as_array().into_iter().flatten();
@@ -313,43 +316,43 @@ impl NodeClient {
             .map_or(Value::Null, |one| one["state"].clone()))
     }
 
-    /// Injects a fault into what this node sends.
+    /// Injects a fault into the node's outbound traffic.
     ///
     /// # Panics
     ///
-    /// If it is refused.
+    /// If the request fails.
     pub async fn put_fault(&self, fault: &Value) {
         let response = self.request_admin(Method::PUT, "/v1/faults", fault.to_string()).await;
         let response = response.unwrap_or_else(|error| panic!("{}: {error}", self.name));
         assert_eq!(response.status, 200, "{}: {}", self.name, response.text());
     }
 
-    /// Removes all faults.
+    /// Clears all faults.
     ///
     /// # Panics
     ///
-    /// If that does not work.
+    /// If the request fails.
     pub async fn clear_faults(&self) {
         let response = self.request_admin(Method::DELETE, "/v1/faults", "").await;
         let response = response.unwrap_or_else(|error| panic!("{}: {error}", self.name));
         assert_eq!(response.status, 200, "{}: {}", self.name, response.text());
     }
 
-    /// `/metrics`.
+    /// Fetches `/metrics`.
     ///
     /// # Errors
     ///
-    /// If there is no answer.
+    /// If there is no response.
     pub async fn metrics(&self) -> Result<String, String> {
         let response = self.request_admin(Method::GET, "/metrics", "").await;
         response.map(|response| response.text()).map_err(|error| format!("{}: {error}", self.name))
     }
 
-    /// The value of one metric, written as in the text: `name{label="value"}`.
+    /// Returns the value of a series given in exposition format: `name{label="value"}`.
     ///
     /// # Errors
     ///
-    /// All metrics, if the series is not among them.
+    /// If the series is missing. The error lists all metrics.
     pub async fn metric(&self, series: &str) -> Result<f64, String> {
         let text = self.metrics().await?;
         let value = text.lines().find_map(|line| line.strip_prefix(series)?.trim().parse().ok());

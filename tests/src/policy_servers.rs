@@ -1,4 +1,4 @@
-//! Real servers that have policies: etcd and PostgreSQL. Each has its files in a directory of its own.
+//! Real etcd and PostgreSQL servers to load policies from, each in its own temporary directory.
 
 use std::{
     ffi::OsString,
@@ -17,7 +17,7 @@ use crate::{child::Process, eventually, programs};
 
 /// How long a server may take to start.
 const MAX_START: Duration = Duration::from_secs(60);
-/// The password of the user that nodes have. It needs escapes in a URL.
+/// The nodes' password, chosen to need percent-encoding in a URL.
 const PASSWORD: &str = "p@ss/word";
 const PASSWORD_IN_URL: &str = "p%40ss%2Fword";
 
@@ -41,7 +41,7 @@ fn words(text: &str) -> Vec<OsString> {
     text.split_whitespace().map(OsString::from).collect()
 }
 
-/// A directory that every user may write to, with `tls.crt` and `tls.key` for `localhost`.
+/// Creates a world-writable directory containing `tls.crt` and `tls.key` for `localhost`.
 fn home_with_certificate() -> TempDir {
     let home = tempfile::tempdir().expect("a directory can be made");
     fs::set_permissions(home.path(), Permissions::from_mode(0o777)).expect("it is ours");
@@ -52,10 +52,10 @@ fn home_with_certificate() -> TempDir {
     home
 }
 
-/// One member of etcd, with TLS and a password.
+/// A single-member etcd cluster with TLS and password authentication.
 #[derive(Debug)]
 pub struct EtcdServer {
-    /// Its process.
+    /// The server process.
     pub process: Process,
     home: TempDir,
     line: Vec<OsString>,
@@ -63,11 +63,11 @@ pub struct EtcdServer {
 }
 
 impl EtcdServer {
-    /// Starts it on these ports for clients and for peers, and waits until it answers.
+    /// Starts etcd on the given client and peer ports, and waits until it responds.
     ///
     /// # Panics
     ///
-    /// If it does not.
+    /// On timeout.
     pub async fn start(port: u16, peer_port: u16) -> Self {
         let home = home_with_certificate();
         let line = words(&format!(
@@ -93,7 +93,7 @@ impl EtcdServer {
         eventually(MAX_START, "etcd answers", async || run(&line, self.home.path()).await).await;
     }
 
-    /// The settings of `[policies]` for the prefix `/t/`. The first server in them does not exist.
+    /// Returns `[policies]` settings for the prefix `/t/`. The first endpoint is deliberately unreachable.
     pub fn settings(&self) -> String {
         let port = self.port;
         let ca = self.home.path().join("tls.crt");
@@ -107,7 +107,7 @@ impl EtcdServer {
         self.control(&["put".into(), key.into(), value.into()]).await;
     }
 
-    /// Starts it again with its data, after its process was killed.
+    /// Restarts a killed server with its existing data.
     pub fn restart(&mut self) {
         self.process = start("etcd", &self.line, self.home.path());
     }
@@ -122,7 +122,7 @@ pub struct PostgresServer {
     port: u16,
 }
 
-/// A command line for a program of PostgreSQL, which refuses to run as root.
+/// Builds an unprivileged command line, since PostgreSQL programs refuse to run as root.
 fn postgres_line(program: &str, arguments: &str) -> Vec<OsString> {
     let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
     let installed = versions
@@ -143,11 +143,11 @@ fn as_ordinary_user() -> Vec<OsString> {
 }
 
 impl PostgresServer {
-    /// Starts it on this port, and waits until it answers.
+    /// Starts PostgreSQL on `port` and waits until it responds.
     ///
     /// # Panics
     ///
-    /// If it does not.
+    /// If it fails to start.
     pub async fn start(port: u16) -> Self {
         let home = home_with_certificate();
         let create = postgres_line(
@@ -174,7 +174,7 @@ impl PostgresServer {
         server
     }
 
-    /// The settings of `[policies]` for its table.
+    /// Returns `[policies]` settings that point at the table.
     pub fn settings(&self) -> String {
         let port = self.port;
         let ca = self.home.path().join("tls.crt");
@@ -184,7 +184,7 @@ impl PostgresServer {
         format!("source = '{url}', ca = {ca:?}")
     }
 
-    /// Runs SQL as the owner, as soon as the server answers.
+    /// Runs SQL as the owner, retrying until the server responds.
     pub async fn execute(&self, sql: &str) {
         let access = format!(
             "-X -h {} -p {} -U admin -d postgres -c",
@@ -196,7 +196,7 @@ impl PostgresServer {
             .await;
     }
 
-    /// Sends a signal to all its processes. Each connection has one of its own.
+    /// Signals the server and all of its per-connection processes.
     pub fn signal(&self, signal: Signal) {
         let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
         let marks = ["Pid", "PPid"].map(|field| format!("\n{field}:\t{}\n", self.process.pid()));
@@ -204,18 +204,18 @@ impl PostgresServer {
             let status = fs::read_to_string(one.path().join("status")).unwrap_or_default();
             marks.iter().any(|mark| status.contains(mark))
         });
-        // All are found first: a child has another parent once its own is killed.
+        // Collect the PIDs first, because killing the parent reparents its children.
         let pids: Vec<_> =
             own.filter_map(|one| Pid::from_raw(one.file_name().to_str()?.parse().ok()?)).collect();
         for pid in pids {
-            // It may have ended meanwhile.
+            // The process may already have exited.
             let _sent = kill_process(pid, signal);
         }
     }
 
-    /// Starts it again with its data, after it was killed.
+    /// Restarts a killed server with its existing data.
     pub async fn restart(&mut self) {
-        // It refuses to start while other processes of the last run are left.
+        // PostgreSQL refuses to start while processes from the previous run remain.
         let is_up = postgres_line(
             "pg_isready",
             &format!("-h {} -p {}", self.home.path().display(), self.port),

@@ -1,6 +1,6 @@
-//! Ports that no two tests share, whichever process they belong to.
+//! Port allocation that is exclusive across tests and processes.
 //!
-//! They are below the ephemeral ports. So no connection takes the port of a server that is being restarted.
+//! All ports are below the ephemeral range, so an outgoing connection cannot take the port of a restarting server.
 
 use std::{
     net::{Ipv4Addr, TcpListener, UdpSocket},
@@ -9,18 +9,18 @@ use std::{
     sync::atomic::{AtomicU16, Ordering},
 };
 
-/// The ports of nodes and gateways. Those of `tidegate dev` and the demo are below, and ephemeral ones begin at 32768.
+/// Ports for nodes and gateways: above those of `tidegate dev` and the demo, and below the ephemeral range at 32768.
 const ALL: Range<u16> = 23_000..32_600;
 /// The ports of Redis servers.
 const REDIS_RANGE: Range<u16> = 4_000..8_000;
-/// The distance between the port of a Redis Cluster's server and the port of its bus.
+/// The offset from a Redis Cluster server's port to its bus port.
 pub const BUS_PORT_OFFSET: u16 = 10_000;
-/// Ports of one range: four nodes in each of ten regions, as `tidegate dev` lays them out.
+/// Ports per range: enough for ten regions of four nodes in the `tidegate dev` layout.
 const RANGE: u16 = 400;
-/// The port of a range that marks it as claimed. No layout uses it: a region uses the first five of ten.
+/// The offset of the port that locks a range. It is never needed, since a region uses only the first five of every ten.
 const CLAIM: u16 = 9;
 
-/// A range of ports, claimed for as long as this lives.
+/// A range of ports, reserved until dropped.
 #[derive(Debug)]
 pub struct Ports {
     base: u16,
@@ -37,7 +37,7 @@ impl Ports {
     pub fn claim() -> Self {
         static NEXT: AtomicU16 = AtomicU16::new(0);
         let ranges = (ALL.end - ALL.start) / RANGE;
-        // Processes begin at different ranges, so that they seldom compete.
+        // Start each process at a different range to reduce contention.
         let first = u16::try_from(process::id() % u32::from(ranges)).expect("a small number");
         for _ in 0..ranges {
             let turn = first.wrapping_add(NEXT.fetch_add(1, Ordering::Relaxed)) % ranges;
@@ -65,7 +65,7 @@ impl Ports {
     }
 }
 
-/// The port of one Redis server and that of its cluster bus, claimed for as long as this lives.
+/// A Redis server's port and cluster bus port, reserved until dropped.
 #[derive(Debug)]
 pub struct RedisPort {
     /// The TCP port.

@@ -18,14 +18,14 @@ pub struct Prometheus {
     process: Process,
 }
 
-/// An alert that fires.
+/// A firing alert.
 #[derive(Debug, Clone)]
 pub struct Alert {
-    /// The name of its rule.
+    /// The rule's name.
     pub name: String,
-    /// Its labels, as an object.
+    /// The labels, as a JSON object.
     pub labels: Value,
-    /// Its annotations, as an object.
+    /// The annotations, as a JSON object.
     pub annotations: Value,
 }
 
@@ -84,11 +84,11 @@ impl Prometheus {
         result.cloned().ok_or_else(|| format!("{query}: {body}"))
     }
 
-    /// All alerts that fire now.
+    /// Returns all currently firing alerts.
     ///
     /// # Errors
     ///
-    /// If the server does not answer.
+    /// If the server does not respond.
     pub async fn firing(&self) -> Result<Vec<Alert>, String> {
         let body = self.get("/api/v1/alerts").await?;
         let alerts = body["data"]["alerts"].as_array().into_iter().flatten();
@@ -102,7 +102,7 @@ impl Prometheus {
         Ok(firing.map(read).collect())
     }
 
-    /// Its log.
+    /// Returns the server's log.
     pub fn log(&self) -> String {
         self.process.log()
     }

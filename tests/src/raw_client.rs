@@ -1,4 +1,4 @@
-//! A raw QUIC client, which can connect to a node without being a `tidegate`.
+//! A raw QUIC client that poses as a peer.
 
 use std::{fs, net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
@@ -24,7 +24,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 pub struct RawClient(Endpoint);
 
 impl RawClient {
-    /// A client without a certificate, which trusts the authority in `ca.pem`.
+    /// Creates a client that trusts the CA in `ca.pem` and presents no certificate.
     pub fn without_certificate(ca: &Path) -> Self {
         Self::new(ca, None)
     }
@@ -60,7 +60,7 @@ impl RawClient {
         Self(endpoint)
     }
 
-    /// Connects to a node. The node may still refuse the connection after the handshake.
+    /// Connects to a node, which may still reject the connection after the handshake.
     ///
     /// # Errors
     ///
@@ -70,12 +70,11 @@ impl RawClient {
         self.0.connect(address, SERVER_NAME).expect("an address").await
     }
 
-    /// Connects, opens the stream of the hello, sends these bytes, and waits until the node closes the connection.
-    /// Returns the reason.
+    /// Connects, sends `bytes` on the hello stream, and returns the node's reason for closing the connection.
     ///
     /// # Panics
     ///
-    /// If it does not.
+    /// If the connection stays open.
     pub async fn wait_for_rejection(&self, port: u16, bytes: &[u8]) -> String {
         let connection = match self.connect(port).await {
             Ok(connection) => connection,
@@ -116,11 +115,11 @@ pub async fn closed(connection: &Connection) -> String {
     closed.expect("the node closes the connection").to_string()
 }
 
-/// Sends a hello as nodes do, and is accepted.
+/// Completes the hello exchange as a real node would.
 ///
 /// # Panics
 ///
-/// If it is not.
+/// If the node rejects the hello.
 pub async fn introduce(
     connection: &Connection,
     region: &str,
@@ -143,7 +142,7 @@ const PROTOCOL: u16 = 1;
 const CONFIRM: u8 = 1;
 const ACCEPTED: u8 = 2;
 
-/// The secret of every site, by which its nodes hash callers.
+/// Returns the caller-hashing secret that all sites share.
 pub fn secret() -> Secret {
     let digits: Vec<_> = SECRET.bytes().map(|byte| format!("{byte:02x}")).collect();
     let file =
@@ -151,7 +150,7 @@ pub fn secret() -> Secret {
     Secret(file.finish().to_bytes())
 }
 
-/// The proof that boot 1 of a node has the secret of a site.
+/// Computes the proof that boot 1 of a node knows the site's secret.
 fn secret_proof(region: &str, node: &str) -> [u8; 8] {
     let proof = CallerHasher::new(&secret()).part("secret proof");
     proof.part(&format!("{region}/{node}")).part("1").finish().0[0].to_le_bytes()

@@ -1,4 +1,4 @@
-//! A Redis Cluster for one test: real servers, joined by commands.
+//! A Redis Cluster of real servers, assembled for one test.
 
 use std::ops::Range;
 
@@ -8,14 +8,14 @@ use tidegate_store::hash_tag;
 
 use crate::{SOON, ensure, eventually, ports::BUS_PORT_OFFSET, redis_server::RedisServer};
 
-/// Slots of every cluster.
+/// The number of hash slots in a Redis Cluster.
 const SLOTS: u16 = 16_384;
 /// `cluster-node-timeout`: a silent server is considered dead after this time, in milliseconds.
 pub const NODE_TIMEOUT_MS: u64 = 1_000;
 /// How many keys one command moves.
 const KEYS_PER_MOVE: &str = "8";
 
-/// Primaries, with equal parts of the slots, and their replicas.
+/// Primaries that split the slots evenly, and their replicas.
 #[derive(Debug)]
 pub struct RedisCluster {
     servers: Vec<RedisServer>,
@@ -33,11 +33,11 @@ impl RedisCluster {
         Self::start_with(primaries, replicas, &[]).await
     }
 
-    /// Starts a cluster with further arguments of each server.
+    /// Starts a cluster, passing extra arguments to each server.
     ///
     /// # Panics
     ///
-    /// If the servers do not agree about the slots in time.
+    /// If the servers do not agree on slot ownership in time.
     pub async fn start_with(primaries: usize, replicas: usize, more: &[&str]) -> Self {
         let count = primaries * (1 + replicas);
         let mut servers = Vec::new();
@@ -123,12 +123,12 @@ impl RedisCluster {
         format!("redis-cluster://{}", addresses.join(","))
     }
 
-    /// One of its servers: first the primaries, then the replicas of each in turn.
+    /// Returns a server by index. Primaries come first, followed by replicas assigned round-robin.
     pub fn server(&self, at: usize) -> &RedisServer {
         &self.servers[at]
     }
 
-    /// One of its servers, to be killed and restarted.
+    /// Returns a server mutably, to kill or restart it.
     pub fn server_mut(&mut self, at: usize) -> &mut RedisServer {
         &mut self.servers[at]
     }
@@ -138,7 +138,7 @@ impl RedisCluster {
         self.servers.len()
     }
 
-    /// Whether there are none.
+    /// Whether the cluster has no servers.
     pub fn is_empty(&self) -> bool {
         self.servers.is_empty()
     }
@@ -147,7 +147,7 @@ impl RedisCluster {
     ///
     /// # Errors
     ///
-    /// The error of the server or the network.
+    /// On a server or network error.
     pub async fn try_command<T: FromRedisValue>(
         &self,
         at: usize,
@@ -171,7 +171,7 @@ impl RedisCluster {
         self.command(0, &["CLUSTER", "KEYSLOT", key]).await
     }
 
-    /// The slot of a bucket of callers.
+    /// Returns the hash slot of a store shard.
     pub async fn slot_of_shard(&self, bucket: u16) -> u16 {
         self.slot_of(&format!("{{{}}}", hash_tag(StoreShard(bucket)))).await
     }
@@ -238,7 +238,7 @@ impl RedisCluster {
         self.command::<()>(to, &words).await;
         self.command::<()>(from, &words).await;
         for at in (0..self.servers.len()).filter(|at| *at != from && *at != to) {
-            // Replicas get it from their primary.
+            // Replicas learn of the move from their primary.
             let _ = self.try_command::<()>(at, &words).await;
         }
     }
@@ -260,7 +260,7 @@ impl RedisCluster {
         let [from, end] = [gone, gone + 1].map(|at| usize::from(SLOTS) * at / self.primaries);
         let others: Vec<_> = (0..self.servers.len()).filter(|at| *at != gone).collect();
         for at in &others {
-            // A server that still assigns the slots to another one does not take them.
+            // A server won't take slots that it still believes another server owns.
             self.of_slots(*at, "DELSLOTS", from..end).await;
         }
         self.of_slots(to, "ADDSLOTS", from..end).await;
@@ -300,7 +300,7 @@ fn has(line: &str, slot: u16) -> bool {
     })
 }
 
-/// Starts a server that is in no cluster yet. If another server of its cluster dies, it goes on.
+/// Starts a server that has not joined a cluster yet, configured to keep serving if another member dies.
 async fn server(more: &[&str]) -> RedisServer {
     let timeout = NODE_TIMEOUT_MS.to_string();
     let own = [

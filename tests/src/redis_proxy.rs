@@ -85,7 +85,7 @@ impl RedisProxy {
         Self { servers: Vec::new(), port, _process: process, _home: home }
     }
 
-    /// Its URL, for a store that spreads its records over all servers.
+    /// Returns the store URL, which spreads records across all servers.
     pub fn url(&self) -> String {
         format!("redis-proxy://127.0.0.1:{}", self.port.number)
     }

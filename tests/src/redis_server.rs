@@ -28,31 +28,31 @@ pub struct RedisServer {
 /// A caller's record under one limit, as a server stores it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StoredRecord {
-    /// The key of its hash.
+    /// The key of the containing hash.
     pub hash: String,
-    /// Its field in that hash.
+    /// The field within the hash.
     pub field: Vec<u8>,
-    /// Its bytes.
+    /// The encoded record.
     pub value: Vec<u8>,
 }
 
-/// The commands that one or another rented Redis lacks, at least within scripts.
+/// Commands that some managed Redis services disable, at least in scripts.
 const RESTRICTED: [&str; 6] = ["INFO", "TIME", "SCRIPT", "CONFIG", "SCAN", "CLUSTER"];
 /// How often a starting server is probed.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl RedisServer {
-    /// Starts a server and waits until it answers.
+    /// Starts a server and waits until it responds.
     pub async fn start() -> io::Result<Self> {
         Self::start_with(&[]).await
     }
 
-    /// Starts a server without any of the commands that rented servers restrict.
+    /// Starts a server with all the commands that managed services restrict disabled.
     pub async fn start_restricted() -> io::Result<Self> {
         Self::start_with(&RESTRICTED.map(|name| ["--rename-command", name, ""]).concat()).await
     }
 
-    /// Starts a server with further arguments, and waits until it answers.
+    /// Starts a server with extra arguments and waits until it responds.
     pub async fn start_with(more: &[&str]) -> io::Result<Self> {
         let more: Vec<_> = more.iter().map(ToString::to_string).collect();
         let port = RedisPort::claim();
@@ -63,22 +63,22 @@ impl RedisServer {
         Ok(server)
     }
 
-    /// Its URL, with database 0.
+    /// Returns the URL of database 0.
     pub fn url(&self) -> String {
         format!("redis://127.0.0.1:{}/0", self.port())
     }
 
-    /// Its port.
+    /// Returns the listening port.
     pub const fn port(&self) -> u16 {
         self.port.number
     }
 
-    /// The folder of its dumps.
+    /// Returns the data directory.
     pub fn directory(&self) -> &Path {
         self.directory.path()
     }
 
-    /// Kills it by SIGKILL.
+    /// Kills the server with SIGKILL.
     pub fn kill(&mut self) -> io::Result<()> {
         self.child.kill()?;
         self.child.wait().map(drop)
@@ -104,11 +104,11 @@ impl RedisServer {
         self.wait_until_up().await
     }
 
-    /// Kills it by SIGKILL, and restarts it with its data on disk. By default it has none.
+    /// Kills the server with SIGKILL and restarts it. Persistence is off by default, so it comes back empty.
     ///
     /// # Panics
     ///
-    /// If it does not start.
+    /// If it fails to start.
     pub async fn kill_and_restart(&mut self) {
         self.kill().expect("a child can be killed");
         self.restart().await.expect("redis-server starts again");
@@ -118,12 +118,12 @@ impl RedisServer {
     ///
     /// # Panics
     ///
-    /// If it does not answer.
+    /// If the server does not respond.
     pub async fn wipe(&self) {
         self.command::<()>(&["FLUSHALL"]).await.expect("a running Redis can be wiped");
     }
 
-    /// Pauses it in the middle of its work (SIGSTOP).
+    /// Freezes the server with SIGSTOP.
     pub fn pause(&self) -> io::Result<()> {
         Ok(kill_process(self.pid(), Signal::STOP)?)
     }
@@ -150,11 +150,11 @@ impl RedisServer {
         command.query_async(&mut connection).await
     }
 
-    /// All its records, of any namespace, in the order of their names.
+    /// Returns the records in all namespaces, sorted by name.
     ///
     /// # Panics
     ///
-    /// If it does not answer.
+    /// If the server does not respond.
     pub async fn records(&self) -> Vec<StoredRecord> {
         const ALL: &str = "local all = {} for _, key in ipairs(redis.call('KEYS', ARGV[1])) do \
                            all[#all + 1] = {key, redis.call('HGETALL', key)} end return all";
@@ -172,11 +172,11 @@ impl RedisServer {
         records
     }
 
-    /// The epoch in each of its markers, by the marker's key.
+    /// Returns the epoch of each marker, by key.
     ///
     /// # Panics
     ///
-    /// If it does not answer.
+    /// If the server does not respond.
     pub async fn epochs(&self) -> BTreeMap<String, u64> {
         let mut epochs = BTreeMap::new();
         for key in self.command::<Vec<String>>(&["KEYS", "*}epoch"]).await.expect("it answers") {
@@ -187,7 +187,7 @@ impl RedisServer {
         epochs
     }
 
-    /// The memory of all its keys, in bytes. Unlike `INFO`, it leaves out the server's own buffers.
+    /// Returns the memory used by all keys, in bytes. Unlike `INFO`, this excludes the server's buffers.
     pub async fn key_bytes(&self) -> redis::RedisResult<u64> {
         const SUM: &str = "local sum = 0 for _, key in ipairs(redis.call('KEYS', '*')) do \
                            sum = sum + redis.call('MEMORY', 'USAGE', key) end return sum";

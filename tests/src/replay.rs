@@ -1,4 +1,4 @@
-//! Judges the answers of a real cluster by replaying its requests: in one central meter, and in the simulator.
+//! Evaluates a real cluster's decisions by replaying its requests through a centralized meter and the simulator.
 
 use std::{fmt::Write as _, fs};
 
@@ -10,22 +10,22 @@ use tidegate_sim::{
 
 use crate::load::{Flow, TimedResponse};
 
-/// A policy with one global limit, for a route of its own.
+/// A policy with one global limit on a dedicated route.
 #[derive(Debug, Clone)]
 pub struct GlobalPolicy {
     /// The route that it matches.
     pub route: String,
-    /// Its part of a policy file.
+    /// The policy as TOML.
     pub text: String,
     limit: Limit,
 }
 
 impl GlobalPolicy {
-    /// A limit of `quota` units in a window of `seconds`.
+    /// Creates a limit of `quota` units per `seconds`.
     ///
     /// # Panics
     ///
-    /// If there is no such limit.
+    /// If the limit is invalid.
     pub fn new(algorithm: &str, consistency: &str, quota: u64, seconds: u64) -> Self {
         let name = format!("{consistency}-{algorithm}-{seconds}s");
         let text = format!(
@@ -83,12 +83,12 @@ consistency = "{consistency}"
         admitted
     }
 
-    /// How many of these requests simulated regions admit, at the distances of `--wan typical`. `regions` has the region
-    /// of each node of the load, and those of one region are neighbours.
+    /// Returns how many of the requests the simulator admits with `--wan typical` latencies. `regions` lists each
+    /// node's region, with nodes of the same region adjacent.
     ///
     /// # Panics
     ///
-    /// If there are no answers.
+    /// If `responses` is empty.
     pub fn simulated(&self, responses: &[TimedResponse], regions: &[&str]) -> u64 {
         let responses = in_order(responses);
         let (first, last) = (responses[0].sent, responses[responses.len() - 1].sent);

@@ -49,7 +49,7 @@ impl Sentinel {
         Self { child: command.spawn().expect("a sentinel"), port, _home: home }
     }
 
-    /// Its port.
+    /// Returns the listening port.
     pub const fn port(&self) -> u16 {
         self.port.number
     }
@@ -59,11 +59,11 @@ impl Sentinel {
         format!("redis-sentinel://127.0.0.1:{}/main/0", self.port())
     }
 
-    /// Sends it a command.
+    /// Sends a `SENTINEL` subcommand.
     ///
     /// # Errors
     ///
-    /// The error of the sentinel or the network.
+    /// On a Sentinel or network error.
     pub async fn command<T: FromRedisValue>(&self, words: &[&str]) -> Result<T, String> {
         let text = |error: redis::RedisError| error.to_string();
         let client = redis::Client::open(("127.0.0.1", self.port())).map_err(text)?;
@@ -72,11 +72,11 @@ impl Sentinel {
         command.arg(words).query_async(&mut connection).await.map_err(text)
     }
 
-    /// The port of the primary, as the sentinel reports it.
+    /// Returns the primary's port, as reported by the Sentinel.
     ///
     /// # Errors
     ///
-    /// The error of the sentinel or the network.
+    /// On a Sentinel or network error.
     pub async fn primary(&self) -> Result<u16, String> {
         let words = ["get-master-addr-by-name", "main"];
         self.command::<(String, u16)>(&words).await.map(|(_, port)| port)

@@ -1,4 +1,4 @@
-//! Nodes started one by one, as `tidegate serve`, with certificates of `tidegate certs`.
+//! Starts individual `tidegate serve` nodes with certificates from `tidegate certs`.
 
 use std::{
     cell::Cell,
@@ -16,15 +16,15 @@ use time::OffsetDateTime;
 
 use crate::{SOON, binary, child::Process, node::NodeClient, ports::Ports};
 
-/// Lines of `[store]` for tests that are not about latency. On a busy machine, Redis misses the default of 30 ms.
+/// `[store]` settings for tests that don't measure latency. On a busy machine, Redis exceeds the default 30 ms timeout.
 pub const LONG_TIMEOUT: &str = "timeout = \"5s\"\nbreaker.p95 = \"off\"";
 
-/// The lines of `[store]` for the Redis at this URL, with further settings.
+/// Returns a `[store]` section for the Redis at `url`, with extra settings.
 pub fn redis_store(url: &str, settings: &str) -> String {
     format!("kind = \"redis\"\nurl = \"{url}\"\n{settings}")
 }
 
-/// The lines of `[store]` for the Redis at this URL, with [`LONG_TIMEOUT`].
+/// Returns a `[store]` section for the Redis at `url`, with [`LONG_TIMEOUT`].
 pub fn store_with_long_timeout(url: &str) -> String {
     redis_store(url, LONG_TIMEOUT)
 }
@@ -43,26 +43,26 @@ pub struct Site {
 /// A node to start: its name, ports and certificate.
 #[derive(Debug, Clone, PartialEq)]
 pub struct TestNodeSpec {
-    /// Its region.
+    /// The node's region.
     pub region: String,
-    /// Its name.
+    /// The node's name.
     pub node: String,
     /// The port for checks.
     pub http: u16,
-    /// The port for operators.
+    /// The admin port.
     pub admin: u16,
-    /// The port for peers, UDP.
+    /// The UDP port for peer traffic.
     pub cluster: u16,
     /// The directory of its `node.pem` and `node.key`.
     pub certificate: PathBuf,
 }
 
 impl TestNodeSpec {
-    /// Replaces its certificate by one with a short lifetime, which `tidegate certs` cannot make.
+    /// Replaces the node's certificate with a short-lived one, which `tidegate certs` cannot issue.
     ///
     /// # Panics
     ///
-    /// If the authority's files are missing.
+    /// If the CA's files are missing.
     pub fn make_short_certificate(&self, ca: &Path, lifetime: Duration) {
         let read = |name: &str| fs::read_to_string(ca.join(name)).expect("it is there");
         let signer = KeyPair::from_pem(&read(certs::CA_KEY_FILE)).expect("a key");
@@ -85,9 +85,9 @@ impl TestNodeSpec {
 /// A node that was started by the test.
 #[derive(Debug)]
 pub struct TestNode {
-    /// Its client.
+    /// A client for the node.
     pub node: NodeClient,
-    /// Its process.
+    /// The node's process.
     pub process: Process,
 }
 
@@ -106,12 +106,12 @@ impl Site {
         site
     }
 
-    /// The directory of its files.
+    /// Returns the site's directory.
     pub fn home(&self) -> &Path {
         self.home.path()
     }
 
-    /// Its ports.
+    /// Returns the site's port range.
     pub const fn ports(&self) -> &Ports {
         &self.ports
     }
@@ -137,17 +137,17 @@ impl Site {
     /// A port that no other node of this site has.
     pub fn port(&self) -> u16 {
         let next = self.next.get();
-        // Nine of each ten: the last may be the port that marks the claim of the range.
+        // Skip every tenth port, since it may be the one that locks the range.
         self.next.set(next + if next % 10 == 8 { 2 } else { 1 });
         self.ports.base() + next
     }
 
-    /// A node to start, with a certificate of this site's authority.
+    /// Creates a node spec with a certificate from the site's CA.
     pub fn spec(&self, region: &str, node: &str) -> TestNodeSpec {
         self.spec_under("ca", region, node)
     }
 
-    /// A node to start, with a certificate of the authority in the directory of this name.
+    /// Creates a node spec with a certificate from the CA in the `issuer` directory.
     pub fn spec_under(&self, issuer: &str, region: &str, node: &str) -> TestNodeSpec {
         let certificate = self.home().join(format!("{issuer}-{region}-{node}"));
         let ca = self.home().join(issuer);
@@ -166,7 +166,7 @@ impl Site {
         self.config_with(spec, seeds, "kind = \"memory\"")
     }
 
-    /// The configuration of a node with these settings of its store.
+    /// Returns a node's configuration with the given store settings.
     pub fn config_with(&self, spec: &TestNodeSpec, seeds: &[&TestNodeSpec], store: &str) -> String {
         let TestNodeSpec { region, node, http, admin, cluster, certificate } = spec;
         let seeds: Vec<_> = seeds.iter().map(|s| format!("127.0.0.1:{}", s.cluster)).collect();
@@ -193,7 +193,7 @@ secret_file = "secret"
         )
     }
 
-    /// The configuration of a node without peers, with these settings of its store.
+    /// Returns a standalone node's configuration with the given store settings.
     pub fn config_alone(&self, spec: &TestNodeSpec, store: &str) -> String {
         let config = self.config_with(spec, &[], store);
         config.split("[cluster]").next().expect("a split has a first part").into()
@@ -204,7 +204,7 @@ secret_file = "secret"
         self.start(spec, config, &["serve", "--enable-faults"], None)
     }
 
-    /// Starts a node whose distances to other regions are in the file `wan`. Fault injection is enabled.
+    /// Starts a node with the inter-region latencies in the `wan` file. Fault injection is enabled.
     pub fn serve_in_wan(&self, spec: &TestNodeSpec, config: &str, wan: &Path) -> TestNode {
         self.start(
             spec,
@@ -226,7 +226,7 @@ secret_file = "secret"
 
     /// Starts a node that logs everything.
     pub fn serve_traced(&self, spec: &TestNodeSpec, config: &str) -> TestNode {
-        // The libraries that parse input from outside log errors only, unless they are named.
+        // Libraries that parse untrusted input only log errors unless the filter names them.
         let all = "trace,h2=trace,quinn_proto=trace,rustls=trace";
         self.start(spec, config, &["serve", "--enable-faults"], Some(all))
     }
@@ -265,7 +265,7 @@ secret_file = "secret"
         served
     }
 
-    /// Starts a node that must exit by itself, and returns its exit code and its log.
+    /// Starts a node that is expected to fail, and returns its exit code and log.
     pub async fn rejected(&self, spec: &TestNodeSpec, config: &str) -> (Option<i32>, String) {
         let mut served = self.serve(spec, config);
         let status = served.ended().await;
@@ -274,16 +274,16 @@ secret_file = "secret"
 }
 
 impl TestNode {
-    /// Waits until it ends by itself.
+    /// Waits for the node to exit.
     pub async fn ended(&mut self) -> ExitStatus {
         self.process.wait_for_exit(SOON).await
     }
 
-    /// Stops it by SIGTERM, and checks its exit code.
+    /// Stops the node with SIGTERM.
     ///
     /// # Panics
     ///
-    /// If that is not 0.
+    /// If the exit code is not 0.
     pub async fn stop(mut self) {
         self.process.terminate();
         let status = self.ended().await;

@@ -1,7 +1,7 @@
-//! A Redis whose clock can be set.
+//! A Redis server with an adjustable clock.
 //!
-//! A server's clock is the machine's, so the test changes the clock where nodes read it: in their scripts. A proxy
-//! replaces each script by one that adds an offset, which is stored in a key. No other command of a node depends on time.
+//! Redis uses the system clock, so the skew is applied where nodes read the time: in their Lua scripts. A proxy
+//! rewrites each script to add an offset stored in a key. No other command that nodes send depends on time.
 
 use std::{collections::HashMap, io, net::SocketAddr, sync::Arc};
 
@@ -22,7 +22,7 @@ const AHEAD: &str = "clock-ahead";
 /// The key of a stopped clock's time, in microseconds since 1970.
 const AT: &str = "clock-at";
 
-/// The SHA-1 of each replaced script, and that of its replacement.
+/// Maps each original script's SHA-1 to that of its replacement.
 type Hashes = Mutex<HashMap<Vec<u8>, Vec<u8>>>;
 
 /// A `redis-server` for one test, whose clock can be set.
@@ -34,11 +34,11 @@ pub struct SkewedRedis {
 }
 
 impl SkewedRedis {
-    /// Starts a server whose clock is right at first.
+    /// Starts a server with no initial skew.
     ///
     /// # Errors
     ///
-    /// If the server does not start.
+    /// If the server fails to start.
     pub async fn start() -> io::Result<Self> {
         let server = RedisServer::start().await?;
         let listener = TcpListener::bind("127.0.0.1:0").await?;
@@ -58,26 +58,26 @@ impl SkewedRedis {
         &self.server
     }
 
-    /// Its URL, for a node's store.
+    /// Returns the URL to use in a node's store settings.
     pub fn url(&self) -> String {
         format!("redis://{}/0", self.address)
     }
 
-    /// The time of the machine, in seconds since 1970.
+    /// Returns the unskewed Unix time in seconds.
     ///
     /// # Panics
     ///
-    /// If the server does not answer.
+    /// If the server does not respond.
     pub async fn true_time(&self) -> i64 {
         let time = self.server.command::<(i64, i64)>(&["TIME"]).await;
         time.expect("the server has a clock").0
     }
 
-    /// A connection that stops its clock and sets it.
+    /// Returns a handle for freezing and setting the clock.
     ///
     /// # Panics
     ///
-    /// If the server refuses it.
+    /// If the connection fails.
     pub async fn clock(&self) -> FrozenClock {
         FrozenClock(self.server.connection().await.expect("the server is there"))
     }
@@ -97,11 +97,11 @@ impl SkewedRedis {
         pipeline.query_async::<()>(&mut connection).await.expect("the commands succeed");
     }
 
-    /// Sets its clock this number of seconds ahead of the machine's, from now on.
+    /// Sets the clock `seconds` ahead of the system clock.
     ///
     /// # Panics
     ///
-    /// If the server refuses it.
+    /// If the command fails.
     pub async fn set_ahead(&self, seconds: i64) {
         let set = self.server.command::<()>(&["SET", AHEAD, &seconds.to_string()]).await;
         set.expect("the server stores a key");
@@ -113,11 +113,11 @@ impl SkewedRedis {
 pub struct FrozenClock(redis::aio::MultiplexedConnection);
 
 impl FrozenClock {
-    /// Sets it to a time in microseconds since 1970.
+    /// Sets the clock to a Unix time in microseconds.
     ///
     /// # Panics
     ///
-    /// If the server refuses it.
+    /// If the command fails.
     pub async fn set_at(&mut self, micros: u64) {
         let mut set = redis::cmd("SET");
         let set = set.arg(AT).arg(micros).query_async::<()>(&mut self.0).await;
@@ -131,7 +131,7 @@ impl Drop for SkewedRedis {
     }
 }
 
-/// A script with a clock of its own; `None` if the text reads no clock.
+/// Rewrites a script to use the skewed clock. Returns `None` if it doesn't read the time.
 fn skewed(script: &str) -> Option<String> {
     let time = "local time = redis.call('TIME')\n";
     let ahead = format!("{time}local ahead = tonumber(redis.call('GET', '{AHEAD}') or 0)\n");
@@ -147,7 +147,7 @@ fn skewed(script: &str) -> Option<String> {
         .then(|| script.replace(time, &format!("{ahead}{still}time[1] = time[1] + ahead\n")))
 }
 
-/// Forwards commands with their scripts replaced, and answers unchanged.
+/// Forwards commands with their scripts rewritten, and replies unchanged.
 async fn forward(client: TcpStream, port: u16, hashes: Arc<Hashes>) {
     let Ok(server) = TcpStream::connect(("127.0.0.1", port)).await else { return };
     let _ = (client.set_nodelay(true), server.set_nodelay(true));
@@ -190,7 +190,7 @@ async fn pass_on(
     }
 }
 
-/// Reads a line that is a sign and a number.
+/// Reads a RESP header line: a type byte followed by a number.
 async fn number(client: &mut BufReader<OwnedReadHalf>, sign: u8) -> io::Result<usize> {
     let mut line = Vec::new();
     client.read_until(b'\n', &mut line).await?;

@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use tokio::time::{self, Instant};
 
-/// How long a test waits for an event before it fails. This only ends a test that hangs, and proves no latency.
+/// The default timeout for waits. It only guards against hangs and is not a latency assertion.
 pub const SOON: Duration = Duration::from_secs(60);
 /// The polling interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Polls `probe` until it returns `Ok`, and returns that value.
+/// Polls `probe` until it returns `Ok`, and returns the value.
 ///
 /// # Panics
 ///
-/// If that has not happened after `within`. The message has `what` was expected, and the last `Err`.
+/// If `within` elapses first. The message includes `what` and the last error.
 pub async fn eventually<T>(
     within: Duration,
     what: &str,
@@ -21,7 +21,7 @@ pub async fn eventually<T>(
 ) -> T {
     let deadline = Instant::now() + within;
     loop {
-        // A poll that began in time counts.
+        // Give up only on a poll that started after the deadline.
         let is_last = Instant::now() >= deadline;
         match probe().await {
             Ok(found) => return found,
@@ -31,7 +31,7 @@ pub async fn eventually<T>(
     }
 }
 
-/// `Ok` if the condition holds, else the actual state.
+/// Returns `Ok` if the condition holds, or an error describing the actual state.
 pub fn ensure(holds: bool, state: impl FnOnce() -> String) -> Result<(), String> {
     if holds { Ok(()) } else { Err(state()) }
 }

@@ -1,5 +1,5 @@
-//! Limits by every algorithm, on real nodes. A client that waits for `retry_after` passes. Many nodes and clients on
-//! one Redis are admitted exactly up to the limit.
+//! Every algorithm on real nodes. A client that honors `retry_after` is admitted, and many nodes sharing one Redis
+//! admit exactly up to the limit.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 
 const ALGORITHMS: [&str; 5] =
     ["fixed-window", "sliding-window", "sliding-log", "token-bucket", "leaky-bucket"];
-/// The policies: one for each algorithm, a shaper, and a window of the calendar.
+/// One policy per algorithm, plus a shaper and a calendar window.
 const ROUTES: [&str; 7] = [
     "fixed-window",
     "sliding-window",
@@ -28,7 +28,7 @@ const ROUTES: [&str; 7] = [
     "calendar",
 ];
 const QUOTA: u64 = 40;
-/// The quota of a day, small enough for a test to use it up.
+/// The daily quota, small enough for a test to exhaust.
 const OF_CALENDAR: u64 = 2 * QUOTA;
 const WINDOW: Duration = Duration::from_secs(2);
 
@@ -128,7 +128,7 @@ async fn a_bucket_reports_its_level_and_refills() {
     );
     let usage = served.node.usage(&attributes).await.expect("there is one");
     assert_eq!(usage["algorithm"], "token-bucket");
-    // Twenty a second are refilled.
+    // The bucket refills at 20 tokens per second.
     eventually(SOON, "it is full again", async || {
         let usage = served.node.usage(&attributes).await?;
         ensure(usage["remaining"] == 5 && usage["used"] == 0, || format!("{usage}"))
@@ -167,8 +167,8 @@ async fn a_shaper_delays_each_request_behind_the_earlier_ones() {
     );
 }
 
-/// The most admissions that certainly went on within any period of a length: sent and answered in it, both with the
-/// delay of the answer.
+/// Returns the most admissions known to fall within any period of `length`: both the send and response times, shifted
+/// by the shaper delay, lie inside it.
 fn max_within(responses: &[TimedResponse], length: Micros) -> u64 {
     let admitted = || responses.iter().filter(|one| one.allowed);
     let within = |start| {
@@ -180,10 +180,10 @@ fn max_within(responses: &[TimedResponse], length: Micros) -> u64 {
     admitted().map(|one| within(one.sent + one.delay)).max().unwrap_or_default()
 }
 
-/// The admitted and the refused requests of each window.
+/// Returns the `(admitted, denied)` counts of each window.
 fn by_window(responses: &[TimedResponse]) -> BTreeMap<u64, (u64, u64)> {
     let mut windows = BTreeMap::<_, (u64, u64)>::new();
-    // A node that has just started may refuse without its store.
+    // A freshly started node may deny requests before it reaches its store.
     for response in responses.iter().filter(|response| !response.degraded) {
         let (admitted, denied) = windows.entry(response.window_id).or_default();
         *if response.allowed { admitted } else { denied } += 1;
@@ -203,7 +203,7 @@ async fn wait_for_another_quota(load: &CheckLoad) {
     load.wait_until("every limit admits more", is_reached).await;
 }
 
-/// The contract of stores proves how fast each algorithm refills.
+/// Refill rates are covered by the store contract tests.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_algorithm_keeps_its_limit_while_nodes_are_killed() {
     let mut cluster = ClusterBuilder::new(&["eu"], &policies("")).redis(4).start().await;
@@ -230,7 +230,7 @@ async fn every_algorithm_keeps_its_limit_while_nodes_are_killed() {
             "fixed-window" | "calendar" => {
                 let quota = if name == "calendar" { OF_CALENDAR } else { QUOTA };
                 for (admitted, denied) in by_window(responses).into_values() {
-                    // A window refuses only when it is full. A killed node may have charged without an answer.
+                    // A window denies only when full, but a killed node may have charged without responding.
                     let min = if denied > 0 { quota.saturating_sub(ambiguous) } else { 0 };
                     assert!((min..=quota).contains(&admitted), "{name}: {admitted}");
                 }

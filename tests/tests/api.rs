@@ -1,4 +1,4 @@
-//! The contract with gateways and operators: answers, headers, metrics and reports.
+//! The API contract: responses, headers, metrics and reports.
 
 use hyper::Method;
 use serde_json::{Value, json};
@@ -48,7 +48,7 @@ window = "400d"
 scope = "region"
 "#;
 
-/// The fields of an answer to a check: exactly these.
+/// The exact set of fields in a check response.
 const RESPONSE: [&str; 14] = [
     "allowed",
     "policy",
@@ -65,7 +65,7 @@ const RESPONSE: [&str; 14] = [
     "staleness_ms",
     "limits",
 ];
-/// The fields of one limit in such an answer: exactly these.
+/// The exact set of fields for each limit in a check response.
 const LIMIT: [&str; 14] = [
     "policy",
     "name",
@@ -83,7 +83,7 @@ const LIMIT: [&str; 14] = [
     "staleness_ms",
 ];
 
-/// One node on its own, in a site that must outlive it.
+/// Starts a standalone node. The site must outlive it.
 async fn alone() -> (Site, TestNode) {
     let site = Site::new(POLICIES);
     let spec = site.spec("eu", "eu-0");
@@ -111,7 +111,7 @@ async fn an_answer_has_every_field_and_header_of_the_contract() {
         has_exactly(limit, &LIMIT);
         assert_eq!((&limit["used"], &limit["algorithm"]), (&json!(3), &json!("fixed-window")));
     }
-    // 7 of 10 are less than 37 of 40.
+    // The tightest limit is reported: 7 of 10 remaining, not 37 of 40.
     assert_eq!((&body["limit"], &body["remaining"]), (&json!("burst"), &json!(7)));
     assert_eq!(
         (&body["consistency"], &body["limits"][1]["consistency"]),
@@ -131,7 +131,7 @@ async fn an_answer_has_every_field_and_header_of_the_contract() {
     assert_eq!(response.header("retry-after"), None);
     assert!(!header("x-request-id").is_empty());
 
-    // Eight are more than remain.
+    // A cost of 8 exceeds the remaining quota.
     let denied = served.node.check_raw(&caller, 8).await;
     let body = denied.json();
     assert_eq!(denied.status, 429, "{body}");
@@ -139,12 +139,12 @@ async fn an_answer_has_every_field_and_header_of_the_contract() {
     assert_eq!((&body["allowed"], &body["reason"]), (&json!(false), &json!("limit")));
     let wait = body["retry_after_ms"].as_u64().unwrap().div_ceil(1000).to_string();
     assert_eq!(denied.header("retry-after"), Some(&*wait));
-    // More than the whole limit: waiting is useless.
+    // The cost exceeds the entire quota, so retrying can't help.
     let hopeless = served.node.check_raw(&caller, 11).await;
     assert_eq!(hopeless.json()["reason"], "cost_exceeds_limit");
     assert_eq!(hopeless.header("retry-after"), None);
 
-    // No policy: it passes, and there are no headers.
+    // An unmatched request is allowed and gets no rate limit headers.
     let unmatched = served.node.check_raw(&[("route", "/other")], 1).await;
     let body = unmatched.json();
     assert_eq!(
@@ -189,7 +189,7 @@ async fn all_limits_of_all_policies_are_charged_or_none() {
     let used: Vec<_> =
         node.usages(&alone).await.unwrap().iter().map(|limit| limit["used"].clone()).collect();
     assert_eq!(used, [3, 3]);
-    // A user of the same name is another caller.
+    // A user with the same name is a different caller.
     let user = node.check(&[("user", "k"), ("route", "/api/x")], 1).await;
     assert_eq!(user.limits[0].used, 1);
     served.stop().await;
@@ -247,20 +247,20 @@ async fn a_gateway_sends_the_headers_of_the_original_request() {
     let response = authorize(Method::GET, "", &[key, original]).await;
     assert_eq!(response.header("x-ratelimit-remaining"), Some("8"));
     assert_eq!(node.used(&[("api_key", "k"), ("route", "/api/x")]).await.unwrap(), 2);
-    // The tenant's third request passes, its fourth does not, with an answer for the gateway.
+    // The tenant's first three requests are allowed. The fourth gets a denial for the gateway to relay.
     let tenant = ("x-tenant-id", "acme");
     for _ in 0..3 {
         assert_eq!(authorize(Method::GET, "/other", &[tenant]).await.status, 200);
     }
     let denied = authorize(Method::GET, "/other?deny_status=403", &[tenant]).await;
     assert_eq!((denied.status, &denied.json()["allowed"]), (429, &json!(false)));
-    // Without a name, the peer's address is the caller.
+    // With no identity headers, the caller is the peer address.
     authorize(Method::GET, "/api/x", &[]).await;
     assert_eq!(node.used(&[("ip", "127.0.0.1"), ("route", "/api/x")]).await.unwrap(), 1);
     served.stop().await;
 }
 
-/// The metrics that are in use in this version, on a node with peers.
+/// Metrics that a clustered node must export.
 const METRICS: &[&str] = &[
     "rate_limit_requests_total{",
     "rate_limit_exceeded_total{",
@@ -363,7 +363,7 @@ async fn bench_prints_its_report_as_json() {
     let load = ["--rate", "100", "--duration", "500ms", "--attribute", "route=/api/x", "--json"];
     let arguments: Vec<_> =
         ["bench", "--url", &url].into_iter().chain(load).map(String::from).collect();
-    // The node is a process of its own, so that this may block the test's thread.
+    // The node runs in a separate process, so blocking this thread is fine.
     let output = binary::run(arguments);
     let text = String::from_utf8(output.stdout).unwrap();
     assert_eq!((output.status.code(), text.lines().count()), (Some(0), 1), "{text}");
@@ -374,7 +374,7 @@ async fn bench_prints_its_report_as_json() {
     );
     has_exactly(&report["latency_us"], &["p50", "p90", "p99", "p999", "max"]);
     assert_eq!((&report["offered"], &report["errors"]), (&json!(50), &json!(0)), "{report}");
-    // The requests have no attribute of a caller, and count as one: the limit of 10 holds for all of them.
+    // The requests carry no caller attribute, so they all share one limit of 10.
     assert_eq!((&report["allowed"], &report["denied"]), (&json!(10), &json!(40)), "{report}");
     served.stop().await;
 }

@@ -1,4 +1,4 @@
-//! Invalid input of people and programs: errors name place and remedy, with the right exit code or status.
+//! Invalid input: errors give the location and the fix, with the right exit code or status.
 
 use hyper::Method;
 use serde_json::{Value, json};
@@ -14,7 +14,7 @@ quota = 5
 window = "400d"
 "#;
 
-/// Five mistakes, on the lines 4, 5, 8, 9 and 10.
+/// Has errors on lines 4, 5, 8, 9 and 10.
 const FIVE_ERRORS: &str = r#"
 [[policy]]
 name = "public-api"
@@ -104,7 +104,7 @@ async fn a_contradictory_configuration_is_exit_2_and_names_the_fields() {
         assert_eq!(code, Some(2), "{to}: {log}");
         assert!(named.iter().all(|name| log.contains(name)), "{to}: {log}");
     }
-    // Two mistakes at once are both reported.
+    // Multiple errors are reported together.
     let two =
         good.replace("kind = \"memory\"", "kind = \"paper\"").replace("region = \"eu\"\n", "");
     let (code, log) = site.rejected(&spec, &two).await;
@@ -204,7 +204,7 @@ async fn check_reports_its_result_by_its_exit_code() {
         assert_eq!(output.status.code(), Some(2), "{wrong:?}");
         assert!(output.stdout.is_empty() && !output.stderr.is_empty());
     }
-    // The node, not the command line, refuses it: a name that is too long.
+    // An overlong attribute name is rejected by the node rather than the CLI.
     let long = format!("{}=v", "n".repeat(65));
     assert_eq!(check(&url, &[&long]).status.code(), Some(2));
 

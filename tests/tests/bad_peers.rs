@@ -1,4 +1,4 @@
-//! Peers that are not allowed to connect are refused and counted, and the cluster goes on.
+//! Unauthorized peers are rejected and counted without disrupting the cluster.
 
 use std::path::PathBuf;
 
@@ -48,7 +48,7 @@ struct Pair {
     /// The UDP port of `eu`.
     port: u16,
     ca: PathBuf,
-    /// The last field, so that its files exist while the nodes' logs are shown.
+    /// Dropped last, so that the files still exist when node logs are printed.
     site: Site,
 }
 
@@ -69,7 +69,7 @@ impl Pair {
         [&self.eu.node, &self.us.node]
     }
 
-    /// Waits until `eu` has counted a refusal for this reason.
+    /// Waits until `eu` has counted a rejection for `reason`.
     async fn rejected(&self, reason: &str) {
         let series = format!(r#"tidegate_peer_rejected_total{{reason="{reason}"}}"#);
         eventually(SOON, &format!("eu counts {series}"), async || {
@@ -79,20 +79,20 @@ impl Pair {
         .await;
     }
 
-    /// The messages of peers that `eu` has dropped for these reasons.
+    /// Returns how many inbound messages `eu` has dropped for reasons matching `counts`.
     async fn unread(&self, counts: impl Fn(&str) -> bool) -> Result<f64, String> {
         let metrics = self.eu.node.metrics().await?;
         let dropped = metrics.lines().filter_map(|line| {
             let line = line.strip_prefix(r#"tidegate_frames_dropped_total{reason=""#)?;
             let (reason, value) = line.split_once(r#""} "#)?;
-            // These count messages that it sends.
+            // These reasons apply to outbound messages.
             let sent = ["queue_full", "disconnected"].contains(&reason);
             if !sent && counts(reason) { value.parse::<f64>().ok() } else { None }
         });
         Ok(dropped.sum())
     }
 
-    /// Checks that the two go on, and that no invariant is broken.
+    /// Asserts that both nodes still work and no invariant is broken.
     async fn assert_works(self) {
         for (i, node) in self.nodes().into_iter().enumerate() {
             assert_eq!(node.spend(&[("api_key", "k")], 2 + i as u64).await, 2 + i as u64);
@@ -125,7 +125,7 @@ async fn a_node_of_another_authority_is_refused() {
     let config = pair.site.config(&spec, &[]).replace("ca/ca.pem", "foreign/ca.pem");
     let seed = format!(r#"seeds = ["127.0.0.1:{}"]"#, pair.port);
     let ap = pair.site.serve_ready(&spec, &config.replace("seeds = []", &seed)).await;
-    // It refuses the certificate of `eu` and reports that. `eu` counts the refusal, or refuses the other certificate
+    // `ap` rejects `eu`'s certificate and reports it. `eu` either counts that rejection or rejects `ap`'s certificate
     // itself.
     eventually(SOON, "ap has refused eu's certificate", async || {
         let series = r#"tidegate_peer_rejected_total{reason="foreign_certificate"}"#;
@@ -133,7 +133,7 @@ async fn a_node_of_another_authority_is_refused() {
         ensure(count >= 1.0, || format!("{count}"))
     })
     .await;
-    // A client that trusts our authority, but has a certificate of another one.
+    // This client trusts our CA but presents a certificate from another.
     let client = RawClient::with_certificate(&pair.ca, &spec.certificate);
     client.wait_for_rejection(pair.port, &hello("ap", "ap-0")).await;
     pair.rejected("foreign_certificate").await;
@@ -145,7 +145,7 @@ async fn a_node_of_another_authority_is_refused() {
 #[tokio::test]
 async fn a_peer_with_another_regions_name_is_refused() {
     let pair = Pair::start().await;
-    // Its certificate is of `us`, and its hello names `ap`.
+    // The certificate is for `us`, but the hello claims `ap`.
     let spec = pair.site.spec("us", "us-1");
     let client = RawClient::with_certificate(&pair.ca, &spec.certificate);
     let reason = client.wait_for_rejection(pair.port, &hello("ap", "ap-0")).await;
@@ -189,7 +189,7 @@ async fn a_peer_that_reports_impossible_values_is_quarantined() {
     let log = pair.eu.process.log();
     assert_eq!(log.matches("quarantined a peer").count(), 1, "{log}");
 
-    // It is refused until its quarantine is over. Counts of its region are received as before.
+    // The peer is rejected until its quarantine ends. Its region's counters still replicate.
     let reason = client.wait_for_rejection(pair.port, &hello("us", "us-1")).await;
     assert!(reason.contains("is quarantined for another"), "{reason}");
     pair.assert_works().await;
@@ -231,7 +231,7 @@ async fn random_bytes_of_a_peer_break_nothing() {
     };
     let spec = pair.site.spec("us", "us-1");
     let client = RawClient::with_certificate(&pair.ca, &spec.certificate);
-    // Random bytes in place of a hello, whole or cut short.
+    // Send random bytes instead of a hello, then truncated hellos.
     for length in [0, 1, 2, 30, 600] {
         client.wait_for_rejection(pair.port, &bytes(length)).await;
     }
@@ -241,8 +241,8 @@ async fn random_bytes_of_a_peer_break_nothing() {
     }
     pair.rejected("version").await;
 
-    // Random bytes as messages, after a valid hello: in place of frames, of membership, and of neither. Each name
-    // commits fewer offences than quarantine takes, so that all is read.
+    // After a valid hello, send garbage as frames, as membership messages and as an unknown kind. Each peer stays below
+    // the quarantine threshold so that every message is read.
     const NAMES: usize = 10;
     let frame = misdirected_frame();
     for name in 0..NAMES {
@@ -273,14 +273,14 @@ async fn random_bytes_of_a_peer_break_nothing() {
         .await;
         eventually(SOON, "the log of eu has a line for the gossip message", async || {
             let log = pair.eu.process.log();
-            let lines = log.matches("a gossip message cannot be read").count();
+            let lines = log.matches("malformed gossip message").count();
             ensure(lines > name, || format!("{lines} of {}", 1 + name))
         })
         .await;
         connection.close(0_u8.into(), b"");
     }
-    // Messages of neither kind, and those that are no gossip. The first frames of each kind are malformed at least, the
-    // others may be of another version.
+    // Unknown kinds and invalid gossip count as unreadable. Truncated frames are always malformed, while random ones
+    // may look like another version.
     let names = NAMES as f64;
     assert_eq!(pair.unread(|reason| reason == "unreadable").await, Ok(2.0 * names));
     let frames = pair.unread(|reason| reason != "unreadable").await.unwrap();

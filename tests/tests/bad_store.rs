@@ -1,4 +1,4 @@
-//! A Redis that cannot be reached or used: the node starts, reports it, answers all the same, and recovers.
+//! With an unreachable or unusable Redis, a node still starts, reports the problem, serves checks and recovers.
 
 use std::{
     net::SocketAddr,
@@ -76,7 +76,7 @@ async fn admitted_without_store(node: &NodeClient, route: &str) -> u64 {
     admitted
 }
 
-/// Nodes without seeds stand for a firewall, or an expired certificate.
+/// Omitting seeds simulates a firewall or an expired certificate.
 #[tokio::test]
 async fn nodes_that_reach_only_their_redis_share_a_strict_limit() {
     let site = Site::new(STRICT);
@@ -90,7 +90,7 @@ async fn nodes_that_reach_only_their_redis_share_a_strict_limit() {
     assert_eq!(first.node.spend(&caller, 1).await, 0);
 }
 
-/// A full Redis answers `PING`, so its operator needs the reason.
+/// A full Redis still responds to `PING`, so the operator needs to be told the cause.
 #[tokio::test]
 async fn readyz_names_a_redis_that_is_out_of_memory() {
     let site = Site::new(POLICIES);
@@ -103,7 +103,7 @@ async fn readyz_names_a_redis_that_is_out_of_memory() {
         let (_, body) = served.node.readyz().await?;
         ensure(body["reasons"].to_string().contains("maxmemory"), || body.to_string())
     };
-    // A full Redis still refuses a caller whose limit is used up. So each check is of a new one.
+    // A full Redis can still deny a caller who is out of quota, so use a new caller for each check.
     let mut callers = 0;
     eventually(SOON, "the circuit breaker opens", async || {
         callers += 1;
@@ -113,7 +113,7 @@ async fn readyz_names_a_redis_that_is_out_of_memory() {
     })
     .await;
     eventually(SOON, "the reason is shown", is_shown).await;
-    // The node retries writing its sums. These calls probe the breaker, even without traffic.
+    // The node keeps retrying its pending writes, which probes the breaker even without traffic.
     served.node.metric_reaches(r#"tidegate_breaker_opened_total{reason="probe"}"#, 1.0).await;
     eventually(SOON, "the reason stays", is_shown).await;
 }
@@ -150,7 +150,7 @@ async fn an_unreachable_redis_is_answered_by_on_store_failure_until_it_appears()
 
     redis.restart().await.unwrap();
     node.ready(SOON).await;
-    // Admissions in the meantime are charged once.
+    // Requests admitted during the outage are charged exactly once.
     for (route, used) in [("/degrade", 5), ("/open", 8), ("/closed", 0)] {
         eventually(SOON, "the node has written its sums", async || {
             let written = node.used(&[("api_key", "k"), ("route", route)]).await?;
@@ -213,7 +213,7 @@ async fn an_eviction_policy_warns_until_it_is_fixed_and_denies_nothing() {
     served.stop().await;
 }
 
-/// Waits until a node reports the same reason in its log and to operators.
+/// Waits until `reason` appears in the node's log and readiness report.
 async fn reports_reason(served: &TestNode, reason: &str) {
     eventually(SOON, &format!("the node reports: {reason}"), async || {
         let (status, body) = served.node.readyz().await?;
@@ -227,20 +227,20 @@ async fn reports_reason(served: &TestNode, reason: &str) {
     assert!(shown.starts_with("not ready\n- ") && shown.contains(reason), "{shown}");
 }
 
-/// What `tidegate ready` prints, which must end with this exit code.
+/// Runs `tidegate ready`, asserts its exit code and returns its output.
 fn ready(served: &TestNode, exit: i32) -> String {
     let output = binary::run(["ready", "--url", &format!("http://{}", served.node.admin)]);
     assert_eq!(output.status.code(), Some(exit), "{output:?}");
     String::from_utf8(output.stdout).expect("it prints text")
 }
 
-/// Checks that the node refers clients to the operators' address.
+/// Asserts that the usage error points clients to `/readyz`.
 async fn usage_refers_to_readyz(served: &TestNode) {
     served.node.accepts(SOON).await;
     let usage = "/v1/usage?api_key=k&route=/open";
     let usage = served.node.request(hyper::Method::GET, usage, &[], "").await;
     let text = usage.text();
-    assert!(usage.status == 503 && text.contains("refuses the calls of this node"), "{text}");
+    assert!(usage.status == 503 && text.contains("is rejecting calls from this node"), "{text}");
     assert!(text.contains("/readyz"), "{text}");
 }
 
@@ -292,8 +292,8 @@ async fn a_missing_wrong_or_needless_password_is_reported() {
     site.serve_ready(&spec, &site.config_alone(&spec, &store)).await.stop().await;
 }
 
-/// A fake Redis that answers every connection with these bytes, again and again. Returns its address, and the most
-/// bytes that a connection has taken.
+/// Starts a fake Redis that repeats `response` on every connection. Returns its address and the most bytes written to
+/// any one connection.
 async fn fake_redis(response: Vec<u8>) -> (SocketAddr, Arc<AtomicU64>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("bound");
@@ -318,7 +318,7 @@ async fn fake_redis(response: Vec<u8>) -> (SocketAddr, Arc<AtomicU64>) {
 #[tokio::test]
 async fn a_fake_redis_can_neither_fill_memory_nor_forge_the_log() {
     const FORGED: &str = "2026-01-01T00:00:00.000000Z ERROR tidegate_node: forged\n";
-    /// Includes the system's buffers of a connection.
+    /// Includes the kernel's socket buffers.
     const MAX_TAKEN: u64 = 32 << 20;
     let site = Site::new(POLICIES);
     let endless = [b"$3000000000\r\n", &[b'x'; 1 << 20][..]].concat();
@@ -326,9 +326,9 @@ async fn a_fake_redis_can_neither_fill_memory_nor_forge_the_log() {
     let long = format!("-ERR {}\r\n", FORGED.repeat(100_000)).into_bytes();
     let short = format!("-ERR no\n{}\r\n", FORGED.repeat(100)).into_bytes();
     for (at, (response, reason)) in [
-        (endless, "its answer has more than"),
-        (many, "its answer has more than"),
-        (long, "its answer has more than"),
+        (endless, "its response exceeds"),
+        (many, "its response exceeds"),
+        (long, "its response exceeds"),
         (short, "no\\\\n2026-01-01"),
     ]
     .into_iter()

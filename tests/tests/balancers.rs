@@ -1,4 +1,4 @@
-//! One UDP load balancer before each region. The addresses of nodes are reachable only within their region.
+//! Each region sits behind a UDP load balancer, and nodes are directly reachable only within their region.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -22,7 +22,7 @@ use tokio::{net::UdpSocket, task::JoinSet};
 
 const REGIONS: [&str; 3] = ["ap", "eu", "us"];
 const QUOTA: u64 = 90;
-/// Two quotas over all regions, in a window that no test outlasts.
+/// Two global quotas with a window that outlasts any test.
 const POLICIES: &str = r#"
 [[policy]]
 name = "eventual"
@@ -57,13 +57,13 @@ struct Balancer {
 #[derive(Default)]
 struct Flows {
     nodes: Vec<SocketAddr>,
-    /// The socket towards its node of each client, and the task that returns the answers.
+    /// Each client's upstream socket and the task that relays replies.
     by_client: HashMap<SocketAddr, (Arc<UdpSocket>, JoinSet<()>)>,
     turn: usize,
 }
 
 impl Balancer {
-    /// Starts a balancer before these nodes. It drops the datagrams of clients that `admits` refuses.
+    /// Starts a balancer in front of `nodes`. It drops datagrams from clients for which `admits` returns false.
     async fn start(
         nodes: &[SocketAddr],
         admits: impl Fn(&SocketAddr) -> bool + Send + 'static,
@@ -78,7 +78,7 @@ impl Balancer {
             while let Ok((length, client)) = front.recv_from(&mut buffer).await {
                 if admits(&client) {
                     let back = shared.lock().socket_of(client, &front);
-                    // A node that does not run refuses the datagram.
+                    // Sending fails if the node is down.
                     let _ = back.send(&buffer[..length]).await;
                 }
             }
@@ -124,7 +124,7 @@ struct BalancedCluster {
     cluster: Cluster,
     /// By region: its balancer, and the sockets of its nodes.
     regions: BTreeMap<String, (Balancer, Vec<SocketAddr>)>,
-    /// By node: the address that it advertises. It admits only the node's own region.
+    /// Each node's advertised address, which only accepts traffic from its own region.
     _firewalls: BTreeMap<String, Balancer>,
 }
 
@@ -158,7 +158,7 @@ impl BalancedCluster {
             let old = config.lines().find(|line| line.starts_with("seeds")).expect("seeds");
             config.replace(old, &format!("seeds = {seeds:?}\nadvertise = \"{advertise}\""))
         });
-        // All first nodes meet each other, and all second ones. Chance could link every pair.
+        // Start in two waves so that only nodes with the same index connect. Otherwise every pair might link by chance.
         for number in 0..2 {
             for (region, (balancer, nodes)) in &regions {
                 balancer.flows.lock().nodes = vec![nodes[number]];
@@ -172,8 +172,8 @@ impl BalancedCluster {
     }
 }
 
-/// Waits until every node admits a check of this route, and then spends 1, 2 and 3 units in each node of the regions.
-/// Checks the sums in all nodes.
+/// Waits until every node admits checks on `route`, spends 1, 2 or 3 units per node depending on its region, and
+/// asserts the totals on all nodes.
 async fn assert_exact_sums(cluster: &Cluster, route: &str, key: &str) {
     let caller = [("api_key", key), ("route", route)];
     let mut by_region = Vec::new();
@@ -201,7 +201,7 @@ async fn assert_takes_whole_quota(cluster: &Cluster, node: &str, caller: &Attrib
     cluster.wait_for_usage(caller, &[(&node.region, QUOTA)]).await;
 }
 
-/// Checks the sums of both limits, and the transfers to each of these nodes, with new callers.
+/// Uses fresh callers to verify the totals of both limits, and transfers to each of `nodes`.
 async fn assert_counts(cluster: &Cluster, key: &str, nodes: &[&str]) {
     assert_exact_sums(cluster, "/eventual", key).await;
     assert_exact_sums(cluster, "/strict", key).await;
@@ -211,7 +211,7 @@ async fn assert_counts(cluster: &Cluster, key: &str, nodes: &[&str]) {
     }
 }
 
-/// Waits until `eu-0` has these states of `us-0` and `us-1`.
+/// Waits until `eu-0` sees `us-0` and `us-1` in the given states.
 async fn wait_for_states(cluster: &Cluster, states: [&str; 2]) {
     eventually(SOON, &format!("eu-0 has us as {states:?}"), async || {
         let view = cluster.node("eu-0").cluster().await?;
@@ -238,8 +238,9 @@ async fn sums_are_exact_with_one_link_to_each_region_and_after_a_node_is_killed(
         assert_eq!(node.readyz().await.expect("an answer").1["reasons"], json!([]));
     }
     let logs = cluster.logs();
-    // Six nodes that start on a busy machine can miss the 3 s of a handshake. Any other refusal is the balancer's doing.
-    let is_rejection = |line: &str| line.contains("refused") && !line.contains("in time");
+    // Six nodes starting on a busy machine can miss the 3 s handshake timeout. Any other rejection is caused by the
+    // balancer.
+    let is_rejection = |line: &str| line.contains("rejected ") && !line.contains("in time");
     assert!(!logs.lines().any(is_rejection), "{logs}");
 
     // `eu-0` and `ap-0` lose their only link to `us`. The last counts of `us-0` may be in its store only.
@@ -258,7 +259,7 @@ async fn sums_are_exact_with_one_link_to_each_region_and_after_a_node_is_killed(
     cluster.stop().await;
 }
 
-/// The balancers of the others rewrite its source addresses, as a NAT does.
+/// The other regions' balancers rewrite its source addresses, like a NAT.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sums_are_exact_with_a_region_that_can_only_dial_out() {
     let BalancedCluster { mut cluster, regions: _balancers, _firewalls } =
@@ -273,7 +274,8 @@ async fn sums_are_exact_with_a_region_that_can_only_dial_out() {
     cluster.stop().await;
 }
 
-/// The files of `tidegate setup`, with only ports and paths changed. No node has a name, or knows a sibling.
+/// Uses the output of `tidegate setup` with only ports and paths changed. No node is configured with a name or a
+/// sibling.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_files_of_setup_make_three_regions_and_then_a_fourth() {
     let site = Site::new(POLICIES);
@@ -341,13 +343,13 @@ async fn the_files_of_setup_make_three_regions_and_then_a_fourth() {
     };
 
     setup(&REGIONS);
-    // `eu` is alone at first, so its nodes can meet only through their Redis.
+    // `eu` starts first, so its nodes can only discover each other through Redis.
     let mut nodes = vec![start("eu").await, start("us").await, start("ap").await];
     assert_sums(&nodes, "/eventual", "three").await;
     assert_sums(&nodes, "/strict", "three").await;
 
     setup(&["sa"]);
-    // One address is enough: gossip brings the others.
+    // One seed is enough: the rest are discovered by gossip.
     let file = out.join("sa/node.toml");
     let config = fs::read_to_string(&file).unwrap();
     let seeds = config.lines().find(|line| line.starts_with("seeds")).unwrap();

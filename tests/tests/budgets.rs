@@ -1,4 +1,4 @@
-//! Use that is known only afterwards, on real nodes: reports, settlements, and limits that come with a request.
+//! After-the-fact usage on real nodes: reports, settlements and request-supplied limits.
 
 use hyper::Method;
 use serde_json::{Value, json};
@@ -43,7 +43,7 @@ async fn post(node: &NodeClient, path: &str, body: Value) -> HttpResponse {
     .await
 }
 
-/// The answer to a request that must have the status 200.
+/// Posts a request, asserts a 200 status and returns the body.
 async fn accepted(node: &NodeClient, path: &str, body: Value) -> Value {
     let response = post(node, path, body).await;
     assert_eq!(response.status, 200, "{}", response.text());
@@ -111,7 +111,7 @@ async fn one_region_spends_the_whole_quota_of_a_request() {
         post(cluster.node("us-0"), "/v1/check", request(1, 9_000_000_000)).await.status,
         429
     );
-    // A larger budget resets nothing.
+    // Raising the budget does not reset usage.
     until_status(cluster.node("us-0"), &request(300, 9_000_000_300), 200).await;
     assert_eq!(
         post(cluster.node("ap-0"), "/v1/check", request(1, 9_000_000_300)).await.status,
@@ -125,7 +125,7 @@ async fn a_lowered_budget_is_divided_anew_and_a_cut_means_a_short_wait() {
     let cluster = cluster(POLICIES).await;
     let [eu, us, ap] = ["eu-0", "us-0", "ap-0"].map(|name| cluster.node(name));
     let request = |key: &str, cost: u64, quota: u64| json!({ "attributes": { "api_key": key }, "cost": cost, "limits": [{ "name": "budget", "quota": quota }] });
-    // The others give `eu` more than their parts of the later quota.
+    // The other regions transfer more to `eu` than their shares of the lowered quota.
     let mut large = request("unspent", 25_000_000, 30_000_000);
     large["ttl_ms"] = json!(60_000);
     let reserved = eventually(SOON, "the reservation is admitted", async || {

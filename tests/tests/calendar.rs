@@ -1,5 +1,5 @@
-//! Limits of days, weeks and months of a time zone, on real nodes. The expected windows are computed here in another
-//! way. One test has a day that ends where midnight does not exist.
+//! Calendar day, week and month windows on real nodes, checked against an independent calculation. Includes a DST
+//! change that skips midnight.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -54,8 +54,8 @@ struct Expected {
     ends: i64,
 }
 
-/// The offset of Zurich from UTC at an instant, by the rule of the European Union: summer time is from the last Sunday
-/// of March to that of October, 1:00 in UTC.
+/// Returns Zurich's UTC offset. EU summer time runs from the last Sunday in March to the last Sunday in October,
+/// changing at 01:00 UTC.
 fn zurich_ahead(at: i64) -> i64 {
     let year = date_of(at).year();
     let last_sunday = |month: Month| {
@@ -79,9 +79,9 @@ fn seconds_of(date: Date) -> i64 {
     date.midnight().assume_utc().unix_timestamp()
 }
 
-/// The window that `now` is in, of units that begin with the dates `first` and `next`, where local clocks are `ahead`.
+/// Builds the window between local midnight on `first` and on `next`. `ahead` gives the UTC offset.
 fn window(number: i64, first: Date, next: Date, ahead: impl Fn(i64) -> i64) -> Expected {
-    // No clock is changed within some hours of these midnights.
+    // No DST change falls within a few hours of these midnights.
     let local = |date: Date| seconds_of(date) - ahead(seconds_of(date));
     Expected { number, begins: local(first), ends: local(next) }
 }
@@ -119,7 +119,8 @@ fn now() -> i64 {
     i64::try_from(since.as_millis()).expect("a few")
 }
 
-/// Compares a limit in an answer with the expected window. The request was made between two instants, in milliseconds.
+/// Asserts that a limit in a response has the expected window. The request was made between `from` and `to`, in Unix
+/// milliseconds.
 fn assert_is(limit: &Value, name: &str, from: i64, to: i64) {
     let Expected { number, begins, ends } = expected(name, from / 1_000);
     let number_of =
@@ -128,7 +129,7 @@ fn assert_is(limit: &Value, name: &str, from: i64, to: i64) {
     assert_eq!(number_of("window_ms"), (ends - begins) * 1_000, "{limit}");
     let reset = number_of("reset_after_ms");
     let left = |at: i64| ends * 1_000 - at;
-    // Cluster time follows the machine's clock, to some milliseconds.
+    // Cluster time tracks the system clock to within a few milliseconds.
     assert!((left(to) - 1_000..=left(from) + 1_000).contains(&reset), "{reset} of {limit}");
 }
 
@@ -144,7 +145,7 @@ async fn windows_have_the_lengths_of_the_calendar() {
         let response = served.node.check_raw(&KEY, 3).await;
         let usages = served.node.usages(&KEY).await.expect("there are some");
         let to = now();
-        // Unless a window ended meanwhile.
+        // Retry if a window ended during the request.
         if all(from - 1_000) != all(to + 1_000) {
             continue;
         }
@@ -210,7 +211,7 @@ const CHANGE: i64 = 1_806_184_800;
 /// 2027-03-27, in days since 1970.
 const LAST_DAY: u64 = 20_904;
 
-/// The number of the window that a check falls into, its length and its remaining time, in ms.
+/// Sends a check and returns the window's ID, length and remaining time, the last two in milliseconds.
 async fn day_at(node: &NodeClient) -> (u64, u64, u64) {
     let check = node.check_raw(&ABOUT, 1).await.json();
     let limit = &check["limits"][0];
@@ -249,7 +250,7 @@ async fn a_day_ends_everywhere_where_a_midnight_does_not_exist() {
     .await;
     assert_eq!(of(0).spend(&EXACT, 10).await, 10);
 
-    // It begins with 1:00, and has 23 hours, for both.
+    // In both regions, the next day starts at 01:00 and lasts 23 hours.
     for node in [of(0), of(1)] {
         eventually(2 * SOON, "the next day", async || {
             let (label, window, left) = day_at(node).await;

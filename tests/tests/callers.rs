@@ -1,4 +1,4 @@
-//! Queries about callers, on real clusters: top callers, the search by name, exports, and events at thresholds.
+//! Caller queries on real clusters: top callers, search by name, exports and threshold events.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -44,7 +44,7 @@ key = ["api_key"]
 limit = [{ name = "quota", quota = 100, window = "400d" }]
 "#;
 
-/// Sends a check of a customer, and returns whether it was admitted.
+/// Sends a check for `customer` and returns whether it was admitted.
 async fn charge(node: &NodeClient, customer: &str, tier: &str, cost: u64) -> bool {
     let key = format!("secret-of-{customer}");
     let attributes =
@@ -56,7 +56,7 @@ async fn get(node: &NodeClient, path: &str) -> Value {
     node.request_admin(Method::GET, path, "").await.expect("an answer").json()
 }
 
-/// Waits until the first callers of a list are these: customer and the value of a field.
+/// Waits until the top list starts with the given `(customer, value)` pairs.
 async fn wait_for_top(node: &NodeClient, by: &str, first: &[(&str, f64)]) -> Value {
     eventually(SOON, &format!("the list by {by} begins with {first:?}"), async || {
         let top = get(node, &format!("/v1/top?by={by}&count=5")).await;
@@ -74,7 +74,7 @@ pub(crate) async fn command(node: &NodeClient, words: &str) -> Output {
     task::spawn_blocking(move || binary::run(line.split(' '))).await.expect("it runs")
 }
 
-/// The use of each customer by region, as `tidegate export` writes it.
+/// Returns each customer's per-region usage from `tidegate export`.
 async fn exported(node: &NodeClient, options: &str) -> Result<BTreeMap<String, Value>, String> {
     let output = command(node, &format!("export{options}")).await;
     ensure(output.status.success(), || String::from_utf8_lossy(&output.stderr).into())?;
@@ -147,7 +147,7 @@ async fn any_node_lists_finds_and_exports_the_callers_of_all_regions() {
         "{table}"
     );
 
-    // A name alone finds a caller with its own quota, and so does a part of it.
+    // Searching by full or partial name finds the caller and its effective quota.
     for name in ["large", "LARG"] {
         let found = eu.request_admin(
             Method::POST,
@@ -175,7 +175,7 @@ async fn any_node_lists_finds_and_exports_the_callers_of_all_regions() {
     })
     .await;
 
-    // No store has a key or a name without `labels`.
+    // Stores contain no API keys, and no names from policies without `labels`.
     assert_eq!(exported(eu, "").await, Ok(sums.clone()));
     for region in REGIONS {
         let content = content(cluster.redis(region)).await;
@@ -196,7 +196,7 @@ async fn any_node_lists_finds_and_exports_the_callers_of_all_regions() {
         }
     }
 
-    // During a cut, an answer says what it lacks.
+    // During a partition, responses list the missing regions.
     for node in &nodes {
         node.replicated(SOON).await;
     }
@@ -229,7 +229,7 @@ async fn any_node_lists_finds_and_exports_the_callers_of_all_regions() {
     );
     assert_eq!(csv.lines().count(), 1 + sums.len());
 
-    // The counts of a wiped store return from the others, and its names from its nodes.
+    // A wiped store gets its counters back from other regions and its labels from its own nodes.
     cluster.redis("us").wipe().await;
     cluster.heal().await;
     eventually(SOON, "the export has all sums", async || {
@@ -273,10 +273,10 @@ async fn a_memory_store_exports_the_previous_window_and_keeps_names_over_a_resta
     assert!(reason.contains("choose one of brief, plan"), "{reason}");
 }
 
-/// The application that takes events. It verifies their signatures.
+/// A webhook receiver that verifies event signatures.
 #[derive(Default)]
 pub(crate) struct EventReceiver {
-    /// The ids and the bodies that it has taken.
+    /// The IDs and bodies of accepted events.
     taken: Mutex<Vec<(String, Value)>>,
     is_down: AtomicBool,
 }
@@ -302,7 +302,7 @@ async fn receive(
 }
 
 impl EventReceiver {
-    /// Starts a receiver, and returns it with the lines of `[notify]`.
+    /// Starts a receiver and returns it with a matching `[notify]` section.
     pub(crate) async fn start(site: &Site) -> (Arc<Self>, String) {
         let receiver = Arc::<Self>::default();
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
@@ -318,7 +318,7 @@ impl EventReceiver {
         )
     }
 
-    /// Waits until it has taken a customer's event this often, and returns the last body. All have one id.
+    /// Waits for `times` deliveries of a customer's event and returns the last body. Asserts that they share one ID.
     pub(crate) async fn wait_for(&self, customer: &str, threshold: &str, times: usize) -> Value {
         eventually(SOON, &format!("{customer} has reached {threshold}"), async || {
             let mut events = self.taken.lock().clone();
@@ -362,7 +362,8 @@ async fn events_have_one_id_in_all_regions_and_outlast_their_receiver_and_their_
     );
     assert!(data["window_end"].as_str() > event["timestamp"].as_str(), "{event}");
 
-    // Only the sum crosses, and only during a cut. The next check raises the event.
+    // Only the combined usage crosses the threshold, and it does so during a partition. The next check raises the
+    // event.
     cluster.cut_off("us").await;
     assert!(charge(&eu, "split", "free", 45).await && charge(&us, "split", "free", 45).await);
     cluster.heal().await;
@@ -381,7 +382,7 @@ async fn events_have_one_id_in_all_regions_and_outlast_their_receiver_and_their_
             reasons += &node.readyz().await?.1["reasons"].to_string();
         }
         ensure(
-            reasons.contains("events wait for `notify.url`: the receiver has answered 503"),
+            reasons.contains("events are queued for `notify.url`: the receiver returned 503"),
             || reasons,
         )
     })

@@ -1,4 +1,4 @@
-//! New policies are released by canary in three regions. With `--no-capture`, the tests print what a bad one has cost.
+//! Canary policy rollouts across three regions. Run with `--no-capture` to print the impact of a bad policy.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -114,13 +114,13 @@ async fn a_zero_too_few_harms_only_the_canary_and_is_rolled_back() {
     assert!(harmed.is_subset(&in_canary), "{harmed:?}");
     let (code, text) = fixture.command("status", 2);
     assert!(
-        code == Some(1) && text.contains("refused 100 % of") && text.contains("refused 0 %"),
+        code == Some(1) && text.contains("denied 100 % of") && text.contains("denied 0 %"),
         "{text}"
     );
 
     assert!(text.contains("100 in 400d → 10 in 400d"), "{text}");
 
-    // The source still has the mistake, and a restart must not bring it back.
+    // The source still has the typo, and a restart must not reapply it.
     fixture.0.kill_and_restart(NODES[1]).await;
     for (turn, caller) in in_canary.iter().enumerate() {
         let check = fixture.node(turn).check(&[("api_key", &caller.to_string())], 1).await;
@@ -209,7 +209,7 @@ async fn a_harmless_change_reaches_all_callers_by_itself() {
     assert_eq!(callers_with(fixture.node(2), 200).await.len(), CALLERS);
     let log = fixture.0.logs();
     assert!(
-        log.contains("hold for 20 % of callers") && log.contains("hold for 100 % of callers"),
+        log.contains("apply to 20 % of callers") && log.contains("apply to 100 % of callers"),
         "{log}"
     );
 }

@@ -32,8 +32,8 @@ async fn reloads(node: &NodeClient, result: &str, at_least: f64) {
     .await;
 }
 
-/// Waits until a node reports whether it accepted the last reload, in `/readyz` and by its metric. It stays ready in any
-/// case.
+/// Waits until `/readyz` and the metric both reflect whether the last reload was accepted. The node stays ready either
+/// way.
 async fn reports_reload(node: &NodeClient, accepted: bool) {
     eventually(
         SOON,
@@ -56,7 +56,7 @@ fn renew(ca: &Path, spec: &TestNodeSpec) {
     certs::make_node(ca, &id, &spec.certificate, None).expect("made");
 }
 
-/// Waits until a node has refused another one's certificate this many times, and has lost the connection to its region.
+/// Waits until the node has rejected a peer's certificate `times` times and is disconnected from `region`.
 async fn shut_out(node: &NodeClient, region: &str, times: f64) {
     let what = format!("{} refuses {region} for its certificate", node.name);
     eventually(SOON, &what, async || {
@@ -82,11 +82,11 @@ async fn an_expired_certificate_shuts_its_node_out_until_it_has_another() {
     assert_eq!(us.node.spend(&KEY, 2).await, 2);
     cluster::wait_for_usage(nodes, &KEY, &[("eu", 0), ("us", 2)]).await;
 
-    // The open connection is closed, and new ones are refused.
+    // The existing connection is closed and new ones are rejected.
     shut_out(&eu.node, "us", 3.0).await;
     let (_, readiness) = us.node.readyz().await.unwrap();
     assert!(readiness["reasons"].to_string().contains("has expired"), "{readiness}");
-    // Both go on, each for itself.
+    // Both nodes keep serving independently.
     assert_eq!((eu.node.spend(&KEY, 3).await, us.node.spend(&KEY, 4).await), (3, 4));
     assert_eq!(eu.node.usage(&KEY).await.unwrap()["regions"]["us"]["used"], 2);
 
@@ -126,7 +126,7 @@ async fn a_connected_peer_is_revoked_by_taking_its_authority_out() {
     shut_out(&eu.node, "us", 3.0).await;
     assert_eq!((eu.node.spend(&KEY, 3).await, us.node.spend(&KEY, 4).await), (3, 4));
     assert_eq!(eu.node.usage(&KEY).await.unwrap()["regions"]["us"]["used"], 2);
-    // It stays out, however often it tries.
+    // Reconnection attempts keep failing.
     shut_out(&eu.node, "us", 6.0).await;
     assert_eq!(eu.node.usage(&KEY).await.unwrap()["regions"]["us"]["used"], 2);
     for served in [eu, us] {
@@ -192,7 +192,7 @@ async fn an_authority_is_replaced_step_by_step_while_nodes_run() {
         assert_eq!(now["boot"], before["boot"], "no node was restarted");
     }
 
-    // A node whose certificate is of the old authority is refused.
+    // A node with a certificate from the old CA is rejected.
     let ap_spec = site.spec("ap", "ap-0");
     let ap = site.serve_ready(&ap_spec, &site.config(&ap_spec, &[&eu_spec])).await;
     eventually(SOON, "ap and eu have refused each other", async || {

@@ -1,4 +1,4 @@
-//! The Rust client with real nodes: leases, clients that die with them, and reservations of the tower layer.
+//! The Rust client against real nodes: leases, clients that die holding a lease, and reservations in the tower layer.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -93,7 +93,7 @@ async fn leases_admit_most_requests_and_all_regions_count_them_exactly() {
     let leased = client.check(&[("route", "/eventual")]).await;
     let headers = leased.headers();
     let remaining: u64 = headers["x-ratelimit-remaining"].to_str().unwrap().parse().unwrap();
-    // The lease's answer lacks the checks that overtook it.
+    // The lease response doesn't reflect checks that overtook it.
     assert!((100_000 - used..100_000 - 30).contains(&remaining), "{remaining} after {used}");
     assert!(
         headers["ratelimit"].to_str().unwrap().starts_with(&format!("\"quota\";r={remaining};t="))
@@ -109,7 +109,7 @@ async fn the_lease_of_a_dead_client_stays_charged_only_under_strict() {
     let mut by_node = Vec::new();
     for route in ["/strict", "/eventual"] {
         let client = client(&cluster, LeaseSettings::default());
-        // Its tasks end with its runtime, as if its process were killed.
+        // Dropping the runtime aborts the client's tasks, simulating a killed process.
         let live = move || {
             let runtime = runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(spend(&client, route, 3))
@@ -188,7 +188,7 @@ async fn a_check_that_waits_for_units_holds_up_no_other_of_its_request() {
     let url = format!("http://{}", cluster.node("ap-0").http);
     let client = Client::builder().node(url).timeout(SOON).build().expect("good settings");
     let mut attempt = 0;
-    // On a busy machine a link may seem cut, so a new caller may try again.
+    // On a busy machine a link can look partitioned, so retry with a new caller.
     eventually(SOON, "the burst passes, after the other check", async || {
         attempt += 1;
         let timed = async |user: String, cost| {

@@ -1,5 +1,4 @@
-//! Request coalescing: concurrent checks over the same records share store calls, and each gets the same decision as
-//! alone.
+//! Request coalescing: concurrent checks on the same records share store calls without changing any decision.
 
 use std::collections::BTreeMap;
 
@@ -79,15 +78,15 @@ async fn concurrent_checks_of_one_caller_are_exact_and_share_calls() {
     let coalesced = total(&region, WAITED).await;
     let calls = total(&region, r#"rate_limit_store_seconds_count{op="check"}"#).await;
     let checks = (3_000 / CLIENTS * CLIENTS) as f64;
-    // Two thirds of the checks are refused, most of them from memory.
+    // Two thirds of the checks are denied, mostly from memory.
     assert!(
         coalesced > checks / 6.0 && calls < checks / 6.0,
         "{coalesced} of {checks} in {calls} calls"
     );
 }
 
-/// A sliding window of a second. When a window begins, the checks that wait with the old one are moved to it together,
-/// and share calls again. Nothing is shed, and no window exceeds the limit.
+/// Uses a one-second sliding window. At each rollover, queued checks move to the new window together and are coalesced
+/// again. Nothing is shed and no window exceeds the limit.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn checks_that_move_to_a_new_window_are_coalesced_again() {
     let policies = "[[policy]]\nname = \"all\"\nkey = [\"api_key\"]\non_store_failure = \"closed\"\n\
@@ -112,7 +111,7 @@ async fn checks_that_move_to_a_new_window_are_coalesced_again() {
     assert!(admitted.values().filter(|sum| **sum > 0).count() >= 2, "{admitted:?}");
 }
 
-/// Clients that disconnect while their checks wait: their admissions are counted all the same.
+/// Queued checks are still counted if their clients disconnect.
 #[tokio::test]
 async fn checks_of_clients_that_disconnect_are_counted() {
     let region = region(1, POLICIES).await;
@@ -129,7 +128,7 @@ async fn checks_of_clients_that_disconnect_are_counted() {
         let mut client = TcpStream::connect(&node.http).await.expect("connected");
         client.write_all(request.as_bytes()).await.expect("sent");
     }
-    // This connection is accepted after the others, and its answer needs no store.
+    // This connection is accepted after the others, and its response doesn't need the store.
     let later = HttpClient::default();
     let url = format!("http://{}/nothing", node.http);
     assert_eq!(later.request(Method::GET, &url, &[], "").await.expect("answered").status, 404);
@@ -142,7 +141,7 @@ async fn checks_of_clients_that_disconnect_are_counted() {
     .await;
 }
 
-/// A store that fails while checks wait: each is answered by `on_store_failure`, and sent to the store again later.
+/// If the store fails, queued checks fall back to `on_store_failure`. Later checks go to the store again.
 #[tokio::test]
 async fn checks_that_wait_for_a_failed_store_are_answered_without_it() {
     let mut region = region(1, POLICIES).await;

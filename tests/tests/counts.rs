@@ -1,6 +1,7 @@
-//! The stores hold the counts, and nodes are replaceable: restarts, lost stores, long cuts and invented keys.
+//! Counters live in the stores and nodes are disposable. Covers restarts, lost stores, long partitions and floods of
+//! random keys.
 //!
-//! Each region has a Redis. `scripts/bench scale counts` measures the same with millions of callers.
+//! Each region has its own Redis. `scripts/bench scale counts` runs the same scenarios with millions of callers.
 
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ use tidegate_tests::{
 
 const REGIONS: [&str; 3] = ["eu", "us", "ap"];
 
-/// Shorter than the pause of the slow sweep, which must not be what heals.
+/// Shorter than the slow anti-entropy interval, so that a slow pass can't mask a failure.
 const BEFORE_SLOW_SWEEP: Duration = Duration::from_secs(40);
 
 /// Windows that no test outlasts.
@@ -40,7 +41,7 @@ limit = [{ name = "quota", quota = 90, window = "400d", scope = "region" }]
 const GLOBAL: [(&str, &str); 2] = [("api_key", "k"), ("route", "/global")];
 const REGIONAL: [(&str, &str); 2] = [("api_key", "k"), ("route", "/regional")];
 
-/// A policy for the route `/wide` with the most global limits, so that few checks make many records.
+/// A policy for `/wide` with the maximum number of global limits, so that a few checks create many records.
 fn wide_policy() -> String {
     let limit = |n| format!("{{ name = 'l{n}', quota = 90, window = '400d', scope = 'global' }}");
     let limits = (0..WIDE_LIMITS).map(limit).collect::<Vec<_>>().join(", ");
@@ -58,7 +59,7 @@ async fn charge_in(cluster: &Cluster, regions: &[&str], callers: &Callers) {
     }
 }
 
-/// Waits until the store of each running region has this use of each caller.
+/// Waits until every running region's store reports `used` for each caller.
 async fn wait_for_stores(cluster: &Cluster, callers: &Callers, used: u64) {
     for region in REGIONS {
         if let Some(node) = cluster.nodes_in(region).first() {
@@ -67,7 +68,7 @@ async fn wait_for_stores(cluster: &Cluster, callers: &Callers, used: u64) {
     }
 }
 
-/// Replaces the nodes of a region, so that no cache there has a record.
+/// Clears a region's caches by replacing its nodes.
 async fn empty_caches(cluster: &mut Cluster, region: &str) {
     cluster.kill_region(region).await;
     cluster.start_all().await;
@@ -163,7 +164,7 @@ async fn spent_quotas_stay_spent_when_all_nodes_are_stopped_or_killed() {
     for region in REGIONS {
         cluster.kill_region(region).await;
     }
-    // A region needs no other one for its counts.
+    // A region keeps its counters without help from the others.
     cluster.start_regions(&["us"]).await;
     assert_spent(&cluster).await;
     start_and_open(&mut cluster).await;
@@ -198,7 +199,7 @@ async fn rolling_restarts_leave_records_as_large_as_they_were() {
 
 #[tokio::test]
 async fn invented_keys_harm_no_other_caller() {
-    /// The records that a node caches.
+    /// The capacity of a node's record cache.
     const MAX_CACHED: usize = 262_144;
     let policies = format!("{POLICIES}{}", wide_policy().replace("'global'", "'region'"));
     let mut cluster = ClusterBuilder::new(&["eu"], &policies).redis(1).start().await;
@@ -237,8 +238,8 @@ impl LosingRegion {
         Self { cluster, quiet, proxy }
     }
 
-    /// Adds the use that the store is about to lose. Only other regions have that of the quiet callers, and only the
-    /// nodes of `eu` that of an active one.
+    /// Adds usage for the store to lose. The quiet callers' usage survives only in other regions, and the active
+    /// caller's only in the `eu` nodes.
     async fn use_more(&mut self) {
         charge_in(&self.cluster, &REGIONS, &self.quiet).await;
         wait_for_stores(&self.cluster, &self.quiet, 6).await;
@@ -247,11 +248,11 @@ impl LosingRegion {
         for node in self.cluster.nodes_in("eu") {
             assert_eq!(node.spend(&REGIONAL, 10).await, 10);
         }
-        // A sweep that is still under way would hide it if the loss began none.
+        // An anti-entropy pass still in progress would mask a failure to start one after the loss.
         self.cluster.wait_until_replicated().await;
     }
 
-    /// Checks that old and new use add up exactly, whichever reaches the store first.
+    /// Asserts that old and new usage add up exactly, whichever reaches the store first.
     async fn assert_healed(self) {
         let eu = self.cluster.node("eu-1");
         let half = Callers::new("/global", 0..300);
@@ -293,7 +294,7 @@ async fn a_replica_that_was_behind_gets_its_counts_back() {
     let port = primary.port().to_string();
     let replica = RedisServer::start_with(&["--replicaof", "127.0.0.1", &port]).await.unwrap();
     replica.wait_for_replication_info("master_link_status:up").await;
-    // It never receives what follows.
+    // Detach the replica so that it misses the following writes.
     replica.command::<()>(&["REPLICAOF", "NO", "ONE"]).await.unwrap();
     region.use_more().await;
     primary.kill().unwrap();
@@ -302,7 +303,7 @@ async fn a_replica_that_was_behind_gets_its_counts_back() {
     region.assert_healed().await;
 }
 
-/// An eviction begins no epoch and no sweep. Only read repair can bring the record back so soon.
+/// An eviction triggers neither a new epoch nor anti-entropy, so only read repair can restore the record this quickly.
 #[tokio::test]
 async fn a_quiet_caller_whose_record_was_evicted_is_healed_by_its_next_request() {
     let mut cluster = ClusterBuilder::new(&REGIONS, POLICIES).redis(1).start().await;
@@ -317,7 +318,7 @@ async fn a_quiet_caller_whose_record_was_evicted_is_healed_by_its_next_request()
         cluster.redis("eu").command::<()>(&["DEL", &record.hash]).await.unwrap();
     }
 
-    // Only time makes a caller quiet. For a second, what a region lacks is taken to be on its way.
+    // Let the caller go quiet. For one second, missing updates are assumed to be in flight.
     tokio::time::sleep(Duration::from_secs(1)).await;
     let eu = cluster.node("eu-0");
     assert_eq!(eu.check(&GLOBAL, 1).await.remaining, Some(89), "it was not evicted");
@@ -360,7 +361,7 @@ async fn a_cut_with_more_changes_than_an_outbox_holds_ends_with_exact_sums() {
     cluster.wait_until_replicated().await;
 
     cluster.cut_off("us").await;
-    // This node does not sweep: its older sibling has to learn of the overflow.
+    // Anti-entropy runs on this node's older sibling, which must be told about the overflow.
     let eu = cluster.node("eu-1");
     assert_eq!(callers.charge(eu, 1).await, number);
     eu.metric_reaches("tidegate_outbox_dropped_total", 1.0).await;
@@ -381,7 +382,7 @@ async fn use_without_redis_is_limited_locally_and_counted_once_afterwards() {
         assert_eq!(cluster.node(name).spend(&GLOBAL, 10).await, 10);
     }
     cluster.wait_for_usage(&GLOBAL, &[("eu", 20), ("us", 10)]).await;
-    // A node caches what its last check has shown. That of `eu-0` came before its sibling's use.
+    // Refresh the cache on `eu-0`, whose last check predates its sibling's usage.
     assert_eq!(cluster.node("eu-0").check(&GLOBAL, 0).await.remaining, Some(60));
     cluster.wait_for_siblings("eu").await;
 
@@ -393,14 +394,14 @@ async fn use_without_redis_is_limited_locally_and_counted_once_afterwards() {
         assert_eq!(node.spend(&GLOBAL, 50).await, 30, "{}", node.name);
         assert_eq!(node.spend(&new, 50).await, 45, "{}", node.name);
     }
-    // For `us`, the region is cut off.
+    // To `us`, the outage looks like a partition.
     assert_eq!(cluster.node("us-1").spend(&GLOBAL, 5).await, 5);
 
     cluster.redis_mut("eu").restart().await.unwrap();
     for _ in 0..2 {
         cluster.wait_for_usage(&GLOBAL, &[("eu", 80), ("us", 15)]).await;
         cluster.wait_for_usage(&new, &[("eu", 90), ("us", 0)]).await;
-        // Nothing that is written later adds to the sums.
+        // Later writes must not change the totals.
         cluster.wait_until_replicated().await;
     }
     cluster.stop().await;

@@ -1,6 +1,7 @@
-//! Customers who burst, log in and spray, on three distant regions with two nodes and a Redis each.
+//! Burst, login and spray traffic across three distant regions, each with two nodes and a Redis.
 //!
-//! The simulator has the exact figures. On a busy machine a link may seem cut, so a new caller may try again here.
+//! The simulator tests assert exact numbers. These tests retry with a new caller, since a link can look partitioned on
+//! a busy machine.
 
 use std::time::Duration;
 
@@ -52,7 +53,7 @@ async fn on_redis_a_burst_waits_and_units_follow_a_login() {
         .metric_reaches("tidegate_waited_checks_total{result=\"allowed\"}", 1.0)
         .await;
 
-    // The limit is used up now, and every region names the end of its window.
+    // The quota is exhausted, so every region says to retry at the end of the window.
     let api_key = format!("k{attempt}");
     for node in cluster.nodes() {
         eventually(SOON, &format!("{} refuses for good", node.name), async || {
@@ -66,7 +67,7 @@ async fn on_redis_a_burst_waits_and_units_follow_a_login() {
         .await;
     }
 
-    // A check of a batch does not wait, and says why it is refused.
+    // A batched check doesn't wait, and reports why it was denied.
     let large =
         serde_json::json!({ "attributes": { "route": "/0", "api_key": "batch" }, "cost": 50 });
     let response = cluster.node("eu-0").batch(&serde_json::json!([large])).await.text();

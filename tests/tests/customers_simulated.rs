@@ -1,4 +1,4 @@
-//! What each customer gets, under every global algorithm.
+//! Simulated outcomes for each customer pattern under every global algorithm.
 
 use std::path::Path;
 

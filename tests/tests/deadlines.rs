@@ -1,6 +1,6 @@
-//! A check waits for a frozen Redis exactly until `store.timeout` or `listen.deadline`, whichever is shorter.
+//! A check waits on a frozen Redis for exactly `store.timeout` or `listen.deadline`, whichever is shorter.
 //!
-//! The Redis is real, and the time is virtual. So the speed of the machine does not matter.
+//! Redis is real but time is virtual, so machine speed doesn't matter.
 
 use std::{sync::Arc, time::Duration};
 
@@ -29,7 +29,7 @@ key = ["api_key"]
 limit = [{ name = "quota", quota = 1_000_000, window = "400d", scope = "region" }]
 "#;
 
-/// How long the last of these checks waits for a Redis that has frozen. Each is given by its idempotency key.
+/// Sends one check per idempotency key to a frozen Redis and returns the longest wait.
 async fn wait_for_frozen_redis(
     timeout_ms: u64,
     deadline_ms: u64,
@@ -95,7 +95,7 @@ async fn wait_for_frozen_redis(
     }
 }
 
-/// Timers of tokio round up to a millisecond.
+/// Tokio timers round up to the next millisecond.
 fn assert_100_ms(waited: Duration) {
     assert!((100..=101).contains(&waited.as_millis()), "{waited:?}");
 }
@@ -110,7 +110,7 @@ async fn a_check_waits_until_its_deadline() {
     assert_100_ms(wait_for_frozen_redis(1_000, 100, &[None]).await);
 }
 
-/// Two calls take longer than the deadline: checks of one caller wait for each other.
+/// Checks for one caller queue behind each other, and two calls would exceed the deadline.
 #[tokio::test]
 async fn coalesced_checks_wait_no_longer() {
     assert_100_ms(wait_for_frozen_redis(80, 100, &[None; 10]).await);

@@ -23,7 +23,7 @@ use tokio::{
 const POLICIES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../config/quickstart.toml");
 const TWO_NODES_ON_REDIS: &str = "--store redis --nodes-per-region 2";
 
-/// The ready line of a node: every field of the contract, and no other.
+/// A node's ready line, with exactly the fields in the contract.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ReadyLine {
@@ -46,7 +46,7 @@ struct Dev {
     /// The latest ready line of each node.
     nodes: BTreeMap<String, ReadyLine>,
     ports: Ports,
-    /// Its folder for temporary files.
+    /// The process's temporary directory.
     scratch: TempDir,
 }
 
@@ -84,7 +84,8 @@ impl Dev {
         ready
     }
 
-    /// Checks that it ends with this exit code, and leaves no process, port or file. `taken` are ports of the test.
+    /// Asserts that the process exits with `code` and leaves no children, ports or files behind. `taken` lists ports
+    /// held by the test.
     async fn assert_ends(&mut self, code: i32, taken: &[u16]) {
         assert_eq!(self.next_line().await, None);
         assert_eq!(self.process.wait_for_exit(SOON).await.code(), Some(code));
@@ -119,7 +120,7 @@ async fn its_regions_share_a_limit_and_dead_processes_are_restarted() {
         |it: &ReadyLine| NodeClient::new(&it.region, &it.node, &it.http, &it.admin, &it.cluster);
     let nodes: Vec<_> = dev.nodes.values().map(client).collect();
     wait_connected(&nodes).await;
-    // The window of a minute may end meanwhile, so each attempt has a check of its own.
+    // The one-minute window may roll over, so each attempt sends its own check.
     eventually(SOON, "us counts a check of eu", async || {
         let check = nodes[0].check(&[("api_key", "k")], 1).await;
         ensure(!check.degraded, || "the Redis of eu is not back".into())?;

@@ -1,4 +1,4 @@
-//! A node that is stopped under load: its clients leave in time, and no request fails.
+//! Graceful shutdown under load: connections drain in time and no request fails.
 
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
@@ -44,7 +44,7 @@ fn check(address: &str) -> Request<Full<Bytes>> {
     request.body(Full::from(r#"{"attributes":{"api_key":"k"}}"#)).expect("a request")
 }
 
-/// Sends checks on one connection in HTTP/1.1, until an answer has `connection: close`. Returns how many were answered.
+/// Sends checks over one HTTP/1.1 connection until a response has `connection: close`. Returns the number of responses.
 async fn use_http1(address: String) -> Result<u64, String> {
     let (mut sender, connection) =
         http1::handshake(connect(&address).await?).await.map_err(|error| error.to_string())?;
@@ -64,7 +64,7 @@ async fn use_http1(address: String) -> Result<u64, String> {
     unreachable!("the numbers do not end")
 }
 
-/// Sends checks on one connection in HTTP/2, until a GOAWAY. Returns how many were answered.
+/// Sends checks over one HTTP/2 connection until a GOAWAY. Returns the number of responses.
 async fn use_http2(address: String) -> Result<u64, String> {
     let stream = connect(&address).await?;
     let handshake = http2::handshake(TokioExecutor::new(), stream).await;
@@ -125,7 +125,7 @@ async fn clients_leave_a_node_that_stops_and_no_request_fails() {
         answered += client.expect("no request fails");
     }
     assert_eq!(readiness(node).await, (503, 503));
-    // A balancer that has not noticed yet still sends new connections. Each is good for a request.
+    // A load balancer may still open new connections. Each must get at least one response.
     assert_eq!(use_http1(address.clone()).await, Ok(1));
     assert!(use_http2(address.clone()).await.is_ok_and(|answered| answered >= 1));
     assert!(node.used(&[("api_key", "k")]).await.is_ok_and(|used| used > answered));

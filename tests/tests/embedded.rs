@@ -1,4 +1,4 @@
-//! The limiter inside a service, beside ordinary nodes.
+//! The limiter embedded in a service, alongside standalone nodes.
 
 use std::process::Command;
 

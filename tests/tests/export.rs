@@ -1,4 +1,4 @@
-//! An export is correct or it fails, on real nodes with Redis.
+//! Exports either return correct data or fail, tested on real nodes with Redis.
 
 use hyper::Method;
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-//! The pages in `docs/recipes/gateways/`: each gateway is run with the very files that its page shows.
+//! Runs each gateway with the exact files shown in `docs/recipes/gateways/`.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ const MAX_WAIT: Duration = Duration::from_secs(3);
 
 const DENIED: [u16; 4] = [200, 200, 200, 429];
 
-/// Headers by which a client could try to choose the limit that applies to it. `#` differs in each request.
+/// Headers a client might spoof to choose its own limit. `#` varies per request.
 const FORGED: [&str; 12] = [
     "X-Original-URI: /free",
     "X-Forwarded-Uri: /free",
@@ -45,12 +45,12 @@ const SAME_REQUEST: [&str; 12] = [
     "GET /%2Flogin",
     "GET /x/..%2flogin",
     "HEAD /login",
-    // A line break must not become one: it would add a header.
+    // An encoded line break must not be decoded, or it would inject a header.
     "GET /login%0d%0aX-User-ID:%20#",
     "GET /login?%0d%0aX-User-ID:%20#",
 ];
 
-/// Everything that a page promises of a gateway with one node.
+/// Verifies every behavior that a recipe documents for a gateway with one node.
 async fn keeps_its_promises(gateway: Gateway, changes: &[(&str, &str)]) {
     let mut setup = GatewaySetup::start(gateway, changes).await;
     limits_again(&setup).await;
@@ -123,7 +123,7 @@ async fn keeps_connections_to_the_node(setup: &GatewaySetup) {
     setup.four("GET /login", &[]).await;
     let before = setup.connections_to_node();
     for _ in 0..3 {
-        // Admitted and refused requests.
+        // Includes both admitted and denied requests.
         setup.four("GET /login", &[]).await;
     }
     let after = setup.connections_to_node();
@@ -202,7 +202,7 @@ async fn limits_again(setup: &GatewaySetup) {
     .await;
 }
 
-/// The change that a page names for refusing requests while no node answers. Clients get one of `statuses`.
+/// Applies the recipe's fail-closed change and asserts that clients get one of `statuses` while the node is down.
 async fn can_deny_without_the_node(gateway: Gateway, change: (&str, &str), statuses: &[u16]) {
     let mut setup = GatewaySetup::start(gateway, &[change]).await;
     limits_again(&setup).await;
@@ -219,7 +219,7 @@ async fn can_deny_without_the_node(gateway: Gateway, change: (&str, &str), statu
     assert!(statuses.contains(&response.status), "{response:?}");
 }
 
-/// nginx then tries both nodes, and `$upstream_status` has two statuses.
+/// With one dead node, nginx tries both, so `$upstream_status` holds two statuses.
 async fn nginx_denies_beside_a_dead_node() {
     // Without `max_fails=0`, nginx leaves out the dead node after one request.
     let dead = ("# server 127.0.0.1:8081;", "server 127.0.0.1:8081 max_fails=0;");
@@ -232,7 +232,8 @@ async fn nginx_denies_beside_a_dead_node() {
     assert_eq!(statuses, [200, 200, 200, 429, 429, 429, 429]);
 }
 
-/// The node closes the connection on a head that it cannot read. Caddy may then miss its answer, and let the request pass.
+/// The node closes the connection on an oversized request head. Caddy could then miss the response and let the request
+/// through.
 async fn caddy_rejects_long_heads() {
     let mut setup = GatewaySetup::start(Gateway::Caddy, &[]).await;
     setup.kill_node().await;
@@ -240,10 +241,10 @@ async fn caddy_rejects_long_heads() {
     assert_eq!(response.status, 431, "{}", response.text);
 }
 
-/// A site has uploads, internal redirects and refusals of its own. None of them may change by the check.
+/// The check must not interfere with a site's uploads, internal redirects or own 403s.
 #[tokio::test]
 async fn nginx_keeps_a_site_working() {
-    // The server's limit stands for nginx's default of 1 MB.
+    // This limit stands in for nginx's 1 MB default.
     let site = "client_max_body_size 1k;
         location = /upload { client_max_body_size 2k; proxy_pass http://127.0.0.1:9000; }
         location = /login { try_files /missing /free; }
@@ -327,7 +328,7 @@ async fn envoy_with_files_of_descriptors() {
     assert_eq!(setup.four("GET /", &["X-API-Key: internal"]).await, [200; 4]);
     assert_eq!(setup.four("GET /", &["X-API-Key: stolen"]).await, [429; 4]);
     assert_eq!(setup.four("GET /", &["X-Partner: acme"]).await, [200, 200, 429, 429]);
-    // Envoy makes the headers of both statuses.
+    // Envoy builds the headers from both statuses.
     let response = setup.request(setup.new_client(), "GET /login", &["X-API-Key: ann"], "").await;
     let headers =
         ["limit", "remaining"].map(|name| response.header(&format!("x-ratelimit-{name}")));
@@ -504,13 +505,13 @@ async fn running_out_of_connections_does_not_fail_open() {
     }
 }
 
-/// Gateways that cannot be installed here: the node of their page receives requests as they send them.
+/// For gateways that can't be installed here, sends the recipe's node the requests that they would send.
 async fn node_understands(page: &str, path: &str, headers: &[(&str, &str)]) {
     let mut files = files_of(page);
     let site = Site::new(&files.remove("policies.toml").expect("every page has it"));
     let spec = site.spec("local", "local-0");
     let ports = [site.port(), site.port(), spec.http, spec.admin, site.port(), site.port()];
-    // In a cluster of Kubernetes, the gateway is on another machine.
+    // The recipe assumes Kubernetes, where the gateway runs on another host.
     let config =
         files["node.toml"].replace("10.0.0.0/8", "127.0.0.1/32").replace("0.0.0.0", "127.0.0.1");
     let served = site.serve_ready(&spec, &with_ports(&config, &ports)).await;

@@ -15,7 +15,7 @@ use tidegate_tests::{
 const REGIONS: [&str; 3] = ["eu", "us", "ap"];
 const CALLER: (&str, &str) = ("api_key", "k");
 
-/// Each mechanism, with 60 units in a window.
+/// One policy per algorithm, each allowing 60 units per window.
 fn policies(seconds: u64) -> Vec<GlobalPolicy> {
     ["token-bucket", "leaky-bucket", "sliding-window"]
         .map(|algorithm| GlobalPolicy::new(algorithm, "eventual", 60, seconds))
@@ -26,9 +26,9 @@ fn file(policies: &[GlobalPolicy]) -> String {
     policies.iter().map(|policy| &*policy.text).collect()
 }
 
-/// Requests twice each limit, most of it at the first node, until each has been renewed twice.
+/// Offers twice each limit, mostly to the first node, until every limit has renewed twice.
 ///
-/// How close limits come to their quota depends on the machine's speed. The simulator measures it.
+/// Accuracy depends on machine speed, so it is measured in the simulator instead.
 async fn limits_renew(nodes: &[&NodeClient], policies: &[GlobalPolicy]) {
     for node in nodes {
         node.admits(&[("route", &policies[1].route)], SOON).await;
@@ -95,7 +95,7 @@ async fn a_large_cost_passes_once_for_all_regions_and_survives_the_loss_of_their
         cluster.redis(region).wipe().await;
     }
     for GlobalPolicy { route, .. } in &policies {
-        // A repair takes the higher of two levels, so a bucket would forgive use that arrives before it is healed.
+        // Repair takes the higher of two levels, so a bucket would forgive usage that arrives before the repair.
         all_deny(route, 10).await;
         passes("us-0", route, 8).await;
         all_deny(route, 2).await;

@@ -1,4 +1,4 @@
-//! `listen.grpc` of a real node, called by tonic's client. `gateways.rs` has the tests with Envoy.
+//! Tests `listen.grpc` on a real node with a tonic client. See `gateways.rs` for tests with Envoy.
 
 use std::{sync::Arc, time::Duration};
 
@@ -59,7 +59,7 @@ shadow = true
 limit = [{ name = "trial", quota = 1, window = "400d" }]
 "#;
 
-/// Starts a node with these lines in `[listen]` and `[store]`. Returns its port for gRPC too.
+/// Starts a node with the given `[listen]` and `[store]` settings, and returns it with its gRPC port.
 async fn serve(site: &Site, listen: &str, store: &str) -> (TestNode, u16) {
     let spec = site.spec("eu", "eu-0");
     let port = site.port();
@@ -87,7 +87,7 @@ async fn dial(port: u16) -> TcpStream {
     stream
 }
 
-/// One connection, which is never replaced.
+/// A single connection that never reconnects.
 pub(crate) struct Channel {
     service: BoxCloneService<hyper::Request<Body>, hyper::Response<Incoming>, hyper::Error>,
     connection: JoinHandle<hyper::Result<()>>,
@@ -124,13 +124,13 @@ impl Channel {
     }
 }
 
-/// Whether a call on this connection is answered.
+/// Whether a call on this connection succeeds.
 async fn is_served(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) -> bool {
     let Ok(channel) = Channel::over(stream).await else { return false };
     channel.check(&[descriptor("other", "", None)]).await.is_ok()
 }
 
-/// A request whose descriptors cost 2, unless they have a cost.
+/// Builds a request with a default descriptor cost of 2.
 fn request(descriptors: &[Descriptor], timeout: Option<Duration>) -> Request<RateLimitRequest> {
     let mut request = Request::new(RateLimitRequest {
         domain: "shop".into(),
@@ -254,7 +254,7 @@ async fn a_frozen_store_is_awaited_as_long_as_the_caller_waits() {
     for (timeout, millis) in [(None, 15), (Some(Duration::from_millis(200)), 195)] {
         let began = Instant::now();
         let response = channel.call(SHOULD_RATE_LIMIT, request(&ann, timeout)).await.unwrap();
-        // After 5 s, the timeout of the store would have ended the call.
+        // The store timeout would only have fired after 5 s.
         assert!((millis..5_000).contains(&began.elapsed().as_millis()), "{:?}", began.elapsed());
         assert_eq!(response.overall_code(), OverLimit);
     }

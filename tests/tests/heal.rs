@@ -1,9 +1,9 @@
-//! Counts that any store still has are not lost: killed nodes, healed cuts.
+//! Counters survive killed nodes and partitions as long as any store has them.
 
 use tidegate_tests::{SOON, cluster::ClusterBuilder, ensure, eventually, node::NodeClient};
 
 const QUOTA: u64 = 60;
-/// A quota over all regions, in a window that no test outlasts.
+/// A global quota with a window that outlasts any test.
 const POLICIES: &str = r#"
 [[policy]]
 name = "global"
@@ -40,7 +40,7 @@ async fn a_healed_cut_converges_to_the_exact_sum() {
     let (in_eu, in_us, in_ap) =
         tokio::join!(spend(&eu, &GLOBAL, 20), spend(&us, &GLOBAL, 10), spend(&ap, &GLOBAL, 100));
     assert_eq!((in_eu, in_us), (20, 10));
-    // A region that is cut off admits the remaining quota by its own view.
+    // A partitioned region admits whatever quota remains in its local view.
     assert_eq!(in_ap, QUOTA - before);
     eventually(SOON, "both sides notice the cut", async || {
         for node in eu.iter().chain(&us) {

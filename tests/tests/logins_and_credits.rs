@@ -1,4 +1,4 @@
-//! More room for one caller, on three regions with Redis: the example of a login with a lock-out, and credits.
+//! Resets and credits across three Redis-backed regions, including the login lockout example.
 
 use hyper::Method;
 use serde_json::{Value, json};
@@ -32,7 +32,7 @@ async fn reset(node: &NodeClient, token: &str, ip: &str, user: &str, limit: &str
     node.request(Method::POST, "/v1/reset", &headers, body.to_string()).await
 }
 
-/// Waits until a node's usage of a caller's first limit fits.
+/// Waits until the usage of the caller's first limit satisfies the predicate.
 async fn wait_for(node: &NodeClient, caller: &[(&str, &str)], fits: impl Fn(&Value) -> bool) {
     eventually(SOON, &format!("the usage at {}", node.name), async || {
         let usage = node.usages(caller).await?.swap_remove(0);
@@ -129,7 +129,7 @@ async fn a_credit_is_spent_in_another_region_and_counts_once() {
         assert!(message.contains("12 more until") && message.contains("of 42 used"), "{message}");
     }
     assert!(credit("loose", "13").await.contains("422"));
-    assert!(credit("rate", "1").await.contains("only a fixed window"));
+    assert!(credit("rate", "1").await.contains("credits require a fixed window"));
     eventually(SOON, "both credits are in us", async || {
         let usages = us.usages(&acme).await?;
         ensure(
@@ -140,7 +140,7 @@ async fn a_credit_is_spent_in_another_region_and_counts_once() {
     .await;
     assert_eq!(us.spend(&acme, 13).await, 12);
 
-    // A credit is no use, and lists show it in the quota.
+    // A credit doesn't change usage. Lists show it as part of the quota.
     let export = String::from_utf8(command(eu, "export --limit loose").await.stdout).expect("text");
     assert!(
         export.lines().any(|row| row.contains("acme") && row.contains("\"used\":42")),

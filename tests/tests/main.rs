@@ -1,4 +1,4 @@
-//! Whole-cluster tests, as one program: linking one is much faster than one for each topic.
+//! End-to-end tests, built as one binary because that links much faster than one per topic.
 
 mod access;
 mod algorithms;

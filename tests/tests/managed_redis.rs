@@ -1,4 +1,4 @@
-//! Nodes on the Redis that teams rent: a server with restricted commands, and several servers behind a proxy.
+//! Managed Redis setups: a server with restricted commands, and several servers behind a proxy.
 
 use tidegate_tests::{
     SOON,
@@ -81,7 +81,7 @@ async fn share_one_limit_and_lose_a_server(program: ProxyProgram) {
     share_one_limit(&region).await;
 
     proxy.servers[1].kill().expect("it works");
-    // Enough failures to open a breaker that the servers would share.
+    // Enough failures to open the breaker if it were shared between servers.
     for _ in 0..10 {
         assert_eq!(callers.charge(node, 1).await, CALLERS - on_dead_server);
     }
@@ -108,9 +108,9 @@ async fn two_nodes_behind_envoy_share_one_limit_and_lose_only_a_dead_servers_cal
     share_one_limit_and_lose_a_server(ProxyProgram::Envoy).await;
 }
 
-/// One of three servers fails over to a replica that lacks many writes. The proxy keeps the nodes' connections.
+/// One of three servers fails over to a lagging replica while the proxy keeps node connections open.
 ///
-/// A node notices at its first call. So a sum may lack only the admissions that were under way: one of each client.
+/// A node notices on its first call, so only in-flight admissions can be lost: at most one per client.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failover_behind_a_proxy_loses_only_what_was_admitted_until_a_node_noticed() {
     let mut primary = RedisServer::start_with(&["--repl-diskless-sync-delay", "0"]).await.unwrap();
@@ -128,7 +128,7 @@ async fn a_failover_behind_a_proxy_loses_only_what_was_admitted_until_a_node_not
     replica.wait_for_replication_info("master_link_status:up").await;
     let records = primary.records().await;
     let mut epochs = primary.epochs().await;
-    // Only buckets with callers lose anything.
+    // Only shards with callers lose data.
     epochs.retain(|marker, _| {
         records.iter().any(|record| record.hash.starts_with(marker.trim_end_matches("epoch")))
     });
@@ -164,7 +164,7 @@ async fn a_failover_behind_a_proxy_loses_only_what_was_admitted_until_a_node_not
         });
         differences.push(difference.await);
     }
-    // A check whose answer was lost is charged again.
+    // A check whose reply was lost is charged again.
     assert!(differences.iter().all(|more| *more <= in_flight), "{differences:?}");
     eprintln!(
         "the nodes noticed the loss after {noticed_after:?}; {} admitted, {} without the store; sums are off by {differences:?}",
@@ -180,7 +180,7 @@ async fn thirty_restarts_behind_a_proxy_begin_no_epoch_and_add_no_entry() {
     let proxy = RedisProxy::start(ProxyProgram::Twemproxy).await;
     let mut region = region_on(&proxy.url()).await;
     let callers = Callers::new("/wide", 0..CALLERS);
-    // The epoch of each bucket, and the length of each record. Counts below 128 take one byte.
+    // Each shard's epoch and each record's length. Counts below 128 take one byte.
     let state = async || {
         let mut epochs = Vec::new();
         let mut lengths = Vec::new();

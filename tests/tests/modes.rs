@@ -1,5 +1,5 @@
-//! The guarantees of global limits, on real clusters with concurrent clients. `strict` admits exactly its quota.
-//! Settings that would break the guarantee are refused at load.
+//! Global limit guarantees on real clusters with concurrent clients. `strict` admits exactly its quota, and settings
+//! that would break that are rejected at load time.
 
 use tidegate_tests::{
     SOON,
@@ -12,7 +12,7 @@ use tidegate_tests::{
 const REGIONS: [&str; 3] = ["eu", "us", "ap"];
 const QUOTA: u64 = 300;
 const CALLER: [(&str, &str); 1] = [("api_key", "k")];
-/// After this many refusals in a row, a node has no units left.
+/// A node is considered out of units after this many consecutive denials.
 const DENIED: u64 = 100;
 
 const STRICT: &str = r#"consistency = "strict""#;
@@ -58,8 +58,7 @@ async fn wait_for_admitted(load: &CheckLoad, sum: u64) {
     load.wait_until(&format!("{sum} are admitted"), |results| results.admitted() >= sum).await;
 }
 
-/// Sends checks to these nodes concurrently, until each has refused 100 in a row. Returns the
-/// number of admissions.
+/// Sends checks to `nodes` concurrently until each has denied 100 in a row. Returns the number admitted.
 async fn spend_until_denied(nodes: &[&NodeClient]) -> u64 {
     let mut clients = tokio::task::JoinSet::new();
     for node in nodes {
@@ -87,7 +86,7 @@ async fn strict_admits_the_whole_quota_in_one_region_and_then_nothing() {
     let cluster = open(builder(STRICT)).await;
     let load = crowd(cluster.nodes_in("eu"));
     wait_for_admitted(&load, QUOTA).await;
-    // New clients, while the first still send checks, are refused.
+    // New clients are denied while the original ones keep sending.
     assert_eq!(spend_until_denied(&all(&cluster)).await, 0);
     assert_eq!(load.stop().await.admitted(), QUOTA);
     let by_region = [("eu", QUOTA), ("us", 0), ("ap", 0)];
@@ -95,11 +94,11 @@ async fn strict_admits_the_whole_quota_in_one_region_and_then_nothing() {
     cluster.stop().await;
 }
 
-/// INV-13 and INV-14 from outside: while units move on one side of a cut, none are spent on both.
+/// A black-box test of INV-13 and INV-14: with transfers on one side of a partition, no unit is spent on both sides.
 #[tokio::test]
 async fn strict_is_kept_by_both_sides_of_a_cut_and_spent_whole_after_it() {
     let cluster = open(builder(STRICT)).await;
-    // A region without requests transfers nearly all of its share: all regions get requests in turn.
+    // Send requests to every region, since an idle one gives away nearly all of its share.
     let mut sum = 0;
     for node in cluster.nodes().collect::<Vec<_>>().repeat(10) {
         sum += node.spend(&CALLER, 1).await;

@@ -1,8 +1,8 @@
-//! A real Prometheus scrapes a real cluster. Every query of the dashboard has an answer, and the alerts in
-//! `deploy/prometheus/alerts.yaml` fire for their faults.
+//! A real Prometheus scrapes a real cluster. Every dashboard query must return data, and each alert in
+//! `deploy/prometheus/alerts.yaml` must fire for its fault.
 //!
-//! `deploy/prometheus/alerts.test.yaml` tests the rest: broken invariants, sources of policies, canaries and webhooks.
-//! It also tests that nothing fires while nodes are restarted one after the other.
+//! `deploy/prometheus/alerts.test.yaml` covers the rest: broken invariants, policy sources, canaries and webhooks. It
+//! also checks that nothing fires during a rolling restart.
 
 use std::{fs, path::Path, time::Duration};
 
@@ -24,7 +24,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// How long after its start the test needs the window of the strict limit. On a busy machine that has been 29 s.
+/// How long the strict limit's window must stay open. A busy machine has needed 29 s.
 const WINDOW_ENDS_AFTER: Duration = Duration::from_secs(40);
 
 const API: [(&str, &str); 2] = [("route", "/api"), ("api_key", "k")];
@@ -70,10 +70,10 @@ scope = "global"
 consistency = "strict"
 "#;
 
-/// What the test changes in the rules besides `for`, so that it need not wait for minutes.
+/// Rule edits, in addition to zeroing `for`, that keep the test from waiting for minutes.
 const SHORTER: [(&str, &str); 2] = [("[5m]", "[10s]"), ("ready:ratio offset 15m", "ready:ratio")];
 
-/// The folder of the snapshots of `alone`.
+/// The snapshot directory of the `alone` node.
 const SNAPSHOTS: &str = "snapshots";
 
 fn project_file(path: &str) -> String {
@@ -81,7 +81,7 @@ fn project_file(path: &str) -> String {
     fs::read_to_string(root.join(path)).expect("the file is there")
 }
 
-/// The rules with short times.
+/// Returns the alert rules with shortened durations.
 fn rules() -> String {
     let mut rules = project_file("deploy/prometheus/alerts.yaml");
     for (from, to) in SHORTER {
@@ -95,8 +95,8 @@ fn rules() -> String {
     lines.collect()
 }
 
-/// The length in seconds of a window that is running now, and ends after this time or a few seconds later. Windows are
-/// aligned to 1970-01-01.
+/// Returns a window length, in seconds, whose current window ends `time` from now or slightly later. Windows are
+/// aligned to the Unix epoch.
 fn window_that_ends_after(time: Duration) -> u64 {
     let earliest = (OffsetDateTime::now_utc() + time).unix_timestamp().unsigned_abs();
     let lengths = 60..600;
@@ -106,22 +106,22 @@ fn window_that_ends_after(time: Duration) -> u64 {
 
 /// Nodes with different stores, so that each can have a fault of its own.
 struct Fixture {
-    /// With a Redis.
+    /// Uses a plain Redis.
     eu: TestNode,
     eu_redis: RedisServer,
     eu_spec: TestNodeSpec,
-    /// With a Redis whose clock can be set.
+    /// Uses a Redis with an adjustable clock.
     us: TestNode,
     us_redis: SkewedRedis,
-    /// With a Redis that can be paused, and policies of its own.
+    /// Uses a Redis that gets paused, and a separate policy file.
     sa: TestNode,
     sa_redis: RedisServer,
-    /// Without peers, and with little room.
+    /// A standalone node with very low capacity.
     alone: TestNode,
     prometheus: Prometheus,
     /// Each alert with its fault, and the time from the fault to the alert.
     fired: Mutex<Vec<(String, &'static str, Duration)>>,
-    /// The last field, so that its files exist while the logs are shown.
+    /// Dropped last, so that the files still exist when logs are printed.
     site: Site,
 }
 
@@ -138,7 +138,6 @@ fn config(site: &Site, spec: &TestNodeSpec, seeds: &[&TestNodeSpec], store: &str
 }
 
 impl Fixture {
-    /// Starts everything.
     async fn start() -> (Self, RegionToLose) {
         let window = format!("{}s", window_that_ends_after(WINDOW_ENDS_AFTER));
         let policies = POLICIES.replace("WINDOW", &window);
@@ -238,7 +237,7 @@ impl Fixture {
         eventually(SOON, "no alert fires", async || {
             let rules = self.prometheus.query("tidegate:ready:ratio == 1").await?;
             let mut firing = self.prometheus.firing().await?;
-            // On a busy machine they are.
+            // Checks really are slow on a busy machine.
             firing.retain(|alert| alert.name != "TidegateChecksSlow");
             // Test servers run without persistence.
             firing.retain(|alert| alert.labels["kind"] != "no_persistence");
@@ -295,7 +294,7 @@ impl Fixture {
         assert!(warnings.contains("noeviction"), "{warnings}");
     }
 
-    /// Other data fills most of a Redis, which still takes checks.
+    /// Fills most of a Redis with unrelated data, leaving it able to serve checks.
     async fn a_redis_fills(&self) {
         let since = Instant::now();
         let redis = self.us_redis.server();
@@ -327,7 +326,7 @@ impl Fixture {
     async fn a_clock_is_wrong(&self) {
         let since = Instant::now();
         self.us_redis.set_ahead(400).await;
-        // The node reads the clock with the answers to its calls.
+        // The node learns the store's time from replies to its calls.
         self.us.node.spend(&API, 1).await;
         let us = [("tidegate_region", "us")];
         let alert = self.fires("TidegateClockSkew", &us, "a clock is set by 400 s", since).await;
@@ -335,7 +334,7 @@ impl Fixture {
         assert!(text.contains("It is 6m"), "{text}");
     }
 
-    /// Files with a mistake, other policies on one node, and a certificate for half a day.
+    /// Injects an invalid policy file, divergent policies on one node, and a 12-hour certificate.
     async fn files_are_wrong(&self) {
         let since = Instant::now();
         self.site.write("sa.toml", "nonsense = ");
@@ -356,7 +355,7 @@ impl Fixture {
         self.fires("TidegatePoliciesDiffer", &[], fault, since).await;
     }
 
-    /// A node of `us` uses the Redis of `eu`, and another one has another secret.
+    /// Starts one `us` node on `eu`'s Redis and another with the wrong secret.
     async fn a_node_is_misconfigured(&self) -> [TestNode; 2] {
         let since = Instant::now();
         self.site.write("other-secret", "ffeeddccbbaa99887766554433221100\n");
@@ -368,7 +367,7 @@ impl Fixture {
         let outsider = self.site.serve(&spec, &config.replace("\"secret\"", "\"other-secret\""));
         self.fires("TidegateSecretsDiffer", &[], "a node starts with another secret", since).await;
         let fault = "a node starts with the Redis of another region";
-        // Only the new node reports the rejection, and the lab's Prometheus does not scrape it.
+        // Only the new node reports the rejection, and the fixture's Prometheus doesn't scrape it.
         let prometheus =
             Prometheus::start(self.site.home(), self.site.port(), &[&node.node], &rules()).await;
         let us = [("tidegate_region", "us")];
@@ -383,7 +382,7 @@ impl Fixture {
             RawClient::with_certificate(&self.site.home().join("ca/ca.pem"), &spec.certificate);
         let connection = client.connect(self.eu_spec.cluster).await.expect("it is accepted");
         let _hello = introduce(&connection, "us", "us-9").await;
-        // Its frame refunds more than was used.
+        // This frame refunds more than was used.
         let corpus = concat!(env!("CARGO_MANIFEST_DIR"), "/../fuzz/corpus/frame/unsound-refund");
         const FRAME: u8 = 1;
         let frame = [&[FRAME], &*fs::read(corpus).expect("it is there")].concat();
@@ -409,7 +408,7 @@ impl Fixture {
         self.fires("TidegateChecksSlow", &sa, fault, since).await;
     }
 
-    /// A node with little room gets many callers, connections and refusals.
+    /// Floods the low-capacity node with callers and connections.
     async fn a_node_is_full(&self) {
         let alone = [("tidegate_region", "alone")];
         let since = Instant::now();
@@ -438,7 +437,7 @@ impl Fixture {
         self.fires("TidegateSnapshotFailed", &alone, fault, since).await;
     }
 
-    /// An eventual limit is used in two regions at the same time, and refuses most requests.
+    /// Bursts an eventual limit in two regions at once, so that most requests are denied.
     async fn a_burst_comes(&self) {
         // Over loopback, counts can replicate fast enough to prevent any overshoot.
         self.eu.node.put_fault(&json!({ "to": "us", "delay_ms": 100 })).await;

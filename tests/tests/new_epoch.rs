@@ -1,4 +1,4 @@
-//! Running nodes restore the counts of a store that has lost them, without any check.
+//! Running nodes restore a store's lost counters without waiting for traffic.
 
 use hyper::Method;
 use tidegate_core::store::MAX_ENTRIES;
@@ -45,7 +45,7 @@ async fn a_new_node_finds_the_counts_that_another_one_restored() {
     assert_eq!(before, 2 * KEYS, "two records for each");
 
     redis.wipe().await;
-    // Without any request.
+    // Recovery must not depend on incoming requests.
     eventually(SOON, "the records are back", async || {
         let now = redis.records().await.len() as u64;
         ensure(now == before, || format!("{now} of {before} records"))
@@ -60,7 +60,7 @@ async fn a_new_node_finds_the_counts_that_another_one_restored() {
     })
     .await;
     let log = served.process.log();
-    assert!(log.contains("the store may have lost counts: this node restores"), "{log}");
+    assert!(log.contains("the store may have lost counts: restoring"), "{log}");
 
     let new_node = site.serve_ready(&other, &site.config_with(&other, &[], &store)).await;
     for n in 0..KEYS {

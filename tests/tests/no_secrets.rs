@@ -1,5 +1,4 @@
-//! Secrets and callers' identities never reach operators: not in logs at the most verbose level, metrics, the cluster's
-//! state, or error texts.
+//! Secrets and caller identities never leak into trace-level logs, metrics, cluster state or error messages.
 
 use std::fs;
 

@@ -12,7 +12,7 @@ use tidegate_tests::{
 };
 use tokio::time::interval;
 
-/// How often, and how quickly, links flap: connections survive some of it, and not all.
+/// The number and interval of link flaps, chosen so that only some connections survive.
 const FLAPS: usize = 12;
 const FLAP: Duration = Duration::from_millis(400);
 
@@ -49,7 +49,7 @@ async fn a_paused_node_receives_the_counts_that_it_missed() {
     child::pause(stopped);
     wait_disconnected(eu, "us").await;
     wait_disconnected(ap, "us").await;
-    // A missing peer makes no node unready.
+    // A missing peer doesn't affect readiness.
     assert_eq!(eu.readyz().await.map(|(status, _)| status), Ok(200));
     assert_eq!((eu.spend(&KEY, 7).await, ap.spend(&KEY, 6).await), (7, 6));
     child::resume(stopped);
@@ -69,7 +69,7 @@ async fn links_that_flap_lose_nothing() {
         let cut = flap % 2 == 0;
         eu.put_fault(&json!({ "to": "us", "partition": cut })).await;
         us.put_fault(&json!({ "to": "eu", "partition": cut })).await;
-        // One direction of another pair, out of step.
+        // Flap one direction of another link on a different cycle.
         ap.put_fault(&json!({ "to": "eu", "partition": flap % 3 == 0 })).await;
         for node in [eu, us, ap] {
             assert_eq!(node.spend(&KEY, 3).await, 3);

@@ -1,5 +1,5 @@
-//! More load than a store can take: it is shed by priority, with a clear answer, and counted. Floods of refused
-//! callers do not reach the store.
+//! Store overload: load is shed by priority, with a clear reason, and counted. Floods from denied callers never reach
+//! the store.
 
 use std::ops::Range;
 
@@ -48,7 +48,7 @@ async fn checks_beyond_the_call_limit_are_shed_at_once_and_charged_once() {
     let served = site.serve_ready(&spec, &site.config_alone(&spec, &store)).await;
     let node = &served.node;
     assert!(!node.check(&DEGRADE, 1).await.degraded);
-    // Each has a caller of its own: checks of one caller would be coalesced.
+    // Use distinct callers so that the checks aren't coalesced.
     let send = |route: &'static str, callers: Range<usize>| -> JoinSet<_> {
         let check = |n| {
             let node = node.clone();
@@ -66,7 +66,7 @@ async fn checks_beyond_the_call_limit_are_shed_at_once_and_charged_once() {
     let waiting = send("/closed", 0..4);
     node.metric_reaches(CALLS, 4.0).await;
     assert_eq!(send("/closed", 4..22).join_all().await, shed(false));
-    // Before any admission: the calls that charge those may be shed and counted too.
+    // Assert this before admitting anything, since the calls that charge admissions may be shed and counted too.
     assert_eq!(node.metric(SHED).await, Ok(18.0));
     assert_eq!(send("/degrade", 0..18).join_all().await, shed(true));
     node.metric_reaches(SHED, 36.0).await;
@@ -80,7 +80,7 @@ async fn checks_beyond_the_call_limit_are_shed_at_once_and_charged_once() {
             let used = node.used(&[("api_key", &key), ("route", "/degrade")]).await?;
             ensure(used == 1, || format!("{used} of {key}"))?;
         }
-        // Those charges, and the node's upkeep, are calls too. So the gauge need not be 0 at any given moment.
+        // Deferred charges and maintenance also make calls, so the gauge isn't always 0.
         let calls = node.metric(CALLS).await?;
         ensure(calls == 0.0, || format!("{calls} calls still wait for the store"))
     })
@@ -88,7 +88,7 @@ async fn checks_beyond_the_call_limit_are_shed_at_once_and_charged_once() {
     served.stop().await;
 }
 
-/// A batch of checks on `/closed`, by some callers in turn.
+/// Builds a batch of `/closed` checks that cycles through `callers` callers.
 fn batch_of(checks: usize, callers: usize) -> Value {
     let attributes = |n| json!({ "api_key": format!("b{}", n % callers), "route": "/closed" });
     (0..checks).map(|n| json!({ "attributes": attributes(n) })).collect()
@@ -121,7 +121,7 @@ async fn batches_wait_for_room_and_checks_that_fail_closed_are_shed_last() {
         (0..count).map(check).collect()
     };
 
-    // While Redis is frozen, each kind takes all the calls that it may.
+    // With Redis frozen, each priority class fills its share of the call limit.
     redis.pause().unwrap();
     let batch = |node: NodeClient| async move { node.batch(&batch_of(100, 100)).await.json() };
     let batches: JoinSet<_> = [node.clone(), node.clone()].into_iter().map(batch).collect();
@@ -178,7 +178,7 @@ async fn checks_that_pass_their_deadline_are_answered_and_charged_once() {
     let site = Site::new(POLICIES);
     let spec = site.spec("eu", "eu-0");
     let redis = RedisServer::start().await.unwrap();
-    // The breaker stays closed, so that all checks wait for the store: it judges no share of fewer than 50 calls.
+    // Keep the breaker closed so that every check waits for the store. Its failure ratio needs at least 50 calls.
     let store = format!(
         "kind = \"redis\"\nurl = \"{}\"\ntimeout = \"200ms\"\n[store.breaker]\np95 = \"off\"\n\
          consecutive_failures = 1000000",
@@ -191,7 +191,7 @@ async fn checks_that_pass_their_deadline_are_answered_and_charged_once() {
     node.admits(&[("api_key", "other"), ("route", "/degrade")], SOON).await;
     assert!(node.check(&DEGRADE, 1).await.allowed);
 
-    // Two calls take longer than the deadline: checks of one caller wait for each other.
+    // Checks for one caller queue behind each other, and two calls exceed the deadline.
     redis.pause().unwrap();
     let mut checks = JoinSet::new();
     for n in 0..20 {

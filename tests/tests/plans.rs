@@ -1,5 +1,5 @@
-//! Plans of callers, on real clusters: tiers and overrides of a `strict` limit in three regions, a change of the plan,
-//! and a reset by an operator.
+//! Customer plans on real clusters: tiers and overrides on a three-region `strict` limit, plan changes and operator
+//! resets.
 
 use hyper::Method;
 use tidegate_tests::{
@@ -50,7 +50,7 @@ async fn cluster() -> Cluster {
     cluster
 }
 
-/// Checks that all nodes together admit exactly this many more requests of a caller.
+/// Asserts that the cluster admits exactly `left` more requests from the caller.
 async fn assert_left(cluster: &Cluster, caller: &Attributes, left: u64) {
     assert_eq!(cluster.spend_all(caller, left).await, left, "{caller:?}");
 }
@@ -71,7 +71,7 @@ async fn a_strict_limit_admits_exactly_the_quota_of_each_plan() {
     cluster.stop().await;
 }
 
-/// Waits until a region has refunded all that it has counted of a caller.
+/// Waits until `region` has refunded all of its usage for the caller.
 async fn has_refunded(cluster: &Cluster, region: &str, caller: &Attributes) {
     eventually(SOON, &format!("{region} refunds what it has counted"), async || {
         let usage = cluster.node(&format!("{region}-0")).usage(caller).await?;

@@ -1,4 +1,4 @@
-//! `tidegate policy plan` says what really happens, and a policy in shadow mode shows what it would refuse.
+//! `tidegate policy plan` predicts real behavior, and shadow policies report what they would deny.
 
 use std::{collections::BTreeMap, fmt::Write as _};
 
@@ -71,7 +71,7 @@ async fn the_plan_of_a_trace_is_what_nodes_do_with_it() {
         callers.map(|one| (one["caller"].as_str().unwrap().to_owned(), counts(one))).collect();
     assert_eq!((code, found), (Some(1), expected));
 
-    // Rows of a table hold under both sets.
+    // Table rows apply to both policy sets.
     let rows: String =
         (0..13).map(|user| format!("api,u{user},,\"{{\"\"all\"\": 0}}\"\n")).collect();
     let rows =
@@ -79,7 +79,7 @@ async fn the_plan_of_a_trace_is_what_nodes_do_with_it() {
     let (code, response) = plan(&site, "new.toml", &["--trace", &trace, "--rows", &rows]);
     assert_eq!((code, &response["trace"]["denied_old"]), (Some(0), &json!(600)));
 
-    // A change that no request of the trace meets passes a pipeline.
+    // A change that affects no request in the trace exits 0, so CI passes.
     site.write(
         "harmless.toml",
         &policies(40, 10, 50).replace("tier.gold", "tier.new.quota.all = 1\ntier.gold"),

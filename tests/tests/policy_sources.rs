@@ -1,6 +1,7 @@
-//! Sources of policies are changed, wrong, frozen, killed and back again, under load: no error, and no count is reset.
+//! Policy sources are updated, corrupted, frozen, killed and restarted under load, without request errors or counter
+//! resets.
 //!
-//! `CHECKS_PER_SECOND` sets the load. With `--no-capture`, the tests print how long each change took.
+//! `CHECKS_PER_SECOND` sets the load. Run with `--no-capture` to print how long each change took to apply.
 #![expect(clippy::print_stdout, reason = "the times are for people who measure")]
 
 use std::{env, fs, iter::repeat};
@@ -17,7 +18,7 @@ use tidegate_tests::{
 use tokio::{process::Command, sync::oneshot, time::Instant};
 
 const CALLER: [(&str, &str); 1] = [("api_key", "load")];
-/// All quotas are this much more than the tests say, so that the load is never refused.
+/// Added to every quota so that the load is never denied.
 const ROOM: u64 = 1_000_000_000;
 
 fn policy(name: &str, quota: u64) -> String {
@@ -57,7 +58,7 @@ impl Fixture {
         println!("in force {:?} after {after}", began.elapsed());
     }
 
-    /// Waits until `/readyz` has a reason with all these texts, and is a 200 all the same.
+    /// Waits until `/readyz` returns 200 with reasons containing all of `texts`.
     async fn reports(&self, texts: &[&str]) {
         eventually(SOON, texts[0], async || {
             let (status, body) = self.node().readyz().await?;
@@ -111,7 +112,7 @@ impl Fixture {
         assert!(!self.running.process.log().contains("ss%2Fword"));
     }
 
-    /// Restarts the node while its source is gone. It has its last policies, and without its cache it does not start.
+    /// Asserts that with its source gone, the node restarts from cached policies, and fails to start without the cache.
     async fn restarts_without_source(&mut self, quota: u64) {
         self.running.process.kill().await;
         self.running = self.site.serve_ready(&self.spec, &self.config).await;
@@ -173,7 +174,7 @@ async fn etcd_is_wrong_frozen_killed_and_back() {
 
             child::pause(etcd.process.pid());
             child::hang_up(fixture.running.process.pid());
-            fixture.reports(&["did not answer within"]).await;
+            fixture.reports(&["did not respond within"]).await;
             etcd.process.kill().await;
             fixture.reports(&["etcds://localhost:1,", "(os error 111). The last"]).await;
             fixture.has_quota(4, "the loss of etcd").await;
@@ -210,7 +211,7 @@ async fn postgres_is_wrong_frozen_killed_and_back() {
                 postgres.execute(&set(quota)).await;
                 fixture.has_quota(quota, "a write to PostgreSQL").await;
             }
-            // The wrong row holds back no other.
+            // An invalid row doesn't block the others.
             postgres.execute("INSERT INTO rate_limits VALUES ('api', 'odd', 'gold', NULL)").await;
             fixture.reports(&["table rate_limits", "odd", "policy.tier.gold"]).await;
             postgres.execute(&format!("{} WHERE client = 'load'", set(6))).await;
@@ -218,7 +219,7 @@ async fn postgres_is_wrong_frozen_killed_and_back() {
 
             postgres.signal(Signal::STOP);
             child::hang_up(fixture.running.process.pid());
-            fixture.reports(&["did not answer within"]).await;
+            fixture.reports(&["did not respond within"]).await;
             postgres.signal(Signal::KILL);
             fixture.reports(&["postgres://localhost:", "refused"]).await;
             fixture.has_quota(6, "the loss of PostgreSQL").await;
@@ -269,7 +270,7 @@ async fn both_have(nodes: &[TestNode; 2], quotas: &[(&str, u64)]) {
     }
 }
 
-/// Waits until both nodes have so many rows, the same ones, and have written them to their caches.
+/// Waits until both nodes have loaded and cached the same `rows` rows.
 async fn both_count(nodes: &[TestNode; 2], rows: u64) {
     eventually(SOON, "both nodes have the same rows", async || {
         let mut found = Vec::new();
@@ -335,7 +336,7 @@ async fn nodes_read_only_changed_rows_miss_none_and_end_them_on_time() {
         )
         .await;
     both_count(&nodes, 2).await;
-    // The trial ends without the database, also on a node that starts from its cache.
+    // The trial expires without the database, even on a node started from its cache.
     postgres.signal(Signal::KILL);
     nodes[1].process.kill().await;
     nodes[1] = site.serve_ready(&specs[1], &config(&specs[1])).await;

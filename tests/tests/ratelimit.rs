@@ -1,4 +1,4 @@
-//! The program under the name `ratelimit`: its environment, xDS, and several regions.
+//! The `ratelimit` compatibility mode: environment variables, xDS and multiple regions.
 
 #![expect(clippy::unwrap_used, reason = "in a helper of tests, a panic is the failure")]
 
@@ -77,7 +77,7 @@ struct Replica {
 }
 
 impl Fixture {
-    /// The folder allows each user this many requests.
+    /// Creates a fixture whose descriptors allow each user `quota` requests.
     async fn new(quota: u32) -> Self {
         let site = Site::new("");
         let mut ca = CertificateParams::default();
@@ -229,7 +229,7 @@ impl Subscriber {
             }),
             ..Default::default()
         };
-        // They need several frames.
+        // Enough routes to span several frames.
         let routes = (0..500).map(|rule| {
             format!("httproute/default/a-route-with-a-long-name/rule/{rule}/match/0/*")
         });
@@ -280,7 +280,7 @@ impl Replica {
         send(Method::POST, self.http, "/json", request.to_string()).await.unwrap()
     }
 
-    /// The quota of the limit in force.
+    /// Returns the active limit's quota.
     async fn quota(&self) -> Option<u64> {
         self.json().await.json()["statuses"][0]["currentLimit"]["requestsPerUnit"].as_u64()
     }
@@ -411,7 +411,7 @@ async fn the_environment_of_envoy_gateway_receives_descriptors_by_xds() {
     drop(subscriber);
     let mut subscriber = fixture.subscriber().await;
     assert_eq!(replica.quota().await, Some(1));
-    // A server that has restarted counts its versions from the beginning.
+    // A restarted server starts its version numbers over.
     assert_eq!(subscriber.push("1", Unit::Week, 9).await.error_detail, None);
     assert_eq!(replica.quota().await, Some(9));
     let log = replica.process.log();
@@ -443,7 +443,7 @@ async fn calls_need_descriptors_and_the_right_client_certificate() {
     assert_eq!(replica.process.wait_for_exit(SOON).await.code(), Some(0));
 }
 
-/// The recipe of `docs/recipes/gateways/envoy-gateway.md`: no file names a pod, or its address.
+/// Follows `docs/recipes/gateways/envoy-gateway.md`, in which no file contains a pod's name or address.
 #[tokio::test]
 async fn the_pods_of_envoy_gateway_share_a_limit_between_regions() {
     const QUOTA: u32 = 1_000;

@@ -55,9 +55,9 @@ fn load(region: &Cluster) -> CheckLoad {
     CheckLoad::closed(region.nodes(), &keys.iter().map(|key| ("/", &**key)).collect::<Vec<_>>())
 }
 
-/// Stops the load when the store has refused every client.
+/// Stops the load once the store has denied every client.
 async fn stop_when_spent(load: CheckLoad) -> LoadResults {
-    // Without the store these policies admit nothing, so the other answers are the store's refusals.
+    // These policies fail closed, so any response that is neither admitted nor degraded is a store denial.
     let is_spent = |results: &LoadResults| {
         results.clients.iter().all(|one| one.responses > one.admitted + one.degraded)
     };
@@ -67,8 +67,7 @@ async fn stop_when_spent(load: CheckLoad) -> LoadResults {
     results
 }
 
-/// All slots with records move round and round while their limits are spent. Every limit admits exactly its quota,
-/// and every check is answered by the store.
+/// Slots are migrated continuously under load. Every limit must admit exactly its quota, with no degraded decisions.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn four_nodes_admit_exactly_the_limit_while_slots_move() {
     let redis = RedisCluster::start(3, 0).await;
@@ -90,7 +89,7 @@ async fn four_nodes_admit_exactly_the_limit_while_slots_move() {
     assert!(moves > 0, "all was spent before a slot began to move");
     let results = stop_when_spent(load).await;
     assert_eq!(results.degraded.0, 0);
-    // Every move began a new epoch, in which the nodes restored their counts: that changed nothing.
+    // Each migration started a new epoch and a write-back, neither of which may change the counts.
     redis.agree().await;
     for key in keys() {
         assert_eq!(results.admitted_of("/", &key), QUOTA, "{key}");
@@ -102,9 +101,8 @@ async fn four_nodes_admit_exactly_the_limit_while_slots_move() {
     region.stop().await;
 }
 
-/// A primary is killed while limits are spent, and its replica lacks the last writes. No limit is exceeded. Commands
-/// under way to the dead primary may have been charged there, and are answered by `on_store_failure`. So each client
-/// may lack one unit at the end.
+/// A primary is killed under load while its replica lags. No limit may be exceeded. In-flight commands may have been
+/// charged and still fall back to `on_store_failure`, so each client can end up one unit short.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn four_nodes_admit_no_more_than_the_limit_while_a_primary_is_replaced() {
     let mut redis = RedisCluster::start(3, 1).await;
@@ -125,10 +123,10 @@ async fn four_nodes_admit_no_more_than_the_limit_while_a_primary_is_replaced() {
     region.stop().await;
 }
 
-/// Merges, refreshes and the sweep, on callers of all servers.
+/// Exercises merges, refreshes and anti-entropy with callers on every server.
 #[tokio::test]
 async fn a_region_on_a_cluster_has_exact_sums_and_heals_and_is_healed() {
-    /// Shorter than the pause of the slow sweep, which must not be what heals.
+    /// Shorter than the slow anti-entropy interval, so that a slow pass can't mask a failure.
     const WITHIN: Duration = Duration::from_secs(40);
     let policies = "[[policy]]\nname = 'all'\nkey = ['api_key']\n\
         limit = [{ name = 'quota', quota = 90, window = '400d', scope = 'global' }]";
@@ -164,7 +162,7 @@ async fn a_region_on_a_cluster_has_exact_sums_and_heals_and_is_healed() {
 
     // First the cluster loses a server's records, and then the other region loses all of its own.
     for (name, used) in [("eu-0", 4), ("us-0", 5)] {
-        // With empty caches, only a sweep of the other store brings the counts back.
+        // With empty caches, only anti-entropy from the other store can restore the counters.
         cluster.kill_and_restart(name).await;
         cluster.wait_connected().await;
         cluster.wait_for_stores().await;
@@ -216,8 +214,8 @@ async fn a_dead_server_is_named_and_the_callers_of_others_are_served() {
     }
     assert!(by_store > 10 && without > 3 && by_store + without == 40, "{by_store}, {without}");
     let mut errors = 0.0;
-    // The first check may still find the connection, which then breaks, and opens the breaker.
-    // A dying server may still accept a connection and then reset it, which counts as a refusal until the next probe.
+    // The first check may still use the old connection, which then breaks and opens the breaker. A dying server may
+    // also accept a connection and reset it, which counts as a rejection until the next probe.
     for kind in ["unreachable", "broken", "open", "rejected"] {
         let series = format!("tidegate_store_errors_total{{kind=\"{kind}\"}}");
         errors += served.node.metric(&series).await.unwrap_or_default();
@@ -241,13 +239,14 @@ async fn a_server_that_hangs_holds_up_no_other() {
         let node = node.clone();
         checks.spawn(async move { (node.check(&[("api_key", &key)], 1).await.degraded, key) });
     }
-    // In the order of their answers: the store decides all that it can before the first call times out.
+    // Results are in completion order: all healthy servers respond before the first call times out.
     let responses = checks.join_all().await;
     assert!(responses.is_sorted_by_key(|(degraded, _)| *degraded), "{responses:?}");
     let hung = responses.iter().filter(|(degraded, _)| *degraded).count();
     assert!((5..55).contains(&hung), "{responses:?}");
 
-    // Its breaker is open: its callers are answered without a call, and the others by their servers.
+    // The hung server's breaker is now open, so its callers get degraded decisions without a call. Others are
+    // unaffected.
     for (degraded, key) in &responses {
         assert_eq!(node.check(&[("api_key", key)], 1).await.degraded, *degraded, "{key}");
     }
@@ -260,7 +259,7 @@ async fn a_server_that_hangs_holds_up_no_other() {
     region.stop().await;
 }
 
-/// Several policies that match one check count several callers, which may be on several servers.
+/// A check that matches several policies involves several callers, which may live on different servers.
 #[tokio::test]
 async fn checks_of_several_callers_are_decided_at_all_their_servers() {
     let cluster = RedisCluster::start(3, 0).await;
@@ -278,7 +277,7 @@ async fn checks_of_several_callers_are_decided_at_all_their_servers() {
             let check = node.check(&both, 1).await;
             assert!(!check.degraded && check.allowed == (n < 3), "{n}: {check:?}");
         }
-        // The one with room was not charged for what the other refused.
+        // The limit with capacity was not charged for checks that the other denied.
         let used = node.check(&[("api_key", &*key)], 1).await.limits[0].used;
         assert_eq!(used, 4, "three and this one");
     }
@@ -286,8 +285,8 @@ async fn checks_of_several_callers_are_decided_at_all_their_servers() {
     served.stop().await;
 }
 
-/// A check of two callers on several servers, with idempotency keys, while two of four nodes are killed. Each key is
-/// charged once for each caller. Unconfirmed holds of a node that died expire by themselves.
+/// Sends idempotent multi-caller checks across servers while two of four nodes are killed. Each key is charged once per
+/// caller, and a dead node's unconfirmed holds expire.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_idempotency_key_of_several_callers_is_charged_once_to_each_while_nodes_are_killed() {
     let cluster = RedisCluster::start(3, 0).await;

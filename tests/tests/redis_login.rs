@@ -1,4 +1,4 @@
-//! Logins in files that change while a node runs, and Redis on a Unix socket.
+//! Rotating Redis credential files at runtime, and connecting over a Unix socket.
 
 use std::fs;
 
@@ -34,7 +34,7 @@ async fn command(redis: &RedisServer, line: &str) -> u64 {
     }
 }
 
-/// Sends checks until the log has these words. The store must decide each of them.
+/// Sends checks until the log contains `words`, asserting that the store admits each one.
 async fn admits_until_logged(served: &TestNode, words: &str) {
     eventually(SOON, words, async || {
         let log = served.process.log();
@@ -57,7 +57,7 @@ async fn a_changed_url_file_logs_in_again_on_the_open_connection() {
 
     write("new:second-token", 1);
     admits_until_logged(&served, "restart the node to use this `store.url_file`").await;
-    // The file is ahead of the server.
+    // Update the file before the server knows the new user.
     write("new:second-token", redis.port());
     admits_until_logged(&served, "does not accept the user or the password in `store.url_file`")
         .await;

@@ -1,4 +1,4 @@
-//! Redis over TLS. The node verifies the server's certificate, and the server may require one of the node.
+//! Redis over TLS, with server verification and optional client certificates.
 
 use std::{fs, path::Path};
 
@@ -24,7 +24,7 @@ window = "400d"
 "#;
 const KEY: [(&str, &str); 1] = [("api_key", "k")];
 
-/// Creates a certificate for this machine and its key. The authority in the same folder signs it.
+/// Issues a localhost certificate and key from the CA in `dir`.
 fn make(dir: &Path, name: &str) {
     let ca = dir.join(certs::CA_CERT_FILE);
     let ca_key = dir.join(certs::CA_KEY_FILE);
@@ -42,12 +42,12 @@ fn make(dir: &Path, name: &str) {
     write("key", key.serialize_pem());
 }
 
-/// Starts a server that requires a certificate of the authority in the folder. Returns it and its port.
+/// Starts a server that requires a client certificate from the CA in `dir`. Returns it with its TLS port.
 async fn server(dir: &Path) -> (RedisServer, RedisPort) {
     server_with(dir, &[]).await
 }
 
-/// Starts a server that requires a certificate of the authority in the folder, with further arguments.
+/// Like `server`, with extra arguments.
 async fn server_with(dir: &Path, more: &[&str]) -> (RedisServer, RedisPort) {
     for name in ["server", "node"] {
         make(dir, name);
@@ -130,8 +130,8 @@ async fn redis_over_tls_requires_certificates_of_both_sides() {
     let keys = redis.command::<u64>(&["DBSIZE"]).await.expect("it answers without TLS too");
     assert!(keys >= 2, "{keys}: marker and record");
 
-    // A node needs a certificate, the server's authority, and a server of the right name. If one is missing, it stays
-    // without its store, and reports why.
+    // A node needs a client certificate, the server's CA and a matching server name. If any is missing, it runs without
+    // its store and reports why.
     let other_ca = site.ca("another-ca").join(certs::CA_CERT_FILE).display().to_string();
     let own = format!("cert = \"{cert}\"\nkey = \"{key}\"\n");
     let elsewhere = url.replace("127.0.0.1", "127.0.0.2");
@@ -157,12 +157,12 @@ async fn redis_over_tls_requires_certificates_of_both_sides() {
     served.stop().await;
 }
 
-/// The sentinel reports an address, and the certificate has only a name.
+/// The Sentinel reports an IP address, but the certificate only has a DNS name.
 #[tokio::test]
 async fn sentinels_with_tls_and_a_password_lead_to_a_server_with_a_pinned_certificate() {
     let site = Site::new(POLICIES);
     let mut params = CertificateParams::new(["localhost".to_owned()]).expect("a name");
-    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained); // as openssl makes it
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained); // Matches the OpenSSL default.
     let key = KeyPair::generate().expect("a key");
     let cert = site.write("own.pem", &params.self_signed(&key).expect("a certificate").pem());
     let key = site.write("own.key", &key.serialize_pem());
@@ -308,7 +308,7 @@ async fn a_cluster_over_tls_requires_certificates_too() {
     assert_eq!(served.node.spend(&KEY, 5).await, 3);
     served.stop().await;
 
-    // A node without a certificate is refused.
+    // A node without a certificate is rejected.
     let served = serve(&site, "eu-1", &format!("{url}ca = \"{ca}\"\n"));
     eventually(SOON, "the server refuses the node", async || {
         let (status, body) = served.node.readyz().await?;

@@ -26,7 +26,8 @@ fn policies(window: &str) -> String {
     )
 }
 
-/// Starts these regions, and waits until each spends. The others of [`REGIONS`] are not in their `cluster.regions`.
+/// Bootstraps a cluster of `regions` and waits until each admits checks. The rest of [`REGIONS`] is left out of
+/// `cluster.regions`.
 async fn found(builder: ClusterBuilder, regions: &[&str]) -> Cluster {
     let mut cluster = builder.prepare().await;
     let weights: Vec<_> = regions.iter().map(|region| format!("{region} = 1")).collect();
@@ -73,7 +74,7 @@ async fn wait_for_reason(node: &NodeClient, reason: &str) {
     .await;
 }
 
-/// Waits until a node admits this cost in one request of a new caller, which needs no transfer then.
+/// Waits until the node admits `cost` in a new caller's first request, which shows that no transfer is needed.
 async fn holds(node: &NodeClient, cost: u64) {
     let mut number = 0;
     eventually(SOON, &format!("{} holds {cost} units", node.name), async || {
@@ -86,7 +87,7 @@ async fn holds(node: &NodeClient, cost: u64) {
 
 #[tokio::test]
 async fn a_region_joins_and_weights_change_under_load_and_no_window_is_exceeded() {
-    // The store of `eu` adopts a change bucket by bucket.
+    // `eu`'s store applies a change one shard at a time.
     let spread = RedisCluster::start(1, 0).await;
     let store = redis_store(&spread.url(), LONG_TIMEOUT);
     let mut cluster = found(on_redis(&policies("2s")).store("eu", 2, &store), &["eu", "us"]).await;
@@ -96,7 +97,7 @@ async fn a_region_joins_and_weights_change_under_load_and_no_window_is_exceeded(
         wait_for_reason(node, "run `tidegate cluster regions --add ap`").await;
     }
     assert!(!cluster.node("ap-0").check(&KEY, 1).await.allowed);
-    // A newcomer's other list of regions closes nothing.
+    // The joining region's different region list must not suspend the others.
     holds(cluster.node("us-0"), QUOTA / 2).await;
 
     let mut admitted = BTreeMap::<u64, u64>::new();
@@ -182,12 +183,12 @@ async fn a_change_waits_for_a_silent_region_until_that_is_named_as_gone() {
     }
     cluster.kill_region("eu").await;
     let (code, text) = command(cluster.node("us-0"), "--weight us=2 --wait 1s").await;
-    assert!(code == 1 && text.contains("eu does not answer. The weights are unchanged"), "{text}");
+    assert!(code == 1 && text.contains("eu does not respond. The weights are unchanged"), "{text}");
     let table = change(cluster.node("us-0"), "--force-remove eu").await;
     assert_eq!(table, ["ap 1 50 % ready", "eu - - gone", "us 1 50 % ready"]);
     holds(cluster.node("ap-1"), QUOTA / 2).await;
 
-    // If it returns all the same, it closes, and the others go on.
+    // If the removed region comes back, it denies checks and the others are unaffected.
     cluster.start_regions(&["eu"]).await;
     wait_for_reason(cluster.node("eu-0"), "--add eu").await;
     assert!(!cluster.node("eu-0").check(&KEY, 1).await.allowed);
@@ -204,7 +205,7 @@ async fn a_wiped_region_with_outdated_settings_relearns_weights_and_usage() {
     change(cluster.node("eu-0"), "--add us").await;
     let spent = all_admit(&cluster, "k").await;
     cluster.wait_for_usage(&KEY, &[("eu", 1), ("us", 1)]).await;
-    // It has a memory store, and cannot know of `us` at its start.
+    // `eu` has a memory store, so it knows nothing about `us` when it restarts.
     cluster.kill("eu-0").await;
     child::pause(cluster.process("us-0").pid());
     cluster.set_regions("regions = { eu = 1 }");

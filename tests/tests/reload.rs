@@ -1,4 +1,4 @@
-//! The policy file is reloaded on request: as a whole, or not at all, and without blocking anything else.
+//! Policy reloads are atomic and never block other work.
 
 use std::{fs, future::pending, io::Write as _, os::unix::fs::symlink, path::Path, time::Duration};
 
@@ -190,9 +190,9 @@ async fn a_slow_read_of_policies_blocks_nothing_and_replaces_no_newer_ones() {
             Err(error) => assert_eq!(error, Errno::NXIO),
         }
     };
-    // Requested during a reload: done afterwards.
+    // A reload requested during another one runs afterwards.
     reload.send(()).await.expect("the node runs");
-    // Newer policies are there before the older are read.
+    // Publish newer policies before the older read completes.
     point_to("last");
     writer.write_all(policies(60, "region").as_bytes()).expect("writes");
     drop(writer);
@@ -207,8 +207,8 @@ async fn a_slow_read_of_policies_blocks_nothing_and_replaces_no_newer_ones() {
     running.abort();
 }
 
-/// Whether a node reports that exactly these nodes have other policies in force, by name and hash: in `/readyz`, where
-/// it is still ready, in `/v1/cluster` and by its gauge.
+/// Checks that `/readyz`, `/v1/cluster` and the gauge report exactly `others` (name and hash) as having different
+/// policies, and that the node stays ready.
 async fn reports_differing(node: &NodeClient, others: &[(&str, &str)]) -> Result<(), String> {
     let (status, ready) = node.readyz().await?;
     let reasons: Vec<_> = ready["reasons"].as_array().into_iter().flatten().collect();
@@ -229,7 +229,7 @@ async fn reports_differing(node: &NodeClient, others: &[(&str, &str)]) -> Result
 async fn nodes_with_other_policies_are_named_by_all_until_they_have_the_same() {
     let site = Site::new(&policies(5, "global"));
     site.write("other.toml", &policies(6, "global"));
-    // One that differs has a sibling and a node of another region.
+    // The divergent node has both a sibling and a peer in another region.
     let specs = [("eu", "eu-0"), ("eu", "eu-1"), ("us", "us-0")].map(|(r, n)| site.spec(r, n));
     let mut nodes = Vec::new();
     for spec in &specs {

@@ -1,7 +1,7 @@
-//! Policies are replaced again and again under load: no error, no request refused that fits, no count reset.
+//! Repeated policy reloads under load cause no errors, wrongful denials or counter resets.
 //!
-//! A debug build gets 400 requests per second, which a busy machine with two cores can answer. A release build gets
-//! 10,000: `cargo test --release -p tidegate-tests --test cluster reload_under_load`.
+//! Debug builds get 400 requests per second, which a busy two-core machine can handle. Release builds get 10,000:
+//! `cargo test --release -p tidegate-tests --test cluster reload_under_load`.
 
 use std::{collections::BTreeSet, fs, os::unix::fs::symlink, path::Path, time::Duration};
 
@@ -16,7 +16,7 @@ use tokio::{process::Command, task::JoinHandle};
 
 /// Checks per second.
 const RATE: u32 = if cfg!(debug_assertions) { 400 } else { 10_000 };
-/// How often the policies are replaced.
+/// The number of policy replacements.
 const REPLACEMENTS: usize = 20;
 /// How long a replaced file may take to be noticed.
 const NOTICED: Duration = Duration::from_secs(20);
@@ -25,12 +25,12 @@ const CONNECTIONS: &str = "512";
 
 const LOAD: [(&str, &str); 2] = [("api_key", "load"), ("route", "/load")];
 const BLOCKED: [(&str, &str); 2] = [("api_key", "blocked"), ("route", "/blocked")];
-/// The quota of the limited caller at first.
+/// The limited caller's initial quota.
 const FIRST: u64 = 5;
 
-/// Policies with one limit that always has room, and one of `quota`. With `further`, there is a third limit.
+/// Policies with one effectively unlimited limit and one of `quota`. `further` adds a third.
 fn policies(quota: u64, further: bool, window: &str) -> String {
-    // The room differs too, so that the limit under load is replaced as well.
+    // Vary the large quota too, so that the limit under load is also replaced.
     let room = 1_000_000_000 + quota;
     let mut text = format!(
         "[[policy]]\nname = \"load\"\nmatch = {{ route = \"/load\" }}\nkey = [\"api_key\"]\n\
@@ -106,7 +106,7 @@ fn load(node: &NodeClient) -> JoinHandle<Value> {
     })
 }
 
-/// The sums of the load's reports. They must have no errors and no refusals.
+/// Totals across bench reports, which must contain no errors or denials.
 #[derive(Debug, Default)]
 struct BenchTotals {
     offered: u64,
@@ -137,7 +137,7 @@ async fn hash(node: &NodeClient) -> Result<String, String> {
 async fn reloads(node: &NodeClient, result: &str) -> u64 {
     let metrics = node.metrics().await.expect("there are metrics");
     let series = format!("tidegate_policy_reload_total{{result=\"{result}\"}} ");
-    // The series exists after the first time.
+    // The series is absent until first incremented.
     metrics.lines().find_map(|line| line.strip_prefix(&series)?.parse().ok()).unwrap_or(0)
 }
 
@@ -184,7 +184,7 @@ async fn policies_are_replaced_under_load_without_an_error_or_a_reset() {
             })
             .await;
             hashes.insert(hash(node).await.expect("answered"));
-            // The limited caller may at once use an increase, and nothing after a decrease.
+            // An increase is usable immediately, and a decrease leaves nothing.
             let more = quota.saturating_sub(admitted);
             assert_eq!(node.spend(&BLOCKED, 3).await, more, "{quota} after {admitted}");
             admitted += more;
@@ -207,7 +207,7 @@ async fn policies_are_replaced_under_load_without_an_error_or_a_reset() {
     assert!(reloads(node, "loaded").await >= loaded && reloads(node, "rejected").await >= rejected);
     assert!(hashes.len() >= 5, "policies of different kinds: {hashes:?}");
 
-    // Another window length is another key, which starts from zero. The old one keeps its count.
+    // A different window length uses a new counter. The old one keeps its value.
     for (window, used_before) in [("399d", 0), ("400d", admitted)] {
         let before = hash(node).await;
         file.replace(&policies(admitted, false, window), UpdateMethod::Signalled);

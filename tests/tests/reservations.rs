@@ -101,7 +101,7 @@ async fn any_node_of_the_region_settles_and_all_regions_get_the_result() {
     assert_eq!(settle(second, &reserved, 30).await, (200, settled.clone()));
     assert_eq!(settle(second, &sibling, 20).await.0, 200);
     assert_eq!(first.used(&TOKENS).await.unwrap(), 50);
-    // Settled again, by any node: the same answer as the first time.
+    // Settling again on any node returns the original response.
     assert_eq!(settle(first, &reserved, 99).await, (200, settled.clone()));
     // A reservation that is never settled expires.
     let forgotten = reserve(first, 1_000, 1_000).await;
@@ -122,7 +122,7 @@ async fn any_node_of_the_region_settles_and_all_regions_get_the_result() {
     assert_eq!((cancelled.status, cancelled.json()["charged"].as_u64()), (200, Some(0)));
     assert_eq!(first.used(&TOKENS).await.unwrap(), 50);
 
-    // Without a reservation: by the window in the answer to the check.
+    // Refund without a reservation, using the window ID from the check's response.
     let check = first.check(&TOKENS, 40).await;
     let label = check.limits[0].window_id;
     let body = json!({ "attributes": { "api_key": "k", "route": "/tokens" }, "cost": 15, "window_id": label });
@@ -199,14 +199,14 @@ async fn an_idempotency_key_is_charged_once_while_nodes_are_killed() {
     cluster.stop().await;
 }
 
-/// The places of a concurrency limit, as its clients count them.
+/// Concurrency slots, as counted by the clients.
 #[derive(Debug, Default)]
 struct Places {
     held: AtomicU64,
     taken: AtomicU64,
 }
 
-/// Takes a place if one is free, keeps it for a moment, and releases it. The idempotency key makes retries safe.
+/// Acquires a slot if one is free, holds it briefly and releases it. The idempotency key makes retries safe.
 async fn hold_slot(nodes: &[NodeClient], first: usize, key: &str, specs: &Places) {
     let request = reserving("/places", 1, 60_000);
     let response = post_until_decided(nodes, first, "/v1/reserve", key, &request).await;
@@ -252,7 +252,7 @@ async fn a_concurrency_limit_is_kept_while_nodes_are_killed() {
     more_are_taken().await;
     driver.stop().await;
 
-    // No kill has lost a place: exactly ten are free. The last one is never released, and expires.
+    // No slot leaked, so exactly ten are free. The last is never released and must expire.
     let take = async |ttl_ms| {
         post(&nodes[0], "/v1/reserve", &[], &reserving("/places", 1, ttl_ms)).await.status
     };

@@ -10,7 +10,7 @@ const POLICIES: &str = include_str!("../../config/saas-plans.example.toml");
 const UNKNOWN_TIERS: &str = r#"tidegate_unknown_tiers_total{policy="plan"}"#;
 const MISSING_ANCHORS: &str = r#"tidegate_missing_anchors_total{policy="plan"}"#;
 
-/// A customer whose month begins on the last day. On all other days, its period has the number of last month.
+/// A customer billed on the last day of the month. On any other day, its period has the previous month's window ID.
 const fn customer(name: &'static str, tier: &'static str) -> [(&'static str, &'static str); 3] {
     [("customer", name), ("tier", tier), ("billing_date", "2026-01-31")]
 }
@@ -36,7 +36,7 @@ async fn the_example_sells_plans_by_each_customers_own_month() {
     cluster.start_all().await;
     let [ap, eu, us] = ["ap-0", "eu-1", "us-0"].map(|name| cluster.node(name));
 
-    // Each region has the rate, and all share the quota.
+    // The rate limit is per region, while the monthly quota is shared.
     let acme = customer("acme", "free");
     assert!(us.check(&acme, 600).await.allowed);
     assert_eq!(us.check(&acme, 300).await.limit.as_deref(), Some("rate"));
@@ -62,7 +62,7 @@ async fn the_example_sells_plans_by_each_customers_own_month() {
     })
     .await;
 
-    // Lists and exports have each customer's own period, also after a store has lost everything.
+    // Lists and exports use each customer's billing period, even after a store is wiped.
     cluster.redis("us").wipe().await;
     cluster.wait_for_new_epoch("us").await;
     cluster.wait_for_usage(&acme, &[("us", 600), ("eu", 400)]).await;

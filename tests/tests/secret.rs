@@ -27,7 +27,7 @@ window = "400d"
 scope = "global"
 "#;
 
-/// Waits until a node's metric has this value, and as many of its reasons in `/readyz` have both words.
+/// Waits until `metric` equals `value` and exactly `reasons` entries in `/readyz` contain both `words`.
 async fn reports(served: &TestNode, metric: &str, value: f64, reasons: usize, words: [&str; 2]) {
     let node = &served.node;
     eventually(SOON, &format!("{} reports {metric} {value}", node.name), async || {

@@ -50,7 +50,7 @@ async fn nodes_follow_a_primary_and_count_on_where_they_were() {
     let site = Site::new(POLICIES);
     let unused =
         TcpListener::bind("127.0.0.1:0").expect("a port").local_addr().expect("one").port();
-    // The first sentinel does not run.
+    // The first Sentinel in the list is down.
     let url = format!("redis-sentinel://127.0.0.1:{unused},127.0.0.1:{}/main/0", sentinel.port());
     let store = store_with_long_timeout(&url);
     let spec = site.spec("eu", "eu-0");
@@ -79,7 +79,7 @@ async fn nodes_follow_a_primary_and_count_on_where_they_were() {
     served.stop().await;
 }
 
-/// A manual failover: the old primary lives, and must get no more calls.
+/// In a manual failover the old primary stays up, but must receive no more calls.
 #[tokio::test]
 async fn nodes_leave_a_primary_that_has_become_a_replica() {
     let first = RedisServer::start().await.expect("redis-server");

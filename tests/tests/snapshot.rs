@@ -1,5 +1,4 @@
-//! A single node on the memory store restores its counts: as of its last snapshot when it was killed, all of them when
-//! it was stopped.
+//! Memory store snapshots: a node restores all counters after a clean stop, and its last snapshot after a kill.
 
 use std::{fs, os::unix::fs::PermissionsExt, path::PathBuf, time::Duration};
 
@@ -55,12 +54,12 @@ async fn snapshots(node: &NodeClient, result: &str) -> Result<f64, String> {
     node.metric(&format!("tidegate_store_snapshots_total{{result=\"{result}\"}}")).await
 }
 
-/// Waits for a snapshot that begins after now.
+/// Waits for a snapshot that starts after this call.
 async fn another(node: &NodeClient) {
     let before = snapshots(node, "written").await.expect("the metric is there");
     eventually(WRITTEN, "two more snapshots", async || {
         let now = snapshots(node, "written").await?;
-        // The first of them may have begun before.
+        // The first one may have started before this call.
         ensure(now >= before + 2.0, || format!("{now} after {before}"))
     })
     .await;
@@ -77,7 +76,7 @@ async fn a_killed_node_has_the_counts_of_its_last_snapshot() {
 
     let served = alone.start().await;
     let used = served.node.used(&CALLER).await.expect("answered");
-    // The last three may have been in a snapshot, or not.
+    // The last three checks may or may not have made it into a snapshot.
     assert!((12..=15).contains(&used), "{used}");
     assert_eq!(served.node.spend(&CALLER, 60).await, 60 - used);
     let mode = fs::metadata(alone.file()).unwrap().permissions().mode();
@@ -94,7 +93,7 @@ async fn a_stopped_node_has_all_its_counts() {
         assert_eq!(served.node.used(&CALLER).await, Ok(spent));
         assert_eq!(served.node.spend(&CALLER, 7).await, 7);
         spent += 7;
-        // At once, before another snapshot is due.
+        // Stop before the next periodic snapshot.
         served.stop().await;
     }
     let served = alone.start().await;
@@ -136,7 +135,7 @@ async fn a_snapshot_that_cannot_be_written_is_reported_and_checks_go_on() {
     })
     .await;
     let log = served.process.log();
-    assert!(log.contains("cannot be written (`store.snapshot`)"), "{log}");
+    assert!(log.contains("write the store snapshot (`store.snapshot`)"), "{log}");
     assert_eq!(served.node.spend(&CALLER, 5).await, 5);
     served.stop().await;
 }
@@ -182,7 +181,7 @@ async fn orderly_restarts_add_no_entry_and_keep_the_counts_of_other_regions() {
         cluster.restart("eu-0").await;
         assert_eq!(spend(&cluster, used).await, size);
     }
-    // A killed node may have sent more than its snapshot has, so it counts on in a new entry.
+    // A killed node may have replicated more than its snapshot holds, so it continues in a new entry.
     cluster.kill_and_restart("eu-0").await;
     assert!(spend(&cluster, 4).await > size);
 
@@ -224,7 +223,7 @@ async fn two_nodes_on_one_snapshot_are_one_too_many() {
     assert_eq!(code, Some(2), "{log}");
     assert!(log.contains("in use by another process"), "{log}");
     assert_eq!(served.node.spend(&CALLER, 5).await, 5);
-    // A process that is killed releases the snapshot to the next.
+    // Killing the process releases the snapshot lock.
     served.process.kill().await;
     alone.site.serve_ready(&other, &config).await.stop().await;
 }

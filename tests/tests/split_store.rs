@@ -23,7 +23,7 @@ window = "1s"
 scope = "global"
 consistency = "strict"
 "#;
-/// How often the Redis is replaced.
+/// The number of times Redis is replaced.
 const TIMES: usize = 2;
 const SETTINGS: &str = "timeout = \"1s\"\nbreaker.p95 = \"off\"";
 

@@ -26,14 +26,14 @@ scope = "global"
 "#;
 const CALLER: [(&str, &str); 1] = [("api_key", "k")];
 
-/// Starts three regions with one seed, `eu`, in this order, each when the one before is ready.
+/// Starts three regions seeded by `eu` in the given order, waiting for each to become ready.
 async fn started_in_order(order: [usize; 3]) {
     let site = Site::new(POLICIES);
     let specs = ["eu", "us", "ap"].map(|region| site.spec(region, &format!("{region}-0")));
     let seed = &specs[0];
     let mut served: Vec<TestNode> = Vec::new();
     for spec in order.map(|index| &specs[index]) {
-        // Names work as addresses do.
+        // Hostnames work as well as IP addresses.
         let advertise = format!("advertise = \"localhost:{}\"\nseeds", spec.cluster);
         let config = site.config(spec, &[seed]).replace("seeds", &advertise);
         served.push(site.serve_ready(spec, &config).await);
@@ -58,17 +58,17 @@ async fn regions_find_each_other_from_one_seed_in_any_order() {
     );
 }
 
-/// The answer to the first connection that a node accepts, whether it is ready or not.
+/// Returns the first decision a node makes once it accepts connections, whether or not it is ready.
 async fn first_decision(served: &TestNode) -> tidegate_client::Decision {
     eventually(SOON, "a connection is accepted", async || {
-        // The node must answer each connection that it accepts. Otherwise the next line panics.
+        // Once the node accepts a connection it must respond, or the check below panics.
         TcpStream::connect(&served.node.http).await.map_err(|error| error.to_string())?;
         Ok(served.node.check(&CALLER, 1).await)
     })
     .await
 }
 
-/// Policies that refuse or admit everything without the store.
+/// Returns the policies with the given `on_store_failure`.
 fn without_store(response: &str) -> String {
     POLICIES.replace("key =", &format!("on_store_failure = \"{response}\"\nkey ="))
 }
@@ -79,7 +79,7 @@ async fn a_node_accepts_no_connection_before_it_can_decide() {
     let store = store_with_long_timeout(&redis.url());
     let site = Site::new(&without_store("closed"));
     let (eu, us) = (site.spec("eu", "eu-0"), site.spec("us", "us-0"));
-    // Without a cluster, and with a seed that does not run.
+    // Test standalone, and with an unreachable seed.
     for config in [site.config_alone(&eu, &store), site.config_with(&eu, &[&us], &store)] {
         let served = site.serve(&eu, &config);
         let check = first_decision(&served).await;
@@ -111,7 +111,7 @@ async fn a_node_whose_store_is_down_at_the_start_answers_without_it() {
     let site = Site::new(&without_store("open"));
     let spec = site.spec("eu", "eu-0");
     let store = format!("kind = \"redis\"\nurl = \"redis://127.0.0.1:{}/0\"", site.port());
-    // With a cluster the secret is configured, without one it is in the Redis.
+    // A clustered node has a configured secret, while a standalone one keeps it in Redis.
     for config in [site.config_alone(&spec, &store), site.config_with(&spec, &[], &store)] {
         let served = site.serve(&spec, &config);
         let check = first_decision(&served).await;
@@ -165,7 +165,7 @@ async fn a_node_that_stops_answers_what_is_under_way() {
     let head =
         format!("POST /v1/check HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n", body.len());
     stream.write_all(format!("{head}{}", &body[..10]).as_bytes()).await.unwrap();
-    // Answered after the first connection: the node has accepted that, and waits for the rest.
+    // A response here proves that the node has accepted the first connection and is waiting for its body.
     served.node.check(&CALLER, 1).await;
 
     served.process.terminate();
@@ -190,7 +190,7 @@ async fn a_node_that_stops_answers_what_is_under_way() {
     assert_eq!(status.code(), Some(0), "{}", served.process.log());
 }
 
-/// Checks the effect of an address in use: exit 2, and a message that names the setting and the address.
+/// Asserts that a port conflict exits with code 2 and names the setting and address.
 async fn rejected_for(site: &Site, spec: &TestNodeSpec, field: &str, port: u16) {
     let (code, log) = site.rejected(spec, &site.config(spec, &[])).await;
     assert_eq!(code, Some(2), "{log}");

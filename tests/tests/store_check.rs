@@ -1,4 +1,4 @@
-//! `tidegate store check`: what it reports, its exit codes, and that it leaves no key.
+//! `tidegate store check`: output, exit codes and key cleanup.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ const PASSWORD: &str = "open-sesame";
 async fn check(arguments: &[&str]) -> (i32, String) {
     let words: Vec<_> =
         ["store", "check"].iter().chain(arguments).map(ToString::to_string).collect();
-    // A forwarder needs this thread.
+    // Don't block this thread, since a forwarder may be running on it.
     let output = tokio::task::spawn_blocking(|| binary::run(words)).await.expect("it runs");
     let text = String::from_utf8([output.stdout, output.stderr].concat()).expect("UTF-8");
     assert!(!text.contains(PASSWORD), "{text}");

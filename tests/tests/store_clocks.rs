@@ -1,4 +1,4 @@
-//! Stores' clocks that are wrong by minutes, or jump by minutes. Cluster time does not follow a single store.
+//! Store clocks that are off, or jump, by minutes. Cluster time must not follow any single store.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use tidegate_tests::{
 use tokio::time::{MissedTickBehavior, interval};
 
 const QUOTA: u64 = 60;
-/// More than a window: a node that followed such a step would begin another one.
+/// Longer than a window, so a node that followed the jump would start a new one.
 const STEP: i64 = 400;
 const WINDOW: i64 = 300;
 /// How far into a window a test begins, in seconds.
@@ -31,8 +31,8 @@ scope = "global"
 const KEY: [(&str, &str); 1] = [("api_key", "k")];
 const REGIONS: [&str; 3] = ["eu", "us", "ap"];
 
-/// How many seconds the stores are ahead at first. They differ so much that a node reports another offset of its own
-/// store once it has received the others' clocks.
+/// Initial store clock offsets in seconds. Large enough that a node's reported skew changes once it has heard from the
+/// others.
 const APART: [i64; 3] = [9, 0, -9];
 
 /// Three regions with a node and a Redis each, early in a window.
@@ -50,8 +50,7 @@ impl Fixture {
         for _ in REGIONS {
             stores.push(SkewedRedis::start().await.expect("a Redis starts"));
         }
-        // No test may run into another window by itself, whatever a node's clock shows before it has received all
-        // others.
+        // Start early in a window so that no test crosses a boundary, whatever a node's clock shows before it syncs.
         let right = INTO - stores[0].true_time().await % WINDOW;
         for (store, ahead) in stores.iter().zip(ahead) {
             store.set_ahead(right + ahead).await;
@@ -61,7 +60,7 @@ impl Fixture {
             builder = builder.store(region, 1, &store_with_long_timeout(&store.url()));
         }
         let fixture = Self { cluster: builder.start().await, stores, right };
-        // A node that has not received the others' clocks yet follows its own store's alone.
+        // A node follows its own store's clock until it hears from the others.
         for (region, ahead) in ahead.into_iter().enumerate() {
             fixture.is_off(region, ahead).await;
         }
@@ -76,7 +75,7 @@ impl Fixture {
         self.stores[region].set_ahead(self.right + ahead).await;
     }
 
-    /// Spends this many units in a region, all of them in the window with this number.
+    /// Spends `times` units in a region, asserting that all land in the given window.
     async fn spend(&self, region: usize, times: u64, label: u64) {
         for _ in 0..times {
             let check = self.node(region).check(&KEY, 1).await;
@@ -85,7 +84,7 @@ impl Fixture {
         }
     }
 
-    /// Waits until every node has this use by region.
+    /// Waits until every node reports the given per-region usage.
     async fn agree(&self, used: [u64; 3]) {
         let by_region: Vec<_> = REGIONS.into_iter().zip(used).collect();
         self.cluster.wait_for_usage(&KEY, &by_region).await;

@@ -62,7 +62,7 @@ mod model;
 #[path = "store_contract/parts.rs"]
 mod parts;
 
-/// Three buckets that are on three servers of a cluster.
+/// Three shards that map to different Redis Cluster servers.
 const ON_THREE_SERVERS: [u16; 3] = [0, 4, 10];
 
 /// A store, the task that keeps it connected, and its servers.
@@ -74,7 +74,7 @@ struct StoreFixture {
     cluster: Option<redis_cluster::RedisCluster>,
     proxy: Option<RedisProxy>,
     clock: SystemClock,
-    /// The bucket that all callers are in.
+    /// The shard that all callers are placed in.
     bucket: u16,
 }
 
@@ -108,7 +108,7 @@ impl StoreFixture {
         subject
     }
 
-    /// A store on a server without the commands that rented servers restrict.
+    /// A store on a server without the commands that managed services restrict.
     async fn restricted() -> Self {
         Self::redis_at(RedisServer::start_restricted().await.expect("redis-server")).await
     }
@@ -122,23 +122,23 @@ impl StoreFixture {
         subject
     }
 
-    /// The bucket in which the store keeps the callers. A single server has only one.
+    /// Returns the shard that actually holds the callers. A single server has only one.
     fn stored_shard(&self) -> StoreShard {
         StoreShard(if self.cluster.is_some() || self.proxy.is_some() { self.bucket } else { 0 })
     }
 
-    /// The key of that bucket's marker.
+    /// Returns the key of the shard's marker.
     fn marker(&self) -> String {
         format!("test:{{{}}}epoch", hash_tag(self.stored_shard()))
     }
 
-    /// Puts all callers into another bucket.
+    /// Places all callers in the given shard.
     fn in_shard(mut self, bucket: u16) -> Self {
         self.bucket = bucket;
         self
     }
 
-    /// The newest epoch of the bucket that the store has found.
+    /// Returns the latest epoch that the store has seen for the shard.
     fn seen_epoch(&self) -> Option<StoreEpoch> {
         let own = self.stored_shard();
         let mut epochs = self.store.epochs().into_iter();
@@ -177,7 +177,7 @@ impl StoreFixture {
         subject
     }
 
-    /// A store with another user, such as `name:password@`. The server need not be reachable.
+    /// A store that logs in with credentials such as `name:password@`. Doesn't wait for a connection.
     fn redis_as(user: &str, redis: RedisServer, port: u16) -> Self {
         Self::redis_in(0, user, redis, port)
     }
@@ -189,7 +189,7 @@ impl StoreFixture {
         subject
     }
 
-    /// A store on a server that is managed elsewhere.
+    /// A store on a server that the fixture doesn't own.
     fn at(url: &str) -> Self {
         Self::in_region("eu", url)
     }
@@ -226,12 +226,12 @@ impl StoreFixture {
         }
     }
 
-    /// A connection of the test's own.
+    /// Opens a direct connection for the test's commands.
     async fn connection(&self) -> redis::aio::MultiplexedConnection {
         self.redis.as_ref().expect("a server").connection().await.expect("connected")
     }
 
-    /// The epoch of an answer to a charge.
+    /// Sends a charge and returns the reply's epoch.
     async fn epoch(&self) -> StoreEpoch {
         self.apply(vec![self.charge(77, 5, 1, 1_000)]).await.epoch()
     }
@@ -242,7 +242,7 @@ impl StoreFixture {
         self.charge(caller, entries[0].window_id.0, 0, 0).merging(merge)
     }
 
-    /// A merge of what another region has used in window 5.
+    /// A merge of another region's usage in window 5.
     fn used_elsewhere(&self, caller: u64, used: u64) -> Operation {
         let counts = Counts { used, refunded: 0 };
         self.merge(caller, &[Entry::new(RegionNumber(7), EpochTag(1), WindowId(5), counts)])
@@ -255,7 +255,7 @@ impl StoreFixture {
         .await;
     }
 
-    /// Waits until all parts of a cluster can be used, and the epoch of each bucket was read.
+    /// Waits until every server is available and every shard's epoch has been read.
     async fn until_whole(&self) {
         eventually(Duration::from_secs(10), "the store is whole", async || {
             let unavailable = self.store.unavailable();
@@ -369,7 +369,7 @@ async fn contract(s: &StoreFixture) {
         );
     }
 
-    // A partial settlement keeps its part, whatever the last one says.
+    // Units kept by a partial settlement stay charged regardless of the final one.
     let hold = HoldTerms { id: HoldId(1), ttl: Micros::from_secs(60), on_expiry: OnExpiry::Refund };
     for (op_kind, used) in [
         (OpKind::Charge { cost: 8, hold: Some(hold) }, 8),
@@ -380,36 +380,36 @@ async fn contract(s: &StoreFixture) {
         assert_eq!(s.used(14, 5).await, used);
     }
 
-    // A new window starts at zero, the one before is kept. An older one gets a reply with the newest window of each
-    // record.
+    // A new window starts at zero and the previous one is retained. Anything older is rejected with each record's
+    // newest window.
     assert!(admitted(&s.outcome(vec![s.charge(1, 6, 2, 10)]).await));
     assert_eq!((s.used(1, 5).await, s.used(1, 6).await), (10, 2));
     assert!(!admitted(&s.outcome(vec![s.charge(1, 5, 1, 10)]).await));
     let window_retries = s.outcome(vec![s.charge(30, 4, 1, 10), s.charge(1, 4, 1, 10)]).await;
     assert_eq!(window_retries, CommandOutcome::Relabel(vec![WindowId(0), WindowId(6)]));
 
-    // All or nothing, over several callers.
+    // Charges across several callers are atomic.
     assert!(!admitted(&s.outcome(vec![s.charge(2, 5, 1, 10), s.charge(3, 5, 9, 8)]).await));
     assert_eq!((s.used(2, 5).await, s.used(3, 5).await), (0, 0));
     assert!(admitted(&s.outcome(vec![s.charge(2, 5, 1, 10), s.charge(3, 5, 8, 8)]).await));
 
-    // A shadow limit refuses nothing, and charges only itself where it has room.
+    // A shadow limit never denies, and is charged only if it has capacity.
     let shadow = Operation { enforce: false, ..s.charge(3, 5, 1, 8) };
     assert!(admitted(&s.outcome(vec![shadow, s.charge(2, 5, 1, 10)]).await));
     assert_eq!((s.used(2, 5).await, s.used(3, 5).await), (2, 8));
 
-    // Two operations on one key include each other.
+    // Two operations on one key are cumulative.
     assert!(!admitted(&s.outcome(vec![s.charge(4, 5, 6, 10), s.charge(4, 5, 6, 10)]).await));
     assert_eq!(s.used(4, 5).await, 0);
 
-    // Every answer has its epoch, which stays the same while nothing is lost.
+    // Every reply carries the epoch, which is stable as long as no data is lost.
     let epoch = s.epoch().await;
     assert!(epoch > StoreEpoch(0));
     let late = Operation {
         not_after: s.clock.store_time() - Micros::from_secs(60),
         ..s.charge(6, 5, 1, 9)
     };
-    // A command without callers belongs to the first bucket.
+    // A command without callers goes to the first shard.
     let is_first_shard = s.stored_shard() == StoreShard(0);
     for operations in [vec![], vec![late], vec![s.used_elsewhere(11, 6)]] {
         if operations.is_empty() && !is_first_shard {
@@ -419,7 +419,7 @@ async fn contract(s: &StoreFixture) {
     }
     assert_eq!(s.seen_epoch(), Some(epoch));
 
-    // A window outside its time bounds gets a reply with the store's clock, and nothing is done.
+    // An operation outside its time bounds is not applied, and the reply carries the store's clock.
     let now = s.clock.store_time();
     let early = Operation { not_before: now + Micros::from_secs(60), ..s.charge(6, 5, 1, 10) };
     let late = Operation { not_after: now - Micros::from_secs(60), ..s.charge(6, 5, 1, 10) };
@@ -433,7 +433,7 @@ async fn contract(s: &StoreFixture) {
     }
     assert_eq!((s.used(6, 5).await, s.used(7, 5).await), (0, 0));
 
-    // Without operations the reply has the clock.
+    // An empty command returns the clock.
     match s.apply(vec![]).await {
         StoreReply::Done { admitted: true, now: shown, operations, .. }
             if operations.is_empty() =>
@@ -510,11 +510,11 @@ async fn a_connection_that_goes_dead_silently_is_replaced() {
     let s = StoreFixture::redis_behind(redis, network.port).await;
     assert_eq!(s.used(1, 1).await, 0);
 
-    // Open connections stay open and carry nothing any more, as behind a firewall that has dropped them.
+    // Blackhole the open connections, as a firewall that dropped their state would.
     let mut accepted = network.accepted.subscribe();
     let before = *accepted.borrow_and_update();
     network.generation.send_modify(|generation| *generation += 1);
-    // The store may be without a connection for a moment only: the test waits for the next one.
+    // The disconnect may be too brief to observe, so wait for the next connection instead.
     let replaced = accepted.wait_for(|accepted| *accepted > before);
     let replaced = tokio::time::timeout(Duration::from_secs(10), replaced).await;
     assert!(replaced.is_ok_and(|made| made.is_ok()), "no other connection was made");
@@ -525,7 +525,7 @@ async fn a_connection_that_goes_dead_silently_is_replaced() {
 /// Forwards connections to a port.
 struct PortForwarder {
     port: u16,
-    /// Connections of earlier generations carry nothing.
+    /// Connections from earlier generations are blackholed.
     generation: watch::Sender<u64>,
     /// Connections made so far.
     accepted: watch::Sender<u64>,
@@ -574,8 +574,8 @@ async fn a_record_of_another_version_or_type_is_an_error_and_nothing_is_charged(
     assert_eq!(s.used(2, 5).await, 0);
     redis.command::<()>(&["DEL", hash]).await.expect("deleted");
 
-    // Records of a later version, of none, and of ours with other content: each is an error of one record, also where
-    // the answer would have been another window.
+    // Newer-version, unversioned and malformed records each fail with a record error, even when the reply would
+    // otherwise be `WrongWindow`.
     for foreign in
         [&b"\x09\x05\x01\x00\x00\x00"[..], b"hello", b"", b"\x0d\xcd", b"\x0d\xa1x\x01\x01\x01\x01"]
     {
@@ -600,7 +600,7 @@ async fn a_redis_that_is_far_away_is_reached() {
     let forwarder = Forwarder::start(redis.port()).await.expect("a port");
     forwarder.delay(Duration::from_millis(200));
     let port = forwarder.port();
-    // Connecting takes more round trips than fit into a second.
+    // At this latency, connection setup takes more than a second.
     let s = StoreFixture::redis_behind(redis, port).await;
     assert!(admitted(&s.outcome(vec![s.charge(1, 5, 7, 10)]).await));
 }

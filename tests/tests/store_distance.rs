@@ -1,4 +1,4 @@
-//! A Redis that is far away: the default timeouts follow its round trip, or the node logs what to set.
+//! With a high-latency Redis, the default timeouts adapt to the round trip, or the node logs a recommended value.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ name = "all"
 key = ["api_key"]
 limit = [{ name = "quota", quota = 10, window = "400d", scope = "region" }]
 "#;
-/// Twice the usual `store.timeout`.
+/// Twice the default `store.timeout`.
 const ROUND_TRIP_MS: u64 = 60;
 
 async fn far_away(redis: &RedisServer) -> Forwarder {
@@ -32,7 +32,7 @@ fn serve(site: &Site, name: &str, forwarder: &Forwarder, settings: &str) -> Test
     site.serve(&spec, &config.replace("deadline = \"10s\"\n", ""))
 }
 
-/// Waits for a line of the log with this text, and checks that the `store.timeout` after it fits the round trip.
+/// Waits for `text` in the log and asserts that the `store.timeout` after it suits the round trip.
 async fn logs_timeout_after(served: &TestNode, text: &str) {
     let timeout: u64 = eventually(SOON, text, async || {
         let log = served.process.log();
@@ -50,8 +50,8 @@ async fn the_default_timeouts_follow_the_round_trip() {
     let forwarder = far_away(&redis).await;
     let served = serve(&site, "eu-0", &forwarder, "");
     served.node.ready(SOON).await;
-    logs_timeout_after(&served, "the default timeouts follow:").await;
-    // Enough calls for the circuit breaker to judge their times. Checks of one caller wait for each other.
+    logs_timeout_after(&served, "the default timeouts were raised:").await;
+    // Make enough calls for the circuit breaker to evaluate latency. Checks for one caller queue behind each other.
     let mut admitted = 0;
     for _ in 0..6 {
         let node = &served.node;

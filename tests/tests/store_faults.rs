@@ -1,8 +1,8 @@
-//! A region's store fails under load. The store is one Redis, a Redis Cluster, or a primary with sentinels.
+//! Store faults under load, on a single Redis, a Redis Cluster and Sentinel.
 //!
-//! After each fault, a spent quota has admitted nothing, every check was decided, and each admission is charged once.
-//! Only a check that was in flight when Redis was lost may be missing, and the nodes count it as uncertain.
-//! Each test prints a line of JSON with its figures.
+//! Each test asserts that an exhausted quota admits nothing, every check gets a decision, and each admission is charged
+//! once. Only checks in flight when Redis is lost may go uncharged, and nodes must count those as uncertain. Each test
+//! prints its results as a line of JSON.
 
 use std::time::Duration;
 
@@ -40,10 +40,10 @@ key = ["api_key"]
 on_store_failure = "degrade"
 limit = [{ name = "quota", quota = 20, window = "400d", scope = "region" }]
 "#;
-/// The callers of each policy on a Redis Cluster: the first server has some of them.
+/// Enough callers per policy that some land on a Redis Cluster's first server.
 const CALLERS: [&str; 5] = ["k0", "k1", "k2", "k3", "k4"];
 
-/// Two nodes of a region, under a load of both quotas.
+/// A two-node region with load on both quotas.
 struct LoadedRegion {
     load: CheckLoad,
     cluster: Cluster,
@@ -122,9 +122,9 @@ impl LoadedRegion {
         .await;
     }
 
-    /// Waits until the store decides again, stops, and compares the counts with the answers.
+    /// Waits for the store to recover, stops the load and compares the counters with the responses.
     ///
-    /// The printed time until everything is normal counts from `since`.
+    /// The printed recovery time is measured from `since`.
     async fn settle(self, fault: &str, since: Instant) {
         self.settle_after_stops(0, fault, since).await;
     }
@@ -216,15 +216,15 @@ async fn paused() {
     redis.pause().unwrap();
     region.wait_until_open().await;
     region.node().metric_reaches(r#"tidegate_store_errors_total{kind="timeout"}"#, 1.0).await;
-    // From now on checks are answered without a call.
+    // From here on, checks are decided without calling the store.
     region.wait_for_degraded(200).await;
     let healed = Instant::now();
     redis.resume().unwrap();
     region.settle("paused (SIGSTOP)", healed).await;
 }
 
-/// Pauses without a circuit breaker. When Redis resumes, it finds late calls of one node beside calls of the other,
-/// which already include the answers given in their place.
+/// Pauses Redis with the breaker disabled. On resuming, Redis sees one node's late calls alongside the other's, which
+/// already account for the fallback decisions made instead.
 #[tokio::test]
 async fn paused_again_and_again_without_a_breaker() {
     let redis = RedisServer::start().await.unwrap();
@@ -270,7 +270,7 @@ async fn failed_over_to_a_replica_that_is_behind() {
     let region = LoadedRegion::on_server(&forwarder.url(), LONG_TIMEOUT).await;
     replica.command::<()>(&["REPLICAOF", "127.0.0.1", &primary.port().to_string()]).await.unwrap();
     replica.wait_for_replication_info("master_link_status:up").await;
-    // It falls behind: it never receives the admissions from now on.
+    // Detach the replica so that it misses all further admissions.
     replica.command::<()>(&["REPLICAOF", "NO", "ONE"]).await.unwrap();
     region.load.wait_for_more("further admissions", 400, LoadResults::admitted).await;
     primary.kill().unwrap();
@@ -280,7 +280,7 @@ async fn failed_over_to_a_replica_that_is_behind() {
     region.settle_after_stops(1, "failed over to a lagging replica", healed).await;
 }
 
-/// Breaks Redis by one command, so that it refuses calls, and heals it by another.
+/// Runs `breaks` to make Redis reject calls, then `heals` to fix it.
 async fn rejecting(fault: &str, redis: &RedisServer, url: &str, breaks: &[&str], heals: &[&str]) {
     let region = LoadedRegion::on_server(url, LONG_TIMEOUT).await;
     redis.command::<()>(breaks).await.expect("Redis accepts the command");
@@ -306,7 +306,7 @@ async fn out_of_memory() {
 async fn read_only() {
     let redis = RedisServer::start().await.unwrap();
     let region = LoadedRegion::on_server(&redis.url(), LONG_TIMEOUT).await;
-    // A replica of a primary that does not exist. It may be far behind, so it does not even decide refusals.
+    // Make it a replica of a nonexistent primary. A replica may be stale, so it isn't even trusted for denials.
     redis.command::<()>(&["REPLICAOF", "127.0.0.1", "1"]).await.unwrap();
     region.wait_until_open().await;
     region.wait_for_report(503, "unreachable").await;
@@ -326,7 +326,7 @@ async fn a_user_without_a_permission() {
     rejecting("a permission removed (ACL)", &redis, &url, &removed, &given).await;
 }
 
-/// The other keys are answered by the store as before, and the breaker stays closed.
+/// Other keys are still served by the store, and the breaker stays closed.
 #[tokio::test]
 async fn one_key_of_a_wrong_type() {
     const OTHER: [(&str, &str); 2] = [("api_key", "other"), ("route", "/wide")];
@@ -362,7 +362,7 @@ async fn one_key_of_a_wrong_type() {
     region.settle("one key of a wrong type", healed).await;
 }
 
-/// It answers all calls in time, but too slowly for the configured 95th percentile.
+/// Redis replies within the timeout, but exceeds the configured p95 latency.
 #[tokio::test]
 async fn slow() {
     let redis = RedisServer::start().await.unwrap();

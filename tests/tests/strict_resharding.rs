@@ -50,7 +50,7 @@ pub(crate) fn regions_on(eu: &RedisCluster, us: &RedisCluster, policies: &str) -
         .store("us", 1, &store_with_long_timeout(&us.url()))
 }
 
-/// The admissions of all callers together, by window of a second.
+/// Returns total admissions across callers for each one-second window.
 fn seconds(results: &LoadResults) -> BTreeMap<u64, u64> {
     let mut seconds = BTreeMap::new();
     for (window, sum) in results.windows.iter().filter(|(_, sum)| sum.quota == QUOTA) {

@@ -16,8 +16,8 @@ use tokio::time;
 
 const REGIONS: [&str; 3] = ["eu", "us", "ap"];
 const QUOTA: u64 = 300;
-/// The longest advised wait for a transfer. It follows the measured round trip, which a busy machine stretches.
-/// The engine's tests hold the exact wait, in virtual time.
+/// The upper bound on the advised wait for a transfer. The wait follows the measured round trip, which grows on a busy
+/// machine. Engine tests assert the exact value in virtual time.
 const MAX_TRANSFER_MS: u64 = 2_000;
 
 fn policies(quota: u64) -> String {
@@ -27,11 +27,11 @@ fn policies(quota: u64) -> String {
     )
 }
 
-/// The cluster of a test. Regions and their nodes are given by their indexes.
+/// A test cluster whose regions are addressed by index.
 struct Fixture(Cluster);
 
 impl Fixture {
-    /// Starts all nodes, and waits until every region spends.
+    /// Starts all nodes and waits until every region admits checks.
     async fn open(policies: &str) -> Self {
         let lab = Self(ClusterBuilder::new(&REGIONS, policies).redis(2).start().await);
         for at in 0..3 {
@@ -73,7 +73,7 @@ async fn stores_are_restarted_and_wiped_one_after_the_other() {
     }
     for at in [0, 1, 2, 1, 0] {
         lab.0.redis_mut(REGIONS[at]).kill_and_restart().await;
-        // Callers that no other region has counted, and one that all have.
+        // Try a caller unknown to the other regions, and one known to all.
         lab.admits(at, &format!("new-{at}")).await;
         sum += lab.admits(at, "k").await;
     }
@@ -124,7 +124,7 @@ async fn requests_larger_than_a_share_pass() {
     const LARGE: u64 = 50_000;
     let lab = Fixture::open(&policies(LARGE)).await;
     for round in 0..20 {
-        // 32 % of the limit, by two regions.
+        // Two regions together spend 32% of the quota.
         let caller = format!("two-{round}");
         assert!(lab.check(0, &caller, 8_000).await.allowed);
         lab.0.wait_for_usage(&[("api_key", &caller)], &[("eu", 8_000)]).await;
@@ -145,7 +145,7 @@ async fn requests_larger_than_a_share_pass() {
     }
 }
 
-/// A client requests much once and does not come again. The units that moved for it are there for others.
+/// A client makes one large request and never retries. The units transferred for it must remain available elsewhere.
 #[tokio::test]
 async fn units_that_moved_in_vain_are_found_again() {
     let lab = Fixture::open(&policies(100)).await;
@@ -154,7 +154,7 @@ async fn units_that_moved_in_vain_are_found_again() {
         for at in 0..3 {
             assert!(lab.check(at, &caller, 15).await.allowed);
         }
-        // 55 are left, in each region some 18 of them.
+        // 55 units are left, about 18 in each region.
         let (first, second) = (round % 3, (round + 1 + round / 6) % 3);
         lab.0.wait_for_usage(&[("api_key", &caller)], &REGIONS.map(|region| (region, 15))).await;
         let denied = lab.check(first, &caller, 55).await;
@@ -172,7 +172,6 @@ async fn units_that_moved_in_vain_are_found_again() {
     }
 }
 
-/// Without requests there is no traffic but heartbeats.
 #[tokio::test]
 async fn a_quiet_cluster_is_quiet() {
     let lab = Fixture::open(&policies(1_000_000)).await;

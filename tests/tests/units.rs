@@ -1,4 +1,4 @@
-//! Requests, tokens and parallel calls limited together: the example of an AI gateway, on three regions.
+//! The AI gateway example across three regions: requests, tokens and concurrent calls limited together.
 
 use hyper::Method;
 use serde_json::{Value, json};
@@ -18,7 +18,7 @@ async fn post(node: &NodeClient, path: &str, body: &Value) -> HttpResponse {
     node.request(Method::POST, path, &headers, body.to_string()).await
 }
 
-/// The answer to a request that must have this status.
+/// Posts a request, asserts its status and returns the body.
 async fn post_expecting(node: &NodeClient, path: &str, body: &Value, status: u16) -> Value {
     let response = post(node, path, body).await;
     assert_eq!(response.status, status, "{path} {body}: {}", response.text());
@@ -48,7 +48,7 @@ async fn the_ai_gateway_limits_requests_tokens_and_parallel_calls_together() {
     }
     let [eu, sibling, us, ap] = ["eu-0", "eu-1", "us-0", "ap-0"].map(|name| cluster.node(name));
 
-    // 800 tokens are one request and one place. The fifth call finds no place, and holds no tokens.
+    // Each call takes 800 tokens, one request and one slot. The fifth finds no slot, so it holds no tokens.
     let call = json!({ "attributes": caller(), "costs": { "tokens": 800 }, "ttl_ms": 60_000 });
     let mut calls = Vec::new();
     for _ in 0..4 {
@@ -86,7 +86,7 @@ async fn the_ai_gateway_limits_requests_tokens_and_parallel_calls_together() {
     assert!(limits[REQUESTS]["used"] == 3 || !is_same_minute, "{limits}");
     wait_for_tokens(us, 200, 2_134).await;
 
-    // A caller without a limit of tokens may name them, and no caller may name another unit.
+    // A caller without a token limit may still send a token cost, but unknown units are always rejected.
     let check = |key: &str, tier: &str, costs: Value| json!({ "attributes": { "customer": "acme", "api_key": key, "tier": tier }, "costs": costs });
     let mut checks = vec![
         check("own", "internal", json!({ "tokens": 5_000_000 })),

@@ -1,6 +1,6 @@
-//! `tidegate webhook` with real senders' signatures, a real receiver, and a real Redis.
+//! `tidegate webhook` with real signature schemes, a real receiver and a real Redis.
 //!
-//! `DELIVERIES` sets the size of the storm. With `--no-capture`, its test prints what has arrived.
+//! `DELIVERIES` sets the size of the storm tests. Run with `--no-capture` to print delivery statistics.
 
 use std::{
     collections::HashMap,
@@ -31,13 +31,13 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// Each sender has the name of its way to sign.
+/// Each sender is named after its signature scheme.
 const SENDERS: [&str; 3] = ["standard", "github", "stripe"];
 const WAITING: &str = "tidegate:webhook:github:waiting";
-/// It is valid base64, as Standard Webhooks requires.
+/// Valid Base64, as Standard Webhooks requires.
 pub(crate) const SECRET: &str = "c2VjcmV0c2VjcmV0";
 
-/// The headers with which a sender posts this body at this time.
+/// Returns the signature headers that `sender` would attach to `body` at `time`.
 pub(crate) fn signed(
     sender: &str,
     secret: &str,
@@ -79,12 +79,12 @@ pub(crate) fn signed(
 /// The application behind Tidegate. It verifies signatures itself.
 #[derive(Default)]
 struct Receiver {
-    /// The ids that it has taken, in order.
+    /// The accepted delivery IDs, in order.
     taken: Mutex<Vec<String>>,
-    /// The status for ids that end with a text, instead of 200.
+    /// An ID suffix, and the status to return for it instead of 200.
     rejects: Mutex<Option<(&'static str, StatusCode)>>,
     attempts: AtomicUsize,
-    /// It answers no attempt until this many have begun.
+    /// Responses are withheld until this many attempts have started.
     responds_from: AtomicUsize,
 }
 
@@ -106,7 +106,7 @@ async fn receive(
         };
         signed(sender, SECRET, id, &body, time).iter().all(has)
     };
-    // The senders here sign with a time that is 200 s old.
+    // The test's senders use a 200 s old timestamp, so a recent one proves that the node re-signed.
     assert!((now - 60..=now).rev().any(is_signed_at), "{headers:?}");
     assert!(!headers.contains_key("cookie"));
     if let Some((_, status)) = receiver.rejects.lock().filter(|(end, _)| id.ends_with(end)) {
@@ -117,7 +117,7 @@ async fn receive(
     StatusCode::OK
 }
 
-/// One node for webhooks, with the port of its listener.
+/// A running webhook node.
 struct WebhookNode {
     running: TestNode,
     spec: TestNodeSpec,
@@ -133,7 +133,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// The test owns Redis, so that it can kill it meanwhile.
+    /// Returns Redis separately so that the test can kill it.
     async fn new(policies: &str) -> (Self, RedisServer) {
         let redis = RedisServer::start_with(&["--appendonly", "yes", "--appendfsync", "always"]);
         Self::on(redis.await.expect("it starts"), policies).await
@@ -158,7 +158,7 @@ impl Fixture {
         self.start_with_order(name, settings, true).await
     }
 
-    /// Starts a node with these further settings in `[webhook]`. Its port for peers is that of the listener.
+    /// Starts a node with extra `[webhook]` settings. The listener uses the spec's cluster port.
     async fn start_with_order(&self, name: &str, settings: &str, ordered: bool) -> WebhookNode {
         let spec = self.site.spec("eu", name);
         let mut config = self
@@ -180,14 +180,14 @@ impl Fixture {
         WebhookNode { running, spec, config }
     }
 
-    /// Posts the delivery with this number, and returns the status; 0 if there is no answer.
+    /// Posts delivery `number` and returns the status, or 0 if there is no response.
     async fn post(&self, port: u16, sender: &str, number: usize, secret: &str) -> u16 {
         let id = format!("{sender}-{number}");
         let body = format!(r#"{{"id":"{id}","text":"{}"}}"#, "é".repeat(number % 500));
         self.post_body(port, sender, &id, body, secret).await
     }
 
-    /// Posts a delivery with this id and this body, and returns the status; 0 if there is no answer.
+    /// Posts a delivery with the given ID and body and returns the status, or 0 if there is no response.
     async fn post_body(
         &self,
         port: u16,
@@ -207,7 +207,7 @@ impl Fixture {
             .map_or(0, |response| response.status)
     }
 
-    /// Waits until the receiver has taken exactly the deliveries of GitHub with these numbers.
+    /// Waits until the receiver has accepted exactly these GitHub deliveries.
     async fn has_taken(&self, numbers: &[usize]) {
         let expected: Vec<_> = numbers.iter().map(|number| format!("github-{number}")).collect();
         eventually(SOON, "the receiver has them", async || {
@@ -219,7 +219,7 @@ impl Fixture {
 }
 
 impl WebhookNode {
-    /// Waits until the queue of GitHub has these numbers of waiting and failed deliveries, and returns it.
+    /// Waits until the GitHub queue has the given waiting and failed counts, and returns its status.
     async fn has_queue(&self, waiting: u64, failed: u64) -> Value {
         eventually(SOON, "the queue", async || {
             let response = self.running.node.request_admin(Method::GET, "/v1/webhooks", "").await;
@@ -262,7 +262,7 @@ async fn storm(ordered: bool) {
     let posted = AtomicUsize::new(0);
     let unanswered = AtomicUsize::new(0);
 
-    // As a real sender, each repeats a delivery until it is taken.
+    // Like a real sender, retry each delivery until it is accepted.
     let senders = SENDERS.map(async |sender| {
         for number in 0..all / SENDERS.len() {
             let mut turn = number;
@@ -316,7 +316,7 @@ async fn storm(ordered: bool) {
         times.len(),
         began.elapsed()
     );
-    // Each fault may repeat the deliveries that are under way: one of each sender, or 16 at each node.
+    // Each fault may duplicate in-flight deliveries: one per sender if ordered, otherwise 16 per node.
     assert!(twice <= 2 * SENDERS.len() * if ordered { 1 } else { 32 }, "{twice}");
     for sender in SENDERS.into_iter().filter(|_| ordered) {
         let taken = fixture.receiver.taken.lock().clone();
@@ -470,7 +470,7 @@ async fn an_outage_fails_no_delivery_and_a_bad_delivery_holds_up_no_other() {
 
         // The receiver is back, and only the first delivery crashes it.
         *fixture.receiver.rejects.lock() = Some(("-0", StatusCode::BAD_GATEWAY));
-        // Without order it holds up no other, so it stays in the queue.
+        // When unordered, the bad delivery blocks nothing and so stays in the queue.
         eventually(SOON, "the bad one has failed", async || {
             post_next().await;
             ensure(node.command("discard").await == u64::from(ordered), String::new)

@@ -1,6 +1,6 @@
-//! An axum handler that does nothing: `scripts/bench` measures limiters beside it.
+//! A no-op axum handler, the baseline for `scripts/bench`.
 //!
-//! It answers `GET /` with three headers. So it shows what HTTP alone costs.
+//! Responds to `GET /` with three headers, which isolates the cost of HTTP.
 
 use std::{error::Error, net::SocketAddr};
 
@@ -8,10 +8,10 @@ use axum::{Router, routing::get, serve::ListenerExt as _};
 use clap::Parser;
 use tokio::net::TcpListener;
 
-/// Answers every request alike.
+/// Returns the same response to every request.
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// Where to listen.
+    /// The address to listen on.
     #[arg(long)]
     listen: SocketAddr,
 }

@@ -1,8 +1,8 @@
-//! The cost of one decision in process: plan, the memory store's step, complete; no HTTP around it. Compared with
-//! `governor`, a limiter for use within one process, on a keyed check.
+//! Measures an in-process decision (plan, apply to the memory store, complete) without HTTP, against a keyed check in
+//! the single-process limiter `governor`.
 //!
-//! Prints nanoseconds of processor time per decision, the median of some rounds in which all take turns, for several
-//! kinds of limits, one and many keys. `perf record` and `perf stat` on it show where they go.
+//! Prints the median CPU nanoseconds per decision over interleaved rounds, for several limit kinds and key counts.
+//! Profile it with `perf record` or `perf stat`.
 
 #![allow(clippy::disallowed_methods, reason = "what is measured here is real time")]
 
@@ -31,7 +31,7 @@ use tidegate_system::{clock::SystemClock, guard::Mutexes};
 type Failed = Box<dyn Error + Send + Sync>;
 
 const SECRET: Secret = Secret([7; 16]);
-/// What `governor` has: a rate and a burst.
+/// A rate and a burst, equivalent to a `governor` quota.
 const BUCKET: &str = "[[policy]]\nname = \"p\"\nkey = [\"api_key\"]\n[[policy.limit]]\nname = \"l\"\n\
                       quota = 1_000_000_000\nwindow = \"1h\"\nalgorithm = \"token-bucket\"\n";
 /// The kinds of limiters, with their policies.
@@ -45,19 +45,19 @@ const KINDS: [(&str, Option<&str>); 4] = [
 /// Measures decisions in process.
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// One of: governor, bucket, one-limit, two-limits; without it, all.
+    /// Run only one of: governor, bucket, one-limit, two-limits.
     #[arg(long)]
     only: Option<String>,
-    /// Callers; without it, 1, 100,000 and 1,000,000.
+    /// Number of callers: 1, 100000 or 1000000. Defaults to all three.
     #[arg(long)]
     keys: Option<usize>,
-    /// Decisions in a round. Before the first round, each key has had one.
+    /// Decisions per round. Each key is warmed up with one decision first.
     #[arg(long, default_value_t = 500_000)]
     decisions: usize,
-    /// Rounds.
+    /// Number of rounds.
     #[arg(long, default_value = "25")]
     rounds: NonZeroUsize,
-    /// Also decides on this many threads at the same time, and compares that with one.
+    /// Also run on this many threads and compare with a single thread.
     #[arg(long, default_value = "1")]
     threads: NonZeroUsize,
 }
@@ -98,7 +98,7 @@ struct Row {
     one_thread: Vec<f64>,
     /// With all threads on the first limiter.
     shared: Vec<f64>,
-    /// With each thread on its own limiter. This shows what the machine adds.
+    /// With one limiter per thread, which isolates hardware contention.
     apart: Vec<f64>,
 }
 
@@ -127,7 +127,7 @@ impl Row {
     }
 }
 
-/// A limiter that has decided once for each name. Without policies, it is `governor`.
+/// Builds a limiter and checks each name once. Uses `governor` if `policies` is `None`.
 fn warm_limiter(policies: Option<&str>, names: &[String]) -> Result<Box<dyn Decides>, Failed> {
     let rate = Quota::per_second(NonZeroU32::new(1_000_000_000).expect("it is not zero"));
     let limiter: Box<dyn Decides> = match policies {
@@ -138,19 +138,19 @@ fn warm_limiter(policies: Option<&str>, names: &[String]) -> Result<Box<dyn Deci
     Ok(limiter)
 }
 
-/// Makes decisions on one thread for each of `limiters`. Returns the nanoseconds of processor time per decision.
+/// Runs one thread per limiter and returns the CPU nanoseconds per decision.
 fn time_round(
     limiters: &[&dyn Decides],
     names: &[String],
     decisions: usize,
 ) -> Result<f64, Failed> {
     let threads = limiters.len();
-    // Each round begins elsewhere, so that it does not find the keys of the last one in the processor's caches.
+    // Start at a random offset to avoid keys that the previous round left in the CPU caches.
     let first = rand::random_range(0..names.len());
     let decide = |thread: usize| {
         let before = on_processor()?;
         for i in (first + thread..first + decisions).step_by(threads) {
-            // A stride that visits every key, and never neighbours one after the other.
+            // This stride visits every key, but never adjacent keys in a row.
             if !black_box(limiters[thread].decide(&names[i * 7_919 % names.len()])?) {
                 return Err("refused".into());
             }
@@ -175,7 +175,7 @@ fn median_ratio(figures: &[f64], base: &[f64]) -> f64 {
     median(figures.iter().zip(base).map(|(figure, base)| figure / base).collect())
 }
 
-/// Nanoseconds that this thread was on a processor since its start.
+/// Returns this thread's total CPU time in nanoseconds.
 fn on_processor() -> Result<u64, Failed> {
     // Without this, the kernel updates the figure only at its ticks, which are milliseconds apart.
     thread::yield_now();
@@ -183,13 +183,13 @@ fn on_processor() -> Result<u64, Failed> {
     Ok(text.split(' ').next().ok_or("no number")?.parse()?)
 }
 
-/// What is measured.
+/// A limiter under test.
 trait Decides: Sync {
-    /// Whether one more request of a caller may pass.
+    /// Returns whether the caller's next request is allowed.
     #[expect(clippy::ptr_arg, reason = "`governor` asks for the key's own type")]
     fn decide(&self, key: &String) -> Result<bool, Failed>;
 
-    /// Runs what timers do between checks.
+    /// Runs timer-driven maintenance.
     fn rest(&self);
 }
 
@@ -214,7 +214,7 @@ impl InProcess {
         let clock = SystemClock::start();
         let incarnation = Incarnation { id: NodeId::new("eu", "eu-0")?, boot: Boot(1) };
         let random = Box::new(StdRng::seed_from_u64(1));
-        // A node with the memory store and without a cluster has no cache.
+        // A standalone node with the memory store has no cache.
         let settings = EngineSettings { max_cached: 0, ..EngineSettings::new(incarnation) };
         let engine = Engine::<Mutexes>::new(settings, clock.now(), clock.cluster_guess(), random)?;
         let store = MemoryStore::new(4_000_000, clock);

@@ -1,6 +1,6 @@
-//! A tonic service that admits every call: `scripts/bench scale grpc` measures a node beside it.
+//! A tonic service that allows every call, the baseline for `scripts/bench scale grpc`.
 //!
-//! tonic decodes the request and encodes an answer of one field. No router and no layer stands before it.
+//! It decodes the request and encodes a one-field response, with no router or middleware.
 
 use std::{convert::Infallible, error::Error, future::ready, net::SocketAddr};
 
@@ -12,10 +12,10 @@ use tokio::net::TcpListener;
 use tonic::{Request, Response, Status, server::Grpc};
 use tonic_prost::ProstCodec;
 
-/// Answers every call alike.
+/// Returns the same response to every call.
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// Where to listen.
+    /// The address to listen on.
     #[arg(long)]
     listen: SocketAddr,
 }

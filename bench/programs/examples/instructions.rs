@@ -1,7 +1,7 @@
-//! Answers a number of requests over one connection, and ends. `scripts/internal/instructions` counts the instructions of a
-//! request with it, from the bytes that arrive to the bytes that are sent.
+//! Serves a fixed number of requests over one connection, then exits. `scripts/internal/instructions` uses it to count
+//! instructions per request, from socket read to socket write.
 //!
-//! The server has one thread, and the client another one. Both work in turn, so that a run can be repeated exactly.
+//! The server and the client each have one thread and run in lockstep, so runs are reproducible.
 
 use std::{
     error::Error,
@@ -48,12 +48,12 @@ const QUERY: &str = "GET /check?api_key=key-000000&route=/api/orders HTTP/1.1\r\
                      Host: 127.0.0.1:8080\r\n\r\n";
 const BARE: &str = "GET / HTTP/1.1\r\nHost: 127.0.0.1:8080\r\n\r\n";
 
-/// Answers requests, to be counted from outside.
+/// Serves requests for an external profiler to measure.
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// The server that answers, and the request that it gets.
+    /// The server and endpoint to measure.
     subject: Subject,
-    /// How many requests there are.
+    /// Number of requests to send.
     requests: usize,
 }
 
@@ -65,7 +65,7 @@ enum Subject {
     Authorize,
     /// A node, `HEAD /v1/authorize`.
     Head,
-    /// A node, `GET /check`, which hyper reads.
+    /// A node, `GET /check`, parsed by hyper.
     Query,
     /// A handler on axum that returns three headers.
     Bare,
@@ -100,7 +100,7 @@ fn main() -> Result<(), Failed> {
     })
 }
 
-/// Sends the requests one after the other. An answer arrives in one piece.
+/// Sends the requests sequentially, assuming that each response arrives in one read.
 fn send(address: SocketAddr, subject: Subject, requests: usize) -> Result<(), Failed> {
     let request = match subject {
         Subject::Check => CHECK,
@@ -122,7 +122,7 @@ fn send(address: SocketAddr, subject: Subject, requests: usize) -> Result<(), Fa
     Ok(())
 }
 
-/// A node's endpoints with the memory store, and nothing else of a node.
+/// Builds just the HTTP API of a node, backed by the memory store.
 fn api() -> Result<Api<Limiter>, Failed> {
     let policies = PolicySet::parse(include_str!("../../one-limit.toml"))
         .map_err(|errors| format!("{errors:?}"))?;
@@ -131,7 +131,7 @@ fn api() -> Result<Api<Limiter>, Failed> {
     let region = id.region.clone();
     let random = Box::new(StdRng::seed_from_u64(1));
     let engine = Engine::<Mutexes>::new(
-        // A node with the memory store and without a cluster has no cache.
+        // A standalone node with the memory store has no cache.
         EngineSettings { max_cached: 0, ..EngineSettings::new(Incarnation { id, boot: Boot(1) }) },
         clock.now(),
         clock.cluster_guess(),

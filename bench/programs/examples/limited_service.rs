@@ -19,7 +19,7 @@ use redis::{Script, aio::MultiplexedConnection};
 use tidegate_client::{Client, HeaderKeyExtractor, LeaseSettings, OnFailure, RateLimitLayer};
 use tokio::net::TcpListener;
 
-/// A fixed window, as services write it themselves.
+/// A typical hand-written fixed-window limiter.
 const SCRIPT: &str = "local used = redis.call('INCR', KEYS[1]) \
                       if used == 1 then redis.call('EXPIRE', KEYS[1], 3600) end \
                       return used <= 1000000000";
@@ -29,13 +29,13 @@ struct Arguments {
     limiter: LimiterKind,
     /// The URL of the node, or of Redis.
     url: String,
-    /// Where to listen.
+    /// The address to listen on.
     #[arg(long)]
     listen: SocketAddr,
     /// The client's response timeout, in milliseconds.
     #[arg(long, default_value_t = 1_000)]
     timeout: u64,
-    /// The client fails closed.
+    /// Fail closed when the node is unavailable.
     #[arg(long)]
     closed: bool,
 }

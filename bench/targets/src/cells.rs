@@ -1,4 +1,4 @@
-//! The cells of a grid: every combination of options, each a scenario of its own.
+//! Grid cells: one scenario for each combination of options.
 
 use std::path::Path;
 
@@ -10,16 +10,16 @@ use toml::{Table, Value};
 
 use crate::random_scenarios::ScenarioRanges;
 
-/// Cells in a grid, and seeds of a cell, at most.
+/// Limits on the cells per grid and the seeds per cell.
 pub(crate) const MAX_CELLS: usize = 1_000;
 pub(crate) const MAX_SEEDS: u64 = 100_000;
 
-/// One combination, or one random world.
+/// One combination of options, or one random scenario.
 #[derive(Debug, Clone)]
 pub(crate) struct GridCell {
-    /// Its options, or its seed.
+    /// The option names or the seed.
     pub(crate) name: String,
-    /// Its scenario.
+    /// The scenario to run.
     pub(crate) plan: CellScenario,
 }
 
@@ -28,11 +28,11 @@ pub(crate) struct GridCell {
 pub(crate) enum CellScenario {
     /// The same for each seed, from 1 to `seeds`.
     Fixed { scenario: Box<Scenario>, settings: CellSettings, seeds: u64 },
-    /// Drawn from one seed when it runs.
+    /// Generated from a seed at run time.
     Drawn { worlds: ScenarioRanges, base: CellSettings, seed: u64 },
 }
 
-/// A scenario that is being put together.
+/// A scenario under construction.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct CellSettings {
     /// The table of a scenario file.
@@ -47,8 +47,8 @@ impl CellSettings {
         Self { table, limits: Table::new() }
     }
 
-    /// Replaces some keys, as a variant does. A table `load` is applied to every load, and a table `limit` to every
-    /// global limit.
+    /// Applies overrides, like a variant. The `load` table applies to every load, and the `limit` table to every global
+    /// limit.
     pub(crate) fn set(&mut self, mut given: Table, location: &str) -> Result<(), ScenarioError> {
         match given.remove("limit") {
             None => {}
@@ -59,8 +59,8 @@ impl CellSettings {
             && let Some(Value::Array(loads)) = self.table.get_mut("load")
         {
             for table in loads.iter_mut().filter_map(Value::as_table_mut) {
-                // A split is replaced as a whole, with the settings of its old shape. What a flash adds replaces a
-                // multiple.
+                // Replace the whole split, dropping the old shape's settings. A flash crowd's `add` replaces
+                // `multiple`.
                 if let Some(split) = load.get("split") {
                     table.remove("split");
                     if split.get("add").is_some() {
@@ -93,7 +93,7 @@ impl CellSettings {
     }
 }
 
-/// Every combination of one option from each axis, the last axis first to change.
+/// Returns the Cartesian product of the axes. The last axis varies fastest.
 pub(crate) fn combinations(axes: &[Vec<String>]) -> Vec<Vec<&str>> {
     let mut all: Vec<Vec<&str>> = vec![Vec::new()];
     for axis in axes {

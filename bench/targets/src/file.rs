@@ -1,10 +1,10 @@
-//! A target file: TOML, unknown keys refused, every mistake reported at once.
+//! Parses TOML target files, rejecting unknown keys and reporting all errors at once.
 //!
 //! ```toml
 //! [target]
 //! id = "T7"
 //! what = "one times the load"
-//! scenario = "base.toml"       # beside it; everything below is set on top of it
+//! scenario = "base.toml"       # the base scenario, relative to this file
 //! options = "options.toml"     # tables of settings with names
 //! seeds = 5                    # 1 to 5 are run
 //! set = { gossip_interval = "50ms" }
@@ -17,7 +17,7 @@
 //! under_mean = "report"        # measured and shown, without a target
 //! ```
 //!
-//! Instead of `cells` a grid may have `worlds`: random worlds, one for each seed.
+//! Instead of `cells`, a grid may specify `worlds`, which generates one random scenario per seed.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -113,7 +113,7 @@ struct ViolationsTable {
 }
 
 impl GridTable {
-    /// Its requirements, in the order of the report.
+    /// Returns the grid's requirements in report order.
     fn wanted(&self) -> Vec<Requirement> {
         let plain = [
             (Measure::OverMean, &self.over_mean),
@@ -176,7 +176,7 @@ pub(crate) fn load(path: &Path, short: bool) -> Result<Option<MeasuredTarget>, S
 struct TargetBuilder<'a> {
     /// The file's name in errors.
     name: String,
-    /// The directory of its paths.
+    /// The base directory for relative paths.
     dir: &'a Path,
     short: bool,
     errors: Vec<String>,
@@ -264,7 +264,7 @@ impl TargetBuilder<'_> {
         Ok(Grid { what: rows.what.clone(), mode: rows.mode.clone(), wanted, cells })
     }
 
-    /// A scenario in the grid's mode: the outer error is a mistake, the inner one a mode that is refused.
+    /// Builds a scenario in the grid's mode. The outer error is an invalid scenario, the inner one a rejected mode.
     fn in_mode(
         &self,
         rows: &GridTable,
@@ -311,7 +311,7 @@ impl TargetBuilder<'_> {
                         let known = known.join(", ");
                         self.note(
                             location,
-                            &format!("no option is called `{option}`; there are {known}"),
+                            &format!("unknown option `{option}`; available: {known}"),
                         );
                         return Ok(Ok(Vec::new()));
                     }
@@ -342,7 +342,7 @@ impl TargetBuilder<'_> {
             errors.iter().for_each(|error| self.note(location, error));
             return Ok(Ok(Vec::new()));
         }
-        // The first world stands for all: every drawn world is a valid scenario.
+        // Generated scenarios are valid by construction, so checking the first is enough.
         let at = format!("{}: {location}, world 1", self.name);
         let mut first = base.clone();
         first.set(worlds.draw(1), &at)?;

@@ -1,10 +1,9 @@
-//! `tidegate-targets` measures whether limits are as accurate as their targets require, in the simulator.
+//! `tidegate-targets` checks the accuracy of limits against their targets in the simulator.
 //!
-//! A target file names a scenario, a grid of settings on top of it, and the requirements for every cell. Each cell is
-//! run with several seeds, all of them on as many threads as there are cores. The worst cell is compared with the
-//! target.
+//! A target file specifies a base scenario, a grid of overrides, and the requirements for every cell. Each cell runs
+//! with several seeds, in parallel, and the worst cell is compared with the target.
 //!
-//! Exit 0: every target is met. 1: a target is missed. 2: a mistake in a file or the usage.
+//! Exits with 0 if all targets are met, 1 if any is missed, and 2 on invalid files or arguments.
 
 use std::{fs, path::PathBuf, process::ExitCode};
 
@@ -32,16 +31,16 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 #[derive(Debug, Parser)]
 #[command(name = "tidegate-targets", version)]
 struct Cli {
-    /// The folder of target files.
+    /// Directory containing the target files.
     #[arg(default_value = "config/scenarios/targets")]
     folder: PathBuf,
-    /// Fewer seeds and windows, for a first look.
+    /// Use fewer seeds and windows for a quick result.
     #[arg(long)]
     short: bool,
-    /// Only these targets, such as T1,T6b.
+    /// Run only these targets, such as T1,T6b.
     #[arg(long, value_name = "ID", value_delimiter = ',')]
     only: Vec<String>,
-    /// How many simulations run at a time. Default: one for each core.
+    /// Number of simulations to run in parallel. Defaults to the number of cores.
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=1024))]
     jobs: Option<u16>,
     /// Print the result as one line of JSON.

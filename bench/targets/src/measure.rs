@@ -4,7 +4,7 @@ use tidegate_sim::{
     ledger::WindowDeviation, report::CheckerReport, scenario::Scenario, simulation::Simulation,
 };
 
-/// A quota that is measured.
+/// A metric that a target can constrain.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Measure {
     /// Over-admission, mean of all windows.
@@ -35,7 +35,7 @@ pub(crate) enum Measure {
 }
 
 impl Measure {
-    /// Its name in reports.
+    /// Returns the name used in reports.
     pub(crate) fn name(&self) -> String {
         match self {
             Self::OverMean => "over, mean".into(),
@@ -53,7 +53,7 @@ impl Measure {
         }
     }
 
-    /// Formats a value of it.
+    /// Formats a value of this metric.
     pub(crate) fn show(&self, value: f64) -> String {
         if value.is_infinite() {
             return "never".into();
@@ -69,7 +69,7 @@ impl Measure {
         }
     }
 
-    /// Aggregates the runs of a cell: the mean for means, and else the worst.
+    /// Aggregates a cell's runs. Mean metrics are averaged, and the others take the worst case.
     pub(crate) fn aggregate(&self, samples: &[RunSample]) -> f64 {
         let windows = || samples.iter().flat_map(|sample| &sample.windows);
         let mean = |values: &mut dyn Iterator<Item = f64>| {
@@ -109,7 +109,7 @@ impl Measure {
     }
 }
 
-/// The name of the violation of a run that ended in a panic.
+/// The checker name under which panics are reported.
 pub(crate) const PANIC: &str = "panic";
 
 /// The measurements of one run.
@@ -117,9 +117,9 @@ pub(crate) const PANIC: &str = "panic";
 pub(crate) struct RunSample {
     /// The seed.
     pub(crate) seed: u64,
-    /// Measured windows of enforced limits, in the order of time for each.
+    /// The measured windows of each enforced limit, in chronological order.
     pub(crate) windows: Vec<WindowDeviation>,
-    /// When the last fault had ended, by true cluster time in µs.
+    /// When the last fault ended, in µs of true cluster time.
     pub(crate) healed: Option<u64>,
     /// From then until all nodes had exchanged counts.
     pub(crate) heal_ms: Option<f64>,
@@ -127,7 +127,7 @@ pub(crate) struct RunSample {
     pub(crate) bytes_per_admitted: f64,
     /// Percentage points.
     pub(crate) fairness_points: f64,
-    /// By checker, those with violations.
+    /// The checkers that found violations.
     pub(crate) violations: Vec<CheckerReport>,
 }
 

@@ -1,15 +1,15 @@
-//! Random worlds for requirements that must hold everywhere: topology, limits, traffic, clocks, loss and partitions.
+//! Random scenarios for requirements that must always hold. They vary topology, limits, traffic, clocks, packet loss
+//! and partitions.
 //!
-//! Unlike those of a swarm they keep their stores and nodes, but are harsher on links and clocks all the time. They
-//! test what a limit guarantees, not how it recovers from a fault. A world is settings on top of the target's scenario,
-//! drawn from its seed.
+//! Unlike swarm scenarios, they never lose stores or nodes, but stress links and clocks throughout the run. They test a
+//! limit's guarantees rather than its recovery. Each seed generates overrides for the target's base scenario.
 
 use serde::Deserialize;
 use tidegate_core::time::Micros;
 use tidegate_sim::{duration::DurationText, rng::RandomStream};
 use toml::{Table, Value};
 
-/// Regions; the first five at their usual distances, the others 100 ms from all.
+/// The first five regions have realistic latencies. The others are 100 ms from every region.
 const REGIONS: [&str; 10] = [
     "us-east",
     "us-west",
@@ -22,13 +22,13 @@ const REGIONS: [&str; 10] = [
     "eu-north",
     "me-south",
 ];
-/// The longest gossip interval and the largest clock offset: beyond a minute no window is left.
+/// Upper bound on gossip intervals and clock offsets. Anything longer would outlast every window.
 const MAX_LENGTH: Micros = Micros::from_secs(60);
 /// The largest quota and multiple that a run can simulate in seconds.
 const MAX_QUOTA: u64 = 100_000;
 const MAX_MULTIPLE: f64 = 100.0;
 
-/// The ranges from which worlds are drawn: least and most.
+/// The `[min, max]` ranges from which scenarios are generated.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ScenarioRanges {
@@ -42,15 +42,14 @@ pub(crate) struct ScenarioRanges {
     gossip_interval: [DurationText; 2],
     /// The load of all regions together, in multiples of the limit.
     multiple: [f64; 2],
-    /// Share of frames lost, at most.
+    /// Maximum fraction of frames lost.
     loss: f64,
-    /// By how much clocks of nodes and of stores are off, at most.
+    /// Maximum clock offset of nodes and stores.
     clocks: DurationText,
-    /// The time in which cuts begin and end.
+    /// All partitions start and end within this period.
     partitions_within: DurationText,
 }
 
-/// Draws one world.
 struct ScenarioRng {
     random: RandomStream,
 }
@@ -64,7 +63,7 @@ impl ScenarioRng {
         min + self.pick(max - min + 1)
     }
 
-    /// A random number on a logarithmic scale: small ones are as likely as large ones.
+    /// Samples a log-uniform distribution.
     fn spread(&mut self, [min, max]: [f64; 2]) -> f64 {
         min * libm::exp(libm::log(max / min) * self.random.fraction())
     }
@@ -87,12 +86,12 @@ fn whole(number: u64) -> Value {
 }
 
 impl ScenarioRanges {
-    /// The mistakes in these ranges.
+    /// Validates the ranges and returns all errors.
     pub(crate) fn errors(&self) -> Vec<String> {
         let mut errors = Vec::new();
         let mut check = |name: &str, good: bool, range: &str| {
             if !good {
-                errors.push(format!("worlds.{name}: must be the least and the most, {range}"));
+                errors.push(format!("worlds.{name}: must be [min, max], {range}"));
             }
         };
         let within =
@@ -124,14 +123,14 @@ impl ScenarioRanges {
         errors
     }
 
-    /// The settings of a seed's world.
+    /// Generates the overrides for `seed`.
     pub(crate) fn draw(&self, seed: u64) -> Table {
         let mut rng = ScenarioRng { random: RandomStream::new(seed, "target-world", 0) };
         let count = rng.between(self.regions);
         let first = rng.pick(REGIONS.len() as u64) as usize;
         let regions: Vec<&str> =
             (0..count as usize).map(|n| REGIONS[(first + n) % REGIONS.len()]).collect();
-        // Many regions have few nodes each: the number of links grows with the square.
+        // Links grow quadratically, so use fewer nodes per region when there are many regions.
         let [min, max] = self.nodes_per_region;
         let nodes = rng.between([min, max.min((8 / count).max(min))]);
         let quota = rng.spread(self.quota.map(|n| n as f64));
@@ -190,8 +189,7 @@ impl ScenarioRanges {
         load
     }
 
-    /// None, or up to three periods in which regions are cut off: one, one of them in one direction only, or each of
-    /// them from all others.
+    /// Generates up to three partitions. Each isolates one region, in one or both directions, or isolates all regions.
     fn partitions(&self, rng: &mut ScenarioRng, regions: &[&str]) -> Vec<Value> {
         let all = self.partitions_within.0.as_millis();
         let mut partitions = Vec::new();
@@ -211,7 +209,7 @@ impl ScenarioRanges {
             match rng.pick(4) {
                 0 => partition(region, "*", true),
                 1 => partition(region, "*", false),
-                // It receives nothing, and all others receive its frames.
+                // Drop only the region's inbound frames.
                 2 => {
                     regions.iter().filter(|other| **other != region).for_each(|other| {
                         partition(other, region, false);
@@ -223,7 +221,7 @@ impl ScenarioRanges {
         partitions
     }
 
-    /// Half of the clocks of nodes and stores are off.
+    /// Skews about half of the node and store clocks.
     fn clocks(&self, rng: &mut ScenarioRng, regions: &[&str], nodes: u64) -> Vec<Value> {
         let max = self.clocks.0.as_millis();
         let mut clocks = Vec::new();

@@ -1,4 +1,4 @@
-//! The table of targets, for people and as JSON.
+//! The results table, as text and JSON.
 
 use std::fmt;
 
@@ -11,11 +11,11 @@ use tidegate_sim::table::table;
 pub(crate) enum TargetVerdict {
     /// The requirement is met.
     Met,
-    /// It is missed.
+    /// The requirement is missed.
     Missed,
     /// The measure has no target.
     Reported,
-    /// There is nothing to measure: the mode does not exist yet.
+    /// The mode is unsupported, so nothing was measured.
     Rejected {
         /// The policy loader's error.
         reason: String,
@@ -31,11 +31,11 @@ pub(crate) struct TargetLine {
     pub(crate) what: String,
     /// The mode of its limits.
     pub(crate) mode: String,
-    /// What is measured.
+    /// The metric's name.
     pub(crate) measure: String,
     /// The required value; empty if the measure is only reported.
     pub(crate) wanted: String,
-    /// The measured value; null if it cannot be measured, or never came.
+    /// The measured value, or null if it is unavailable or the event never occurred.
     pub(crate) measured: Option<f64>,
     /// The measured value as text.
     #[serde(skip)]
@@ -54,11 +54,11 @@ pub(crate) struct MissedTarget {
     pub(crate) id: String,
     /// The mode of its limits.
     pub(crate) mode: String,
-    /// What is measured.
+    /// The metric's name.
     pub(crate) measure: String,
-    /// The worst cell …
+    /// The worst cell.
     pub(crate) cell: String,
-    /// … and its worst seed.
+    /// That cell's worst seed.
     pub(crate) seed: u64,
     /// The checkers' descriptions.
     pub(crate) messages: Vec<String>,
@@ -84,7 +84,7 @@ pub(crate) struct TargetResults {
     pub(crate) lines: Vec<TargetLine>,
     /// How many targets there are.
     pub(crate) targets: usize,
-    /// Targets of which every requirement is met.
+    /// The number of targets that met all requirements.
     pub(crate) met: usize,
     /// The missed requirements.
     #[serde(skip)]
@@ -108,7 +108,7 @@ impl fmt::Display for TargetResults {
                 TargetVerdict::Met => "yes",
                 TargetVerdict::Missed => "NO",
                 TargetVerdict::Reported => "",
-                TargetVerdict::Rejected { .. } => "NO, refused",
+                TargetVerdict::Rejected { .. } => "NO, rejected",
             };
             vec![
                 line.id.clone(),
@@ -129,7 +129,7 @@ impl fmt::Display for TargetResults {
                 && !rejected.contains(&(&line.mode, reason))
             {
                 rejected.push((&line.mode, reason));
-                writeln!(f, "\nThe mode \"{}\" is refused: {reason}", line.mode)?;
+                writeln!(f, "\nThe mode \"{}\" was rejected: {reason}", line.mode)?;
             }
         }
         for missed in self.missed.iter().filter(|missed| !missed.messages.is_empty()) {

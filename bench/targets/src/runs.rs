@@ -21,7 +21,7 @@ struct Job<'a> {
     /// The cell's index among all.
     index: usize,
     seed: u64,
-    /// An estimate of its work.
+    /// The estimated cost of the run.
     weight: f64,
 }
 
@@ -48,7 +48,7 @@ fn jobs<'a>(index: usize, cell: &'a GridCell, dir: &Path) -> Vec<Job<'a>> {
     }
 }
 
-/// The scenario of a random world.
+/// Generates the scenario of a random cell.
 fn drawn(cell: &GridCell, dir: &Path) -> Result<Scenario, String> {
     let CellScenario::Drawn { worlds, base, seed } = &cell.plan else {
         return Err("it is not drawn".into());
@@ -70,7 +70,7 @@ fn run(job: &Job<'_>, dir: &Path) -> RunSample {
     sample.unwrap_or_else(|reason| RunSample::broken(job.seed, reason))
 }
 
-/// The scenario of a cell as a file that can be run by itself.
+/// Renders a cell as a standalone scenario file.
 fn text_of(cell: &GridCell, dir: &Path) -> Option<String> {
     match &cell.plan {
         CellScenario::Fixed { settings, .. } => settings.text(dir).ok(),
@@ -97,7 +97,7 @@ pub(crate) fn measure_all(
         .collect();
     let mut jobs: Vec<Job<'_>> =
         cells.iter().enumerate().flat_map(|(index, cell)| jobs(index, cell, dir)).collect();
-    // The longest first, so that none is left over when all others are done.
+    // Start the longest jobs first to avoid stragglers.
     jobs.sort_by(|a, b| b.weight.total_cmp(&a.weight));
     let mut samples: Vec<Vec<RunSample>> = vec![Vec::new(); cells.len()];
     let mut done = 0;
@@ -108,7 +108,7 @@ pub(crate) fn measure_all(
         done += 1;
         progress(done, total);
     });
-    // Threads finish in any order; sums of fractions must not depend on it.
+    // Sort so that floating-point sums do not depend on completion order.
     samples.iter_mut().for_each(|list| list.sort_by_key(|sample| sample.seed));
     let mut samples = samples.into_iter();
     let mut results = TargetResults::default();
@@ -119,7 +119,7 @@ pub(crate) fn measure_all(
             let of_grid: Vec<Vec<RunSample>> = samples.by_ref().take(count).collect();
             met &= judge(&mut results, target, grid, &of_grid, dir);
         }
-        // A file that only reports is no target, unless a checker has found a violation.
+        // A report-only file does not count as a target unless a checker found a violation.
         let has_goal = target
             .grids
             .iter()

@@ -1,4 +1,4 @@
-//! Targets and their grids, and how a folder of them is read.
+//! Loads targets and their grids from a directory.
 
 use std::path::{Path, PathBuf};
 
@@ -9,7 +9,7 @@ use crate::{cells::GridCell, file, measure::Measure};
 /// One requirement on the cells of a grid.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Requirement {
-    /// What is measured.
+    /// The metric to check.
     pub(crate) measure: Measure,
     /// The largest value that meets it. Without one, the measure is only reported.
     pub(crate) at_most: Option<f64>,
@@ -18,29 +18,29 @@ pub(crate) struct Requirement {
 /// Cells that share a mode and requirements.
 #[derive(Debug, Clone)]
 pub(crate) struct Grid {
-    /// Its description; may be empty.
+    /// The description, which may be empty.
     pub(crate) what: String,
     /// The mode of its global limits.
     pub(crate) mode: String,
-    /// Its requirements.
+    /// The requirements that every cell must meet.
     pub(crate) wanted: Vec<Requirement>,
-    /// Its cells; or why the mode is refused.
+    /// The cells, or the reason the mode was rejected.
     pub(crate) cells: Result<Vec<GridCell>, String>,
 }
 
 /// One target.
 #[derive(Debug, Clone)]
 pub(crate) struct MeasuredTarget {
-    /// Its ID, such as `T6b`.
+    /// An ID such as `T6b`.
     pub(crate) id: String,
-    /// Its description.
+    /// A short description.
     pub(crate) what: String,
-    /// Its grids; all must meet their requirements.
+    /// The grids, all of which must meet their requirements.
     pub(crate) grids: Vec<Grid>,
 }
 
-/// Reads every target of a folder, in the order of the files' names. `only` selects targets by ID; empty: all. `short`
-/// runs fewer seeds and windows.
+/// Loads the targets in `dir` in file name order. A non-empty `only` filters them by ID, and `short` reduces the seeds
+/// and windows.
 pub(crate) fn load(
     dir: &Path,
     only: &[String],
@@ -60,7 +60,7 @@ pub(crate) fn load(
     for path in paths {
         match file::load(&path, short) {
             Ok(Some(target)) if targets.iter().any(|other| other.id == target.id) => {
-                errors.push(format!("{}: another target is `{}`", path.display(), target.id));
+                errors.push(format!("{}: duplicate target `{}`", path.display(), target.id));
             }
             Ok(target) => targets.extend(target),
             Err(error) => errors.extend(error.0),
@@ -68,7 +68,7 @@ pub(crate) fn load(
     }
     for id in only.iter().filter(|id| targets.iter().all(|target| target.id != **id)) {
         let known: Vec<_> = targets.iter().map(|target| target.id.as_str()).collect();
-        errors.push(format!("no target is called `{id}`; there are {}", known.join(", ")));
+        errors.push(format!("unknown target `{id}`; available: {}", known.join(", ")));
     }
     if !errors.is_empty() {
         return Err(ScenarioError(errors));
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
     use crate::cells::CellScenario;
 
-    /// How many runs a grid takes; 0 if its mode is refused.
+    /// Returns the number of runs in a grid, or 0 if its mode was rejected.
     fn runs(grid: &Grid) -> u64 {
         let runs = |cell: &GridCell| match cell.plan {
             CellScenario::Fixed { seeds, .. } => seeds,

@@ -1,4 +1,4 @@
-//! The command line: its output, and its exit codes.
+//! Tests the CLI's output and exit codes.
 
 use std::{
     fs,
@@ -35,7 +35,7 @@ multiple = 1.0
 const OPTIONS: &str = "[calm]\nload = { multiple = 0.2 }\n[hot]\nload = { multiple = 5.0 }\n\
     [flash]\nload = { split = { shape = \"flash\", add = 4.0 } }\n";
 
-/// A folder with a scenario, options, and targets of these names and grids.
+/// Creates a directory with a base scenario, options and the given `(id, grids)` targets.
 fn targets_in(test: &str, targets: &[(&str, &str)]) -> PathBuf {
     let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("targets-{test}"));
     fs::create_dir_all(&dir).expect("a writable folder");
@@ -67,10 +67,11 @@ fn last_line(output: &Output) -> &str {
     text(&output.stdout).lines().last().unwrap_or_default()
 }
 
-/// A load far below the limit: nothing is over-admitted or refused. A request at a window's edge may count in the next.
+/// Load far below the limit, so nothing is over-admitted or denied. A request near a window boundary may count in the
+/// next window.
 const MET: &str =
     "[[grid]]\nmode = \"eventual\"\ncells = [[[\"calm\"]]]\nover_worst = 0.0\nunder_mean = 5.0\n";
-/// A load between continents: more requests pass than should.
+/// Heavy intercontinental load, which causes over-admission.
 const MISSED: &str =
     "[[grid]]\nmode = \"eventual\"\ncells = [[[\"calm\", \"hot\"]]]\nover_mean = 0.5\n";
 
@@ -134,7 +135,7 @@ fn mistakes_are_exit_two_and_all_reported() {
     let reported = text(&output.stderr);
     for (id, part) in [
         ("negative", "over, mean: must be 0 or more"),
-        ("unknown", "no option is called `wild`; there are calm, flash, hot"),
+        ("unknown", "unknown option `wild`; available: calm, flash, hot"),
         ("none", "it has no measure"),
         ("both", "give either `cells` or `worlds`"),
         ("wrong", "gossip_interval"),
@@ -150,7 +151,7 @@ fn mistakes_are_exit_two_and_all_reported() {
     assert_eq!(measure(&good, &["--only", "A"]).status.code(), Some(0));
     let output = measure(&good, &["--only", "A,C"]);
     assert_eq!(output.status.code(), Some(2));
-    assert!(text(&output.stderr).contains("no target is called `C`; there are A, B"));
+    assert!(text(&output.stderr).contains("unknown target `C`; available: A, B"));
     assert_eq!(measure(&good.join("nowhere"), &[]).status.code(), Some(2));
     assert_eq!(measure(&dir_without_targets(), &[]).status.code(), Some(2));
 }
@@ -165,8 +166,8 @@ fn a_mode_that_is_refused_is_a_row_and_a_miss() {
     let dir = targets_in("refused", &[("A", &unknown)]);
     let output = measure(&dir, &[]);
     assert_eq!((output.status.code(), last_line(&output)), (Some(1), "0 of 1 targets met"));
-    assert_eq!(text(&output.stdout).matches("NO, refused").count(), 2);
-    assert!(text(&output.stdout).contains("The mode \"perfect\" is refused"));
+    assert_eq!(text(&output.stdout).matches("NO, rejected").count(), 2);
+    assert!(text(&output.stdout).contains("The mode \"perfect\" was rejected"));
 }
 
 #[test]

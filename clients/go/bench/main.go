@@ -1,4 +1,4 @@
-// Command bench is the service that the benchmark of the clients measures.
+// Command bench is the target service for the client benchmarks.
 //
 //	bench nothing|client URL --listen HOST:PORT
 package main

@@ -1,5 +1,5 @@
-// Prints the time that a request spends in the middleware, and its answer, while a real node fails.
-// Run `npm run build` first. TIDEGATE names the node's program.
+// Measures middleware latency and response status while a real node fails.
+// Run `npm run build` first, and set TIDEGATE to the tidegate binary.
 
 import { createServer } from "node:http";
 import { setTimeout as sleep } from "node:timers/promises";

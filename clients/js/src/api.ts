@@ -1,4 +1,4 @@
-// The requests and answers of a node's HTTP API.
+// Request and response types for the HTTP API.
 
 import { normalizeAttributes } from "./attributes.js";
 import { TidegateError } from "./error.js";

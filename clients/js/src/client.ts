@@ -180,7 +180,7 @@ export class Client {
 
   /** @internal Passes an error to `onError`, and returns it. */
   log(error: TidegateError): TidegateError {
-    // A mistake in the callback must not change the answer to the customer.
+    // An error in the callback must not affect the response.
     (async () => this.onError(error))().catch((thrown) => console.error("tidegate: `onError` failed:", thrown));
     return error;
   }

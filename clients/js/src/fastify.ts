@@ -13,7 +13,7 @@ const replies: Responses<FastifyReply> = {
   setHeader: (reply, name, value) => reply.header(name, value),
   send(reply, status, body, type) {
     if (type) reply.type(type);
-    // A buffer passes no schema of the route, and keeps its content type.
+    // A buffer bypasses the route's response schema and preserves the content type.
     reply.code(status).send(type ? Buffer.from(JSON.stringify(body)) : body);
   },
 };

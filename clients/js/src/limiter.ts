@@ -1,4 +1,4 @@
-// The part of a middleware that all frameworks share.
+// Framework-independent middleware logic.
 
 import { AddressResolver, INVALID_ADDRESS, parseAddress } from "./address.js";
 import { PROBLEM_TYPE, type Attributes } from "./api.js";
@@ -138,7 +138,7 @@ export function createLimiter<Req extends object, Res>(
     (request as Record<string, unknown>)[requestPropertyName] = infoOf(result);
     const proceed = () => result.allowed && (slot?.handOver() ?? true);
 
-    // Another middleware, such as a timeout, may have answered during the check.
+    // Another middleware, such as a timeout, may have responded during the check.
     if (framework.hasAnswered(response)) return proceed();
     for (const name of headerNames) {
       const value = result.headers[name];

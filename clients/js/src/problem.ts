@@ -41,11 +41,11 @@ function sentence({ reason, remaining }: Decision, limit: string): string {
     case "quota_elsewhere":
     case "max_reserve":
     case "too_many_reservations":
-      return `The ${limit} has no room at the moment.`;
+      return `The ${limit} has no capacity at the moment.`;
     case "banned":
       return `You have exceeded the ${limit}, and are locked out.`;
     case "blocked":
-      return `The ${limit} allows you no requests.`;
+      return `The ${limit} blocks all your requests.`;
     case "cost_exceeds_limit":
       return `This request needs more than the ${limit} allows.`;
     default:
@@ -58,7 +58,7 @@ function adviceOf({ reason, policy, limit, limits, retry_after_ms }: Decision, s
   const state = limits.find((one) => one.policy === policy && one.name === limit && one.algorithm === "fixed-window");
   if (reason === "limit" && state && state.reset_after_ms > (retry_after_ms ?? 0) + 1000) {
     const end = inWords(Math.ceil(state.reset_after_ms / 1000));
-    return ` It starts anew in ${end}, or has room sooner if open requests use less.`;
+    return ` It resets in ${end}, but quota may free up sooner as in-flight requests finish.`;
   }
   return ` Try again in ${inWords(seconds)}.`;
 }

@@ -1,4 +1,4 @@
-//! Reads the lines of access logs: those of nginx and Envoy in any format of theirs, and JSON lines.
+//! Parses access logs: any nginx or Envoy format, and JSON lines.
 //!
 //! ```
 //! use tidegate_access_log::{LogFormat, unix_micros};
@@ -22,35 +22,35 @@ pub use tally::LineTally;
 mod pattern;
 mod tally;
 
-/// The format `combined`, which is the default of nginx.
+/// nginx's default `combined` format.
 const NGINX: &str = r#"$remote_addr - $remote_user [$time_local] "$request" $status $body_bytes_sent "$http_referer" "$http_user_agent""#;
 /// The default format of Envoy.
 const ENVOY: &str = r#"[%START_TIME%] "%REQ(:METHOD)% %REQ(X-ENVOY-ORIGINAL-PATH?:PATH)% %PROTOCOL%" %RESPONSE_CODE% %RESPONSE_FLAGS% %BYTES_RECEIVED% %BYTES_SENT% %DURATION% %RESP(X-ENVOY-UPSTREAM-SERVICE-TIME)% "%REQ(X-FORWARDED-FOR)%" "%REQ(USER-AGENT)%" "%REQ(X-REQUEST-ID)%" "%REQ(:AUTHORITY)%" "%UPSTREAM_HOST%""#;
-/// The columns in which nginx and Envoy write the time, the most precise first.
+/// The timestamp columns of nginx and Envoy, most precise first.
 const TIME_COLUMNS: [&str; 4] = ["msec", "START_TIME", "time_iso8601", "time_local"];
 
 /// A log format is invalid, or a log does not match it. Messages do not name the file.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum LogError {
-    #[error("the column at `{0}` has no end")]
+    #[error("the column at `{0}` is unterminated")]
     UnterminatedColumn(String),
     #[error("nothing separates the column `{0}` from the next")]
     AdjacentColumns(String),
     #[error(
-        "`{0}` has no column; write nginx, envoy, json, or your format with its $variables or %OPERATORS%"
+        "`{0}` has no columns; use nginx, envoy, json, or a custom format with $variables or %OPERATORS%"
     )]
     NoColumns(String),
-    #[error("it does not fit the format: expected `{0}` at its start")]
+    #[error("does not match the format: expected `{0}` at the start")]
     MissingPrefix(String),
-    #[error("it does not fit the format: expected `{expected}` after the column `{column}`")]
+    #[error("does not match the format: expected `{expected}` after the column `{column}`")]
     MissingSeparator { expected: String, column: String },
-    #[error("it is no JSON object")]
+    #[error("not a JSON object")]
     NotJson,
-    #[error("no column is called `{name}`; there are {known}")]
+    #[error("unknown column `{name}`; available columns: {known}")]
     UnknownColumn { name: String, known: String },
     #[error(
-        "`{0}` is no time such as 2027-03-28T10:00:00Z, 28/Mar/2027:10:00:00 +0000 or 1806228000.250"
+        "`{0}` is not a timestamp such as 2027-03-28T10:00:00Z, 28/Mar/2027:10:00:00 +0000 or 1806228000.250"
     )]
     InvalidTime(String),
     #[error("{first}. No other line can be read either")]
@@ -59,7 +59,7 @@ pub enum LogError {
     SkippedLines { skipped: usize, total: usize, first: String },
 }
 
-/// The format of a log: `nginx`, `envoy`, `json`, or the text of a `log_format` of nginx or a format string of Envoy.
+/// A log format: `nginx`, `envoy`, `json`, or a custom nginx `log_format` or Envoy format string.
 #[derive(Debug, Clone)]
 pub struct LogFormat(Option<LinePattern>);
 
@@ -88,7 +88,7 @@ impl FromStr for LogFormat {
 }
 
 impl LogFormat {
-    /// The column that usually has the time in this format.
+    /// Returns the name of this format's default timestamp column.
     pub fn time_column(&self) -> &'static str {
         let is_written = |name: &&str| self.0.as_ref().is_some_and(|pattern| pattern.has(name));
         TIME_COLUMNS.into_iter().find(is_written).unwrap_or("time")
@@ -134,9 +134,9 @@ fn field<'a>(object: &'a Map<String, Value>, name: &str) -> Option<&'a Value> {
     })
 }
 
-/// Microseconds since 1970 of a time in RFC 3339, in the form of nginx's `$time_local`, or in Unix time.
+/// Parses an RFC 3339, nginx `$time_local` or Unix timestamp into microseconds since the Unix epoch.
 ///
-/// Unix time may be in seconds, milliseconds, microseconds or nanoseconds: its size says which.
+/// The unit of a Unix timestamp (seconds, milliseconds, microseconds or nanoseconds) is inferred from its magnitude.
 pub fn unix_micros(text: &str) -> Result<u64, LogError> {
     let micros = match text.parse::<f64>() {
         Ok(number) if number < 1e11 => Some(number * 1e6),
@@ -159,7 +159,7 @@ pub fn unix_micros(text: &str) -> Result<u64, LogError> {
 mod tests {
     use super::*;
 
-    /// The time of a line, and one more column.
+    /// Parses `line` and returns its timestamp and the value of `column`.
     fn read(format: &str, line: &str, column: &str) -> Result<(u64, String), LogError> {
         let format: LogFormat = format.parse()?;
         let line = format.read(line)?;
@@ -194,14 +194,14 @@ mod tests {
         for (format, line, expected) in [
             ("apache", "", "has no column"),
             ("$a$b", "", "nothing separates"),
-            ("%START_TIME", "", "has no end"),
+            ("%START_TIME", "", "is unterminated"),
             ("nginx", "an error", "expected ` - ` after the column `remote_addr`"),
-            ("envoy", "starting", "expected `[` at its start"),
-            ("json", "[1]", "no JSON object"),
-            ("json", r#"{"ts": 1}"#, "no column is called `time`; there are ts"),
-            ("json", r#"{"time": "noon"}"#, "`noon` is no time"),
-            ("json", r#"{"time": "NaN"}"#, "is no time"),
-            ("json", r#"{"time": -1}"#, "is no time"),
+            ("envoy", "starting", "expected `[` at the start"),
+            ("json", "[1]", "not a JSON object"),
+            ("json", r#"{"ts": 1}"#, "unknown column `time`; available columns: ts"),
+            ("json", r#"{"time": "noon"}"#, "`noon` is not a timestamp"),
+            ("json", r#"{"time": "NaN"}"#, "is not a timestamp"),
+            ("json", r#"{"time": -1}"#, "is not a timestamp"),
         ] {
             let error = read(format, line, "time").unwrap_err().to_string();
             assert!(error.contains(expected), "{format}: {error}");

@@ -1,4 +1,4 @@
-//! A format of nginx or Envoy: columns, and the text between them.
+//! Parsing of nginx and Envoy format strings.
 
 use crate::LogError;
 

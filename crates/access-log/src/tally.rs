@@ -1,10 +1,10 @@
-//! Counts the lines of a log that cannot be read. Real logs have lines that are cut off, and other messages.
+//! Counts unparsable lines. Real logs contain truncated lines and unrelated messages.
 
 use std::fmt::Display;
 
 use crate::LogError;
 
-/// The lines of one file that were read, and those that were skipped.
+/// Counts of the parsed and skipped lines in one file.
 #[derive(Debug, Default)]
 pub struct LineTally {
     read: usize,
@@ -30,11 +30,11 @@ impl LineTally {
         self.skipped
     }
 
-    /// A warning about the skipped lines, if there are any.
+    /// Returns a warning if any lines were skipped.
     ///
     /// # Errors
     ///
-    /// More than nine lines in ten were skipped, so the format or a column is wrong.
+    /// Fails if more than 90% of the lines were skipped, which suggests a wrong format or column.
     pub fn warning(&self) -> Result<Option<String>, LogError> {
         let Some(first) = self.first.clone() else { return Ok(None) };
         if self.read == 0 {

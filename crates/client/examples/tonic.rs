@@ -1,4 +1,4 @@
-//! A gRPC server with a limit for each address. A refused call ends with `RESOURCE_EXHAUSTED`.
+//! A gRPC server with a per-IP limit. Denied calls fail with `RESOURCE_EXHAUSTED`.
 //!
 //! ```sh
 //! cargo run -p tidegate-client --features tonic --example tonic
@@ -12,7 +12,7 @@ use tonic::transport::Server;
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let client = Client::new("http://127.0.0.1:8080")?;
-    // This stands for your service. Policies see the route `/grpc.health.v1.Health/Check`.
+    // Replace this with your service. Policies see the route `/grpc.health.v1.Health/Check`.
     let (_, service) = tonic_health::server::health_reporter();
     Server::builder()
         .layer(RateLimitLayer::new(client).key(PeerIpKeyExtractor))

@@ -1,4 +1,4 @@
-//! The decision about one request, and what its sender receives.
+//! Rate limit decisions and their HTTP representation.
 
 use std::{
     fmt::{self, Write as _},
@@ -25,14 +25,14 @@ use crate::{
 /// The largest integer of a structured field (RFC 9651).
 const MAX_INTEGER: u64 = 999_999_999_999_999;
 
-/// What happens to a request if no node decides it.
+/// How to handle a request when no node returns a decision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum OnFailure {
-    /// It passes (fail open).
+    /// Allow the request (fail open).
     #[default]
     Open,
-    /// It gets 503 (fail closed).
+    /// Respond with 503 (fail closed).
     Closed,
 }
 
@@ -40,16 +40,16 @@ pub enum OnFailure {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Outcome {
-    /// A node has admitted it.
+    /// Allowed by a node.
     Admitted,
-    /// The client has admitted it, by a lease.
+    /// Allowed locally from a lease.
     Leased,
-    /// A node has denied it.
+    /// Denied by a node.
     Denied,
-    /// The rate limiter has failed. If no node has decided the request, [`OnFailure`] has. If a node has denied it
-    /// because of its store, or this process is [overloaded](Error::Overloaded), it never passes.
+    /// The rate limiter failed. If no node returned a decision, [`OnFailure`] applies. The request never fails open if
+    /// a node denied it because of a store failure, or if this process is [overloaded](Error::Overloaded).
     Unavailable,
-    /// The check is invalid. It never passes, since its sender may have provoked that.
+    /// The check was invalid. This never fails open, because the caller may have triggered it deliberately.
     Invalid,
 }
 
@@ -66,20 +66,20 @@ impl Outcome {
     }
 }
 
-/// The decision about one request. Clones are cheap.
+/// The rate limit decision for one request. Cheap to clone.
 ///
-/// One that is not allowed also serves as an error, and with the feature `axum` as a response.
+/// A denial can be used as an error or, with the `axum` feature, as a response.
 #[derive(Debug, Clone)]
 pub struct Admission(pub(crate) DecisionSource);
 
-/// What a decision rests on.
+/// Where a decision came from.
 #[derive(Debug, Clone)]
 pub(crate) enum DecisionSource {
     /// A node's decision, and the concurrency slots that a check took.
     Node(Arc<Response>, Option<Arc<Slot>>),
-    /// A line of a shared response that admits the request at once.
+    /// A line of a batched response that allows the request without delay.
     Line(Arc<ResponseLine>),
-    /// The response that made the newest lease, its age, and the units that the client has not spent.
+    /// The response that granted the latest lease, its age, and the unspent units.
     Lease {
         response: Arc<Response>,
         age: Duration,
@@ -95,12 +95,12 @@ impl DecisionSource {
 }
 
 impl Admission {
-    /// Whether the request may go on, after [`delay`](Self::delay).
+    /// Whether the request may proceed, after any [`delay`](Self::delay).
     pub fn is_allowed(&self) -> bool {
         self.status() == StatusCode::OK
     }
 
-    /// How it was decided.
+    /// Returns how the request was decided.
     pub fn outcome(&self) -> Outcome {
         match &self.0 {
             DecisionSource::Line(_) => Outcome::Admitted,
@@ -115,8 +115,8 @@ impl Admission {
         }
     }
 
-    /// The status for the request's sender: 200, 429, or 503 if the node's store fails or the client fails closed. An
-    /// invalid check has 400 if it is too long, and otherwise 500.
+    /// Returns the HTTP status to respond with: 200, 429, or 503 if the node's store is failing or the client fails
+    /// closed. An invalid check yields 400 if it is too long and 500 otherwise.
     pub fn status(&self) -> StatusCode {
         match &self.0 {
             DecisionSource::Node(response, _) if response.is_store_failure() => {
@@ -140,8 +140,8 @@ impl Admission {
         }
     }
 
-    /// The headers for the request's sender: `RateLimit`, `RateLimit-Policy`, `X-RateLimit-*` and `Retry-After`.
-    /// A 503 has only `Retry-After`.
+    /// Returns the headers to respond with: `RateLimit`, `RateLimit-Policy`, `X-RateLimit-*` and `Retry-After`. A 503
+    /// carries only `Retry-After`.
     pub fn headers(&self) -> HeaderMap {
         let mut headers = HeaderMap::new();
         self.write_headers(&mut headers);
@@ -165,8 +165,8 @@ impl Admission {
         }
     }
 
-    /// The body for the sender of a request that is not allowed, as `application/problem+json`.
-    /// That of a denial names the limit, and when it has room again.
+    /// Returns the `application/problem+json` body for a request that was not allowed. For a denial, it names the limit
+    /// and says when to retry.
     pub fn problem(&self) -> Value {
         match self.response().filter(|_| self.outcome() == Outcome::Denied) {
             Some(response) => problem::of_denial(response),
@@ -196,13 +196,14 @@ impl Admission {
         if let Some(delay) = self.delay() {
             // A caller that is cancelled here never receives the decision, so it cannot release it.
             let guard = self.0.slot_guard();
-            // In a box, so that the future of each request is smaller.
+            // Boxed to keep the per-request future small.
             Box::pin(sleep(delay)).await;
             guard.disarm();
         }
     }
 
-    /// The time until a denied request passes, if no other one comes. `None` if waiting does not help.
+    /// Returns how long to wait before retrying a denied request, assuming no other traffic, or `None` if waiting will
+    /// not help.
     pub fn retry_after(&self) -> Option<Duration> {
         self.response()?.decision.retry_after_ms.map(Duration::from_millis)
     }
@@ -211,7 +212,7 @@ impl Admission {
         self.response()?.decision.reason.as_deref()
     }
 
-    /// The node's response, if a node has decided.
+    /// Returns the node's response, if a node made the decision.
     pub fn response(&self) -> Option<&Response> {
         match &self.0 {
             DecisionSource::Node(response, _) => Some(response),
@@ -220,7 +221,7 @@ impl Admission {
         }
     }
 
-    /// Why neither a node nor a lease has decided.
+    /// Returns the error that prevented a decision, if any.
     pub fn error(&self) -> Option<&Error> {
         if let DecisionSource::Failure(error, _) = &self.0 { Some(error) } else { None }
     }
@@ -247,13 +248,14 @@ impl axum::response::IntoResponse for Admission {
         let headers = self.headers();
         let body = self.problem().to_string();
         let mut response = (status, headers, content_type, body).into_response();
-        // A layer then leaves these headers as they are.
+        // Stops an outer layer from overwriting these headers.
         response.extensions_mut().insert(self);
         response
     }
 }
 
-/// The headers of a lease's response, brought up to date. The node counts all of the lease as used, but `left` are not.
+/// Returns a lease's response headers, adjusted for their age. The node counts the whole lease as used, so the `left`
+/// unspent units are added back.
 fn lease_headers(response: &Response, age: Duration, left: u64) -> HeaderMap {
     let mut headers = response.headers.clone();
     let mut states = String::with_capacity(64);
@@ -264,7 +266,7 @@ fn lease_headers(response: &Response, age: Duration, left: u64) -> HeaderMap {
         // Writing to a string does not fail.
         let _ = write!(states, "{separator}{:?};r={remaining};t={seconds}", limit.name);
     }
-    // With a name that is not ASCII, the node's own spelling stays.
+    // Keep the node's encoding of non-ASCII names.
     if states.is_ascii()
         && let Ok(states) = HeaderValue::try_from(states)
     {

@@ -1,4 +1,4 @@
-//! The requests that a node understands.
+//! Requests to a node's HTTP API.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -14,18 +14,18 @@ use crate::{charge::Charge, error::Error};
 pub(crate) const MAX_BODY_BYTES: usize = 16 << 10;
 const MAX_BATCH_BYTES: usize = 1 << 20;
 
-/// What becomes of a reservation that is not settled in time.
+/// How to handle a reservation that expires before it is settled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum OnExpiry {
-    /// All that was not settled is refunded.
+    /// Refund the unsettled units.
     Refund,
-    /// All of it stays charged.
+    /// Charge the full reservation.
     Charge,
 }
 
-/// The terms of a reservation.
+/// Options for a reservation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use]
 #[non_exhaustive]
@@ -77,7 +77,7 @@ pub(crate) enum Endpoint {
     Health,
 }
 
-/// A request that any node can receive.
+/// A request that can be sent to any node.
 #[derive(Debug, Clone)]
 pub(crate) struct Call {
     pub(crate) endpoint: Endpoint,
@@ -107,7 +107,7 @@ impl Call {
 
     pub(crate) fn batch(checks: &[Charge<'_>]) -> Result<Self, Error> {
         let body = BTreeMap::from([("checks", checks)]);
-        // A node refuses a batch with a key, and its error says why.
+        // Pass the key through, so that the node rejects the batch with an explanation.
         let key = checks.iter().find_map(|charge| charge.idempotency_key);
         Self::post(Endpoint::Post("check/batch"), &body, key)
     }
@@ -179,7 +179,8 @@ impl Call {
     }
 }
 
-/// A node may close the connection on a longer request. That would look like its failure, and could fail open.
+/// Rejects oversized requests locally. A node may close the connection on one, which would look like an outage and
+/// could fail open.
 fn check_length(bytes: usize, max_bytes: usize) -> Result<(), Error> {
     if bytes > max_bytes { Err(Error::TooLong { bytes, max_bytes }) } else { Ok(()) }
 }

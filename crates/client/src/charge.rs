@@ -1,4 +1,4 @@
-//! What a request charges, and whom.
+//! The caller and cost of a request.
 
 use serde::{Serialize, Serializer};
 
@@ -10,7 +10,7 @@ use serde::{Serialize, Serializer};
 /// let charge = Charge::new(&[("api_key", "k")]).costs(&[("tokens", 800)]).idempotency_key("order-7");
 /// ```
 ///
-/// Methods that take a charge also take an array of attributes, which costs 1.
+/// Methods that take a charge also accept an array of attributes, with a cost of 1.
 #[derive(Debug, Clone, Copy, Serialize)]
 #[must_use]
 pub struct Charge<'a> {
@@ -25,7 +25,7 @@ pub struct Charge<'a> {
     pub(crate) idempotency_key: Option<&'a str>,
 }
 
-/// A limit that comes with a request. It needs the [token](crate::ClientBuilder::token), and a policy with
+/// A limit supplied with the request. Requires the [token](crate::ClientBuilder::token) and a policy with
 /// `request_limits = true`.
 #[derive(Debug, Clone, Copy, Default, Serialize)]
 #[must_use]
@@ -35,10 +35,10 @@ pub struct CustomLimit<'a> {
     pub name: &'a str,
     /// How many units it allows in one window. 0 blocks the caller.
     pub quota: u64,
-    /// Such as `1m` or `month`. A limit with a new name needs it.
+    /// The window, such as `1m` or `month`. Required for a new limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub window: Option<&'a str>,
-    /// Such as `token-bucket`. Default: that of the policy's limit, or `fixed-window`.
+    /// The algorithm, such as `token-bucket`. Defaults to that of the policy's limit, or `fixed-window`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub algorithm: Option<&'a str>,
     /// `global` or `region`. A new limit is global by default, if its algorithm supports that.
@@ -50,7 +50,7 @@ pub struct CustomLimit<'a> {
     /// The size of a bucket, in units.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub burst: Option<u64>,
-    /// The name of the policy, if several could be meant.
+    /// The name of the policy. Required if it would otherwise be ambiguous.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub policy: Option<&'a str>,
 }
@@ -100,34 +100,36 @@ impl<'a> CustomLimit<'a> {
 }
 
 impl<'a> Charge<'a> {
-    /// A charge of 1. `attributes` are at most 32 pairs of a name and a value, each name once.
+    /// Creates a charge with a cost of 1. `attributes` holds up to 32 name-value pairs with unique names.
     pub const fn new(attributes: &'a [(&'a str, &'a str)]) -> Self {
         Self { attributes, cost: 1, costs: &[], limits: &[], idempotency_key: None }
     }
 
-    /// Sets what limits without a unit are charged, 0 to 2^53 - 1.
+    /// Sets the cost for limits without a unit, from 0 to 2^53 - 1.
     pub const fn cost(self, cost: u64) -> Self {
         Self { cost, ..self }
     }
 
-    /// Sets what limits with a unit are charged, by the unit's name. A unit that is left out costs 0.
+    /// Sets the cost for each named unit. Omitted units cost 0.
     pub const fn costs(self, costs: &'a [(&'a str, u64)]) -> Self {
         Self { costs, ..self }
     }
 
-    /// Sets the caller's own limits. Send the same ones with each of its requests.
+    /// Sets custom limits for this caller. Send the same limits with every request.
     pub const fn limits(self, limits: &'a [CustomLimit<'a>]) -> Self {
         Self { limits, ..self }
     }
 
-    /// Makes it safe to repeat the request, on every node of the region: it is charged once, and gets the first response.
+    /// Makes the request safe to retry on any node in the region: it is charged once, and retries receive the original
+    /// response.
     ///
-    /// A key has 1 to 255 printable ASCII characters, and is remembered for an hour by default.
+    /// Keys are 1 to 255 printable ASCII characters and are retained for an hour by default.
     pub const fn idempotency_key(self, key: &'a str) -> Self {
         Self { idempotency_key: Some(key), ..self }
     }
 
-    /// Whether a lease can decide it. A check of cost 0 reads what remains, so it must go to a node.
+    /// Whether this charge can be served from a lease. A zero-cost check reads the remaining quota, so it must go to a
+    /// node.
     pub(crate) const fn can_be_leased(&self) -> bool {
         self.cost > 0
             && self.costs.is_empty()

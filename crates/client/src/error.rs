@@ -1,10 +1,10 @@
-//! Errors of the client.
+//! Error types.
 
 use std::{fmt, io, iter, time::Duration};
 
 use serde::Deserialize;
 
-/// Why a client cannot be built.
+/// An error building a client.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum BuildError {
@@ -13,10 +13,10 @@ pub enum BuildError {
     Url {
         /// The URL.
         url: String,
-        /// What is wrong with it.
+        /// Why it is invalid.
         reason: &'static str,
     },
-    /// TLS cannot be used.
+    /// The TLS configuration is invalid.
     #[error(transparent)]
     Certificate(#[from] CertificateError),
     /// A trusted proxy is invalid.
@@ -25,27 +25,27 @@ pub enum BuildError {
     /// A setting is out of range.
     #[error("the client's setting `{setting}` is invalid: expected {expected}")]
     Setting {
-        /// The method of the builder.
+        /// The name of the builder method.
         setting: &'static str,
-        /// Its valid values.
+        /// The valid values.
         expected: &'static str,
     },
 }
 
-/// Certificates that cannot be used.
+/// An invalid certificate or key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{what} cannot be used: {reason}")]
 #[non_exhaustive]
 pub struct CertificateError {
     /// The certificate or key that is invalid.
     pub what: &'static str,
-    /// What is wrong with it.
+    /// Why it is invalid.
     pub reason: String,
 }
 
-/// Why a request has no usable response.
+/// An error calling a node.
 ///
-/// A denied check is not an error: it is a [`Response`](crate::Response) that is not `allowed`.
+/// A denied check is not an error: it is a [`Response`](crate::Response) with `allowed` set to false.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -54,11 +54,11 @@ pub enum Error {
     Unreachable {
         /// The URL of the node.
         url: String,
-        /// Why, such as `Connection refused (os error 111)`.
+        /// The cause, such as `Connection refused (os error 111)`.
         reason: String,
     },
     /// The node did not send a complete response before the deadline. It may have charged the request.
-    #[error("{url} did not answer within {after:?}; the check may have been charged")]
+    #[error("{url} did not respond within {after:?}; the check may have been charged")]
     TimedOut {
         /// The URL of the node.
         url: String,
@@ -70,7 +70,7 @@ pub enum Error {
     Interrupted {
         /// The URL of the node.
         url: String,
-        /// The error of the connection.
+        /// The underlying connection error.
         reason: String,
     },
     /// Every node is marked down. Nothing was sent.
@@ -88,7 +88,7 @@ pub enum Error {
         "the request has {bytes} bytes, and a node accepts {max_bytes}: shorten its attributes"
     )]
     TooLong {
-        /// Its length, in bytes.
+        /// The request size in bytes.
         bytes: usize,
         /// The maximum: 16 KiB, or 1 MiB for a batch.
         max_bytes: usize,
@@ -100,10 +100,10 @@ pub enum Error {
     ///
     /// With a status below 500, the request is invalid, and a retry fails too. With 503, the node or its store is
     /// overloaded or unavailable. A refund or a settlement may have been made all the same.
-    #[error("the node refused the request: {0}")]
+    #[error("the node rejected the request: {0}")]
     Rejected(Problem),
     /// The response is not in the format of a Tidegate node. The URL may belong to another server.
-    #[error("{url} answered {status}, but not in the format of a Tidegate node: {excerpt}")]
+    #[error("{url} returned {status}, but not in the format of a Tidegate node: {excerpt}")]
     InvalidResponse {
         /// The URL of the node.
         url: String,
@@ -139,17 +139,17 @@ impl Error {
     }
 }
 
-/// An error that a node responds with: `application/problem+json`, as in RFC 9457.
+/// An error response from a node, in RFC 9457 `application/problem+json` format.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[non_exhaustive]
 pub struct Problem {
     /// The name of the HTTP status, such as `Bad Request`.
     pub title: String,
-    /// The HTTP status, from 400.
+    /// The HTTP status, 400 or above.
     pub status: u16,
-    /// An explanation for people.
+    /// A human-readable explanation.
     pub detail: String,
-    /// The errors in individual fields, at most 32. Empty if the error is about no field.
+    /// Up to 32 field-level errors. Empty if the error is not specific to a field.
     #[serde(default)]
     pub errors: Vec<FieldError>,
 }
@@ -175,7 +175,7 @@ impl fmt::Display for Problem {
     }
 }
 
-/// The text of the innermost error, which has the reason. The others only say where it happened.
+/// Returns the message of the innermost error in the source chain.
 pub fn root_cause(mut error: &dyn std::error::Error) -> String {
     while let Some(source) = error.source() {
         error = source;

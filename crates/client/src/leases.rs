@@ -1,6 +1,6 @@
-//! The leases of all callers. [`LeaseHolder`] has the rules; this file has the table, the clock and the calls.
+//! Per-caller leases. [`LeaseHolder`] is the state machine; this module supplies the caller table, clock and I/O.
 //!
-//! No request waits for a lease. A task reserves it, and meanwhile nodes decide the requests.
+//! Requests never wait for a lease: a background task reserves it while checks continue to go to nodes.
 
 use std::{
     collections::HashMap,
@@ -28,24 +28,24 @@ use crate::{
     telemetry,
 };
 
-/// Callers with more bytes of attributes get no lease.
+/// Callers whose attributes exceed this size are never leased.
 const MAX_KEY_BYTES: usize = 1_024;
 /// How often a full table drops the callers without a lease.
 const PURGE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Settings of leases: see [`ClientBuilder::lease`](crate::ClientBuilder::lease).
+/// Lease settings. See [`ClientBuilder::lease`](crate::ClientBuilder::lease).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use]
 #[non_exhaustive]
 pub struct LeaseSettings {
-    /// How long a lease is spent at most, 10 ms to 60 s. A changed policy applies that much later. Default: 2 s.
+    /// The maximum lifetime of a lease, from 10 ms to 60 s. Policy changes can take this long to apply. Default: 2 s.
     pub duration: Duration,
-    /// For how many different lists of attributes the client measures demand. Default: 10,000.
+    /// The maximum number of distinct attribute lists to track demand for. Default: 10,000.
     pub max_callers: usize,
-    /// Whether buckets, sliding windows and sliding logs are leased too. Default: only fixed windows.
+    /// Whether to also lease buckets, sliding windows and sliding logs. By default, only fixed windows are leased.
     ///
-    /// Units are then spent later than they were charged. The long-term rate holds, but a burst may exceed the limit
-    /// by what clients hold.
+    /// Leased units are spent after they are charged. The long-term rate still holds, but a burst may exceed the limit
+    /// by the number of units that clients hold.
     pub allow_bursts: bool,
 }
 
@@ -76,7 +76,7 @@ impl Default for LeaseSettings {
 pub(crate) struct Leases {
     settings: LeaseSettings,
     nodes: Arc<Nodes>,
-    /// The zero of the holders' time.
+    /// The instant that lease times are measured from.
     origin: Instant,
     table: Mutex<CallerTable>,
     is_closed: AtomicBool,
@@ -106,7 +106,7 @@ impl Leases {
         Arc::new(Self { settings, nodes, origin: Instant::now(), table, is_closed })
     }
 
-    /// The leases for these attributes; `None` if the table has no room for them.
+    /// Returns the leases for these attributes, or `None` if the table cannot hold them.
     pub(crate) fn caller(&self, attributes: &[(&str, &str)]) -> Option<CallerLeases> {
         let key = key_of(attributes)?;
         let mut table = lock(&self.table);
@@ -127,7 +127,7 @@ impl Leases {
         Some(caller)
     }
 
-    /// Admits a request by a lease, if there is one. Also begins to settle and to reserve, if that is due.
+    /// Tries to allow a request from a lease, and starts any settlement or reservation that is due.
     pub(crate) fn spend(
         self: &Arc<Self>,
         caller: &CallerLeases,
@@ -135,7 +135,7 @@ impl Leases {
         cost: u64,
     ) -> Option<Admission> {
         let mut holder = lock(caller);
-        // Read under the lock, so that a thread that waited for it spends nothing late.
+        // Read the clock under the lock, so that a thread that waited for it cannot spend an expired lease.
         let now = self.origin.elapsed();
         let admission = holder.spend(now, cost).map(|(lease, left)| {
             let response = Arc::clone(&lease.response);
@@ -165,7 +165,7 @@ impl Leases {
         lock(caller).handle_answer(headroom);
     }
 
-    /// Begins to settle all leases, and takes no more.
+    /// Starts settling all leases and stops acquiring new ones.
     pub(crate) fn close(&self) {
         self.is_closed.store(true, Ordering::SeqCst);
         for (_, caller) in lock(&self.table).by_attributes.drain() {
@@ -173,7 +173,7 @@ impl Leases {
         }
     }
 
-    /// Reserves a lease, and settles it when its time is over, unless a request has used it up before.
+    /// Reserves a lease and settles it on expiry, unless a request exhausts it first.
     async fn hold(
         self: Arc<Self>,
         caller: CallerLeases,
@@ -225,7 +225,7 @@ impl Leases {
             // A lease reserves only `cost`, so it would not notice when a limit with a unit is used up.
             _ if limit.unit.is_some() => false,
             "fixed-window" => true,
-            // A shaper has another delay for each request.
+            // A shaper computes a separate delay for each request.
             "token-bucket" | "leaky-bucket" | "sliding-window" | "sliding-log" => {
                 self.settings.allow_bursts && limit.delay_ms.is_none()
             }
@@ -255,7 +255,7 @@ const fn options_of(request: LeaseRequest) -> ReserveOptions {
     ReserveOptions { ttl: request.ttl, on_expiry }
 }
 
-/// Names and values, each followed by a byte that UTF-8 does not have.
+/// Concatenates the names and values, terminating each with a byte that never occurs in UTF-8.
 fn key_of(attributes: &[(&str, &str)]) -> Option<Vec<u8>> {
     let texts = attributes.iter().flat_map(|&(name, value)| [name, value]);
     let length = texts.clone().map(|text| text.len() + 1).sum();

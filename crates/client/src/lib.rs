@@ -1,13 +1,13 @@
-//! A client for the rate limiter Tidegate. It sends checks to the nodes of its own region, and needs a tokio runtime.
+//! A client for the Tidegate rate limiter. It sends checks to nodes in the local region and requires a tokio runtime.
 //!
-//! | to | use |
+//! | To | Use |
 //! |---|---|
-//! | limit a tower service, such as axum's or tonic's | [`RateLimitLayer`] |
-//! | decide one request, also while nodes fail | [`Client::check`] |
-//! | charge a cost that is known only afterwards | [`Client::reserve`], [`Client::report`] |
-//! | wait until a limit admits | [`Client::acquire`] |
+//! | rate limit a tower service, such as axum or tonic | [`RateLimitLayer`] |
+//! | check a request, with a fallback if nodes fail | [`Client::check`] |
+//! | charge a cost that is not known up front | [`Client::reserve`], [`Client::report`] |
+//! | wait until a request is allowed | [`Client::acquire`] |
 //! | decide most requests in process | [`ClientBuilder::lease`] |
-//! | call a node, and handle errors yourself | [`Client::send_check`], [`Client::batch`], [`Client::usage`] |
+//! | call a node and handle errors yourself | [`Client::send_check`], [`Client::batch`], [`Client::usage`] |
 //!
 //! ```no_run
 //! use tidegate_client::{Client, OnFailure};
@@ -25,16 +25,16 @@
 //!
 //! # Errors and retries
 //!
-//! The client never repeats a check that it has begun to send, since the node may have charged it.
+//! The client never retries a check once it has started sending it, because the node may have charged it.
 //!
-//! | error of a check | charged? | what to do |
+//! | Error | Charged? | What to do |
 //! |---|---|---|
 //! | [`Error::Unreachable`], [`Error::CircuitOpen`] | no | Retry, or decide without Tidegate. |
 //! | [`Error::Overloaded`] | no, unless the runtime shut down | Deny the request: this process is the bottleneck. |
-//! | [`Error::TimedOut`], [`Error::Interrupted`], [`Error::InvalidResponse`] | perhaps | Decide without Tidegate. |
-//! | [`Error::Rejected`], [`Error::TooLong`] | no | Correct the request. Only a status of 503 is worth a retry. |
+//! | [`Error::TimedOut`], [`Error::Interrupted`], [`Error::InvalidResponse`] | possibly | Decide without Tidegate. |
+//! | [`Error::Rejected`], [`Error::TooLong`] | no | Fix the request. Retry only on 503. |
 //!
-//! To retry after any error, give the charge an [idempotency key](Charge::idempotency_key).
+//! To retry safely after any error, set an [idempotency key](Charge::idempotency_key).
 
 pub use admission::{Admission, OnFailure, Outcome};
 pub use call::{OnExpiry, ReserveOptions};
@@ -84,7 +84,7 @@ mod usage;
 #[cfg(test)]
 mod tests;
 
-/// The tests compile the code in the README.
+/// Runs the README's examples as doctests.
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 struct Readme;

@@ -1,4 +1,4 @@
-//! The response to checks that share a request: a line for each, with its status, headers and body between tabs.
+//! Responses to batched checks: one line per check, with tab-separated status, headers and body.
 
 use std::{
     mem,
@@ -66,7 +66,7 @@ impl ResponseLine {
         }
     }
 
-    /// The response that the check would have got alone.
+    /// Converts this line into the equivalent standalone response.
     pub(crate) fn to_response(&self) -> hyper::Response<Bytes> {
         let mut response = hyper::Response::new(self.body.clone());
         *response.status_mut() = self.status;
@@ -79,7 +79,7 @@ impl ResponseLine {
     }
 }
 
-/// The parts of `text` before each `end`.
+/// Splits `text` into the parts terminated by `end`.
 fn ended_by(end: u8, text: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut start = 0;
     memchr_iter(end, text).map(move |at| &text[mem::replace(&mut start, at + 1)..at])

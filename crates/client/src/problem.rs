@@ -1,4 +1,4 @@
-//! What a customer reads about a request that does not pass: `application/problem+json` (RFC 9457).
+//! Error bodies for end users, in `application/problem+json` format (RFC 9457).
 
 use hyper::{StatusCode, header::RETRY_AFTER};
 use serde_json::{Value, json};
@@ -10,7 +10,7 @@ const LIMITER_FAILED: &str = "The rate limiter failed, please try again later.";
 /// The type of a denial, from the IETF's draft "`RateLimit` header fields for HTTP".
 const QUOTA_EXCEEDED: &str = "https://iana.org/assignments/http-problem-types#quota-exceeded";
 
-/// A problem that is about no limit.
+/// Builds a generic problem for `status`.
 pub(crate) fn of_status(status: StatusCode) -> Value {
     let title = status.canonical_reason();
     let mut problem = json!({ "type": "about:blank", "title": title, "status": status.as_u16() });
@@ -20,15 +20,15 @@ pub(crate) fn of_status(status: StatusCode) -> Value {
     problem
 }
 
-/// A denial, with the limit and when it has room again.
+/// Builds the problem for a denial, naming the limit and when to retry.
 pub(crate) fn of_denial(response: &Response) -> Value {
     let limit = response.decision.limit.as_deref().unwrap_or_default();
     let mut detail = match response.decision.reason.as_deref().unwrap_or_default() {
         "quota_elsewhere" | "max_reserve" | "too_many_reservations" => {
-            format!(r#"The limit "{limit}" has no room at the moment."#)
+            format!(r#"The limit "{limit}" has no capacity at the moment."#)
         }
         "banned" => format!(r#"You have exceeded the limit "{limit}", and are locked out."#),
-        "blocked" => format!(r#"The limit "{limit}" allows you no requests."#),
+        "blocked" => format!(r#"The limit "{limit}" blocks all your requests."#),
         "cost_exceeds_limit" => {
             format!(r#"This request needs more than the limit "{limit}" allows."#)
         }
@@ -42,7 +42,7 @@ pub(crate) fn of_denial(response: &Response) -> Value {
     if let Some(seconds) = wait {
         detail = match later_window_end(&response.decision) {
             Some(end) => format!(
-                "{detail} It starts anew in {}, or has room sooner if open requests use less.",
+                "{detail} It resets in {}, but quota may free up sooner as in-flight requests finish.",
                 format_wait(end)
             ),
             None => format!("{detail} Try again in {}.", format_wait(seconds)),
@@ -67,7 +67,7 @@ fn later_window_end(check: &Decision) -> Option<u64> {
     is_later.then(|| limit.reset_after_ms.div_ceil(1_000))
 }
 
-/// A time in the unit that people would use, rounded up.
+/// Formats a wait in a human-friendly unit, rounding up.
 fn format_wait(seconds: u64) -> String {
     match seconds {
         1 => "1 second".into(),

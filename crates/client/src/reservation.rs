@@ -1,4 +1,4 @@
-//! A reservation as a scope: it counts usage, renews itself, and settles when it is dropped.
+//! A reservation guard that tracks usage, renews itself and settles on drop.
 
 use std::{
     collections::BTreeMap,
@@ -44,7 +44,7 @@ const MAX_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
 #[must_use = "it settles when it is dropped"]
 pub struct Reservation {
     admission: Admission,
-    /// `None` if the node holds nothing, and after the end.
+    /// `None` if the node holds nothing or the reservation has ended.
     open: Option<OpenReservation>,
     estimates: BTreeMap<String, u64>,
     report_interval: Duration,
@@ -93,7 +93,7 @@ impl Reservation {
         }
     }
 
-    /// The decision that admitted the request, with the headers for its sender.
+    /// Returns the decision that allowed the request, including its response headers.
     pub const fn admission(&self) -> &Admission {
         &self.admission
     }

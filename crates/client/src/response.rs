@@ -1,4 +1,4 @@
-//! The responses of a node.
+//! Response types.
 
 use bytes::Bytes;
 use hyper::{
@@ -20,7 +20,7 @@ pub(crate) static RATE_LIMIT_HEADERS: [HeaderName; 6] = [
     HeaderName::from_static("x-ratelimit-reset"),
     RETRY_AFTER,
 ];
-/// How much of a response in another format an error contains, in characters.
+/// The number of characters of an unrecognized response to include in the error.
 const EXCERPT_CHARS: usize = 120;
 
 /// The response to a check or a reservation.
@@ -31,7 +31,7 @@ pub struct Response {
     pub status: u16,
     /// Whether the request is admitted.
     pub allowed: bool,
-    /// Its rate-limit headers.
+    /// The rate limit headers.
     pub headers: HeaderMap,
     /// The body of the response.
     pub decision: Decision,
@@ -51,8 +51,8 @@ impl Response {
 /// The body of a response to a check or a reservation.
 ///
 /// `policy`, `limit`, `quota`, `remaining`, `reset_after_ms`, `retry_after_ms`, `consistency` and `staleness_ms`
-/// describe one limit. For a denied request, that is the limit without room that has the longest wait. For an admitted
-/// one, it is the limit with the smallest part of its quota left. They are `None` if no policy applies.
+/// describe a single limit: the exceeded limit with the longest wait if the request was denied, or the limit with the
+/// smallest fraction of its quota remaining if it was allowed. They are `None` if no policy applies.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[non_exhaustive]
 pub struct Decision {
@@ -68,18 +68,18 @@ pub struct Decision {
     pub cost: u64,
     /// How many units are left now. In a bucket, this may be more than `quota`.
     pub remaining: Option<u64>,
-    /// The time until the window ends, in milliseconds. Without fixed windows, the time until nothing counts as used.
+    /// Milliseconds until the fixed window ends or, for other algorithms, until usage returns to zero.
     pub reset_after_ms: Option<u64>,
-    /// The time until the same request is admitted if no other one comes, in milliseconds.
+    /// Milliseconds until the same request would be allowed, assuming no other traffic.
     ///
-    /// `None` if the limit has room, if waiting does not help, or if only a store that does not respond can admit it.
+    /// `None` if the limit was not exceeded, waiting will not help, or the decision depends on an unavailable store.
     pub retry_after_ms: Option<u64>,
     /// Why the request was denied, or decided without the store. Otherwise `None`.
     ///
     /// One of `limit`, `quota_elsewhere`, `cost_exceeds_limit`, `max_reserve`, `too_many_reservations`, `blocked`,
     /// `banned`, `store_recovering`, `store_unavailable` and `overload`.
     pub reason: Option<String>,
-    /// Whether the request is admitted only because a limit without room is in shadow mode.
+    /// Whether the request was allowed only because the exceeded limit is in shadow mode.
     pub shadow: bool,
     /// Whether the node decided without its store, by the policy's `on_store_failure`.
     pub degraded: bool,
@@ -89,7 +89,7 @@ pub struct Decision {
     ///
     /// `None` for a regional limit, and if a region has never sent any.
     pub staleness_ms: Option<u64>,
-    /// How long the request has to wait before it goes on, in milliseconds.
+    /// Milliseconds to wait before processing the request.
     ///
     /// `None` if the request is denied, or if no limit has `shaper = true`.
     #[serde(default)]
@@ -128,7 +128,7 @@ pub struct LimitStatus {
     pub quota: u64,
     /// The length of the current window, in milliseconds. Days, weeks and months differ.
     pub window_ms: u64,
-    /// The number of the window, for [`Client::refund`](crate::Client::refund).
+    /// The window ID to pass to [`Client::refund`](crate::Client::refund).
     pub window_id: u64,
     /// `fixed-window`, `sliding-window`, `sliding-log`, `token-bucket`, `leaky-bucket` or `concurrency`.
     pub algorithm: String,
@@ -139,19 +139,19 @@ pub struct LimitStatus {
     pub scope: String,
     /// The consistency of a global limit: `eventual` or `strict`. `None` for a regional limit.
     pub consistency: Option<String>,
-    /// Whether the limit had room for the request.
+    /// Whether this limit allowed the request.
     pub allowed: bool,
-    /// How many units are used after this request, less refunds.
+    /// The usage after this request, net of refunds.
     ///
-    /// For a global limit in all regions, else in this region.
+    /// Covers all regions for a global limit, and the local region otherwise.
     pub used: u64,
     /// How many units are left now. In a bucket, this may be more than `quota`.
     pub remaining: u64,
-    /// The time until the window ends, in milliseconds. Without fixed windows, the time until nothing counts as used.
+    /// Milliseconds until the fixed window ends or, for other algorithms, until usage returns to zero.
     pub reset_after_ms: u64,
-    /// The time until the same request is admitted if no other one comes, in milliseconds.
+    /// Milliseconds until the same request would be allowed, assuming no other traffic.
     ///
-    /// `None` if the limit has room, if waiting does not help, or if only a store that does not respond can admit it.
+    /// `None` if the limit was not exceeded, waiting will not help, or the decision depends on an unavailable store.
     pub retry_after_ms: Option<u64>,
     /// The age of the oldest counts from another region, in milliseconds.
     ///
@@ -172,7 +172,7 @@ pub(crate) struct BatchResponse {
 
 /// The response that a call expects.
 pub(crate) trait FromHttp: Sized + Send + 'static {
-    /// `None` if the response is something else.
+    /// Returns `None` if the response is not of this type.
     fn read(http: &hyper::Response<Bytes>) -> Option<Self>;
 
     fn read_or_error(node: &str, http: hyper::Response<Bytes>) -> Result<Self, Error> {

@@ -1,7 +1,7 @@
-//! Checks that a process makes at the same moment share a request (opportunistic batching).
+//! Opportunistic batching of concurrent checks.
 //!
-//! The first check spawns a sender, which runs after the tasks that are ready. So a busy process sends many checks at
-//! once, and an idle one sends its check without a delay.
+//! The first check spawns a sender, which runs after the tasks that are already runnable. A busy process therefore
+//! sends many checks at once, while an idle one adds no latency.
 
 use std::{collections::HashMap, mem, sync::Arc};
 
@@ -24,12 +24,13 @@ use crate::{
     sync::{Mutex, lock},
 };
 
-/// The most checks in one request. With larger ones, this process and the node would more often wait for each other.
+/// The maximum number of checks per request. Larger batches would leave this process and the node waiting on each other
+/// more often.
 const MAX_LINES: usize = 16;
-/// For how many turns of the runtime a sender collects checks at most.
+/// The maximum number of times a sender yields to collect more checks.
 const MAX_TURNS: usize = 4;
 
-/// The checks of a client that are not sent yet.
+/// Checks that are waiting to be sent.
 pub(crate) struct SharedChecks {
     nodes: Arc<Nodes>,
     /// One queue per runtime, so that no check waits for a runtime that is blocked or idle.
@@ -59,7 +60,7 @@ impl SharedChecks {
         Arc::new(Self { nodes, queues: Mutex::default() })
     }
 
-    /// Has a node decide a check.
+    /// Sends a check to a node, batching it if possible.
     pub(crate) async fn decide(self: &Arc<Self>, call: Call) -> Result<DecisionSource, Error> {
         if call.idempotency_key.is_none() {
             let reply = self.enqueue(call.body.clone())?;
@@ -103,7 +104,7 @@ impl QueueSender {
 
     async fn run(mut self) {
         let mut seen = 1;
-        // While more checks arrive, the process is busy, and a fuller request saves it more than an earlier one.
+        // If checks keep arriving, the process is busy and gains more from a fuller batch than from an earlier one.
         for _ in 0..MAX_TURNS {
             yield_now().await;
             let queued = self.queued();

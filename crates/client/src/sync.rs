@@ -1,10 +1,10 @@
-//! What the tasks of a client share: locks, and a count of unfinished work.
+//! Synchronization primitives.
 
 use std::sync::{Arc, MutexGuard, PoisonError};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// The most leases and settlements of a client at one time.
+/// The maximum number of concurrent leases and settlements per client.
 const MAX_OPEN_WORK: u32 = 32_768;
 
 #[expect(
@@ -13,12 +13,12 @@ const MAX_OPEN_WORK: u32 = 32_768;
 )]
 pub(crate) type Mutex<T> = std::sync::Mutex<T>;
 
-/// Locks a mutex, also a poisoned one: a rate limiter must not take its service down.
+/// Locks a mutex, ignoring poisoning: a rate limiter must not take its service down.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Bounds the work in the background, and lets a client wait for its end (a wait group).
+/// A bounded wait group for background work.
 #[derive(Debug)]
 pub(crate) struct OpenWork(Arc<Semaphore>);
 
@@ -27,7 +27,7 @@ impl OpenWork {
         Self(Arc::new(Semaphore::new(MAX_OPEN_WORK as usize)))
     }
 
-    /// Counts some work until the permit is dropped. `None` if there is too much, or while the client closes.
+    /// Registers work until the permit is dropped. Returns `None` at capacity or while the client is closing.
     pub(crate) fn begin(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.0).try_acquire_owned().ok()
     }

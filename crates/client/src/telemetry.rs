@@ -1,4 +1,4 @@
-//! Logs and metrics, in those of the host: by `tracing`, and with the feature `metrics` by that crate.
+//! Logging through `tracing` and, with the `metrics` feature, metrics through the `metrics` crate.
 
 use std::time::Duration;
 
@@ -50,7 +50,7 @@ pub(crate) fn record_unsettled(error: &Error) {
     #[cfg(feature = "metrics")]
     metrics::counter!("tidegate_client_unsettled_total").increment(1);
     if THROTTLE.is_due() {
-        warn!(%error, "a reservation at Tidegate could not be settled");
+        warn!(%error, "a Tidegate reservation could not be settled");
     }
 }
 

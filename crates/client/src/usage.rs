@@ -1,4 +1,4 @@
-//! What a caller has used, as a node reports it.
+//! Usage query results.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ pub struct Usage {
 pub struct PolicyUsage {
     /// The name of the policy.
     pub policy: String,
-    /// Its limits.
+    /// The usage of each of the policy's limits.
     pub limits: Vec<LimitUsage>,
 }
 
@@ -36,7 +36,7 @@ pub struct LimitUsage {
     pub used: u64,
     /// How many units are left now.
     pub remaining: u64,
-    /// The time until the window ends, in milliseconds. Without fixed windows, the time until nothing counts as used.
+    /// Milliseconds until the fixed window ends or, for other algorithms, until usage returns to zero.
     pub reset_after_ms: u64,
     /// The usage in each region, by its name.
     pub regions: BTreeMap<String, RegionUsage>,

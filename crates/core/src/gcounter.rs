@@ -30,19 +30,19 @@ pub const MAX_ENTRIES: usize = 16_384;
 /// A PN-counter for one key and window: both numbers only grow, and `refunded <= used`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct Counts {
-    /// Admitted.
+    /// Units admitted.
     pub used: u64,
-    /// Refunded.
+    /// Units refunded.
     pub refunded: u64,
 }
 
 impl Counts {
-    /// Used less refunded.
+    /// Returns `used` minus `refunded`.
     pub const fn net(self) -> u64 {
         self.used.saturating_sub(self.refunded)
     }
 
-    /// Charges as much of `cost` as can be counted exactly.
+    /// Adds `cost`, saturating at the largest exactly representable count.
     pub(crate) fn charge(&mut self, cost: u64) {
         self.used = self.used.saturating_add(cost).min(MAX_COUNT);
     }
@@ -52,14 +52,14 @@ impl Counts {
         Self { used: self.used.max(other.used), refunded: self.refunded.max(other.refunded) }
     }
 
-    /// Field by field the sum, at most [`MAX_COUNT`].
+    /// Adds field by field, saturating at [`MAX_COUNT`].
     pub fn plus(self, other: Self) -> Self {
         let sum = |a: u64, b: u64| a.saturating_add(b).min(MAX_COUNT);
         Self { used: sum(self.used, other.used), refunded: sum(self.refunded, other.refunded) }
     }
 }
 
-/// A store's epoch in 32 bits, as entries name it.
+/// The 32-bit form of a store epoch that entries carry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct EpochTag(pub u32);
 
@@ -76,7 +76,7 @@ impl EpochTag {
 /// One region's usage of a key, or its transfers to one recipient, in one epoch and one window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Entry {
-    /// The region. A store and its nodes call their own one [`RegionNumber::LOCAL`].
+    /// The region. A store and its nodes refer to their region as [`RegionNumber::LOCAL`].
     pub region: RegionNumber,
     /// The epoch of that region's store.
     pub epoch: EpochTag,
@@ -86,11 +86,11 @@ pub struct Entry {
     pub window_id: WindowId,
     /// Units that were charged and refunded.
     pub counts: Counts,
-    /// Units that were refused, under `eventual` or while the caller was hot. With `used`, they are the region's demand.
+    /// Units denied under `eventual` or while the caller was hot. Together with `used`, this is the region's demand.
     pub denied: u64,
     /// When the region had these counts; 0 unless the caller is hot.
     pub at: ClusterTime,
-    /// Units given to `recipient`. A transfer has no other numbers.
+    /// Units transferred to `recipient`. This is the only counter that a transfer entry uses.
     pub given: u64,
 }
 
@@ -100,7 +100,7 @@ impl Entry {
         (self.window_id, self.region, self.epoch, self.recipient)
     }
 
-    /// Whether it has counted nothing, and is not worth keeping.
+    /// Whether all counters are zero, so that the entry can be dropped.
     pub const fn is_empty(&self) -> bool {
         self.counts.used == 0 && self.denied == 0 && self.given == 0
     }
@@ -123,7 +123,7 @@ impl Entry {
 pub struct Entries(Vec<Entry>);
 
 impl Entries {
-    /// No entries.
+    /// Creates an empty counter.
     pub const fn new() -> Self {
         Self(Vec::new())
     }
@@ -133,7 +133,7 @@ impl Entries {
         self.0.as_slice()
     }
 
-    /// Whether there is none.
+    /// Whether there are no entries.
     pub const fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -143,7 +143,7 @@ impl Entries {
         self.0.iter().filter(move |entry| entry.window_id == window_id)
     }
 
-    /// The net use of all entries in a window, at most [`MAX_COUNT`].
+    /// Returns the net usage in a window, saturating at [`MAX_COUNT`].
     pub fn net(&self, window_id: WindowId) -> u64 {
         self.of(window_id).fold(0, |sum, entry| (sum + entry.counts.net()).min(MAX_COUNT))
     }
@@ -197,7 +197,7 @@ impl Entries {
         self.0.retain(|entry| entry.window_id >= window_id);
     }
 
-    /// Refunds up to `amount` of the own region's entries in a window, and returns how much.
+    /// Refunds up to `amount` from the local entries in a window, and returns the amount refunded.
     pub(crate) fn refund_local(&mut self, window_id: WindowId, amount: u64) -> u64 {
         let mut left = amount;
         for entry in

@@ -1,7 +1,6 @@
-//! How an engine guards its parts: a mutex on a server, a plain cell in a simulator.
+//! Abstracts over the engine's locks: a mutex in the server, a cell in the simulator.
 //!
-//! The engine is the same type in both. Access goes through a closure, so that a guard can be held
-//! neither across an await nor by mistake.
+//! Access goes through a closure, so a lock cannot be held across an await or for longer than intended.
 
 use core::cell::RefCell;
 
@@ -9,17 +8,17 @@ use core::cell::RefCell;
 pub trait Guard<T> {
     /// Guards `value`.
     fn new(value: T) -> Self;
-    /// Runs `f` with exclusive access. Must not be entered again from within `f`.
+    /// Runs `f` with exclusive access. Not reentrant.
     fn with<R>(&self, f: impl FnOnce(&mut T) -> R) -> R;
 }
 
-/// A family of guards: which kind an engine uses for all of its parts.
+/// Selects the guard type for all of an engine's state.
 pub trait GuardFamily {
     /// The guard of a `T`.
     type GuardOf<T: Send>: Guard<T>;
 }
 
-/// Guards for one thread: a [`RefCell`], which panics when it is entered twice.
+/// Single-threaded guards, backed by a [`RefCell`]. Reentrant access panics.
 #[derive(Debug, Clone, Copy)]
 pub struct OneThread;
 

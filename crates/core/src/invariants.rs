@@ -1,20 +1,20 @@
-//! The invariants that Tidegate keeps, by name. Documents, code and tests cite them.
+//! Tidegate's invariants, as cited in documentation, code and tests.
 //!
-//! Where one is cheap to check it is checked in production: a broken one is counted and answered like a
-//! failed store. Debug builds and the simulator panic instead.
+//! Those that are cheap to verify are checked in production, where a violation is counted and handled like a store
+//! failure. Debug builds and the simulator panic instead.
 
 use core::fmt;
 
 /// An invariant; see `docs/how-it-works/proofs.md` for the reasons.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Invariant {
-    /// INV-1: the cost of an admitted check enters exactly one entry, exactly once.
+    /// INV-1: an admitted check is charged exactly once, to exactly one entry.
     Counted,
-    /// INV-2: no count of an entry ever falls; a merge takes the maximum.
+    /// INV-2: an entry's counters never decrease; a merge takes the maximum.
     Monotone,
     /// INV-3: refunded ≤ used, in every entry.
     Sound,
-    /// INV-4: a command is admitted whole, or charges nothing.
+    /// INV-4: a command is either admitted in full or charges nothing.
     AllOrNothing,
     /// INV-5: counts outlive their window by no more than one window and the grace period.
     Forgotten,
@@ -24,16 +24,16 @@ pub enum Invariant {
     Forward,
     /// INV-10: a node's cluster time is not behind any time that it has received from its region.
     Together,
-    /// INV-11: the record of the new epoch holds what a heal has written.
+    /// INV-11: the new epoch's record contains everything that was written back.
     Healed,
-    /// INV-13: a region spends or gives only units that its base share and its incoming transfers cover.
+    /// INV-13: a region spends or transfers only units covered by its base share and incoming transfers.
     Covered,
     /// INV-15: a store admits no `strict` charge while it is recovering.
     Forfeited,
 }
 
 impl Invariant {
-    /// All of them.
+    /// All invariants.
     pub const ALL: [Self; 11] = [
         Self::Counted,
         Self::Monotone,
@@ -48,7 +48,7 @@ impl Invariant {
         Self::Forfeited,
     ];
 
-    /// Its name in documents: `INV-1`.
+    /// Returns the identifier used in documentation, such as `INV-1`.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Counted => "INV-1",

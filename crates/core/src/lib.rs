@@ -23,7 +23,7 @@
 //!     Engine::new(EngineSettings::new(incarnation), now, ClusterTime(clock), random)?;
 //! let mut store = RecordTable::new(1_000, StoreEpoch(1));
 //!
-//! // Ann sends a request that costs 30: plan it, have the store carry it out, complete it.
+//! // Ann sends a request that costs 30: plan it, apply it to the store, and complete it.
 //! let ann = CheckSubject { attributes: &[("user", "ann")], cost: 30 };
 //! let plan = engine.plan(&policies, &Secret([7; 16]), now, &[ann], Purpose::Charge)?;
 //! let CheckPlan::Send(command, pending) = plan else { panic!("a policy applies") };
@@ -36,25 +36,23 @@
 //!
 //! # How a check runs
 //!
-//! 1. [`engine::Engine::plan`] turns the policies that apply into a [`store::StoreCommand`].
-//! 2. The regional store runs the command as one atomic step: [`store::step`], or its translation. Its records have
-//!    the counts of all regions.
-//! 3. [`engine::Engine::complete`] turns the reply into a [`check::Decision`], and notes the record's change for the
-//!    other regions.
+//! 1. [`engine::Engine::plan`] turns the matching policies into a [`store::StoreCommand`].
+//! 2. The regional store applies the command atomically, using [`store::step`] or its Lua port. Its records hold the
+//!    counts of all regions.
+//! 3. [`engine::Engine::complete`] turns the reply into a [`check::Decision`], and queues the change for replication.
 //!
 //! # How a count replicates
 //!
-//! [`engine::Engine::poll_frame`] sends changes to one node of each other region. There
-//! [`engine::Engine::handle_frame`] queues them, and [`engine::Engine::poll_store`] merges them into the store. The
-//! counts are a CRDT: a merge takes the maximum of each number (see [`gcounter`]).
+//! [`engine::Engine::poll_frame`] sends changes to one node in each other region. There,
+//! [`engine::Engine::handle_frame`] queues them and [`engine::Engine::poll_store`] merges them into the store. The
+//! counts are a CRDT: a merge takes the maximum of each counter (see [`gcounter`]).
 //!
 //! # Driving an engine
 //!
-//! Every method takes `now`, and none blocks. A driver passes inputs in (`handle_*`), polls frames until there are
-//! none, and sleeps until [`engine::Engine::next_deadline`]. How the parts of an engine are guarded is a type
-//! parameter: see [`guard`].
+//! Every method takes `now`, and none blocks. A driver feeds in events (`handle_*`), polls for frames until none are
+//! left, and sleeps until [`engine::Engine::next_deadline`]. The locking strategy is a type parameter: see [`guard`].
 //!
-//! [`invariants`] lists what must always hold; reasons and proofs are in `docs/how-it-works/proofs.md`.
+//! [`invariants`] lists the properties that must always hold. Their proofs are in `docs/how-it-works/proofs.md`.
 #![no_std]
 
 extern crate alloc;

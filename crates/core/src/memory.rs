@@ -12,11 +12,11 @@ use crate::ids::Incarnation;
 /// Memory usage of a node's tables, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct MemoryUsage {
-    /// Cached records, hot keys, and sums that wait for the store.
+    /// Cached records, hot keys, and usage waiting to be written to the store.
     pub counts: usize,
-    /// Peers, the outboxes, and changes that wait for the store.
+    /// Peers, outboxes, and changes waiting to be merged into the store.
     pub peers: usize,
-    /// Open reservations, and local answers to requests with an idempotency key.
+    /// Open reservations, and locally cached responses to idempotent requests.
     pub reserved: usize,
 }
 
@@ -28,7 +28,7 @@ pub(crate) fn of_queue<T>(queue: &VecDeque<T>) -> usize {
     queue.capacity() * size_of::<T>()
 }
 
-/// Entries that a B-tree node has room for; two thirds are in use on average.
+/// Capacity of a B-tree node. Nodes are two thirds full on average.
 const NODE: usize = 11;
 
 const fn of_nodes(len: usize, entry: usize) -> usize {
@@ -47,12 +47,12 @@ pub(crate) fn of_set<T>(set: &BTreeSet<T>) -> usize {
     of_nodes(set.len(), size_of::<T>())
 }
 
-/// Bytes of a session's names, which its copies share.
+/// Returns the size of an incarnation's names, which its clones share.
 pub(crate) fn of_names(incarnation: &Incarnation) -> usize {
     of_shared(incarnation.id.region.as_str()) + of_shared(incarnation.id.node.as_str())
 }
 
-/// Bytes of a shared text, with its two reference counts.
+/// Returns the size of an `Arc<str>` allocation, including the reference counts.
 pub(crate) const fn of_shared(text: &str) -> usize {
     2 * size_of::<usize>() + text.len()
 }

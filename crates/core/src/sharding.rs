@@ -1,13 +1,12 @@
-//! How callers are divided: into shards of an engine, buckets of a store, and places of hash tables.
+//! Maps callers to engine shards, store shards and hash table slots.
 //!
-//! All of them use the bits of a caller's fingerprint, which is a keyed hash already.
+//! All of these use bits of the caller's fingerprint, which is already a keyed hash.
 
 use crate::ids::{Caller, Key};
 
-/// Mixes the bits of a number by one multiplication (Fibonacci hashing). Only the upper bits of the result are mixed
-/// well.
+/// Fibonacci hashing. Only the upper bits of the result are well mixed.
 pub(crate) const fn mix(number: u64) -> u64 {
-    // An odd number of which half the bits are set: 2^64 by the golden ratio.
+    // 2^64 divided by the golden ratio.
     number.wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
@@ -16,38 +15,38 @@ pub(crate) const fn key_hash(key: &Key) -> u32 {
     (key.caller.0[0] as u32 & !0b111) | (key.limit.0 & 0b111)
 }
 
-/// A caller's position among all callers. Its lowest bits choose the shard and the bucket.
+/// Returns the hash whose low bits select a caller's engine shard and store shard.
 const fn caller_position(caller: Caller) -> u32 {
     (caller.0[0] >> 32) as u32
 }
 
-/// Which shard holds a caller's counts, of `count`, a power of two.
+/// Returns the engine shard that holds a caller's counts. `count` must be a power of two.
 pub(crate) const fn shard_of(caller: Caller, count: usize) -> usize {
     caller_position(caller) as usize & (count - 1)
 }
 
 pub use tidegate_model::STORE_SHARDS;
 
-/// One of the parts that the callers of a store are divided into; all of them are bucket 0 of a store that is one
-/// server.
+/// A shard of a store's callers. A single-server store has only shard 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct StoreShard(pub u16);
 
 impl StoreShard {
-    /// The only one of a store that is one server.
+    /// The only shard of a single-server store.
     pub const ALL: Self = Self(0);
 
-    /// Which of `count` buckets a caller is in: a power of two, up to 65,536.
+    /// Returns a caller's shard. `count` must be a power of two, at most 65,536.
     pub const fn of(caller: Caller, count: usize) -> Self {
         Self((caller_position(caller) as usize & (count - 1)) as u16)
     }
 
-    /// Its place in a list of all buckets.
+    /// Returns the shard's index.
     pub const fn index(self) -> usize {
         self.0 as usize
     }
 
-    /// The shards, out of `shards`, that have its records, if there are `count` buckets. Both are powers of two.
+    /// Returns the engine shards that cache this store shard's records, given `count` store shards and `shards` engine
+    /// shards. Both must be powers of two.
     pub(crate) fn shards(self, count: usize, shards: usize) -> impl Iterator<Item = usize> {
         (self.index() & (shards - 1)..shards).step_by(count)
     }

@@ -28,12 +28,12 @@ use tonic_prost::{ProstDecoder, ProstEncoder};
 const INITIAL_BUFFER_BYTES: usize = 512;
 /// Envoy's default timeout for its rate-limit service.
 const DEFAULT_TIMEOUT: Duration = Duration::from_millis(20);
-/// The most of a timeout that is left for the network.
+/// The maximum part of a timeout set aside for network latency.
 const MAX_MARGIN: Duration = Duration::from_millis(5);
 
-/// A call whose request has arrived.
+/// A gRPC call whose request body has been read.
 pub struct GrpcCall {
-    /// Its headers.
+    /// The request headers.
     pub metadata: HeaderMap,
     body: Result<RequestBody<'static>, HttpProblem>,
 }
@@ -49,7 +49,7 @@ impl<S: Sync> FromRequest<S> for GrpcCall {
 }
 
 impl GrpcCall {
-    /// The reason, if the message is too large. A client of Envoy can cause that, so it must not let a request pass.
+    /// Returns the reason if the message is too large. A downstream client can trigger this, so it must not fail open.
     pub fn too_large(&self) -> Option<&str> {
         let problem = self.body.as_ref().err()?;
         (problem.status == StatusCode::PAYLOAD_TOO_LARGE).then_some(&problem.detail)
@@ -76,13 +76,13 @@ impl GrpcCall {
         }
     }
 
-    /// How long a check may wait for the store, so that its answer arrives within the caller's timeout.
+    /// Returns how long a check may wait for the store and still respond within the caller's timeout.
     pub fn deadline(&self) -> Duration {
         deadline_within(self.metadata.get("grpc-timeout").and_then(|value| value.to_str().ok()))
     }
 }
 
-/// Refuses other protocols with a status that they understand. To them, an error of gRPC is a 200.
+/// Rejects non-gRPC requests with an HTTP error, because a gRPC error would look like a 200 to them.
 fn require_grpc(request: &Request) -> Result<(), HttpProblem> {
     let media_type =
         request.headers().get(CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
@@ -103,7 +103,7 @@ fn deadline_within(timeout: Option<&str>) -> Duration {
     timeout - MAX_MARGIN.min(timeout / 4)
 }
 
-/// Reads a number and a unit, such as `20m`.
+/// Parses a `grpc-timeout` value such as `20m`.
 fn parse_timeout(text: &str) -> Option<Duration> {
     let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     let unit = match unit {
@@ -118,18 +118,17 @@ fn parse_timeout(text: &str) -> Option<Duration> {
     unit.checked_mul(number.parse().ok()?)
 }
 
-/// Answers a call of a method that does not exist.
+/// Handles calls to unknown methods.
 pub(crate) async fn unknown(request: Request) -> Response {
     match require_grpc(&request) {
-        Ok(()) => Status::unimplemented(
-            "there is no such method; Envoy's services are served in version 3",
-        )
-        .into_http(),
+        Ok(()) => {
+            Status::unimplemented("unknown method; only v3 of Envoy's API is supported").into_http()
+        }
         Err(problem) => problem.into_response(),
     }
 }
 
-/// The response with one message, or with an error.
+/// Encodes a unary response or an error status.
 pub fn respond(result: Result<impl Message + 'static, Status>) -> Response {
     match result {
         Ok(message) => respond_with_stream(stream::iter([message])),

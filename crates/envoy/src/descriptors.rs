@@ -1,4 +1,4 @@
-//! Translates the messages of `ShouldRateLimit` to and from calls to a domain of descriptors.
+//! Converts between `ShouldRateLimit` messages and the limiter's descriptor types.
 
 use tidegate_core::{
     check::{CallDescriptor, DescriptorDecision, DescriptorStatus, DescriptorUsage},
@@ -13,7 +13,7 @@ use crate::rate_limit::{
     rate_limit::Unit,
 };
 
-/// The descriptors of a request.
+/// Extracts the descriptors from a request.
 pub fn read(request: &RateLimitRequest) -> Result<Vec<CallDescriptor<'_>>, Status> {
     let mut descriptors = Vec::with_capacity(request.descriptors.len());
     for (index, descriptor) in request.descriptors.iter().enumerate() {
@@ -40,12 +40,12 @@ pub fn read(request: &RateLimitRequest) -> Result<Vec<CallDescriptor<'_>>, Statu
     Ok(descriptors)
 }
 
-/// A descriptor's cost. A huge one is refused like any that exceeds its limit.
+/// Returns a descriptor's cost. Huge costs are clamped, and then denied like any other that exceeds the limit.
 pub fn cost_of(request: &RateLimitRequest, descriptor: &Descriptor) -> u64 {
     descriptor.hits_addend.unwrap_or(request.hits_addend.max(1).into()).min(MAX_COST)
 }
 
-/// The response. `headers` names those for the limit, the remaining units and the reset, if they are wanted.
+/// Builds the response. If set, `headers` names the limit, remaining and reset headers to add.
 pub fn to_message(
     response: DescriptorDecision,
     headers: Option<&[String; 3]>,
@@ -65,8 +65,8 @@ pub fn to_message(
     }
 }
 
-/// The limit that the headers show, as in envoyproxy/ratelimit: the last that refuses the call by itself, or else the
-/// first with the fewest units left.
+/// Picks the limit to report in headers, as envoyproxy/ratelimit does: the last one that denies the call on its own, or
+/// else the first with the fewest units remaining.
 fn limit_for_headers(statuses: &[DescriptorStatus]) -> Option<&DescriptorUsage> {
     let limited = statuses.iter().filter_map(|status| match status {
         DescriptorStatus::Limited(state) => Some(state),
@@ -101,7 +101,7 @@ fn status_of(status: DescriptorStatus) -> messages::DescriptorStatus {
     }
 }
 
-/// Envoy's name of a unit.
+/// Converts a time unit to Envoy's enum.
 pub const fn to_unit(unit: TimeUnit) -> Unit {
     match unit {
         TimeUnit::Second => Unit::Second,
@@ -114,12 +114,12 @@ pub const fn to_unit(unit: TimeUnit) -> Unit {
     }
 }
 
-/// Envoy's numbers have 32 bits.
+/// Saturates to the 32 bits that Envoy's fields hold.
 pub fn capped(units: u64) -> u32 {
     u32::try_from(units).unwrap_or(u32::MAX)
 }
 
-/// A time, rounded up. Envoy would round down.
+/// Rounds up to whole seconds, because Envoy would round down.
 pub fn whole_seconds(time: Micros) -> prost_types::Duration {
     prost_types::Duration { seconds: time.as_secs_ceil().cast_signed(), nanos: 0 }
 }

@@ -1,4 +1,4 @@
-//! `grpc.health.v1.Health`: every service is serving while the node accepts checks and does not drain.
+//! `grpc.health.v1.Health`. All services report `SERVING` while the node accepts checks and is not draining.
 
 use std::time::Duration;
 
@@ -41,8 +41,7 @@ async fn check(State(is_ready): State<IsReady>, call: GrpcCall) -> Response {
     })
 }
 
-/// The stream ends after any status but `SERVING`, so that it does not hold up a node that stops. Clients then call
-/// again.
+/// Ends the stream after any status other than `SERVING`, so that it cannot delay shutdown. Clients then reconnect.
 async fn watch(State(is_ready): State<IsReady>, call: GrpcCall) -> Response {
     let first = match status(&is_ready, &call).await {
         Ok(first @ ServingStatus::Serving) => first,

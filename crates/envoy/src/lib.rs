@@ -16,10 +16,10 @@ mod messages;
 pub mod ports;
 pub mod xds_client;
 
-/// The longest request for reflection, in bytes. It has the name of a service or a file.
+/// The maximum size of a reflection request, which holds only a service or file name.
 const MAX_REFLECTION_BYTES: usize = 1 << 10;
 
-/// Whether a process takes calls now.
+/// Reports whether the process is ready to serve calls.
 pub type IsReady = Arc<dyn Fn() -> bool + Send + Sync>;
 
 /// Serves the gRPC methods of `router`, with health checks and reflection.

@@ -1,15 +1,15 @@
-//! The messages of Envoy's gRPC services, as far as Tidegate reads and writes them.
+//! The subset of Envoy's gRPC messages that Tidegate uses.
 //!
-//! They are generated from the files in `proto`. Services and fields have the names and numbers of
-//! [Envoy's API](https://www.envoyproxy.io/docs/envoy/latest/api-v3/service/service). Text that clients of Envoy write
-//! is bytes here, since it may be invalid UTF-8.
+//! Generated from the files in `proto`, with the service names and field numbers of [Envoy's
+//! API](https://www.envoyproxy.io/docs/envoy/latest/api-v3/service/service). Client-controlled strings are represented
+//! as bytes, because they may be invalid UTF-8.
 
 #![allow(missing_docs, unused_qualifications, clippy::module_inception, reason = "generated code")]
 
 /// Both services as an encoded `FileDescriptorSet`, for reflection.
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
-/// The service behind Envoy's filter `ext_authz`.
+/// The service called by Envoy's `ext_authz` filter.
 pub mod authorization {
     /// The path of its only method.
     pub const CHECK: &str = "/envoy.service.auth.v3.Authorization/Check";
@@ -17,7 +17,7 @@ pub mod authorization {
     include!(concat!(env!("OUT_DIR"), "/envoy.service.auth.v3.rs"));
 }
 
-/// The service behind Envoy's filter `ratelimit`.
+/// The service called by Envoy's `ratelimit` filter.
 pub mod rate_limit {
     /// The path of its only method.
     pub const SHOULD_RATE_LIMIT: &str =
@@ -26,9 +26,9 @@ pub mod rate_limit {
     include!(concat!(env!("OUT_DIR"), "/envoy.service.ratelimit.v3.rs"));
 }
 
-/// xDS, by which a management server sends descriptors.
+/// xDS messages for receiving descriptors from a management server.
 pub mod xds {
-    /// The path of the method for the state of the world.
+    /// The path of the state-of-the-world method.
     pub const STREAM_RESOURCES: &str =
         "/envoy.service.discovery.v3.AggregatedDiscoveryService/StreamAggregatedResources";
     /// The type URL of [`RateLimitConfig`].

@@ -31,42 +31,43 @@ use crate::{
 
 /// The largest response, in bytes.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
-/// The first pause before a new connection. It doubles after each failure.
+/// The initial reconnect delay. Doubles after each failure.
 const MIN_PAUSE: Duration = Duration::from_millis(250);
-/// The longest pause before a new connection.
+/// The maximum reconnect delay.
 const MAX_PAUSE: Duration = Duration::from_secs(10);
-/// The pause before a repeated NACK. Some servers answer each NACK at once with the same resources.
+/// The delay before repeating a NACK. Some servers respond to every NACK by immediately resending the same resources.
 const NACK_PAUSE: Duration = Duration::from_secs(1);
 
 /// The management server that sends descriptors.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct XdsConfig {
-    /// Its host and port.
+    /// The server's host and port.
     pub server: Authority,
-    /// `None`: plain text.
+    /// TLS settings, or `None` for plaintext.
     pub tls: Option<ClientTls>,
-    /// The name by which it selects the descriptors.
+    /// The node ID that the server uses to select descriptors.
     pub node_id: String,
-    /// Whether calls are accepted before it has sent any.
+    /// Whether to accept calls before any descriptors have arrived.
     pub is_optional: bool,
 }
 
-/// Puts documents in force if all are valid, or returns their mistakes. Each has the name of its source. It may block.
+/// Activates the documents if all are valid, or returns their errors. Each is paired with the name of its source. May
+/// block.
 pub type LoadDescriptors =
     Box<dyn Fn(&[(String, DescriptorDocument)]) -> Result<(), BoxError> + Send + Sync>;
 
-/// Puts in force what the management server sends. The last valid descriptors stay while it is unreachable.
+/// Applies updates from the management server, and keeps the last valid descriptors while it is unreachable.
 pub struct XdsClient {
     /// The server.
     pub xds: XdsConfig,
-    /// Takes each response.
+    /// Called with the documents in each response.
     pub activate: LoadDescriptors,
     /// Becomes true with the first valid response.
     pub has_loaded: watch::Sender<bool>,
 }
 
 impl XdsClient {
-    /// Subscribes again and again, with exponential back-off. Never returns.
+    /// Subscribes, reconnecting with exponential backoff. Never returns.
     pub async fn run(self: Arc<Self>) {
         let mut pause = MIN_PAUSE;
         loop {
@@ -76,7 +77,7 @@ impl XdsClient {
                 pause = MIN_PAUSE;
             }
             warn!(
-                "no descriptors arrive from {} (CONFIG_GRPC_XDS_SERVER_URL), those in force stay: {}",
+                "cannot receive descriptors from {} (CONFIG_GRPC_XDS_SERVER_URL), keeping the current ones: {}",
                 self.xds.server,
                 grpc_client::describe(&status)
             );
@@ -85,7 +86,7 @@ impl XdsClient {
         }
     }
 
-    /// Answers the responses of one stream, until it fails.
+    /// ACKs or NACKs each response on one stream until the stream fails.
     async fn subscribe(self: &Arc<Self>) -> Result<Infallible, Status> {
         let mut client = grpc_client::lazy(self.xds.server.clone(), self.xds.tls.clone())
             .max_decoding_message_size(MAX_RESPONSE_BYTES);
@@ -122,7 +123,7 @@ impl XdsClient {
                     Some(ErrorDetail { code: Code::InvalidArgument.into(), message });
                 rejected = Some(resources);
             } else {
-                info!(version = sanitize(&version_info), "descriptors arrived by xDS");
+                info!(version = sanitize(&version_info), "received descriptors over xDS");
                 (request.version_info, request.error_detail, rejected) = (version_info, None, None);
                 self.has_loaded.send_replace(true);
             }
@@ -131,7 +132,7 @@ impl XdsClient {
         Err(Status::unavailable("the server has ended the stream"))
     }
 
-    /// Puts all resources in force, or none. Large sets take long, so it uses another thread.
+    /// Activates the resources atomically, on a blocking thread because large sets are slow to load.
     async fn load(self: &Arc<Self>, resources: Vec<prost_types::Any>) -> Result<(), BoxError> {
         let client = Arc::clone(self);
         let load = move || {

@@ -2,7 +2,7 @@
 
 use core::time::Duration;
 
-/// The requests of the current period, and of the one before. A period is as long as a lease.
+/// Demand in the current and previous period. A period is one lease duration.
 #[derive(Debug, Default)]
 pub(crate) struct RecentDemand {
     began: Duration,
@@ -27,9 +27,9 @@ impl RecentDemand {
         self.current.units = self.current.units.saturating_add(cost);
     }
 
-    /// The units that are expected within `horizon`, which is at most a period.
+    /// Returns the units expected within `horizon`, which must be at most one period.
     ///
-    /// The current period counts as if it were over. So the leases of a sudden burst begin small, and grow (slow start).
+    /// The current period is treated as complete, so leases for a sudden burst start small and grow (slow start).
     pub(crate) fn expected(&self, horizon: Duration, period: Duration) -> u64 {
         let units = u128::from(self.busier().units);
         (units * horizon.as_micros() / period.as_micros().max(1)) as u64

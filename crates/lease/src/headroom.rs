@@ -1,26 +1,26 @@
-//! How large and how long a lease may be, by the limits in a node's answer.
+//! Derives the maximum size and duration of a lease from the limits in a node's response.
 
 use core::time::Duration;
 
-/// A lease takes at most one in this many of the remaining units.
+/// A lease takes at most the remaining units divided by this.
 const SHARES: u64 = 16;
-/// The number of shares if a dead client's lease stays charged.
+/// The divisor for `strict` and `bounded` limits, where a dead client's lease stays charged.
 const SHARES_WITH_BOUND: u64 = 64;
-/// One in this many units of a limit is never leased, so that nodes decide the last requests.
+/// The last tenth of a limit is never leased, so that nodes decide the final requests.
 const UNLEASED_DIVISOR: u64 = 10;
-/// A lease lasts at most one in this many parts of a window, so that others can spend what it refunds.
+/// A lease lasts at most the window divided by this, so that others have time to spend its refund.
 const WINDOW_PARTS: u32 = 4;
-/// Answers round times up by less than this.
+/// Responses round durations up by less than this.
 const ROUNDING: Duration = Duration::from_millis(1);
 /// A node's clock may run faster than the client's, by one part in this many.
 const DRIFT_PARTS: u32 = 20;
 
-/// One limit in a node's answer.
+/// One limit in a node's response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LimitState {
-    /// Units that are used.
+    /// Units used.
     pub used: u64,
-    /// Units that are left.
+    /// Units remaining.
     pub remaining: u64,
     /// The length of its window.
     pub window: Duration,
@@ -35,13 +35,14 @@ pub struct LimitState {
 pub struct Headroom {
     pub(crate) units: u64,
     pub(crate) duration: Duration,
-    /// No fixed window ends before this instant.
+    /// The earliest instant at which any fixed window may end.
     pub(crate) ends: Duration,
     pub(crate) has_bound: bool,
 }
 
 impl Headroom {
-    /// The headroom by the answer to a request that was sent at `sent` or later. `None` if no limit applies.
+    /// Computes the headroom from the response to a request sent no earlier than `sent`. Returns `None` if no limit
+    /// applies.
     pub fn of(sent: Duration, limits: impl Iterator<Item = LimitState> + Clone) -> Option<Self> {
         let has_bound = limits.clone().any(|limit| limit.has_bound);
         let shares = if has_bound { SHARES_WITH_BOUND } else { SHARES };

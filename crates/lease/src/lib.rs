@@ -1,13 +1,14 @@
-//! Leases: a client reserves some units of a caller's limits, admits requests from them in process, and settles.
+//! Client-side leases: a client reserves a block of a caller's quota, admits requests from it in process, and settles
+//! afterwards.
 //!
-//! This crate decides when a lease is taken, how large it is, and when it ends. It has no clock and no socket, so the
-//! client and the simulator run the same code. An instant is a [`Duration`] on the client's monotonic clock.
+//! This crate decides when to take a lease, how large it is, and when it ends. It does no I/O and reads no clock, so
+//! the client and the simulator run the same code. Instants are [`Duration`]s on the client's monotonic clock.
 //!
 //! Three rules keep `strict` and `bounded` limits within their bounds:
 //!
 //! 1. A client spends no more than the node has charged, and nothing after it has settled.
 //! 2. It spends units only in the fixed windows that they were charged in.
-//! 3. A lease of such a limit stays charged if it is never settled.
+//! 3. A lease on such a limit stays charged if it is never settled.
 
 #![no_std]
 
@@ -24,27 +25,27 @@ mod headroom;
 #[cfg(test)]
 mod tests;
 
-/// How long a lease is spent at most, by default.
+/// The default maximum duration of a lease.
 pub const DURATION_DEFAULT: Duration = Duration::from_secs(2);
-/// How much longer the reservation lasts, so that the client can settle it.
+/// How long a reservation outlives its lease, giving the client time to settle it.
 pub const SETTLE_WITHIN: Duration = Duration::from_secs(2);
-/// The fewest requests that are worth a lease. It costs two calls, and a record of its settlement in the store.
+/// Minimum number of requests that justifies a lease, which costs two calls and a settlement record in the store.
 const MIN_REQUESTS: u64 = 16;
 /// The largest cost that a node accepts.
 const MAX_UNITS: u64 = 1_000_000;
-/// The lease that is being spent, and the next one.
+/// The active lease plus a prefetched one.
 const MAX_LEASES: usize = 2;
 
-/// A reservation that the client is to make.
+/// A reservation that the client should make.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LeaseRequest {
-    /// Its cost, 16 to 1,000,000.
+    /// The number of units to reserve, from 16 to 1,000,000.
     pub units: u64,
-    /// How long the node holds it.
+    /// The reservation's time to live.
     pub ttl: Duration,
     /// Whether it stays charged if it is not settled.
     pub charge_on_expiry: bool,
-    /// An instant before it was sent. The lease's time counts from there, so delays only shorten it.
+    /// An instant before the request is sent. The lease is timed from here, so network delays can only shorten it.
     pub sent: Duration,
 }
 
@@ -53,11 +54,11 @@ pub struct LeaseRequest {
 pub struct LeaseHolder<T> {
     max_duration: Duration,
     demand: RecentDemand,
-    /// From the newest answer; `None` if that allows no lease.
+    /// From the latest response; `None` if it allows no lease.
     headroom: Option<Headroom>,
-    /// The oldest first.
+    /// Oldest first.
     leases: Vec<Lease<T>>,
-    /// No lease is requested before this instant: a request is under way, or has failed.
+    /// No lease is requested before this instant, because a request is in flight or has failed.
     paused_until: Duration,
 }
 
@@ -65,41 +66,41 @@ pub struct LeaseHolder<T> {
 struct Lease<T> {
     units: u64,
     left: u64,
-    /// Nothing is spent from this instant on.
+    /// When the lease expires.
     ends: Duration,
     reservation: T,
 }
 
 impl<T> LeaseHolder<T> {
-    /// A holder without leases, which spends each one for `max_duration` at most.
+    /// Creates an empty holder whose leases last at most `max_duration`.
     pub fn new(max_duration: Duration) -> Self {
         let (demand, paused_until) = Default::default();
         Self { max_duration, demand, headroom: None, leases: Vec::new(), paused_until }
     }
 
-    /// Counts a request as demand, and takes its cost from a lease. Returns the newest reservation, and the units that
-    /// are left in all leases. `None`: a node has to decide the request.
+    /// Records a request as demand and charges it to a lease. Returns the newest reservation and the units left across
+    /// all leases, or `None` if a node must decide the request.
     ///
-    /// Then call [`poll_ended`](Self::poll_ended) and [`poll_request`](Self::poll_request).
+    /// Call [`poll_ended`](Self::poll_ended) and [`poll_request`](Self::poll_request) afterwards.
     pub fn spend(&mut self, now: Duration, cost: u64) -> Option<(&T, u64)> {
         self.demand.add(now, self.duration(), cost);
         let lease = self.leases.iter_mut().find(|lease| now < lease.ends && cost <= lease.left)?;
         lease.left -= cost;
         if lease.left < cost {
-            // The rest is too small for the next such request.
+            // The remainder is too small for another request of this size.
             lease.ends = now;
         }
         let left = self.leases.iter().map(|lease| lease.left).sum();
         Some((&self.leases.last()?.reservation, left))
     }
 
-    /// Handles a node's answer to a check. Pass `None` for one that allows no lease, such as a refusal.
+    /// Handles a node's response to a check. Pass `None` if it allows no lease, as with a denial.
     pub fn handle_answer(&mut self, headroom: Option<Headroom>) {
         self.headroom = headroom;
     }
 
-    /// The reservation to make now, if any. If the node makes it, call [`handle_lease`](Self::handle_lease). A refusal
-    /// or a failure needs no call.
+    /// Returns the reservation to request now, if any. Call [`handle_lease`](Self::handle_lease) if it is granted.
+    /// Denials and failures need no follow-up.
     pub fn poll_request(&mut self, now: Duration) -> Option<LeaseRequest> {
         // The next lease is requested early, so that no request waits for it.
         let runs_low = self.leases.last().is_none_or(|lease| lease.left <= lease.units / 4);
@@ -119,8 +120,7 @@ impl<T> LeaseHolder<T> {
         Some(LeaseRequest { units, ttl, charge_on_expiry: headroom.has_bound, sent: now })
     }
 
-    /// Handles a reservation that the node has made. Returns when to call [`poll_ended`](Self::poll_ended) at the
-    /// latest.
+    /// Handles a granted reservation. Returns the deadline for calling [`poll_ended`](Self::poll_ended).
     pub fn handle_lease(
         &mut self,
         request: LeaseRequest,
@@ -128,7 +128,8 @@ impl<T> LeaseHolder<T> {
         reservation: T,
     ) -> Duration {
         let LeaseRequest { units, ttl, charge_on_expiry, sent } = request;
-        // The lease ends unused if its limit has a bound by now, or if other clients have taken the room meanwhile.
+        // End the lease unused if its limit has become `strict` or `bounded`, or other clients have used up the
+        // headroom.
         let usable = headroom
             .filter(|headroom| (charge_on_expiry || !headroom.has_bound) && headroom.units > 0);
         let latest = sent + ttl.saturating_sub(SETTLE_WITHIN);
@@ -139,8 +140,7 @@ impl<T> LeaseHolder<T> {
         ends
     }
 
-    /// Removes a lease that has ended. Returns its reservation, and the spent units to settle it with. Call until
-    /// `None`.
+    /// Removes an ended lease, and returns its reservation and the spent units to settle. Call until it returns `None`.
     pub fn poll_ended(&mut self, now: Duration) -> Option<(T, u64)> {
         let ended = self.leases.iter().position(|lease| lease.ends <= now)?;
         let Lease { units, left, reservation, .. } = self.leases.remove(ended);
@@ -152,7 +152,7 @@ impl<T> LeaseHolder<T> {
         self.leases.is_empty() && self.paused_until <= now
     }
 
-    /// How long the next lease is spent.
+    /// Returns the duration of the next lease.
     fn duration(&self) -> Duration {
         self.headroom.map_or(self.max_duration, |headroom| headroom.duration.min(self.max_duration))
     }

@@ -1,6 +1,6 @@
-//! An axum service with the limiter inside. `docs/reference/embedding.md` explains it.
+//! An axum service with an embedded limiter. See `docs/reference/embedding.md`.
 //!
-//! Its arguments are the address to listen on, the limiter's configuration, and the policy file.
+//! Takes a listen address, a limiter configuration file and a policy file as arguments.
 
 use std::{env, error::Error, process::ExitCode};
 

@@ -1,4 +1,4 @@
-//! Puts a limiter together: its engine, its store and its connections to other nodes.
+//! Assembles a limiter from its engine, store and cluster connections.
 
 use std::{
     net::{SocketAddr, UdpSocket},
@@ -68,13 +68,13 @@ impl LimiterBuilder {
         Self { policies: policies.into(), ..self }
     }
 
-    /// Counts in these metrics, which other parts of the process share.
+    /// Uses metrics that are shared with the rest of the process.
     #[doc(hidden)]
     pub fn metrics(self, metrics: Arc<Metrics>) -> Self {
         Self { metrics, ..self }
     }
 
-    /// Sends all datagrams for other nodes through this injector of faults, if there is one.
+    /// Routes outbound peer traffic through a fault injector.
     #[doc(hidden)]
     pub fn faults(self, faults: Option<Arc<FaultInjector>>) -> Self {
         Self { faults, ..self }
@@ -93,8 +93,8 @@ impl LimiterBuilder {
         Ok((tasks.control().limiter().clone(), tasks))
     }
 
-    /// The part of [`start`](Self::start) that has no effect, and may take seconds. It looks up the advertised name, and
-    /// measures the round trip to Redis.
+    /// Runs the side-effect-free part of [`start`](Self::start): resolving the advertised name and measuring the round
+    /// trip to Redis. May take several seconds.
     #[doc(hidden)]
     pub async fn prepare(mut self) -> Result<PreparedLimiter, LimiterError> {
         let mut advertise = None;
@@ -107,7 +107,7 @@ impl LimiterBuilder {
     }
 }
 
-/// A limiter that has opened nothing yet.
+/// A prepared limiter that has not opened its store or sockets yet.
 #[must_use]
 pub struct PreparedLimiter {
     parts: LimiterBuilder,
@@ -116,8 +116,8 @@ pub struct PreparedLimiter {
 }
 
 impl PreparedLimiter {
-    /// Opens the store, joins the cluster, and spawns the background tasks. `on_store_failure` answers checks until
-    /// the limiter has [started](LimiterControl::started).
+    /// Opens the store, joins the cluster and spawns the background tasks. `on_store_failure` applies until the limiter
+    /// has [started](LimiterControl::started).
     pub fn spawn(self) -> Result<LimiterTasks, LimiterError> {
         let LimiterBuilder { config, policies, metrics, faults } = self.parts;
         let clock = SystemClock::start();
@@ -137,8 +137,8 @@ impl PreparedLimiter {
             (network, events) = (joined, Some(inbox));
         }
 
-        // Without a cluster, only nodes at the same store need the secret. Redis keeps it over restarts, and so does a
-        // snapshot.
+        // Without a cluster, only nodes that share the store need the secret. Redis or the snapshot persists it across
+        // restarts.
         let configured = config.cluster.as_ref().map(|cluster| cluster.secret);
         let settings = LimiterSettings {
             secret: configured.or(kept_secret).unwrap_or_else(|| Secret(rand::random())),
@@ -156,7 +156,7 @@ impl PreparedLimiter {
     }
 }
 
-/// Creates the regional store. Also returns the secret of its records, if it has kept one, and its snapshots.
+/// Creates the regional store. Also returns the persisted secret and the snapshot writer, if any.
 fn open_store(
     config: &LimiterConfig,
     clock: SystemClock,

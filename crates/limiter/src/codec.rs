@@ -1,15 +1,15 @@
-//! The bytes of profiles, events and queries: bincode with variable-length integers.
+//! Binary encoding for profiles, events and queries: bincode with variable-length integers.
 
 use bincode::{Decode, Encode, config};
 
-/// The most memory that decoding may claim. A peer may send any length.
+/// Allocation limit for decoding, since length prefixes from peers are untrusted.
 const MAX_DECODED_BYTES: usize = 512 << 20;
 
 pub(crate) fn encode(value: &impl Encode) -> Vec<u8> {
     bincode::encode_to_vec(value, config::standard()).expect("a vector takes all bytes")
 }
 
-/// `None` if these are not the bytes of exactly one value.
+/// Decodes exactly one value. Returns `None` on invalid input or trailing bytes.
 pub(crate) fn decode<T: Decode<()>>(bytes: &[u8]) -> Option<T> {
     let config = config::standard().with_limit::<MAX_DECODED_BYTES>();
     let (value, length) = bincode::decode_from_slice(bytes, config).ok()?;

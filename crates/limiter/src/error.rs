@@ -1,4 +1,4 @@
-//! Why a limiter cannot start, or had to stop.
+//! Limiter startup and runtime errors.
 
 use std::{
     io,
@@ -8,14 +8,14 @@ use std::{
 
 use tidegate_cluster::{membership::MembershipError, transport::TransportError};
 
-/// Why a limiter cannot start, or had to stop.
+/// An error that prevents a limiter from starting or continuing to run.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum LimiterError {
     /// The policies are invalid. Each message names a file and line.
     #[error("{}", .0.join("\n"))]
     Policies(Vec<String>),
-    /// The address for peers cannot be listened on.
+    /// The cluster listen address could not be bound.
     #[error(
         "cannot listen on {address} (`cluster.listen`): {source}; is another process using it?"
     )]
@@ -35,7 +35,7 @@ pub enum LimiterError {
         /// The operating system's error.
         source: io::Error,
     },
-    /// The name that peers should dial has no address.
+    /// The advertised hostname could not be resolved.
     #[error(
         "cannot look up `{name}` (`cluster.advertise`): {error}. In Kubernetes, the name of a pod needs a headless \
          service with `publishNotReadyAddresses: true`"
@@ -68,7 +68,7 @@ pub enum LimiterError {
         /// How its claim differs from this node's.
         reason: String,
     },
-    /// The snapshot has more than the store may hold.
+    /// The snapshot exceeds the store's capacity.
     #[error(
         "the snapshot in {} (`store.snapshot`) has {records} live records, which do not fit into \
          `store.max_records` = {max_records}, split evenly over 64 shards. Set it back to its value when the \
@@ -78,15 +78,15 @@ pub enum LimiterError {
     SnapshotTooLarge {
         /// The file.
         path: PathBuf,
-        /// Live records in it.
+        /// The number of live records in the snapshot.
         records: u64,
-        /// The setting.
+        /// The configured `store.max_records`.
         max_records: usize,
     },
-    /// The store's URL, or a file that comes with it, is wrong.
-    #[error("`store` is wrong: {0}")]
+    /// The store URL or a related file is invalid.
+    #[error("invalid `store` settings: {0}")]
     Store(String),
-    /// QUIC cannot start: certificates, mostly.
+    /// The QUIC transport failed to start, usually because of invalid certificates.
     #[error(transparent)]
     Transport(#[from] TransportError),
     /// Membership cannot start.
@@ -115,7 +115,7 @@ pub enum TaskError {
 }
 
 impl LimiterError {
-    /// Turns the error of reading the file of a setting into [`File`](Self::File).
+    /// Returns a function that wraps an I/O error in [`File`](Self::File).
     pub(crate) fn of_file(field: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::File { field, path: path.into(), source }
     }

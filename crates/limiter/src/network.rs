@@ -1,4 +1,4 @@
-//! A limiter's connections to other nodes, and what gossip says about them.
+//! A limiter's cluster transport and membership.
 
 use tidegate_cluster::{
     membership::{Member, Membership, NodeMetadata},
@@ -17,7 +17,7 @@ impl ClusterNetwork {
         self.0.as_ref().map(|(transport, _)| transport)
     }
 
-    /// The gossip about members; `None` without a cluster.
+    /// Returns the gossip membership, or `None` without a cluster.
     pub(crate) fn membership(&self) -> Option<&Membership> {
         self.0.as_ref().map(|(_, membership)| membership)
     }
@@ -27,9 +27,9 @@ impl ClusterNetwork {
         self.membership().map(Membership::members).unwrap_or_default()
     }
 
-    /// Waits until the transport accepts no more peers, and returns why; never completes without a cluster.
+    /// Waits until the transport stops accepting peers, and returns the cause. Never completes without a cluster.
     ///
-    /// A node that continued would exceed its limits more and more.
+    /// This is fatal, because an isolated node would increasingly over-admit.
     pub(crate) async fn transport_down(&self) -> TaskError {
         match &self.0 {
             Some((transport, _)) => TaskError::TransportDown(transport.ended().await),
@@ -37,7 +37,7 @@ impl ClusterNetwork {
         }
     }
 
-    /// Puts certificates in force, and returns whether they are new. Fails if something is wrong with them.
+    /// Validates and applies certificates, and returns whether they changed.
     pub(crate) fn replace_credentials(
         &self,
         ca: &[u8],
@@ -48,12 +48,12 @@ impl ClusterNetwork {
         transport.replace_credentials(ca, cert, key)
     }
 
-    /// When this node's certificate is valid, where it has one.
+    /// Returns the validity period of this node's certificate, if any.
     pub(crate) fn validity(&self) -> Option<Validity> {
         self.transport().map(Transport::validity)
     }
 
-    /// Changes what this node announces of its settings.
+    /// Updates the metadata that this node announces.
     pub fn announce(&self, change: impl FnOnce(&mut NodeMetadata)) {
         if let Some((_, membership)) = &self.0 {
             membership.announce(change);

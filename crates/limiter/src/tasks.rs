@@ -24,14 +24,14 @@ const HANDOFF_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct LimiterTasks {
     control: Arc<LimiterControl>,
     queries: ClusterQueries,
-    /// They stop first, since their last calls to the store cause changes for other regions.
+    /// Stopped first, because their final store calls produce changes to replicate.
     store: TaskGroup,
     replication: TaskGroup,
 }
 
 /// Tasks that stop together.
 struct TaskGroup {
-    /// What they do, for errors.
+    /// The group's name in error messages.
     name: &'static str,
     tasks: JoinSet<Result<(), TaskError>>,
     stop: CancellationToken,
@@ -42,7 +42,7 @@ impl TaskGroup {
         Self { name, tasks: JoinSet::new(), stop: CancellationToken::new() }
     }
 
-    /// Why a task has ended before the stop.
+    /// Waits for a task to exit unexpectedly, and returns the cause.
     async fn failure(&mut self) -> TaskError {
         match self.tasks.join_next().await {
             Some(Ok(Err(error))) => error,
@@ -61,7 +61,7 @@ impl TaskGroup {
     }
 }
 
-/// A limiter without its tasks would still answer, and exceed its limits unnoticed.
+/// Detaches the tasks. Without them, the limiter would keep serving and silently over-admit.
 impl Drop for TaskGroup {
     fn drop(&mut self) {
         self.tasks.detach_all();

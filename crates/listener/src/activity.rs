@@ -1,4 +1,4 @@
-//! Counts what happens on one connection, and judges from that whether it is alive, idle or stalled.
+//! Tracks activity on a connection and classifies it as alive, idle or stalled.
 
 use std::{
     convert::Infallible,
@@ -30,33 +30,31 @@ use super::{
     socket::ByteStream,
 };
 
-/// For how many inspections a request's head, or the first request of a connection, may still be awaited. A TLS
-/// handshake is part of that time.
+/// Ticks allowed for a request head, or a connection's first request, to arrive. Includes the TLS handshake.
 const HEAD_TICKS: u32 = 2;
-/// For how many inspections in a row a client may read nothing of the answers that wait for it.
+/// Consecutive ticks for which a client may leave pending responses unread.
 const UNREAD_TICKS: u32 = 3;
-/// For how many inspections in a row nothing may happen.
+/// Consecutive ticks without activity before a connection is considered idle.
 const IDLE_TICKS: u32 = 15;
 
-/// What has happened on a connection since its beginning.
+/// Activity counters for one connection.
 #[derive(Debug)]
 pub(super) struct Progress {
-    /// The answers that wait to be written.
+    /// Responses waiting to be written.
     pub(super) outbox: Arc<Outbox>,
-    /// How often bytes arrived.
+    /// The number of completed reads.
     reads: AtomicU32,
-    /// How many of these came before the newest answer was ready.
+    /// The value of `reads` when the latest response became ready.
     reads_answered: AtomicU32,
     /// Requests whose head has arrived.
     requests: AtomicU32,
     /// Requests that were answered or cancelled.
     answered: AtomicU32,
-    /// Whether the client uses HTTP/2, where bytes arrive between requests too. Known since its first request in
-    /// HTTP/2.
+    /// Whether the client uses HTTP/2, where frames also arrive between requests. Set by its first request.
     multiplexed: AtomicBool,
-    /// Whether clients should leave. All connections of the listener share it.
+    /// Whether the listener is draining. Shared by all its connections.
     draining: Arc<AtomicBool>,
-    /// Whether the connection has to end once its requests are answered.
+    /// Whether to close the connection once in-flight requests complete.
     ending: AtomicBool,
     /// Wakes the connection's task.
     waker: Waker,
@@ -77,13 +75,13 @@ impl Progress {
         }
     }
 
-    /// Whether a client in HTTP/2 should get a GOAWAY. Requests that it has sent before it reads that are still
-    /// answered. A new connection gets it after its first request, or the client would only connect again.
+    /// Whether to send an HTTP/2 GOAWAY. Requests already in flight are still served. A new connection gets one request
+    /// first, because the client would otherwise just reconnect.
     pub(super) fn needs_goodbye(&self) -> bool {
         self.draining.load(Relaxed) && self.multiplexed.load(Relaxed)
     }
 
-    /// Has the connection end once its requests are answered.
+    /// Closes the connection once in-flight requests complete.
     pub(super) fn end(&self) {
         self.ending.store(true, Relaxed);
         self.waker.wake_by_ref();
@@ -93,12 +91,12 @@ impl Progress {
         self.ending.load(Relaxed)
     }
 
-    /// Whether an answer in HTTP/1 has to be the last one of its connection.
+    /// Whether to close an HTTP/1 connection after the current response.
     pub(super) fn is_last_response(&self) -> bool {
         self.is_ending() || self.draining.load(Relaxed)
     }
 
-    /// Whether every request that has arrived is answered, and the answer is written.
+    /// Whether a response has been written for every request received.
     pub(super) fn is_between_requests(&self) -> bool {
         self.requests.load(Relaxed) == self.answered.load(Relaxed) && !self.outbox.is_waiting()
     }
@@ -108,7 +106,7 @@ impl Progress {
         self.requests.fetch_add(1, Relaxed);
     }
 
-    /// Counts its answer.
+    /// Counts a completed request.
     pub(super) fn end_request(&self) {
         self.answered.fetch_add(1, Relaxed);
     }
@@ -118,14 +116,13 @@ impl Progress {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ConnectionHealth {
     Alive,
-    /// A request's head is incomplete or missing for too long, or the client does not read the answers that wait for
-    /// it.
+    /// A request head is overdue, or the client is not reading its responses.
     Stalled,
     /// Nothing has happened for a long time.
     Idle,
 }
 
-/// What the last inspection saw, and how many inspections each standstill has lasted.
+/// The counters seen at the last tick, and the duration in ticks of each kind of inactivity.
 #[derive(Debug, Default)]
 pub(super) struct ActivityTracker {
     requests: u32,
@@ -137,7 +134,7 @@ pub(super) struct ActivityTracker {
 }
 
 impl ActivityTracker {
-    /// How many inspections in a row have found no new request. It is 0 if one has arrived since.
+    /// Returns the number of consecutive ticks without a new request, or 0 if one has arrived since the last tick.
     pub(super) fn idle_ticks(&self, progress: &Progress) -> u32 {
         if progress.requests.load(Relaxed) == self.requests { self.idle } else { 0 }
     }
@@ -148,7 +145,8 @@ impl ActivityTracker {
         let writes = progress.outbox.writes();
         let is_unread = progress.outbox.is_waiting() && writes == self.writes;
         self.unread = if is_unread { self.unread + 1 } else { 0 };
-        // A long answer, such as an export, counts as answered at its head.
+        // A streaming response, such as an export, counts as complete once its head is sent, so writes are activity
+        // too.
         if writes != self.writes {
             self.idle = 0;
         }
@@ -203,7 +201,7 @@ impl hyper::service::Service<Request<Incoming>> for CountingService {
     }
 }
 
-/// A request under way.
+/// An in-flight request.
 pub(super) struct ResponseFuture {
     response: WithRequestId,
     version: Version,
@@ -239,7 +237,7 @@ impl Drop for ResponseFuture {
 
 /// A stream that counts its reads.
 pub(super) struct CountingStream {
-    /// What was read before. It comes first.
+    /// Bytes that were already read, replayed before reading from `io`.
     pub(super) unanswered: Bytes,
     pub(super) io: TokioIo<Box<dyn ByteStream>>,
     pub(super) progress: Arc<Progress>,

@@ -1,11 +1,11 @@
-//! Authentication by a bearer token (RFC 6750).
+//! Bearer token authentication (RFC 6750).
 
 use axum::http::StatusCode;
 use tidegate_system::secret::BearerToken;
 
 use super::problem::HttpProblem;
 
-/// Refuses a request unless its `Authorization` header has the token from the file that `setting` names.
+/// Rejects a request unless its `Authorization` header carries `token`. `setting` names the token file in errors.
 pub fn authenticate(
     header: Option<&[u8]>,
     token: &BearerToken,

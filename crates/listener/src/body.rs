@@ -1,4 +1,4 @@
-//! Reads request bodies, within bounds on their size, their time and the memory of all bodies together.
+//! Reads request bodies, subject to size limits, a timeout and a process-wide memory budget.
 
 use std::{
     future::{Future, poll_fn},
@@ -19,63 +19,62 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::problem::HttpProblem;
 
-/// The largest body in JSON of anything but a batch.
+/// The maximum size of a JSON body, except for batches.
 pub const MAX_BODY_BYTES: usize = 16 << 10;
-/// The largest message in gRPC. It has room for the longest head that Envoy accepts by default, four times.
+/// The maximum size of a gRPC message: four times Envoy's default limit on request headers.
 pub const MAX_MESSAGE_BYTES: usize = 256 << 10;
-/// The largest body of a batch.
+/// The maximum size of a batch body.
 pub const MAX_BATCH_BYTES: usize = 1 << 20;
-/// How much of a refused body is read and dropped all the same. A client that is cut off while it writes often misses
-/// the answer.
+/// How much of a rejected body to read and discard. A client that is disconnected mid-write often misses the response.
 const MAX_DRAINED_BYTES: usize = 8 << 20;
 
 /// How long a body may take to arrive. The timer is set only for one that has not arrived with its head.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How many requests may wait for their bodies, or batches for their turn, at a time. Each takes about 5 KiB, for a few
-/// bytes from its client. So the timeout shrinks when many wait: to a tenth from half of them on, to a hundredth from
-/// three quarters on. That is enough for a body that follows its head.
+/// The maximum number of requests waiting for a body or a batch permit. Each costs about 5 KiB here but only a few
+/// bytes for the client, so the timeout shrinks under pressure: to a tenth at 50% occupancy and a hundredth at 75%.
+/// That is still enough for a body sent right after its head.
 const MAX_AWAITED: usize = 20_000;
 
-/// How many bytes of bodies the process holds at a time, over all connections and listeners. Only received bytes count:
-/// a client that announces a body and does not send it takes no room.
+/// The process-wide memory budget for bodies. Only received bytes count, so announcing a body without sending it
+/// consumes nothing.
 const MAX_HELD_BYTES: usize = 64 << 20;
-/// How many of these may belong to batches. The rest is for checks, which are small and many: a few slow clients with
-/// large bodies must not block all others.
+/// The share of the budget available to batches, so that a few slow clients with large bodies cannot starve single
+/// checks.
 const MAX_HELD_BY_BATCHES: usize = 48 << 20;
-/// How many of these may belong to unfinished bodies. The rest is for bodies that arrive in one piece, as those of
-/// nearly all checks do: slow clients must not block them.
+/// The share of the budget available to partial bodies, so that slow clients cannot starve bodies that arrive in one
+/// piece, as nearly all checks do.
 const MAX_UNFINISHED_BYTES: usize = 32 << 20;
 
-/// How many batches are decided at a time; those that still arrive do not count. A batch's answers are far larger than
-/// its body. Further batches wait: a gateway may send a hundred at once.
+/// The maximum number of fully received batches processed concurrently, since a batch's response is far larger than its
+/// request. Excess batches queue, because a gateway may send a hundred at once.
 const MAX_BATCHES: usize = 64;
-/// How long a batch may wait for its turn.
+/// How long a batch may wait for a permit.
 const TURN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The budget for all bodies of this process.
 static BODIES: BodyBudget =
     BodyBudget::new(MAX_HELD_BYTES, MAX_HELD_BY_BATCHES, MAX_UNFINISHED_BYTES, MAX_BATCHES);
 
-/// The budget for the bodies of webhooks. Strangers can send them, so they take no room from checks. None waits for a
-/// turn: their answers are small.
+/// A separate budget for webhook bodies, so that untrusted senders cannot starve checks. Their responses are small, so
+/// they never wait for a batch permit.
 static WEBHOOK_BODIES: BodyBudget = {
     const MAX_BYTES: usize = 256 << 20;
     BodyBudget::new(MAX_BYTES, MAX_BYTES, MAX_BYTES / 2, MAX_AWAITED)
 };
 
-/// How many requests were refused since the start, because there was no room for their bodies.
+/// Returns the total number of requests rejected because the body budget was exhausted.
 pub fn rejected() -> u64 {
     BODIES.rejected.load(Relaxed)
 }
 
-/// Reads a whole body of at most `max_bytes`. Fails with 413 if it is larger, 408 if it does not arrive in time, 503 if
-/// there is no room. It keeps its room until it is dropped, which is to be when the request is answered.
+/// Reads a body of up to `max_bytes`. Fails with 413 if it is too large, 408 on timeout, or 503 if the memory budget is
+/// exhausted. The body counts against the budget until it is dropped, so hold it until the response is ready.
 pub async fn read(body: Body, max_bytes: usize) -> Result<RequestBody<'static>, HttpProblem> {
     read_within(&BODIES, BODY_TIMEOUT, body, max_bytes).await
 }
 
-/// Reads the body of a webhook as [`read`] does, within a budget of its own.
+/// Like [`read`], but uses the webhook budget.
 pub async fn read_webhook(
     body: Body,
     max_bytes: usize,
@@ -83,7 +82,7 @@ pub async fn read_webhook(
     read_within(&WEBHOOK_BODIES, BODY_TIMEOUT, body, max_bytes).await
 }
 
-/// A body, and the room that it takes.
+/// A request body and its share of the memory budget.
 #[derive(Debug)]
 pub struct RequestBody<'b> {
     bytes: Bytes,
@@ -115,7 +114,7 @@ struct BodyBudget {
     batches: Semaphore,
     /// The part of `all` that unfinished bodies use.
     unfinished: Capacity,
-    /// Requests that wait for their bodies, and batches that wait for their turn.
+    /// Requests waiting for a body or a batch permit.
     awaited: Capacity,
     rejected: AtomicU64,
 }
@@ -148,7 +147,7 @@ impl BodyBudget {
         }
     }
 
-    /// Waits until one more batch may be decided; `None` if that takes too long.
+    /// Waits for a batch permit. Returns `None` on timeout or if too many are waiting.
     async fn turn(&self) -> Option<SemaphorePermit<'_>> {
         if let Ok(turn) = self.batches.try_acquire() {
             return Some(turn);
@@ -167,18 +166,18 @@ impl BodyBudget {
     }
 }
 
-/// The room of one body.
+/// One body's share of the budget.
 #[derive(Debug)]
 struct BodyPermit<'b> {
     of_all: CapacityShare<'b>,
     of_batches: Option<CapacityShare<'b>>,
     of_unfinished: CapacityShare<'b>,
-    /// The permit of a batch whose turn it is.
+    /// Held while a batch is being processed.
     _turn: Option<SemaphorePermit<'b>>,
 }
 
 impl BodyPermit<'_> {
-    /// Reserves room for `bytes` more; false if there is too little. `is_end`: whether the body is complete then.
+    /// Reserves `bytes` more, or returns false if the budget is exhausted. `is_end` is set for the final frame.
     fn grow(&mut self, bytes: usize, is_end: bool) -> bool {
         self.of_all.grow(bytes)
             && self.of_batches.as_mut().is_none_or(|taken| taken.grow(bytes))
@@ -186,8 +185,8 @@ impl BodyPermit<'_> {
     }
 }
 
-/// A bound on bytes or requests, and how many are taken. No task waits for them, so this is a number. A semaphore would
-/// lock on each release.
+/// A bounded counter of bytes or requests. Nothing waits on it, so an atomic suffices; a semaphore would lock on every
+/// release.
 #[derive(Debug)]
 struct Capacity {
     taken: AtomicUsize,
@@ -216,7 +215,7 @@ struct CapacityShare<'b> {
 }
 
 impl CapacityShare<'_> {
-    /// Takes this much more, if there is room for it.
+    /// Tries to reserve `more`, and returns whether it succeeded.
     fn grow(&mut self, more: usize) -> bool {
         let max = self.room.max;
         let sum = |taken: usize| taken.checked_add(more).filter(|sum| *sum <= max);
@@ -278,7 +277,7 @@ async fn in_time<'b>(
     })
 }
 
-/// Reads a body to its end. One that is too large, or finds no room, is still read, and dropped.
+/// Reads a body to the end. Bodies that are too large or over budget are drained and discarded.
 async fn whole(
     bodies: &BodyBudget,
     mut body: Body,
@@ -289,8 +288,8 @@ async fn whole(
         return Err(too_large(max_bytes));
     }
     let mut permit = (announced <= max_bytes as u64).then(|| bodies.permit(max_bytes));
-    // Nearly every body is one frame, which is passed on without a copy. Others are copied: a frame of one byte may
-    // keep the whole buffer that it was read into.
+    // Most bodies are a single frame, which is passed on without copying. Multiple frames are copied, because even a
+    // one-byte frame can pin its entire read buffer.
     let mut only = Bytes::new();
     let mut joined = BytesMut::new();
     let mut seen = 0_usize;
@@ -383,17 +382,17 @@ mod tests {
         let first = batch(60).await.unwrap();
         assert_eq!(first.len(), 60);
         assert_eq!(status(batch(1).await), StatusCode::SERVICE_UNAVAILABLE);
-        // The room that batches cannot take is there for checks.
+        // Checks can use the part of the budget that batches cannot.
         let second = check(40).await.unwrap();
         assert_eq!(status(check(1).await), StatusCode::SERVICE_UNAVAILABLE);
         assert_eq!(bodies.rejected.load(Relaxed), 2);
-        // A check that is too large takes no room, and gets the right error.
+        // An oversized check consumes no budget and still gets 413.
         check(0).await.unwrap();
         assert_eq!(status(check(MAX_BODY_BYTES + 1).await), StatusCode::PAYLOAD_TOO_LARGE);
         drop(second);
         assert_eq!(status(batch(1).await), StatusCode::SERVICE_UNAVAILABLE);
         drop(first);
-        // Checks may take all.
+        // Checks may use the entire budget.
         let third = check(100).await.unwrap();
         assert_eq!(status(batch(1).await), StatusCode::SERVICE_UNAVAILABLE);
         drop(third);
@@ -447,7 +446,7 @@ mod tests {
         assert!(begun.iter_mut().all(|begun| begun.as_mut().now_or_never().is_none()));
         assert_eq!(taken(), [2, 2]);
 
-        // Bodies in several pieces have used up their part. Others are not affected.
+        // The budget for partial bodies is exhausted, but single-frame bodies are unaffected.
         assert_eq!(status(read(frames(&["ab", "cd"])).await), StatusCode::SERVICE_UNAVAILABLE);
         let whole = read(Body::from(vec![b'x'; MAX_BODY_BYTES - 2])).await.unwrap();
         assert_eq!(taken(), [MAX_BODY_BYTES, 2]);

@@ -1,4 +1,4 @@
-//! Where a listener is, and its certificate.
+//! Listener address and TLS configuration.
 
 use std::{
     fmt,
@@ -8,13 +8,13 @@ use std::{
 
 use rustls::pki_types::ServerName;
 
-/// The address that requests over a Unix socket seem to come from.
+/// The peer address reported for Unix socket connections.
 pub const UNIX_PEER: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
-/// Where clients send checks.
+/// An address to listen on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ListenAddress {
-    /// An IP address. With port 0 the system chooses one.
+    /// A TCP address. Port 0 selects an ephemeral port.
     Tcp(SocketAddr),
     /// The path of a Unix socket, for clients on the same machine.
     Unix(PathBuf),
@@ -36,23 +36,23 @@ impl fmt::Display for ListenAddress {
     }
 }
 
-/// Files (PEM) for TLS with clients and operators.
+/// PEM files for serving TLS.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListenTls {
-    /// The certificate, followed by those between it and an authority that clients trust.
+    /// The certificate, followed by any intermediates.
     pub cert: PathBuf,
-    /// Its key.
+    /// The private key.
     pub key: PathBuf,
-    /// The authorities of the clients' certificates; `None`: clients need none.
+    /// The CAs used to verify client certificates. If `None`, no client certificate is required.
     pub client_ca: Option<PathBuf>,
-    /// The name that a client's certificate must have; `None`: any.
+    /// The name that client certificates must match, if any.
     pub client_name: Option<ServerName<'static>>,
-    /// Whether the addresses for HTTP stay without TLS.
+    /// Whether to use TLS only for gRPC and serve HTTP in plaintext.
     pub grpc_only: bool,
 }
 
 impl ListenTls {
-    /// TLS on all addresses, for all clients of `client_ca`.
+    /// Enables TLS on all addresses, accepting any client signed by `client_ca`.
     pub const fn new(cert: PathBuf, key: PathBuf, client_ca: Option<PathBuf>) -> Self {
         Self { cert, key, client_ca, client_name: None, grpc_only: false }
     }

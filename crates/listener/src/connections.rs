@@ -1,10 +1,10 @@
-//! The connections of one listener: how many there may be, and how long one may stay open without progress.
+//! Connection limits and stall detection.
 //!
-//! A client that sends a request's head byte by byte, sends no request or reads no answers takes a connection from
-//! others. So the listener inspects its connections every few seconds. That costs a request a few increments; a timer
-//! for each connection would be polled with each request.
+//! A client that trickles in a request head, sends nothing or never reads its responses ties up a connection. The
+//! listener therefore inspects all connections every few seconds. This costs a few increments per request, whereas a
+//! per-connection timer would be polled on every request.
 //!
-//! When the bound is reached, an idle connection is closed to make room for a new one.
+//! At the limit, an idle connection is evicted to admit a new one.
 
 use std::{
     collections::VecDeque,
@@ -48,36 +48,35 @@ use super::{
 
 /// How often a connection is inspected.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// How many connections are compared to find the idlest one (approximated LRU). The next search begins behind them.
+/// The number of connections sampled for eviction (approximate LRU). The next search resumes after them.
 const MAX_COMPARED: usize = 256;
-/// How long a new connection waits for the permit of one that was closed for it.
+/// How long a new connection waits for an evicted connection's permit.
 const MAX_PERMIT_WAIT: Duration = Duration::from_secs(2);
-/// How many bytes a connection in HTTP/1 may buffer, each of unread requests and of unwritten answers. A request's head
-/// that does not fit is answered with 431.
+/// The maximum size of an HTTP/1 connection's read and write buffers. A larger request head gets 431.
 const MAX_BUFFER_BYTES: usize = 64 << 10;
-/// How many requests may be under way on a connection in HTTP/2. RFC 9113, 5.1.2, recommends no fewer.
+/// The maximum number of concurrent HTTP/2 streams. RFC 9113, section 5.1.2, recommends at least this many.
 const MAX_STREAMS: u32 = 100;
-/// The longest head of a request in HTTP/2, in bytes, 32 more for each of its fields; beyond it, 431. It is
-/// less than in HTTP/1, since each of a connection's requests has one.
+/// The maximum HTTP/2 header list size, counting 32 extra bytes per field. Larger heads get 431. This is lower than for
+/// HTTP/1 because it applies to every stream.
 const MAX_HEAD_BYTES: u32 = 16 << 10;
-/// The longest accepted frame in HTTP/2, in bytes: the lowest bound that the protocol allows.
+/// The maximum HTTP/2 frame size, set to the smallest value that the protocol allows.
 const MAX_FRAME_BYTES: u32 = 16 << 10;
-/// How many unread bytes of bodies a connection in HTTP/2 may hold; then the client waits (backpressure).
+/// The HTTP/2 flow control window per connection.
 const CONNECTION_WINDOW: u32 = 256 << 10;
-/// How many of these may belong to one request.
+/// The HTTP/2 flow control window per stream.
 const STREAM_WINDOW: u32 = 64 << 10;
-/// How many bytes of one answer a connection in HTTP/2 buffers before its client has room for them.
+/// The HTTP/2 send buffer size per stream.
 const MAX_SEND_BYTES: usize = 64 << 10;
-/// The pause after the system could not accept a connection, for want of file descriptors mostly.
+/// The delay after a failed `accept`, which usually means that file descriptors ran out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// The connections of one listener: their bound, and their counters.
+/// A listener's connection limit and counters.
 #[derive(Debug)]
 pub struct Connections {
     permits: Arc<Semaphore>,
     max: usize,
-    /// For how many inspections a connection must have been idle before it makes room. A gateway may be about to use
-    /// its connection again, and would lose that check.
+    /// Ticks that a connection must be idle before it can be evicted. A gateway may be about to reuse its connection,
+    /// and would lose that check.
     min_idle_ticks: u32,
     /// After about this time, a client is asked to use a new connection.
     max_age: Option<Duration>,
@@ -87,11 +86,11 @@ pub struct Connections {
     rejected: AtomicU64,
     stalled: AtomicU64,
     draining: Arc<AtomicBool>,
-    /// The connections that are inspected, and some that have ended: twice `max` at most.
+    /// The connections to inspect, including some already closed. At most `2 * max` entries.
     watched: Mutex<VecDeque<WatchedConnection>>,
 }
 
-/// A connection, and what its last inspection saw: nothing before the first one.
+/// A connection and its state at the last inspection, if any.
 #[derive(Debug)]
 struct WatchedConnection {
     progress: Weak<Progress>,
@@ -99,31 +98,30 @@ struct WatchedConnection {
     ends_at: Option<Instant>,
 }
 
-/// Numbers about a listener's connections.
+/// A listener's connection statistics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ConnectionStats {
-    /// Open now.
+    /// Connections currently open.
     pub open: u64,
-    /// Refused since the start, at the bound on open connections.
+    /// Total connections rejected at the connection limit.
     pub rejected: u64,
-    /// Closed since the start, since a request's head did not arrive in time, answers were not read, or a new
-    /// connection has replaced an idle one.
+    /// Total connections closed because of a slow request head, unread responses or idle eviction.
     pub stalled: u64,
 }
 
 impl Connections {
-    /// A bound of `max` connections, 1 or more.
+    /// Creates a limit of `max` connections. `max` must be at least 1.
     pub fn new(max: usize) -> Arc<Self> {
         Self::with(POLL_INTERVAL, MAX_WAITING_BYTES, max)
     }
 
-    /// Like [`new`](Self::new), with another time between inspections and another bound on bytes of waiting answers.
+    /// Like [`new`](Self::new), with a custom inspection interval and limit on pending response bytes.
     pub fn with(tick_interval: Duration, max_waiting: u64, max: usize) -> Arc<Self> {
         Arc::new(Self::unshared(tick_interval, max_waiting, max))
     }
 
-    /// The connections of another listener, which have as many permits of their own and drain at the same time. They
-    /// end after `max_age`, so that load balancers of connections use new nodes too.
+    /// Creates a separate limit of the same size for another listener that drains with this one. Its connections close
+    /// after `max_age`, so that L4 load balancers pick up new nodes.
     pub fn beside(&self, max_age: Duration) -> Arc<Self> {
         Arc::new(Self {
             min_idle_ticks: self.min_idle_ticks,
@@ -134,8 +132,8 @@ impl Connections {
         })
     }
 
-    /// Lets every connection without a request under way make room. Otherwise a stranger could keep all permits by a
-    /// request every few seconds.
+    /// Makes every connection without an in-flight request evictable. Otherwise, an attacker could hold all permits by
+    /// sending a request every few seconds.
     pub fn allow_untrusted(mut self: Arc<Self>) -> Arc<Self> {
         Arc::get_mut(&mut self).expect("no listener uses them yet").min_idle_ticks = 0;
         self
@@ -157,7 +155,7 @@ impl Connections {
         }
     }
 
-    /// Room for a connection: a free permit, or that of an idle connection.
+    /// Acquires a connection permit, evicting an idle connection if necessary.
     async fn take_permit(&self) -> Option<OwnedSemaphorePermit> {
         if let Ok(permit) = self.permits.clone().try_acquire_owned() {
             return Some(permit);
@@ -168,7 +166,7 @@ impl Connections {
         time::timeout(MAX_PERMIT_WAIT, self.permits.clone().acquire_owned()).await.ok()?.ok()
     }
 
-    /// The connection that should make room, if any may. A tie goes to the first, usually the oldest.
+    /// Picks a connection to evict. Ties go to the first, which is usually the oldest.
     fn idlest(&self) -> Option<Arc<Progress>> {
         let mut watched = self.watched.lock();
         let mut idlest: Option<(u32, Arc<Progress>)> = None;
@@ -190,14 +188,14 @@ impl Connections {
         idlest.map(|(_, progress)| progress)
     }
 
-    /// Inspects a connection from now on.
+    /// Registers a connection for inspection.
     fn watch(&self, progress: &Arc<Progress>) {
         let mut watched = self.watched.lock();
         // Many may have ended since the last inspection.
         if watched.len() >= 2 * self.max {
             watched.retain(|connection| connection.progress.strong_count() > 0);
         }
-        // Connections that began together do not end together.
+        // Add jitter so that connections opened together do not close together.
         let age = self.max_age.map(|age| age.mul_f64(rand::random_range(0.9..1.0)));
         let ends_at = age.map(|age| Instant::now() + age);
         watched.push_back(WatchedConnection {
@@ -207,7 +205,7 @@ impl Connections {
         });
     }
 
-    /// Closes connections that have stalled, and ends those that are idle or old.
+    /// Aborts stalled connections and gracefully closes idle or expired ones.
     fn inspect(&self) {
         let now = Instant::now();
         self.watched.lock().retain_mut(|WatchedConnection { progress, last, ends_at }| {
@@ -216,7 +214,7 @@ impl Connections {
                 progress.end();
             }
             let Some(last) = last else {
-                // It may have begun just now.
+                // The connection may have only just opened.
                 *last = Some(ActivityTracker::default());
                 return true;
             };
@@ -228,14 +226,14 @@ impl Connections {
                     progress.outbox.close();
                 }
                 ConnectionHealth::Idle if !progress.is_ending() => progress.end(),
-                // The shutdown was requested, and then nothing happened for as long again.
+                // Still open a full idle period after graceful shutdown began.
                 ConnectionHealth::Idle => progress.outbox.close(),
             }
             health != ConnectionHealth::Stalled
         });
     }
 
-    /// Ends all connections once their requests are answered.
+    /// Gracefully closes all connections.
     fn end_all(&self) {
         for watched in &*self.watched.lock() {
             if let Some(progress) = watched.progress.upgrade() {
@@ -244,13 +242,12 @@ impl Connections {
         }
     }
 
-    /// From now on, the answer to each request asks the client to use another connection. New connections are still
-    /// accepted.
+    /// Starts draining: every response asks the client to reconnect. New connections are still accepted.
     pub fn drain(&self) {
         self.draining.store(true, Relaxed);
     }
 
-    /// The number of open, refused and stalled connections.
+    /// Returns the number of open, rejected and stalled connections.
     pub fn stats(&self) -> ConnectionStats {
         ConnectionStats {
             open: (self.max - self.permits.available_permits()) as u64,
@@ -260,9 +257,9 @@ impl Connections {
     }
 }
 
-/// Accepts connections until `shutdown` completes, then ends once all requests are answered.
+/// Accepts connections until `shutdown` completes, then waits for in-flight requests.
 ///
-/// `direct` answers what it can. All other requests go to `front`.
+/// `direct` serves the fast path. All other requests go to `front`.
 pub async fn serve(
     listener: Listener,
     front: HttpService,
@@ -289,7 +286,7 @@ pub async fn serve(
         };
         let Some(permit) = connections.take_permit().await else {
             connections.rejected.fetch_add(1, Relaxed);
-            // Over TLS the reason would cost a handshake: the client only sees the end.
+            // A 503 over TLS would cost a handshake, so just close the connection.
             if listener.tls.is_none() {
                 connections.rejections.reject(stream);
             }
@@ -323,7 +320,7 @@ pub async fn serve(
     }
 }
 
-/// Accepts the next connection. Errors are logged, and followed by a pause: the listener itself does not break.
+/// Accepts the next connection, logging errors and retrying after a delay.
 async fn accept(
     listener: &Listener,
     clock: SystemClock,
@@ -336,7 +333,7 @@ async fn accept(
             Err(error) if matches!(error.kind(), ConnectionAborted | ConnectionReset) => {}
             Err(error) => {
                 if errors.take_count(clock.now()).is_some() {
-                    tracing::error!(%error, "cannot accept connections: does `ulimit -n` allow enough?");
+                    tracing::error!(%error, "cannot accept connections: check the file descriptor limit (`ulimit -n`)");
                 }
                 time::sleep(ACCEPT_PAUSE).await;
             }
@@ -344,8 +341,8 @@ async fn accept(
     }
 }
 
-/// The HTTP server, with explicit bounds: its defaults change with its releases. HTTP/1 keeps its default of 100 header
-/// fields, which need no allocation.
+/// Configures hyper with explicit limits, since its defaults change between releases. HTTP/1 keeps the default of 100
+/// header fields, which avoids an allocation.
 fn builder() -> auto::Builder<TokioExecutor> {
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder.http1().max_buf_size(MAX_BUFFER_BYTES);
@@ -360,7 +357,7 @@ fn builder() -> auto::Builder<TokioExecutor> {
     builder
 }
 
-/// Makes the TLS handshake, if the listener has TLS. Returns `None` if the client failed, or if the node stops.
+/// Performs the TLS handshake, if enabled. Returns `None` on failure or shutdown.
 async fn open(
     stream: AcceptedStream,
     tls: Option<Arc<ServerTls>>,
@@ -396,11 +393,11 @@ async fn serve_connection(
     let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
     let draining = connections.draining.clone();
     let progress = Arc::new(Progress::new(connected.outbox(), draining, waker));
-    // Before the handshake, so that one which never ends stalls, or makes room.
+    // Register before the handshake, so that a stuck handshake can time out or be evicted.
     connections.watch(&progress);
 
     let Some(mut stream) = open(stream, tls, &mut stopping).await else { return };
-    // The listener may have ended all connections just before.
+    // Shutdown may have begun just before this connection was registered.
     if *stopping.borrow() {
         progress.end();
     }
@@ -412,7 +409,7 @@ async fn serve_connection(
     }
 }
 
-/// Serves the requests that need hyper. It has to read `unanswered` first.
+/// Hands the connection to hyper, replaying the bytes in `unanswered` first.
 async fn serve_by_hyper(
     stream: Box<dyn ByteStream>,
     unanswered: Vec<u8>,
@@ -427,7 +424,7 @@ async fn serve_by_hyper(
     let mut is_shut_down = false;
     poll_fn(|cx| {
         loop {
-            // Errors are ignored: only the client could explain them.
+            // Client connection errors are not actionable here.
             if connection.as_mut().poll(cx).is_ready() {
                 return Poll::Ready(());
             }

@@ -1,7 +1,7 @@
-//! Answers the busiest endpoints from the bytes of a connection, without hyper and axum.
+//! A fast path that serves the busiest endpoints without hyper or axum.
 //!
-//! A decision costs a few microseconds less than the way through both. So a connection begins here. The first request
-//! that is not for these endpoints, or not written as usual, takes the connection to hyper for good.
+//! It saves a few microseconds per decision. Every connection starts here, and moves to hyper permanently on the first
+//! request that is unusual or for another endpoint.
 
 use std::{
     future::{Future, poll_fn},
@@ -33,23 +33,23 @@ use super::{
     socket::ByteStream,
 };
 
-/// The longest request that is answered here, in bytes.
+/// The largest request that the fast path handles.
 const MAX_REQUEST_BYTES: usize = 8 << 10;
-/// How soon a body has to follow its head. Some clients send it apart.
+/// How long to wait for a body sent separately from its head.
 const BODY_GRACE: Duration = Duration::from_millis(20);
-/// More bytes than a response has beside its body and the headers of its endpoint.
+/// An upper bound on the size of a response head, excluding the endpoint's own headers.
 const HEAD_BYTES: usize = 384;
 
-/// Endpoints that answer without hyper and axum. The router has the same ones, with the same answers.
+/// Endpoints served on the fast path. The router must serve them too, with identical responses.
 pub trait DirectEndpoints: Clone + Send + Sync + 'static {
     /// Whether a request is for one of these endpoints.
     fn accepts(&self, request: &RawRequest<'_>) -> bool;
 
-    /// Answers a request that was accepted.
+    /// Handles an accepted request.
     fn respond(&self, request: &RawRequest<'_>) -> impl Future<Output = RawResponse> + Send;
 }
 
-/// No endpoint.
+/// Disables the fast path.
 impl DirectEndpoints for () {
     fn accepts(&self, _: &RawRequest<'_>) -> bool {
         false
@@ -60,7 +60,7 @@ impl DirectEndpoints for () {
     }
 }
 
-/// Answers requests until one of them is for hyper, and returns its bytes. `None`: the connection is over.
+/// Serves requests until one needs hyper, and returns its bytes. Returns `None` when the connection is finished.
 pub(super) async fn serve(
     stream: &mut Box<dyn ByteStream>,
     endpoints: &impl DirectEndpoints,
@@ -73,7 +73,7 @@ pub(super) async fn serve(
         let is_ending = || progress.is_ending();
         let mut arrived = read(stream, &mut buffer, is_ending).await;
         if arrived.is_none() && is_ending() {
-            // A request may lie in the socket, and the runtime has not noticed it yet.
+            // The socket may hold a request that the runtime has not noticed yet.
             yield_now().await;
             arrived = read(stream, &mut buffer, is_ending).await;
         }
@@ -96,7 +96,7 @@ pub(super) async fn serve(
             |request: &RawRequest<'_>| request.missing == 0 && endpoints.accepts(request);
         let Some(request) = request.filter(is_accepted) else { return Some(buffer.clone()) };
         progress.begin_request();
-        // In memory of its own, so that a connection without a request is small.
+        // Boxed to keep idle connections small.
         let reply = Box::pin(endpoints.respond(&request)).await;
         wait_for_group().await;
         let is_last = progress.is_last_response();
@@ -113,15 +113,15 @@ pub(super) async fn serve(
     }
 }
 
-/// Appends what there is to the buffer, at least one byte. `None`: the client has closed the connection, or nothing is
-/// there and `is_over`.
+/// Appends at least one byte to `buffer`. Returns `None` if the client closed the connection, or if no data is ready
+/// and `is_over` returns true.
 async fn read(
     stream: &mut Box<dyn ByteStream>,
     buffer: &mut Vec<u8>,
     is_over: impl Fn() -> bool,
 ) -> Option<usize> {
     poll_fn(|cx| {
-        // On the stack, so that a request takes only as much memory as it is long.
+        // Read onto the stack, so that the heap buffer is no larger than the request.
         let mut room = [MaybeUninit::uninit(); MAX_REQUEST_BYTES];
         let mut arrived = ReadBuf::uninit(&mut room[buffer.len()..]);
         match Pin::new(&mut *stream).poll_read(cx, &mut arrived) {
@@ -137,7 +137,7 @@ async fn read(
     .await
 }
 
-/// Puts a response together, as HTTP/1.1 sends it.
+/// Serializes an HTTP/1.1 response.
 fn compose(reply: &RawResponse, id: &[u8], date: &str, is_last: bool) -> Vec<u8> {
     let lines = reply.headers.as_bytes();
     let mut response = Vec::with_capacity(HEAD_BYTES + lines.len() + reply.body.len());
@@ -164,7 +164,7 @@ fn compose(reply: &RawResponse, id: &[u8], date: &str, is_last: bool) -> Vec<u8>
     response
 }
 
-/// Writes a response. It counts as waiting only if its client does not take it at once.
+/// Writes a response, counting it as pending only if the write blocks.
 async fn write(
     stream: &mut Box<dyn ByteStream>,
     response: Vec<u8>,
@@ -181,8 +181,7 @@ async fn write(
     poll_fn(|cx| poll_write(stream, cx, &mut waiting)).await
 }
 
-/// Writes all bytes, and flushes them. TLS takes bytes before the client has room for them, so only the flush shows
-/// whether they are sent.
+/// Writes and flushes all bytes. TLS buffers writes, so only the flush shows that they were sent.
 fn poll_write(
     stream: &mut Box<dyn ByteStream>,
     cx: &mut Context<'_>,
@@ -198,7 +197,7 @@ fn poll_write(
     Pin::new(stream).poll_flush(cx)
 }
 
-/// The date as HTTP writes it, made once a second.
+/// A cached `Date` header value, refreshed once a second.
 #[derive(Debug, Default)]
 struct HttpDate {
     /// Seconds since 1970.

@@ -1,5 +1,5 @@
-//! The layer before the routes: request ids, the peer's address, and early refusals. It needs no task and no box of its
-//! own.
+//! Middleware in front of the router for request IDs, the peer address and early rejection. It neither spawns nor
+//! boxes.
 
 use std::{
     convert::Infallible,
@@ -23,22 +23,22 @@ use super::problem::HttpProblem;
 pub(super) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 /// The longest request id that is accepted from a client, in bytes.
 const MAX_REQUEST_ID_BYTES: usize = 128;
-/// The most fields in the head of a request. HTTP/1 has the same bound before a request comes here.
+/// The maximum number of request header fields. The HTTP/1 parser enforces the same limit.
 pub(super) const MAX_FIELDS: usize = 100;
 
 /// The address at the other end of the connection.
 #[derive(Debug, Clone, Copy)]
 pub struct RemoteIp(pub IpAddr);
 
-/// The routes for one connection. Every response carries the request's id: the client's, if it is short and plain, else
-/// a new one.
+/// The service for one connection. Every response carries a request ID: the client's if it is valid, or else a
+/// generated one.
 #[derive(Clone)]
 pub struct HttpService {
     router: Router,
     peer: RemoteIp,
     /// Whether all endpoints need the peer's address.
     shows_peer: bool,
-    /// Whether a `POST` of a web page is refused.
+    /// Whether to reject `POST` requests from browsers.
     rejects_pages: bool,
 }
 
@@ -58,7 +58,7 @@ impl HttpService {
         Self { shows_peer: true, ..self }
     }
 
-    /// Refuses every `POST` of a web page. A browser inside the network sends it for any page that it shows.
+    /// Rejects `POST` requests from browsers. Any web page opened inside the network could otherwise send one (CSRF).
     pub fn without_pages(self) -> Self {
         Self { rejects_pages: true, ..self }
     }
@@ -102,7 +102,7 @@ impl Service<Request> for HttpService {
     }
 }
 
-/// A response under way, and the id it will carry.
+/// A response future that adds the request ID.
 pub struct WithRequestId {
     inner: Either<<Router as Service<Request>>::Future, Ready<Result<Response, Infallible>>>,
     id: Option<HeaderValue>,
@@ -121,30 +121,31 @@ impl Future for WithRequestId {
     }
 }
 
-/// Why a request is refused before any route, if it is.
+/// Returns an error if the request should be rejected before routing.
 fn reject_early(request: &Request, rejects_pages: bool) -> Option<HttpProblem> {
     if request.headers().len() > MAX_FIELDS {
         let detail = format!("the request has more than {MAX_FIELDS} header fields");
         return Some(HttpProblem::new(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, detail));
     }
-    // A route for any method would accept it, and a success has no body then.
+    // An any-method route would accept CONNECT, whose successful responses cannot have a body.
     if request.method() == Method::CONNECT {
-        let detail = "this is no proxy: CONNECT is not supported";
+        let detail = "this is not a proxy: CONNECT is not supported";
         return Some(HttpProblem::new(StatusCode::METHOD_NOT_ALLOWED, detail));
     }
-    // A browser names the page in each `POST`. But gateways pass that header of their own clients on to `/v1/authorize`.
+    // Browsers send `Origin` with every `POST`. `/v1/authorize` is exempt because gateways forward their clients'
+    // headers to it.
     if rejects_pages
         && request.method() == Method::POST
         && request.headers().contains_key(ORIGIN)
         && !request.uri().path().starts_with("/v1/authorize")
     {
-        let detail = "this request has the header `Origin`, so a web page has sent it: only servers may post here";
+        let detail = "POST requests from a web page (with an `Origin` header) are not allowed; call this API from a server";
         return Some(HttpProblem::new(StatusCode::FORBIDDEN, detail));
     }
     None
 }
 
-/// Whether an id may be repeated to clients and in logs as it is.
+/// Whether an ID is safe to echo in responses and logs.
 pub(super) fn is_plain_id(id: &[u8]) -> bool {
     let plain = |b: &u8| b.is_ascii_alphanumeric() || b"-_.:/+=@".contains(b);
     (1..=MAX_REQUEST_ID_BYTES).contains(&id.len()) && id.iter().all(plain)

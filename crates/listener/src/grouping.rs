@@ -1,21 +1,21 @@
-//! A busy worker thread decides all waiting requests first, and then sends their answers one after the other.
+//! Write batching: a busy worker decides all pending requests first, and then sends the responses back to back.
 //!
-//! Sending runs much code of the kernel, and may wake the client. In a group, both cost less for each answer. No answer
-//! waits for a timer, or for a request that has not arrived.
+//! This amortizes the cost of running kernel code and waking the client. A response never waits for a timer or a future
+//! request.
 
 use std::{cell::Cell, future::poll_fn, task::Poll};
 
 use tokio::runtime::Builder;
 
-/// How many answers a worker sends immediately after it was idle. Smaller groups cost more than they save.
+/// The number of responses that a worker sends immediately after waking. Smaller groups cost more than they save.
 const UNGROUPED: u32 = 4;
 
 thread_local! {
-    /// Answers since this worker was last idle. `None` if its runtime does not report that.
+    /// Responses sent since this worker last parked. `None` if the runtime does not report parking.
     static RESPONSES: Cell<Option<u32>> = const { Cell::new(None) };
 }
 
-/// The builder of a node's runtime, whose workers group their answers. Other runtimes send each answer immediately.
+/// Returns a builder for a runtime whose workers group responses. Other runtimes send each one immediately.
 pub fn runtime_builder() -> Builder {
     let mut builder = Builder::new_multi_thread();
     builder.enable_all().on_thread_park(|| RESPONSES.set(Some(0)));

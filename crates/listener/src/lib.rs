@@ -1,6 +1,6 @@
-//! An HTTP listener: its connections, request bodies and error answers, within bounds on time and memory.
+//! An HTTP listener that bounds the time and memory spent on connections, request bodies and responses.
 //!
-//! It serves any `axum` router, and knows no limits.
+//! It serves any `axum` router and knows nothing about rate limits.
 
 use axum::http::StatusCode;
 
@@ -34,12 +34,12 @@ mod socket;
 pub mod test_client;
 mod tls;
 
-/// Answers a request for an unknown path.
+/// Responds with 404 to an unknown path.
 pub async fn not_found() -> HttpProblem {
     HttpProblem::new(StatusCode::NOT_FOUND, "there is no such path")
 }
 
-/// Answers a request whose path has other methods.
+/// Responds with 405 to an unsupported method.
 pub async fn method_not_allowed() -> HttpProblem {
     let detail = "this path does not support that method; `Allow` lists the supported ones";
     HttpProblem::new(StatusCode::METHOD_NOT_ALLOWED, detail)

@@ -1,9 +1,8 @@
-//! Answers that wait to be written, and the bound on the memory that they take.
+//! Bounds the memory held by unwritten responses.
 //!
-//! A client decides when it reads its answers, and HTTP/2 lets it send many requests and read none. So each
-//! answer is counted from when it is made until its last byte is written. When all of them exceed the bound,
-//! the connections whose answers have waited longest are closed. A client that reads its answers is never
-//! among them, however many others do not.
+//! An HTTP/2 client can send many requests and read none of the responses, so each response is counted until its last
+//! byte is written. When the total exceeds the limit, the connections with the oldest pending responses are closed. A
+//! client that keeps reading is never among them.
 
 use std::{
     collections::HashMap,
@@ -21,20 +20,20 @@ use hyper::body::{Body as _, Frame, SizeHint};
 use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 
-/// How many bytes of answers may wait on one listener.
+/// The maximum size of all pending responses on one listener.
 pub(super) const MAX_WAITING_BYTES: u64 = 64 << 20;
-/// About what an answer takes beside its body, in bytes: its head, its stream and its task.
+/// The approximate memory overhead of a response: its head, stream and task.
 const OVERHEAD_BYTES: u64 = 3 << 10;
 
-/// The unwritten answers of one listener; beyond their bound, connections are closed (load shedding).
+/// A listener's unwritten responses. Sheds connections when they exceed the limit.
 #[derive(Debug, Default)]
 pub(super) struct PendingResponses {
     max_waiting: u64,
-    /// Bytes of all answers since the start. It is also the clock that says how long an answer waits.
+    /// Total response bytes produced. Doubles as the logical clock that measures a response's age.
     made: AtomicU64,
-    /// Bytes of the answers that are written or given up.
+    /// Total response bytes written or discarded.
     gone: AtomicU64,
-    /// Connections are not closed again before `made` has come this far.
+    /// No more connections are closed until `made` reaches this value.
     next_closing: AtomicU64,
     outboxes: Mutex<HashMap<u64, Arc<Outbox>>>,
     connections: AtomicU64,
@@ -59,13 +58,13 @@ impl PendingResponses {
         OutboxHandle { id, outbox }
     }
 
-    /// How many connections were closed to make room.
+    /// Returns the number of connections closed to free memory.
     pub(super) fn closed(&self) -> u64 {
         self.closed.load(Relaxed)
     }
 
-    /// Closes the connections whose answers wait since before the newest seven eighths of the bound were made.
-    /// What still waits then is part of these. So the next time comes after another eighth at the earliest.
+    /// Closes connections with pending responses older than the most recent `7/8 * max_waiting` bytes. This frees at
+    /// least an eighth of the budget, so it need not run again until that much more has been produced.
     fn close_longest_waiting(&self, made: u64) {
         let eighth = self.max_waiting / 8;
         let next = self.next_closing.load(Relaxed);
@@ -85,12 +84,12 @@ impl PendingResponses {
     }
 }
 
-/// The answers of one connection that wait to be written.
+/// One connection's pending responses.
 #[derive(Debug)]
 pub(super) struct Outbox {
     outgoing: Arc<PendingResponses>,
     waiting: Mutex<PendingGroups>,
-    /// How often bytes of answers, or whole ones, were written.
+    /// The number of full or partial writes.
     writes: AtomicU32,
     task: OnceLock<AbortHandle>,
 }
@@ -103,22 +102,22 @@ impl Outbox {
         }
     }
 
-    /// Names the task that is aborted to close the connection.
+    /// Sets the task to abort when closing the connection.
     pub(super) fn belongs_to(&self, task: AbortHandle) {
         let _ = self.task.set(task);
     }
 
-    /// Whether answers wait to be written.
+    /// Whether any responses are pending.
     pub(super) fn is_waiting(&self) -> bool {
         self.waiting.lock().since().is_some()
     }
 
-    /// How often bytes of answers, or whole ones, were written since the connection began.
+    /// Returns the number of full or partial writes so far.
     pub(super) fn writes(&self) -> u32 {
         self.writes.load(Relaxed)
     }
 
-    /// Counts an answer that begins to wait, and returns its group.
+    /// Registers a pending response and returns its group.
     fn add(&self, bytes: u64) -> usize {
         let outgoing = &*self.outgoing;
         let made = outgoing.made.fetch_add(bytes, Relaxed) + bytes;
@@ -136,10 +135,11 @@ impl Outbox {
     }
 }
 
-/// The answers of one connection, in two groups: new ones join the newer group until the older one is written.
+/// A connection's pending responses in two generations. New responses join the newer group until the older one is fully
+/// written.
 ///
-/// A gateway may have answers waiting at all times, each of them for a moment. The groups show that: the older one
-/// is soon written. Its beginning is at most twice as long ago as the oldest answer has waited.
+/// A busy gateway always has responses pending, but each only briefly, so its groups rotate quickly. The older group's
+/// age is at most twice that of the oldest pending response.
 #[derive(Debug, Default)]
 struct PendingGroups {
     groups: [PendingGroup; 2],
@@ -149,7 +149,7 @@ struct PendingGroups {
 #[derive(Debug, Default)]
 struct PendingGroup {
     bytes: u64,
-    /// What [`PendingResponses::made`] was when the group began.
+    /// The value of [`PendingResponses::made`] when the group started.
     since: u64,
 }
 
@@ -164,13 +164,13 @@ impl PendingGroups {
         self.newer
     }
 
-    /// When the oldest group began, if anything waits.
+    /// Returns the start of the oldest non-empty group.
     fn since(&self) -> Option<u64> {
         self.groups.iter().filter(|group| group.bytes > 0).map(|group| group.since).min()
     }
 }
 
-/// A connection's outbox for as long as the connection is open.
+/// Keeps a connection's outbox registered until dropped.
 pub(super) struct OutboxHandle {
     id: u64,
     outbox: Arc<Outbox>,
@@ -188,22 +188,22 @@ impl Drop for OutboxHandle {
     }
 }
 
-/// The body of an answer, counted while it waits.
+/// A response body that counts against the budget until it is written.
 pub(super) struct ResponseBody {
     body: Body,
     outbox: Arc<Outbox>,
-    /// An empty piece is still to come, which is written after the head and counts it.
+    /// Whether to emit an empty chunk that accounts for the head.
     marks_head: bool,
 }
 
 impl ResponseBody {
-    /// In HTTP/2, many heads without a body may wait on one connection. Such a head is counted too.
+    /// Bodiless HTTP/2 responses are counted too, since many can queue on one connection.
     pub(super) fn new(body: Body, outbox: Arc<Outbox>, version: Version) -> Self {
         let marks_head = version == Version::HTTP_2 && body.is_end_stream();
         Self { body, outbox, marks_head }
     }
 
-    /// Leaves a head without a body uncounted. An error of gRPC must be a single frame ("Trailers-Only").
+    /// Skips accounting for a bodiless response. A gRPC error must be a single frame ("Trailers-Only").
     pub(super) fn end_with_head(&mut self) {
         self.marks_head = false;
     }
@@ -236,7 +236,7 @@ impl hyper::body::Body for ResponseBody {
     }
 }
 
-/// Bytes of an answer, until they are written.
+/// Response bytes that count against the budget until dropped.
 pub(super) struct ResponseChunk {
     bytes: Bytes,
     counted: u64,
@@ -297,14 +297,14 @@ mod tests {
 
     #[tokio::test]
     async fn connections_whose_answers_wait_longest_make_room() {
-        // Room for eight answers.
+        // Capacity for eight responses.
         let outgoing = PendingResponses::new(80_000);
         let (honest, honest_task) = open(&outgoing);
         let mut untrusted: Vec<_> = (0..7).map(|_| open(&outgoing)).collect();
         let mut waiting = Vec::new();
         for (outsider, _) in &untrusted {
             waiting.push(queue_response(outsider));
-            // It reads all of its answers, and has had more than all others.
+            // This client has the most traffic, but reads every response.
             for _ in 0..100 {
                 drop(queue_response(&honest));
             }
@@ -324,7 +324,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_gateway_that_reads_is_kept_though_answers_always_wait_for_it() {
-        // Room for eight answers.
+        // Capacity for eight responses.
         let outgoing = PendingResponses::new(80_000);
         let (gateway, gateway_task) = open(&outgoing);
         let (outsider, outsider_task) = open(&outgoing);
@@ -333,7 +333,7 @@ mod tests {
         while outgoing.closed() == 0 {
             unread.push(queue_response(&outsider));
             for _ in 0..20 {
-                // The next one is there before this one is written.
+                // Queue the next response before the previous one is written.
                 on_their_way = queue_response(&gateway);
             }
         }
@@ -353,7 +353,7 @@ mod tests {
         assert!(!mark.has_remaining());
         drop(mark);
         assert!(!connected.outbox().is_waiting());
-        // In HTTP/1, only one answer waits at a time.
+        // HTTP/1 has only one pending response at a time.
         assert!(response(Version::HTTP_11).is_end_stream());
     }
 }

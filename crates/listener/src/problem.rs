@@ -1,4 +1,4 @@
-//! Errors for people and programs: `application/problem+json`.
+//! Error responses in `application/problem+json` format.
 
 use std::fmt;
 
@@ -11,13 +11,13 @@ use utoipa::ToSchema;
 
 use super::response::{HeaderLines, RawResponse};
 
-/// The most mistakes that one answer lists; the rest would only repeat them.
+/// The maximum number of field errors listed in a response.
 pub const MAX_ERRORS: usize = 32;
 
 /// One invalid part of a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
 pub struct FieldError {
-    /// Where: `cost`, `attributes.api_key`, `checks[3].cost`, `body`, or a header's name.
+    /// The invalid field, such as `cost`, `attributes.api_key`, `checks[3].cost`, `body` or a header name.
     pub field: String,
     /// What is wrong and what was expected.
     pub message: String,
@@ -30,45 +30,45 @@ impl fmt::Display for FieldError {
     }
 }
 
-/// Everything found wrong in one request, up to [`MAX_ERRORS`].
+/// A request's validation errors, up to [`MAX_ERRORS`].
 #[derive(Debug, Default)]
 pub struct FieldErrors(Vec<FieldError>);
 
 impl FieldErrors {
-    /// Adds one more, if there is room.
+    /// Adds an error, unless the list is full.
     pub fn add(&mut self, field: impl Into<String>, message: impl Into<String>) {
         if !self.is_full() {
             self.0.push(FieldError { field: field.into(), message: message.into() });
         }
     }
 
-    /// The mistake that was found first.
+    /// Returns the first error.
     pub fn first(&self) -> Option<&FieldError> {
         self.0.first()
     }
 
-    /// Whether more would not be listed.
+    /// Whether further errors would be dropped.
     pub fn is_full(&self) -> bool {
         self.0.len() >= MAX_ERRORS
     }
 
-    /// `value` if nothing was wrong, else a 400 that lists what was.
+    /// Returns `value` if there are no errors, or else a 400 that lists them.
     pub fn or_else_ok<T>(self, value: T) -> Result<T, HttpProblem> {
         if self.0.is_empty() { Ok(value) } else { Err(self.into_problem()) }
     }
 
-    /// A 400 that lists what was wrong; there must be something.
+    /// Converts the errors into a 400. There must be at least one.
     pub fn into_problem(self) -> HttpProblem {
         HttpProblem::malformed(self.0)
     }
 }
 
-/// An error as the answer to a request.
+/// An HTTP error response.
 #[derive(Debug)]
 pub struct HttpProblem {
-    /// The status of the answer.
+    /// The HTTP status.
     pub status: StatusCode,
-    /// What is wrong, for people.
+    /// A human-readable explanation.
     pub detail: String,
     errors: Vec<FieldError>,
 }
@@ -92,21 +92,21 @@ pub struct ProblemJson<'a> {
 }
 
 impl HttpProblem {
-    /// A problem without a field to point at.
+    /// Creates a problem without field errors.
     pub fn new(status: StatusCode, detail: impl Into<String>) -> Self {
         Self { status, detail: detail.into(), errors: Vec::new() }
     }
 
-    /// 400 with everything that is wrong.
+    /// Creates a 400 that lists `errors`.
     pub fn malformed(errors: Vec<FieldError>) -> Self {
         let detail = match &errors[..] {
             [only] => only.to_string(),
-            several => format!("the request has {} mistakes, listed in `errors`", several.len()),
+            several => format!("the request has {} errors, listed in `errors`", several.len()),
         };
         Self { status: StatusCode::BAD_REQUEST, detail, errors }
     }
 
-    /// 400 with one thing that is wrong.
+    /// Creates a 400 for one invalid field.
     pub fn field(field: impl Into<String>, message: impl Into<String>) -> Self {
         Self::malformed(vec![FieldError { field: field.into(), message: message.into() }])
     }

@@ -1,7 +1,7 @@
-//! Refuses clients beyond the connection limit, with the reason (load shedding).
+//! Responds with 503 to clients over the connection limit.
 //!
-//! Closing a socket with unread bytes resets it, and a reset can take from the client even an answer that has arrived.
-//! So a refused client is read from for a short time after the answer, as far as bounds allow.
+//! Closing a socket with unread data resets it, which can discard a response that the client has already received.
+//! Rejected connections are therefore drained briefly before closing (a lingering close).
 
 use std::{
     io,
@@ -17,15 +17,15 @@ use tokio::{
 
 use super::socket::{AcceptedStream, ByteStream};
 
-/// How many refused clients of one listener are read from at a time. Further ones are closed at once, and may see a
-/// reset instead of the answer.
+/// The maximum number of rejected connections lingering per listener. Any more are closed immediately, and may see a
+/// reset instead of the response.
 pub const MAX_TURNED_AWAY: usize = 64;
-/// How long a refused client is read from.
+/// How long a rejected connection may linger.
 const MAX_LISTEN: Duration = Duration::from_secs(2);
-/// How many bytes of it are read: a head, and a body as long as a check may have.
+/// How much to drain: enough for a head and the largest check body.
 const MAX_BYTES: usize = 64 << 10;
 
-/// The answer to a client beyond the connection limit.
+/// The response to a client over the connection limit.
 static RESPONSE: LazyLock<String> = LazyLock::new(|| {
     const BODY: &str = "{\"type\":\"about:blank\",\"title\":\"Service Unavailable\",\"status\":503,\
          \"detail\":\"too many connections are open already\",\"errors\":[]}";
@@ -36,7 +36,7 @@ static RESPONSE: LazyLock<String> = LazyLock::new(|| {
     )
 });
 
-/// Refuses the clients of one listener beyond its connection limit.
+/// Rejects clients over a listener's connection limit.
 #[derive(Debug, Clone)]
 pub(super) struct OverflowResponder {
     permits: Arc<Semaphore>,
@@ -52,23 +52,23 @@ impl OverflowResponder {
         Self { permits: Arc::new(Semaphore::new(MAX_TURNED_AWAY)), max_linger }
     }
 
-    /// Sends the reason, and closes the connection; never waits.
+    /// Sends a 503 and closes the connection, without blocking.
     pub(super) fn reject(&self, stream: AcceptedStream) {
         let Ok(permit) = self.permits.clone().try_acquire_owned() else {
-            // A fresh socket takes a short answer at once; if not, the client only sees the end.
+            // Best effort: a new socket's buffer almost always has space for a short response.
             let _ = stream.write_at_once(RESPONSE.as_bytes());
             return;
         };
         let parting = time::timeout(self.max_linger, part(stream.into_bytes()));
         tokio::spawn(async move {
-            // Errors are ignored: only the client could explain them.
+            // Client connection errors are not actionable here.
             let _ = parting.await;
             drop(permit);
         });
     }
 }
 
-/// Answers, and reads on until the client has closed too or has sent too much.
+/// Sends the response, then drains the stream until EOF or the byte limit.
 async fn part(mut stream: Box<dyn ByteStream>) -> io::Result<()> {
     stream.write_all(RESPONSE.as_bytes()).await?;
     stream.shutdown().await?;
@@ -106,7 +106,7 @@ mod tests {
     async fn a_client_that_has_asked_reads_the_answer_and_an_orderly_end() {
         let rejections = OverflowResponder::new();
         let (mut client, ours) = pair().await;
-        // It arrives before the answer, and is never read.
+        // This request arrives before the response and is never parsed.
         client.write_all(&[b'x'; 20_000]).await.unwrap();
         ours.readable().await.unwrap();
         rejections.reject(AcceptedStream::Tcp(ours));
@@ -130,7 +130,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_client_that_does_not_stop_is_cut_off() {
-        // Longer than the test may take: what ends it is the number of bytes.
+        // Longer than the test timeout, so only the byte limit can close the connection.
         let rejections = OverflowResponder::listening_for(10 * TIMEOUT);
         let (mut client, ours) = pair().await;
         rejections.reject(AcceptedStream::Tcp(ours));

@@ -1,4 +1,4 @@
-//! A request as text, as HTTP/1 sends it: for endpoints that do not need the types of hyper.
+//! A borrowed HTTP/1 request, for endpoints that do not need hyper's types.
 
 use std::{mem::MaybeUninit, net::IpAddr, str};
 
@@ -10,14 +10,14 @@ use super::front::{MAX_FIELDS, RemoteIp};
 /// Headers that change how the rest of a connection is read. Requests with them are read by hyper.
 const FRAMING: [&str; 3] = ["transfer-encoding", "expect", "upgrade"];
 
-/// A request, as far as it has arrived.
+/// A request whose body may be incomplete.
 #[derive(Debug)]
 pub struct RawRequest<'a> {
-    /// Such as `POST`.
+    /// The method, such as `POST`.
     pub method: &'a str,
-    /// Without the query, and not decoded.
+    /// The undecoded path, without the query.
     pub path: &'a str,
-    /// What follows `?`; empty without it.
+    /// The query string after `?`, or empty.
     pub query: &'a str,
     /// All header fields.
     pub headers: HeaderList<'a>,
@@ -67,8 +67,8 @@ impl<'a> RawRequest<'a> {
         }
     }
 
-    /// Reads bytes that are one request in HTTP/1.1 with nothing behind it, by the parsers that hyper uses. Everything
-    /// else is `None`, valid or not: hyper reads it. So two readers never disagree about where a request ends.
+    /// Parses exactly one ordinary HTTP/1.1 request, using the same parsers as hyper. Returns `None` for anything else,
+    /// valid or not, and leaves it to hyper, so that the two never disagree about where a request ends.
     pub(super) fn parse(bytes: &'a [u8], peer: IpAddr) -> Option<Self> {
         let mut fields = [const { MaybeUninit::uninit() }; MAX_FIELDS];
         let mut head = httparse::Request::new(&mut []);
@@ -80,7 +80,7 @@ impl<'a> RawRequest<'a> {
         let is_usual = head.version == Some(1)
             && Method::from_bytes(method.as_bytes()).is_ok()
             && target.starts_with('/')
-            // What follows a `#` would be cut off.
+            // The URI parser would silently drop a fragment.
             && uri.as_str().len() == target.len()
             && !head.headers.iter().any(ends_otherwise);
         if !is_usual {
@@ -102,7 +102,7 @@ impl<'a> RawRequest<'a> {
     }
 }
 
-/// Whether a header says that the request or its connection ends in another way than usual.
+/// Whether a header changes the request's framing or the connection's lifetime.
 fn ends_otherwise(field: &Header<'_>) -> bool {
     FRAMING.iter().any(|framing| field.name.eq_ignore_ascii_case(framing))
         || field.name.eq_ignore_ascii_case("connection")
@@ -115,7 +115,7 @@ fn whole_number(text: &[u8]) -> Option<usize> {
     str::from_utf8(text).ok().filter(|_| is_number)?.parse().ok()
 }
 
-/// Parses any bytes. A request that the fast path takes must end where its length says, however it is cut up.
+/// Fuzz target: a fast-path request must end at its declared length, however it is fragmented.
 #[cfg(feature = "fuzzing")]
 pub fn fuzz(bytes: &[u8]) {
     let parse = |bytes| RawRequest::parse(bytes, crate::UNIX_PEER);

@@ -1,4 +1,4 @@
-//! Responses whose body is in memory: for axum, or as the text that HTTP/1 sends.
+//! In-memory responses that can be sent through axum or written directly as HTTP/1.
 
 use std::str;
 
@@ -10,21 +10,21 @@ use axum::{
 use bytes::Bytes;
 use serde::Serialize;
 
-/// How many headers there is room for at first, with those that hyper and axum add.
+/// The initial header capacity, including those that hyper and axum add.
 const TYPICAL_HEADERS: usize = 12;
 
 /// A response that any protocol can send.
 #[derive(Debug)]
 pub struct RawResponse {
-    /// Its status.
+    /// The HTTP status.
     pub status: StatusCode,
-    /// Its header fields.
+    /// The headers.
     pub headers: HeaderLines,
-    /// Its whole body.
+    /// The complete body.
     pub body: Vec<u8>,
 }
 
-/// Header fields as HTTP/1 sends them. Each begins with the end of the line before it.
+/// Header fields in HTTP/1 wire format, each preceded by CRLF.
 #[derive(Debug, Default)]
 pub struct HeaderLines(Vec<u8>);
 
@@ -44,7 +44,7 @@ impl IntoResponse for RawResponse {
         *response.status_mut() = self.status;
         let headers = response.headers_mut();
         headers.reserve(TYPICAL_HEADERS);
-        // The values share the memory of the lines.
+        // The header values borrow from this buffer without copying.
         let lines = Bytes::from(self.headers.0);
         for (name, value) in fields_in(&lines) {
             let name = HeaderName::try_from(name).expect("names are constants");
@@ -56,12 +56,12 @@ impl IntoResponse for RawResponse {
 }
 
 impl HeaderLines {
-    /// No field yet, and room for this many bytes.
+    /// Creates an empty list with capacity for `bytes` bytes.
     pub fn with_capacity(bytes: usize) -> Self {
         Self(Vec::with_capacity(bytes))
     }
 
-    /// Begins a field. What is written next is its value.
+    /// Starts a field. Subsequent writes form its value.
     #[inline]
     pub fn field(&mut self, name: &'static str) -> &mut Self {
         self.raw("\r\n").raw(name).raw(": ")
@@ -80,14 +80,14 @@ impl HeaderLines {
         self
     }
 
-    /// Appends any text. What no header may contain becomes `?`.
+    /// Appends text, replacing characters that are invalid in a header with `?`.
     pub fn text(&mut self, text: &str) -> &mut Self {
         let visible = |c| if matches!(c, ' '..='~') { c as u8 } else { b'?' };
         self.0.extend(text.chars().map(visible));
         self
     }
 
-    /// Appends a name as a quoted string of a structured field. What no header may contain becomes `?`.
+    /// Appends `name` as a structured-field string, replacing invalid characters with `?`.
     pub fn quoted(&mut self, name: &str) -> &mut Self {
         self.raw("\"");
         for c in name.chars() {
@@ -105,7 +105,7 @@ impl HeaderLines {
         fields_in(&self.0)
     }
 
-    /// The lines, without the end of the last one.
+    /// Returns the lines, without a trailing CRLF.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
@@ -118,7 +118,7 @@ fn fields_in(lines: &[u8]) -> impl Iterator<Item = (&str, &str)> {
         .map(|(name, value)| (name, value.trim_ascii_start()))
 }
 
-/// `value` as JSON.
+/// Serializes `value` as a JSON response.
 pub fn json(status: StatusCode, value: &impl Serialize) -> Response {
     let body =
         serde_json::to_vec(value).expect("views hold only strings, numbers and maps of them");

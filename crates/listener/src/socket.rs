@@ -1,4 +1,4 @@
-//! Where clients connect: an IP address or a Unix socket.
+//! TCP and Unix listening sockets.
 
 use std::{
     fs, io,
@@ -16,11 +16,11 @@ use tokio::{
 use super::tls::ServerTls;
 use crate::{ListenAddress, UNIX_PEER};
 
-/// A listener for HTTP, with TLS or without.
+/// An HTTP listener with optional TLS.
 #[derive(Debug)]
 pub struct Listener {
     socket: ListenSocket,
-    /// A Unix socket has none.
+    /// Always `None` for a Unix socket.
     pub(super) tls: Option<Arc<ServerTls>>,
 }
 
@@ -42,7 +42,7 @@ pub(super) enum AcceptedStream {
     Unix(UnixStream),
 }
 
-/// The bytes of a connection, whatever transports them.
+/// A byte stream over any transport.
 pub(super) trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
@@ -69,7 +69,7 @@ impl Listener {
         Ok(Self { socket: ListenSocket::Unix(file, listener), tls: None })
     }
 
-    /// Where it listens.
+    /// Returns the bound address.
     pub fn address(&self) -> io::Result<ListenAddress> {
         Ok(match &self.socket {
             ListenSocket::Tcp(listener) => ListenAddress::Tcp(listener.local_addr()?),
@@ -82,7 +82,7 @@ impl Listener {
         match &self.socket {
             ListenSocket::Tcp(listener) => {
                 let (stream, peer) = listener.accept().await?;
-                // Without it, an answer may wait for the acknowledgement of the one before.
+                // Nagle's algorithm would delay a response until the previous one is acknowledged.
                 if let Err(error) = stream.set_nodelay(true) {
                     tracing::debug!(%error, "cannot set TCP_NODELAY on a connection");
                 }
@@ -96,8 +96,7 @@ impl Listener {
     }
 }
 
-/// Whether a dead process has left the file of a Unix socket behind. Fails if a process listens there, or if it is
-/// another kind of file.
+/// Whether `path` is a stale Unix socket file. Fails if a process is listening on it, or if it is not a socket.
 pub async fn is_left_behind(path: &Path) -> io::Result<bool> {
     match UnixStream::connect(path).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
@@ -107,7 +106,7 @@ pub async fn is_left_behind(path: &Path) -> io::Result<bool> {
             }
             Err(io::Error::new(io::ErrorKind::AlreadyExists, "this file is not a socket"))
         }
-        // It listens, and has no room for another connection.
+        // Another process is listening. `WouldBlock` means that its backlog is full.
         Ok(_) => Err(io::ErrorKind::AddrInUse.into()),
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
             Err(io::ErrorKind::AddrInUse.into())
@@ -125,7 +124,7 @@ impl Drop for SocketFile {
 }
 
 impl AcceptedStream {
-    /// Writes what fits at once, and closes the connection.
+    /// Writes as much as possible without blocking, and closes the connection.
     pub(super) fn write_at_once(self, bytes: &[u8]) -> io::Result<()> {
         use std::io::Write as _;
         match self {

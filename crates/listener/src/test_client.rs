@@ -14,11 +14,11 @@ use super::HttpService;
 
 /// A response, read to its end.
 pub struct Reply {
-    /// Its status.
+    /// The HTTP status.
     pub status: StatusCode,
-    /// Its header fields.
+    /// The headers.
     pub headers: HeaderMap,
-    /// Its body, which must be text.
+    /// The body, which must be UTF-8.
     pub body: String,
 }
 
@@ -33,7 +33,7 @@ impl Reply {
         self.headers.get(name).map(|value| value.to_str().expect("visible ASCII"))
     }
 
-    /// The status and the fields complained about, of a problem in its right form.
+    /// Asserts that the body is a well-formed problem, and returns its status and invalid fields.
     pub fn problem(&self) -> (u16, Vec<String>) {
         assert_eq!(self.header("content-type"), Some("application/problem+json"), "{}", self.body);
         let problem = self.json();

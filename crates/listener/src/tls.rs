@@ -1,4 +1,4 @@
-//! TLS with clients and operators. The certificate can be replaced while the listeners run.
+//! Server-side TLS with certificate hot reloading.
 
 use std::{
     error::Error,
@@ -21,7 +21,7 @@ use tokio_rustls::{TlsAcceptor, server::TlsStream};
 
 use crate::ListenTls;
 
-/// The protocols that a client may choose from, the preferred one first.
+/// ALPN protocols, in order of preference.
 const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
 /// The certificate, key or client CA of the listeners could not be loaded.
@@ -42,7 +42,7 @@ pub enum ServerTlsError {
 #[derive(Debug)]
 pub struct ServerTls {
     files: ListenTls,
-    /// The files' contents that are in force.
+    /// The currently loaded file contents.
     contents: Mutex<FileContents>,
     config: ArcSwap<ServerConfig>,
 }
@@ -69,11 +69,11 @@ impl ServerTls {
         Ok(Self { files: files.clone(), contents: Mutex::new(contents), config })
     }
 
-    /// Reads the files again, for all connections from now on. Returns whether they have changed.
+    /// Reloads the files for new connections, and returns whether they changed.
     ///
     /// # Errors
     ///
-    /// As for [`read`](Self::read). The old certificate stays in force.
+    /// Fails like [`read`](Self::read), in which case the old certificate stays in use.
     pub fn reload(&self) -> Result<bool, ServerTlsError> {
         let contents = FileContents::read(&self.files)?;
         if *self.contents.lock() == contents {
@@ -84,7 +84,7 @@ impl ServerTls {
         Ok(true)
     }
 
-    /// When the certificate in force is valid.
+    /// Returns the current certificate's validity period.
     pub fn validity(&self) -> Validity {
         self.contents.lock().validity
     }
@@ -95,7 +95,7 @@ impl ServerTls {
         [cert, key].into_iter().chain(client_ca).map(|path| path.as_path()).collect()
     }
 
-    /// Makes the handshake with a client, and verifies the name in its certificate if one is required.
+    /// Performs the handshake, and verifies the client certificate's name if one is required.
     pub(super) async fn accept(&self, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
         let stream = TlsAcceptor::from(self.config.load_full()).accept(stream).await?;
         if let Some(name) = &self.files.client_name {
@@ -166,7 +166,7 @@ fn unusable<E: Error + Send + Sync + 'static>(
 }
 
 impl std::fmt::Debug for FileContents {
-    /// Without the key.
+    /// Omits the private key.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("FileContents")
     }

@@ -1,17 +1,17 @@
-//! Amounts that are counted, and the largest ones.
+//! Counted amounts and their upper bounds.
 
 use bincode::{Decode, Encode};
 
-/// The largest count: 2^53 - 1, the end of what Redis' Lua, which has only doubles, counts exactly.
+/// The maximum count, 2^53 - 1: the largest safe integer in Redis Lua, which only has doubles.
 pub const MAX_COUNT: u64 = (1 << 53) - 1;
 
-/// Holds of one record: each step that changes the record reads and writes them all.
+/// The maximum number of holds per record. Every transaction that changes a record reads and writes all of them.
 pub const MAX_HOLDS: usize = 1_000;
 
-/// The most units, such as tokens, that the limits of one request may have.
+/// The maximum number of distinct named units, such as tokens, across a request's limits.
 pub const MAX_UNITS: usize = 4;
 
-/// The amounts of one request, by slot. Slot 0 is its cost, and each of its units has one of the others.
+/// A request's amounts by slot. Slot 0 holds its cost, and each named unit has one of the rest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 pub struct Amounts(pub [u64; 1 + MAX_UNITS]);
 
@@ -23,7 +23,7 @@ impl From<u64> for Amounts {
 }
 
 impl Amounts {
-    /// Builds them from the amount of each slot.
+    /// Builds amounts by calling `amount` for each slot.
     pub fn from_fn(amount: impl FnMut(usize) -> u64) -> Self {
         Self(core::array::from_fn(amount))
     }
@@ -33,17 +33,17 @@ impl Amounts {
         self.0.get(slot).copied().unwrap_or(0)
     }
 
-    /// Slot by slot the larger amount.
+    /// The element-wise maximum.
     pub fn max(self, other: Self) -> Self {
         Self::from_fn(|slot| self.0[slot].max(other.0[slot]))
     }
 
-    /// Slot by slot the smaller amount.
+    /// The element-wise minimum.
     pub fn min(self, other: Self) -> Self {
         Self::from_fn(|slot| self.0[slot].min(other.0[slot]))
     }
 
-    /// The sum of all slots. Use only grows, so it orders the updates of one request.
+    /// The sum of all slots. Usage only grows, so this orders a request's updates.
     pub fn sum(self) -> u64 {
         self.0.into_iter().fold(0, u64::saturating_add)
     }

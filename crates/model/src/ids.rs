@@ -1,4 +1,4 @@
-//! Names and identities: regions, nodes, sessions, callers, limits.
+//! Identifiers for regions, nodes, incarnations, callers and limits.
 
 use alloc::{format, string::String, sync::Arc};
 use core::{fmt, hash::Hasher};
@@ -11,14 +11,14 @@ use crate::time::StoreTime;
 /// The longest region or node name, in bytes.
 pub const MAX_NAME_BYTES: usize = 63;
 
-/// A name that is not fit for a region or a node.
+/// An invalid region or node name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "`{0}` is not a name: use 1 to 63 letters, digits, `-`, `_` or `.`, beginning with a letter or digit"
 )]
 pub struct NameError(pub String);
 
-/// Checks that `text` may name a region or a node.
+/// Validates a region or node name.
 fn checked_name(text: &str) -> Result<Arc<str>, NameError> {
     let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     let good = text.len() <= MAX_NAME_BYTES
@@ -34,7 +34,7 @@ macro_rules! name_type {
         pub struct $name(Arc<str>);
 
         impl $name {
-            /// Takes `text` as a name, if it is fit for one.
+            /// Validates `text` as a name.
             pub fn new(text: &str) -> Result<Self, NameError> {
                 checked_name(text).map(Self)
             }
@@ -60,11 +60,11 @@ macro_rules! name_type {
 }
 
 name_type! {
-    /// A region, which decides on its own.
+    /// The name of a region.
     RegionName
 }
 name_type! {
-    /// One `tidegate` process; its name is unique within its region.
+    /// The name of a `tidegate` process, unique within its region.
     NodeName
 }
 
@@ -73,12 +73,12 @@ name_type! {
 pub struct NodeId {
     /// The region it belongs to.
     pub region: RegionName,
-    /// Its own name.
+    /// The node's name.
     pub node: NodeName,
 }
 
 impl NodeId {
-    /// Takes two texts as region and node names.
+    /// Validates a region name and a node name.
     pub fn new(region: &str, node: &str) -> Result<Self, NameError> {
         Ok(Self { region: RegionName::new(region)?, node: NodeName::new(node)? })
     }
@@ -90,21 +90,21 @@ impl fmt::Display for NodeId {
     }
 }
 
-/// Numbers the runs of one node: larger at every start (Unix milliseconds, or one more than the last).
+/// A node's boot number, which increases on every start: Unix milliseconds, or the previous number plus one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Boot(pub u64);
 
-/// One run of one node. It numbers its own frames.
+/// The lifetime of one node process. Frame numbers are scoped to it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Incarnation {
     /// The node.
     pub id: NodeId,
-    /// Which run.
+    /// The boot number.
     pub boot: Boot,
 }
 
 impl Incarnation {
-    /// A 53-bit hash of the node's name and run.
+    /// A 53-bit hash of the node's name and boot number.
     pub fn fingerprint(&self) -> u64 {
         let node = u64::from(LimitId::of(&["node", self.id.node.as_str()]).0) >> 11;
         let run = CallerHasher::new(&Secret([0; 16])).numbers(&[self.boot.0]).finish();
@@ -118,34 +118,34 @@ impl fmt::Display for Incarnation {
     }
 }
 
-/// The number of a configuration of regions and weights; 0 is the first of a cluster.
+/// The version of a cluster's regions and weights, starting at 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Encode, Decode)]
 pub struct ConfigEpoch(pub u64);
 
 impl ConfigEpoch {
-    /// The next one.
+    /// The next epoch.
     pub const fn next(self) -> Self {
         Self(self.0.saturating_add(1))
     }
 
-    /// The one before; of the first, itself.
+    /// The previous epoch, saturating at 0.
     pub const fn previous(self) -> Self {
         Self(self.0.saturating_sub(1))
     }
 }
 
-/// One unbroken history of one store: larger whenever a store may have lost data.
+/// A store's generation number, which increases whenever it may have lost data.
 ///
-/// A store gives it a number from its clock (microseconds since 1970); see [`next_at`](Self::next_at).
+/// It is derived from the store's clock, in microseconds since the Unix epoch. See [`next_at`](Self::next_at).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct StoreEpoch(pub u64);
 
 impl StoreEpoch {
-    /// The least difference between the numbers of two epochs, whatever the clock shows. It is small, so that a server
-    /// which knows of no epoch still begins a later one than any before.
+    /// The minimum increment between epochs, regardless of the clock. It is small so that epochs do not run ahead of
+    /// the clock, and a server that has lost its epoch still starts a later one.
     pub const APART: u64 = 1;
 
-    /// The number of the epoch that comes after this one and begins when the store's clock shows `now`.
+    /// The epoch that follows this one, starting at store time `now`.
     pub fn next_at(self, now: StoreTime) -> Self {
         Self(now.0.max(self.0 + Self::APART))
     }
@@ -157,7 +157,7 @@ impl fmt::Display for StoreEpoch {
     }
 }
 
-/// Keys every fingerprint; the same on all nodes that exchange counts.
+/// The key for all fingerprints. It must be the same on all nodes that exchange counts.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Secret(pub [u8; 16]);
 
@@ -167,15 +167,15 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// The counted identity: a 128-bit keyed fingerprint of the policy's name and the values of its key.
+/// The identity being limited: a 128-bit keyed hash of the policy's name and key values.
 ///
-/// Chooses the engine's shard and, in Redis, the hash tag. Two 64-bit halves, so that tables need
-/// no 16-byte alignment.
+/// It determines the engine shard and the Redis hash tag. It is stored as two 64-bit halves to avoid 16-byte alignment
+/// in tables.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct Caller(pub [u64; 2]);
 
 impl Caller {
-    /// Its 16 bytes on the wire: both halves, little-endian.
+    /// The wire encoding: both halves, little-endian.
     pub fn to_bytes(self) -> [u8; 16] {
         let mut bytes = [0; 16];
         bytes[..8].copy_from_slice(&self.0[0].to_le_bytes());
@@ -183,7 +183,7 @@ impl Caller {
         bytes
     }
 
-    /// The caller whose [`to_bytes`](Self::to_bytes) these are.
+    /// The inverse of [`to_bytes`](Self::to_bytes).
     pub fn from_bytes(bytes: [u8; 16]) -> Self {
         let (low, high) = bytes.split_at(8);
         let half = |b: &[u8]| b.iter().rev().fold(0_u64, |acc, byte| (acc << 8) | u64::from(*byte));
@@ -197,7 +197,7 @@ impl fmt::Debug for Caller {
     }
 }
 
-/// Builds a [`Caller`] from parts; parts cannot run into each other, since each is preceded by its length.
+/// Hashes parts into a [`Caller`]. Parts are length-prefixed, so their boundaries are unambiguous.
 #[derive(Clone)]
 pub struct CallerHasher(SipHasher24);
 
@@ -218,7 +218,7 @@ impl CallerHasher {
         self.add_bytes(text.as_bytes());
     }
 
-    /// Adds one part in place that need not be UTF-8.
+    /// Adds arbitrary bytes as one part, in place.
     pub fn add_bytes(&mut self, bytes: &[u8]) {
         self.0.write_u64(bytes.len() as u64);
         self.0.write(bytes);
@@ -253,7 +253,7 @@ impl CallerHasher {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct RequestId(pub [u64; 2]);
 
-/// Derives the IDs of requests that are carried out once.
+/// Derives the IDs of idempotent requests.
 pub struct RequestIdHasher;
 
 impl RequestIdHasher {
@@ -274,11 +274,10 @@ impl RequestIdHasher {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HoldId(pub u64);
 
-/// A limit's name and shape (policy, limit, algorithm, window, scope, whether it is `strict`) as a 32-bit
-/// number.
+/// A 32-bit hash of a limit's name and spec: policy, limit, algorithm, window, scope and whether it is `strict`.
 ///
-/// Not secret and equal on every node: another shape is another number, another quota is not.
-/// Two limits of one policy file with the same number are a load error.
+/// It is not secret and is the same on every node. Changing the spec changes the ID, but changing the quota does not. A
+/// collision within a policy file is a load error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct LimitId(pub u32);
 
@@ -298,30 +297,30 @@ impl LimitId {
         if self.is_ad_hoc() { capacity.div_ceil(2) } else { capacity }
     }
 
-    /// The number of the limit that these parts describe.
+    /// Hashes `parts` into a limit ID.
     pub fn of(parts: &[&str]) -> Self {
         let zero = Secret([0; 16]);
         let hash = parts.iter().fold(CallerHasher::new(&zero), |h, part| h.part(part)).finish();
         Self((hash.0[0] >> 32) as u32)
     }
 
-    /// The number under which the unlimited callers of this limit are counted. Of that number, it is the limit's own.
+    /// The ID under which this limit's unlimited callers are counted. Applying it twice returns the original ID.
     #[must_use]
     pub const fn unlimited(self) -> Self {
         Self(!self.0)
     }
 }
 
-/// A region's name as a 32-bit number, equal on every node, for records. Two configured regions
-/// with the same number are a configuration error.
+/// A 32-bit hash of a region's name, used in records and the same on every node. A collision between configured regions
+/// is a configuration error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct RegionNumber(pub u32);
 
 impl RegionNumber {
-    /// In a store and its nodes: their own region. Frames have its real number instead.
+    /// The local region, within a store and its nodes. Frames carry the real number instead.
     pub const LOCAL: Self = Self(0);
-    /// Of entries that no region has counted: credits, and the marks of bans. They are refunded in full, so they add to no
-    /// total, and travel like any other entry.
+    /// Marks entries that belong to no region: credits and ban markers. They are fully refunded, so they add nothing to
+    /// totals, but replicate like any other entry.
     pub const NONE: Self = Self(u32::MAX);
 
     /// The number of a region.
@@ -329,18 +328,18 @@ impl RegionNumber {
         Self(LimitId::of(&["region", name.as_str()]).0.clamp(1, u32::MAX - 1))
     }
 
-    /// What the region is called where its name is unknown.
+    /// A display name for a region whose real name is unknown.
     pub fn placeholder_name(self) -> String {
         format!("region-{:08x}", self.0)
     }
 }
 
-/// What is counted: a caller under one limit of one shape.
+/// Identifies a record: one caller under one limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct Key {
     /// The caller that is counted.
     pub caller: Caller,
-    /// Under which limit.
+    /// The limit.
     pub limit: LimitId,
 }
 

@@ -22,7 +22,7 @@ const TYPICAL: &[(&str, &str, u64)] = &[
 /// The round trip between any other two regions, in milliseconds.
 const OTHER: u64 = 100;
 
-/// The typical round trip between two different regions, by name; 100 ms if a name is not a usual one.
+/// The typical round-trip time between two different regions, or 100 ms for unrecognized names.
 pub fn typical_round_trip(one: &str, other: &str) -> Micros {
     let pair = |&&(a, b, _): &&(&str, &str, u64)| (a, b) == (one, other) || (b, a) == (one, other);
     Micros::from_millis(TYPICAL.iter().find(pair).map_or(OTHER, |(_, _, ms)| *ms))

@@ -12,9 +12,9 @@ pub mod ids;
 pub mod latency;
 pub mod time;
 
-/// Buckets of a store that lies on several servers.
+/// The number of shards in a multi-server store.
 ///
-/// Only checks in the same bucket can share a call, so more buckets make each check more expensive. The price of having
-/// few is that a region can use at most 16 primaries. A caller's bucket and engine shard come from the same bits, so
-/// healing reads few shards.
+/// Only checks in the same shard can share a call, so more shards make each check more expensive. The trade-off is that
+/// a region can use at most 16 primaries. A caller's store shard and engine shard come from the same bits, so healing
+/// scans few engine shards.
 pub const STORE_SHARDS: usize = 16;

@@ -1,7 +1,7 @@
-//! The targets of the fuzzers: one function for each kind of bytes that comes from outside.
+//! Fuzz targets, one per kind of untrusted input.
 //!
-//! A function panics if an invariant is broken; malformed bytes alone are no reason. `fuzz/` makes a target of each. A
-//! test here runs them over the corpora, so that bugs that were found stay fixed.
+//! Each panics only if an invariant is violated, never merely on malformed input. `fuzz/` wraps them as binaries, and a
+//! regression test here replays the corpora.
 
 use std::sync::LazyLock;
 
@@ -21,10 +21,10 @@ use tidegate_system::certs;
 
 use crate::{api, config::NodeConfig};
 
-/// A name, which is also that of its corpus, and the function to run.
+/// A target's name, shared with its corpus directory, and its entry point.
 pub type FuzzTarget = (&'static str, fn(&[u8]));
 
-/// All of them.
+/// All fuzz targets.
 pub const TARGETS: [FuzzTarget; 11] = [
     ("frame", frame),
     ("hello", hello),
@@ -46,8 +46,8 @@ fn incarnation(region: &str, node: &str, boot: u64) -> Incarnation {
     Incarnation { id: NodeId::new(region, node).expect("good names"), boot: Boot(boot) }
 }
 
-/// A frame from a peer of another region and from a sibling, twice. Its changes are merged into a small store, and the
-/// engine answers.
+/// Delivers a frame twice each from a remote peer and a sibling, merging its changes into a small store and draining
+/// the engine's replies.
 pub fn frame(bytes: &[u8]) {
     receive_frame(bytes);
 }
@@ -102,7 +102,7 @@ fn receive_frame(bytes: &[u8]) -> u64 {
     status.merges.merged
 }
 
-/// A hello behind its length, as it is sent on the stream.
+/// A length-prefixed hello, as sent on the wire.
 pub fn hello(bytes: &[u8]) {
     if let Some(hello) = transport::unpacked_hello(bytes) {
         assert_eq!(Hello::decode(&hello.encode()), Ok(hello));
@@ -114,7 +114,7 @@ pub fn gossip(bytes: &[u8]) {
     membership::fuzz_message(bytes);
 }
 
-/// A certificate, DER.
+/// A DER-encoded certificate.
 pub fn certificate(bytes: &[u8]) {
     let _ = certs::validity(bytes);
     if let Ok(subject) = certs::identity(bytes) {
@@ -123,7 +123,7 @@ pub fn certificate(bytes: &[u8]) {
     }
 }
 
-/// A request in HTTP/1, for the parser of the fast path.
+/// An HTTP/1 request for the fast-path parser.
 pub fn request(bytes: &[u8]) {
     tidegate_listener::request::fuzz(bytes);
 }
@@ -171,7 +171,7 @@ pub fn policies(bytes: &[u8]) {
     }
 }
 
-/// A node's configuration file. Paths in it lead into an empty directory, unless they are absolute.
+/// A node configuration file. Relative paths resolve against an empty directory.
 pub fn config(bytes: &[u8]) {
     static EMPTY: LazyLock<tempfile::TempDir> =
         LazyLock::new(|| tempfile::tempdir().expect("a directory can be made"));
@@ -181,7 +181,7 @@ pub fn config(bytes: &[u8]) {
     }
 }
 
-/// The answer of Redis to a step.
+/// A Redis reply to a transaction.
 pub fn store_reply(bytes: &[u8]) {
     tidegate_store::fuzz_reply(bytes);
 }
@@ -210,7 +210,7 @@ mod tests {
         }
     }
 
-    /// Frames of an older format would be rejected at their first bytes, and leave the fuzzer without a start.
+    /// Frames in an outdated format would be rejected immediately and be useless as seeds.
     #[test]
     fn the_corpus_has_frames_that_reach_the_store() {
         let frames = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fuzz/corpus/frame");

@@ -1,8 +1,9 @@
-//! Tidegate's server: it serves a [limiter](tidegate_limiter) over HTTP and gRPC, and keeps its policies current.
+//! The Tidegate server, which exposes a [limiter](tidegate_limiter) over HTTP and gRPC and keeps its policies up to
+//! date.
 //!
-//! [`api`] translates HTTP and gRPC to the limiter and from it. [`server`] is the composition root.
-//! To run a whole node in a process of your own, read a [`config::NodeConfig`], [`server::Server::bind`] it, and
-//! [`run`](server::Server::run) it with a future that ends when the node is to stop.
+//! [`api`] contains the HTTP and gRPC handlers, and [`server`] is the composition root. To embed a node, load a
+//! [`config::NodeConfig`], pass it to [`server::Server::bind`], and call [`run`](server::Server::run) with a shutdown
+//! future.
 //!
 //! `docs/reference/` describes every setting, metric and endpoint.
 

@@ -1,8 +1,7 @@
-//! The command line of a node: `tidegate`.
+//! The `tidegate` binary.
 //!
-//! This file parses it and runs the command. `cli` has what the commands share, `dev` runs a whole local cluster,
-//! `bench` generates load; the server itself is the library. Results go to standard output, logs to standard error;
-//! exit codes are those of `cli::exit`.
+//! `cli` implements most commands, `dev` runs a local cluster and `bench` generates load. The server itself is in the
+//! library. Results go to stdout and logs to stderr; see `cli::exit` for exit codes.
 
 use std::{ffi::OsString, path::Path, process::ExitCode};
 
@@ -28,60 +27,60 @@ mod setup;
 #[derive(Debug, Parser)]
 #[command(name = "tidegate", version)]
 struct Arguments {
-    /// What to do.
+    /// The subcommand to run.
     #[command(subcommand)]
     command: Command,
 }
 
-/// One thing that `tidegate` does.
+/// The `tidegate` subcommands.
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Run a node.
     Serve(Serve),
-    /// Run a node that also takes webhooks, and passes them on at the rate that policies allow.
+    /// Run a node that also receives webhooks and forwards them at the rate that policies allow.
     Webhook(Serve),
     /// Run a complete local cluster, for experiments and tests.
     Dev(Dev),
-    /// Make the certificates, secrets and settings of a cluster, for machines or for Kubernetes.
+    /// Generate a cluster's certificates, secrets and configuration, for hosts or Kubernetes.
     Setup(setup::Setup),
-    /// Check with a node whether a request is allowed.
+    /// Send a rate limit check to a node.
     Check(Check),
-    /// Ask a node whether it is ready. If it is not, print the reasons.
+    /// Check whether a node is ready, and print the reasons if it is not.
     Ready(Ready),
     /// Show the health of every region and node. Exits 0 if all is well, and 1 otherwise.
     Status(Status),
-    /// Show what a caller has used, and why its requests were refused lately.
+    /// Show a caller's usage and recent denials.
     Usage(Usage),
-    /// List the callers of all regions with the highest use, share or refusals.
+    /// List the top callers across all regions by usage, share of quota or denials.
     Top(Top),
-    /// Write what every caller has used in a window, summed over all regions.
+    /// Export every caller's usage for a window, summed across regions.
     Export(Export),
     /// Restore usage and labels from an export, or from a CSV of attributes and usage.
     Import(Import),
-    /// Free a caller whose limits are used up, in all regions.
+    /// Reset a caller's usage in all regions.
     Reset(Reset),
-    /// Give a caller more units until its window ends, in all regions.
+    /// Grant a caller extra units for the current window, in all regions.
     Credit(Credit),
-    /// Send load to nodes and measure their answers.
+    /// Load test nodes and report latency and throughput.
     Bench(Bench),
-    /// Make the certificates with which nodes authenticate each other.
+    /// Generate certificates for mutual TLS between nodes.
     #[command(subcommand)]
     Certs(Certs),
-    /// Check, explain, plan, release or import policies.
+    /// Validate, explain, preview, roll out or import policies.
     #[command(subcommand)]
     Policy(PolicyCommand),
-    /// Act on a running cluster.
+    /// Manage a running cluster.
     #[command(subcommand)]
     Cluster(ClusterCommand),
-    /// Try a Redis before nodes use it.
+    /// Check that a Redis server is compatible.
     #[command(subcommand)]
     Store(StoreCommand),
-    /// Print the JSON Schema by which an editor checks a file.
+    /// Print a JSON Schema for validating files in an editor.
     Schema {
         /// The kind of file.
         kind: cli::schema::FileKind,
     },
-    /// Print the completions of these commands for a shell.
+    /// Print a shell completion script.
     Completions {
         /// The shell.
         shell: clap_complete::Shell,
@@ -169,7 +168,7 @@ fn run(command: Command) -> Result<Exit, CliError> {
             let mut shown = clap::Command::new("tidegate")
                 .version(env!("CARGO_PKG_VERSION"))
                 .subcommands(all.get_subcommands().filter(|one| !one.is_hide_set()).cloned());
-            // In a buffer, since the generator panics if standard output is closed.
+            // Buffer the script, since the generator panics if stdout is closed.
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut shown, "tidegate", &mut script);
             output::line(String::from_utf8_lossy(&script).trim_end());
@@ -220,7 +219,7 @@ fn certs(arguments: &Certs) -> Result<Exit, CliError> {
     Ok(Exit::Done)
 }
 
-/// Prints how `tidegate` is used: help on standard output, a mistake on standard error.
+/// Prints help to stdout or a usage error to stderr, and returns the exit code.
 fn usage(error: &clap::Error) -> ExitCode {
     // If help cannot be printed, that cannot be reported either.
     let _printed = error.print();

@@ -1,7 +1,7 @@
-//! The memory of the process, as its allocator (jemalloc) reports it.
+//! Process memory statistics from jemalloc.
 //!
-//! jemalloc separates memory in use from memory that it keeps for later. So a leak can be told from pages that were not
-//! returned to the system. A thread of its own returns what has not been used for ten seconds.
+//! jemalloc reports live allocations separately from retained pages, which distinguishes a leak from memory not yet
+//! returned to the OS. Its background thread releases pages that have been unused for ten seconds.
 
 use std::io;
 
@@ -25,15 +25,15 @@ pub struct ProcessMemory {
 }
 
 impl ProcessMemory {
-    /// Reads the current figures.
+    /// Reads the current statistics.
     ///
     /// # Errors
     ///
-    /// If the allocator has no statistics, as one that was built without them.
+    /// Fails if jemalloc was built without statistics.
     #[cfg(feature = "jemalloc")]
     pub fn now() -> io::Result<Self> {
         let failed = |error: tikv_jemalloc_ctl::Error| io::Error::other(error.to_string());
-        // The figures are those of the last epoch.
+        // jemalloc refreshes its statistics only when the epoch advances.
         epoch::advance().map_err(failed)?;
         let allocated = stats::allocated::read().map_err(failed)? as u64;
         let resident = stats::resident::read().map_err(failed)? as u64;
@@ -60,14 +60,14 @@ mod tests {
     #[test]
     fn what_lives_is_counted() {
         const BYTES: u64 = 64 << 20;
-        let before = ProcessMemory::now().expect("jemalloc keeps books");
+        let before = ProcessMemory::now().expect("jemalloc has statistics");
         let held = black_box(vec![1_u8; BYTES as usize]);
-        let with = ProcessMemory::now().expect("jemalloc keeps books");
-        // Other tests run beside this one, and none allocates or frees half as much.
+        let with = ProcessMemory::now().expect("jemalloc has statistics");
+        // The margin allows for allocations by concurrent tests.
         assert!(with.allocated > before.allocated + BYTES / 2, "{before:?} {with:?}");
         assert!(with.resident >= BYTES, "{with:?}");
         drop(held);
-        let after = ProcessMemory::now().expect("jemalloc keeps books");
+        let after = ProcessMemory::now().expect("jemalloc has statistics");
         assert!(after.allocated + BYTES / 2 < with.allocated, "{with:?} {after:?}");
     }
 }

@@ -1,4 +1,4 @@
-//! Policies, and the differences between two sets of them, in words.
+//! Human-readable policy descriptions and diffs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,10 +10,10 @@ use tidegate_core::{
     time::Window,
 };
 
-/// The most lines of [`outline`].
+/// The maximum number of lines returned by [`outline`].
 const MAX_OUTLINE_LINES: usize = 10;
 
-/// Named settings, each with its value in words.
+/// Formatted values by setting name.
 type SettingTexts = BTreeMap<String, String>;
 
 /// One line for each policy that differs, followed by indented lines for what differs in it. Warnings about
@@ -47,7 +47,7 @@ pub fn changes(old: &PolicySet, new: &PolicySet) -> Vec<String> {
     lines
 }
 
-/// The first lines of [`changes`], for everyone who reaches a node. Conditions may name callers, and are left out.
+/// A shortened [`changes`] that is safe to expose without authentication. Omits conditions, which may identify callers.
 pub(crate) fn outline(old: &PolicySet, new: &PolicySet) -> Vec<String> {
     let without_callers = |line: String| match line.trim_start() {
         text if text.starts_with("override") => "  overrides change".into(),
@@ -95,7 +95,7 @@ fn differences(old: &Policy, new: &Policy) -> Vec<String> {
         _ => None,
     };
     let mut lines: Vec<_> = renames.into_iter().chain(names.into_iter().filter_map(line)).collect();
-    // The first override that applies counts.
+    // Order matters because the first matching override wins.
     let order = |policy: &Policy, other: &SettingTexts| {
         let names = policy.overrides.iter().map(override_name);
         names.filter(|name| other.contains_key(name)).collect::<Vec<_>>()
@@ -202,7 +202,7 @@ pub fn patterns_text(condition: &Condition) -> String {
     patterns.collect::<Vec<_>>().join(" or ")
 }
 
-/// A window as policy files have it.
+/// Formats a window as in a policy file.
 pub fn window_text(window: Window) -> String {
     if let Some((unit, zone)) = window.unit() {
         return format!("a {} ({})", unit.as_str(), zone.name());

@@ -82,7 +82,7 @@ fn policies_are_explained_for_a_request() {
     };
     let expected = "api applies\n  caller: api_key=k\n  \
                     hourly: 5000 in 1h in all regions (tier \"premium\" instead of 100)\n\
-                    writes does not apply: method=GET does not fit \"POST\"\n";
+                    writes does not apply: method=GET does not match \"POST\"\n";
     let request = ["api_key=k", "route=/api/x", "tier=premium", "method=GET"];
     assert_eq!(explain(&request), (Some(0), expected.to_owned()));
     let (code, text) = explain(&["route=/x"]);
@@ -141,7 +141,7 @@ fn certificates_are_written_where_they_are_asked_for() {
         ["certs", "node", "--region", "eu", "--node", "eu-0", "--ca", &short, "--out", &out];
     let warned = run(&names);
     assert_eq!(code(&warned), Some(0));
-    assert!(stderr(&warned).contains("together with the authority"), "{}", stderr(&warned));
+    assert!(stderr(&warned).contains("together with the CA"), "{}", stderr(&warned));
     let valid = |time: &str| run(&[&names[..], &["--validity", time]].concat());
     assert_eq!((code(&valid("30d")), &*stderr(&valid("90d"))), (Some(0), ""));
     assert!(stderr(&valid("1s")).contains("1m to 36500d") && code(&valid("90")) == Some(2));
@@ -159,7 +159,7 @@ fn a_node_and_all_its_files_are_checked_without_a_start() {
     run(&[&["certs", "node", "--ca", &path("ca"), "--out", &path("")][..], &names].concat());
     write("secret", &"a".repeat(32));
     write("policies.toml", "policy = []");
-    // The address is in use: nothing listens there.
+    // Use a busy address to prove that --check does not bind it.
     let busy = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = busy.local_addr().expect("bound");
     let config = format!(
@@ -201,7 +201,7 @@ fn a_policy_file_is_checked_line_by_line() {
     };
     let sound = check(include_str!("../../../config/quickstart.toml"));
     assert_eq!((code(&sound), &*sound.stdout), (Some(0), &b""[..]));
-    assert!(stderr(&sound).contains("has no mistakes (policies: "), "{}", stderr(&sound));
+    assert!(stderr(&sound).contains("is valid (policies: "), "{}", stderr(&sound));
     let small = "[[policy]]\nname = \"a\"\nkey = []\n[[policy.limit]]\nname = \"l\"\nquota = 60\n\
                  window = \"1s\"\nalgorithm = \"fixed-window\"\nscope = \"global\"\nconsistency = \"strict\"\n";
     let warned = check(small);
@@ -262,7 +262,7 @@ fn dev_refuses_a_redis_url_that_is_none_before_it_starts_anything() {
     let policies = home.path().join("policies.toml");
     fs::write(&policies, "").expect("writes");
     let policies = policies.display().to_string();
-    // One of the ports may be in use by chance; then others are tried.
+    // Retry in case a port happens to be in use.
     let message = (0..5).map(|_| {
         let free = TcpListener::bind("127.0.0.1:0").expect("a port");
         let base = free.local_addr().expect("bound").port().min(65_000).to_string();
@@ -296,7 +296,7 @@ impl Drop for Killed {
     }
 }
 
-/// Waits until a node accepts checks. Returns the address for them, and the log until then.
+/// Waits until a node accepts checks, and returns its HTTP address and the log so far.
 fn wait_accepted(log: &mut impl Iterator<Item = io::Result<String>>) -> (String, String) {
     let mut message = String::new();
     loop {
@@ -416,7 +416,7 @@ fn a_child_dies_with_its_parent_even_by_sigkill() {
     assert_eq!(line, "up\n");
     parent.kill().expect("it runs");
     parent.wait().expect("it was killed");
-    // The child holds the other end of the pipe: its end comes when the child has died.
+    // The child holds the pipe's write end, so EOF means it has died.
     assert_eq!(stdout.read_to_string(&mut line).expect("reads"), 0);
 }
 

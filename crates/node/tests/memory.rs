@@ -1,6 +1,6 @@
-//! The memory that tables report is what the allocator has handed out for them.
+//! Checks that the memory usage reported by tables matches the allocator's statistics.
 //!
-//! The allocator counts for the whole process, so this file has one test.
+//! Those statistics are process-wide, so this file has only one test.
 
 use std::{env, os::unix::process::CommandExt as _, process::Command};
 
@@ -30,7 +30,7 @@ fn incarnation(region: &str, n: usize) -> Incarnation {
 
 /// How many bytes `f` leaves allocated.
 fn allocated(f: impl FnOnce()) -> f64 {
-    let net = || ProcessMemory::now().expect("jemalloc keeps books").allocated as f64;
+    let net = || ProcessMemory::now().expect("jemalloc has statistics").allocated as f64;
     let before = net();
     f();
     net() - before
@@ -76,7 +76,7 @@ fn engine() -> Engine<OneThread> {
     Engine::new(settings, MonoTime(0), START, random).expect("valid settings")
 }
 
-/// An allocator rounds sizes up, and nodes of trees are more or less full.
+/// Asserts approximate equality, allowing for size classes and partly filled tree nodes.
 fn close(what: &str, counted: usize, allocated: f64) {
     let ratio = allocated / counted as f64;
     assert!((0.8..1.25).contains(&ratio), "{what}: {counted} counted, {allocated} allocated");
@@ -153,7 +153,7 @@ fn tables_count_what_the_allocator_counts() {
     close("cache", with_counts.counts - with_peers.counts, of_counts);
     assert_eq!(engine.stats().cached, 20_000);
 
-    // Changes in the outbox, and those under way.
+    // Queued and in-flight changes.
     let mut frames = 0;
     let of_frames = allocated(|| {
         while let Some(frame) = engine.poll_frame(MonoTime(1_000_000)) {

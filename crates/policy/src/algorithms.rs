@@ -45,16 +45,16 @@ algorithm_kinds! {
 pub enum Algorithm {
     /// At most the quota per aligned window.
     FixedWindow,
-    /// At most the quota per aligned window, with the part of the previous one that a window ending now still
-    /// covers.
+    /// At most the quota per sliding window, estimated from the current aligned window and the overlapping fraction of
+    /// the previous one.
     SlidingWindow,
     /// At most the quota within any period of a window's length.
     SlidingLog,
-    /// Tokens that come back at a steady rate, up to a burst.
+    /// A bucket of tokens that refills at a steady rate, up to the burst size.
     TokenBucket(Bucket),
     /// A bucket that fills by the cost of requests and leaks at a steady rate.
     LeakyBucket(Bucket),
-    /// At most the quota at a time; each place is held until it is released, for a window's length at most.
+    /// At most the quota at a time. Each slot is held until it is released, or for at most one window length.
     Concurrency,
 }
 

@@ -1,7 +1,7 @@
-//! Limits with `anchor`, whose months or years begin on each caller's own day.
+//! Anchored limits, whose monthly or yearly windows start on a per-caller date.
 //!
-//! The anchor is no part of a key, and no record has it. It only chooses the window of a request. Code without a
-//! request treats both windows that a caller may be in as running: see [`Window::latest`](tidegate_model::time::Window::latest).
+//! The anchor is not stored in keys or records; it only selects a request's window. Code that has no request at hand
+//! treats both possible windows as current: see [`Window::latest`](tidegate_model::time::Window::latest).
 
 use alloc::borrow::Cow;
 
@@ -9,8 +9,8 @@ use super::{Attributes, Limit, Policy, attribute};
 use tidegate_model::time::Anchor;
 
 impl Policy {
-    /// The anchor of a request under one of this policy's limits: that of its row, or else of the attribute. `None`
-    /// if the limit has no `anchor`, or the date is missing or wrong. The request then counts by the calendar.
+    /// Returns a request's anchor for `limit`, taken from the client's row or else from the attribute. Returns `None`,
+    /// which means calendar windows, if the limit has no `anchor` or the date is missing or invalid.
     #[inline]
     pub fn anchor_of(&self, limit: &Limit, attributes: &Attributes<'_>) -> Option<Anchor> {
         let name = limit.anchor.as_deref()?;
@@ -20,7 +20,7 @@ impl Policy {
 }
 
 impl Limit {
-    /// This limit in the windows of a caller with this anchor.
+    /// Returns this limit with its windows aligned to `anchor`.
     pub fn at_anchor(&self, anchor: Option<Anchor>) -> Cow<'_, Self> {
         match anchor {
             Some(_) => Cow::Owned(Self { window: self.window.at_anchor(anchor), ..self.clone() }),

@@ -1,8 +1,8 @@
-//! Limits with `ban`: a caller who exceeds one is refused for a fixed time.
+//! Bans: a caller who exceeds a limit with `ban` is denied for a fixed time.
 //!
-//! A ban is a bucket for one token, which each check needs empty. Exceeding the limit sets a level, with a debt if need
-//! be, that drains in the ban's length. So stores and replication treat a ban like any other bucket. A second
-//! policy has these buckets.
+//! A ban is modeled as a one-token bucket that must be empty for a check to pass. Exceeding the limit fills it, beyond
+//! capacity if necessary, to a level that takes the ban's length to drain. Stores and replication can therefore treat
+//! bans like any other bucket. The buckets belong to a hidden companion policy.
 
 use alloc::{sync::Arc, vec::Vec};
 
@@ -21,12 +21,12 @@ pub(super) const MIN_BAN: Micros = Micros::from_secs(1);
 const DRAIN_PERIOD: Micros = Micros::from_secs(3_600);
 
 impl Policy {
-    /// Whether this is the policy that has the bans of another one.
+    /// Whether this is a companion policy that holds another policy's bans.
     pub const fn is_ban(&self) -> bool {
         self.is_ban
     }
 
-    /// Whether its verdicts are in no answer. It counts unlimited callers, or has bans.
+    /// Whether this is a companion policy, for bans or unlimited callers, whose verdicts are omitted from responses.
     pub const fn is_hidden(&self) -> bool {
         self.counts_unlimited || self.is_ban
     }
@@ -56,7 +56,7 @@ impl Policy {
         let bans = (!limits.is_empty()).then(|| Self {
             labels: self.labels.clone(),
             shadow: self.shadow,
-            // Under `closed`, the limit itself refuses.
+            // With `closed`, the limit itself already denies the request.
             on_store_failure: if is_open { OnStoreFailure::Open } else { OnStoreFailure::Degrade },
             is_ban: true,
             ..self.derive(limits)

@@ -1,24 +1,25 @@
-//! A bound on the work of matching one request (a step budget).
+//! A step budget that bounds the cost of matching one request.
 //!
-//! That work is the length of a value times the number of patterns, and a client chooses the length. The steps are
-//! counted and not estimated, since patterns read little of most values. A step takes up to about 5 ns.
+//! The worst case is the length of a value, which the client controls, times the number of patterns. Steps are counted
+//! rather than estimated because most patterns read only a little of a value. A step takes at most about 5 ns.
 
-/// The steps of one check for enforced policies. Comparing the readings of its path may take as many.
+/// Steps allowed per check for enforced policies. Comparing alternative interpretations of the path may take as many
+/// again.
 const MAX_STEPS: u64 = 150_000;
-/// The steps of one check for policies in shadow mode.
+/// Steps allowed per check for policies in shadow mode.
 const MAX_SHADOW_STEPS: u64 = 50_000;
 
 const _: () =
     assert!((2 * MAX_STEPS + MAX_SHADOW_STEPS) * 5 < 2_000_000, "matching fits into 2 ms");
 
-/// The steps that the matching of a request may still take.
+/// The steps remaining for matching a request.
 ///
-/// Once it [is spent](Self::is_spent), the results of matching are wrong, and must not be used.
+/// Once the budget [is spent](Self::is_spent), match results are unreliable and must be discarded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MatchBudget(u64);
 
 impl MatchBudget {
-    /// The budget of one request for enforced policies. A request that spends it must be refused.
+    /// The per-request budget for enforced policies. A request that exhausts it must be rejected.
     pub const ENFORCED: Self = Self(MAX_STEPS);
     /// The budget of one request for policies in shadow mode. They are skipped once it is spent.
     pub(super) const SHADOW: Self = Self(MAX_SHADOW_STEPS);
@@ -28,7 +29,7 @@ impl MatchBudget {
         Self(u64::MAX)
     }
 
-    /// Takes steps. Returns whether any are left.
+    /// Deducts `steps` and returns whether any remain.
     #[inline]
     pub(super) fn spend(&mut self, steps: usize) -> bool {
         self.0 = self.0.saturating_sub(steps as u64);
@@ -42,7 +43,7 @@ impl MatchBudget {
     }
 }
 
-/// The budgets of one check. Policies in shadow mode have their own, so that they cannot get it refused.
+/// The budgets for one check. Shadow policies have a separate one so that they can never cause a rejection.
 #[derive(Debug)]
 pub struct CheckBudget {
     /// For enforced policies.

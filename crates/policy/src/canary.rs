@@ -1,7 +1,7 @@
-//! A canary release: old and new policies in one set, each for a share of callers.
+//! Canary releases: old and new policies in one set, each applied to a share of callers.
 //!
-//! Both versions of a limit have the same [`LimitId`] unless its shape has changed. So a caller keeps its counts when it
-//! moves from one version to the other, as when its tier changes.
+//! Both versions of a limit have the same [`LimitId`] unless its spec changed, so callers keep their usage when they
+//! move between versions.
 
 use alloc::{boxed::Box, string::ToString, sync::Arc, vec::Vec};
 
@@ -11,9 +11,9 @@ use super::{
 };
 use tidegate_model::ids::{CallerHasher, LimitId, Secret};
 
-/// All callers, in millionths.
+/// A share of 100%, in millionths.
 pub const SHARE_ALL: u32 = 1_000_000;
-/// The attributes that name clients, also in a policy with another key.
+/// Attributes that identify a client even when they are not part of the policy's key.
 const CLIENT_ATTRIBUTES: [&str; 4] = ["api_key", "user", "tenant", "ip"];
 
 /// The callers that one version of a policy applies to.
@@ -23,15 +23,15 @@ pub(super) struct Cohort {
     pub(super) is_new: bool,
     /// The share of callers with the new version, in millionths.
     pub(super) share: u32,
-    /// The policy whose key names the callers. Both versions have the same, so exactly one applies to each caller.
+    /// The policy whose key assigns callers to a cohort. Both versions share it, so exactly one applies to each caller.
     keyed_by: Arc<Policy>,
-    /// Names the release, so that each release is tried on other callers.
+    /// Identifies the release, so that each release samples different callers.
     salt: Box<str>,
 }
 
 impl Cohort {
-    /// Whether the caller of a request is inside the share. It depends on no secret and no policy's name, so all regions
-    /// and all policies with the same key agree. A larger share contains every smaller one.
+    /// Whether the request's caller is in the canary share. This is independent of the secret and the policy name, so
+    /// all regions and all policies with the same key agree. Increasing the share only ever adds callers.
     fn is_in_share(&self, attributes: &Attributes<'_>) -> bool {
         let mut hasher = CallerHasher::new(&Secret([0; 16])).part(&self.salt);
         self.keyed_by.add_identity(&mut hasher, attributes);
@@ -85,8 +85,8 @@ impl PolicySet {
             .filter(move |other| limit.is_some_and(|limit| other.is_version_of(limit)))
     }
 
-    /// The old policies that would apply to a request, if the canary did not. `None` if the canary changes nothing for
-    /// this request. Policies in shadow mode do not count.
+    /// Returns the old policies that would apply to a request without the canary, ignoring shadow policies. Returns
+    /// `None` if the canary does not affect the request.
     pub fn replaced_by_canary(&self, attributes: &Attributes<'_>) -> Option<Vec<&Arc<Policy>>> {
         let mut replaced = None;
         // The check has tried the same candidates within its budget.
@@ -103,10 +103,10 @@ impl PolicySet {
         replaced
     }
 
-    /// Whether a canary's change names the caller of a request, whom the limit at `index` of `new` refuses.
+    /// Whether the canary deliberately targets a caller that was denied by the limit at `index` of `new`.
     ///
-    /// It does by a new override or a new policy for this caller, by an override that blocks it, or by another quota
-    /// in its override.
+    /// That is the case if it adds an override or policy for this caller, blocks the caller with an override, or
+    /// changes the quota in the caller's override.
     pub fn canary_names_caller(
         &self,
         new: &Policy,
@@ -122,7 +122,7 @@ impl PolicySet {
         if old.is_none() && new.names_callers(&new.matches) {
             return true;
         }
-        // A row that is wrong under the old policies counts like a new override.
+        // A row that is invalid under the old policies is treated as a new override.
         if new.row_quotas(attributes).is_some()
             && old.is_none_or(|old| old.row_quotas(attributes).is_none())
         {
@@ -132,7 +132,8 @@ impl PolicySet {
         let before = old.and_then(|old| old.overrides.find(attributes));
         let is_added = before.is_none_or(|(_, before)| before.matches != found.matches);
         let limit = new.limit(index);
-        // Generated overrides may follow their tier. So a change of the tiers or limits singles out no caller.
+        // Generated overrides may be derived from their tier, so a change that also touches tiers or limits is not
+        // targeted.
         let is_changed_alone = |old: &Arc<Policy>| {
             old.has_same_limits_and_tiers(new)
                 && old.limits_for(attributes).all(|before| old.limit(before) != limit)
@@ -141,12 +142,12 @@ impl PolicySet {
             && (is_added || limit.quota == 0 || old.is_some_and(is_changed_alone))
     }
 
-    /// These policies for the replay of a trace in one region, where every consistency is exact. A trace does not show
-    /// when requests end, so concurrency limits refuse only callers that they block.
+    /// Adapts the policies for replaying a trace in one region, where every consistency mode is exact. Traces do not
+    /// record when requests end, so concurrency limits deny only blocked callers.
     #[must_use]
     pub fn for_replay(self) -> Self {
         let simplified = |policy: Arc<Policy>| {
-            // A copy has no memos, which would describe the old limits.
+            // Cloning clears the memoized values, which describe the old limits.
             let mut policy = Policy::clone(&policy);
             let adjusted = policy.adjusted.iter_mut().map(|adjusted| &mut adjusted.limit);
             for limit in policy.limits.iter_mut().chain(adjusted) {
@@ -169,7 +170,7 @@ impl Policy {
     }
 
     /// Whether exceeding `limit` starts a ban. Both versions in a canary share their bans, and a rollback does not lift
-    /// them. So a limit that the canary changes enforces existing bans, but starts none until it is promoted.
+    /// them, so a limit that the canary changes enforces existing bans, but starts none until it is promoted.
     pub fn may_start_ban(&self, limit: &Limit) -> bool {
         let Some(cohort) = &self.cohort else { return true };
         let terms = |policy: &Self| {
@@ -204,8 +205,8 @@ impl Policy {
         })
     }
 
-    /// A policy with a copy of one limit that has counts of its own, and is never strict. A check by it shows what the
-    /// limit would have decided.
+    /// Returns a policy with a non-strict copy of `limit` that has separate counters. Checking against it shows what
+    /// the limit would have decided.
     pub fn baseline_of(&self, limit: &Limit) -> Self {
         let id = LimitId::of(&[&limit.id.0.to_string(), "baseline"]);
         let copy = Limit { id, consistency: Consistency::Eventual, ..limit.clone() };

@@ -4,7 +4,7 @@ use alloc::{boxed::Box, vec::Vec};
 
 use super::{Attributes, Glob, IpNetwork, MatchBudget, attribute, network::parse_address};
 
-/// The steps of parsing an address and comparing it with a network.
+/// The cost in steps of parsing an address and comparing it with a network.
 const NETWORK_STEPS: usize = 4;
 
 /// One condition on one attribute.
@@ -12,24 +12,24 @@ const NETWORK_STEPS: usize = 4;
 pub struct Condition {
     /// The attribute's name.
     pub attribute: Box<str>,
-    /// Whether the value must fit none of the patterns, instead of one. A request without the attribute fits then:
-    /// otherwise a client could leave a header out to escape the policy.
+    /// Whether the value must match none of the patterns. A missing attribute satisfies a negated condition, because
+    /// clients could otherwise bypass the policy by omitting a header.
     pub negated: bool,
-    /// At least one.
+    /// The patterns. Never empty.
     pub patterns: Vec<ValuePattern>,
 }
 
 /// A pattern for an attribute's value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ValuePattern {
-    /// A text that the whole value must fit.
+    /// A glob that must match the whole value.
     Glob(Glob),
     /// A network that the value, an IP address, must be in.
     Network(IpNetwork),
 }
 
 impl Condition {
-    /// Whether a request fits.
+    /// Whether a request satisfies the condition.
     pub fn applies_to(&self, attributes: &Attributes<'_>) -> bool {
         self.applies_within(attributes, &mut MatchBudget::unlimited())
     }
@@ -48,7 +48,6 @@ impl Condition {
 }
 
 impl ValuePattern {
-    /// Whether a value fits.
     fn matches(&self, value: &str, budget: &mut MatchBudget) -> bool {
         match self {
             Self::Glob(glob) => glob.matches_within(value, budget),

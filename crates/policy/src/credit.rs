@@ -1,4 +1,4 @@
-//! A limit as it applies to a caller with a credit. The engine grants them.
+//! Limits raised by a credit. Credits are granted by the engine.
 
 use alloc::{boxed::Box, sync::Arc};
 
@@ -13,15 +13,15 @@ pub(super) struct CreditedLimit {
 }
 
 impl Limit {
-    /// Whether a credit raises its quota. Other algorithms would count the credit's use against the next window, and
-    /// a blocked caller stays blocked.
+    /// Whether a credit can raise the quota. Only fixed windows qualify, because other algorithms would carry the extra
+    /// usage into the next window. Blocked callers stay blocked.
     pub fn takes_credit(&self) -> bool {
         self.algorithm == Algorithm::FixedWindow && self.quota > 0
     }
 }
 
 impl Policy {
-    /// The units by which a credit has raised its only limit; else 0.
+    /// The number of units that a credit added to this policy's only limit, or 0.
     pub fn credit(&self) -> u64 {
         self.credited.as_ref().map_or(0, |credited| credited.units)
     }
@@ -32,7 +32,7 @@ impl Policy {
         self.credited.as_ref().map_or((self, index), |usual| (&usual.policy, usual.index))
     }
 
-    /// The policy and the index of a limit with a credit of so many units, in place of any other.
+    /// Returns the policy and index of a limit with a credit of `units`, replacing any previous credit.
     pub fn with_credit(self: &Arc<Self>, index: usize, units: u64) -> (Arc<Self>, usize) {
         let (usual, index) = self.without_credit(index);
         let limit = usual.limit(index);

@@ -1,4 +1,4 @@
-//! Mistakes in a policy file, with line and location.
+//! Policy file errors and their locations.
 
 use alloc::{format, string::String, vec::Vec};
 use core::fmt;
@@ -6,10 +6,10 @@ use core::fmt;
 /// Further errors are only counted.
 const MAX_ERRORS: usize = 200;
 
-/// One thing wrong in a policy file.
+/// An error in a policy file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PolicyError {
-    /// Line in the file, from 1; 0 if the source is no text.
+    /// The 1-based line number, or 0 if the source is not text.
     pub line: usize,
     /// Where: `policy "public-api", limit "hourly", field "window"`; empty for the file as a whole.
     pub location: String,
@@ -18,12 +18,12 @@ pub struct PolicyError {
 }
 
 impl PolicyError {
-    /// A mistake that belongs to no field.
+    /// Creates an error that is not tied to a field.
     pub(super) const fn at(line: usize, message: String) -> Self {
         Self { line, location: String::new(), message }
     }
 
-    /// The mistake on one line, after the name of its file or other source.
+    /// Formats the error on one line, prefixed with the name of its source.
     pub fn in_source(&self, source: impl fmt::Display) -> String {
         match (self.line, &*self.location) {
             (0, "") => format!("{source}: {}", self.message),
@@ -87,7 +87,7 @@ impl<E> ErrorList<E> {
     }
 }
 
-/// Text from the file, quoted, on one line, and not longer than a line should be.
+/// Displays user-supplied text quoted, escaped and truncated.
 pub(super) struct QuotedText<'a>(pub(super) &'a str);
 
 impl fmt::Display for QuotedText<'_> {

@@ -4,12 +4,12 @@ use alloc::vec::Vec;
 
 use super::{Adjustment, Attributes, Condition, Limit, Policy, PolicySet};
 
-/// What one policy means for a request.
+/// How one policy applies to a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PolicyExplanation<'a> {
     /// The policy.
     pub policy: &'a Policy,
-    /// The conditions that the request does not fit. The policy applies if there are none.
+    /// The conditions that the request does not satisfy. Empty if the policy applies.
     pub failed: Vec<&'a Condition>,
     /// The attributes that name the caller; empty if the request has none of them, or if the policy counts all requests
     /// together.
@@ -18,10 +18,10 @@ pub struct PolicyExplanation<'a> {
     pub limits: Vec<ExplainedLimit<'a>>,
 }
 
-/// A limit, with the quota that a request has.
+/// A limit and its effective quota for a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExplainedLimit<'a> {
-    /// The limit as the policy has it.
+    /// The limit as configured.
     pub limit: &'a Limit,
     /// The limit as it applies; `None` if the request is unlimited.
     pub applied: Option<&'a Limit>,
@@ -36,7 +36,7 @@ pub enum QuotaSource<'a> {
     Limit,
     /// A tier, by its name.
     Tier(&'a str),
-    /// An override, by its position in the policy, from 1 on.
+    /// An override, by its 1-based position in the policy.
     Override(usize),
     /// The client's row in a table.
     Row,

@@ -1,22 +1,21 @@
-//! Fingerprints of callers. All callers of a policy have the first parts in common, so these are hashed once.
+//! Caller fingerprints. The prefix shared by all of a policy's callers is hashed only once.
 
 use alloc::vec::Vec;
 
 use super::{Attributes, Policy, attribute, memo::Memo, network::counted_address};
 use tidegate_model::ids::{Caller, CallerHasher, Secret};
 
-/// The common starts of a policy's fingerprints, under the secret that was used first. A node rarely has another one
-/// later; then nothing is kept.
+/// Cached hasher states for a policy's fingerprint prefixes. Only the first secret is cached, since it rarely changes.
 pub(super) type CommonStarts = Memo<(Secret, Vec<CallerHasher>)>;
 
 impl Policy {
-    /// The caller that a request counts for. Attribute names are part of the fingerprint: `api_key=x` and `user=x` are
-    /// two callers.
+    /// Returns the caller to charge for a request. Attribute names are part of the fingerprint, so `api_key=x` and
+    /// `user=x` are different callers.
     pub fn caller(&self, secret: &Secret, attributes: &Attributes<'_>) -> Caller {
         self.identify(secret, attributes).0
     }
 
-    /// The caller that a request counts for, and whether it [is anonymous](Self::is_anonymous).
+    /// Returns the caller to charge for a request, and whether it [is anonymous](Self::is_anonymous).
     pub fn identify(&self, secret: &Secret, attributes: &Attributes<'_>) -> (Caller, bool) {
         let alternative = self.alternative(attributes);
         let names = self.names(alternative);

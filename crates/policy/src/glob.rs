@@ -1,10 +1,9 @@
-//! Globs over attribute values: `*` any run without `/`, `**` any run, `?` one character, `\`
-//! takes the next character as it is. The whole value must fit, and case counts.
+//! Globs for attribute values. `*` matches any run of characters except `/`, `**` matches any run, `?` matches one
+//! character, and `\` escapes the next one. Matching is case-sensitive and covers the whole value.
 //!
-//! A value is matched in one pass over its characters, with the set of all positions in the pattern
-//! that the characters so far can lead to. So a match takes at most (length of the value) times
-//! (length of the pattern) steps, whatever a hostile value looks like, and allocates nothing.
-//! A [`MatchBudget`] bounds the steps of all patterns together.
+//! The matcher simulates an NFA: it reads the value once, tracking the set of reachable pattern positions. Even for
+//! hostile input, it takes O(value length × pattern length) steps and never allocates. A [`MatchBudget`] bounds the
+//! total across all patterns.
 
 use alloc::{boxed::Box, string::String, vec::Vec};
 use core::fmt;
@@ -14,12 +13,12 @@ use super::{MatchBudget, canonical_value};
 /// The longest pattern, in bytes. Values may be longer.
 pub const MAX_GLOB_BYTES: usize = 512;
 
-/// A search for one character passes this many bytes in the time of one step.
+/// Bytes that a single-character search scans per step.
 const SEARCHED_BYTES_PER_STEP: usize = 32;
 /// The steps that it takes to start such a search.
 const SEARCH_STEPS: usize = 2;
 
-/// A pattern that is not a glob.
+/// An invalid glob pattern.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum GlobError {
     /// Longer than [`MAX_GLOB_BYTES`].
@@ -30,18 +29,18 @@ pub enum GlobError {
     OpenEscape,
 }
 
-/// A pattern for a whole attribute value.
+/// A pattern that matches a whole attribute value.
 ///
-/// A `/**` at the end fits nothing as well: `/api/**` matches `/api`, `/api/` and `/api/x`.
+/// A trailing `/**` also matches the empty string, so `/api/**` matches `/api`, `/api/` and `/api/x`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Glob {
     /// As it was written.
     source: Box<str>,
-    /// What every match begins with, character by character.
+    /// The literal prefix.
     prefix: Box<str>,
-    /// What every match ends with, after the prefix.
+    /// The literal suffix, which does not overlap the prefix.
     suffix: Box<str>,
-    /// What comes between the two. No two neighbours are both runs.
+    /// The tokens between the prefix and the suffix. Runs are never adjacent.
     middle: Box<[Token]>,
 }
 
@@ -87,7 +86,7 @@ impl Glob {
         &self.source
     }
 
-    /// The only text that fits, if the pattern has no wildcard.
+    /// Returns the only matching value, if the pattern has no wildcards.
     pub fn literal(&self) -> Option<&str> {
         (self.middle.is_empty() && self.suffix.is_empty()).then_some(&*self.prefix)
     }
@@ -97,7 +96,7 @@ impl Glob {
         &self.prefix
     }
 
-    /// Whether the whole of `value` fits.
+    /// Whether the pattern matches all of `value`.
     pub fn matches(&self, value: &str) -> bool {
         self.matches_within(value, &mut MatchBudget::unlimited())
     }
@@ -107,7 +106,7 @@ impl Glob {
         if !budget.spend(1 + (self.prefix.len() + self.suffix.len()) / SEARCHED_BYTES_PER_STEP) {
             return false;
         }
-        // An empty text points to no memory, and comparing with that can take longer than all the rest.
+        // An empty string has a dangling pointer, and comparing against that can be slower than the entire match.
         if !self.prefix.is_empty() {
             let Some(rest) = value.strip_prefix(&*self.prefix) else { return false };
             value = rest;
@@ -124,7 +123,7 @@ impl Glob {
         }
     }
 
-    /// Whether the whole of `value` fits the middle, whose positions fit into `N` words.
+    /// Whether the middle tokens match all of `value`. Their positions must fit in `N` words.
     fn matches_middle<const N: usize>(&self, mut value: &str, budget: &mut MatchBudget) -> bool {
         let mut indices = TokenSet([0; N]);
         self.enter(&mut indices, 0);
@@ -163,21 +162,21 @@ impl Glob {
         indices.iter().any(|index| matches!(self.middle.get(index), None | Some(Token::Below)))
     }
 
-    /// The run and the character that may end it, if the positions are only that run and the one behind it. Other
-    /// characters of the run change no position, so a search can pass them.
+    /// If the only active positions are a run and its successor, returns the run and the character that can end it.
+    /// Other characters leave the state unchanged, so the matcher can skip ahead.
     fn waiting_run<const N: usize>(&self, indices: &TokenSet<N>) -> Option<(Token, char)> {
         let index = indices.iter().next().filter(|_| indices.count() == 2)?;
-        // A run is always entered together with the position behind it, so that is the second one.
+        // A run is always entered together with its successor, so that must be the second position.
         let run = *self.middle.get(index)?;
         match (run, self.middle.get(index + 1)) {
-            // The search for a longer character stops at each byte that looks like its last one.
+            // Searching for a multi-byte character would stop at every occurrence of its last byte.
             (Token::Run | Token::Any, Some(Token::Char(c))) if c.is_ascii() => Some((run, *c)),
             (Token::Run | Token::Any, Some(Token::Below)) | (Token::Run, None) => Some((run, '/')),
             _ => None,
         }
     }
 
-    /// Adds a position, and the one behind it if a run there may be empty.
+    /// Adds a position. For a run, which may be empty, also adds the next one.
     fn enter<const N: usize>(&self, indices: &mut TokenSet<N>, index: usize) {
         indices.add(index);
         if let Some(Token::Run | Token::Any) = self.middle.get(index) {
@@ -201,7 +200,7 @@ fn text(tokens: &[Token]) -> Box<str> {
     characters.collect::<String>().into()
 }
 
-/// Takes a pattern apart; runs of runs become one.
+/// Tokenizes a pattern, collapsing consecutive stars.
 fn tokens(source: &str) -> Result<Vec<Token>, GlobError> {
     let mut tokens = Vec::new();
     let mut chars = source.chars().peekable();

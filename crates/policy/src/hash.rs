@@ -1,13 +1,13 @@
-//! The fingerprint of a policy set: equal on nodes that decide alike, whatever their files look like.
+//! The fingerprint of a policy set. Equivalent policies have the same one regardless of formatting.
 
 use alloc::{boxed::Box, format, sync::Arc};
 
 use super::{Adjustment, Adjustments, Condition, Descriptors, Limit, Policy, Until, ValuePattern};
 use tidegate_model::ids::{CallerHasher, Secret};
 
-/// 16 hex digits over everything that decides.
+/// Hashes everything that affects decisions into 16 hex digits.
 ///
-/// Every list is preceded by its length, so that no two sets feed the hash the same parts.
+/// Lists are length-prefixed to keep the input unambiguous.
 pub(super) fn of(policies: &[Arc<Policy>], descriptors: &Descriptors) -> Box<str> {
     let start = CallerHasher::new(&Secret([0; 16]));
     let mut hash = policies.iter().fold(start.count(policies.len()), policy);
@@ -89,7 +89,7 @@ fn conditions(hash: CallerHasher, conditions: &[Condition]) -> CallerHasher {
     })
 }
 
-/// What a tier or an override makes of each limit.
+/// Hashes how a tier or override adjusts each limit.
 fn quotas(hash: CallerHasher, policy: &Policy, quotas: &Adjustments) -> CallerHasher {
     (0..policy.limits.len()).fold(hash, |hash, index| match quotas.of(index) {
         None => hash.part(""),

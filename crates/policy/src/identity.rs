@@ -5,7 +5,7 @@ use alloc::{format, string::String, sync::Arc, vec::Vec};
 use super::{Limit, Policy, PolicySet};
 use tidegate_model::{ids::LimitId, time::Window};
 
-/// The number of a limit, from its policy's `id`, its own `id`, its algorithm, its window and its scope.
+/// Derives a limit's ID from its policy's `id` and its own `id`, algorithm, window and scope.
 pub(super) fn limit_id(names: [&str; 5], is_strict: bool) -> LimitId {
     // Usage admitted under `eventual` may exceed a region's share, so a limit that becomes strict starts from zero.
     let spec: Vec<_> = names.into_iter().chain(is_strict.then_some("strict")).collect();
@@ -235,7 +235,7 @@ mod tests {
         let limit = "[[policy.limit]]\nname = 'quota'\nquota = 1\nwindow = '1s'";
         for text in [renamed() + ORIGINAL, format!("{ORIGINAL}{}", renamed()), renamed() + limit] {
             let errors = format!("{:?}", PolicySet::parse(&text).unwrap_err());
-            assert!(errors.contains("unique") && !errors.contains("by chance"), "{errors}");
+            assert!(errors.contains("unique") && !errors.contains("collision"), "{errors}");
         }
     }
 

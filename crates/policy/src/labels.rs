@@ -1,7 +1,7 @@
-//! Policies with `labels`: the names of their callers, and the counts of those who are unlimited.
+//! Caller labels, and usage tracking for unlimited callers.
 //!
-//! Operators list such callers and export their use, so a caller needs a count even where it has no limit. A second
-//! policy in shadow mode keeps these counts. Its verdicts are in no answer.
+//! Operators can list the callers of a policy with `labels` and export their usage, so even unlimited callers must be
+//! counted. A companion policy in shadow mode does that, and its verdicts are omitted from responses.
 
 use alloc::{boxed::Box, sync::Arc, vec::Vec};
 
@@ -11,13 +11,13 @@ use super::{
 };
 use tidegate_model::time::Micros;
 
-/// The most attributes in `labels`.
+/// The maximum number of attributes in `labels`.
 pub const MAX_LABELS: usize = 8;
-/// A longer value of an attribute in `labels` is cut off, in bytes.
+/// The length in bytes at which label values are truncated.
 pub const MAX_LABEL_BYTES: usize = 256;
 
 impl Policy {
-    /// The attributes of [`labels`](Self::show) that a request has, with their values.
+    /// Returns the names and values of the [`labels`](Self::labels) present in a request.
     pub fn shown<'a>(
         &'a self,
         attributes: &'a Attributes<'a>,
@@ -69,7 +69,7 @@ impl Policy {
         (0..self.limits.len()).filter(|index| quotas.of(*index) == Some(Adjustment::Unlimited))
     }
 
-    /// The counts of a request in place of the limits that do not apply to it: their policy, and an index there.
+    /// Returns the counters, as policy and limit index, that track usage for the limits from which a request is exempt.
     pub fn unlimited_for(&self, attributes: &Attributes<'_>) -> Vec<(&Arc<Self>, usize)> {
         let Some(counting) = &self.unlimited else { return Vec::new() };
         let applying: Vec<_> =
@@ -87,7 +87,7 @@ impl Limit {
     /// The limit that counts the unlimited callers of this one, in the same windows.
     fn counter(&self) -> Self {
         Self {
-            // A larger one would keep its records from the short path of the script. Checks ignore it.
+            // Checks ignore this quota. A larger one would keep the records off the script's fast path.
             quota: u32::MAX.into(),
             algorithm: Algorithm::FixedWindow,
             consistency: Consistency::Eventual,

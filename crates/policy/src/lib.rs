@@ -94,24 +94,24 @@ mod warnings;
 /// Trying this many policies one by one is faster than a search of their index.
 const MAX_UNINDEXED_POLICIES: usize = 8;
 
-/// The largest quota of a limit: what every store counts exactly.
+/// The maximum quota: the largest count that every store represents exactly.
 pub const MAX_QUOTA: u64 = MAX_COUNT;
 
 /// How many leading bits of an IPv6 address identify a caller, unless a node sets it otherwise. One customer usually has
 /// a whole network of this size.
 pub const IPV6_PREFIX: u8 = 64;
 
-/// Where the counts of a limit add up.
+/// Whether a limit counts usage per region or globally.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Scope {
-    /// In each region by itself.
+    /// Each region counts separately.
     Region,
-    /// Over all regions.
+    /// All regions share one count.
     Global,
 }
 
 impl Scope {
-    /// The word for it in policy files and answers.
+    /// The name used in policy files and responses.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Region => "region",
@@ -130,7 +130,7 @@ pub enum Consistency {
 }
 
 impl Consistency {
-    /// The word for it in policy files and answers.
+    /// The name used in policy files and responses.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Eventual => "eventual",
@@ -147,16 +147,16 @@ impl Consistency {
 /// How a check is decided while the store is unavailable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum OnStoreFailure {
-    /// Limit by the counts last known.
+    /// Enforce limits using the last known counts.
     Degrade,
-    /// Admit.
+    /// Allow every request.
     Open,
-    /// Refuse.
+    /// Deny every request.
     Closed,
 }
 
 impl OnStoreFailure {
-    /// The word for it in policy files and answers.
+    /// The name used in policy files and responses.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Degrade => "degrade",
@@ -173,33 +173,33 @@ pub struct Limit {
     pub name: Box<str>,
     /// Its `id` setting, if that differs from the name. See [`stable_id`](Self::stable_id).
     pub explicit_id: Option<Box<str>>,
-    /// How much may be used in one window, up to [`MAX_QUOTA`]. Only tiers and overrides have 0, which refuses every
+    /// The units allowed per window, up to [`MAX_QUOTA`]. Tiers and overrides can set it to 0, which denies every
     /// request.
     pub quota: u64,
     /// Which of a request's [`Costs`] it is charged. Without a unit, it is charged the request's cost.
     pub unit: Option<Box<str>>,
-    /// What a window is: a length, or a unit of the calendar.
+    /// A fixed length or a calendar unit.
     pub window: Window,
     /// The attribute with the date on which a caller's months or years begin. Its window is then anchored.
     pub anchor: Option<Box<str>>,
-    /// How use is counted.
+    /// How usage is counted.
     pub algorithm: Algorithm,
-    /// Where counts add up.
+    /// Whether usage is counted per region or globally.
     pub scope: Scope,
     /// The guarantee of a global limit. Regional limits are exact, and leave this at `Eventual`.
     pub consistency: Consistency,
     /// How long a check may wait for units that another region holds, up to [`MAX_WAIT`].
     pub wait: Micros,
-    /// For how long a caller who exceeds it is refused: a window with a length.
+    /// How long to ban a caller who exceeds the limit. Always a fixed length.
     pub ban: Option<Window>,
-    /// The parts of its capacity at which an event is sent, in millionths and in ascending order.
+    /// The usage thresholds that trigger an event, in millionths of the capacity and in ascending order.
     pub notify: Box<[u32]>,
-    /// The hash of its identity and shape; see [`LimitId`].
+    /// The hash of the limit's identity and spec. See [`LimitId`].
     pub id: LimitId,
 }
 
 impl Limit {
-    /// Its bucket, if that is how it counts.
+    /// Returns the bucket parameters, if the algorithm has any.
     pub const fn bucket(&self) -> Option<Bucket> {
         match self.algorithm {
             Algorithm::TokenBucket(bucket) | Algorithm::LeakyBucket(bucket) => Some(bucket),
@@ -275,16 +275,16 @@ impl Limit {
     }
 }
 
-/// Matches requests by attributes, names the caller, carries limits.
+/// A rule that selects requests by their attributes, identifies the caller and applies limits.
 #[derive(Debug, Clone, PartialEq, Eq)]
-// Every check changes the count of its `Arc`. In another cache line, that does not slow threads that read the fields.
+// Every check updates the `Arc`'s reference count. The alignment prevents false sharing with the fields.
 #[repr(align(64))]
 pub struct Policy {
     /// Unique within the file.
     pub name: Box<str>,
     /// The identity under which its usage is stored. Defaults to the name.
     pub id: Box<str>,
-    /// What requests it applies to: all conditions must fit.
+    /// The conditions that a request must all satisfy.
     pub matches: Vec<Condition>,
     /// Alternatives; the first whose attributes are all present names the caller.
     pub key: Vec<Vec<Box<str>>>,
@@ -292,21 +292,21 @@ pub struct Policy {
     pub labels: Vec<Box<str>>,
     /// How checks are decided while the store is unavailable.
     pub on_store_failure: OnStoreFailure,
-    /// Decide, count and log, but admit.
+    /// Whether to count and log decisions without enforcing them.
     pub shadow: bool,
     /// The most that a caller's reservations may hold in one region, in millionths of each limit's capacity.
     pub max_reserve: Option<u32>,
-    /// Whether requests may bring limits.
+    /// Whether requests may supply their own limits.
     pub request_limits: bool,
-    /// Set if this is the form of a policy for one limit of one request.
+    /// The request limit that this policy was derived for, if any.
     pub of_request: Option<Box<RequestLimit>>,
-    /// In file order; at least one, unless requests bring limits.
+    /// The limits in file order. May be empty only with `request_limits`.
     pub limits: Vec<Limit>,
-    /// Other quotas by the attribute `tier`, sorted by name.
+    /// Quotas selected by the `tier` attribute, sorted by name.
     pub tiers: Vec<Tier>,
-    /// Other quotas for some requests. An override counts before a tier, and a tier before the limit itself.
+    /// Quotas for specific requests. Overrides take precedence over tiers.
     pub overrides: Overrides,
-    /// The rows of a table. A row counts after an override, and before a tier.
+    /// Per-client rows from a table. They rank below overrides and above tiers.
     rows: Option<Box<PolicyRows>>,
     /// The limits with the quotas of tiers, overrides and rows.
     adjusted: Vec<AdjustedLimit>,
@@ -316,9 +316,9 @@ pub struct Policy {
     /// The policy that has the bans of its limits.
     bans: Option<Arc<Self>>,
     is_ban: bool,
-    /// Set if this is the form of one limit for a caller with a credit.
+    /// The original limit, if this policy was derived for a caller with a credit.
     credited: Option<Box<CreditedLimit>>,
-    /// How many leading bits of an IPv6 address count, where the attribute `ip` names the caller.
+    /// The prefix length by which IPv6 callers are grouped when the key uses `ip`.
     ipv6_prefix: u8,
     /// Set if this is the old or the new version of a policy in a canary.
     cohort: Option<Box<Cohort>>,
@@ -390,12 +390,12 @@ impl Policy {
             && self.is_for_caller(attributes)
     }
 
-    /// Whether a request fits all conditions.
+    /// Whether a request satisfies all conditions.
     fn fits(&self, attributes: &Attributes<'_>, budget: &mut MatchBudget) -> bool {
         self.matches.iter().all(|condition| condition.applies_within(attributes, budget))
     }
 
-    /// Whether the caller of a request has this version of the policy. Without a canary, all callers have.
+    /// Whether this version of the policy applies to the request's caller. Always true outside a canary.
     fn is_for_caller(&self, attributes: &Attributes<'_>) -> bool {
         self.cohort.as_ref().is_none_or(|cohort| cohort.contains(attributes))
     }
@@ -437,13 +437,13 @@ impl Policy {
         }
     }
 
-    /// The tier whose quota the limit at an index has; empty if it has that of no tier.
+    /// Returns the tier that set the quota of the limit at `index`, or an empty string.
     pub fn tier_of(&self, index: usize) -> &str {
         let adjusted = index.checked_sub(self.limits.len()).and_then(|at| self.adjusted.get(at));
         adjusted.map_or("", |adjusted| &adjusted.tier)
     }
 
-    /// The tier of a request, if the policy has other quotas for it.
+    /// Returns the request's tier, if the policy defines it.
     pub fn tier(&self, attributes: &Attributes<'_>) -> Option<&Tier> {
         if self.tiers.is_empty() {
             return None;
@@ -474,7 +474,7 @@ impl Policy {
         !self.key.is_empty() && self.names(self.alternative(attributes)).is_empty()
     }
 
-    /// Which alternative of the key names the caller of a request: the number of alternatives if none does.
+    /// Returns the index of the key alternative that identifies the caller, or `key.len()` if none does.
     fn alternative(&self, attributes: &Attributes<'_>) -> usize {
         // An empty value identifies nobody. Accepting it would silently merge all callers that lack the attribute.
         let is_there =
@@ -492,13 +492,14 @@ impl Policy {
 /// All policies of one file, checked as a whole.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PolicySet {
-    /// In file order. The other fields are built from them, so other policies need a [new](Self::new) set.
+    /// The policies in file order. The other fields are derived from them, so build a [new](Self::new) set to change
+    /// them.
     pub policies: Vec<Arc<Policy>>,
-    /// The trees of Envoy's descriptors. They decide only calls of Envoy's rate-limit service.
+    /// Envoy descriptor trees, used only by the Envoy rate limit service.
     pub descriptors: Arc<Descriptors>,
-    /// Fingerprint of everything that decides but rows, equal on nodes that decide alike: 16 hex digits.
+    /// A fingerprint of everything that affects decisions, except rows, as 16 hex digits.
     pub hash: Box<str>,
-    /// Where each limit is, sorted by its number and quota.
+    /// The position of each limit, sorted by ID and quota.
     positions: Box<[LimitPosition]>,
     /// The index of the policies' conditions.
     index: MatchIndex,
@@ -536,7 +537,7 @@ impl PolicySet {
         Self::with_parts(policies, Arc::default())
     }
 
-    /// These policies, with other trees of descriptors.
+    /// Returns a copy with the descriptors replaced.
     #[must_use]
     pub fn with_descriptors(&self, descriptors: Arc<Descriptors>) -> Self {
         Self::with_parts(self.policies.clone(), descriptors)
@@ -587,27 +588,26 @@ impl PolicySet {
             .with_deprecations(self.deprecations)
     }
 
-    /// The limit with this number, and its policy. Tiers and overrides may have the same limit with other quotas.
+    /// Returns the limit with this ID and its policy, with the default quota rather than a tier's or override's.
     ///
-    /// This and the next two take a time that grows with the logarithm of the number of limits: callers hold a lock on a
-    /// shard.
+    /// This and the next two lookups are O(log n), which matters because callers hold a shard lock.
     pub fn limit(&self, id: LimitId) -> Option<(&Policy, &Limit)> {
         let (policy, _) = self.largest_limit(id)?;
         Some((policy, policy.limits.iter().find(|limit| limit.id == id)?))
     }
 
-    /// The limit with this number and the largest quota that any request may have.
+    /// Returns the limit with this ID, with the largest quota that any request can get.
     pub fn largest_limit(&self, id: LimitId) -> Option<(&Policy, &Limit)> {
         let after = self.positions.partition_point(|at| at.id <= id);
         self.at(self.positions[..after].last().filter(|at| at.id == id)?)
     }
 
-    /// The limit with this number and quota, if requests may have it.
+    /// Returns the limit with this ID and quota, if that combination is configured.
     pub fn limit_with_quota(&self, id: LimitId, quota: u64) -> Option<(&Policy, &Limit)> {
         self.at(self.position_of(id, quota)?)
     }
 
-    /// The policy and the index of the limit with this number: with this quota, or else with its usual one.
+    /// Returns the policy and index of the limit with this ID and quota, falling back to its default quota.
     pub fn find(&self, id: LimitId, quota: u64) -> Option<(&Arc<Policy>, usize)> {
         let usual = || self.position_of(id, self.limit(id)?.1.quota);
         let position = self.position_of(id, quota).or_else(usual)?;

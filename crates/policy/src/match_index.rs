@@ -105,7 +105,7 @@ impl ValueIndex {
     }
 }
 
-/// One term for each pattern of a condition. `None` if a request may fit without any term.
+/// Returns one term per pattern, or `None` if the condition cannot be indexed.
 fn terms<'a>(condition: &'a Condition) -> Option<Vec<IndexTerm<'a>>> {
     if condition.negated {
         return None;

@@ -9,18 +9,18 @@ use core::{
 
 use ipnet::IpNet;
 
-/// `64:ff9b::/96`, behind which NAT64 writes an IPv4 address (RFC 6052, 2.1).
+/// `64:ff9b::/96`, the prefix under which NAT64 embeds IPv4 addresses (RFC 6052, 2.1).
 const NAT64_PREFIX: [u16; 6] = [0x64, 0xff9b, 0, 0, 0, 0];
 
-/// A text that is not a network.
+/// An error from parsing an IP network.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IpNetworkError {
-    /// No address, or no prefix length that fits it.
+    /// The address or prefix length is missing or invalid.
     #[error(
         "not a network: write an address and how many leading bits count, such as \"10.0.0.0/8\" or \"::1/128\""
     )]
     Form,
-    /// The address has bits behind the prefix; this is the network that was likely meant.
+    /// The address has host bits set. Contains the network that was probably intended.
     #[error("not a network, since the address has bits beyond the prefix: write \"{0}\"")]
     HostBits(IpNetwork),
 }
@@ -54,8 +54,8 @@ pub fn parse_address(text: &str) -> Option<IpAddr> {
     address.map(|address| address.to_canonical())
 }
 
-/// The text that an address is counted by: of IPv6 the network with this prefix, 1 to 128, of IPv4 each address. `None`
-/// if that is the text itself.
+/// Normalizes an address for use in a key. IPv6 addresses are grouped by `prefix` (1 to 128), and IPv4 addresses count
+/// individually. Returns `None` if `text` should be used as is.
 pub fn counted_address(text: &str, prefix: u8) -> Option<String> {
     // Most addresses are IPv4, and have no colon.
     if !text.contains(':') {

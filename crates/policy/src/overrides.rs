@@ -1,4 +1,4 @@
-//! Overrides: other quotas for requests that match, such as those of one tenant.
+//! Overrides: custom quotas for matching requests, such as those of one tenant.
 
 use alloc::vec::Vec;
 
@@ -24,12 +24,12 @@ impl Override {
     }
 }
 
-/// The overrides of a policy, in file order. The first that applies to a request counts.
+/// A policy's overrides, in file order. The first match wins.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Overrides {
     all: Vec<Override>,
     index: MatchIndex,
-    /// The time by which overrides and rows end.
+    /// The current time, used to expire overrides and rows.
     pub(super) time: PolicyTime,
 }
 
@@ -40,7 +40,7 @@ impl Overrides {
         Self { all, index, time: PolicyTime::default() }
     }
 
-    /// The first override that applies to a request, with its position from 0 on.
+    /// Returns the first matching override and its index.
     pub fn find(&self, attributes: &Attributes<'_>) -> Option<(usize, &Override)> {
         self.find_within(attributes, &mut MatchBudget::unlimited())
     }

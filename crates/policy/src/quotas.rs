@@ -11,7 +11,7 @@ use tidegate_model::{
 /// How a tier or an override changes one of its policy's limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Adjustment {
-    /// The limit has another quota: the one at this position among all limits of the policy.
+    /// Use the adjusted limit at this index among all of the policy's limits.
     Quota(u32),
     /// The limit does not apply.
     Unlimited,
@@ -74,7 +74,7 @@ pub enum QuotaError {
 }
 
 impl Algorithm {
-    /// Checks a quota against what the algorithm can count. Returns what is wrong, and what to write instead.
+    /// Checks that the algorithm supports `quota`.
     pub(super) fn check_quota(self, quota: u64) -> Result<(), QuotaError> {
         match self {
             Self::SlidingLog if quota > MAX_LOG_QUOTA => Err(QuotaError::SlidingLog),
@@ -90,13 +90,13 @@ impl Algorithm {
 }
 
 impl Limit {
-    /// This limit with another quota; 0 refuses every request. The burst of a bucket keeps its ratio to the quota.
-    /// Returns what is wrong if the algorithm cannot count this quota.
+    /// Returns this limit with a different quota, scaling a bucket's burst proportionally. A quota of 0 denies every
+    /// request. Fails if the algorithm does not support the quota.
     pub fn with_quota(&self, quota: u64) -> Result<Self, QuotaError> {
         self.algorithm.check_quota(quota)?;
         let adjusted = |bucket: Bucket| {
             if quota == 0 {
-                // Nothing fits. The rate stays, so that what was used goes on draining.
+                // Keep the rate so that existing usage continues to drain.
                 return Ok(Bucket { capacity: 0, ..bucket });
             }
             let burst = u128::from(bucket.capacity) * u128::from(quota) / u128::from(self.quota);

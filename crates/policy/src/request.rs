@@ -1,7 +1,7 @@
-//! Limits that come with a request: what a gateway's own database says about this caller.
+//! Limits supplied with a request, typically from a gateway's own database.
 //!
-//! Such a limit either sets the quota of a policy's limit of the same name, or is an
-//! [ad hoc limit](super::ad_hoc).
+//! Each one either sets the quota of the configured limit with the same name, or defines an [ad hoc
+//! limit](super::ad_hoc).
 
 use alloc::{
     borrow::ToOwned,
@@ -22,7 +22,7 @@ use tidegate_model::{
     time::{CalendarUnit, Micros, Window, Zone},
 };
 
-/// The longest text of a window, in bytes. Tokens of reservations contain it.
+/// The maximum length of a window string, which is embedded in reservation tokens.
 const MAX_WINDOW_BYTES: usize = 32;
 
 /// A limit as a request describes it.
@@ -47,11 +47,11 @@ pub struct RequestLimit {
     pub scope: Option<String>,
 }
 
-/// A mistake in a limit of a request.
+/// An invalid request limit.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("limits[{index}].{field}: {message}")]
 pub struct RequestLimitError {
-    /// The limit's place in the request, from 0 on.
+    /// The limit's index in the request.
     pub index: usize,
     /// The name of its field.
     pub field: &'static str,
@@ -63,11 +63,11 @@ pub struct RequestLimitError {
 type InvalidField = (&'static str, String);
 
 impl PolicySet {
-    /// Each limit of a request as a policy with this one limit. A quota that an override sets is left out.
+    /// Resolves each request limit into a single-limit policy, skipping those whose quota is set by an override.
     ///
     /// # Errors
     ///
-    /// If a limit is invalid, or no policy accepts it.
+    /// Fails if a limit is invalid or no policy accepts it.
     pub fn resolve_limits(
         &self,
         attributes: &Attributes<'_>,
@@ -126,7 +126,7 @@ impl PolicySet {
             ([one, other, ..], _) => {
                 let one = &one.name;
                 let other = &other.name;
-                format!("missing; policies \"{one}\" and \"{other}\" could both be meant")
+                format!("missing; policies \"{one}\" and \"{other}\" both match")
             }
         };
         Err(("policy", message))
@@ -184,7 +184,7 @@ impl RequestLimit {
         Self { name: name.into(), quota, ..Self::default() }
     }
 
-    /// A policy's limit, unless this one has another window or algorithm.
+    /// Returns the configured `limit`, or an error if the request conflicts with its settings.
     fn same_spec(&self, limit: &Limit) -> Result<Limit, InvalidField> {
         let differs = || {
             "differs from the policy's limit of this name: leave it out, or choose another name"
@@ -217,7 +217,10 @@ impl RequestLimit {
         let Some(algorithm) = Algorithm::named(word, bucket).filter(|_| known.contains(&word))
         else {
             let (word, known) = (QuotedText(word), choices(word, known));
-            return Err(("algorithm", format!("{word} is no algorithm for this window; {known}")));
+            return Err((
+                "algorithm",
+                format!("{word} is not a valid algorithm for this window; {known}"),
+            ));
         };
         let limit = Limit::ad_hoc(&self.name, window, algorithm, self.scope(algorithm)?);
         Ok(Limit { ban: self.ban(algorithm)?, ..limit })
@@ -263,7 +266,7 @@ impl RequestLimit {
             &mut limit.algorithm
         else {
             return Err(wrong(
-                "is for buckets: leave it out, or use the algorithm \"token-bucket\"",
+                "only applies to buckets: leave it out, or use the algorithm \"token-bucket\"",
             ));
         };
         let sized = Bucket::new(self.quota, limit.window, burst).filter(|_| burst > 0);
@@ -275,7 +278,8 @@ impl RequestLimit {
 }
 
 impl Limit {
-    /// This limit with about the largest quota that a request may give it. Peers are believed up to that.
+    /// Returns this limit with roughly the largest quota that a request can set. Counts from peers are trusted up to
+    /// that quota.
     pub(super) fn largest(&self) -> Self {
         let doubled = |times: u32| self.quota.saturating_mul(1 << times).min(MAX_QUOTA);
         let largest = (1..u64::BITS).rev().find_map(|times| self.with_quota(doubled(times)).ok());

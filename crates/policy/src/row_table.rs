@@ -1,6 +1,6 @@
-//! The rows of a table of clients, as a persistent map: a copy shares the shards that it has not changed.
+//! The client table, as a persistent map whose clones share unchanged shards.
 //!
-//! So a change of one row in a million copies a few hundred, while checks go on reading the last version.
+//! Updating one row in a million copies only a few hundred, and checks keep reading the previous version meanwhile.
 
 use alloc::{boxed::Box, collections::BTreeMap, sync::Arc, vec, vec::Vec};
 use core::fmt;
@@ -10,12 +10,12 @@ use tidegate_model::ids::{CallerHasher, Secret};
 
 const SHARDS: usize = 4_096;
 
-/// What a table has for one client of one policy.
+/// One client's settings under one policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClientRow<'a> {
     /// One of the policy's tiers.
     pub tier: Option<&'a str>,
-    /// Limits and their quotas, as the table has them. They count before those of the tier.
+    /// The unparsed quotas by limit name. They take precedence over the tier's.
     pub quotas: Option<&'a str>,
     /// When the tier and the quotas end.
     pub until: Until,
@@ -23,10 +23,10 @@ pub struct ClientRow<'a> {
     pub anchor: Option<(u8, u8)>,
 }
 
-/// A policy's name, a client, and its row. Without a row, the client has none any more.
+/// A policy name, a client and its new row, or `None` to delete the row.
 pub type RowChange<'a> = (&'a str, &'a str, Option<ClientRow<'a>>);
 
-/// What many rows have in common. It is stored and validated once.
+/// The settings that many rows share, which are stored and validated only once.
 pub(super) struct RowTerms {
     pub(super) policy: Box<str>,
     pub(super) tier: Option<Box<str>>,
@@ -55,7 +55,7 @@ impl StoredRow {
     }
 }
 
-/// The rows of all policies, right or wrong.
+/// The rows of all policies, including invalid ones.
 #[derive(Clone)]
 pub struct RowTable {
     /// Each is sorted by key and client.

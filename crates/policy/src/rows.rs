@@ -1,7 +1,7 @@
-//! Gives policies the rows of a table. A row counts for the limits that no override in the file names.
+//! Attaches client table rows to policies. A row applies to the limits that no override in the file sets.
 //!
-//! Rows with the same tier and quotas are validated once, so the work does not grow with the number of rows.
-//! A wrong row is ignored and reported. Customers may cause one, so it must not hold back the rows of others.
+//! Rows with the same tier and quotas are validated once, so the cost does not grow with the number of rows. Invalid
+//! rows are reported and skipped: a customer may be able to cause one, and it must not block other rows.
 
 use alloc::{
     boxed::Box,
@@ -22,10 +22,11 @@ use super::{
     suggest::choices,
 };
 
-/// The most wrong rows that are listed.
+/// The maximum number of invalid rows to list.
 const MAX_LISTED: usize = 10;
 
-/// Reads the quotas of a row: names of limits, each with a number or `None` for unlimited. Core knows no JSON.
+/// Parses a row's quotas into limit names and values, where `None` means unlimited. Injected because this crate has no
+/// JSON parser.
 pub type QuotaReader = fn(&str) -> Result<Vec<(String, Option<u64>)>, RowError>;
 
 /// Why a row is ignored.
@@ -42,9 +43,9 @@ pub enum RowError {
     UnknownTier(Box<str>),
     #[error("`quotas` must be an object such as {{\"hourly\": 5000}}, or NULL")]
     NotAnObject,
-    #[error("{}: is no limit of this policy; {hint}", QuotedText(.limit))]
+    #[error("{}: is not a limit in this policy; {hint}", QuotedText(.limit))]
     UnknownLimit { limit: String, hint: String },
-    #[error("{}: must be a whole number from 0 on, or \"unlimited\"", QuotedText(.limit))]
+    #[error("{}: must be a non-negative whole number, or \"unlimited\"", QuotedText(.limit))]
     NotAQuota { limit: String },
     #[error("{}: must be a whole number from 0 to {MAX_QUOTA}", QuotedText(.limit))]
     TooLarge { limit: String },
@@ -56,16 +57,16 @@ pub enum RowError {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct PolicyRows {
     table: Arc<RowTable>,
-    /// What the valid terms mean, by their hash.
+    /// The adjustments for each valid set of terms, by hash.
     pub(super) quotas: HashMap<u64, Adjustments>,
 }
 
-/// The wrong rows of a table. Their clients have the quotas that they would have without a row.
+/// The invalid rows of a table. Their clients get the same quotas as clients without a row.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct WrongRows {
     /// How many there are.
     pub count: u64,
-    /// Some of them: the policy's name, the client, and the mistake.
+    /// A sample, each as policy name, client and error.
     pub listed: Vec<[String; 3]>,
 }
 
@@ -78,8 +79,8 @@ impl WrongRows {
 }
 
 impl PolicySet {
-    /// These policies, which have no rows yet, with those of `table`. The hash stays: rows change too often for nodes
-    /// to compare them.
+    /// Attaches the rows of `table` to a set that has none yet. The hash is unaffected, because rows change too often
+    /// for nodes to compare them.
     pub fn with_rows(&self, table: &Arc<RowTable>, read: QuotaReader) -> (Self, WrongRows) {
         let mut by_policy = HashMap::<&str, Vec<(u64, &RowTerms)>>::new();
         for (hash, (terms, _)) in &table.terms {
@@ -107,7 +108,7 @@ impl PolicySet {
             for (number, row) in own.hidden_rows() {
                 wrong.count += 1;
                 let error =
-                    format!("override {number} has this client already: remove one of them");
+                    format!("override {number} already covers this client: remove one of them");
                 wrong.list(table, row, &error);
             }
             *policy = Arc::new(own.with_unlimited_counts());
@@ -119,7 +120,7 @@ impl PolicySet {
         errors.extend(without_policy.map(|(hash, _)| (*hash, RowError::UnknownPolicy)));
         let count: u64 = errors.keys().map(|hash| table.terms[hash].1).sum();
         wrong.count += count;
-        // Without a mistake, this reads no row.
+        // No rows are scanned unless there is an error.
         let named = table.iter().filter_map(|row| Some((row, errors.get(&row.terms)?)));
         for (row, error) in named.take(MAX_LISTED.min(count as usize)) {
             wrong.list(table, row, &error.to_string());
@@ -130,13 +131,13 @@ impl PolicySet {
 }
 
 impl Policy {
-    /// The month, 1 to 12, and the day on which the periods of a request's client begin, if its row has an anchor.
-    /// It holds after the row's `until`, and beside a wrong tier or quota: another date would open a new period.
+    /// Returns the anchor month (1 to 12) and day from the client's row. It applies even if the row has expired or is
+    /// invalid, because changing the date would start a new period.
     pub fn row_anchor(&self, attributes: &Attributes<'_>) -> Option<(u8, u8)> {
         self.row(self.rows.as_deref()?, attributes)?.anchor
     }
 
-    /// What the row of a request's client changes, unless it is wrong or has ended.
+    /// Returns the adjustments from the client's row, unless it is invalid or expired.
     #[inline]
     pub(super) fn row_quotas(&self, attributes: &Attributes<'_>) -> Option<&Adjustments> {
         let rows = self.rows.as_deref()?;
@@ -196,12 +197,12 @@ impl Policy {
         if let Some(name) = &terms.tier {
             let tier =
                 self.tier(&[("tier", name)]).ok_or_else(|| RowError::UnknownTier(name.clone()))?;
-            // All limits are named, so that the request's own `tier` changes none. The first change of a limit counts.
+            // Cover every limit so that the request's `tier` has no effect. The first entry for a limit wins.
             changes.extend((0..self.limits.len()).map(|index| {
                 (index as u8, tier.quotas.of(index).unwrap_or(Adjustment::Quota(index as u32)))
             }));
         }
-        // Only now: the quota of a wrong row must not become the largest of its limit.
+        // Deferred until now so that an invalid row cannot raise a limit's largest quota.
         for (index, position, limit) in added {
             known.insert((index, limit.quota), position);
             self.adjusted.push(AdjustedLimit { limit, tier: "".into() });
@@ -209,8 +210,7 @@ impl Policy {
         Ok(Adjustments::new(changes))
     }
 
-    /// The rows whose quotas never count, because an override without an end replaces all of them. Each comes
-    /// with the number of that override.
+    /// Returns the rows that are fully shadowed by a permanent override, with that override's number.
     fn hidden_rows(&self) -> Vec<(usize, &StoredRow)> {
         let Some(rows) = &self.rows else { return Vec::new() };
         let mut hidden = Vec::new();

@@ -1,4 +1,4 @@
-//! What the counts of a limit need to be merged and sent, without the policy that has the limit.
+//! The parameters needed to merge and replicate a limit's counts without its policy.
 
 use super::{Algorithm, Limit, Scope};
 use tidegate_model::{
@@ -7,7 +7,7 @@ use tidegate_model::{
     time::{ClusterTime, StoreTime, Window, WindowId},
 };
 
-/// How a limit counts use.
+/// How a limit counts usage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Counting {
     /// One count per window.
@@ -32,7 +32,7 @@ pub struct LimitSpec {
     pub limit: LimitId,
     /// Its window, without the caller's anchor.
     pub window: Window,
-    /// Where counts add up.
+    /// Whether usage is counted per region or globally.
     pub scope: Scope,
     /// The caller's quota, which a tier or an override may have changed.
     pub quota: u64,
@@ -41,8 +41,8 @@ pub struct LimitSpec {
 }
 
 impl LimitSpec {
-    /// The shape of a limit; `None` for a concurrency limit, which has no counts. `has_regions`: several regions share
-    /// `strict` limits.
+    /// Returns a limit's spec, or `None` for a concurrency limit, which has no counts. Set `has_regions` if several
+    /// regions share `strict` limits.
     pub fn of(limit: &Limit, has_regions: bool) -> Option<Self> {
         let counting = match limit.algorithm {
             Algorithm::Concurrency => return None,
@@ -84,12 +84,12 @@ impl LimitSpec {
         }
     }
 
-    /// The oldest window whose counts decide about requests at a time, with any anchor.
+    /// The oldest window that affects decisions at `now`, for any anchor.
     pub fn oldest_at(&self, now: ClusterTime) -> WindowId {
         self.oldest(self.window.latest().id_at(now))
     }
 
-    /// The oldest window whose counts decide about requests in the window `current`.
+    /// The oldest window that affects decisions in the window `current`.
     pub const fn oldest(&self, current: WindowId) -> WindowId {
         match self.counting {
             Counting::FixedWindow | Counting::Strict => current,

@@ -1,4 +1,4 @@
-//! What a mistyped name was likely meant to be.
+//! Spelling suggestions for mistyped names.
 
 use alloc::{format, string::String, vec::Vec};
 
@@ -19,7 +19,7 @@ pub(super) fn choices(given: &str, known: &[&str]) -> String {
     let known_are = if let [only] = known {
         format!("only \"{only}\" is known")
     } else {
-        format!("known are {}", quoted(known))
+        format!("expected one of {}", quoted(known))
     };
     match nearest(given, known) {
         Some(name) => format!("did you mean \"{name}\"? {known_are}"),
@@ -35,11 +35,11 @@ pub(super) fn any_of(names: &[&str]) -> String {
     }
 }
 
-/// The most names that `similar` suggests.
+/// The maximum number of names that `similar` suggests.
 const MAX_SIMILAR: usize = 3;
 
-/// The names that `given` was most likely meant to be, the nearest first, out of many with several parts each. They are
-/// compared without case and separators, as a whole and by their last part.
+/// Returns the closest matches among path-like names such as time zones, best first. Compares both the whole name and
+/// its last segment, ignoring case and separators.
 #[cfg(feature = "parse")]
 pub(super) fn similar<'n>(given: &str, known: &[&'n str]) -> Vec<&'n str> {
     if given.len() > MAX_BYTES {

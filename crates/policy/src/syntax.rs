@@ -8,11 +8,11 @@ use crate::error::QuotedText;
 
 /// The longest policy file, in bytes.
 pub const MAX_FILE_BYTES: usize = 4 << 20;
-/// The most policies of one file.
+/// The maximum number of policies in a file.
 pub const MAX_POLICIES: usize = 1_000;
-/// The most limits of one policy: as many as one check may have.
+/// The maximum number of limits in a policy or a check.
 pub const MAX_LIMITS: usize = 16;
-/// The most attributes that `match` or `key` name: as many as a request may have.
+/// The maximum number of attributes in a `match`, a `key` or a request.
 pub const MAX_ATTRIBUTES: usize = 32;
 /// The longest name of an attribute, in bytes.
 pub const MAX_ATTRIBUTE_BYTES: usize = 64;

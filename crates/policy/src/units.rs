@@ -4,10 +4,10 @@ use alloc::{boxed::Box, collections::BTreeSet, format, string::String, sync::Arc
 
 use super::{Limit, Policy, PolicySet, error::QuotedText, suggest::choices};
 
-/// The most units that an error lists.
+/// The maximum number of units that an error lists.
 const MAX_LISTED: usize = 8;
 
-/// What a request costs in each unit: names and amounts; each name occurs once.
+/// A request's costs by unit name. Names are unique.
 pub type Costs<'a> = [(&'a str, u64)];
 
 /// A request has a cost in a unit that no limit uses.
@@ -24,7 +24,7 @@ pub fn cost_in(costs: &Costs<'_>, unit: &str) -> Option<u64> {
 }
 
 impl Limit {
-    /// What a request charges this limit: its `cost`, or that in the limit's unit. A unit that it leaves out costs 0.
+    /// Returns the amount to charge: the cost in this limit's unit (0 if omitted), or `cost` if it has no unit.
     pub fn cost_of(&self, cost: u64, costs: &Costs<'_>) -> u64 {
         self.unit.as_deref().map_or(cost, |unit| cost_in(costs, unit).unwrap_or(0))
     }

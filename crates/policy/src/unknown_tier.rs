@@ -1,4 +1,4 @@
-//! Tiers that requests name by mistake, such as `Pro` for `pro`. Such requests get the quotas of no tier.
+//! Detects mistyped tiers in requests, such as `Pro` for `pro`. These requests get the default quotas.
 
 use alloc::{boxed::Box, collections::BTreeSet, sync::Arc, vec::Vec};
 
@@ -17,8 +17,8 @@ pub(super) fn known_tiers(policies: &[Arc<Policy>]) -> BTreeSet<Box<str>> {
 }
 
 impl PolicySet {
-    /// The tier of a request, if `policy` has tiers and this one seems to be a mistake. That is so if no policy names
-    /// it, or if it differs from one of `policy` only in case.
+    /// Returns the request's tier if `policy` has tiers and it looks like a typo: either no policy mentions it, or it
+    /// differs from one of `policy`'s only in case.
     pub fn unknown_tier<'a>(
         &self,
         policy: &Policy,

@@ -1,7 +1,7 @@
-//! The end of an override or a row.
+//! Expiry of overrides and rows.
 //!
-//! What has ended stays in its set and in the set's hash, and lookups skip it. So an end is no change of policies: it
-//! causes neither drift nor a canary.
+//! Expired entries remain in the set and its hash, and lookups skip them. Expiry is therefore not a policy change, and
+//! triggers neither drift nor a canary.
 
 use core::{
     fmt,
@@ -71,7 +71,7 @@ impl PartialEq for PolicyTime {
 impl Eq for PolicyTime {}
 
 impl PolicySet {
-    /// Sets the time by which overrides and rows end. Before the first call, it is 1970.
+    /// Sets the current time, which is used to expire overrides and rows. It starts at the Unix epoch.
     pub fn set_time(&self, now: ClusterTime) {
         let seconds = (now.0 / 1_000_000).min(u64::from(Until::NEVER.0 - 1)) as u32;
         for time in self.policies.iter().map(|policy| &policy.overrides.time.0) {

@@ -24,7 +24,7 @@ const TIMEOUT_MARGIN_MS: u64 = 500;
 
 /// The attributes that gateways send. Other names are allowed, since services may send any.
 const COMMON_ATTRIBUTES: [&str; 7] = ["api_key", "ip", "method", "route", "tenant", "tier", "user"];
-/// Names of other products, and what Tidegate calls them.
+/// Attribute names used by other products, and their Tidegate equivalents.
 const OTHER_NAMES: [(&str, &str); 8] = [
     ("path", "route"),
     ("uri", "route"),
@@ -43,8 +43,8 @@ impl PolicySet {
         Self { deprecations, ..self }
     }
 
-    /// Warnings, one line each: conditions that probably never fit, and with `has_regions` also limits that serve a
-    /// usual caller badly.
+    /// Returns one-line warnings about conditions that are unlikely to match and, with `has_regions`, about unsuitable
+    /// consistency settings.
     pub fn warnings(&self, has_regions: bool) -> Vec<String> {
         let mut warnings = self.deprecations.clone();
         for policy in &self.policies {
@@ -90,7 +90,7 @@ fn notify_warning(policy: &Policy, limit: &Limit) -> Option<&'static str> {
         None
     } else if policy.labels.is_empty() && !policy.key.is_empty() {
         Some(
-            "its events name no caller: add labels = [\"customer\"], or other attributes, to the policy",
+            "its events do not identify the caller: add labels = [\"customer\"], or other attributes, to the policy",
         )
     } else {
         (limit.window.nominal_length() < Micros::from_secs(60)).then_some(
@@ -136,17 +136,20 @@ fn attribute_warnings(policy: &Policy) -> Vec<String> {
     warnings
 }
 
-/// What is odd about an attribute's name, if it looks like another one.
+/// Warns if an attribute name resembles a standard one.
 fn unusual(name: &str) -> Option<String> {
     if COMMON_ATTRIBUTES.contains(&name) {
         return None;
     }
     let other = OTHER_NAMES.iter().find(|(other, _)| *other == name).map(|(_, ours)| *ours);
     let meant = other.or_else(|| nearest(name, &COMMON_ATTRIBUTES))?;
-    Some(format!("gateways send no attribute {}: did you mean \"{meant}\"?", QuotedText(name)))
+    Some(format!(
+        "gateways do not send the attribute {}: did you mean \"{meant}\"?",
+        QuotedText(name)
+    ))
 }
 
-/// Why no value that gateways send fits a condition, if so.
+/// Warns if a condition is unlikely to match the values that gateways send.
 fn never_fits(condition: &Condition) -> Option<String> {
     let literal = |pattern: &ValuePattern| match pattern {
         ValuePattern::Glob(glob) => Some(glob.to_string()),
@@ -157,17 +160,17 @@ fn never_fits(condition: &Condition) -> Option<String> {
         "route" => texts.find_map(|text| {
             let shown = QuotedText(&text).to_string();
             if !text.starts_with(['/', '*', '?', '\\']) {
-                return Some(format!("no route fits {shown}: routes begin with \"/\""));
+                return Some(format!("no route matches {shown}: routes begin with \"/\""));
             }
             let is_folder = text.len() > 1 && text.ends_with('/') && !text.contains(['*', '?']);
             is_folder.then(|| {
-                format!("{shown} fits only this one route, not those below it: write \"{text}**\"")
+                format!("{shown} matches only this route, not those below it: write \"{text}**\"")
             })
         }),
         "method" => texts.find_map(|text| {
             let upper = text.to_ascii_uppercase();
             (upper != text)
-                .then(|| format!("no method fits {}: write \"{upper}\"", QuotedText(&text)))
+                .then(|| format!("no method matches {}: write \"{upper}\"", QuotedText(&text)))
         }),
         _ => None,
     }

@@ -1,5 +1,5 @@
-//! The ideal central limiter: it sees every arrival of every region at once, in order, without delay. What it admits is
-//! what could have been admitted; the shortfall against it is under-admission.
+//! An ideal central limiter that sees all regions' requests in order and without delay. Under-admission is the
+//! shortfall against this baseline.
 
 use tidegate_core::{
     ids::LimitId,
@@ -13,7 +13,7 @@ use crate::{
     workload::Arrival,
 };
 
-/// The use of one key: in its fixed window, or by its meter.
+/// One key's usage, tracked in a fixed window or a meter.
 #[derive(Debug, Clone, Default)]
 struct CentralUse {
     window_id: WindowId,
@@ -58,13 +58,14 @@ impl CentralUse {
 pub(crate) struct CentralLimiter(Vec<CentralUse>);
 
 impl CentralLimiter {
-    /// A limiter without any use.
+    /// Creates a limiter with no usage.
     pub(crate) fn new(subjects: &Subjects) -> Self {
         Self(vec![CentralUse::default(); subjects.keys.len()])
     }
 
-    /// Decides on one request at true cluster time: either all enforced limits have room, or nothing is charged.
-    /// `held` is how long its reservation lasts, if it has one. Passes the charges to `charged`, key by key.
+    /// Decides a request at true cluster time. Nothing is charged unless all enforced limits have capacity.
+    ///
+    /// `held` is the duration of the request's reservation, if any. `charged` is called for each charged key.
     pub(crate) fn offer(
         &mut self,
         subjects: &Subjects,
@@ -116,7 +117,7 @@ impl CentralLimiter {
         callers.max_by_key(|(_, usage)| usage.demand).is_some_and(|(_, usage)| usage.was_denied)
     }
 
-    /// Refunds a charge. In a window that no longer counts it makes no room.
+    /// Refunds a charge. This frees no capacity if the charge's window has expired.
     pub(crate) fn refund(&mut self, subjects: &Subjects, now: ClusterTime, charge: &Charge) {
         let count = &mut self.0[charge.key];
         count.used -= if count.window_id == charge.window_id { charge.cost } else { 0 };

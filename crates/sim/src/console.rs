@@ -16,10 +16,10 @@ use serde::Serialize;
 /// How often progress is printed to a log, in runs.
 const PROGRESS: u64 = 100;
 
-/// Whether everything that a command checks holds, or a mistake in its input.
+/// Whether all of a command's checks passed, or an input error.
 pub type CommandResult = Result<bool, Box<dyn Error>>;
 
-/// The exit code of a command: 0 if everything holds, else 1. A mistake is printed, and is 2.
+/// Returns 0 if all checks passed and 1 otherwise. On error, prints it and returns 2.
 pub fn exit_code(program: &str, result: CommandResult) -> ExitCode {
     match result {
         Ok(true) => ExitCode::SUCCESS,
@@ -31,7 +31,7 @@ pub fn exit_code(program: &str, result: CommandResult) -> ExitCode {
     }
 }
 
-/// A result as one line of JSON.
+/// Serializes a result as one line of JSON.
 pub fn json_line(result: &impl Serialize) -> String {
     serde_json::to_string(result).expect("numbers and names can always be written as JSON") + "\n"
 }
@@ -54,7 +54,7 @@ pub fn progress_reporter() -> impl Fn(u64, u64, &str) {
     }
 }
 
-/// The number of threads: as requested, else one for each core.
+/// Returns the requested thread count, defaulting to the number of cores.
 pub fn threads(jobs: Option<u16>) -> usize {
     jobs.map_or_else(|| thread::available_parallelism().map_or(1, usize::from), usize::from)
 }
@@ -80,17 +80,17 @@ pub enum OutputError {
     Stdout(io::Error),
 }
 
-/// Writes a file; an error names it.
+/// Writes a file, including its path in any error.
 pub fn write(path: &Path, text: &str) -> Result<(), OutputError> {
     fs::write(path, text).map_err(|error| OutputError::File { path: path.into(), error })
 }
 
-/// Prints to stderr; if that fails, nothing can be done.
+/// Prints to stderr, ignoring errors.
 pub fn print_error(text: &str) {
     let _ = io::stderr().lock().write_all(text.as_bytes());
 }
 
-/// Prints to stdout, and nothing else does. A closed stdout is no error.
+/// Prints to stdout, ignoring a broken pipe. All stdout output goes through here.
 pub fn print(text: &str) -> Result<(), OutputError> {
     match io::stdout().lock().write_all(text.as_bytes()) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(OutputError::Stdout(error)),

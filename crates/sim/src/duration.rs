@@ -18,7 +18,7 @@ pub(crate) fn deserialize<'de, D: Deserializer<'de>>(text: D) -> Result<Micros, 
     String::deserialize(text)?.parse().map_err(D::Error::custom)
 }
 
-/// Reads a duration that may be left out.
+/// Deserializes an optional duration.
 pub(crate) fn optional<'de, D: Deserializer<'de>>(text: D) -> Result<Option<Micros>, D::Error> {
     deserialize(text).map(Some)
 }

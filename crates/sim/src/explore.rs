@@ -1,7 +1,7 @@
-//! Runs many seeds of one scenario or swarm on several threads, and sums up their results.
+//! Runs many seeds of a scenario or swarm in parallel and aggregates the results.
 //!
-//! A run is judged by its checkers, and by whether it ends at all. A panic (a broken invariant, in a build that stops
-//! at those) counts as a violation of its seed and does not end the others.
+//! A seed fails if a checker finds a violation or the run panics, for example on a broken invariant in a debug build. A
+//! panic does not stop the other seeds.
 
 use std::{collections::BTreeMap, fmt, ops::Range};
 
@@ -19,71 +19,71 @@ use crate::{
     table::percent,
 };
 
-/// Failed seeds that are described one by one; all are counted.
+/// Failed seeds beyond this number are counted but not described.
 const MAX_FAILURES_SHOWN: usize = 10;
 
-/// A seed whose run violated something.
+/// A seed whose run failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct FailedSeed {
     /// The seed.
     pub seed: u64,
-    /// The hash of its run; null if it ended in a panic.
+    /// The run's trace hash, or null if it panicked.
     pub trace_hash: Option<String>,
     /// Descriptions of the violations.
     #[serde(rename = "told")]
     pub messages: Vec<String>,
-    /// The faults that it has, by kind, if they are drawn.
+    /// The kinds of fault injected, for a swarm.
     pub faults: Vec<String>,
-    /// The smallest set of kinds found with which it still fails, if faults are drawn.
+    /// The smallest set of fault kinds found that still fails, for a swarm.
     pub smallest: Option<Vec<String>>,
-    /// The command that runs it again.
+    /// The command that reproduces the run.
     pub replay: String,
 }
 
 /// The results of many seeds.
 #[derive(Debug, Clone, PartialEq, Default, Serialize)]
 pub struct Exploration {
-    /// How many were run.
+    /// The number of seeds run.
     pub seeds: u64,
-    /// How many of them violated something.
+    /// The number of seeds that failed.
     pub failed: u64,
     /// Violations by checker, over all seeds; `panic` counts runs that ended in one.
     pub violations: BTreeMap<String, u64>,
-    /// Seeds that have each kind of fault, if they are drawn.
+    /// The number of seeds with each kind of fault, for a swarm.
     pub worlds: BTreeMap<String, u64>,
     /// How often each rare state occurred; those that did not are left out.
     pub rare_states: BTreeMap<RareState, Occurrences>,
     /// Events handled.
     pub events: u64,
-    /// Requests that came.
+    /// Requests offered.
     pub offered: u64,
-    /// Answered without the store.
+    /// Requests decided without the store.
     pub without_store: u64,
-    /// The part of it that was shed, because too many calls were waiting for a store.
+    /// The part of `without_store` that was shed because too many store calls were in flight.
     pub shed: u64,
     /// How often circuit breakers of stores opened, by cause.
     pub breaker_opened: BTreeMap<&'static str, u64>,
-    /// Not answered.
+    /// Requests that received no response.
     pub unanswered: u64,
-    /// Admitted beyond the rule.
+    /// Units admitted beyond the guaranteed bound.
     pub wrong_admits: u64,
-    /// Units that nodes refunded of what they had admitted.
+    /// Units admitted and later refunded.
     pub refunded: u64,
-    /// Steps that replaced servers carried out.
+    /// Transactions executed by replaced servers.
     pub by_replaced: u64,
     /// Units admitted that some store lacked at the end of its run.
     pub lost: u64,
-    /// The part of it that another store has.
+    /// Lost units that another store still had.
     pub lost_though_known: u64,
     /// The longest time until everything was normal after the last fault.
     pub normal_ms: f64,
     /// The longest time until all stores had equal totals after the load.
     pub convergence_ms: f64,
-    /// The most that any window of any seed was over, in percent.
+    /// The worst over-admission in any window of any seed, in percent.
     pub over_worst_pct: f64,
-    /// The largest part of honest callers' requests that any seed refused, in percent.
+    /// The highest percentage of honest callers' requests denied in any seed.
     pub wrongful_denials_pct: f64,
-    /// The first of those that failed, by seed.
+    /// The lowest-numbered failed seeds.
     pub failures: Vec<FailedSeed>,
 }
 
@@ -100,7 +100,7 @@ enum RunError {
 
 type RunResult = Result<RunReport, RunError>;
 
-/// Runs one seed; an error says why there is no report.
+/// Runs one seed, turning a panic into an error.
 fn attempt(source: &ScenarioSource, seed: u64, kinds: &[FaultKind]) -> RunResult {
     let scenario = source.scenario_with(seed, kinds)?;
     Ok(catch_panic(|| run(&scenario, seed))??)
@@ -126,7 +126,7 @@ pub fn explore(
     sum
 }
 
-/// Leaves out one kind of fault after the other, as long as the run still fails.
+/// Removes fault kinds one at a time while the run still fails.
 fn shrink(source: &ScenarioSource, seed: u64) -> Option<Vec<String>> {
     let fails = |kinds: &[FaultKind]| attempt(source, seed, kinds).map_or(true, |r| !r.holds());
     let ScenarioSource::Swarm(swarm) = source else { return None };
@@ -232,15 +232,15 @@ impl fmt::Display for Exploration {
         let rows: [(&str, u64); 12] = [
             ("failed", self.failed),
             ("requests", self.offered),
-            ("answered without the store", self.without_store),
+            ("decided without the store", self.without_store),
             ("of which shed", self.shed),
-            ("openings of circuit breakers", self.breaker_opened.values().sum()),
+            ("circuit breaker trips", self.breaker_opened.values().sum()),
             ("unanswered", self.unanswered),
             ("refunded units", self.refunded),
-            ("commands carried out by replaced servers", self.by_replaced),
+            ("commands executed by replaced servers", self.by_replaced),
             ("admitted above the bound", self.wrong_admits),
             ("missing in some store at the end", self.lost),
-            ("of which another store has", self.lost_though_known),
+            ("of which present in another store", self.lost_though_known),
             ("events", self.events),
         ];
         for (what, number) in rows {
@@ -248,19 +248,19 @@ impl fmt::Display for Exploration {
         }
         writeln!(f, "| over, worst | {} |", percent(self.over_worst_pct))?;
         writeln!(f, "| wrongful denials, worst | {} |", percent(self.wrongful_denials_pct))?;
-        writeln!(f, "| longest time to normal | {:.0} ms |", self.normal_ms)?;
+        writeln!(f, "| longest recovery | {:.0} ms |", self.normal_ms)?;
         writeln!(f, "| longest convergence | {:.0} ms |", self.convergence_ms)?;
         for (name, times) in &self.violations {
             writeln!(f, "| violations: {name} | {times} |")?;
         }
-        writeln!(f, "\n| rare state | times | worlds |\n| --- | ---: | ---: |")?;
+        writeln!(f, "\n| rare state | times | seeds |\n| --- | ---: | ---: |")?;
         for state in RareState::ALL {
             let sum = self.rare_states.get(&state).copied().unwrap_or_default();
             writeln!(f, "| {} | {} | {} |", state.description(), sum.times, sum.worlds)?;
         }
         if !self.worlds.is_empty() {
             let worlds: Vec<_> = self.worlds.iter().map(|(k, n)| format!("{k} {n}")).collect();
-            writeln!(f, "\nWorlds with each kind of fault: {}.", worlds.join(", "))?;
+            writeln!(f, "\nSeeds with each kind of fault: {}.", worlds.join(", "))?;
         }
         for failure in &self.failures {
             write!(f, "\nSeed {}", failure.seed)?;

@@ -1,6 +1,6 @@
-//! Reads the sections of a frame, for the checkers; and forges frames with false claims, for nodes that lie.
+//! Parses frames for the checkers, and forges frames for Byzantine nodes.
 //!
-//! This is a second implementation of the wire format, on purpose: a node that lies does not use the engine's.
+//! This deliberately reimplements the wire format, since a malicious node would not use the engine's encoder.
 
 use bincode::{BorrowDecode, config};
 use tidegate_core::{
@@ -11,7 +11,7 @@ use tidegate_core::{
 
 use crate::{meter::MeterKind, scenario::Claims, subjects::CountedKey};
 
-/// The version of the format that it supports.
+/// The supported wire format version.
 const VERSION: u8 = 5;
 /// The section with changes.
 const KIND_CHANGES: u8 = 1;
@@ -20,10 +20,10 @@ const ITEM_CALLER: u8 = 0;
 const ITEM_LIMIT: u8 = 1;
 const ITEM_ENTRIES: u8 = 5;
 
-/// What the simulator reads of a frame.
+/// The frame fields that the simulator needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FrameOutline {
-    /// The sender's stamp.
+    /// The sender's timestamp.
     pub sent: u64,
     /// Whether it has a section with changes.
     pub has_changes: bool,
@@ -45,7 +45,7 @@ pub(crate) fn outline(mut bytes: &[u8]) -> Option<FrameOutline> {
 /// The sender and the receiver of a false claim.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Forgery<'a> {
-    /// The stamp of the sender's last honest frame.
+    /// The timestamp of the sender's last honest frame.
     pub sent: u64,
     /// The sender's region.
     pub from: RegionNumber,

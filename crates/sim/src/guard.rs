@@ -9,34 +9,34 @@ use tidegate_core::{
 
 use crate::{rng::RandomStream, scenario::StoreSettings};
 
-/// One life's guard of its store.
+/// One incarnation's store guard.
 pub(crate) struct SimStoreGuard {
     pub calls: CallAdmission,
     /// Calls admitted so far.
     through: u64,
 }
 
-/// A call that may be made; it ends when this is returned to the guard.
+/// Permission to make one call. Return it to the guard when the call ends.
 #[derive(Debug)]
-#[must_use = "a call that is let through is made"]
+#[must_use = "return the permit when the call ends"]
 pub(crate) struct SimCallPermit {
-    /// Its number among the calls of its node's life, from 1.
+    /// The call's number within the incarnation, starting at 1.
     pub number: u64,
     pub call: CallPermit,
 }
 
 impl SimCallPermit {
-    /// Records an answer, and how long it took. If a call was repeated, the second answer counts.
+    /// Records a reply and its latency. A retry overwrites the earlier result.
     pub(crate) fn record(&mut self, took: Micros, response: &StoreResult) {
         self.call.record(took, response.as_ref().map(drop).map_err(|failure| *failure));
     }
 }
 
 impl SimStoreGuard {
-    /// A guard of a store that has not been reached yet.
+    /// Creates a guard for a store that is not yet connected.
     pub(crate) fn new(settings: &StoreSettings, random: RandomStream) -> Self {
         let StoreSettings { breaker, max_calls, timeout, .. } = *settings;
-        // A simulated store carries out one command in a call, so it takes fewer at first.
+        // A simulated store executes one command per call, so start with a lower limit.
         let calls = CallAdmission::new(
             CallAdmissionSettings { breaker, calls_initial: 64, max_calls, timeout },
             Box::new(random.into_rng()),

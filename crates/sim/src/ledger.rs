@@ -1,5 +1,4 @@
-//! Units admitted in each window, by the regions and by the central limiter. Also which part of its requests each
-//! region admitted.
+//! Tracks the units admitted per window by the regions and by the central limiter, and each region's admission rate.
 
 use std::ops::Range;
 
@@ -15,7 +14,7 @@ use crate::{
     subjects::{CountedKey, Subjects},
 };
 
-/// Windows of keys that are measured, at most, so that a run's memory is bounded.
+/// The maximum number of `(key, window)` pairs measured, which bounds a run's memory.
 pub const MAX_CELLS: u64 = 8_000_000;
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -31,28 +30,28 @@ struct WindowAdmissions {
 /// Mean and worst window, in percent.
 #[derive(Debug, Clone, Copy, PartialEq, Default, Serialize)]
 pub struct Deviation {
-    /// Over all measured windows.
+    /// The mean over all measured windows.
     pub mean_pct: f64,
-    /// Of the worst of them.
+    /// The value in the worst window.
     pub worst_pct: f64,
 }
 
 /// Deviation from the limit, and from the central limiter.
 #[derive(Debug, Clone, Copy, PartialEq, Default)]
 pub struct Accuracy {
-    /// Admitted beyond the quota, of the quota.
+    /// Over-admission, as a percentage of the quota.
     pub over: Deviation,
-    /// Refused although the central limiter admitted it, in percent of what that admitted.
+    /// Under-admission, as a percentage of what the central limiter admitted.
     pub under: Deviation,
     /// Units charged, before refunds.
     pub charged: u64,
     /// Windows measured.
     pub windows: u64,
-    /// Of these, windows that the run covers only in part.
+    /// Measured windows that the run covers only partially.
     pub cut_off: u64,
 }
 
-/// The time from the arrival of a request to its last answer, with the store's call and all retries.
+/// The time from a request's arrival to its final response, including the store call and retries.
 #[derive(Debug, Clone, Copy, PartialEq, Default, Serialize)]
 pub struct ResponseLatency {
     /// The median.
@@ -66,7 +65,7 @@ pub struct ResponseLatency {
 /// Too many windows to measure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{0} windows of keys to measure; at most {MAX_CELLS} are possible: use fewer callers, or fewer or longer windows"
+    "the run would measure {0} windows across all keys, but the maximum is {MAX_CELLS}; use fewer callers, or fewer or longer windows"
 )]
 pub struct TooManyWindowsError(u64);
 
@@ -86,11 +85,11 @@ pub(crate) struct AdmissionLedger {
     served: Vec<RegionAdmissions>,
     /// By key: the admissions of all regions in one meter.
     meters: Vec<IdealMeter>,
-    /// From the arrival of a request to its last answer, in µs.
+    /// Time from arrival to final response, in µs.
     latency: Histogram<u64>,
-    /// Requests that arrive from here on are measured …
+    /// The start of the measured period, inclusive.
     from: SimTime,
-    /// … until just before this.
+    /// The end of the measured period, exclusive.
     to: SimTime,
 }
 
@@ -119,8 +118,10 @@ impl MeasuredWindows {
     }
 }
 
-/// The windows that lie wholly in the measured time. If there is none, as with a month in a run of a minute, those that
-/// overlap it: what is over the quota in a part is over it in the whole.
+/// Returns the windows that lie entirely within the measured period.
+///
+/// If there are none, as with a monthly window in a one-minute run, returns the overlapping ones. Exceeding the quota
+/// in part of a window also exceeds it in the whole.
 pub(crate) fn measured_windows(window: Window, schedule: &RunSchedule) -> MeasuredWindows {
     let from = schedule.cluster_time(schedule.measured_from);
     let to = schedule.cluster_time(schedule.measured_to);
@@ -182,7 +183,7 @@ impl AdmissionLedger {
         self.served[region].admitted += 1;
     }
 
-    /// Records how long a measured request took until its last answer.
+    /// Records the time until a measured request's final response.
     pub(crate) fn record_latency(&mut self, took: Micros) {
         self.latency.record(took.0).expect("the histogram grows as needed");
     }
@@ -222,7 +223,7 @@ impl AdmissionLedger {
         }
     }
 
-    /// Units that all regions together have left of a key at true time; `None` in a fixed window that is not measured.
+    /// Returns a key's global headroom at true time, or `None` in an unmeasured fixed window.
     pub(crate) fn room(
         &mut self,
         key: usize,
@@ -290,8 +291,8 @@ impl AdmissionLedger {
         }
     }
 
-    /// The difference between regions in the share of requests that they admitted, in percentage points: the largest
-    /// less the smallest, of all regions with measured requests.
+    /// Returns the gap between the highest and lowest regional admission rates, in percentage points. Regions without
+    /// measured requests are ignored.
     pub(crate) fn spread(&self) -> f64 {
         let offered = self.served.iter().filter(|served| served.offered > 0);
         let shares = offered.map(|served| percent(served.admitted, served.offered));
@@ -391,18 +392,18 @@ impl AdmissionLedger {
 pub struct WindowDeviation {
     /// When it begins, by true cluster time.
     pub begins: ClusterTime,
-    /// Admitted beyond the quota, or a bucket's burst, in percent of it.
+    /// Over-admission, as a percentage of the quota or a bucket's burst.
     pub over_pct: f64,
-    /// Not admitted although the central limiter admitted it, in percent of that.
+    /// Under-admission, as a percentage of what the central limiter admitted.
     pub under_pct: f64,
-    /// Its part in the mean of `over_pct`. For a bucket, that is by how much the rate of the whole run was too high.
+    /// This window's contribution to mean over-admission. For a bucket, it is the excess rate over the whole run.
     pub mean_over_pct: f64,
-    /// Its part in the mean of `under_pct`. A meter may admit in one window what it has saved in another, so there it
-    /// is the shortfall of the whole run.
+    /// This window's contribution to mean under-admission. A meter can carry capacity between windows, so it uses the
+    /// shortfall over the whole run.
     pub mean_under_pct: f64,
 }
 
-/// `part` of `whole` in percent; 0 of nothing.
+/// Returns `part` as a percentage of `whole`, or 0 if `whole` is 0.
 fn percent(part: u64, whole: u64) -> f64 {
     if whole == 0 { 0.0 } else { 100.0 * part as f64 / whole as f64 }
 }
@@ -412,7 +413,7 @@ mod tests {
     use super::*;
     use crate::subjects::testing::subjects;
 
-    /// Windows of one second from number 100 on: 100 warms up, 101 and 102 are measured.
+    /// One-second windows: 100 is the warm-up, and 101 and 102 are measured.
     fn ledger() -> (Subjects, AdmissionLedger) {
         let subjects = subjects();
         let schedule = RunSchedule {
@@ -460,7 +461,7 @@ mod tests {
     fn of_a_window_that_is_cut_off_its_part_is_measured() {
         let subjects = subjects();
         let second = |s: u64| SimTime(s * 1_000_000);
-        // The window of the subjects is a second; the run has less than one, over the border of two.
+        // The run is shorter than the one-second window and straddles a boundary.
         let schedule = RunSchedule {
             load_start: second(0),
             measured_from: second(0),

@@ -1,14 +1,14 @@
-//! Tidegate's deterministic simulator: tests limits, traffic and topologies before production.
+//! Tidegate's deterministic simulator, for testing limits, traffic and topologies before production.
 //!
-//! It drives the same engine, store step and frames that the server uses, in virtual time. All randomness comes from
-//! one seed: the same seed gives the same trace hash on every machine. Checkers watch every run. An ideal central
-//! limiter sees the same arrivals, and over- and under-admission are measured against it.
+//! It runs the server's engine, store transaction and wire format in virtual time. All randomness derives from one
+//! seed, which yields the same trace hash on every machine. Checkers verify every run, and over- and under-admission
+//! are measured against an ideal central limiter that sees the same requests.
 //!
-//! [`run`] is the entry point. [`scenario`] is the input of a run, [`report`] its result, [`simulation`] the run
-//! itself, `checker` the properties that must hold. [`chaos`] tests a policy file against faults, and [`page`]
-//! renders the results.
+//! [`run`] is the entry point: it takes a [`scenario`], drives a [`simulation`] and returns a [`report`]. `checker`
+//! defines the properties that must hold. [`chaos`] tests a policy file against faults, and [`page`] renders the
+//! results.
 //!
-//! How to write a scenario and read a report is described in `docs/reference/simulator.md`.
+//! See `docs/reference/simulator.md` for how to write scenarios and read reports.
 
 mod central;
 pub mod chaos;

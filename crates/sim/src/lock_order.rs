@@ -1,8 +1,7 @@
-//! Guards for one thread that check the lock order.
+//! Single-threaded guards that detect lock order inversions.
 //!
-//! On a server the parts of an engine are behind mutexes. If one thread holds part A while it locks part B, and another
-//! the other way round, they may deadlock. That is a matter of chance there. Here, with debug assertions, both orders
-//! in one process are a panic.
+//! On a server, engine state sits behind mutexes, and two threads that take them in opposite orders deadlock only
+//! occasionally. Here, with debug assertions enabled, any inversion panics.
 
 use tidegate_core::guard::{Guard, GuardFamily};
 
@@ -34,20 +33,20 @@ impl<T> Guard<T> for OrderCheckedCell<T> {
 mod order {
     use std::{cell::RefCell, collections::HashSet};
 
-    /// A part, by the name of its type: all parts of one type count as one, since nothing orders them.
+    /// Identifies a lock by type name. Locks of the same type have no order, so they count as one.
     type Name = &'static str;
 
     #[derive(Default)]
     struct LockOrders {
-        /// The parts that are locked now, outermost first.
+        /// The locks currently held, outermost first.
         held: Vec<Name>,
-        /// Every pair of parts that were ever locked in this order.
+        /// Every `(outer, inner)` lock pair seen so far.
         orders: HashSet<(Name, Name)>,
     }
 
     thread_local!(static SEEN: RefCell<LockOrders> = RefCell::default());
 
-    /// A part is locked as long as this lives.
+    /// Marks a lock as held until dropped.
     pub(super) struct LockScope;
 
     impl LockScope {

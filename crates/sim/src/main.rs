@@ -28,7 +28,7 @@ use tidegate_sim::{
     source::ScenarioSource,
 };
 
-/// A run with many callers mostly waits for memory, and this allocator uses huge pages.
+/// Runs with many callers are memory-bound, and mimalloc uses huge pages.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -44,7 +44,7 @@ struct Cli {
 enum Command {
     /// Test a policy file or a scenario against partitions, crashes and store loss.
     Chaos(Chaos),
-    /// Run one scenario, or one world of a swarm, and print its report.
+    /// Run a scenario, or one seed of a swarm, and print its report.
     Run(Run),
     /// Run a scenario or a swarm with many seeds.
     Explore(Explore),
@@ -54,17 +54,17 @@ enum Command {
 struct Run {
     /// The scenario or swarm file, such as config/scenarios/three-regions.toml.
     scenario: PathBuf,
-    /// The seed of all random numbers, instead of the file's own.
+    /// The random seed. Overrides the seed in the file.
     #[arg(long)]
     seed: Option<u64>,
     #[command(flatten)]
     out: Out,
-    /// Also write the scenario that the seed draws to this file, for a swarm.
+    /// Save the generated scenario to this file (swarms only).
     #[arg(long, value_name = "PATH")]
     save_scenario: Option<PathBuf>,
 }
 
-/// Where a result goes.
+/// Output options.
 #[derive(Debug, Args)]
 struct Out {
     /// Also write the report to this file: .html, .json, or otherwise Markdown. Can be repeated.
@@ -110,7 +110,7 @@ struct Chaos {
     /// Run only this variant, and let it decide the exit code.
     #[arg(long, value_name = "NAME", allow_hyphen_values = true)]
     variant: Option<String>,
-    /// How many simulations run at a time. Default: one for each core.
+    /// Number of simulations to run in parallel. Default: one per core.
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=1024))]
     jobs: Option<u16>,
     #[command(flatten)]
@@ -121,13 +121,13 @@ struct Chaos {
 struct Explore {
     /// The scenario or swarm file, such as config/scenarios/swarm.toml.
     scenario: PathBuf,
-    /// The seeds, from the first to just before the last, such as 0..200.
+    /// The range of seeds to run, such as 0..200. The end is exclusive.
     #[arg(long, value_name = "A..B", value_parser = seeds)]
     seeds: Range<u64>,
-    /// How many seeds run at a time. Default: one for each core.
+    /// Number of seeds to run in parallel. Default: one per core.
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=1024))]
     jobs: Option<u16>,
-    /// Fail if a rare state, such as read repair, occurs with no seed.
+    /// Fail unless every rare state, such as read repair, occurs in at least one run.
     #[arg(long)]
     require_rare_states: bool,
     /// Print the result as one line of JSON.
@@ -145,11 +145,11 @@ fn main() -> ExitCode {
 }
 
 fn seeds(text: &str) -> Result<Range<u64>, &'static str> {
-    let wanted = "write the first seed and the one after the last, such as 0..200";
+    let wanted = "expected a half-open range, such as 0..200";
     let (first, end) = text.split_once("..").ok_or(wanted)?;
     let number = |part: &str| part.parse::<u64>().map_err(|_| wanted);
     let range = number(first)?..number(end)?;
-    if range.is_empty() { Err("there is no seed in this range") } else { Ok(range) }
+    if range.is_empty() { Err("the range is empty") } else { Ok(range) }
 }
 
 fn run_command(scenario: &Path, seed: u64) -> String {
@@ -291,7 +291,7 @@ impl Out {
 
 fn explore_seeds(arguments: &Explore) -> CommandResult {
     let source = ScenarioSource::load(&arguments.scenario)?;
-    // Any error in one seed's scenario is a mistake, not a violation.
+    // Validate one scenario up front, so that invalid input is not reported as a violation.
     let first = source.scenario(arguments.seeds.start)?;
     warn_of_skipped_lines(&first);
     let jobs = threads(arguments.jobs);

@@ -1,6 +1,7 @@
-//! The textbook form of every algorithm but the fixed window, for the central limiter, the ledger and the checkers.
+//! Reference implementations of every algorithm except fixed windows, used by the central limiter, the ledger and the
+//! checkers.
 //!
-//! This is a second implementation, on purpose: it judges the core's.
+//! They are deliberately independent of the core implementations that they verify.
 
 use std::collections::VecDeque;
 
@@ -9,32 +10,32 @@ use tidegate_core::{
     time::{ClusterTime, Micros, Window, WindowId},
 };
 
-/// Less than this is a rounding error of floating point.
+/// The tolerance for floating-point error.
 pub const ROUNDING: f64 = 1e-6;
 
-/// How use stops counting.
+/// How usage expires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MeterKind {
-    /// It drains at a steady rate.
+    /// Drains at a constant rate.
     Bucket,
-    /// It fades over the next window.
+    /// Decays over the next window.
     SlidingWindow,
-    /// It ends after a window's length.
+    /// Expires one window length after the request.
     SlidingLog,
-    /// It ends with its request: a concurrency limit.
+    /// Expires when the request ends, as in a concurrency limit.
     Places,
 }
 
 /// A limit with a meter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MeterSpec {
-    /// Its algorithm.
+    /// The algorithm.
     pub kind: MeterKind,
-    /// Its window.
+    /// The limit's window.
     pub window: Window,
     /// Units per window.
     pub quota: u64,
-    /// Units at a time.
+    /// The maximum level.
     pub capacity: u64,
 }
 
@@ -51,27 +52,27 @@ impl MeterSpec {
         Some(Self { kind, window: limit.window, quota: limit.quota, capacity: limit.capacity() })
     }
 
-    /// Units that its rate allows in a time.
+    /// Returns the units that the rate allows over `time`.
     pub fn units_in(&self, time: Micros) -> f64 {
         self.quota as f64 * time.0 as f64 / self.window.nominal_length().0 as f64
     }
 }
 
-/// The use of one key, in one process and without delay.
+/// One key's exact usage, with no replication delay.
 #[derive(Debug, Clone, Default)]
 pub struct IdealMeter {
-    /// The latest time that it was read at.
+    /// The time of the latest read.
     at: ClusterTime,
-    /// The level of a bucket, the sum of a log, or the use in the current window.
+    /// A bucket's level, a log's sum, or the current window's usage.
     current: f64,
-    /// Of a sliding window: the use in the window before.
+    /// The previous window's usage (sliding windows only).
     previous: f64,
-    /// Of a log or of places: when each use ends, in order.
+    /// Each charge's expiry and cost, sorted by expiry (logs and concurrency limits only).
     ends: VecDeque<(ClusterTime, f64)>,
 }
 
 impl IdealMeter {
-    /// What counts as used at a time, or at the latest time so far.
+    /// Returns the usage at `now`. The meter's time never moves backwards.
     pub fn level(&mut self, spec: &MeterSpec, now: ClusterTime) -> f64 {
         let before = self.at;
         let now = now.max(self.at);
@@ -102,13 +103,14 @@ impl IdealMeter {
         self.current
     }
 
-    /// Whether a cost fits at a time.
+    /// Whether there is capacity for `cost` at `now`.
     pub fn has_capacity(&mut self, spec: &MeterSpec, now: ClusterTime, cost: u64) -> bool {
         self.level(spec, now) + cost as f64 <= spec.capacity as f64 + ROUNDING
     }
 
-    /// Adds use of a time, whether it fits or not. A place is `held` for this long, or else for a window's length.
-    /// Returns by how much the capacity is exceeded then, which is negative if there is room.
+    /// Charges `cost` unconditionally and returns the excess over capacity, which is negative if there is headroom.
+    ///
+    /// A concurrency slot is occupied for `held`, which defaults to the window length.
     pub fn charge(
         &mut self,
         spec: &MeterSpec,
@@ -130,7 +132,7 @@ impl IdealMeter {
         self.level(spec, at) - spec.capacity as f64
     }
 
-    /// Takes back use of a window. Places end by themselves.
+    /// Refunds usage charged in `window_id`. Concurrency slots are unaffected, since they expire on their own.
     pub fn refund(&mut self, spec: &MeterSpec, now: ClusterTime, window_id: WindowId, amount: f64) {
         self.level(spec, now);
         let Some(count) = self.count_of(spec, window_id).filter(|_| spec.kind != MeterKind::Places)
@@ -141,18 +143,18 @@ impl IdealMeter {
         take_from(self.ends.iter_mut(), amount);
     }
 
-    /// Takes back an amount of the newest use.
+    /// Removes `amount` of the most recent usage.
     pub fn forgive(&mut self, spec: &MeterSpec, amount: f64) {
         if spec.kind == MeterKind::SlidingWindow {
             self.current -= amount;
         } else if spec.kind != MeterKind::Places {
             self.current = (self.current - amount).max(0.0);
-            // Without its oldest entries, a log would soon be over again by the same units.
+            // Removing the oldest entries instead would soon put the log over by the same units again.
             take_from(self.ends.iter_mut().rev(), amount);
         }
     }
 
-    /// The number that has the use of a window, if that still counts.
+    /// Returns the counter for `window_id`, unless it has expired.
     fn count_of(&mut self, spec: &MeterSpec, window_id: WindowId) -> Option<&mut f64> {
         match spec.window.id_at(self.at).0.saturating_sub(window_id.0) {
             _ if spec.kind != MeterKind::SlidingWindow => Some(&mut self.current),
@@ -163,7 +165,7 @@ impl IdealMeter {
     }
 }
 
-/// Lowers the costs of these entries, in their order, by `amount` in all.
+/// Subtracts a total of `amount` from `entries`, in order.
 fn take_from<'a>(entries: impl Iterator<Item = &'a mut (ClusterTime, f64)>, mut amount: f64) {
     for (_, cost) in entries {
         let less = amount.min(*cost);

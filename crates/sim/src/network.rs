@@ -1,8 +1,8 @@
-//! Links between nodes: they carry frames as bytes, late, lost or duplicated, and are connected and broken.
+//! Simulated links, which carry encoded frames and may delay, drop or duplicate them.
 //!
-//! A link connects two *sessions*. When one end dies or the path is cut for long, everything on the way is lost with
-//! the link. Both ends notice when a real node could: the survivor of a crash after a time without frames, or when the
-//! next session connects.
+//! A link connects two incarnations. If one dies or a partition lasts too long, the link breaks and all frames in
+//! flight are lost. Each end finds out only when a real node would: after an idle timeout, or when the peer's next
+//! incarnation connects.
 
 use tidegate_core::time::Micros;
 
@@ -12,17 +12,19 @@ use crate::{
     topology::{LinkEnd, Topology},
 };
 
-/// After this time without a frame an end closes the link.
+/// The idle timeout after which an endpoint closes the link.
 pub(crate) const MAX_SILENCE: Micros = Micros::from_secs(3);
-/// What QUIC adds to the bytes of a frame, as UDP payload. Measured between two nodes' transports: quinn 0.11 with a
-/// node's settings, 35 to 41 ms one way, frames of 40 to 1,100 bytes both ways every 50 ms. It is all UDP payload of
-/// both ends divided by frames, less the frame. That is 39 bytes where each acknowledgement rides on a frame of the
-/// other direction, 66 where each takes a packet of its own, and 53 on average over all phases of the two timers. Of
-/// these are 9 the short header with its connection id, 2 the packet number, 16 the AEAD's tag, 5 to 7 the stream
-/// frame's header, 1 the kind of the stream, and the rest acknowledgements. (42 with 20 ms between frames, 57 with 100,
-/// 68 with 250.) Handshakes are not included.
+/// QUIC's overhead per packet, in bytes of UDP payload, excluding handshakes.
+///
+/// Measured between two nodes on quinn 0.11 with production settings, 35 to 41 ms one-way latency, and frames of 40 to
+/// 1,100 bytes in both directions every 50 ms. It is both ends' total UDP payload per frame, minus the frame itself: 39
+/// bytes when acknowledgements piggyback on frames, 66 when they need their own packets, and 53 averaged over all timer
+/// phases. Frame intervals of 20, 100 and 250 ms give 42, 57 and 68 bytes.
+///
+/// The short header and connection ID take 9 bytes, the packet number 2, the AEAD tag 16, the stream frame header 5 to
+/// 7, and the stream kind 1. The rest is acknowledgements.
 const QUIC_BYTES_PER_PACKET: u64 = 53;
-/// Bytes of a frame that one packet carries: a longer one takes several.
+/// Frame bytes per packet. Longer frames span several packets.
 const PACKET_BYTES: u64 = 1_400;
 
 /// The UDP payload of a frame of this many bytes.
@@ -43,9 +45,10 @@ pub(crate) struct SimLink {
     pub epoch: u64,
     /// Whether frames pass.
     pub up: bool,
-    /// By end: the other end's life to which it considers itself connected.
+    /// For each end, the peer incarnation that it believes it is connected to.
     pub believes: [Option<usize>; 2],
-    /// By sending end: one stream for the weather and one for faults, so that a fault does not change the weather.
+    /// Per-sender random streams. Baseline link quality and faults use separate streams, so that adding a fault does
+    /// not perturb the baseline.
     random: [[RandomStream; 2]; 2],
 }
 
@@ -67,7 +70,7 @@ pub(crate) type Arrivals = [Option<SimTime>; 2];
 pub(crate) struct FrameDelivery {
     /// When it arrives.
     pub arrivals: Arrivals,
-    /// Whether its bytes change on the way.
+    /// Whether the frame is corrupted in transit.
     pub corrupt: bool,
 }
 
@@ -116,7 +119,7 @@ impl SimNetwork {
         self.topology.round_trips[x][y]
     }
 
-    /// Whether a link's path is whole in both directions.
+    /// Whether a link is free of partitions in both directions.
     pub(crate) fn is_whole(&self, at: usize, now: SimTime) -> bool {
         let [x, y] = self.ends(at);
         !self.topology.is_partitioned(x, y, now) && !self.topology.is_partitioned(y, x, now)
@@ -127,7 +130,7 @@ impl SimNetwork {
         self.links[at].ends.map(|node| (node, self.region_of[node]))
     }
 
-    /// Breaks a link: frames on the way are lost.
+    /// Breaks a link, dropping all frames in flight.
     pub(crate) fn break_link(&mut self, at: usize) {
         let link = &mut self.links[at];
         link.up = false;

@@ -1,4 +1,4 @@
-//! A node: an engine with a clock of its own, for each of its runs.
+//! A simulated node. Each incarnation has its own engine and clock.
 
 use tidegate_core::{
     check::{CheckOptions, CheckSubject, Purpose, WaitQueue},
@@ -18,51 +18,50 @@ use crate::{
     subjects::{LoadSubject, SECRET},
 };
 
-/// The number of attributes that most requests do not exceed.
+/// Requests with up to this many attributes use a small array.
 const INLINE_ATTRIBUTES: usize = 4;
-/// Each frame looks at every shard. So their number follows the callers,
-/// up to that of a server.
+/// Building a frame scans every shard, so the shard count scales with the callers, up to a real server's.
 const CALLERS_PER_SHARD: u64 = 625;
 const MAX_SHARDS: u64 = 64;
 /// How often a node checks whether an unreachable store is back.
 const POLL_INTERVAL: Micros = Micros::from_millis(100);
-/// The least time between two wake-ups of a node, as of a real one's timer.
+/// The minimum interval between wake-ups, matching a real timer's resolution.
 const TIMER_GRAIN: Micros = Micros::from_millis(1);
-/// The distance between the monotonic clocks of two lives: mixing them up cannot go unnoticed.
+/// Keeps incarnations' monotonic clocks far enough apart that mixing them up is obvious.
 const MONO_CLOCK_SPACING: u64 = 1_000_000_000_000;
 
-/// One run of one node.
+/// One incarnation of a node.
 pub(crate) struct NodeIncarnation {
-    /// Its number among all lives.
+    /// The index among all incarnations.
     pub number: usize,
     pub identity: Incarnation,
     /// The engine, which decides and replicates.
     pub engine: Engine<OrderChecked>,
-    /// The guard of its calls to the store.
+    /// Guards calls to the store.
     pub guard: SimStoreGuard,
-    /// Its checks that wait for units.
+    /// Checks waiting for a quota transfer.
     pub waiting: WaitQueue,
     started: SimTime,
-    /// By how many millionths its monotonic clock runs too fast.
+    /// How fast the monotonic clock runs, in ppm above true time.
     drift_ppm: i64,
-    /// The next wake-up of its timer.
+    /// When the timer next fires.
     pub wake_at: SimTime,
-    /// The end of its process' pause.
+    /// When the process resumes from a pause.
     pub paused_until: SimTime,
-    /// When it reads its store's clock next: checks bring it too, but may be rare.
+    /// When to next read the store's clock. Check replies carry it too, but may be infrequent.
     pub read_clock_at: SimTime,
-    /// How far it is with an orderly stop, if that has begun. It then takes no more requests.
+    /// The stage of graceful shutdown, if one has begun. A stopping node accepts no requests.
     pub stop: Option<StopStage>,
 }
 
-/// The stages of an orderly stop.
+/// The stages of graceful shutdown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StopStage {
-    /// Its last checks end by this time, and it writes its sums.
+    /// Finishing in-flight checks by this deadline and flushing write-backs.
     Draining(SimTime),
-    /// It sends its last changes.
+    /// Sending the remaining changes.
     HandingOver,
-    /// Its last frames are under way.
+    /// Waiting for the final frames to arrive.
     Closing,
 }
 
@@ -70,7 +69,7 @@ pub(crate) enum StopStage {
 pub(crate) struct SimNode {
     pub id: NodeId,
     pub region: usize,
-    /// The current run.
+    /// The current incarnation.
     pub incarnation: Option<NodeIncarnation>,
 }
 
@@ -79,7 +78,7 @@ pub(crate) struct SimNode {
 pub(crate) struct StartClocks {
     /// The wall clock.
     pub wall: ClusterTime,
-    /// By how many millionths the monotonic clock runs too fast.
+    /// How fast the monotonic clock runs, in ppm above true time.
     pub drift_ppm: i64,
 }
 
@@ -89,17 +88,17 @@ impl SimNode {
         Self { id, region, incarnation: None }
     }
 
-    /// Its current life, if that has this number.
+    /// Returns incarnation `number` if it is still running.
     pub(crate) fn living(&self, number: usize) -> Option<&NodeIncarnation> {
         self.incarnation.as_ref().filter(|incarnation| incarnation.number == number)
     }
 
-    /// Its current life, if that has this number and still takes requests.
+    /// Returns incarnation `number` if it is running and accepting requests.
     pub(crate) fn serving(&self, number: usize) -> Option<&NodeIncarnation> {
         self.living(number).filter(|incarnation| incarnation.stop.is_none())
     }
 
-    /// Starts another run. Its boot number is its wall clock in milliseconds, as a server's.
+    /// Starts a new incarnation. As on a real server, the boot number is the wall clock in milliseconds.
     pub(crate) fn start(
         &mut self,
         number: usize,
@@ -142,27 +141,27 @@ impl SimNode {
     }
 }
 
-/// The monotonic clock of a life at this age.
+/// Returns an incarnation's monotonic time at `age`.
 const fn mono_at(number: usize, age: Micros) -> MonoTime {
     MonoTime((number as u64 + 1) * MONO_CLOCK_SPACING + age.0)
 }
 
 impl NodeIncarnation {
-    /// Its monotonic clock.
+    /// Reads the monotonic clock.
     pub(crate) fn mono(&self, now: SimTime) -> MonoTime {
         let age = now.since(self.started);
         mono_at(self.number, Micros(age.0.saturating_add_signed(drifted(age, self.drift_ppm))))
     }
 
-    /// When its timer should fire: at the engine's next deadline, but not at once again. An unreachable store is not
-    /// called, only checked now and then.
+    /// Returns when the timer should next fire: at the engine's next deadline, but never immediately. An unreachable
+    /// store is only polled.
     pub(crate) fn next_wake(&self, now: SimTime, reachable: bool) -> SimTime {
         let mono = self.mono(now);
         let deadline = self.engine.next_deadline(mono);
         let look = if reachable { mono } else { mono + POLL_INTERVAL };
         let deadline = self.engine.next_store(mono).max(look).min(deadline);
         let age = deadline.since(mono_at(self.number, Micros::ZERO));
-        // A clock that drifts shows this age earlier or later. Early by a little is harmless.
+        // Convert from the drifting clock to true time. Waking slightly early is harmless.
         let true_age = age.0.saturating_add_signed(-drifted(age, self.drift_ppm));
         let late = Micros(u64::from(self.drift_ppm != 0));
         let deadline = self.started + Micros(true_age) + late;
@@ -178,7 +177,7 @@ impl NodeIncarnation {
         now: SimTime,
         options: &CheckOptions<'_>,
     ) -> CheckPlan {
-        // Most requests have few attributes, and an array for the maximum is long.
+        // Most requests have few attributes, so avoid initializing a full-size array.
         let (mut few, mut many);
         let count = subject.attributes.len();
         let attributes = if count <= INLINE_ATTRIBUTES {

@@ -1,7 +1,7 @@
-//! What became of each caller's requests, and which callers are honest.
+//! Per-caller request outcomes.
 //!
-//! A caller is *honest* if the central limiter refuses at most 1 % of its requests. Refusals of other callers cost
-//! nothing that they were entitled to, so they would only blur the figure.
+//! A caller is *honest* if the central limiter denies at most 1% of its requests. Other callers are exceeding their
+//! quota anyway, so including their denials would only obscure the wrongful denial rate.
 
 use std::{collections::BTreeMap, ops::Range};
 
@@ -14,7 +14,7 @@ use crate::{
     subjects::Subjects,
 };
 
-/// The central limiter refuses at most this many of an honest caller's 100 requests.
+/// The highest percentage of an honest caller's requests that the central limiter denies.
 const MAX_HONEST_DENIALS: u64 = 1;
 
 /// One caller's requests. A request that is retried counts once.
@@ -25,10 +25,10 @@ struct CallerRequests {
     admitted: u32,
 }
 
-/// Requests of some callers, and their answers.
+/// Request counts for a set of callers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub struct RequestTally {
-    /// Requests that came.
+    /// Requests offered.
     pub offered: u64,
     /// Requests that were admitted in the end.
     pub admitted: u64,
@@ -53,7 +53,7 @@ impl RequestTally {
         }
     }
 
-    /// The false refusals in percent of all requests; `None` without requests.
+    /// Returns wrongful denials as a percentage of all requests, or `None` if there were no requests.
     pub fn falsely_denied_pct(self) -> Option<f64> {
         (self.offered > 0).then(|| 100.0 * self.falsely_denied as f64 / self.offered as f64)
     }
@@ -66,7 +66,7 @@ pub struct CallerGroup {
     pub load: String,
     /// Whether its callers are honest.
     pub honest: bool,
-    /// Its callers that sent a measured request.
+    /// The number of callers that sent a measured request.
     pub callers: u64,
     /// Their requests.
     #[serde(flatten)]
@@ -74,7 +74,7 @@ pub struct CallerGroup {
 }
 
 impl CallerGroup {
-    /// Its name for people.
+    /// Returns a display name.
     pub fn name(&self) -> String {
         format!("{}, {} the limit", self.load, if self.honest { "within" } else { "beyond" })
     }
@@ -97,7 +97,7 @@ pub(crate) struct CallerOutcomes {
 }
 
 impl CallerOutcomes {
-    /// No requests yet.
+    /// Creates an empty tally.
     pub(crate) fn new(subjects: &Subjects, schedule: &RunSchedule) -> Self {
         Self {
             measured: schedule.measured_from..schedule.measured_to,
@@ -110,7 +110,7 @@ impl CallerOutcomes {
         self.cells.get_mut(subject).filter(|_| self.measured.contains(&arrived))
     }
 
-    /// Records a request, and the answer of the central limiter.
+    /// Records a request and the central limiter's decision.
     pub(crate) fn record_request(
         &mut self,
         subject: usize,

@@ -10,10 +10,10 @@ use std::{
     thread,
 };
 
-/// Results that may wait for the calling thread.
+/// The capacity of the result channel.
 const MAX_RESULTS: usize = 64;
 
-/// Calls `op_kind` with every number on several threads, and passes the results to `collect` as they come.
+/// Runs a job for each number on `threads` threads, and passes the results to `collect` in completion order.
 pub fn for_each<T: Send>(
     numbers: Range<u64>,
     threads: usize,
@@ -50,7 +50,7 @@ pub struct Panic {
 
 /// Runs a function; a panic in it becomes an error with its message.
 pub fn catch_panic<T>(run: impl FnOnce() -> T) -> Result<T, Panic> {
-    // Everything that a panic leaves behind is dropped with it.
+    // Unwind safety: any state that a panic leaves inconsistent is dropped.
     catch_unwind(AssertUnwindSafe(run)).map_err(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str);
         let text = text.or_else(|| panic.downcast_ref::<&str>().copied());

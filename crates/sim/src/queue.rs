@@ -1,12 +1,11 @@
-//! The event queue: events in the order of virtual time; of equal times the first pushed comes first.
+//! The event queue, ordered by virtual time and then by insertion.
 
 use std::{cmp::Reverse, collections::BinaryHeap, ops::Add};
 
 use slab::Slab;
 use tidegate_core::time::Micros;
 
-/// An instant of the simulated world, in microseconds since it began. This is true time: nodes see it only through
-/// their own clocks.
+/// Microseconds since the simulation began. This is true time, which nodes see only through their own clocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct SimTime(pub u64);
 
@@ -41,15 +40,14 @@ impl<E> EventQueue<E> {
         Self { heap: BinaryHeap::new(), events: Slab::new(), now: SimTime(0), sequence: 0 }
     }
 
-    /// Schedules `event` at `at`, or now if that is past. Of two events due at one instant the one that was pushed
-    /// first comes first.
+    /// Schedules `event` for `at`, or for now if `at` is in the past. Simultaneous events run in insertion order.
     pub(crate) fn push(&mut self, at: SimTime, event: E) {
         let due = (at.max(self.now), self.sequence, self.events.insert(event));
         self.sequence += 1;
         self.heap.push(Reverse(due));
     }
 
-    /// The next event, if it is due before `end`; time moves to it.
+    /// Pops the next event if it is due before `end`, and advances time to it.
     pub(crate) fn pop_before(&mut self, end: SimTime) -> Option<(SimTime, E)> {
         let &Reverse((at, _, key)) = self.heap.peek().filter(|Reverse((at, ..))| *at < end)?;
         self.heap.pop();

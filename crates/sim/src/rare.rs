@@ -7,11 +7,11 @@ use serde::Serialize;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RareState {
-    /// A sweep has sent a change to a region.
+    /// Anti-entropy sent a change to a region.
     Sweep,
     /// Read repair has sent a record to a region.
     ReadRepair,
-    /// A change has found no room in an outbox.
+    /// A change overflowed an outbox.
     OutboxOverflow,
     /// A check has begun to wait for units.
     Wait,
@@ -24,10 +24,10 @@ impl RareState {
     pub const ALL: [Self; 5] =
         [Self::Sweep, Self::ReadRepair, Self::OutboxOverflow, Self::Wait, Self::Recovery];
 
-    /// What is counted, in words.
+    /// Returns a human-readable label.
     pub const fn description(self) -> &'static str {
         match self {
-            Self::Sweep => "changes sent by sweeps",
+            Self::Sweep => "changes sent by anti-entropy",
             Self::ReadRepair => "records sent by read repair",
             Self::OutboxOverflow => "changes that overflowed an outbox",
             Self::Wait => "checks that waited",

@@ -1,4 +1,4 @@
-//! The report of a run: as JSON for programs, as a table for people (which is Markdown too).
+//! The report of a run, rendered as JSON or Markdown.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -16,51 +16,51 @@ use crate::{
 /// The outcomes of one region's requests.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub struct RegionReport {
-    /// Requests that came.
+    /// Requests offered.
     pub offered: u64,
     /// Requests admitted.
     pub admitted: u64,
-    /// Requests refused.
+    /// Requests denied.
     pub denied: u64,
-    /// Of these two: answered without the store.
+    /// Requests admitted or denied without the store.
     pub without_store: u64,
-    /// Of these: because too many calls were waiting for it.
+    /// The part of `without_store` that was shed because too many store calls were in flight.
     pub shed: u64,
-    /// Requests that found no living node.
+    /// Requests that found no live node.
     pub unanswered: u64,
 }
 
-/// The answer to one request of a script, or to its retry.
+/// The response to a scripted request or its retry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ScriptResponse {
     /// The request's time in its script.
     pub sent: Micros,
-    /// Its cost.
+    /// The request's cost.
     pub cost: u64,
-    /// Whether it was refused before.
+    /// Whether this is a retry after a denial.
     pub is_retry: bool,
     /// Whether it is admitted.
     pub allowed: bool,
-    /// Whether the answer names the store as its reason.
+    /// Whether the response gives a store failure as its reason.
     pub blames_store: bool,
 }
 
-/// One checker's line.
+/// One checker's result.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct CheckerReport {
-    /// Its name.
+    /// The checker's name.
     pub name: &'static str,
-    /// How often its property did not hold.
+    /// The number of violations.
     pub violations: u64,
-    /// The first few, for people.
+    /// Descriptions of the first few violations.
     #[serde(skip)]
     pub messages: Vec<String>,
 }
 
-/// A threshold of `expect` that a run has not kept.
+/// An `expect` threshold that a run did not meet.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct MissedExpectation {
-    /// Its key in `expect`.
+    /// The key in `expect`.
     pub key: &'static str,
     /// The limit and its result, or why there is none.
     pub message: String,
@@ -77,7 +77,7 @@ impl fmt::Display for MissedExpectation {
 pub struct LimitReport {
     /// `policy/limit`.
     pub name: String,
-    /// Its `unit` setting.
+    /// The limit's `unit` setting.
     pub unit: Option<String>,
     /// `eventual` or `strict`; `None` for a regional limit.
     pub consistency: Option<&'static str>,
@@ -106,10 +106,10 @@ pub struct LimitReport {
     pub accuracy: Accuracy,
 }
 
-/// A whole run.
+/// The results of a run.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct RunReport {
-    /// Of the scenario.
+    /// The scenario's name.
     #[serde(skip)]
     pub name: String,
     /// The seed of all randomness.
@@ -118,24 +118,24 @@ pub struct RunReport {
     pub trace_hash: String,
     /// Events handled.
     pub events: u64,
-    /// Requests that came.
+    /// Requests offered.
     pub offered: u64,
     /// Requests admitted.
     pub admitted: u64,
     /// Admitted beyond the quota, per measured window and key.
     pub over: Deviation,
-    /// Refused although the central limiter admitted it.
+    /// Under-admission relative to the central limiter.
     pub under: Deviation,
-    /// The part of [honest](crate::outcomes) callers' requests that was refused although the central limiter admitted
-    /// it, in percent; null if no caller is honest.
+    /// The percentage of [honest](crate::outcomes) callers' requests that were denied although the central limiter
+    /// admitted them. Null if no caller is honest.
     pub wrongful_denials_pct: Option<f64>,
     /// Measured requests by group of callers.
     pub groups: Vec<CallerGroup>,
     /// The difference between regions in the share of requests that they admitted, in percentage points.
     pub fairness_points: f64,
-    /// How long requests took until their last answer.
+    /// The time until each request's final response.
     pub latency: ResponseLatency,
-    /// By name.
+    /// Request outcomes by region name.
     pub regions: BTreeMap<String, RegionReport>,
     /// How often circuit breakers of stores opened, by cause.
     pub breaker_opened: BTreeMap<&'static str, u64>,
@@ -143,24 +143,24 @@ pub struct RunReport {
     pub rare_states: BTreeMap<RareState, u64>,
     /// From the end of the load until all stores had equal totals; null if they never did.
     pub convergence_ms: Option<f64>,
-    /// From the end of the last fault until everything was normal; null if there was no fault that ends, or that never
-    /// came.
+    /// The time from the end of the last fault to full recovery. Null if there was no transient fault or the cluster
+    /// never recovered.
     pub normal_ms: Option<f64>,
     /// Units admitted beyond what the limit's mode allows, whatever fails.
     pub wrong_admits: u64,
-    /// Units that nodes refunded of what they had admitted.
+    /// Units admitted and later refunded.
     pub refunded: u64,
-    /// Requests that clients admitted by their leases.
+    /// Requests that clients admitted from their leases.
     pub leased: u64,
-    /// Steps that replaced servers carried out.
+    /// Transactions executed by replaced servers.
     pub by_replaced: u64,
     /// Units admitted in live windows that some store lacks at the end.
     pub lost: u64,
-    /// The part of it that another store has.
+    /// Lost units that another store still has.
     pub lost_though_known: u64,
     /// Units of quiet callers in live windows that busy regions have not replicated. They are not part of `lost`.
     pub held_back: u64,
-    /// UDP payload between regions under load, per admitted request: frames and what QUIC adds to them.
+    /// Cross-region UDP payload under load per admitted request, including QUIC overhead.
     pub bytes_per_admitted: f64,
     /// Store calls, merges and bytes per offered request.
     pub cost: CheckCost,
@@ -175,13 +175,13 @@ pub struct RunReport {
     pub limits: Vec<LimitReport>,
     /// Warnings about the policies.
     pub warnings: Vec<String>,
-    /// How many keys were followed through every step, if not all.
+    /// The number of keys that the checkers tracked, if not all.
     #[serde(skip)]
     pub followed: Option<usize>,
-    /// Names in the scenario's order.
+    /// Region names in scenario order.
     #[serde(skip)]
     pub order: Vec<String>,
-    /// Every answer, if the scenario records them.
+    /// Every response, if the scenario records them.
     #[serde(skip)]
     pub responses: Vec<ScriptResponse>,
 }

@@ -1,10 +1,8 @@
-//! Random streams: one seed derives them all, and draws from one do not affect another.
+//! Independent random streams derived from one seed.
 //!
-//! A stream belongs to a purpose and an index (a region, a link). Its seed is mixed from these, so that
-//! a new purpose, or one more draw in one stream, leaves every other stream as it was. The shapes drawn
-//! from (fractions, whole numbers, exponential gaps) are our own few lines, since a random library may
-//! change its sampling between versions; floating point goes through `libm`, since `std` may round
-//! differently on another machine.
+//! Each stream is seeded from a purpose and an index, such as a region or link, so adding a stream or a draw leaves the
+//! others unchanged. Distributions are implemented here because libraries may change their sampling between versions,
+//! and they use `libm` because `std` may round differently across platforms.
 
 use rand::{Rng, SeedableRng, rngs::Xoshiro256PlusPlus};
 
@@ -18,19 +16,19 @@ impl RandomStream {
         Self(Xoshiro256PlusPlus::seed_from_u64(mix(mix(seed) ^ mix(fnv(purpose)) ^ index)))
     }
 
-    /// A fraction, 0 or more and below 1.
+    /// Returns a uniform value in `[0, 1)`.
     pub fn fraction(&mut self) -> f64 {
         // The 53 bits that a double holds exactly.
         (self.0.next_u64() >> 11) as f64 / (1_u64 << 53) as f64
     }
 
-    /// A whole number below `n`; 0 if `n` is 0.
+    /// Returns a uniform integer in `0..n`, or 0 if `n` is 0.
     pub fn below(&mut self, n: u64) -> u64 {
-        // The high half of the product: uneven by at most n / 2^64, which no run can notice.
+        // Multiply-shift has a negligible bias of at most n / 2^64.
         ((u128::from(self.0.next_u64()) * u128::from(n)) >> 64) as u64
     }
 
-    /// True in `share` of the cases. A share of 0 or less draws nothing.
+    /// Returns `true` with probability `share`. Consumes no randomness if `share` is 0 or less.
     pub fn chance(&mut self, share: f64) -> bool {
         share > 0.0 && self.fraction() < share
     }
@@ -40,13 +38,13 @@ impl RandomStream {
         -libm::log(1.0 - self.fraction()) * mean
     }
 
-    /// The bare generator, for code that draws by itself.
+    /// Returns the underlying generator.
     pub fn into_rng(self) -> Xoshiro256PlusPlus {
         self.0
     }
 }
 
-/// A name as a number (FNV-1a).
+/// Hashes a name with FNV-1a.
 fn fnv(name: &str) -> u64 {
     let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3);
     name.bytes().fold(0xcbf2_9ce4_8422_2325, step)

@@ -20,7 +20,7 @@ impl ScenarioSource {
     /// Reads a file; one with a table `swarm` is a swarm.
     pub fn load(path: &Path) -> Result<Self, ScenarioError> {
         let text = read(path)?;
-        // Text that is no TOML is reported by the parser of scenarios.
+        // Leave invalid TOML for the scenario parser to report.
         let is_swarm = text.parse::<toml::Table>().is_ok_and(|table| table.contains_key("swarm"));
         if !is_swarm {
             return Ok(Self::One(Box::new(Scenario::load(path)?)));
@@ -31,7 +31,7 @@ impl ScenarioSource {
         Ok(Self::Swarm(swarm))
     }
 
-    /// The seed, unless the command line has another.
+    /// Returns the default seed, which the command line can override.
     pub const fn seed(&self) -> u64 {
         match self {
             Self::One(scenario) => scenario.seed,
@@ -44,7 +44,7 @@ impl ScenarioSource {
         self.scenario_with(seed, &self.kinds(seed))
     }
 
-    /// The scenario of a seed, with only these kinds of faults drawn.
+    /// Returns the scenario for `seed`, restricted to the given fault kinds.
     pub fn scenario_with(
         &self,
         seed: u64,
@@ -60,7 +60,7 @@ impl ScenarioSource {
         }
     }
 
-    /// The file that a seed draws; `None` if nothing is drawn.
+    /// Returns the scenario file that a swarm generates for `seed`, or `None` for a fixed scenario.
     pub fn drawn(&self, seed: u64) -> Option<String> {
         match self {
             Self::One(_) => None,
@@ -68,7 +68,7 @@ impl ScenarioSource {
         }
     }
 
-    /// The kinds of faults that a seed has, if they are drawn.
+    /// Returns the fault kinds for `seed`. Empty for a fixed scenario.
     pub fn kinds(&self, seed: u64) -> Vec<FaultKind> {
         if let Self::Swarm(swarm) = self { swarm.draw_kinds(seed) } else { Vec::new() }
     }

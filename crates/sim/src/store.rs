@@ -1,4 +1,4 @@
-//! A region's store: core's table behind a delay, with faults of its answers and its memory.
+//! A simulated regional store: the core record table, plus latency, call faults and data loss.
 
 use std::collections::BTreeMap;
 
@@ -14,23 +14,23 @@ use crate::{
     scenario::{StoreFault, StoreSettings},
 };
 
-/// The times of one call, from now on.
+/// The timing of one call, relative to when it is sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct CallTiming {
-    /// When the step is carried out; `None`: never.
+    /// When the transaction executes, if at all.
     pub step: Option<Micros>,
-    /// When answers arrive. A call that is not carried out has none.
+    /// When replies arrive. A call that is not executed has none.
     pub responses: [Option<Micros>; 2],
-    /// When the node receives a refusal instead: the step will not be carried out.
+    /// When the node receives a rejection, in which case nothing is executed.
     pub rejected: Option<Micros>,
 }
 
 /// Which of a region's servers a node uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ServerChoice {
-    /// The one that is the region's store.
+    /// The current primary.
     Current,
-    /// The replaced one, which goes on for a while.
+    /// The former primary, which keeps serving for a while.
     Replaced,
 }
 
@@ -38,13 +38,13 @@ pub(crate) enum ServerChoice {
 #[derive(Debug)]
 pub(crate) struct SimStore {
     table: RecordTable,
-    /// A server that was replaced and goes on, and until when.
+    /// A replaced server that is still running, and when it stops.
     replaced: Option<(RecordTable, SimTime)>,
     settings: StoreSettings,
     faults: Vec<StoreFault>,
-    /// Copies that a later loss will restore.
+    /// Snapshots for later rollbacks.
     saved: BTreeMap<usize, RecordTable>,
-    /// When it is done with earlier calls, if it carries out one after the other.
+    /// When queued calls finish, if throughput is limited.
     busy_until: SimTime,
     random: RandomStream,
 }
@@ -72,7 +72,7 @@ impl SimStore {
         self.faults.iter().find(|fault| fault.start <= now && now < fault.end)
     }
 
-    /// Whether there is a connection: not while every call fails to be sent.
+    /// Whether the store is connected, which it is unless every send fails.
     pub(crate) fn is_reachable(&self, now: SimTime) -> bool {
         self.fault(now).is_none_or(|fault| fault.gone < 1.0)
     }
@@ -83,7 +83,7 @@ impl SimStore {
         let (Some(step), Some(per_second)) = (fate.step, self.settings.per_second) else {
             return fate;
         };
-        // The call waits for earlier ones, and then takes its own time.
+        // Add the queueing delay and the service time.
         self.busy_until =
             self.busy_until.max(now + step) + Micros(1_000_000 / u64::from(per_second));
         let longer = self.busy_until.since(now + step);
@@ -97,7 +97,7 @@ impl SimStore {
         let good = CallTiming { step: Some(half), responses: [Some(delay), None], rejected: None };
         let none = CallTiming { step: None, responses: [None, None], rejected: None };
         let Some(fault) = self.fault(now).copied() else { return good };
-        // The number of draws is always the same, so that another share changes nothing after it.
+        // Always draw the same number of values, so that changing a rate does not perturb later calls.
         let mut drawn = self.random.fraction();
         let stepped = self.random.fraction() < 0.5;
         let longer = Micros(self.random.exponential(fault.slow_by.0 as f64) as u64);
@@ -126,7 +126,7 @@ impl SimStore {
         }
     }
 
-    /// Which server a node uses; `is_slow`: whether the node is the last to notice a replacement.
+    /// Returns the server that a node uses. `is_slow` says whether it is the last to notice a failover.
     pub(crate) fn server(&self, now: SimTime, is_slow: impl FnOnce() -> bool) -> ServerChoice {
         match &self.replaced {
             Some((_, until)) if now < *until && is_slow() => ServerChoice::Replaced,
@@ -158,8 +158,9 @@ impl SimStore {
         self.saved.insert(loss, self.table.clone());
     }
 
-    /// Restores what was saved for this loss, or loses everything; and begins a new epoch. With `lingers`, the old
-    /// server goes on beside it until that instant; one that did so already ends.
+    /// Rolls back to the snapshot for `loss`, or wipes the store, and begins a new epoch.
+    ///
+    /// The old server keeps running until `lingers`, if given. Any server still lingering from an earlier loss stops.
     pub(crate) fn lose_memory(
         &mut self,
         loss: Option<usize>,

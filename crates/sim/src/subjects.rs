@@ -1,7 +1,6 @@
-//! Callers and counted keys: every caller of every load, and every key of its limits.
+//! Indexes every caller and counter key before the run, so that the simulation can refer to them by small integers.
 //!
-//! All of them are known before the run begins, so that the run itself works with small numbers. A subject is a caller
-//! of a load. A key index is a key (of a region, where the limit is regional).
+//! A *subject* is one caller of one load. A *key index* identifies a counter, with one per region for regional limits.
 
 use std::collections::BTreeMap;
 
@@ -27,29 +26,29 @@ pub(crate) struct CountedKey {
     pub key: Key,
     /// Policy and limit, as `policy/limit`.
     pub limit: String,
-    /// The caller, for people.
+    /// The caller's display name.
     pub caller: String,
-    /// The quota of one window, by the first policies.
+    /// The initial quota per window.
     pub quota: u64,
-    /// Later quotas: when the first node has it, when all have, and how much.
+    /// Reloaded quotas, as `(rollout start, rollout end, quota)`.
     pub later: Vec<(ClusterTime, ClusterTime, u64)>,
-    /// Its credits: when each is granted, and how much.
+    /// Credits, as `(grant time, amount)`.
     pub credits: Vec<(ClusterTime, u64)>,
-    /// For how long a caller who exceeds it is refused.
+    /// How long a caller is banned for exceeding the limit.
     pub ban: Option<Micros>,
     /// The windows that its counts belong to.
     pub window: Window,
-    /// Its meter by the first policies, and by each of the `later` ones. Empty for fixed windows.
+    /// The initial meter, followed by one per entry in `later`. Empty for fixed windows.
     pub meters: Vec<MeterSpec>,
-    /// The region whose use counts; `None`: all regions together.
+    /// The region of a regional key, or `None` for a global one.
     pub region: Option<usize>,
     /// The limit's mode.
     pub consistency: Consistency,
-    /// Whether a refusal of this limit refuses (not so in shadow).
+    /// Whether the limit denies requests, as opposed to running in shadow mode.
     pub enforced: bool,
     /// Whether exports or threshold events need all of its usage in every region.
     pub is_reported: bool,
-    /// The fallback when the store does not answer.
+    /// The fallback when the store is unavailable.
     pub on_store_failure: OnStoreFailure,
 }
 
@@ -64,22 +63,22 @@ impl CountedKey {
         self.meters.is_empty()
     }
 
-    /// Whether nodes have counts of it. A concurrency limit has none.
+    /// Whether the key has counters, which concurrency limits do not.
     pub(crate) fn has_counts(&self) -> bool {
         self.meters.first().is_none_or(|meter| meter.kind != MeterKind::Places)
     }
 
-    /// Its meter at a time.
+    /// Returns the meter in effect at `now`.
     pub(crate) fn meter(&self, now: ClusterTime) -> Option<&MeterSpec> {
         self.meters.get(self.later.partition_point(|(first, ..)| *first <= now))
     }
 
-    /// Its meter, if that never changes.
+    /// Returns the meter if no reload changes it.
     pub(crate) fn steady_meter(&self) -> Option<MeterSpec> {
         self.meters.first().copied().filter(|first| self.meters.iter().all(|meter| meter == first))
     }
 
-    /// The quotas that some node may apply in a window, with clocks that may be off.
+    /// Returns every quota that a node may apply in a window, allowing for clock skew.
     fn in_force(&self, window_id: WindowId) -> impl Iterator<Item = u64> {
         let start = self.window.start(window_id);
         let end = self.window.end(window_id) + CLOCK_SKEW;
@@ -91,26 +90,26 @@ impl CountedKey {
         before.into_iter().chain(later.map(|(_, (.., quota))| *quota))
     }
 
-    /// The quota of a window: the largest, if it was changed in the window, with all its credits.
+    /// Returns the largest quota in effect during a window, plus all its credits.
     pub(crate) fn max_quota(&self, window_id: WindowId) -> u64 {
         let largest =
             if self.later.is_empty() { Some(self.quota) } else { self.in_force(window_id).max() };
         largest.unwrap_or(0) + self.credit(window_id, ClusterTime(u64::MAX))
     }
 
-    /// The credits of a window that were granted by a time.
+    /// Returns the total credit granted in a window up to `by`.
     pub(crate) fn credit(&self, window_id: WindowId, by: ClusterTime) -> u64 {
         let added =
             self.credits.iter().filter(|(at, _)| *at <= by && self.window.id_at(*at) == window_id);
         added.map(|(_, amount)| amount).sum()
     }
 
-    /// The quota of a window: the smallest, if it was changed in the window.
+    /// Returns the smallest quota in effect during a window.
     pub(crate) fn min_quota(&self, window_id: WindowId) -> u64 {
         if self.later.is_empty() { self.quota } else { self.in_force(window_id).min().unwrap_or(0) }
     }
 
-    /// Names a window of this key, for people.
+    /// Describes one of this key's windows for messages.
     pub(crate) fn show(&self, window_id: WindowId) -> String {
         format!("{} of {}, window {}", self.limit, self.caller, window_id.0)
     }
@@ -119,7 +118,7 @@ impl CountedKey {
 /// One limit that applies to a subject.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SubjectLimit {
-    /// Its key, or that of the first region; the other regions' follow.
+    /// The key index. A regional limit has consecutive keys, one per region, starting here.
     first: u32,
     /// Whether each region has a key of its own.
     regional: bool,
@@ -266,7 +265,7 @@ impl Subjects {
         }
     }
 
-    /// The limit of each key by other policies.
+    /// Returns each key's limit under `policies`.
     fn limits(&self, policies: &PolicySet) -> BTreeMap<Key, Limit> {
         let mut limits = BTreeMap::new();
         for subject in &self.all {

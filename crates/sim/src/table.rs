@@ -1,4 +1,4 @@
-//! Tables for people: Markdown with aligned columns.
+//! Markdown tables with aligned columns.
 
 use std::fmt;
 
@@ -22,7 +22,7 @@ pub fn table(
     writeln!(f, "{}", lines.join("\n"))
 }
 
-/// A number of percent, as people read it.
+/// Formats a percentage with two decimals.
 pub(crate) fn percent(value: f64) -> String {
     format!("{value:.2} %")
 }

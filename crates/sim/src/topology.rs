@@ -1,4 +1,4 @@
-//! The topology: regions, their nodes, and the distances between them.
+//! Regions, their nodes and the latencies between them.
 
 use tidegate_core::{
     ids::{NodeId, RegionName, RegionNumber},
@@ -12,7 +12,7 @@ use crate::queue::SimTime;
 /// The round trip between two nodes of one region.
 const INTRA_REGION_ROUND_TRIP: Micros = Micros::new(500);
 
-/// The usual round trip between two regions.
+/// Returns the default round-trip time between two regions.
 pub fn default_round_trip(a: &str, b: &str) -> Micros {
     if a == b {
         return INTRA_REGION_ROUND_TRIP;
@@ -23,20 +23,20 @@ pub fn default_round_trip(a: &str, b: &str) -> Micros {
 /// One region of a topology.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RegionSpec {
-    /// Its name.
+    /// The region's name.
     pub name: RegionName,
-    /// How many nodes share its store, 1 or more.
+    /// The number of nodes, at least 1.
     pub nodes: usize,
-    /// Its weight for `strict` limits.
+    /// The region's weight for `strict` limits.
     pub weight: u32,
 }
 
-/// The usual quality of a link: jitter, loss and duplication.
+/// A link's baseline jitter, loss and duplication.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct LinkQuality {
-    /// Jitter: up to this share of the one-way delay is added, evenly distributed.
+    /// Uniform jitter, up to this fraction of the one-way delay.
     pub jitter: f64,
-    /// And an exponential delay of this mean.
+    /// The mean of an additional, exponentially distributed delay.
     pub jitter_tail: Micros,
     /// Share of frames lost.
     pub loss: f64,
@@ -57,7 +57,7 @@ pub enum NodeSelector {
 pub type LinkEnd = (usize, usize);
 
 impl NodeSelector {
-    /// Whether a node belongs to it.
+    /// Whether the selector matches a node.
     pub const fn holds(self, (node, region): LinkEnd) -> bool {
         match self {
             Self::Region(whole) => whole == region,
@@ -66,16 +66,16 @@ impl NodeSelector {
     }
 }
 
-/// Frames from some nodes to others are lost for a while. One way: cut both for a partition.
+/// A temporary one-way partition. A full partition needs one in each direction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LinkPartition {
     /// The sender.
     pub from: NodeSelector,
     /// The receiver.
     pub to: NodeSelector,
-    /// From this instant on …
+    /// The start time, inclusive.
     pub start: SimTime,
-    /// … until just before this one.
+    /// The end time, exclusive.
     pub end: SimTime,
 }
 
@@ -86,55 +86,55 @@ impl LinkPartition {
     }
 }
 
-/// Frames from some nodes to others are lost, late or changed for a while.
+/// A period in which frames between the selected nodes are lost, delayed or corrupted.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct LinkFault {
     /// The sender.
     pub from: NodeSelector,
     /// The receiver.
     pub to: NodeSelector,
-    /// From this instant on …
+    /// The start time, inclusive.
     pub start: SimTime,
-    /// … until just before this one.
+    /// The end time, exclusive.
     pub end: SimTime,
     /// Share of frames lost.
     pub loss: f64,
     /// Share of frames that arrive twice.
     pub duplication: f64,
-    /// Share of frames that others overtake …
+    /// Share of frames that are delayed so that they arrive out of order.
     pub reorder: f64,
-    /// … since they are up to this much later.
+    /// The maximum extra delay of a reordered frame.
     pub reorder_by: Micros,
-    /// Share of frames that arrive with other bytes than were sent.
+    /// Share of frames corrupted in transit.
     pub corrupt: f64,
     /// A delay that is added to every frame.
     pub delay: Micros,
 }
 
 impl LinkFault {
-    /// Whether it can delay a count beyond the usual time.
+    /// Whether this fault can delay replication.
     pub fn delays(&self) -> bool {
         self.loss > 0.0 || self.corrupt > 0.0 || self.reorder > 0.0 || self.delay > Micros::ZERO
     }
 }
 
-/// Regions, distances and faults of links.
+/// Regions, latencies and link faults.
 #[derive(Debug, Clone)]
 pub struct Topology {
-    /// In the order of the scenario.
+    /// The regions, in scenario order.
     pub regions: Vec<RegionSpec>,
-    /// By the indices of two regions; symmetric, and within a region on the diagonal.
+    /// A symmetric matrix of round-trip times by region index. The diagonal holds intra-region times.
     pub round_trips: Vec<Vec<Micros>>,
-    /// The usual quality of every link.
+    /// The baseline quality of every link.
     pub weather: LinkQuality,
-    /// One-way cuts.
+    /// One-way partitions.
     pub partitions: Vec<LinkPartition>,
     /// Links with faults.
     pub link_faults: Vec<LinkFault>,
 }
 
 impl Topology {
-    /// Cuts a region off from all others, in both directions.
+    /// Partitions a region from all others, in both directions.
     pub fn cut_off(&mut self, region: usize, start: SimTime, end: SimTime) {
         for other in (0..self.regions.len()).filter(|other| *other != region) {
             self.partitions.extend([(region, other), (other, region)].map(|(from, to)| {
@@ -148,11 +148,11 @@ impl Topology {
         }
     }
 
-    /// The weights of the regions for `strict` limits.
+    /// Returns the regions' weights for `strict` limits.
     ///
     /// # Panics
     ///
-    /// If the weights are not those of a scenario, which was checked.
+    /// Panics if the weights are invalid, which scenario validation rules out.
     pub fn split(&self) -> RegionWeights {
         RegionWeights::new(&self.weights()).expect("a scenario's weights were checked")
     }
@@ -162,7 +162,7 @@ impl Topology {
         self.regions.iter().map(|r| (RegionNumber::of(&r.name), r.weight)).collect()
     }
 
-    /// Regions at their usual distances.
+    /// Creates a topology with the default round-trip times.
     pub fn usual(regions: Vec<RegionSpec>, weather: LinkQuality) -> Self {
         let row = |a: &RegionSpec| {
             regions.iter().map(|b| default_round_trip(a.name.as_str(), b.name.as_str())).collect()
@@ -183,7 +183,7 @@ impl Topology {
         self.regions.iter().position(|region| region.name.as_str() == name)
     }
 
-    /// Every node: its region's index and its name, `<region>-<k>`; regions in order, nodes from 0.
+    /// Returns each node's region index and ID, in region order. Nodes are named `<region>-<k>`, counting from 0.
     pub fn nodes(&self) -> Vec<(usize, NodeId)> {
         let mut nodes = Vec::new();
         for (at, region) in self.regions.iter().enumerate() {
@@ -204,7 +204,7 @@ impl Topology {
         })
     }
 
-    /// The fault of a frame sent now from one node to another: of several the first.
+    /// Returns the first fault that affects a frame sent from `from` to `to` at `now`.
     pub fn fault(&self, from: LinkEnd, to: LinkEnd, now: SimTime) -> Option<&LinkFault> {
         self.link_faults.iter().find(|fault| {
             let hit = fault.from.holds(from) && fault.to.holds(to);

@@ -1,11 +1,10 @@
-//! The trace hash: every event of a run, its time and its content, in 64 bits.
+//! A 64-bit hash of the time and content of every event in a run.
 //!
-//! It takes numbers, and bytes as little-endian numbers: the same on every machine. Each number costs one
-//! multiplication, since a run feeds several for every request. The step can be reversed, so two runs that differ in
-//! one number never have the same hash. Runs that differ in more collide with a chance of about 2^-64, unless the
-//! numbers were chosen to collide.
+//! Bytes are read as little-endian words, so the hash is portable. Each word costs just one multiplication, since every
+//! request contributes several. The mixing step is invertible, so runs that differ in a single word never collide.
+//! Other non-adversarial runs collide with a probability of about 2^-64.
 
-/// A hash over everything that was fed so far.
+/// An incremental hash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TraceHash(u64);
 
@@ -14,7 +13,7 @@ const BASIS: u64 = 0xcbf2_9ce4_8422_2325;
 const FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
 
 impl TraceHash {
-    /// The hash of nothing.
+    /// Returns the initial state.
     pub(crate) const fn new() -> Self {
         Self(BASIS)
     }
@@ -26,7 +25,7 @@ impl TraceHash {
         self.0 = product ^ (product >> 32);
     }
 
-    /// Feeds bytes. Their length is not part of it: feed it too where it varies.
+    /// Hashes `bytes` without their length. Hash the length separately if it varies.
     pub(crate) fn bytes(&mut self, bytes: &[u8]) {
         let (whole, rest) = bytes.as_chunks::<8>();
         whole.iter().for_each(|chunk| self.number(u64::from_le_bytes(*chunk)));

@@ -1,4 +1,4 @@
-//! The calls of a [directory](crate::directory), for a store of any kind.
+//! Backend-independent access to the [directory](crate::directory).
 
 use std::net::SocketAddr;
 
@@ -13,7 +13,7 @@ use crate::{
     directory::{Annotation, CallerSlice, LeasedEvent, MARKS, NewEvent, Scoring},
 };
 
-/// The directory of a store. Every method fails if the store does not answer; a write may then be repeated.
+/// A store's directory. Every method fails if the store does not respond, and writes can then be retried.
 #[derive(Clone, Copy)]
 pub enum Directory<'a> {
     /// In this process.
@@ -23,7 +23,7 @@ pub enum Directory<'a> {
 }
 
 impl Store {
-    /// What it keeps beside the counts.
+    /// Returns the directory, which holds everything other than counts.
     pub fn directory(&self) -> Directory<'_> {
         match self {
             Self::Memory(memory) => Directory::Memory(memory),
@@ -45,7 +45,7 @@ impl Directory<'_> {
         }
     }
 
-    /// Lists a node's address for as long as it `ttl`. Returns the addresses of the nodes that use this store.
+    /// Registers a node's address for `ttl`. Returns the addresses of all nodes that use this store.
     pub async fn announce_node(
         self,
         address: SocketAddr,
@@ -57,7 +57,7 @@ impl Directory<'_> {
         }
     }
 
-    /// Stores notes by compare-and-swap. For each, returns `None` if it was written, and otherwise the stored bytes.
+    /// Writes annotations with compare-and-swap. For each, returns `None` on success or the stored bytes on a conflict.
     pub async fn write_annotations(
         self,
         annotations: &[Annotation],
@@ -68,7 +68,7 @@ impl Directory<'_> {
         }
     }
 
-    /// The note under each key.
+    /// Returns the annotation for each key.
     pub async fn annotations(self, keys: &[Key]) -> Result<Vec<Option<Vec<u8>>>, StoreError> {
         match self {
             Self::Memory(memory) => {
@@ -78,7 +78,7 @@ impl Directory<'_> {
         }
     }
 
-    /// The notes in a slice whose bytes contain `text`, in any ASCII case. An empty text is in all of them.
+    /// Returns the annotations in a slice that contain `text`, ignoring ASCII case. Empty text matches all of them.
     pub async fn find_annotations(
         self,
         limit: LimitId,
@@ -87,7 +87,7 @@ impl Directory<'_> {
     ) -> Result<Vec<(Caller, Vec<u8>)>, StoreError> {
         match self {
             Self::Memory(memory) => {
-                // Otherwise a search of all slices would keep this thread from checks.
+                // Yield so that searching all slices does not starve checks.
                 tokio::task::yield_now().await;
                 Ok(memory.directory.find_annotations(limit, slice, text))
             }
@@ -95,8 +95,8 @@ impl Directory<'_> {
         }
     }
 
-    /// Enters 1 to [`MAX_RANKED`](crate::directory::MAX_RANKED) scores below 2^53 into a ranking, which then `ttl` this long. Returns the lowest
-    /// score if the ranking is full, and else 0.
+    /// Adds 1 to [`MAX_RANKED`](crate::directory::MAX_RANKED) scores below 2^53 to a ranking and sets its TTL. Returns
+    /// the lowest score if the ranking is full, or 0.
     pub async fn rank(
         self,
         ranking: &str,
@@ -132,8 +132,8 @@ impl Directory<'_> {
         Ok(marks.iter().map(Option::is_some).collect())
     }
 
-    /// Queues up to 128 events in order, except those whose ID is remembered. Returns how many it has handled: the
-    /// others have found the queue full.
+    /// Queues up to 128 events in order, skipping duplicate IDs. Returns how many were handled before the queue filled
+    /// up.
     pub async fn raise_events(self, events: &[NewEvent]) -> Result<usize, StoreError> {
         match self {
             Self::Memory(memory) => Ok(memory.directory.raise_events(events)),

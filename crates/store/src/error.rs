@@ -1,13 +1,13 @@
-//! Errors of store calls, in words for operators.
+//! Store errors and their operator-facing messages.
 
 use std::fmt;
 
 use tidegate_core::store_guard::StoreFailure;
 
-/// Why a store call failed. Programs decide by the kind alone.
+/// A failed store call. Code should branch only on the kind.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoreError {
-    /// What happened, and so whether the step may have been carried out.
+    /// The kind of failure, which determines whether the command may have been applied.
     pub kind: StoreFailure,
     /// The store's own message, or another explanation for operators; may be empty.
     pub detail: String,
@@ -19,13 +19,13 @@ impl StoreError {
         Self { kind, detail }
     }
 
-    /// The store refuses the calls of this node, and says why.
+    /// Creates an error for a call that the store rejected.
     pub const fn rejected(detail: String) -> Self {
         Self::new(StoreFailure::Rejected, detail)
     }
 
-    /// The error of a call to a store without a connection, given why the last attempts failed. A refusal explains
-    /// more than that the store cannot be reached.
+    /// Picks the error to report while disconnected. A recent rejection is preferred because it is more informative
+    /// than "unreachable".
     pub(super) fn without_connection(errors: impl IntoIterator<Item = Self>) -> Self {
         let rejected = errors.into_iter().find(|error| error.kind == StoreFailure::Rejected);
         rejected.unwrap_or_else(|| StoreFailure::Unreachable.into())
@@ -36,7 +36,7 @@ impl StoreError {
         if self.kind.was_not_applied() { self } else { Self::new(kind, self.to_string()) }
     }
 
-    /// The store's answer cannot be parsed.
+    /// Creates an error for a reply that cannot be parsed.
     pub const fn unreadable(detail: String) -> Self {
         Self::new(StoreFailure::Unreadable, detail)
     }
@@ -56,15 +56,15 @@ impl fmt::Display for StoreError {
                 "the store failed or was too slow, so its circuit breaker is open"
             }
             StoreFailure::Overload => "too many calls are waiting for the store",
-            StoreFailure::Rejected => "the store refused",
+            StoreFailure::Rejected => "the store rejected the call",
             StoreFailure::Unserved => "the cluster does not serve this caller at the moment",
             StoreFailure::Record => "a record in the store was not written by Tidegate, remove it",
             StoreFailure::Full => {
                 "the store is full: it has as many live keys as `store.max_records` allows"
             }
-            StoreFailure::Timeout => "the store did not answer in time",
+            StoreFailure::Timeout => "the store did not respond in time",
             StoreFailure::Broken => "the connection to the store broke",
-            StoreFailure::Unreadable => "the store's answer cannot be read",
+            StoreFailure::Unreadable => "the store's response cannot be parsed",
         })?;
         if self.detail.is_empty() { Ok(()) } else { write!(f, ": {}", self.detail) }
     }

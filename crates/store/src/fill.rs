@@ -1,4 +1,4 @@
-//! How full a store is, for the alert that fires before it has no room.
+//! Store utilization, for alerting before it runs out of capacity.
 
 /// How full a store is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -14,13 +14,13 @@ pub enum StoreFill {
     Records {
         /// In the store.
         used: u64,
-        /// The most that it takes.
+        /// The capacity.
         max: u64,
     },
 }
 
 impl StoreFill {
-    /// Reads the answer to `INFO memory`. `None` if it names no bound, as with some hosted services.
+    /// Parses `INFO memory`. Returns `None` if it reports no limit, as on some managed services.
     pub(super) fn of_redis(info: &str) -> Option<Self> {
         let bytes = |name: &str| {
             let value = info.lines().find_map(|line| line.strip_prefix(name))?;

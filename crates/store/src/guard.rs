@@ -1,8 +1,8 @@
-//! Guards the calls to Redis: a circuit breaker, and a bound on the calls that wait (load shedding).
+//! Admission control for Redis calls: a circuit breaker and a concurrency limit (load shedding).
 //!
-//! A call must be admitted here first, and reports its outcome here. `on_store_failure` decides at once about a check
-//! that is rejected. The logic is the core's ([`CallAdmission`]); this file adds a lock, the clock, log messages,
-//! and the queue in which checks of batches wait for room (backpressure).
+//! Every call is admitted here and reports its outcome here. A rejected check immediately falls back to
+//! `on_store_failure`. [`CallAdmission`] implements the logic. This module adds locking, time, logging, and a queue in
+//! which batched checks wait for a permit (backpressure).
 
 use std::{
     collections::VecDeque,
@@ -29,7 +29,7 @@ use tracing::{field, info, warn};
 
 use super::StoreError;
 
-/// The most checks of batches that wait for room at one server: 64 of each of 64 batches.
+/// The maximum number of batched checks queued per server: 64 batches with 64 checks each.
 const MAX_WAITING: usize = 4_096;
 
 /// Decides which calls are made: a circuit breaker with a concurrency limit. Each method holds a lock for a few
@@ -45,7 +45,7 @@ pub(super) struct StoreGuard {
 
 struct GuardState {
     calls: CallAdmission,
-    /// The checks of batches that wait for room, the first in front.
+    /// Batched checks waiting for a permit, in FIFO order.
     waiting: VecDeque<oneshot::Sender<Result<Permit, StoreFailure>>>,
 }
 
@@ -59,9 +59,8 @@ pub struct StoreAccess {
     pub(super) last_error: Option<StoreError>,
 }
 
-/// A call that may be made. It ends when this is dropped, and counts as not sent if no outcome was
-/// [`annotation`](Self::note)d.
-#[must_use = "a call that is let through is made"]
+/// Permission to make one call, released on drop. The call counts as unsent unless [`record`](Self::record) was called.
+#[must_use = "dropping the permit releases its slot"]
 pub struct Permit {
     guard: Arc<StoreGuard>,
     /// Absent once the call has ended.
@@ -82,7 +81,7 @@ impl StoreAccess {
             .map_err(|reason| self.explain(reason))
     }
 
-    /// Admits a check of a batch as soon as there is room for it, after those that wait already.
+    /// Admits a batched check in FIFO order, waiting up to `within` for a permit.
     pub(super) async fn admit_in_turn(self, within: Duration) -> Result<Permit, StoreError> {
         let (sender, mut turn) = oneshot::channel();
         self.guard.update(Some(self.reachable), |state, _| {
@@ -133,9 +132,9 @@ impl StoreGuard {
         Self { server: Some(server), ..self }
     }
 
-    /// Admits a call, or returns why it is rejected. `reachable`: whether there is a connection.
+    /// Admits a call, or returns why it was rejected. `reachable` is whether there is a connection.
     ///
-    /// If `before` is a permit of this guard, the call takes its place, so that there is room for it.
+    /// If `before` was issued by this guard, the new call reuses its slot.
     fn admit_after(
         self: &Arc<Self>,
         before: Option<Permit>,
@@ -165,8 +164,8 @@ impl StoreGuard {
         self.update(Some(reachable), |state, now| state.calls.state(now))
     }
 
-    /// Records whether there is a connection, if that is known, and changes the state. Then answers the waiting checks
-    /// that need not wait any longer.
+    /// Records reachability, if known, applies `change`, and wakes the queued checks that can now be admitted or
+    /// rejected.
     fn update<T>(
         self: &Arc<Self>,
         reachable: Option<bool>,
@@ -189,7 +188,7 @@ impl StoreGuard {
                 admitted => responses.push((first, admitted)),
             }
         }
-        // A permit that its check no longer takes is dropped here, and needs the lock.
+        // Unlock first: a permit whose receiver is gone is dropped below, which takes the lock.
         drop(state);
         for (waiting, admitted) in responses {
             let _ = waiting.send(admitted.map(|call| self.permit(call)));
@@ -198,7 +197,7 @@ impl StoreGuard {
         result
     }
 
-    /// Changes are rare: between two openings lies a back-off.
+    /// Logs a breaker transition. The backoff between trips keeps these rare.
     fn log_change(&self, change: Option<BreakerTransition>, last: Option<&str>) {
         let server = self.server.as_deref();
         if matches!(change, Some(BreakerTransition::Opened { .. })) {
@@ -216,7 +215,7 @@ impl StoreGuard {
                 server,
                 wait = waits(wait),
                 "the store's breaker opened: more than 1 in 20 recent calls timed out or took longer than \
-                 `store.breaker.p95` (raise it if the store is that far away); checks are answered by \
+                 `store.breaker.p95` (raise it if the store is that far away); checks fall back to \
                  on_store_failure"
             ),
             Some(BreakerTransition::Opened { cause: TripReason::Probe, wait }) => info!(
@@ -230,7 +229,7 @@ impl StoreGuard {
                 cause = cause.name(),
                 wait = waits(wait),
                 last,
-                "the store's breaker opened; checks are answered by on_store_failure"
+                "the store's breaker opened; checks fall back to on_store_failure"
             ),
         }
     }
@@ -255,8 +254,7 @@ pub(super) fn combined(
 }
 
 impl Permit {
-    /// Records how long the call took, and its error. If a call was repeated because its window did not fit, the
-    /// second answer counts.
+    /// Records the call's latency and error. If it was retried after a window mismatch, the last result wins.
     pub fn record(&mut self, took: Micros, error: Option<&StoreError>) {
         if let Some(call) = &mut self.call {
             call.record(took, error.map_or(Ok(()), |error| Err(error.kind)));

@@ -1,7 +1,7 @@
-//! The regional store: one contract, implemented in memory and on Redis.
+//! The regional store, with in-memory and Redis implementations.
 //!
-//! A store carries out commands of the core, each as one atomic step. `tests/tests/store_contract.rs` runs one
-//! suite over every implementation, and compares Redis with the memory store on random commands.
+//! A store applies each of the core's commands atomically. `tests/tests/store_contract.rs` runs the same suite against
+//! every implementation, and compares Redis with the memory store on random commands.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -57,8 +57,8 @@ impl Store {
         }
     }
 
-    /// Keeps the store in order: connects to Redis and probes it, or removes expired records from memory. Never
-    /// returns; drop it to stop.
+    /// Runs background maintenance: connects to and probes Redis, or removes expired records from memory. Never
+    /// returns; drop the future to stop it.
     pub async fn maintain(&self) {
         match self {
             Self::Memory(memory) => memory.keep_sweeping().await,
@@ -66,22 +66,22 @@ impl Store {
         }
     }
 
-    /// The server that has all records of a command. `None` if no server need admit the command first: it runs in
-    /// memory, or on several servers, which admit its parts one by one.
+    /// Returns access to the server that holds all of a command's records. Returns `None` for the memory store and for
+    /// multi-shard commands, whose parts are admitted individually.
     ///
     /// # Errors
     ///
-    /// Why the command cannot be sent to any server.
+    /// Fails if no server can take the command.
     pub fn access(&self, command: &StoreCommand) -> Result<Option<StoreAccess>, StoreError> {
         self.redis().map_or(Ok(None), |redis| redis.access(command))
     }
 
-    /// Requests a permit for a command; `None` if it needs none. `before` is a permit that is unused, or whose call
-    /// ends now: the new call takes its place.
+    /// Acquires a permit for a command, or returns `None` if it needs none. The new call reuses the slot of `before`,
+    /// which must be unused or finished.
     ///
     /// # Errors
     ///
-    /// Why the command may not be sent.
+    /// Fails if the call is not admitted.
     pub fn admit(
         &self,
         command: &StoreCommand,
@@ -92,11 +92,11 @@ impl Store {
         access.map(|access| access.admit(priority, before)).transpose()
     }
 
-    /// Waits for room for a check of a batch, at the server of one of its callers. `None` if it needs no permit.
+    /// Waits for a permit for a batched check on `caller`'s server. Returns `None` if it needs none.
     ///
     /// # Errors
     ///
-    /// Why the check may not be sent, such as that there was no room `within` this time.
+    /// Fails if the check is not admitted, for example because `within` elapsed.
     pub async fn admit_in_turn(
         &self,
         caller: Option<Caller>,
@@ -106,7 +106,7 @@ impl Store {
         redis.access_of(caller)?.admit_in_turn(within).await.map(Some)
     }
 
-    /// Why a command cannot be sent, where there is no connection yet.
+    /// Returns the error to report for a command while there is no connection.
     pub fn unreachable_error(&self, command: &StoreCommand) -> StoreError {
         let last_error = match self.access(command) {
             Ok(access) => access.and_then(|access| access.last_error),
@@ -115,12 +115,12 @@ impl Store {
         StoreError::without_connection(last_error)
     }
 
-    /// The state of its circuit breaker and its concurrency limit, of all servers together; `None` if it has none.
+    /// The combined circuit breaker and concurrency limit state of all servers, or `None` for the memory store.
     pub fn guard_state(&self) -> Option<CallAdmissionStatus> {
         self.redis().map(RedisStore::guard_state)
     }
 
-    /// Carries out one command as one atomic step.
+    /// Applies a command atomically.
     pub async fn apply(&self, command: &StoreCommand) -> Result<StoreReply, StoreError> {
         self.call(command).await.into_result()
     }
@@ -154,7 +154,7 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// If a server does not answer. The caller may retry with the same cursor.
+    /// If a server does not respond. The caller may retry with the same cursor.
     pub async fn read_page(&self, request: PageRequest) -> Result<RecordPage, StoreError> {
         match self {
             Self::Memory(memory) => Ok(memory.read_page(request)),
@@ -179,7 +179,7 @@ impl Store {
         }
     }
 
-    /// Its name in the configuration.
+    /// The store's name in the configuration.
     pub const fn kind(&self) -> &'static str {
         match self {
             Self::Memory(_) => "memory",
@@ -199,7 +199,7 @@ impl Store {
         }
     }
 
-    /// The newest epoch seen of each bucket of callers; empty if the store was never reached.
+    /// The newest epoch seen for each shard. Empty if the store has never been reached.
     pub fn epochs(&self) -> Vec<(StoreShard, StoreEpoch)> {
         match self {
             Self::Memory(memory) => vec![(StoreShard::ALL, memory.epoch())],
@@ -217,7 +217,7 @@ impl Store {
         }
     }
 
-    /// Why it cannot be used at the moment, if its last probe failed.
+    /// The error from the last probe, if it failed.
     pub fn last_error(&self) -> Option<StoreError> {
         self.redis()?.last_error()
     }
@@ -227,7 +227,7 @@ impl Store {
         self.redis()?.rejection()
     }
 
-    /// The parts that cannot be used while the rest can, a sentence for each.
+    /// Describes each partial outage in one sentence.
     pub fn unavailable(&self) -> Vec<String> {
         self.redis().map(RedisStore::unavailable).unwrap_or_default()
     }
@@ -237,7 +237,7 @@ impl Store {
         self.redis().map(RedisStore::warnings).unwrap_or_default()
     }
 
-    /// How full it is; `None` if Redis has not reported that.
+    /// The store's utilization, or `None` if Redis has not reported it.
     pub fn fill(&self) -> Option<StoreFill> {
         match self {
             Self::Memory(memory) => Some(memory.fill()),
@@ -250,7 +250,7 @@ impl Store {
         self.warnings().contains(&StoreWarning::Eviction)
     }
 
-    /// Whether it could be used at any time since this node started.
+    /// Whether the store has been available at any point since this node started.
     pub fn has_worked(&self) -> bool {
         self.redis().is_none_or(RedisStore::has_worked)
     }
@@ -261,7 +261,7 @@ impl Store {
     }
 }
 
-/// An identity from what makes a store unique, as 16 hex digits.
+/// Hashes `parts` into a store identity of 16 hex digits.
 fn identity_of(parts: &[&str]) -> String {
     // The key need not be secret: the identity only shows whether two stores are the same.
     let hasher = CallerHasher::new(&Secret([0; 16])).part("store");

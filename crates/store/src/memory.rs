@@ -1,7 +1,7 @@
 //! The embedded store: the core's tables behind sharded locks.
 //!
-//! A full store takes no new key, and never evicts a live one. Merges leave an eighth of it free, which keeps room
-//! for this region's own callers. It has one epoch for as long as the process runs.
+//! A full store rejects new keys rather than evicting live ones. Merges leave an eighth of the capacity free for local
+//! callers. The epoch is fixed for the lifetime of the process.
 
 use parking_lot::{Mutex, MutexGuard};
 use tidegate_core::{
@@ -26,13 +26,13 @@ use super::{
 const SHARDS: usize = CallerSlice::COUNT;
 /// How often expired records are removed, while records come or go.
 const SWEEP_INTERVAL: Micros = Micros::from_millis(100);
-/// The most table entries that one sweep visits, per shard.
+/// The maximum number of table entries that one sweep visits, per shard.
 const SWEEP_SLOTS: usize = 2_048;
 /// Table entries that are copied for a snapshot under one lock.
 const COPY_SLOTS: u32 = 2_048;
-/// The most table entries examined for one page, which matters when few belong to the requested limit.
+/// The maximum number of table entries examined for one page, which matters when few belong to the requested limit.
 const MAX_PAGE_SLOTS: usize = 4_096;
-/// One part in this many of each shard takes no record that only a merge brings.
+/// Merges leave 1/N of each shard free for local callers.
 const KEPT_FROM_MERGES: usize = 8;
 
 /// The regional store in this process' memory. Its clock is the machine's wall clock, as a Redis server's is.
@@ -42,13 +42,12 @@ pub struct MemoryStore {
     max_records: usize,
     clock: SystemClock,
     epoch: StoreEpoch,
-    /// The records in a shard from which merges add none.
+    /// The shard size at which merges stop inserting records.
     max_merged: usize,
     pub(crate) directory: Box<MemoryDirectory>,
 }
 
-/// The shards that one command needs, locked in ascending order so that two commands cannot wait for
-/// each other.
+/// The shards that a command needs, locked in ascending order to prevent deadlock.
 struct LockedShards<'a> {
     tables: Vec<(usize, MutexGuard<'a, RecordTable>)>,
     epoch: StoreEpoch,
@@ -106,7 +105,7 @@ impl MemoryStore {
         self.epoch
     }
 
-    /// Carries out one command.
+    /// Applies a command.
     pub fn apply(&self, command: &StoreCommand) -> Result<StoreReply, StoreError> {
         if command.operations.iter().any(|operation| self.exceeds_ad_hoc_share(operation)) {
             let reason =
@@ -140,8 +139,8 @@ impl MemoryStore {
             && self.shards[shard_of(key)].lock().exceeds_ad_hoc_share(key)
     }
 
-    /// Carries out merges one by one, so that checks wait for one shard only. After an error, the earlier ones stay
-    /// merged. That does no harm, since a merge is idempotent.
+    /// Applies merges one at a time, so that only one shard is locked. An error leaves earlier merges applied, which is
+    /// harmless because they are idempotent.
     fn merge(&self, merges: &[Operation]) -> Result<StoreReply, StoreError> {
         let mut operations = Vec::with_capacity(merges.len());
         let mut one = StoreCommand::default();
@@ -196,7 +195,7 @@ impl MemoryStore {
         let mut page = RecordPage { records: Vec::new(), next: Some(request.cursor) };
         let mut examined = 0;
 
-        // Small shards share a page. Otherwise a slow sweep of a few records would take more than a minute.
+        // Combine small shards into one page. Otherwise, paced anti-entropy would take over a minute for a few records.
         while let Some((shard, slot)) = page.next.map(split_cursor)
             && examined < max_slots
             && page.records.len() < max_records
@@ -281,7 +280,7 @@ impl MemoryStore {
                     table.len()
                 };
                 kept += records;
-                // It has taken a while: checks that have come meanwhile are answered first.
+                // That took a while, so let pending checks run.
                 if records >= SWEEP_SLOTS {
                     task::yield_now().await;
                 }
@@ -298,7 +297,6 @@ impl MemoryStore {
         self.shards.iter().map(|shard| shard.lock().len()).sum()
     }
 
-    /// How full it is.
     pub(super) fn fill(&self) -> super::StoreFill {
         super::StoreFill::Records { used: self.records() as u64, max: self.max_records as u64 }
     }

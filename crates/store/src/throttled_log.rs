@@ -10,7 +10,7 @@ use tracing::warn;
 
 use super::StoreError;
 
-/// How long a refusal explains an open circuit breaker, which lets only a few calls reach the store.
+/// How long to keep a rejection as the explanation for an open circuit breaker, which lets few calls through.
 const REJECTION_KEPT: Micros = Micros::from_secs(60);
 
 /// Rate limits of the log, one for each kind of failure.
@@ -21,7 +21,7 @@ pub struct ThrottledLog {
     overload: LogThrottle,
     usage: LogThrottle,
     rejected: LogThrottle,
-    /// A recent refusal by the store, such as for lack of memory, and its time.
+    /// A recent rejection by the store, such as for lack of memory, and its time.
     rejection: Mutex<Option<(MonoTime, StoreError)>>,
 }
 
@@ -42,12 +42,12 @@ impl ThrottledLog {
         if let Some(times) = throttle.take_count(now) {
             warn!(
                 kind = failure.kind.name(),
-                times, "{failure}; such checks are answered by on_store_failure"
+                times, "{failure}; such checks fall back to on_store_failure"
             );
         }
     }
 
-    /// Why the store has refused a call lately, if it has.
+    /// The store's most recent rejection, if it is still relevant.
     pub fn recent_rejection(&self, now: MonoTime) -> Option<StoreError> {
         let (at, rejection) = self.rejection.lock().clone()?;
         (now.since(at) < REJECTION_KEPT).then_some(rejection)

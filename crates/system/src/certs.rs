@@ -1,8 +1,8 @@
-//! Certificates of the cluster: making them, and reading from one whom it is for.
+//! Issues cluster certificates and extracts identities from them.
 //!
-//! A cluster has one certificate authority. Each node's certificate has two names: a DNS name that is the same on all
-//! nodes, so that TLS has a server name to check, and the URI `tidegate://region/node`, the node's identity. With
-//! `tidegate://region`, any node of that region may use it.
+//! A cluster has one CA. Each node certificate has two names: a DNS name shared by all nodes, for TLS server name
+//! verification, and the identity URI `tidegate://region/node`. A certificate for `tidegate://region` is valid for any
+//! node in that region.
 
 use std::{
     fmt::{self, Display},
@@ -30,43 +30,43 @@ use crate::files::directory_of;
 /// The DNS name that every node's certificate carries.
 pub const SERVER_NAME: &str = "node.tidegate.internal";
 
-/// The file of the authority's certificate.
+/// The CA certificate's file name.
 pub const CA_CERT_FILE: &str = "ca.pem";
-/// The file of the authority's private key.
+/// The CA private key's file name.
 pub const CA_KEY_FILE: &str = "ca.key";
-/// The file of a node's certificate.
+/// The node certificate's file name.
 pub const NODE_CERT_FILE: &str = "node.pem";
-/// The file of a node's private key.
+/// The node private key's file name.
 pub const NODE_KEY_FILE: &str = "node.key";
 
-/// How the URI of an identity begins.
+/// The identity URI prefix.
 const SCHEME: &str = "tidegate://";
-/// How long an authority is valid, unless the operator says otherwise.
+/// The default validity period of a CA.
 const CA_LIFETIME: Duration = Duration::from_secs(3_650 * DAY);
-/// How long a node's certificate is valid, unless the operator says otherwise.
+/// The default validity period of a node certificate.
 pub const NODE_LIFETIME: Duration = Duration::from_secs(365 * DAY);
-/// How long an operator may make certificates valid.
+/// The allowed range of validity periods.
 const LIFETIMES: RangeInclusive<Duration> =
     Duration::from_secs(60)..=Duration::from_secs(36_500 * DAY);
 /// A day in seconds.
 const DAY: u64 = 86_400;
-/// How far validity reaches back, for nodes whose clock is behind.
+/// How far certificates are backdated to tolerate clock skew.
 const LEEWAY_DAYS: i64 = 1;
-/// The mode of a certificate's file, as far as the umask allows.
+/// The file mode for certificates, before the umask.
 const PUBLIC: u32 = 0o666;
-/// The mode of a key's file: only its owner can ever read it.
+/// The file mode for private keys.
 const PRIVATE: u32 = 0o600;
 
-/// The validity period of a certificate, in time since 1970.
+/// A certificate's validity period, relative to the Unix epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Validity {
-    /// Its first second.
+    /// The start of the period.
     pub not_before: Duration,
-    /// Its last second.
+    /// The end of the period, inclusive.
     pub not_after: Duration,
 }
 
-/// Whom a certificate is for: one node, or all nodes of a region.
+/// A certificate's subject: one node, or all nodes in a region.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Subject {
     /// The region.
@@ -103,14 +103,14 @@ impl Display for Subject {
     }
 }
 
-/// Why a certificate could not be made or read, as a sentence for operators.
+/// An error creating or reading a certificate.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct CertsError(String);
 
 impl From<rcgen::Error> for CertsError {
     fn from(error: rcgen::Error) -> Self {
-        Self(format!("cannot make the certificate: {error}"))
+        Self(format!("cannot create the certificate: {error}"))
     }
 }
 
@@ -129,7 +129,7 @@ pub struct NodeCert {
 }
 
 impl CertificateAuthority {
-    /// Creates a new authority, valid for ten years.
+    /// Creates a CA that is valid for ten years.
     pub fn generate() -> Result<Self, CertsError> {
         Self::generate_for(CA_LIFETIME)
     }
@@ -158,7 +158,7 @@ impl CertificateAuthority {
         Ok(Self { issuer, cert_pem })
     }
 
-    /// The authority's certificate, which every node must have.
+    /// Returns the CA certificate, which every node needs.
     pub fn cert_pem(&self) -> &str {
         &self.cert_pem
     }
@@ -168,7 +168,7 @@ impl CertificateAuthority {
         self.sign_for(subject, signed(NODE_LIFETIME))
     }
 
-    /// How long this authority is still valid.
+    /// Returns the time until the CA expires.
     fn time_left(&self) -> Result<Duration, CertsError> {
         let der = CertificateDer::from_pem_slice(self.cert_pem.as_bytes()).map_err(malformed)?;
         Ok(validity(&der)?.not_after.saturating_sub(crate::clock::unix_time()))
@@ -195,17 +195,16 @@ impl CertificateAuthority {
     }
 }
 
-/// `tidegate certs ca`: writes a new authority to `ca.pem` and `ca.key` in `dir`. It is valid for ten years, or for
-/// `validity`.
+/// Writes a new CA to `ca.pem` and `ca.key` in `dir`. `validity` defaults to ten years.
 ///
-/// Refuses to overwrite either file.
+/// Fails if either file already exists.
 pub fn make_ca(dir: &Path, validity: Option<Duration>) -> Result<(), CertsError> {
     let lifetime = lifetime(validity, CA_LIFETIME)?;
     let cert_path = dir.join(CA_CERT_FILE);
     let key_path = dir.join(CA_KEY_FILE);
     if let Some(path) = [&cert_path, &key_path].into_iter().find(|path| path.exists()) {
         return Err(CertsError(format!(
-            "{} exists already: a new authority would cut off every node of the old one; name another directory \
+            "{} already exists: a new CA would lock out every existing node; choose another directory \
              with `--out`, or move the old files away",
             path.display()
         )));
@@ -216,12 +215,11 @@ pub fn make_ca(dir: &Path, validity: Option<Duration>) -> Result<(), CertsError>
     replace(&cert_path, ca.cert_pem(), PUBLIC)
 }
 
-/// `tidegate certs node` and `region`: writes `node.pem` and `node.key` to `out`, signed by the
-/// authority in `ca_dir`. The certificate is valid for a year, or for `validity`, but never longer than its authority.
-/// Returns how long it is valid.
+/// Writes `node.pem` and `node.key` to `out`, signed by the CA in `ca_dir`. Returns the actual validity period, which
+/// defaults to one year and is capped at the CA's expiry.
 ///
-/// Replaces an older certificate, since that is how one is renewed. Each file is replaced in one step, the key first. A
-/// node that reads them meanwhile sees at worst a pair that does not fit, and reads again.
+/// To support renewal, existing files are replaced, each atomically and the key first. At worst, a concurrent reader
+/// sees a mismatched pair and retries.
 pub fn make_node(
     ca_dir: &Path,
     subject: impl Into<Subject>,
@@ -233,7 +231,7 @@ pub fn make_node(
     let left = ca.time_left().map_err(|error| unusable(ca_dir, CA_CERT_FILE, error))?;
     if left.is_zero() {
         return Err(CertsError(format!(
-            "the authority in {} has expired: make another one with `tidegate certs ca`, and add it to \
+            "the CA in {} has expired: create a new one with `tidegate certs ca`, and add it to \
              `cluster.ca` on all nodes",
             ca_dir.join(CA_CERT_FILE).display()
         )));
@@ -246,7 +244,7 @@ pub fn make_node(
     Ok(lifetime)
 }
 
-/// The requested lifetime, if a certificate may have it.
+/// Applies the default lifetime and validates its range.
 fn lifetime(requested: Option<Duration>, default: Duration) -> Result<Duration, CertsError> {
     let lifetime = Some(requested.unwrap_or(default)).filter(|time| LIFETIMES.contains(time));
     lifetime.ok_or_else(|| {
@@ -254,7 +252,7 @@ fn lifetime(requested: Option<Duration>, default: Duration) -> Result<Duration, 
     })
 }
 
-/// The cryptography of all TLS and QUIC connections.
+/// Returns the crypto provider for all TLS and QUIC connections.
 #[expect(deprecated, reason = "rustls deprecates `ring` for its lack of post-quantum key exchange")]
 pub fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
@@ -264,7 +262,7 @@ fn signed(lifetime: Duration) -> SignedDuration {
     SignedDuration::try_from(lifetime).expect("it is at most a hundred years")
 }
 
-/// Reads whom a certificate (DER) is for. Does not verify who signed it.
+/// Extracts the subject from a DER certificate without verifying its signature.
 pub fn identity(der: &[u8]) -> Result<Subject, CertsError> {
     let (_, cert) = parse_x509_certificate(der).map_err(malformed)?;
     let names = cert.subject_alternative_name().map_err(malformed)?;
@@ -307,7 +305,7 @@ pub enum PemError {
     Malformed(#[from] rustls::pki_types::pem::Error),
 }
 
-/// The certificates in a PEM text; at least one.
+/// Parses one or more certificates from PEM.
 pub fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, PemError> {
     let chain = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>()?;
     if chain.is_empty() { Err(PemError::NoCertificate) } else { Ok(chain) }
@@ -336,7 +334,7 @@ fn create_dir(path: &Path) -> Result<(), CertsError> {
     fs::create_dir_all(path).map_err(file_error("create the directory", path))
 }
 
-/// Replaces a file atomically: a reader sees the old or the new one, whole.
+/// Replaces a file atomically.
 fn replace(path: &Path, text: &str, mode: u32) -> Result<(), CertsError> {
     use std::{io::Write, os::unix::fs::PermissionsExt};
 
@@ -356,10 +354,10 @@ fn file_error(doing: &'static str, path: &Path) -> impl Fn(io::Error) -> CertsEr
     move |error| CertsError(format!("cannot {doing} {}: {error}", path.display()))
 }
 
-/// The error if a file of the authority in `dir` is no certificate, or no key.
+/// Builds the error for an invalid CA certificate or key.
 fn unusable(dir: &Path, file: &str, error: impl Display) -> CertsError {
     CertsError(format!(
-        "{} is not usable as an authority ({error}): make one with `tidegate certs ca --out {}`",
+        "{} is not usable as a CA ({error}): create one with `tidegate certs ca --out {}`",
         dir.join(file).display(),
         dir.display()
     ))
@@ -410,7 +408,7 @@ mod tests {
         make_ca(dir.path(), None).unwrap();
         let before = fs::read(dir.path().join(CA_KEY_FILE)).unwrap();
         let error = make_ca(dir.path(), None).unwrap_err();
-        assert!(error.to_string().contains("exists already"), "{error}");
+        assert!(error.to_string().contains("already exists"), "{error}");
         assert_eq!(fs::read(dir.path().join(CA_KEY_FILE)).unwrap(), before);
     }
 
@@ -424,7 +422,7 @@ mod tests {
             let lifetime = make_node(dir.path(), &id, dir.path(), requested).unwrap();
             let pem = fs::read_to_string(dir.path().join(NODE_CERT_FILE)).unwrap();
             let Validity { not_before, not_after } = validity(&der(&pem)).unwrap();
-            // A certificate has whole seconds.
+            // Certificate times have one-second resolution.
             let whole = (not_after - not_before).as_secs();
             assert!(whole.abs_diff(lifetime.as_secs() + DAY) <= 1, "{whole}, {lifetime:?}");
             lifetime

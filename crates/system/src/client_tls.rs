@@ -20,16 +20,16 @@ use rustls::{
 
 use crate::certs;
 
-/// Files (PEM) for TLS with a server.
+/// TLS client settings. All files are PEM.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClientTls {
-    /// The server's authorities, or its own certificate; `None`: the system's.
+    /// Trusted CAs or a pinned server certificate. `None` uses the system trust store.
     pub ca: Option<PathBuf>,
     /// The client's certificate and its key.
     pub client: Option<(PathBuf, PathBuf)>,
-    /// The name that the server's certificate must have; `None`: its host.
+    /// The expected name in the server's certificate. Defaults to the host.
     pub server_name: Option<ServerName<'static>>,
-    /// The settings or variables that name the authorities, the certificate and the key.
+    /// The names of the CA, certificate and key settings, for error messages.
     pub variables: [&'static str; 3],
 }
 
@@ -43,11 +43,11 @@ pub enum ClientTlsError {
     Rustls(#[from] rustls::Error),
 }
 
-/// Reads the authorities, the certificate and the key.
+/// Builds a client configuration from the CA, certificate and key files.
 ///
 /// # Errors
 ///
-/// A file is unreadable or invalid.
+/// Fails if a file is unreadable or invalid.
 pub fn tls_config(tls: &ClientTls) -> Result<ClientConfig, ClientTlsError> {
     tls_config_with(tls, Arc::new(ServerVerifier::read(tls)?))
 }
@@ -92,22 +92,22 @@ fn certificates(
     certs::certificates(&read(setting, path)?).map_err(|error| unusable(setting, path, error))
 }
 
-/// Verifies a server's certificate: an authority has signed it, or it is itself in the file of authorities (certificate
-/// pinning). Both kinds must be within their dates, and have the server's name.
+/// Accepts a server certificate that is either signed by a trusted CA or pinned in the CA file. In both cases, it must
+/// be within its validity period and match the server name.
 ///
-/// Some managed services put that name only in the common name (CN). As in RFC 6125, the CN counts if there are no
-/// subject alternative names, but never under the system's CAs.
+/// Some managed services put that name only in the common name (CN). As in RFC 6125, the CN is used if there are no
+/// subject alternative names, but never with the system trust store.
 #[derive(Debug, Clone)]
 pub struct ServerVerifier {
     roots: RootCertStore,
     pinned: Vec<CertificateDer<'static>>,
-    /// Further names that the certificate may have if the server is known by its IP address.
+    /// Additional names to accept when connecting by IP address.
     names_for_addresses: Vec<ServerName<'static>>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl ServerVerifier {
-    /// Reads the authorities.
+    /// Loads the trusted CAs.
     pub fn read(tls: &ClientTls) -> Result<Self, ClientTlsError> {
         let [setting, ..] = tls.variables;
         let mut roots = RootCertStore::empty();
@@ -124,7 +124,7 @@ impl ServerVerifier {
         Ok(Self { roots, pinned, names_for_addresses: Vec::new(), algorithms })
     }
 
-    /// A verifier that also accepts these names from a server that is known by its IP address.
+    /// Returns a verifier that also accepts `names` when connecting by IP address.
     pub fn with_names_for_addresses(&self, names: Vec<ServerName<'static>>) -> Self {
         Self { names_for_addresses: names, ..self.clone() }
     }
@@ -232,7 +232,7 @@ mod tests {
 
     use super::*;
 
-    /// A certificate for 2020 to 2030 with the common name `common`, marked as an authority's as openssl does it.
+    /// Creates a certificate valid from 2020 to 2030 with the CN `common`. It is marked as a CA, as openssl would do.
     fn self_signed(names: &[&str]) -> Certificate {
         let names: Vec<_> = names.iter().map(ToString::to_string).collect();
         let mut params = CertificateParams::new(names).unwrap();

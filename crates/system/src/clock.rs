@@ -8,7 +8,7 @@ use std::{
 use tidegate_core::time::{self, ClusterTime, Micros, MonoTime, StoreTime};
 use tokio::time::{Interval, MissedTickBehavior, interval_at};
 
-/// The period of an idle node's timers. A timer with a multiple of it adds no wake-up.
+/// An idle node's timer period. Timers that use a multiple of it cause no extra wake-ups.
 pub const IDLE_TICK: Duration = duration(time::IDLE_TICK);
 
 /// When the first clock of this process started.
@@ -28,7 +28,7 @@ impl SystemClock {
         Self::start_with(unix_time)
     }
 
-    /// Like [`start`](Self::start), with another wall clock: for tests that set it.
+    /// Like [`start`](Self::start), but with a custom wall clock for tests.
     pub fn start_with(wall: fn() -> Duration) -> Self {
         let start = instant();
         FIRST_START.get_or_init(|| start);
@@ -51,23 +51,23 @@ impl SystemClock {
         ClusterTime(self.store_time().0)
     }
 
-    /// A number for this run: the wall clock in Unix milliseconds, and ten bits of `luck`, since a clock that was set
-    /// back may show the same time again. It is below 2^53, which JSON represents exactly.
+    /// Returns a number identifying this run: Unix milliseconds plus ten random bits, in case the clock was set back.
+    /// The result is below 2^53, so JSON represents it exactly.
     pub fn boot_number(luck: u16) -> u64 {
         let millis = unix_millis();
         millis.min((1 << 43) - 1) << 10 | u64::from(luck & 0x3ff)
     }
 
-    /// The instant of the runtime's timer at which monotonic time shows `at`.
+    /// Converts a monotonic time to a Tokio instant.
     pub fn timer_at(&self, at: MonoTime) -> tokio::time::Instant {
         tokio::time::Instant::from_std(self.start + Duration::from_micros(at.0))
     }
 }
 
-/// A timer that fires at once, and then at each multiple of `period` in the node's monotonic time.
+/// Returns a timer that fires immediately and then at each multiple of `period` in the node's monotonic time.
 ///
-/// Waking costs an idle node more than its periodic work does. These timers fire together, and with the engine's
-/// ([`MonoTime::next_tick`]).
+/// On an idle node, waking up costs more than the work itself, so these timers are aligned with each other and with the
+/// engine's ([`MonoTime::next_tick`]).
 pub fn ticks(period: Duration) -> Interval {
     let start = *FIRST_START.get_or_init(instant);
     let mut ticks = interval_at(start.into(), period);

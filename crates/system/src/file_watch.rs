@@ -12,10 +12,10 @@ use tokio::{task, time};
 
 /// How often the files are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A file that is missing at this many polls in a row is gone, and not about to be replaced.
+/// The number of consecutive polls after which a missing file counts as deleted rather than being replaced.
 const POLLS_UNTIL_MISSING: u32 = 6;
 
-/// Identifies one state of a file, behind all symbolic links.
+/// Identifies a version of a file, following symlinks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Stamp {
     device: u64,
@@ -29,7 +29,7 @@ struct Stamp {
 /// Returns the files to watch; `None` if they cannot be listed.
 type FileList = Arc<dyn Fn() -> Option<Vec<PathBuf>> + Send + Sync>;
 
-/// The state of all files; `None` if one is not there.
+/// Stats all files, returning `None` if any is missing.
 async fn stamps(list: FileList) -> Option<Vec<Stamp>> {
     // One task for all files, since each task wakes another thread.
     task::spawn_blocking(move || list()?.iter().map(|path| stamp(path)).collect()).await.ok()?
@@ -49,8 +49,8 @@ fn stamp(path: &Path) -> Option<Stamp> {
 /// Watches files that belong together.
 pub struct FileWatch {
     list: FileList,
-    /// The last state that was reported: `Some(None)` if a file was gone. At first there is none, so that a change
-    /// during the start is not missed.
+    /// The last reported state, or `Some(None)` if a file was missing. Starts as `None` so that changes during startup
+    /// are not missed.
     reported: Option<Option<Vec<Stamp>>>,
 }
 
@@ -61,14 +61,13 @@ impl FileWatch {
         Self::of_list(move || Some(paths.clone()))
     }
 
-    /// Watches files that come and go. `list` is called at each poll, and may block.
+    /// Watches a changing set of files. `list` is called on every poll and may block.
     pub fn of_list(list: impl Fn() -> Option<Vec<PathBuf>> + Send + Sync + 'static) -> Self {
         Self { list: Arc::new(list), reported: None }
     }
 
-    /// Waits until a file differs from the last reported state, and no file has changed since the poll before. So a
-    /// half-done replacement of several files is seldom reported. A missing file is waited for; if it stays away, that
-    /// is a change too.
+    /// Waits until the files have changed and then stayed stable for one poll, which usually avoids seeing a partial
+    /// update. A missing file counts as a change only if it stays missing.
     pub async fn changed(&mut self) {
         let mut ticks = crate::clock::ticks(POLL_INTERVAL);
         let mut before = None;

@@ -1,4 +1,4 @@
-//! Changes of files that last through a loss of power.
+//! Durable file operations.
 
 use std::{
     fs::{self, File},
@@ -6,7 +6,7 @@ use std::{
     path::Path,
 };
 
-/// Removes a file, also if power is lost then.
+/// Removes a file and syncs its directory, so that the removal survives power loss.
 pub fn remove(path: &Path) -> io::Result<()> {
     fs::remove_file(path)?;
     File::open(directory_of(path))?.sync_all()

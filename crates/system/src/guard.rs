@@ -1,15 +1,15 @@
-//! The engine's guards on a server: mutexes.
+//! Mutex-based guards for the engine.
 
 use parking_lot::Mutex;
 use tidegate_core::guard::{Guard, GuardFamily};
 
-/// Guards for many threads.
+/// The thread-safe guard family.
 #[derive(Debug, Clone, Copy)]
 pub struct Mutexes;
 
-/// A mutex that is held for one closure, which cannot await.
+/// A mutex that is locked for the duration of a closure, so it cannot be held across an await.
 ///
-/// It has cache lines of its own, so that locking it does not slow threads that read its neighbours (false sharing).
+/// Cache-line aligned to avoid false sharing.
 #[derive(Debug)]
 #[repr(align(64))]
 pub struct ScopedMutex<T>(Mutex<T>);

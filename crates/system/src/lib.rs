@@ -1,6 +1,6 @@
-//! What Tidegate's server crates need from the operating system: clocks, locks, files, certificates and secrets.
+//! Operating system facilities for Tidegate's server crates: clocks, locks, files, certificates and secrets.
 //!
-//! It knows no limits, no store and no protocol.
+//! Contains no rate limiting, store or protocol logic.
 
 pub mod certs;
 pub mod client_tls;

@@ -1,16 +1,16 @@
-//! Limits how often one kind of event is logged, where clients or a failing store decide how often it happens.
+//! Throttles log messages whose rate is driven by clients or a failing store.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tidegate_core::time::{Micros, MonoTime};
 
-/// The least time between two log lines of one kind.
+/// The minimum time between log lines of one kind.
 const INTERVAL: Micros = Micros::from_secs(10);
 
 /// When one kind of event was logged last, and how often it has happened since.
 #[derive(Debug, Default)]
 pub struct LogThrottle {
-    /// Microseconds; from then on it may be logged again.
+    /// The earliest time to log again, in microseconds.
     next: AtomicU64,
     unlogged: AtomicU64,
 }

@@ -1,4 +1,4 @@
-//! Reloads files, and keeps whether the last attempt was rejected, for operators who do not read the log.
+//! Reloads files and tracks the last failure, so that it is visible outside the log.
 
 use std::fmt::Display;
 
@@ -17,24 +17,24 @@ pub struct ReloadState {
 }
 
 impl ReloadState {
-    /// A state without a rejection. `what` is reloaded: "policies".
+    /// Creates a state with no error. `what` names the reloaded resource, such as "policies".
     pub const fn new(what: &'static str) -> Self {
         Self { what, rejected: Mutex::new(None) }
     }
 
-    /// Records that the files are valid, and in force.
+    /// Records a successful reload.
     pub fn accept(&self) {
         if self.rejected.lock().take().is_some() {
-            info!("the files of {} are valid again, and in force", self.what);
+            info!("{} are valid again and have been applied", self.what);
         }
     }
 
-    /// Records that the files are invalid: `error` has one mistake a line.
+    /// Records a failed reload. `error` has one error per line.
     pub fn reject(&self, error: &str) {
         *self.rejected.lock() = Some(self.reason_of(error));
     }
 
-    /// Records and logs a reload: whether it has changed anything, or its mistakes.
+    /// Records and logs a reload result, where `Ok(true)` means that something changed.
     pub fn record(&self, result: &Result<bool, impl Display>) {
         match result {
             Ok(has_changed) => {
@@ -71,13 +71,14 @@ impl ReloadState {
         self.rejected.lock().is_none()
     }
 
-    /// What is wrong, as a sentence.
+    /// Returns why the last reload failed, if it did.
     pub fn reason(&self) -> Option<String> {
         self.rejected.lock().clone()
     }
 }
 
-/// Runs `reload` whenever the files change or `requests` is signalled, one at a time. It may block. Never returns.
+/// Calls `reload` whenever the files change or `requests` is signaled. Calls are sequential and may block. Never
+/// returns.
 pub async fn keep_reloading(
     mut files: FileWatch,
     mut requests: watch::Receiver<()>,
@@ -93,7 +94,7 @@ pub async fn keep_reloading(
     }
 }
 
-/// Runs `work` on a thread that may block on a disk, and waits for it. Replication and upkeep continue meanwhile.
+/// Runs `work` on the blocking pool and waits for it, so that disk I/O does not stall the runtime.
 pub async fn run_blocking(what: &str, work: impl FnOnce() + Send + 'static) {
     if let Err(broken) = task::spawn_blocking(work).await {
         error!(%broken, "{what} failed: this is a bug");

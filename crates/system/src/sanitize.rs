@@ -1,10 +1,10 @@
-//! Sanitizes text from outside for logs and for operators' answers.
+//! Sanitizes untrusted text for logs and admin responses.
 
-/// Characters that are kept of one text; the rest is cut off.
+/// The number of characters after which text is truncated.
 pub const MAX_SANITIZED_CHARS: usize = 200;
 
-/// Escapes control characters and cuts the text off after [`MAX_SANITIZED_CHARS`] characters, so that a store, a peer or
-/// a client can neither forge a line of the log nor fill it.
+/// Escapes control characters and truncates to [`MAX_SANITIZED_CHARS`], so that a store, peer or client cannot forge
+/// log lines or flood the log.
 pub fn sanitize(text: &str) -> String {
     let mut clean = String::with_capacity(text.len().min(2 * MAX_SANITIZED_CHARS));
     for (at, character) in text.chars().enumerate() {

@@ -1,4 +1,4 @@
-//! Reads secrets from their files: the one that hashes callers, and bearer tokens.
+//! Loads the caller-hashing secret and bearer tokens from files.
 
 use std::{
     fmt::{self, Write},
@@ -12,11 +12,11 @@ use std::{
 use parking_lot::RwLock;
 use tidegate_core::ids::{CallerHasher, Secret};
 
-/// The longest secret file, in bytes.
+/// The maximum size of a secret file.
 const MAX_BYTES: usize = 4_096;
-/// The fewest bytes of a secret.
+/// The minimum length of a secret.
 const MIN_BYTES: usize = 16;
-/// The most hexadecimal digits of a secret.
+/// The maximum length of a hexadecimal secret.
 const MAX_DIGITS: usize = 128;
 
 /// The content of a secret file or token file is invalid. The message never includes that content.
@@ -33,7 +33,7 @@ pub enum InvalidSecret {
     HexLength(usize),
     #[error("has a comment, but every line must be a token")]
     Comment,
-    #[error("has characters that do not fit into a header")]
+    #[error("has characters that are not valid in a header")]
     NotPrintable,
 }
 
@@ -58,12 +58,12 @@ pub struct BearerToken {
 }
 
 impl BearerToken {
-    /// Reads a token file; the error says what is wrong with it.
+    /// Reads a token file.
     pub fn read(file: &Path) -> Result<Self, SecretFileError> {
         Ok(Self { file: Some(file.into()), ..read_file(file, Self::from_bytes)? })
     }
 
-    /// Parses the content of a token file. Each line must be as long as a secret, and valid in a header.
+    /// Parses a token file. Each line must meet the length requirements for secrets and be valid in a header.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, InvalidSecret> {
         Ok(Self { accepted: Arc::new(RwLock::new(parse_tokens(bytes)?)), file: None })
     }
@@ -90,7 +90,7 @@ impl BearerToken {
         scheme.eq_ignore_ascii_case(b"Bearer ").then(|| token.trim_ascii())
     }
 
-    /// Whether a client has sent this token. The time that this takes does not depend on where the two differ.
+    /// Whether `given` is an accepted token. The timing does not reveal where a mismatch occurs.
     pub fn is(&self, given: &[u8]) -> bool {
         self.accepted.read().iter().any(|token| {
             let differences =
@@ -139,7 +139,7 @@ impl fmt::Debug for BearerToken {
     }
 }
 
-/// Reads the secret that hashes callers from a file; the error says what is wrong with it.
+/// Reads the caller-hashing secret from a file.
 pub fn read(file: &Path) -> Result<Secret, SecretFileError> {
     read_file(file, from_bytes)
 }
@@ -149,15 +149,14 @@ fn read_file<T>(
     parse: fn(&[u8]) -> Result<T, InvalidSecret>,
 ) -> Result<T, SecretFileError> {
     let mut bytes = Vec::new();
-    // One byte more shows that the file is too long.
+    // Read one extra byte to detect an oversized file.
     File::open(file)
         .and_then(|file| file.take(MAX_BYTES as u64 + 1).read_to_end(&mut bytes))
         .map_err(|error| SecretFileError::Read { path: file.into(), error })?;
     parse(&bytes).map_err(|error| SecretFileError::Invalid { path: file.into(), error })
 }
 
-/// The content of a secret file without the white space around it, if it is long enough: 32 to 128 hexadecimal digits,
-/// or 16 bytes or more of another kind.
+/// Trims whitespace and checks the length: 32 to 128 hexadecimal digits, or at least 16 bytes otherwise.
 fn strong_secret(bytes: &[u8]) -> Result<&[u8], InvalidSecret> {
     let bytes = bytes.trim_ascii();
     let is_hex = bytes.iter().all(u8::is_ascii_hexdigit);
@@ -172,13 +171,13 @@ fn strong_secret(bytes: &[u8]) -> Result<&[u8], InvalidSecret> {
     }
 }
 
-/// Makes the key that callers are hashed with from the content of a secret file.
+/// Derives the caller-hashing key from a secret file's contents.
 fn from_bytes(bytes: &[u8]) -> Result<Secret, InvalidSecret> {
     let bytes = strong_secret(bytes)?;
     let is_hex = bytes.iter().all(u8::is_ascii_hexdigit);
     let mut text = String::new();
     for byte in bytes {
-        // Upper and lower case digits are the same number.
+        // Hex digits are case-insensitive.
         let byte = if is_hex { byte.to_ascii_lowercase() } else { *byte };
         write!(text, "{byte:02x}").expect("a string takes all text");
     }

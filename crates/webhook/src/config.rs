@@ -7,45 +7,45 @@ use axum::http::Uri;
 /// The largest value of `webhook.max_body_bytes`.
 pub const MAX_WEBHOOK_BYTES: usize = 8 << 20;
 
-/// The settings in `[webhook]`. All bounds hold for each sender by itself.
+/// The `[webhook]` settings. All limits apply per sender.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WebhookConfig {
     /// Where senders post their deliveries.
     pub listen: SocketAddr,
-    /// 1 to 100, sorted by name.
+    /// Between 1 and 100 senders, sorted by name.
     pub senders: Vec<SenderConfig>,
-    /// The largest body of a delivery.
+    /// The maximum size of a delivery's body.
     pub max_body_bytes: usize,
-    /// The most deliveries that are kept, the failed ones included.
+    /// The maximum number of stored deliveries, including failed ones.
     pub max_queue_length: u64,
-    /// The most bytes of these.
+    /// The maximum total size of stored deliveries.
     pub max_queue_bytes: u64,
-    /// Whether a full queue drops its oldest delivery. Otherwise it refuses the new one.
+    /// Whether a full queue drops its oldest delivery instead of rejecting the new one.
     pub drops_oldest: bool,
     /// How long a delivery may wait before it fails.
     pub max_age: Duration,
-    /// How long the receiver may take to answer.
+    /// How long the receiver may take to respond.
     pub timeout: Duration,
-    /// How often the receiver may reject a delivery before it fails.
+    /// The number of rejections after which a delivery fails.
     pub max_attempts: u64,
-    /// The first pause after an attempt has failed. It doubles with each further one.
+    /// The initial retry delay. Doubles after each failed attempt.
     pub backoff: Duration,
-    /// The longest such pause.
+    /// The maximum retry delay.
     pub max_backoff: Duration,
 }
 
-/// One sender of webhooks, with a queue of its own.
+/// A webhook sender. Each has its own queue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SenderConfig {
-    /// The end of its path, and the value of the attribute `webhook`.
+    /// The last segment of the sender's URL path, and the value of the `webhook` attribute.
     pub name: String,
-    /// How it signs.
+    /// The signature scheme.
     pub scheme: SignatureScheme,
-    /// The file with its secrets, one a line.
+    /// A file of signing secrets, one per line.
     pub secrets_file: PathBuf,
-    /// The receiver of its deliveries.
+    /// The URL to forward deliveries to.
     pub deliver_to: Uri,
-    /// Whether its deliveries go one at a time, in the order of their arrival.
+    /// Whether to deliver one at a time, in arrival order.
     pub ordered: bool,
 }
 

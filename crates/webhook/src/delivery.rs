@@ -1,4 +1,4 @@
-//! Passes the deliveries of one sender on to their receiver: side by side or in order, at the rate that policies allow.
+//! Forwards a sender's deliveries to its receiver, concurrently or in order, at the rate that policies allow.
 
 use std::{error::Error, time::Duration};
 
@@ -20,21 +20,21 @@ use super::{
     queue::{AttemptEnd, AttemptResult, LeasedDelivery, QueueHead},
 };
 
-/// How often a node looks at a queue that another node has filled, or could not empty.
+/// How often to poll for deliveries that another node queued or left behind.
 const POLL: Duration = Duration::from_millis(500);
-/// How much longer a lease lasts than its attempt may take.
+/// Extra lease time beyond an attempt's timeout.
 const LEASE_MARGIN: Duration = Duration::from_secs(2);
-/// The longest wait for a policy. It may be changed meanwhile.
+/// The maximum wait after being rate limited, since the policy may change.
 const MAX_LIMITED: Duration = Duration::from_secs(5);
-/// The most attempts of one sender that a node makes at the same time.
+/// The maximum number of concurrent attempts per sender on one node.
 const MAX_WORKERS: usize = 16;
-/// The longest rest of a worker after an attempt without success.
+/// The maximum time that a worker pauses after a failed attempt.
 const MAX_REST: Duration = Duration::from_secs(1);
-/// How much of an answer is read, so that its connection can be used again.
+/// How much of a response to drain so that the connection can be reused.
 pub(super) const MAX_RESPONSE_BYTES: usize = 64 << 10;
 
 impl Webhooks {
-    /// Delivers until `stopping` is true. An attempt that has begun is finished.
+    /// Delivers until `stopping` is true, then finishes in-flight attempts.
     pub(super) async fn deliver_all(&self, sender: &Sender, stopping: watch::Receiver<bool>) {
         let count = if sender.config.ordered { 1 } else { MAX_WORKERS };
         let turn = Mutex::new(());
@@ -55,9 +55,9 @@ impl Webhooks {
             let end = self.attempt(sender, &leased).await;
             self.finish(sender, &leased, &end, &stopping).await;
             if end.result != AttemptResult::Delivered && !sender.config.ordered {
-                // The polling worker has not seen when this delivery is due again.
+                // The polling worker does not know this delivery's retry time yet.
                 sender.arrived.notify_one();
-                // Without a rest, a long queue would flood a receiver that is down. One that rejects is not down.
+                // Pause so that a long queue does not flood a receiver that is down. A rejection shows that it is up.
                 if end.result != AttemptResult::Rejected {
                     time::sleep(self.config.backoff.min(MAX_REST)).await;
                 }
@@ -91,7 +91,7 @@ impl Webhooks {
         None
     }
 
-    /// Leases the next delivery, and charges it to the policies. If they have no room, it ends the lease again.
+    /// Leases the next delivery and checks its rate limit, releasing the lease if it is denied.
     async fn claim(
         &self,
         sender: &Sender,
@@ -99,7 +99,7 @@ impl Webhooks {
     ) -> Result<QueueHead, StoreError> {
         let name = &sender.config.name;
         let lease = self.max_check_time + self.config.timeout + LEASE_MARGIN;
-        // Redis may answer late, and the attempt must end within the lease all the same.
+        // The attempt must finish within the lease even if Redis responds late.
         let last_moment = Instant::now() + lease - LEASE_MARGIN / 2;
         let head = self.queues.claim(&sender.config, lease, self.config.max_age).await?;
         let expired = head.expired;
@@ -127,13 +127,13 @@ impl Webhooks {
         Ok(QueueHead { leased: None, wait, expired })
     }
 
-    /// Sends a delivery, and computes the pauses after it.
+    /// Sends a delivery and computes the backoff.
     async fn attempt(&self, sender: &Sender, leased: &LeasedDelivery) -> AttemptEnd {
         let (result, reason, retry_after) = self.send(sender, leased).await;
         let config = &self.config;
         let backoff = config.backoff.saturating_mul(2_u32.saturating_pow(leased.attempts));
         let pause = backoff.max(retry_after).min(config.max_backoff);
-        // Only a receiver that is unavailable speaks for all deliveries.
+        // Pause the whole queue only if the receiver is unavailable.
         let is_for_all = result == AttemptResult::Unavailable;
         let queue_pause = if is_for_all { retry_after.min(pause) } else { Duration::ZERO };
         AttemptEnd { result, reason, pause, queue_pause }
@@ -148,7 +148,7 @@ impl Webhooks {
         stopping: &watch::Receiver<bool>,
     ) {
         let max_attempts = self.config.max_attempts;
-        // Without its result in Redis, the delivery would be made again.
+        // Keep retrying: if the result is not stored, the delivery is sent again.
         let has_failed = loop {
             match self.queues.finish(&sender.config, &leased.position, end, max_attempts).await {
                 Ok(has_failed) => break has_failed,
@@ -165,11 +165,14 @@ impl Webhooks {
         let id = &leased.delivery.id;
         let reason = &end.reason;
         if has_failed {
-            warn!(sender = name, id, "a delivery has failed, and is kept: {reason}");
+            warn!(
+                sender = name,
+                id, "delivery failed permanently, keeping it for manual retry: {reason}"
+            );
         } else if !matches!(result, AttemptResult::Delivered | AttemptResult::Limited)
             && let Some(times) = sender.retries.take_count(self.clock.now())
         {
-            warn!(sender = name, id, times, "a delivery will be tried again: {reason}");
+            warn!(sender = name, id, times, "delivery will be retried: {reason}");
         }
     }
 
@@ -199,7 +202,7 @@ impl Webhooks {
             // The delivery itself may be the cause.
             Ok(Err(error)) => return (AttemptResult::Error, root_cause(&error), no_pause),
             Err(_) => {
-                return (AttemptResult::Error, format!("no answer within {timeout:?}"), no_pause);
+                return (AttemptResult::Error, format!("no response within {timeout:?}"), no_pause);
             }
         };
         let (head, body) = response.into_parts();
@@ -208,18 +211,18 @@ impl Webhooks {
             head.headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
         (
             result_of(head.status),
-            format!("the receiver has answered {}", head.status),
+            format!("the receiver returned {}", head.status),
             Duration::from_secs(retry_after.unwrap_or(0)),
         )
     }
 }
 
-/// What the receiver's status says about an attempt.
+/// Classifies the receiver's HTTP status.
 fn result_of(status: StatusCode) -> AttemptResult {
     match status.as_u16() {
         200..=299 => AttemptResult::Delivered,
         429 | 503 => AttemptResult::Unavailable,
-        // Some proxies answer 404 while the receiver behind them is down.
+        // Some proxies return 404 while their upstream is down.
         404 | 408 | 500..=599 => AttemptResult::Error,
         _ => AttemptResult::Rejected,
     }
@@ -246,7 +249,7 @@ fn request(sender: &Sender, leased: &LeasedDelivery) -> Request<Full<Bytes>> {
     request
 }
 
-/// The first cause of an error. Those around it only name layers.
+/// Returns the sanitized message of the innermost error.
 pub(super) fn root_cause(error: &dyn Error) -> String {
     error.source().map_or_else(|| sanitize(&error.to_string()), root_cause)
 }

@@ -1,9 +1,9 @@
-//! Webhooks: takes every valid delivery once, and passes it on at the rate that its receiver can bear.
+//! Webhook buffering: verifies and deduplicates deliveries, and forwards them at a rate that the receiver can handle.
 //!
-//! A sender repeats what is refused, so a 429 would make a storm worse. Here each delivery goes into a queue in Redis
-//! before it is answered. A node leases it from there, and delivers it at least once.
+//! Senders retry rejected deliveries, so a 429 would only make a spike worse. Instead, each delivery is queued in Redis
+//! before it is acknowledged. A node then leases it and delivers it at least once.
 //!
-//! [`Notifier`] sends Tidegate's own events, with the same signatures.
+//! [`Notifier`] sends Tidegate's own events, using the same signing code.
 
 use std::{collections::BTreeMap, error::Error, path::PathBuf, sync::Arc, time::Duration};
 
@@ -48,7 +48,7 @@ mod queue;
 mod signature;
 mod status;
 
-/// The beginnings of the names of the headers that the receiver gets.
+/// Prefixes of the headers forwarded to the receiver.
 const PASSED_HEADERS: [&str; 7] = [
     "content-type",
     "content-encoding",
@@ -79,24 +79,24 @@ pub struct Sender {
     client: Client<Connector, Full<Bytes>>,
     /// Wakes the task that delivers.
     arrived: Notify,
-    /// What has happened on this node, by the name of the result.
+    /// This node's counters, by result.
     counts: Mutex<BTreeMap<&'static str, u64>>,
     /// The last status that Redis has returned.
     queue: Mutex<Option<QueueStatus>>,
-    /// Why the file of its secrets was rejected, if it was.
+    /// The latest error loading the secrets file, if any.
     keys_error: Mutex<Option<String>>,
-    /// The last error of Redis, and its time.
+    /// The latest Redis error and when it occurred.
     store_error: Mutex<Option<(MonoTime, String)>>,
     invalid: LogThrottle,
     retries: LogThrottle,
 }
 
-/// Why a delivery was not taken.
+/// An error accepting a delivery.
 #[derive(Debug)]
 pub enum WebhookError {
-    /// Its signature, its time or its id is wrong.
+    /// The signature, timestamp or ID is invalid.
     Invalid(SignatureError),
-    /// Redis has not confirmed it.
+    /// Redis did not confirm the write.
     StoreUnavailable,
 }
 
@@ -108,7 +108,7 @@ pub enum WebhookSetupError {
     Secrets { path: PathBuf, setting: &'static str, error: SecretsError },
     #[error("{setting}: {error}")]
     Receiver { setting: String, error: Box<dyn Error + Send + Sync> },
-    #[error("webhooks wait in Redis: set `store.kind = \"redis\"`")]
+    #[error("webhook queues require Redis: set `store.kind = \"redis\"`")]
     RequiresRedis,
     #[error(transparent)]
     Panicked(#[from] task::JoinError),
@@ -165,12 +165,9 @@ impl Sender {
                 count
             });
             match &stored {
-                Ok(count) => info!(sender = name, count, "the secrets of a sender are loaded"),
+                Ok(count) => info!(sender = name, count, "loaded sender secrets"),
                 Err(reason) => {
-                    error!(
-                        sender = name,
-                        "secrets not reloaded, the old ones stay in force: {reason}"
-                    );
+                    error!(sender = name, "secrets not reloaded, keeping the old ones: {reason}");
                 }
             }
             *self.keys_error.lock() = stored.err().map(|error| error.to_string());
@@ -178,16 +175,16 @@ impl Sender {
     }
 }
 
-/// Reads the files that the settings name. The error says what is wrong with the first.
+/// Validates the configured files, returning the first error.
 pub fn check_files(config: &WebhookConfig) -> Result<(), WebhookSetupError> {
     config.senders.iter().try_for_each(|sender| Sender::new(sender).map(drop))
 }
 
-/// Whether Redis keeps queues over a restart, if it reports that. It runs the script of the queues, and writes nothing.
+/// Returns whether queues survive a Redis restart, if Redis reports it. Runs the queue script without writing anything.
 ///
 /// # Errors
 ///
-/// Why that script does not work there.
+/// Fails if the script cannot run on this server.
 pub async fn are_queues_durable(
     store: &Arc<Store>,
     namespace: &str,
@@ -196,11 +193,11 @@ pub async fn are_queues_durable(
 }
 
 impl Webhooks {
-    /// The webhooks of a node. Their queues are in the store of `limiter`, whose settings are `node`.
+    /// Creates the webhook service, with its queues in the store of `limiter`. `node` is that limiter's configuration.
     ///
     /// # Errors
     ///
-    /// What is wrong with a file of secrets, or that the store is no Redis.
+    /// Fails if a secrets file is invalid or the store is not Redis.
     pub fn new(
         config: &WebhookConfig,
         node: &LimiterConfig,
@@ -222,12 +219,12 @@ impl Webhooks {
         })
     }
 
-    /// The sender of this name.
+    /// Looks up a sender by name.
     pub fn sender(&self, name: &str) -> Option<&Sender> {
         self.senders.iter().find(|sender| sender.config.name == name)
     }
 
-    /// The largest body of a delivery.
+    /// Returns the maximum size of a delivery's body.
     pub const fn max_body_bytes(&self) -> usize {
         self.config.max_body_bytes
     }
@@ -244,7 +241,7 @@ impl Webhooks {
             |reason| {
                 sender.count("invalid", 1);
                 if let Some(times) = sender.invalid.take_count(self.clock.now()) {
-                    warn!(sender = name, times, "a delivery was refused: {reason}");
+                    warn!(sender = name, times, "rejected a delivery: {reason}");
                 }
                 WebhookError::Invalid(reason)
             },
@@ -269,7 +266,7 @@ impl Webhooks {
         Ok(admission)
     }
 
-    /// Queues the failed deliveries of a sender again, or discards them. Returns how many.
+    /// Requeues or discards a sender's failed deliveries, and returns their number.
     pub async fn release_failed(&self, sender: &Sender, retries: bool) -> Result<u64, StoreError> {
         let released = self.queues.release_failed(&sender.config.name, retries).await?;
         info!(
@@ -295,13 +292,13 @@ impl Webhooks {
     fn record_store_error(&self, sender: &Sender, error: &StoreError) {
         *sender.store_error.lock() = Some((self.clock.now(), error.to_string()));
         if let Some(times) = self.store_errors.take_count(self.clock.now()) {
-            warn!(times, "the queues of webhooks cannot be used: {error}");
+            warn!(times, "webhook queues are unavailable: {error}");
         }
     }
 }
 
 impl Admission {
-    /// Its name in answers and in metrics.
+    /// Returns the name used in responses and metrics.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Queued => "queued",

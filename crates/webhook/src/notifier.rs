@@ -1,4 +1,4 @@
-//! Delivers the events of `notify` thresholds from the store's queue, at least once and signed as Standard Webhooks says.
+//! Delivers `notify` threshold events from the store's queue, at least once and with Standard Webhooks signatures.
 
 use std::{
     path::PathBuf,
@@ -30,17 +30,17 @@ use crate::{
     signature::SenderKeys,
 };
 
-/// The most deliveries of one node at a time.
+/// The maximum number of concurrent deliveries per node.
 const MAX_DELIVERIES: usize = 32;
 /// How long the receiver may take.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// After this time, another node delivers an event of a node that was killed.
+/// If a node dies, its events are redelivered after this time.
 const LEASE: Micros = Micros::from_secs(15);
 /// How often a node looks for events that others have queued, or that are due again.
 const POLL: Duration = Duration::from_millis(500);
 /// An event that has failed waits a quarter of its age, within these bounds (exponential backoff).
 const RETRY: (Micros, Micros) = (Micros::from_secs(1), Micros::from_secs(60));
-/// An older event is dropped.
+/// Events older than this are dropped.
 const MAX_AGE: Micros = Micros::from_secs(3 * 86_400);
 
 /// The settings in `[notify]`.
@@ -48,7 +48,7 @@ const MAX_AGE: Micros = Micros::from_secs(3 * 86_400);
 pub struct NotifyConfig {
     /// The receiver of the events.
     pub url: Uri,
-    /// The file with the secrets that sign them, one a line.
+    /// A file of signing secrets, one per line.
     pub secret_file: PathBuf,
 }
 
@@ -63,9 +63,9 @@ impl NotifyConfig {
 enum SendError {
     #[error("{}", root_cause(.0))]
     Transport(#[from] hyper_util::client::legacy::Error),
-    #[error("the receiver has answered {0}")]
+    #[error("the receiver returned {0}")]
     Status(StatusCode),
-    #[error("no answer within {TIMEOUT:?}")]
+    #[error("no response within {TIMEOUT:?}")]
     Timeout,
 }
 
@@ -79,19 +79,19 @@ pub struct Notifier {
     delivered: AtomicU64,
     failed: AtomicU64,
     dropped: AtomicU64,
-    /// Why the last attempt has failed, if it has.
+    /// The error from the last attempt, if it failed.
     failure: Mutex<Option<String>>,
-    /// Why the file of secrets was rejected, if it was.
+    /// The latest error loading the secrets file, if any.
     keys_error: Mutex<Option<String>>,
     failures: LogThrottle,
 }
 
 impl Notifier {
-    /// Reads the secrets. It opens no connection.
+    /// Creates a notifier and loads its secrets, without connecting.
     ///
     /// # Errors
     ///
-    /// What is wrong with their file, or with the URL.
+    /// Fails if the secrets file or the URL is invalid.
     pub fn new(config: &NotifyConfig) -> Result<Self, WebhookSetupError> {
         let connector = Connector::new(&config.url, &Certificates { ca: None, client: None });
         let connector = connector.map_err(|error| WebhookSetupError::Receiver {
@@ -124,11 +124,12 @@ impl Notifier {
         loop {
             let has_capacity = in_flight.len() < MAX_DELIVERIES;
             tokio::select! {
-                // Results come first, so that one lease replaces many deliveries.
+                // Drain results first, so that one lease call refills many slots.
                 biased;
                 Some(is_delivered) = in_flight.next() => {
                     let is_delivered: bool = is_delivered;
-                    // While the receiver fails, only the poll leases. So a long queue does not flood it.
+                    // While the receiver is failing, lease only on the poll timer, so that a long queue does not flood
+                    // it.
                     is_failing = !is_delivered;
                     if is_delivered && self.waiting.load(Relaxed) > MAX_DELIVERIES as u64 {
                         next_look = Instant::now();
@@ -201,10 +202,7 @@ impl Notifier {
 
     fn record_failure(&self, limiter: &Limiter, reason: String) {
         if let Some(times) = self.failures.take_count(limiter.clock().now()) {
-            warn!(
-                times,
-                "events were not delivered to `notify.url`, and are tried again: {reason}"
-            );
+            warn!(times, "events were not delivered to `notify.url` and will be retried: {reason}");
         }
         *self.failure.lock() = Some(reason);
     }
@@ -221,19 +219,19 @@ impl Notifier {
                 .map(|keys| self.keys.store(keys.into()))
                 .err()
                 .map(|error| error.to_string());
-            reason.iter().for_each(|reason| {
-                error!("secrets not reloaded, the old ones stay in force: {reason}")
-            });
+            reason
+                .iter()
+                .for_each(|reason| error!("secrets not reloaded, keeping the old ones: {reason}"));
             *self.keys_error.lock() = reason;
         }
     }
 
-    /// What is wrong, as sentences for operators.
+    /// Returns current problems as messages for operators.
     pub fn problems(&self) -> Vec<String> {
         let waiting = self.waiting.load(Relaxed);
         let failure = self.failure.lock().clone().filter(|_| waiting > 0);
         let failure =
-            failure.map(|reason| format!("{waiting} events wait for `notify.url`: {reason}"));
+            failure.map(|reason| format!("{waiting} events are queued for `notify.url`: {reason}"));
         failure.into_iter().chain(self.keys_error.lock().clone()).collect()
     }
 
@@ -241,14 +239,14 @@ impl Notifier {
     pub fn add_metrics(&self, out: &mut MetricsSample) {
         out.gauge(
             "tidegate_events_waiting",
-            "Events of notify thresholds in this region's queue",
+            "Threshold events waiting in this region's queue",
             self.waiting.load(Relaxed),
         );
         let results =
             [("delivered", &self.delivered), ("failed", &self.failed), ("dropped", &self.dropped)];
         out.counters(
             "tidegate_events",
-            "Attempts to deliver events of notify thresholds, and events that were dropped after three days",
+            "Attempts to deliver threshold events, and events dropped after three days",
             results.map(|(result, count)| ([("result", result)], count.load(Relaxed))),
         );
     }

@@ -1,19 +1,19 @@
--- The queue of one sender of webhooks. ARGV[1] names the operation. All times are milliseconds by this server's clock.
+-- One webhook sender's queue. ARGV[1] names the operation. Times are in milliseconds on this server's clock.
 --
--- `waiting` and `failed` are streams whose entries have the fields id, headers, body and fingerprint, in this order.
--- `ids` has the fingerprints that were taken, sorted by time. `reasons` lists why the newest deliveries have failed.
--- `due` has the position of each waiting delivery, sorted by the time of its next attempt or by the end of its lease.
--- `progress` has a JSON record for each position that was leased: its last owner, its attempts and its rejections.
+-- `waiting` and `failed` are streams with the fields id, headers, body and fingerprint, in that order.
+-- `ids` holds accepted fingerprints, sorted by time. `reasons` lists the latest failures.
+-- `due` holds each waiting delivery's position, sorted by next attempt or lease expiry.
+-- `progress` holds a JSON record per leased position: its last owner, attempts and rejections.
 -- `state` has these fields:
---   bytes    the size of both streams
---   error    why the last attempt has failed. It is absent after a success
---   until    no attempt begins before this time
---   owner    in an ordered queue, the node that has leased the whole queue up to `until`
---   suspect  in an ordered queue, the position of a first delivery that keeps failing. The next attempt is a probe with another
+--   bytes    the total size of both streams
+--   error    why the last attempt failed; absent after a success
+--   until    no attempt starts before this time
+--   owner    if ordered, the node that leases the whole queue up to `until`
+--   suspect  if ordered, a head delivery that keeps failing; the next attempt probes with another
 local waiting, failed, ids, state, reasons, due, progress = unpack(KEYS)
 
 local MAX_REASONS = 10
--- One call moves this many entries at most, and ends after this many bytes, so that no check waits long.
+-- Bounds the entries and bytes moved per call, so that the script does not delay checks.
 local BATCH, BATCH_BYTES = 20, 1048576
 local MAX_DROPS = 2000
 local removed_bytes = 0
@@ -41,7 +41,8 @@ local function age(position)
   return math.max(0, now - arrival(position))
 end
 
--- A server without memory allows this write, and then all others. Otherwise a full queue could never be emptied.
+-- When out of memory, Redis still permits this write, and then any later one in the script. Without it, a full queue
+-- could never drain.
 local function allow_writes()
   redis.call('HDEL', state, 'none')
 end
@@ -99,7 +100,7 @@ end
 
 local operations = {}
 
--- Takes a delivery once. Returns the result, and how many older deliveries were dropped for it.
+-- Queues a delivery unless it is a duplicate. Returns the result and the number of older deliveries dropped.
 function operations.add(id, headers, body, fingerprint, remember, max_ids, max_queue_length, max_bytes, drops_oldest)
   local taken_at = redis.call('ZSCORE', ids, fingerprint)
   if taken_at and now - taken_at < tonumber(remember) then
@@ -123,7 +124,7 @@ function operations.add(id, headers, body, fingerprint, remember, max_ids, max_q
     drop(stream, oldest)
     dropped = dropped + 1
   end
-  -- A server without memory refuses a script's first write only. So the id is never taken without its delivery.
+  -- When out of memory, Redis rejects only a script's first write, so an ID is never recorded without its delivery.
   append(waiting, { 'id', id, 'headers', headers, 'body', body, 'fingerprint', fingerprint })
   redis.call('ZADD', ids, now, fingerprint)
   local expired = redis.call('ZCOUNT', ids, '-inf', now - remember)
@@ -199,10 +200,10 @@ local function note_success(entry)
   redis.call('HDEL', state, 'error', 'suspect')
 end
 
--- Counts an attempt without success. Returns whether the delivery has failed for good.
+-- Records a failed attempt. Returns whether the delivery has failed permanently.
 local function note_failure(entry, record, result, reason, max_attempts, is_ordered)
-  -- An outage and a bad delivery cause the same errors. The delivery is at fault only if it has failed before, and the
-  -- receiver has taken another one just now. Even that may be a partial outage, so it counts only if others wait.
+  -- An outage and a bad delivery cause the same errors. Blame the delivery only if it has failed before and the
+  -- receiver just accepted another. Even that could be a partial outage, so do it only if it blocks others.
   local is_at_fault = result == 'rejected'
     or (is_ordered and result == 'error' and record.attempts > 0 and redis.call('HEXISTS', state, 'error') == 0)
   redis.call('HSET', state, 'error', reason)
@@ -218,8 +219,8 @@ local function note_failure(entry, record, result, reason, max_attempts, is_orde
   return false
 end
 
--- Ends a node's lease with the result of its attempt. The next attempt of this delivery is after `pause`, and that of
--- any other after `queue_pause`. Returns 1 if the delivery has failed for good. It may be repeated.
+-- Ends a node's lease and records the result. This delivery is retried after `pause`, and others resume after
+-- `queue_pause`. Returns 1 if the delivery has failed permanently. Idempotent.
 function operations.finish(node, position, result, reason, pause, queue_pause, max_attempts, ordered)
   allow_writes()
   local record, resume, has_failed = read_record(position), now + queue_pause, false
@@ -240,7 +241,7 @@ function operations.finish(node, position, result, reason, pause, queue_pause, m
       resume = math.max(resume, tonumber(redis.call('ZSCORE', due, suspect) or 0))
     elseif ordered == '1' and not has_failed then
       if result == 'error' and record.attempts >= tonumber(max_attempts) and redis.call('XLEN', waiting) > 1 then
-        -- The probe follows without a pause. So an outage rarely ends between the two, which would break the order.
+        -- Probe immediately. If an outage ended between the attempt and the probe, the order would be broken.
         redis.call('HSET', state, 'suspect', position)
       else
         resume = math.max(resume, now + pause)
@@ -255,7 +256,7 @@ function operations.finish(node, position, result, reason, pause, queue_pause, m
   return has_failed and 1 or 0
 end
 
--- Puts failed deliveries at the end of the queue again, or discards them. Returns how many.
+-- Requeues or discards failed deliveries, and returns their number.
 function operations.release_failed(most, retries)
   for released = 0, math.min(BATCH, most) - 1 do
     local entry = first(failed)

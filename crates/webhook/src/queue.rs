@@ -11,9 +11,9 @@ use utoipa::ToSchema;
 
 use crate::{MAX_WEBHOOK_BYTES, SenderConfig, SignatureScheme, WebhookConfig};
 
-/// The most deliveries of one sender that are remembered. Each takes about 150 bytes in Redis.
+/// The maximum number of fingerprints kept per sender for deduplication. Each takes about 150 bytes in Redis.
 const MAX_IDS: u64 = 1_000_000;
-/// How long repeats of a delivery are dropped. The supported senders retry for about three days.
+/// The deduplication window. The supported senders retry for about three days.
 const DEDUPLICATION_TTL: Duration = Duration::from_secs(5 * 86_400);
 /// The script's keys, after the prefix of the sender.
 const KEYS: [&str; 7] = ["waiting", "failed", "ids", "state", "reasons", "due", "progress"];
@@ -40,9 +40,9 @@ pub(super) struct Delivery {
 }
 
 impl Delivery {
-    /// A hash that only a true repeat shares. GitHub sends different bodies under one id.
+    /// Returns the deduplication hash. It covers the body, because GitHub sends different bodies under one ID.
     fn fingerprint(&self) -> Vec<u8> {
-        // Stripe's id is that of the event, and the body of a repeat may differ.
+        // Stripe's ID identifies the event, and a retry may have a different body.
         let body = if self.scheme == SignatureScheme::Stripe { &[][..] } else { &self.body };
         // No id contains a line break.
         let hash = Sha256::new().chain_update(&self.id).chain_update("\n").chain_update(body);
@@ -50,14 +50,14 @@ impl Delivery {
     }
 }
 
-/// What has become of a verified delivery.
+/// The result of queueing a verified delivery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Admission {
-    /// It is in the queue.
+    /// The delivery was queued.
     Queued,
-    /// It was taken before, with the same id and the same body.
+    /// The delivery duplicates one that was already accepted.
     Repeated,
-    /// The queue has no room.
+    /// The queue is full.
     Full,
 }
 
@@ -70,29 +70,29 @@ pub(super) struct LeasedDelivery {
     pub(super) attempts: u32,
 }
 
-/// The answer to a request for the next delivery.
+/// The result of claiming the next delivery.
 pub(super) struct QueueHead {
     pub(super) leased: Option<LeasedDelivery>,
-    /// Without a lease: when there may be one.
+    /// How long to wait if nothing was leased.
     pub(super) wait: Duration,
-    /// How many deliveries have just failed by their age.
+    /// The number of deliveries that expired during this claim.
     pub(super) expired: u64,
 }
 
-/// How an attempt has ended.
+/// The outcome of a delivery attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum AttemptResult {
-    /// The receiver has taken the delivery.
+    /// The receiver accepted the delivery.
     Delivered,
-    /// A policy had no room, so nothing was sent.
+    /// Rate limited, so nothing was sent.
     Limited,
-    /// The receiver takes no delivery at the moment.
+    /// The receiver is not accepting any deliveries.
     Unavailable,
-    /// The receiver has failed. The cause may be an outage, or this delivery.
+    /// The receiver failed, because of either an outage or this delivery.
     Error,
-    /// The receiver has refused this delivery.
+    /// The receiver rejected this delivery.
     Rejected,
-    /// The last rejection of a delivery. The script decides that.
+    /// The script marked the delivery as permanently failed.
     Failed,
 }
 
@@ -119,17 +119,17 @@ impl AttemptResult {
     }
 }
 
-/// The result of an attempt, why, and the time until the next one.
+/// An attempt's result, reason and retry delays.
 pub(super) struct AttemptEnd {
     pub(super) result: AttemptResult,
     pub(super) reason: String,
-    /// The pause of this delivery.
+    /// The delay before retrying this delivery.
     pub(super) pause: Duration,
-    /// The pause of all deliveries of its sender.
+    /// The delay before attempting any of the sender's deliveries.
     pub(super) queue_pause: Duration,
 }
 
-/// The queue of one sender, as all nodes share it.
+/// A sender's queue, shared by all nodes in the region.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, ToSchema)]
 #[schema(as = WebhookQueue)]
 pub struct QueueStatus {
@@ -137,7 +137,7 @@ pub struct QueueStatus {
     pub waiting: u64,
     /// Failed deliveries that are being kept.
     pub failed: u64,
-    /// The total size of both.
+    /// The total size of pending and failed deliveries.
     pub bytes: u64,
     /// The age of the oldest pending delivery.
     pub oldest_ms: u64,
@@ -158,7 +158,7 @@ pub struct FailedDelivery {
     pub id: String,
     /// Why it failed.
     pub reason: String,
-    /// When, in milliseconds since 1970.
+    /// The time of the failure, as a Unix timestamp in milliseconds.
     pub at_ms: u64,
 }
 
@@ -186,7 +186,7 @@ impl WebhookQueues {
         self.connection.run(store, &SCRIPT, &keys, arguments).await
     }
 
-    /// Takes a delivery. Also returns how many older ones were dropped for it.
+    /// Queues a delivery. Also returns the number of older deliveries dropped to fit it.
     pub(super) async fn add(
         &self,
         sender: &str,
@@ -224,7 +224,7 @@ impl WebhookQueues {
         Ok(QueueHead { leased, wait: Duration::from_millis(wait), expired })
     }
 
-    /// Ends the lease on the delivery at `position`, and returns whether it has failed for good. It is safe to repeat.
+    /// Ends the lease on the delivery at `position`, and returns whether it has failed permanently. Idempotent.
     pub(super) async fn finish(
         &self,
         sender: &SenderConfig,
@@ -239,13 +239,13 @@ impl WebhookQueues {
         self.run(&sender.name, arguments).await
     }
 
-    /// Queues the failed deliveries again, or discards them. Returns how many.
+    /// Requeues or discards failed deliveries, and returns their number.
     pub(super) async fn release_failed(
         &self,
         sender: &str,
         retries: bool,
     ) -> Result<u64, StoreError> {
-        // Those that fail meanwhile stay.
+        // Leave alone any deliveries that fail while this runs.
         let all = self.status(sender).await?.failed;
         let mut released = 0;
         while released < all {

@@ -1,4 +1,4 @@
-//! Verifies the signature of a delivery, and signs it anew for the receiver.
+//! Verifies a delivery's signature and re-signs it for the receiver.
 
 use std::{fs, io, path::Path};
 
@@ -13,9 +13,9 @@ use sha2::Sha256;
 
 use crate::{SignatureScheme, WebhookSetupError};
 
-/// By how many seconds the time of a signature may differ from the node's clock.
+/// The tolerance for signature timestamps, in seconds.
 const MAX_CLOCK_DIFFERENCE: u64 = 300;
-/// The most secrets of one sender.
+/// The maximum number of secrets per sender.
 const MAX_SECRETS: usize = 8;
 /// The longest id of a delivery, in bytes.
 const MAX_ID_BYTES: usize = 255;
@@ -23,7 +23,7 @@ const MAX_ID_BYTES: usize = 255;
 const STANDARD_HEADERS: [&str; 3] = ["webhook-id", "webhook-timestamp", "webhook-signature"];
 /// The names that Svix and its customers use for `STANDARD_HEADERS`.
 const SVIX_HEADERS: [&str; 3] = ["svix-id", "svix-timestamp", "svix-signature"];
-/// Decodes a secret whose padding is cut off. It ignores unused bits, as the libraries of senders do.
+/// Decodes unpadded secrets, ignoring trailing bits as the senders' libraries do.
 const SECRET_BASE64: GeneralPurpose =
     GeneralPurpose::new(&alphabet::STANDARD, NO_PAD.with_decode_allow_trailing_bits(true));
 
@@ -35,7 +35,7 @@ pub enum SecretsError {
     Read(io::Error),
     #[error("has a line that is not whsec_ and base64")]
     Encoding,
-    #[error("must have 1 to {MAX_SECRETS} secrets, one a line")]
+    #[error("must have 1 to {MAX_SECRETS} secrets, one per line")]
     Count,
 }
 
@@ -45,29 +45,29 @@ pub enum SecretsError {
 pub enum SignatureError {
     #[error("the header {0} is missing")]
     MissingHeader(&'static str),
-    #[error("the time of the signature is no number")]
+    #[error("the signature timestamp is not a number")]
     InvalidTime,
-    #[error("the signature fits none of the sender's secrets")]
+    #[error("the signature matches none of the sender's secrets")]
     Mismatch,
-    #[error("the time of the signature is more than five minutes from this node's clock")]
+    #[error("the signature timestamp is more than five minutes from this node's clock")]
     Expired,
-    #[error("the body is no JSON object with an `id`")]
+    #[error("the body is not a JSON object with an `id`")]
     MissingId,
-    #[error("an id has 1 to {MAX_ID_BYTES} printable characters of ASCII")]
+    #[error("the ID must be 1 to {MAX_ID_BYTES} printable ASCII characters")]
     InvalidId,
     #[error("the header {0} must not contain a dot")]
     DotInId(&'static str),
 }
 
-/// The secrets of one sender. Each of them is valid.
+/// A sender's secrets. A signature from any of them is accepted.
 pub(super) struct SenderKeys {
     scheme: SignatureScheme,
     keys: Vec<Hmac<Sha256>>,
 }
 
-/// What the headers of a delivery claim.
+/// The unverified signature data from a delivery's headers.
 struct SignatureClaim {
-    /// In seconds since 1970. GitHub signs no time.
+    /// Unix time in seconds. GitHub signatures have no timestamp.
     time: Option<u64>,
     /// The text that is signed before the body.
     prefix: String,
@@ -75,7 +75,7 @@ struct SignatureClaim {
 }
 
 impl SenderKeys {
-    /// Reads the file that a setting names, with one secret a line. The error shows no secret.
+    /// Reads one secret per line from `path`. Errors never include a secret.
     pub(super) fn read(
         scheme: SignatureScheme,
         path: &Path,
@@ -106,13 +106,11 @@ impl SenderKeys {
         Ok(Self { scheme, keys })
     }
 
-    /// How many secrets there are.
     pub(super) fn count(&self) -> usize {
         self.keys.len()
     }
 
-    /// Returns the id of a delivery that one of the secrets has signed, or why it is refused. `now` is in seconds since
-    /// 1970.
+    /// Verifies a delivery and returns its ID. `now` is the Unix time in seconds.
     pub(super) fn verify(
         &self,
         headers: &HeaderMap,
@@ -120,7 +118,7 @@ impl SenderKeys {
         now: u64,
     ) -> Result<String, SignatureError> {
         let SignatureClaim { time, prefix, signatures } = self.claim(headers)?;
-        // The comparison takes the same time wherever the two differ.
+        // `verify_slice` compares in constant time.
         let is_valid = |mac: Hmac<Sha256>| {
             signatures.iter().any(|given| mac.clone().verify_slice(given).is_ok())
         };
@@ -191,8 +189,8 @@ impl SenderKeys {
         self.keys.iter().map(move |key| key.clone().chain_update(prefix).chain_update(body))
     }
 
-    /// Signs a delivery with the time `now` and with each secret. The receiver would refuse the sender's own signature
-    /// after five minutes in the queue. That of GitHub has no time, and stays.
+    /// Re-signs a delivery with every secret at time `now`, since the original signature would expire after five
+    /// minutes in the queue. GitHub signatures have no timestamp and are left unchanged.
     pub(super) fn sign(&self, headers: &mut HeaderMap, id: &str, body: &[u8], now: u64) {
         let signatures = |prefix: String, write: fn(&[u8]) -> String| {
             self.macs(&prefix, body)
@@ -205,7 +203,7 @@ impl SenderKeys {
             SignatureScheme::Standard => {
                 let entries =
                     signatures(format!("{id}.{now}."), |mac| format!("v1,{}", BASE64.encode(mac)));
-                // The id comes from the store. If it is damaged there, the receiver refuses the delivery.
+                // If the stored ID is corrupt, send an empty one, which the receiver will reject.
                 let id = HeaderValue::from_str(id).unwrap_or(HeaderValue::from_static(""));
                 // The receiver may read either set, so neither may keep a value that was not verified.
                 for [id_name, time_name, signature_name] in [STANDARD_HEADERS, SVIX_HEADERS] {
@@ -271,7 +269,7 @@ mod tests {
         id: &'static str,
     }
 
-    /// The first two are the test vectors of Standard Webhooks and of GitHub. Stripe's library has signed the third.
+    /// The Standard Webhooks and GitHub test vectors, and an example signed with Stripe's library.
     const EXAMPLES: [Example; 3] = [
         Example {
             scheme: SignatureScheme::Standard,

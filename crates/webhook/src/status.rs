@@ -1,4 +1,4 @@
-//! The queues for operators: in the console, in `/readyz` and in metrics.
+//! Queue status for the console, `/readyz` and metrics.
 
 use std::time::Duration;
 
@@ -15,27 +15,27 @@ use super::{
 
 /// How often the status of a queue is read.
 const READ_INTERVAL: Duration = Duration::from_secs(1);
-/// How long an error of Redis is reported.
+/// How long a Redis error stays visible.
 const ERROR_SHOWN: Micros = Micros::from_secs(5);
-/// What can become of a delivery that a sender posts.
+/// The possible results of receiving a delivery.
 const RECEIVED: [&str; 6] =
     ["queued", "repeated", "invalid", "unread", "full", "store_unavailable"];
 
-/// One sender, for operators.
+/// The status of a webhook sender.
 #[derive(Debug, Clone, PartialEq, Serialize, ToSchema)]
 #[schema(as = WebhookSender)]
 pub struct SenderStatus {
-    /// Its name.
+    /// The sender's name.
     pub sender: String,
-    /// Its queue, or null while Redis is unavailable.
+    /// The sender's queue, or null while Redis is unavailable.
     #[schema(required)]
     pub queue: Option<QueueStatus>,
-    /// How full the queue is, by number or by bytes: 0 to 1.
+    /// Queue utilization from 0 to 1, by count or by size, whichever is higher.
     pub fullness: f64,
 }
 
 impl Webhooks {
-    /// Reads the status of a queue again and again. Never returns.
+    /// Polls a queue's status. Never returns.
     pub(super) async fn follow_queue(&self, sender: &Sender) {
         let mut ticks = clock::ticks(READ_INTERVAL);
         loop {
@@ -46,7 +46,7 @@ impl Webhooks {
         }
     }
 
-    /// All senders, as of the last second.
+    /// Returns each sender's status, refreshed once a second.
     pub fn status(&self) -> Vec<SenderStatus> {
         let fullness = |queue: &QueueStatus| {
             let by_number =
@@ -64,7 +64,7 @@ impl Webhooks {
         self.senders.iter().map(status).collect()
     }
 
-    /// What needs an operator, as sentences that end with what to do.
+    /// Returns current problems, each ending with a suggested fix.
     pub fn problems(&self) -> Vec<String> {
         const NEARLY_FULL: f64 = 0.9;
         let all = self.status();
@@ -73,7 +73,7 @@ impl Webhooks {
             let Some(queue) = queue else { continue };
             if let Some(error) = &queue.error {
                 problems.push(format!(
-                    "deliveries of {sender} wait ({error}): check the receiver in `deliver_to`"
+                    "deliveries from {sender} are delayed ({error}): check the receiver in `deliver_to`"
                 ));
             }
             if *fullness >= NEARLY_FULL {
@@ -84,7 +84,7 @@ impl Webhooks {
             if queue.failed > 0 {
                 let failed = queue.failed;
                 problems.push(format!(
-                    "deliveries of {sender} have failed ({failed}): send `POST /v1/webhooks/{sender}/retry` to queue them again"
+                    "deliveries from {sender} have failed ({failed}): send `POST /v1/webhooks/{sender}/retry` to queue them again"
                 ));
             }
         }
@@ -102,12 +102,13 @@ impl Webhooks {
         }
         let errors = self.senders.iter().filter_map(|sender| sender.store_error.lock().clone());
         let newest = errors.max().filter(|(at, _)| self.clock.now().since(*at) < ERROR_SHOWN);
-        problems.extend(newest.map(|(_, error)| {
-            format!("the queues of webhooks do not work ({error}): check Redis")
-        }));
+        problems
+            .extend(newest.map(|(_, error)| {
+                format!("webhook queues are unavailable ({error}): check Redis")
+            }));
         let rejected = self.senders.iter().filter_map(|sender| sender.keys_error.lock().clone());
         problems.extend(rejected.map(|reason| {
-            format!("the old secrets stay in force, since {reason}: correct the file")
+            format!("still using the old secrets, because {reason}: correct the file")
         }));
         problems
     }
@@ -135,7 +136,7 @@ impl Webhooks {
         );
         out.counters(
             "tidegate_webhook_attempts",
-            "Attempts of this node to pass a delivery on",
+            "Delivery attempts made by this node",
             counts(&AttemptResult::ALL.map(AttemptResult::as_str)),
         );
         out.counters(
@@ -151,12 +152,12 @@ impl Webhooks {
         };
         out.gauges(
             "tidegate_webhook_waiting",
-            "Deliveries that wait in the queue",
+            "Deliveries waiting in the queue",
             each(|queue| queue.waiting as f64),
         );
         out.gauges(
             "tidegate_webhook_failed",
-            "Deliveries that have failed, and are kept",
+            "Failed deliveries kept for manual retry",
             each(|queue| queue.failed as f64),
         );
         out.gauges(
@@ -166,7 +167,7 @@ impl Webhooks {
         );
         out.gauges(
             "tidegate_webhook_oldest_seconds",
-            "How long the first delivery of the queue has waited",
+            "Age of the oldest queued delivery",
             each(|queue| queue.oldest_ms as f64 / 1e3),
         );
     }

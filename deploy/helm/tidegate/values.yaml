@@ -1,5 +1,5 @@
-# One release is one region. Without any value, it is one node that counts in memory and admits every request.
-# `tidegate setup --helm` writes the values for several regions, as docs/recipes/kubernetes.md shows.
+# Each release is one region. The defaults run a single in-memory node that allows every request.
+# `tidegate setup --helm` generates values for multiple regions. See docs/recipes/kubernetes.md.
 
 # The region's name. Its certificate is for tidegate://<region>.
 region: local
@@ -7,15 +7,15 @@ region: local
 # The name of the pods and of all other objects. Default: the name of the release.
 fullnameOverride: ""
 
-# How many nodes the region has. More than one need store.kind "redis".
+# The number of nodes in the region. More than one requires store.kind "redis".
 replicaCount: 1
 
-# A HorizontalPodAutoscaler in place of replicaCount. It needs store.kind "redis".
+# Use a HorizontalPodAutoscaler instead of replicaCount. Requires store.kind "redis".
 autoscaling:
   enabled: false
   minReplicas: 2
   maxReplicas: 8
-  # Of resources.requests.cpu.
+  # A percentage of resources.requests.cpu.
   targetCPUUtilizationPercentage: 70
   # Removes one pod at a time, since each hands over its counts and its connections.
   behavior:
@@ -24,7 +24,7 @@ autoscaling:
       policies:
         - { type: Pods, value: 1, periodSeconds: 120 }
 
-# How pods with Redis are replaced. The pod of a memory store always stops before the next one starts.
+# The rollout strategy with Redis. With the memory store, the old pod always stops before the new one starts.
 rollingUpdate:
   maxSurge: 1
   maxUnavailable: 0
@@ -37,25 +37,26 @@ image:
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# The text of the policy file: `--set-file policies=policies.toml`, also with each upgrade. Nodes load a change without
-# a restart, when Kubernetes has updated the volume. That takes up to two minutes.
+# The contents of the policy file. Pass `--set-file policies=policies.toml` on install and on every upgrade. Nodes
+# reload it without a restart once Kubernetes updates the volume, which takes up to two minutes.
 policies: ""
 
 # A Job checks the policies, settings and Secrets before Helm installs or upgrades anything.
 check:
   enabled: true
 
-# Where the region counts.
+# Where the region stores its counts.
 store:
   # "memory" or "redis".
   kind: memory
-  # The URL of Redis, such as redis://redis:6379. ${NAME} stands for a variable of extraEnv. A password must be one.
+  # The Redis URL, such as redis://redis:6379. ${NAME} expands a variable from extraEnv, and must be used for any
+  # password.
   url: ""
-  # A Secret with the URL, in place of `url`, and its key.
+  # The name and key of a Secret that contains the URL, as an alternative to `url`.
   existingSecret: ""
   existingSecretKey: url
 
-# A volume that keeps the counts of a memory store over a restart. `helm uninstall` leaves it.
+# A volume that preserves the memory store across restarts. `helm uninstall` does not delete it.
 persistence:
   enabled: false
   size: 1Gi
@@ -71,17 +72,17 @@ cluster:
   certManager:
     issuerName: ""
     issuerKind: Issuer
-  # Where other regions reach this one, as host:port. The chart makes a UDP load balancer for it. Without it, they
-  # connect to the pods' own addresses.
+  # The host:port at which other regions reach this one. The chart creates a UDP load balancer for it. If unset, they
+  # connect directly to pod IPs.
   address: ""
-  # Other regions to contact first, as host:port. One that runs is enough.
+  # Seed addresses of other regions, as host:port. One reachable seed is enough.
   seeds: []
   # The UDP port of the pods.
   port: 7946
-  # Annotations of the load balancer. Without `address`, of the headless Service that lists the pods.
+  # Annotations for the load balancer, or for the headless Service if `address` is unset.
   annotations: {}
   loadBalancer:
-    # Such as service.k8s.aws/nlb. Kubernetes refuses to change it later.
+    # For example, service.k8s.aws/nlb. It cannot be changed later.
     class: ""
     # The IP address to request. Default: the one in `address`, if that is IPv4.
     ip: ""
@@ -89,10 +90,10 @@ cluster:
     externalTrafficPolicy: Local
     # The networks from which other regions connect. Default: all.
     sourceRanges: []
-    # For how many seconds an upgrade waits after each new pod, so that the balancer finds it before the old ones stop.
+    # Seconds to wait after each new pod during an upgrade, so that the load balancer registers it before old pods stop.
     readySeconds: 30
 
-# Any other settings of the node file, by table, as docs/reference/settings.md lists them. They replace those of the chart.
+# Additional node settings by table, which override the chart's. See docs/reference/settings.md.
 config: {}
 #  listen:
 #    deadline: 50ms
@@ -101,7 +102,7 @@ config: {}
 #  cluster:
 #    regions: { eu: 1, us: 1 }
 
-# For how many seconds a stopping pod still answers, while load balancers take it out (`listen.drain`). The pod's grace
+# Seconds that a terminating pod keeps serving while load balancers deregister it (`listen.drain`). The pod's grace
 # period is 25 seconds longer.
 drainSeconds: 5
 
@@ -110,23 +111,25 @@ service:
   port: 8080
   annotations: {}
 
-# A second port of that Service, for Envoy.
+# Adds a gRPC port to the Service, for Envoy.
 grpc:
   enabled: false
   port: 8081
 
-# Secrets with tokens, as docs/reference/security.md describes them.
+# Secrets that contain the API tokens. See docs/reference/security.md.
 tokens:
-  # For resets, credits and lists of callers. Without it, these work only by `kubectl exec` and `kubectl port-forward`.
+  # Authorizes resets, credits and caller listings. Without it, they only work through `kubectl exec` or `kubectl
+  # port-forward`.
   admin:
     existingSecret: ""
     existingSecretKey: token
-  # For reports, and limits that come with a request. Without it, these are refused.
+  # Authorizes usage reports and per-request limits, which are rejected without it.
   service:
     existingSecret: ""
     existingSecretKey: token
 
-# Who may connect to the pods. Both lists are like `from` in a NetworkPolicy, but an empty one admits no source.
+# Restricts ingress to the pods. Both lists use the NetworkPolicy `from` format, except that an empty list allows
+# nothing.
 networkPolicy:
   enabled: false
   # For checks, over HTTP and gRPC. Default: the pods of this namespace.
@@ -135,14 +138,14 @@ networkPolicy:
   # For port 9090, which Prometheus needs too.
   operators: []
 
-# docs/recipes/three-regions.md helps to choose them. A limit of CPU would delay checks.
-# A limit of memory should be at least 700Mi, for an outage of Redis.
+# See docs/recipes/three-regions.md for sizing. Avoid a CPU limit, since throttling delays checks.
+# Any memory limit should be at least 700Mi, to ride out a Redis outage.
 resources:
   requests:
     cpu: 250m
     memory: 300Mi
 
-# Times and thresholds. The chart adds what is probed: /healthz, and for readiness /readyz.
+# Probe timings and thresholds. The chart sets the paths: /readyz for readiness, and /healthz otherwise.
 startupProbe:
   periodSeconds: 1
   failureThreshold: 60
@@ -153,7 +156,7 @@ readinessProbe:
   periodSeconds: 2
   timeoutSeconds: 2
 
-# Its fields, such as minAvailable. Default: maxUnavailable is 1. With null, there is no budget.
+# PodDisruptionBudget fields, such as minAvailable. Defaults to a maxUnavailable of 1. Set to null to disable.
 podDisruptionBudget: {}
 
 # The chart adds the labels of its pods to each constraint.
@@ -172,7 +175,7 @@ priorityClassName: ""
 podAnnotations: {}
 podLabels: {}
 
-# Both fit the "restricted" profile of Pod Security Standards.
+# Both contexts comply with the "restricted" Pod Security Standard.
 podSecurityContext:
   runAsNonRoot: true
   runAsUser: 65532
@@ -188,11 +191,11 @@ securityContext:
 
 serviceAccount:
   create: true
-  # Default: the name of the release if it is created, and else "default".
+  # Defaults to the release name if `create` is true, and to "default" otherwise.
   name: ""
   annotations: {}
 
-# More variables, volumes and mounts for the node, as in a pod.
+# Extra environment variables, volumes and mounts, in pod spec format.
 extraEnv: []
 #  - name: TIDEGATE_LOG_FORMAT
 #    value: json
@@ -207,11 +210,11 @@ serviceMonitor:
   interval: 15s
   # For nodes with `listen.cert`.
   tlsConfig: {}
-# The alerts of deploy/prometheus/alerts.yaml. They cover all regions, so one release for each Prometheus is enough.
+# Installs deploy/prometheus/alerts.yaml. The alerts cover all regions, so enable this in one release per Prometheus.
 prometheusRule:
   enabled: false
   labels: {}
-# A ConfigMap with dashboard.json, for the sidecar of Grafana's chart. One release for each Grafana is enough.
+# Installs dashboard.json as a ConfigMap for the Grafana sidecar. Enable this in one release per Grafana.
 dashboard:
   enabled: false
   labels:

@@ -1,4 +1,4 @@
-//! A cluster of `tidegate dev`: three regions, each with its store, as far apart as continents.
+//! Manages a `tidegate dev` cluster: three regions with separate stores and intercontinental latency.
 
 use std::{
     collections::BTreeMap,
@@ -28,7 +28,7 @@ use super::{
 };
 
 pub(crate) const REGIONS: [&str; 3] = ["eu", "us", "ap"];
-/// Tried one after the other until all ports are free.
+/// Tried in order until a free port range is found.
 const BASE_PORTS: [u16; 5] = [18000, 19000, 20000, 21000, 22000];
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -73,7 +73,7 @@ pub(crate) struct Cluster {
     http: Http,
 }
 
-/// What a start can end in, short of a cluster.
+/// Why the cluster failed to start.
 enum StartError {
     PortInUse,
     Failed(String),
@@ -92,12 +92,12 @@ impl Cluster {
                     }
                 },
                 Err(StartError::PortInUse) => {
-                    say::line(&format!("Ports from {base} on are in use; trying others."));
+                    say::line(&format!("Port range {base}+ is in use; trying another."));
                 }
                 Err(StartError::Failed(error)) => return Err(error),
             }
         }
-        Err(format!("all port ranges that were tried are in use: {BASE_PORTS:?}"))
+        Err(format!("no free port range; tried base ports {BASE_PORTS:?}"))
     }
 
     async fn start_at(arguments: &Arguments, base: u16) -> Result<Self, StartError> {
@@ -109,7 +109,7 @@ impl Cluster {
 
         let mut command = Command::new(&arguments.tidegate);
         if !arguments.keep {
-            // However this process ends, the cluster ends with it.
+            // Make the cluster exit with this process, even if it is killed.
             command.args(["exec-child", "--parent", &std::process::id().to_string(), "--"]);
             command.arg(&arguments.tidegate);
         }
@@ -139,9 +139,7 @@ impl Cluster {
                 }
                 Err(error) => {
                     let logged = cluster.logged();
-                    return Err(StartError::Failed(format!(
-                        "{error}; the log of the cluster:\n{logged}"
-                    )));
+                    return Err(StartError::Failed(format!("{error}; cluster log:\n{logged}")));
                 }
             }
         }
@@ -153,13 +151,13 @@ impl Cluster {
         &self.nodes[region]
     }
 
-    /// Waits for the next line that says that a node is ready.
+    /// Waits for the next node to report that it is ready.
     async fn next_ready(&mut self) -> Result<Node, String> {
         let line = timeout(START_TIMEOUT, self.lines.next_line())
             .await
             .map_err(|_| format!("no node became ready within {START_TIMEOUT:?}"))?
             .map_err(|error| error.to_string())?
-            .ok_or("`tidegate dev` ended")?;
+            .ok_or("`tidegate dev` exited")?;
         let node: Node =
             serde_json::from_str(&line).map_err(|error| format!("`{line}`: {error}"))?;
         self.nodes.insert(node.region.clone(), node.clone());
@@ -231,7 +229,7 @@ impl Cluster {
             _ => return Err(unexpected()),
         };
         if response["degraded"] == true {
-            return Err(format!("the store of {region} did not respond in time. {}", unexpected()));
+            return Err(format!("the store in {region} did not respond in time. {}", unexpected()));
         }
 
         let limit = &response["limits"][0];
@@ -293,24 +291,24 @@ impl Cluster {
         used.as_u64().ok_or_else(|| format!("GET {url}: no `used` in {usage}"))
     }
 
-    /// Makes a region's store forget everything; the words for what was done.
+    /// Wipes a region's store, and returns a description of how it was done.
     pub(crate) async fn wipe_store(&mut self, region: &str) -> Result<String, String> {
         let node = self.nodes[region].clone();
         if let Some(address) = node.store.strip_prefix("redis://") {
             let address = address.trim_end_matches("/0");
             flush_all(address).await.map_err(|error| format!("FLUSHALL at {address}: {error}"))?;
-            return Ok(format!("FLUSHALL on the Redis of {region}"));
+            return Ok(format!("Ran FLUSHALL on {region}'s Redis"));
         }
-        let pid = Pid::from_raw(node.pid).ok_or("a ready line without a process id")?;
+        let pid = Pid::from_raw(node.pid).ok_or("the node reported an invalid PID")?;
         kill_process(pid, Signal::KILL).map_err(|error| error.to_string())?;
         let again = self.next_ready().await?;
         if again.node != node.node || again.restarts == 0 {
             return Err(format!("{} was killed, but {again:?} restarted", node.node));
         }
-        Ok(format!("killed {} with its memory store, and restarted it", node.node))
+        Ok(format!("Killed and restarted {}, wiping its in-memory store", node.node))
     }
 
-    /// Stops the cluster. With `is_verbose`, shows what it logged.
+    /// Stops the cluster, and prints its log if `is_verbose` is set.
     pub(crate) async fn stop(mut self, is_verbose: bool) -> Result<(), String> {
         if let Some(pid) = self.dev.id().and_then(|pid| Pid::from_raw(pid.cast_signed())) {
             kill_process(pid, Signal::TERM).map_err(|error| error.to_string())?;
@@ -320,15 +318,15 @@ impl Cluster {
             .map_err(|_| format!("the cluster did not stop within {STOP_TIMEOUT:?}"))?
             .map_err(|error| error.to_string())?;
         if is_verbose {
-            say::line(&format!("\nWhat the cluster logged:\n{}", self.logged()));
+            say::line(&format!("\nCluster log:\n{}", self.logged()));
         }
-        if ended.success() { Ok(()) } else { Err(format!("the cluster ended with {ended}")) }
+        if ended.success() { Ok(()) } else { Err(format!("the cluster exited with {ended}")) }
     }
 
-    /// Leaves the cluster to the user.
+    /// Leaves the cluster running, and prints how to reach and stop it.
     pub(crate) fn leave(self) -> Result<(), String> {
-        let pid = self.dev.id().ok_or("the cluster has ended by itself")?;
-        say::line("\nThe cluster keeps running:");
+        let pid = self.dev.id().ok_or("the cluster exited unexpectedly")?;
+        say::line("\nThe cluster is still running:");
         for node in self.nodes.values() {
             let region = &node.region;
             let url = node.url();
@@ -336,9 +334,9 @@ impl Cluster {
             say::line(&format!("  {region}  {url}  (admin http://{admin})"));
         }
         let directory = self.directory.keep();
-        say::line(&format!("Its log and its policy file are in {}.", directory.display()));
+        say::line(&format!("The log and policy file are in {}.", directory.display()));
         say::line(&format!("Stop it with: kill {pid}"));
-        // Dropped, it would be killed.
+        // Dropping the handle would kill the process.
         std::mem::forget(self.dev);
         Ok(())
     }

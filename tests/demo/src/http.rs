@@ -15,7 +15,7 @@ use tokio::time::timeout;
 /// Only detects a node that hangs. The demo makes no claim about latency.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A client that keeps its connections.
+/// An HTTP client with connection pooling.
 #[derive(Debug, Clone)]
 pub(crate) struct Http(Client<HttpConnector, Full<Bytes>>);
 
@@ -26,7 +26,7 @@ impl Http {
         Self(Client::builder(TokioExecutor::new()).build(connector))
     }
 
-    /// Sends one request. Returns the answer's status and JSON, which is null without a body.
+    /// Sends a request, and returns the response's status and JSON body (null if empty).
     pub(crate) async fn request(
         &self,
         method: Method,
@@ -57,7 +57,7 @@ impl Http {
         Ok((status, json))
     }
 
-    /// Sends one request that must be answered 200.
+    /// Sends a request, and fails unless the status is 200.
     pub(crate) async fn request_ok(
         &self,
         method: Method,

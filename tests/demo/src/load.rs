@@ -66,7 +66,7 @@ pub(crate) async fn sustainable_rate(cluster: &Cluster) -> Result<f64, String> {
 
     let capacity = f64::from(completed) / start.elapsed().as_secs_f64();
     say::line(&format!(
-        "This unoptimized build serves about {capacity:.0} checks a second here. The load is sized to match."
+        "This unoptimized build serves about {capacity:.0} checks/s on this machine. The load is scaled to match."
     ));
     Ok(capacity * TARGET_UTILIZATION)
 }

@@ -22,17 +22,17 @@ mod story;
 mod table;
 mod verdict;
 
-/// Shows what Tidegate guarantees, and checks it.
+/// Demonstrates and verifies Tidegate's guarantees on a live cluster.
 #[derive(Debug, Parser)]
 #[command(override_usage = "./scripts/demo [--short | --log FILE [--limit N]] [--keep]")]
 struct Arguments {
-    /// The executable `tidegate`.
+    /// Path to the `tidegate` binary.
     #[arg(long)]
     tidegate: PathBuf,
-    /// Where the regions keep their counts.
+    /// The counter store that each region uses.
     #[arg(long, value_enum, default_value_t = Store::Redis)]
     store: Store,
-    /// Take half a minute instead of a minute.
+    /// Run for about 30 seconds instead of a minute.
     #[arg(long)]
     short: bool,
     /// Replay this nginx or Apache access log under a per-address limit.
@@ -46,14 +46,14 @@ struct Arguments {
     keep: bool,
 }
 
-/// Where the regions keep their counts.
+/// The counter store that each region uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Store {
     Redis,
     Memory,
 }
 
-/// The main thread forks the cluster and must live as long as it: no other runtime will do.
+/// Uses a single-threaded runtime, because the thread that spawns the cluster must outlive it.
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
     let arguments = Arguments::parse();

@@ -95,9 +95,9 @@ fn explain(log: &AccessLog, quota: u64, rate: f64, duration: Duration) {
     }
     say::line(&format!(
         "   Time: the whole log counts as one window. Its requests keep their order but are evenly
-   spaced, {rate:.0} a second, so its {} take about {}. Network delays are not compressed:
+   spaced, {rate:.0} per second, so its {} take about {}. Network delays are not compressed:
    the faster the replay, the more requests arrive before a count has been replicated.
-   Routing: requests go to eu, us and ap in turn, so a busy address uses all three regions.
+   Routing: requests go round-robin to eu, us and ap, so a busy address uses all three regions.
    Each request is checked under three limits. `strict` may wait {STRICT_WAIT_MS} ms for quota from other regions.",
         format_duration(log.span),
         format_duration(duration),

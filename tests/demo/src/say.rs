@@ -1,15 +1,15 @@
-//! The only way to standard output.
+//! Writes the demo's output to stdout.
 
 use std::io::{self, Write};
 
-/// Prints a text and a line break.
+/// Prints a line and flushes it.
 pub(crate) fn line(text: &str) {
     let mut out = io::stdout().lock();
-    // A reader that went away does not change what is found out.
+    // A closed pipe must not affect the demo's result.
     let _written = writeln!(out, "{text}").and_then(|()| out.flush());
 }
 
-/// Prints the heading of a part of the demo.
+/// Prints a numbered section heading.
 pub(crate) fn act(number: usize, title: &str) {
     line(&format!("\n{number}. {title}"));
 }

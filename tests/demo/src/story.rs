@@ -104,11 +104,11 @@ impl Story {
         let rate = (quota * REGIONS.len() as u64) as f64 / window_secs as f64;
         let requests = (rate * duration_secs as f64) as u64;
 
-        say::act(1, "Three times the limit, under three policies at once");
+        say::act(1, "Three policies, each under 3x overload");
         say::line(&format!(
-            "   The limit is {quota} requests per {window_secs} s, and each region receives that many for {duration_secs} s."
+            "   The limit is {quota} requests per {window_secs} s. Each region gets traffic at that rate for {duration_secs} s."
         ));
-        say::line("   No check waits for another region. The table counts complete windows.");
+        say::line("   Every check is decided locally. Only complete windows are counted.");
         let [regional, eventual, strict] = Mode::ALL.map(|mode| async move {
             complete_windows(&send(cluster, mode.policy(), requests, rate).await?)
         });
@@ -144,7 +144,7 @@ impl Story {
 
     /// Spends 30% of the daily quota across all regions, and returns the usage.
     async fn share_quota(&mut self, cluster: &Cluster) -> Result<u64, String> {
-        say::act(2, &format!("All regions share a `strict` quota of {} a day", self.daily_quota));
+        say::act(2, &format!("All regions share a `strict` quota of {} per day", self.daily_quota));
         let used = self.spend(cluster, self.daily_quota * 3 / 10).await?;
         self.verify_convergence(cluster, used, "before any fault").await?;
         Ok(used)
@@ -185,7 +185,7 @@ impl Story {
         self.verdict.record(
             used <= quota,
             format!(
-                "`strict`: {used} of {quota} a day allowed, despite a partition and a lost store"
+                "`strict`: allowed {used} of {quota} per day, despite a partition and a lost store"
             ),
         );
 
@@ -224,7 +224,7 @@ impl Story {
         self.verdict.record(
             views == [total; 3] && elapsed <= MAX_CONVERGENCE_TIME,
             format!(
-                "{when}, every region counted exactly {total} within {} s",
+                "{when}, all regions converged on exactly {total} within {} s",
                 MAX_CONVERGENCE_TIME.as_secs()
             ),
         );

@@ -17,7 +17,7 @@ use crate::{
 
 const BOUND: &str = "usage is at most the quota plus unrecovered writes";
 
-/// A set of one region's charges and transfers, with one bit for each. Each is of one unit.
+/// A bitset of one region's single-unit charges and transfers.
 type WriteSet = u16;
 
 /// A record after a write.
@@ -36,7 +36,7 @@ struct Region {
     visible: WriteSet,
     /// Net usage, as clients saw it.
     usage: u64,
-    /// Writes that the store lacked when it last spent or gave: `X` in the proof.
+    /// Writes missing from the store at its last charge or transfer: `X` in the proof.
     unrecovered: u64,
 }
 
@@ -86,9 +86,9 @@ enum Event {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Bug {
-    /// A loss starts no epoch, so new usage vanishes in the maximum.
+    /// Data loss does not start a new epoch, so merging by maximum hides new usage.
     EpochReused,
-    /// A region recovers its usage, but not what it gave away.
+    /// A region recovers its usage, but not its outgoing transfers.
     TransfersNotRecovered,
 }
 

@@ -38,7 +38,7 @@ struct Node {
     in_flight: Option<Reply>,
     /// The newest epoch that the node has seen, and written its cache into.
     written_back: StoreEpoch,
-    /// The newest epoch for which the other region has completed a pass.
+    /// The latest epoch for which the other region has completed a resync.
     resynced: StoreEpoch,
     is_replacement: bool,
 }
@@ -81,7 +81,7 @@ impl State {
         self.stores.iter().all(|store| store.shard.recovery.is_none())
     }
 
-    /// Acknowledged units of which no copy is left.
+    /// Acknowledged units with no surviving copy.
     fn destroyed(&self) -> u64 {
         let stored = self.stores.each_ref().map(Store::entries);
         let copies = stored.iter().chain(self.nodes.iter().map(|node| &node.cache));
@@ -93,7 +93,7 @@ impl State {
     }
 }
 
-/// Events of stores name a region, and all others a node.
+/// Store events carry a region index, and the others a node index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Event {
     Charge(usize),
@@ -116,11 +116,11 @@ enum Bug {
     /// A node acts on a reply from before the epoch that it has written its cache into.
     StaleReplyAccepted,
     SiblingsNotAwaited,
-    /// A failover skips the other region's pass although a cache was lost.
+    /// A failover skips the resync even though a cache was lost.
     LostCacheIgnored,
-    /// A region sends its pass before its own store has the caches back.
+    /// A region serves a resync before its own write-back has finished.
     PassBeforeWriteBack,
-    /// A call to finish one epoch's recovery finishes that of the next.
+    /// A request to finish one epoch's recovery is applied to the next epoch.
     FinishIgnoresEpoch,
     /// Two recovering regions wait for each other.
     NoPassWhileRecovering,

@@ -1,4 +1,4 @@
-// Lets the JavaScript client take part in the soak. driver.py describes the protocol. This driver also plays Envoy:
+// Soak test driver for the JavaScript client. driver.py describes the protocol. This driver also acts as Envoy:
 //
 //     {"call": "grpc", "address": "host:port", "attributes": {…}, "cost": 3}
 
@@ -9,7 +9,7 @@ import { Client, NotAllowedError } from "../../../clients/js/dist/index.js";
 const DEADLINE_MS = 2000;
 const client = new Client({ url: process.argv.slice(2), timeoutMs: DEADLINE_MS, onFailure: "closed", onError() {} });
 
-// The client does not show the answers to settlements.
+// Intercept settlement responses, which the client does not expose.
 let settlement;
 const send = client.region.call.bind(client.region);
 client.region.call = async (call) => {
@@ -23,7 +23,7 @@ const refused = (reason) => ({ outcome: "denied", degraded: /store_unavailable|o
 
 function answerOf({ outcome, decision, error }) {
   if (decision) return { outcome, degraded: decision.degraded, reason: decision.reason };
-  // Of a refusal because of the store, the client keeps only the reason, at the end of a message.
+  // For store-related denials, the client only exposes the reason as the last word of the message.
   if (error.code === "store") return refused(error.message.split(" ").at(-1));
   return undecided(outcome === "invalid" ? "invalid" : "unknown", error.message);
 }
@@ -46,7 +46,7 @@ async function reserve({ attributes, cost, actual }) {
   }
 }
 
-// Protobuf: a number, and a field with a length.
+// Protobuf encoders for varints and length-delimited fields.
 const varint = (n) => (n < 128 ? [n] : [128 + (n % 128), ...varint(Math.floor(n / 128))]);
 const field = (number, value, bytes = Buffer.from(value)) => [number * 8 + 2, ...varint(bytes.length), ...bytes];
 

@@ -1,11 +1,11 @@
-"""Lets the Python client take part in the soak.
+"""Soak test driver for the Python client.
 
-The arguments of a driver are the URLs of one region. It answers each line of JSON on its input with one line.
+A driver takes one region's URLs as arguments, and writes one JSON line for each request line on stdin.
 
     {"call": "check", "attributes": {…}, "cost": 3, "key": "an idempotency key, or null"}
     {"call": "reserve", "attributes": {…}, "cost": 3, "actual": 1}
 
-An answer has `outcome`, `degraded` and `reason`. The outcome is `admitted`, `denied` (any 429), `invalid`, or
+A response has `outcome`, `degraded` and `reason`. The outcome is `admitted`, `denied` (any 429), `invalid`, or
 `unknown` if no node has decided. `settled` is true only if the driver has seen that the store took the settlement.
 """
 

@@ -1,7 +1,7 @@
-//! Lets the Rust client take part in the soak. `driver.py` describes the protocol.
+//! Soak test driver for the Rust client. See `driver.py` for the protocol.
 //!
-//! `{"call": "leased", "attributes": {…}, "count": 100}` makes that many checks by a client with leases. The answer
-//! counts those that were `admitted` and `unknown`. Its `calls` are the admitted ones that no lease has decided.
+//! `{"call": "leased", "attributes": {…}, "count": 100}` runs `count` checks with leasing enabled. The response counts
+//! the `admitted` and `unknown` checks, and `calls` counts those admitted without a lease.
 
 use std::{collections::BTreeMap, error::Error, time::Duration};
 
@@ -66,7 +66,7 @@ async fn reserve(client: &Client, charge: Charge<'_>, actual: u64) -> Value {
         }
         Err(admission) => response_json(&admission),
     };
-    // The client does not show the answers to settlements.
+    // The client does not expose settlement responses.
     response["settled"] = false.into();
     response
 }

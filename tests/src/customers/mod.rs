@@ -23,13 +23,13 @@ mod scripts;
 
 /// The regions of the cluster.
 pub const REGIONS: [&str; 3] = ["eu", "us", "ap"];
-/// The longest wait after which a customer retries.
+/// The longest a customer will wait to retry.
 const MAX_RETRY: Duration = Duration::from_secs(2);
 
-/// A customer under a limit of its own.
+/// A customer with a dedicated limit.
 #[derive(Debug, Clone)]
 pub struct CustomerTrial {
-    /// The policy with its limit, as in a file.
+    /// The policy and its limit, as TOML.
     pub policy: String,
     route: String,
     limit: Limit,
@@ -37,12 +37,14 @@ pub struct CustomerTrial {
 }
 
 impl CustomerTrial {
-    /// A customer whose own region has the index `home`. `limit` has the limit's fields, separated by commas. `number`
-    /// is unique in a cluster. The requests come `delay` later than in the script, so that bursts need not collide.
+    /// Creates a trial for a customer based in the region at index `home`.
+    ///
+    /// `limit` is a comma-separated list of limit fields, and `number` must be unique within the cluster. Requests are
+    /// shifted by `delay` so that bursts can be staggered.
     ///
     /// # Panics
     ///
-    /// If the limit has a mistake.
+    /// If the limit is invalid.
     pub fn new(number: usize, customer: Customer, home: u32, limit: &str, delay: Micros) -> Self {
         let route = format!("/{number}");
         let policy = format!(
@@ -56,7 +58,7 @@ impl CustomerTrial {
         Self { policy, route, limit, script }
     }
 
-    /// What the customer gets in the simulator, with two nodes in each region at the distances of `--wan typical`.
+    /// Runs the trial in the simulator, with two nodes per region and `--wan typical` latencies.
     ///
     /// # Panics
     ///
@@ -75,7 +77,8 @@ impl CustomerTrial {
         script.outcome(&report.responses)
     }
 
-    /// When its script can begin: at the start of a short window, and anywhere in a long one that has time left.
+    /// Returns the script's start time: now if a long window has enough time left, otherwise the start of the next
+    /// window.
     fn origin(&self) -> Instant {
         let window = self.limit.window;
         let now = ClusterTime(clock::span(unix_time()).0);
@@ -86,11 +89,11 @@ impl CustomerTrial {
     }
 }
 
-/// Plays customers at the same time, each under this API key. Faults last until all have finished.
+/// Runs the trials concurrently using `api_key`. Faults last until all have finished.
 ///
 /// # Panics
 ///
-/// If a node answers with an error, or a store cannot be frozen.
+/// If a node returns an error or a store cannot be frozen.
 pub async fn play(cluster: &Cluster, trials: &[CustomerTrial], api_key: &str) -> Vec<Outcome> {
     let mut requests = JoinSet::new();
     let mut fault = None;
@@ -135,7 +138,7 @@ pub async fn play(cluster: &Cluster, trials: &[CustomerTrial], api_key: &str) ->
         .collect()
 }
 
-/// Sends a request, and perhaps its retry.
+/// Sends a request, retrying at most once.
 async fn send(
     node: &NodeClient,
     [route, api_key]: &[String; 2],

@@ -1,7 +1,7 @@
-//! Customers who are not steady: they burst, log in, spray, fail over, or meet an outage.
+//! Irregular customer traffic: bursts, logins, sprays, failovers and outages.
 //!
-//! A [`Script`] has the requests and the fault of one customer under one limit. Tests run it both in the
-//! simulator and against real nodes.
+//! A [`Script`] describes one customer's requests and fault under one limit. Tests run it both in the simulator and
+//! against real nodes.
 
 use std::sync::Arc;
 
@@ -17,33 +17,33 @@ use tidegate_sim::{
 
 use super::scripts::{Customer, HomeFault, Script};
 
-/// The time before a script's first window, in which regions meet and open their limits.
+/// Warm-up before a script's first window, during which regions connect and their limits become available.
 const LEAD_IN: Micros = Micros::from_secs(10);
-/// The time after its last request, for retries.
+/// Time allowed for retries after the last request.
 const LAST_RETRY: Micros = Micros::from_secs(2);
 
-/// What a customer got, in requests of its usual cost.
+/// A customer's results, counted in requests of typical cost.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Outcome {
-    /// Which customer.
+    /// The customer's behavior.
     pub customer: Customer,
-    /// The requests that are due to it in each window: all that it sends, or the limit if it sends more.
+    /// The requests that should be admitted per window: the number sent, capped at the limit.
     pub due: u64,
     /// The admitted requests of each window.
     pub admitted: Vec<u64>,
     /// The admitted requests that needed a retry.
     pub retried: u64,
-    /// The refusals that name the store as their reason.
+    /// The number of denials attributed to the store.
     pub store_denials: u64,
 }
 
 impl Outcome {
-    /// The most that was admitted in one window, without the first `skipped` ones.
+    /// Returns the most requests admitted in any window, ignoring the first `skipped` windows.
     pub fn max_after(&self, skipped: usize) -> Option<u64> {
         self.admitted.iter().skip(skipped).copied().max()
     }
 
-    /// All admitted requests, in percent of those that are due.
+    /// Returns admitted requests as a percentage of those that should be admitted.
     pub fn percent(&self) -> f64 {
         100.0 * self.admitted.iter().sum::<u64>() as f64
             / (self.due * self.admitted.len() as u64) as f64
@@ -51,7 +51,7 @@ impl Outcome {
 }
 
 impl Script {
-    /// Sums up the answers to its requests.
+    /// Summarizes the responses to the script's requests.
     pub fn outcome(&self, responses: &[ScriptResponse]) -> Outcome {
         let judged = || responses.iter().filter(|response| response.sent >= self.measured_from);
         let requests = |is_wanted: &dyn Fn(&ScriptResponse) -> bool| {
@@ -71,7 +71,8 @@ impl Script {
         }
     }
 
-    /// The script as a scenario with the policies, regions and stores of `base`. `like` has the caller's attributes.
+    /// Builds a scenario from the script, taking policies, regions and stores from `base` and caller attributes from
+    /// `like`.
     pub fn scenario(&self, base: &Scenario, limit: &Limit, like: &ScenarioLoad) -> Scenario {
         let load_start = SimTime(0) + LEAD_IN;
         let first = limit.window.id_at(base.schedule.cluster_time(base.schedule.load_start)).next();

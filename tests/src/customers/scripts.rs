@@ -3,7 +3,7 @@
 use tidegate_core::{policy::Limit, time::Micros};
 use tidegate_sim::workload::RecordedRequest;
 
-/// What a customer does.
+/// A customer's traffic pattern.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Customer {
     /// Sends the whole limit at once to one region, and retries once.
@@ -12,14 +12,14 @@ pub enum Customer {
     LogsIn,
     /// Sends three times the limit to all regions at once, in every window.
     Sprays,
-    /// Uses a third of the limit in one region. That is cut off, and the customer requests the rest in the next one.
+    /// Uses a third of the limit in one region, then requests the rest from another after the first is partitioned.
     FailsOver,
     /// Sends requests to a region whose store is frozen.
     MeetsOutage,
 }
 
 impl Customer {
-    /// What it does, in a few words.
+    /// Returns a short display name.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Bursts => "Bursts",
@@ -31,64 +31,64 @@ impl Customer {
     }
 }
 
-/// Where a customer is, and under which limit.
+/// A customer's location and limit.
 #[derive(Debug, Clone, Copy)]
 pub struct Setting<'a> {
     /// The limit, with the customer's quota.
     pub limit: &'a Limit,
-    /// The cost of its usual request, 1 or more.
+    /// The cost of a typical request. At least 1.
     pub cost: u64,
     /// The number of regions, 2 or more.
     pub regions: u32,
-    /// The index of its own region.
+    /// The index of the customer's home region.
     pub home: u32,
 }
 
-/// What fails in the customer's own region, until its script ends.
+/// A fault in the customer's home region that lasts until the script ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HomeFault {
-    /// It reaches no other region.
+    /// The region is partitioned from all others.
     Partition,
-    /// Its store does not answer.
+    /// The region's store stops responding.
     FrozenStore,
 }
 
-/// The most requests that a customer sends to a region at once, and the time between them.
+/// The maximum size of a burst to one region, and the interval between its requests.
 const MAX_BURST: u64 = 1_000;
 const IN_BURST: Micros = Micros::new(50);
-/// The most attempts of a login, and the time between them.
+/// The maximum number of login attempts, and the interval between them.
 const MAX_ATTEMPTS: u64 = 20;
 const BETWEEN_ATTEMPTS: Micros = Micros::from_secs(2);
-/// A spray has this multiple of the limit.
+/// The size of a spray, as a multiple of the limit.
 const SPRAY_MULTIPLE: u64 = 3;
-/// It is repeated in this many windows, unless they are longer than a minute.
+/// The number of windows to spray, for windows of up to a minute.
 const SPRAYS: u64 = 10;
 const MAX_SPRAYED_WINDOW: Micros = Micros::from_secs(60);
 /// The time between the requests of a steady customer: five a second.
 const STEADY: Micros = Micros::from_millis(200);
-/// The time in which a customer's traffic moves to another region.
+/// How long a customer's traffic takes to move to another region.
 const FAILOVER: Micros = Micros::from_secs(3);
-/// The most requests by which it then uses the rest. They are larger than usual if that takes more.
+/// The maximum number of requests after a failover. Costs are scaled up if more would be needed to exhaust the quota.
 const MAX_REST_REQUESTS: u64 = 200;
-/// The time after which regions have forgotten the rate of a customer's earlier use.
+/// How long regions take to forget a customer's earlier request rate.
 const FORGOTTEN_AFTER: Micros = Micros::from_secs(40);
-/// The most requests during an outage.
+/// The maximum number of requests sent during an outage.
 const OUTAGE_REQUESTS: u64 = 10;
 
 /// The requests and the fault of one customer. Times count from the start of a window.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Script {
-    /// Which customer.
+    /// The customer's behavior.
     pub customer: Customer,
-    /// In the order of their times.
+    /// The requests, in chronological order.
     pub requests: Vec<RecordedRequest>,
-    /// Whether a refused request is sent once more, if its `retry_after_ms` is 2 s at most.
+    /// Whether a denied request is retried once if its `retry_after_ms` is at most 2 s.
     pub retries: bool,
-    /// What fails in the region `home`, and from when.
+    /// The fault in the `home` region and its start time.
     pub fault: Option<(HomeFault, Micros)>,
-    /// The index of the customer's own region.
+    /// The index of the customer's home region.
     pub home: u32,
-    /// Earlier requests only prepare the customer's situation.
+    /// Requests before this time are setup and are not measured.
     pub(super) measured_from: Micros,
     pub(super) due: u64,
     pub(super) cost: u64,
@@ -97,7 +97,8 @@ pub struct Script {
 }
 
 impl Script {
-    /// The script of a customer. `None` if the limit has no room for its usual request, or more than can be simulated.
+    /// Builds a customer's script. Returns `None` if the limit is too small for a typical request or too large to
+    /// simulate.
     pub fn new(customer: Customer, setting: Setting<'_>) -> Option<Self> {
         let Setting { limit, cost, regions, home } = setting;
         let window = limit.window.nominal_length();
@@ -149,7 +150,7 @@ impl Script {
             }
         }
         script.requests.sort_by_key(|request| request.at);
-        // The cost of a simulated request has 32 bits.
+        // The simulator stores costs in 32 bits.
         script.requests.iter().all(|request| request.cost <= u32::MAX.into()).then_some(script)
     }
 
@@ -177,7 +178,8 @@ impl Script {
         let cost = self.cost;
         let window = self.window;
         let used = capacity.div_ceil(3);
-        // A third of a month's quota takes many hours. So only the last requests come at the customer's own pace.
+        // Using a third of a monthly quota would take many hours, so only the last requests are sent at a realistic
+        // pace.
         let paced = (used / cost).min(window.divided_by(5).min(Micros::from_secs(30)).0 / STEADY.0);
         let earlier = shrinking(used - paced * cost, cost);
         let mut at = self.send(self.home, start, Micros::from_millis(20), earlier);
@@ -201,7 +203,8 @@ impl Script {
     }
 }
 
-/// Costs that add up to `units`, each a third of the rest. Like small requests, they leave enough for the next one.
+/// Yields costs that sum to `units`, each a third of the remainder. Like small requests, each leaves enough for the
+/// next.
 fn shrinking(mut units: u64, min: u64) -> impl Iterator<Item = u64> {
     std::iter::from_fn(move || {
         let cost = (units / 3).max(min).min(units);

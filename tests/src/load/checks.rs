@@ -1,7 +1,7 @@
-//! A load of checks, and its results: by client, by window of a limit, and request by request.
+//! Generates check traffic and records results per client, per window and per request.
 //!
-//! Each answer has the number of its window, so the figures do not depend on the test's clock. Only answered requests
-//! count, since limits guarantee nothing about others.
+//! Each response carries its window ID, so results do not depend on the test's clock. Requests without a response are
+//! excluded, since limits make no guarantees about them.
 
 use std::{
     collections::BTreeMap,
@@ -22,9 +22,9 @@ use crate::{
 
 /// How long a request may take.
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// The period of a closed-loop client. It is so short that a fault nearly always meets a request.
+/// The request interval of a closed-loop client. Short enough that a fault almost always hits a request.
 const CLOSED_LOOP_PERIOD: Duration = Duration::from_millis(8);
-/// After this many decisions of the store in a row, no earlier call of a client is under way.
+/// After this many consecutive store-backed decisions, none of a client's earlier calls is still in flight.
 const NORMAL_STREAK: u64 = 10;
 
 /// One caller that uses one policy on all nodes.
@@ -34,7 +34,7 @@ pub struct Flow {
     pub route: String,
     /// The `api_key` of its requests.
     pub api_key: String,
-    /// The mean number of requests per second to all nodes together. They are a Poisson process.
+    /// The mean rate of Poisson arrivals across all nodes, in requests per second.
     pub per_second: f64,
 }
 
@@ -45,60 +45,60 @@ pub struct CallerWindow {
     pub route: String,
     /// The `api_key` of the caller.
     pub api_key: String,
-    /// The number of the window.
+    /// The window ID.
     pub window_id: u64,
 }
 
 /// The results of the requests in a window.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Sum {
-    /// Answered requests.
+    /// Requests that received a response.
     pub offered: u64,
     /// Admitted requests.
     pub admitted: u64,
-    /// The quota of the limit, from the answers.
+    /// The quota reported in the responses.
     pub quota: u64,
-    /// Requests that were decided without the store. It may have charged them all the same.
+    /// Requests decided without the store, which may still have charged them.
     pub degraded: u64,
 }
 
-/// An answered request, with its times by the clock of this machine.
+/// A completed request, timestamped with the local clock.
 #[derive(Debug, Clone, Copy)]
 pub struct TimedResponse {
-    /// The index of its node among those of the load.
+    /// The index of the node that served the request.
     pub node: usize,
     /// When it was sent.
     pub sent: ClusterTime,
-    /// When its answer arrived.
+    /// When the response arrived.
     pub answered: ClusterTime,
     /// Whether it was admitted.
     pub allowed: bool,
     /// Whether it was decided without the store.
     pub degraded: bool,
-    /// The number of the window of its first limit.
+    /// The window ID of the first limit.
     pub window_id: u64,
     /// How long a shaper has asked the client to wait.
     pub delay: Micros,
 }
 
-/// The answers to one client, which sends the checks of one caller to one node.
+/// Statistics for one client, which sends one caller's checks to one node.
 #[derive(Debug, Clone, Default)]
 pub struct ClientStats {
     /// The `route` of its caller.
     pub route: String,
     /// The `api_key` of its caller.
     pub api_key: String,
-    /// Checks that were admitted or refused.
+    /// Checks that were admitted or denied.
     pub responses: u64,
     /// Admitted checks.
     pub admitted: u64,
     /// Checks that the node decided without the store.
     pub degraded: u64,
-    /// Checks without an answer, which may have been charged.
+    /// Checks that got no response and may have been charged.
     pub ambiguous: u64,
-    /// How many checks in a row the store has decided.
+    /// The number of consecutive store-backed decisions.
     streak: u64,
-    /// When the first of these was answered.
+    /// When the streak's first response arrived.
     streak_began: Option<Instant>,
 }
 
@@ -125,9 +125,9 @@ impl ClientStats {
 /// The results of all requests.
 #[derive(Debug, Clone, Default)]
 pub struct LoadResults {
-    /// The sums of each client.
+    /// Per-client totals.
     pub clients: Vec<ClientStats>,
-    /// All answers, by route.
+    /// All responses, by route.
     pub responses: BTreeMap<String, Vec<TimedResponse>>,
     /// The results of each fixed window.
     pub windows: BTreeMap<CallerWindow, Sum>,
@@ -135,26 +135,26 @@ pub struct LoadResults {
     pub degraded: (u64, u64),
     /// Requests to a node that was down. None was charged.
     pub unreachable: u64,
-    /// Requests whose node died before it answered.
+    /// Requests whose node died before responding.
     pub interrupted: u64,
-    /// Requests that were not sent, since too many were under way.
+    /// Requests skipped because too many were in flight.
     pub unsent: u64,
     /// Requests with any other error.
     pub errors: u64,
     /// The first of these errors.
     pub first_error: Option<String>,
-    /// How late each answered request was sent, and how long its answer then took.
+    /// The send lag and latency of each completed request.
     late: Vec<(Duration, Duration)>,
 }
 
-/// How far the windows are from those of one central limiter, in percent.
+/// Per-window deviation from a centralized limiter, in percent.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct WindowAccuracy {
     /// The number of measured windows.
     pub windows: usize,
-    /// Over-admission in percent of the quota: the mean, and the worst window.
+    /// Over-admission as a percentage of the quota: `(mean, worst window)`.
     pub over: (f64, f64),
-    /// Requests that only a central limiter admits, in percent of those that it admits: the mean, and the worst window.
+    /// Wrongful denials as a percentage of what a centralized limiter would admit: `(mean, worst window)`.
     pub under: (f64, f64),
 }
 
@@ -242,7 +242,7 @@ impl LoadResults {
         WindowAccuracy { windows: whole.len(), over: of(&over), under: of(&under) }
     }
 
-    /// The `p` quantile (0 to 1) of all answered requests: how late they were sent, and how long the answer took.
+    /// Returns the `p` quantile (0 to 1) of send lag and of latency across completed requests.
     pub fn percentile(&self, p: f64) -> (Duration, Duration) {
         let at = |mut all: Vec<Duration>| {
             all.sort_unstable();
@@ -256,7 +256,7 @@ impl LoadResults {
     }
 }
 
-/// A check that is under way.
+/// An in-flight check.
 #[derive(Debug, Clone, Copy)]
 struct SentCheck {
     /// The index of its client in [`LoadResults::clients`].
@@ -268,7 +268,7 @@ struct SentCheck {
     late: Duration,
 }
 
-/// A running load of checks for one unit.
+/// A running load of checks that each cost one unit.
 #[derive(Debug, Default)]
 pub struct CheckLoad {
     driver: Driver,
@@ -364,7 +364,7 @@ impl CheckLoad {
         .await;
     }
 
-    /// Waits until a figure of the results has grown by `more`. It may take any time, as long as it grows.
+    /// Waits until `figure` has grown by `more`. Times out only if it stops growing.
     pub async fn wait_for_more(&self, what: &str, more: u64, figure: impl Fn(&LoadResults) -> u64) {
         let mut reached = self.read(&figure);
         let wanted = reached + more;
@@ -374,25 +374,25 @@ impl CheckLoad {
         }
     }
 
-    /// Waits until this many more requests are answered.
+    /// Waits for `more` additional responses.
     pub async fn wait_for_responses(&self, more: u64) {
         self.wait_for_more("requests are answered", more, |results| results.late.len() as u64)
             .await;
     }
 
-    /// Waits until the answers name this many more fixed windows.
+    /// Waits until responses have covered `more` additional fixed windows.
     pub async fn wait_for_windows(&self, more: u64) {
         self.wait_for_more("more windows begin", more, |results| results.windows.len() as u64)
             .await;
     }
 
-    /// Waits until the store decides the checks of all clients again, and returns since when it does.
+    /// Waits until every client gets store-backed decisions again, and returns when that began.
     pub async fn wait_until_normal(&self) -> Instant {
         for client in &mut self.results.lock().clients {
             (client.streak, client.streak_began) = (0, None);
         }
         let mut since = Instant::now();
-        // One client after the other: on a busy machine, some client may always have a recent timeout.
+        // Check clients one at a time: on a busy machine there may always be one with a recent timeout.
         for client in 0..self.read(|results| results.clients.len()) {
             let is_normal = |results: &LoadResults| results.clients[client].streak >= NORMAL_STREAK;
             self.wait_until("the store decides again", is_normal).await;
@@ -402,7 +402,7 @@ impl CheckLoad {
         since
     }
 
-    /// Stops the load, and returns the results when every request has been answered or has timed out.
+    /// Stops the load and returns the results once every request has completed or timed out.
     pub async fn stop(self) -> LoadResults {
         let unsent = self.driver.stop().await;
         LoadResults { unsent, ..std::mem::take(&mut self.results.lock()) }

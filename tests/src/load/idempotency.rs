@@ -1,4 +1,4 @@
-//! Clients that send requests with idempotency keys, and retry until a node answers.
+//! Clients that send requests with idempotency keys and retry until a node responds.
 
 use std::{
     sync::{
@@ -16,12 +16,12 @@ use crate::{
     node::{NodeClient, post_until_decided},
 };
 
-/// So many clients that a kill nearly always interrupts a request.
+/// Enough clients that killing a node almost always interrupts a request.
 const CLIENTS: usize = 32;
 
-/// Clients that send the same check, with one idempotency key after another.
+/// Clients that repeat one check with a fresh idempotency key each time.
 ///
-/// A client sends each key until a node admits it. It then sends every second key once more, to another node.
+/// Each key is retried until a node admits it. Every other key is then replayed on a different node.
 #[derive(Debug)]
 pub struct IdempotentLoad {
     driver: Driver,
@@ -67,11 +67,11 @@ impl IdempotentLoad {
         .await;
     }
 
-    /// Stops the clients, and returns the number of admitted keys.
+    /// Stops the clients and returns the number of admitted keys.
     ///
     /// # Panics
     ///
-    /// If a store has refused a key.
+    /// If a store denied a key.
     pub async fn stop(self) -> u64 {
         self.driver.stop().await;
         self.keys.load(SeqCst)

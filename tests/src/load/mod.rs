@@ -1,6 +1,7 @@
-//! The load driver of tests and measurements.
+//! The load generator for tests and benchmarks.
 //!
-//! [`Driver`] repeats any request, with the given [`Arrivals`]. [`CheckLoad`] uses it for plain checks, and adds up their answers.
+//! [`Driver`] repeats an arbitrary request with the given [`Arrivals`]. [`CheckLoad`] builds on it to send checks and
+//! aggregate the responses.
 
 use std::{
     sync::{
@@ -26,8 +27,8 @@ pub use self::{
 mod checks;
 mod idempotency;
 
-/// An open-loop client has the requests of this many seconds under way at most. Further ones are counted, and not sent.
-/// Otherwise a busy machine would never catch up.
+/// Caps an open-loop client's in-flight requests at this many seconds of traffic. Excess requests are counted but not
+/// sent, or a busy machine would never catch up.
 const IN_FLIGHT_SECONDS: f64 = 0.5;
 
 /// When a client sends its requests.
@@ -35,11 +36,12 @@ const IN_FLIGHT_SECONDS: f64 = 0.5;
 pub enum Arrivals {
     /// Closed loop: one request at a time, and at most one in each such period.
     Every(Duration),
-    /// Open loop: requests are a Poisson process, and do not wait for answers. A slow node gets as many as a fast one, until it is half a second behind.
+    /// Open loop: Poisson arrivals that do not wait for responses. A slow node gets the same load as a fast one until
+    /// it falls half a second behind.
     Poisson {
         /// The mean number of requests per second.
         per_second: f64,
-        /// The seed of the pauses.
+        /// The seed for inter-arrival times.
         seed: u64,
     },
 }
@@ -47,7 +49,7 @@ pub enum Arrivals {
 /// One request of a client.
 #[derive(Debug, Clone, Copy)]
 pub struct Tick {
-    /// Its number, from 0.
+    /// The zero-based sequence number.
     pub number: usize,
     /// When it should be sent.
     pub due: Instant,

@@ -1,4 +1,4 @@
-//! The `calls` of `clients/cases.json`, which the clients of all languages answer alike.
+//! Runs the `calls` in `clients/cases.json`, the conformance suite shared by all client libraries.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Domains that files of descriptors configure, on real nodes.
+//! Domains configured by descriptor files, on real nodes.
 
 use std::{fs, os::unix::fs::symlink, slice};
 
@@ -77,7 +77,7 @@ async fn every_store_counts_refused_costs_refunds_and_256_limits() {
         let ann = descriptor("user", "ann", Some(1));
         let tokens = |cost| descriptor("tokens", "ann", Some(cost));
 
-        // As an AI gateway calls: without a cost before the model answers, and with the true one afterwards.
+        // Mimic an AI gateway: zero cost before the model responds, and the actual cost afterwards.
         assert_eq!(channel.remaining(&[tokens(0)]).await, (Passes, vec![100]));
         assert_eq!(channel.remaining(&[tokens(60), ann.clone()]).await, (Passes, vec![40, 9]));
         assert_eq!(channel.remaining(&[tokens(60), ann.clone()]).await, (OverLimit, vec![0, 8]));
@@ -194,7 +194,7 @@ async fn a_cost_that_does_not_fit_is_counted_although_its_call_is_cancelled() {
     redis.pause().unwrap();
     let max_wait = Duration::from_millis(500);
     assert!(timeout(max_wait, channel.remaining(&tokens(50))).await.is_err());
-    // The node has seen the reset once it has answered a later call of the same connection.
+    // A response to a later call on the same connection proves that the node saw the stream reset.
     assert_eq!(channel.remaining(&[descriptor("unknown", "x", None)]).await.0, Passes);
     redis.resume().unwrap();
     eventually(SOON, "the cost is counted", async || {
@@ -233,7 +233,7 @@ async fn a_config_map_is_reloaded_whole_or_not_at_all_and_counts_stay() {
         ensure(ready.contains("new.yaml:2: field"), || ready)
     })
     .await;
-    // Other policies do not take the descriptors away.
+    // Reloading the policies must not drop the descriptors.
     site.write("policies.toml", &POLICIES.replace("quota = 5", "quota = 6"));
     eventually(SOON, "policies are reloaded", async || {
         ensure(node.process.log().contains("policies reloaded"), String::new)
@@ -319,7 +319,7 @@ async fn mistakes_stop_the_start_and_the_command_line_finds_them() {
     for (settings, expected) in [
         (
             "consistency = 'strict'",
-            r#"field "envoy.domain.shop.consistency": is for global limits"#,
+            r#"field "envoy.domain.shop.consistency": only applies to global limits"#,
         ),
         ("scope = 'global'\nconsistency = 'strict'", "strict needs a list of all regions"),
         ("scop = 'global'", r#"did you mean "scope"?"#),

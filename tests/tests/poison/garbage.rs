@@ -1,4 +1,4 @@
-//! Damages what a node finds when it starts: the keys in its Redis, and its files.
+//! Corrupts a node's persistent state: its Redis keys and its files.
 
 use std::fs;
 
@@ -7,15 +7,15 @@ use tidegate_tests::redis_server::RedisServer;
 use super::{Fixture, rng::FuzzRng};
 
 const PREFIX: &str = "tidegate:{0}";
-/// The end of the marker's key. While the marker is damaged, the store decides nothing.
+/// The marker key's suffix. The store makes no decisions while the marker is corrupt.
 pub(super) const MARKER: &str = "epoch";
 
-/// Runs a command that may not fit the key's type. Returns the texts of its reply.
+/// Runs a command and returns the reply's strings, ignoring errors such as `WRONGTYPE`.
 async fn run(redis: &RedisServer, words: &[&[u8]]) -> Vec<Vec<u8>> {
     redis.command(words).await.unwrap_or_default()
 }
 
-/// Damages a value. In a text, it replaces a number.
+/// Corrupts a value. In text values, one field is replaced with a random number.
 fn damage(rng: &mut FuzzRng, value: Vec<u8>) -> Vec<u8> {
     let Some(text) = str::from_utf8(&value).ok().filter(|text| text.contains(" |")) else {
         return rng.damage(value);
@@ -27,7 +27,7 @@ fn damage(rng: &mut FuzzRng, value: Vec<u8>) -> Vec<u8> {
 }
 
 impl Fixture {
-    /// Damages a part of all keys, and each key with a fixed name but the marker.
+    /// Corrupts the existing keys and all well-known keys, except the marker.
     pub(super) async fn damage_keys(&mut self) {
         let mut keys: Vec<String> =
             self.cluster.redis("eu").command(&["KEYS", "*"]).await.expect("it answers");
@@ -38,7 +38,7 @@ impl Fixture {
         }
     }
 
-    /// Gives a key another type, or damages its content.
+    /// Changes a key's type or corrupts its contents.
     pub(super) async fn damage_key(&mut self, end: &str) {
         let redis = self.cluster.redis("eu");
         let rng = &mut self.rng;
@@ -68,12 +68,12 @@ impl Fixture {
         self.count("damaged fields", fields.len() as u64 / 2);
     }
 
-    /// Removes a key from Redis. The node's error message recommends that to operators.
+    /// Deletes a key, as the node's error message tells operators to.
     pub(super) async fn remove_key(&self, end: &str) {
         run(self.cluster.redis("eu"), &[b"DEL", format!("{PREFIX}{end}").as_bytes()]).await;
     }
 
-    /// Damages a file of the cluster.
+    /// Corrupts one of the cluster's files.
     pub(super) fn damage_file(&mut self, name: &str) {
         let path = self.cluster.site().home().join(name);
         let bytes = self.rng.damage(fs::read(&path).expect("the file is there"));

@@ -1,7 +1,7 @@
-//! No poison reaches all regions: random valid input ends no node, and a node starts with whatever it finds.
+//! Poison-pill fuzzing: random valid input never crashes a node, and nodes start despite corrupt state.
 //!
-//! Each test runs two connected regions, `eu` on Redis and `us` on memory. Debug builds panic on an overflow and on a
-//! broken invariant. `POISON_SEED` chooses other input, and `POISON_RUNS` repeats each test with the following seeds.
+//! Each test runs two connected regions, `eu` on Redis and `us` in memory. Debug builds panic on overflow and on broken
+//! invariants. `POISON_SEED` selects the seed, and `POISON_RUNS` repeats each test with consecutive seeds.
 #![expect(clippy::print_stdout, reason = "a failed test shows its seed and its input")]
 
 use std::{collections::BTreeMap, env, fs, ops::Range};
@@ -35,9 +35,9 @@ mod sources;
 
 const NODES: [&str; 2] = ["eu-0", "us-0"];
 const TOKEN: &str = "the-token-of-gateways";
-/// In this form, a file has a cache.
+/// The `source` form enables the policy cache for a file.
 const SOURCE: &str = "{ source = 'file:policies.toml' }";
-/// The receiver of events does not exist, so they stay in the store.
+/// The event receiver is unreachable, so events stay in the store.
 const SETTINGS: &str = "
 [notify]
 url = 'http://127.0.0.1:1/'
@@ -56,12 +56,12 @@ fn seeds() -> Range<u64> {
 /// How much input of each kind the nodes have accepted.
 type Tally = BTreeMap<String, u64>;
 
-/// A cluster, and the input that it has got.
+/// A cluster and the input it has been given.
 struct Fixture {
     rng: FuzzRng,
     cluster: Cluster,
     grpc_ports: [u16; 2],
-    /// The newest policies, the domain of the newest descriptors, and their number.
+    /// The latest policies, descriptor domain and version number.
     set: PolicySet,
     domain: &'static str,
     version: u64,
@@ -129,7 +129,7 @@ impl Fixture {
         response.expect("the node does not hang").map_err(|status| status.to_string())
     }
 
-    /// Waits until the stores of both nodes decide checks, by the newest policies and descriptors.
+    /// Waits until both nodes make store-backed decisions using the latest policies and descriptors.
     async fn assert_decides(&self) {
         let mut callers = (0..).map(|n| format!("{}-{n}", self.version));
         for (index, name) in NODES.into_iter().enumerate() {
@@ -153,7 +153,7 @@ impl Fixture {
         }
     }
 
-    /// Waits until each region has a new count of the other one.
+    /// Waits until new usage has replicated in both directions.
     async fn assert_replicates(&self) {
         let caller = format!("both-{}", self.version);
         for node in self.cluster.nodes() {
@@ -216,7 +216,7 @@ async fn policies_and_descriptors_end_no_node() {
         }
         fixture.export().await;
         fixture.assert_replicates().await;
-        // The nodes find the records of other policies with the same names.
+        // Restart on top of records written by different policies with the same names.
         fixture.cluster.kill("eu-0").await;
         fixture.cluster.stop_node("us-0").await;
         fixture.write_sources();
@@ -244,7 +244,7 @@ async fn rows_end_no_node() {
         fixture.cluster.configure(|_, config| config.replace(SOURCE, &source));
         fixture.cluster.start_all().await;
         for _ in 0..2 {
-            // The new policies meet the rows that were made for the old ones.
+            // The new policies are first combined with rows generated for the old ones.
             fixture.reload().await;
             let sql = sources::rows(&mut fixture.rng, &fixture.set, fixture.version);
             println!("{sql}");
@@ -313,7 +313,7 @@ async fn a_node_starts_with_garbage_in_its_store_and_its_files() {
         fixture.cluster.start_all().await;
         fixture.round(40).await;
 
-        // Without its marker, a node decides by `on_store_failure`.
+        // With a corrupt marker, the node falls back to `on_store_failure`.
         fixture.cluster.kill("eu-0").await;
         fixture.write_sources();
         fixture.damage_file("eu-0.policies.json");

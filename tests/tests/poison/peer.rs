@@ -19,9 +19,9 @@ use tokio::time::timeout;
 
 use super::{Fixture, requests::attributes, rng::FuzzRng, sources};
 
-/// The regions of the cluster, and one that is not in it.
+/// The cluster's regions, plus an unknown one.
 const REGIONS: [&str; 3] = ["eu", "us", "ap"];
-/// The frames and the queries of one visit.
+/// Frames and queries sent per connection.
 const FRAMES: u64 = 60;
 const QUERIES: usize = 15;
 
@@ -33,18 +33,18 @@ fn number_of(region: &str) -> u32 {
     RegionNumber::of(&RegionName::new(region).expect("a name")).0
 }
 
-/// Makes up the messages of a peer.
+/// Generates forged peer messages.
 struct Forger<'a> {
     rng: &'a mut FuzzRng,
-    /// The policies in force, and others with the same names.
+    /// The active policies, and a different set with the same names.
     sets: [&'a PolicySet; 2],
     /// The receiver's cluster time, in µs.
     now: u64,
     /// The epoch of the Redis.
     epoch: u64,
-    /// The region that its changes are for.
+    /// The destination region for changes.
     to: &'a str,
-    /// Whether it also forges the clocks and the regions. Few later changes have an effect then.
+    /// Whether to also forge clocks and region configuration, after which most changes have no effect.
     is_drastic: bool,
 }
 
@@ -68,7 +68,7 @@ impl Forger<'_> {
         number_of(self.rng.pick(&REGIONS))
     }
 
-    /// A caller that requests use too, with its policy and one of its limits.
+    /// Picks a caller that client requests also use, with its policy and one limit.
     fn subject(&mut self) -> ([u8; 16], Policy, Limit) {
         let set = self.sets[usize::from(self.rng.one_in(5))];
         let policy = self.rng.pick(&set.policies[1..]);
@@ -78,7 +78,7 @@ impl Forger<'_> {
         (caller, (*policy).clone(), self.rng.pick(&policy.limits))
     }
 
-    /// A limit with its own or another size, in a window that is mostly the current one.
+    /// Encodes a limit, usually with its real size and the current window.
     fn limit(&mut self, limit: &Limit) -> Vec<u8> {
         let current = limit.window.id_at(ClusterTime(self.now)).0;
         let any = self.rng.count();
@@ -255,14 +255,14 @@ impl Fixture {
         let epoch = self.cluster.redis("eu").epochs().await.into_values().next().expect("a marker");
         let others =
             PolicySet::parse(&sources::policies(&mut self.rng, 0)).expect("they are valid");
-        // A sibling passes on changes for another region.
+        // A sibling relays changes destined for another region.
         let to = REGIONS[usize::from((node.region == "us") != (node.region == region))];
         let mut forger =
             Forger { rng: &mut self.rng, sets: [&self.set, &others], now, epoch, to, is_drastic };
         let mut frames: Vec<_> = (1..FRAMES).map(|_| forger.frame()).collect();
         let queries: Vec<_> = (0..QUERIES).map(|_| forger.query()).collect();
 
-        // An ordinary change shows that the forged names of callers and limits are the real ones.
+        // Send one normal change to prove that the forged caller and limit IDs match the real ones.
         let probe = &self.set.policies[0];
         let attributes = [("probe", &*peer.node)];
         let caller = probe.caller(&raw_client::secret(), &attributes);

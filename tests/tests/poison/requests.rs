@@ -1,4 +1,4 @@
-//! Random requests of clients, Envoy and operators, aimed at the policies in force.
+//! Random client, Envoy and admin requests that target the active policies.
 
 use hyper::Method;
 use serde_json::{Value, json};
@@ -26,7 +26,7 @@ pub(super) fn attributes(rng: &mut FuzzRng, policy: &Policy) -> [(&'static str, 
     .map(|(name, value)| (name, value.to_owned()))
 }
 
-/// The body of a check that matters to a limit.
+/// Generates a check body with a cost near the limit's boundaries.
 fn check(rng: &mut FuzzRng, policy: &Policy, limit: &Limit) -> Value {
     let attributes: Value = attributes(rng, policy).into_iter().collect();
     let mut body = json!({ "attributes": attributes, "cost": rng.around(limit.capacity()) });
@@ -108,7 +108,7 @@ impl Fixture {
         self.post(node, "/v1/settle", &body).await
     }
 
-    /// Posts to the address for checks, and counts the kinds of limits that admit the request.
+    /// Posts to the check API and tallies the kinds of limit that admit the request.
     async fn post(&mut self, node: &NodeClient, path: &str, body: &Value) -> Value {
         let bearer = format!("Bearer {TOKEN}");
         let key = self.rng.below(50).to_string();
@@ -148,7 +148,7 @@ impl Fixture {
         self.send_admin(node, &path, &body).await;
     }
 
-    /// Posts a body to the address for operators, or sends a `GET` without one.
+    /// Posts `body` to the admin API, or sends a `GET` if it is null.
     pub(super) async fn send_admin(&mut self, node: &NodeClient, path: &str, body: &Value) {
         let (method, text) = if body.is_null() {
             (Method::GET, String::new())

@@ -28,7 +28,7 @@ impl FuzzRng {
         (0..self.below(max + 1)).map(|_| item(self)).collect()
     }
 
-    /// A number up to 2^53 - 1: a small one, one at the edge of a format, or one of any magnitude.
+    /// Returns a number up to 2^53 - 1: small, at an integer-width boundary, or of random magnitude.
     pub(super) fn count(&mut self) -> u64 {
         match self.below(4) {
             0 => self.pick(&[0, 1, 2, 3, 10, 1_000]),
@@ -38,24 +38,24 @@ impl FuzzRng {
         }
     }
 
-    /// A number of 64 bits.
+    /// Returns a 64-bit number.
     pub(super) fn wide(&mut self) -> u64 {
         let choices = [self.count(), MAX_COUNT + 1, (1 << 63) - 1, 1 << 63, u64::MAX];
         if self.one_in(2) { choices[0] } else { self.pick(&choices) }
     }
 
-    /// A number of 32 bits.
+    /// Returns a 32-bit number.
     pub(super) fn narrow(&mut self) -> u32 {
         u32::try_from(self.count()).unwrap_or(u32::MAX)
     }
 
-    /// A number up to 2^53 - 1, often one that matters to a limit of this size.
+    /// Returns a number up to 2^53 - 1, biased toward the boundaries of a limit of `size`.
     pub(super) fn around(&mut self, size: u64) -> u64 {
         let any = self.count();
         self.pick(&[1, 1, size / 7, size / 2, size, size + 1, any, any]).min(MAX_COUNT)
     }
 
-    /// These bytes, cut short or with a few of them replaced.
+    /// Truncates `bytes` or overwrites a few of them.
     pub(super) fn damage(&mut self, mut bytes: Vec<u8>) -> Vec<u8> {
         if bytes.is_empty() || self.one_in(5) {
             bytes.truncate(self.below(bytes.len() + 1));

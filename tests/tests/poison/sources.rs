@@ -1,6 +1,6 @@
-//! Random valid policies, rows and descriptors. They use few names, so limits change their shape under one name.
+//! Random valid policies, rows and descriptors. Names are reused, so a limit's definition changes under the same name.
 //!
-//! Each text has a *probe*: an ordinary limit whose quota shows which version is in force.
+//! Each source includes a *probe*: an ordinary limit whose quota identifies the active version.
 
 use std::{fmt::Write as _, iter::repeat_with};
 
@@ -12,7 +12,7 @@ use tidegate_core::{
 
 use super::rng::FuzzRng;
 
-/// The quota of a probe, less its version.
+/// The probe's base quota, offset by the version number.
 pub(super) const PROBE_QUOTA: u64 = 1_000_000;
 /// The callers of all requests.
 pub(super) const USERS: [&str; 4] = ["ann", "bob", "", "é'\\\"\n*\u{10ffff}"];
@@ -30,12 +30,12 @@ const PERCENTAGES: [&str; 4] = ["0.0001%", "2%", "99.9999%", "100%"];
 struct Lines(String);
 
 impl Lines {
-    /// Adds a field. Numbers, texts and lists in JSON are TOML too.
+    /// Adds a field. JSON numbers, strings and arrays are also valid TOML.
     fn set(&mut self, name: &str, value: impl Into<Value>) {
         _ = writeln!(self.0, "{name} = {}", value.into());
     }
 
-    /// Adds a field with one of these values, once in so many times.
+    /// With probability `1 / times`, adds a field set to one of `values`.
     fn maybe(
         &mut self,
         rng: &mut FuzzRng,
@@ -178,7 +178,7 @@ pub(super) fn rows(rng: &mut FuzzRng, set: &PolicySet, version: u64) -> String {
     sql
 }
 
-/// A file of descriptors. JSON is YAML too.
+/// Generates a descriptor file as JSON, which is valid YAML.
 pub(super) fn descriptors(rng: &mut FuzzRng, domain: &str, version: u64) -> String {
     let mut all = level(rng, 2);
     let probe = json!({ "unit": "year", "requests_per_unit": PROBE_QUOTA + version });
@@ -186,7 +186,7 @@ pub(super) fn descriptors(rng: &mut FuzzRng, domain: &str, version: u64) -> Stri
     json!({ "domain": domain, "descriptors": all }).to_string()
 }
 
-/// The descriptors of one level, with `depth` levels in all.
+/// Generates a descriptor tree `depth` levels deep.
 fn level(rng: &mut FuzzRng, depth: u32) -> Vec<Value> {
     let entries = [("user", ""), ("user", "ann"), ("user", "*o*"), ("app", "*"), ("app", "é*")];
     let descriptor = |(key, value): (&str, &str)| {

@@ -27,7 +27,7 @@ async fn set_user(connection: &mut redis::aio::MultiplexedConnection, rules: &st
     command.query_async::<()>(connection).await.expect("the rules are right");
 }
 
-/// The error with which Redis refuses the store.
+/// Waits for Redis to reject the store's calls and returns the error.
 async fn rejection(s: &StoreFixture) -> String {
     eventually(SEEN, "the store refuses", async || {
         let charge = s.charge(1, 5, 1, 10);

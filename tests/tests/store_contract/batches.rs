@@ -1,4 +1,4 @@
-//! Many commands in one call, and the script's short path for plain records.
+//! Command batching, and the script's fast path for plain records.
 
 use futures_util::future::join_all;
 use tidegate_core::{
@@ -56,7 +56,7 @@ fn charge(
     }
 }
 
-/// Turns a charge into the merge of one entry of another region or epoch, perhaps of a window beside its own.
+/// Turns a charge into a merge of one entry from another region or epoch, sometimes in a nearby window.
 fn merging(random: &mut Xoshiro256PlusPlus, charge: Operation) -> Operation {
     let window_id =
         WindowId(charge.window_id.0 + [2, 2, 2, 2, 1, 3, 0][random.random_range(0..7)] - 2);
@@ -76,7 +76,7 @@ async fn script_calls(redis: &RedisServer) -> u64 {
     calls.and_then(|calls| calls.parse().ok()).expect("a number")
 }
 
-/// A reply comes from the records as the script has found them. So the next round shows what it has written.
+/// Replies reflect records as the script read them, so each round verifies the previous round's writes.
 #[tokio::test]
 async fn concurrent_usual_commands_share_calls_and_are_answered_as_in_memory() {
     const ROUNDS: u64 = 300;

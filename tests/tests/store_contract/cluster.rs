@@ -23,7 +23,7 @@ impl StoreFixture {
         self.store.apply(&StoreCommand::new(operations)).await.map(CommandOutcome::of)
     }
 
-    /// The bucket's slot, and the index of its server.
+    /// Returns the shard's slot and the index of the server that owns it.
     pub(super) async fn index(&self) -> (u16, usize) {
         let slot = self.servers().slot_of_shard(self.bucket).await;
         (slot, self.servers().owner(slot).await)
@@ -48,7 +48,7 @@ fn is_unserved(outcome: &Result<CommandOutcome, StoreError>) -> bool {
     })
 }
 
-/// Callers in three buckets, each on a server of its own.
+/// Sets up callers in three shards, each on a different server.
 async fn spread() -> (StoreFixture, impl Fn(&StoreFixture, u64) -> Vec<Operation>) {
     let s = StoreFixture::cluster().await;
     let charges = |s: &StoreFixture, cost: u64| {
@@ -61,7 +61,7 @@ async fn spread() -> (StoreFixture, impl Fn(&StoreFixture, u64) -> Vec<Operation
     (s, charges)
 }
 
-/// Net use of each.
+/// Returns the net usage of each operation's record.
 async fn used_of(s: &StoreFixture, operations: &[Operation]) -> Vec<u64> {
     let peek = |o: &Operation| Operation { op_kind: OpKind::Peek, ..o.clone() };
     match s.outcome(operations.iter().map(peek).collect()).await {
@@ -77,7 +77,7 @@ async fn a_command_over_several_servers_is_all_or_nothing() {
     let (s, charges) = spread().await;
     assert!(admitted(&s.outcome(charges(&s, 30)).await));
     assert_eq!(used_of(&s, &charges(&s, 1)).await, [30, 30, 30]);
-    // One of them has no room: nothing stays charged to the others, and no counts report it as used.
+    // One limit lacks capacity, so the others are neither charged nor reported as charged.
     let last = charges(&s, 5).remove(2);
     assert!(admitted(&s.outcome(vec![last]).await));
     let CommandOutcome::Done { admitted: false, operations, .. } = s.outcome(charges(&s, 8)).await
@@ -178,7 +178,7 @@ async fn a_repeated_command_over_several_servers_gets_the_first_answer() {
     assert_eq!(used_of(&s, &charges(&s, 1)).await, [30, 30, 30]);
     let other = apply(named(1, 1, 14, charges(&s, 30))).await;
     assert!(matches!(other, StoreReply::IdempotencyMismatch { .. }), "{other:?}");
-    // A refusal is recorded as well, with counts that exclude what was not charged.
+    // Denials are recorded too, with counts that exclude the denied cost.
     let last = charges(&s, 5).remove(2);
     assert!(admitted(&s.outcome(vec![last]).await));
     let denied = apply(named(2, 0, 21, charges(&s, 8))).await;
@@ -208,7 +208,7 @@ async fn commands_over_several_servers_meet_and_none_is_over() {
     }
     assert!((1..=40).contains(&passed), "{passed}");
     assert_eq!(used_of(&s, &charges(&s, 1)).await, [passed; 3]);
-    // Holds that were rolled back leave room again.
+    // Rolled-back holds release their capacity.
     for _ in passed..40 {
         assert!(admitted(&s.outcome(charges(&s, 1)).await));
     }
@@ -227,7 +227,7 @@ async fn holds_of_an_incomplete_command_are_rolled_back() {
     let failed = s.store.apply(&StoreCommand::new(charges(&s, 20))).await;
     assert!(failed.is_err(), "{failed:?}");
 
-    // A dead one already fails the read.
+    // A dead server fails earlier, at the read.
     let servers = s.cluster.as_mut().expect("a cluster");
     servers.server_mut(owner).kill().expect("killed");
     let failed = s.store.apply(&StoreCommand::new(charges(&s, 20))).await;
@@ -314,7 +314,7 @@ async fn a_server_that_lacks_the_script_gets_it_again() {
     assert!(!admitted(&s.outcome(vec![s.charge(1, 5, 1, 10)]).await));
 }
 
-/// Step by step: whichever of a slot's keys have moved, a command is carried out on all of its keys or not at all.
+/// At every stage of a slot migration, a command either runs on all of its keys or doesn't run.
 #[tokio::test]
 async fn while_a_slot_moves_a_command_sees_all_its_keys_or_is_not_carried_out() {
     let s = StoreFixture::cluster().await;
@@ -330,7 +330,7 @@ async fn while_a_slot_moves_a_command_sees_all_its_keys_or_is_not_carried_out() 
 
     servers.begin_to_move(slot, from, to).await;
     assert_eq!(s.used(1, 5).await, 7, "nothing has moved");
-    // Its record does not exist: it might have moved.
+    // This record doesn't exist, which Redis can't distinguish from having moved.
     assert!(is_unserved(&s.try_outcome(vec![s.charge(3, 5, 1, 10)]).await));
 
     servers.move_keys(std::slice::from_ref(&one), from, to).await;
@@ -399,7 +399,7 @@ async fn a_dead_server_holds_up_no_other_and_is_named() {
         let is_there = s.servers().slot_of_shard(bucket).await / 5_462 != at as u16;
         assert_eq!(response.is_ok(), is_there, "{bucket}: {response:?}");
     }
-    // The server comes back empty, in other epochs.
+    // The server comes back empty, which starts new epochs.
     let before = s.store.epochs();
     let mut cluster = s.cluster.take().expect("a cluster");
     cluster.server_mut(at).restart().await.expect("restarted");
@@ -460,7 +460,7 @@ async fn a_cluster_names_the_permissions_that_a_user_lacks() {
     assert!(s.store.agree_on_secret(other).await.expect("agreed") == secret);
 }
 
-/// A proxy between nodes and a server that can break a connection between a command and its answer.
+/// A proxy that can drop a connection between a command and its reply.
 #[derive(Default)]
 struct ConnectionBreaker {
     /// The port of the server.
@@ -493,7 +493,7 @@ impl ConnectionBreaker {
                 }
                 read = from_server.read(&mut responses) => {
                     let bytes = &responses[..read?];
-                    // The command was carried out, and its answer is lost.
+                    // The command has executed. Drop its reply.
                     if last || bytes.is_empty() {
                         return Ok(());
                     }

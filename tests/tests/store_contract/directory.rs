@@ -1,4 +1,4 @@
-//! The directory of every store: notes, slices, rankings and the queue of events.
+//! The directory contract for every store: annotations, slices, rankings and the event queue.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use super::*;
 const HOUR: Micros = Micros::from_secs(3_600);
 const NAMES: LimitId = LimitId(77);
 
-/// Callers in all slices and buckets.
+/// Spreads callers across all slices and shards.
 fn caller(number: u64) -> Caller {
     Caller([number.wrapping_mul(0x9e37_79b9_7f4a_7c15), number])
 }
@@ -77,7 +77,7 @@ async fn nodes_are_listed_until_they_expire(directory: Directory<'_>) {
 async fn notes_are_found_and_expire(directory: Directory<'_>) {
     let notes: Vec<_> = (0..300).map(|n| note(n, HOUR, &format!("Customer-{n}"))).collect();
     directory.write_annotations(&notes).await.expect("the store answers");
-    // A note that is replaced keeps its longer life.
+    // Replacing an annotation never shortens its TTL.
     let writes = [
         Annotation { replaces: b"Customer-7".into(), ..note(7, Micros(1), "renamed") },
         note(300, Micros(1), "brief"),
@@ -143,7 +143,7 @@ async fn events_are_queued_once_and_leased(directory: Directory<'_>) {
     };
     let ((first, waiting), (second, _)) = (lease(HOUR).await, lease(Micros(1)).await);
     assert_eq!((&*first.bytes, &*second.bytes, waiting), (&b"a"[..], &b"b"[..], 2));
-    // The lease of the second has ended.
+    // The second event's lease has expired.
     let (second, _) = lease(HOUR).await;
     assert_eq!(second.bytes, b"b");
     directory.finish_event(&first, None).await.expect("the store answers");
@@ -155,7 +155,7 @@ async fn events_are_queued_once_and_leased(directory: Directory<'_>) {
 }
 
 async fn slices_have_each_record(subject: &StoreFixture) {
-    // Enough callers of one slice for several calls.
+    // Put enough callers in one slice that reading it takes several calls.
     let of_slice = (0..).map(caller).filter(|one| CallerSlice::of(*one) == CallerSlice::new(37));
     let callers: BTreeSet<_> = of_slice.take(600).collect();
     for one in callers.iter().copied().chain([caller(0)]) {

@@ -5,7 +5,7 @@ use tokio::io::AsyncWriteExt as _;
 
 use super::*;
 
-/// How soon a probe must have noticed a change: probes are 250 ms apart.
+/// The timeout for a probe to notice a change. Probes run every 250 ms.
 const SEEN: Duration = Duration::from_secs(10);
 
 pub(super) async fn run<T: redis::FromRedisValue>(s: &StoreFixture, words: &[&str]) -> T {
@@ -198,7 +198,7 @@ async fn a_restarted_redis_is_in_a_new_epoch_also_where_it_kept_its_records() {
     run::<()>(&s, &["SAVE"]).await;
     assert!(admitted(&s.outcome(vec![s.charge(1, 5, 2, 10)]).await));
     restart(&mut s).await;
-    // The marker was saved too, but the server's `run_id` has changed: it lacks the last writes.
+    // The marker survived, but the changed `run_id` shows that the last writes may be lost.
     assert_eq!(s.used(1, 5).await, 7);
     let after = s.epoch().await;
     assert!(after > before, "{after} after {before}");
@@ -288,7 +288,7 @@ async fn a_marker_that_is_not_one_is_refused_by_its_name_and_nothing_is_done() {
         assert!(admitted(&s.outcome(vec![s.charge(1, 5, 7, 10)]).await));
         run::<()>(&s, &["DEL", MARKER]).await;
         run::<()>(&s, foreign).await;
-        // Before a probe has noticed it, and after.
+        // Commands must fail both before and after a probe notices.
         eventually(SEEN, "it is found by a probe", async || {
             let charge = StoreCommand::new(vec![s.charge(1, 5, 1, 10)]);
             let error = s.store.apply(&charge).await.expect_err("the marker is not one");
@@ -322,7 +322,7 @@ async fn a_memory_store_is_of_one_epoch_and_a_later_one_of_a_later() {
 }
 
 impl StoreFixture {
-    /// The epoch of an answer to a peek, which writes no record.
+    /// Reads the epoch with a peek, which writes no record.
     pub(super) async fn epoch_of_a_peek(&self) -> StoreEpoch {
         let peek = Operation { op_kind: OpKind::Peek, ..self.charge(1, 5, 1, 0) };
         eventually(SEEN, "the store answers a peek", async || {
@@ -333,7 +333,7 @@ impl StoreFixture {
     }
 }
 
-/// The store's identity on two nodes, once it is the same for both, and another one than `before`.
+/// Waits until both nodes report the same store identity, different from `before`, and returns it.
 async fn identity(nodes: [&StoreFixture; 2], before: Option<&str>) -> String {
     let incarnation = Incarnation { id: NodeId::new("eu", "eu-0").expect("names"), boot: Boot(1) };
     eventually(SEEN, "both nodes recognise their store", async || {

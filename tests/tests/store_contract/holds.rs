@@ -24,7 +24,7 @@ impl StoreFixture {
         }
     }
 
-    /// A place of a concurrency limit of 4.
+    /// Acquires one slot of a concurrency limit of 4.
     fn slot_operation(&self, caller: u64, id: u64, ttl: Micros) -> Operation {
         let hold = self.hold(caller, 1, id, ttl, OnExpiry::Refund);
         Operation { limit_kind: LimitKind::Concurrency, max_used: 4, ..hold }
@@ -35,7 +35,7 @@ impl StoreFixture {
         self.outcome(vec![peek]).await.only().1
     }
 
-    /// Waits until a peek finds this use.
+    /// Waits until a peek reports `used`.
     async fn until_used(&self, caller: u64, used: u64) {
         eventually(Duration::from_secs(10), "a hold ends", async || {
             let found = self.counts(caller).await.net();
@@ -77,7 +77,7 @@ async fn reservations(s: &StoreFixture) {
     assert!(!admitted(&s.outcome(vec![s.settle(70, 2, 0)]).await));
     assert_eq!(s.counts(70).await.net(), 10);
 
-    // Several are held together, or none.
+    // Multiple holds are placed and settled atomically.
     let both = vec![s.hold(71, 4, 3, LONG, refund), s.hold(72, 4, 3, LONG, refund)];
     assert!(admitted(&s.outcome(both).await));
     let wrong = vec![s.settle(71, 3, 0), s.settle(72, 99, 0)];
@@ -101,7 +101,7 @@ async fn reservations(s: &StoreFixture) {
     assert!(!admitted(&s.outcome(vec![s.settle(69, 4, 0)]).await), "its time is over");
     assert_eq!(s.counts(69).await, Counts { used: 6, refunded: 0 });
 
-    // One window later, settling still refunds to the window of the charge, and after that to none.
+    // One window later, a settlement still refunds the original window. After that it refunds nothing.
     assert!(admitted(&s.outcome(vec![s.hold(75, 6, 6, LONG, refund)]).await));
     assert!(admitted(&s.outcome(vec![s.charge(75, 6, 10, 10)]).await));
     assert!(admitted(&s.outcome(vec![s.settle(75, 6, 2)]).await));
@@ -142,7 +142,7 @@ async fn places(s: &StoreFixture) {
     let status = operations[0].status.expect("places");
     assert_eq!((status.used, operations[0].counts), (4, Counts::default()));
     assert!((LONG.0 - 5_000_000..=LONG.0).contains(&status.wait.0), "{status:?}");
-    // A released place can be taken again.
+    // A released slot can be acquired again.
     let release = Operation { limit_kind: LimitKind::Concurrency, ..s.settle(80, 2, 0) };
     assert!(admitted(&s.outcome(vec![release]).await));
     assert!(admitted(&s.outcome(vec![s.slot_operation(80, 5, Micros::from_millis(150))]).await));
@@ -153,7 +153,7 @@ async fn places(s: &StoreFixture) {
         ensure(taken, || "there is none".into())
     })
     .await;
-    // Nodes restore the holds of a store that has lost them: more than there are places if necessary, and each once.
+    // Restoring lost holds is idempotent and may exceed the slot limit.
     let restore = |id: u64| {
         let hold = HoldTerms { id: HoldId(id), ttl: LONG, on_expiry: OnExpiry::Refund };
         let op_kind = OpKind::Restore { hold, amount: 2 };
@@ -199,7 +199,7 @@ async fn idempotency_keys(s: &StoreFixture) {
         }
     };
     let done = |reply: &StoreReply, whether| matches!(reply, StoreReply::Done { admitted, .. } if *admitted == whether);
-    // Admitted and refused commands are answered as the first time and charged once.
+    // Repeats of admitted and denied commands get the original reply and are not charged again.
     let charge = |cost| vec![s.charge(100, 5, cost, 10), s.charge(101, 5, cost, 10)];
     s.apply(vec![s.used_elsewhere(101, 1)]).await;
     let first = s.idempotency(1, 4, true, charge(6)).await;
@@ -217,23 +217,23 @@ async fn idempotency_keys(s: &StoreFixture) {
     assert!(done(&s.idempotency(2, 4, true, charge(6)).await, false));
     assert!(!repeated(2, 4, charge(6)).await.response.admitted);
     assert_eq!((s.counts(100).await.used, s.counts(101).await.used), (6, 6));
-    // In another window the reply is still that of the first one.
+    // A repeat in a later window still gets the original reply.
     let later = vec![s.charge(100, 6, 6, 10), s.charge(101, 6, 6, 10)];
     assert_eq!(repeated(1, 4, later).await.response.operations[0].0, WindowId(5));
     assert_eq!(s.used(100, 6).await, 0);
-    // An idempotency key is for one request only.
+    // A key can't be reused for a different request.
     assert!(matches!(
         s.idempotency(1, 5, true, charge(6)).await,
         StoreReply::IdempotencyMismatch { .. }
     ));
-    // A refusal that is not recorded may be admitted later.
+    // If a denial isn't recorded, a retry may be admitted.
     assert!(done(&s.idempotency(3, 4, false, charge(6)).await, false));
     assert!(done(&s.idempotency(3, 4, false, charge(3)).await, true));
     // A check that passes only because its limit is in shadow is not recorded either: it charges nothing.
     let shadow = || vec![Operation { enforce: false, ..s.charge(104, 5, 11, 10) }];
     assert!(done(&s.idempotency(5, 4, false, shadow()).await, true));
     assert!(done(&s.idempotency(5, 4, false, shadow()).await, true));
-    // A command whose window did not fit was not carried out, and is not recorded.
+    // A command with the wrong window is neither executed nor recorded.
     let early = Operation {
         not_before: s.clock.store_time() + Micros::from_secs(60),
         ..s.charge(102, 5, 1, 9)

@@ -13,7 +13,7 @@ use super::{
 
 const WINDOW: Micros = Micros::from_secs(100);
 
-/// Random operations on one record of each basis. Their lists fill up, and then drain.
+/// Random operations on one record of each limit kind, whose lists alternately fill and drain.
 struct Traffic {
     random: Xoshiro256PlusPlus,
     now: StoreTime,
@@ -45,7 +45,7 @@ impl Traffic {
 
     fn op_kind(&mut self) -> OpKind {
         let random = &mut self.random;
-        // Some holds have the same ID and the same end, so that their amounts decide their order.
+        // Some holds share an ID and expiry, so their amounts determine the order.
         let id = random.random_range(0..1_500_u64).saturating_sub(300) + 1;
         let hold = HoldTerms {
             id: HoldId(id),
@@ -74,7 +74,7 @@ impl Traffic {
         let op_kind = self.op_kind();
         let is_large = matches!(op_kind, OpKind::Charge { cost: 100.., .. });
         Operation {
-            // A large charge is refused, and waits for some hold in the middle.
+            // A large charge is denied, with a wait that depends on a hold in the middle of the list.
             max_used: if is_large { 599 } else { 9_000 },
             max_held: if is_large { 599 } else { 9_000 },
             quota: 1,
@@ -85,7 +85,7 @@ impl Traffic {
     }
 }
 
-/// The fields of pages. They are longer than a caller's fingerprint.
+/// Returns the page fields, recognizable by being longer than a caller fingerprint.
 async fn pages(server: &RedisServer) -> Vec<StoredRecord> {
     server.records().await.into_iter().filter(|record| record.field.len() > 16).collect()
 }
@@ -109,7 +109,7 @@ async fn long_lists_are_as_in_memory() {
             let operation = traffic.operation(2);
             let window_id = operation.window_id;
             let merge = twins.merging(&mut traffic.random, operation);
-            // A later window would turn away all other operations for long.
+            // Merging a later window would cause all other operations to be rejected for a long time.
             operations = vec![Operation { window_id: merge.window_id.min(window_id), ..merge }];
         }
         twins.apply(&StoreCommand::new(operations)).await;
@@ -123,7 +123,7 @@ async fn long_lists_are_as_in_memory() {
     }
     assert!(max_pages[0] > 20 && max_pages[1] > 2, "{max_pages:?}");
 
-    // Pages go with their last entry.
+    // A page is deleted along with its last entry.
     traffic.now += Micros::from_secs(1_000);
     clock.set_at(traffic.now.0).await;
     let report =
@@ -136,7 +136,7 @@ async fn long_lists_are_as_in_memory() {
     assert_eq!(pages(server.server()).await, []);
 }
 
-/// The script pays for each byte that it reads or writes. So few fields that are short make a cheap call.
+/// Script cost grows with the bytes read and written, so a call must touch only a few short fields.
 #[tokio::test]
 async fn a_call_touches_little_of_full_lists() {
     let server = SkewedRedis::start().await.expect("redis-server");
@@ -166,8 +166,8 @@ async fn a_call_touches_little_of_full_lists() {
         let (_, rest) = info.split_once(&format!("cmdstat_{command}:calls=")).expect("called");
         rest.split(',').next().and_then(|calls| calls.parse().ok()).expect("a number")
     };
-    // Each list has 16 pages, and only the search for a hold reads all of one. The other reads are of the record, a few
-    // pages, and the marker, which a probe may read meanwhile.
+    // Each list has 16 pages, and only a hold lookup scans them all. The remaining reads cover the record, a few pages
+    // and the marker, which a concurrent probe may also read.
     let cases = [
         (reserve(2_000, 500), false, 16),
         (with(OpKind::Extend { hold: hold(1), keep: 0 }), true, 16),
@@ -187,12 +187,12 @@ async fn a_call_touches_little_of_full_lists() {
         assert!(reads <= max_reads && writes <= 6, "{op_kind:?}: {reads} reads, {writes} writes");
     }
 
-    // Another caller of the hash deletes the pages with their record, and not before.
+    // Writes by another caller in the same hash purge the pages once their record expires, but no earlier.
     let lives_long = HoldTerms { ttl: Micros::from_secs(500), ..hold(2_000) };
     s.apply(vec![with(OpKind::Extend { hold: lives_long, keep: 0 })]).await;
     let before = pages(server.server()).await.len();
     for (seconds, are_kept) in [(200, true), (1_000, false)] {
-        // In a hash of this size, its write purges in one second of about nine, if it moves the record's expiry.
+        // At this hash size, a write that extends the record's expiry triggers a purge in about one second out of nine.
         for n in 0..16 {
             clock.set_at(start.0 + (seconds + n) * 1_000_000).await;
             let expires = start + Micros::from_secs(seconds + 100 + 30 * n);

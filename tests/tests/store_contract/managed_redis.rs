@@ -1,11 +1,11 @@
-//! The contract of stores, and the differential test, on a restricted server and behind proxies.
+//! Runs the store contract and the differential test on a restricted server and behind proxies.
 
 use super::*;
 
-/// Random commands of the differential test: enough for two epochs.
+/// Enough random commands for the differential test to span two epochs.
 const ROUNDS: u64 = 1_200;
 
-/// Runs the contracts of every store. Each has a bucket of its own, since their callers are the same.
+/// Runs all store contracts behind a proxy, each in its own shard because they reuse the same callers.
 async fn behind(program: ProxyProgram) {
     let mut s = StoreFixture::proxy(program).await.in_shard(9);
     escrow::contract(&s).await;
@@ -24,7 +24,7 @@ async fn behind(program: ProxyProgram) {
     meters::contract(&s).await;
 }
 
-/// Runs the differential test in the bucket of a proxy's store.
+/// Runs the differential test on one shard behind a proxy.
 async fn matches_memory_store_behind(program: ProxyProgram) {
     let s = StoreFixture::proxy(program).await.in_shard(7);
     let proxy = s.proxy.as_ref().expect("a proxy");
@@ -45,14 +45,14 @@ async fn envoy_keeps_the_contract() {
     matches_memory_store_behind(ProxyProgram::Envoy).await;
 }
 
-/// [`StoreFixture::all`] has this server for the other contracts.
+/// The other contracts cover this server through [`StoreFixture::all`].
 #[tokio::test]
 async fn a_restricted_server_answers_as_memory_does() {
     let s = StoreFixture::restricted().await;
     model::matches_memory_store(&s, s.redis.as_ref().expect("a server"), ROUNDS).await;
 }
 
-/// The server goes back to an earlier state, and neither a `run_id` nor a broken connection shows it.
+/// The server rolls back to an earlier state with no `run_id` change or dropped connection to reveal it.
 #[tokio::test]
 async fn lost_calls_begin_a_new_epoch_without_any_check() {
     let s = StoreFixture::restricted().await;

@@ -1,4 +1,4 @@
-//! Merges and pages on every store, and the histories that must not lose or double a count.
+//! Merges and paged scans on every store, including sequences that could lose or double-count usage.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +28,7 @@ impl StoreFixture {
         }
     }
 
-    /// The records of all pages, and how many came more than once.
+    /// Scans all pages and returns the records and the number of duplicates.
     pub(super) async fn swept(&self) -> (BTreeMap<Key, Record>, usize) {
         self.scan(None).await
     }
@@ -65,12 +65,12 @@ async fn checks_decide_by_the_total(s: &StoreFixture) {
     let reset = s.merge(1, &[own, entry(US, 1, 5, 5), entry(US, 2, 3, 3)]);
     assert_eq!(s.reply(reset).await.total(), 0);
 
-    // An eviction begins no epoch. The present entry returns by maximum.
+    // An eviction starts no epoch, so the current entry is restored by taking the maximum.
     s.reply(s.charge(2, 5, 1, 10)).await;
     let returned = s.reply(s.merge(2, &[entry(RegionNumber::LOCAL, reply.epoch.0, 6, 0)])).await;
     assert_eq!((returned.counts.used, returned.others), (6, 0));
 
-    // A refund frees this region's use only.
+    // A refund only releases this region's usage.
     s.reply(s.merge(2, &[entry(US, 1, 4, 0)])).await;
     let refund = Operation { op_kind: OpKind::Refund { amount: 9 }, ..s.charge(2, 5, 0, 0) };
     let refunded = s.reply(refund).await;
@@ -84,7 +84,7 @@ async fn merges_commute_and_are_idempotent(s: &StoreFixture) {
     let expected = [own, changes[3], entry(US, 1, 5, 2), changes[2]];
     let orders: [&[usize]; 3] = [&[0, 1, 2, 3, 4], &[4, 3, 2, 1, 0], &[1, 1, 3, 0, 4, 2, 0, 3, 1]];
     for (caller, order) in (10..).step_by(2).zip(orders) {
-        // In a command each, and all in one.
+        // Apply the merges as separate commands, then as a single one.
         for at in order {
             s.reply(s.merge(caller, &[changes[*at]])).await;
         }
@@ -104,7 +104,7 @@ async fn meters_follow_merges(s: &StoreFixture) {
         reply.status.expect("a meter").used
     };
 
-    // A higher count may be new use or restored use. So a bucket's change also has a level.
+    // A higher count could be new or restored usage, so a bucket's change also carries its level.
     let rule = Rule::Bucket(window, bucket);
     let change = |count, tokens, is_recent| {
         let level = Some(Level { units: tokens * bucket.unit, unit: bucket.unit, debt: 0 });
@@ -123,7 +123,7 @@ async fn meters_follow_merges(s: &StoreFixture) {
     s.apply(vec![s.merge(21, &[before]), s.merge(21, &[entry(AP, 1, 2, 0)])]).await;
     assert_eq!(used(Rule::SlidingWindow(window), s.charge(21, 5, 1, 10)).await, 9);
 
-    // A log takes the growth of the counts, and their refunds.
+    // A sliding log applies count increases and refunds.
     for (change, expected) in [((4, 0), 4), ((4, 0), 4), ((6, 0), 6), ((6, 5), 1)] {
         let merge = s.merge(22, &[entry(US, 1, change.0, change.1)]);
         assert_eq!(used(Rule::SlidingLog(window), merge).await, expected);
@@ -169,7 +169,7 @@ pub(super) async fn contract_of_pages(mut s: StoreFixture) -> StoreFixture {
     let mut expected = BTreeMap::new();
     for bucket in ON_THREE_SERVERS.into_iter().chain([STORE_SHARDS as u16 - 1]) {
         s = s.in_shard(bucket);
-        // Each bucket gets one hash that takes several pages, and more small hashes than one page lists.
+        // Each shard gets one hash that spans several pages, and more small hashes than fit on one page.
         let merge = |number: u64| {
             let mut operation = s.merge(3 * number, &[entry(US, 1, number, 0)]);
             operation.key.caller.0[0] |= (number.saturating_sub(600) * STORE_SHARDS as u64) << 32;
@@ -226,7 +226,7 @@ async fn neither_long_records_nor_other_keys_stop_a_scan() {
         }
     };
     s.apply((1..=MAX_HOLDS as u64).map(hold).collect()).await;
-    // One hash is replaced by a list, and another gets fields that are no records.
+    // Replace one hash with a list, and add invalid fields to another.
     let redis = s.redis.as_ref().expect("a server");
     let hash = redis.records().await.remove(0).hash;
     s.apply(vec![Operation { quota: 9, ..s.charge(3, 5, 1, 9) }]).await;
@@ -251,7 +251,7 @@ async fn a_record_lives_as_long_as_its_newest_window_needs() {
     for s in [StoreFixture::memory(), StoreFixture::redis().await] {
         let soon = s.clock.store_time() + Micros::from_millis(500);
         let later = Entry { window_id: WindowId(6), ..entry(US, 1, 4, 0) };
-        // A charge and a merge in the window before come last, and need the record for less time.
+        // Later writes to the previous window have a shorter expiry, which must not take effect.
         s.reply(s.merge(1, &[later])).await;
         s.reply(Operation { expires: soon, ..s.charge(1, 5, 1, 10) }).await;
         s.reply(s.charge(2, 6, 4, 10)).await;
@@ -281,7 +281,7 @@ async fn after_an_old_dump_the_sum_is_exact_and_no_refund_frees_new_use() {
     let sent = Entry { counts: last.counts, ..entry(RegionNumber::LOCAL, last.epoch.0, 0, 0) };
     epochs::restart(&mut s).await;
 
-    // The store counts on from zero, has the hold again, and gets its old entry back last.
+    // The store starts a new entry at zero and has the hold again. The old entry is merged back last.
     let first = s.reply(s.charge(1, 5, 10, 99)).await;
     assert_eq!((first.counts.used, first.others), (10, 8));
     assert!(s.reply(with(&s, 1, settle)).await.passes);
@@ -329,7 +329,7 @@ async fn the_sweep_of_another_region_restores_an_evicted_list() {
     let window = WindowBounds { starts: s.clock.store_time(), length: HOUR };
     let bucket = Bucket::new(10, Window::new(HOUR).expect("in range"), 10).expect("it fits");
     let level = Some(Level { units: 3 * bucket.unit, unit: bucket.unit, debt: 0 });
-    // An entry with a refund takes the general step.
+    // An entry with a refund bypasses the fast path.
     for (refunded, level) in [(0, None), (1, None), (0, level), (1, level)] {
         let merge = Merge { entries: vec![entry(US, 1, 5, refunded)], level, is_recent: false };
         let caller = 1 + refunded + 2 * u64::from(level.is_some());

@@ -1,4 +1,4 @@
-//! Limits with meters, on every store. Also compares Redis with the memory store on random commands, at the same times.
+//! Metered limits on every store, plus a differential test of Redis against the memory store with a shared clock.
 
 use tidegate_core::{
     algorithm::{Bucket, LimitStatus, Rule, WindowBounds},
@@ -15,7 +15,7 @@ use super::{
 };
 
 const HOUR: Micros = Micros::from_secs(3_600);
-/// One operation's part of an answer.
+/// One operation's result.
 type MeterResult = (bool, Counts, Option<LimitStatus>);
 
 fn bucket(quota: u64, capacity: u64) -> Bucket {
@@ -23,7 +23,7 @@ fn bucket(quota: u64, capacity: u64) -> Bucket {
 }
 
 impl StoreFixture {
-    /// A charge of caller 1 by a rule, in a window of one hour that began a minute ago.
+    /// Charges caller 1 under `rule`, in a one-hour window that started a minute ago.
     fn metered(&self, rule: fn(WindowBounds) -> Rule, cost: u64) -> Operation {
         let starts = self.clock.store_time() - Micros::from_secs(60);
         let window_id = WindowBounds { starts, length: HOUR };
@@ -41,11 +41,11 @@ impl StoreFixture {
     }
 }
 
-/// A rule with ten per hour, and the wait for one more after all ten were used, at least and at most.
+/// A ten-per-hour rule, with the minimum and maximum wait in seconds once it is exhausted.
 type Case = (&'static str, fn(WindowBounds) -> Rule, u64, u64);
 
 const CASES: [Case; 3] = [
-    // Until a tenth of an hour has passed of the next window.
+    // The wait lasts until a tenth of the way into the next window.
     ("sliding window", Rule::SlidingWindow, 3_600 - 61 + 360, 3_600 - 60 + 361),
     ("sliding log", Rule::SlidingLog, 3_599, 3_600),
     ("bucket", |window_id| Rule::Bucket(window_id, bucket(10, 10)), 359, 360),
@@ -84,14 +84,14 @@ async fn of_every_rule(s: &StoreFixture) {
         assert!(apply(with(1)).await.0, "{name}");
         assert!(!apply(with(1)).await.0, "{name}");
 
-        // Only a sliding window refuses a charge in an earlier window. A bucket and a log do not depend on windows.
+        // Only a sliding window rejects a charge in an earlier window. Buckets and logs don't depend on windows.
         let before = Operation { window_id: WindowId(4), ..with(1) };
         let relabels = matches!(s.outcome(vec![before]).await, CommandOutcome::Relabel(_));
         assert_eq!(relabels, name == "sliding window", "{name}");
     }
 }
 
-/// One check of limits of every kind: all of them are charged, or none.
+/// A check across every kind of limit is charged atomically.
 async fn mixed_limits(s: &StoreFixture) {
     let all = |cost: u64, ceiling: u64| -> Vec<Operation> {
         let rules = CASES.into_iter().map(|(_, rule, ..)| s.metered(rule, cost));
@@ -104,7 +104,7 @@ async fn mixed_limits(s: &StoreFixture) {
     };
     let (admitted, parts) = s.parts(all(4, 10)).await;
     assert!(admitted && parts.iter().all(|(passes, ..)| *passes));
-    // Only the last has no room: nothing is charged.
+    // Only the last limit lacks capacity, yet nothing is charged.
     let (admitted, parts) = s.parts(all(4, 7)).await;
     assert!(!admitted);
     assert!(parts.iter().map(|p| p.0).eq(CASES.iter().map(|_| true).chain([false])), "{parts:?}");
@@ -128,11 +128,11 @@ async fn every_store_counts_by_every_rule() {
     }
 }
 
-/// The refill of an emptied bucket is slowed. A refusal must then keep its record beyond the old expiry.
+/// After an empty bucket's refill rate is lowered, a denial must extend its record past the old expiry.
 async fn of_a_slowed_bucket(name: &str, s: &StoreFixture) {
     let expires = s.clock.store_time() + Micros::from_secs(3);
     let charge = |rule, cost| Operation { expires, ..s.metered(rule, cost) };
-    // It is full again after 3 s, or after ten hours.
+    // The fast bucket refills in 3 s and the slow one in ten hours.
     let fast = |bounds| Rule::Bucket(bounds, bucket(12_000, 10));
     let slow = |bounds| Rule::Bucket(bounds, bucket(1, 10));
     assert!(s.parts(vec![charge(fast, 10)]).await.0, "{name}");
@@ -186,7 +186,7 @@ impl RandomCommands {
         })
     }
 
-    /// A change of the progress, for half of the commands. Amounts are few, so that the expected ones are often stored.
+    /// Generates a progress change for half of the commands. Amounts have a small range so that `from` often matches.
     fn progress(&mut self) -> Option<Box<ProgressChange>> {
         let random = &mut self.random;
         // One unit has an amount if `unit` is its slot.
@@ -204,7 +204,7 @@ impl RandomCommands {
             .then(|| Box::new(ProgressChange { from: random.random_bool(0.5).then_some(from), to }))
     }
 
-    /// An answer to record, for one in five commands.
+    /// Generates a response to store for one in five commands.
     fn stored_response(&mut self) -> Option<Box<SavedOutcome>> {
         let random = &mut self.random;
         random.random_bool(0.2).then(|| {
@@ -281,7 +281,7 @@ impl RandomCommands {
             6 => OpKind::Report { cost: random.random_range(0..60) },
             _ => OpKind::Charge { cost: amount - 1, hold: random.random_bool(0.5).then_some(hold) },
         };
-        // The script has a short path for records that never have a hold.
+        // Exercise the script's fast path with records that never have a hold.
         let caller = random.random_range(0..4);
         let is_plain = caller == 3 && op_kind.hold().is_some();
         let op_kind = if is_plain { OpKind::Charge { cost: amount, hold: None } } else { op_kind };
@@ -293,7 +293,7 @@ impl RandomCommands {
             denied: random.random_range(0..9_u64).saturating_sub(6),
             shares_last: Micros([0, 0, 2_000, 1_000_000][random.random_range(0..4)]),
             enforce: random.random_bool(0.9),
-            // Longer than the test: the server forgets by its own clock.
+            // Must outlast the test, because Redis expires keys by the real clock.
             expires: now + Micros::from_secs(100_000_000 + kind as u64),
             ..Operation::new(key, WindowId(window_id), limit_kind, op_kind)
         }
@@ -306,7 +306,7 @@ async fn redis_measures_as_memory_does() {
     let redis = StoreFixture::at(&server.url());
     redis.until_reachable().await;
     let (mut twins, random) = StorePair::new(&redis).await;
-    // A hold from before the epoch is not refunded by itself.
+    // Holds from before the epoch are not refunded automatically.
     let mut traffic =
         RandomCommands { random, now: StoreTime(twins.epoch().0) - Micros::from_secs(100) };
     let mut clock = server.clock().await;

@@ -1,4 +1,4 @@
-//! The differential test: Redis' script against the core's step, on random commands.
+//! Differential test of the Redis script against the core's implementation, using random commands.
 
 use tidegate_core::{
     algorithm::{Level, MeterState, Rule},
@@ -12,13 +12,13 @@ use super::*;
 pub(super) struct StorePair<'a> {
     redis: &'a StoreFixture,
     table: RecordTable,
-    /// The epochs so far, the present one last.
+    /// All epochs so far, oldest first.
     epochs: Vec<StoreEpoch>,
     seed: u64,
 }
 
 impl<'a> StorePair<'a> {
-    /// The twins, and the random numbers for them. The environment variable `RANDOM_SEED` repeats a run.
+    /// Creates the pair and its RNG. Set `RANDOM_SEED` to reproduce a run.
     pub(super) async fn new(redis: &'a StoreFixture) -> (Self, Xoshiro256PlusPlus) {
         let ShardReply { epoch, state, .. } = redis.change(ShardChange::Read).await;
         let mut table = RecordTable::new(10_000, epoch);
@@ -32,14 +32,14 @@ impl<'a> StorePair<'a> {
         self.epochs[self.epochs.len() - 1]
     }
 
-    /// Carries out a command in both, and returns their reply.
+    /// Applies a command to both stores, asserts that the replies match and returns the reply.
     pub(super) async fn apply(&mut self, command: &StoreCommand) -> StoreReply {
         let found = self.redis.store.apply(command).await;
         let found =
             found.unwrap_or_else(|error| panic!("seed {}: {error}: {command:?}", self.seed));
         let mut expected = self.table.apply(command, found.now()).expect("room");
         if let StoreReply::Repeated { first, .. } = &mut expected {
-            // Redis does not repeat it.
+            // Redis doesn't echo the fingerprint.
             first.fingerprint = 0;
         }
         assert_eq!(found, expected, "seed {}: {command:?}", self.seed);
@@ -79,7 +79,7 @@ impl<'a> StorePair<'a> {
         self.table.set_shard_state(expected);
     }
 
-    /// Compares the records that a sweep reads.
+    /// Compares the records that an anti-entropy scan reads.
     pub(super) async fn compare_pages(&self) {
         let (found, _) = self.redis.swept().await;
         let expected = self.table.read_page(PageRequest::default(), StoreTime(0));
@@ -90,7 +90,7 @@ impl<'a> StorePair<'a> {
             self.seed
         );
         for (key, record) in expected.records {
-            // Redis has no expiry in a record, and shortens long holds and logs.
+            // Records from Redis carry no expiry, and their long hold lists and logs are truncated.
             let comparable = |record: &Record| {
                 let first_hold =
                     record.holds.as_ref().map(|holds| (holds.all()[0], holds.recovered_refunds));
@@ -111,7 +111,7 @@ impl<'a> StorePair<'a> {
         }
     }
 
-    /// Turns an operation into a random merge, in its window or in one beside it.
+    /// Turns an operation into a random merge in the same or a nearby window.
     pub(super) fn merging(
         &self,
         random: &mut Xoshiro256PlusPlus,
@@ -170,7 +170,7 @@ fn from_environment(name: &str, usual: u64) -> u64 {
     std::env::var(name).ok().and_then(|number| number.parse().ok()).unwrap_or(usual)
 }
 
-/// The number of random commands: `usual`, or as many as the environment variable `RANDOM_OPERATIONS` has.
+/// Returns the number of random commands to run. `RANDOM_OPERATIONS` overrides the default.
 pub(super) fn random_rounds(usual: u64) -> u64 {
     from_environment("RANDOM_OPERATIONS", usual)
 }
@@ -242,7 +242,7 @@ async fn a_cluster_answers_as_memory_does() {
     matches_memory_store(&s, s.servers().server(s.index().await.1), 5_000).await;
 }
 
-/// Compares the answers to this number of random commands. `server` has the records.
+/// Compares the replies to `rounds` random commands. `server` is the one that holds the records.
 pub(super) async fn matches_memory_store(redis: &StoreFixture, server: &RedisServer, rounds: u64) {
     let (mut twins, mut random) = StorePair::new(redis).await;
     for round in 0..random_rounds(rounds) {
@@ -275,8 +275,8 @@ pub(super) async fn matches_memory_store(redis: &StoreFixture, server: &RedisSer
     }
 }
 
-/// Makes all operations charges of fixed windows, for which the script has a path of its own. Most get records that
-/// never have more than counts.
+/// Turns all operations into fixed-window charges, which take the script's fast path. Most target records that only
+/// ever hold counts.
 fn as_fast_path_charges(operations: &mut [Operation], random: &mut Xoshiro256PlusPlus) {
     for operation in operations {
         operation.op_kind = OpKind::Charge { cost: random.random_range(0..8), hold: None };

@@ -1,11 +1,11 @@
-//! The hashes that hold the records: their life, the deletion of expired records, and their list.
+//! The hashes that hold records: their TTL, their index, and the purging of expired records.
 
 use tidegate_store::directory::{Annotation, CallerSlice};
 use tidegate_tests::skewed_redis::SkewedRedis;
 
 use super::*;
 
-/// Callers whose numbers are multiples of three are in one hash.
+/// Charges caller `3 * caller`, since multiples of three share a hash.
 fn charge_for(s: &StoreFixture, caller: u64, seconds: u64) -> Vec<Operation> {
     let expires = s.clock.store_time() + Micros::from_secs(seconds);
     vec![Operation { expires, quota: 10, ..s.charge(3 * caller, 5, 1, 10) }]
@@ -17,7 +17,7 @@ async fn writes_delete_expired_records_although_one_record_lives_long() {
     let s = StoreFixture::at(&server.url());
     let redis = server.server();
     s.until_reachable().await;
-    // More than Redis stores compactly, so that the deletion takes several steps.
+    // Exceed Redis's compact encoding limit so that purging takes several steps.
     for caller in 1..=600 {
         s.apply(charge_for(&s, caller, 60)).await;
     }
@@ -34,12 +34,12 @@ async fn writes_delete_expired_records_although_one_record_lives_long() {
         }
         redis.records().await.len()
     };
-    // Few writes pay for a step, so that the end of a window stalls no server.
+    // Only a few writes do purge work, so that the end of a window doesn't stall the server.
     let left = write(1_000..1_016).await;
     assert!(left > 300, "{left}");
     assert_eq!(write(1_016..2_500).await, 1_501);
 
-    // Without writes, the sweep deletes them.
+    // Without writes, the anti-entropy scan purges them.
     server.set_ahead(1_000).await;
     s.swept().await;
     assert_eq!(redis.records().await.len(), 1);

@@ -165,7 +165,7 @@ async fn impair_egress(cluster: &Cluster, mut fault: Value) {
     }
 }
 
-/// Returns when the first replacement became ready.
+/// Returns the time at which the first replacement became ready.
 async fn replace_nodes(cluster: &mut Cluster) -> Instant {
     cluster.kill_region("eu").await;
     cluster.rename("eu-0", "eu-2");
@@ -179,7 +179,7 @@ async fn replace_nodes(cluster: &mut Cluster) -> Instant {
     ready
 }
 
-/// Returns when Redis accepted writes again.
+/// Returns the time at which Redis accepted writes again.
 async fn restart(
     cluster: &mut Cluster,
     redis: &mut RedisServer,
@@ -211,7 +211,7 @@ async fn restart(
     writable
 }
 
-/// Kills a primary whose replica lacks the last second of writes. Returns when the replica was promoted.
+/// Kills a primary whose replica lacks the last second of writes. Returns the time of the promotion.
 async fn fail_over(
     cluster: &mut Cluster,
     store: &mut Store,
@@ -241,7 +241,7 @@ async fn fail_over(
     writable
 }
 
-/// Returns when Redis accepted writes again.
+/// Returns the time at which Redis accepted writes again.
 async fn lose_data(cluster: &mut Cluster, redis: &mut RedisServer, loss: DataLoss) -> Instant {
     match loss {
         DataLoss::Wipe => redis.wipe().await,

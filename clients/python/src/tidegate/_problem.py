@@ -7,11 +7,11 @@ from typing import Any
 
 QUOTA_EXCEEDED = "https://iana.org/assignments/http-problem-types#quota-exceeded"
 SENTENCES = {
-    "quota_elsewhere": "The {} has no room at the moment.",
-    "too_many_reservations": "The {} has no room at the moment.",
-    "max_reserve": "The {} has no room at the moment.",
+    "quota_elsewhere": "The {} has no capacity at the moment.",
+    "too_many_reservations": "The {} has no capacity at the moment.",
+    "max_reserve": "The {} has no capacity at the moment.",
     "banned": "You have exceeded the {}, and are locked out.",
-    "blocked": "The {} allows you no requests.",
+    "blocked": "The {} blocks all your requests.",
     "cost_exceeds_limit": "This request needs more than the {} allows.",
 }
 
@@ -49,7 +49,7 @@ def _advice(answer: Mapping[str, Any], retry_after: int) -> str:
         and end_ms > retry_ms + 1000
     ):
         end = _in_words(math.ceil(end_ms / 1000))
-        return f"It starts anew in {end}, or has room sooner if open requests use less."
+        return f"It resets in {end}, but quota may free up sooner as in-flight requests finish."
     return f"Try again in {_in_words(retry_after)}."
 
 

@@ -1,4 +1,4 @@
-//! The settings of a client.
+//! Client configuration.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -61,9 +61,9 @@ impl<'a> ClientBuilder<'a> {
         }
     }
 
-    /// Adds a node of this region: `http://host:port`, `https://host:port` or `unix:PATH`.
+    /// Adds a node in the local region: `http://host:port`, `https://host:port` or `unix:PATH`.
     ///
-    /// If the host's name has several addresses, each is a node. The client looks it up every 5 s.
+    /// Each address that the hostname resolves to is treated as a node. Hostnames are re-resolved every 5 s.
     pub fn node(mut self, url: impl Into<String>) -> Self {
         self.urls.push(url.into());
         self
@@ -83,22 +83,23 @@ impl<'a> ClientBuilder<'a> {
         self
     }
 
-    /// Sets the service token: one line of `listen.token_file`. Reports, refunds, resets and a charge's limits need it.
+    /// Sets the service token, a line from `listen.token_file`. Required for reports, refunds, resets and custom
+    /// limits.
     pub fn token(mut self, token: &str) -> Self {
         self.token = Some(format!("Bearer {}", token.trim()));
         self
     }
 
-    /// Sets what happens to a request that no node decides. Default: it passes.
+    /// Sets how to handle a request when no node returns a decision. Default: fail open.
     pub const fn on_failure(mut self, on_failure: OnFailure) -> Self {
         self.on_failure = on_failure;
         self
     }
 
-    /// Lets [`Client::check`] decide the requests of busy callers in process. Default: off.
+    /// Enables leases, which let [`Client::check`] decide requests from busy callers in process. Default: off.
     ///
-    /// The client reserves some units of their limits, and settles what it has spent. Call [`Client::close`] before the
-    /// process ends.
+    /// The client reserves a batch of units and later settles the amount spent. Call [`Client::close`] before the
+    /// process exits.
     pub const fn lease(mut self, settings: LeaseSettings) -> Self {
         self.leases = Some(settings);
         self
@@ -110,22 +111,23 @@ impl<'a> ClientBuilder<'a> {
         self
     }
 
-    /// Sets how many checks may be in flight to each node, and how many other calls: 1 to 65,536. Default: 64.
+    /// Sets the maximum number of in-flight requests per node, from 1 to 65,536. Checks and other calls are counted
+    /// separately. Default: 64.
     ///
-    /// Up to 10,000 more wait in a queue. In HTTP/1.1, each request has a connection.
+    /// Up to 10,000 more are queued. Over HTTP/1.1, each in-flight request uses its own connection.
     pub const fn max_connections(mut self, connections: usize) -> Self {
         self.nodes.max_connections = connections;
         self
     }
 
-    /// Uses HTTP/2. Checks then share one connection to each node, but take more processor time.
+    /// Enables HTTP/2, which multiplexes checks over one connection per node but uses more CPU.
     #[cfg(feature = "http2")]
     pub const fn http2(mut self) -> Self {
         self.nodes.http2 = true;
         self
     }
 
-    /// Sets the certificates for `https://` nodes, which need the feature `tls`. Default: the system's CAs.
+    /// Sets the certificates for `https://` nodes. Requires the `tls` feature. Default: the system's CAs.
     pub const fn certificates(mut self, certificates: Certificates<'a>) -> Self {
         self.certificates = certificates;
         self
@@ -177,7 +179,7 @@ impl<'a> ClientBuilder<'a> {
 }
 
 impl fmt::Debug for ClientBuilder<'_> {
-    /// Leaves out the client's key and the token.
+    /// Omits the private key and the token.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ClientBuilder").field("urls", &self.urls).finish_non_exhaustive()
     }

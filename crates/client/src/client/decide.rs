@@ -1,4 +1,4 @@
-//! Decides requests, whatever the nodes do: by a lease, by a node, or by [`OnFailure`].
+//! Infallible decisions, made by a lease, a node or the [`OnFailure`] fallback.
 
 use std::{
     hash::{BuildHasher as _, RandomState},
@@ -21,30 +21,32 @@ use crate::{
     telemetry,
 };
 
-/// The shortest pause of `acquire`. It doubles after each denial (exponential backoff).
+/// The initial backoff in `acquire`. Doubles after each denial.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(10);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
-/// How often a reservation is tried while its units are on their way from another region.
+/// Maximum attempts to reserve while units are being transferred from another region.
 const RESERVE_ATTEMPTS: usize = 3;
-/// Units that are on their way arrive within this time.
+/// The longest a transfer is expected to take.
 const MAX_TRANSFER: Duration = Duration::from_secs(1);
 
 impl Client {
-    /// Decides whether a request may go on, and charges it if so. It never fails.
+    /// Checks whether a request is allowed, and charges it if so. This method never fails.
     ///
-    /// Checks that are made at the same moment share a request to a node. Under a `concurrency`
-    /// limit, call [`Admission::release`] when the work has ended.
+    /// Concurrent checks are batched into one request to a node. Under a `concurrency` limit, call
+    /// [`Admission::release`] when the work is done.
     pub async fn check(&self, charge: impl Into<Charge<'_>>) -> Admission {
         self.check_or(charge.into(), self.0.on_failure).await
     }
 
-    /// Checks until the request is admitted, and waits for a shaper's delay. It is for calls to a partner's API.
+    /// Waits until the request is allowed, including any shaper delay. Use this to throttle outbound calls to a
+    /// third-party API.
     ///
-    /// After a denial, it sleeps until the limit has room. The pauses grow, so that many callers put no load on a node.
+    /// After a denial, it sleeps until the limit has capacity, backing off exponentially so that waiting callers do not
+    /// overload a node.
     ///
     /// # Errors
     ///
-    /// The last decision, as soon as it is clear that the request is not admitted within `timeout`.
+    /// Returns the last decision as soon as it is clear that the request will not be allowed within `timeout`.
     pub async fn acquire(
         &self,
         charge: impl Into<Charge<'_>>,
@@ -66,20 +68,21 @@ impl Client {
             if is_permanent || pause > left {
                 return Err(admission);
             }
-            // Callers that were refused together do not return together (jitter).
+            // Add jitter so that callers denied together do not retry together.
             let share = f64::from(RandomState::new().hash_one(()) as u8) / 1_024.0;
             sleep((pause + pause.min(MAX_BACKOFF).mul_f64(share)).min(left)).await;
             backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     }
 
-    /// Charges an estimate, for a request whose real cost is known only afterwards. It waits for a shaper's delay.
+    /// Reserves an estimated cost for a request whose actual cost is not yet known, and waits for any shaper delay.
     ///
-    /// If the client fails open, or no policy applies, the reservation holds nothing and always has room.
+    /// If the client fails open or no policy applies, the reservation holds nothing and never runs out.
     ///
     /// # Errors
     ///
-    /// The decision, if the request may not go on. With the feature `axum`, a handler can return it as its response.
+    /// Returns the decision if the request is not allowed. With the `axum` feature, a handler can return it as its
+    /// response.
     ///
     /// # Examples
     ///
@@ -112,7 +115,7 @@ impl Client {
             return admission;
         }
         let sent = Instant::now();
-        // Pinned here, so that the future of each request holds it only once.
+        // Pin here to avoid storing this future twice in the per-request future.
         let decide = pin!(async { self.0.shared.decide(Call::check(charge)?).await });
         let admission = observed(decide, sent, on_failure).await;
         if let Some((leases, caller)) = &caller {
@@ -135,7 +138,7 @@ impl Client {
             loop {
                 let (response, node) = self.0.nodes.decide::<Response>(&call).await?;
                 tries += 1;
-                // Each region begins with its part of a budget, so the first large reservation has to fetch units.
+                // Each region starts with only its base share, so the first large reservation needs a transfer.
                 let is_elsewhere = response.decision.reason.as_deref() == Some("quota_elsewhere");
                 let wait = response.decision.retry_after_ms.map(Duration::from_millis);
                 match wait.filter(|wait| {
@@ -161,7 +164,7 @@ impl Client {
     }
 }
 
-/// Runs a decision of a node in a span, and counts it.
+/// Runs `decide` in a tracing span and records metrics.
 async fn observed(
     decide: impl Future<Output = Result<DecisionSource, Error>>,
     began: Instant,

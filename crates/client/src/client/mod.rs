@@ -1,4 +1,4 @@
-//! The client, and its calls to the endpoints of a node.
+//! The client and its API methods.
 
 use std::{fmt, sync::Arc};
 
@@ -49,7 +49,7 @@ impl Client {
         ClientBuilder::new()
     }
 
-    /// The nodes, and whether they are marked down. It sends nothing.
+    /// Returns the last known health of each node, without sending a request.
     pub fn health(&self) -> Vec<NodeHealth> {
         self.0.nodes.health()
     }
@@ -59,16 +59,16 @@ impl Client {
         if let Some(leases) = &self.0.leases {
             leases.close();
         }
-        // Later, the reservations of leases have expired anyway.
+        // After this timeout, the leases' reservations have expired anyway.
         let _ = timeout(SETTLE_WITHIN, self.0.nodes.work.finished()).await;
     }
 
-    /// Sends a check in a request of its own, and leaves failures to the caller. It uses no lease.
+    /// Sends a single check, bypassing batching, leases and the failure fallback.
     ///
     /// # Errors
     ///
-    /// Each [`Error`] says whether the request may have been charged.
-    /// A denied request is not an error, but a [`Response`] that is not `allowed`.
+    /// Each [`Error`] variant documents whether the request may have been charged. A denial is not an error: it is a
+    /// [`Response`] with `allowed` set to false.
     pub async fn send_check(&self, charge: impl Into<Charge<'_>>) -> Result<Response, Error> {
         self.0.nodes.decide(&Call::check(charge.into())?).await.map(|(response, _)| response)
     }
@@ -83,7 +83,8 @@ impl Client {
         Ok(self.send::<BatchResponse>(&Call::batch(checks)?).await?.results)
     }
 
-    /// Counts usage that has happened, also beyond the limits. `allowed` in the response says whether there is room for more.
+    /// Records usage that has already occurred, even if it exceeds the limits. `allowed` in the response indicates
+    /// whether any quota remains.
     ///
     /// # Errors
     ///
@@ -109,8 +110,8 @@ impl Client {
         self.send(&Call::refund(charge.into(), window)?).await
     }
 
-    /// Clears one limit of one caller in all regions, such as after a good login. `policy` is needed if several have
-    /// that limit.
+    /// Resets a caller's usage of one limit in all regions, for example after a successful login. `policy` is required
+    /// if several policies have a limit with that name.
     ///
     /// # Errors
     ///
@@ -125,11 +126,11 @@ impl Client {
         self.send::<IgnoredAny>(&Call::reset(attributes, limit, policy)?).await.map(drop)
     }
 
-    /// Reads what the caller of such a request has used, and charges nothing.
+    /// Returns the usage of the caller identified by `attributes`, without charging anything.
     ///
     /// # Errors
     ///
-    /// [`Error::Rejected`] has the status 503 if the node's store does not respond. It is always safe to retry.
+    /// Returns [`Error::Rejected`] with status 503 if the node's store is unavailable. It is always safe to retry.
     pub async fn usage(&self, attributes: &[(&str, &str)]) -> Result<Usage, Error> {
         self.send(&Call::usage(attributes)?).await
     }
@@ -144,7 +145,7 @@ impl Client {
 }
 
 impl fmt::Debug for Client {
-    /// Leaves out the leases, which contain the keys of callers.
+    /// Omits the leases, which contain caller keys.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Client").field("nodes", &self.health()).finish_non_exhaustive()
     }

@@ -1,4 +1,4 @@
-//! Connections to nodes, with TLS or without.
+//! Plaintext and TLS connections to nodes.
 
 use std::{
     fmt,
@@ -40,16 +40,16 @@ mod tls;
 /// The timeout of a connector that is used without a [`Client`](crate::Client).
 const STANDALONE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Certificates for nodes whose URL begins with `https://`, as PEM.
+/// PEM certificates for `https://` nodes.
 #[derive(Clone, Copy, Default)]
 pub struct Certificates<'a> {
-    /// The CAs that have signed the nodes' certificates. `None`: those that the system trusts.
+    /// The CAs used to verify nodes. `None` uses the system trust store.
     pub ca: Option<&'a [u8]>,
-    /// The client's own certificate and its key, for nodes that require one.
+    /// The client certificate and private key, for mutual TLS.
     pub client: Option<(&'a [u8], &'a [u8])>,
 }
 
-/// Opens connections to nodes. [`Client`](crate::Client) has one already: this is for programs that use hyper themselves.
+/// Opens connections to nodes, for programs that use hyper directly. [`Client`](crate::Client) creates its own.
 #[derive(Clone)]
 pub struct Connector {
     http: HttpConnector,
@@ -58,31 +58,31 @@ pub struct Connector {
     timeout: Duration,
 }
 
-/// Where connections go.
+/// Where to connect.
 #[derive(Clone)]
 pub(crate) enum Destination {
-    /// To the host of the URL.
+    /// The URL's host.
     Host,
-    /// To one of that host's addresses.
+    /// One resolved address of that host.
     Address(SocketAddr),
-    /// To a Unix socket.
+    /// A Unix socket.
     Unix(PathBuf),
 }
 
 /// A connection to a node.
 pub struct NodeStream(TokioIo<Box<dyn ByteStream>>);
 
-/// The bytes of a connection, whatever transports them.
+/// A byte stream over any transport.
 trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
 
 impl Connector {
-    /// A connector for URLs with the scheme of `url`. The certificates matter only for `https`.
+    /// Creates a connector for the scheme of `url`. The certificates are only used for `https`.
     ///
     /// # Errors
     ///
-    /// If a certificate or the key cannot be used.
+    /// Fails if a certificate or the key is invalid.
     pub fn new(url: &Uri, certificates: &Certificates<'_>) -> Result<Self, CertificateError> {
         Self::with_protocol(url, certificates, false)
     }

@@ -1,4 +1,4 @@
-//! TLS to a node, by rustls.
+//! TLS support using rustls.
 
 use std::{fmt, io, sync::Arc};
 
@@ -70,7 +70,7 @@ fn client_config(certificates: &Certificates<'_>) -> Result<ClientConfig, Certif
     })
 }
 
-/// The certificates in a PEM text; at least one.
+/// Parses one or more PEM certificates.
 fn parse_certificates(
     what: &'static str,
     pem: &[u8],

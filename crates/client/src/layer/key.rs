@@ -1,23 +1,23 @@
-//! Key extractors: who sends a request. They are named as those of the crate `tower_governor`.
+//! Key extractors, which identify the caller. Their names follow the `tower_governor` crate.
 
 use hyper::{StatusCode, http::request::Parts};
 
 /// The attributes that identify the sender of a request, as names and values.
 pub type RequestKey = Vec<(&'static str, String)>;
 
-/// A request has no key. The layer responds with this status, and sends no check.
+/// No key could be extracted. The layer responds with this status without sending a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KeyMissing(pub StatusCode);
 
-/// Finds the attributes that policies identify a caller by, such as `api_key`, `user`, `tenant` or `ip`.
+/// Extracts the attributes that identify a caller, such as `api_key`, `user`, `tenant` or `ip`.
 ///
-/// A function of the request's head is an extractor. A pair of extractors returns the attributes of both.
+/// Implemented for functions of the request head, and for pairs of extractors, which combine their attributes.
 pub trait KeyExtractor: Send + Sync + 'static {
-    /// The attributes of a request, each name once. An empty value counts as absent.
+    /// Returns the request's attributes. Names must be unique, and empty values are treated as absent.
     ///
     /// # Errors
     ///
-    /// If the request must not go on without a key.
+    /// Return an error to reject a request that lacks a required key.
     fn extract(&self, request: &Parts) -> Result<RequestKey, KeyMissing>;
 }
 
@@ -38,7 +38,7 @@ impl<A: KeyExtractor, B: KeyExtractor> KeyExtractor for (A, B) {
     }
 }
 
-/// No attribute: all requests count as those of one caller.
+/// Extracts no attributes, so all requests count as one caller.
 #[derive(Debug, Clone, Copy)]
 pub struct GlobalKeyExtractor;
 

@@ -40,14 +40,15 @@ mod ip;
 mod key;
 mod route;
 
-/// The characters of ASCII that `grpc-message` encodes.
+/// The ASCII characters that must be percent-encoded in `grpc-message`.
 const GRPC_ENCODED: &AsciiSet = &CONTROLS.add(b'%');
 
-/// Limits the requests of an HTTP or gRPC service, by [`Client::check`].
+/// Rate limits an HTTP or gRPC service using [`Client::check`].
 ///
-/// A check has the attributes of the [key](Self::key), and `route` and `method`. The response has the rate-limit
-/// headers, and the [`Admission`] in its extensions. A denial is `application/problem+json`, if the body's type is axum's,
-/// a `String` or `Full<Bytes>`. In gRPC it is `RESOURCE_EXHAUSTED`, and a failure of the rate limiter is `UNAVAILABLE`.
+/// Each check carries the [key](Self::key) attributes plus `route` and `method`. The layer adds rate limit headers and
+/// an [`Admission`] extension to the response. Denials have an `application/problem+json` body if the body type is
+/// axum's, `String` or `Full<Bytes>`. In gRPC, denials map to `RESOURCE_EXHAUSTED` and rate limiter failures to
+/// `UNAVAILABLE`.
 ///
 /// Slots of `concurrency` limits are released when the response body ends, or the request fails or is cancelled.
 #[derive(Clone)]
@@ -61,11 +62,10 @@ pub struct RateLimitLayer {
     on_failure: Option<Arc<OnFailureOf>>,
 }
 
-/// Chooses what happens to a request that no node decides.
+/// Chooses the failure mode for a request.
 type OnFailureOf = dyn Fn(&Parts) -> OnFailure + Send + Sync;
 
-/// What a request has really cost. A handler puts it into the extensions of its response: see
-/// [`RateLimitLayer::reserve`].
+/// A response extension with which a handler reports the request's actual cost. See [`RateLimitLayer::reserve`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ActualCost(pub u64);
 
@@ -99,12 +99,12 @@ impl RateLimitLayer {
         Self { cost: Arc::new(cost), ..self }
     }
 
-    /// Chooses for each request what happens if no node decides it. This replaces the client's own setting.
+    /// Chooses per request whether to fail open or closed, overriding the client's setting.
     pub fn on_failure(self, choose: impl Fn(&Parts) -> OnFailure + Send + Sync + 'static) -> Self {
         Self { on_failure: Some(Arc::new(choose)), ..self }
     }
 
-    /// Leaves out the attributes `route` and `method`, so that one lease serves all requests of a caller.
+    /// Omits the `route` and `method` attributes, so that one lease can serve all of a caller's requests.
     pub fn without_route(self) -> Self {
         Self { sends_route: false, ..self }
     }
@@ -181,7 +181,7 @@ where
     }
 
     fn call(&mut self, request: Request<In>) -> Self::Future {
-        // The future takes the service that is ready, and leaves its clone.
+        // Take the service that was polled ready, and leave a clone in its place.
         let clone = self.clone();
         let Self { mut inner, layer } = mem::replace(self, clone);
         Box::pin(async move {
@@ -205,7 +205,7 @@ where
             {
                 reservation.count_cost(*actual);
             }
-            // If an inner layer has refused the request, its headers explain that.
+            // Keep the headers of an inner layer that denied the request.
             if response.extensions().get().is_none_or(Admission::is_allowed) {
                 admission.write_headers(response.headers_mut());
                 response.extensions_mut().insert(admission);
@@ -236,14 +236,14 @@ fn ambiguous_path() -> (StatusCode, Value) {
     (StatusCode::BAD_REQUEST, problem)
 }
 
-/// The response to a request that does not pass. gRPC has its status in headers ("Trailers-Only").
+/// Builds the response for a request that was not allowed. gRPC gets a "Trailers-Only" response.
 fn denial<Out: Default + 'static>(
     request: &Parts,
     status: StatusCode,
     problem: &Value,
 ) -> Response<Out> {
     let mut response = Response::new(Out::default());
-    // gRPC refuses with the status 200. A cache might keep that answer to a `GET`.
+    // gRPC errors use HTTP status 200, which could be cached for a `GET`.
     let content_type = request.headers.get(CONTENT_TYPE).filter(|_| request.method == "POST");
     let Some(grpc) = content_type.filter(|kind| kind.as_bytes().starts_with(b"application/grpc"))
     else {

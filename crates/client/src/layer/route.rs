@@ -1,4 +1,4 @@
-//! One spelling for each path, so that a customer cannot escape a policy by another one.
+//! Path normalization, so that a caller cannot evade a policy by spelling a path differently.
 
 use std::borrow::Cow;
 

@@ -1,4 +1,4 @@
-//! The nodes of a region, and which of them receives a call (round robin with failover).
+//! Round-robin load balancing and failover across a region's nodes.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -26,15 +26,15 @@ mod node;
 mod pool;
 mod url;
 
-/// The most calls that wait in one queue.
+/// The maximum number of calls waiting in one queue.
 pub(crate) const MAX_QUEUED: usize = 10_000;
 /// The minimum timeout of calls other than checks.
 const MIN_NON_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
-/// That of a reset, which takes a second to lift a ban.
+/// Resets need longer, because lifting a ban takes a second.
 const RESET_TIMEOUT: Duration = Duration::from_secs(3);
-/// How often names are looked up, while there are calls.
+/// How often hostnames are re-resolved while the client is in use.
 const DNS_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
-/// The pauses before a settlement is sent again.
+/// The delays between settlement retries.
 const SETTLE_BACKOFFS: [Duration; 3] =
     [Duration::from_millis(50), Duration::from_millis(300), Duration::from_secs(1)];
 
@@ -42,9 +42,9 @@ const SETTLE_BACKOFFS: [Duration; 3] =
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NodeHealth {
-    /// Its URL, as it was configured.
+    /// The node's URL, as configured.
     pub url: String,
-    /// Its address, if the URL's name has several.
+    /// The node's address, if the hostname resolves to several.
     pub address: Option<SocketAddr>,
     /// `false` while the node is marked down.
     pub is_available: bool,
@@ -74,12 +74,12 @@ struct Rotation {
     /// At least one for each URL.
     nodes: Arc<[Arc<Node>]>,
     turn: usize,
-    /// `None` while a lookup runs, and if no URL has a name.
+    /// The time of the next DNS lookup. `None` during a lookup, or if no URL has a hostname.
     look_up_at: Option<Instant>,
 }
 
 impl Nodes {
-    /// The nodes at these URLs, of which there is at least one.
+    /// `urls` must not be empty.
     pub(crate) fn new(urls: Vec<Arc<NodeUrl>>, settings: NodeSettings) -> Arc<Self> {
         let nodes = urls.iter().map(|url| Node::new(url, None, &settings)).collect();
         let look_up_at = urls.iter().any(|url| url.has_name()).then(Instant::now);
@@ -220,13 +220,13 @@ impl Nodes {
         let least = match call.endpoint {
             Endpoint::Check | Endpoint::Lines(_) => Duration::ZERO,
             Endpoint::Post("reset") => RESET_TIMEOUT,
-            // Also a reservation: failing open would leave a whole answer uncounted.
+            // This includes reservations: failing open would leave a whole response unmetered.
             _ => MIN_NON_CHECK_TIMEOUT,
         };
         self.settings.timeout.max(least)
     }
 
-    /// All nodes, beginning with the one whose turn it is.
+    /// Returns all nodes in round-robin order.
     fn in_turn(self: &Arc<Self>, now: Instant) -> impl Iterator<Item = Arc<Node>> + use<> {
         let mut rotation = lock(&self.rotation);
         if rotation.look_up_at.take_if(|at| *at <= now).is_some() {
@@ -238,7 +238,7 @@ impl Nodes {
         (first..first + nodes.len()).map(move |at| Arc::clone(&nodes[at % nodes.len()]))
     }
 
-    /// Looks all names up. If that fails, the known nodes stay.
+    /// Resolves all hostnames, keeping the known nodes if a lookup fails.
     async fn look_up(self: Arc<Self>) {
         for url in &self.urls {
             if let Some(addresses) = url.look_up().await {

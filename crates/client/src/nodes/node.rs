@@ -30,7 +30,7 @@ pub(crate) struct Node {
     /// The node's name in errors.
     pub(crate) name: String,
     pub(super) url: Arc<NodeUrl>,
-    /// Its address, if its name has several.
+    /// Set if the hostname resolves to several addresses.
     pub(super) address: Option<SocketAddr>,
     pool: Arc<ConnectionPool>,
     pub(super) health: Arc<Health>,

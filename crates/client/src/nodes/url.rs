@@ -1,4 +1,4 @@
-//! The URL of a node, and the addresses behind its name.
+//! Node URL parsing and DNS resolution.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -16,7 +16,7 @@ use crate::{
     error::BuildError,
 };
 
-/// The most nodes behind one name.
+/// The maximum number of nodes per hostname.
 const MAX_ADDRESSES: usize = 64;
 /// Leaves room for the longest query within the 64 KiB of a [`Uri`].
 const MAX_URL_BYTES: usize = 2_048;
@@ -24,7 +24,7 @@ const MAX_URL_BYTES: usize = 2_048;
 /// A valid URL, and how to connect to it.
 #[derive(Debug)]
 pub(crate) struct NodeUrl {
-    /// As it was configured.
+    /// The URL as configured.
     pub(super) text: String,
     pub(super) connector: Connector,
     /// Ends with `/v1/`.
@@ -51,14 +51,14 @@ impl NodeUrl {
         let uri = |path| {
             let uri =
                 format!("{base}{path}").parse::<Uri>().ok().filter(|_| base.len() <= MAX_URL_BYTES);
-            uri.ok_or_else(|| bad("it cannot be read as a URL"))
+            uri.ok_or_else(|| bad("invalid syntax"))
         };
         let check = uri("check")?;
         let lines = uri("check/lines")?;
         let default_port = match check.scheme_str() {
             Some("http") => 80,
             Some("https") => 443,
-            _ => return Err(bad("it has to begin with `http://`, `https://` or `unix:`")),
+            _ => return Err(bad("it must start with `http://`, `https://` or `unix:`")),
         };
         if root.contains(['?', '#', '@']) {
             return Err(bad("it must not have a query, a fragment or a user"));
@@ -75,11 +75,11 @@ impl NodeUrl {
         self.name.is_some()
     }
 
-    /// The nodes behind the name. A single one has no address: each connection looks it up, in both versions of IP.
-    /// `None` if there is no name, or if the lookup fails.
+    /// Resolves the hostname to node addresses. A single node yields `[None]`, so that each connection resolves it and
+    /// can use either IP version. Returns `None` if there is no hostname or the lookup fails.
     pub(super) async fn look_up(&self) -> Option<Vec<Option<SocketAddr>>> {
         let mut found: Vec<_> = lookup_host(self.name.clone()?).await.ok()?.collect();
-        // A node with addresses of both versions counts once.
+        // Count a dual-stack node only once.
         if found.iter().any(SocketAddr::is_ipv4) {
             found.retain(SocketAddr::is_ipv4);
         }

@@ -1,4 +1,4 @@
-//! What the client sends to each endpoint, and how it reads answers and errors.
+//! Request encoding, and parsing of responses and errors.
 
 use std::{sync::Arc, time::Duration};
 
@@ -28,8 +28,8 @@ const UNMATCHED: &str = concat!(
     r#""degraded":false,"consistency":null,"staleness_ms":null,"limits":[],"later":1}"#
 );
 
-/// Starts a server that responses every check with this status and body. Returns a client of it, and the bodies of the
-/// requests.
+/// Starts a server that responds to every check with this status and body. Returns a client and a channel of request
+/// bodies.
 async fn server(status: u16, body: &'static str) -> (Client, mpsc::Receiver<String>) {
     let (sender, bodies) = mpsc::channel(8);
     let respond = move |request: Request| async move {
@@ -177,7 +177,7 @@ fn urls_are_checked() {
     }
 }
 
-/// Starts a server whose answers contain the path, the idempotency key and the body of the request.
+/// Starts a server that echoes each request's path, idempotency key and body.
 async fn echo(status: u16) -> Client {
     let respond = move |request: Request| async move {
         let key = request.headers().get("idempotency-key").cloned();

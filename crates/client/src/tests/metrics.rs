@@ -1,4 +1,4 @@
-//! Metrics arrive in the host's recorder.
+//! Metrics are reported to the application's recorder.
 
 use ::metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 

@@ -1,4 +1,4 @@
-//! Tests of the client, with servers in this process that play a node. `tests/tests/clients.rs` has real nodes.
+//! Client tests against in-process mock nodes. `tests/tests/clients.rs` uses real nodes.
 
 use std::{future::pending, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -22,10 +22,10 @@ mod nodes;
 mod release;
 mod sharing;
 
-/// The deadline where a test expects it to pass.
+/// The timeout for tests that expect it to expire.
 const SHORT: Duration = Duration::from_millis(200);
 
-/// A client whose deadline a busy machine does not miss.
+/// Returns a builder with timeouts long enough for a busy machine.
 fn patient<'a>(url: &str) -> ClientBuilder<'a> {
     let timeout = Duration::from_secs(20);
     Client::builder().node(url).timeout(timeout).connect_timeout(timeout)
@@ -52,7 +52,7 @@ fn cases(section: &str) -> Vec<Value> {
     serde_json::from_value(all[section].take()).unwrap()
 }
 
-/// What the node does in the case of this name.
+/// Returns the mock node's behavior in the named case.
 fn behaviour(name: &str) -> Value {
     cases("middleware").into_iter().find(|case| case["name"] == name).unwrap()["node"].take()
 }

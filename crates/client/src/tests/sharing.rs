@@ -1,4 +1,4 @@
-//! Checks that share a request.
+//! Opportunistic batching.
 
 use axum::{Router, extract::Request};
 use tokio::{net::TcpListener, task::JoinSet};
@@ -6,8 +6,8 @@ use tokio::{net::TcpListener, task::JoinSet};
 use super::*;
 use crate::{Admission, Outcome};
 
-/// Makes a check for each key at the same moment, at a node that responses each line with `line`.
-/// Returns the decisions, and how many checks each request had.
+/// Sends one concurrent check per key to a node that responds to each line with `line`. Returns the decisions and the
+/// batch sizes.
 async fn check_together(keys: Vec<String>, line: String) -> (Vec<Admission>, Vec<usize>) {
     let sizes = Arc::new(Mutex::new(Vec::new()));
     let log = Arc::clone(&sizes);

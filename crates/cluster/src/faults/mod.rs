@@ -1,8 +1,7 @@
-//! Fault injection on the way to other regions: cuts, delay, jitter and loss of what this node sends.
+//! Fault injection for outbound cross-region traffic: partitions, delay, jitter and loss.
 //!
-//! For demonstrations and tests. [`FaultInjector`] holds the table that `PUT /v1/faults` changes. The socket in
-//! `socket` applies it below QUIC, so that handshakes and membership suffer as frames do. Without faults the plain
-//! socket is used and none of this runs.
+//! Intended for demos and tests. [`FaultInjector`] holds the rules set by `PUT /v1/faults`. `socket` applies them below
+//! QUIC, so they affect handshakes and gossip as well as frames. None of this runs when fault injection is disabled.
 
 mod queue;
 mod rules;
@@ -27,10 +26,10 @@ pub use rules::{Baseline, FaultsError, FaultsRequest, FaultsTable, RuleView};
 use rules::{EVERYONE, FaultRule};
 pub(crate) use socket::FaultySocket;
 
-/// Addresses whose region is stored; further ones count as addresses of an unknown region.
+/// Maximum number of addresses mapped to a region. Any others are treated as being in an unknown region.
 const MAX_ADDRESSES: usize = 4096;
 
-/// The faults that this node injects into what it sends, by the receiver's region.
+/// Injects faults into outbound datagrams, based on the destination region.
 pub struct FaultInjector {
     own: RegionName,
     table: Mutex<FaultState>,
@@ -65,8 +64,8 @@ enum DatagramAction {
 }
 
 impl FaultInjector {
-    /// A table without rules: only `baseline` applies. Its regions are known from the start, others once an address of
-    /// theirs is learned.
+    /// Creates an injector with no rules, so only `baseline` applies. Regions outside the baseline become known once
+    /// one of their addresses is learned.
     pub fn new(
         own: RegionName,
         baseline: BTreeMap<RegionName, Baseline>,
@@ -127,7 +126,7 @@ impl FaultInjector {
         self.delayed_bytes.load(Ordering::Relaxed)
     }
 
-    /// Decides about one datagram to `to`, and counts it if it is to be dropped.
+    /// Chooses the action for a datagram sent to `to`, and counts drops.
     fn action_for(&self, to: SocketAddr) -> DatagramAction {
         let mut table = self.table.lock();
         let Some((rule, baseline)) = self.holding(&table, to) else { return DatagramAction::Send };

@@ -9,11 +9,9 @@ use std::{
 use quinn::udp::EcnCodepoint;
 use tokio::time::Instant;
 
-/// Datagrams in the queue, at most.
 const MAX_DATAGRAMS: usize = 16 * 1024;
-/// Bytes in the queue, at most.
 const MAX_BYTES: usize = 16 * 1024 * 1024;
-/// From this number of destinations on, those without delayed datagrams are removed.
+/// Number of tracked destinations at which idle ones are pruned.
 const DESTINATIONS_SWEEP: usize = 1024;
 
 /// A datagram as it will be handed to the socket.

@@ -1,4 +1,4 @@
-//! Fault rules of a region, as they are requested, stored and shown.
+//! Request, storage and response types for fault rules.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -20,15 +20,15 @@ pub struct FaultsRequest {
     /// Drop every datagram.
     #[serde(default, alias = "cut")]
     pub partition: bool,
-    /// One-way delay in milliseconds, 0 to 60,000; absent: the baseline's.
+    /// One-way delay in milliseconds, from 0 to 60,000. Defaults to the baseline.
     pub delay_ms: Option<f64>,
-    /// The most that is added to the delay, in milliseconds, 0 to 60,000; absent: the baseline's.
+    /// Maximum extra delay in milliseconds, from 0 to 60,000. Defaults to the baseline.
     pub jitter_ms: Option<f64>,
-    /// The share of datagrams that is lost, 0 to 1; absent: none.
+    /// Fraction of datagrams to drop, from 0 to 1. Defaults to 0.
     pub loss: Option<f64>,
 }
 
-/// Why a request is refused; nothing was changed.
+/// An invalid request. The rules are left unchanged.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum FaultsError {
     /// No such region; a client error 404.
@@ -39,21 +39,21 @@ pub enum FaultsError {
     OutOfRange {
         /// Which field.
         field: &'static str,
-        /// What it was.
+        /// The rejected value.
         value: f64,
-        /// The largest that it may be.
+        /// The maximum allowed value.
         max: f64,
     },
 }
 
-/// The answer of `/v1/faults`: the current faults.
+/// The response body of `/v1/faults`.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct FaultsTable {
     /// This node's region.
     pub region: String,
     /// The faults of sent datagrams, by the receiver's region.
     pub to: BTreeMap<String, RuleView>,
-    /// Datagrams dropped by cuts since the start.
+    /// Datagrams dropped by partitions since startup.
     pub dropped_partition: u64,
     /// Datagrams dropped by loss since the start.
     pub dropped_loss: u64,
@@ -68,9 +68,9 @@ pub struct RuleView {
     pub partition: bool,
     /// One-way delay in milliseconds.
     pub delay_ms: f64,
-    /// The most that is added to the delay, in milliseconds.
+    /// Maximum extra delay in milliseconds.
     pub jitter_ms: f64,
-    /// The share that is lost.
+    /// Fraction of datagrams dropped.
     pub loss: f64,
 }
 
@@ -79,7 +79,7 @@ pub struct RuleView {
 pub struct Baseline {
     /// One-way delay.
     pub delay: Duration,
-    /// The most that is added to the delay.
+    /// Maximum extra delay.
     pub jitter: Duration,
 }
 
@@ -91,7 +91,7 @@ impl Baseline {
     }
 }
 
-/// A stored rule: validated; what returns to the baseline is left open.
+/// A validated rule. Unset fields fall back to the baseline.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct FaultRule {
     pub(super) partition: bool,

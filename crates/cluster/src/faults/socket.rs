@@ -65,7 +65,7 @@ impl FaultySocket {
             self.faults.count_full();
             return;
         }
-        // While the queue is locked, so that no datagram is taken out before it is counted.
+        // Update under the queue lock, so the datagram cannot be popped before it is counted.
         self.faults.delayed_bytes.fetch_add(bytes, Ordering::Relaxed);
         if queue.next_due() != before {
             self.delayed.changed.notify_one();

@@ -1,4 +1,4 @@
-//! Tests of the table: which rules apply to which region, what returns to the baseline, what is refused.
+//! Tests for rule selection, baseline fallback and validation.
 
 use rand::{SeedableRng, rngs::Xoshiro256PlusPlus};
 

@@ -1,7 +1,7 @@
-//! The addresses under which chitchat knows the nodes.
+//! Synthetic node addresses for chitchat.
 //!
-//! chitchat sends to addresses, and needs a different one for each node. Nodes of two regions may have the same private
-//! one. So each node gets an alias, a made-up address that follows from its name. No datagram is ever sent there.
+//! chitchat needs a unique address per node, but nodes in different regions may share a private address. Each node
+//! therefore gets an alias derived from its name. No datagram is ever sent to an alias.
 
 use std::{
     collections::HashMap,

@@ -1,7 +1,7 @@
-//! Measures the memory of chitchat, and detects when it is too much.
+//! Measures chitchat's memory usage and enforces size limits.
 //!
-//! chitchat stores whatever it receives about a run, and bounds neither the number of runs nor their size. It cannot
-//! forget a part either, so with too much it is restarted empty.
+//! chitchat stores everything it receives, with no bound on the number or size of incarnations. State cannot be evicted
+//! selectively, so exceeding a limit restarts it empty.
 
 use std::collections::BTreeSet;
 
@@ -9,34 +9,33 @@ use chitchat::{Chitchat, ChitchatId, NodeState, VersionedValue};
 
 use super::{DETECTOR_WINDOW_SIZE, MAX_RUNS};
 
-/// How many keys a run may have; this release has six.
+/// Maximum keys per incarnation. This release uses six.
 const MAX_KEYS: usize = 32;
-/// How many bytes a run's name, keys and values may have together. This release has some 1,000 at most.
+/// Maximum combined size of an incarnation's name, keys and values. This release uses up to about 1,000 bytes.
 const MAX_TEXT: usize = 4 * 1024;
-/// How many bytes all runs may take. The greatest number of live runs of this release takes less than four fifths of
-/// it.
+/// Maximum total size of gossip state. The maximum number of live incarnations uses under 80% of this.
 const MAX_BYTES: usize = 40 * 1024 * 1024;
-/// How many characters of a name are shown: a peer may have made it up.
+/// Names come from peers, so they are truncated to this length for display.
 const MAX_NAME_CHARS: usize = 64;
 /// Entries per node of a B-tree map. How many are in use is not visible: on average two thirds.
 const NODE: usize = 11;
 
-/// The size of what chitchat holds.
+/// The size of chitchat's state.
 #[derive(Debug, Default)]
 pub(super) struct GossipSize {
     runs: usize,
     bytes: usize,
-    /// A run that is too large.
+    /// Set if any single incarnation is oversized.
     swollen: Option<GossipOverflow>,
 }
 
-/// What chitchat holds too much of.
+/// The gossip size limit that was exceeded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum GossipOverflow {
-    #[error("it received {0} runs of nodes, more than {MAX_RUNS}")]
+    #[error("it received {0} node incarnations, more than {MAX_RUNS}")]
     Runs(usize),
     #[error(
-        "it received {keys} keys with {text} bytes for a run of {name:?}, more than {MAX_KEYS} keys or \
+        "it received {keys} keys with {text} bytes for node {name:?}, more than {MAX_KEYS} keys or \
          {MAX_TEXT} bytes"
     )]
     Run { name: String, keys: usize, text: usize },
@@ -62,7 +61,7 @@ impl GossipSize {
             text += key.len() + value.value.len();
         }
         let message = text + (keys * 3 / 2).max(NODE) * size_of::<(String, VersionedValue)>();
-        // chitchat keeps a copy of each live run, for its watchers.
+        // chitchat keeps a second copy of each live incarnation for its watchers.
         let copies = if live { 2 } else { 1 };
         let entry = size_of::<(ChitchatId, NodeState)>() * 3 / 2;
         self.runs += 1;
@@ -75,12 +74,12 @@ impl GossipSize {
         }
     }
 
-    /// The memory of all runs, in bytes: their names, keys, values and heartbeat history.
+    /// Total bytes used by names, keys, values and heartbeat history.
     pub(super) const fn bytes(&self) -> u64 {
         self.bytes as u64
     }
 
-    /// What is too much, if anything is.
+    /// Returns the limit that was exceeded, if any.
     pub(super) fn too_much(self) -> Option<GossipOverflow> {
         if self.runs > MAX_RUNS {
             Some(GossipOverflow::Runs(self.runs))
@@ -148,10 +147,7 @@ mod tests {
         assert_eq!(held("eu/eu-0", &contains(MAX_KEYS, 100), 1).too_much(), None);
         let found = |name: &str, contains: &[(String, String)]| held(name, contains, 1).too_much();
         let keys = found("eu/eu-0", &contains(MAX_KEYS + 1, 0)).unwrap();
-        assert!(
-            keys.to_string().contains("33 keys with 139 bytes for a run of \"eu/eu-0\""),
-            "{keys}"
-        );
+        assert!(keys.to_string().contains("33 keys with 139 bytes for node \"eu/eu-0\""), "{keys}");
         assert!(found("eu/eu-0", &contains(1, MAX_TEXT)).is_some());
         let name = "\n".repeat(MAX_TEXT + 1);
         let by_name = found(&name, &[]).unwrap();

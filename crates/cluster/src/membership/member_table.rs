@@ -1,7 +1,7 @@
-//! Decides which nodes still count as members: a region that is cut off does, one that was removed does not.
+//! Tracks membership, distinguishing partitioned regions from removed ones.
 //!
-//! Gossip forgets every member that has been silent for [`FORGOTTEN_AFTER`]. That is right for a node that left a live
-//! region. It is wrong for a whole unreachable region, which must be dialled until it is back.
+//! Gossip forgets members that have been silent for [`FORGOTTEN_AFTER`]. That suits a node that left a live region, but
+//! an unreachable region must be redialed until it comes back.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -13,11 +13,11 @@ use tokio::time::Instant;
 
 use super::{FORGOTTEN_AFTER, MAX_MEMBERS, Member, cut};
 
-/// How long a silent region is kept that does not share limits. A rolling restart of its nodes takes less.
+/// How long to keep a silent region that no longer shares limits. Longer than a rolling restart.
 const REMOVED_AFTER: Duration = Duration::from_secs(20);
 /// How long a silent region is kept without `cluster.regions`.
 const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
-/// How many members are remembered that gossip has forgotten.
+/// Maximum number of members retained after gossip forgets them.
 const MAX_REMEMBERED: usize = MAX_MEMBERS;
 
 /// All nodes that gossip knows, and those of silent regions that it has forgotten.
@@ -29,7 +29,7 @@ pub(super) struct MemberTable {
 
 struct MemberEntry {
     member: Member,
-    /// When it was last live in gossip or connected; when gossip first named it, if it never was.
+    /// When the node was last live or connected, or else when it first appeared in gossip.
     alive_at: Instant,
     /// Whether this node was ever connected to it. A node that only gossip names may be made up.
     was_connected: bool,
@@ -62,7 +62,7 @@ impl MemberTable {
             };
             self.known.insert(known.member.id.clone(), known);
         }
-        // After a long cut, a connection stands before gossip knows the node again.
+        // After a long partition, the connection comes back before gossip rediscovers the node.
         for known in self.known.values_mut().filter(|known| is_connected(&known.member)) {
             known.was_connected = true;
             known.alive_at = now;
@@ -102,7 +102,7 @@ impl MemberTable {
     }
 }
 
-/// How long a silent region still counts as one; `None`: for ever.
+/// Returns how long to retain a silent region, or `None` to retain it forever.
 fn max_silence(regions: Option<&Regions>, region: &RegionName) -> Option<Duration> {
     match regions {
         None => Some(ABANDONED_AFTER),

@@ -1,23 +1,21 @@
-//! The bytes of chitchat's messages: edits a digest, and refuses a message that unpacks to more than any node has to
-//! send.
+//! Edits digests in encoded chitchat messages and rejects decompression bombs.
 //!
-//! Data about runs comes in blocks, each of which may be compressed. chitchat bounds what one block unpacks to, but not
-//! their sum, which may be a thousand times the message. So the blocks are unpacked here first, one after the other
-//! into the same buffer, and only counted.
+//! Node state arrives in optionally compressed blocks. chitchat bounds the decompressed size of each block but not the
+//! total, which can be a thousand times the message size. We measure the total first by decompressing each block into a
+//! scratch buffer.
 
 use std::collections::BTreeMap;
 
 use chitchat::{ChitchatId, ChitchatMessage, Deserializable, Serializable as _};
 
-/// How many bytes the blocks of a message may unpack to. The data of the greatest number of members, all with the
-/// longest names, takes less than three quarters of it.
+/// Maximum decompressed size of a message. A full cluster with maximum-length names uses under 75% of this.
 pub(super) const MAX_UNPACKED: usize = 3 * 1024 * 1024;
-/// The most bytes that chitchat lets one block unpack to.
+/// chitchat's limit on the decompressed size of a block.
 const MAX_BLOCK: usize = u16::MAX as usize;
-/// The bytes of a run in a digest, beside its name: its heartbeat and two versions.
+/// Size of a digest entry excluding its ID: a heartbeat and two versions.
 const DIGEST_BYTES: usize = 24;
 
-/// The kinds of messages. The first two begin with a digest of the sender's runs, and the last two end with blocks.
+/// Message tags. The first two kinds start with a digest, and the last two end with blocks.
 const SYN: u8 = 0;
 const SYN_ACK: u8 = 1;
 const ACK: u8 = 2;
@@ -36,14 +34,14 @@ pub(super) enum GossipMessageError {
     Unreadable(#[from] anyhow::Error),
 }
 
-/// The message, and how many bytes its blocks unpacked to.
+/// Decodes a message, and returns it with the decompressed size of its blocks.
 pub(super) fn read(bytes: &[u8]) -> Result<(ChitchatMessage, usize), GossipMessageError> {
     let unpacked = unpacked(bytes)?;
     Ok((ChitchatMessage::deserialize(&mut &*bytes)?, unpacked))
 }
 
-/// How many bytes the blocks of a message unpack to, if that is not too many. A message without blocks is not checked
-/// for errors.
+/// Returns the decompressed size of a message's blocks, or an error if it exceeds the limit. Messages without blocks
+/// are not validated.
 pub(super) fn unpacked(mut bytes: &[u8]) -> Result<usize, GossipMessageError> {
     let rest = &mut bytes;
     // A magic number and a version.
@@ -61,12 +59,12 @@ pub(super) fn unpacked(mut bytes: &[u8]) -> Result<usize, GossipMessageError> {
     of_blocks(rest)
 }
 
-/// What the sender of a digest knows of one run.
+/// The sender's view of one incarnation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct DigestEntry {
     pub(super) heartbeat: u64,
     pub(super) last_gc_version: u64,
-    /// The sender has the run's data up to this version.
+    /// The latest version that the sender has.
     pub(super) max_version: u64,
 }
 
@@ -223,7 +221,7 @@ pub(super) mod tests {
         assert_eq!(unpacked(&message).unwrap(), MAX_UNPACKED);
         blocks.push((PLAIN, vec![0]));
         assert!(is_large(&ack(&blocks)));
-        // Nor may many compressed pieces in one block, of which only the first has its length.
+        // Concatenated zstd frames within one block must all be counted.
         let piece = zeros(MAX_BLOCK / 4).1;
         assert!(is_large(&ack(&vec![(PACKED, piece.repeat(4)); full + 2])));
         // The message is too large before its missing end is noticed.

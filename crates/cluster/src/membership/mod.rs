@@ -1,10 +1,10 @@
-//! Cluster membership by gossip: addresses, versions, policy hashes, and which nodes are alive.
+//! Gossip-based cluster membership: addresses, versions, policy hashes and liveness.
 //!
-//! chitchat does the work, and only this module uses it. Its messages travel over the [`Transport`], so that only nodes
-//! with a certificate can gossip. It carries no counts.
+//! This module wraps chitchat. Its messages travel over the [`Transport`], so only nodes with a certificate can gossip.
+//! Usage counters are not gossiped.
 //!
-//! All known members are kept dialled, dead ones too until they are forgotten. So a healed cut is detected at once,
-//! without waiting for gossip to find a way around it. A region with one address for all its nodes is dialled only there.
+//! We keep dialing all known members, including dead ones, so a healed partition is detected without waiting for
+//! gossip. A region behind a shared address is dialed only at that address.
 
 mod aliases;
 mod gossip_size;
@@ -56,36 +56,36 @@ use socket::GossipTransport;
 const CLUSTER: &str = "tidegate";
 /// How often a node gossips while nothing changes.
 const GOSSIP: Duration = Duration::from_secs(1);
-/// With how many peers a node gossips at once after a change (rumor mongering).
+/// Number of peers notified immediately after a change (rumor mongering).
 const FANOUT: usize = 3;
 /// How often the results of gossip are read.
 const POLL_INTERVAL: Duration = clock::IDLE_TICK;
 /// The expected gap between heartbeats of a new member. With the threshold, a member counts as dead 3 to 9 s after its
 /// last heartbeat.
 const EXPECTED_GAP: Duration = GOSSIP;
-/// For how many usual gaps a member may be silent.
+/// Failure detector threshold, in multiples of the mean heartbeat interval.
 const SILENT_GAPS: f64 = 8.0;
 /// The failure detector ignores gaps longer than this.
 const MAX_GAP: Duration = Duration::from_secs(5);
 /// How many gaps the failure detector remembers.
 const DETECTOR_WINDOW_SIZE: usize = 200;
-/// A member that has been dead for this time is forgotten; after half of it, it is not gossiped any more. Ended runs
-/// count as members here, so a node that restarts every second must not fill the messages.
+/// How long dead members are retained. They stop being gossiped after half this time. Past incarnations count as
+/// members, so this must be short enough that a crash-looping node cannot fill the messages.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(1200);
 /// How long a deleted key is remembered; nodes delete none.
 const TOMBSTONE_TTL: Duration = Duration::from_secs(3600);
 /// How often a node gossips with nodes that chitchat does not gossip with by itself.
 const EXTRA_GOSSIP_INTERVAL: Duration = Duration::from_secs(1);
-/// The pause before a dead gossip task is restarted; it doubles while the task dies again soon.
+/// Initial backoff before restarting the gossip task. Doubles on repeated crashes.
 const RESTART_PAUSE: Duration = Duration::from_millis(200);
-/// The longest such pause. A task that lived this long did not die soon. With such pauses, a boot uses up its
-/// generations long after an ended run is forgotten, and may reuse the first.
+/// Maximum restart backoff, and the uptime after which it resets. At this rate, generations wrap around long after the
+/// old ones have been forgotten.
 const MAX_RESTART_PAUSE: Duration = Duration::from_secs(60);
-/// How many members are kept; an authority that signs more nodes has made a mistake.
+/// Maximum number of members. More than this suggests that the CA is misissuing certificates.
 const MAX_MEMBERS: usize = 1024;
 
-/// How many runs of nodes chitchat may know. Ended runs count for [`FORGOTTEN_AFTER`]. chitchat has no bound of its
-/// own, so with more runs it is restarted empty. The same happens with too many bytes, see `membership/gossip_size.rs`.
+/// Maximum number of incarnations before chitchat is restarted empty. Past incarnations count for [`FORGOTTEN_AFTER`].
+/// See `membership/gossip_size.rs` for the byte limits.
 const MAX_RUNS: usize = 4 * MAX_MEMBERS;
 
 const KEY_ADDRESS: &str = "address";
@@ -95,7 +95,7 @@ const KEY_POLICY_HASH: &str = "policy_hash";
 const KEY_STORE: &str = "store";
 const KEY_CANARY: &str = "canary";
 
-/// A generation is a boot and, in its lowest bits, how often the gossip task was restarted in it.
+/// Number of low bits in a generation that count gossip restarts. The rest hold the boot number.
 const RESTART_BITS: u32 = 10;
 
 /// Settings of the membership.
@@ -103,25 +103,25 @@ const RESTART_BITS: u32 = 10;
 pub struct MembershipConfig {
     /// The name of this node.
     pub identity: NodeId,
-    /// The boot number of this run; below 2^54.
+    /// This incarnation's boot number. Must be below 2^54.
     pub boot: Boot,
     /// Where peers can dial this node.
     pub advertise: SocketAddr,
-    /// The addresses of other nodes, `host:port`; one that runs is enough. Names are resolved again and again.
+    /// Seed nodes as `host:port`. One reachable seed is enough. Hostnames are re-resolved periodically.
     pub seeds: Vec<String>,
     /// `cluster.regions`: other regions are soon forgotten when they are silent.
     pub regions: Option<Regions>,
-    /// What this node announces at first.
+    /// The initial metadata to announce.
     pub metadata: NodeMetadata,
 }
 
-/// What a node announces of its settings, so that others can see whether they fit theirs. Each is empty until it is
-/// known, and for a release that does not announce it.
+/// Settings that a node announces so that peers can detect mismatches. A field is empty if it is not yet known or the
+/// node's release does not announce it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct NodeMetadata {
-    /// The hash of the policies in force.
+    /// Hash of the active policies.
     pub policy_hash: String,
-    /// The identity of the store that it uses, equal on all nodes that use the same.
+    /// Store identity, equal on all nodes that share a store.
     pub store: String,
     /// The progress and the counts of its canary.
     pub canary: String,
@@ -144,7 +144,7 @@ impl NodeMetadata {
 /// Why membership cannot start.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MembershipError {
-    /// The boot number cannot be a generation.
+    /// The boot number is too large to fit in a generation.
     #[error("the boot number {0} is too large: is the clock right?")]
     Boot(u64),
     /// A seed is not an address.
@@ -152,20 +152,20 @@ pub enum MembershipError {
     Seed(String),
 }
 
-/// A node of the cluster according to gossip: the latest of its runs.
+/// The latest incarnation of a node, according to gossip.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    /// Its region and name.
+    /// The node's region and name.
     pub id: NodeId,
-    /// The boot number of the run.
+    /// The incarnation's boot number.
     pub boot: Boot,
-    /// Where it can be dialled. With a `region_address`, only from its own region.
+    /// The node's address. Only used within its region if `region_address` is set.
     pub address: SocketAddr,
-    /// Whether it has shown a sign of life lately.
+    /// Whether the failure detector considers the node alive.
     pub live: bool,
     /// The release that it runs; empty until it is known.
     pub version: String,
-    /// What it announces of its settings.
+    /// The settings that the node announces.
     pub metadata: NodeMetadata,
 }
 
@@ -178,7 +178,7 @@ pub struct Membership {
     task: AbortOnDropHandle<()>,
 }
 
-/// What the node learns from its store while it runs.
+/// Membership hints read from the store.
 #[derive(Debug, Default)]
 struct Hints {
     /// The regions that share limits, if they have changed since gossip last looked.
@@ -214,17 +214,17 @@ impl Membership {
         Ok(Self { members, metadata: facts_sender, hints, bytes, task })
     }
 
-    /// The current members, this node included, by name. Empty in the first moments.
+    /// Returns the members, including this node, sorted by name. Briefly empty at startup.
     pub fn members(&self) -> Vec<Member> {
         self.members.borrow().clone()
     }
 
-    /// The members, and whenever they change.
+    /// Subscribes to membership changes.
     pub fn watch(&self) -> watch::Receiver<Vec<Member>> {
         self.members.clone()
     }
 
-    /// The last measured memory of gossip about all runs of nodes, in bytes, without the allocator's overhead.
+    /// Returns the last measured size of gossip state in bytes, excluding allocator overhead.
     pub fn memory_bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
@@ -243,7 +243,7 @@ impl Membership {
         self.hints.lock().regions = Some(regions);
     }
 
-    /// Keeps these nodes of the own region dialled, in place of an earlier list.
+    /// Replaces the set of siblings to stay connected to.
     pub fn set_siblings(&self, addresses: Vec<SocketAddr>) {
         self.hints.lock().siblings = addresses;
     }
@@ -272,10 +272,10 @@ struct Gossip {
 /// Why chitchat has ended.
 #[derive(Debug, thiserror::Error)]
 enum GossipEnd {
-    /// It died by itself.
+    /// The task crashed or exited.
     #[error("{0}")]
     Died(String),
-    /// It was stopped: it held too much, which its sender may only have passed on.
+    /// A size limit was exceeded. The sender is not blamed, since it may only have relayed the data.
     #[error("{0}")]
     Full(GossipOverflow),
 }
@@ -289,20 +289,20 @@ impl Gossip {
             match self.spawn(generation).await {
                 Ok(handle) => {
                     let handle = ChitchatTask(handle);
-                    // chitchat's own code runs in it, too.
+                    // `follow` also calls into chitchat, which may panic.
                     let followed = AssertUnwindSafe(self.follow(&handle)).catch_unwind().await;
                     let ended = followed.unwrap_or_else(|_| GossipEnd::Died("it panicked".into()));
                     drop(handle);
                     self.bytes.store(0, Ordering::Relaxed);
                     let reason = sanitize(&ended.to_string());
-                    tracing::warn!("gossip has stopped and is restarted: {reason}");
+                    tracing::warn!("gossip stopped; restarting: {reason}");
                     let whose = self.network.in_hand.take();
                     if let (GossipEnd::Died(_), Some(peer)) = (ended, whose) {
                         tracing::warn!(%peer, "gossip crashed on a message from this peer");
                         self.network.transport.report_unreadable(peer).await;
                     }
                 }
-                Err(error) => tracing::warn!(%error, "gossip cannot be started; retrying"),
+                Err(error) => tracing::warn!(%error, "failed to start gossip; retrying"),
             }
             tokio::time::sleep(restarts.pause_after(began.elapsed())).await;
         }
@@ -339,7 +339,7 @@ impl Gossip {
         spawn_chitchat(config, metadata, &self.network).await
     }
 
-    /// Passes changes on, in both directions, until chitchat ends; returns why it did.
+    /// Syncs state with chitchat until it stops, and returns the reason.
     async fn follow(&mut self, handle: &ChitchatTask) -> GossipEnd {
         let ended = handle.0.termination_watcher();
         tokio::pin!(ended);
@@ -357,7 +357,7 @@ impl Gossip {
                         self.network.taken.reset();
                         let held = GossipSize::of(chitchat);
                         self.bytes.store(held.bytes(), Ordering::Relaxed);
-                        // If it holds too much, no members are passed on either.
+                        // Don't publish members from oversized state.
                         held.too_much().map_or(Ok(()), Err)?;
                         self.network.witness.update(Instant::now(), chitchat);
                         Ok(read_members(chitchat))
@@ -372,7 +372,8 @@ impl Gossip {
                 }
                 _ = look_up.tick() => self.seeds.look_up(),
                 _ = gossip_more.tick() => {
-                    // Such a node is a seed that has just answered, or was cut off until chitchat forgot it.
+                    // A connected node that is not live is either a new seed or one that chitchat forgot during a
+                    // partition.
                     let members = self.members.borrow().clone();
                     let is_live = |id: &NodeId| members.iter().any(|member| member.live && member.id == *id);
                     let unknown = self.connected.iter().filter(|id| !is_live(id));
@@ -440,8 +441,8 @@ impl Gossip {
     }
 }
 
-/// Counts the restarts of gossip, and sets the pause before the next. Restarts never stop: a peer that kills gossip
-/// with every message disturbs it only while it continues.
+/// Restart counter and backoff for the gossip task. It never gives up, so gossip recovers once a peer stops sending
+/// messages that crash it.
 #[derive(Debug, Default)]
 struct Restarts {
     number: u64,
@@ -467,16 +468,16 @@ impl Drop for ChitchatTask {
     }
 }
 
-/// The generation of a boot's n-th restart of gossip, if there is one.
+/// Packs a boot number and restart count into a generation. Returns `None` on overflow.
 fn generation(boot: Boot, restarts: u64) -> Option<u64> {
     let fits = boot.0 >> (u64::BITS - RESTART_BITS) == 0 && restarts >> RESTART_BITS == 0;
     fits.then_some(boot.0 << RESTART_BITS | restarts)
 }
 
-/// The latest run of each node, by name.
+/// Returns the latest incarnation of each node, sorted by name.
 fn read_members(chitchat: &Chitchat) -> Vec<Member> {
     let live: BTreeSet<&ChitchatId> = chitchat.live_nodes().collect();
-    // A live run is later than a dead one, whatever their boot numbers are.
+    // Prefer a live incarnation over a dead one, regardless of boot number.
     let mut latest: BTreeMap<NodeId, ((bool, u64), Member)> = BTreeMap::new();
     for (id, state) in chitchat.node_states() {
         let Some(member) = read_member(id, state, live.contains(id)) else { continue };
@@ -499,7 +500,7 @@ fn cut(mut members: Vec<Member>, max: usize) -> Vec<Member> {
     members
 }
 
-/// A member, if its name is one, and its address is known.
+/// Parses a member. Returns `None` if its name is invalid or its address is unknown.
 fn read_member(id: &ChitchatId, state: &NodeState, live: bool) -> Option<Member> {
     let (region, node) = id.node_id.split_once('/')?;
     let text = |key| state.get(key).unwrap_or_default().to_owned();

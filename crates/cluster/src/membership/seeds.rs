@@ -1,4 +1,4 @@
-//! Seeds: addresses of other nodes, and names that are resolved again and again.
+//! Seed addresses and periodic DNS resolution.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,7 +31,7 @@ pub(super) struct GossipSeeds {
 type ResolvedSeeds = BTreeMap<String, BTreeSet<SocketAddr>>;
 
 impl GossipSeeds {
-    /// Takes `host:port` texts; an IPv6 address stands in brackets.
+    /// Parses `host:port` seeds. IPv6 addresses must be in brackets.
     pub(super) fn new(seeds: &[String]) -> Result<Self, MembershipError> {
         if let Some(seed) = seeds.iter().find(|seed| !has_port(seed)) {
             return Err(MembershipError::Seed(seed.clone()));
@@ -71,13 +71,12 @@ impl GossipSeeds {
 }
 
 async fn look_up(name: String, found: Arc<Mutex<ResolvedSeeds>>) {
-    let addresses = match tokio::time::timeout(DNS_REFRESH_INTERVAL, tokio::net::lookup_host(&name))
-        .await
-    {
-        Ok(Ok(addresses)) => addresses.take(MAX_ADDRESSES_PER_NAME).collect(),
-        Ok(Err(error)) => return tracing::warn!(seed = %name, %error, "a seed cannot be looked up"),
-        Err(_) => return tracing::warn!(seed = %name, "looking a seed up takes too long"),
-    };
+    let addresses =
+        match tokio::time::timeout(DNS_REFRESH_INTERVAL, tokio::net::lookup_host(&name)).await {
+            Ok(Ok(addresses)) => addresses.take(MAX_ADDRESSES_PER_NAME).collect(),
+            Ok(Err(error)) => return tracing::warn!(seed = %name, %error, "failed to resolve seed"),
+            Err(_) => return tracing::warn!(seed = %name, "seed lookup timed out"),
+        };
     found.lock().insert(name, addresses);
 }
 

@@ -22,12 +22,11 @@ use super::{
 };
 use crate::transport::{GossipMessage, Inbox, Transport};
 
-/// How many bytes of messages, unpacked, are accepted before chitchat's memory is measured again. That is four
-/// times the data of a thousand members; further messages wait in their queue.
+/// Maximum decompressed bytes accepted between memory measurements, four times the state of 1,000 members. Further
+/// messages stay queued.
 pub(super) const MAX_TAKEN: usize = 2 * MAX_UNPACKED;
 
-/// The sender of the message that chitchat handles now. chitchat handles one at a time: if it dies, that message has
-/// killed it.
+/// The sender of the message being processed. chitchat handles one at a time, so a crash can be attributed to it.
 #[derive(Clone, Default)]
 pub(super) struct CurrentSender(Arc<Mutex<Option<Incarnation>>>);
 
@@ -105,21 +104,21 @@ impl chitchat::transport::Transport for GossipTransport {
 impl chitchat::transport::Socket for Socket {
     /// Only queues. A peer that is not connected does not get the message; gossip repeats itself.
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
-        // chitchat answers, so it has survived the last message.
+        // chitchat is responding, so the last message did not crash it.
         self.network.in_hand.set(None);
         let Some(to) = self.network.aliases.node(to) else { return Ok(()) };
         let bytes = message.serialize_to_vec();
         let bytes = self.network.witness.mark(Instant::now(), &bytes).unwrap_or(bytes);
-        // A node that received too much must not be accused for passing it on.
+        // Don't relay oversized state, or the peer would blame this node for it.
         if let Err(GossipMessageError::Large) = message::unpacked(&bytes) {
-            tracing::warn!(%to, "a gossip message is not sent: it unpacks to more than {MAX_UNPACKED} bytes");
+            tracing::warn!(%to, "dropping outgoing gossip: it decompresses to more than {MAX_UNPACKED} bytes");
             return Ok(());
         }
         let _ = self.network.transport.send_membership(&to, bytes.into());
         Ok(())
     }
 
-    /// Dropping this future loses no valid message: nothing is awaited once one is taken.
+    /// Cancel safe: nothing is awaited after a valid message is dequeued.
     async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
         // chitchat has survived the last message.
         self.network.in_hand.set(None);
@@ -140,7 +139,7 @@ impl chitchat::transport::Socket for Socket {
                 }
                 Err(error) => {
                     let error = sanitize(&error.to_string());
-                    tracing::warn!(%from, %error, "a gossip message cannot be read");
+                    tracing::warn!(%from, %error, "malformed gossip message");
                     self.network.transport.report_unreadable(from).await;
                 }
             }

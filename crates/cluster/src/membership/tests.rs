@@ -174,7 +174,7 @@ async fn gossip_that_dies_is_started_again() {
     let us = Gossiper::start(config(&ca, "us", 1), &[eu.node.address()]);
     eu.until(|members| live(members).len() == 2).await;
 
-    // Opening the messages again takes them from the gossip task, which ends it.
+    // Resubscribing closes the gossip task's inbox, which kills the task.
     drop(us.node.transport.membership_messages());
     us.membership.announce(|metadata| metadata.policy_hash = "after".into());
     let after = |members: &[Member]| {
@@ -318,7 +318,6 @@ async fn a_node_that_sends_what_unpacks_to_too_much_is_known() {
     a_node_that_sends_this_is_known(message::tests::ack(&vec![block; blocks])).await;
 }
 
-/// Two nodes that have met.
 async fn two_connected() -> (TransportNode, TransportNode) {
     let ca = CertificateAuthority::generate().unwrap();
     let mut eu = TransportNode::start(config(&ca, "eu", 1));
@@ -352,7 +351,7 @@ async fn a_node_that_sends_this_is_known(bad: Vec<u8>) {
     };
     let (from, _) = tokio::time::timeout(TIMEOUT, taken).await.unwrap();
     assert_eq!(from, alias_of(&id("us")));
-    // If chitchat had died of it, this would be the sender: it has requested no other message.
+    // Until the next `recv`, a crash would be attributed to this sender.
     assert_eq!(in_hand.take(), Some(us.incarnation()));
     assert_eq!(eu.next().await, TransportEvent::Unreadable(us.incarnation()));
     // A request for the next message shows that chitchat has survived the one before.
@@ -416,15 +415,15 @@ async fn what_a_run_reports_too_much_is_not_kept() {
     us.transport.keep_dialled([eu.node.address()]);
     let (gossip, _members) = gossip_of(&us, gossip, MemberTable::new(None));
     let us = ChitchatTask(gossip.spawn(generation(Boot(1), 0).unwrap()).await.unwrap());
-    // The memory of this one is not measured: it accepts what it may, which is enough here.
+    // Nothing resets this node's receive budget, but the initial budget is enough for the test.
     let swell = |chitchat: &mut Chitchat| {
         (0..1_000).for_each(|key| chitchat.self_node_state().set(key, "v".repeat(100)));
     };
     us.0.with_chitchat(swell).await;
-    // The gossip of `eu` is restarted when it holds too much, as a later generation of the same boot.
+    // The oversized state restarts gossip on `eu` with a new generation.
     let again = generation(Boot(1), 1).unwrap();
     let of_eu = |id: &ChitchatId| *id.node_id == *id_of(&eu) && id.generation_id >= again;
-    // It may never count as live: each generation ends with the next answer of `us`.
+    // `eu` may never appear live, since every response from `us` restarts it again.
     let restarted = async {
         while !us.0.with_chitchat(|chitchat| chitchat.node_states().keys().any(of_eu)).await {
             tokio::time::sleep(POLL_INTERVAL).await;

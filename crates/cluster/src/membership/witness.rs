@@ -1,12 +1,12 @@
-//! Keeps ended sessions from circulating in gossip for ever.
+//! Stops dead incarnations from circulating in gossip forever.
 //!
-//! chitchat gossips about an ended session for ten minutes, counted from when this node first found it dead. A new
-//! node receives the session from its peers, and then gossips about it for another ten minutes. So while nodes keep
-//! starting, no session would be forgotten, and messages would grow until they are too large.
+//! chitchat gossips about a dead incarnation for ten minutes after first finding it dead. Each new node learns of it
+//! and starts its own ten minutes. Under continuous churn nothing would ever be forgotten, and messages would outgrow
+//! their size limit.
 //!
-//! A session is *unconfirmed* if this node has known it for 5 s without seeing it alive. The node lists such a session
-//! with a heartbeat of 0, which no real session has. A peer that knows the session then still sees which data this node
-//! has. All other peers skip it.
+//! An incarnation is *unconfirmed* if this node has known of it for 5 s without seeing it alive. Such incarnations are
+//! listed with the sentinel heartbeat 0. Peers that already know the incarnation can still see which version we have,
+//! and all others skip it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,11 +20,12 @@ use tokio::time::Instant;
 
 use super::message::{self, DigestEntry};
 
-/// How long a new session is passed on before it was seen alive. That takes three heartbeats, and must not delay a join.
+/// How long a new incarnation is relayed before it is confirmed. Confirmation takes three heartbeats and must not delay
+/// a join.
 pub(super) const TRUSTED_FOR: Duration = Duration::from_secs(5);
-/// The heartbeat of an unconfirmed session in a digest.
+/// Sentinel heartbeat that marks an unconfirmed incarnation in a digest.
 const NO_HEARTBEAT: u64 = 0;
-/// The entry of a session whose data the sender of a digest does not want.
+/// A digest entry that stops chitchat from sending an incarnation's state.
 const NOT_WANTED: DigestEntry =
     DigestEntry { heartbeat: NO_HEARTBEAT, last_gc_version: 0, max_version: u64::MAX };
 
@@ -40,12 +41,12 @@ impl Evidence {
     }
 }
 
-/// The sessions that chitchat knows, and which of them this node has seen alive.
+/// Tracks which of chitchat's incarnations this node has seen alive.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Witness(Arc<Mutex<BTreeMap<ChitchatId, Evidence>>>);
 
 impl Witness {
-    /// Follows the sessions that chitchat knows now.
+    /// Syncs with chitchat's current set of incarnations.
     pub(super) fn update(&self, now: Instant, chitchat: &Chitchat) {
         let (states, mut known) = (chitchat.node_states(), self.0.lock());
         let live: BTreeSet<&ChitchatId> = chitchat.live_nodes().collect();
@@ -58,7 +59,7 @@ impl Witness {
         }
     }
 
-    /// A message of this node, with its unconfirmed sessions marked.
+    /// Marks the unconfirmed incarnations in an outgoing message.
     pub(super) fn mark(&self, now: Instant, outgoing: &[u8]) -> anyhow::Result<Vec<u8>> {
         let known = self.0.lock();
         message::edit_digest(outgoing, |digest| {
@@ -70,12 +71,12 @@ impl Witness {
         })
     }
 
-    /// A message of a peer, edited so that unconfirmed sessions pass in neither direction.
+    /// Edits an incoming message so that unconfirmed incarnations are neither learned nor sent back.
     pub(super) fn skip(&self, now: Instant, incoming: &[u8]) -> anyhow::Result<Vec<u8>> {
         let known = self.0.lock();
         message::edit_digest(incoming, |digest| {
             digest.retain(|id, entry| entry.heartbeat != NO_HEARTBEAT || known.contains_key(id));
-            // Otherwise chitchat would send their data in every answer, ahead of all news.
+            // Otherwise chitchat would include their state in every response, ahead of real updates.
             for (id, _) in known.iter().filter(|(_, evidence)| evidence.is_unconfirmed(now)) {
                 digest.entry(id.clone()).or_insert(NOT_WANTED);
             }

@@ -1,7 +1,7 @@
-//! Limits how many handshakes may be under way at a time: in all, and from one address.
+//! Limits concurrent handshakes, both in total and per address.
 //!
-//! A handshake costs memory and computation before the peer is authenticated. A peer may have to prove first that it
-//! owns its address, which costs this node nothing. A proven address gets only a limited share of the handshakes.
+//! A handshake costs memory and CPU before the peer is authenticated. Under load, peers must first pass stateless
+//! address validation. Each validated address gets only a share of the permits.
 
 use std::{
     collections::HashMap,
@@ -11,12 +11,12 @@ use std::{
 
 use parking_lot::Mutex;
 
-/// How many handshakes may be under way at a time.
+/// Maximum number of concurrent handshakes.
 pub(super) const MAX_MEETINGS: usize = 256;
-/// From how many on a peer must first prove that it owns its address.
+/// Number of concurrent handshakes at which address validation becomes mandatory.
 const MAX_MEETINGS_UNPROVEN: usize = 64;
-/// How many may come from one address. Nodes behind one NAT share it, and each may try several times at once after a
-/// cut.
+/// Maximum concurrent handshakes per address. Allows for nodes behind a NAT making overlapping attempts after a
+/// partition.
 const MAX_MEETINGS_PER_ADDRESS: usize = 64;
 
 /// Limits concurrent handshakes, and ignores those beyond the limit (load shedding).
@@ -26,30 +26,29 @@ pub(super) struct HandshakeLimiter(Arc<Mutex<HandshakeCounts>>);
 #[derive(Default)]
 struct HandshakeCounts {
     taken: usize,
-    /// Handshakes by proven address. An unproven address may be forged, and its owner must not lose its share. At most
-    /// one entry for each handshake.
+    /// Handshakes per validated address. Unvalidated addresses may be spoofed, so they don't count against their owner.
     by_source: HashMap<IpAddr, usize>,
 }
 
-/// How an incoming connection is answered.
+/// How to handle an incoming connection.
 pub(super) enum HandshakeVerdict {
-    /// Answer it; its handshake counts until this is dropped.
+    /// Accept it. The handshake counts until the permit is dropped.
     Answer(HandshakePermit),
-    /// Request a proof of its address first (QUIC retry), which takes no memory.
+    /// Send a stateless QUIC Retry to validate the address.
     Prove,
     /// Ignore it; it will try again.
     Ignore,
 }
 
-/// A handshake that is under way.
+/// A permit for one in-flight handshake.
 pub(super) struct HandshakePermit {
     gate: HandshakeLimiter,
-    /// The address whose share it uses; `None` if that was not proven.
+    /// The source address, if it was validated.
     source: Option<IpAddr>,
 }
 
 impl HandshakeLimiter {
-    /// Decides how a connection from `address` is answered. `proven`: whether the peer has proved that it owns it.
+    /// Decides how to handle a connection from `address`. `proven` is true if the address has been validated.
     pub(super) fn admit(&self, address: IpAddr, proven: bool) -> HandshakeVerdict {
         let source = proven.then(|| source(address));
         let mut permits = self.0.lock();
@@ -89,7 +88,7 @@ impl Drop for HandshakePermit {
     }
 }
 
-/// What counts as one address: for IPv6 the /64 network, since one machine may use any address in it.
+/// Returns the key for per-address limits. IPv6 is grouped by /64, since one host may use any address in its prefix.
 pub(super) fn source(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V4(address) => address.into(),

@@ -1,4 +1,4 @@
-//! One connection to one session of a peer: its queue, what it sends and what it receives.
+//! A connection to one incarnation of a peer, with its send queue and receive loop.
 
 use std::{
     net::SocketAddr,
@@ -23,15 +23,15 @@ use super::{
     request,
 };
 
-/// How many messages may wait for one peer.
+/// Maximum number of queued messages per peer.
 pub(super) const MAX_QUEUE_MESSAGES: usize = 1024;
-/// How many bytes may wait for one peer.
+/// Maximum queued bytes per peer.
 const MAX_QUEUE_BYTES: usize = 8 * 1024 * 1024;
 /// A message that does not arrive whole in this time is dropped.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
-/// This many timeouts in a row, without a complete message between them, end the connection.
+/// Number of consecutive read timeouts after which the connection is closed.
 const MAX_GIVEN_UP: usize = 256;
-/// How long the answer to a confirmation may take.
+/// How long to wait for the peer to accept our confirmation.
 const ACCEPTED_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often a connection is checked for silence.
 const SILENCE_CHECK: Duration = tidegate_system::clock::IDLE_TICK;
@@ -42,7 +42,7 @@ const SILENT_AFTER: Duration = Duration::from_millis(1200);
 /// How long the peer may take to close a connection that is not needed.
 const CLOSE_GRACE: Duration = Duration::from_secs(2);
 
-/// What a message is for; the first byte of its stream or datagram.
+/// The message type, sent as the first byte of each stream or datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Channel {
     Frame = 1,
@@ -63,7 +63,7 @@ pub(super) struct PeerConnection {
     pub(super) ours: bool,
     /// The address that the peer advertises.
     pub(super) advertise: SocketAddr,
-    /// The address that it uses.
+    /// The address that the peer's packets come from.
     pub(super) remote: SocketAddr,
     queue: mpsc::Sender<(Channel, Bytes)>,
     queued_bytes: AtomicUsize,
@@ -73,7 +73,7 @@ pub(super) struct PeerConnection {
 /// Both directions of the stream of the handshake.
 pub(super) type HelloStream = (SendStream, RecvStream);
 
-/// What the task that serves a connection owns.
+/// State owned by the connection's task.
 pub(super) struct ConnectionParts {
     queue: mpsc::Receiver<(Channel, Bytes)>,
     hello: HelloStream,
@@ -116,7 +116,7 @@ impl PeerConnection {
         if length > MAX_FRAME_BYTES {
             return Err(SendError::TooLong { length });
         }
-        // Only an estimate when many send at once, which may pass the bound by a frame each.
+        // This check is racy: concurrent senders may each exceed the limit by one frame.
         if self.queued_bytes() + length > MAX_QUEUE_BYTES {
             return Err(SendError::QueueFull);
         }
@@ -158,8 +158,8 @@ pub(super) async fn serve(
     events_sent.send_replace(true);
 }
 
-/// Runs the task that serves a connection. If it panics, closes the connection and reports that. Otherwise its messages
-/// would stay unread, and no other connection would replace it.
+/// Runs a connection's task, and closes and unregisters the connection if it panics. Otherwise it would stay open with
+/// nobody reading it, and never be replaced.
 pub(super) async fn supervise(
     inner: &TransportInner,
     link: &PeerConnection,
@@ -168,7 +168,7 @@ pub(super) async fn supervise(
     if let Err(broken) = tokio::spawn(converse).await {
         tracing::error!(
             peer = %link.incarnation, %broken,
-            "the task of a connection failed, and the connection is replaced: this is a bug"
+            "connection task failed; reconnecting: this is a bug"
         );
         link.close(CODE_PROTOCOL, "an internal error ended this connection");
         inner.registry.remove(link);
@@ -176,7 +176,7 @@ pub(super) async fn supervise(
     }
 }
 
-/// Reports that a connection begins, delivers received messages, sends queued ones, and reports its end.
+/// Drives a connection: emits `Connected`, sends and receives messages, then emits `Disconnected`.
 async fn run_connection(
     inner: Arc<TransportInner>,
     link: Arc<PeerConnection>,
@@ -215,9 +215,9 @@ async fn run_connection(
     }
 }
 
-/// The last steps of the handshake; returns whether both sides use the connection.
+/// Completes the handshake, and returns whether both sides chose this connection.
 ///
-/// If both nodes dial at the same time, the connection that gives way never begins, and no frame is lost with it.
+/// After a simultaneous dial, the losing connection is never used, so no frames are lost with it.
 async fn finish_hello(
     inner: &TransportInner,
     link: &PeerConnection,
@@ -308,10 +308,11 @@ async fn watch_silence(inner: Arc<TransportInner>, link: Arc<PeerConnection>) {
     }
 }
 
-/// Delivers messages until the connection ends. Each stream has its own task, so that a stalled one delays no other.
-/// QUIC lets a peer open the next stream as soon as one was read, even while its message waits for the engine. So at
-/// most `MAX_STREAMS` messages are held, and further ones wait in QUIC's windows (backpressure). A slow path may lose
-/// some to timeouts; a peer with nothing but timeouts only takes memory.
+/// Delivers messages until the connection closes.
+///
+/// Each stream gets a task to avoid head-of-line blocking. QUIC grants a new stream as soon as one is read, even if its
+/// message is still waiting for the engine, so we cap the tasks at `MAX_STREAMS` and let flow control apply
+/// backpressure. Occasional timeouts are tolerated, but a peer that never completes a message is disconnected.
 async fn receive(inner: &Arc<TransportInner>, link: &Arc<PeerConnection>) {
     let mut streams = JoinSet::new();
     let mut requests = JoinSet::new();
@@ -347,7 +348,7 @@ async fn receive(inner: &Arc<TransportInner>, link: &Arc<PeerConnection>) {
             break;
         }
     }
-    // Complete messages are not delivered any more: no event may follow `Disconnected`.
+    // Discard undelivered messages, since no event may follow `Disconnected`.
     streams.shutdown().await;
 }
 
@@ -364,7 +365,7 @@ async fn read_stream(
     link: Arc<PeerConnection>,
     mut stream: RecvStream,
 ) -> StreamEnd {
-    // The timeout begins after the wait for room, which is no fault of this peer.
+    // Start the timeout after acquiring the permit, since that wait is not the peer's fault.
     let mut held = inner.received.room(&link.peer_reserve).await;
     let read = tokio::time::timeout(READ_TIMEOUT, read_whole(&mut stream, &mut held)).await;
     // Dropping the stream makes the peer stop sending.
@@ -377,7 +378,7 @@ async fn read_stream(
             drop(held);
             inner.report_unreadable(link.incarnation.clone()).await;
         }
-        // Reset, mostly with its connection.
+        // The stream was reset, usually because the connection closed.
         Ok(Err(_)) => inner.counters.dropped_malformed.add(1),
         Err(_) => {
             inner.counters.dropped_malformed.add(1);
@@ -387,10 +388,10 @@ async fn read_stream(
     StreamEnd::Whole
 }
 
-/// Reads a message to its end; `None` if it is too long.
+/// Reads a complete message, or returns `None` if it is too long.
 ///
-/// The bytes are copied, since a piece of a datagram keeps the whole datagram in memory. So the counted bytes are the
-/// kept ones, or at least half of them while a message arrives in pieces.
+/// Chunks are copied because a slice would pin its whole datagram in memory. This keeps the accounting exact, or within
+/// a factor of two while the buffer is growing.
 async fn read_whole(
     stream: &mut RecvStream,
     held: &mut ReceivePermit,
@@ -422,7 +423,7 @@ async fn deliver(
             inner.events.send(frame, Some(held)).await;
         }
         Some(Channel::Membership) => {
-            // Membership messages have room of their own.
+            // Membership messages have a separate budget.
             drop(held);
             inner.deliver_membership(link, &message[1..]);
         }
@@ -441,8 +442,7 @@ fn deliver_datagram(inner: &TransportInner, link: &PeerConnection, datagram: &By
     }
 }
 
-/// Closes a connection that is not needed, but gives the peer time to close it first. So the peer never is without a
-/// connection.
+/// Closes a redundant connection after giving the peer time to switch over, so that it is never left without one.
 pub(super) async fn close_late(link: Arc<PeerConnection>) {
     let _ = tokio::time::timeout(CLOSE_GRACE, link.connection.closed()).await;
     link.close(CODE_SUPERSEDED, "there is another connection");

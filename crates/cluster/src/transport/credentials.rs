@@ -1,8 +1,8 @@
-//! The certificate and key of this node, and its trusted authorities. All can be replaced while connections stand.
+//! This node's certificate, key and trusted CAs, all of which can be rotated at runtime.
 //!
-//! A handshake uses the credentials in force when it begins. A connection that stands is checked again when they are
-//! replaced, when its peer's certificate expires, and once a minute. The check applies the rules of a new handshake. So
-//! removing an authority from `cluster.ca` ends the connections that only it vouched for.
+//! A handshake uses the credentials that were current when it started. Established connections are revalidated on
+//! rotation, when the peer's certificate expires, and once a minute. Removing a CA from `cluster.ca` therefore closes
+//! the connections that depended on it.
 
 use std::{
     hash::{BuildHasher as _, RandomState},
@@ -24,23 +24,23 @@ use super::{
     transport_config,
 };
 
-/// The longest time between two checks of a connection: the wall clock may have been set.
+/// Maximum time between revalidations, in case the wall clock jumps.
 const REVALIDATE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Keyed anew in every process, so that a hash reveals nothing to others.
+/// Randomly keyed per process, so fingerprints reveal nothing about the key.
 static FINGERPRINTS: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 
-/// Both halves of an endpoint, and the rules by which it checks peers.
+/// The endpoint's server and client configuration, and its peer verifier.
 pub(super) struct Credentials {
     pub(super) server: ServerConfig,
     pub(super) client: ClientConfig,
     pub(super) trust: Trust,
-    /// A hash of the texts, which detects unchanged ones without a second copy of the key.
+    /// Hash of the PEM inputs, used to detect changes without keeping a second copy of the key.
     pub(super) fingerprint: u64,
 }
 
 impl Credentials {
-    /// Checks the three texts (PEM) against each other and against `identity`, and builds both halves.
+    /// Validates the PEM inputs against each other and `identity`, and builds the QUIC configuration.
     pub(super) fn new(
         identity: &NodeId,
         ca_pem: &[u8],
@@ -50,7 +50,7 @@ impl Credentials {
         let tls = tls::build(identity, ca_pem, cert_pem, key_pem)?;
         let transport = Arc::new(transport_config());
         let mut server = ServerConfig::with_crypto(Arc::new(tls.server));
-        // Beyond the handshakes under way, a few more may wait.
+        // Leave room for a backlog beyond the in-flight handshakes.
         server.transport_config(transport.clone()).migration(false).max_incoming(2 * MAX_MEETINGS);
         let mut client = ClientConfig::new(Arc::new(tls.client));
         client.transport_config(transport);
@@ -59,14 +59,14 @@ impl Credentials {
     }
 }
 
-/// The certificates that the peer presented in its handshake, its own first.
+/// Returns the peer's certificate chain, leaf first.
 pub(super) fn shown(connection: &Connection) -> Vec<CertificateDer<'static>> {
     let identity = connection.peer_identity();
     let chain = identity.and_then(|identity| identity.downcast().ok());
     chain.map(|chain| *chain).unwrap_or_default()
 }
 
-/// Closes a connection as soon as its peer's certificates would not be accepted any more.
+/// Closes the connection once the peer's certificate is no longer trusted.
 pub(super) async fn watch(inner: Arc<TransportInner>, link: Arc<PeerConnection>) {
     let chain = shown(&link.connection);
     let mut credentials = inner.credentials.subscribe();
@@ -90,12 +90,12 @@ pub(super) async fn watch(inner: Arc<TransportInner>, link: Arc<PeerConnection>)
     }
 }
 
-/// The time until the first of the certificates expires, or a minute.
+/// Returns the time until the earliest expiry in the chain, capped at one minute.
 fn next_look(chain: &[CertificateDer<'_>]) -> Duration {
     let now = clock::unix_time();
     let ends = chain.iter().filter_map(|certificate| certs::validity(certificate).ok());
     let ahead = ends.map(|validity| validity.not_after).filter(|end| *end >= now);
-    // The last second still counts, hence one more.
+    // `not_after` is inclusive, so add a second.
     let end = ahead.min().map(|end| end.saturating_sub(now) + Duration::from_secs(1));
     end.map_or(REVALIDATE_INTERVAL, |end| end.min(REVALIDATE_INTERVAL))
 }

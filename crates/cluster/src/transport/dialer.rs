@@ -1,12 +1,11 @@
-//! Keeps peers dialled: an address without a connection is tried again and again, so that a healed cut is detected at
-//! once.
+//! Redials disconnected addresses so that a healed partition is detected quickly.
 //!
-//! QUIC doubles its own pauses while it receives nothing, and after a cut would wait as long as the cut had lasted. So
-//! new connections are dialled beside a silent one every few hundred milliseconds, and the first that succeeds replaces
-//! it. Attempts overlap until the address has answered, since a round trip may take longer than the pause between two.
+//! QUIC backs off exponentially, so after a partition it could wait as long again as the partition lasted. Instead, we
+//! dial every few hundred milliseconds while a connection is silent, and replace it with the first attempt that
+//! succeeds. Attempts overlap until the address responds, since the RTT may exceed the retry interval.
 //!
-//! The address of a node behind a load balancer never answers from another region. Such an address is dialled seldom,
-//! and without a warning, while another node of its region is connected.
+//! Nodes behind a load balancer cannot be reached directly from other regions. Their addresses are dialed infrequently
+//! and without warnings while another node in their region is connected.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -27,25 +26,25 @@ use super::{
     rejection::{ConnectError, Rejection},
 };
 
-/// How many addresses are kept dialled; the rest of a longer list is not.
+/// Maximum number of addresses to dial. Any others are ignored.
 pub(super) const MAX_ADDRESSES: usize = 1024;
-/// The pause after the first attempt; it doubles with each further one.
+/// Delay after the first attempt. Doubles with each retry.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
-/// The longest pause, so also how long a healed cut may stay unnoticed. If the cut began during a handshake, attempts
-/// no longer overlap, and that takes up to 2 s.
+/// Maximum backoff, which bounds how long a healed partition goes unnoticed. If the partition began mid-handshake,
+/// attempts stop overlapping and detection takes up to 2 s.
 const MAX_PAUSE: Duration = Duration::from_millis(300);
-/// The longest pause for an indirect node: its address has never answered, and its region is connected.
+/// Maximum backoff for an address that has never responded but whose region is connected.
 const MAX_INDIRECT_PAUSE: Duration = Duration::from_secs(10);
-/// By how much a pause varies, as a share, so that nodes do not dial in step.
+/// Jitter as a fraction of the backoff, so that nodes don't dial in lockstep.
 const BACKOFF_JITTER: f64 = 0.2;
-/// The pause after one node has refused the other, which an operator has to fix.
+/// Backoff after a rejection that needs operator action.
 const PAUSE_REJECTED: Duration = Duration::from_secs(2);
-/// After how many failed attempts that is logged, once.
+/// Number of failed attempts after which a single warning is logged.
 const ATTEMPTS_LOGGED: u64 = 10;
-/// For how many attempts a duplicate name does not lengthen the pause. If the former run was killed at another address,
-/// its silence is detected meanwhile, and this run connects before it stops waiting for its seeds.
+/// Number of fast retries after a duplicate-name rejection. This gives the peer time to notice that our previous
+/// incarnation has died, so we still connect before the startup wait for seeds expires.
 const ATTEMPTS_BEFORE_BACKOFF: u64 = 10;
-/// How many attempts to one address may be under way, until it has answered.
+/// Maximum concurrent attempts to an address that has not responded yet.
 const MAX_ATTEMPTS: usize = 10;
 
 /// The addresses that are kept dialled.
@@ -56,7 +55,7 @@ pub(super) struct Dialer {
 }
 
 impl Dialer {
-    /// Starts dialling new addresses, and stops dialling removed ones. Connections that stand are kept.
+    /// Starts dialing new addresses and stops dialing removed ones. Established connections stay open.
     pub(super) fn set(&mut self, inner: &Arc<TransportInner>, addresses: &BTreeSet<SocketAddr>) {
         if self.closed {
             return;
@@ -65,7 +64,7 @@ impl Dialer {
         self.tasks.retain(|address, _| addresses.contains(address));
         for address in addresses {
             if self.tasks.len() >= MAX_ADDRESSES {
-                tracing::warn!("too many addresses of peers: only {MAX_ADDRESSES} are dialled");
+                tracing::warn!("too many peer addresses: only {MAX_ADDRESSES} are dialled");
                 break;
             }
             if !own.contains(&canonical(*address)) && !self.tasks.contains_key(address) {
@@ -75,7 +74,7 @@ impl Dialer {
         }
     }
 
-    /// Stops dialling, for good.
+    /// Stops dialing permanently.
     pub(super) fn close(&mut self) {
         self.closed = true;
         self.tasks.clear();
@@ -106,7 +105,7 @@ enum DialOutcome {
     Own,
 }
 
-/// Dials until the address is reachable. `has_responded`: a connection has used this very address before.
+/// Dials until the address is reachable. `has_responded` is true if it has been connected directly before.
 async fn dial_until_reachable(
     inner: &Arc<TransportInner>,
     address: SocketAddr,
@@ -125,8 +124,8 @@ async fn dial_until_reachable(
         if tried == ATTEMPTS_LOGGED {
             tracing::warn!(%address, "no connection yet; retrying");
         }
-        // An attempt that is answered costs both nodes signatures. If they are short of CPU, overlapping attempts make
-        // each other time out, and their retries keep the overload going (a retry storm).
+        // Once the peer responds, each attempt costs both sides signatures. Under CPU pressure, overlapping attempts
+        // would time each other out and cause a retry storm.
         let max_attempts = if is_alive.load(Ordering::Relaxed) { 1 } else { MAX_ATTEMPTS };
         if attempts.len() < max_attempts {
             let inner = inner.clone();
@@ -163,7 +162,7 @@ async fn dial_until_reachable(
     }
 }
 
-/// Whether a refusal may end soon, after this many attempts.
+/// Whether the rejection may still be transient after `tried` attempts.
 fn may_pass(failure: &ConnectError, tried: u64) -> bool {
     let taken =
         matches!(failure, ConnectError::RejectedByPeer { reason: Rejection::DuplicateName, .. });

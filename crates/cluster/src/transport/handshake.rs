@@ -1,4 +1,4 @@
-//! Makes connections, both ways: dials, accepts, and authenticates the peer.
+//! Establishes and authenticates inbound and outbound connections.
 
 use std::{
     net::SocketAddr,
@@ -42,7 +42,7 @@ pub(super) async fn accept(inner: Arc<TransportInner>) {
                     drop(permit);
                 });
             }
-            // Fails only if the peer has proved its address already, which admission excludes.
+            // Only fails for an already validated address, which never gets this verdict.
             HandshakeVerdict::Prove => drop(incoming.retry()),
             HandshakeVerdict::Ignore => {
                 let detail = "too many peers are connecting at the same time";
@@ -76,8 +76,8 @@ async fn accept_handshake(
     conclude(inner, started, met, None)
 }
 
-/// Dials `address` and introduces this node there. Dropping the future cancels the attempt.
-/// Sets `is_alive` once the peer has answered QUIC's handshake.
+/// Dials `address` and exchanges hellos. Sets `is_alive` once the QUIC handshake completes. Dropping the future cancels
+/// the attempt.
 pub(super) async fn dial(
     inner: &Arc<TransportInner>,
     address: SocketAddr,
@@ -97,9 +97,9 @@ pub(super) async fn dial(
         check(inner, &proven, &theirs)?;
         Ok((theirs, (send, recv)))
     };
-    // Without an answer the peer is unreachable, which is not a refusal.
+    // A timeout means that the peer is unreachable, so it doesn't count as a rejection.
     let met = tokio::time::timeout(HANDSHAKE_TIMEOUT, steps).await;
-    let met = met.unwrap_or_else(|_| Err(ConnectError::Unreachable("no answer in time".into())));
+    let met = met.unwrap_or_else(|_| Err(ConnectError::Unreachable("handshake timed out".into())));
     conclude(inner, started, met, Some(address))
 }
 
@@ -151,7 +151,7 @@ fn let_in(
     Ok(())
 }
 
-/// The identity in the peer's certificate, which TLS has verified against the authority.
+/// Returns the identity in the peer's certificate, which TLS has already verified.
 fn proven_identity(
     inner: &TransportInner,
     connection: &Connection,
@@ -159,12 +159,15 @@ fn proven_identity(
 ) -> Result<Subject, ConnectError> {
     let chain = credentials::shown(connection);
     let Some(certificate) = chain.first() else {
-        return Err(ConnectError::rejected(Rejection::NoCertificate, "it showed no certificate"));
+        return Err(ConnectError::rejected(
+            Rejection::NoCertificate,
+            "it presented no certificate",
+        ));
     };
     let proven = certs::identity(certificate).map_err(|e| {
         ConnectError::rejected(Rejection::IdentityMismatch, sanitize(&e.to_string()))
     })?;
-    // From here on simulated cuts and delays apply to it, even if it is refused.
+    // Injected faults apply to the peer from here on, even if it is rejected.
     if let Some(faults) = &inner.faults {
         for address in dialled.iter().copied().chain([connection.remote_address()]) {
             faults.learn(address, &proven.region);
@@ -180,7 +183,7 @@ fn check(inner: &TransportInner, proven: &Subject, theirs: &Hello) -> Result<(),
         let detail = format!("it identifies itself as {id}, but its certificate is for {proven}");
         return Err(ConnectError::rejected(Rejection::IdentityMismatch, detail));
     }
-    // Before any check of its name: another installation may use the same authority, and the same names.
+    // Check the secret before the name, since another cluster may use the same CA and node names.
     if !theirs.proves(&inner.secret) {
         let detail = format!("{id} and {} have different secrets", inner.incarnation.id);
         return Err(ConnectError::rejected(Rejection::OtherSecret, detail));

@@ -26,7 +26,7 @@ const MAX_HELLO: usize = 512;
 pub(super) const CONFIRM: u8 = 1;
 pub(super) const ACCEPTED: u8 = 2;
 
-/// A hello with its length and protocol, ready to be written.
+/// Encodes a hello, prefixed with its length and protocol version.
 pub(super) fn packed(hello: &Hello) -> Vec<u8> {
     let mut bytes = vec![0; 2];
     bytes.extend(PROTOCOL.to_le_bytes());
@@ -36,7 +36,7 @@ pub(super) fn packed(hello: &Hello) -> Vec<u8> {
     bytes
 }
 
-/// Reads what follows the length.
+/// Decodes a hello without its length prefix.
 pub(super) fn unpacked(bytes: &[u8]) -> Result<Hello, ConnectError> {
     let rejected =
         |what: String| ConnectError::rejected(Rejection::Version, format!("its hello {what}"));
@@ -44,7 +44,7 @@ pub(super) fn unpacked(bytes: &[u8]) -> Result<Hello, ConnectError> {
         bytes.split_first_chunk().ok_or_else(|| rejected("is too short".into()))?;
     let protocol = u16::from_le_bytes(*protocol);
     if protocol != PROTOCOL {
-        return Err(rejected(format!("is of protocol {protocol}, ours is {PROTOCOL}")));
+        return Err(rejected(format!("uses protocol {protocol}, ours is {PROTOCOL}")));
     }
     Hello::decode(body).map_err(|error| match error {
         HelloError::Name(name) => {

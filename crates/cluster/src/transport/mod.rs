@@ -1,12 +1,12 @@
-//! The connections to other nodes: QUIC with mutual TLS over one UDP port.
+//! Peer transport: QUIC with mutual TLS on a single UDP port.
 //!
-//! A [`Transport`] keeps its addresses dialled, accepts connections, and reports a peer as connected only after mutual
-//! authentication (`hello`). Two nodes share one connection, whichever of them dialled (`registry`). Each message has
-//! its own stream, out of a bounded queue per peer. Sending never waits: messages that do not fit are dropped and
+//! A [`Transport`] dials and accepts connections, and reports a peer as connected once both sides are authenticated
+//! (`hello`). Each pair of nodes shares one connection, regardless of who dialed (`registry`). Messages go through a
+//! bounded per-peer queue and are sent on separate streams. Sending never blocks: on overflow, messages are dropped and
 //! counted.
 //!
-//! An address may be a load balancer: the connection belongs to whichever node answers. The other nodes of that region
-//! are then *indirect*. They get membership messages through that node, and are dialled seldom.
+//! An address may be a load balancer, in which case any node behind it may accept. The other nodes in that region are
+//! then *indirect*: they receive gossip through the connected node and are dialed infrequently.
 
 mod admission;
 mod connection;
@@ -76,34 +76,34 @@ use registry::Registry;
 use rejection::{CODE_GOODBYE, ConnectError, FailureLog};
 use stats::Counters;
 
-/// The longest message in bytes: a frame of 64 KiB and a little.
+/// Maximum message size: a 64 KiB frame plus headroom.
 pub const MAX_FRAME_BYTES: usize = 65 * 1024;
 
-/// How many events may wait for their reader. Then the messages of each peer wait, [`MAX_STREAMS`] of them here, and at
-/// last their senders drop them (backpressure).
+/// Capacity of the event queue. When it is full, up to [`MAX_STREAMS`] messages per peer are buffered, and backpressure
+/// eventually makes senders drop the rest.
 const MAX_EVENTS: usize = 1024;
-/// How many membership messages may wait for their reader.
+/// Capacity of the membership message queue.
 const MAX_MEMBERSHIP: usize = 1024;
 
 /// How often an idle connection sends a keep-alive: once between two heartbeats of replication.
 const KEEP_ALIVE: Duration = Duration::from_millis(500);
 /// A connection that receives nothing ends after this time. Until then others are tried beside it.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(3000);
-/// The first guess at a round trip: it sets how soon a lost first datagram is sent again.
+/// Initial RTT estimate, which determines how soon a lost first datagram is retransmitted.
 const INITIAL_RTT: Duration = Duration::from_millis(150);
-/// How many messages a peer may have under way, and how many may be read or wait for the engine: 16 MiB at the longest.
-/// `received` bounds the sum over all peers.
+/// Maximum messages per peer in flight, and also being read or awaiting the engine (up to 16 MiB). `received` bounds
+/// the total across peers.
 const MAX_STREAMS: u32 = 256;
-/// How many bytes a peer may have under way that were not read yet.
+/// Per-connection flow control window, in bytes.
 const RECEIVE_WINDOW: u32 = 8 * 1024 * 1024;
-/// How many bytes of one stream may be under way that were not read yet. A response crosses at this much per round trip.
+/// Per-stream flow control window, in bytes. Caps how much of a response is transferred per round trip.
 const STREAM_WINDOW: u32 = 512 * 1024;
-/// How many bytes may be on their way to a peer.
+/// Maximum unacknowledged bytes per peer.
 const SEND_WINDOW: u64 = 8 * 1024 * 1024;
 /// The initial congestion window, in bytes. A restarted region waits for a resync over new connections, and slow start
 /// from QUIC's default of 12 kB would add several long round trips to that outage.
 const INITIAL_CONGESTION_WINDOW: u64 = 128 * 1024;
-/// How many bytes of datagrams may wait, each way; the oldest are dropped.
+/// Datagram buffer size in each direction. The oldest datagrams are dropped on overflow.
 const DATAGRAM_BUFFER: usize = 256 * 1024;
 /// How long closing may take. The close messages leave at once, and are repeated to peers that still send in this time.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -112,38 +112,38 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 pub struct TransportSettings {
     /// The name of this node.
     pub identity: NodeId,
-    /// The boot number of this run.
+    /// This incarnation's boot number.
     pub boot: Boot,
-    /// The cluster's secret. Nodes with another one are refused.
+    /// The cluster secret. Peers with a different secret are rejected.
     pub secret: Secret,
-    /// The UDP socket, bound already.
+    /// A bound UDP socket.
     pub socket: UdpSocket,
     /// Where peers can dial this node.
     pub advertise: SocketAddr,
-    /// The authority's certificate, as PEM.
+    /// The CA certificate, as PEM.
     pub ca_pem: Vec<u8>,
     /// This node's certificate, as PEM.
     pub cert_pem: Vec<u8>,
     /// This node's private key, as PEM.
     pub key_pem: Vec<u8>,
-    /// The faults to inject; without any, the plain socket is used.
+    /// The fault injector, if enabled.
     pub faults: Option<Arc<FaultInjector>>,
 }
 
-/// An event of the connection with a peer. For one session: `Connected`, frames, `Disconnected`, and perhaps
-/// `Connected` again. After `Disconnected`, nothing else follows.
+/// A peer connection event. Each incarnation yields `Connected`, any number of frames, then `Disconnected`. Nothing
+/// more is emitted for it unless it reconnects.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TransportEvent {
     /// A connection is open, and both sides are authenticated.
     Connected(Incarnation),
     /// A frame has arrived. Frames may be lost or reordered.
     Frame {
-        /// Its sender.
+        /// The sender.
         from: Incarnation,
         /// The frame.
         bytes: Bytes,
     },
-    /// The peer sent something that is no message, as no working node does.
+    /// The peer sent a malformed message.
     Unreadable(Incarnation),
     /// The connection has ended.
     Disconnected(Incarnation),
@@ -152,7 +152,7 @@ pub enum TransportEvent {
 /// A membership message that has arrived.
 #[derive(Debug, Clone)]
 pub struct GossipMessage {
-    /// Its sender.
+    /// The sender.
     pub from: Incarnation,
     /// The message.
     pub bytes: Bytes,
@@ -161,7 +161,7 @@ pub struct GossipMessage {
 /// Why a message was not queued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SendError {
-    /// There is no connection with that session.
+    /// There is no connection to that incarnation.
     #[error("not connected")]
     NotConnected,
     /// The queue to that peer is full; the message was dropped and counted.
@@ -170,19 +170,19 @@ pub enum SendError {
     /// The message is too long.
     #[error("a message of {length} bytes is longer than {MAX_FRAME_BYTES}")]
     TooLong {
-        /// Its length in bytes.
+        /// The message length in bytes.
         length: usize,
     },
 }
 
-/// One connection, for operators.
+/// Diagnostic information about a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConnectionInfo {
-    /// The session of the peer.
+    /// The peer's incarnation.
     pub incarnation: Incarnation,
     /// The address that the peer advertises.
     pub address: SocketAddr,
-    /// The round trip as QUIC estimates it.
+    /// QUIC's round-trip time estimate.
     pub rtt: Duration,
     /// Nothing has been received for more than a second.
     pub silent: bool,
@@ -270,8 +270,8 @@ impl Transport {
         Ok((Self { inner, accepting: accepting.boxed().shared() }, receiver))
     }
 
-    /// Waits until no peer is accepted any more, and returns why: after [`close`](Self::close), or since the socket or
-    /// the accepting task broke. Then no further peer can connect, and only a new transport helps.
+    /// Waits until the transport stops accepting connections, and returns the reason: [`close`](Self::close) was
+    /// called, or the socket or accept task failed. The transport cannot recover from this.
     pub async fn ended(&self) -> String {
         self.accepting.clone().await
     }
@@ -281,9 +281,8 @@ impl Transport {
         self.inner.advertise
     }
 
-    /// Replaces the certificates (PEM, as in [`TransportSettings`]), and returns whether they have changed. They apply
-    /// to new handshakes and to connected peers: peers that are no longer trusted are disconnected. An error explains
-    /// what is wrong with them, and changes nothing.
+    /// Rotates the certificates (PEM, as in [`TransportSettings`]), and returns whether they changed. Connected peers
+    /// that are no longer trusted are disconnected. On error, the current credentials stay in use.
     pub fn replace_credentials(
         &self,
         ca_pem: &[u8],
@@ -299,7 +298,7 @@ impl Transport {
         Ok(true)
     }
 
-    /// Closes the connection with a node, and refuses all its sessions for this time.
+    /// Disconnects a node and rejects all of its incarnations for `time`.
     pub fn quarantine(&self, node: &NodeId, time: Duration) {
         self.inner.quarantine.add(node, time);
         if let Some(link) = self.inner.registry.of_node(node) {
@@ -310,8 +309,8 @@ impl Transport {
         }
     }
 
-    /// Closes the connection with a session after a pause, if it is still open; an address that is kept dialled is
-    /// dialled again then. Without the pause, both nodes would only reconnect.
+    /// Closes the connection to an incarnation after `pause`. The address is then redialed, so the delay prevents a
+    /// tight reconnect loop.
     pub fn close_after(&self, incarnation: &Incarnation, pause: Duration, reason: &'static str) {
         let Some(link) = self.inner.registry.for_incarnation(incarnation) else { return };
         tokio::spawn(async move {
@@ -322,14 +321,14 @@ impl Transport {
         });
     }
 
-    /// When this node's own certificate is valid.
+    /// Returns the validity period of this node's certificate.
     pub fn validity(&self) -> Validity {
         self.inner.credentials.borrow().trust.own
     }
 
-    /// Sends a frame to a session; never waits.
+    /// Queues a frame for a peer without blocking.
     ///
-    /// `Ok` means that it was queued: a connection that breaks loses it.
+    /// `Ok` does not guarantee delivery: queued frames are lost if the connection fails.
     pub fn send(&self, to: &Incarnation, frame: Bytes) -> Result<(), SendError> {
         let counters = &self.inner.counters;
         let length = frame.len() as u64;
@@ -346,8 +345,8 @@ impl Transport {
         result
     }
 
-    /// Sets the addresses to connect to; replaces the previous list. This node's own address may be among them. At most
-    /// 1024 are kept dialled. Connections that stand are not ended.
+    /// Replaces the set of addresses to stay connected to, up to 1024. This node's own address is ignored. Established
+    /// connections stay open.
     pub fn keep_dialled(&self, addresses: impl IntoIterator<Item = SocketAddr>) {
         let addresses: BTreeSet<SocketAddr> = addresses.into_iter().collect();
         self.inner.kept.lock().set(&self.inner, &addresses);
@@ -368,7 +367,7 @@ impl Transport {
         *self.inner.regions.lock() = regions;
     }
 
-    /// The connections that stand.
+    /// Returns the established connections.
     pub fn connections(&self) -> Vec<ConnectionInfo> {
         let info = |(link, silent): (Arc<PeerConnection>, bool)| ConnectionInfo {
             incarnation: link.incarnation.clone(),
@@ -379,24 +378,23 @@ impl Transport {
         self.inner.registry.all().into_iter().map(info).collect()
     }
 
-    /// The connected peer at an address, also if it was dialled by another address than it advertises.
+    /// Returns the connected peer with this advertised or dialed address.
     pub fn peer_at(&self, address: SocketAddr) -> Option<Incarnation> {
         let link = self.inner.registry.of_address(address)?;
         self.inner.registry.for_incarnation(&link.incarnation).map(|link| link.incarnation.clone())
     }
 
-    /// A peer that refused this node in the last few seconds, since it is connected with another process of
-    /// the same name.
+    /// Returns a peer that recently rejected this node because another process is using its name.
     pub fn rejected_as_duplicate(&self) -> Option<SocketAddr> {
         self.inner.rejections.duplicate_name.peer(Instant::now())
     }
 
-    /// A node with another secret that refused this node, or was refused by it, in the last few seconds.
+    /// Returns a peer whose handshake recently failed because of a secret mismatch.
     pub fn other_secret_at(&self) -> Option<SocketAddr> {
         self.inner.rejections.other_secret.peer(Instant::now())
     }
 
-    /// What was sent, received, dropped and refused since the start.
+    /// Returns a snapshot of the transport's counters.
     pub fn stats(&self) -> TransportStats {
         let TransportInner { counters, registry, received, .. } = &*self.inner;
         counters.snapshot(registry.queued_bytes(), received.bytes() as u64)
@@ -417,12 +415,12 @@ impl Transport {
         result
     }
 
-    /// Reports that a connected peer sent a membership message that no working node sends.
+    /// Reports that a peer sent a malformed membership message.
     pub async fn report_unreadable(&self, peer: Incarnation) {
         self.inner.report_unreadable(peer).await;
     }
 
-    /// The membership messages that arrive from now on. An earlier receiver gets no more.
+    /// Subscribes to membership messages, replacing any previous subscriber.
     pub fn membership_messages(&self) -> Inbox<GossipMessage> {
         let (sender, receiver) = received::inbox(MAX_MEMBERSHIP);
         *self.inner.membership.lock() = Some(sender);
@@ -433,7 +431,7 @@ impl Transport {
     pub async fn close(&self) {
         self.inner.kept.lock().close();
         self.inner.endpoint.close(CODE_GOODBYE.into(), GOODBYE);
-        // After that time peers detect the end by silence.
+        // Peers that miss the close will hit their idle timeout.
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, self.inner.endpoint.wait_idle()).await;
     }
 }
@@ -463,14 +461,14 @@ impl TransportInner {
         self.events.send(event, None).await;
     }
 
-    /// Counts and reports a message that no working node sends.
+    /// Counts and reports a malformed message.
     async fn report_unreadable(&self, peer: Incarnation) {
         self.counters.dropped_malformed.add(1);
         self.emit(TransportEvent::Unreadable(peer)).await;
     }
 
-    /// Delivers a membership message, if there is room for it. It is copied, since a piece of a datagram keeps the
-    /// whole datagram in memory.
+    /// Delivers a membership message if there is capacity. It is copied because a slice would pin its whole datagram in
+    /// memory.
     fn deliver_membership(&self, link: &PeerConnection, message: &[u8]) {
         let taken = self.membership.lock().as_ref().is_some_and(|sender| {
             self.received.membership(message.len()).is_some_and(|held| {
@@ -495,7 +493,7 @@ pub fn check_credentials(
     Credentials::new(identity, ca_pem, cert_pem, key_pem).map(drop)
 }
 
-/// Reads a hello behind its length.
+/// Decodes a hello without its length prefix.
 #[cfg(any(test, feature = "fuzzing"))]
 pub fn unpacked_hello(bytes: &[u8]) -> Option<Hello> {
     hello::unpacked(bytes).ok()

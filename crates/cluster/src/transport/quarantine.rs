@@ -1,4 +1,4 @@
-//! Quarantine: nodes that are refused for a while, since the engine has found their reports impossible.
+//! Temporarily rejects nodes that the engine has caught reporting impossible values.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -20,7 +20,7 @@ impl QuarantineList {
         until.insert(node.clone(), now + time);
     }
 
-    /// Refuses a node that is still quarantined.
+    /// Returns an error if the node is quarantined.
     pub(super) fn check(&self, node: &NodeId) -> Result<(), ConnectError> {
         let left = self.0.lock().get(node).map(|end| end.saturating_duration_since(Instant::now()));
         match left {

@@ -1,8 +1,8 @@
-//! Bounds the memory of received messages that wait for their reader (backpressure).
+//! Bounds the memory used by received messages, applying backpressure when it runs out.
 //!
-//! A stream is read only once there is room for the longest message. A message keeps the room that it needs until its
-//! reader takes it. This cannot deadlock: a task with room waits for no more of it, and streams end within their
-//! timeout.
+//! Before reading a stream, we reserve capacity for a maximum-size message. The part that the message needs stays
+//! reserved until it is consumed. This cannot deadlock, because a task that holds a permit never waits for another, and
+//! reads time out.
 
 use std::sync::{
     Arc,
@@ -13,13 +13,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::MAX_FRAME_BYTES;
 
-/// The longest message, with the byte of its channel.
+/// Maximum message size, including the channel byte.
 pub(super) const MAX_MESSAGE_BYTES: usize = 1 + MAX_FRAME_BYTES;
-/// How many bytes of all peers together may be read or wait among the events. Each peer has room for one message
-/// besides, so that slow senders cannot block the others.
+/// Receive budget shared by all peers. Each peer also has a one-message reserve, so slow senders cannot starve the
+/// others.
 pub(super) const MAX_RECEIVED_BYTES: usize = 64 << 20;
-/// How many bytes of membership messages may wait for their reader. They have room of their own, so that frames
-/// continue if gossip stalls.
+/// Receive budget for membership messages. Kept separate so that stalled gossip does not block frames.
 pub(super) const MAX_MEMBERSHIP_BYTES: usize = 8 << 20;
 
 /// The memory budget of received messages.
@@ -44,12 +43,12 @@ impl ReceiveBudget {
         }
     }
 
-    /// How many received bytes wait now, those of unfinished streams included.
+    /// Returns the number of buffered bytes, including partially read streams.
     pub(super) fn bytes(&self) -> usize {
         self.bytes.load(Relaxed)
     }
 
-    /// Waits for room for a message.
+    /// Reserves capacity for one maximum-size message.
     pub(super) async fn room(&self, own: &PeerReserve) -> ReceivePermit {
         let room = tokio::select! {
             biased;
@@ -59,7 +58,7 @@ impl ReceiveBudget {
         ReceivePermit { all: self.bytes.clone(), bytes: 0, room }
     }
 
-    /// Room for a received membership message of this many bytes; `None` if too much waits.
+    /// Reserves `bytes` for a membership message, or returns `None` if the budget is exhausted.
     pub(super) fn membership(&self, bytes: usize) -> Option<ReceivePermit> {
         let permits = u32::try_from(bytes).ok()?;
         let room = self.membership.clone().try_acquire_many_owned(permits).ok()?;
@@ -74,7 +73,7 @@ async fn longest(room: &Arc<Semaphore>) -> OwnedSemaphorePermit {
     permits.expect("this semaphore is never closed")
 }
 
-/// The room that is reserved for one peer, for one message at a time.
+/// Capacity for one message, dedicated to a single peer.
 pub(super) struct PeerReserve(Arc<Semaphore>);
 
 impl Default for PeerReserve {
@@ -83,7 +82,7 @@ impl Default for PeerReserve {
     }
 }
 
-/// Received bytes, and their room; both are released on drop.
+/// Reserved receive capacity, released on drop.
 pub(super) struct ReceivePermit {
     all: Arc<AtomicUsize>,
     bytes: usize,
@@ -97,7 +96,7 @@ impl ReceivePermit {
         self.all.fetch_add(bytes, Relaxed);
     }
 
-    /// Releases the room that a complete message does not need.
+    /// Releases unused capacity once the message is complete.
     pub(super) fn settle(&mut self) {
         let spare = self.room.num_permits().saturating_sub(self.bytes);
         drop(self.room.split(spare));
@@ -110,10 +109,10 @@ impl Drop for ReceivePermit {
     }
 }
 
-/// An item that waits for its reader, and the permit for its bytes, if it has any.
+/// A queued item and its receive permit, if any.
 type InboxItem<T> = (T, Option<ReceivePermit>);
 
-/// A bounded queue; its two ends.
+/// Creates a bounded queue.
 pub(super) fn inbox<T>(max_items: usize) -> (InboxSender<T>, Inbox<T>) {
     let (sender, waiting) = mpsc::channel(max_items);
     (InboxSender(sender), Inbox { waiting, taken: Vec::new() })
@@ -134,21 +133,20 @@ impl<T> InboxSender<T> {
     }
 }
 
-/// The receiving end of a queue. Taking an item releases its room.
+/// The receiving end of a queue. Receiving an item releases its permit.
 pub struct Inbox<T> {
     waiting: mpsc::Receiver<InboxItem<T>>,
-    /// Empty except while items are moved.
+    /// Scratch buffer for `recv_many`.
     taken: Vec<InboxItem<T>>,
 }
 
 impl<T> Inbox<T> {
-    /// The next item; `None` if there will be no more. If the future is dropped, nothing is lost.
+    /// Receives the next item, or `None` if the queue is closed. Cancel safe.
     pub async fn recv(&mut self) -> Option<T> {
         self.waiting.recv().await.map(|(item, _)| item)
     }
 
-    /// Appends the next items, up to `at_most`, and returns how many; 0 if there will be no more. If the future is
-    /// dropped, nothing is lost.
+    /// Appends up to `at_most` items to `to` and returns the count, or 0 if the queue is closed. Cancel safe.
     pub async fn recv_many(&mut self, to: &mut Vec<T>, at_most: usize) -> usize {
         let came = self.waiting.recv_many(&mut self.taken, at_most).await;
         to.extend(self.taken.drain(..).map(|(item, _)| item));
@@ -211,7 +209,7 @@ mod tests {
         let long = |own| come(&received, own, MAX_MESSAGE_BYTES);
         let held: Vec<_> = std::iter::from_fn(|| long(&greedy)).collect();
         assert_eq!(held.len(), 3, "two, and its own");
-        // Another peer is still received.
+        // Other peers can still send.
         let observed = come(&received, &other, 10).expect("its own room");
         assert!(long(&other).is_none(), "the longest may not fit beside it");
         drop(observed);

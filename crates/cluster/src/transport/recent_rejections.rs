@@ -1,4 +1,4 @@
-//! Remembers the refusals that `/readyz` reports: another process with this node's name, and another secret.
+//! Tracks the rejections reported by `/readyz`: duplicate node names and secret mismatches.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -7,19 +7,19 @@ use tokio::time::Instant;
 
 use super::rejection::{ConnectError, Rejection};
 
-/// How long a refusal counts. While its cause lasts, it is repeated within this time.
+/// How long a rejection is reported. A persistent problem recurs within this time.
 const REJECTION_TTL: Duration = Duration::from_secs(5);
 
-/// The last refusal of each reported kind.
+/// The latest rejection of each reported kind.
 #[derive(Default)]
 pub(super) struct RecentRejections {
-    /// A peer refused this node, since it is connected with another process of its name.
+    /// A peer rejected this node because another process is using its name.
     pub(super) duplicate_name: LastRejection,
-    /// One of two nodes refused the other for its secret.
+    /// Either side rejected the other because of a secret mismatch.
     pub(super) other_secret: LastRejection,
 }
 
-/// The peer of the last refusal of one kind, and its time.
+/// The peer and time of the latest rejection of one kind.
 #[derive(Default)]
 pub(super) struct LastRejection(Mutex<Option<(SocketAddr, Instant)>>);
 
@@ -39,7 +39,7 @@ impl RecentRejections {
 }
 
 impl LastRejection {
-    /// The peer, if the refusal is recent.
+    /// Returns the peer if the rejection is recent.
     pub(super) fn peer(&self, now: Instant) -> Option<SocketAddr> {
         let (peer, at) = (*self.0.lock())?;
         (now.saturating_duration_since(at) < REJECTION_TTL).then_some(peer)
@@ -57,7 +57,7 @@ mod tests {
         let peer = SocketAddr::from(([127, 0, 0, 1], 1));
         let rejected = |reason| ConnectError::RejectedByPeer { reason, detail: String::new() };
         rejections.note(peer, &rejected(Rejection::Quarantined), now);
-        // This node refused a process with its own name, so the name is its own.
+        // Rejecting a duplicate ourselves doesn't make us the duplicate.
         rejections.note(peer, &ConnectError::rejected(Rejection::DuplicateName, ""), now);
         assert_eq!(rejections.duplicate_name.peer(now), None);
         rejections.note(peer, &rejected(Rejection::DuplicateName), now);

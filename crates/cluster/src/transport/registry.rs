@@ -1,4 +1,4 @@
-//! The table of connected peers: which connection each has, and which gives way when there are two.
+//! Tracks each peer's connection and resolves duplicate connections.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -33,14 +33,14 @@ pub(super) struct Registry {
 #[derive(Default)]
 struct PeerTable {
     by_id: BTreeMap<NodeId, PeerEntry>,
-    /// The node at an address: as dialled, as seen, and as a sibling advertises it.
+    /// Maps dialed, observed and sibling-advertised addresses to nodes.
     by_address: HashMap<SocketAddr, NodeId>,
 }
 
 struct PeerEntry {
     link: Arc<PeerConnection>,
     addresses: BTreeSet<SocketAddr>,
-    /// Whether both sides use this connection: the acceptor from the start, the dialler once it was accepted.
+    /// Whether the handshake is complete: immediately for the acceptor, and after `ACCEPTED` for the dialer.
     stands: bool,
     /// Nothing has been received for a while; another connection may replace this one.
     silent: bool,
@@ -51,11 +51,11 @@ struct PeerEntry {
 pub(super) struct PeerSlot {
     /// Set when all events of this connection are sent.
     pub(super) events_sent: watch::Sender<bool>,
-    /// The connection that gave way.
+    /// The connection that this one replaced.
     pub(super) predecessor: Option<Predecessor>,
 }
 
-/// A connection that gave way to another.
+/// A superseded connection.
 pub(super) struct Predecessor {
     pub(super) link: Arc<PeerConnection>,
     /// Becomes true when all its events are sent.
@@ -77,12 +77,11 @@ impl Registry {
         self.peers.lock().by_id.values().map(|peer| peer.link.queued_bytes() as u64).sum()
     }
 
-    /// Admits a connection, or returns why not. `dialled` is the address that this node dialled, if it did. `may` runs
-    /// under the table's lock. So after its result has changed, [`of_node`](Self::of_node) finds every connection that
-    /// was admitted before.
+    /// Admits a connection. `dialled` is the target address if it is outbound. `may` runs under the table lock, so once
+    /// it starts failing, [`of_node`](Self::of_node) sees every connection that it let through.
     ///
-    /// The dialler calls this before it confirms, the acceptor after the confirmation. So a confirmation proves that
-    /// the dialler has no other connection.
+    /// The dialer calls this before confirming and the acceptor afterwards, so a confirmation proves that the dialer
+    /// has no other connection.
     pub(super) fn admit(
         &self,
         link: &Arc<PeerConnection>,
@@ -109,7 +108,7 @@ impl Registry {
             Some(old) => {
                 check_incarnation(old, &link.incarnation, link.remote)?;
                 if !self.gives_way(old, link) {
-                    // Its addresses lead to the same peer.
+                    // Keep the duplicate's addresses, since they reach the same peer.
                     let room = MAX_ADDRESSES_PER_PEER.saturating_sub(old.addresses.len());
                     for address in addresses.into_iter().take(room) {
                         table.by_address.entry(address).or_insert_with(|| id.clone());
@@ -154,7 +153,7 @@ impl Registry {
         Ok(PeerSlot { events_sent, predecessor })
     }
 
-    /// Whether a peer's hello may be answered; [`admit`](Self::admit) decides.
+    /// Preliminary check before responding to a hello. [`admit`](Self::admit) makes the final decision.
     pub(super) fn check(
         &self,
         incarnation: &Incarnation,
@@ -167,7 +166,7 @@ impl Registry {
             .map_or(Ok(()), |old| check_incarnation(old, incarnation, remote))
     }
 
-    /// Whether the old connection with a peer gives way to a new one. Otherwise the new one is not needed.
+    /// Whether the new connection should replace the old one.
     fn gives_way(&self, old: &PeerEntry, new: &PeerConnection) -> bool {
         match (new.ours, old.link.ours) {
             _ if new.incarnation.boot != old.link.incarnation.boot => true,
@@ -175,7 +174,7 @@ impl Registry {
             (true, _) => old.silent,
             // The peer dialled again, so it has given up the old one.
             (false, false) => true,
-            // If both dialled at the same time, and ours has not begun, the one that the smaller name dialled is kept.
+            // On a simultaneous dial, keep the connection opened by the node with the smaller name.
             (false, true) => old.stands || old.silent || new.incarnation.id < self.own,
         }
     }
@@ -208,14 +207,14 @@ impl Registry {
         }
     }
 
-    /// The connection that stands with a session.
+    /// Returns the established connection to an incarnation.
     pub(super) fn for_incarnation(&self, incarnation: &Incarnation) -> Option<Arc<PeerConnection>> {
         let peers = self.peers.lock();
         let peer = peers.by_id.get(&incarnation.id)?;
         (peer.stands && peer.link.incarnation == *incarnation).then(|| peer.link.clone())
     }
 
-    /// The connection with a node, also before both sides use it.
+    /// Returns the connection to a node, even if its handshake is incomplete.
     pub(super) fn of_node(&self, node: &NodeId) -> Option<Arc<PeerConnection>> {
         self.peers.lock().by_id.get(node).map(|peer| peer.link.clone())
     }
@@ -227,7 +226,7 @@ impl Registry {
         peers.by_id.get(id).map(|peer| peer.link.clone())
     }
 
-    /// A connection with any node of a region that stands and is not silent.
+    /// Returns a random established, responsive connection to a region.
     pub(super) fn of_region(&self, region: &RegionName) -> Option<Arc<PeerConnection>> {
         let peers = self.peers.lock();
         let working = peers.by_id.values().filter(|peer| peer.stands && !peer.silent);
@@ -243,7 +242,7 @@ impl Registry {
         id.and_then(|id| peers.by_id.get(id)).is_some_and(|peer| !peer.silent)
     }
 
-    /// All connections that stand, and whether each has been silent for a while.
+    /// Returns all established connections, and whether each is silent.
     pub(super) fn all(&self) -> Vec<(Arc<PeerConnection>, bool)> {
         let peers = self.peers.lock();
         let standing = peers.by_id.values().filter(|peer| peer.stands);
@@ -251,11 +250,11 @@ impl Registry {
     }
 }
 
-/// Refuses a second process with the same name, at another address, while the first is alive.
+/// Rejects a process that uses a live peer's name from a different address.
 ///
-/// Boot numbers cannot decide this. A copy of a running node has a larger one, and a later run a smaller one if the
-/// clock was set back. A run from the same address has replaced the old one, since both cannot have it. A run that has
-/// moved waits until the old one is gone or silent.
+/// Boot numbers can't distinguish a duplicate from a restart: a duplicate has a higher one, and a restart may have a
+/// lower one if the clock was set back. The same address implies a restart, since two processes cannot share it. A node
+/// that has moved must wait until its old connection closes or goes silent.
 fn check_incarnation(
     old: &PeerEntry,
     incarnation: &Incarnation,
@@ -263,12 +262,12 @@ fn check_incarnation(
 ) -> Result<(), ConnectError> {
     let home = canonical(old.link.remote);
     let live = &old.link.incarnation;
-    // One session has two addresses if a load balancer or a NAT is in the way.
+    // One incarnation can have several addresses behind a load balancer or NAT.
     if incarnation == live || canonical(remote) == home || old.silent {
         return Ok(());
     }
     let detail = format!(
-        "{live} is connected from {home}, so {incarnation} is refused from another address"
+        "{live} is connected from {home}, so {incarnation} is rejected from another address"
     );
     Err(ConnectError::rejected(Rejection::DuplicateName, detail))
 }

@@ -1,4 +1,4 @@
-//! Why a peer is refused, and how an operator fixes it.
+//! Reasons for rejecting a peer, with remedies for operators.
 
 use std::{
     collections::HashMap,
@@ -13,13 +13,13 @@ use tokio::time::Instant;
 
 use super::admission::source;
 
-/// The application code of a node that closes all its connections.
+/// Close code for a node that is shutting down.
 pub(super) const CODE_GOODBYE: u32 = 0;
-/// The application code of a connection that gave way to another between the same nodes.
+/// Close code for a connection that was replaced by another.
 pub(super) const CODE_SUPERSEDED: u32 = 1;
-/// The application code of a peer that broke the protocol after it was admitted.
+/// Close code for a protocol violation by an admitted peer.
 pub(super) const CODE_PROTOCOL: u32 = 2;
-/// The application codes of refusals begin here.
+/// First close code in the range used for rejections.
 const CODE_REJECTIONS: u32 = 16;
 
 /// TLS alerts (RFC 8446) that tell the reasons apart.
@@ -28,32 +28,31 @@ const ALERT_NO_APPLICATION_PROTOCOL: u64 = 120;
 
 /// The same line is logged about the same peer at most this often.
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
-/// How many (address, reason) pairs the log remembers, and so how many lines there are in that time. A stranger may
-/// have many addresses.
+/// Maximum number of (address, reason) pairs tracked. This also caps the log rate when an attacker has many addresses.
 const MAX_LOGGED: usize = 64;
 
-/// Why a peer was refused.
+/// The reason that a peer was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Rejection {
-    /// It presented no certificate.
+    /// The peer presented no certificate.
     NoCertificate,
-    /// Its certificate is not from our authority, or not valid now.
+    /// The peer's certificate is from an untrusted CA or outside its validity period.
     ForeignCertificate,
-    /// Its certificate names another node than it claims to be, or none.
+    /// The peer's certificate does not match the identity it claims.
     IdentityMismatch,
-    /// It uses another version of the protocol.
+    /// The peer uses a different protocol version.
     Version,
-    /// Another process runs under its name.
+    /// Another process is using the peer's name.
     DuplicateName,
-    /// It is this very node.
+    /// The node connected to itself.
     Own,
-    /// It did not introduce itself in time.
+    /// The handshake timed out.
     Timeout,
     /// There are too many peers or too many handshakes.
     Limit,
-    /// It has reported impossible values too often, and must wait.
+    /// The peer is quarantined for repeatedly reporting impossible values.
     Quarantined,
-    /// It has another secret, as a node of another installation has.
+    /// The peer has a different cluster secret.
     OtherSecret,
 }
 
@@ -72,7 +71,7 @@ impl Rejection {
         Self::OtherSecret,
     ];
 
-    /// Its name in metrics.
+    /// Returns the metric label value.
     pub fn name(self) -> &'static str {
         match self {
             Self::NoCertificate => "no_certificate",
@@ -88,14 +87,14 @@ impl Rejection {
         }
     }
 
-    /// How an operator fixes it.
+    /// Returns advice for the operator.
     fn remedy(self) -> &'static str {
         match self {
             Self::NoCertificate => {
                 "every node needs a certificate: `tidegate certs region`, then `cluster.cert` and `cluster.key`"
             }
             Self::ForeignCertificate => {
-                "both nodes need valid certificates of the same authority: compare `cluster.ca`, and replace \
+                "both nodes need valid certificates from the same CA: compare `cluster.ca`, and replace \
                  expired certificates with `tidegate certs`"
             }
             Self::IdentityMismatch => {
@@ -112,7 +111,7 @@ impl Rejection {
             }
             Self::Limit => "it retries automatically",
             Self::Quarantined => {
-                "it is accepted again after its quarantine. Find the cause in the log of the node that refuses it, \
+                "it is accepted again after its quarantine. Find the cause in the log of the node that rejects it, \
                  check which process uses its certificate, and run the same release on both nodes"
             }
             Self::OtherSecret => {
@@ -135,11 +134,11 @@ impl Rejection {
 /// Why an attempt to connect failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ConnectError {
-    /// This node refused the peer.
+    /// This node rejected the peer.
     #[error("{detail}")]
     Rejected { reason: Rejection, detail: String },
-    /// The peer refused this node.
-    #[error("the peer refused this node: {detail}")]
+    /// The peer rejected this node.
+    #[error("the peer rejected this node: {detail}")]
     RejectedByPeer { reason: Rejection, detail: String },
     /// There is a good connection to that node already.
     #[error("connected already")]
@@ -170,7 +169,7 @@ impl From<ConnectionError> for ConnectError {
             // Detected here: the peer's half of the TLS handshake was not acceptable.
             ConnectionError::TransportError(e) => match alert(u64::from(e.code)) {
                 Some(ALERT_CERTIFICATE_REQUIRED) => {
-                    Self::rejected(Rejection::NoCertificate, "it showed no certificate")
+                    Self::rejected(Rejection::NoCertificate, "it presented no certificate")
                 }
                 Some(ALERT_NO_APPLICATION_PROTOCOL) => {
                     Self::rejected(Rejection::Version, "it speaks another protocol")
@@ -213,7 +212,7 @@ fn alert(code: u64) -> Option<u64> {
     (0x100..0x200).contains(&code).then_some(code & 0xff)
 }
 
-/// Logs failures, each at most once in a while, so that a peer that retries does not fill the log.
+/// Rate-limits failure logs so that a retrying peer cannot flood them.
 #[derive(Default)]
 pub(super) struct FailureLog {
     last: Mutex<HashMap<(IpAddr, Rejection), Instant>>,
@@ -231,14 +230,14 @@ impl FailureLog {
             _ if !self.is_due(peer, *reason) => {}
             (_, Rejection::Own) => tracing::info!(%peer, "this is our own address; {remedy}"),
             (ConnectError::Rejected { .. }, _) => {
-                tracing::warn!(%peer, reason = reason.name(), "refused a peer: {failure}; {remedy}");
+                tracing::warn!(%peer, reason = reason.name(), "rejected a peer: {failure}; {remedy}");
             }
             _ => tracing::warn!(%peer, "{failure}; {remedy}"),
         }
     }
 
     fn is_due(&self, peer: SocketAddr, reason: Rejection) -> bool {
-        // A stranger can use another port each time, and another address of its IPv6 network.
+        // An attacker can vary the port, and the address within an IPv6 prefix.
         let peer = source(peer.ip());
         let (mut last, now) = (self.last.lock(), Instant::now());
         if last.len() >= MAX_LOGGED {

@@ -1,4 +1,4 @@
-//! Requests to a peer, and their responses: one bidirectional stream each. Operators' queries use them, and no check does.
+//! Request-response calls to peers, each on a bidirectional stream. Used for admin queries, never for checks.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,9 +11,9 @@ use tokio::{
 
 use super::{MAX_FRAME_BYTES, Transport, TransportInner};
 
-/// How many requests a peer may have under way.
+/// Maximum in-flight requests per peer.
 pub(super) const MAX_REQUESTS: u32 = 16;
-/// How many requests of all peers may wait for their reader.
+/// Capacity of the incoming request queue, shared by all peers.
 const MAX_WAITING: usize = 256;
 /// The longest response, in bytes.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
@@ -25,7 +25,7 @@ const REQUEST_PRIORITY: i32 = -1;
 /// A request that a peer has sent.
 #[derive(Debug)]
 pub struct PeerRequest {
-    /// Its sender.
+    /// The sender.
     pub from: Incarnation,
     /// At most [`MAX_FRAME_BYTES`] bytes.
     pub bytes: Vec<u8>,
@@ -54,9 +54,10 @@ pub enum RequestError {
 }
 
 impl Transport {
-    /// Sends a request to a peer, and returns its response or why there is none.
+    /// Sends a request to a peer and waits for the response.
     ///
-    /// Set a deadline, and keep polling: a response that is not read takes room from the frames of the connection.
+    /// Callers should apply a timeout and keep polling, because an unread response uses up the flow control window that
+    /// frames share.
     pub async fn request(&self, to: &Incarnation, bytes: &[u8]) -> Result<Vec<u8>, RequestError> {
         let link = self.inner.registry.for_incarnation(to).ok_or(RequestError::Disconnected)?;
         let (mut send, mut recv) = link.connection.open_bi().await?;
@@ -71,7 +72,7 @@ impl Transport {
         }
     }
 
-    /// The requests that arrive from now on. An earlier receiver gets no more.
+    /// Subscribes to incoming requests, replacing any previous subscriber.
     pub fn requests(&self) -> mpsc::Receiver<PeerRequest> {
         let (sender, receiver) = mpsc::channel(MAX_WAITING);
         *self.inner.requests.lock() = Some(sender);
@@ -93,7 +94,7 @@ pub(super) async fn serve(
         send.write_chunk(answered.await.ok()?.into()).await.ok()
     };
     if timeout(REQUEST_TIMEOUT, steps).await.is_err() {
-        // A stream that is only dropped would end as if its response were whole.
+        // Dropping the stream would finish it, making a partial response look complete.
         let _ = send.reset(0_u32.into());
     }
 }

@@ -4,24 +4,24 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::rejection::Rejection;
 
-/// What the transport has done since it started.
+/// Transport statistics since startup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TransportStats {
-    /// Refused peers: (reason, how many), for every reason.
+    /// Number of rejected peers for each reason.
     pub rejected: Vec<(&'static str, u64)>,
-    /// Frames taken for sending.
+    /// Frames queued for sending.
     pub frames_sent: u64,
-    /// Their bytes.
+    /// Frame bytes queued for sending.
     pub bytes_sent: u64,
     /// Frames delivered.
     pub frames_received: u64,
-    /// Their bytes.
+    /// Frame bytes delivered.
     pub bytes_received: u64,
     /// Frames dropped because the queue to their peer was full.
     pub dropped_queue_full: u64,
     /// Frames dropped because their connection ended before they were sent.
     pub dropped_disconnected: u64,
-    /// Incoming messages dropped because they were too long, cut short, or of an unknown channel.
+    /// Incoming messages dropped for being too long, truncated or on an unknown channel.
     pub dropped_malformed: u64,
     /// Membership messages dropped: no connection, or a full queue on either side. Gossip repeats their content.
     pub dropped_membership: u64,

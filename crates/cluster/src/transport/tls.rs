@@ -21,8 +21,8 @@ const ALPN: &[u8] = b"tidegate/1";
 /// Why the transport cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum TransportError {
-    /// The authority's certificate is not usable.
-    #[error("`cluster.ca` holds no usable authority certificate: {0}")]
+    /// The CA certificate is invalid.
+    #[error("`cluster.ca` holds no usable CA certificate: {0}")]
     Ca(String),
     /// Our certificate is not usable.
     #[error("`cluster.cert` holds no usable certificate: {0}")]
@@ -32,19 +32,19 @@ pub enum TransportError {
     Key(String),
     /// Certificate and key do not belong together.
     #[error(
-        "`cluster.key` is not the key of the certificate in `cluster.cert`: take `node.pem` and `node.key` of one `tidegate certs` command"
+        "`cluster.key` is not the key of the certificate in `cluster.cert`: use `node.pem` and `node.key` from the same `tidegate certs` command"
     )]
     KeyMismatch,
-    /// Our certificate was not signed by the authority, or is not valid now.
+    /// Our certificate is not signed by the CA or is outside its validity period.
     #[error(
-        "the certificate in `cluster.cert` is not valid under the authority in `cluster.ca` ({0}): make one with \
+        "the certificate in `cluster.cert` is not valid under the CA in `cluster.ca` ({0}): make one with \
          `tidegate certs region --ca D`"
     )]
     NotSigned(rustls::Error),
     /// Our certificate is for another node or region.
-    #[error("the certificate in `cluster.cert` is that of {certificate}, but the configuration says `region = \"{}\"`, `node = \"{}\"`", configured.region, configured.node)]
+    #[error("the certificate in `cluster.cert` was issued for {certificate}, but the configuration says `region = \"{}\"`, `node = \"{}\"`", configured.region, configured.node)]
     WrongNode {
-        /// Whom the certificate is for.
+        /// The certificate's subject.
         certificate: Subject,
         /// The node in the configuration.
         configured: NodeId,
@@ -57,14 +57,14 @@ pub enum TransportError {
     Tls(String),
 }
 
-/// Both halves of an endpoint's TLS, and the rules to check a peer again.
+/// An endpoint's server and client TLS configuration, and a verifier for revalidating peers.
 pub(super) struct EndpointTls {
     pub(super) server: QuicServerConfig,
     pub(super) client: QuicClientConfig,
     pub(super) trust: Trust,
 }
 
-/// The trusted authorities, and the validity of this node's own certificate.
+/// The trusted CAs and this node's certificate validity.
 pub(super) struct Trust {
     verifier: Arc<dyn ClientCertVerifier>,
     /// When this node's own certificate is valid.
@@ -72,8 +72,7 @@ pub(super) struct Trust {
 }
 
 impl Trust {
-    /// Checks whether a peer with these certificates, its own first, is trusted at `now` (since 1970); if not, returns
-    /// why.
+    /// Verifies a certificate chain (leaf first) at Unix time `now`.
     pub(super) fn judge(
         &self,
         chain: &[CertificateDer<'_>],
@@ -86,7 +85,7 @@ impl Trust {
     }
 }
 
-/// Checks the files against each other and against `configured`, and builds both halves.
+/// Validates the PEM files against each other and `configured`, and builds the TLS configuration.
 pub(super) fn build(
     configured: &NodeId,
     ca_pem: &[u8],
@@ -184,7 +183,7 @@ mod tests {
             (message(&id, ca, &a.cert_pem, "x"), "`cluster.key` holds no usable"),
             (message(&id, ca, &a.cert_pem, &b.key_pem), "is not the key of the certificate"),
             (message(&id, ca, &foreign.cert_pem, &foreign.key_pem), "is not valid under"),
-            (message(&other, ca, &a.cert_pem, &a.key_pem), "is that of eu/eu-0"),
+            (message(&other, ca, &a.cert_pem, &a.key_pem), "was issued for eu/eu-0"),
         ] {
             assert!(text.contains(expected), "{text:?} should say {expected:?}");
         }

@@ -11,21 +11,21 @@ use crate::{
     time::{Anchor, Micros, Window, WindowId},
 };
 
-/// Why a check was refused, or was not decided by its limits alone.
+/// Why a check was denied, or was not decided by its limits alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Reason {
-    /// A limit had no room.
+    /// A limit was exceeded.
     Limit,
     /// Enough units are left, but other regions hold them. A retry after `retry_after` usually passes.
     QuotaElsewhere,
-    /// The cost alone is more than a limit's quota, or than its `max_reserve`: waiting does not help.
+    /// The cost alone exceeds a limit's quota or its `max_reserve`, so retrying will not help.
     CostExceedsLimit,
     /// The caller's open reservations hold as much as the policy's `max_reserve` allows.
     MaxReserve,
     /// The limit has units left, but the caller has the maximum number of open reservations under it.
     TooManyReservations,
-    /// A tier or an override has set a limit's quota to 0: every request of this caller is refused.
+    /// A tier or an override sets a limit's quota to 0, which denies all of the caller's requests.
     Blocked,
     /// The caller has exceeded a limit with `ban`, and the ban has not ended.
     Banned,
@@ -55,21 +55,21 @@ impl Reason {
     }
 }
 
-/// What becomes of the units that a refused request needs, while other regions hold them.
+/// The status of units that a denied request needs but other regions hold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UnitsElsewhere {
     /// This region has requested them.
     Requested,
-    /// They stay there for now: these regions may need them, or cannot be reached.
+    /// No transfer is expected for now: those regions may need the units, or are unreachable.
     Withheld,
 }
 
 /// One region's usage of a key in one window, as known to this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RegionalUsage {
-    /// Which region.
+    /// The region's name.
     pub region: RegionName,
-    /// Its counts.
+    /// The region's counters.
     pub counts: Counts,
     /// Age of these counts; `None` if nothing was ever received from the region.
     pub staleness: Option<Micros>,
@@ -78,14 +78,13 @@ pub struct RegionalUsage {
 /// A region's allocation of a `strict` limit for one key in one window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct AllocationUsage {
-    /// Units that the region may spend in all: 0 while its store is recovering.
+    /// Total units the region may spend; 0 while its store is recovering.
     pub held: u64,
-    /// Units of these that it has not spent.
+    /// The unspent part of `held`.
     pub left: u64,
-    /// Units that it has transferred to others.
+    /// Units transferred to other regions.
     pub transferred: u64,
-    /// Units that unreachable regions hold and have not spent, as far as is known. No other region can spend them in
-    /// the window.
+    /// Last known unspent units held by unreachable regions. No other region can spend them in this window.
     pub stranded: u64,
 }
 
@@ -113,27 +112,27 @@ pub struct RecordUsage {
 pub struct LimitVerdict {
     /// The policy it belongs to.
     pub policy: Arc<Policy>,
-    /// Which of the policy's limits, for [`Policy::limit`].
+    /// The limit's index, for [`Policy::limit`].
     #[doc(hidden)]
     pub index: usize,
-    /// The indices of the subjects that it applies to, from 0 on. Empty if the check has only one.
+    /// Zero-based indices of the subjects that the limit applies to. Empty if the check has one subject.
     #[doc(hidden)]
     pub subjects: Vec<usize>,
-    /// Whom the request is counted for.
+    /// The caller being charged.
     #[doc(hidden)]
     pub caller: Caller,
-    /// Whether the request has none of the attributes that would name its caller.
+    /// Whether the request lacks all the attributes that identify a caller.
     pub is_anonymous: bool,
-    /// What the request costs.
+    /// The request's cost.
     pub cost: u64,
     /// The window that the request counts in.
     pub window_id: WindowId,
     /// The caller's anchor. `None` if the limit has no `anchor`, or the request has no valid date.
     #[doc(hidden)]
     pub anchor: Option<Anchor>,
-    /// Whether this limit had room. A shadow limit without room does not refuse the request.
+    /// Whether this limit had enough capacity. An exceeded shadow limit does not deny the request.
     pub allowed: bool,
-    /// What counts as used after the check: in all regions for a global limit, in this one otherwise.
+    /// Usage after the check: across all regions for a global limit, otherwise in the local region.
     pub used: u64,
     /// Net units charged in the window. Unlike `used`, this does not drain over time.
     #[doc(hidden)]
@@ -141,33 +140,32 @@ pub struct LimitVerdict {
     /// Changes when the caller is reset in this window; 0 if it never was, or if the record was not read.
     #[doc(hidden)]
     pub reset_generation: u64,
-    /// What may be used at a time (the quota, or the burst of a bucket) less `used`, not below zero. It is 0
-    /// if the limit refuses a request that this would cover, unless the units are [elsewhere](Self::elsewhere) or the
-    /// caller has [too many reservations](Reason::TooManyReservations).
+    /// The capacity (the quota, or a token bucket's burst) minus `used`, saturating at zero.
+    ///
+    /// Reported as 0 if the limit denies a request that would appear to fit, unless the units are
+    /// [elsewhere](Self::elsewhere) or the caller has [too many reservations](Reason::TooManyReservations).
     pub remaining: u64,
-    /// Time until the window ends; unless it is fixed, until nothing counts as used any more.
+    /// Time until a fixed window ends or, for other algorithms, until usage drains to zero.
     pub reset_after: Micros,
-    /// Time until the same request passes without other requests. `None` if it is allowed or can never pass. At most
-    /// 5 s if the store is unavailable or recovering.
+    /// Time until the same request would be allowed, assuming no other traffic. `None` if it was allowed or never can
+    /// be. At most 5 s if the store is unavailable or recovering.
     pub retry_after: Option<Micros>,
-    /// Set if the limit refuses only because other regions hold the units that are left.
+    /// Set if the request was denied only because other regions hold the remaining units.
     #[doc(hidden)]
     pub elsewhere: Option<UnitsElsewhere>,
     /// The delay of a request that a shaping bucket has allowed.
     pub delay: Option<Micros>,
-    /// Age of the oldest counts of another region; `None` for a regional limit, and while nothing was ever received
-    /// from some region.
+    /// Age of the stalest remote counts. `None` for a regional limit, or if some region has never been heard from.
     pub staleness: Option<Micros>,
     /// Usage by region, this one first; only if usage was requested.
     pub regions: Vec<RegionalUsage>,
-    /// The most by which all regions together may exceed the limit in this window, because of admissions that are not
-    /// replicated yet. Only for a global limit if usage was requested; `None` while peers are expected and none ever
-    /// connected.
+    /// Upper bound on over-admission in this window due to usage that has not been replicated yet. Only set for usage
+    /// queries on a global limit; `None` if peers are expected but none has ever connected.
     pub worst_over_admission: Option<u64>,
-    /// Only for a `strict` limit, if usage was requested and the store replied.
+    /// The local allocation. Only set for usage queries on a `strict` limit, if the store replied.
     #[doc(hidden)]
     pub allocation: Option<AllocationUsage>,
-    /// Only if usage was requested and the store replied.
+    /// The stored record. Only set for usage queries, if the store replied.
     #[doc(hidden)]
     pub record: Option<Box<RecordUsage>>,
 }
@@ -207,12 +205,12 @@ impl LimitVerdict {
         self.policy.limit(self.index)
     }
 
-    /// Whether the known use of all regions leaves room for the request.
+    /// Whether the request fits, given the known usage of all regions.
     pub(crate) fn has_capacity(&self) -> bool {
         self.used.saturating_add(self.cost.max(1)) <= self.limit().capacity()
     }
 
-    /// The windows of its limit, by the caller's anchor.
+    /// Returns the limit's window, aligned to the caller's anchor.
     pub fn window(&self) -> Window {
         self.limit().window.at_anchor(self.anchor)
     }
@@ -223,28 +221,28 @@ impl LimitVerdict {
     }
 }
 
-/// The answer to a check.
+/// The result of a check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Decision {
     /// Whether the request may pass.
     pub allowed: bool,
-    /// Why it was refused, or decided without the store.
+    /// Why the request was denied, or decided without the store.
     pub reason: Option<Reason>,
-    /// Whether it passes only because the limit without room is in shadow.
+    /// Whether the request is allowed only because the exceeded limit is in shadow mode.
     pub shadow: bool,
     /// Whether it was decided without the store.
     pub degraded: bool,
-    /// The limit that describes the answer: the refusing one with the longest wait, else the one with
-    /// the smallest remaining part. `None` only without limits.
+    /// Index of the binding limit: the denying limit with the longest wait, or else the one with the smallest fraction
+    /// remaining. `None` if no limit applies.
     pub binding: Option<usize>,
     /// The verdicts of all limits, in file order.
     pub limits: Vec<LimitVerdict>,
-    /// The verdicts of [hidden](Policy::is_hidden) policies, which are in no answer: bans, and counts of unlimited callers.
+    /// Verdicts of [hidden](Policy::is_hidden) policies, which responses omit: bans and counters for unlimited callers.
     #[doc(hidden)]
     pub hidden: Vec<LimitVerdict>,
-    /// The reservation that the store has made, if any. A plain check gets one for its concurrency slots: cancel it to
-    /// release them. It is boxed, since every decision is moved often.
+    /// The reservation created by the store, if any. An ordinary check gets one for its concurrency slots: cancel it to
+    /// release them. Boxed to keep decisions cheap to move.
     pub reservation: Option<Box<Reservation>>,
 }
 
@@ -263,20 +261,20 @@ impl Decision {
         }
     }
 
-    /// The first limit in shadow mode that would have refused the request, if it was admitted.
+    /// Returns the first shadow limit that would have denied an admitted request.
     #[doc(hidden)]
     pub fn shadow_denial(&self) -> Option<&LimitVerdict> {
         let would_deny = |verdict: &&LimitVerdict| verdict.policy.shadow && !verdict.allowed;
         self.shadow.then(|| self.limits.iter().find(would_deny))?
     }
 
-    /// The capacity that one of its limits needs to admit the request: the use before it, and its cost.
+    /// Returns the capacity a limit needs to admit the request: prior usage plus the cost.
     #[doc(hidden)]
     pub const fn needed(&self, verdict: &LimitVerdict) -> u64 {
         if self.allowed { verdict.used } else { verdict.used.saturating_add(verdict.cost) }
     }
 
-    /// The limit that describes the answer for one subject of the check; `None` if no limit applies to it.
+    /// Returns the binding limit for one subject, or `None` if no limit applies to it.
     #[doc(hidden)]
     pub fn binding_of(&self, subject: usize) -> Option<&LimitVerdict> {
         let applies = |subjects: &[usize]| subjects.is_empty() || subjects.contains(&subject);
@@ -306,9 +304,9 @@ impl Decision {
     }
 }
 
-/// The limit that describes a decision: when refused, the refusing one with the longest wait (never is
-/// longest); else the one with the smallest remaining part. Shadow limits describe it only when there are
-/// no others.
+/// Selects the binding limit. For a denial, this is the denying limit with the longest wait, where "never" is longest.
+/// Otherwise it is the limit with the smallest fraction remaining. Shadow limits are considered only if none is
+/// enforced.
 pub(super) fn binding<'a>(
     limits: impl DoubleEndedIterator<Item = (usize, &'a LimitVerdict)> + Clone,
     admitted: bool,
@@ -326,6 +324,6 @@ pub(super) fn binding<'a>(
     }
     let wait = |verdict: &LimitVerdict| verdict.retry_after.map_or(u64::MAX, |wait| wait.0);
     let denying = candidates.filter(|(_, verdict)| !verdict.allowed);
-    // The first of several equals: `max_by_key` would take the last.
+    // Reverse so that ties go to the first limit; `max_by_key` returns the last.
     denying.rev().max_by_key(|(_, verdict)| wait(verdict)).map(|(at, _)| at)
 }

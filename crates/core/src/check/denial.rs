@@ -1,4 +1,4 @@
-//! A refusal while reservations are open: most of what they hold is usually refunded soon.
+//! Denials while reservations are open. Most held units are usually refunded soon, which shortens the retry delay.
 
 use alloc::vec::Vec;
 
@@ -8,7 +8,7 @@ use super::{
 };
 use crate::store::OperationReply;
 
-/// The decision on a check that the store has refused. Its waits end with the holds that are in the way.
+/// Builds the decision for a check that the store denied, capping retry delays at the expiry of the blocking holds.
 pub(crate) fn with_holds(
     pending: &PendingCheck,
     replies: &[OperationReply],
@@ -65,7 +65,7 @@ fn has_too_many_reservations(reply: &OperationReply, verdict: &LimitVerdict) -> 
     verdict.has_capacity() && reply.holds.as_ref().is_some_and(|holds| holds.too_many)
 }
 
-/// The reason for a refusal by the policy's `max_reserve`, if it is one.
+/// Returns the denial reason if the policy's `max_reserve` is exceeded.
 fn over_cap(plan: &PlannedLimit, reply: &OperationReply) -> Option<Reason> {
     plan.hold.and(plan.policy.max_reserve)?;
     let held = reply.holds.as_ref().map_or(0, |holds| holds.amount);

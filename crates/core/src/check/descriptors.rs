@@ -1,7 +1,7 @@
-//! A call of Envoy's rate-limit service to a domain of descriptors: what it refunds, what it charges, and its answer.
+//! Maps an Envoy rate limit service call to refunds, charges and a response.
 //!
-//! There, a cost is counted even if the call is refused. So a call is a check, and then a report of what the check has
-//! not charged. Only the check admits requests, so forecasts and allocations work as for any other check.
+//! Envoy's service counts a cost even if the call is denied. A call therefore runs as a check, followed by a report of
+//! any costs that the check did not charge. Only the check admits requests, so forecasts and allocations work as usual.
 
 use alloc::{boxed::Box, sync::Arc, vec::Vec};
 
@@ -22,21 +22,21 @@ pub struct CallDescriptor<'a> {
     pub cost: u64,
     /// Whether the cost is refunded. Such a descriptor always passes.
     pub is_refund: bool,
-    /// A limit that counts in place of the tree's.
+    /// Overrides the limit in the descriptor tree.
     pub limit: Option<Rate>,
 }
 
-/// A descriptor has a limit of its own that its domain cannot count.
+/// A descriptor carries a limit override that its domain does not support.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "descriptors[{index}].limit: its window must be within 1 s to 400 days. In a strict or bounded domain, a limit of the files must have that window too"
+    "descriptors[{index}].limit: its window must be within 1 s to 400 days. In a strict or bounded domain, a configured limit must use the same window"
 )]
 pub struct OverrideError {
-    /// The descriptor's index in the call, from 0 on.
+    /// The descriptor's zero-based index in the call.
     pub index: usize,
 }
 
-/// A call whose descriptors are matched.
+/// A call whose descriptors have been matched to limits.
 #[derive(Debug)]
 pub struct DescriptorCall<'a> {
     targets: Vec<DescriptorTarget<'a>>,
@@ -44,7 +44,7 @@ pub struct DescriptorCall<'a> {
     refunds: Vec<MatchedLimit>,
 }
 
-/// What applies to one descriptor.
+/// The result of matching one descriptor.
 #[derive(Debug)]
 enum DescriptorTarget<'a> {
     Nothing,
@@ -57,7 +57,7 @@ struct LimitTarget<'a> {
     /// Its index among the charges.
     charge: usize,
     rate: Rate,
-    /// `None` if the descriptor has brought the limit.
+    /// `None` if the descriptor carries a limit override.
     rule: Option<&'a DescriptorRule>,
     cost: u64,
     /// The costs of the call's earlier descriptors on the same counter.
@@ -66,23 +66,23 @@ struct LimitTarget<'a> {
     metric_labels: [DescriptorEntry<'a>; 2],
 }
 
-/// The answer to a call.
+/// The decision for a call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DescriptorDecision {
-    /// Whether the call is refused.
+    /// Whether the call is denied.
     pub is_over: bool,
     /// One for each descriptor, in their order.
     pub statuses: Vec<DescriptorStatus>,
 }
 
-/// The answer for one descriptor.
+/// The result for one descriptor.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DescriptorStatus {
-    /// It has met no limit, or one that another one replaces.
+    /// No limit matched, or the matching limit is replaced by another.
     NoLimit,
-    /// It has met a rule without a limit.
+    /// An unlimited rule matched.
     Unlimited,
-    /// It has met a limit.
+    /// A limit matched.
     Limited(DescriptorUsage),
 }
 
@@ -93,15 +93,15 @@ pub struct DescriptorUsage {
     pub name: Box<str>,
     /// The limit.
     pub rate: Rate,
-    /// Whether the limit had no room for the cost.
+    /// Whether the cost exceeded the remaining quota.
     pub is_over: bool,
-    /// Whether the descriptor passes all the same.
+    /// Whether the limit is in shadow mode, so the descriptor passes regardless.
     pub is_shadow: bool,
-    /// Whether it refuses the call only if all other quotas of the call are used up too.
+    /// Whether the limit is in quota mode: it denies the call only if all other such limits are exhausted too.
     pub is_quota: bool,
     /// The descriptor's cost; 0 for a refund.
     pub cost: u64,
-    /// Units that the window had used before that cost.
+    /// Usage in the window before this cost.
     pub used_before: u64,
     /// Units that are left.
     pub remaining: u64,
@@ -162,7 +162,7 @@ impl<'a> DescriptorCall<'a> {
         Ok(call)
     }
 
-    /// Adds a descriptor's charge or refund. `None` if the domain cannot count its limit.
+    /// Adds a descriptor's charge or refund. Returns `None` if the domain does not support its limit.
     fn add(
         &mut self,
         domain: &Domain,
@@ -172,7 +172,7 @@ impl<'a> DescriptorCall<'a> {
         let policy = domain.policy_for(target.rate, target.may_deny())?;
         let caller = policy.stored_caller(caller);
         if target.is_refund && target.cost > 0 {
-            // The store would take the largest count for a reset.
+            // The store would interpret `MAX_COUNT` as a reset.
             let cost = core::mem::take(&mut target.cost).min(MAX_COUNT - 1);
             merge(&mut self.refunds, MatchedLimit { policy: Arc::clone(&policy), caller, cost });
         }
@@ -182,17 +182,17 @@ impl<'a> DescriptorCall<'a> {
         Some(target)
     }
 
-    /// What is refunded, before the check.
+    /// Returns the refunds to apply before the check.
     pub fn refunds(&self) -> &[MatchedLimit] {
         &self.refunds
     }
 
-    /// The limits of the check; empty if the call has met none.
+    /// Returns the limits to check; empty if none matched.
     pub fn charges(&self) -> &[MatchedLimit] {
         &self.charges
     }
 
-    /// The answer, from the check's decision. `count_denied` is that of [`uncharged_limits`].
+    /// Builds the response from the check's decision. Pass the same `count_denied` as to [`uncharged_limits`].
     pub fn respond(&self, decision: &Decision, count_denied: bool) -> DescriptorDecision {
         let mut is_over = false;
         let mut all_quotas_are_over = None;
@@ -224,7 +224,7 @@ impl<'a> DescriptorCall<'a> {
         DescriptorDecision { is_over: is_over || all_quotas_are_over == Some(true), statuses }
     }
 
-    /// The first two entries of a descriptor as metrics show them, if it has met a limit.
+    /// Returns a descriptor's first two entries as metric labels, if it matched a limit.
     pub fn metric_labels(&self, descriptor: usize) -> Option<[DescriptorEntry<'a>; 2]> {
         match self.targets.get(descriptor)? {
             DescriptorTarget::Limit(target) => Some(target.metric_labels),
@@ -234,19 +234,19 @@ impl<'a> DescriptorCall<'a> {
 }
 
 impl LimitTarget<'_> {
-    /// Whether it alone can refuse a call.
+    /// Whether this descriptor can deny a call on its own.
     fn may_deny(&self) -> bool {
         !self.is_refund && self.rule.is_none_or(|rule| !rule.is_shadow && !rule.is_quota)
     }
 
-    /// Units that were used before its cost. Descriptors that share a counter add their costs in the call's order.
+    /// Returns the usage before this descriptor's cost. Descriptors that share a counter are charged in call order.
     fn used_before(&self, decision: &Decision) -> u64 {
         let verdict = &decision.limits[self.charge];
         let charged = if decision.allowed && verdict.allowed { verdict.cost } else { 0 };
         verdict.used.saturating_sub(charged).saturating_add(self.cost_before)
     }
 
-    /// Whether the counts have no room for its cost.
+    /// Whether this descriptor's cost exceeds the remaining quota.
     fn exceeds(&self, decision: &Decision) -> bool {
         let needed = self.used_before(decision).saturating_add(self.cost.max(1));
         !self.is_refund && needed > u64::from(self.rate.quota)
@@ -259,8 +259,8 @@ impl LimitTarget<'_> {
         is_explained: bool,
     ) -> DescriptorUsage {
         let verdict = &decision.limits[self.charge];
-        // An allocation, a forecast or a failed store may refuse what the counts have room for. Then all descriptors of the
-        // counter are over, so that no call passes which the check has refused.
+        // An allocation, a forecast or a store failure can deny a request that is within the quota. In that case mark
+        // all of the counter's descriptors as over the limit, so that a denied check never yields an allowed call.
         let is_over =
             !verdict.allowed && !self.is_refund && (!is_explained || self.exceeds(decision));
         let cost_so_far = self.cost_before.saturating_add(self.cost);
@@ -286,9 +286,9 @@ impl LimitTarget<'_> {
     }
 }
 
-/// The costs that a check of [`DescriptorCall::charges`] has not charged, and that a report must count.
+/// Returns the costs that a check of [`DescriptorCall::charges`] did not charge and that must be reported.
 ///
-/// Without `count_denied`, these are only the costs that exceed their own limit.
+/// Without `count_denied`, only costs that exceed their own limit are returned.
 pub fn uncharged_limits(
     charges: &[MatchedLimit],
     decision: &Decision,
@@ -300,14 +300,14 @@ pub fn uncharged_limits(
         .collect()
 }
 
-/// Whether a limit's cost is still to be counted after the check.
+/// Whether a limit's cost must be reported after the check.
 ///
-/// Two kinds of single hits are left out, so that a flood of refused requests costs little. One is a hit on a limit
-/// that is used up anyway. The other is a hit while the store is unavailable, which would fill the queue of reports.
+/// To keep a flood of denied requests cheap, a cost of 1 is skipped if the limit is already exhausted, or if the store
+/// is unavailable (where it would fill the report queue).
 fn needs_report(decision: &Decision, verdict: &LimitVerdict, count_denied: bool) -> bool {
     let is_charged = decision.allowed && verdict.allowed;
     let is_left_out = verdict.cost == 1 && (!verdict.allowed || decision.degraded);
-    // A cost that is sent afterwards is spent already. If its own limit dropped it, that budget would never be used up.
+    // A cost sent after the fact has already been spent. If its own limit dropped it, the quota would never run out.
     let exceeds =
         !verdict.allowed && verdict.used.saturating_add(verdict.cost) > verdict.limit().quota;
     !is_charged && verdict.cost > 0 && !is_left_out && (count_denied || exceeds)

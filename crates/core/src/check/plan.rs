@@ -1,6 +1,4 @@
-//! From subjects to a store command, and from the store's reply to a decision.
-//!
-//! Everything here is a function of its arguments.
+//! Pure functions that turn subjects into a store command, and the store's reply into a decision.
 
 use alloc::{boxed::Box, string::String, sync::Arc, vec::Vec};
 
@@ -27,13 +25,13 @@ use crate::{
     time::{Anchor, ClusterTime, Micros, MonoTime, StoreTime, Window, WindowId},
 };
 
-/// The most limits of one subject of a check.
+/// Maximum number of limits per subject.
 pub const MAX_LIMITS: usize = 16;
-/// The most limits of all subjects of a check together.
+/// Maximum number of limits across all subjects of a check.
 pub const MAX_CALL_LIMITS: usize = 256;
 
-/// How much longer records of `strict` limits are kept. Only the record has all that was spent and transferred, and
-/// a store whose clock is set ahead by no more than this drops none.
+/// Extra retention for records of `strict` limits. The record is the only full account of spending and transfers, so it
+/// must survive the store's clock jumping ahead by up to this much.
 const STRICT_RETENTION: Micros = Micros::from_secs(600);
 
 /// How far a store's clock may be outside the planned window before the store requests another one.
@@ -47,7 +45,7 @@ const MAX_SLOT_RETRY_AFTER: Micros = Micros::from_secs(1);
 pub struct CheckSubject<'a> {
     /// The request's attributes.
     pub attributes: &'a Attributes<'a>,
-    /// What it costs, up to [`MAX_COUNT`]. A check of cost 0 passes while one unit is left.
+    /// The request's cost, up to [`MAX_COUNT`]. A cost of 0 is allowed as long as one unit remains.
     pub cost: u64,
 }
 
@@ -63,7 +61,7 @@ pub(crate) struct WindowValidity {
 
 impl WindowValidity {
     pub(crate) fn of(window: Window, window_id: WindowId, clock: StoreClockOffset) -> Self {
-        // Without the caller's anchor, a window is valid and is kept for as long as with any anchor.
+        // If the caller's anchor is unknown, validity and retention must cover every possible anchor.
         let latest = window.latest();
         let (start, end) = (window.start(window_id), latest.end(window_id));
         let starts = clock.store_time_of(start);
@@ -85,12 +83,12 @@ impl WindowValidity {
         Self { expires: self.expires + kept, ..self }
     }
 
-    /// Ends the validity earlier.
+    /// Caps the validity at `deadline`.
     pub(crate) fn until(self, deadline: StoreTime) -> Self {
         Self { not_after: self.not_after.min(deadline), ..self }
     }
 
-    /// How a limit counts in this window, without regard to allocations.
+    /// Returns the limit's kind in this window, ignoring allocations.
     pub(crate) fn limit_kind(self, limit: &Limit) -> LimitKind {
         match limit.rule(self.starts) {
             Some(rule) => LimitKind::Meter(rule),
@@ -99,7 +97,7 @@ impl WindowValidity {
         }
     }
 
-    /// An operation in this window that refuses no command.
+    /// Builds an unenforced operation in this window.
     pub(crate) fn operation(self, key: Key, limit_kind: LimitKind, op_kind: OpKind) -> Operation {
         let Self { window_id, not_before, not_after, expires, .. } = self;
         let always_valid = Operation::new(key, window_id, limit_kind, op_kind);
@@ -107,29 +105,29 @@ impl WindowValidity {
     }
 }
 
-/// What a plan is for.
+/// The purpose of a plan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
     /// Decide, and charge if admitted.
     Charge,
-    /// Charge use that has happened. Such plans are made by [`Engine::report`](crate::engine::Engine::report).
+    /// Charge usage that has already occurred. Planned by [`Engine::report`](crate::engine::Engine::report).
     Report,
     /// Read usage by region; charge nothing.
     Usage,
 }
 
-/// Options of a check: an idempotency key, how long to reserve the charge, and limits of its own.
+/// Optional parameters of a check, such as an idempotency key, reservation terms and per-request limits.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct CheckOptions<'a> {
     /// The client's idempotency key, and how long it is stored: checks with the same key are charged once.
     pub idempotency_key: Option<(&'a str, Micros)>,
     /// Reserves the charge, to be settled later.
     pub reserve: Option<ReservationTerms>,
-    /// What the request costs in each unit, for all its subjects. Each amount is up to [`MAX_COUNT`].
+    /// The request's cost per unit, shared by all subjects. Each amount is at most [`MAX_COUNT`].
     pub costs: &'a Costs<'a>,
     /// Limits that come with the request.
     pub limits: &'a [RequestLimit],
-    /// Limits that are matched already, each with another key. If there are any, no policy applies to the check.
+    /// Pre-matched limits with distinct keys. If non-empty, policy matching is skipped.
     pub matched: &'a [MatchedLimit],
 }
 
@@ -138,7 +136,7 @@ pub struct CheckOptions<'a> {
 pub struct MatchedLimit {
     /// A policy with this one limit.
     pub policy: Arc<Policy>,
-    /// Whom the cost is counted for.
+    /// The caller to charge.
     pub caller: Caller,
     /// Up to [`MAX_COUNT`].
     pub cost: u64,
@@ -159,9 +157,9 @@ impl MatchedLimit {
 pub struct ReservationTerms {
     /// The ID of its holds; derived from the idempotency key, if there is one.
     pub id: HoldId,
-    /// How long it lasts, from the store's step on.
+    /// Time to live, measured from when the store applies the command.
     pub ttl: Micros,
-    /// Whether all of it stays charged if it expires. Otherwise all of it is refunded.
+    /// Whether the full amount stays charged on expiry, rather than being refunded.
     pub charge_on_expiry: bool,
 }
 
@@ -182,15 +180,15 @@ pub enum PlanError {
         "more than {MAX_CALL_LIMITS} limits apply to the descriptors of this call: send fewer descriptors"
     )]
     TooManyInCall,
-    /// The values of the attributes have spent the [`CheckBudget`] of the enforced policies.
+    /// Matching the attribute values exhausted the [`CheckBudget`] for enforced policies.
     #[error(
-        "the values are too long for the number of patterns that must read them: send shorter values, or begin the patterns in `match` with different texts"
+        "the values are too long for the number of patterns to match: send shorter values, or give the patterns in `match` distinct prefixes"
     )]
     TooLongToMatch,
-    /// A limit that comes with the request has a mistake.
+    /// A per-request limit is invalid.
     #[error(transparent)]
     RequestLimit(Box<RequestLimitError>),
-    /// `costs` has a unit that no limit has, or a settlement lacks it. The text says which.
+    /// `costs` names an unknown unit, or a settlement omits a required one. The message has the details.
     #[error("{0}")]
     WrongCosts(Box<str>),
     /// The limits that apply have more units than one request may have.
@@ -198,9 +196,9 @@ pub enum PlanError {
         "limits with more than {MAX_UNITS} units apply to this request: make `match` in the policies narrower"
     )]
     TooManyUnits,
-    /// A report without costs meets a concurrency limit.
+    /// A report without costs matched a concurrency limit.
     #[error(
-        "the concurrency limit \"{limit}\" applies, and cannot count past use: give it a policy whose `match` leaves reports out"
+        "the concurrency limit \"{limit}\" applies, and cannot count past usage: move it to a policy whose `match` excludes reports"
     )]
     ReportOfPlaces {
         /// The limit's name.
@@ -217,16 +215,16 @@ pub struct CheckLimits {
 }
 
 impl CheckLimits {
-    /// One limit that is already matched, in the windows of a caller with this anchor.
+    /// Wraps a single pre-matched limit, with windows aligned to `anchor`.
     pub fn of_matched(matched: &MatchedLimit, anchor: Option<Anchor>) -> Self {
         Self { planned: [PlannedLimit { anchor, ..matched.plan() }].into(), has_matched: true }
     }
 
-    /// Finds every limit of every policy that applies to a subject.
+    /// Finds all limits that apply to `subjects`.
     ///
     /// # Errors
     ///
-    /// If too many limits apply, values are too long to match, or a limit in `options` has a mistake.
+    /// Fails if too many limits apply, values are too long to match, or a limit in `options` is invalid.
     #[inline]
     pub fn find(
         policies: &PolicySet,
@@ -237,11 +235,11 @@ impl CheckLimits {
         Self::find_within(policies, secret, subjects, options, &mut CheckBudget::default())
     }
 
-    /// Like [`find`](Self::find), with a budget that shows the steps of matching afterwards.
+    /// Like [`find`](Self::find), but records the matching steps in `budget`.
     ///
     /// # Errors
     ///
-    /// As for [`find`](Self::find).
+    /// See [`find`](Self::find).
     #[inline]
     pub fn find_within(
         policies: &PolicySet,
@@ -279,7 +277,7 @@ impl CheckLimits {
         Self { planned, has_matched }.with_hidden_last().with_costs(policies, options.costs)
     }
 
-    /// Moves the limits of hidden policies to the end. So the limits of a decision keep the indices of their plans.
+    /// Moves hidden limits to the end, so that a decision's verdicts have the same indices as their plans.
     #[inline]
     fn with_hidden_last(mut self) -> Self {
         self.planned.sort_by_key(|plan| plan.policy.is_hidden());
@@ -353,7 +351,7 @@ impl SubjectPlanner<'_> {
         let Self { secret, attributes, cost, .. } = *self;
         // No spare capacity, since a batch holds the limits of all its checks.
         self.planned.reserve_exact(policy.limits.len());
-        // Hashing reads the whole of a long value, so it waits until a limit needs the caller.
+        // Hashing a long value is expensive, so identify the caller lazily.
         let mut identity = None;
         let mut plan = |owner: &Arc<Policy>, index, cost| {
             let (caller, is_anonymous) =
@@ -415,7 +413,7 @@ impl SubjectPlanner<'_> {
     }
 }
 
-/// Drops the last limits in shadow mode while there are more than `max` limits. They must not get a check refused.
+/// Drops shadow limits from the end until at most `max` limits remain, since they must never fail a check.
 #[inline]
 fn drop_shadow_beyond(planned: &mut Vec<PlannedLimit>, max: usize) {
     while planned.len() > max
@@ -433,19 +431,18 @@ pub(crate) struct PlannedLimit {
     pub(crate) index: usize,
     /// As in [`LimitVerdict::subjects`].
     pub(crate) subjects: Vec<usize>,
-    /// Whether the request has none of the attributes that would name its caller.
+    /// Whether the request lacks all the attributes that identify a caller.
     pub(crate) is_anonymous: bool,
-    /// What is charged.
     pub(crate) cost: u64,
     pub(crate) key: Key,
     pub(crate) window_id: WindowId,
     /// The caller's anchor, if the limit has `anchor` and the request has a date.
     pub(crate) anchor: Option<Anchor>,
-    /// Under a limit with `anchor`: a later window that the store requires, since the record has moved there. Else 0.
+    /// For an anchored limit, a later window that the record has already advanced to; otherwise 0.
     pub(crate) required_window: WindowId,
-    /// The most that may count as used after the request: [`Operation::max_used`].
+    /// Maximum usage after the request; see [`Operation::max_used`].
     pub(crate) ceiling: u64,
-    /// Earlier refusals of a hot caller that the operation takes to the store.
+    /// A hot caller's earlier denials, piggybacked on this operation.
     pub(crate) denied: u64,
     /// As in [`Operation::shares_last`].
     pub(crate) shares_last: Micros,
@@ -455,9 +452,9 @@ pub(crate) struct PlannedLimit {
     pub(crate) suspended: bool,
     /// Whether the suspension is because the node has yet to read the weights from its store.
     pub(crate) awaits_weights: bool,
-    /// Whether the node's cache shows its fixed window as spent. The store then refuses, also if it has lost the record.
+    /// Whether the cache shows the fixed window as exhausted. If so, the store denies even if it has lost the record.
     pub(crate) is_spent: bool,
-    /// The terms under which its charge is held, if it is.
+    /// The hold's terms, if the charge is held.
     pub(crate) hold: Option<HoldTerms>,
 }
 
@@ -490,14 +487,14 @@ impl PlannedLimit {
         }
     }
 
-    /// Sets the anchor of a request. `policy` is the one in force, of which the planned one may be a part.
+    /// Sets the anchor from the request. `policy` is the full active policy; the planned one may be a subset of it.
     #[inline]
     fn anchored_by(mut self, policy: &Policy, attributes: &Attributes<'_>) -> Self {
         self.anchor = policy.anchor_of(self.limit(), attributes);
         self
     }
 
-    /// The windows of its limit, by the caller's anchor.
+    /// Returns the limit's window, aligned to the caller's anchor.
     #[inline]
     pub(crate) fn window(&self) -> Window {
         self.limit().window.at_anchor(self.anchor)
@@ -518,7 +515,7 @@ impl PlannedLimit {
         }
     }
 
-    /// The limits of a reservation that still exist, without a cost.
+    /// Plans those limits of a reservation that still exist, at zero cost.
     pub(crate) fn of_reservation(policies: &PolicySet, reservation: &Reservation) -> Vec<Self> {
         let mut requested: Vec<_> =
             reservation.limits.iter().filter_map(|limit| policies.resolve_again(limit)).collect();
@@ -535,12 +532,12 @@ impl PlannedLimit {
         reservation.charged.iter().filter_map(plan).collect()
     }
 
-    /// Units that must be left for it to pass.
+    /// Returns the remaining capacity required to allow the request.
     pub(crate) fn needed(&self) -> u64 {
         self.cost.max(1)
     }
 
-    /// The most that the caller's reservations may hold in the region.
+    /// Returns the maximum units that the caller's reservations may hold in this region.
     pub(crate) fn max_held(&self) -> u64 {
         match self.policy.max_reserve {
             Some(part) if self.limit().algorithm != Algorithm::Concurrency => {
@@ -554,20 +551,20 @@ impl PlannedLimit {
         self.policy.limit(self.index)
     }
 
-    /// Its limit without a credit.
+    /// Returns the limit without any credit.
     pub(crate) fn base_limit(&self) -> &Limit {
         let (policy, index) = self.policy.without_credit(self.index);
         policy.limit(index)
     }
 
-    /// Raises its limit by a credit, in place of any other.
+    /// Raises the limit by `units`, replacing any previous credit.
     pub(crate) fn set_credit(&mut self, units: u64) {
         if units != self.policy.credit() {
             (self.policy, self.index) = self.policy.with_credit(self.index, units);
         }
     }
 
-    /// What it charges, for a reservation with these units.
+    /// Returns this limit's charge in a reservation with the given units.
     pub(crate) fn charge(&self, units: &[String]) -> LimitCharge {
         let key = self.key;
         let window_id = self.window_id;
@@ -583,7 +580,6 @@ impl PlannedLimit {
         }
     }
 
-    /// Whether it is a `strict` limit.
     pub(crate) fn is_strict(&self) -> bool {
         self.limit().is_strict()
     }
@@ -593,7 +589,7 @@ impl PlannedLimit {
         self.allocation.is_some() && !self.policy.shadow
     }
 
-    /// The operation, which the store carries out before `until` or not at all.
+    /// Builds the operation. The store applies it before `until` or not at all.
     pub(crate) fn operation(
         &self,
         purpose: Purpose,
@@ -639,8 +635,8 @@ impl PlannedLimit {
         verdict
     }
 
-    /// The limit's verdict, from the net use of all entries after the check, and from the store's status where the counts do
-    /// not decide alone.
+    /// Builds the verdict from the net usage after the check and, where counts alone are not enough, the store's
+    /// status.
     pub(crate) fn verdict(
         &self,
         allowed: bool,
@@ -654,7 +650,7 @@ impl PlannedLimit {
         let by_window = limit.algorithm == Algorithm::FixedWindow;
         let reset_after = status.filter(|_| !by_window).map_or(window_ends, |status| status.reset);
         let retry_after = match status {
-            // It waits for a place to be held by; and for the window's end where that is full too.
+            // Wait for a free hold slot, and also for the end of the window if the quota is exhausted.
             Some(LimitStatus { wait, .. }) if by_window => {
                 let is_full = used.saturating_add(self.needed()) > self.ceiling;
                 if is_full { wait.max(window_ends) } else { wait }
@@ -693,24 +689,24 @@ impl PlannedLimit {
     }
 }
 
-/// The ticket of a planned check: return it with the store's outcome, exactly once.
+/// A planned check awaiting the store. Complete it exactly once with the store's outcome.
 #[derive(Debug)]
-#[must_use = "a plan's ticket must be completed, or its admission is not counted"]
+#[must_use = "a pending check must be completed, or its admission is not counted"]
 pub struct PendingCheck {
     pub(crate) purpose: Purpose,
     pub(crate) planned: Vec<PlannedLimit>,
     pub(crate) sent_at: MonoTime,
-    /// Whether its command was built a second time already, such as for other windows.
+    /// Whether the command has already been rebuilt once, for example for a different window.
     pub(crate) is_retry: bool,
     /// The terms of the reservation, if one was requested.
     pub(crate) reserve: Option<ReservationTerms>,
     /// Set if the check has an idempotency key.
     pub(crate) idempotency: Option<Idempotency>,
-    /// Whether it was sent before without a reply. If the store has carried it out, no node has counted it.
+    /// Whether an earlier attempt got no reply. The store may have applied it without any node counting it.
     pub(crate) unanswered: bool,
-    /// Set if the client may be answered before the store has replied.
+    /// Set if the client may get a decision before the store replies.
     pub(crate) early: Option<TimeoutRace>,
-    /// Whether its reply is derived from one to other checks, and so does not show which reservations hold units.
+    /// Whether the reply is derived from that of other checks, and therefore lacks information about holds.
     pub(crate) is_derived: bool,
 }
 
@@ -733,7 +729,7 @@ impl PendingCheck {
         }
     }
 
-    /// Lets the client be answered before the store has replied. Call it before the command is sent.
+    /// Allows responding to the client before the store replies. Call this before sending the command.
     pub fn allow_early_decision(&mut self, early: TimeoutRace) {
         self.early = Some(early);
     }
@@ -743,30 +739,30 @@ impl PendingCheck {
         self.reserve.is_some_and(|reserve| !reserve.charge_on_expiry)
     }
 
-    /// Whether the client was answered already. The ticket must be completed all the same.
+    /// Whether the client already has a decision. The check must still be completed.
     pub fn is_answered(&self) -> bool {
         self.early.as_ref().is_some_and(TimeoutRace::is_given)
     }
 
-    /// Marks a command without a reply as sent again. Returns whether it may be: once, only with an idempotency key, and
-    /// while the client waits.
+    /// Marks a command that got no reply as resent, and returns whether resending is permitted: only once, with an
+    /// idempotency key, and while the client is still waiting.
     pub fn try_resend(&mut self) -> bool {
         let may = self.idempotency.is_some() && !self.unanswered && !self.is_answered();
         self.unanswered |= may;
         may
     }
 
-    /// Whether the store may have carried the command out, in the call with this failure or in the one before.
+    /// Whether the store may have applied the command in this attempt or the previous one.
     pub(crate) const fn may_be_charged(&self, failure: StoreFailure) -> bool {
         self.unanswered || !failure.was_not_applied()
     }
 
-    /// Notes that its reply is derived from the admission of other checks. A refusal is then not remembered.
+    /// Marks the reply as derived from the admission of other checks, so that a denial is not cached.
     pub const fn track_derived_reply(&mut self) {
         self.is_derived = true;
     }
 
-    /// The priority of its call: high if the request would be refused without the store.
+    /// Returns the store call's priority, which is high if the request fails closed.
     pub fn priority(&self) -> CallPriority {
         let fails_closed = |plan: &PlannedLimit| {
             !plan.policy.shadow
@@ -780,8 +776,8 @@ impl PendingCheck {
     }
 }
 
-/// Decides a check without the store, limit by limit, in order. `take` charges a limit's cost to this node's share of
-/// what is left, if there is room.
+/// Decides each limit in order without the store. `take` tries to charge a limit's cost to this node's share of the
+/// remaining quota.
 pub(crate) fn decide_without_store(
     planned: &[PlannedLimit],
     mut take: impl FnMut(&PlannedLimit) -> bool,
@@ -798,7 +794,7 @@ pub(crate) fn decide_without_store(
     (admitted, passes)
 }
 
-/// Builds a decision from verdicts. `unanswered` is why the limits did not decide, if they did not.
+/// Builds a decision from verdicts. `unanswered` is set if the limits could not be evaluated, and gives the reason.
 pub(crate) fn decision(
     admitted: bool,
     mut limits: Vec<LimitVerdict>,

@@ -15,44 +15,44 @@ use crate::{
     time::{Anchor, Micros, StoreTime, WindowId},
 };
 
-/// What a check was charged by one limit.
+/// The charge that a check made against one limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LimitCharge {
     /// The caller and the limit.
     pub key: Key,
-    /// In which window.
+    /// The window that was charged.
     pub window_id: WindowId,
-    /// The caller's anchor. With it, a settlement finds the window for further use.
+    /// The caller's anchor, which a settlement needs to find the window for additional usage.
     pub anchor: Option<Anchor>,
-    /// How much.
+    /// The number of units charged.
     pub cost: u64,
-    /// The limit's quota for this caller. With it, the store refunds into a bucket of the same size.
+    /// The limit's quota for this caller, so that a refund goes to a token bucket of the same size.
     pub quota: u64,
     /// The slot of the limit's unit in the [`Amounts`] of the request.
     pub slot: usize,
 }
 
-/// A reservation: charged and held, until it is settled or its time is over.
+/// A charge that is held until it is settled or expires.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reservation {
     /// The ID of its holds.
     pub id: HoldId,
-    /// When they end unless they are renewed, by the store's clock.
+    /// When the holds expire unless renewed, in store time.
     pub ends: StoreTime,
-    /// Its time to live. A token keeps whole milliseconds, and whole seconds above 17 minutes. Zero in a token of an
-    /// earlier version.
+    /// Time to live. Tokens round it to milliseconds, or to seconds above 17 minutes. Zero in tokens from earlier
+    /// versions.
     pub ttl: Micros,
-    /// Whether all of it stays charged if it expires.
+    /// Whether the full amount stays charged on expiry.
     pub charge_on_expiry: bool,
     /// Units that partial settlements have written, as far as its client knows.
     pub settled: Amounts,
-    /// The end after the last partial settlement; zero without one.
+    /// The expiry set by the last partial settlement, or zero if there was none.
     pub renewed_until: StoreTime,
     /// The limits that came with its request.
     pub limits: Vec<RequestLimit>,
-    /// The units of its limits, for the slots from 1 on.
+    /// The units of its limits, starting at slot 1.
     pub units: Vec<String>,
-    /// What was charged, limit by limit; at least one.
+    /// The charge against each limit; never empty.
     pub charged: Vec<LimitCharge>,
 }
 
@@ -60,21 +60,21 @@ pub struct Reservation {
 const VERSION: u8 = 2;
 /// The version of a token with a [`TokenPrefix`] after that byte.
 const WITH_PREFIX: u8 = 4;
-/// The most bytes of a prefix.
+/// Maximum prefix size in bytes.
 const MAX_PREFIX: usize = 384 + MAX_LIMITS * 250;
-/// Amounts have this many bits. The rest of the first limit's cost and quota hold the terms, so that earlier versions
-/// can still settle by the token.
+/// Width of an amount in bits. The terms are packed into the spare bits of the first limit's cost and quota, so that
+/// earlier versions can still settle the token.
 const AMOUNT_BITS: u32 = MAX_COUNT.count_ones();
-/// Bits of the terms: the time to live below these, whether that is in seconds, and `charge_on_expiry`.
+/// Flags in the packed terms: whether the TTL is in seconds, and `charge_on_expiry`. The lower bits hold the TTL.
 const IN_SECONDS: u64 = 1 << 20;
 const CHARGES: u64 = 1 << 21;
-/// A reservation of an earlier version is renewed for this time.
+/// Renewal TTL for tokens from earlier versions, which carry none.
 const FALLBACK_TTL: Micros = Micros::from_secs(60);
 
 /// `settled`, `renewed_until`, `limits` and `units` of a reservation. With units, the slot of each charge follows.
 type TokenPrefix = ([u64; 1 + MAX_UNITS], u64, Vec<RequestLimit>, Vec<String>, Vec<usize>);
 
-/// Bytes before the first limit, of a limit, and of the proof behind the last.
+/// Sizes in bytes of the header, each limit, and the trailing MAC.
 const HEAD: usize = 1 + 8 + 8;
 const EACH: usize = 16 + 4 + 8 + 8 + 8;
 const PROOF: usize = 16;
@@ -82,7 +82,7 @@ const PROOF: usize = 16;
 pub const MAX_TOKEN_CHARS: usize = 2 * (HEAD + MAX_PREFIX + MAX_LIMITS * EACH + PROOF);
 
 impl Reservation {
-    /// A reservation that was made at a time, and is refunded if it expires.
+    /// Creates a reservation that starts at `made` and is refunded on expiry.
     pub fn new(id: HoldId, made: StoreTime, ttl: Micros, charged: Vec<LimitCharge>) -> Self {
         let ends = made + ttl;
         let renewed_until = StoreTime(0);
@@ -99,9 +99,10 @@ impl Reservation {
         }
     }
 
-    /// Encodes it as hexadecimal digits, with a proof that a node with this secret made it. Layout, little-endian:
-    /// version, any prefix, ID, end, then for each limit caller, number, window, cost, quota. The proof at the end
-    /// is a 128-bit SipHash-2-4 over all before.
+    /// Encodes the reservation as a hex token authenticated with `secret`.
+    ///
+    /// The layout is little-endian: version, optional prefix, ID and expiry, then the caller, limit ID, window, cost
+    /// and quota of each limit. It ends with a 128-bit SipHash-2-4 of all preceding bytes.
     pub fn to_token(&self, secret: &Secret) -> String {
         let mut bytes = Vec::with_capacity(HEAD + self.charged.len() * EACH + PROOF);
         let slots = self.charged.iter().map(|charge| charge.slot);
@@ -145,7 +146,7 @@ impl Reservation {
         }
         let digits = token.as_bytes().chunks(2);
         let byte = |pair: &[u8]| {
-            // The library's parser of numbers alone would accept a sign.
+            // `from_str_radix` alone would accept a sign.
             let plain = pair.iter().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'));
             let text = core::str::from_utf8(pair).ok().filter(|_| plain)?;
             u8::from_str_radix(text, 16).ok()
@@ -205,12 +206,12 @@ impl Reservation {
         self.ends - self.ttl
     }
 
-    /// How long it lasts after a partial settlement.
+    /// Returns the TTL after a partial settlement.
     pub(crate) fn renews_for(&self) -> Micros {
         if self.ttl == Micros::ZERO { FALLBACK_TTL } else { self.ttl }
     }
 
-    /// Its progress, as far as its client knows.
+    /// Returns the settlement progress known to the client.
     pub(crate) fn progress(&self) -> Progress {
         Progress {
             used: self.settled,
@@ -219,12 +220,12 @@ impl Reservation {
         }
     }
 
-    /// The slot that a limit was charged in. It stays, also if the limit's unit has changed since.
+    /// Returns the slot that a limit was charged in, even if the limit's unit has since changed.
     pub(crate) fn slot_of(&self, key: Key) -> usize {
         self.charged.iter().find(|charge| charge.key == key).map_or(0, |charge| charge.slot)
     }
 
-    /// The most that any limit without a unit was charged.
+    /// Returns the largest charge against any limit without a unit.
     pub fn cost(&self) -> u64 {
         self.reserved().get(0)
     }
@@ -237,7 +238,7 @@ fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
 
 fn proof(secret: &Secret, bytes: &[u8]) -> [u8; PROOF] {
     let mut hasher = SipHasher24::new_with_key(&secret.0);
-    // No caller's fingerprint begins with this.
+    // Domain separation: no caller fingerprint uses this prefix.
     hasher.write_u64(u64::MAX);
     hasher.write(bytes);
     hasher.finish128().as_bytes()

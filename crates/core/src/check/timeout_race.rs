@@ -12,9 +12,9 @@ const ADMITTED: u8 = 2;
 /// The client was denied without the store.
 const DENIED: u8 = 3;
 
-/// Settles the race between a check's timeout and the store's reply: whichever comes first responds to the client.
+/// Arbitrates between a check's timeout and the store's reply: whichever comes first responds to the client.
 ///
-/// The check's ticket shares it with the task that waits on behalf of the client.
+/// Shared by the pending check and the task that waits on behalf of the client.
 #[derive(Debug, Clone, Default)]
 pub struct TimeoutRace(Arc<AtomicU8>);
 
@@ -22,7 +22,7 @@ impl TimeoutRace {
     /// Claims the right to respond with a decision that the store did not make. Returns false if the store's reply is
     /// being evaluated: wait for its result, and try again if none comes.
     ///
-    /// [`Engine::decide_early`](crate::engine::Engine::answer_early) calls this for the decisions that it makes.
+    /// [`Engine::decide_early`](crate::engine::Engine::decide_early) calls this for the decisions that it makes.
     pub fn claim(&self, allowed: bool) -> bool {
         self.replace(WAITING, if allowed { ADMITTED } else { DENIED }).is_ok()
     }
@@ -45,7 +45,7 @@ impl TimeoutRace {
         }
     }
 
-    /// The reply has decided nothing, and another command follows.
+    /// Resumes waiting after an inconclusive reply, before the next command is sent.
     pub(crate) fn wait_again(&self) {
         self.0.store(WAITING, Ordering::Release);
     }

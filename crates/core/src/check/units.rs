@@ -1,4 +1,4 @@
-//! Checks whose limits have units: each limit's own cost, and the slot that counts it in [`Amounts`].
+//! Per-unit costs: resolves each limit's cost and its slot in [`Amounts`].
 
 use alloc::{
     string::{String, ToString},
@@ -33,7 +33,7 @@ impl CheckLimits {
             with_unit += usize::from(plan.limit().unit.is_some());
         }
         while with_unit > MAX_UNITS && units_of(&self.planned).len() > MAX_UNITS {
-            // A limit in shadow mode must not get a check refused.
+            // A shadow limit must never fail a check.
             let may_go = |plan: &PlannedLimit| plan.policy.shadow && plan.limit().unit.is_some();
             let last = self.planned.iter().rposition(may_go).ok_or(PlanError::TooManyUnits)?;
             self.planned.remove(last);
@@ -63,7 +63,7 @@ pub(crate) fn slot_of(units: &[String], limit: &Limit) -> usize {
 }
 
 impl Reservation {
-    /// What is reserved: for each slot, the most that any of its limits was charged.
+    /// Returns the reserved amounts: the largest charge in each slot.
     pub fn reserved(&self) -> Amounts {
         Amounts::from_fn(|slot| {
             let charges = self.charged.iter().filter(|charge| charge.slot == slot);
@@ -71,14 +71,14 @@ impl Reservation {
         })
     }
 
-    /// The use that a settlement states by `actual` and `costs`.
+    /// Returns the usage that a settlement declares through `actual` and `costs`.
     ///
-    /// What it leaves out counts as reserved, so that a limit of requests keeps its 1. But a partial settlement leaves
-    /// such a unit as it is, and an `actual` of 0 without `costs` is a cancellation.
+    /// An omitted unit defaults to its reserved amount, so that a request limit keeps its charge of 1. A partial
+    /// settlement leaves omitted units unchanged, and an `actual` of 0 without `costs` is a cancellation.
     ///
     /// # Errors
     ///
-    /// If `costs` has a unit that no limit has.
+    /// Fails if `costs` names an unknown unit.
     pub fn usage_of(
         &self,
         policies: &PolicySet,
@@ -100,8 +100,10 @@ impl Reservation {
         }))
     }
 
-    /// The most that a client may settle who may not report: for each slot what is reserved, plus what its smallest
-    /// enforced limit admits in one window. That uses up the limit, and leaves no debt of many windows.
+    /// Returns the largest settlement allowed for a client without permission to report usage.
+    ///
+    /// For each slot, this is the reserved amount plus one window of its smallest enforced limit: enough to exhaust the
+    /// limit, but not to run up many windows of debt.
     pub fn max_settlement(&self, policies: &PolicySet) -> Amounts {
         let planned = PlannedLimit::of_reservation(policies, self);
         let reserved = self.reserved();

@@ -1,6 +1,6 @@
-//! A limit's `wait`: a check whose units are on their way from another region is decided again, and not refused.
+//! Implements a limit's `wait`: a check whose units are in flight from another region is retried instead of denied.
 //!
-//! A waiting check holds nothing but its place in a [`WaitQueue`]. Its driver sleeps, and then plans it anew.
+//! A waiting check holds only a slot in a [`WaitQueue`]. The driver sleeps, then plans the check again.
 
 use alloc::collections::BTreeMap;
 
@@ -10,12 +10,12 @@ use crate::{
     time::{Micros, MonoTime},
 };
 
-/// The most checks that wait in a node.
+/// Maximum number of waiting checks per node.
 const MAX_WAITING: usize = 8_192;
-/// The shortest time between two decisions of a check.
+/// Minimum interval between retries of a check.
 const MIN_PAUSE: Micros = Micros::from_millis(20);
 
-/// The checks that wait in a node.
+/// A node's waiting checks.
 #[derive(Debug, Default)]
 pub struct WaitQueue {
     by_key: BTreeMap<Key, KeyWaiters>,
@@ -28,7 +28,7 @@ struct KeyWaiters {
     units: u64,
 }
 
-/// A check's place in a [`WaitQueue`]. Return it by [`WaitQueue::leave`].
+/// A check's slot in a [`WaitQueue`]. Release it with [`WaitQueue::leave`].
 #[derive(Debug)]
 pub struct Waiter {
     key: Key,
@@ -37,8 +37,8 @@ pub struct Waiter {
 }
 
 impl WaitQueue {
-    /// Lets a check [that may wait](Decision::may_wait) do so, for `within` at most. Returns its place and the time
-    /// until its next decision, or `None` if the refusal is final.
+    /// Queues a check [that may wait](Decision::may_wait), for at most `within`. Returns its slot and the delay before
+    /// the first retry, or `None` if the denial is final.
     pub fn enter(
         &mut self,
         decision: &Decision,
@@ -51,10 +51,10 @@ impl WaitQueue {
         let key = Key { caller: verdict.caller, limit: verdict.limit().id };
         let known = self.by_key.get(&key).copied().unwrap_or_default();
         let units = verdict.cost;
-        // The estimate has a margin, but not one of half.
+        // The estimate is conservative, but not by a factor of two.
         let is_in_time = wait >= arrival.divided_by(2);
-        // A caller gets a quarter of the free places (dynamic thresholds; Choudhury and Hahne, 1998). So floods leave
-        // places for others.
+        // Cap each caller at a quarter of the free slots, so that a flood cannot starve others (dynamic thresholds;
+        // Choudhury and Hahne, 1998).
         let can_hold = 4 * known.checks < MAX_WAITING - self.len;
         if !is_in_time || !can_hold || known.units + units > verdict.remaining {
             return None;
@@ -65,7 +65,7 @@ impl WaitQueue {
         Some((Waiter { key, units, until: now + wait }, arrival.min(wait)))
     }
 
-    /// Frees the place of a check that is answered or cancelled.
+    /// Releases the slot of a decided or cancelled check.
     pub fn leave(&mut self, Waiter { key, units, .. }: Waiter) {
         let Some(known) = self.by_key.get_mut(&key) else { return };
         (known.checks, known.units, self.len) =
@@ -77,16 +77,16 @@ impl WaitQueue {
 }
 
 impl Waiter {
-    /// The time until the check is decided once more, or `None` if this decision is final.
+    /// Returns the delay before the next retry, or `None` if this decision is final.
     pub fn pause(&self, decision: &Decision, now: MonoTime) -> Option<Micros> {
         let (verdict, _) = awaited(decision).filter(|_| now < self.until)?;
-        // The units were requested a round trip ago, so they are probably nearer than the verdict assumes.
+        // The units were requested a round trip ago, so they will probably arrive sooner than the verdict assumes.
         Some(verdict.retry_after?.divided_by(3).max(MIN_PAUSE).min(self.until.since(now)))
     }
 }
 
 impl Decision {
-    /// Whether every limit that refuses has a `wait`, and units on their way.
+    /// Whether every denying limit has a `wait` and a transfer in flight.
     #[inline]
     pub fn may_wait(&self) -> bool {
         self.reason == Some(Reason::QuotaElsewhere) && awaited(self).is_some()

@@ -2,31 +2,30 @@
 
 use crate::time::{Micros, MonoTime};
 
-/// How fast two sound clocks may drift apart: 500 µs per second, twice what a poor crystal does.
+/// Maximum drift between healthy clocks: one part in this many (500 ppm), twice that of a poor crystal.
 const DRIFT_PER: u64 = 2_000;
-/// An estimate without a new reading for this long does not count any more: it is 1.8 s wide on either side by then.
+/// An estimate is ignored after this long without a reading. Its error has grown to ±1.8 s by then.
 pub(crate) const OLD: Micros = Micros::from_secs(3_600);
-/// No clock shows a time from here on (the year 2255): Redis' Lua could not count it.
+/// Upper bound on timestamps (the year 2255). Lua in Redis cannot represent larger integers exactly.
 pub(crate) const MAX_TIME: u64 = 1 << 53;
 
-/// The offset of a clock from this node's monotonic one: `clock - monotonic` lies between two offsets, if the readings
-/// were honest and both clocks sound.
+/// An interval that contains `clock - monotonic`, assuming truthful readings and healthy clocks.
 ///
-/// So a step of this node's *store* clock changes no other estimate, and a reading outside the interval shows that the
-/// clock was set.
+/// Because offsets are relative to the monotonic clock, a step of the local *store* clock affects no other estimate. A
+/// reading outside the interval means that the clock was stepped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Estimate {
     low: i64,
     high: i64,
-    /// As of when; at most a few milliseconds before the newest reading.
+    /// When the bounds were computed; at most a few milliseconds before the newest reading.
     at: MonoTime,
     /// When the reading was requested: the clock showed this time at or after that instant.
     sent_at: MonoTime,
 }
 
 impl Estimate {
-    /// An estimate from a reading made at `sent_at` or later, by which the clock shows between `earliest` and `latest` at
-    /// `now`. `None` if no clock can show that.
+    /// Creates an estimate from a reading, taken no earlier than `sent_at`, that puts the clock between `earliest` and
+    /// `latest` at `now`. Returns `None` if the times are invalid.
     pub(crate) fn new(
         sent_at: MonoTime,
         now: MonoTime,
@@ -46,7 +45,7 @@ impl Estimate {
         self.low + (self.high - self.low) / 2
     }
 
-    /// How wrong [`offset`](Self::offset) may be.
+    /// Returns the error bound of [`offset`](Self::offset).
     pub(crate) fn error(&self, now: MonoTime) -> Micros {
         let half = ((self.high - self.low) as u64).div_ceil(2);
         Micros(half) + Micros(self.drift(now))
@@ -57,23 +56,23 @@ impl Estimate {
         now.since(self.at) >= OLD
     }
 
-    /// By how much it has widened since `at`, in whole µs.
+    /// Returns how much the interval has widened since `at`, in whole µs.
     fn drift(&self, now: MonoTime) -> u64 {
         now.since(self.at).0 / DRIFT_PER
     }
 
-    /// Takes a newer reading: the intersection of both intervals, or the newer one if they do not overlap.
+    /// Intersects the interval with a newer reading, or replaces it if they are disjoint.
     pub(crate) fn update(&mut self, new: Self) {
         let drift = self.drift(new.at);
         let wider = drift as i64;
         let low = new.low.max(self.low - wider);
         let high = new.high.min(self.high + wider);
         if low <= high {
-            // Parts of a microsecond add up when readings are frequent.
+            // Carry over fractions of a microsecond, which add up when readings are frequent.
             let at = self.at + Micros(drift * DRIFT_PER);
             *self = Self { low, high, at, sent_at: self.sent_at.max(new.sent_at) };
         } else if new.sent_at >= self.sent_at {
-            // The clock was set. A reading that overlapped with the last one may be from before that.
+            // The clock was stepped. A reading requested before the last one is ignored, since it may predate the step.
             *self = new;
         }
     }
@@ -124,7 +123,7 @@ mod tests {
     }
 
     proptest! {
-        /// However readings travel: while the clocks are sound, the truth lies within the stated error.
+        /// With healthy clocks, the true offset stays within the error bound for any network delays.
         #[test]
         fn the_truth_is_within_the_stated_error(
             start in 400_000_000_u64..1 << 52,
@@ -145,7 +144,7 @@ mod tests {
                 }
                 let known = known.expect("just read");
                 let off = (truth(now) as i64 - now as i64) - known.offset();
-                // A reading's way back is not corrected for drift: 0.4 s of it, and rounding.
+                // Allow for rounding and for up to 0.4 s of uncorrected drift while a reading is in flight.
                 prop_assert!(off.unsigned_abs() <= known.error(MonoTime(now)).0 + 170, "{off} {known:?}");
             }
         }

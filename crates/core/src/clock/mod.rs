@@ -1,7 +1,8 @@
-//! Cluster time: the hybrid clock that divides time into windows, and how it follows the stores' clocks.
+//! Cluster time: the hybrid clock that determines window boundaries.
 //!
-//! It runs on the node's monotonic clock and is slewed towards the *target*: the median of the regions' store clocks.
-//! So a store clock that is set moves it only as far as it moves the median, and never at once if that is backwards.
+//! It runs on the node's monotonic clock and is slewed towards a *target*, the median of the regions' store clocks. A
+//! step in one store clock therefore moves it only as far as it moves the median, and backward corrections are always
+//! gradual.
 
 use alloc::vec::Vec;
 
@@ -18,46 +19,46 @@ mod slew;
 #[cfg(test)]
 mod tests;
 
-/// Smaller changes of the own store's estimate, in µs, wait for the next adjustment of the clock, since every check
-/// brings a reading.
+/// Minimum change in the local store's offset, in µs, that triggers an adjustment. Every check yields a reading, so
+/// smaller changes are deferred.
 const NUDGE: u64 = 100;
-/// The furthest that times of other nodes may move a clock from what it would show by itself, in however many steps. A
-/// clock that is off by more than an hour needs an operator.
+/// Maximum total distance that other nodes can pull this clock from its own time. Skew of more than an hour needs an
+/// operator.
 const MAX_FOLLOW: Micros = Micros::from_secs(3_600);
 
-/// The longest that a clock stays unsettled after the node's start, or after it connected to a peer. After 3 s without
-/// a reading from its store, a node treats its own clock as settled.
+/// Maximum time that a clock stays unsettled after startup or after connecting to a peer. After that, a node treats its
+/// clock as settled even without a store reading.
 pub(crate) const MAX_UNSETTLED: Micros = Micros::from_secs(3);
 
-/// A larger step forward may end windows whose checks are still on their way to the store. Smaller steps are within the
-/// time that ended windows are kept anyway.
+/// A forward step larger than this may end windows that still have checks in flight. Smaller steps are covered by the
+/// retention of ended windows.
 const LEAP: Micros = Micros::from_secs(1);
-/// Time after such a step until these checks are answered or given up.
+/// Time after such a step for in-flight checks to complete or time out.
 const LEAP_SETTLES: Micros = Micros::from_secs(3);
 
-/// The own store's clock compared to the others.
+/// Skew of the local store's clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ClockStatus {
-    /// The own store's clock minus the median of all regions', in µs. In a region without others, minus the clock of
-    /// the node's machine. `None` until the store's clock was read, and when it was not read for an hour.
+    /// The local store's clock minus the median of all regions, in µs. With a single region, the host clock is the
+    /// reference. `None` if the store's clock has not been read in the last hour.
     pub error: Option<i64>,
-    /// Whether that is more than
-    /// [`EngineSettings::max_clock_skew`](crate::engine::EngineSettings::max_clock_skew), or cluster time is
-    /// still so far ahead after the store's clock was set back. Ends below three quarters of it.
+    /// Whether the skew exceeds [`EngineSettings::max_clock_skew`](crate::engine::EngineSettings::max_clock_skew), or
+    /// cluster time is still that far ahead after the store's clock was set back. Clears below three quarters of the
+    /// threshold.
     pub alarm: bool,
-    /// How far cluster time is ahead of its target, in µs: what slewing has still to do.
+    /// How far cluster time is ahead of its target, in µs. Slewing removes this over time.
     pub ahead: i64,
-    /// Regions whose clocks have weight, the own one included.
+    /// Number of regions that contribute to the median, including the local one.
     pub regions: usize,
 }
 
-/// A node's clocks at some instant. Frames carry it, so its fields are a part of the wire format.
+/// A snapshot of a node's clocks. Part of the wire format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct ClockSnapshot {
     pub(crate) cluster: ClusterTime,
-    /// Whether the node is past the time in which it may still set its cluster time back.
+    /// Whether the node's cluster time can no longer be set back.
     pub(crate) settled: bool,
-    /// The store's clock and how wrong that may be; `None` if it was not read for an hour.
+    /// The store's time and its error bound; `None` if not read in the last hour.
     pub(crate) store: Option<(StoreTime, Micros)>,
 }
 
@@ -71,7 +72,7 @@ pub(crate) struct StoreClockOffset {
 }
 
 impl StoreClockOffset {
-    /// The store's time when cluster time shows `time`, by this offset.
+    /// Converts a cluster time to store time.
     pub(crate) const fn store_time_of(self, time: ClusterTime) -> StoreTime {
         StoreTime(time.0.saturating_add_signed(self.ahead))
     }
@@ -81,17 +82,17 @@ impl StoreClockOffset {
 #[derive(Debug)]
 pub(crate) struct HybridClock {
     shown: SlewedClock,
-    /// What it would show if it had followed the stores' clocks only.
+    /// The same clock without adjustments from siblings or records.
     alone: SlewedClock,
-    /// The own store's clock, once it was read.
+    /// The local store's clock, once it has been read.
     local: Option<Estimate>,
-    /// Its offset when the clock was last adjusted.
+    /// The local store's offset at the last adjustment.
     aimed: i64,
     /// The other regions' store clocks minus monotonic time.
     others: Vec<i64>,
     /// The furthest cluster time, minus monotonic time, for which another region has reported windows.
     furthest: Option<i64>,
-    /// Whether windows are in use: from then on it never runs backwards (INV-9). Before, it is a guess.
+    /// Whether windows are in use. A settled clock never runs backwards (INV-9); an unsettled one is provisional.
     settled: bool,
     started: MonoTime,
     /// When it last stepped far forward.
@@ -99,18 +100,17 @@ pub(crate) struct HybridClock {
     /// Whether something was counted in a window that no store has confirmed.
     counted: bool,
     max_error: Micros,
-    /// Whether the own store's clock is off from those of the other regions.
+    /// Whether the local store's clock is skewed relative to other regions.
     alarm: bool,
-    /// The clock of the node's machine minus monotonic time, once it was read.
+    /// The host clock minus monotonic time, once it has been read.
     machine: Option<i64>,
-    /// Whether the own store's clock is off from the machine's. That does not show which of the two is wrong, so no
-    /// decision depends on it.
+    /// Whether the local store's clock is skewed relative to the host clock. Either could be wrong, so this never
+    /// affects decisions.
     machine_alarm: bool,
 }
 
 impl HybridClock {
-    /// A clock that shows `guess` at `now`, until something better is known; `max_error` is how far the
-    /// own store's clock may be off before that is an alarm.
+    /// Creates a clock that provisionally reads `guess` at `now`. Local store skew above `max_error` raises an alarm.
     pub(crate) fn new(now: MonoTime, guess: ClusterTime, max_error: Micros) -> Self {
         let hand = SlewedClock::new(now, ClusterTime(guess.0.min(MAX_TIME)));
         Self {
@@ -133,12 +133,12 @@ impl HybridClock {
 
     // -- getters
 
-    /// The time that is divided into windows. It grows with `now`, at half to one and a half times its speed.
+    /// Returns the cluster time, which advances at 0.5 to 1.5 times the rate of `now`.
     pub(crate) fn cluster_time(&self, now: MonoTime) -> ClusterTime {
         self.shown.time(now)
     }
 
-    /// The store's clock relative to cluster time. A store clock that was never read is taken to be equal.
+    /// Returns the store clock's offset from cluster time, assumed to be zero until the first reading.
     pub(crate) fn store_offset(&self, now: MonoTime) -> StoreClockOffset {
         self.store_offset_at(now, self.cluster_time(now))
     }
@@ -150,33 +150,35 @@ impl HybridClock {
         StoreClockOffset { ahead: self.local.map_or(0, |local| local.offset() - cluster), to_lose }
     }
 
-    /// What the store's clock shows; `None` until it was read.
+    /// Returns the estimated store time, or `None` before the first reading.
     pub(crate) fn store_time(&self, now: MonoTime) -> Option<StoreTime> {
         self.local.map(|local| StoreTime(now.0.saturating_add_signed(local.offset())))
     }
 
-    /// Whether ended windows are over for good, so that their counts may be dropped. They are not while the clock is a
-    /// guess that may still be set back. Then the cache would lack windows that begin again. That lasts for
-    /// [`MAX_UNSETTLED`] at most. Nor are they just after the clock has stepped far forward, since checks in such windows
-    /// are still to be answered and counted.
+    /// Whether the counts of ended windows can safely be dropped.
+    ///
+    /// This is false while the clock may still be set back (for at most [`MAX_UNSETTLED`]), since those windows could
+    /// start again. It is also false just after a large forward step, while checks in those windows are still in
+    /// flight.
     pub(crate) fn may_forget(&self, now: MonoTime) -> bool {
         let sure = self.settled || (!self.counted && now.since(self.started) > MAX_UNSETTLED);
         sure && self.leapt.is_none_or(|at| now.since(at) > LEAP_SETTLES)
     }
 
-    /// Whether it may divide time into windows of `strict` limits. The own store's clock must be within the allowed
-    /// error of the others, and this clock within it of its target. Without other clocks a node cannot detect that its
-    /// own is wrong.
+    /// Whether the clock is accurate enough for `strict` limits.
+    ///
+    /// The local store must be within the allowed skew of the other regions, and this clock within it of its target. A
+    /// node with no other clocks to compare against cannot detect skew.
     pub(crate) fn is_trusted(&self, now: MonoTime) -> bool {
         let ahead = offset(self.cluster_time(now), now).saturating_sub(self.shown.target());
         !self.alarm && ahead <= self.max_error.0 as i64
     }
 
-    /// A time from which on no window is in use yet, in any known region; `None` while that is unknown. `alone`:
-    /// whether there is no other region.
+    /// Returns the latest cluster time that any known region has reached, or `None` if that is unknown. `alone` means
+    /// that there are no other regions.
     ///
-    /// A node that is new in its region can only infer from other clocks how far its region has been: trusted clocks of
-    /// regions do not differ by much.
+    /// A newly started node has to infer its region's progress from other clocks, relying on trusted clocks being close
+    /// together.
     pub(crate) fn furthest(&self, now: MonoTime, alone: bool) -> Option<ClusterTime> {
         let shown =
             (self.settled && (alone || !self.others.is_empty())).then(|| self.cluster_time(now))?;
@@ -201,7 +203,7 @@ impl HybridClock {
         }
     }
 
-    /// The own store's clock, unless its last reading is too old to count.
+    /// Returns the local store's estimate, unless it has expired.
     fn fresh_local(&self, now: MonoTime) -> Option<Estimate> {
         self.local.filter(|local| !local.is_old(now))
     }
@@ -210,14 +212,14 @@ impl HybridClock {
         Some(self.fresh_local(now)?.offset() - self.shown.target())
     }
 
-    /// The own store's clock minus the machine's; `None` where the clocks of other regions are known, which are
-    /// better witnesses.
+    /// Returns the local store's clock minus the host clock, or `None` if other regions provide a better reference.
     fn machine_error(&self, now: MonoTime) -> Option<i64> {
         let local = self.local.filter(|local| self.others.is_empty() && !local.is_old(now))?;
         Some(local.offset() - self.machine?)
     }
 
-    /// Whether an error is an alarm, which `ttl` until the error is below three quarters of the bound.
+    /// Whether `error` warrants an alarm. An active alarm persists until the error falls below three quarters of the
+    /// threshold.
     fn is_alarm(&self, error: Option<i64>, ttl: bool) -> bool {
         let bound = if ttl { self.max_error.0 / 4 * 3 } else { self.max_error.0 };
         error.is_some_and(|error| error.unsigned_abs() > bound)
@@ -225,7 +227,7 @@ impl HybridClock {
 
     // -- inputs
 
-    /// Takes a reading that the own store made between `sent_at` and `now`.
+    /// Records a reading that the local store took between `sent_at` and `now`.
     pub(crate) fn handle_store(&mut self, sent_at: MonoTime, now: MonoTime, reading: StoreTime) {
         let latest = reading + now.since(sent_at);
         let Some(new) = Estimate::new(sent_at, now, reading.0, latest.0) else { return };
@@ -241,25 +243,24 @@ impl HybridClock {
         self.aim(now);
     }
 
-    /// Takes the offsets of the other regions' store clocks.
+    /// Records the offsets of the other regions' store clocks.
     pub(crate) fn handle_others(&mut self, now: MonoTime, others: Vec<i64>) {
         self.others = others;
         self.aim(now);
     }
 
-    /// Takes what the clock of the node's machine shows.
+    /// Records a reading of the host clock.
     pub(crate) fn handle_machine(&mut self, now: MonoTime, shows: ClusterTime) {
         self.machine = Some(offset(shows, now));
         self.machine_alarm = self.is_alarm(self.machine_error(now), self.machine_alarm);
     }
 
-    /// Takes the furthest cluster time that other regions have reported, minus monotonic time.
+    /// Records the latest cluster time reported by other regions, as an offset from monotonic time.
     pub(crate) fn handle_furthest(&mut self, furthest: Option<i64>) {
         self.furthest = furthest;
     }
 
-    /// Takes the time of a node of this region whose windows are in use. This clock is not behind it from then on
-    /// (INV-10), and joins it if its own windows are not in use yet.
+    /// Handles the time of a settled sibling. A settled clock catches up to it (INV-10); an unsettled one adopts it.
     pub(crate) fn handle_sibling(&mut self, now: MonoTime, time: ClusterTime) {
         // Without any store's clock there is nothing to check a sibling's time against.
         let ignorant = self.local.is_none() && self.others.is_empty();
@@ -270,7 +271,7 @@ impl HybridClock {
         }
     }
 
-    /// Takes a time that the region has reached already: a record in its store is of a window that began then.
+    /// Catches up to `time`, the start of a window for which the local store already has a record.
     pub(crate) fn handle_record_time(&mut self, now: MonoTime, time: ClusterTime) {
         if time > self.cluster_time(now) && self.is_in_reach(now, time) {
             self.follow(now, time);
@@ -286,8 +287,8 @@ impl HybridClock {
         self.settled = true;
     }
 
-    /// Settles the clock for a caller that needs the windows in use. The clock must go by a store's, and all `others`
-    /// regions must have reported theirs, or have had the time to.
+    /// Settles the clock on demand, provided that the local store's clock has been read and all `others` regions have
+    /// reported theirs or timed out.
     pub(crate) fn settle_by_store(&mut self, now: MonoTime, others: usize) {
         let is_sure = self.others.len() >= others || now.since(self.started) > MAX_UNSETTLED;
         self.settled |= is_sure && self.local.is_some();
@@ -299,7 +300,7 @@ impl HybridClock {
         self.handle_timeout(now);
     }
 
-    /// Settles the clock if something was counted and the time to set it back is over.
+    /// Settles the clock if usage has been counted and the startup grace period is over.
     pub(crate) fn handle_timeout(&mut self, now: MonoTime) {
         if self.counted && now.since(self.started) > MAX_UNSETTLED {
             self.settle();
@@ -333,7 +334,7 @@ impl HybridClock {
         } else {
             self.shown.set(now, time);
         }
-        // Under a guess nothing was counted yet that a store had charged.
+        // An unsettled clock has no store-confirmed usage to protect.
         if in_use {
             self.track_leap(now, before);
         }
@@ -346,13 +347,13 @@ impl HybridClock {
     }
 }
 
-/// A time minus monotonic time.
+/// Returns the offset of `time` from monotonic time.
 fn offset(time: ClusterTime, now: MonoTime) -> i64 {
     let time = i64::try_from(time.0).unwrap_or(i64::MAX);
     time.saturating_sub_unsigned(now.0)
 }
 
-/// The middle one, or the mean of the two in the middle.
+/// Returns the median, averaging the middle two of an even number of values.
 fn median(values: &mut [i64]) -> Option<i64> {
     values.sort_unstable();
     let low = values.get(values.len().checked_sub(1)? / 2)?;

@@ -4,15 +4,15 @@
 use super::offset;
 use crate::time::{ClusterTime, Micros, MonoTime};
 
-/// A larger lag is corrected by a step: it is more than measurements scatter by, and well below the tolerance of a
-/// window's bounds. All other errors are slewed.
+/// Lag above this is stepped rather than slewed. It exceeds measurement noise, but is well below the tolerance on
+/// window bounds.
 const STEP: Micros = Micros::from_millis(100);
 /// While slewing, the clock gains or loses one part in this many: it runs at 1.5 or 0.5 times its speed.
 const SLEW: u64 = 2;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct SlewedClock {
-    /// An instant, and what it showed then.
+    /// The reference point: the clock read `shows` at this instant.
     at: MonoTime,
     shows: ClusterTime,
     /// The target minus monotonic time.
@@ -20,7 +20,7 @@ pub(super) struct SlewedClock {
 }
 
 impl SlewedClock {
-    /// Shows `time` at `now`, and runs on from there.
+    /// Creates a clock that reads `time` at `now`.
     pub(super) fn new(now: MonoTime, time: ClusterTime) -> Self {
         Self { at: now, shows: time, target: offset(time, now) }
     }
@@ -38,7 +38,7 @@ impl SlewedClock {
 
     /// Slews it towards `target`, if there is one. A clock that is not `in_use` is set to it at once.
     pub(super) fn aim(&mut self, now: MonoTime, target: Option<i64>, in_use: bool) {
-        // Threads race each other by a little, but the clock does not go back for one of them.
+        // Threads may pass slightly out-of-order times, which must not move the clock backwards.
         let now = now.max(self.at);
         self.set(now, self.time(now));
         self.target = target.unwrap_or(self.target);

@@ -1,4 +1,4 @@
-//! Cluster time against clocks that are late, set, drifting and lying.
+//! Tests cluster time against lagging, stepped, drifting and dishonest clocks.
 
 use proptest::prelude::*;
 
@@ -52,7 +52,7 @@ fn until_it_is_in_use_it_is_a_guess_that_may_be_set_back() {
 #[test]
 fn what_was_counted_in_vain_puts_it_in_use_after_three_seconds() {
     let new = || HybridClock::new(mono(500), ClusterTime(BASE + 500_000), MAX_ERROR);
-    // Nothing was counted: it is a guess for as long as it takes.
+    // Without usage, the clock stays unsettled indefinitely.
     let mut idle = new();
     idle.handle_timeout(mono(60_000));
     assert!(idle.may_forget(mono(60_000)) && !idle.reading(mono(60_000)).settled);
@@ -117,7 +117,7 @@ fn the_own_stores_step_moves_cluster_time_only_as_far_as_the_median() {
         read(&mut clock, at, at as i64 + step);
         let moved = shows(&clock, at + 200) - (at as i64 + 200);
         assert!((-20..=30).contains(&moved), "{moved}");
-        // Its bounds follow the store at once.
+        // Window bounds follow the store immediately.
         let relation = clock.store_offset(mono(at + 200));
         let store = relation.store_time_of(clock.cluster_time(mono(at + 200)));
         assert_eq!((store.0 as i64 - BASE as i64) / 1_000, at as i64 + 200 + step);
@@ -180,12 +180,12 @@ fn a_sibling_that_lies_moves_it_no_further_than_an_hour_however_often_it_speaks(
         (0..5_000).for_each(|n| lie(&mut clock, n));
         let moved = shows(&clock, 5_000) - 5_000;
         assert!((hour - 120_000..=hour).contains(&moved), "{moved}");
-        // It holds it there, but does not pull it on as time goes by.
+        // The sibling can sustain the offset, but not increase it.
         (1..10_000).for_each(|s| lie(&mut clock, s * 1_000));
         let moved = shows(&clock, 10_000_000) - 10_000_000;
         assert!(moved <= hour, "{moved}");
     }
-    // Nor one that starts: further away than that is no sibling's time, whichever way.
+    // A starting node also ignores a sibling that is over an hour off in either direction.
     for away in [3_601_000, -3_601_000, 40_000_000_000] {
         let mut clock = HybridClock::new(mono(0), ClusterTime(BASE), MAX_ERROR);
         read(&mut clock, 0, 0);
@@ -235,8 +235,8 @@ fn event() -> impl Strategy<Value = ClockEvent> {
 }
 
 proptest! {
-    /// INV-9, INV-10: whatever it receives, it never runs back, nor slower than half its speed; and it is not behind a
-    /// sibling within reach.
+    /// INV-9, INV-10: for any input, the clock runs forward at no less than half speed and never lags an in-range
+    /// sibling.
     #[test]
     fn it_never_runs_back(events in prop::collection::vec(event(), 1..60)) {
         let mut clock = clock();
@@ -272,7 +272,7 @@ proptest! {
         }
     }
 
-    /// Fewer than half of the regions cannot draw it out of what the others show, and it gets there.
+    /// A dishonest minority of regions cannot stop the clock from converging within the honest range.
     #[test]
     fn liars_do_not_move_it_beyond_the_honest(
         honest in prop::collection::vec(-400_i64..400, 1..5),
@@ -280,7 +280,7 @@ proptest! {
     ) {
         let lies = &lies[..lies.len().min(honest.len() - 1)];
         let mut clock = clock();
-        // The own store is one of the honest.
+        // The local store is honest.
         read(&mut clock, 0, honest[0]);
         let others: Vec<i64> = honest[1..].iter().chain(lies).copied().collect();
         receive(&mut clock, 0, &others);
@@ -317,7 +317,7 @@ fn there_is_no_median_of_nothing() {
 fn nothing_is_forgotten_just_after_the_clock_has_stepped_far_forward() {
     let mut clock = clock();
     assert!(clock.may_forget(mono(100)));
-    // Half of two clocks that are 300 s apart.
+    // The midpoint of two clocks that are 300 s apart.
     receive(&mut clock, 1_000, &[300_000]);
     assert_eq!(shows(&clock, 1_000), 151_000);
     assert!(!clock.may_forget(mono(1_000)) && !clock.may_forget(mono(4_000)));
@@ -341,7 +341,7 @@ fn a_region_without_others_compares_its_store_with_the_machine() {
     // The store's clock is set back by 20 s: windows last longer for 40 s.
     assert_eq!(status(2_000, -18_000), (true, Some(-20_000), false));
     assert_eq!(status(30_000, 10_000), (true, Some(-20_000), false));
-    // Then the windows fit the store again. Which of the two clocks is wrong is still not known.
+    // Windows are aligned with the store again, but either clock could still be the wrong one.
     assert_eq!(status(50_000, 30_000), (true, Some(-20_000), true));
     assert_eq!(status(51_000, 51_000), (false, Some(0), true));
 }

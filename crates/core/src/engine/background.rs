@@ -1,8 +1,8 @@
-//! The engine's background calls to its store, one way for all of its tasks: healing, recovery,
-//! queued updates and sums, reservations, transfers, merges, and the sweep.
+//! A single interface for all background store calls: healing, recovery, queued updates and sums, reservations,
+//! transfers, merges and anti-entropy.
 //!
-//! [`Engine::poll_store`] returns the next call that is due. The caller sends it to the store, and passes the result to
-//! [`Engine::handle_store`]. Each task is a part of the engine that plans its own calls and handles their results.
+//! [`Engine::poll_store`] returns the next call that is due. The driver sends it to the store and passes the result to
+//! [`Engine::handle_store`]. Each task plans its own calls and handles their results.
 
 use alloc::boxed::Box;
 use core::sync::atomic::Ordering;
@@ -29,13 +29,13 @@ use crate::{
 /// A background call to the store.
 #[derive(Debug)]
 pub struct StoreCall {
-    /// What to send.
+    /// The request to send.
     pub request: StoreRequest,
     /// Pass it to [`Engine::handle_store`] with the result, exactly once.
     pub pending: PendingCall,
 }
 
-/// What a background call sends to the store.
+/// The request that a background call sends to the store.
 #[derive(Debug)]
 pub enum StoreRequest {
     /// A command, under the same guard as the commands of checks.
@@ -46,14 +46,14 @@ pub enum StoreRequest {
     Page(PageRequest),
 }
 
-/// The store's answer to a [`StoreRequest`], of the same kind.
+/// The store's response to a [`StoreRequest`]. Its variant matches the request's.
 #[derive(Debug)]
 pub enum StoreResponse {
-    /// To a command.
+    /// The reply to a command.
     Command(StoreReply),
-    /// To a shard call.
+    /// The reply to a shard call.
     Shard(ShardReply),
-    /// To a read of a page.
+    /// A page of records.
     Page(RecordPage),
 }
 
@@ -64,17 +64,17 @@ pub enum StoreTask {
     Heal,
     /// Tracks and finishes the recovery of a shard, and stores the region weights in it.
     Recovery,
-    /// Restores held places of concurrency limits in a store that has lost them.
+    /// Restores held concurrency slots in a store that has lost them.
     Slots,
-    /// Merges changes of other regions, or what the store has lost of a record.
+    /// Merges changes from other regions, or entries that the store has lost.
     Merge,
-    /// Reads records again that the store has changed without a reply.
+    /// Rereads records that the store may have changed without replying.
     Refresh,
-    /// Writes what was admitted without the store.
+    /// Writes usage that was admitted while the store was unavailable.
     Sums,
-    /// Reads records for other regions.
+    /// Reads records to send to other regions.
     AntiEntropy,
-    /// Writes a report or a settlement that has waited for the store.
+    /// Writes a queued usage report or settlement.
     Update,
     /// Gives units to other regions.
     Transfer,
@@ -82,15 +82,15 @@ pub enum StoreTask {
     Reversal,
 }
 
-/// The ticket of a background call: pass it to [`Engine::handle_store`], exactly once.
+/// A background call in flight. Pass it to [`Engine::handle_store`] exactly once.
 #[derive(Debug)]
-#[must_use = "a task waits for its call until the ticket is returned"]
+#[must_use = "the task stalls until this is passed to `Engine::handle_store`"]
 pub struct PendingCall {
     sent: SentCall,
     state: TaskState,
 }
 
-/// What a task has to remember of its call.
+/// The state a task needs to handle the result of its call.
 #[derive(Debug)]
 enum TaskState {
     Heal(PendingHeal),
@@ -101,14 +101,13 @@ enum TaskState {
     Refresh(PendingRefresh),
     Sums(SumBatch),
     Reversal,
-    /// The number of the pass.
+    /// The scan's pass number.
     AntiEntropy(u64),
     Update(Box<PendingUpdate>),
     Transfer(PendingTransfer),
 }
 
-/// When a call was planned, and whose records it is about. The epoch and the clock reading in its answer are noted by
-/// these.
+/// The send time and shard of a call, needed to interpret the epoch and clock reading in its response.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SentCall {
     pub(crate) sent_at: MonoTime,
@@ -121,7 +120,7 @@ impl StoreCall {
         Self { request: StoreRequest::Page(request), pending: PendingCall { sent, state } }
     }
 
-    /// What it is for.
+    /// Returns the task that issued this call.
     pub const fn task(&self) -> StoreTask {
         match self.pending.state {
             TaskState::Heal(_) => StoreTask::Heal,
@@ -143,7 +142,7 @@ impl StoreResponse {
         match self {
             Self::Command(reply) => reply.epoch(),
             Self::Shard(reply) => reply.epoch,
-            // Its records have their own epochs.
+            // Each record in a page carries its own epoch.
             Self::Page(_) => StoreEpoch(0),
         }
     }
@@ -156,7 +155,7 @@ impl StoreResponse {
         }
     }
 
-    /// The reply to a command. Any other answer is as good as none.
+    /// Extracts a command reply, treating any other response as a failure.
     fn into_reply(self) -> StoreResult {
         match self {
             Self::Command(reply) => Ok(reply),
@@ -166,9 +165,11 @@ impl StoreResponse {
 }
 
 impl<G: GuardFamily> Engine<G> {
-    /// The next background call to the store, if one is due: send it, then pass the result to
-    /// [`handle_store`](Self::handle_store). Call until `None`, without waiting for answers in between. Bounded, and
-    /// harmless when early.
+    /// Returns the next background store call, if one is due. Send it and pass the result to
+    /// [`handle_store`](Self::handle_store).
+    ///
+    /// Call this until it returns `None`, without waiting for responses. It does a bounded amount of work and is safe
+    /// to call early.
     pub fn poll_store(&self, policies: &PolicySet, now: MonoTime) -> Option<StoreCall> {
         if self.is_leaving.load(Ordering::Relaxed) {
             // Nobody would handle the result.
@@ -272,8 +273,8 @@ impl<G: GuardFamily> Engine<G> {
         }
     }
 
-    /// When to call [`poll_store`](Self::poll_store) again. It may be sooner after an answer, or if
-    /// [`wants_store`](Self::wants_store).
+    /// Returns when to call [`poll_store`](Self::poll_store) next. The deadline may move earlier after a response, or
+    /// when [`wants_store`](Self::wants_store) is true.
     pub fn next_store(&self, now: MonoTime) -> MonoTime {
         if self.is_leaving.load(Ordering::Relaxed) {
             return now + IDLE_TICK;
@@ -296,8 +297,8 @@ impl<G: GuardFamily> Engine<G> {
         others.into_iter().flatten().fold(self.recovery.next_call(), MonoTime::min).max(now)
     }
 
-    /// Whether to call [`poll_store`](Self::poll_store) at once: a frame has brought changes or transfer requests, or a
-    /// reply has shown a loss. Read it after each frame and each check. Reading clears it.
+    /// Whether to call [`poll_store`](Self::poll_store) immediately, because a frame delivered changes or transfer
+    /// requests, or a reply revealed data loss. Read this after every frame and check. Reading clears the flag.
     pub fn wants_store(&self) -> bool {
         self.peers.pacing.take_store_wanted()
     }
@@ -310,7 +311,7 @@ impl<G: GuardFamily> Engine<G> {
                 shard.cache.get(&key).is_some_and(|record| record.spec.is_global())
             })
         };
-        // Refreshes that are still to come are left to a sweep.
+        // Leave outstanding refreshes to anti-entropy.
         if self.records.refreshes.with(|queue| queue.has_counts())
             || self.reservations.refunding_keys().into_iter().any(is_global)
         {
@@ -319,7 +320,7 @@ impl<G: GuardFamily> Engine<G> {
         self.is_leaving.store(true, Ordering::Relaxed);
     }
 
-    /// Records the epoch of a store's reply about one bucket of callers. A newer epoch than all before begins healing.
+    /// Records the epoch that the store reported for a shard, and starts healing if it has advanced.
     pub fn handle_epoch(&self, now: MonoTime, store_shard: StoreShard, epoch: StoreEpoch) {
         self.healing.handle_epoch(now, store_shard, epoch);
     }
@@ -329,7 +330,7 @@ impl<G: GuardFamily> Engine<G> {
         StoreCall { request: StoreRequest::Command(command), pending }
     }
 
-    /// What has to be remembered of a command to note its reply.
+    /// Captures the metadata needed to track a command's reply.
     pub(crate) fn sent_call(&self, now: MonoTime, command: &StoreCommand) -> SentCall {
         let first = command.operations.first();
         let store_shard =
@@ -337,7 +338,7 @@ impl<G: GuardFamily> Engine<G> {
         SentCall { sent_at: now, store_shard }
     }
 
-    /// Notes what every answer brings besides: the store's epoch, and mostly a reading of its clock.
+    /// Records the store's epoch and, if the response has one, its clock reading.
     pub(crate) fn track_reply(
         &self,
         now: MonoTime,
@@ -351,10 +352,10 @@ impl<G: GuardFamily> Engine<G> {
         }
     }
 
-    /// Drops what other regions have sent and the store has not taken, because it cannot be reached. They send their
-    /// changes again, and repeat the transfer requests that they still need.
+    /// Drops unapplied changes and transfer requests from other regions. They resend their changes and repeat any
+    /// requests they still need.
     ///
-    /// Call it whenever the store is unreachable, so that recovering regions ask another node for its records.
+    /// Call this whenever the store is unreachable, so that recovering regions resync from another node.
     pub fn drop_received(&self) {
         self.records.merges.with(|queue| queue.drop_received());
         self.transfers.drop_requests();

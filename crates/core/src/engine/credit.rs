@@ -1,8 +1,8 @@
-//! Credits: an operator adds units to a caller's quota, until its window ends.
+//! Credits let an operator raise a caller's quota until the end of the window.
 //!
-//! A credit is an entry of the caller's record, of [no region](crate::ids::RegionNumber::NONE). So it is replicated,
-//! repaired and expired with the counts, and the store decides without knowing of it. A node learns of it from a reply.
-//! It then applies the limit with a larger quota, as for another tier.
+//! A credit is an entry in the caller's record that belongs to [no region](crate::ids::RegionNumber::NONE). It is
+//! replicated, repaired and expired along with the counts, but the store ignores it when deciding. A node discovers it
+//! in a reply and then applies the limit with a larger quota, as it would for another tier.
 
 use alloc::sync::Arc;
 use core::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -18,30 +18,30 @@ use crate::{
     time::{ClusterTime, MonoTime},
 };
 
-/// The most credits of a caller under one limit in one window. They share a record's entries with the regions.
+/// The maximum number of credits per caller, limit and window. Credits share a record's entries with the regions.
 pub const MAX_CREDITS: usize = 24;
 
 /// A credit to grant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Credit {
-    /// The limit that it raises.
+    /// The limit to raise.
     pub limit: LimitId,
-    /// Units, 1 or more.
+    /// The number of units, at least 1.
     pub amount: u64,
-    /// A caller's credits with the same number count once in a window, in whatever regions they are granted.
+    /// Deduplicates the credit: each number counts once per caller and window, across all regions.
     pub number: u32,
 }
 
 /// A caller's limit after a credit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CreditOutcome {
-    /// All its credits of the window.
+    /// The sum of the caller's credits in this window.
     pub credit: u64,
-    /// Its quota with these.
+    /// The quota, including credits.
     pub quota: u64,
-    /// What it has used.
+    /// The caller's usage.
     pub used: u64,
-    /// When the window ends, and the credits with it.
+    /// When the window ends and the credits expire.
     pub until: ClusterTime,
 }
 
@@ -51,50 +51,50 @@ pub enum CreditError {
     /// The limit does not apply to the caller.
     #[error("this caller is unlimited, and needs no credit")]
     Unlimited,
-    /// Its quota is 0.
+    /// The caller's quota is 0.
     #[error(
         "this caller is blocked, and a credit does not change that: remove the override, row or tier with the quota 0"
     )]
     Blocked,
-    /// The limit's use outlasts a window.
+    /// The limit's algorithm carries usage over into the next window.
     #[error(
-        "only a fixed window takes a credit, since other algorithms would count its use against the next window: reset the caller, or write an override with `until`"
+        "credits require a fixed window, since other algorithms would count the extra usage against the next window: reset the caller, or write an override with `until`"
     )]
     Algorithm,
-    /// It has [`MAX_CREDITS`].
+    /// The caller already has [`MAX_CREDITS`] credits.
     #[error(
         "this caller has {MAX_CREDITS} credits in this window already: write an override with `until`"
     )]
     TooMany,
-    /// A credit with this number has another amount.
+    /// This number was already used with a different amount.
     #[error("the idempotency key was already used for another amount")]
     IdempotencyMismatch,
-    /// The store did not answer, and may have the credit.
+    /// The store did not respond, but may have applied the credit.
     #[error(
-        "the region's store does not answer, and may have the credit or not: only a request with an idempotency key is safe to repeat"
+        "the region's store did not respond, but may have applied the credit: retrying is only safe with an idempotency key"
     )]
     NoReply,
 }
 
-/// What to do next for a credit.
+/// The next step in granting a credit.
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "credits are rare")]
 pub enum CreditStep {
     /// Send the command to the store, then call [`Credits::handle`].
     Send(StoreCommand, PendingCredit),
-    /// Answer the operator.
+    /// Return this result to the operator.
     Done(Result<CreditOutcome, CreditError>),
 }
 
-/// The state of a credit: return it with the store's result, exactly once.
+/// A credit in flight. Hand it back with the store's result exactly once.
 #[derive(Debug, Clone, Copy)]
-#[must_use = "a credit is replicated only if its ticket is returned"]
+#[must_use = "a credit is replicated only if this is passed to `Credits::handle`"]
 pub struct PendingCredit {
     record: RecordWindow,
     entry: Entry,
     until: ClusterTime,
     sent_at: MonoTime,
-    /// The first command only reads the record.
+    /// Whether the initial read of the record has completed.
     is_read: bool,
 }
 
@@ -118,7 +118,7 @@ impl<G: GuardFamily> Credits<G> {
         Self { node, records, healing, refunds, is_in_use: AtomicBool::new(false) }
     }
 
-    /// Begins to grant a credit in the running window. `limits` are those of a request of its caller.
+    /// Starts granting a credit in the current window. `limits` are the limits that match a request from the caller.
     pub fn add(&self, now: MonoTime, limits: &CheckLimits, credit: Credit) -> CreditStep {
         let Some(plan) = limits.planned.iter().find(|plan| plan.key.limit == credit.limit) else {
             return CreditStep::Done(Err(CreditError::Unlimited));
@@ -187,7 +187,7 @@ impl<G: GuardFamily> Credits<G> {
         CreditStep::Done(Ok(CreditOutcome { credit, quota, used: reply.total(), until }))
     }
 
-    /// Applies the credit that the node knows to a plan. `is_same_window`: the plan may have one from a reply already.
+    /// Applies the cached credit to a plan. If `is_same_window`, a larger credit from an earlier reply is kept.
     #[inline]
     pub(super) fn apply_known(&self, plan: &mut PlannedLimit, is_same_window: bool) {
         if self.is_in_use.load(Relaxed) && plan.limit().takes_credit() {
@@ -198,7 +198,7 @@ impl<G: GuardFamily> Credits<G> {
         }
     }
 
-    /// Applies the credits that replies show. Returns whether one makes room for a check that was refused without it.
+    /// Applies the credits found in replies. Returns whether one would let a denied check pass.
     #[inline]
     pub(super) fn apply_shown(
         &self,

@@ -1,4 +1,4 @@
-//! The configuration of regions for the request path. Replication owns it, and publishes each change here.
+//! The region configuration as seen by the request path. Replication owns it and publishes each change here.
 
 use alloc::sync::Arc;
 use core::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -8,10 +8,10 @@ use crate::{
     region_weights::Regions,
 };
 
-/// The newest configuration of regions that a node knows. Its lock is the last in the order of locks.
+/// The latest known region configuration. Its lock comes last in the lock order.
 pub(crate) struct CurrentRegions<G: GuardFamily> {
     regions: G::GuardOf<Arc<Regions>>,
-    /// How many regions take part. Every check reads it, so it needs no lock.
+    /// The number of regions, kept outside the lock because every check reads it.
     count: AtomicUsize,
     share_limits: bool,
     is_loaded: AtomicBool,
@@ -46,7 +46,7 @@ impl<G: GuardFamily> CurrentRegions<G> {
         self.is_loaded.store(is_loaded, Ordering::Release);
     }
 
-    /// How many regions take part: 1 or more.
+    /// The number of participating regions, at least 1.
     pub(crate) fn count(&self) -> usize {
         self.count.load(Ordering::Relaxed)
     }

@@ -1,16 +1,17 @@
-//! Gossip pacing: how soon changes are sent to peers. Checks set it without a lock, and it is read when frames are due.
+//! Controls how soon changes are sent to peers. Checks update this state without locking, and the sender reads it when
+//! frames are due.
 
 use core::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::time::{Micros, MonoTime};
 
-/// The least step by which a deadline moves. Otherwise every check of a busy node would write it.
+/// The smallest amount by which a deadline is extended, so that a busy node does not write it on every check.
 const MIN_RAISE: Micros = Micros(50);
 
-/// The pace of frames to peers, by recent demand.
+/// Paces frames to peers according to recent demand.
 #[derive(Debug, Default)]
 pub(crate) struct GossipPacing {
-    /// Whether the cache may have changes that no outbox has.
+    /// Whether the cache may hold changes that are not in an outbox yet.
     has_changed: AtomicBool,
     store_wanted: AtomicBool,
     quick_until: AtomicU64,
@@ -22,7 +23,7 @@ pub(crate) struct GossipPacing {
 }
 
 impl GossipPacing {
-    /// Records a change that is sent at the usual pace.
+    /// Records a change to be sent at the normal pace.
     pub(crate) fn track_change(&self, now: MonoTime, gossip_interval: Micros) {
         if !self.has_changed.load(Ordering::Relaxed) {
             self.has_changed.store(true, Ordering::SeqCst);
@@ -35,17 +36,17 @@ impl GossipPacing {
         self.raise(&self.quick_until, now + gossip_interval);
     }
 
-    /// Whether there was a change. Clears the mark.
+    /// Returns and clears the change flag.
     pub(crate) fn take_changed(&self) -> bool {
         take(&self.has_changed)
     }
 
-    /// Records that a call to the store is due at once.
+    /// Flags a store call as due immediately.
     pub(crate) fn want_store(&self) {
         self.store_wanted.store(true, Ordering::Relaxed);
     }
 
-    /// Whether a call to the store has become due. Clears the mark.
+    /// Whether a store call has become due. Clears the flag.
     pub(crate) fn take_store_wanted(&self) -> bool {
         take(&self.store_wanted) || self.are_transfers_wanted()
     }
@@ -55,7 +56,7 @@ impl GossipPacing {
         self.transfers_wanted.store(true, Ordering::Relaxed);
     }
 
-    /// Whether another region has requested a transfer. Clears the mark.
+    /// Whether another region has requested a transfer. Clears the flag.
     pub(crate) fn take_transfers_wanted(&self) -> bool {
         take(&self.transfers_wanted)
     }
@@ -65,7 +66,7 @@ impl GossipPacing {
         self.transfers_wanted.load(Ordering::Relaxed)
     }
 
-    /// Marks a frame as due now: the task that sends frames is to be woken.
+    /// Flags a frame as due immediately, so that the sender task is woken.
     pub(crate) fn want_frames(&self) {
         self.frames_wanted.store(true, Ordering::Relaxed);
     }
@@ -84,7 +85,7 @@ impl GossipPacing {
     pub(crate) fn update_idle(&self, now: MonoTime, has_other_work: bool) {
         let is_active = || now.0 < self.normal_until.load(Ordering::SeqCst);
         self.idle.store(!has_other_work && !is_active(), Ordering::SeqCst);
-        // A concurrent check has either seen the mark, or shows here.
+        // A concurrent check either saw the idle flag or is visible here.
         if is_active() {
             self.idle.store(false, Ordering::Relaxed);
         }
@@ -100,7 +101,7 @@ impl GossipPacing {
         }
     }
 
-    /// The time between two frames to one peer now.
+    /// The current interval between frames to a peer.
     pub(crate) fn interval(&self, now: MonoTime, gossip_interval: Micros) -> Micros {
         let is_quick = now.0 < self.quick_until.load(Ordering::Relaxed);
         (if is_quick { Micros(gossip_interval.0 * 2 / 5) } else { gossip_interval })
@@ -108,7 +109,7 @@ impl GossipPacing {
     }
 }
 
-/// Clears a mark, and returns whether it was set. It writes only then, since a write slows the other threads' checks.
+/// Clears a flag and returns whether it was set. Loads first, to avoid contended writes that would slow other threads.
 fn take(mark: &AtomicBool) -> bool {
     mark.load(Ordering::Relaxed) && mark.swap(false, Ordering::Relaxed)
 }

@@ -62,7 +62,8 @@ impl PendingWrite {
 }
 
 impl<G: GuardFamily> Engine<G> {
-    /// Removes all writes that wait for the store. Return the tickets of calls in flight first, or theirs are missed.
+    /// Removes all writes that are waiting for the store. Complete any calls in flight first, or their writes are
+    /// missed.
     pub fn take_pending(&self, secret: &Secret, now: MonoTime) -> Vec<PendingWrite> {
         self.abandon_reconciliation(now);
         let sums = self.sums.take_pending(now).into_iter().map(Write::Sums);

@@ -1,4 +1,4 @@
-//! The engine: everything that decides and replicates, as one state machine without IO.
+//! The engine: a sans-IO state machine containing all decision and replication logic.
 
 use alloc::{boxed::Box, sync::Arc};
 use core::sync::atomic::{AtomicBool, AtomicU64};
@@ -79,45 +79,44 @@ mod weights;
 /// The store's reply to a command, or why there is none.
 pub type StoreResult = Result<StoreReply, StoreFailure>;
 
-/// The next command of a background task and the ticket for its result; `None` if none is due.
+/// A background task's next command and the state needed to handle its result, or `None` if nothing is due.
 type DueCommand<T> = Option<(StoreCommand, T)>;
 
-/// When the store has carried out a step, and in which epoch.
+/// The time and epoch at which the store applied a transaction.
 #[derive(Clone, Copy)]
 pub(crate) struct StepTime {
     at: StoreTime,
     epoch: StoreEpoch,
 }
 
-/// Decides and replicates for one node.
+/// The decision and replication state machine of one node.
 ///
-/// Nothing in here reads a clock, opens a socket or draws an ambient random number, and no method waits. Every method
-/// takes `now`, which must not run backwards by more than threads racing each other make it.
+/// The engine never reads a clock, opens a socket, uses ambient randomness or waits. Methods take `now`, which must be
+/// monotonic apart from small races between threads.
 ///
-/// # Order of calls
+/// # Driving the engine
 ///
-/// 1. [`new`](Self::new), once for each run of the node.
-/// 2. For each check: [`plan`](Self::plan), the store call, [`complete`](Self::complete). Complete every ticket exactly
-///    once, even if the request that has begun the call is cancelled meanwhile. Other calls of clients go the same
-///    way: [`report`](Self::report) or [`settle`](Self::settle), and [`handle_update`](Self::handle_update);
-///    [`plan_caller_refund`](Self::plan_caller_refund) and [`handle_caller_refund`](Self::handle_caller_refund).
-/// 3. For background calls to the store: [`poll_store`](Self::poll_store) until `None`, and
-///    [`handle_store`](Self::handle_store) exactly once for the result of each. Then wait for an answer, or until
-///    [`next_store`](Self::next_store), or until [`wants_store`](Self::wants_store).
-/// 4. For the peers: pass in what the network brings, by [`handle_connected`](Self::handle_connected),
+/// 1. Call [`new`](Self::new) once per incarnation.
+/// 2. For each check, call [`plan`](Self::plan), send the command to the store, and call [`complete`](Self::complete).
+///    Complete every pending call exactly once, even if its request is cancelled. Other client calls work the same
+///    way: [`report`](Self::report) or [`settle`](Self::settle), then [`handle_update`](Self::handle_update);
+///    [`plan_caller_refund`](Self::plan_caller_refund), then [`handle_caller_refund`](Self::handle_caller_refund).
+/// 3. For background store calls, call [`poll_store`](Self::poll_store) until it returns `None`, and pass each result
+///    to [`handle_store`](Self::handle_store) exactly once. Then wait for a response,
+///    [`next_store`](Self::next_store) or [`wants_store`](Self::wants_store).
+/// 4. Pass network events to [`handle_connected`](Self::handle_connected),
 ///    [`handle_frame`](Self::handle_frame) and [`handle_disconnected`](Self::handle_disconnected).
-/// 5. For the peers too: [`handle_timeout`](Self::handle_timeout), then [`poll_frame`](Self::poll_frame) until `None`,
-///    then wait until [`next_deadline`](Self::next_deadline) or the next input, or until
-///    [`is_urgent`](Self::is_urgent). Calling too early is harmless.
+/// 5. Call [`handle_timeout`](Self::handle_timeout), then [`poll_frame`](Self::poll_frame) until it returns `None`.
+///    Then wait for the next event, [`next_deadline`](Self::next_deadline) or
+///    [`is_urgent`](Self::is_urgent). Calling early is harmless.
 ///
-/// [`status`](Self::status), [`stats`](Self::stats) and [`peers`](Self::peers) may be read at any time.
+/// [`status`](Self::status), [`stats`](Self::stats) and [`peers`](Self::peers) may be called at any time.
 ///
-/// # Order of locks
+/// # Lock order
 ///
-/// All methods take `&self`: each part has its own lock (see [`GuardFamily`]), held for a short, bounded time. Code that
-/// holds one lock may take only those behind it in this order: work on the store (recovery, healing, transfers,
-/// reservations, merges), replication, its view for the request path, one shard, the links, the clock, the regions. The simulator fails if
-/// two parts are ever locked in both orders.
+/// All methods take `&self`. Each component has its own lock (see [`GuardFamily`]), held for a short, bounded time.
+/// Locks must be acquired in this order: store tasks (recovery, healing, transfers, reservations, merges), replication,
+/// the replication view, one shard, the links, the clock, the regions. The simulator fails on any lock order inversion.
 pub struct Engine<G: GuardFamily> {
     node: Arc<NodeState<G>>,
     peers: Arc<Peers<G>>,
@@ -137,20 +136,21 @@ pub struct Engine<G: GuardFamily> {
     late_checks: G::GuardOf<LateChecks>,
     local_decisions: LocalDecisions<G>,
     updates: G::GuardOf<UpdateQueue>,
-    /// When the tables are maintained next.
+    /// When table maintenance is next due.
     next_upkeep: G::GuardOf<MonoTime>,
     /// Whether a check was ever decided without the store. Until then, checks need not look for shares and sums.
     has_fallen_back: AtomicBool,
-    /// Checks that were sent again for another window.
+    /// Checks that were retried in a different window.
     window_retries: AtomicU64,
-    /// The part of the uncertain units that was taken for logging.
+    /// Uncertain units that have already been logged.
     logged_uncertain_units: AtomicU64,
     /// Whether the node is shutting down gracefully.
     is_leaving: AtomicBool,
 }
 
 impl<G: GuardFamily> Engine<G> {
-    /// A new run of a node. `clock` is the wall clock at `now`; the store's replies correct it.
+    /// Creates the engine for a new incarnation. `clock` is the wall-clock time at `now`, which store replies later
+    /// correct.
     pub fn new(
         settings: EngineSettings,
         now: MonoTime,
@@ -158,7 +158,7 @@ impl<G: GuardFamily> Engine<G> {
         mut random: Box<dyn Rng + Send>,
     ) -> Result<Self, InvalidSettings> {
         settings.validate()?;
-        // A part can only call those that are made before it.
+        // A component can only call those constructed before it.
         let node = Arc::new(NodeState::new(settings, now, clock, random.next_u64()));
         let peers = Arc::new(Peers::new(node.clone(), random));
         let weights = Arc::new(Weights::new(node.clone(), peers.clone()));
@@ -243,13 +243,13 @@ impl<G: GuardFamily> Engine<G> {
         self.node.hold_id()
     }
 
-    /// This run of this node.
+    /// This node's incarnation.
     pub fn incarnation(&self) -> &Incarnation {
         &self.node.settings.incarnation
     }
 
-    /// Handles a reading of the machine's clock. Call it about once a second. In a region without others, the store's
-    /// clock is compared with it.
+    /// Handles a reading of the system clock. Call this about once a second. A single-region deployment validates the
+    /// store's clock against it.
     pub fn handle_machine_clock(&self, now: MonoTime, shows: ClusterTime) {
         self.node.clock.with(|clock| clock.handle_machine(now, shows));
     }

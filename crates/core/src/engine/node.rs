@@ -1,4 +1,4 @@
-//! What all parts of an engine work with: settings, tables of counts, the clock, and the store's epochs.
+//! State shared by all engine components: settings, count tables, the clock and the store's epochs.
 
 use alloc::{boxed::Box, collections::BTreeMap};
 use core::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -19,29 +19,29 @@ use crate::{
     time::{ClusterTime, Micros, MonoTime, StoreTime},
 };
 
-/// The newest epoch of a bucket, 0 before the first: read by every check without a guard, written under that of
-/// healing.
+/// A shard's newest epoch, or 0 before the first. Checks read it without locking, and it is written under the healing
+/// lock.
 #[derive(Debug, Default)]
 pub(crate) struct ShardEpoch {
     pub(crate) epoch: AtomicU64,
-    /// Whether it is not the first.
+    /// Whether this node has seen an earlier epoch.
     pub(crate) is_successor: AtomicBool,
     /// The epoch that has all of this node's cached `strict` records.
     pub(crate) restored: AtomicU64,
 }
 
-/// The state that all parts of an engine share. A subject with state of its own is a part, and no field of this.
+/// State shared by all engine components. Feature-specific state belongs in its own component instead.
 pub(crate) struct NodeState<G: GuardFamily> {
     pub(crate) settings: EngineSettings,
     pub(crate) regions: CurrentRegions<G>,
     pub(crate) local_region: RegionNumber,
-    /// When this run began.
+    /// When this incarnation started.
     pub(crate) began: MonoTime,
     pub(crate) shards: Box<[G::GuardOf<TableShard>]>,
     pub(crate) clock: G::GuardOf<HybridClock>,
-    /// The newest epoch of each of the store's buckets.
+    /// The newest epoch of each store shard.
     pub(crate) epochs: Box<[ShardEpoch]>,
-    /// How often each invariant was broken.
+    /// The number of violations of each invariant.
     pub(crate) broken: G::GuardOf<BTreeMap<Invariant, u64>>,
     /// No other lock is taken while this one is held.
     pub(crate) losses: G::GuardOf<Losses>,
@@ -118,12 +118,12 @@ impl<G: GuardFamily> NodeState<G> {
         })
     }
 
-    /// Which of the store's buckets a caller is in.
+    /// The store shard that holds a caller's records.
     pub(crate) fn store_shard_of(&self, caller: Caller) -> StoreShard {
         StoreShard::of(caller, self.epochs.len())
     }
 
-    /// The newest epoch of a bucket.
+    /// The newest epoch of a shard.
     pub(crate) fn epoch_of(&self, store_shard: StoreShard) -> Option<StoreEpoch> {
         let epoch = self.epochs.get(store_shard.index())?.epoch.load(Ordering::Acquire);
         (epoch > 0).then_some(StoreEpoch(epoch))
@@ -134,7 +134,7 @@ impl<G: GuardFamily> NodeState<G> {
         self.epoch_of(self.store_shard_of(key.caller)).is_some_and(|newest| epoch < newest)
     }
 
-    /// Whether a bucket has begun another epoch since this run began.
+    /// Whether a shard's epoch has changed since this node started.
     pub(crate) fn has_new_epoch(&self, store_shard: StoreShard) -> bool {
         self.epochs
             .get(store_shard.index())
@@ -147,7 +147,7 @@ impl<G: GuardFamily> NodeState<G> {
         seen.is_some_and(|seen| seen.restored.load(Ordering::Acquire) == epoch.0)
     }
 
-    /// The shape of a limit in this cluster; `None` for a concurrency limit.
+    /// A limit's spec in this cluster, or `None` for a concurrency limit.
     pub(crate) fn spec_of(&self, limit: &Limit) -> Option<LimitSpec> {
         LimitSpec::of(limit, self.regions.share_limits())
     }
@@ -158,7 +158,7 @@ impl<G: GuardFamily> NodeState<G> {
         Some(RecordWindow { key: plan.key, spec, window_id: plan.window_id })
     }
 
-    /// An operation on a record that needs no decision, and so no more of its limit than its shape.
+    /// Builds an operation that makes no decision, and therefore only needs the limit's spec.
     pub(crate) fn operation_on(
         &self,
         record: RecordWindow,
@@ -180,7 +180,7 @@ impl<G: GuardFamily> NodeState<G> {
         until.unwrap_or(StoreTime(u64::MAX))
     }
 
-    /// A number that no other decision has: a step of the generator SplitMix64.
+    /// Returns the next SplitMix64 output, which is distinct for every call.
     pub(crate) fn next_random(&self) -> u64 {
         let step = 0x9e37_79b9_7f4a_7c15_u64;
         let mut z = self.random.fetch_add(step, Ordering::Relaxed).wrapping_add(step);

@@ -1,4 +1,4 @@
-//! The other nodes: the lock of replication, and what checks read of it without that lock.
+//! Peer state: replication behind its lock, and the views that checks read without taking that lock.
 
 use alloc::{boxed::Box, sync::Arc, vec::Vec};
 use core::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,13 +16,13 @@ use crate::{
     time::{ClusterTime, Micros, MonoTime},
 };
 
-/// With two gossip periods, the time in which a change reaches the furthest region's store.
+/// A change reaches the furthest region's store within this time plus two gossip intervals.
 const CROSSING: Micros = Micros::from_millis(400);
 
-/// Replication state for the request path: how fresh the other regions' counts are, among others.
+/// The replication state that the request path needs, such as the freshness of other regions' counts.
 pub(crate) struct ReplicationView {
     pub(crate) regions: Vec<RegionFreshness>,
-    /// Number of further regions that share limits, and from which no node has ever connected.
+    /// The number of configured regions from which no node has ever connected.
     pub(crate) unmet: usize,
     /// False while peers are expected and none has ever connected.
     complete: bool,
@@ -44,17 +44,17 @@ pub(crate) struct PeerSnapshot {
     pub(crate) links: Arc<[RegionLink]>,
 }
 
-/// As of when the counts of all other regions are known. Checks read it without a lock.
+/// The time as of which every other region's counts are known. Checks read it without locking.
 pub(crate) struct StalestRegion(AtomicU64);
 
 impl StalestRegion {
-    /// While a region has never sent any counts.
+    /// Some region has not sent any counts yet.
     const UNKNOWN: u64 = u64::MAX;
 
-    /// Without other regions.
+    /// There are no other regions.
     const NONE: u64 = u64::MAX - 1;
 
-    /// Whether there are other regions, or may be.
+    /// Whether other regions exist or are expected.
     fn has_regions(&self) -> bool {
         self.0.load(Ordering::Relaxed) != Self::NONE
     }
@@ -75,7 +75,7 @@ impl StalestRegion {
     }
 }
 
-/// The other nodes, of all regions.
+/// The other nodes in all regions.
 pub(crate) struct Peers<G: GuardFamily> {
     node: Arc<NodeState<G>>,
     pub(crate) replication: G::GuardOf<Replication>,
@@ -133,7 +133,7 @@ impl<G: GuardFamily> Peers<G> {
         PeerSnapshot { now, cluster, links: self.links.with(|links| Arc::clone(links)) }
     }
 
-    /// How long a limit's shares by demand last after their first refusal; zero if it has none.
+    /// How long a limit's demand-based shares apply after their first denial, or zero if it has none.
     pub(crate) fn shares_last(&self, limit: &Limit) -> Micros {
         let has_shares = limit.is_eventual() && self.has_any() && self.stalest.has_regions();
         if has_shares {
@@ -143,7 +143,7 @@ impl<G: GuardFamily> Peers<G> {
         }
     }
 
-    /// Records a change that is sent at the usual pace.
+    /// Records a change to be sent at the normal pace.
     pub(crate) fn track_change(&self, now: MonoTime) {
         self.pacing.track_change(now, self.node.settings.gossip_interval);
     }
@@ -181,7 +181,7 @@ impl<G: GuardFamily> Peers<G> {
         });
     }
 
-    /// Moves the changes that wait in the cache to the outboxes.
+    /// Moves unsent changes from the cache to the outboxes.
     pub(crate) fn queue_changes(&self, now: MonoTime, replication: &mut Replication) {
         if !self.pacing.take_changed() {
             return;

@@ -1,9 +1,9 @@
-//! Refunds that clients request for a check without a reservation, by caller, amount and window.
+//! Refunds of checks made without a reservation, identified by caller, amount and window.
 //!
-//! Refunds make each count a PN-counter. Any node accepts them. The store refunds at most what its region has
-//! used, and the refund is replicated like any change.
+//! Refunds make each count a PN-counter. Any node accepts them. The store refunds at most what its own region has used,
+//! and the refund is replicated like any other change.
 //!
-//! A refund transfers no allocation: the region holds the refunded units, and has not spent them.
+//! A refund does not move allocation: the refunded units stay in the region, unspent.
 
 use alloc::{sync::Arc, vec::Vec};
 
@@ -21,15 +21,15 @@ use crate::{
     time::{MonoTime, StoreTime, WindowId},
 };
 
-/// The ticket of such a refund: give it back to [`Engine::handle_caller_refund`], exactly once.
+/// A refund in flight. Pass it to [`Engine::handle_caller_refund`] exactly once.
 #[derive(Debug)]
-#[must_use = "the refund is replicated only if the ticket is returned"]
+#[must_use = "the refund is replicated only once the pending call is completed"]
 pub struct PendingCallerRefund {
     sent: SentCall,
-    /// How much is to be refunded, under each limit.
+    /// The amount to refund under each limit.
     cost: u64,
     records: Vec<RecordWindow>,
-    /// From then on, the store refuses the command whatever its windows.
+    /// After this time the store rejects the command, regardless of its windows.
     deadline: StoreTime,
 }
 
@@ -73,13 +73,13 @@ impl<G: GuardFamily> Engine<G> {
         // The first caller scopes the idempotency key, which must not depend on shadow policies.
         planned.sort_by_key(|plan| plan.policy.shadow);
 
-        // Of each operation: whether its limit is anchored, and whether its window is running.
+        // For each operation: whether its limit is anchored, and whether its window is current.
         let mut kinds = Vec::new();
         for plan in &planned {
             let limit = &*plan.limit().at_anchor(plan.anchor);
             let current = limit.window.id_at(cluster);
             let is_known = current == window_id || current == window_id.next();
-            // A concurrency limit has no shape, and no counts to refund.
+            // A concurrency limit has no spec, and no counts to refund.
             let Some(spec) = self.node.spec_of(limit).filter(|_| is_known) else { continue };
             kinds.push((limit.anchor.is_some(), current == window_id));
             operations.push(self.refunds.operation(now, limit, plan.key, window_id, cost));
@@ -134,7 +134,7 @@ impl<G: GuardFamily> Engine<G> {
     }
 
     /// Handles the result of a client's refund.
-    #[expect(clippy::needless_pass_by_value, reason = "a ticket is returned once")]
+    #[expect(clippy::needless_pass_by_value, reason = "a pending call is completed only once")]
     pub fn handle_caller_refund(
         &self,
         now: MonoTime,
@@ -142,7 +142,7 @@ impl<G: GuardFamily> Engine<G> {
         result: &StoreResult,
     ) -> CallerRefundResult {
         if !matches!(result, Ok(StoreReply::Done { .. })) {
-            // The store may have refunded it without a reply to any node.
+            // The store may have applied the refund without any node seeing the reply.
             pending.records.iter().for_each(|record| self.records.refresh_at(now, *record));
         }
         if result.as_ref().is_err_and(|failure| !failure.was_not_applied()) {
@@ -166,8 +166,8 @@ impl<G: GuardFamily> Engine<G> {
                 return CallerRefundResult::IdempotencyMismatch;
             }
         };
-        // The store leaves out a late refund like one of an ended window. A command that is sent again after a timeout is
-        // always late, and its client must retry.
+        // The store skips a late refund just as it skips one for an ended window. A command resent after a timeout is
+        // always late, so the client must retry.
         let latest =
             self.node.store_clock(now).1.map_or(reply.now(), |local| local.max(reply.now()));
         if latest >= pending.deadline && replies.iter().any(|reply| !reply.passes) {
@@ -177,8 +177,8 @@ impl<G: GuardFamily> Engine<G> {
     }
 }
 
-/// Drops the refunds in ended windows whose number is running under a limit of the other kind, anchored or not. For
-/// weeks, a caller's own month has the number of the calendar's last month.
+/// Drops refunds for an ended window if the same ID is current under a limit of the other kind (anchored or not). A
+/// caller's anchored month can share its ID with the previous calendar month for weeks.
 fn retain_meant<T>(refunds: &mut Vec<T>, kinds: &[(bool, bool)]) {
     let mut is_meant = kinds
         .iter()
@@ -186,7 +186,7 @@ fn retain_meant<T>(refunds: &mut Vec<T>, kinds: &[(bool, bool)]) {
     refunds.retain(|_| is_meant.next() == Some(true));
 }
 
-/// Builds refunds for the store, and takes their replies.
+/// Builds refund operations and handles their replies.
 pub(crate) struct Refunds<G: GuardFamily> {
     node: Arc<NodeState<G>>,
     records: Arc<StoreSync<G>>,
@@ -238,13 +238,12 @@ impl<G: GuardFamily> Refunds<G> {
         Operation { quota, ..bounds.operation(key, limit_kind, OpKind::Refund { amount }) }
     }
 
-    /// Ends the remembered refusals of a key that is being refunded.
+    /// Invalidates the cached denials of a key that is being refunded.
     pub(crate) fn end_denials(&self, now: MonoTime, key: &Key) {
         self.denials.track_refund(now, key);
     }
 
-    /// Takes the reply to an operation that may have refunded something. Returns false if it is
-    /// [outdated](Records::observe).
+    /// Handles the reply to an operation that may have refunded units. Returns false if the reply is outdated.
     pub(crate) fn observe(
         &self,
         time: CallTime,
@@ -261,12 +260,12 @@ impl<G: GuardFamily> Refunds<G> {
 /// The result of a client's refund.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CallerRefundResult {
-    /// This many units of the cost stay charged. If it was refunded before, this is the first result.
+    /// The units that remain charged. A repeated refund returns the original result.
     Charged(u64),
-    /// No limit has the window any more.
+    /// No limit retains the window any longer.
     Unknown,
-    /// The store did not answer in time.
+    /// The store did not respond in time.
     NoReply,
-    /// The idempotency key was used before for another request.
+    /// The idempotency key was already used for a different request.
     IdempotencyMismatch,
 }

@@ -16,13 +16,13 @@ use crate::{
 const UPKEEP: Micros = Micros::from_millis(100);
 
 impl<G: GuardFamily> Engine<G> {
-    /// All peers ever connected, the newest session of each.
+    /// Returns the latest incarnation of every peer that has connected.
     pub fn peers(&self, now: MonoTime) -> Vec<PeerStatus> {
         self.peers.replication.with(|replication| replication.peers(now))
     }
 
-    /// Handles a new connection to a peer's session. It replaces an earlier session of the same node, so the caller
-    /// must accept only one at a time. On an error the peer is rejected, and nothing has changed.
+    /// Handles a new connection to a peer. It replaces any earlier incarnation of the same node, so the driver must
+    /// accept only one at a time. On error, the peer is rejected and no state changes.
     pub fn handle_connected(&self, now: MonoTime, peer: &Incarnation) -> Result<(), FrameError> {
         self.peers.replication.with(|replication| {
             let result = replication.handle_connected(now, peer);
@@ -32,7 +32,7 @@ impl<G: GuardFamily> Engine<G> {
         })
     }
 
-    /// Handles a lost connection to a peer's session. Unacknowledged changes go to another node.
+    /// Handles a lost connection to a peer. Unacknowledged changes are rerouted to another node.
     pub fn handle_disconnected(&self, now: MonoTime, peer: &Incarnation) {
         self.peers.replication.with(|replication| {
             replication.handle_disconnected(now, peer);
@@ -40,8 +40,8 @@ impl<G: GuardFamily> Engine<G> {
         });
     }
 
-    /// Forgets a peer that has left the cluster: it no longer counts as a region that cannot be reached.
-    /// Does nothing while it is connected, or was so within the last seconds.
+    /// Forgets a peer that has left the cluster, so that its region no longer counts as unreachable. Does nothing if
+    /// the peer is connected, or was within the last few seconds.
     pub fn forget_peer(&self, now: MonoTime, node: &NodeId) {
         self.peers.replication.with(|replication| {
             replication.forget_peer(node);
@@ -79,7 +79,7 @@ impl<G: GuardFamily> Engine<G> {
         result
     }
 
-    /// Handles bytes from a connected peer that are not even a frame. No working node sends such.
+    /// Handles data from a peer that cannot be parsed as a frame. A healthy node never sends any.
     pub fn handle_unreadable(&self, now: MonoTime, from: &Incarnation) {
         self.peers.replication.with(|replication| {
             replication.handle_offence(now, from, FrameError::Malformed);
@@ -87,7 +87,8 @@ impl<G: GuardFamily> Engine<G> {
         });
     }
 
-    /// Maintains the tables, and sends unacknowledged changes again. Bounded, and harmless when early.
+    /// Runs table maintenance and resends unacknowledged changes. Does a bounded amount of work and is safe to call
+    /// early.
     pub fn handle_timeout(&self, now: MonoTime) {
         let is_due = self.next_upkeep.with(|next| *next <= now);
         let epoch = self.healing.status().epoch;
@@ -126,7 +127,7 @@ impl<G: GuardFamily> Engine<G> {
         self.denials.sweep(now);
     }
 
-    /// The next frame that is due, and the session it is for. Call until `None`.
+    /// Returns the next frame that is due, and its recipient. Call until it returns `None`.
     pub fn poll_frame(&self, now: MonoTime) -> Option<(Incarnation, Vec<u8>)> {
         let clock = self.node.clock.with(|clock| clock.reading(now));
         self.peers.replication.with(|replication| {
@@ -144,8 +145,8 @@ impl<G: GuardFamily> Engine<G> {
         self.peers.pacing.is_urgent()
     }
 
-    /// The next peer that sent impossible values too often. Close its connection, and refuse its node for the given
-    /// time. Call until `None` after frames were handled.
+    /// Returns the next peer that has repeatedly sent invalid values. Close its connection and reject the node for the
+    /// given time. After handling frames, call until it returns `None`.
     pub fn poll_quarantine(&self) -> Option<QuarantineNotice> {
         self.peers.replication.with(Replication::poll_quarantine)
     }
@@ -164,8 +165,8 @@ impl<G: GuardFamily> Engine<G> {
         self.defer_if_idle(first).max(now)
     }
 
-    /// Whether a node that [leaves](Self::leave) may end: the other regions have all its changes, and its siblings know
-    /// that. If it ends sooner, a sibling sweeps.
+    /// Whether a [leaving](Self::leave) node may exit: other regions have all its changes, and its siblings know it. If
+    /// it exits sooner, a sibling runs anti-entropy.
     pub fn has_handed_over(&self) -> bool {
         self.peers
             .replication

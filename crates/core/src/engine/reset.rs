@@ -86,7 +86,7 @@ fn ban_length(policies: &PolicySet, limit: &Limit) -> Option<Micros> {
 
 /// The next step of a reset.
 #[derive(Debug)]
-#[must_use = "a reset is replicated only if its ticket is returned"]
+#[must_use = "a reset is replicated only once the pending call is completed"]
 pub enum ResetStep {
     /// Send the command to the store, and pass the result to [`Resets::handle`].
     Send(StoreCommand, PendingReset),
@@ -213,7 +213,7 @@ impl<G: GuardFamily> Resets<G> {
         send(operations, Phase::Refund(targets), reset.caller, now)
     }
 
-    /// Prefers the cached shape, since a reset does not know the caller's quota.
+    /// Prefers the cached spec, since a reset does not know the caller's quota.
     fn spec(&self, key: Key, limit: &Limit) -> Option<LimitSpec> {
         let cached = self.node.with_shard(key, |shard| Some(shard.cache.get(&key)?.spec));
         self.node.spec_of(limit).map(|spec| cached.unwrap_or(spec))

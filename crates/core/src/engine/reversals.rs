@@ -20,7 +20,7 @@ use crate::{
     time::{Micros, MonoTime, StoreTime, WindowId},
 };
 
-/// The most records that wait for a refund.
+/// The maximum number of records waiting for a refund.
 const MAX_WAITING: usize = 65_536;
 const MAX_BATCH_OPERATIONS: usize = 64;
 const RETRY_INTERVAL: Micros = Micros::from_millis(50);

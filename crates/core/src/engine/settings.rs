@@ -6,42 +6,41 @@ use crate::{
     time::Micros,
 };
 
-/// The most shards of an engine, and the most buckets of its store.
+/// The maximum number of table shards, and of store shards.
 const MAX_PARTS: usize = 1_024;
 
 /// Settings of an engine, fixed when it starts.
 #[derive(Debug, Clone)]
 pub struct EngineSettings {
-    /// This run of this node.
+    /// This node's incarnation.
     pub incarnation: Incarnation,
     /// The gossip period: how often changes are sent to a peer, 1 ms to 10 s.
     pub gossip_interval: Micros,
-    /// Number of shards of the tables: a power of two, 1 to 1,024.
+    /// The number of table shards: a power of two from 1 to 1,024.
     pub shards: usize,
-    /// Number of buckets that the store divides callers into, each with its own epochs: 1, or [`STORE_SHARDS`](crate::store::BUCKETS) if it has
-    /// several servers. A power of two, 1 to 1,024.
+    /// The number of store shards, each with its own epoch: 1, or [`STORE_SHARDS`](crate::store::STORE_SHARDS) for a
+    /// multi-server store. Must be a power of two from 1 to 1,024.
     pub store_shards: usize,
-    /// The most records that the node caches. A full cache evicts. 0 for a node without peers whose store is its own
-    /// memory, which needs none. Each transfer entry of a `strict` record counts as one more record.
+    /// The maximum number of cached records, beyond which the cache evicts. Each transfer entry of a `strict` record
+    /// counts as an extra record. Use 0 for a node with an in-memory store and no peers.
     pub max_cached: usize,
-    /// The most checks whose refusal the node remembers, to spare its store. A full table evicts. With 0, the default,
-    /// the store decides every check.
+    /// The capacity of the denial cache, which reduces store load and evicts when full. The default of 0 disables it.
     pub max_denials: usize,
-    /// The most changes that wait for one other region. A sweep brings those that found no room.
+    /// The maximum number of changes queued per remote region. Anti-entropy delivers any overflow.
     pub max_outbox: usize,
-    /// Timeout of a store call. The store does not execute a command after that, if its clock is known. `None`: no
-    /// timeout.
+    /// The timeout for store calls, if any. Once the store's clock is known, commands are not executed after this
+    /// deadline.
     pub max_call_time: Option<Micros>,
     /// Whether peers are expected. Until the first one connects, the staleness of global counts is unknown.
     pub expects_peers: bool,
-    /// The regions that share `strict` limits, with their weights; only the own one, if there is no
-    /// cluster. The configuration in the own store, or in that of any other region, replaces it.
+    /// The regions that share `strict` limits and their weights, or just the local region without a cluster. A
+    /// configuration found in any region's store takes precedence.
     pub regions: Regions,
-    /// How long a node may be silent before it counts as dead. What it might use then goes to the others.
+    /// How long a node may be silent before it is considered dead and its share is reclaimed.
     pub reclaim_after: Micros,
-    /// The largest difference between the own store's clock and the median of all regions' before an alarm.
+    /// How far the local store's clock may deviate from the median of all regions before raising an alarm.
     pub max_clock_skew: Micros,
-    /// Panic where an invariant is broken, instead of counting it.
+    /// Whether to panic on an invariant violation instead of counting it.
     pub strict_invariants: bool,
 }
 
@@ -77,12 +76,12 @@ impl EngineSettings {
     }
 }
 
-/// An engine cannot start with these settings.
+/// The engine's settings are invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("`{setting}` is {value}, and must be a power of two from 1 to {MAX_PARTS}")]
 pub struct InvalidSettings {
     /// The name of the setting.
     pub setting: &'static str,
-    /// Its value.
+    /// The invalid value.
     pub value: usize,
 }

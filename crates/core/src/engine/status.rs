@@ -17,10 +17,10 @@ use crate::{
     time::{Micros, MonoTime},
 };
 
-/// The status of an engine. It reads no counts, so it may be read every second.
+/// The status of an engine. It is cheap enough to read every second.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EngineStatus {
-    /// How the own store's clock compares with the other regions' clocks.
+    /// How the local store's clock compares with those of other regions.
     pub clock: ClockStatus,
     /// The configuration of regions.
     pub config: ConfigStatus,
@@ -36,7 +36,7 @@ pub struct EngineStatus {
     pub merges: MergeStats,
     /// Changes that other regions have not acknowledged, summed over the regions.
     pub unacknowledged: usize,
-    /// Whether another region waits for a fast sweep of this one, or for the rest of it.
+    /// Whether another region is waiting for a fast anti-entropy pass from this one.
     pub needs_anti_entropy: bool,
     /// Whether admissions without the store still wait to be written, or late replies to be reconciled.
     pub has_unwritten: bool,
@@ -49,9 +49,9 @@ pub struct EngineStatus {
     pub full_records: u64,
     /// Whether a wrong clock or configuration suspends `strict` limits.
     pub strict_suspended: bool,
-    /// Nodes that are quarantined, and how much longer.
+    /// Quarantined nodes and their remaining quarantine time.
     pub quarantined: Vec<(NodeId, Micros)>,
-    /// Broken invariants, by invariant; empty as long as there is no bug.
+    /// Violation counts by invariant. Any entry indicates a bug.
     pub broken: BTreeMap<Invariant, u64>,
 }
 
@@ -60,17 +60,17 @@ pub struct EngineStatus {
 pub struct EngineStats {
     /// Records in the cache.
     pub cached: usize,
-    /// Sums of admissions that wait for the store.
+    /// Usage sums waiting to be written to the store.
     pub unwritten: usize,
     /// Memory that the tables use.
     pub memory: MemoryUsage,
-    /// Dropped frames, refused counts and resends of replication.
+    /// Replication counters: dropped frames, rejected counts and resends.
     pub replication: ReplicationStats,
-    /// Checks that were sent again for another window, since the store's clock differed.
+    /// Checks retried in a different window because the store's clock disagreed.
     pub window_retries: u64,
-    /// How often there was no room for a key's forecast, so that its limit was decided by the known counts alone.
+    /// How often the forecast table was full, so that a limit was decided on known counts alone.
     pub unforecast: u64,
-    /// By how much global limits were exceeded in windows that have ended.
+    /// Over-admission of global limits in windows that have ended.
     pub over_admitted: BTreeMap<LimitId, OverAdmission>,
 }
 

@@ -1,18 +1,18 @@
-//! Request rates, from counts that only grow.
+//! Estimates request rates from monotonic counters.
 //!
-//! Rates are exponentially weighted moving averages (EWMA): demand of a time constant ago weighs a third of the present
-//! one. A rate that has not been watched for long is corrected for that, so that a sudden demand is not taken for a
-//! small one: `rate = Σ units · weight / Σ time · weight`.
+//! Rates are exponentially weighted moving averages (EWMA), in which demand decays to about a third after one time
+//! constant. They are bias-corrected so that new demand is not underestimated: `rate = Σ units · weight / Σ time ·
+//! weight`.
 
 use crate::time::{ClusterTime, Micros};
 
-/// How far back a surge is looked for.
+/// Time constant for surge detection.
 const FAST: Micros = Micros::from_millis(40);
-/// This many times the usual demand is a surge.
+/// Demand above this multiple of the usual rate is a surge.
 const SURGE_FACTOR: f64 = 1.6;
-/// This many times below the usual, a demand has ended.
+/// Demand that falls by more than this factor is considered to have stopped.
 const FALL_FACTOR: f64 = 2.5;
-/// Fewer recent requests than this are too few to measure a rate.
+/// Minimum number of recent requests needed to measure a rate.
 const MIN_REQUESTS: f64 = 8.0;
 
 /// An exponentially weighted rate.
@@ -20,9 +20,9 @@ const MIN_REQUESTS: f64 = 8.0;
 struct EwmaRate {
     /// The time constant.
     memory: Micros,
-    /// Units per second, as if there had been none before it was watched.
+    /// Units per second, before bias correction.
     sum: f64,
-    /// Of the weight of all time before now, the part that was watched: 0 to 1.
+    /// Total weight of the observed time, from 0 to 1, for bias correction.
     watched: f64,
 }
 
@@ -31,7 +31,7 @@ impl EwmaRate {
         Self { memory, sum: 0.0, watched: 0.0 }
     }
 
-    /// The weight that is left of the past after a time.
+    /// Returns the decay factor over `after`.
     fn fading(&self, after: Micros) -> f64 {
         libm::exp(-seconds(after) / seconds(self.memory))
     }
@@ -54,18 +54,18 @@ pub(super) fn seconds(span: Micros) -> f64 {
 /// The demand of one region for one key.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Demand {
-    /// Over the last moments.
+    /// The short-term rate.
     fast: EwmaRate,
     /// Over an eighth of the window, 150 ms to 2 s.
     usual: EwmaRate,
     /// Over half of the window, 500 ms to 5 s.
     slow: EwmaRate,
-    /// As of when it is known.
+    /// Time of the last observation.
     pub(super) at: ClusterTime,
 }
 
 impl Demand {
-    /// No demand yet for a limit with windows of this length, watched from `at` on.
+    /// Starts measuring at `at`, for a limit with the given window length.
     pub(super) fn new(window: Micros, at: ClusterTime) -> Self {
         let part = |n, least, max| {
             EwmaRate::new(
@@ -80,7 +80,7 @@ impl Demand {
         }
     }
 
-    /// Observes `units` that were requested since the last observation, until the later time `at`.
+    /// Records `units` requested between the last observation and `at`.
     pub(super) fn observe(&mut self, units: f64, at: ClusterTime) {
         for rate in [&mut self.fast, &mut self.usual, &mut self.slow] {
             rate.observe(units, at.since(self.at));
@@ -88,8 +88,8 @@ impl Demand {
         self.at = at;
     }
 
-    /// Units per second at `now`, if no more requests came until then. Requests cost `unit`. After a surge or a sudden
-    /// end only the last moments count, if they have enough requests.
+    /// Returns units per second at `now`, assuming no requests since the last observation. `unit` is the cost of a
+    /// request. After a surge or sudden drop, the short-term rate is used if it has enough samples.
     pub(super) fn present(&self, now: ClusterTime, unit: f64) -> f64 {
         let silent = now.since(self.at);
         let usual = self.usual.per_second() * self.usual.fading(silent);
@@ -99,20 +99,20 @@ impl Demand {
         if has_enough && has_changed { fast } else { usual }
     }
 
-    /// This demand as a multiple of the `local` region's, given the ratio of their `present` rates. While that is near the
-    /// ratio over the longer time, it differs by chance, and the longer time is the better measure.
+    /// Returns this demand relative to `local`, given the ratio of their `present` rates. If that is close to the
+    /// long-term ratio, the difference is noise and the long-term ratio is used.
     pub(super) fn ratio_to(&self, local: &Self, present: f64) -> f64 {
         let slow = self.slow() / local.slow();
         let is_steady = present < SURGE_FACTOR * slow && slow < SURGE_FACTOR * present;
         if is_steady { slow } else { present }
     }
 
-    /// Units requested within the longer time, of which the latest count most.
+    /// Returns the exponentially decayed sum of recently requested units.
     pub(super) fn recent(&self, now: ClusterTime) -> f64 {
         self.slow.sum * seconds(self.slow.memory) * self.slow.fading(now.since(self.at))
     }
 
-    /// Units per second over a longer time, until the last observation.
+    /// Returns the long-term rate in units per second, as of the last observation.
     pub(super) fn slow(&self) -> f64 {
         self.slow.per_second()
     }

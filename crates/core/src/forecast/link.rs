@@ -1,4 +1,4 @@
-//! How a node stands with another region.
+//! The health of a node's link to another region.
 
 use crate::{
     ids::RegionNumber,
@@ -9,22 +9,22 @@ use crate::{
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RegionLink {
     pub(crate) region: RegionNumber,
-    /// When its newest frame was sent, by the own clock.
+    /// When the region's newest frame was sent, in local time.
     pub(crate) as_of: MonoTime,
     /// One-way delay of its frames.
     pub(crate) delay: Micros,
     /// The gossip period.
     pub(crate) gossip_interval: Micros,
-    /// When the newest frame was sent that it has received; `None` before the first.
+    /// Send time of our newest frame that the region has received, if any.
     pub(crate) echoed: Option<MonoTime>,
-    /// Since when it has not acknowledged changes; `None`: it has acknowledged all.
+    /// Since when changes have gone unacknowledged, or `None` if all are acknowledged.
     pub(crate) unanswered: Option<MonoTime>,
     /// Whether transfer requests can reach it. They are not relayed.
     pub(crate) accepts_requests: bool,
 }
 
 impl RegionLink {
-    /// The greatest age of its counts in this region's store, while all is well.
+    /// Returns the maximum age of the region's counts in the local store while the link is healthy.
     pub(crate) fn max_lag(&self) -> Micros {
         self.delay + self.gossip_interval.times(3).divided_by(2) + Micros::from_millis(10)
     }
@@ -41,7 +41,7 @@ impl RegionLink {
         is_received && self.echoed.is_some_and(|echoed| now.since(echoed) <= self.max_wait())
     }
 
-    /// Whether it counts as reachable, even if there was nothing to send. Then one frame goes each way in a second.
+    /// Whether the region is reachable. Allows for idle links, which carry only one frame per second each way.
     pub(crate) fn is_reachable(&self, now: MonoTime) -> bool {
         let within = |at: MonoTime, millis| {
             now.since(at) <= self.delay.times(3) + Micros::from_millis(millis)

@@ -1,16 +1,17 @@
-//! `eventual`: how much room a region keeps for what the others have admitted while their counts are on the way.
+//! Forecasts for `eventual` limits: how much headroom to keep for remote usage that has not been replicated yet.
 //!
-//! Only *hot keys* need that: callers who use several regions, and may reach their limit within a few round trips. Their
-//! entries also have the region's refusals and a time. So each reply of the store shows every region's demand, and
-//! nodes exchange nothing but entries.
+//! Only *hot keys* need a forecast: callers that use several regions and may reach their limit within a few round
+//! trips. Their entries also carry the region's denials and a timestamp, so every store reply reveals each region's
+//! demand and nodes need no additional messages.
 //!
 //! ```text
-//! kept := Σ over other regions   min(its demand × age,   local use within that age × its demand / local demand)
+//! kept := Σ over other regions   min(its demand × age,   local usage within that age × its demand / local demand)
 //! ```
 //!
-//! `age` is that of the region's counts. The first term is all that it can have admitted. The second takes it to have
-//! admitted the same part of its demand as this region, which follows the same rule. So under overload each region gets
-//! its share of the room, by demand. This is a Smith predictor (O. J. M. Smith, 1957) with the own region as the model.
+//! `age` is the age of the region's counts. The first term is the most that it could have admitted. The second assumes
+//! that it admitted the same fraction of its demand as the local region, which follows the same rule. Under overload,
+//! regions therefore share the capacity in proportion to demand. This is a Smith predictor (O. J. M. Smith, 1957) with
+//! the local region as the model.
 
 use alloc::{collections::VecDeque, vec::Vec};
 use core::mem;
@@ -31,19 +32,19 @@ pub(crate) use link::RegionLink;
 mod demand;
 mod link;
 
-/// The margin in standard deviations of the forecast use. Fixed windows add it, since their excess is never repaid.
-/// Sliding windows subtract it.
+/// Safety margin, in standard deviations of the forecast usage. Fixed windows add it, since their excess is never
+/// repaid. Sliding windows subtract it.
 const MARGIN: f64 = 2.0;
-/// The assumed age of a region's counts that have no time yet, since the key was not hot there.
-/// Were they taken as new, all later times would seem to be in the past.
+/// Assumed age of counts that have no timestamp because the key was not hot in their region. Treating them as fresh
+/// would make later timestamps appear to be in the past.
 const UNSTAMPED_AGE: Micros = Micros::from_millis(100);
-/// The least time between two samples of a region's counts.
+/// Minimum interval between samples of a region's counts.
 const SAMPLE_EVERY: Micros = Micros::from_millis(5);
-/// How far back the own region's use is remembered.
+/// How much local usage history is kept.
 const HISTORY: Micros = Micros::from_millis(400);
-/// The shortest time that a region's first counts are taken to cover, so that one request does not look like a flood.
+/// Minimum interval attributed to a region's first sample, so that one request does not look like a flood.
 const MIN_FIRST_INTERVAL: Micros = Micros::from_millis(50);
-/// The most of a bucket that is kept for other regions. A full bucket always admits, or its rate would be lost.
+/// Maximum fraction of a token bucket kept for other regions. A full bucket must always admit, or its refill is wasted.
 const MAX_BUCKET_KEPT: f64 = 0.5;
 /// A caller is steady after this many requests without a pause, each `STEADY_APART` after the one before. By then the
 /// forecast has every region's demand.
@@ -51,9 +52,9 @@ const STEADY_REQUESTS: u8 = 4;
 const STEADY_APART: Micros = Micros::from_millis(100);
 /// The longest time between a steady caller's requests. In short windows it is three quarters of a window.
 const MAX_PAUSE: Micros = Micros::from_secs(1);
-/// The least rate of a busy caller's limit, in units per second.
+/// Minimum rate of a limit, in units per second, for its caller to count as busy.
 const BUSY_PER_SECOND: f64 = 100.0;
-/// Refusals for lack of local units count as one burst for this long.
+/// Denials for lack of local allocation count as one burst for this long.
 const BURST_DURATION: Micros = Micros::from_secs(1);
 /// Entries that a full table examines for idle keys.
 const EVICTION_SWEEP_SLOTS: u32 = 64;
@@ -63,7 +64,7 @@ const EVICTION_SWEEP_SLOTS: u32 = 64;
 pub(crate) struct RegionDemand {
     /// Units per second.
     pub(crate) per_second: f64,
-    /// Units within the last seconds, of which the latest count most.
+    /// Exponentially decayed sum of the units requested in the last few seconds.
     pub(crate) recent: f64,
 }
 
@@ -75,10 +76,10 @@ pub(crate) struct ForecastQuery<'a> {
     pub(crate) links: &'a [RegionLink],
     /// How long a region that cannot be reached keeps its share.
     pub(crate) reclaim_after: Micros,
-    /// The caller's anchor, which no shape has.
+    /// The caller's anchor, which is not part of the limit's spec.
     pub(crate) anchor: Option<Anchor>,
     pub(crate) cost: u64,
-    /// The record, as far as it is cached.
+    /// The record's cached entries.
     pub(crate) entries: &'a Entries,
     /// A random number from 0 to 1, for rounding.
     pub(crate) chance: f64,
@@ -90,12 +91,12 @@ struct RegionSample {
     region: RegionNumber,
     window_id: WindowId,
     used: u64,
-    /// Used and refused.
+    /// Units used plus units denied.
     offered: u64,
     demand: Demand,
 }
 
-/// The requests that a node has just refused for lack of local units.
+/// Requests recently denied for lack of local allocation.
 #[derive(Debug, Clone, Copy, Default)]
 struct DeniedBurst {
     began: MonoTime,
@@ -111,20 +112,20 @@ pub(crate) struct Forecast {
     /// The length of the limit's window.
     length: Micros,
     regions: Vec<RegionSample>,
-    /// The own region's use since the key is hot, at its last samples.
+    /// Recent samples of cumulative local usage since the key became hot.
     history: VecDeque<(ClusterTime, u64)>,
-    /// Units that the own region has used since the last of them.
+    /// Local usage since the last sample.
     unsampled: u64,
     /// The cost of a recent large request.
     unit: f64,
-    /// Units that this node has refused, and not yet sent to its store.
+    /// Units that this node has denied but not yet sent to the store.
     denied: u64,
     /// When this node last requested units.
     requested_at: Option<MonoTime>,
     lacking: DeniedBurst,
-    /// When it was last requested, or merged.
+    /// Time of the last request or merge.
     touched: MonoTime,
-    /// Its requests since its last pause that count towards [`STEADY_REQUESTS`], and the time of the last one.
+    /// Progress towards [`STEADY_REQUESTS`] since the last pause, and the time of the last counted request.
     streak: (u8, MonoTime),
 }
 
@@ -134,17 +135,17 @@ impl Forecast {
         self.unit as u64
     }
 
-    /// Notes a request. Returns the refusals that its operation takes to the store.
+    /// Records a request. Returns the denied units to piggyback on its operation.
     pub(crate) fn handle_request(&mut self, now: MonoTime, spec: LimitSpec, cost: u64) -> u64 {
         self.extend_streak(now);
         self.spec = spec;
-        // A peak that decays: among small requests, one large one is what must still fit.
+        // Track a decaying peak, so that an occasional large request still fits.
         self.unit = (0.9 * self.unit).max(cost as f64).max(1.0);
         mem::take(&mut self.denied)
     }
 
     pub(crate) fn handle_denial(&mut self, now: MonoTime, cost: u64) {
-        // A refusal from memory has not been noted as a request.
+        // A denial served from the cache has not been recorded as a request.
         self.extend_streak(now);
         self.denied = self.denied.saturating_add(cost);
     }
@@ -168,7 +169,7 @@ impl Forecast {
         }
     }
 
-    /// Notes a refusal for lack of local units. Returns the units of all such refusals within the last second.
+    /// Records a denial for lack of local allocation. Returns the total units denied in the current one-second burst.
     pub(crate) fn handle_lack(&mut self, now: MonoTime, cost: u64) -> u64 {
         if self.lacking.units == 0 || now.since(self.lacking.began) >= BURST_DURATION {
             self.lacking = DeniedBurst { began: now, ..DeniedBurst::default() };
@@ -177,8 +178,8 @@ impl Forecast {
         self.lacking.units
     }
 
-    /// Whether units may be requested from another region: not again within `apart`, unless the request is for a
-    /// burst that has doubled since. If so, this counts as a request.
+    /// Whether a transfer may be requested now; if so, records the request. Requests are spaced by `apart`, unless a
+    /// burst has doubled since the last one.
     pub(crate) fn may_request_transfer(
         &mut self,
         now: MonoTime,
@@ -193,7 +194,7 @@ impl Forecast {
         may
     }
 
-    /// Takes the newest entries of the key.
+    /// Updates the forecast with the key's latest entries.
     pub(crate) fn observe(&mut self, entries: &Entries, now: ClusterTime) {
         for of_region in
             entries.all().chunk_by(|a, b| (a.window_id, a.region) == (b.window_id, b.region))
@@ -204,7 +205,7 @@ impl Forecast {
         }
     }
 
-    /// Takes the entries of one region in one window.
+    /// Samples one region's entries in one window.
     fn observe_region(&mut self, entries: &[Entry], now: ClusterTime) {
         let Entry { region, window_id, .. } = entries[0];
         let sum = |of: fn(&Entry) -> u64| entries.iter().map(of).fold(0, u64::saturating_add);
@@ -218,7 +219,7 @@ impl Forecast {
         } else {
             (entries.iter().map(|entry| entry.at).max(), (now - UNSTAMPED_AGE).max(start))
         };
-        // Counts of the windows between are unknown, as after a cut. So the demand is measured anew.
+        // If windows were skipped, as after a partition, restart the measurement.
         self.regions
             .retain(|sample| sample.region != region || sample.window_id >= window_id.previous());
         let index =
@@ -237,7 +238,7 @@ impl Forecast {
         let at = stamp.filter(|at| *at > sample.demand.at).unwrap_or(unstamped).min(now).min(end);
         let units = offered.saturating_sub(before);
         let more = used.saturating_sub(used_before);
-        // Counts that arrive within moments of each other would measure the network, and not the caller.
+        // Closely spaced samples would measure network jitter rather than the caller's demand.
         let is_due = at.since(sample.demand.at) >= SAMPLE_EVERY
             && (units > 0 || window_id > sample.window_id);
         if is_due {
@@ -249,7 +250,7 @@ impl Forecast {
             if is_due {
                 let all = self.history.back().map_or(0, |(_, all)| *all);
                 self.history.push_back((at, all.saturating_add(more)));
-                // One sample from before the history stays, to interpolate from.
+                // Keep one older sample for interpolation.
                 while self.history.get(1).is_some_and(|(at, _)| now.since(*at) > HISTORY) {
                     self.history.pop_front();
                 }
@@ -257,20 +258,20 @@ impl Forecast {
         }
     }
 
-    /// Units that the own region has used within the last `span`. `None` if the key has not been hot for so long.
+    /// Returns local usage within the last `span`, or `None` if the key has not been hot that long.
     fn used_within(&self, span: Micros, now: ClusterTime) -> Option<f64> {
         let remembered = span.min(HISTORY);
         let from = now - remembered;
         let after = self.history.partition_point(|(at, _)| *at <= from);
         let (before_at, before) = *self.history.get(after.checked_sub(1)?)?;
         let then = self.history.get(after).map_or(before as f64, |(at, all)| {
-            // The use of a sample came just before it, also after a pause.
+            // Attribute a sample's usage to the interval just before it, even after a pause.
             let began = before_at.max(*at - SAMPLE_EVERY);
             before as f64
                 + (all - before) as f64 * seconds(from.since(began)) / seconds(at.since(began))
         });
         let used = (self.history.back()?.1 + self.unsampled) as f64 - then;
-        // Beyond the history, the remembered rate is taken to have held.
+        // Extrapolate beyond the history at the same rate.
         Some(used * seconds(span) / seconds(remembered).max(1e-6))
     }
 
@@ -278,7 +279,7 @@ impl Forecast {
         self.regions.iter().find(|sample| sample.region == region).map(|sample| &sample.demand)
     }
 
-    /// The demand of a region, if it is known that no request came between its last counts and `as_of`.
+    /// Returns a region's demand, assuming no requests between its last counts and `as_of`.
     pub(crate) fn demand_in(&self, region: RegionNumber, as_of: ClusterTime) -> RegionDemand {
         self.demand_of(region).map_or_else(RegionDemand::default, |demand| RegionDemand {
             per_second: demand.present(as_of, self.unit),
@@ -298,7 +299,7 @@ impl Forecast {
         let counting = self.spec.counting;
         let window_id = window.id_at(cluster);
         let is_fixed = matches!(counting, Counting::FixedWindow | Counting::Strict);
-        // Use before a fixed window began does not count in it.
+        // Usage from before the start of a fixed window is irrelevant.
         let max_span = if is_fixed { cluster.since(window.start(window_id)) } else { self.length };
         let local = self.demand_of(RegionNumber::LOCAL);
         let local_rate = local.map_or(0.0, |local| local.present(cluster, self.unit));
@@ -311,14 +312,14 @@ impl Forecast {
             let age = cluster.since(sample.demand.at);
             let link = query.links.iter().find(|link| link.region == sample.region);
             let Some(link) = link.filter(|link| link.is_reachable(now)) else {
-                // Its demand at its last counts holds only if they came just before the link failed.
+                // The last known demand is only meaningful if it was measured shortly before the link failed.
                 let idle = link.map_or(age, |link| age.saturating_sub(now.since(link.as_of)));
                 if age < query.reclaim_after && idle < Micros::from_secs(2) {
                     cut_off += self.left_to_cut_off(sample, age.min(max_span), query);
                 }
                 continue;
             };
-            // Counts that have not changed for longer than changes take show that no request came.
+            // If the counts are older than the replication lag, the region has been idle.
             let age = age.min(link.max_lag());
             let rate = sample.demand.present(cluster - age, self.unit);
             let span = age.min(max_span);
@@ -327,41 +328,43 @@ impl Forecast {
             all_rates += rate;
             possible += all;
             expected += model.map_or(all, |(local, used)| {
-                // A fixed window fills within moments, so only the present ratio matters to it.
+                // A fixed window fills quickly, so only the current ratio matters.
                 let present = rate / local_rate;
                 let ratio = if is_fixed { present } else { sample.demand.ratio_to(local, present) };
                 all.min((used + chance * cost as f64) * ratio)
             });
-            // How long it takes until a wrong forecast shows, and the other region has reacted to that.
+            // The feedback delay: the time for a forecast error to become visible and the other region to react.
             round = round.max(link.max_lag() + link.delay);
         }
-        // Requests are taken to arrive as a Poisson process, each with the cost `unit`.
+        // Model arrivals as a Poisson process of requests that each cost `unit`.
         let deviation = libm::sqrt(expected * self.unit);
         let kept = match counting {
-            // Less than one request is under way: nothing to forecast.
+            // Less than one request is in flight, so there is nothing to forecast.
             _ if possible < 1.0 => 0.0,
             Counting::FixedWindow | Counting::Strict => {
-                // The margin shrinks as the time runs out in which it could still be used.
+                // Shrink the margin towards the end of the window, when it would go unused.
                 let correctable = seconds(window.end(window_id).since(cluster)) / seconds(round);
                 expected + MARGIN * deviation * correctable.min(1.0)
             }
-            // While nearly all requests pass, a forecast that is too high by chance refuses, and a low one gains nothing.
+            // While nearly all requests pass, an overestimate causes denials and an underestimate gains nothing, so
+            // bias low.
             Counting::SlidingWindow => {
                 (expected - MARGIN * deviation * expected / possible).max(0.0)
             }
             Counting::Bucket { burst } => {
-                // Late counts fill a bucket as much as timely ones. So room is kept only for a demand above its rate.
+                // Late counts are still charged to a token bucket in full, so keep headroom only when demand exceeds
+                // its rate.
                 let load = all_rates * seconds(self.length) / self.spec.quota as f64;
                 let max = MAX_BUCKET_KEPT * burst.saturating_sub(cost) as f64;
                 (expected * (load - 1.0).clamp(0.0, 1.0)).min(max)
             }
             Counting::SlidingLog => expected,
         };
-        // Rounding at random keeps the mean right, which matters where less than one unit is on the way.
+        // Stochastic rounding preserves the mean, which matters when less than one unit is in flight.
         (kept + cut_off + chance) as u64
     }
 
-    /// Units that a region which cannot be reached is expected to have used within `span`: at most its share.
+    /// Estimates an unreachable region's usage within `span`, capped at its share.
     fn left_to_cut_off(
         &self,
         sample: &RegionSample,
@@ -375,7 +378,8 @@ impl Forecast {
         let known = |window_id| query.entries.net_of(sample.region, window_id);
         let counted = match self.spec.counting {
             Counting::Bucket { burst } => {
-                // A level that is kept free does not slow a bucket down. So the region keeps to its share of the rate.
+                // Constant headroom does not reduce a bucket's throughput, so hold the local region to its share of the
+                // rate instead.
                 let share = self.demand_of(RegionNumber::LOCAL).map_or(0.0, Demand::slow) / all;
                 let allowed = share * quota * seconds(HISTORY) / seconds(self.length);
                 let is_ahead = self
@@ -390,7 +394,7 @@ impl Forecast {
             Counting::FixedWindow | Counting::SlidingLog | Counting::Strict => known(window_id),
         };
         let rate = sample.demand.slow();
-        // In a fixed window its share is kept from the start, or the regions that are in touch would use it first.
+        // In a fixed window, set the share aside up front, or the connected regions would consume it first.
         let ahead = if self.spec.counting == Counting::SlidingWindow {
             Micros::ZERO
         } else {
@@ -402,11 +406,11 @@ impl Forecast {
     }
 }
 
-/// A bounded table of hot keys. A key without room is decided without a forecast.
+/// A bounded table of hot keys. Keys that do not fit are decided without a forecast.
 #[derive(Debug)]
 pub(crate) struct HotKeys {
     table: KeyTable<Forecast>,
-    /// How often there was no room.
+    /// Number of insertions skipped because the table was full.
     skipped: u64,
 }
 
@@ -416,7 +420,7 @@ impl HotKeys {
         Self { table: KeyTable::new(max_keys), skipped: 0 }
     }
 
-    /// How often a key found no room.
+    /// Returns the number of insertions skipped because the table was full.
     pub(crate) const fn skipped(&self) -> u64 {
         self.skipped
     }
@@ -437,12 +441,12 @@ impl HotKeys {
         Some(forecast)
     }
 
-    /// Takes the refusals of a key that no operation has taken to the store yet.
+    /// Takes a key's denied units that have not been sent to the store yet.
     pub(crate) fn take_denied(&mut self, key: &Key) -> u64 {
         self.table.get_mut(key).map_or(0, |forecast| mem::take(&mut forecast.denied))
     }
 
-    /// Makes a key hot, if there is room. `length` is that of its limit's window.
+    /// Marks a key as hot, unless the table is full. `length` is the limit's window length.
     pub(crate) fn watch(&mut self, key: &Key, spec: LimitSpec, length: Micros, now: MonoTime) {
         if self.table.is_full() {
             self.table.sweep_slots(EVICTION_SWEEP_SLOTS, |forecast| is_idle(forecast, now));
@@ -469,7 +473,7 @@ impl HotKeys {
     }
 }
 
-/// Whether a key had no request for two windows: 10 s at least, and a minute at most.
+/// Whether a key has been idle for two windows, clamped to between 10 s and one minute.
 fn is_idle(forecast: &Forecast, now: MonoTime) -> bool {
     now.since(forecast.touched)
         > forecast.length.times(2).clamp(Micros::from_secs(10), Micros::from_secs(60))

@@ -1,7 +1,7 @@
-//! The node's cache of records, as the store's replies have shown them.
+//! The node's record cache, populated from store replies.
 //!
-//! Changes for other regions are built from it. It also decides while the store is down, and is written back after a
-//! loss. A full cache evicts the records that were not used lately (CLOCK), and never refuses a caller.
+//! The cache is the source of changes for other regions, backs decisions while the store is down, and is written back
+//! after data loss. When full, it evicts records that were not recently used (CLOCK) rather than denying callers.
 
 use alloc::{collections::BTreeMap, vec::Vec};
 use core::mem;
@@ -16,9 +16,9 @@ use crate::{
     time::{ClusterTime, Micros, MonoTime, WindowId},
 };
 
-/// The least time between two write-backs of a record, since the store may have no room for it.
+/// Minimum interval between write-backs of a record, since the store may be full.
 const RESTORE_APART: Micros = Micros::from_millis(500);
-/// How long after its end a window is measured, so that its last changes have arrived.
+/// Delay before measuring an ended window's over-admission, to let its last changes arrive.
 const MEASURE_AFTER: Micros = Micros::from_secs(2);
 /// How long after its end a `strict` window is still copied.
 const CLOCK_MARGIN: Micros = Micros::from_secs(1);
@@ -29,12 +29,12 @@ const ENTRIES_PER_SLOT: usize = 4;
 /// If the average record takes more slots than this, most of the table is empty.
 const LARGE_RECORD_SLOTS: usize = 8;
 
-/// By how much a global limit was exceeded in ended windows, among the callers that this node has cached.
+/// Over-admission of a global limit in ended windows, for the callers in this node's cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct OverAdmission {
     /// Units admitted in all regions above the quota, summed over callers and windows.
     pub admitted: u64,
-    /// Windows of a caller in which the limit was exceeded.
+    /// Number of (caller, window) pairs that exceeded the limit.
     pub windows: u64,
 }
 
@@ -50,15 +50,15 @@ impl OverAdmission {
 pub(crate) enum Extent {
     /// Like `Present`, but a busy node sends nothing while the caller is [quiet](QuietRule).
     UnlessQuiet,
-    /// The one that the store charges.
+    /// Only the entry that the store currently charges.
     Present,
-    /// All of the local region, including its transfers and its usage in earlier epochs.
+    /// All local entries, including transfers and usage from earlier epochs.
     Region,
-    /// Those of all regions, after a reset.
+    /// The entries of all regions. Used after a reset.
     All,
 }
 
-/// The changes that move from the cache to the outboxes at one time.
+/// A batch of changes moving from the cache to the outboxes.
 #[derive(Debug, Default)]
 pub(crate) struct Flush {
     pub(crate) changes: Vec<Change>,
@@ -68,14 +68,14 @@ pub(crate) struct Flush {
     pub(crate) has_lost: bool,
 }
 
-/// All entries that a reply about a window shows, the store's own ones too.
+/// Returns all entries in a reply, including those that the store currently charges.
 pub(crate) fn entries_of(window_id: WindowId, reply: &OperationReply) -> Entries {
     let mut entries = reply.entries.clone();
     local_entries(window_id, reply).into_iter().for_each(|entry| entries.merge(entry));
     entries
 }
 
-/// The store's own entries in a reply, of its window and of the one before.
+/// Returns the store's current-epoch entries for the reply's window and the previous one.
 pub(crate) fn local_entries(window_id: WindowId, reply: &OperationReply) -> [Entry; 2] {
     let local = |window_id, counts| Entry::new(RegionNumber::LOCAL, reply.epoch, window_id, counts);
     let current = Entry { denied: reply.denied, ..local(window_id, reply.counts) };
@@ -86,9 +86,9 @@ pub(crate) fn local_entries(window_id: WindowId, reply: &OperationReply) -> [Ent
 #[derive(Debug)]
 pub(crate) struct CachedRecord {
     pub(crate) spec: LimitSpec,
-    /// The largest copy of each entry that a reply has shown, the store's own ones too.
+    /// The merge of all entries seen in replies, including local ones.
     pub(crate) entries: Entries,
-    /// Of a bucket: when its level has drained.
+    /// For a token bucket, when its level reaches zero.
     pub(crate) empty_at: ClusterTime,
     /// The epoch of the entry that the store charges.
     pub(super) epoch: EpochTag,
@@ -97,35 +97,36 @@ pub(crate) struct CachedRecord {
     restored_at: Option<MonoTime>,
     /// The largest quota that was applied to it.
     max_quota: u64,
-    /// Windows before this one are measured.
+    /// Over-admission has been measured for all windows before this one.
     measured_before: WindowId,
-    /// Its last item in the list of changes to send, until that is taken.
+    /// This record's latest item in the unsent list, until that is flushed.
     pub(super) unsent: Option<(WindowId, Extent)>,
     /// Whether the previous window's held-back usage has been sent during the current window.
     has_sent_previous: bool,
-    /// Whether it was used since the last search for a record to evict passed it.
+    /// The CLOCK reference bit: whether the record was used since the last eviction pass.
     was_used: bool,
     /// Its share of [`RecordCache::extra_slots`].
     extra_slots: u16,
 }
 
 impl CachedRecord {
-    /// The own region's entry that the store charges in a window.
+    /// Returns the local entry that the store currently charges in a window.
     pub(crate) fn present(&self, window_id: WindowId) -> Option<&Entry> {
         self.entries.of(window_id).find(|entry| entry.is_local_usage_in(self.epoch))
     }
 
-    /// Whether a reply shows that the store has lost something that this record has. `local` is the reply's own entry.
+    /// Whether a reply shows that the store has lost data that is cached here. `local` is the reply's current entry.
     pub(super) fn is_lost_in(
         &self,
         reply: &OperationReply,
         local: &Entry,
         sent_at: MonoTime,
     ) -> bool {
-        // A store that has counted in a later window no longer has the one before the reply's.
+        // A store that has advanced to a later window has already dropped the one before the reply's.
         let has_previous =
             self.entries.all().last().is_some_and(|last| last.window_id <= local.window_id);
-        // Replies overtake each other. So less than before shows an eviction only if the call began afterwards.
+        // Replies can be reordered, so a lower count proves an eviction only if this call was sent after the last reply
+        // arrived.
         let is_comparable = self.seen_at < sent_at;
         let is_lost = |known: &Entry| {
             if known.is_local_usage_in(local.epoch) {
@@ -144,7 +145,7 @@ impl CachedRecord {
         self.entries.all().iter().filter(|known| known.window_id >= oldest).any(is_lost)
     }
 
-    /// Whether it may be written back now. If so, this counts as a write-back.
+    /// Whether a write-back is allowed now. If so, records it.
     pub(super) fn may_restore(&mut self, now: MonoTime) -> bool {
         let may = self.restored_at.is_none_or(|at| now.since(at) >= RESTORE_APART);
         self.restored_at = if may { Some(now) } else { self.restored_at };
@@ -200,7 +201,7 @@ impl CachedRecord {
         *total += usize::from(self.extra_slots);
     }
 
-    /// Measures the windows before `window_id`.
+    /// Measures over-admission in the windows before `window_id`.
     fn measure(&mut self, window_id: WindowId, over: &mut BTreeMap<LimitId, OverAdmission>) {
         let max = match self.spec.counting {
             _ if !self.spec.is_global() => None,
@@ -224,7 +225,7 @@ impl CachedRecord {
 }
 
 impl Change {
-    /// Copies of all that still counts of a record: its entries, and when its bucket has drained.
+    /// Returns copies of a record's live state: its entries and its token bucket's drain time.
     pub(crate) fn copies(
         caller: Caller,
         spec: LimitSpec,
@@ -252,12 +253,12 @@ pub(crate) struct RecordCache {
     table: KeyTable<CachedRecord>,
     /// The bound on records and extra slots together.
     capacity: usize,
-    /// How many records are displaced by transfers and by the entries of many epochs, so that memory stays bounded.
+    /// Additional slots taken up by transfers and by entries from many epochs. Counting them keeps memory bounded.
     extra_slots: usize,
     evicted_strict_at: Option<MonoTime>,
-    /// What is to be sent to other regions, in the order of the checks.
+    /// Pending changes for other regions, in check order.
     unsent: Vec<(Key, WindowId, Extent)>,
-    /// Whether a record of that list was evicted. It may be cached again by now, but without its change.
+    /// Whether a record in `unsent` was evicted. Even if it is cached again, its change is lost.
     has_lost_unsent: bool,
     over_admitted: BTreeMap<LimitId, OverAdmission>,
 }
@@ -307,7 +308,7 @@ impl RecordCache {
         self.get(key).into_iter().flat_map(move |record| record.entries.of(window_id))
     }
 
-    /// The net use of a key in a window, in all regions.
+    /// Returns a key's net usage in a window, across all regions.
     pub(crate) fn total(&self, key: &Key, window_id: WindowId) -> u64 {
         self.get(key).map_or(0, |record| record.entries.net(window_id))
     }
@@ -317,8 +318,8 @@ impl RecordCache {
         self.get(key).map_or(0, |record| record.entries.credit(window_id))
     }
 
-    /// The record of a key, about to be used in the window `window_id`. A new one may evict another. `None` only if the
-    /// cache has no room at all.
+    /// Gets or inserts a key's record for use in `window_id`, evicting another if necessary. Returns `None` only if the
+    /// cache has zero capacity.
     pub(super) fn entry(
         &mut self,
         key: &Key,
@@ -345,7 +346,7 @@ impl RecordCache {
         if record.entries.all().last().is_some_and(|newest| newest.window_id < window_id) {
             record.has_sent_previous = false;
         }
-        // A caller that comes once, such as an invented key, is evicted before those that return.
+        // Evict one-off callers, such as made-up keys, before returning ones.
         record.was_used = !record.entries.is_empty();
         record.max_quota = record.max_quota.max(spec.quota);
         if record.measured_before < window_id.previous() {
@@ -364,7 +365,8 @@ impl RecordCache {
 
     /// Evicts records until the cache is within bounds.
     pub(super) fn trim(&mut self) {
-        // Among a few large records, eviction has little choice. It waits for unsent changes, whose loss costs a sweep.
+        // With only a few large records, eviction has little choice. Defer it until pending changes are sent, since
+        // losing one forces an anti-entropy scan.
         let defers = !self.unsent.is_empty() && self.extra_slots > LARGE_RECORD_SLOTS * self.len();
         let capacity = if defers { self.capacity.saturating_mul(2) } else { self.capacity };
         while self.len() > 1 && self.len() + self.extra_slots > capacity {
@@ -374,7 +376,7 @@ impl RecordCache {
 
     /// Evicts the least valuable record in the next few slots, unless they are all free.
     fn evict(&mut self, prefer_ad_hoc: bool) {
-        // The loss of an unsent change costs a sweep of the whole store.
+        // Losing an unsent change forces an anti-entropy scan of the whole store.
         let evicted = self.table.evict(|record| {
             u8::from(mem::take(&mut record.was_used))
                 + 2 * u8::from(prefer_ad_hoc && !record.spec.limit.is_ad_hoc())
@@ -394,7 +396,7 @@ impl RecordCache {
         self.evicted_strict_at
     }
 
-    /// Notes that entries of a cached record are to be sent.
+    /// Queues a cached record's entries for replication.
     pub(super) fn mark_unsent(&mut self, key: &Key, window_id: WindowId, extent: Extent) {
         let Some(record) = self.table.get_mut(key) else { return };
         if record.unsent.is_none_or(|(known, max)| known != window_id || max < extent) {
@@ -431,8 +433,9 @@ impl RecordCache {
         flush.has_lost |= mem::take(&mut self.has_lost_unsent);
     }
 
-    /// Appends copies of the wanted records to `out`, from slot `from` on. Each record lowers `budget` by its load, and
-    /// each slot lowers `slots`, until either is 0. Returns where to continue, or `None` at the end.
+    /// Appends copies of the `wanted` records to `out`, starting at slot `from`. Each record's load is deducted from
+    /// `budget` and each visited slot from `slots`, until either runs out. Returns the next cursor, or `None` at the
+    /// end.
     pub(crate) fn collect(
         &self,
         from: u32,

@@ -1,4 +1,4 @@
-//! A change: what one region sends another of a record.
+//! Changes: the record deltas that regions send each other.
 
 use core::ops::RangeInclusive;
 
@@ -13,9 +13,9 @@ use crate::{
 /// Why entries are sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ChangeKind {
-    /// The receiver may lack them: a repair, a part of a sweep, or a write-back. Their use may be of any age.
+    /// A resend for read repair, anti-entropy or a write-back. The usage may be of any age.
     Copy,
-    /// They have just changed.
+    /// The entries have just changed.
     Fresh,
 }
 
@@ -27,9 +27,9 @@ pub(crate) struct Change {
     pub(crate) window_id: WindowId,
     pub(crate) kind: ChangeKind,
     pub(crate) entries: Entries,
-    /// The [weight](Self::weigh) of all that the sender's store has in the windows that count, for read repair.
+    /// The [weight](Self::weigh) of the sender's whole record in the relevant windows, for read repair.
     pub(crate) weight: u64,
-    /// Of a bucket: when the sender's level has drained.
+    /// For a token bucket, when the sender's level reaches zero.
     pub(crate) empty_at: ClusterTime,
 }
 
@@ -52,12 +52,12 @@ impl Change {
         }
     }
 
-    /// The windows that the weight of a change in the window `window_id` is of.
+    /// Returns the windows covered by the weight of a change in `window_id`.
     pub(crate) const fn weighed(spec: &LimitSpec, window_id: WindowId) -> RangeInclusive<WindowId> {
         spec.oldest(window_id)..=window_id
     }
 
-    /// A sum that grows with each charge, refund and transfer in some windows. A store with a smaller one lacks something.
+    /// Sums all charges, refunds and transfers in `windows`. A store with a lower weight is missing updates.
     pub(crate) fn weigh<'a>(
         windows: RangeInclusive<WindowId>,
         entries: impl IntoIterator<Item = &'a Entry>,
@@ -77,7 +77,7 @@ impl Change {
 
     /// Whether a receiver can still use it.
     pub(crate) fn is_relevant(&self, now: ClusterTime) -> bool {
-        // The end of the last window shows by how much a limit was exceeded.
+        // The previous window's final counts are needed to measure over-admission.
         let is_live = self.window_id.next() >= self.spec.window.latest().id_at(now);
         self.empty_at > now || is_live && !self.entries.is_empty()
     }
@@ -94,7 +94,7 @@ impl Change {
         Self { entries: self.entries.split_off(count), ..*self }
     }
 
-    /// Takes in an earlier change of the same key and window.
+    /// Merges in an earlier change for the same key and window.
     pub(crate) fn absorb(&mut self, earlier: &Self) {
         earlier.entries.all().iter().for_each(|entry| self.entries.merge(*entry));
         self.weight = self.weight.max(earlier.weight);

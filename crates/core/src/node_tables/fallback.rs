@@ -1,14 +1,14 @@
-//! The fallback while the store is unavailable: a node admits its share of what was left of a key's limit.
+//! Degraded mode: while the store is unavailable, each node admits its share of a key's remaining quota.
 //!
-//! Each live node of the region takes an equal share of what was left at the key's first request, by its cache. It is
-//! rounded up, or a limit below the number of nodes would admit nothing. So if their caches were current, the nodes
-//! together exceed the limit by less than a unit each.
+//! Every live node in the region takes an equal share of what its cache shows as remaining at the key's first request.
+//! Shares are rounded up, since a limit below the node count would otherwise admit nothing. With current caches,
+//! over-admission is therefore less than one unit per node.
 //!
-//! The share of a token bucket is a bucket too. It starts with the known level, and charges each admission once for
-//! every node. It also charges all further usage that becomes known, such as what the store admits between two failures.
+//! A share of a token bucket is itself a bucket. It starts at the known level and charges each admission once per node.
+//! It also charges any usage learned later, such as requests that the store admits between two failures.
 //!
-//! A share ends once the store has replied for the key and the nodes had time to write what they took. Otherwise a
-//! store that replies now and then would give every node a new share each time.
+//! A share ends only once the store has replied for the key and the nodes have had time to write their usage. Otherwise
+//! a flapping store would hand every node a fresh share each time.
 use hashbrown::HashMap;
 
 use crate::{
@@ -17,9 +17,10 @@ use crate::{
     time::{ClusterTime, Micros, MonoTime, StoreTime, WindowId},
 };
 
-/// How often a full table is searched for shares that have ended.
+/// How often a full table is scanned for expired shares.
 const SEARCH_EVERY: Micros = Micros::from_secs(1);
-/// How often any table is searched for them. A share stays as long after its end, for checks that time out later.
+/// How often expired shares are removed otherwise. They are also kept this long past expiry, for checks that time out
+/// late.
 const SWEEP_INTERVAL: Micros = Micros::from_secs(60);
 
 /// A node's share of a key in one window, and how much of it is taken.
@@ -28,9 +29,9 @@ struct FallbackShare {
     /// The region's known usage when the share was first used.
     base: u64,
     taken: u64,
-    /// When it was last taken from.
+    /// When the share was last charged.
     at: MonoTime,
-    /// When the window has ended, and a bucket has drained.
+    /// When the window will have ended and any token bucket drained.
     ends: ClusterTime,
     /// The state of a token bucket as of `at`.
     bucket: Option<BucketShare>,
@@ -41,17 +42,17 @@ struct FallbackShare {
 struct BucketShare {
     /// The level, as if every node of the region had admitted as much as this one.
     level: Level,
-    /// The newest window of a request.
+    /// The newest window seen in a request.
     window: WindowId,
     /// The region's known usage in that window that the level includes.
     counted: u64,
-    /// Units that the level includes for other nodes, and that are not in the known usage yet.
+    /// Units charged to the level on behalf of other nodes, and not yet seen in the known usage.
     assumed: u64,
 }
 
 impl BucketShare {
-    /// Takes the known usage of a window and of the one before it. Returns the units that the level lacks.
-    /// `undrained` is what this node has admitted and the level still has.
+    /// Updates the known usage of `window` and the one before it, and returns the units missing from the level.
+    /// `undrained` is the part of this node's admissions that is still in the level.
     fn count(&mut self, window: WindowId, used: u64, before: u64, undrained: u64) -> u64 {
         let growth = if window < self.window {
             0
@@ -60,7 +61,7 @@ impl BucketShare {
             self.counted += growth;
             growth
         } else {
-            // What this node has not written yet is known usage of every window, and must not count again.
+            // This node's unwritten usage appears in every window's known usage, so avoid counting it twice.
             let counted = if window == self.window.next() { self.counted } else { undrained };
             (self.window, self.counted) = (window, used);
             before.saturating_add(used).saturating_sub(counted)
@@ -71,7 +72,7 @@ impl BucketShare {
         growth - foreseen
     }
 
-    /// Notes that the level was charged a request's cost once for every node.
+    /// Records that a request's cost was charged to the level once per node.
     fn track_charge(&mut self, request: &FallbackRequest) {
         self.counted = self.counted.saturating_add(request.cost);
         self.assumed = self.assumed.saturating_add(request.cost_for_all() - request.cost);
@@ -85,9 +86,9 @@ pub(crate) struct FallbackRequest {
     pub(crate) window_id: WindowId,
     pub(crate) ends: ClusterTime,
     pub(crate) cost: u64,
-    /// The most that the region may have used.
+    /// The region's maximum usage.
     pub(crate) ceiling: u64,
-    /// Nodes of the region that share it.
+    /// Number of nodes that share the ceiling.
     pub(crate) nodes: u64,
     /// For a token bucket: the bucket, and the region's known usage in the window before.
     pub(crate) bucket: Option<(Bucket, u64)>,
@@ -96,7 +97,7 @@ pub(crate) struct FallbackRequest {
 }
 
 impl FallbackShare {
-    /// The bucket at a time. `used` and `before` are the known usage in `window` and in the one before it.
+    /// Returns the bucket's state at `at`. `used` and `before` are the known usage in `window` and the previous one.
     fn bucket_at(
         &self,
         at: MonoTime,
@@ -121,24 +122,25 @@ impl FallbackShare {
                 (state, known_level)
             }
         };
-        // Possibly none of it has drained yet.
+        // Assume that none of the new usage has drained yet.
         state.level.add_past_usage(&bucket, unseen, node_time(at), node_time(at));
         state
     }
 }
 
-/// The store's clock cannot be read: levels drain by the node's own.
+/// Substitutes the node's clock for the unavailable store clock.
 const fn node_time(at: MonoTime) -> StoreTime {
     StoreTime(at.0)
 }
 
 impl FallbackRequest {
-    /// Its cost, once for every node.
+    /// Returns the cost multiplied by the node count.
     fn cost_for_all(&self) -> u64 {
         self.cost.saturating_mul(self.nodes.max(1))
     }
 
-    /// The room that it needs in a bucket. A cost that fits into the share only by rounding needs all, and leaves a debt.
+    /// Returns the headroom that the request needs. A cost that fits the share only due to rounding needs the whole
+    /// bucket, and leaves a debt.
     fn headroom_in(&self, bucket: &Bucket) -> u64 {
         let fits = self.cost <= bucket.capacity.div_ceil(self.nodes.max(1));
         if fits { self.cost_for_all().min(bucket.capacity) } else { self.cost_for_all() }.max(1)
@@ -170,8 +172,8 @@ impl FallbackShares {
         Self { max_shares, ..Self::default() }
     }
 
-    /// Charges a request to the node's share, if there is room. `used` is the region's known usage by now. If the
-    /// request is not admitted after all, the charge must be released.
+    /// Charges a request to the node's share, if it fits. `used` is the region's known usage. The charge must be
+    /// released if the request ends up being denied.
     pub(crate) fn take(
         &mut self,
         at: MonoTime,
@@ -197,7 +199,7 @@ impl FallbackShares {
             } else if is_unchanged || state.level.units == 0 {
                 return false;
             }
-            // After a refusal, a level with new usage is kept too: it drains from now on.
+            // Save the level even after a denial, so that newly learned usage starts draining.
             share.bucket = Some(state);
             share.ends = ends.max(now + state.level.reset(&bucket, node_time(at)));
         } else {
@@ -214,7 +216,7 @@ impl FallbackShares {
                 self.search_at = at + SEARCH_EVERY;
             }
             if self.shares.len() >= capacity {
-                // Invented keys must not get honest callers refused. This one has its sum, and no share.
+                // A flood of made-up keys must not lock out real callers. Track this one by its unwritten sum alone.
                 return has_capacity;
             }
         }
@@ -225,7 +227,7 @@ impl FallbackShares {
         has_capacity
     }
 
-    /// Charges a queued report to the node's share, with or without room.
+    /// Charges a queued report to the node's share, even if it does not fit.
     pub(crate) fn report(
         &mut self,
         at: MonoTime,
@@ -233,7 +235,7 @@ impl FallbackShares {
         report: &FallbackRequest,
         used: u64,
     ) {
-        // This begins the share, unless nothing is left of it.
+        // Create the share, unless nothing remains.
         self.take(at, now, &FallbackRequest { cost: 0, ..*report }, used);
         let Some(share) = self.shares.get_mut(&report.share_key()) else { return };
         if let Some((bucket, before)) = report.bucket {
@@ -247,8 +249,8 @@ impl FallbackShares {
         (share.taken, share.at) = (share.taken.saturating_add(report.cost), at);
     }
 
-    /// The level of a token bucket by this node's estimate, and when the requested cost fits into the node's share.
-    /// `None` for other algorithms. `used` is the region's known usage.
+    /// Returns a token bucket's estimated level and the wait until the cost fits the node's share, or `None` for other
+    /// algorithms. `used` is the region's known usage.
     pub(crate) fn bucket_status(
         &self,
         at: MonoTime,
@@ -266,7 +268,7 @@ impl FallbackShares {
         })
     }
 
-    /// Ends a key's share after a reply of the store, unless it was used less than `settle` ago.
+    /// Ends a key's share after a store reply, unless it was used within the last `settle`.
     pub(crate) fn handle_answer(
         &mut self,
         now: MonoTime,
@@ -295,7 +297,7 @@ impl FallbackShares {
                 state.counted = state.counted.saturating_sub(wanted.cost);
                 state.assumed = state.assumed.saturating_sub(cost - wanted.cost);
             }
-            // A refused request of a new caller takes no room.
+            // Don't spend a slot on a new caller whose request was denied.
             let is_empty = share.bucket.is_none_or(|state| state.level.units == 0);
             if is_empty && share.taken == 0 && share.base == 0 {
                 self.shares.remove(&wanted.share_key());
@@ -303,7 +305,7 @@ impl FallbackShares {
         }
     }
 
-    /// Frees the shares that have ended, if that is due. Otherwise callers who never return would keep theirs.
+    /// Periodically frees expired shares, which would otherwise leak for callers that never return.
     pub(crate) fn sweep(&mut self, at: MonoTime, now: ClusterTime) {
         if at >= self.sweep_at {
             self.shares.retain(|_, share| share.ends + SWEEP_INTERVAL > now);
@@ -312,7 +314,6 @@ impl FallbackShares {
         }
     }
 
-    /// Bytes held.
     pub(crate) fn memory_bytes(&self) -> usize {
         self.shares.allocation_size()
     }
@@ -338,7 +339,7 @@ mod tests {
 
     const KEY: u64 = 1;
 
-    /// Takes of the one key, in seconds of both clocks.
+    /// Charges `KEY` at `at` seconds.
     fn take(degraded: &mut FallbackShares, at: u64, used: u64, cost: u64, nodes: u64) -> bool {
         let at = at * 1_000_000;
         degraded.take(MonoTime(at), ClusterTime(0), &wanted(KEY, cost, nodes), used)
@@ -384,7 +385,7 @@ mod tests {
         let mut degraded = FallbackShares::new(8);
         assert!(take(&mut degraded, 0, 0, 1, 12) && !take(&mut degraded, 0, 1, 1, 12));
 
-        // The twelve shares of a bucket keep its rate.
+        // The twelve shares add up to the bucket's rate.
         let window = crate::time::Window::new(Micros::from_secs(1)).expect("in range");
         let bucket = Some((Bucket::new(10, window, 10).expect("it fits"), 0));
         let mut take = |millis: u64, cost| {
@@ -414,7 +415,7 @@ mod tests {
         // Six of ten are known to be used: two are left to each of two nodes.
         assert!(take(0, 4) && take(0, 5));
         assert!(!take(0, 6));
-        // Ten a second drain, five for each node, whatever the window and the usage in it.
+        // The bucket drains at ten per second, five per node, regardless of windows.
         assert!(!take(199, 6) && take(200, 6) && !take(201, 7));
         assert!((0..5).all(|_| take(1_200, 0)) && !take(1_200, 0));
     }

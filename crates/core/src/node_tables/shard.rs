@@ -18,15 +18,15 @@ use crate::{
 
 /// A shard tracks one hot key for this many cached records.
 const RECORDS_PER_HOT_KEY: usize = 16;
-/// A node without a cache still has room for this many callers in a shard while its store fails.
+/// Minimum number of callers that a shard can track during a store outage, even with the cache disabled.
 const MIN_FALLBACK_KEYS: usize = 1_024;
 
-/// The kind of operation that a reply answers.
+/// The kind of operation that produced a reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReplySource {
-    /// A peek. The store has not written the own counts that it shows.
+    /// A peek. The local counts in its reply have not been written to the store.
     Peek,
-    /// A merge of recent usage. Most are of callers that this node never sees.
+    /// A merge of recent remote usage, usually for a caller that this node never serves.
     Merge,
     /// A merge from anti-entropy, read repair or a write-back, which says nothing about current demand.
     Repair,
@@ -36,7 +36,7 @@ pub(crate) enum ReplySource {
     Change(Extent),
 }
 
-/// One window of a key's record, with the shape of its limit.
+/// One window of a key's record, with its limit's spec.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RecordWindow {
     pub(crate) key: Key,
@@ -44,7 +44,7 @@ pub(crate) struct RecordWindow {
     pub(crate) window_id: WindowId,
 }
 
-/// When a call to the store began, and when its reply arrived by both of the node's clocks.
+/// When a store call was sent, and when its reply arrived in monotonic and cluster time.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct CallTime {
     pub(crate) sent_at: MonoTime,
@@ -82,7 +82,7 @@ impl Observation<'_> {
         let spec = &self.record.spec;
         match self.source {
             ReplySource::Change(_) => !current.is_empty() || !self.is_unused(),
-            // A client that is refused could otherwise push honest callers out with invented keys.
+            // A denied client could otherwise evict real callers by making up keys.
             ReplySource::Denial => !self.is_unused() || current.counts.used > 0,
             ReplySource::Peek => false,
             // Rebalancing a hot key needs the other regions' entries, even without local requests.
@@ -162,12 +162,12 @@ impl Observation<'_> {
     }
 }
 
-/// What follows from an observation.
+/// Work triggered by an observation.
 #[derive(Debug, Default)]
 pub(crate) struct FollowUp {
     /// Whether a change waits to be sent.
     pub(crate) has_unsent: bool,
-    /// What the store has lost of the record.
+    /// Copies to write back because the store has lost them.
     pub(crate) restore: Vec<Change>,
 }
 
@@ -179,7 +179,7 @@ pub(crate) struct TableShard {
     pub(crate) hot_keys: HotKeys,
     /// Shares of limits while the store is unavailable.
     pub(crate) degraded: FallbackShares,
-    /// What was admitted by those shares.
+    /// Usage admitted from those shares and not yet written to the store.
     pub(crate) unwritten: UnwrittenSums,
 }
 
@@ -201,8 +201,8 @@ impl TableShard {
             + self.unwritten.memory_bytes()
     }
 
-    /// Takes a reply into the cache. `epoch` is the newest of the record's store, and `has_peers` whether changes are
-    /// sent.
+    /// Merges a reply into the cache. `epoch` is the newest epoch of the record's store. Changes are queued only if
+    /// `has_peers` is set.
     pub(crate) fn observe(
         &mut self,
         seen: &Observation<'_>,
@@ -271,7 +271,7 @@ impl TableShard {
         self.cache.trim();
     }
 
-    /// Removes what is over from the next part of each table. `may_forget`: the clock is reliable enough for that.
+    /// Incrementally removes expired entries. Counts are dropped only if `may_forget` says that the clock is reliable.
     pub(crate) fn sweep(&mut self, now: MonoTime, cluster: ClusterTime, may_forget: bool) {
         self.hot_keys.sweep(now);
         if may_forget {

@@ -1,4 +1,4 @@
-//! What a node has admitted without its store: sums by key and window, until the store has them.
+//! Usage admitted without the store, summed by key and window until it can be written.
 
 use alloc::{collections::VecDeque, vec::Vec};
 
@@ -17,14 +17,14 @@ const DRAINED: ClusterTime = ClusterTime(0);
 /// Stands in for the window in the table key of a bucket's level.
 const LEVEL_SLOT: WindowId = WindowId(0);
 
-/// Units of one key and window that are on their way to the store.
+/// Usage of one key in one window that has yet to be written to the store.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct UnwrittenSum {
     pub(crate) key: Key,
     pub(crate) spec: LimitSpec,
     pub(crate) window_id: WindowId,
     pub(crate) units: u64,
-    /// Of a bucket: when these units have drained, at this node's part of the rate.
+    /// For a token bucket, when these units will have drained at this node's share of the rate.
     pub(crate) empty_at: ClusterTime,
     /// Nodes of the region that share a bucket's rate.
     pub(crate) nodes: u64,
@@ -62,7 +62,7 @@ impl UnwrittenSum {
         (units > 0).then_some(Self { units, empty_at: DRAINED, ..*self })
     }
 
-    /// The µs in which units of a bucket drain.
+    /// Returns the time for `units` to drain from the bucket, in µs.
     fn drain_time(&self, units: f64) -> f64 {
         let rate = self.spec.quota.max(1) as f64 / self.nodes.max(1) as f64;
         units * self.spec.window.nominal_length().0 as f64 / rate
@@ -80,9 +80,9 @@ impl UnwrittenSum {
 
 #[derive(Debug)]
 struct OpenSum {
-    /// The units that no batch has yet.
+    /// Units not yet assigned to a batch.
     waiting: UnwrittenSum,
-    /// Units in batches that the store has not answered.
+    /// Units in batches that are in flight.
     sending: u64,
 }
 
@@ -108,7 +108,7 @@ impl UnwrittenSums {
         self.sums.allocation_size() + memory::of_queue(&self.order)
     }
 
-    /// Units of a key that count in a window, and that the store may lack.
+    /// Returns a key's usage in a window that may be missing from the store.
     pub(crate) fn units(
         &self,
         key: Key,
@@ -134,7 +134,7 @@ impl UnwrittenSums {
         })
     }
 
-    /// Adds admitted units. With `is_sending`, they are in a batch already. Returns false if there is no room.
+    /// Adds admitted units, which are already in flight if `is_sending` is set. Returns false if the table is full.
     pub(crate) fn add(
         &mut self,
         sum: &mut UnwrittenSum,
@@ -181,8 +181,8 @@ impl UnwrittenSums {
         }
     }
 
-    /// Removes one of the oldest sums that can no longer be written, if there is no room for `key`. The others go to
-    /// the back, so that a monthly sum does not hide the seconds behind it.
+    /// If the table is too full for `key`, evicts an old sum that can no longer be written. Live sums are rotated to
+    /// the back, so that a monthly window cannot block expired short ones behind it.
     pub(crate) fn evict_if_full(&mut self, key: Key, now: ClusterTime) -> Option<UnwrittenSum> {
         if !self.is_full(key) {
             return None;
@@ -200,7 +200,7 @@ impl UnwrittenSums {
         None
     }
 
-    /// Moves waiting sums to `out`, until that has `full`. Each must be [finished](Self::finish).
+    /// Moves waiting sums to `out` until it has `full` items. Each must be [finished](Self::finish).
     pub(crate) fn take(&mut self, full: usize, now: ClusterTime, out: &mut Vec<UnwrittenSum>) {
         while out.len() < full
             && let Some(oldest) = self.order.pop_front()
@@ -218,7 +218,7 @@ impl UnwrittenSums {
         }
     }
 
-    /// Forgets units that the store has now, or never will.
+    /// Removes in-flight units that have been written or abandoned.
     pub(crate) fn finish(&mut self, sum: &UnwrittenSum) {
         let Some(open) = self.sums.get_mut(&sum.slot()) else { return };
         open.sending = open.sending.saturating_sub(sum.units);
@@ -226,7 +226,7 @@ impl UnwrittenSums {
             self.sums.remove(&sum.slot());
         }
         if self.sums.is_empty() {
-            // A table keeps its capacity, and an outage with a million callers has taken hundreds of MiB.
+            // Release the capacity: an outage with a million callers can take hundreds of MiB.
             *self = Self::new(self.max_sums);
         }
     }

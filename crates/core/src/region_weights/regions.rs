@@ -28,7 +28,7 @@ use crate::{
 
 /// The number of splits that are kept exactly.
 const MAX_HISTORY: usize = 32;
-/// The most changes that a node can plausibly have missed.
+/// Maximum number of changes that a node can plausibly have missed.
 const MAX_MISSED_CHANGES: u64 = 1 << 16;
 const MILLION: u32 = 1_000_000;
 
@@ -52,7 +52,7 @@ pub struct Regions {
     oldest_shares: BTreeMap<RegionNumber, u32>,
     /// Regions of the last two splits that no longer exist. The set only grows, so that nodes can merge it.
     gone: BTreeSet<RegionNumber>,
-    /// The regions of the last two splits without `gone`, sorted.
+    /// The regions of the last two splits, excluding `gone`, sorted.
     active: Vec<RegionNumber>,
     /// The known names of the regions of the last two splits.
     names: BTreeSet<RegionName>,
@@ -111,7 +111,7 @@ impl Regions {
         next.with_names(self.names.iter().cloned()).without(gone)
     }
 
-    /// A yearly window may still use the dropped split, so a lower bound of each share remains.
+    /// Drops the oldest split but keeps a lower bound on each share, since a yearly window may still use it.
     fn drop_oldest_split(&mut self) {
         let dropped = self.history.remove(0).weights;
         if self.oldest_shares.is_empty() {
@@ -138,7 +138,7 @@ impl Regions {
         self
     }
 
-    /// Marks regions as gone for good, so that no other region waits for them. The last one stays.
+    /// Marks regions as permanently gone, so that no other region waits for them. The last region is never removed.
     pub fn without(mut self, gone: impl IntoIterator<Item = RegionNumber>) -> Self {
         for region in gone {
             if self.has(region) && self.present().any(|other| other != region) {
@@ -167,7 +167,7 @@ impl Regions {
         (merged != *self).then_some(merged)
     }
 
-    /// Whether both have the same number, regions and weights.
+    /// Whether both have the same epoch, regions and weights.
     pub fn has_splits_of(&self, other: &Self) -> bool {
         self.epoch == other.epoch
             && self.weights() == other.weights()
@@ -184,12 +184,12 @@ impl Regions {
         self.epoch
     }
 
-    /// Windows that start earlier are unaffected by the current weights.
+    /// Returns when the current weights were proposed to take effect. Windows that start earlier are unaffected.
     pub const fn proposed_from(&self) -> ClusterTime {
         self.current.proposed_from
     }
 
-    /// Windows that start then or later use the current weights. `None` until every region has stored them.
+    /// Returns the time from which new windows use the current weights, or `None` until every region has stored them.
     pub const fn agreed_from(&self) -> Option<ClusterTime> {
         self.current.agreed_from
     }
@@ -227,8 +227,8 @@ impl Regions {
         self.weights().regions().filter(|region| !self.is_gone(*region))
     }
 
-    /// The region whose store decides the next configuration. One store orders all changes, so that two operators cannot
-    /// make different ones under one number.
+    /// Returns the region whose store decides the next configuration. Serializing changes through one store stops two
+    /// operators from creating different configurations with the same epoch.
     pub fn coordinator(&self) -> Option<RegionNumber> {
         self.present().next()
     }
@@ -295,13 +295,14 @@ impl Regions {
         base.min((u128::from(quota) * u128::from(share) / u128::from(MILLION)) as u64)
     }
 
-    /// Whether a region may give and receive units of a window. A removed region may in windows from before its removal.
+    /// Whether a region may transfer and receive units in a window. A removed region still can in windows that predate
+    /// its removal.
     pub fn can_transfer_at(&self, region: RegionNumber, window_start: ClusterTime) -> bool {
         self.takes_part(region)
             && (self.has_now(region) || !self.current.is_agreed_at(window_start))
     }
 
-    /// A hash of its number, regions and weights, by which nodes compare their configurations.
+    /// Returns a hash of the epoch, regions and weights, which nodes use to compare configurations.
     pub fn fingerprint(&self) -> u64 {
         let current = self.weights().numbers().chain([self.epoch.0]);
         fingerprint(current.chain(self.previous_weights().numbers()))
@@ -349,7 +350,7 @@ impl Regions {
         )
     }
 
-    /// Whether another node can have made this configuration by `latest`. A store would keep a bogus one forever.
+    /// Whether another node could have created this configuration by `latest`. A store would keep a bogus one forever.
     pub(crate) fn is_possible(&self, known: ConfigEpoch, latest: ClusterTime) -> bool {
         self.epoch.0 <= known.0.saturating_add(MAX_MISSED_CHANGES)
             && self.splits().all(|split| split.agreed_from.unwrap_or(split.proposed_from) <= latest)
@@ -402,7 +403,7 @@ pub(crate) struct ConfigSummary {
     pub(crate) epoch: ConfigEpoch,
     /// Whether it comes from a store rather than the node's file.
     pub(crate) is_stored: bool,
-    /// A hash of its number, regions and weights.
+    /// A hash of the epoch, regions and weights.
     pub(crate) splits: u64,
     /// A hash of the parts that nodes merge: the regions that are gone, and when the weights take effect.
     pub(crate) progress: u64,

@@ -1,30 +1,30 @@
-//! How a quota is split among the configured regions: the base of each.
+//! Splits a quota into a base share for each configured region.
 
 use alloc::{boxed::Box, vec::Vec};
 
 use crate::ids::RegionNumber;
 
-/// Regions that a configuration may name.
+/// Maximum number of configured regions.
 pub const MAX_REGIONS: usize = 32;
 /// The largest weight.
 pub const MAX_WEIGHT: u32 = 1_000_000;
 
-/// Why regions and weights cannot be a split.
+/// An invalid set of region weights.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RegionWeightsError {
-    /// None, or more than [`MAX_REGIONS`].
+    /// There are no regions, or more than [`MAX_REGIONS`].
     #[error("names {found} regions, not 1 to {MAX_REGIONS}")]
     Regions {
-        /// How many.
+        /// The number of regions given.
         found: usize,
     },
-    /// Twice the same number.
+    /// Two regions have the same number.
     #[error("two regions have the same number: rename one of them")]
     Twice,
-    /// A weight above [`MAX_WEIGHT`], or none above 0.
-    #[error("the weight {weight} is not within 0 and {MAX_WEIGHT}, or all are 0")]
+    /// A weight exceeds [`MAX_WEIGHT`], or all weights are 0.
+    #[error("the weight {weight} is not between 0 and {MAX_WEIGHT}, or all weights are 0")]
     Weight {
-        /// Which.
+        /// The largest weight given.
         weight: u32,
     },
 }
@@ -32,13 +32,13 @@ pub enum RegionWeightsError {
 /// Configured regions and their weights.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct RegionWeights {
-    /// By number.
+    /// Sorted by region number.
     weights: Box<[(RegionNumber, u32)]>,
     total: u64,
 }
 
 impl RegionWeights {
-    /// Checks regions and their weights. A region of weight 0 has a base of 0 and lives on what others give it.
+    /// Validates regions and their weights. A region with weight 0 has no base share and relies on transfers.
     pub fn new(regions: &[(RegionNumber, u32)]) -> Result<Self, RegionWeightsError> {
         if regions.is_empty() || regions.len() > MAX_REGIONS {
             return Err(RegionWeightsError::Regions { found: regions.len() });
@@ -56,7 +56,7 @@ impl RegionWeights {
         Ok(Self { weights: weights.into(), total })
     }
 
-    /// All of the same weight.
+    /// Gives all regions the same weight.
     pub fn even(regions: &[RegionNumber]) -> Result<Self, RegionWeightsError> {
         Self::new(&regions.iter().map(|region| (*region, 1)).collect::<Vec<_>>())
     }
@@ -71,12 +71,12 @@ impl RegionWeights {
         self.weights.binary_search_by_key(&region, |(region, _)| *region).is_ok()
     }
 
-    /// The weight of a region, and the sum of all.
+    /// Returns a region's weight and the total weight.
     pub(crate) fn fraction(&self, region: RegionNumber) -> (u32, u64) {
         (self.weight(region), self.total)
     }
 
-    /// All numbers that it is made of.
+    /// Packs each region and weight into an integer, for hashing.
     pub(super) fn numbers(&self) -> impl Iterator<Item = u64> {
         self.weights.iter().map(|(region, weight)| u64::from(region.0) << 32 | u64::from(*weight))
     }
@@ -87,15 +87,15 @@ impl RegionWeights {
         at.map_or(0, |at| self.weights[at].1)
     }
 
-    /// The base of a region: its part of `quota` by the method of D'Hondt. The bases of all regions add up to
-    /// `quota` (INV-12), and none falls when the quota is raised.
+    /// Returns a region's base share of `quota`, apportioned by the D'Hondt method. The shares add up to `quota`
+    /// (INV-12), and none decreases when the quota is raised.
     pub fn base(&self, quota: u64, region: RegionNumber) -> u64 {
         self.bases(quota).find(|(of, _)| *of == region).map_or(0, |(_, base)| base)
     }
 
     /// All regions and their [bases](Self::base).
     pub(crate) fn bases(&self, quota: u64) -> impl Iterator<Item = (RegionNumber, u64)> {
-        // No region has less than its part rounded down, so that the method can begin there.
+        // Every region gets at least its proportional share rounded down, so start from there.
         let mut bases = [0; MAX_REGIONS];
         let whole = quota / self.total;
         let rest = quota % self.total;
@@ -104,7 +104,7 @@ impl RegionWeights {
             *base = whole * weight(at) + rest * weight(at) / self.total;
         }
         for _ in bases.iter().sum()..quota {
-            // weight / (base + 1) is largest, without division.
+            // Find the largest weight / (base + 1), without dividing.
             let product =
                 |one, other: usize| u128::from(weight(one)) * u128::from(bases[other] + 1);
             let better = |best, at| if product(at, best) > product(best, at) { at } else { best };

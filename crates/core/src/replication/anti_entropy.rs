@@ -1,9 +1,9 @@
-//! The schedule of the sweep, the anti-entropy between stores: one node of a region reads its store at a bounded rate,
-//! and sends the entries of all regions.
+//! Schedules anti-entropy: one node per region, the scanner, reads its store at a bounded rate and sends the entries of
+//! all regions.
 //!
-//! A slow pass runs all the time. A fast one is for regions that are known to lack something: after a node died, an
-//! outbox overflowed, or a store began an epoch or was full. Every node keeps the list of these, so that the next
-//! sweeper has it. It also goes on with the slow pass where the last one has stopped.
+//! A slow pass runs continuously. A fast pass targets regions known to have missed updates, because a node died, an
+//! outbox overflowed, or a store started a new epoch or was full. Every node tracks those regions and the slow pass's
+//! cursor, so that any of them can take over as scanner.
 
 use alloc::{collections::BTreeMap, vec::Vec};
 
@@ -13,45 +13,45 @@ use crate::{
     time::{Micros, MonoTime},
 };
 
-/// The time between two pages of a fast pass, about 60,000 keys a second, and of a slow one, about 200.
+/// Interval between pages: about 60,000 keys per second in a fast pass, and about 200 in a slow one.
 const FAST_PAGE: Micros = Micros::from_millis(4);
 const SLOW_PAGE: Micros = Micros::from_millis(1_250);
-/// The least time from the end of a pass to the next slow one.
+/// Minimum pause between the end of a pass and the next slow one.
 const SLOW_PAUSE: Micros = Micros::from_secs(60);
-/// The pause after a page that could not be read.
+/// Delay before retrying a failed page read.
 const RETRY_AFTER: Micros = Micros::from_millis(250);
 /// All nodes of a region learn of a loss within this time.
 const NOTICE: Micros = Micros::from_secs(3);
-/// They have usually written their caches back this long after it.
+/// Time after a loss by which nodes have usually written back their caches.
 const HEALED_AFTER: Micros = Micros::from_secs(4);
 
-/// The time without a refused merge after which a store may have room again. It doubles with each pass that the store
-/// refuses, from the first value up to the second.
+/// How long a store must go without rejecting a merge before a fast pass is requested. Doubles from the minimum to the
+/// maximum with each pass that the store rejects.
 const MIN_CAPACITY_BACKOFF: Micros = Micros::from_secs(5);
 const MAX_CAPACITY_BACKOFF: Micros = Micros::from_secs(320);
-/// A store that is still full refuses a requested pass within this time. A later refusal is of a new fault.
+/// A store that is still full rejects a requested pass within this time. A later rejection counts as a new fault.
 const REJECTS_WITHIN: Micros = Micros::from_secs(15);
 
-/// A node's requests to other regions for a fast pass, after its store has refused their changes.
+/// Requests fast passes from other regions after the local store has rejected their changes.
 #[derive(Debug, Default)]
 pub(super) struct AntiEntropyRequests {
     count: u32,
-    /// The last refusal, until a request follows it.
+    /// Time of the last rejection that has not yet triggered a request.
     rejected_at: Option<MonoTime>,
     requested_at: Option<MonoTime>,
     pause: Micros,
 }
 
 impl AntiEntropyRequests {
-    /// How many there were.
+    /// Returns the number of requests made so far.
     pub(super) const fn count(&self) -> u32 {
         self.count
     }
 
-    /// Notes that the store has refused a merge.
+    /// Records that the store rejected a merge.
     pub(super) fn handle_denial(&mut self, now: MonoTime) {
         if self.rejected_at.replace(now).is_none() {
-            // A store that is still full refuses the pass too, and must not cause one after another.
+            // Back off if the store is still full, or each rejected pass would trigger another.
             let is_same = self.requested_at.is_some_and(|at| now.since(at) <= REJECTS_WITHIN);
             self.pause = if is_same {
                 self.pause.times(2).min(MAX_CAPACITY_BACKOFF)
@@ -61,7 +61,7 @@ impl AntiEntropyRequests {
         }
     }
 
-    /// Makes a request, if one is due. Returns whether it has.
+    /// Makes a request if one is due, and returns whether it did.
     pub(super) fn poll(&mut self, now: MonoTime) -> bool {
         let is_due = self.rejected_at.take_if(|at| now.since(*at) >= self.pause).is_some();
         if is_due {
@@ -71,7 +71,7 @@ impl AntiEntropyRequests {
     }
 }
 
-/// Whether a region can take more of a sweep.
+/// Whether a region can accept more anti-entropy traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Intake {
     Ready,
@@ -84,31 +84,31 @@ pub(super) enum Intake {
 struct AntiEntropyPass {
     regions: Vec<RegionNumber>,
     is_fast: bool,
-    /// Whether its regions are only [presumed](Sweeps::presume) to lack something.
+    /// Whether its regions are only [presumed](AntiEntropy::presume) to have missed updates.
     is_presumed: bool,
     cursor: u64,
 }
 
-/// The sweeps that are due, and the pass under way.
+/// Pending anti-entropy passes, and the one in progress.
 #[derive(Debug, Default)]
 pub(super) struct AntiEntropy {
-    /// The regions that need a fast pass which has not begun, and since when; `None` if that is only presumed.
+    /// Regions waiting for a fast pass, and since when; `None` if the need is only presumed.
     wanted: BTreeMap<RegionNumber, Option<MonoTime>>,
-    /// Whether one was added that the task which reads the store has not been woken for.
+    /// Whether a region was added since the scanning task was last woken.
     pub(super) has_news: bool,
     pass: Option<AntiEntropyPass>,
-    /// When the first fast pass began since one has ended.
+    /// When the current fast pass first started, ignoring restarts.
     fast_since: Option<MonoTime>,
-    /// When each region was last found to lack something.
+    /// When each region was last found to have missed updates.
     lacked_at: BTreeMap<RegionNumber, MonoTime>,
-    /// When the own store is taken to be healed of its last loss.
+    /// When the local store is assumed to have recovered from its last loss.
     healed_at: Option<MonoTime>,
-    /// Counts passes, so that a page of an abandoned one is recognized.
+    /// The pass number, used to discard pages from abandoned passes.
     number: u64,
     is_reading: bool,
     not_before: MonoTime,
     slow_from: MonoTime,
-    /// Where the slow pass goes on. That of a large store outlasts many sweepers.
+    /// Where the slow pass resumes. On a large store, one pass can outlast many scanners.
     pub(super) slow_cursor: u64,
 }
 
@@ -119,21 +119,22 @@ impl AntiEntropy {
         self.wanted.contains_key(&region) || self.pass.as_ref().is_some_and(is_in)
     }
 
-    /// Whether a fast pass is under way.
+    /// Whether a fast pass is in progress.
     pub(super) fn is_fast(&self) -> bool {
         self.pass.as_ref().is_some_and(|pass| pass.is_fast)
     }
 
-    /// Notes that a region lacks something.
+    /// Records that a region has missed updates.
     pub(super) fn want(&mut self, region: RegionNumber, now: MonoTime) {
         self.presume(region, now);
         self.wanted.insert(region, Some(now));
     }
 
-    /// Notes that a region may lack something from before this node knew it. A sweeper that has run longer knows better.
+    /// Records that a region may have missed updates before this node met it. A longer-running scanner can overrule
+    /// this.
     pub(super) fn presume(&mut self, region: RegionNumber, now: MonoTime) {
-        // The reports of several nodes about one loss cost one pass, and not two. Losses that go on must not restart
-        // it for ever.
+        // Restart a young pass, so that several reports of one loss cost a single pass. The time limit stops continuous
+        // losses from restarting it forever.
         if self.is_fast() && self.fast_since.is_some_and(|since| now.since(since) < NOTICE) {
             self.abandon(now);
         }
@@ -142,9 +143,9 @@ impl AntiEntropy {
         self.has_news = true;
     }
 
-    /// Takes the sweeper's report about a region.
+    /// Applies the scanner's report of whether a region needs a fast pass.
     pub(super) fn follow(&mut self, region: RegionNumber, is_needed: bool, now: MonoTime) {
-        // A loss that this node has just seen may be news to the sweeper. So its "no" counts only after `NOTICE`.
+        // The scanner may not know of a very recent loss yet, so accept its "no" only after `NOTICE`.
         let is_noticed = |since: &Option<MonoTime>| since.is_none_or(|at| now.since(at) >= NOTICE);
         if is_needed {
             self.wanted.entry(region).or_default();
@@ -153,7 +154,7 @@ impl AntiEntropy {
         }
     }
 
-    /// Ends the pass under way. Its regions still need what it was for.
+    /// Aborts the current pass. The regions of a fast pass are requeued.
     pub(super) fn abandon(&mut self, now: MonoTime) {
         let Some(pass) = self.pass.take() else { return };
         self.number += 1;
@@ -164,15 +165,15 @@ impl AntiEntropy {
         }
     }
 
-    /// Notes that the own store has lost its memory, or some of it.
+    /// Records that the local store has lost some or all of its data.
     pub(super) fn handle_local_loss(&mut self, now: MonoTime) {
-        // An old dump may have counts that the last pass could not read, and that its regions have lost.
+        // A restored dump may contain counts that the last pass never saw and that its target regions have lost.
         self.repeat_recent(now, None);
-        // So may the nodes' caches, which are written back behind this pass.
+        // The same goes for the nodes' caches, which may be written back behind this pass's cursor.
         self.healed_at = Some(now + HEALED_AFTER);
     }
 
-    /// Wants another fast pass for the regions that have lately lacked something.
+    /// Schedules another fast pass for regions that recently missed updates.
     pub(super) fn repeat_recent(&mut self, now: MonoTime, except: Option<RegionNumber>) {
         let recent = self.lacked_at.iter().filter(|(_, at)| now.since(**at) < LOST_TOGETHER);
         for (region, _) in recent.filter(|(region, _)| Some(**region) != except) {
@@ -186,7 +187,7 @@ impl AntiEntropy {
         (self.pass.is_some() && !self.is_reading).then_some(self.not_before)
     }
 
-    /// The number of the pass and the cursor of its next page, if that is due.
+    /// Returns the pass number and cursor of the next page, if one is due.
     pub(super) fn poll(
         &mut self,
         now: MonoTime,
@@ -200,7 +201,7 @@ impl AntiEntropy {
         }
         self.wanted.retain(|region, _| regions.contains_key(region));
         self.lacked_at.retain(|region, _| regions.contains_key(region));
-        // A fast pass interrupts a slow one. It waits for another fast one, or neither would reach the last records.
+        // A fast pass preempts a slow one, but not another fast one, or neither would ever finish.
         if !self.is_fast() && self.wanted.keys().any(is_reached) {
             self.abandon(now);
             let regions: Vec<_> = self.wanted.keys().copied().filter(is_reached).collect();
@@ -215,7 +216,7 @@ impl AntiEntropy {
                 Some(AntiEntropyPass { regions, is_fast: false, is_presumed: false, cursor });
         }
         let pass = self.pass.as_mut()?;
-        // A region that is cut off holds up no other. It gets a pass of its own afterwards.
+        // Don't let an unreachable region block the others. It gets its own pass later.
         for region in
             pass.regions.extract_if(.., |region| !is_reached(region)).filter(|_| pass.is_fast)
         {
@@ -230,13 +231,13 @@ impl AntiEntropy {
             return None;
         }
         self.not_before = now + if pass.is_fast { FAST_PAGE } else { SLOW_PAGE };
-        // Backpressure: a page is read only when every region has room for it, since the cursor cannot go back.
+        // Backpressure: the cursor cannot rewind, so read a page only when every region can accept it.
         self.is_reading =
             pass.regions.iter().all(|region| regions.get(region) == Some(&Intake::Ready));
         self.is_reading.then_some((self.number, pass.cursor))
     }
 
-    /// Handles a page of the pass `number`. `next` is its cursor for the next one. Returns the regions that it is for.
+    /// Handles a page of pass `number`, where `next` is the following cursor. Returns the regions to send it to.
     pub(super) fn handle_page(
         &mut self,
         now: MonoTime,

@@ -1,4 +1,4 @@
-//! Clock reports of peers: the store clock of each region, and the cluster time of siblings.
+//! Tracks peers' clock reports: each region's store clock and the siblings' cluster time.
 
 use alloc::{collections::BTreeMap, vec::Vec};
 
@@ -11,7 +11,7 @@ use crate::{
 
 /// Stamps and hold times are rounded to 100 µs, so a round trip may be this much longer.
 const ROUNDING: Micros = Micros::new(200);
-/// How often an update is due without a new reading, so that old ones are dropped.
+/// Interval between updates when there are no new readings, so that old estimates expire.
 const REVIEW: Micros = Micros::from_secs(10);
 
 /// An update about the other nodes' clocks.
@@ -19,14 +19,14 @@ const REVIEW: Micros = Micros::from_secs(10);
 pub(crate) struct ClockUpdate {
     /// Every other region's store clock minus monotonic time, in µs.
     pub(crate) others: Vec<i64>,
-    /// The latest cluster time that a node of this region has reported as in use.
+    /// The latest settled cluster time reported by a sibling.
     pub(crate) sibling: Option<ClusterTime>,
-    /// The furthest cluster time that another region has reported as in use, minus monotonic time, in µs.
+    /// The latest settled cluster time reported by another region, minus monotonic time, in µs.
     pub(crate) furthest: Option<i64>,
 }
 
-/// The store clocks of the other regions: one estimate for each, since the nodes of a region share a store. The
-/// outboxes bound the regions.
+/// Estimates of the other regions' store clocks. There is one per region, since its nodes share a store, so the size is
+/// bounded by the number of outboxes.
 #[derive(Debug, Default)]
 pub(super) struct RegionClocks {
     regions: BTreeMap<RegionNumber, Estimate>,
@@ -48,8 +48,7 @@ impl RegionClocks {
         trip: Option<Micros>,
     ) {
         let Some(region) = region else {
-            // The time since the reading is unknown. A node that assumed one would drive its siblings ahead, and they
-            // it.
+            // Don't add a guess for the transit time: siblings would keep pushing each other ahead.
             if reading.settled {
                 self.sibling = self.sibling.max(Some(reading.cluster));
                 self.due = now;
@@ -148,7 +147,7 @@ mod tests {
         clocks.handle_reading(MonoTime(100), US, &at(u64::MAX, true), None);
         clocks.handle_reading(MonoTime(100), None, &at(9_000, true), None);
         assert_eq!(furthest(&mut clocks, MonoTime(100)), Some(4_900));
-        // A clock that is slewed back, and one whose news took long, are no further.
+        // A clock that is slewing back, or a delayed reading, does not change the maximum.
         clocks.handle_reading(MonoTime(1_000), Some(RegionNumber(2)), &at(5_500, true), None);
         assert_eq!(furthest(&mut clocks, MonoTime(1_000) + REVIEW), Some(4_900));
     }

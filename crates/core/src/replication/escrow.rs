@@ -11,9 +11,9 @@ use crate::{
     wire::{FrameError, Section, WireLimit, WireRequest},
 };
 
-/// The most requests that wait for a peer's next frame.
+/// Maximum number of requests queued for a peer's next frame.
 const MAX_UNSENT: usize = 32;
-/// Most waiting requests of other regions. A region without an answer sends another with its next client request.
+/// Maximum number of queued incoming requests. A region that gets no response asks again on its next client request.
 const MAX_REQUESTS: usize = 4_096;
 
 /// Another region's request for a transfer. From the local region, it is a claim: a check is waiting for `unit` units.
@@ -24,16 +24,16 @@ pub(crate) struct TransferRequest {
     /// The limit, with the quota that the requesting region applies to this caller.
     pub(crate) spec: LimitSpec,
     pub(crate) window_id: WindowId,
-    /// The total that it requests, including units given before.
+    /// The cumulative number of units requested, including earlier transfers.
     pub(crate) total: u64,
     /// The cost of a recent large request.
     pub(crate) unit: u64,
-    /// Whether it has refused a request.
+    /// Whether the requesting region has denied a request.
     pub(crate) denied: bool,
 }
 
 impl Replication {
-    /// Checks a region's request. `None` if that region cannot receive transfers in its window.
+    /// Validates a region's request. Returns `None` if the region cannot receive transfers in that window.
     pub(super) fn validate_request(
         &self,
         from: RegionNumber,
@@ -57,18 +57,18 @@ impl Replication {
         self.requests.extend(requests.into_iter().take(headroom));
     }
 
-    /// Whether requests of other regions wait.
+    /// Whether any incoming requests are queued.
     pub(crate) const fn has_requests(&self) -> bool {
         !self.requests.is_empty()
     }
 
-    /// Takes all requests of other regions that wait.
+    /// Takes all queued incoming requests.
     pub(crate) fn take_requests(&mut self) -> Vec<TransferRequest> {
         core::mem::take(&mut self.requests)
     }
 
-    /// Sends a request to a region, once. The message may get lost. It goes to the node that merges this node's changes,
-    /// which therefore knows the caller's demand.
+    /// Sends a request to a region, without retries. It goes to the node that merges this node's changes, since that
+    /// node knows the caller's demand.
     pub(crate) fn send_request(
         &mut self,
         now: MonoTime,

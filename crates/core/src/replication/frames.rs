@@ -1,4 +1,4 @@
-//! Frames to and from peers: when each is due, what it carries, and what its receiver does with that.
+//! Schedules, builds and handles the frames exchanged with peers.
 
 use alloc::vec::Vec;
 use core::mem;
@@ -21,16 +21,16 @@ use crate::{
 
 /// How often an idle node sends a frame, as a heartbeat.
 const HEARTBEAT: Micros = Micros::from_secs(1);
-/// The most acknowledgements that wait for a peer's next frame.
+/// Maximum number of acknowledgements queued for a peer's next frame.
 const MAX_ACKNOWLEDGEMENTS: usize = 1_024;
 
-/// The changes of a frame from another region. [Acknowledge](Replication::acknowledge) it when the store has them.
+/// The changes in a frame from another region. [Acknowledge](Replication::acknowledge) the frame once they are stored.
 #[derive(Debug)]
 pub(crate) struct ReceivedChanges {
     pub(crate) from: Incarnation,
-    /// The frame's number; `None` if it is to be sent again.
+    /// The frame number to acknowledge, or `None` to make the sender retransmit.
     pub(crate) number: Option<u64>,
-    /// Whether they may have waited through a cut.
+    /// Whether the changes may have been delayed by a partition.
     pub(crate) is_backlog: bool,
     pub(crate) changes: Vec<Change>,
 }
@@ -43,8 +43,8 @@ struct Payload {
 }
 
 impl Replication {
-    /// Validates a frame as a whole, and then takes its content. Its changes for this region are put in `received`,
-    /// also with [`FrameError::WindowAhead`].
+    /// Validates a whole frame, then applies it. Changes for this region are placed in `received`, even on
+    /// [`FrameError::WindowAhead`].
     pub(super) fn receive_frame(
         &mut self,
         now: MonoTime,
@@ -89,7 +89,7 @@ impl Replication {
         changes.retain(|change| !is_too_far_ahead(change, clock.cluster));
         let is_ahead = changes.len() < all;
         changes.retain(|change| change.is_relevant(clock.cluster));
-        // The clock of a new node may be wrong without a sign of it. What it cannot place yet must come again.
+        // A new node's clock may be silently wrong. Withhold the acknowledgement so that discarded changes are resent.
         let number = (is_settled || changes.len() == all).then_some(header.number);
         *received = Some(ReceivedChanges { from: from.clone(), number, is_backlog, changes });
         if is_ahead { Err(FrameError::WindowAhead) } else { Ok(()) }
@@ -116,7 +116,7 @@ impl Replication {
             }
         }
 
-        // Siblings share a store. So changes are for this region, or come from it (INV-6).
+        // Siblings share a store, so changes must be either for this region or from it, but not both (INV-6).
         let is_of_sibling = region == self.local_number;
         if changes.as_ref().is_some_and(|(to, _)| (*to == self.local_number) == is_of_sibling) {
             return Err(FrameError::Misdirected);
@@ -182,7 +182,7 @@ impl Replication {
         peer.announcement = Some(announcement);
     }
 
-    /// Acknowledges a peer's frame with the next one to it: the store has merged its changes (INV-8).
+    /// Queues an acknowledgement for the peer's next frame. The store must have merged the changes (INV-8).
     pub(crate) fn acknowledge(&mut self, to: &Incarnation, number: u64) {
         let peer = self.peers.get_mut(&to.id).filter(|peer| peer.incarnation == *to);
         if let Some(peer) = peer.filter(|peer| peer.acknowledgements.len() < MAX_ACKNOWLEDGEMENTS) {
@@ -190,14 +190,14 @@ impl Replication {
         }
     }
 
-    /// Whether a frame to a peer that takes changes is due, so that new ones are to be queued first.
+    /// Whether a frame is due on any route, in which case new changes should be queued first.
     pub(crate) fn is_route_due(&self, now: MonoTime) -> bool {
         let mut routes =
             self.destinations.values().filter_map(|to| self.peers.get(to.route.as_ref()?));
         routes.any(|peer| peer.next_at <= now)
     }
 
-    /// The next frame that is due, and the session that it is for. Call until `None`. `period` is the time between two
+    /// Returns the next due frame and its recipient. Call until it returns `None`. `period` is the interval between
     /// frames to one peer.
     pub(crate) fn poll_frame(
         &mut self,
@@ -268,7 +268,7 @@ impl Replication {
         Some(bytes)
     }
 
-    /// The reports that a peer gets once a second, and when they have changed.
+    /// Builds the reports that a peer gets once a second and on every change.
     fn reports(&self, peer: &ReplicationPeer, now: MonoTime, clock: ClockSnapshot) -> Vec<Section> {
         // A clock reading is useful only with an echo, which gives its age.
         if peer.newest_at().is_none()
@@ -279,14 +279,14 @@ impl Replication {
         let report = self.node_report(now, peer.region == self.local_number);
         let mut sections = Vec::from([Section::Clock(clock), Section::Node(report)]);
         if self.regions.share_limits() {
-            // In this order: a node that starts must have the configuration before it acts on the report.
+            // Order matters: a starting node needs the configuration before it acts on the announcement.
             sections.extend(self.regions_for(peer));
             sections.push(Section::Region(self.announcement_for(peer, now)));
         }
         sections
     }
 
-    /// Adds a section with changes that go by a node. Returns how many it has, and whether more may follow at once.
+    /// Adds a section with the changes routed via `to`. Returns their number, and whether more are ready to send.
     fn add_changes(
         &mut self,
         to: &NodeId,
@@ -314,8 +314,8 @@ impl Replication {
 
 /// Whether a change is for a window that the store must not enter yet.
 fn is_too_far_ahead(change: &Change, now: ClusterTime) -> bool {
-    // The sender's clock may be ahead. But an entry of this region would move its record into that window, and
-    // the nodes' clocks with it.
+    // Tolerate a sender whose clock is ahead, except for local entries: they would advance the record to that window,
+    // and the nodes' clocks with it.
     let current = change.spec.window.id_at(now);
     let has_local = change.entries.all().iter().any(Entry::is_local);
     change.window_id > if has_local { current } else { current.next() }
@@ -342,8 +342,8 @@ fn next_frame_at(
     }
 }
 
-/// Whether something that was last sent to a peer at `last` is due again. A quiet node sends at whole seconds, when it
-/// is awake anyway.
+/// Whether a heartbeat last sent at `last` is due again. A quiet node aligns them to whole seconds, when it wakes
+/// anyway.
 fn is_beat_due(peer: &ReplicationPeer, last: MonoTime, now: MonoTime) -> bool {
     now >= if peer.is_quiet(now) { last.next_tick(HEARTBEAT) } else { last + HEARTBEAT }
 }

@@ -4,8 +4,8 @@
 //! check ─► store of eu ─► reply ─► outbox of the node ─► any node of us ─► store of us ─► acknowledgement
 //! ```
 //!
-//! A change crosses to each other region once, however many nodes either has. All peers also exchange their clocks and
-//! reports, once a second.
+//! Each change is sent to each other region once, regardless of how many nodes there are. All peers also exchange clock
+//! readings and reports once a second.
 
 use alloc::{boxed::Box, collections::BTreeMap, sync::Arc, vec::Vec};
 
@@ -48,21 +48,21 @@ mod recovery;
 mod regions;
 mod routes;
 
-/// The shortest time between two urgent frames to a peer.
+/// Minimum interval between urgent frames to a peer.
 const URGENT_INTERVAL: Micros = Micros::from_millis(10);
 /// A node counts as departed after this long without a connection.
 const DEPARTED_AFTER: Micros = Micros::from_secs(3);
 /// A node that departs this soon after its store's loss may have been lost with it.
 const LOST_TOGETHER: Micros = Micros::from_secs(60);
-/// How long after its last frame a region still has a link.
+/// How long a region's link is kept after its last frame.
 const MAX_MISSED: Micros = Micros::from_secs(3_600);
-/// Peers that are remembered, dead ones included.
+/// Maximum number of tracked peers, including dead ones.
 const MAX_PEERS: usize = if cfg!(test) { 64 } else { 4_096 };
 
 /// The status of one peer, for operators and metrics.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerStatus {
-    /// The newest session of the peer.
+    /// The peer's latest incarnation.
     pub incarnation: Incarnation,
     /// Whether it is connected.
     pub connected: bool,
@@ -74,33 +74,33 @@ pub struct PeerStatus {
     pub round_trip: Option<Micros>,
     /// Its clock minus ours, in µs.
     pub clock_offset: Option<i64>,
-    /// Sent to it.
+    /// Traffic sent to the peer.
     pub sent: TrafficTotals,
-    /// Received from it.
+    /// Traffic received from the peer.
     pub received: TrafficTotals,
 }
 
-/// A peer was quarantined: close its connection, and accept its node again afterwards.
+/// Tells the driver to disconnect a quarantined peer until the quarantine ends.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct QuarantineNotice {
-    /// The peer's session.
+    /// The peer's incarnation.
     pub incarnation: Incarnation,
-    /// Its last offence.
+    /// The violation that triggered the quarantine.
     pub reason: FrameError,
-    /// For how long.
+    /// How long the quarantine lasts.
     pub time: Micros,
 }
 
-/// Metrics of replication.
+/// Replication metrics.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ReplicationStats {
     /// Frames that were dropped, or merged only in part, by reason.
     pub dropped: BTreeMap<FrameError, u64>,
-    /// Changes that found no room in an outbox. A sweep brings them later.
+    /// Changes dropped because an outbox was full. Anti-entropy delivers them later.
     pub overflowed: u64,
-    /// How often unacknowledged changes were sent again.
+    /// Number of retransmissions of unacknowledged changes.
     pub resends: u64,
-    /// Changes that this node's sweep has sent, summed over the regions.
+    /// Changes sent by this node's anti-entropy scans, summed over all regions.
     pub swept: u64,
     /// Changes of quiet callers that this node did not send because it was busy.
     pub held_back: u64,
@@ -108,30 +108,30 @@ pub struct ReplicationStats {
 
 /// Replication with all peers of one node.
 pub(crate) struct Replication {
-    /// The regions that share `strict` limits. Reports of other regions about them are ignored.
+    /// The regions that share `strict` limits. Reports from regions outside this set are ignored.
     regions: Arc<Regions>,
-    /// Whether they have come from a store, and not from this node's settings.
+    /// Whether `regions` came from a store rather than this node's settings.
     are_regions_stored: bool,
     local: Incarnation,
     local_number: RegionNumber,
     peers: BTreeMap<NodeId, ReplicationPeer>,
     destinations: BTreeMap<RegionNumber, Destination>,
-    /// The most changes that wait for one region.
+    /// Maximum number of queued changes per region.
     max_outbox: usize,
-    /// Whether this node has had any changes.
+    /// Whether this node has ever queued a change.
     has_queued: bool,
     load: Load,
-    /// When routes are chosen anew.
+    /// When routes are next re-evaluated.
     review_at: MonoTime,
     anti_entropy: AntiEntropy,
     anti_entropy_requests: AntiEntropyRequests,
-    /// When all regions get a second sweep, after another region has lost a node and its store.
+    /// When to run a second anti-entropy pass for all regions, after a remote region lost both a node and its store.
     second_pass_at: Option<MonoTime>,
     /// The number of the last frame with changes.
     last_number: u64,
-    /// The newest epoch of the own store, of any bucket.
+    /// The local store's newest epoch across all shards.
     store_epoch: StoreEpoch,
-    /// Whether this node's report has changed, so that peers get it at once.
+    /// Whether this node's report has changed and should be sent immediately.
     is_report_due: bool,
     is_leaving: bool,
     /// Whether this node has announced its departure to its peers.
@@ -228,12 +228,12 @@ impl Replication {
         !self.peers.is_empty()
     }
 
-    /// Whether there are peers, and none was sent changes lately.
+    /// Whether there are peers, but none has recently been sent changes.
     pub(crate) fn is_quiet(&self, now: MonoTime) -> bool {
         self.has_peers() && self.peers.values().all(|peer| peer.is_quiet(now))
     }
 
-    /// Whether replication is quiet, and has only heartbeats and the slow sweep to do.
+    /// Whether only heartbeats and the slow anti-entropy pass remain to be done.
     pub(crate) fn is_idle(&self, now: MonoTime) -> bool {
         // A long gossip period delays heartbeats enough by itself.
         self.gossip_interval < IDLE_TICK
@@ -244,8 +244,8 @@ impl Replication {
             && !self.peers.values().any(ReplicationPeer::has_work)
     }
 
-    /// How many other regions may admit requests although no peer was ever connected from them, or it was forgotten.
-    /// A region that left may do so until all have agreed on the configuration without it.
+    /// Returns the number of other regions that may be admitting requests but have no known peer. A departing region
+    /// counts until its removal is agreed.
     pub(crate) fn unmet_regions(&self) -> usize {
         let met = |region: RegionNumber| self.destinations.contains_key(&region);
         let local = self.local_number;
@@ -253,7 +253,7 @@ impl Replication {
         others.filter(|region| !met(*region) && !self.regions.has_left(*region)).count()
     }
 
-    /// Nodes of this region that are connected, this one included.
+    /// Returns the number of connected nodes in this region, including this one.
     pub(crate) fn live_nodes(&self) -> usize {
         1 + self.peers_in(self.local_number).filter(|peer| peer.connected).count()
     }
@@ -265,15 +265,15 @@ impl Replication {
         frames.chain(resends).min().map(|first| if self.is_report_due { now } else { first })
     }
 
-    /// Quarantined nodes, and how much longer.
+    /// Returns the quarantined nodes and their remaining time.
     pub(crate) fn quarantined(&self, now: MonoTime) -> Vec<(NodeId, Micros)> {
         self.quarantine.all(now)
     }
 
     // -- inputs
 
-    /// Handles a new connection to `incarnation`. It replaces an earlier session of the node, even one with a larger boot
-    /// number: a clock that was set back may have numbered it.
+    /// Handles a new connection to `incarnation`. It replaces the node's previous incarnation even if that has a higher
+    /// boot number, since the node's clock may have been set back.
     pub(crate) fn handle_connected(
         &mut self,
         now: MonoTime,
@@ -306,7 +306,7 @@ impl Replication {
         Ok(())
     }
 
-    /// Takes the disconnected peers that meet a condition for dead.
+    /// Declares the disconnected peers that match `has_departed` dead.
     fn handle_departed(&mut self, now: MonoTime, has_departed: impl Fn(&ReplicationPeer) -> bool) {
         let mut has_lost_changes = false;
         let mut is_lost_with_store = false;
@@ -330,12 +330,12 @@ impl Replication {
         }
     }
 
-    /// Begins an orderly stop. Siblings need no sweep if this node's changes reach the other regions before it ends.
+    /// Starts a graceful shutdown. If this node's changes are delivered first, its siblings need no anti-entropy pass.
     pub(crate) const fn leave(&mut self) {
         self.is_leaving = true;
     }
 
-    /// Whether peers were sent the report that this node has left.
+    /// Whether all peers have been told that this node has left.
     pub(crate) fn has_sent_goodbye(&self) -> bool {
         let was_sent = |peer: &ReplicationPeer| {
             !peer.connected || peer.last_clock.is_some() || peer.newest_at().is_none()
@@ -350,8 +350,7 @@ impl Replication {
         oldest.is_some_and(|id| self.peers.remove(&id).is_some())
     }
 
-    /// Forgets a peer that has left the cluster. One that is connected stays, and so does one that has only just
-    /// gone.
+    /// Forgets a peer that has left the cluster, unless it is still connected or only just disconnected.
     pub(crate) fn forget_peer(&mut self, node: &NodeId) {
         let is_gone = |peer: &ReplicationPeer| !peer.connected && peer.gone_since.is_none();
         if self.peers.get(node).is_some_and(is_gone) {
@@ -374,7 +373,7 @@ impl Replication {
         self.review_routes(now);
     }
 
-    /// Handles a frame. Returns its changes for this region's store, and why it was not taken whole.
+    /// Handles a frame. Returns the changes for the local store, and an error if any of the frame was rejected.
     pub(crate) fn handle_frame(
         &mut self,
         now: MonoTime,
@@ -394,9 +393,9 @@ impl Replication {
         (received, result)
     }
 
-    /// Counts an impossible value against a peer's node. Too many of them quarantine it.
+    /// Counts a protocol violation against a peer, and quarantines it after too many.
     pub(crate) fn handle_offence(&mut self, now: MonoTime, from: &Incarnation, error: FrameError) {
-        // Frames that were under way when it was quarantined do not count.
+        // Frames that were in flight when the quarantine began do not count.
         if !error.is_impossible() || self.quarantine.left(now, &from.id).is_some() {
             return;
         }
@@ -406,7 +405,7 @@ impl Replication {
         }
     }
 
-    /// Notes which peers have departed, and sends changes again that have waited too long for an acknowledgement.
+    /// Detects departed peers and retransmits changes whose acknowledgement is overdue.
     pub(crate) fn handle_timeout(&mut self, now: MonoTime) {
         self.handle_departed(now, |peer| {
             peer.gone_since.is_some_and(|since| now.since(since) >= DEPARTED_AFTER)
@@ -423,12 +422,12 @@ impl Replication {
 
     // -- outputs
 
-    /// What is new in peers' clock reports since the last call; `None` if nothing.
+    /// Returns the next update from peers' clock reports, if one is due.
     pub(crate) fn poll_clocks(&mut self, now: MonoTime) -> Option<ClockUpdate> {
         self.clocks.poll(now)
     }
 
-    /// The next peer whose connection is to be closed. Call until `None`.
+    /// Returns the next peer to disconnect. Call until it returns `None`.
     pub(crate) fn poll_quarantine(&mut self) -> Option<QuarantineNotice> {
         self.notices.pop()
     }
@@ -438,7 +437,7 @@ impl Replication {
         self.send_soon_where(now, |_| true);
     }
 
-    /// Makes the next frame with changes for some regions due soon.
+    /// Expedites the next frame of changes to `regions`.
     pub(crate) fn send_soon_to(&mut self, now: MonoTime, regions: &[RegionNumber]) {
         let route = |region| self.destinations.get(region)?.route.clone();
         let routes: Vec<_> = regions.iter().filter_map(route).collect();

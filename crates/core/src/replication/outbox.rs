@@ -1,7 +1,7 @@
-//! The outbox for one region: a bounded map from key and window to the newest change, and the frames under way.
+//! The outbox for one region: a bounded map from key and window to the newest change, plus the frames in flight.
 //!
-//! A record that changes a thousand times between two frames is sent once. A frame that is not acknowledged returns to
-//! the outbox. What finds no room is dropped, and a sweep brings it later.
+//! Updates are coalesced, so a record that changes a thousand times between two frames is sent once. Unacknowledged
+//! frames are requeued. Changes that do not fit are dropped and left to anti-entropy.
 
 use alloc::{collections::VecDeque, sync::Arc, vec::Vec};
 
@@ -16,13 +16,13 @@ use crate::{
     wire::{ChangeWriter, MAX_CHANGES},
 };
 
-/// The most frames under way.
+/// Maximum number of frames in flight.
 const MAX_FRAMES: usize = 256;
 /// A receiver that takes this much longer than a round trip to acknowledge has a backlog.
 const BACKLOG: Micros = Micros::from_millis(250);
-/// The longest wait before changes are sent again, unless acknowledgements have taken longer.
+/// Maximum retransmission backoff, unless acknowledgements have been slower than this.
 const MAX_RESEND_AFTER: Micros = Micros::from_secs(1);
-/// How many frames are remembered that counted as lost, and the longest answer time that their late acknowledgement sets.
+/// Bounds on the number of timed-out frames tracked, and on the delay learned from their late acknowledgements.
 const MAX_OVERDUE: usize = 16;
 const MAX_ACK_DELAY: Micros = Micros::from_secs(4);
 
@@ -39,9 +39,9 @@ struct SentFrame {
 /// The changes for one region.
 #[derive(Debug)]
 pub(super) struct Outbox {
-    /// The outboxes of all regions share a change.
+    /// Queued changes, shared with the other regions' outboxes.
     waiting: HashMap<(Key, WindowId), Arc<Change>>,
-    /// The keys of `waiting`, the oldest first. A caller's limits are neighbours.
+    /// The keys of `waiting`, oldest first. A caller's limits are adjacent.
     order: VecDeque<(Key, WindowId)>,
     /// The keys of `waiting` that a resync is waiting for.
     tracked: HashSet<(Key, WindowId)>,
@@ -51,17 +51,17 @@ pub(super) struct Outbox {
     frames: VecDeque<SentFrame>,
     /// Changes in `frames`.
     in_flight: usize,
-    /// The most changes in flight. It grows with timely acknowledgements, and shrinks otherwise (AIMD).
+    /// The congestion window, in changes. It grows with timely acknowledgements and shrinks otherwise (AIMD).
     window: usize,
-    /// How long acknowledgements have taken lately.
+    /// Recent acknowledgement latency.
     ack_delay: Micros,
     /// Number and sending time of the first frame of each recent timeout.
     overdue: VecDeque<(u64, MonoTime)>,
     /// Timeouts since the last acknowledgement.
     timeouts: u32,
-    /// Since when no acknowledgement has come, although one is due.
+    /// Since when an acknowledgement has been outstanding.
     unanswered: Option<MonoTime>,
-    /// Whether changes were dropped that no sweep was requested for yet.
+    /// Whether changes were dropped since anti-entropy was last requested.
     pub(super) has_dropped: bool,
 }
 
@@ -84,7 +84,7 @@ impl Outbox {
         }
     }
 
-    /// Changes that wait, or are not acknowledged.
+    /// Returns the number of queued or unacknowledged changes.
     pub(super) fn len(&self) -> usize {
         self.waiting.len() + self.in_flight
     }
@@ -103,13 +103,13 @@ impl Outbox {
         self.timeouts > 0
     }
 
-    /// Whether it has a change of a sweep or a repair. The node's cache may lack its counts.
+    /// Whether any change comes from anti-entropy or read repair. Its counts may not be in the node's cache.
     pub(super) fn has_copies(&self) -> bool {
         let sent = self.frames.iter().flat_map(|frame| &frame.changes);
         sent.chain(self.waiting.values()).any(|change| change.kind == ChangeKind::Copy)
     }
 
-    /// Whether so few changes wait that the sweep may add its own.
+    /// Whether the queue is short enough to accept anti-entropy traffic.
     pub(super) fn has_spare_capacity(&self) -> bool {
         self.load <= self.max_changes / 16
     }
@@ -119,7 +119,8 @@ impl Outbox {
         !self.order.is_empty() && self.in_flight < self.window && self.frames.len() < MAX_FRAMES
     }
 
-    /// Adds a change. `is_older`: it is older than one of its key that waits. Returns false if it was dropped.
+    /// Queues a change, or returns false if it was dropped. `is_older` means that it predates any queued change for the
+    /// same key.
     pub(super) fn push(&mut self, change: Arc<Change>, is_older: bool) -> bool {
         let record = (change.key(), change.window_id);
         let is_full = self.load >= change.spec.limit.share_of(self.max_changes);
@@ -143,25 +144,25 @@ impl Outbox {
         true
     }
 
-    /// Adds a change of the sweep, even beyond the bound. A page that overflowed would request sweeps without end.
+    /// Queues an anti-entropy change, ignoring the bound. Otherwise an overflowing page would trigger passes forever.
     pub(super) fn push_repair(&mut self, change: Arc<Change>) {
         let max_changes = core::mem::replace(&mut self.max_changes, usize::MAX);
         self.push(change, true);
         self.max_changes = max_changes;
     }
 
-    /// Adds a change of a resync. It is never dropped, and is [tracked](Self::has_tracked) until it is acknowledged.
+    /// Queues a resync change. It is never dropped, and is [tracked](Self::has_tracked) until acknowledged.
     pub(super) fn push_tracked(&mut self, change: Arc<Change>) {
         self.tracked.insert((change.key(), change.window_id));
         self.push_repair(change);
     }
 
-    /// Whether a change of a resync is unacknowledged. Under load, the outbox as a whole is never empty.
+    /// Whether any resync change is unacknowledged. Tracked separately because a busy outbox is never empty.
     pub(super) fn has_tracked(&self) -> bool {
         !self.tracked.is_empty() || self.frames.iter().any(|frame| !frame.tracked.is_empty())
     }
 
-    /// Fills a frame with the oldest changes that are still of use. Returns how many it has.
+    /// Fills a frame with the oldest changes that are still relevant, and returns their number.
     pub(super) fn fill(
         &mut self,
         writer: &mut ChangeWriter,
@@ -192,7 +193,7 @@ impl Outbox {
             }
         }
         if self.order.is_empty() && self.order.capacity() > 16 * MAX_CHANGES {
-            // The memory of a cut returns.
+            // Release the memory that built up during a partition.
             (self.order, self.waiting) = Default::default();
         }
         let count = changes.len();
@@ -210,7 +211,7 @@ impl Outbox {
         count
     }
 
-    /// Handles a node's acknowledgement of a frame, if that is one of this outbox.
+    /// Handles an acknowledgement, ignoring frames that belong to other outboxes.
     pub(super) fn handle_acknowledged(
         &mut self,
         now: MonoTime,
@@ -219,7 +220,7 @@ impl Outbox {
         round: Micros,
     ) {
         if let Some((_, sent)) = self.overdue.iter().find(|(overdue, _)| *overdue == number) {
-            // Otherwise a slow receiver would get every frame again and again, and never answer in time.
+            // Learn from late acknowledgements, or every frame to a slow receiver would time out and be resent forever.
             self.ack_delay = self.ack_delay.max(now.since(*sent).min(MAX_ACK_DELAY));
         }
         let index =
@@ -236,16 +237,16 @@ impl Outbox {
         self.unanswered = self.frames.back().map(|newest| newest.sent);
     }
 
-    /// When the oldest frame counts as lost. `round` is a round trip and a gossip period.
+    /// Returns the oldest frame's retransmission deadline. `round` is a round trip plus a gossip period.
     pub(super) fn resend_at(&self, round: Micros) -> Option<MonoTime> {
-        // A few losses in a row are bad luck. More are a cut, into which little should be sent.
+        // A few consecutive losses can be chance. More suggest a partition, so back off.
         let backoff =
             round.times(1 << self.timeouts.saturating_sub(2).min(5)).min(MAX_RESEND_AFTER);
         let max_wait = backoff.max(round).max(self.ack_delay.times(2)) + Micros::from_millis(100);
         Some(self.frames.front()?.sent + max_wait)
     }
 
-    /// Takes back the frames that count as lost. Returns whether there was one.
+    /// Requeues timed-out frames, and returns whether there were any.
     pub(super) fn handle_timeout(&mut self, now: MonoTime, round: Micros) -> bool {
         let mut is_lost = false;
         while self.resend_at(round).is_some_and(|at| at <= now)
@@ -267,7 +268,7 @@ impl Outbox {
         is_lost
     }
 
-    /// Takes back the frames to a node whose connection has ended.
+    /// Requeues the frames in flight to a disconnected node.
     pub(super) fn handle_disconnected(&mut self, node: &NodeId) {
         let (lost, others): (VecDeque<_>, _) =
             self.frames.drain(..).partition(|frame| frame.to == *node);
@@ -275,7 +276,7 @@ impl Outbox {
         lost.into_iter().for_each(|frame| self.take_back(frame));
     }
 
-    /// Forgets the failures of the past, if nothing is left to show that the link works.
+    /// Clears past failures if the outbox is empty, since no acknowledgement will arrive to do so.
     pub(super) fn handle_peer(&mut self) {
         if self.len() == 0 {
             (self.timeouts, self.unanswered) = (0, None);
@@ -321,7 +322,7 @@ mod tests {
         let mut outbox = Outbox::new(16);
         let to = NodeId::new("us", "us-0").unwrap();
         outbox.push(Arc::new(change), false);
-        // A step takes a round, and a frame has the number of its step.
+        // Each step lasts one round, and frames are numbered by step.
         let round = Micros::from_millis(100);
         for step in 0..100_u64 {
             let now = MonoTime(0) + round.times(step);

@@ -1,4 +1,4 @@
-//! The state of one peer's session: the time of its last frame, its round trip, its clock, and unsent data.
+//! Per-peer state: the time of the last frame, round-trip time, clock offset and unsent data.
 
 use alloc::{collections::VecDeque, vec::Vec};
 
@@ -12,9 +12,9 @@ use crate::{
 
 /// A running peer is never silent for this long: it sends a frame every second.
 const SILENCE: Micros = Micros::from_millis(1_500);
-/// How long a peer takes to send again what was lost during its silence.
+/// Time that a peer needs to retransmit what was lost while it was silent.
 const CATCH_UP: Micros = Micros::from_secs(1);
-/// A frame that arrives this long after another was also sent after it.
+/// Upper bound on frame reordering.
 const MAX_OVERTAKEN: Micros = Micros::from_secs(60);
 
 /// Round-trip time and clock offset of a peer.
@@ -22,17 +22,17 @@ const MAX_OVERTAKEN: Micros = Micros::from_secs(60);
 pub(super) struct PeerTiming {
     /// Smoothed round trip.
     round_trip: Option<Micros>,
-    /// The newest clock differences, with the round trip that each was measured under.
+    /// Recent clock offset samples, each with the round-trip time at which it was measured.
     offsets: VecDeque<(Micros, i64)>,
 }
 
 /// After this long without changes for its peers, a node wakes once for all of them.
 const QUIET_AFTER: Micros = Micros::from_secs(10);
-/// Clock differences that are remembered; the one with the shortest round trip is believed.
+/// Number of clock offset samples kept. The one with the shortest round trip is used.
 const OFFSETS_KEPT: usize = 8;
 
 impl PeerTiming {
-    /// The smoothed round trip, once an echo has come.
+    /// Returns the smoothed round-trip time, once an echo has arrived.
     pub(super) const fn round_trip(&self) -> Option<Micros> {
         self.round_trip
     }
@@ -42,7 +42,7 @@ impl PeerTiming {
         self.round_trip.unwrap_or_default().divided_by(2)
     }
 
-    /// Peer's clock minus ours in µs, from the measurement with the shortest round trip among the last.
+    /// Returns the peer's clock minus ours in µs, from the recent sample with the shortest round trip.
     pub(super) fn clock_offset(&self) -> Option<i64> {
         self.offsets.iter().min_by_key(|(trip, _)| *trip).map(|(_, offset)| *offset)
     }
@@ -68,11 +68,11 @@ impl PeerTiming {
 /// Frames, bytes and changes in one direction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct TrafficTotals {
-    /// Frames.
+    /// Number of frames.
     pub frames: u64,
-    /// Their bytes, without the transport's own.
+    /// Total frame size, excluding transport overhead.
     pub bytes: u64,
-    /// Changes in them: entries of one key in one window.
+    /// Number of changes. A change holds the entries of one key in one window.
     pub changes: u64,
 }
 
@@ -90,36 +90,36 @@ pub(super) struct ReplicationPeer {
     pub(super) incarnation: Incarnation,
     pub(super) region: RegionNumber,
     pub(super) connected: bool,
-    /// Since when it is disconnected, until it counts as departed.
+    /// When the peer disconnected. Cleared once it is declared departed.
     pub(super) gone_since: Option<MonoTime>,
-    /// Stamp and arrival of its newest frame.
+    /// Timestamp and arrival time of the peer's newest frame.
     newest: Option<(u32, MonoTime)>,
     pub(super) distance: PeerTiming,
-    /// When the newest frame was sent that it is known to have received.
+    /// Send time of our newest frame that the peer is known to have received.
     pub(super) echoed: Option<MonoTime>,
     /// When it last connected.
     pub(super) met_at: MonoTime,
-    /// When its first frame came after a silence.
+    /// When frames last resumed after a silence.
     resumed_at: Option<MonoTime>,
     /// When the next frame is due.
     pub(super) next_at: MonoTime,
     /// When it was last sent changes or acknowledgements.
     pub(super) busy_at: MonoTime,
-    /// Whether its next frame was made due ahead of the period.
+    /// Whether the next frame was expedited.
     pub(super) is_urgent: bool,
     /// When the last frame was sent; `None` before the first of a connection.
     pub(super) last_sent: Option<MonoTime>,
     /// When the last reading of this node's clock was sent, with the reports.
     pub(super) last_clock: Option<MonoTime>,
-    /// Its last report on weights and recovery.
+    /// The peer's latest announcement of weights and recovery state.
     pub(super) announcement: Option<RegionAnnouncement>,
-    /// Its newest resync request that this node has served.
+    /// The latest resync request that this node has served for the peer.
     pub(super) resync_confirmed: Option<u64>,
-    /// Its last report about itself.
+    /// The peer's latest status report.
     pub(super) report: Option<NodeReport>,
     /// Transfer requests that the next frame carries.
     pub(super) requests: Vec<Section>,
-    /// Numbers of its frames that the next frame acknowledges.
+    /// Frame numbers to acknowledge in the next frame.
     pub(super) acknowledgements: Vec<u64>,
     pub(super) sent: TrafficTotals,
     pub(super) received: TrafficTotals,
@@ -152,7 +152,7 @@ impl ReplicationPeer {
         }
     }
 
-    /// Bytes held beside itself.
+    /// Returns the heap usage in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
         memory::of_names(&self.incarnation)
             + memory::of_queue(&self.distance.offsets)
@@ -161,7 +161,7 @@ impl ReplicationPeer {
             + self.report.as_ref().map_or(0, |report| memory::of_vec(&report.links))
     }
 
-    /// Records the arrival of a frame, whatever is in it. Returns the round trip that it has measured.
+    /// Records the arrival of a frame, and returns its round-trip sample.
     pub(super) fn handle_frame(
         &mut self,
         now: MonoTime,
@@ -172,7 +172,7 @@ impl ReplicationPeer {
             self.resumed_at = Some(now);
         }
         self.received.add(bytes, 0);
-        // Frames may overtake each other, though not by long. A stamp is newer if it is less than half the circle ahead.
+        // Frames can be reordered, but only briefly. Timestamps wrap, so compare them with serial number arithmetic.
         let is_newer = self.newest.is_none_or(|(last, at)| {
             header.sent.wrapping_sub(last) < u32::MAX / 2 || now.since(at) > MAX_OVERTAKEN
         });
@@ -209,7 +209,7 @@ impl ReplicationPeer {
         self.newest.map(|(_, at)| at)
     }
 
-    /// What it needs to measure its round trip.
+    /// Returns the echo from which the peer measures its round-trip time.
     pub(super) fn echo(&self, now: MonoTime) -> Option<Echo> {
         self.newest.map(|(stamp, at)| Echo::of(stamp, now.since(at)))
     }
@@ -219,22 +219,22 @@ impl ReplicationPeer {
         self.newest_at().map(|at| at - self.distance.delay())
     }
 
-    /// Whether it has been silent for longer than a running one ever is.
+    /// Whether the peer has missed its heartbeat.
     pub(super) fn is_silent(&self, now: MonoTime) -> bool {
         now.since(self.newest_at().unwrap_or_default().max(self.met_at)) > SILENCE
     }
 
-    /// Whether its changes may have waited through a silence.
+    /// Whether the peer may still be sending changes that were delayed by a silence.
     pub(super) fn catches_up(&self, now: MonoTime) -> bool {
         self.resumed_at.is_some_and(|at| now.since(at) < CATCH_UP)
     }
 
-    /// Whether it was sent no changes or acknowledgements lately.
+    /// Whether no changes or acknowledgements were sent to the peer recently.
     pub(super) fn is_quiet(&self, now: MonoTime) -> bool {
         now.since(self.busy_at) >= QUIET_AFTER
     }
 
-    /// Whether something waits for its next frame, or it has just left.
+    /// Whether data is queued for the peer, or it has just disconnected.
     pub(super) const fn has_work(&self) -> bool {
         let waits =
             self.is_urgent || !self.acknowledgements.is_empty() || !self.requests.is_empty();

@@ -1,8 +1,9 @@
-//! Quarantine of nodes that send impossible values, with exponential backoff.
+//! Quarantines nodes that send impossible values, with exponential backoff.
 //!
-//! A certificate proves who a peer is, not that its data is right. One impossible value may be a transmission error.
-//! Several within a minute are a broken or a foreign program, and reading on would only cost time and fill logs. Its
-//! node is then quarantined, each time twice as long, up to a bound. A restart of the node does not shorten this.
+//! A certificate proves a peer's identity, not that its data is correct. One impossible value may be a transmission
+//! error, but several within a minute indicate a broken or incompatible peer, and reading more would only waste time
+//! and flood the logs. Each quarantine lasts twice as long as the last, up to a maximum. Restarting the offending node
+//! does not shorten it.
 
 use alloc::{collections::BTreeMap, vec::Vec};
 
@@ -12,17 +13,17 @@ use crate::{
     time::{Micros, MonoTime},
 };
 
-/// Impossible values within [`WITHIN`] that quarantine a node.
+/// Number of offences within [`WITHIN`] that triggers a quarantine.
 const MAX_OFFENCES: u32 = 5;
 /// The time within which offences are counted together.
 const WITHIN: Micros = Micros::from_secs(60);
-/// The first quarantine.
+/// Duration of the first quarantine.
 const FIRST: Micros = Micros::from_secs(30);
-/// The longest quarantine.
+/// Maximum duration of a quarantine.
 const LONGEST: Micros = Micros::from_secs(600);
-/// After this long without an offence, a node begins with the first quarantine again.
+/// The backoff resets after this long without an offence.
 const FORGOTTEN_AFTER: Micros = Micros::from_secs(3_600);
-/// Nodes that are remembered. Only nodes with a certificate get here.
+/// Maximum number of tracked nodes. Only authenticated nodes get this far.
 const MAX_RECORDS: usize = 4_096;
 
 #[derive(Debug, Clone, Copy)]
@@ -49,8 +50,7 @@ pub(super) struct NodeQuarantine {
 }
 
 impl NodeQuarantine {
-    /// Records an offence of a node that is not quarantined. Returns how long it is quarantined from now on, if this
-    /// was one too many.
+    /// Records an offence by a node that is not quarantined. Returns the quarantine's duration if this triggers one.
     pub(super) fn handle_offence(&mut self, now: MonoTime, node: &NodeId) -> Option<Micros> {
         if !self.records.contains_key(node) && self.records.len() == MAX_RECORDS {
             self.forget_one();
@@ -74,12 +74,12 @@ impl NodeQuarantine {
         Some(record.penalty)
     }
 
-    /// How much longer a node is quarantined; `None` if it is not.
+    /// Returns a node's remaining quarantine time, if any.
     pub(super) fn left(&self, now: MonoTime, node: &NodeId) -> Option<Micros> {
         self.records.get(node).and_then(|record| Self::time_left(now, record))
     }
 
-    /// All quarantined nodes, and how much longer.
+    /// Returns all quarantined nodes and their remaining time.
     pub(super) fn all(&self, now: MonoTime) -> Vec<(NodeId, Micros)> {
         let left = |(node, record): (&NodeId, &OffenceRecord)| {
             Self::time_left(now, record).map(|left| (node.clone(), left))
@@ -98,7 +98,7 @@ impl NodeQuarantine {
         Some(record.until.since(now)).filter(|left| *left > Micros(0))
     }
 
-    /// Makes room: removes the node whose quarantine ended first, or ends soonest.
+    /// Evicts the node whose quarantine has the earliest end.
     fn forget_one(&mut self) {
         let oldest = self.records.iter().min_by_key(|(_, r)| r.until.max(r.first));
         if let Some(node) = oldest.map(|(node, _)| node.clone()) {

@@ -1,4 +1,4 @@
-//! The messages of recovery: siblings report their write-backs, and regions request and confirm resyncs.
+//! Recovery messages: siblings report their write-backs, and regions request and confirm resyncs.
 
 use alloc::{sync::Arc, vec::Vec};
 use core::{cmp::Reverse, iter, mem};

@@ -1,4 +1,4 @@
-//! Spreads the configuration of regions: a node sends its own to each peer that reports another one.
+//! Gossips the region configuration: a node sends its version to every peer that reports a different one.
 
 use alloc::sync::Arc;
 
@@ -20,7 +20,7 @@ impl Replication {
         &self.regions
     }
 
-    /// Whether that has come from a store, and not from this node's settings.
+    /// Whether the configuration came from a store rather than this node's settings.
     pub(crate) const fn is_configuration_stored(&self) -> bool {
         self.are_regions_stored
     }
@@ -35,7 +35,7 @@ impl Replication {
         (self.are_regions_stored && !has_it).then(|| Section::Regions((*self.regions).clone()))
     }
 
-    /// Takes the configuration that a node of the region `from` has sent.
+    /// Handles a configuration received from region `from`.
     pub(super) fn receive_regions(
         &mut self,
         from: RegionNumber,
@@ -94,7 +94,7 @@ impl Replication {
         self.merge_regions(&Regions::clone(&self.regions).agreed(from))
     }
 
-    /// Takes the configuration from a shard of the local store. Returns whether anything changed.
+    /// Adopts the configuration from a shard of the local store. Returns whether anything changed.
     pub(crate) fn follow_store(&mut self, store_shard: StoreShard, stored: &Regions) -> bool {
         // The region has spent under its store's weights, so a conflict with a peer's must become visible.
         let is_conflict =
@@ -105,7 +105,8 @@ impl Replication {
         self.merge_regions(stored)
     }
 
-    /// Merges a stored configuration. Any of these replaces the one in the settings. Returns whether anything changed.
+    /// Merges a stored configuration, which always takes precedence over the settings. Returns whether anything
+    /// changed.
     pub(crate) fn merge_regions(&mut self, other: &Regions) -> bool {
         let merged =
             if self.are_regions_stored { self.regions.merged(other) } else { Some(other.clone()) };
@@ -115,7 +116,7 @@ impl Replication {
         true
     }
 
-    /// Connected nodes of the configured regions that have other regions or weights under the same number.
+    /// Returns the connected nodes of configured regions that have different regions or weights for the same epoch.
     pub(crate) fn misconfigured_peers(&self) -> impl Iterator<Item = &Incarnation> {
         let ours = self.config_summary();
         let differs = move |peer: &&ReplicationPeer| {

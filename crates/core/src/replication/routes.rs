@@ -1,4 +1,4 @@
-//! The other regions, as destinations of changes: their outboxes, the node that each is sent to, and the sweep.
+//! Routes changes to other regions: per-region outboxes, next-hop selection and anti-entropy triggers.
 
 use alloc::{collections::BTreeMap, sync::Arc, vec::Vec};
 
@@ -12,33 +12,33 @@ use crate::{
     wire::{LinkReport, NodeReport},
 };
 
-/// How often routes are chosen anew, since links fall silent without an event.
+/// How often routes are re-evaluated, since a link can go silent without any event.
 const REVIEW: Micros = Micros::from_millis(100);
-/// The time within which the last frames with counts of a lost store arrive.
+/// Time allowed for the last frames with a lost store's counts to arrive.
 const SECOND_PASS_DELAY: Micros = Micros::from_secs(4);
 
-/// Another region.
+/// Replication state for one remote region.
 #[derive(Debug)]
 pub(super) struct Destination {
     pub(super) name: RegionName,
     pub(super) outbox: Outbox,
-    /// The node that its changes go to: one of that region, or else a sibling with a link to it.
+    /// The next hop: a node in that region, or else a sibling with a link to it.
     pub(super) route: Option<NodeId>,
-    /// Whether one of its own nodes was connected and not silent, when the route was chosen.
+    /// Whether a responsive direct connection existed when the route was chosen.
     is_linked: bool,
-    /// Grows when a route has failed, so that the next node is tried.
+    /// Incremented when a route fails, to rotate to the next node.
     attempt: u64,
     /// The newest epoch of its store.
     epoch: u64,
-    /// How often this node has requested a sweep for it, mostly after it dropped changes.
+    /// Number of anti-entropy passes that this node has requested for the region, usually after dropping changes.
     losses: u32,
     /// When its store last began a new epoch.
     pub(super) lost_at: Option<MonoTime>,
     /// Whether one of its nodes has died since then.
     pub(super) has_dead_node: bool,
-    /// Whether one of its own nodes has ever acknowledged a frame.
+    /// Whether a node in the region has ever acknowledged a frame.
     pub(super) has_merged: bool,
-    /// Whether its outbox was stalled, or had copies, when the own store lost its memory.
+    /// Whether the outbox was stalled or held copies when the local store lost data.
     may_hold_lost: bool,
     /// When one of its nodes last reported being busy.
     busy_at: Option<MonoTime>,
@@ -47,10 +47,10 @@ pub(super) struct Destination {
 impl Destination {
     /// Records the epoch that one of its nodes reports. Returns whether its store may have lost changes.
     fn observe_epoch(&mut self, now: MonoTime, epoch: u64, previous: Option<&NodeReport>) -> bool {
-        // A node that learns of an epoch after its siblings has until then merged into the replaced server.
+        // A node that learns of an epoch later than its siblings has been merging into the old server in the meantime.
         let is_late = previous.is_some_and(|known| (1..epoch).contains(&known.epoch))
             && self.lost_at.is_some_and(|at| now.since(at) < super::LOST_TOGETHER);
-        // A store may have taken changes, and lost them before any report of its epoch arrived.
+        // A store may have accepted and lost changes before its epoch was ever reported.
         let had_store = self.epoch > 0 || self.has_dead_node || self.has_merged;
         let is_lost = had_store && epoch > self.epoch || is_late;
 
@@ -67,13 +67,13 @@ impl Destination {
 /// The status of replication to another region, for operators and metrics.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RegionStatus {
-    /// Its name.
+    /// The region's name.
     pub name: RegionName,
-    /// Whether a connected node takes its changes: one of that region, or a sibling.
+    /// Whether changes can be sent, either directly or through a sibling.
     pub has_route: bool,
-    /// Whether that node is a sibling, which relays them.
+    /// Whether changes are relayed by a sibling.
     pub is_relayed: bool,
-    /// Changes in its outbox, including those under way.
+    /// Changes in the region's outbox, including those in flight.
     pub unacknowledged: usize,
     /// For how long an acknowledgement has been outstanding; zero if none is.
     pub unanswered: Micros,
@@ -98,7 +98,7 @@ impl RegionFreshness {
 }
 
 impl Replication {
-    /// Notes another region. It may lack anything that was counted before.
+    /// Registers a remote region, which may be missing all earlier usage. Returns false if there are too many regions.
     pub(super) fn meet_region(&mut self, now: MonoTime, name: &RegionName) -> bool {
         let region = RegionNumber::of(name);
         if region == self.local_number || self.destinations.contains_key(&region) {
@@ -144,7 +144,7 @@ impl Replication {
         }
     }
 
-    /// Queues changes for some regions. Returns whether all found room.
+    /// Queues changes for `regions`. Returns false if any were dropped.
     pub(crate) fn queue_for(&mut self, regions: &[RegionNumber], changes: Vec<Change>) -> bool {
         let mut is_whole = true;
         for change in changes.into_iter().map(Arc::new) {
@@ -184,7 +184,7 @@ impl Replication {
         })
     }
 
-    /// Chooses the node that each region's changes go to, and takes back the frames that count as lost.
+    /// Requeues timed-out frames and selects the next hop for each region.
     pub(super) fn review_routes(&mut self, now: MonoTime) {
         let has_failed = self.review_outboxes(now);
         // A timeout may mean a dead route, which must not wait for the periodic review.
@@ -198,7 +198,7 @@ impl Replication {
         }
     }
 
-    /// Requeues unacknowledged frames, and requests sweeps for dropped changes. Returns whether a frame timed out.
+    /// Requeues timed-out frames and requests anti-entropy for dropped changes. Returns whether a frame timed out.
     fn review_outboxes(&mut self, now: MonoTime) -> bool {
         let mut has_failed = false;
         for destination in self.destinations.values_mut() {
@@ -209,16 +209,17 @@ impl Replication {
                 has_failed = true;
             }
 
-            // A sweep helps only once the region takes changes again.
+            // Anti-entropy only helps once the region accepts changes again.
             let outbox = &mut destination.outbox;
             let is_flowing =
                 !outbox.is_failing() && outbox.has_spare_capacity() && destination.route.is_some();
             if is_flowing && core::mem::take(&mut destination.may_hold_lost) {
-                // The outbox may have had the last copy of a count, and delivered it after that region's sweep.
+                // The outbox may have held the last copy of a count, and delivered it after that region's anti-entropy
+                // pass.
                 self.anti_entropy_requests.handle_denial(now);
             }
             if is_flowing && outbox.has_dropped {
-                // The sweeper may be a sibling, which learns of the loss from this node's report.
+                // The scanner may be a sibling, which learns of the loss from this node's report.
                 outbox.has_dropped = false;
                 self.is_report_due = true;
                 destination.losses = destination.losses.wrapping_add(1);
@@ -242,16 +243,16 @@ impl Replication {
             nodes.extend(direct());
         }
 
-        // The nodes of a region begin at different nodes, so that these share the merges.
+        // Each node starts at a different offset, to spread merges across the remote nodes.
         let turn = self.local.fingerprint() + self.destinations[&region].attempt;
         let index = (turn % nodes.len().max(1) as u64) as usize;
         let route = nodes.get(index).map(|peer| peer.incarnation.id.clone());
 
         if route.is_none() && self.peers_in(region).next().is_none() {
-            // All its nodes have left the cluster. If it returns, it gets a sweep.
+            // All of the region's nodes have left. If it returns, it gets an anti-entropy pass.
             self.destinations.remove(&region);
         } else if let Some(destination) = self.destinations.get_mut(&region) {
-            // Otherwise siblings would relay by this node, and take a region that is cut off for reachable.
+            // Report a lost link, or siblings would keep relaying through this node and consider the region reachable.
             self.is_report_due |= destination.is_linked && !is_linked;
             destination.route = route;
             destination.is_linked = is_linked;
@@ -282,13 +283,13 @@ impl Replication {
         }
     }
 
-    /// Whether this node stops, and the other regions have all its changes.
+    /// Whether this node is shutting down and has delivered all its changes.
     pub(super) fn has_left(&self) -> bool {
         self.is_leaving
             && self.destinations.values().all(|to| to.outbox.len() == 0 && !to.outbox.has_dropped)
     }
 
-    /// Takes a peer's report about itself.
+    /// Handles a peer's status report.
     pub(super) fn handle_report(&mut self, now: MonoTime, from: &NodeId, report: NodeReport) {
         let region = RegionNumber::of(&from.region);
         let scanner = self.scanner(now);
@@ -310,7 +311,7 @@ impl Replication {
         }
 
         if is_from_scanner {
-            // If this node takes over, it continues where the sweeper stopped.
+            // If this node takes over, it resumes where the scanner stopped.
             self.anti_entropy.slow_cursor = report.slow_cursor;
         }
         if region == self.local_number {
@@ -327,12 +328,12 @@ impl Replication {
         }
     }
 
-    /// Schedules a sweep for a region whose store has lost data.
+    /// Schedules anti-entropy for a region whose store has lost data.
     fn handle_remote_loss(&mut self, now: MonoTime, region: RegionNumber, is_scanner_linked: bool) {
         let Some(destination) = self.destinations.get_mut(&region) else { return };
         destination.lost_at = Some(now);
         if !is_scanner_linked {
-            // The sweeper does not receive that region's reports, so this node passes the loss on.
+            // The scanner does not receive that region's reports, so pass the loss on.
             destination.losses = destination.losses.wrapping_add(1);
             self.is_report_due = true;
         }
@@ -343,7 +344,7 @@ impl Replication {
         }
     }
 
-    /// Schedules a sweep if a node of another region has requested one since its previous report.
+    /// Schedules anti-entropy if a remote node has requested it since its previous report.
     fn handle_anti_entropy_requests(
         &mut self,
         now: MonoTime,
@@ -394,12 +395,12 @@ impl Replication {
             }
         }
         if is_from_scanner {
-            // Track the sweeper's pending work, so that it survives the sweeper's death.
+            // Mirror the scanner's pending work, so that it survives if the scanner dies.
             self.anti_entropy.follow(region, link.needs_anti_entropy, now);
         }
     }
 
-    /// Notes the newest epoch of the own store. Other regions sweep for a new one.
+    /// Records the local store's newest epoch. A new epoch triggers anti-entropy from the other regions.
     pub(crate) fn set_store_epoch(&mut self, now: MonoTime, epoch: StoreEpoch) {
         if epoch > self.store_epoch {
             if self.store_epoch.0 > 0 {
@@ -410,17 +411,17 @@ impl Replication {
                 }
             }
             (self.store_epoch, self.is_report_due) = (epoch, true);
-            // The cursor may be of another server.
+            // The cursor may belong to a different server.
             self.anti_entropy.abandon(now);
         }
     }
 
-    /// Has the region's sweeper make a fast pass for all regions, since this node will not send some changes.
+    /// Asks the scanner for a fast pass to all regions, because this node has lost unsent changes.
     pub(crate) fn handle_lost_changes(&mut self) {
         self.destinations.values_mut().for_each(|to| to.outbox.has_dropped = true);
     }
 
-    /// Notes that a change was acknowledged although the own store had no room for it, or no server.
+    /// Records that a change was acknowledged but not merged, because the local store was full or had no server for it.
     pub(crate) fn handle_rejected_merge(&mut self, now: MonoTime) {
         self.anti_entropy_requests.handle_denial(now);
     }
@@ -429,16 +430,16 @@ impl Replication {
     /// regions.
     pub(super) fn handle_double_loss(&mut self, now: MonoTime) {
         self.request_anti_entropy_for_all(now);
-        // Counts of the lost store may still be on their way here, and arrive behind this sweep.
+        // Counts from the lost store may still be in flight, and arrive after this pass has gone by.
         self.second_pass_at = Some(now + SECOND_PASS_DELAY);
     }
 
-    /// Requests a fast sweep for all regions, since a node may have taken changes with it.
+    /// Requests a fast anti-entropy pass for all regions, since a dead node may have had unsent changes.
     pub(super) fn request_anti_entropy_for_all(&mut self, now: MonoTime) {
         self.destinations.keys().for_each(|region| self.anti_entropy.want(*region, now));
     }
 
-    /// The node that sweeps: the one of this region that has run longest.
+    /// Returns the node that runs anti-entropy: the longest-running one in this region.
     fn scanner(&self, now: MonoTime) -> &NodeId {
         let siblings =
             self.peers_in(self.local_number).filter(|peer| peer.connected && !peer.is_silent(now));
@@ -448,7 +449,7 @@ impl Replication {
             .id
     }
 
-    /// The number of the sweep's pass and the cursor of its next page, if this node is to read that now.
+    /// Returns the anti-entropy pass number and cursor, if this node should read a page now.
     pub(crate) fn poll_anti_entropy(
         &mut self,
         now: MonoTime,
@@ -469,7 +470,7 @@ impl Replication {
         self.anti_entropy.poll(now, &regions)
     }
 
-    /// Queues the changes of a page that the sweep has read; `None` if it could not be read.
+    /// Queues the changes from an anti-entropy page. `page` is `None` if the read failed.
     pub(crate) fn handle_page(
         &mut self,
         now: MonoTime,
@@ -491,17 +492,17 @@ impl Replication {
         core::mem::take(&mut self.anti_entropy.has_news)
     }
 
-    /// When the sweep's next page may be due.
+    /// Returns when the next anti-entropy page may be due.
     pub(crate) fn next_page(&self) -> Option<MonoTime> {
         self.anti_entropy.next_page()
     }
 
-    /// Whether a region waits for a fast sweep of this region, or for the rest of one.
+    /// Whether a fast pass is pending or in progress for any region.
     pub(crate) fn needs_anti_entropy(&self) -> bool {
         self.destinations.keys().any(|region| self.anti_entropy.is_needed(*region))
     }
 
-    /// The link to a region: by its own nodes, or else by a sibling.
+    /// Returns the link to a region: direct if possible, otherwise through a sibling.
     fn link(&self, now: MonoTime, region: RegionNumber) -> Option<RegionLink> {
         let gossip_interval = self.gossip_interval;
         let unanswered = self.destinations.get(&region)?.outbox.unanswered();
@@ -560,7 +561,7 @@ impl Replication {
         self.destinations.values().map(status).collect()
     }
 
-    /// All other regions, by name.
+    /// Returns the freshness of all other regions, sorted by name.
     pub(crate) fn views(&self, now: MonoTime) -> Vec<RegionFreshness> {
         let view = |(region, to): (&RegionNumber, &Destination)| {
             let as_of = self.link(now, *region).map(|link| link.as_of);
@@ -572,7 +573,7 @@ impl Replication {
     }
 }
 
-/// The usual time until a destination acknowledges a frame: a round trip, and a gossip period.
+/// Returns the expected acknowledgement latency: a round trip plus a gossip period.
 pub(super) fn round_of(
     to: &Destination,
     peers: &BTreeMap<NodeId, ReplicationPeer>,

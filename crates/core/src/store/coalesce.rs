@@ -1,8 +1,8 @@
-//! Request coalescing: concurrent checks on the same records become one command, which charges their total cost.
+//! Request coalescing: concurrent checks on the same records become one command that charges their total cost.
 //!
-//! If the total has room, all are admitted, as if they had arrived one after the other at that instant. If not, checks
-//! are refused that have no room even alone, by the reply. Of the others, the next command has as many as seem to fit.
-//! So each is decided as if all had arrived at that time in some order, and only admitted checks are charged.
+//! If the total fits, all are admitted. Otherwise, checks that would not fit even on their own are denied, and the next
+//! command includes as many of the rest as appear to fit. The result is equivalent to some serial order, and only
+//! admitted checks are charged.
 
 use alloc::{boxed::Box, collections::VecDeque, vec::Vec};
 
@@ -14,32 +14,32 @@ use crate::{
     time::Micros,
 };
 
-/// The largest cost of a command that is coalesced, so that the total is exact.
+/// Maximum cost of a coalesced command, chosen so that the total stays exact.
 const MAX_COST: u64 = MAX_COUNT / CoalescedCommands::<()>::MAX_COMMANDS as u64;
 
 /// Commands that are sent as one (request coalescing, single-flight), each with a tag that identifies it.
 #[derive(Debug)]
 pub struct CoalescedCommands<T> {
     waiting: VecDeque<(StoreCommand, T)>,
-    /// How many of them are sent next, 1 or more.
+    /// Number of commands in the next call; at least 1.
     size: usize,
     /// Calls so far.
     calls: usize,
-    /// Whether the last call was refused.
+    /// Whether the last call was denied.
     denied: bool,
-    /// Whether the region's share has refused a call. Replies do not show how large that share is.
+    /// Whether a call was denied by the region's demand share, whose size replies do not reveal.
     has_met_share: bool,
 }
 
 impl<T> CoalescedCommands<T> {
-    /// The most commands that wait together.
+    /// Maximum number of commands in a group.
     pub const MAX_COMMANDS: usize = 1_024;
-    /// The most calls for them; usually one or two are enough. Only exhausted limits with other algorithms than fixed
-    /// windows, and with different costs, need more: each cost has its own waiting time.
+    /// Maximum number of store calls per group. One or two usually suffice. More are needed only for mixed costs on an
+    /// exhausted limit that is not a fixed window, since each cost has its own retry delay.
     pub const MAX_CALLS: usize = 16;
 
-    /// Begins with one command that [may be](can_coalesce) coalesced. `cautious`: the last one like it was refused, so
-    /// that there is hardly room for many.
+    /// Starts a group with a [coalescible](can_coalesce) command. Set `cautious` if the last similar command was
+    /// denied, since a large batch is then unlikely to fit.
     pub fn new(command: StoreCommand, tag: T, cautious: bool) -> Self {
         let size = if cautious { 1 } else { usize::MAX };
         Self {
@@ -51,12 +51,12 @@ impl<T> CoalescedCommands<T> {
         }
     }
 
-    /// Adds a command that [may be](can_coalesce) coalesced, unless it has other records or rules, or there are
-    /// [`MAX_COMMANDS`](Self::MAX_COMMANDS).
+    /// Adds a [coalescible](can_coalesce) command to the group.
     ///
     /// # Errors
     ///
-    /// The command, which was not added.
+    /// Returns the command if its records or rules differ, or the group already has
+    /// [`MAX_COMMANDS`](Self::MAX_COMMANDS).
     pub fn join(&mut self, command: StoreCommand, tag: T) -> Result<(), Box<(StoreCommand, T)>> {
         let like = |(first, _): &(StoreCommand, T)| {
             let pairs = || first.operations.iter().zip(&command.operations);
@@ -76,23 +76,23 @@ impl<T> CoalescedCommands<T> {
         }
     }
 
-    /// How many are not answered yet.
+    /// Returns the number of undecided commands.
     pub fn len(&self) -> usize {
         self.waiting.len()
     }
 
-    /// Whether all are answered.
+    /// Whether all commands are decided.
     pub fn is_empty(&self) -> bool {
         self.waiting.is_empty()
     }
 
-    /// Whether the last call was refused.
+    /// Whether the last call was denied.
     pub const fn was_denied(&self) -> bool {
         self.denied
     }
 
-    /// The next command to send. `None` if all are answered, or [`MAX_CALLS`](Self::MAX_CALLS) calls were not enough:
-    /// then [`rest`](Self::rest) has the others.
+    /// Returns the next command to send, or `None` if all are decided or [`MAX_CALLS`](Self::MAX_CALLS) is reached. In
+    /// the latter case, [`rest`](Self::rest) returns the remainder.
     pub fn next_command(&mut self) -> Option<StoreCommand> {
         if self.calls >= Self::MAX_CALLS {
             return None;
@@ -100,7 +100,7 @@ impl<T> CoalescedCommands<T> {
         self.calls += 1;
         self.size = self.size.clamp(1, self.waiting.len().max(1));
         let all = || self.waiting.iter().map(|(command, _)| command);
-        // The last one was planned last, or nearly so.
+        // Use the last command as the template, since it is roughly the most recently planned.
         let mut coalesced = all().take(self.size).next_back()?.clone();
         for (at, operation) in coalesced.operations.iter_mut().enumerate() {
             let each = || all().filter_map(|command| command.operations.get(at));
@@ -108,7 +108,7 @@ impl<T> CoalescedCommands<T> {
             let cost = sent().map(cost_of).sum();
             operation.op_kind = OpKind::Charge { cost, hold: None };
             operation.max_used = sent().map(|o| o.max_used).min().unwrap_or(operation.max_used);
-            // Further calls must not add the same refusals again.
+            // Report the piggybacked denials only once.
             operation.denied = if self.calls == 1 { each().map(|o| o.denied).sum() } else { 0 };
             operation.expires = each().fold(operation.expires, |at, o| at.max(o.expires));
             // The command that was planned last has the latest deadline.
@@ -117,7 +117,7 @@ impl<T> CoalescedCommands<T> {
         Some(coalesced)
     }
 
-    /// Takes the reply to that command. Returns the commands that it answers, which wait no longer: perhaps none.
+    /// Handles the reply to the last call. Removes the commands that it decides, if any, and returns their replies.
     pub fn handle(&mut self, reply: &StoreReply) -> Vec<(T, StoreReply)> {
         let StoreReply::Done { admitted, operations, .. } = reply else {
             return self.waiting.drain(..).map(|(_, tag)| (tag, reply.clone())).collect();
@@ -131,7 +131,7 @@ impl<T> CoalescedCommands<T> {
             let (commands, tags): (Vec<_>, Vec<_>) = self.waiting.drain(..count).unzip();
             responses.extend(tags.into_iter().zip(split_reply(&commands, reply)));
         }
-        // A refusal of the first command alone also holds for others like it.
+        // If the first command was denied on its own, identical commands would be too.
         let first = self.waiting.front().filter(|_| self.size == 1).map(|(first, _)| first.clone());
         let by_share = is_over_share && self.size == 1;
         let by_counts = self.waiting.iter().all(|(command, _)| is_by_counts(command));
@@ -154,13 +154,13 @@ impl<T> CoalescedCommands<T> {
         }
         self.waiting = left;
         let fitting = self.put_first_what_fits(operations);
-        // Halving finds the size of a share (binary search).
+        // Binary-search for the size of the share.
         let may_grow = *admitted && !self.has_met_share;
         self.size = if may_grow { fitting } else { fitting.min(self.size / 2) };
         responses
     }
 
-    /// Whether the replies to the last call refuse a charge that had room, because of the region's share.
+    /// Whether the last call was within the limit, but denied by the region's demand share.
     fn is_over_share(&self, replies: &[OperationReply]) -> bool {
         replies.iter().enumerate().filter(|(_, reply)| !reply.passes).any(|(at, reply)| {
             let sent = self.waiting.iter().take(self.size);
@@ -205,12 +205,11 @@ impl<T> CoalescedCommands<T> {
         self.waiting.into_iter()
     }
 
-    /// Moves those commands to the front that seem to fit together, by the limits' state in the replies. Each must have
-    /// room beside those before it. Returns how many they are.
+    /// Moves the commands that appear to fit together, according to `replies`, to the front. Returns their number.
     fn put_first_what_fits(&mut self, replies: &[OperationReply]) -> usize {
         let Some((first, _)) = self.waiting.front() else { return 0 };
         let limits = first.operations.iter().zip(replies);
-        // For each limit: what is used, and the lowest ceiling so far.
+        // The usage and the lowest ceiling so far, per limit.
         let mut stands: Vec<(u64, u64)> =
             limits.map(|(operation, reply)| (used(operation, reply), u64::MAX)).collect();
         let mut fits = |command: &StoreCommand| {
@@ -261,12 +260,12 @@ pub fn can_coalesce(command: &StoreCommand) -> bool {
         && !operations.iter().enumerate().any(twice)
 }
 
-/// Whether two operations on one record count by the same rule, and under `strict` up to the same bounds, since each node
-/// checks the reply against its own.
+/// Whether two operations on a record use the same rule. `strict` operations must also have the same allocation
+/// request, since each reply is verified against it.
 fn is_like(one: &Operation, other: &Operation) -> bool {
     match (&one.limit_kind, &other.limit_kind) {
         (LimitKind::Count, LimitKind::Count) => true,
-        // Each plan estimates anew when the window starts by the store's clock, so that may differ.
+        // Ignore the window's start in store time, which each plan estimates separately.
         (LimitKind::Meter(one), LimitKind::Meter(other))
             if one.window().length == other.window().length =>
         {
@@ -289,7 +288,7 @@ fn cost_of(operation: &Operation) -> u64 {
     }
 }
 
-/// What counts as used, by a limit's reply.
+/// Returns the usage that counts against the limit.
 fn used(operation: &Operation, reply: &OperationReply) -> u64 {
     match operation.limit_kind {
         LimitKind::Strict(_) => reply.local_usage(operation.window_id),
@@ -297,7 +296,7 @@ fn used(operation: &Operation, reply: &OperationReply) -> u64 {
     }
 }
 
-/// The most that may be used.
+/// Returns the maximum permitted usage.
 fn max(operation: &Operation, reply: &OperationReply) -> u64 {
     match (reply.allocation, operation.limit_kind.allocation()) {
         (Some(state), Some(request)) if state.access == Access::Open => {
@@ -313,8 +312,7 @@ fn is_by_counts(command: &StoreCommand) -> bool {
     command.operations.iter().all(|o| o.limit_kind == LimitKind::Count)
 }
 
-/// The refusal of a command that has no room by the limits' present state, if so. Only for limits that counts alone
-/// decide.
+/// Derives a denial from an earlier reply, if the command does not fit. Only valid for limits decided by counts alone.
 fn denied_by_counts(command: &StoreCommand, stands: &StoreReply) -> Option<StoreReply> {
     let mut reply = stands.clone();
     let StoreReply::Done { admitted, operations, .. } = &mut reply else { return None };
@@ -326,7 +324,7 @@ fn denied_by_counts(command: &StoreCommand, stands: &StoreReply) -> Option<Store
     operations.iter().any(|reply| !reply.passes).then_some(reply)
 }
 
-/// Whether a command is refused for the same reason as another, and for as long.
+/// Whether `other` would be denied for the same reason and with the same retry delay as `first`.
 fn needs_as_much(first: &StoreCommand, other: &StoreCommand) -> bool {
     let mut pairs = first.operations.iter().zip(&other.operations);
     pairs.all(|(a, b)| {
@@ -336,8 +334,7 @@ fn needs_as_much(first: &StoreCommand, other: &StoreCommand) -> bool {
     })
 }
 
-/// Splits a reply into one for each command, as if they had arrived one after the other. Only the reset time is that
-/// after the last.
+/// Splits a reply into one per command, as if they had run sequentially. All share the final reset time.
 fn split_reply(answered: &[StoreCommand], all: &StoreReply) -> Vec<StoreReply> {
     let mut replies: Vec<_> = answered.iter().map(|_| all.clone()).collect();
     let mut later: Vec<u64> = Vec::new();

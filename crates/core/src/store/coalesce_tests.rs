@@ -68,7 +68,7 @@ fn ask(
     (responses.into_iter().map(|response| response.expect("answered")).collect(), calls)
 }
 
-/// Whether there was room, the counts, and unless these alone decide, the usage and the wait.
+/// Whether the limit passed, its counts, and its usage and wait if the store reports them.
 type LimitState = (bool, Counts, Option<(u64, Micros)>);
 
 /// Whether each was admitted, and the state of its limits without the reset time.
@@ -93,8 +93,8 @@ fn table(kinds: &[u8], used: u64) -> RecordTable {
 }
 
 proptest! {
-    /// Whatever their costs, coalesced commands are decided as if they had arrived one after the other, and
-    /// leave the same records. A refused command may count as earlier than one that arrived before it.
+    /// For any costs, coalescing yields the same decisions and records as sequential execution. A denied command may be
+    /// ordered ahead of one that arrived before it.
     #[test]
     fn together_is_as_one_after_the_other(
         kinds in prop::sample::subsequence(vec![0_u8, 1, 2, 3], 1..=3),
@@ -122,7 +122,7 @@ proptest! {
             let expected: Vec<_> = (0..costs.len()).flat_map(&mut apply).collect();
             prop_assert_eq!(&found, &expected);
         } else {
-            // Admitted commands come one after the other, and then there is no room for any other.
+            // Replay the admitted commands first. None of the others may fit afterwards.
             let mut order: Vec<_> = found.iter().enumerate().collect();
             order.sort_by_key(|(_, (admitted, limits))| (!admitted, limits[0].1.used));
             for (at, (admitted, _)) in order {
@@ -155,7 +155,7 @@ fn equal_ones_need_few_calls() {
         assert_eq!(admitted as u64, (100 - used).min(count as u64));
         calls
     };
-    // There is room for all; for none; for some.
+    // All fit, none fit, and some fit.
     assert_eq!(calls(0, 100, false), 1);
     assert_eq!(calls(100, 100, false), 1);
     assert_eq!(calls(100, 100, true), 1);
@@ -210,7 +210,7 @@ fn a_wrong_window_is_reported_to_all_coalesced_checks() {
     assert!(responses.iter().all(|reply| matches!(reply, StoreReply::WrongWindow { .. })));
 }
 
-/// An exhausted bucket and many different costs: each has its own waiting time, and needs a call.
+/// On an exhausted bucket, each distinct cost has its own retry delay and needs its own call.
 #[test]
 fn calls_for_one_group_have_a_bound() {
     let mut table = table(&[3], 20);
@@ -237,7 +237,7 @@ fn calls_for_one_group_have_a_bound() {
 fn a_share_is_found_in_a_few_calls() {
     for (kind, share) in [0, 1].into_iter().flat_map(|kind| (1..60).map(move |share| (kind, share)))
     {
-        // In the window before, this region had `share` sixtieths of the demand.
+        // In the previous window, this region had `share` sixtieths of the demand.
         let mut table = RecordTable::new(10, StoreEpoch(1));
         let before = Operation { window_id: WindowId(4), denied: 3 * share, ..charge(kind, 0, 60) };
         let other = Entry::new(RegionNumber(1), EpochTag(1), WindowId(4), Counts::default());

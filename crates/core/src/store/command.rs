@@ -1,6 +1,6 @@
-//! Commands to a regional store: the operations that one atomic step carries out.
+//! Store commands: lists of operations that a regional store applies atomically.
 //!
-//! An operation has a [`LimitKind`], by which its limit counts usage, and a [`OpKind`], which it does to the record.
+//! An operation's [`LimitKind`] determines how usage is counted, and its [`OpKind`] what is done to the record.
 
 use alloc::{boxed::Box, vec::Vec};
 
@@ -16,18 +16,18 @@ use crate::{
 /// How a limit counts usage.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LimitKind {
-    /// By the counts of the window: fixed windows.
+    /// A fixed window, decided by its counts alone.
     Count,
-    /// By more than that: sliding windows, logs and buckets.
+    /// A sliding window, sliding log or bucket, which needs more than the current counts.
     Meter(Rule),
-    /// By the holds that last: concurrency limits.
+    /// A concurrency limit, which counts unexpired holds.
     Concurrency,
-    /// By the counts of the window, against the region's allocation. Only charges and transfers differ from `Count`.
+    /// A fixed window checked against the region's allocation. Differs from `Count` only for charges and transfers.
     Strict(AllocationRequest),
 }
 
 impl LimitKind {
-    /// The rule of a limit whose counts do not decide alone.
+    /// Returns the rule of a metered limit.
     pub(crate) const fn rule(&self) -> Option<&Rule> {
         match self {
             Self::Meter(rule) => Some(rule),
@@ -35,7 +35,7 @@ impl LimitKind {
         }
     }
 
-    /// The request of a `strict` limit.
+    /// Returns the allocation request of a `strict` limit.
     pub const fn allocation(&self) -> Option<&AllocationRequest> {
         match self {
             Self::Strict(request) => Some(request),
@@ -43,7 +43,7 @@ impl LimitKind {
         }
     }
 
-    /// The basis for ending a hold, which needs no allocation.
+    /// Returns the kind to use for ending a hold, which needs no allocation.
     pub(super) fn for_ended_hold(&self) -> Self {
         match self {
             Self::Count | Self::Strict(_) => Self::Count,
@@ -56,73 +56,74 @@ impl LimitKind {
 /// What an operation does to its record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OpKind {
-    /// Charge the cost if there is room for it.
+    /// Charge the cost if it fits.
     Charge {
-        /// A cost of 0 needs room for one unit, and charges nothing.
+        /// A cost of 0 requires one remaining unit, and charges nothing.
         cost: u64,
-        /// Terms under which the charge is held, if it is. A place of a concurrency limit always is.
+        /// The hold's terms, if the charge is held. Always set for a concurrency limit.
         hold: Option<HoldTerms>,
     },
-    /// Charge use that has happened, with or without room. Its status has the wait until there is room for one more
-    /// unit.
+    /// Charge past usage, even beyond the limit. The status reports the wait until one more unit is available.
     Report {
-        /// 0 or more. Counts end at [`MAX_COUNT`].
+        /// May be 0. Counts saturate at [`MAX_COUNT`].
         cost: u64,
     },
     /// Read only.
     Peek,
-    /// Merge entries into the record: see [`Merge`]. A command has only merges, or none, and then no idempotency key.
+    /// Merge entries into the record; see [`Merge`]. A command with merges must have no other operations and no
+    /// idempotency key.
     Merge,
-    /// End the record's expired holds, and read it. It passes if no expired hold is left, whatever the operation's
-    /// window and its bounds.
+    /// End the record's expired holds, and read it. Passes if no expired hold remains. Ignores the window and its
+    /// bounds.
     Refresh,
-    /// Refund a charge, up to the local region's usage. If the window does not match the store's clock, or the record
-    /// has moved on, it is skipped and the rest of the command is carried out.
+    /// Refund a charge, up to the local region's usage. If the window does not match the store's clock or the record
+    /// has advanced, the refund is skipped and the rest of the command still applies.
     Refund {
-        /// 1 or more. [`MAX_COUNT`] resets the caller, and also empties its reservations and places.
+        /// At least 1. [`MAX_COUNT`] resets the caller, including its reservations and concurrency slots.
         amount: u64,
     },
-    /// Give unspent units of a `strict` limit to another region. It passes if access is open, even if none are left.
+    /// Transfer unspent units of a `strict` limit to another region. Passes if access is open, even if no units are
+    /// left.
     Transfer {
-        /// The region.
+        /// The receiving region.
         to: RegionNumber,
-        /// Units that it is to have received in the window in all, earlier transfers included.
+        /// The cumulative total that it should receive in this window, including earlier transfers.
         total: u64,
     },
-    /// End a hold, and refund what is not kept, in the window that it was charged in. It passes if there is such a
-    /// hold, whatever the operation's window and its bounds.
+    /// End a hold, and refund the unused part to the window it was charged in. Passes if the hold exists. Ignores the
+    /// operation's window and its bounds.
     Settle {
-        /// Names the hold. If the terms say rollback, it must be one that rolls back.
+        /// Identifies the hold. Rollback terms match only a rollback hold.
         hold: HoldTerms,
-        /// How much of it stays charged; all, if it is more.
+        /// Units that stay charged, capped at the held amount.
         keep: u64,
     },
-    /// Keep a part of a hold charged for good, and start the time of the rest anew. It passes if there is such a hold,
-    /// whatever the operation's window and its bounds.
+    /// Commit part of a hold and restart the TTL of the rest. Passes if the hold exists. Ignores the operation's window
+    /// and its bounds.
     Extend {
-        /// Names the hold, and says how long it lasts from now on.
+        /// Identifies the hold and gives its new TTL.
         hold: HoldTerms,
-        /// By how much the hold shrinks; to zero, if it is more.
+        /// Units to commit, capped at the held amount.
         keep: u64,
     },
-    /// Keep the charge of a hold that would roll back. It passes if there is such a hold, whatever the operation's
+    /// Commit the charge of a hold that would otherwise roll back. Passes if the hold exists. Ignores the operation's
     /// window and its bounds.
     Confirm {
-        /// Names the hold, which ends; if the terms say refund, it goes on under them.
+        /// Identifies the hold. It ends, unless these are refund terms, in which case it continues under them.
         hold: HoldTerms,
     },
-    /// Restore a hold that the store has lost, without a charge and whatever the limit. If the hold exists, or there is
-    /// no room for it, nothing is done. If the window does not fit, it is skipped, like [`Refund`](Self::Refund).
+    /// Restore a lost hold without charging it or checking the limit. Does nothing if the hold exists or the record has
+    /// too many. Skipped if the window does not match, like [`Refund`](Self::Refund).
     Restore {
-        /// Its terms from now on.
+        /// The terms of the restored hold.
         hold: HoldTerms,
-        /// 1 or more.
+        /// The held amount; at least 1.
         amount: u64,
     },
 }
 
 impl OpKind {
-    /// The terms of the hold that it makes, changes or ends.
+    /// Returns the terms of the hold that this creates, changes or ends.
     pub const fn hold(&self) -> Option<HoldTerms> {
         match self {
             Self::Charge { hold, .. } => *hold,
@@ -139,7 +140,7 @@ impl OpKind {
         }
     }
 
-    /// Whether it ends, extends or confirms a hold, in whatever window that is.
+    /// Whether this ends, extends or confirms a hold, regardless of window.
     pub(super) const fn changes_hold(&self) -> bool {
         matches!(
             self,
@@ -147,7 +148,7 @@ impl OpKind {
         )
     }
 
-    /// Whether it is skipped if its window does not fit, and the rest of the command carried out.
+    /// Whether a window mismatch skips this operation instead of failing the command.
     pub(super) const fn may_be_skipped(&self) -> bool {
         matches!(self, Self::Refund { .. } | Self::Restore { .. })
     }
@@ -156,43 +157,43 @@ impl OpKind {
 /// One operation on one key, within a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Operation {
-    /// Which record.
+    /// The record's key.
     pub key: Key,
     /// How its limit counts usage.
     pub limit_kind: LimitKind,
-    /// The most that may count as used after a charge, in all entries together. For a bucket, it is the highest
-    /// level in tokens. `strict` limits ignore it.
+    /// Maximum usage after a charge, summed over all entries. For a bucket, the maximum level in tokens. Ignored by
+    /// `strict` limits.
     pub max_used: u64,
-    /// The most that the record's holds may amount to after a charge with a hold.
+    /// Maximum total of the record's holds after a held charge.
     pub max_held: u64,
-    /// What to do.
+    /// The action to perform.
     pub op_kind: OpKind,
-    /// In which window.
+    /// The target window.
     pub window_id: WindowId,
-    /// The window is valid from this instant of the store's clock …
+    /// Start of the operation's validity, in store time.
     pub not_before: StoreTime,
-    /// … until just before this one, or until clients stop waiting for the reply. Outside, the reply is
+    /// Exclusive end of validity: the end of the window, or when clients stop waiting. Outside this range, the reply is
     /// [`StoreReply::WrongWindow`](super::StoreReply::WrongWindow).
     pub not_after: StoreTime,
-    /// The caller's quota under a global limit, which the record keeps for the sweep; 0 leaves it as it is.
+    /// The caller's quota under a global limit, saved in the record for anti-entropy. 0 leaves it unchanged.
     pub quota: u64,
-    /// Units that the node has refused the caller since its last operation. The record adds them to its newest
-    /// window, whether the command is admitted or not.
+    /// Units that the node has denied this caller since its last operation. They are added to the record's newest
+    /// window whether or not the command is admitted.
     pub denied: u64,
-    /// Unless zero, a charge keeps to the region's share of the demand in the window before, if that was more than
-    /// `quota`. The shares end this long after their first refusal.
+    /// If nonzero, and the previous window's demand exceeded `quota`, charges are capped at the region's share of that
+    /// demand. The cap is lifted this long after its first denial.
     pub shares_last: Micros,
-    /// What a [`OpKind::Merge`] brings.
+    /// The payload of an [`OpKind::Merge`].
     pub merge: Option<Box<Merge>>,
-    /// Whether a refusal of this limit refuses the command (false: shadow).
+    /// Whether exceeding this limit denies the command. False in shadow mode.
     pub enforce: bool,
     /// The record may be dropped from this instant on.
     pub expires: StoreTime,
 }
 
 impl Operation {
-    /// An enforced operation in a window that is always valid. It leaves no room for a charge, and does
-    /// not make the record last longer.
+    /// Creates an enforced operation that is valid at any time, with a ceiling of 0 and no effect on the record's
+    /// expiry.
     pub fn new(key: Key, window_id: WindowId, limit_kind: LimitKind, op_kind: OpKind) -> Self {
         Self {
             key,
@@ -212,33 +213,32 @@ impl Operation {
         }
     }
 
-    /// Whether the store may carry it out at `now`, by the bounds of its window.
+    /// Whether `now` is within the operation's validity bounds.
     pub(super) fn is_valid_at(&self, now: StoreTime) -> bool {
         self.not_before <= now && now < self.not_after
     }
 }
 
-/// A command: the operations of one atomic step of the store.
+/// A list of operations that the store applies atomically.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct StoreCommand {
-    /// In order; two operations on one key see each other.
+    /// Applied in order, so later operations on a key see the effects of earlier ones.
     pub operations: Vec<Operation>,
-    /// Set if the command is carried out once only, however often it arrives (idempotency key). Its answer is stored
-    /// beside the first operation's key.
+    /// Makes the command apply at most once. Its response is stored alongside the first operation's key.
     pub idempotency: Option<Idempotency>,
-    /// The answer to store, if not its own: in a two-phase commit, that of the whole command.
+    /// Overrides the response to store. A two-phase commit uses this to store the response of the whole command.
     pub response: Option<Box<SavedOutcome>>,
-    /// The progress to store with its answer. It needs `idempotency`, no `response`, and records in one place.
+    /// The progress to store with the response. Requires `idempotency`, no `response`, and all records in one shard.
     pub progress: Option<Box<ProgressChange>>,
 }
 
 impl StoreCommand {
-    /// A command that is carried out each time that it arrives.
+    /// Creates a non-idempotent command.
     pub fn new(operations: Vec<Operation>) -> Self {
         Self { operations, ..Self::default() }
     }
 
-    /// A command that is carried out once, however often it arrives.
+    /// Creates a command that is applied once, however often it is sent.
     pub(crate) fn idempotent(idempotency: Idempotency, operations: Vec<Operation>) -> Self {
         Self { idempotency: Some(idempotency), ..Self::new(operations) }
     }

@@ -1,13 +1,13 @@
-//! Shares by demand: how `eventual` limits a caller who sends to all regions at once, window after window.
+//! Demand shares: how `eventual` limits a caller that bursts to all regions at once, window after window.
 //!
-//! No region learns of such requests in time. But all stores have the requests of the window before, admitted or not.
-//! If those were more than the quota, each store keeps to its region's share of them:
+//! Replication is too slow to catch such bursts, but every store knows the previous window's demand, both admitted and
+//! denied. If that exceeded the quota, each store caps usage at its region's share:
 //!
 //! ```text
-//! local use ≤ (free units + use of all regions in this window) × local demand / all demand
+//! local usage ≤ (free units + usage of all regions in this window) × local demand / all demand
 //! ```
 //!
-//! The shares end shortly after their first refusal. By then, the store has what the other regions admitted meanwhile.
+//! The cap is lifted shortly after its first denial, by which time the other regions' usage has arrived.
 
 use super::{Entry, LimitKind, Operation, Record};
 use crate::{
@@ -16,8 +16,8 @@ use crate::{
 };
 
 impl Record {
-    /// How long a charge that has room must wait because it exceeds the region's share; `None` if it may pass.
-    /// `used` is what counts against the limit now.
+    /// Returns the wait for a charge that is within the limit but exceeds the region's share, or `None` if it may pass.
+    /// `used` is the current usage.
     pub(super) fn share_wait(
         &mut self,
         operation: &Operation,
@@ -34,10 +34,10 @@ impl Record {
         }
         let [current, previous] = self.local_entries();
         let before = || self.entries.of(previous.window_id).chain([&previous]);
-        // The script has only these numbers. They are exact below 2^53.
+        // Use floats to match the Lua script. They are exact below 2^53.
         let demand = |entry: &Entry| entry.counts.net() as f64 + entry.denied as f64;
         let all: f64 = before().map(demand).sum();
-        // A bucket's burst lets an honest caller use more than the quota, so only refusals show excess.
+        // A burst lets a well-behaved caller exceed the quota, so for buckets only denials indicate excess demand.
         let may_be_burst = matches!(operation.limit_kind, LimitKind::Meter(Rule::Bucket(..)))
             && before().all(|entry| entry.denied == 0);
         if all <= operation.quota as f64 || may_be_burst {
@@ -52,7 +52,7 @@ impl Record {
         if (local_usage + cost.max(1)) as f64 <= headroom * local / all + 0.5 {
             return None;
         }
-        // A clock that was set back must not prolong them.
+        // Setting the clock back must not prolong the cap.
         let latest = now + operation.shares_last;
         self.shares_end = if has_begun { self.shares_end.min(latest) } else { latest };
         Some(self.shares_end.since(now))

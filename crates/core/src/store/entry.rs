@@ -22,7 +22,7 @@ impl Default for Entry {
 }
 
 impl Entry {
-    /// An entry with nothing but counts.
+    /// Creates a usage entry.
     pub fn new(region: RegionNumber, epoch: EpochTag, window_id: WindowId, counts: Counts) -> Self {
         let recipient = RegionNumber::NONE;
         Self {
@@ -37,7 +37,7 @@ impl Entry {
         }
     }
 
-    /// The total that `from` has given to `to` during one epoch of its store.
+    /// Creates an entry for the total that `from` has transferred to `to` in one epoch of its store.
     pub fn transfer(
         from: RegionNumber,
         epoch: EpochTag,
@@ -58,7 +58,7 @@ impl Entry {
         self.is_local() && self.epoch == epoch && !self.is_transfer()
     }
 
-    /// An entry of [no region](RegionNumber::NONE), with a number of units. Those with the same tag count once.
+    /// Creates an entry that belongs to [no region](RegionNumber::NONE). Entries with the same tag count once.
     pub(crate) fn of_no_region(tag: EpochTag, window_id: WindowId, units: u64) -> Self {
         Self::new(RegionNumber::NONE, tag, window_id, Counts { used: units, refunded: units })
     }
@@ -89,17 +89,17 @@ impl Entry {
         (!self.has_region()).then(|| from..from + Micros(self.counts.used))
     }
 
-    /// Whether a region has counted it.
+    /// Whether the entry belongs to a region.
     pub fn has_region(&self) -> bool {
         self.region != RegionNumber::NONE
     }
 
-    /// Whether it is of the store's own region.
+    /// Whether the entry belongs to the local region.
     pub fn is_local(&self) -> bool {
         self.region == RegionNumber::LOCAL
     }
 
-    /// Whether a store can have written it (INV-3).
+    /// Whether the entry is well formed (INV-3).
     pub fn is_sound(&self) -> bool {
         let numbers = [self.counts.used, self.denied, self.at.0];
         let is_well_formed = if self.is_transfer() {
@@ -125,12 +125,12 @@ impl Entries {
         self.credits(window_id).fold(0, |sum, entry| (sum + entry.counts.used).min(MAX_COUNT))
     }
 
-    /// How often a window was reset, if its limit has `notify`. Concurrent resets count once.
+    /// Returns the number of resets in a window, tracked only for limits with `notify`. Concurrent resets count once.
     pub fn reset_generation(&self, window_id: WindowId) -> u64 {
         self.find(&Entry::reset_marker(window_id, 0)).map_or(0, |marker| marker.denied)
     }
 
-    /// The net use of one region in a window, over all epochs of its store.
+    /// Returns one region's net usage in a window, over all epochs.
     pub fn net_of(&self, region: RegionNumber, window_id: WindowId) -> u64 {
         let entries = self.of(window_id).filter(|entry| entry.region == region);
         entries.map(|entry| entry.counts.net()).fold(0, u64::saturating_add)
@@ -168,9 +168,9 @@ impl Entries {
         if len > LARGE_RECORD_ENTRIES { len / ENTRIES_PER_LOAD_UNIT } else { 1 }
     }
 
-    /// Heap bytes that it owns.
+    /// Returns the heap usage in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
-        // By length, so that a copy has the same size.
+        // Use the length rather than the capacity, so that a clone has the same size.
         size_of_val(self.all())
     }
 }

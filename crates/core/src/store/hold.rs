@@ -1,13 +1,12 @@
-//! Holds: temporary charges, until they are settled or expire.
+//! Holds: provisional charges that last until they are settled or expire.
 //!
-//! A reservation is a charge with a hold: if it is not settled in time, it is refunded or stays charged.
-//! The places of a *concurrency* limit are holds and nothing else.
-//! A two-phase commit over several servers leaves holds on each, and confirms them when all
-//! had room.
+//! A reservation is a charge with a hold; if it is not settled in time, it is either refunded or stays charged. The
+//! slots of a *concurrency* limit consist of holds alone. A two-phase commit places holds on each server, and confirms
+//! them once all have admitted the command.
 //!
-//! A hold expires by the store's clock, in the next step that reads its record, and does not depend on the node that
-//! made it. If that clock is set back to before a hold was made, the hold's time starts again. So a hold lasts at most
-//! twice its time, however large the change.
+//! Holds expire lazily by the store's clock, when their record is next read, so they do not depend on the node that
+//! created them. If the clock is set back to before a hold was created, its TTL restarts. A hold therefore lasts at
+//! most twice its TTL, however large the jump.
 
 use alloc::vec::Vec;
 
@@ -18,46 +17,46 @@ use crate::{
     time::{Micros, StoreTime, WindowId},
 };
 
-/// The most expired holds that one operation ends. A caller decides how many expire at once, and other callers wait
-/// while Redis ends them. The rest count as open until a later operation.
+/// Maximum number of expired holds that one operation ends, so that one caller cannot stall Redis for the others. The
+/// rest count as open until a later operation.
 pub const MAX_ENDED_HOLDS: usize = 16;
 
 /// What happens to the held amount when a hold expires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum OnExpiry {
-    /// It is refunded.
+    /// The amount is refunded.
     Refund,
-    /// It is refunded, and was no reservation: its two-phase commit was not decided.
+    /// The amount is refunded. The hold belongs to an undecided two-phase commit rather than a reservation.
     Rollback,
-    /// It stays charged: its client may have used it. Only a settlement refunds it.
+    /// The amount stays charged, since the client may have used it. Only a settlement refunds it.
     Charge,
 }
 
 /// Terms under which an operation holds its charge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct HoldTerms {
-    /// Which hold it is.
+    /// The hold's ID.
     pub id: HoldId,
-    /// How long it lasts, from the step on.
+    /// Time to live, measured from when the store applies the command.
     pub ttl: Micros,
-    /// How it ends if it is not settled.
+    /// What happens if the hold is not settled in time.
     pub on_expiry: OnExpiry,
 }
 
 /// An amount that is held for a limited time: a lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Hold {
-    /// It ends just before then.
+    /// The expiry time (exclusive).
     pub ends: StoreTime,
-    /// Its ID.
+    /// The hold's ID.
     pub id: HoldId,
-    /// When it was made.
+    /// The creation time.
     pub made: StoreTime,
     /// The window that it was charged in.
     pub window_id: WindowId,
-    /// How much.
+    /// The number of units held.
     pub amount: u64,
-    /// How it ends.
+    /// What happens on expiry.
     pub on_expiry: OnExpiry,
     /// The local `used` count just after its charge. A reset that saw this count has refunded the hold.
     pub position: u64,
@@ -74,15 +73,15 @@ impl Hold {
 /// A record's open reservations, as reported to a peek or a denied charge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HoldStatus {
-    /// Units that they hold.
+    /// Total units held.
     pub amount: u64,
-    /// Time until enough of them have ended for the charge, or all.
+    /// Time until enough holds expire for the charge to fit, or else until all have expired.
     pub wait: Micros,
     /// Whether the charge needs a hold, and the record has no capacity for another.
     pub too_many: bool,
 }
 
-/// Holds of one record, those that end first at the front.
+/// A record's holds, sorted by expiry.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct Holds {
     list: Vec<Hold>,
@@ -94,22 +93,22 @@ pub struct Holds {
 }
 
 impl Holds {
-    /// Takes holds that are sorted.
+    /// Wraps a list that is already sorted.
     pub fn from_sorted(holds: Vec<Hold>) -> Self {
         Self { list: holds, recovered_refunds: [0; 2] }
     }
 
-    /// All, those that end first at the front.
+    /// Returns all holds, earliest expiry first.
     pub fn all(&self) -> &[Hold] {
         &self.list
     }
 
-    /// Whether there is none.
+    /// Whether there are no holds.
     pub fn is_empty(&self) -> bool {
         self.list.is_empty()
     }
 
-    /// Heap bytes that it owns.
+    /// Returns the heap usage in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
         memory::of_vec(&self.list)
     }
@@ -119,12 +118,12 @@ impl Holds {
         self.list.iter().any(|hold| hold.window_id == window_id && hold.made.0 < epoch.0)
     }
 
-    /// When the last one ends.
+    /// Returns the latest expiry.
     pub(super) fn last_ends(&self) -> Option<StoreTime> {
         self.list.last().map(|hold| hold.ends)
     }
 
-    /// Starts the time of each hold again that was made later than `now`: the store's clock was set back.
+    /// Restarts the TTL of holds created after `now`, which exist if the store's clock was set back.
     pub(super) fn follow_clock(&mut self, now: StoreTime) {
         if self.list.iter().all(|hold| hold.made <= now) {
             return;
@@ -169,7 +168,7 @@ impl Holds {
         true
     }
 
-    /// Removes the first hold with this ID; with `undone`, the first that rolls back.
+    /// Removes the first hold with this ID, optionally considering only rollback holds.
     pub(super) fn take(&mut self, id: HoldId, undone: bool) -> Option<Hold> {
         let is_it =
             |hold: &Hold| hold.id == id && (!undone || hold.on_expiry == OnExpiry::Rollback);
@@ -177,7 +176,7 @@ impl Holds {
         Some(self.list.remove(at))
     }
 
-    /// The status of the reservations, if there are any, for a charge that lacks `missing` units.
+    /// Returns the status of any open reservations, for a charge that is `missing` units short.
     pub(super) fn status(&self, now: StoreTime, missing: u64) -> Option<HoldStatus> {
         let mut status = HoldStatus { amount: 0, wait: Micros::ZERO, too_many: false };
         for hold in self.list.iter().filter(|hold| hold.on_expiry != OnExpiry::Rollback) {

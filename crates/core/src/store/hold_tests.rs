@@ -1,4 +1,4 @@
-//! The laws of holds, over the table that the memory store uses.
+//! Property tests for holds, run against the in-memory record table.
 
 use alloc::{vec, vec::Vec};
 
@@ -18,14 +18,13 @@ fn key() -> Key {
     Key { caller: Caller([1, 0]), limit: LimitId(1) }
 }
 
-/// What may happen to a key.
 #[derive(Debug, Clone)]
 enum HoldEvent {
     Charge {
         cost: u64,
         ttl: Option<Micros>,
     },
-    /// Settles one of those that were held.
+    /// Settles an earlier hold.
     Settle {
         which: usize,
         keep: u64,
@@ -59,8 +58,8 @@ fn ask(table: &mut RecordTable, now: StoreTime, operation: Operation) -> (bool, 
 }
 
 proptest! {
-    /// In one window: usage is what was charged, less what was settled and what has expired. A charge passes if and
-    /// only if that leaves room.
+    /// Within a window, usage equals charges minus refunds from settlement and expiry. A charge passes if and only if
+    /// it fits.
     #[test]
     fn what_is_held_is_charged_until_it_is_settled_or_over(
         events in events(),
@@ -69,7 +68,7 @@ proptest! {
         let mut table = RecordTable::new(10, StoreEpoch(1));
         let mut now = START;
         let mut kept = 0;
-        // What is held: until when, and how much.
+        // The expiry and amount of each hold.
         let mut held: Vec<Option<(StoreTime, u64)>> = Vec::new();
         for event in events {
             for hold in &mut held {
@@ -115,13 +114,13 @@ proptest! {
         let limit_kind = LimitKind::Meter(Rule::Bucket(window_id, bucket));
         let mut table = RecordTable::new(10, StoreEpoch(1));
         let mut now = START;
-        // When, and how much was used then; less than nothing where something came back.
+        // Timestamped usage; negative for refunds.
         let mut uses: Vec<(StoreTime, i64)> = Vec::new();
-        // What is held: until when, and how much.
+        // The expiry and amount of each hold.
         let mut held: Vec<Option<(StoreTime, i64)>> = Vec::new();
         let on_expiry = OnExpiry::Refund;
         for event in events {
-            // The next step that reads the record refunds expired holds.
+            // The next command that reads the record refunds expired holds.
             if !matches!(event, HoldEvent::Pass(_)) {
                 for hold in &mut held {
                     if let Some((_, amount)) = hold.take_if(|(ends, _)| *ends <= now) {
@@ -179,7 +178,7 @@ fn a_table_has_room_for_so_many_answers_and_records() {
     assert!(table.apply(&command(2), START).is_ok());
     let bytes = table.memory_bytes();
     assert_eq!(table.apply(&command(3), START), Err(TableFull));
-    // Nothing was charged, and a repeated command gets its answer; later there is room.
+    // Nothing was charged, a retry still gets its stored response, and expiry frees capacity.
     assert!(matches!(table.apply(&command(2), START), Ok(StoreReply::Repeated { .. })));
     assert_eq!(table.memory_bytes(), bytes);
     let later = START + Micros::from_secs(2);
@@ -189,7 +188,7 @@ fn a_table_has_room_for_so_many_answers_and_records() {
     assert_eq!(operations[0].counts.used, 3);
 }
 
-/// A reservation beside a thousand others waits for the first of them to end, not for the window.
+/// At the maximum number of holds, a reservation waits for the first to expire, not for the window to end.
 #[test]
 fn a_fixed_window_without_a_place_states_when_there_is_one() {
     let mut table = RecordTable::new(10, StoreEpoch(1));

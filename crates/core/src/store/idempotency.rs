@@ -1,4 +1,4 @@
-//! Idempotency keys: a command is carried out once, however often it is sent, since the store keeps its answer.
+//! Idempotency keys. The store saves a command's response, so the command is applied once however often it is sent.
 
 use alloc::{collections::BTreeSet, vec::Vec};
 
@@ -14,25 +14,24 @@ use crate::{
     time::{Micros, StoreTime, WindowId},
 };
 
-/// The idempotency key of a command that is carried out once.
+/// A command's idempotency key and related options.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct Idempotency {
-    /// Which request it is.
+    /// The request's ID.
     pub id: RequestId,
-    /// A fingerprint of the request, up to [`MAX_COUNT`](super::MAX_COUNT): only the same request gets the stored
-    /// answer.
+    /// A fingerprint of the request, up to [`MAX_COUNT`](super::MAX_COUNT). The stored response is replayed only if it
+    /// matches.
     pub fingerprint: u64,
-    /// A number that is returned when the command is repeated.
+    /// An opaque number that is returned on replay.
     pub nonce: u64,
-    /// How long the answer is stored. With zero it is not stored, and the command is only not carried out where it was
-    /// before.
+    /// How long the response is stored. If zero, an existing response is still honored, but no new one is stored.
     pub ttl: Micros,
-    /// Whether the answer is stored even if nothing was changed, for example after a refusal.
+    /// Whether to store the response even if nothing changed, as after a denial.
     pub denials: bool,
 }
 
 impl Idempotency {
-    /// The key of a request that has neither a fingerprint nor a nonce, and whose refusal is not stored.
+    /// Creates a key with no fingerprint or nonce, for which denials are not stored.
     pub(crate) const fn new(id: RequestId, ttl: Micros) -> Self {
         Self { id, fingerprint: 0, nonce: 0, ttl, denials: false }
     }
@@ -43,47 +42,47 @@ impl Idempotency {
         HoldId(if mixed == 0 { 1 } else { mixed })
     }
 
-    /// The key under which the other places of a two-phase commit store the request, once the command with this nonce
-    /// is decided. If the home has dropped its key and decides anew, this one is new as well.
+    /// Derives the key that two-phase commit participants use once the command with this nonce is decided. If the home
+    /// shard drops its key and decides again, the derived key changes too.
     pub(super) const fn for_participants(self, nonce: u64) -> Self {
         let [low, high] = self.id.0;
         Self { id: RequestId([low ^ mix(nonce), high]), ..self }
     }
 }
 
-/// A store's record of such a command.
+/// The stored record of an idempotent command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IdempotencyRecord {
     /// The fingerprint of the request.
     pub fingerprint: u64,
-    /// Its nonce.
+    /// The original command's nonce.
     pub nonce: u64,
-    /// When it was carried out, by the store's clock.
+    /// When the command was applied, in store time.
     pub at: StoreTime,
-    /// Its answer.
+    /// The original response.
     pub response: SavedOutcome,
-    /// Its progress, if it was a report or a settlement.
+    /// The progress of a report or settlement.
     pub progress: Option<Progress>,
 }
 
-/// How far a reservation is settled. A report is like the final settlement of an empty reservation.
+/// The settlement progress of a reservation. A report is treated as the final settlement of an empty reservation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 pub struct Progress {
     /// Units that the request has used so far.
     pub used: Amounts,
-    /// Units of the reservation that stay charged. Use beyond them was charged as a report.
+    /// Reserved units that stay charged. Any usage beyond them was charged as a report.
     pub kept: Amounts,
     /// Whether the request has ended.
     pub is_final: bool,
-    /// A random number by which a node recognizes its own command.
+    /// A random number that lets a node recognize its own write.
     pub writer: u64,
 }
 
 /// A compare-and-set of the progress under an idempotency key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProgressChange {
-    /// The command is carried out only if these amounts are stored, and are not final; `None`: only if nothing is stored.
-    /// Otherwise the reply is `Repeated`, or `IdempotencyMismatch` if nothing is stored.
+    /// The expected progress: the command applies only if these amounts are stored and not final, or, for `None`, if
+    /// nothing is stored. Otherwise the reply is `Repeated`, or `IdempotencyMismatch` if nothing is stored.
     pub from: Option<Progress>,
     /// The new progress.
     pub to: Progress,
@@ -96,12 +95,12 @@ impl Progress {
     }
 }
 
-/// The stored answer to a command.
+/// A command's stored response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SavedOutcome {
     /// Whether it was admitted.
     pub admitted: bool,
-    /// In order: each operation's window and its reply, without entries.
+    /// Each operation's window and reply, in order and without entries.
     pub operations: Vec<(WindowId, OperationReply)>,
 }
 
@@ -121,15 +120,15 @@ impl IdempotencyRecord {
     }
 }
 
-/// The caller beside whose records a request is stored, and the request's ID.
+/// The caller under which a response is stored, and the request's ID.
 type IdempotencySlot = (Caller, RequestId);
 
-/// The stored answers of a table, by request.
+/// Stored responses, indexed by request and by expiry.
 #[derive(Debug, Clone, Default)]
 pub(super) struct IdempotencyTable {
     by_id: HashMap<IdempotencySlot, (StoreTime, IdempotencyRecord)>,
     by_end: BTreeSet<(StoreTime, IdempotencySlot)>,
-    /// Heap bytes that they own.
+    /// Heap bytes owned by the responses.
     beside: usize,
 }
 
@@ -158,7 +157,7 @@ impl IdempotencyTable {
         self.by_id.insert(id, (until, remembered));
     }
 
-    /// Drops up to `budget` expired answers.
+    /// Drops up to `budget` expired responses.
     pub(super) fn sweep(&mut self, now: StoreTime, budget: usize) {
         for _ in 0..budget {
             match self.by_end.first() {

@@ -1,7 +1,7 @@
-//! The store's merge: entries of other regions, and entries that the store has lost, enter its records.
+//! Merges remote and recovered entries into the store's records.
 //!
-//! A merge decides nothing. It leaves the record's own window where it is, so a region whose clock is ahead moves no
-//! other region's windows.
+//! A merge never denies anything, and remote entries do not advance a record's window, so a region whose clock is ahead
+//! cannot move another region's windows.
 
 use alloc::{boxed::Box, vec::Vec};
 use core::cmp::Ordering;
@@ -16,15 +16,15 @@ use crate::{
     time::{ClusterTime, StoreTime, WindowId},
 };
 
-/// What a [`OpKind::Merge`](super::Work::Merge) brings.
+/// The payload of an [`OpKind::Merge`](super::OpKind::Merge).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Merge {
     /// Entries of the operation's window.
     pub entries: Vec<Entry>,
     /// The sender's bucket level, drained until now, in the units of the operation's rule. Only buckets have one.
     pub level: Option<Level>,
-    /// Whether new use in the entries has just happened. A bucket's level then rises by it, at most by `level`.
-    /// Otherwise the counts cannot show what has drained, and the higher of the two levels holds.
+    /// Whether new usage in the entries is recent. If so, it raises a bucket's level, by at most `level`. Otherwise it
+    /// is unknown how much has drained, and the higher of the two levels wins.
     pub is_recent: bool,
 }
 
@@ -36,14 +36,14 @@ impl Operation {
     }
 }
 
-/// Carries out a command of merges. Each passes, whatever its window and its bounds.
+/// Applies a command of merges. Merges always pass, regardless of window bounds.
 pub(super) fn merge_all<R: Records>(
     records: &mut R,
     command: &StoreCommand,
     now: StoreTime,
 ) -> Result<StoreReply, TableFull> {
     let epoch = records.epoch();
-    // Each record as it was found, and as it is now.
+    // The original and updated version of each record.
     let mut staged_writes: Vec<(Key, Option<Record>, Record)> = Vec::new();
     let mut operations = Vec::with_capacity(command.operations.len());
     for operation in &command.operations {
@@ -58,8 +58,8 @@ pub(super) fn merge_all<R: Records>(
         });
         let (_, found, record) = &mut staged_writes[at];
         operations.push(record.merge(operation, now, epoch));
-        // As in Redis, which carries out each merge by itself, the next one does not see what is not worth a record.
-        // But a record that an earlier merge has made stays.
+        // Match Redis, which applies each merge separately: discard a new record that is empty or expired before the
+        // next merge sees it, but keep one that an earlier merge created.
         let is_new = known.is_none() && found.is_none();
         if is_new && (record.is_empty() || record.expires <= now) {
             staged_writes.remove(at);
@@ -87,7 +87,7 @@ impl Record {
         let none = Merge::default();
         let merge = operation.merge.as_deref().unwrap_or(&none);
         let before = self.total(window_id);
-        // A record that only receives keeps three windows: the sender's clock may be ahead.
+        // A record with only remote usage keeps three windows, since the sender's clock may be ahead.
         self.entries.drop_before(window_id.previous().previous());
         for entry in merge.entries.iter().filter(|entry| entry.window_id == window_id) {
             self.track_recovered_refunds(entry, epoch);
@@ -151,13 +151,15 @@ impl Record {
         }
     }
 
-    /// Whether the meter follows a merge that has changed the total in this way. A rule with an outdated quota would
-    /// cut the level, or drain it too fast. So another quota must come with new use, and then becomes the record's.
+    /// Whether to apply a merge to the meter, given how it changed the total.
+    ///
+    /// An outdated quota would truncate the level or drain it too fast, so a different quota is adopted only if it
+    /// comes with new usage.
     fn follows(&mut self, operation: &Operation, merge: &Merge, total: Ordering) -> bool {
         if operation.quota == 0 || operation.quota == self.quota {
             return true;
         }
-        // Use of unknown age does not show which quota is the newer. The larger one cuts nothing.
+        // Usage of unknown age cannot tell us which quota is newer. Prefer the larger, which never truncates the level.
         let is_newer = merge.is_recent && merge.level.is_some() || operation.quota > self.quota;
         if total.is_gt() && is_newer {
             self.quota = operation.quota;
@@ -170,15 +172,15 @@ impl Record {
             return;
         }
         if entry.is_local_usage_in(self.epoch) {
-            // An eviction begins no epoch, so the store's present entry may return too. Its refunds may also have
-            // grown elsewhere, by a reset.
+            // Eviction does not start a new epoch, so the store's current entry may be restored too. A remote reset may
+            // also have increased its refunds.
             self.raise_local(entry);
         } else {
             self.entries.merge(entry);
         }
     }
 
-    /// Raises the own counts to those of a copy. Neither has refunded more than it has used (INV-3).
+    /// Raises the local counts to those of `entry`. Both sides satisfy INV-3, so the result does too.
     fn raise_local(&mut self, entry: Entry) {
         if !entry.is_empty() && self.enter_window(entry.window_id) {
             let counts = self.counts_of(entry.window_id);

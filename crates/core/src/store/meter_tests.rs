@@ -14,12 +14,12 @@ use crate::{
 const START: StoreTime = StoreTime(1_700_000_000_000_000);
 const SECOND: u64 = 1_000_000;
 const HOUR: u64 = 3_600 * SECOND;
-/// Ten in a second.
+/// Units per second.
 const QUOTA: u64 = 10;
 
 const KINDS: [&str; 3] = ["bucket", "shaper", "log"];
 
-/// One operation of caller 1 at `now`. Windows go on by `real` time, as those of cluster time do.
+/// Builds an operation for caller 1 at `now`. Windows follow `real` time, as cluster time does.
 fn operation(kind: &str, op_kind: OpKind, now: StoreTime, real: u64) -> Operation {
     let length = Micros(SECOND);
     let starts = now - Micros(real % SECOND);
@@ -72,7 +72,7 @@ const CLOCKS: [(&str, ClockFunction); 4] = [
 
 #[test]
 fn a_caller_who_keeps_the_limit_passes_whatever_the_clock_does() {
-    // Five a second, one by one; and all ten at once, each second.
+    // Five single requests per second, and one request for all ten units per second.
     for (cost, pause) in [(1, SECOND / 5), (QUOTA, SECOND)] {
         for (clock, shows) in CLOCKS {
             for kind in KINDS {
@@ -105,7 +105,7 @@ fn a_refused_caller_waits_no_longer_than_advised_after_the_clock_was_set_back() 
     let denied = ask(&mut table, back, charge(60, back));
     assert!(!denied.passes);
     assert_eq!(wait(&denied), Micros::from_secs(40));
-    // Each refusal moves the meter on, though nothing is charged.
+    // Each denial advances the meter, although nothing is charged.
     for second in 1..40 {
         let now = back + Micros::from_secs(second);
         let denied = ask(&mut table, now, charge(60, now));
@@ -116,7 +116,7 @@ fn a_refused_caller_waits_no_longer_than_advised_after_the_clock_was_set_back() 
 }
 
 proptest! {
-    /// A clock that is set back and forth admits no more than if time had passed on its whole way, in both directions.
+    /// A jumping clock admits no more than if every jump, forward or backward, were elapsed time.
     #[test]
     fn a_clock_gives_away_no_more_than_its_way(
         steps in prop::collection::vec((-3_000_000..3_000_000_i64, 1..4_u64), 1..100),
@@ -132,7 +132,7 @@ proptest! {
             while ask(&mut table, now, operation(kind, charged(cost), now, 0)).passes {
                 admitted += cost;
             }
-            // In each stretch of a window's length a log admits its quota, and a bucket drains as much.
+            // Per window length, a log admits its quota and a bucket drains the same amount.
             let windows = if kind == "log" { way / SECOND * SECOND } else { way };
             prop_assert!(admitted <= QUOTA + windows * QUOTA / SECOND, "{kind}: {admitted}");
         }
@@ -140,7 +140,7 @@ proptest! {
 }
 
 proptest! {
-    /// A command of one charge is carried out in place. A second operation makes it go by drafts, which must not differ.
+    /// A single charge is applied in place. Adding an operation forces staged writes, which must give the same result.
     #[test]
     fn a_charge_alone_has_the_result_of_one_beside_others(
         kind in prop::sample::select(&["bucket", "shaper", "log", "sliding", "count"][..]),

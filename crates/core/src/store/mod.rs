@@ -1,7 +1,7 @@
 //! Commands to a regional store, and its replies.
 //!
-//! A command is a list of operations that one atomic step carries out: all enforced limits pass, or
-//! nothing is charged. [`step`] is that step as a pure function; the Redis script is its translation.
+//! A command is a list of operations applied atomically: either all enforced limits pass, or nothing is charged.
+//! [`step`] implements this as a pure function, and the Redis script is a port of it.
 
 use alloc::{boxed::Box, vec::Vec};
 
@@ -60,32 +60,33 @@ mod two_phase_tests;
 /// The result of one operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OperationReply {
-    /// Whether this limit by itself had room; of a healing operation, whether it was carried out.
+    /// Whether this limit on its own allowed the request. For a recovery operation, whether it was applied.
     pub passes: bool,
-    /// The store's own counts in the operation's window after the step; zero if the record does not have that window.
+    /// The store's current-epoch counts in the operation's window, after the command. Zero if the record lacks that
+    /// window.
     pub counts: Counts,
-    /// Net use in that window by all other entries: other regions, and earlier epochs of this one.
+    /// Net usage in that window from other regions and from earlier local epochs.
     pub others: u64,
-    /// The epoch that the own counts are of.
+    /// The epoch that `counts` belongs to.
     pub epoch: EpochTag,
-    /// The own counts in the window before; zero unless the operation's window is the record's newest.
+    /// The local counts in the previous window; zero unless the operation's window is the record's newest.
     pub previous: Counts,
-    /// Units that hot callers were refused in the window; zero unless that is the record's newest.
+    /// Units denied to a hot caller in the window; zero unless it is the record's newest.
     pub denied: u64,
-    /// The record's other entries, of all its windows, including all transfers.
+    /// The record's other entries across all windows, including transfers.
     pub entries: Entries,
-    /// How much an [`OpKind::Refund`] has refunded: its amount, or less if less was used.
+    /// Units refunded by an [`OpKind::Refund`]: the requested amount, capped at the usage.
     pub refund: u64,
     /// Set for [`LimitKind::Strict`], except in merges, skipped operations and stored responses.
     pub allocation: Option<AllocationState>,
-    /// The limit's status after the step, unless the counts alone show it.
+    /// The limit's status after the command, if it cannot be derived from the counts.
     pub status: Option<LimitStatus>,
     /// The record's reservations, if it has any. Only for a peek or a denied charge.
     pub holds: Option<Box<HoldStatus>>,
 }
 
 impl OperationReply {
-    /// The answer about a record with nothing but own counts.
+    /// Creates the reply for a record that has only local counts.
     pub const fn new(passes: bool, counts: Counts) -> Self {
         Self {
             passes,
@@ -102,7 +103,7 @@ impl OperationReply {
         }
     }
 
-    /// The net use in the operation's window, by all entries.
+    /// Returns the net usage of all entries in the operation's window.
     pub fn total(&self) -> u64 {
         self.counts.net().saturating_add(self.others).min(MAX_COUNT)
     }
@@ -113,7 +114,7 @@ impl OperationReply {
         self.counts.net().saturating_add(earlier_epochs).min(MAX_COUNT)
     }
 
-    /// The part of it that is stored under an idempotency key.
+    /// Returns the subset of fields that is stored under an idempotency key.
     fn to_stored(&self) -> Self {
         let Self { passes, counts, epoch, others, refund, status, .. } = *self;
         Self { epoch, others, refund, status, ..Self::new(passes, counts) }
@@ -123,38 +124,39 @@ impl OperationReply {
 /// The reply of a store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StoreReply {
-    /// The step was carried out.
+    /// The command was applied.
     Done {
-        /// All enforced limits had room; what passed was charged.
+        /// Whether all enforced limits passed. If so, the passing operations were charged.
         admitted: bool,
-        /// The store's clock at the step.
+        /// The store's time when it handled the command.
         now: StoreTime,
         /// The store's epoch.
         epoch: StoreEpoch,
         /// One for each operation, in order.
         operations: Vec<OperationReply>,
     },
-    /// A window does not fit the store's clock or the records, or the command arrived too late; nothing was done.
+    /// Nothing was applied, because a window does not match the store's clock or records, or the command arrived too
+    /// late.
     WrongWindow {
-        /// The store's clock at the step.
+        /// The store's time when it handled the command.
         now: StoreTime,
         /// The store's epoch.
         epoch: StoreEpoch,
         /// The newest window of each operation's record, in order; 0 where there is none.
         newest: Vec<WindowId>,
     },
-    /// The command was carried out before; nothing was done.
+    /// Nothing was applied, because the command is a duplicate.
     Repeated {
-        /// The store's clock at the step.
+        /// The store's time when it handled the command.
         now: StoreTime,
         /// The store's epoch.
         epoch: StoreEpoch,
-        /// Its first answer.
+        /// The original response.
         first: Box<IdempotencyRecord>,
     },
-    /// Another command was carried out with this idempotency key; nothing was done.
+    /// Nothing was applied, because the idempotency key was used for a different command.
     IdempotencyMismatch {
-        /// The store's clock at the step.
+        /// The store's time when it handled the command.
         now: StoreTime,
         /// The store's epoch.
         epoch: StoreEpoch,
@@ -172,7 +174,7 @@ impl StoreReply {
         }
     }
 
-    /// What the store's clock showed.
+    /// Returns the store's time when it handled the command.
     pub const fn now(&self) -> StoreTime {
         match self {
             Self::Done { now, .. }

@@ -1,4 +1,4 @@
-//! The store's record of a key, and how it changes: with a new window, a new epoch, and holds that end.
+//! A key's stored record, and its transitions on new windows, new epochs and ended holds.
 
 use alloc::{boxed::Box, vec::Vec};
 use core::mem;
@@ -13,32 +13,32 @@ use crate::{
     time::{Micros, StoreTime, WindowId},
 };
 
-/// The store's record of a key: its own counts of a window and of the one before it, and the entries of others.
+/// A key's stored record: local counts for the current and previous window, plus replicated entries.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Record {
-    /// The newest window that the store itself has counted in; 0 if it has only merged.
+    /// The newest window with local counts; 0 if the record has only received merges.
     pub window_id: WindowId,
-    /// Counts of `window_id`.
+    /// Local counts in `window_id`.
     pub current: Counts,
-    /// Counts of the window before it.
+    /// Local counts in the previous window.
     pub previous: Counts,
-    /// The epoch that these counts are of.
+    /// The epoch that the local counts belong to.
     pub epoch: EpochTag,
-    /// Units that nodes have reported as refused in `window_id`.
+    /// Units that nodes have reported as denied in `window_id`.
     pub denied: u64,
-    /// Those of the window before it.
+    /// Units reported as denied in the previous window.
     pub previous_denied: u64,
-    /// When the region stops keeping to its [share](Operation::shares_last) in `window_id`; 0 until that refuses a charge.
+    /// When the [demand share](Operation::shares_last) stops applying in `window_id`; 0 until it denies a charge.
     pub shares_end: StoreTime,
     /// The entries of other regions and of earlier epochs of this one, and all transfers.
     pub entries: Entries,
     /// The caller's quota, if the limit is global; else 0.
     pub quota: u64,
-    /// May be dropped from then on.
+    /// When the record may be dropped.
     pub expires: StoreTime,
-    /// Its meter, if the counts do not decide alone.
+    /// Additional state for algorithms that need more than counts.
     pub meter: Option<Box<Meter>>,
-    /// Its temporary charges, if there are any.
+    /// Open holds, if any.
     pub holds: Option<Box<Holds>>,
 }
 
@@ -51,17 +51,17 @@ pub struct PageRequest {
     pub limit: Option<LimitId>,
 }
 
-/// A part of a store's records under global limits, as the sweep reads them.
+/// One page of a scan over the records of global limits, as used by anti-entropy.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RecordPage {
-    /// The records that have not expired. A scan returns each record that exists throughout, perhaps more than once.
+    /// The unexpired records. A record that exists for the whole scan is returned at least once.
     pub records: Vec<(Key, Record)>,
     /// The cursor of the next page; `None` after the last. The first page has the cursor 0.
     pub next: Option<u64>,
 }
 
 impl RecordPage {
-    /// About how many keys a store examines for one page.
+    /// Approximate number of keys examined per page.
     pub const KEYS: u32 = 256;
 }
 
@@ -85,7 +85,7 @@ impl Record {
         }
     }
 
-    /// Heap bytes that it owns.
+    /// Returns the heap usage in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
         let meter = self.meter.as_ref();
         let holds = self.holds.as_ref();
@@ -94,7 +94,7 @@ impl Record {
             + self.entries.memory_bytes()
     }
 
-    /// Whether it has nothing that is worth a key.
+    /// Whether the record has no state worth storing.
     pub(super) fn is_empty(&self) -> bool {
         let has_level = |meter: &Meter| match meter.held {
             MeterState::Level(level) => level.units > 0,
@@ -108,7 +108,7 @@ impl Record {
             && !self.meter.as_deref().is_some_and(has_level)
     }
 
-    /// The own counts as entries, of the newest window and of the one before.
+    /// Returns the local counts of the current and previous window as entries.
     pub fn local_entries(&self) -> [Entry; 2] {
         let local = |window_id, counts, denied| Entry {
             denied,
@@ -120,8 +120,8 @@ impl Record {
         ]
     }
 
-    /// Makes the own counts an entry like any other, if they are of an earlier epoch. The store may have lost a part of
-    /// them, which other regions have. So it must not count on from there.
+    /// Moves local counts from an earlier epoch into ordinary entries. The store may have lost increments that other
+    /// regions still have, so it must not keep counting from those values.
     pub(super) fn enter_epoch(&mut self, epoch: EpochTag) {
         if self.epoch == epoch {
             return;
@@ -131,7 +131,7 @@ impl Record {
         self.epoch = epoch;
     }
 
-    /// The own counts in a window; zero if it does not have that window.
+    /// Returns the local counts in a window, or zero if the record lacks it.
     pub(super) fn counts_in(&self, window_id: WindowId) -> Counts {
         match self.window_id.0.checked_sub(window_id.0) {
             Some(0) => self.current,
@@ -140,12 +140,12 @@ impl Record {
         }
     }
 
-    /// The net use in a window, by all entries.
+    /// Returns the net usage of all entries in a window.
     pub fn total(&self, window_id: WindowId) -> u64 {
         (self.counts_in(window_id).net() + self.entries.net(window_id)).min(MAX_COUNT)
     }
 
-    /// The reply to an operation in a window, as far as the counts make it.
+    /// Builds the count-based part of an operation's reply.
     pub fn reply(&self, window_id: WindowId, passes: bool) -> OperationReply {
         let is_newest = window_id == self.window_id;
         OperationReply {
@@ -158,8 +158,8 @@ impl Record {
         }
     }
 
-    /// Refunds up to `amount` of the own region's use in a window that the record has, and returns how much. The present
-    /// epoch comes first.
+    /// Refunds up to `amount` of local usage, current epoch first, and returns the amount refunded. The record must
+    /// have the window.
     pub(super) fn refund(&mut self, window_id: WindowId, amount: u64) -> u64 {
         let counts = self.counts_of(window_id);
         let present = amount.min(counts.net());
@@ -167,7 +167,7 @@ impl Record {
         present + self.entries.refund_local(window_id, amount - present)
     }
 
-    /// Makes `window_id` its current or previous window; `false` if it is older than both.
+    /// Advances to `window_id` if it is newer. Returns `false` if it is older than the previous window.
     pub(super) fn enter_window(&mut self, window_id: WindowId) -> bool {
         if window_id < self.window_id {
             return window_id.next() == self.window_id;
@@ -191,7 +191,7 @@ impl Record {
         if window_id == self.window_id { &mut self.current } else { &mut self.previous }
     }
 
-    /// Its state at `now` by a rule.
+    /// Returns the meter's state at `now` under `rule`.
     pub(super) fn reading<'a>(&'a mut self, rule: &'a Rule, now: StoreTime) -> MeterReading<'a> {
         if self.meter.is_none() {
             self.meter = Meter::new(rule, now).map(Box::new);
@@ -200,8 +200,8 @@ impl Record {
         MeterReading::new(rule, now, self.meter.as_deref_mut(), totals)
     }
 
-    /// Follows the store's clock if it was set back. The step writes the result even if it charges nothing: otherwise
-    /// the meter would stand still until the clock is where it was.
+    /// Adjusts to a store clock that was set back. The result is written even if nothing is charged, or the meter would
+    /// stall until the clock caught up.
     pub(super) fn follow_clock(&mut self, rule: Option<&Rule>, now: StoreTime) {
         if let Some(meter) = self.meter.as_mut().filter(|meter| meter.at > now)
             && let Some(rule) = rule
@@ -213,8 +213,8 @@ impl Record {
         }
     }
 
-    /// Takes what an operation states, whether its command is admitted or not. The record is in its window, unless the
-    /// operation changes a hold.
+    /// Applies an operation's expiry, quota and denials, whether or not its command is admitted. The record has already
+    /// entered the operation's window, unless the operation changes a hold.
     pub(super) fn update_metadata(&mut self, operation: &Operation) {
         self.expires = self.expires.max(operation.expires);
         if operation.quota > 0 {
@@ -225,7 +225,7 @@ impl Record {
         }
     }
 
-    /// Adds a hold of `amount`, charged in `window_id`; `false` if there is no room for it.
+    /// Adds a hold on `amount`, charged in `window_id`. Returns `false` if the hold list is full.
     pub(super) fn hold(
         &mut self,
         terms: &HoldTerms,
@@ -248,7 +248,7 @@ impl Record {
         self.holds.as_ref().map_or(&[], |holds| holds.all())
     }
 
-    /// Time until there is room for the hold of a charge.
+    /// Returns the time until a charge's hold would fit.
     pub(super) fn hold_wait(&self, operation: &Operation, now: StoreTime) -> Micros {
         match (operation.op_kind, &self.holds) {
             (OpKind::Charge { cost, hold: Some(_) }, Some(holds)) => {
@@ -258,7 +258,7 @@ impl Record {
         }
     }
 
-    /// What counts as used, and how long until nothing does.
+    /// Returns the current usage, and the time until it reaches zero.
     pub(super) fn weigh(&mut self, limit_kind: &LimitKind, now: StoreTime) -> (u64, Micros) {
         match limit_kind {
             // The store does not know when the window ends.
@@ -296,7 +296,7 @@ impl Record {
         !over.is_empty()
     }
 
-    /// Ends the hold that the terms name, and keeps `keep` of it charged. Returns whether there is one.
+    /// Ends a hold, leaving `keep` units charged. Returns whether the hold existed.
     pub(super) fn settle(
         &mut self,
         rule: Option<&Rule>,
@@ -315,7 +315,7 @@ impl Record {
         true
     }
 
-    /// Shrinks the hold that the terms name by `keep`, and starts its time anew. Returns whether there is one.
+    /// Shrinks a hold by `keep` and restarts its TTL. Returns whether the hold existed.
     pub(super) fn extend(&mut self, terms: &HoldTerms, keep: u64, now: StoreTime) -> bool {
         let Some(holds) = self.holds.as_mut() else { return false };
         let Some(hold) = holds.take(terms.id, false) else { return false };

@@ -1,4 +1,4 @@
-//! Reports in the store's step: debts of buckets, and logs that stay small.
+//! Tests usage reports in the store: token bucket debt, and the bound on log size.
 
 use alloc::vec;
 

@@ -9,7 +9,7 @@ use crate::{
     time::{Micros, StoreTime},
 };
 
-/// The longest that recovery denies `strict` checks. The store enforces it, so a node that dies blocks nothing.
+/// Maximum time for which recovery denies `strict` checks. The store enforces it, so a dead node cannot prolong it.
 pub const RECOVERY_TIMEOUT: Micros = Micros::from_secs(25);
 
 /// An unfinished recovery from a possible loss of data.

@@ -1,7 +1,7 @@
-//! The store's step: the one place where a region decides, as a pure function.
+//! The store transaction, where a region makes every admission decision, as a pure function.
 //!
-//! The memory store and the simulator call it; the Redis script is its translation and is held equal to
-//! it by a differential test. So what is shown for this function holds for what runs.
+//! The memory store and the simulator call it directly. The Redis script is a port that a differential test keeps
+//! equivalent, so properties verified here also hold in production.
 
 use alloc::{boxed::Box, vec::Vec};
 use core::mem;
@@ -18,7 +18,7 @@ use crate::{
     time::{Micros, StoreTime, WindowId},
 };
 
-/// The records that a step reads and writes.
+/// The storage that a transaction reads and writes.
 pub trait Records {
     /// The record of `key`, unless it has expired at `now`.
     fn get(&self, key: &Key, now: StoreTime) -> Option<Record>;
@@ -26,8 +26,7 @@ pub trait Records {
     fn epoch(&self) -> StoreEpoch;
     /// The recovery state and region weights of these records' shard.
     fn shard_state(&self) -> &ShardState;
-    /// Whether `more` keys that are not there yet fit, after forgetting some of what has expired at
-    /// `now` if they would not.
+    /// Whether `more` new keys fit, after dropping some expired records if necessary.
     fn ensure_capacity(&mut self, more: usize, now: StoreTime) -> bool;
     /// Writes the record of `key`.
     fn put(&mut self, key: &Key, record: Record);
@@ -38,9 +37,9 @@ pub trait Records {
         now: StoreTime,
         change: impl FnOnce(&mut Record) -> T,
     ) -> Option<T>;
-    /// The stored answer to a request beside a key, unless it has expired at `now`.
+    /// Returns the response stored under `key` for a request, unless it has expired at `now`.
     fn recall(&self, key: &Key, id: &RequestId, now: StoreTime) -> Option<IdempotencyRecord>;
-    /// Stores an answer until then. Room was made for it, as for a key.
+    /// Stores a response that expires at `until`. Capacity must have been reserved, as for a new key.
     fn remember(
         &mut self,
         key: &Key,
@@ -50,30 +49,30 @@ pub trait Records {
     );
 }
 
-/// No room for the keys of a command; nothing was done.
+/// The table has no capacity for a command's keys. Nothing was applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the store's table is full: raise the number of records it may hold, or add nodes")]
 pub struct TableFull;
 
-/// A record while the step works on it.
+/// A record's working copies during a transaction.
 pub(super) struct StagedWrite {
     key: Key,
-    /// As it was found; `None` if there was none.
+    /// The original record, if any.
     found: Option<Record>,
-    /// Moved to the window and the epoch, with the facts of the operations: what is written if the command is refused.
+    /// Written if the command is denied: the record with its window, epoch and metadata updated.
     pub(super) lifted: Record,
-    /// Also charged: what is written if it is admitted.
+    /// Written if the command is admitted: the same, plus the charges.
     pub(super) charged: Record,
-    /// Whether anything but time has moved its meter.
+    /// Whether the meter changed other than through elapsed time.
     moved: bool,
 }
 
 /// The result of an operation for its own limit, before the command is decided.
 struct Outcome {
     passes: bool,
-    /// Whether anything but time has moved the record's meter.
+    /// Whether the meter changed other than through elapsed time.
     moved: bool,
-    /// How long to wait, where only the record shows it.
+    /// The wait time, if only the store can determine it.
     wait: Option<Micros>,
     /// Units that a [`OpKind::Refund`] has refunded.
     refund: u64,
@@ -90,9 +89,9 @@ impl Outcome {
 }
 
 impl Record {
-    /// Carries out a command's only operation, if that is a charge and the record has nothing but counts and a meter.
+    /// Applies a command's only charge in place. Returns `None` if the record has holds or is in a later window.
     ///
-    /// This needs no draft: an operation that does not pass has charged nothing.
+    /// No staging is needed, because a denied operation charges nothing.
     fn charge_alone(
         &mut self,
         operation: &Operation,
@@ -117,22 +116,22 @@ impl Record {
             LimitStatus { used, wait, reset }
         });
         if !passes {
-            // Time alone is not worth a write.
+            // Elapsed time alone does not justify a write.
             self.meter = before.map(Box::new);
         }
         Some(OperationReply { status, ..self.reply(operation.window_id, passes) })
     }
 
-    /// Carries out an operation on a limit whose counts decide alone.
+    /// Applies an operation to a fixed window.
     fn count(&mut self, operation: &Operation, now: StoreTime) -> Outcome {
         if !self.can_hold(operation) {
-            // The node computes when its window ends. Only the record shows when there is a place again.
+            // The node knows when the window ends, but only the record shows when a hold will expire.
             return Outcome::with_wait(false, self.hold_wait(operation, now));
         }
         let total = self.total(operation.window_id);
         let passes = match operation.op_kind {
             OpKind::Charge { cost, .. } => {
-                // A cost of 0 checks whether there is room for one unit.
+                // A cost of 0 checks for one remaining unit.
                 let fits = total.saturating_add(cost.max(1)) <= operation.max_used;
                 if fits {
                     if let Some(wait) = self.share_wait(operation, cost, total, now) {
@@ -181,7 +180,7 @@ impl Record {
         }
     }
 
-    /// Carries out an operation on a limit whose counts do not decide alone.
+    /// Applies an operation to a sliding window, sliding log or bucket.
     fn meter(&mut self, operation: &Operation, rule: &Rule, now: StoreTime) -> Outcome {
         let max_used = operation.max_used;
         let can_hold = self.can_hold(operation);
@@ -219,7 +218,7 @@ impl Record {
             }
             OpKind::Refund { amount } => {
                 if amount == MAX_COUNT {
-                    // A caller that is reset starts anew, whatever was used in earlier windows.
+                    // A reset also clears usage from earlier windows.
                     reading.clear();
                     is_cleared = true;
                 }
@@ -232,14 +231,14 @@ impl Record {
         counts.used = counts.used.saturating_add(taken);
         let given = if given > 0 { self.refund(operation.window_id, given) } else { 0 };
         if given > 0 {
-            // When in its window it was used is unknown. The last possible instant counts.
+            // The time of the refunded usage is unknown, so assume the latest possible instant in its window.
             let used_by = rule.window().ends().min(now);
             self.reading(rule, now).refund(given, used_by);
         }
         if let OpKind::Report { .. } = operation.op_kind {
             wait = self.reading(rule, now).wait(1, max_used);
         }
-        // A level is to be remembered until it has drained.
+        // Keep the record until its level has drained.
         if rule.outlasts_windows() {
             let drained = now + self.reading(rule, now).reset();
             self.expires = self.expires.max(drained);
@@ -248,7 +247,7 @@ impl Record {
         Outcome { moved, refund: given, ..Outcome::with_wait(passes, wait) }
     }
 
-    /// Carries out an operation on a concurrency limit.
+    /// Applies an operation to a concurrency limit.
     fn slots(&self, operation: &Operation, now: StoreTime) -> Outcome {
         let none = Holds::default();
         let holds = self.holds.as_deref().unwrap_or(&none);
@@ -268,7 +267,7 @@ impl Record {
         }
     }
 
-    /// Whether the record can count a charge exactly, and has room for its hold if it needs one.
+    /// Whether the record can count a charge exactly, and can accept its hold if it has one.
     fn can_hold(&self, operation: &Operation) -> bool {
         let OpKind::Charge { cost, hold } = operation.op_kind else { return true };
         let held = || self.holds.as_ref().map_or(0, |holds| holds.sum());
@@ -282,7 +281,7 @@ impl Record {
                     && held().saturating_add(cost) <= operation.max_held)
     }
 
-    /// The reservations whose end could make room for a refused charge.
+    /// Returns the status of the reservations that are blocking a denied charge.
     fn holds_in_the_way(
         &mut self,
         operation: &Operation,
@@ -314,7 +313,7 @@ impl Record {
 }
 
 impl StagedWrite {
-    /// Adds a hold; `false` if there is no room for it.
+    /// Adds a hold. Returns `false` if the hold list is full.
     fn hold(
         &mut self,
         terms: &HoldTerms,
@@ -340,7 +339,7 @@ impl StagedWrite {
         true
     }
 
-    /// Restores a hold that the store has lost. Returns whether it is there.
+    /// Restores a lost hold. Returns whether it now exists.
     fn restore(
         &mut self,
         terms: &HoldTerms,
@@ -352,8 +351,8 @@ impl StagedWrite {
         is_held || self.hold(terms, window_id, amount, now)
     }
 
-    /// After a reset has refunded all, empties the holds: their end must not refund later use. Returns whether there
-    /// were any.
+    /// Empties the holds after a full reset, so that ending them cannot refund later usage. Returns whether there were
+    /// any.
     fn empty_holds_if_reset(&mut self, operation: &Operation) -> bool {
         let record = &mut self.charged;
         let window_id = operation.window_id;
@@ -365,7 +364,7 @@ impl StagedWrite {
                 .is_some_and(|holds| holds.empty_where(|hold| hold.window_id <= window_id))
     }
 
-    /// Fills a reply with the record as the decided command has left it.
+    /// Fills in a reply from the record's final state.
     fn complete_reply(
         &mut self,
         operation: &Operation,
@@ -380,17 +379,17 @@ impl StagedWrite {
         (status.used, status.reset) = self.lifted.weigh(&operation.limit_kind, now);
     }
 
-    /// Whether a write is needed. It is not for a refusal that changed nothing, nor for a new key without content.
+    /// Whether a write is needed, which excludes unchanged records and empty new ones.
     fn is_worth_writing(&self) -> bool {
         self.found.as_ref().map_or_else(|| !self.lifted.is_empty(), |found| self.lifted != *found)
     }
 }
 
-/// Carries out `command` at `now`: all enforced operations pass, or nothing is charged (INV-4).
+/// Applies `command` at `now`: either all enforced operations pass, or nothing is charged (INV-4).
 ///
-/// Records take the command's denial counts whether it is admitted or not, since these are facts and no requests.
-/// In the same way expired holds are ended. A command of peeks alone writes only that, but its reply is as if it had.
-/// A command with an idempotency key gets its first answer again, if that is still stored.
+/// Denial counts are recorded and expired holds are ended whether or not the command is admitted. A command of only
+/// peeks writes a record only if holds expired, though its reply reflects all such updates. A repeated idempotent
+/// command gets its original response, if that is still stored.
 pub fn step<R: Records>(
     records: &mut R,
     command: &StoreCommand,
@@ -458,7 +457,7 @@ impl<'a> Transaction<'a> {
                 has_emptied_holds |= reply.passes && staged.empty_holds_if_reset(operation);
                 replies.push(reply);
             } else if operation.op_kind.may_be_skipped() {
-                // A window that takes no more requests needs no healing.
+                // A window that accepts no more requests needs no refund or restored hold.
                 skipped.push(replies.len());
                 replies.push(OperationReply::new(false, Counts::default()));
             } else {
@@ -472,7 +471,7 @@ impl<'a> Transaction<'a> {
     fn accept_charges(&mut self) {
         for staged in &mut self.staged_writes {
             if !staged.moved {
-                // Time alone is not worth a write.
+                // Elapsed time alone does not justify a write.
                 staged.charged.meter.clone_from(&staged.lifted.meter);
             }
             mem::swap(&mut staged.lifted, &mut staged.charged);
@@ -580,14 +579,14 @@ fn is_settlement(command: &StoreCommand) -> bool {
     command.response.is_none() && command.operations.iter().all(settles)
 }
 
-/// The reply to a command whose idempotency key forbids carrying it out.
+/// Returns the reply for a command whose idempotency key prevents it from running.
 fn repeated<R: Records>(records: &R, command: &StoreCommand, now: StoreTime) -> Option<StoreReply> {
     let idempotency = command.idempotency?;
     let epoch = records.epoch();
     let expected = command.progress.as_ref().and_then(|change| change.from);
     match records.recall(&command.operations.first()?.key, &idempotency.id, now) {
         Some(first) if first.fingerprint == idempotency.fingerprint => {
-            // A settlement is a compare-and-set: it goes on only from the progress that its node expects.
+            // A settlement is a compare-and-set: it proceeds only if the stored progress is as expected.
             let both = first.progress.zip(expected);
             if both.is_some_and(|(stored, expected)| stored.is_replaced_from(expected)) {
                 return None;
@@ -595,12 +594,12 @@ fn repeated<R: Records>(records: &R, command: &StoreCommand, now: StoreTime) -> 
             Some(StoreReply::Repeated { now, epoch, first: Box::new(first) })
         }
         None if expected.is_none() => None,
-        // The key is of another request, or the expected progress is lost.
+        // The key belongs to a different request, or the expected progress was lost.
         _ => Some(StoreReply::IdempotencyMismatch { now, epoch }),
     }
 }
 
-/// Carries out one operation on its draft. The reply lacks the counts, which are known when the command is decided.
+/// Runs one operation on its staged record. The reply's counts are filled in once the command is decided.
 fn execute<R: Records>(
     staged: &mut StagedWrite,
     records: &R,
@@ -635,7 +634,7 @@ fn execute<R: Records>(
     };
     let Outcome { passes, moved, wait, refund } = outcome;
     staged.moved |= moved;
-    // Expiry and shares by demand are facts too, which a refusal must keep.
+    // The expiry and the demand share deadline must persist even after a denial.
     staged.lifted.expires = staged.charged.expires;
     staged.lifted.shares_end = staged.charged.shares_end;
     let mut reply = OperationReply::new(passes, Counts::default());
@@ -665,8 +664,8 @@ fn execute<R: Records>(
     reply
 }
 
-/// Carries out the most usual command, one charge without conditions, on the record in place. `None` if the command or
-/// its record needs more than that; then nothing was done.
+/// Fast path: applies a single simple charge to an existing record in place. Returns `None`, without side effects, if
+/// the command or record needs the general path.
 fn charge_one<R: Records>(
     records: &mut R,
     command: &StoreCommand,
@@ -687,8 +686,8 @@ fn charge_one<R: Records>(
     Some(StoreReply::Done { admitted, now, epoch, operations })
 }
 
-/// The reply to windows that do not fit. It has the newest window of each record, so that one retry is enough for a
-/// node whose clock is behind its region's.
+/// Builds a `WrongWindow` reply. It includes each record's newest window, so that a node with a lagging clock needs
+/// only one retry.
 fn wrong_window<R: Records>(records: &R, command: &StoreCommand, now: StoreTime) -> StoreReply {
     let newest =
         |o: &Operation| records.get(&o.key, now).map_or(WindowId(0), |record| record.window_id);
@@ -696,8 +695,8 @@ fn wrong_window<R: Records>(records: &R, command: &StoreCommand, now: StoreTime)
     StoreReply::WrongWindow { now, epoch: records.epoch(), newest }
 }
 
-/// The draft of an operation's record, moved to its window. `None` if the window does not fit the store's clock, or the
-/// record has moved on.
+/// Stages an operation's record and advances it to the operation's window. Returns `None` if the window does not match
+/// the store's clock or is too old for the record.
 fn staged_write_for<'a, R: Records>(
     staged_writes: &'a mut Vec<StagedWrite>,
     records: &R,
@@ -731,7 +730,7 @@ fn staged_write_for<'a, R: Records>(
     let fits = changes_hold
         || staged.lifted.enter_window(operation.window_id)
             && staged.charged.enter_window(operation.window_id);
-    // The record no longer has what counts against the window before the newest, and holds are made in the newest.
+    // These need the newest window: holds are only created there, and the previous window's own predecessor is gone.
     let newest_only = match operation.op_kind {
         OpKind::Charge { hold: Some(_), .. } | OpKind::Restore { .. } => true,
         OpKind::Charge { .. } | OpKind::Report { .. } | OpKind::Peek => {

@@ -1,4 +1,4 @@
-//! A regional store in memory: the records of a step, bounded, with exact accounting.
+//! A bounded in-memory regional store with exact memory accounting.
 
 use alloc::vec::Vec;
 use core::mem;
@@ -15,19 +15,19 @@ use crate::{
     time::StoreTime,
 };
 
-/// Slots that a full table looks at for expired records before it refuses a new key.
+/// Number of slots that a full table scans for expired records before rejecting a new key.
 const EVICTION_SWEEP_SLOTS: usize = 256;
 
-/// How many slots a lazy sweep may visit for each record that is new or has expired. So about one slot in this many
-/// holds an expired record, at most.
+/// Slots that a lazy sweep may visit per new or expired record. This keeps expired records to about one slot in this
+/// many.
 const SLOTS_PER_RECORD: usize = 8;
 
-/// A table of records. When it is full, it drops expired records. If that is not enough, it takes no new key; it never
-/// drops a live one.
+/// A bounded table of records. When full, it drops expired records and otherwise rejects new keys. It never evicts a
+/// live record.
 #[derive(Debug, Clone)]
 pub struct RecordTable {
     records: KeyTable<Record>,
-    /// Answers to commands with an idempotency key.
+    /// Stored responses to idempotent commands.
     memories: IdempotencyTable,
     max_records: usize,
     /// How many records belong to ad hoc limits.
@@ -93,12 +93,12 @@ impl RecordTable {
         RecordPage { records, next: next.map(u64::from) }
     }
 
-    /// How many records there are, expired ones that no sweep has met included.
+    /// Returns the number of records, including expired ones that have not been removed yet.
     pub fn len(&self) -> usize {
         self.records.len()
     }
 
-    /// Whether there is no record.
+    /// Whether the table has no records.
     pub fn is_empty(&self) -> bool {
         self.records.is_empty()
     }
@@ -108,12 +108,12 @@ impl RecordTable {
         self.ad_hoc >= key.limit.share_of(self.max_records) && self.records.get(key).is_none()
     }
 
-    /// Bytes held.
+    /// Returns the memory usage in bytes.
     pub fn memory_bytes(&self) -> usize {
         self.records.allocation_size() + self.memories.memory_bytes() + self.beside
     }
 
-    /// Carries out one command; see [`step`].
+    /// Applies a command; see [`step`].
     pub fn apply(
         &mut self,
         command: &StoreCommand,
@@ -123,9 +123,9 @@ impl RecordTable {
         step(self, command, now)
     }
 
-    /// Appends the records in up to `budget` slots from `from` on to `out`, expired ones included. Returns where to
-    /// continue, or `None` at the end. Records written meanwhile may be missing, and a key that was dropped and written
-    /// again may be there twice.
+    /// Appends the records in up to `budget` slots, starting at `from`, to `out`, including expired ones. Returns the
+    /// next cursor, or `None` at the end. Records inserted during a scan may be missed, and reinserted keys may appear
+    /// twice.
     pub fn copy_from(&self, from: u32, budget: u32, out: &mut Vec<(Key, Record)>) -> Option<u32> {
         let slots = self.records.slots();
         let end = slots.min(from.saturating_add(budget));
@@ -133,8 +133,7 @@ impl RecordTable {
         (end < slots).then_some(end)
     }
 
-    /// Looks at up to `budget` slots from where the last sweep ended, and drops expired records. Returns how many were
-    /// dropped.
+    /// Drops expired records from the next `budget` slots, and returns how many.
     pub fn sweep(&mut self, now: StoreTime, budget: usize) -> usize {
         self.memories.sweep(now, budget);
         let slots = self.records.slots();
@@ -152,8 +151,8 @@ impl RecordTable {
         forgotten
     }
 
-    /// Like [`sweep`](Self::sweep), but it ends early while few records are new or have expired, and the table is at most
-    /// half full. Visiting live records takes time, and pushes others out of the processor's caches.
+    /// Like [`sweep`](Self::sweep), but stops early if the table is at most half full and few records are new or
+    /// expired. Visiting live records wastes time and pollutes the CPU caches.
     pub fn sweep_lazily(&mut self, now: StoreTime, budget: usize) -> usize {
         let for_new_records = mem::take(&mut self.inserted).saturating_mul(SLOTS_PER_RECORD);
         if self.records.len() + self.memories.len() > self.max_records / 2 {

@@ -1,4 +1,4 @@
-//! The laws of the step, over the table that the memory store uses.
+//! Tests of the store transaction, run against the in-memory record table.
 
 use alloc::{vec, vec::Vec};
 
@@ -278,7 +278,7 @@ proptest! {
     }
 }
 
-/// Usage or a transfer of the local region or of two others, in one of three epochs and two windows.
+/// Merges `entries` into caller 1's record with a single command.
 fn merge(table: &mut RecordTable, entries: &[Entry]) {
     let operation = |entry: &Entry| {
         charge(1, entry.window_id.0, 0, 0)
@@ -288,7 +288,7 @@ fn merge(table: &mut RecordTable, entries: &[Entry]) {
 }
 
 proptest! {
-    /// The store's present entry is among them, as after an eviction.
+    /// The entries include the store's current one, as after an eviction.
     #[test]
     fn a_store_has_the_same_totals_whatever_the_order_and_the_repeats_of_merges(
         (entries, shuffled) in prop::collection::vec(entry(), 1..20)
@@ -346,7 +346,7 @@ fn merges_in_one_command_leave_the_record_that_they_leave_one_by_one() {
         charge(1, window_id, 0, 0).merging(Merge { entries, ..Merge::default() })
     };
     let mut table = RecordTable::new(10, StoreEpoch(1));
-    // The second merge moves the new record on, and leaves no counts in it.
+    // The second merge advances the new record, leaving it without counts.
     ask(&mut table, vec![merge(5, 4, 0), merge(7, 0, 3)]);
     let late = table.apply(&StoreCommand::new(vec![charge(1, 5, 1, 10)]), NOW);
     assert!(matches!(late, Ok(StoreReply::WrongWindow { .. })), "{late:?}");

@@ -2,18 +2,18 @@
 //!
 //! 1. **Read.** All servers evaluate their charges in parallel, without applying them. If a limit is exhausted, the
 //!    command is denied here, so it creates no record and holds nothing.
-//! 2. **Prepare.** Each server holds its charges, in a fixed order. This fails only if the capacity was taken since.
+//! 2. **Prepare.** Each server holds its charges, in a fixed order. This fails only if the capacity was taken since the
+//!    read.
 //! 3. **Commit.** All holds are confirmed, or rolled back.
 //!
-//! If the node that made a hold is gone or cannot reach its store, the hold expires, and is refunded.
+//! If the coordinating node dies or cannot reach the store, its holds expire and are refunded. Until then, requests may
+//! be wrongly denied, but never wrongly admitted.
 //!
-//! Until then, requests may be refused that would have had room, but none is admitted without room.
-//!
-//! The server of the first operation is the *home* of an idempotency key: it stores whether the charge was carried out
-//! before. When all servers have replied, one step at the home decides the whole. It confirms the home's own holds and
-//! stores the whole answer. Other servers store what they confirm. A repeated command that finds the key decided makes
-//! all servers confirm. Where a hold has expired meanwhile, it is charged once more if there is room. If there is none,
-//! the request is refused for good, since no client has received its admission.
+//! With an idempotency key, the server of the first operation is the *home*. Once all servers have prepared, one
+//! transaction there is the commit point: it confirms the home's holds and stores the full response. The other servers
+//! record their own confirmations. A retry that finds the key already decided makes all servers confirm, and charges
+//! again for any hold that has expired. If that charge no longer fits, the request is permanently denied, which is safe
+//! because no client has seen it admitted.
 
 use alloc::{boxed::Box, vec, vec::Vec};
 
@@ -36,28 +36,28 @@ pub enum TwoPhaseStep {
     Send(Key, StoreCommand),
     /// Send each command to the server of its key, in parallel; then call [`TwoPhaseCommit::handle_all`].
     SendAll(Vec<(Key, StoreCommand)>),
-    /// The reply, and the rollbacks to send, to each server by itself. If a server does not reply, its holds expire.
+    /// The final reply, and rollbacks to send to each server independently. If one is lost, its holds expire.
     Done(StoreReply, Vec<(Key, StoreCommand)>),
-    /// It is unknown whether the command was carried out. With the rollbacks to send.
+    /// The outcome is unknown. Contains the rollbacks to send.
     Unknown(Vec<(Key, StoreCommand)>),
 }
 
 /// The coordinator's state of a two-phase commit.
 #[derive(Debug)]
 pub struct TwoPhaseCommit {
-    /// The servers in the order of the calls, each with its operations of the command.
+    /// The participants in call order, each with its share of the operations.
     parts: Vec<TwoPhasePart>,
     operations: Vec<Operation>,
-    /// The ID of holds that have none of their own.
+    /// The hold ID for charges that do not specify one.
     id: HoldId,
     /// How many servers have replied in the prepare phase.
     replied: usize,
     denied: bool,
     replies: Vec<Option<OperationReply>>,
-    /// The clock and the epoch of the server of the first operation, which the whole answer has.
+    /// The home server's time and epoch, which the combined reply reports.
     first: Option<(StoreTime, StoreEpoch)>,
     idempotency: Option<Idempotency>,
-    /// For commands that charge nothing: the answer that a server has stored before.
+    /// For commands without charges, a response that some server had already stored.
     remembered: Option<Box<IdempotencyRecord>>,
     stage: TwoPhaseStage,
 }
@@ -66,7 +66,7 @@ pub struct TwoPhaseCommit {
 struct TwoPhasePart {
     server: u64,
     operations: Vec<usize>,
-    /// Whether it holds its charge.
+    /// Whether the server is holding its charges.
     holds: bool,
 }
 
@@ -80,9 +80,9 @@ impl TwoPhasePart {
 /// The stage of a two-phase commit.
 #[derive(Debug)]
 enum TwoPhaseStage {
-    /// One server after the other holds its part, or carries it out if it charges nothing.
+    /// Each server in turn holds its charges, or applies its part directly if the command has no charges.
     Preparing,
-    /// The home of the idempotency key stores this answer.
+    /// The home server is storing this response.
     Deciding(StoreReply),
     /// All servers confirm their holds.
     Committing(CommitState),
@@ -91,23 +91,22 @@ enum TwoPhaseStage {
 /// The state of a commit while all servers confirm their holds.
 #[derive(Debug)]
 struct CommitState {
-    /// The reply, if all do.
+    /// The reply to return if all servers confirm.
     reply: StoreReply,
     /// The parts that are called, in order.
     called: Vec<usize>,
-    /// Whether they charge again what they no longer hold.
+    /// Whether this round charges again for lost holds.
     charges: bool,
-    /// The rollbacks to send in the end.
+    /// The rollbacks to send when done.
     undo: Vec<(Key, StoreCommand)>,
 }
 
 impl TwoPhaseCommit {
-    /// How long a hold waits for its confirmation: as long as all calls until then may take. A later confirmation finds
-    /// no hold.
+    /// TTL of a prepared hold, long enough for all the calls that precede its confirmation.
     pub const HOLDS_FOR: Micros = Micros::from_secs(10);
 
-    /// Splits a command by the servers of its keys; `None` if that is one. `id` is an ID that no other hold has. A
-    /// command that charges nothing is carried out at each server by itself.
+    /// Splits a command by server, or returns `None` if all its keys are on one. `id` must be a unique hold ID. A
+    /// command without charges is applied on each server independently.
     pub fn new(
         command: &StoreCommand,
         server_of: impl Fn(&Key) -> u64,
@@ -124,11 +123,11 @@ impl TwoPhaseCommit {
         if parts.len() < 2 {
             return None;
         }
-        // All commands use one order, so that two over the same servers do not take each other's room away.
+        // Prepare in a global order, so that two competing commands cannot both fail on each other's holds.
         parts.sort_by_key(|part| part.server);
         let operations = command.operations.clone();
         let replies = vec![None; operations.len()];
-        // Holds are named by the nonce, so that a repeated command can find those of the first.
+        // Use the nonce as the hold ID, so that a retry can find the first attempt's holds.
         let id = command.idempotency.map_or(id, |idempotency| HoldId(idempotency.nonce));
         Some(Self {
             parts,
@@ -165,7 +164,7 @@ impl TwoPhaseCommit {
         TwoPhaseStep::Read(reads)
     }
 
-    /// Takes one reply for each command of [`TwoPhaseStep::Read`], in the same order.
+    /// Handles the replies to [`TwoPhaseStep::Read`], which must be in command order.
     pub fn handle_reads(&mut self, replies: Vec<StoreReply>) -> TwoPhaseStep {
         for (index, reply) in replies.into_iter().enumerate() {
             if let Some(step) = self.record_reply(index, reply) {
@@ -180,12 +179,12 @@ impl TwoPhaseCommit {
         self.next()
     }
 
-    /// Takes the reply of the server that was called.
+    /// Handles the reply to a `Send` step.
     pub fn handle(&mut self, reply: StoreReply) -> TwoPhaseStep {
         match core::mem::replace(&mut self.stage, TwoPhaseStage::Preparing) {
             TwoPhaseStage::Preparing => self.handle_prepared(reply),
             TwoPhaseStage::Deciding(whole) => self.handle_decision(whole, reply),
-            // Replies to parallel calls come together, by `handle_all`.
+            // Replies to parallel calls must go through `handle_all`.
             ending @ TwoPhaseStage::Committing(_) => {
                 self.stage = ending;
                 TwoPhaseStep::Unknown(Vec::new())
@@ -232,7 +231,7 @@ impl TwoPhaseCommit {
                 if part.is_home() {
                     self.first = Some((now, epoch));
                 }
-                // The first settlement's amount holds everywhere.
+                // The first settlement's amount applies on every server.
                 for operation in &mut self.operations {
                     if let OpKind::Settle { keep, .. } = &mut operation.op_kind {
                         *keep = first.nonce;
@@ -252,10 +251,10 @@ impl TwoPhaseCommit {
         }
     }
 
-    /// Takes the home's reply: it has decided on an answer, or another command with this key came first.
+    /// Handles the home's reply: either the decision is stored, or another command with this key won the race.
     fn handle_decision(&mut self, whole: StoreReply, reply: StoreReply) -> TwoPhaseStep {
         match reply {
-            // Its holds are confirmed, or rolled back.
+            // The home's holds are now confirmed or rolled back.
             StoreReply::Done { admitted: true, .. } => {
                 for part in self.parts.iter_mut().filter(|part| part.is_home()) {
                     part.holds = false;
@@ -269,14 +268,14 @@ impl TwoPhaseCommit {
             reply @ StoreReply::IdempotencyMismatch { .. } => {
                 TwoPhaseStep::Done(reply, self.rollback())
             }
-            // It has lost its holds.
+            // The home has lost its holds.
             StoreReply::Done { .. } | StoreReply::WrongWindow { .. } => {
                 TwoPhaseStep::Unknown(self.rollback())
             }
         }
     }
 
-    /// A charge with this idempotency key was decided before: the holds of this one are rolled back.
+    /// Handles an idempotency key that is already decided: rolls back this attempt and finishes the original one.
     fn repeated(&mut self, reply: StoreReply) -> TwoPhaseStep {
         let undo = self.rollback();
         let StoreReply::Repeated { first, .. } = &reply else { return TwoPhaseStep::Unknown(undo) };
@@ -314,8 +313,7 @@ impl TwoPhaseCommit {
         TwoPhaseStep::SendAll(commands)
     }
 
-    /// Takes the replies of all servers that were called in parallel, in their order; `None` for a server that has not
-    /// replied.
+    /// Handles the replies to a `SendAll` step, in command order. `None` means that a server did not reply.
     pub fn handle_all(&mut self, responses: Vec<Option<StoreReply>>) -> TwoPhaseStep {
         match core::mem::replace(&mut self.stage, TwoPhaseStage::Preparing) {
             TwoPhaseStage::Committing(ending) => self.handle_confirmed(ending, responses),
@@ -366,7 +364,7 @@ impl TwoPhaseCommit {
         let charge = |at: &usize| {
             let part = &self.parts[*at];
             let key = self.key(part);
-            // Holds of this command would be in the way; to roll them back twice does nothing.
+            // Roll back this attempt's holds first, since they would block the charge. Rollbacks are idempotent.
             let mut operations = operations_for(key, &ending.undo);
             operations.extend(self.charged(part).map(|at| self.operations[at].clone()));
             (key, self.command(part, idempotency, operations))
@@ -377,8 +375,8 @@ impl TwoPhaseCommit {
         TwoPhaseStep::SendAll(commands)
     }
 
-    /// The rollbacks before the operations of a part. A command with an idempotency key may be sent again after
-    /// a lost reply, and its earlier holds would be in its way.
+    /// Returns the rollbacks to prepend to a part. An idempotent command may be resent after a lost reply, and must not
+    /// be blocked by its own earlier holds.
     fn rollback_first(&self, part: &TwoPhasePart) -> Vec<Operation> {
         if self.idempotency.is_none() || !self.charges() {
             return Vec::new();
@@ -411,26 +409,27 @@ impl TwoPhaseCommit {
             .map(|idempotency| Idempotency { denials, ..idempotency.for_participants(self.id.0) })
     }
 
-    /// Whether it charges anything, which is held until the whole is decided.
+    /// Whether the command has any charges, which must be held until it is decided.
     pub fn charges(&self) -> bool {
         self.operations.iter().any(|o| matches!(o.op_kind, OpKind::Charge { .. }))
     }
 
-    /// The epoch of the first operation's server, given the epoch of the server that was called. The whole reply must not
-    /// have the epoch of another server. 0 if it is not known.
+    /// Returns the home's epoch, or 0 if unknown, given the `epoch` of part `index`. The combined reply must never
+    /// carry another server's epoch.
     fn epoch_beside(&self, index: usize, epoch: StoreEpoch) -> StoreEpoch {
         let known = self.first.map_or(StoreEpoch(0), |(_, epoch)| epoch);
         if self.parts[index].is_home() { epoch } else { known }
     }
 
-    /// Ends the command, since a server has not replied; `done`: it may have carried out its call. Returns whether
-    /// something was carried out, or may have been, that the rollbacks do not undo. Returns the rollbacks too, as with
-    /// [`TwoPhaseStep::Done`]. Holds at the server that has not replied expire.
+    /// Aborts the commit because a server did not reply. `done` means that the server may have applied the call.
+    ///
+    /// Returns whether effects may remain after rolling back, and the rollbacks, as in [`TwoPhaseStep::Done`]. Holds on
+    /// the unresponsive server are left to expire.
     pub fn fail(self, done: bool) -> (bool, Vec<(Key, StoreCommand)>) {
         match self.stage {
             TwoPhaseStage::Preparing => (self.replied > 0 && !self.charges(), self.rollback()),
             TwoPhaseStage::Deciding(_) if !done => (false, self.rollback()),
-            // It may have been decided, and a repeated command finds the holds.
+            // The command may have committed, so leave the holds for a retry to find.
             TwoPhaseStage::Deciding(_) | TwoPhaseStage::Committing(_) => (true, Vec::new()),
         }
     }
@@ -445,7 +444,7 @@ impl TwoPhaseCommit {
 
         let (now, epoch) = self.first.unwrap_or((StoreTime(0), StoreEpoch(0)));
         if let Some(mut first) = self.remembered.take() {
-            // One server's stored answer says nothing about the others, which may have left their part out.
+            // One server's stored response says nothing about the others, which may have skipped their part.
             first.response.operations = self.with_windows(&self.answered());
             let reply = StoreReply::Repeated { now, epoch, first };
             return TwoPhaseStep::Done(reply, Vec::new());
@@ -459,8 +458,8 @@ impl TwoPhaseCommit {
             return TwoPhaseStep::Done(done, Vec::new());
         }
         match self.idempotency {
-            // Commands that charged nothing are not stored. The home is called all the same: the same request may have
-            // been admitted there meanwhile, and its own charge must not refuse a repeat.
+            // A command that charged nothing is not stored, but the home is still consulted: the same request may have
+            // been admitted in the meantime, and a retry must not be denied by its own charge.
             Some(idempotency) => {
                 let is_remembered = admitted && charged || idempotency.denials;
                 let kept = if is_remembered { idempotency.ttl } else { Micros::ZERO };
@@ -471,7 +470,7 @@ impl TwoPhaseCommit {
         }
     }
 
-    /// Makes the home end its holds, and store the whole answer if it is to be kept.
+    /// Makes the home end its holds and, if required, store the full response.
     fn decide(
         &mut self,
         whole: StoreReply,
@@ -481,7 +480,7 @@ impl TwoPhaseCommit {
         let home = self.parts.iter().find(|part| part.is_home());
         let Some(home) = home else { return TwoPhaseStep::Unknown(self.rollback()) };
         let operations = self.ends(home, response.admitted);
-        // The loss of its holds is not stored as an answer.
+        // If the home has lost its holds, that must not be stored as the outcome.
         let idempotency = Some(Idempotency { denials: false, ..idempotency });
         let command = self.command(home, idempotency, operations);
         let command = StoreCommand { response: Some(Box::new(response)), ..command };
@@ -490,7 +489,7 @@ impl TwoPhaseCommit {
         TwoPhaseStep::Send(key, command)
     }
 
-    /// The reply to each operation, when all servers have replied.
+    /// Returns the reply to each operation, once all servers have replied.
     fn answered(&self) -> Vec<OperationReply> {
         let holding = self.parts.iter().filter(|part| part.holds);
         let holding: Vec<usize> = holding.flat_map(|part| part.operations.clone()).collect();
@@ -521,7 +520,7 @@ impl TwoPhaseCommit {
     ) -> StoreCommand {
         let is_first = |operation: &Operation| operation.key == self.key(part);
         if idempotency.is_some() && !operations.first().is_some_and(is_first) {
-            // There is no such hold, and so nothing is done.
+            // Prepend a no-op rollback, so that the idempotency key is stored under the right record.
             operations.insert(0, self.ended(part.operations[0], false));
         }
         StoreCommand { idempotency, ..StoreCommand::new(operations) }
@@ -531,7 +530,7 @@ impl TwoPhaseCommit {
         self.operations[part.operations[0]].key
     }
 
-    /// An operation whose charge is held until the whole is decided.
+    /// Converts a charge into one that is held until the commit is decided.
     fn prepare(&self, operation: &Operation) -> Operation {
         let OpKind::Charge { cost, hold } = operation.op_kind else { return operation.clone() };
         let id = hold.map_or(self.id, |terms| terms.id);
@@ -539,7 +538,7 @@ impl TwoPhaseCommit {
         Operation { op_kind: OpKind::Charge { cost, hold: Some(terms) }, ..operation.clone() }
     }
 
-    /// Which operations of a part have charged something.
+    /// Returns the indices of a part's successful charges.
     fn charged(&self, part: &TwoPhasePart) -> impl Iterator<Item = usize> {
         part.operations.iter().copied().filter(|at| {
             let passed = self.replies[*at].as_ref().is_some_and(|reply| reply.passes);
@@ -552,7 +551,7 @@ impl TwoPhaseCommit {
         self.charged(part).map(|at| self.ended(at, confirmed)).collect()
     }
 
-    /// The operation that confirms or rolls back the hold of another one.
+    /// Builds the operation that confirms or rolls back the hold of operation `at`.
     fn ended(&self, at: usize, confirmed: bool) -> Operation {
         let operation = &self.operations[at];
         let own_hold = HoldTerms { id: self.id, ttl: Micros::ZERO, on_expiry: OnExpiry::Rollback };
@@ -590,13 +589,13 @@ fn veto(key: Key) -> Operation {
     Operation { max_used: 0, ..Operation::new(key, WindowId(0), LimitKind::Count, op_kind) }
 }
 
-/// The operations of those commands that are for the server of a key.
+/// Returns the operations in `commands` that are addressed to `key`'s server.
 fn operations_for(key: Key, commands: &[(Key, StoreCommand)]) -> Vec<Operation> {
     let local = commands.iter().filter(|(of, _)| *of == key);
     local.flat_map(|(_, command)| command.operations.clone()).collect()
 }
 
-/// Turns a reply into a refusal by operations that had no room when they were charged again.
+/// Turns a reply into a denial, using the replies to repeated charges that no longer fit.
 fn deny(response: &mut StoreReply, replies: impl Iterator<Item = (usize, OperationReply)>) {
     match response {
         StoreReply::Done { admitted, operations, .. } => {
@@ -611,7 +610,7 @@ fn deny(response: &mut StoreReply, replies: impl Iterator<Item = (usize, Operati
     }
 }
 
-/// A limit's reply without a charge that is to be rolled back.
+/// Subtracts a charge that is about to be rolled back from a reply.
 fn without(mut reply: OperationReply, taken: u64) -> OperationReply {
     reply.counts.used = reply.counts.used.saturating_sub(taken).max(reply.counts.refunded);
     if let Some(status) = &mut reply.status {

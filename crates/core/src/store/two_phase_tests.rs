@@ -1,4 +1,4 @@
-//! The laws of two-phase commits, over one table for each place.
+//! Tests of two-phase commit, with one table per server.
 
 use alloc::{collections::BTreeMap, vec::Vec};
 
@@ -12,7 +12,7 @@ use crate::{
 
 const QUOTA: u64 = 12;
 const SERVERS: u64 = 3;
-/// After this time no client waits for a reply.
+/// How long a client waits for a reply.
 const IN_TIME: Micros = Micros::from_millis(30);
 
 fn key(caller: u64) -> Key {
@@ -23,18 +23,18 @@ fn server_of(key: &Key) -> u64 {
     key.caller.0[0] % SERVERS
 }
 
-/// An event for one of the commands under way, or for the network.
+/// An event that affects an in-flight command or the network.
 #[derive(Debug, Clone)]
 enum CommandEvent {
     Begin(TestCheck),
-    /// One step further with one of them.
+    /// Advances one command by a step.
     Step(usize),
-    /// The node that began it is gone, or its store is; perhaps after the last command has arrived.
+    /// The coordinator or its store dies, possibly after the last command was delivered.
     GiveUp {
         which: usize,
         arrives: bool,
     },
-    /// One of the pending rollbacks is carried out, or never will be.
+    /// Delivers or drops a pending rollback.
     End {
         which: usize,
         arrives: bool,
@@ -42,7 +42,7 @@ enum CommandEvent {
     Pass(u64),
     /// The network delay of each command from now on, in microseconds.
     Lag(u64),
-    /// Whether parallel commands arrive from now on, and their replies.
+    /// Sets whether parallel commands and their replies are delivered.
     Network {
         arrives: bool,
         responses: bool,
@@ -88,17 +88,17 @@ struct World {
     now: StoreTime,
     /// The network delay of a command.
     lag: Micros,
-    /// What was admitted of each caller.
+    /// Admitted units per caller.
     admitted: BTreeMap<u64, u64>,
     begun: Vec<RunningCheck>,
     ends: Vec<(Key, StoreCommand)>,
     commands: u64,
-    /// Whether parallel commands arrive, and their replies.
+    /// Whether parallel commands and their replies are delivered.
     arrives: bool,
     responses: bool,
-    /// What was refused because it is unknown whether it was charged.
+    /// Units per caller that were denied because their outcome is unknown.
     unknown: BTreeMap<u64, u64>,
-    /// The first check with each idempotency key, and its last answer.
+    /// The first check with each idempotency key, and its latest decision.
     names: BTreeMap<u64, (TestCheck, Option<bool>)>,
 }
 
@@ -152,7 +152,7 @@ impl World {
         self.tables[server_of(&key(caller)) as usize].get(&key(caller), self.now)
     }
 
-    /// Begins a check. With a known idempotency key it repeats the first one.
+    /// Starts a check, or retries the original one if the idempotency key is known.
     fn begin(&mut self, asked: TestCheck) {
         let first = asked.name.map(|name| self.names.entry(name).or_insert((asked.clone(), None)));
         let asked = first.map_or(asked, |(first, _)| first.clone());
@@ -172,7 +172,7 @@ impl World {
                 let next = self.read(&mut spread);
                 self.advance(spread, next, asked);
             }
-            // One place: one step.
+            // A single server needs no two-phase commit.
             None => {
                 let reply = self.ask(&key(asked.callers[0]), &command);
                 self.answered(&reply, &asked);
@@ -180,7 +180,7 @@ impl World {
         }
     }
 
-    /// A request that was admitted is admitted whenever it is repeated, and counted once.
+    /// Records a reply, asserting that an admitted request stays admitted on retry. It is counted once.
     fn answered(&mut self, reply: &StoreReply, asked: &TestCheck) {
         let admitted = match reply {
             StoreReply::Done { admitted, .. } => *admitted,
@@ -226,7 +226,7 @@ impl World {
                     self.begun.push((spread, (key, command), asked));
                     return;
                 }
-                // Some may get lost, or their answers.
+                // Commands or their replies may be lost.
                 TwoPhaseStep::SendAll(commands) => {
                     let responses = commands.into_iter().map(|(key, command)| {
                         let response = self.arrives.then(|| self.ask(&key, &command));
@@ -249,7 +249,7 @@ impl World {
         }
     }
 
-    /// Refuses a request because it is unknown whether it was charged.
+    /// Records a request that was denied because its outcome is unknown.
     fn track_unknown(&mut self, asked: &TestCheck) {
         if asked.name.is_none() {
             for caller in &asked.callers {
@@ -293,8 +293,8 @@ impl World {
 }
 
 proptest! {
-    /// However commands interleave, nodes stop and messages get lost: no caller is admitted above its limit, and an
-    /// idempotency key keeps its first answer. In the end usage is what was admitted.
+    /// Under any interleaving, crashes and message loss, no caller exceeds its limit and an idempotency key keeps its
+    /// first decision. Usage eventually matches what was admitted.
     #[test]
     fn nothing_is_admitted_for_which_there_is_no_room_and_nothing_stays_of_what_was_not(
         events in events(),
@@ -342,7 +342,7 @@ proptest! {
         for caller in 0..6 {
             let admitted = world.admitted.get(&caller).copied().unwrap_or(0);
             let unknown = world.unknown.get(&caller).copied().unwrap_or(0);
-            // One that was charged at its home and then found no room elsewhere.
+            // Requests that were charged at their home, then denied by another server.
             let denied = world.names.values().filter(|(asked, message)| {
                 *message == Some(false) && asked.callers.contains(&caller)
             });
@@ -476,7 +476,7 @@ fn what_charges_nothing_is_carried_out_everywhere_and_once() {
     assert_eq!((zero, one), (2, 2));
 }
 
-/// The whole reply never has the epoch of another place.
+/// The combined reply never carries another server's epoch.
 #[test]
 fn an_answer_has_the_epoch_of_the_first_operations_place_or_none() {
     let mut world = World::new();
@@ -494,14 +494,14 @@ fn an_answer_has_the_epoch_of_the_first_operations_place_or_none() {
     let unknown = 99;
     assert_eq!(run(&mut world, [0, 1], unknown), StoreEpoch(10));
     assert_eq!(run(&mut world, [1, 0], unknown), StoreEpoch(11));
-    // The place with the lower number is called first.
+    // The lower-numbered server is called first.
     assert_eq!(run(&mut world, [0, 1], 0), StoreEpoch(10));
     assert_eq!(run(&mut world, [1, 0], 0), StoreEpoch(0), "what 1 has is not known");
     assert_eq!(run(&mut world, [0, 1], 1), StoreEpoch(10));
     assert_eq!(run(&mut world, [1, 0], 1), StoreEpoch(11));
 }
 
-/// Two settlements with different amounts: the one that is first at one place holds at all.
+/// Of two settlements with different amounts, the one that reaches a server first applies on all of them.
 #[test]
 fn a_client_that_settles_first_anywhere_settles_everywhere() {
     let mut world = World::new();
@@ -540,7 +540,7 @@ fn a_client_that_settles_first_anywhere_settles_everywhere() {
 #[test]
 fn a_place_that_refused_has_charged_nothing() {
     let mut world = World::new();
-    // Callers 0 and 3 are of one place; 3 is full, 0 has used 6.
+    // Callers 0 and 3 share a server. Caller 3 is exhausted, and caller 0 has used 6.
     world.begin(TestCheck { callers: [3].into(), cost: 12, name: None });
     world.begin(TestCheck { callers: [0].into(), cost: 6, name: None });
     let charges = [0, 3, 1].map(|c| world.charge(c, 4, None));
@@ -549,7 +549,7 @@ fn a_place_that_refused_has_charged_nothing() {
     assert_eq!((operations[0].total(), world.used(0), world.used(1)), (6, 6, 0));
 }
 
-/// A check of callers 1 and 2, who are in two places, with an idempotency key; its home is called second.
+/// Builds an idempotent check of callers 1 and 2, which are on different servers. The home is called second.
 fn named(world: &World, nonce: u64, hold: Option<HoldTerms>) -> StoreCommand {
     let charges = [2, 1].map(|caller| world.charge(caller, 5, hold));
     let id = RequestId([1, 2]);
@@ -568,7 +568,7 @@ fn decide_only(world: &mut World, command: &StoreCommand) {
     assert!(matches!(next, TwoPhaseStep::SendAll(_)), "{next:?}");
 }
 
-/// A place carries out its call, and the reply is lost: the same command is sent again.
+/// A server applies its call but the reply is lost, so the command is resent.
 #[test]
 fn what_is_sent_again_is_not_in_its_own_way() {
     let mut world = World::new();
@@ -591,14 +591,14 @@ fn what_is_sent_again_is_not_in_its_own_way() {
     assert_eq!((world.used(1), world.used(2)), (7, 7));
 }
 
-/// A client sends a request again while the first is on its way, and there is room for one of them.
+/// A client retries while the first attempt is in flight, and only one of the two would fit.
 #[test]
 fn a_repeat_is_not_refused_for_its_own_charge() {
     let mut world = World::new();
     for _ in 0..2 {
         world.begin(TestCheck { callers: [1, 2].into(), cost: 7, name: Some(0) });
     }
-    // Both call the home; then the first is admitted, and then the repeat is answered.
+    // Both call the home. The first is admitted, and then the retry gets its reply.
     for which in [0, 0, 0, 1, 0] {
         world.step(which);
     }
@@ -610,8 +610,8 @@ fn a_repeat_is_not_refused_for_its_own_charge() {
     assert_eq!((world.used(1), world.used(2)), (7, 7));
 }
 
-/// The home has decided, and the other place has not confirmed. A repeated command confirms its hold there, and takes
-/// no second one.
+/// The home has decided, but the other server has not confirmed. A retry confirms the existing hold instead of taking
+/// another.
 #[test]
 fn a_place_that_was_decided_on_is_confirmed_and_not_taken_twice() {
     let mut world = World::new();
@@ -639,13 +639,13 @@ fn a_place_that_was_decided_on_is_confirmed_and_not_taken_twice() {
     }
 }
 
-/// When the home has dropped an idempotency key, it is a new one everywhere.
+/// Once the home drops an idempotency key, every server treats it as new.
 #[test]
 fn a_name_that_its_home_has_forgotten_is_decided_anew() {
     let mut world = World::new();
     let command = named(&world, 1, None);
     decide_only(&mut world, &command);
-    // Its other place confirms half an hour later, and so stores the key for longer.
+    // The other server confirms half an hour later, so its copy of the key outlives the home's.
     world.now += Micros::from_secs(1_800);
     let command = named(&world, 2, None);
     assert_eq!(repeats(&world.run(&command)), (true, 1));
@@ -724,7 +724,7 @@ fn a_client_that_repeats_has_what_was_decided_confirmed() {
     let command = named(&world, 2, Some(terms(2)));
     let reply = world.run(&command);
     assert_eq!(repeats(&reply), (true, 1));
-    // It is the reservation that was decided on, at both.
+    // Both servers hold the original reservation.
     world.now += Micros::from_secs(30);
     assert_eq!((world.used(1), world.used(2)), (5, 5));
     let settle = |caller| world.operation(caller, OpKind::Settle { hold: terms(1), keep: 2 });
@@ -747,7 +747,7 @@ fn what_ended_before_it_was_confirmed_is_charged_if_there_is_room() {
             let command = named(&world, nonce, None);
             assert_eq!(repeats(&world.run(&command)), (headroom, 1));
         }
-        // Also when there is room again.
+        // The decision stands even after capacity is freed.
         let back = world.operation(1, OpKind::Refund { amount: cost });
         world.ask(&key(1), &StoreCommand::new([back].into()));
         let command = named(&world, 4, None);

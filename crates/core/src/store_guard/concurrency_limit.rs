@@ -1,18 +1,17 @@
-//! An adaptive concurrency limit: how many calls may wait for a store at a time.
+//! An adaptive limit on the number of in-flight store calls.
 //!
-//! A call waits for the queue before it, divided by the store's throughput. Calls beyond what the store serves within
-//! the deadline wait in vain. How many that are is not known beforehand, since the store is shared and its speed
-//! varies. So the limit adapts.
+//! A call's latency is the length of the queue ahead of it divided by the store's throughput, so calls beyond what the
+//! store can serve within the deadline are wasted. The store is shared and its speed varies, so the limit has to adapt.
 //!
-//! It begins low and grows quickly, by one for each timely reply, until replies take half as long as late ones (slow
-//! start). A reply takes one queue's length, in which the limit at most doubles, so the last of these calls are not
-//! late either. From then on it follows AIMD. It grows by one for each limit's worth of timely replies, and shrinks by
-//! a quarter when a reply is late. It shrinks at most once per deadline, since a change takes that long to show.
+//! The limit starts low and grows by one per timely reply, until latency reaches half of the late threshold (slow
+//! start). It at most doubles per round trip, so even the last of those calls is on time. After that it follows AIMD:
+//! it grows by one per limit's worth of timely replies, and shrinks by a quarter on a late reply. It shrinks at most
+//! once per deadline, since a change takes that long to have an effect.
 
 use crate::time::{Micros, MonoTime};
 
-/// The lowest limit, since a store that is far away needs some calls in flight. A store that replies in 0.5 ms serves
-/// 128,000 calls a second with them.
+/// The minimum limit, since a distant store needs some calls in flight. At 0.5 ms latency, it allows 128,000 calls per
+/// second.
 const LEAST: u32 = 64;
 
 /// The adaptive concurrency limit (AIMD) of one store's calls.
@@ -25,7 +24,7 @@ pub(super) struct ConcurrencyLimit {
     late: Micros,
     deadline: Micros,
     limit: u32,
-    /// Whether it still grows with each timely reply.
+    /// Whether the limit is still in slow start.
     quick: bool,
     /// Timely replies since the limit last changed.
     timely: u32,
@@ -34,7 +33,7 @@ pub(super) struct ConcurrencyLimit {
 }
 
 impl ConcurrencyLimit {
-    /// A limit that begins at `initial` and never exceeds `max`, for calls that are given up after `deadline`.
+    /// Creates a limit that starts at `initial` and never exceeds `max`, for calls that time out after `deadline`.
     pub(super) fn new(initial: u32, max: u32, deadline: Micros) -> Self {
         Self {
             initial,
@@ -49,17 +48,17 @@ impl ConcurrencyLimit {
         }
     }
 
-    /// Begins a call: end it by [`release`](Self::release), exactly once.
+    /// Starts a call. Must be paired with exactly one [`release`](Self::release).
     pub(super) const fn acquire(&mut self) {
         self.in_flight += 1;
     }
 
-    /// Whether one more call may wait.
+    /// Whether another call may start.
     pub(super) const fn has_capacity(&self) -> bool {
         self.in_flight < self.limit
     }
 
-    /// Ends a call. `took`: how long its reply took, up to the deadline if none came; `None` if that says nothing.
+    /// Ends a call. `took` is its latency, the deadline if it timed out, or `None` if there is no meaningful sample.
     pub(super) fn release(&mut self, now: MonoTime, took: Option<Micros>) {
         let was_full = self.in_flight.saturating_mul(2) >= self.limit;
         self.in_flight = self.in_flight.saturating_sub(1);
@@ -68,7 +67,7 @@ impl ConcurrencyLimit {
             let seen = self.shrunk.is_none_or(|at| now.since(at) >= self.deadline);
             if seen {
                 self.shrunk = Some(now);
-                // An unused limit does not grow. So a quiet node must keep the room for its next burst.
+                // An underused limit cannot grow back, so let a quiet node keep headroom for its next burst.
                 let least = if was_full { LEAST } else { self.initial.max(LEAST) };
                 self.limit = (self.limit - self.limit / 4).max(least.min(self.limit));
             }
@@ -84,12 +83,10 @@ impl ConcurrencyLimit {
         }
     }
 
-    /// How many calls may wait.
     pub(super) const fn limit(&self) -> u32 {
         self.limit
     }
 
-    /// How many wait.
     pub(super) const fn in_flight(&self) -> u32 {
         self.in_flight
     }
@@ -181,7 +178,7 @@ mod tests {
         assert_eq!(concurrency.limit(), 64);
         assert_eq!(answered(&mut concurrency, 64, Micros::from_millis(11)), 128);
         assert_eq!(answered(&mut concurrency, 128, Micros::from_millis(1)), 256);
-        // Timely, but half as long as is late: from now on it grows by one per limit's worth.
+        // A reply above half of the late threshold ends slow start.
         assert_eq!(answered(&mut concurrency, 1, Micros::from_millis(12)), 256);
         assert_eq!(answered(&mut concurrency, 255, Micros::from_millis(1)), 257);
         assert_eq!(answered(&mut concurrency, 257, Micros::from_millis(1)), 258);
@@ -201,8 +198,8 @@ mod tests {
         assert_eq!(answered(&mut concurrency, 1, Micros::from_millis(1)), 97);
     }
 
-    /// A store that serves one call after the other, and gets three times more than it can serve. Returns the share of
-    /// timely replies to calls that began after `from`, and the limit at the end.
+    /// Simulates a sequential store at three times its capacity. Returns the fraction of timely replies among calls
+    /// started after `from`, and the final limit.
     fn in_time(per_ms: u64, from: MonoTime, mut concurrency: ConcurrencyLimit) -> (f64, u32) {
         let mut queue: VecDeque<MonoTime> = VecDeque::new();
         let mut good = 0_u64;
@@ -230,10 +227,10 @@ mod tests {
             let (found, limit) =
                 in_time(per_ms, MonoTime(0), ConcurrencyLimit::new(LEAST, 8_192, DEADLINE));
             assert!(found > 0.999, "{per_ms} per ms: {found}");
-            // Nor is the store idle: it gets at least what it serves in a third of the deadline.
+            // The store stays busy too: the limit covers at least a third of a deadline's work.
             assert!(u64::from(limit) >= 10 * per_ms, "{per_ms} per ms: {limit}");
         }
-        // A store that serves still less is too slow for the initial limit, but not for long.
+        // An even slower store is overwhelmed by the initial limit, but only briefly.
         let (found, _) =
             in_time(3, MonoTime(500_000), ConcurrencyLimit::new(LEAST, 8_192, DEADLINE));
         assert!(found > 0.999, "{found}");
@@ -241,7 +238,7 @@ mod tests {
 
     #[test]
     fn what_it_is_for() {
-        // With a fixed limit nearly all calls wait in vain,
+        // With a fixed limit, nearly all calls time out.
         let fixed = ConcurrencyLimit {
             late: Micros::from_secs(1),
             limit: 8_192,
@@ -249,7 +246,7 @@ mod tests {
         };
         let (blind, _) = in_time(20, MonoTime(2_000_000), fixed);
         assert!(blind < 0.01, "{blind}");
-        // and one that begins high does so at first.
+        // With a high initial limit, the first calls do.
         let high = ConcurrencyLimit {
             limit: 1_024,
             quick: false,

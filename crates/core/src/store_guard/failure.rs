@@ -2,7 +2,7 @@
 
 use crate::{store_guard::breaker::CallOutcome, time::Micros};
 
-/// Why a call to the store failed. The guards before the store, the engine and metrics all use this one list.
+/// Why a store call failed. Shared by admission control, the engine and metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum StoreFailure {
     /// There is no connection; nothing was sent.
@@ -11,24 +11,24 @@ pub enum StoreFailure {
     Open,
     /// Too many calls are in flight already, so this one was not sent (load shedding).
     Overload,
-    /// The store rejects every command at present; nothing was carried out.
+    /// The store is rejecting all commands; nothing was applied.
     Rejected,
-    /// The record is moving between the store's servers, or none of them has it; nothing was carried out.
+    /// The record is migrating between servers, or no server owns it; nothing was applied.
     Unserved,
-    /// A record cannot be used, since it is damaged or Tidegate did not write it. The step counts as not carried out.
+    /// A record is corrupt or was not written by Tidegate. The command is treated as not applied.
     Record,
-    /// The store has no room for one more record; nothing was carried out.
+    /// The store is full; nothing was applied.
     Full,
-    /// No reply in time: the step may have been carried out.
+    /// The call timed out; the command may have been applied.
     Timeout,
-    /// The connection broke: the step may have been carried out.
+    /// The connection broke; the command may have been applied.
     Broken,
-    /// The reply cannot be parsed: the step may have been carried out.
+    /// The reply could not be parsed; the command may have been applied.
     Unreadable,
 }
 
 impl StoreFailure {
-    /// All of them.
+    /// All variants.
     pub const ALL: [Self; 10] = [
         Self::Unreachable,
         Self::Open,
@@ -42,7 +42,7 @@ impl StoreFailure {
         Self::Unreadable,
     ];
 
-    /// Whether the step was certainly not carried out.
+    /// Whether the command is known not to have been applied.
     pub const fn was_not_applied(self) -> bool {
         !matches!(self, Self::Timeout | Self::Broken | Self::Unreadable)
     }
@@ -63,24 +63,23 @@ impl StoreFailure {
         }
     }
 
-    /// What is wrong with the store, as the end of a sentence that begins with it.
+    /// Returns a phrase that completes the sentence "The store ...".
     pub const fn summary(self) -> &'static str {
         match self {
             Self::Unreachable => "cannot be reached",
             Self::Open => "failed or was too slow, so its circuit breaker is open",
             Self::Overload => "has too many calls waiting already",
-            Self::Rejected => "refuses the calls of this node",
+            Self::Rejected => "is rejecting calls from this node",
             Self::Unserved => "does not serve this caller at the moment",
             Self::Record => "has a record that Tidegate did not write",
             Self::Full => "is full",
-            Self::Timeout => "did not answer in time",
-            Self::Broken => "broke the connection",
-            Self::Unreadable => "gave an answer that cannot be read",
+            Self::Timeout => "did not respond in time",
+            Self::Broken => "dropped the connection",
+            Self::Unreadable => "sent an unreadable reply",
         }
     }
 
-    /// The outcome of a failure after `took`, for the breaker. With it the reply time, if that says anything about the
-    /// store's speed.
+    /// Returns the breaker outcome for a failure after `took`, and a latency sample if it reflects the store's speed.
     pub(super) const fn breaker_outcome(self, took: Micros) -> (CallOutcome, Option<Micros>) {
         match self {
             // The rejection of one record is a reply like any other.

@@ -1,8 +1,8 @@
-//! Guards between checks and a store that may fail or be slow: a circuit [`Breaker`], a concurrency limit, and whether
-//! there is a connection.
+//! Admission control for store calls: a circuit [`Breaker`], a concurrency limit and connection tracking.
 //!
-//! A call to the store needs admission first. If it is rejected, `on_store_failure` decides the check at once (load
-//! shedding, by [`CallPriority`]). Every admitted call ends with [`CallAdmission::end`] and its noted outcome.
+//! Every store call must be admitted first. Calls are shed by [`CallPriority`], and a rejected check is decided
+//! immediately by `on_store_failure`. Every admitted call must record its outcome and finish with
+//! [`CallAdmission::end`].
 //!
 //! ```
 //! use rand::{SeedableRng, rngs::Xoshiro256PlusPlus};
@@ -40,17 +40,17 @@ mod priority;
 #[cfg(test)]
 mod tests;
 
-/// When calls are admitted.
+/// Settings for admission control.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CallAdmissionSettings {
-    /// When the breaker opens and closes.
+    /// Circuit breaker settings.
     pub breaker: breaker::BreakerSettings,
-    /// The calls that may be in flight at first. The default takes Redis about 3 ms, since a call here is one command,
-    /// and many commands share a call of its script.
+    /// The initial concurrency limit. Redis needs about 3 ms for the default number of calls, since each is one command
+    /// and many commands share a script invocation.
     pub calls_initial: u32,
-    /// The most calls in flight; fewer while replies are late. 1 or more.
+    /// Upper bound on the adaptive concurrency limit; at least 1.
     pub max_calls: u32,
-    /// Time after which a call is given up.
+    /// The timeout for each call.
     pub timeout: Micros,
 }
 
@@ -61,34 +61,34 @@ impl Default for CallAdmissionSettings {
     }
 }
 
-/// The state of the guards of one store.
+/// A snapshot of one store's admission control.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CallAdmissionStatus {
-    /// What the breaker does with calls now.
+    /// The circuit breaker's state.
     pub state: breaker::BreakerState,
-    /// How often it has opened, by cause.
+    /// Number of breaker trips by cause.
     pub opened: [(TripReason, u64); TripReason::ALL.len()],
     /// Calls in flight now.
     pub calls: u32,
-    /// The most calls that may be in flight now.
+    /// The current concurrency limit.
     pub calls_limit: u32,
 }
 
-/// The permit of an admitted call: end it by [`CallAdmission::end`], exactly once. Without a [`note`](Self::note) the
-/// call counts as not sent.
+/// A permit for one admitted call. Pass it to [`CallAdmission::end`] exactly once. Unless [`record`](Self::record) is
+/// called, the call counts as not sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use = "a call that never ends counts as waiting forever"]
 pub struct CallPermit {
     call: breaker::BreakerPermit,
     priority: CallPriority,
     outcome: breaker::CallOutcome,
-    /// How long the reply took, if that says anything about the store's speed.
+    /// The call's latency, if it reflects the store's speed.
     took: Option<Micros>,
 }
 
 impl CallPermit {
-    /// Records the store's reply and how long it took. A refusal by a limit and a wrong window are `Ok` too. If a call
-    /// is sent twice, the second reply counts.
+    /// Records the call's result and latency. Denials and wrong-window replies are `Ok`. If a call is resent, the last
+    /// result wins.
     pub const fn record(&mut self, took: Micros, response: Result<(), StoreFailure>) {
         (self.outcome, self.took) = match response {
             Ok(()) => (breaker::CallOutcome::Answered(took), Some(took)),
@@ -96,7 +96,7 @@ impl CallPermit {
         };
     }
 
-    /// Whether a reply or a failure was noted.
+    /// Whether a reply or failure was recorded.
     pub const fn is_used(&self) -> bool {
         !matches!(self.outcome, breaker::CallOutcome::NotSent)
     }
@@ -111,7 +111,8 @@ impl CallPermit {
 pub struct CallAdmission {
     breaker: Breaker,
     concurrency: ConcurrencyLimit,
-    /// Batches would fill any queue. Their own limit has half the deadline, so that other calls are not late.
+    /// A separate limit for batches, which would otherwise fill any queue. It targets half the deadline, so that other
+    /// calls stay on time.
     batches: ConcurrencyLimit,
     /// Background calls in flight.
     background: u32,
@@ -119,7 +120,7 @@ pub struct CallAdmission {
 }
 
 impl CallAdmission {
-    /// For a store that has not been reached yet.
+    /// Creates admission control for a store that is not connected yet.
     pub fn new(settings: CallAdmissionSettings, random: Box<dyn Rng + Send>) -> Self {
         let CallAdmissionSettings { breaker, calls_initial, max_calls, timeout } = settings;
         Self {
@@ -133,7 +134,7 @@ impl CallAdmission {
 
     // -- inputs
 
-    /// Records whether there is a connection over which the store replies at all.
+    /// Records whether the store is reachable.
     pub fn set_reachable(&mut self, now: MonoTime, reachable: bool) -> Option<BreakerTransition> {
         if self.reachable == reachable {
             return None;
@@ -198,7 +199,7 @@ impl CallAdmission {
         self.reachable
     }
 
-    /// The present state.
+    /// Returns a snapshot of the current state.
     pub fn state(&self, now: MonoTime) -> CallAdmissionStatus {
         CallAdmissionStatus {
             state: self.breaker.state(now),

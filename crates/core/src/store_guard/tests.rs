@@ -69,7 +69,7 @@ fn without_a_connection_nothing_passes_and_with_one_all_that_fits() {
     assert_eq!(opened[TripReason::Unreachable as usize], (TripReason::Unreachable, 1));
 }
 
-/// All replies of a store: whether they open a breaker, and whether the step may have been carried out.
+/// Every call result, with whether it trips the breaker and whether the command may have been applied.
 fn responses() -> [(Result<(), StoreFailure>, bool, bool); 11] {
     [
         (Ok(()), false, true),
@@ -136,7 +136,7 @@ fn a_call_that_is_shed_does_not_count_as_a_probe() {
     for n in 0..5 {
         ask(&mut calls, ms(30 * n), Micros::ZERO, Err(StoreFailure::Rejected));
     }
-    // One from before is still under way when it is half open.
+    // An earlier call is still in flight when the breaker becomes half-open.
     calls.concurrency.acquire();
     for _ in 0..3 {
         assert_eq!(calls.admit(ms(5_000), FailsClosed), Err(StoreFailure::Overload));

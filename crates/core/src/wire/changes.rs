@@ -1,7 +1,7 @@
-//! The section with changes: a stream of items.
+//! The changes section of a frame, encoded as a stream of items.
 //!
-//! A limit and an epoch are named once in a section, and a caller once for its limits in a row. So the usual check
-//! takes 17 bytes, and 5 more for each limit.
+//! Each limit and epoch is declared once per section, and each caller once per run of its changes. A typical check
+//! therefore takes 17 bytes, plus 5 per limit.
 
 use alloc::{string::String, vec::Vec};
 
@@ -16,21 +16,22 @@ use crate::{
     time::{CalendarUnit, ClusterTime, Micros, Window, WindowId, Zone},
 };
 
-/// The most changes of a section.
+/// Maximum number of changes per section.
 pub(crate) const MAX_CHANGES: usize = 1_024;
-/// A section takes no further change beyond this size. The largest change and the rest of a frame still fit.
+/// A section accepts no more changes once it reaches this size, leaving space for the largest change and the rest of
+/// the frame.
 const MAX_BYTES: usize = 48_000;
 
-/// A window on the wire. A time zone goes by its name, since releases may number zones differently.
+/// A window on the wire. Time zones are sent by name, since releases may number them differently.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 enum WireWindow {
-    /// µs.
+    /// A fixed length in µs.
     Length(u64),
     Day(String),
     Week(String),
     Month(String),
     Year(String),
-    /// It begins on each caller's own day. No frame has that day.
+    /// A month that starts on each caller's anchor day. The anchor itself is never sent.
     AnchoredMonth(String),
     AnchoredYear(String),
 }
@@ -64,7 +65,7 @@ impl WireLimit {
             Some((CalendarUnit::Year, zone)) => WireWindow::Year(zone.name().into()),
         };
         let (counting, burst) = match spec.counting {
-            // No log is global.
+            // Sliding logs are never global.
             Counting::FixedWindow | Counting::SlidingLog => (0, 0),
             Counting::SlidingWindow => (1, 0),
             Counting::Bucket { burst } => (2, burst),
@@ -147,7 +148,7 @@ impl WireEntry {
         }
     }
 
-    /// Decodes an entry for the region `local`; `None` if no store can have written it (INV-3).
+    /// Decodes an entry for the region `local`. Returns `None` if it is invalid (INV-3).
     fn read(&self, window_id: WindowId, local: RegionNumber) -> Option<Entry> {
         let localize = |number| match RegionNumber(number) {
             RegionNumber::LOCAL => None,
@@ -169,7 +170,7 @@ impl WireEntry {
     }
 }
 
-/// The numbers of a change that has nothing but the sender's own use.
+/// The compact form of a change that has only the sender's usage.
 #[derive(Debug, Encode, Decode)]
 struct LocalUsage {
     /// Indices in the section's lists of limits and epochs.
@@ -180,7 +181,7 @@ struct LocalUsage {
     others: u64,
 }
 
-/// The numbers of any change.
+/// The general form of a change.
 #[derive(Debug, Encode, Decode)]
 struct WireChange {
     limit: u16,
@@ -199,11 +200,11 @@ enum Item {
     Limit(WireLimit),
     /// Adds to the section's list of epochs.
     Epoch(u32),
-    /// The usual change.
+    /// A compact change.
     Own(LocalUsage),
-    /// The usual change of a bucket, with the ms from the section's time until it has drained.
+    /// A compact change to a bucket, with its drain time in ms after the section's timestamp.
     OwnLevel(LocalUsage, u64),
-    /// Any change.
+    /// A general change.
     Entries(WireChange),
 }
 
@@ -219,7 +220,7 @@ pub(crate) struct ChangeWriter {
     epochs: Vec<EpochTag>,
 }
 
-/// The index of an item in a list. A new one is added, and announced.
+/// Returns the index of `item`, appending and announcing it if it is new.
 fn index_in<T: PartialEq>(list: &mut Vec<T>, item: T, announce: impl FnOnce()) -> u16 {
     let index = list.iter().position(|known| *known == item).unwrap_or_else(|| {
         announce();
@@ -233,7 +234,7 @@ impl ChangeWriter {
     /// The maximum number of entries in one change, so that it fits in a frame. The outbox splits larger changes.
     pub(crate) const MAX_ENTRIES: usize = 64;
 
-    /// Begins a section from the region `local` for the region `to`, at a time.
+    /// Starts a section from region `local` to region `to`, timestamped `at`.
     pub(crate) fn new(local: RegionNumber, to: RegionNumber, at: ClusterTime) -> Self {
         let mut bytes = Vec::new();
         codec::encode(&(to.0, at.0), &mut bytes);
@@ -282,8 +283,7 @@ impl ChangeWriter {
     }
 }
 
-/// Reads a section that a node of the region `from` has sent to one of the region `local`. Returns the region that it is
-/// for, and its changes.
+/// Decodes a section that region `local` received from region `from`. Returns the destination region and the changes.
 pub(crate) fn read_changes(
     bytes: &[u8],
     from: RegionNumber,

@@ -1,6 +1,6 @@
-//! The encoding of all messages: bincode 2, with a size limit, in this one file.
+//! Message encoding: bincode 2 with a size limit.
 //!
-//! bincode is no longer developed. To replace it, change this file and the version byte.
+//! bincode is no longer maintained. To replace it, change this file and the version byte.
 
 use alloc::vec::Vec;
 
@@ -13,10 +13,10 @@ use bincode::{
 
 use super::FrameError;
 
-/// The most bytes that a frame may have.
+/// Maximum frame size in bytes.
 pub const MAX_FRAME_BYTES: usize = 65_536;
 
-/// Little-endian, varint; a reader never claims more memory than a frame has bytes.
+/// Little-endian varints, with decoder allocations capped at the frame size.
 const CONFIG: Configuration<LittleEndian, Varint, Limit<MAX_FRAME_BYTES>> =
     bincode::config::standard().with_limit::<MAX_FRAME_BYTES>();
 
@@ -33,7 +33,7 @@ pub(super) fn encode<T: Encode>(value: &T, to: &mut Vec<u8>) {
     bincode::encode_into_writer(value, Appender(to), CONFIG).expect("plain data can be encoded");
 }
 
-/// Reads one value and returns it with the bytes behind it.
+/// Decodes one value, and returns it with the remaining bytes.
 pub(super) fn decode<T: Decode<()>>(from: &[u8]) -> Result<(T, &[u8]), FrameError> {
     let (value, used) =
         bincode::decode_from_slice(from, CONFIG).map_err(|_| FrameError::Malformed)?;

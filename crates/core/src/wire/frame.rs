@@ -18,7 +18,7 @@ use crate::{
 /// The version of this format.
 const VERSION: u8 = 5;
 
-/// Sections per frame, so that a frame of empty sections is refused.
+/// Maximum number of sections per frame, which rejects frames stuffed with empty ones.
 const MAX_SECTIONS: usize = 4_096;
 
 const KIND_CHANGES: u8 = 1;
@@ -29,21 +29,20 @@ const KIND_REGION: u8 = 5;
 const KIND_TRANSFER_REQUEST: u8 = 6;
 const KIND_REGIONS: u8 = 7;
 
-/// The unit of stamps.
+/// The resolution of timestamps.
 const STAMP_UNIT: Micros = Micros::new(100);
 
-/// A monotonic instant of the sender, in units of 100 µs, modulo 2^32 (five days). Only its sender
-/// reads it.
+/// Returns a monotonic timestamp in units of 100 µs, modulo 2^32 (five days). It is meaningful only to its sender.
 pub(crate) const fn stamp_of(now: MonoTime) -> u32 {
     (now.0 / STAMP_UNIT.0) as u32
 }
 
-/// Returns a stamp to its sender.
+/// A timestamp echoed back to its sender.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct Echo {
-    /// The stamp of the newest frame from there.
+    /// The timestamp of the newest frame received from the peer.
     pub(crate) stamp: u32,
-    /// How long ago that came, in units of 100 µs.
+    /// Time since that frame arrived, in units of 100 µs.
     pub(crate) held: u32,
 }
 
@@ -52,26 +51,25 @@ impl Echo {
         Self { stamp, held: u32::try_from(held.0 / STAMP_UNIT.0).unwrap_or(u32::MAX) }
     }
 
-    /// How long the stamp was held before it went back.
+    /// Returns how long the peer held the timestamp before echoing it.
     pub(crate) const fn held(self) -> Micros {
         STAMP_UNIT.times(self.held as u64)
     }
 
-    /// The round trip that this echo measured, if it is one of ours and believable (under a minute).
+    /// Returns the measured round-trip time, if it is plausible (under a minute).
     pub(crate) fn round_trip(self, now: MonoTime) -> Option<Micros> {
         let trip = stamp_of(now).wrapping_sub(self.stamp).wrapping_sub(self.held);
         (trip < 600_000).then(|| STAMP_UNIT.times(u64::from(trip)))
     }
 }
 
-/// The head of every frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct FrameHeader {
-    /// Names a frame with changes, for its acknowledgement; 0 without changes.
+    /// The number to acknowledge, or 0 if the frame has no changes.
     pub(crate) number: u64,
     /// When it was sent; see [`stamp_of`].
     pub(crate) sent: u32,
-    /// The receiver's own stamp, for its round trip.
+    /// The receiver's echoed timestamp, for measuring the round trip.
     pub(crate) echo: Option<Echo>,
 }
 
@@ -80,7 +78,7 @@ pub(crate) struct FrameHeader {
 pub(crate) struct WireRequest {
     pub(crate) caller: [u8; 16],
     pub(crate) limit: WireLimit,
-    /// The total that the sender's region requests in the window, units given before included.
+    /// Cumulative units requested in the window, including earlier transfers.
     pub(crate) total: u64,
     /// The cost of a recent large request.
     pub(crate) unit: u64,
@@ -91,30 +89,30 @@ pub(crate) struct WireRequest {
 /// A node's report about itself.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct NodeReport {
-    /// The newest epoch of its store, of any bucket; 0 before the first.
+    /// The newest epoch of the node's store across all shards; 0 if none is known.
     pub(crate) epoch: u64,
-    /// Whether it stops, and the other regions have all its changes.
+    /// Whether the node is shutting down and has delivered all its changes.
     pub(crate) has_left: bool,
     /// Whether it holds back the changes of quiet callers.
     pub(crate) is_busy: bool,
-    /// How often it has requested a sweep of the other regions, since its store had refused their changes.
+    /// Number of anti-entropy passes requested from other regions after the node's store rejected their changes.
     pub(crate) anti_entropy_requests: u32,
-    /// For siblings: the cursor at which the slow sweep goes on.
+    /// For siblings: where the slow anti-entropy pass resumes.
     pub(crate) slow_cursor: u64,
-    /// For siblings: how it stands with each other region.
+    /// For siblings: the state of the node's link to each other region.
     pub(crate) links: Vec<LinkReport>,
 }
 
-/// How a node stands with another region.
+/// The state of a node's link to another region.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct LinkReport {
     pub(crate) region: u32,
     pub(crate) name: String,
-    /// The one-way delay of its own link there, in µs; `None` without one.
+    /// The one-way delay of the direct link in µs, if there is one.
     pub(crate) delay: Option<u64>,
     /// How often it has dropped changes for that region.
     pub(crate) losses: u32,
-    /// Whether the region waits for a fast sweep, or for the rest of one.
+    /// Whether a fast anti-entropy pass is pending or in progress for the region.
     pub(crate) needs_anti_entropy: bool,
 }
 
@@ -124,7 +122,7 @@ pub(crate) struct RegionAnnouncement {
     /// The sender's configuration of regions.
     pub(crate) configured: ConfigSummary,
     pub(crate) store: StoreReport,
-    /// Asks the receiver for its region's `strict` records. IDs grow within the sender's session.
+    /// Asks the receiver for its region's `strict` records. IDs increase within the sender's incarnation.
     pub(crate) resync_requested: Option<u64>,
     /// The receiver's newest request whose records have all been acknowledged.
     pub(crate) resync_confirmed: Option<u64>,
@@ -165,7 +163,7 @@ pub(crate) enum Section {
     Node(NodeReport),
     Region(RegionAnnouncement),
     TransferRequest(WireRequest),
-    /// The configuration that a store has, for a peer that reports another one.
+    /// The stored region configuration, sent to a peer that reports a different one.
     Regions(Regions),
 }
 
@@ -176,34 +174,34 @@ pub(crate) struct Frame {
     pub(crate) sections: Vec<Section>,
 }
 
-/// Why a frame was rejected. Nothing of it was merged, unless the variant says so.
+/// Why a frame was rejected. None of it was merged, unless the variant says otherwise.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, thiserror::Error)]
 pub enum FrameError {
     /// Larger than [`MAX_FRAME_BYTES`].
     #[error("the frame is larger than 64 KiB")]
     TooLarge,
-    /// Empty, cut short, or not as long as its length fields.
+    /// Empty, truncated, or inconsistent with its length fields.
     #[error("the frame's bytes are malformed")]
     Malformed,
-    /// Another version of the format: upgrade the older node.
+    /// An unsupported format version. Upgrade the older node.
     #[error("this node does not support the frame's version: upgrade the older of the two nodes")]
     Version,
-    /// The sender is not connected, or this is not the session that is.
+    /// The sending incarnation is not connected.
     #[error("the frame comes from a process that is not connected")]
     UnknownSender,
-    /// Changes for a third region from a node of another one, or changes for this region from a sibling.
+    /// A remote node sent changes for a third region, or a sibling sent changes for the local one.
     #[error("the frame has changes that its sender may not send here")]
     Misdirected,
-    /// Numbers that no store can have, such as more refunded than used.
+    /// Impossible counts, such as more refunded than used.
     #[error("the frame reports counts that contradict each other")]
     Unsound,
-    /// A window further ahead than the next one. The rest of the frame was taken.
+    /// A change is more than one window ahead. The rest of the frame was accepted.
     #[error(
         "the frame reports a window further ahead than the next one: compare the nodes' clocks"
     )]
     WindowAhead,
-    /// There is no room for another peer or region.
-    #[error("no room for the peer: a node has at most 4,096 peers in 32 other regions")]
+    /// The maximum number of peers or regions has been reached.
+    #[error("too many peers: a node supports at most 4,096 peers in 32 other regions")]
     Full,
     /// The sender has reported impossible values too often, and its frames are ignored for a while.
     #[error("the sender is quarantined: it reported impossible values several times")]
@@ -211,7 +209,7 @@ pub enum FrameError {
 }
 
 impl FrameError {
-    /// All of them.
+    /// All variants.
     pub const ALL: [Self; 9] = [
         Self::TooLarge,
         Self::Malformed,
@@ -224,7 +222,7 @@ impl FrameError {
         Self::Quarantined,
     ];
 
-    /// Whether no working node of this version sends such a frame, however late, full or far it is.
+    /// Whether this is a protocol violation, which delay, overload or clock skew cannot explain.
     pub(crate) const fn is_impossible(self) -> bool {
         matches!(self, Self::TooLarge | Self::Malformed | Self::Misdirected | Self::Unsound)
     }
@@ -260,7 +258,7 @@ impl Section {
         kind
     }
 
-    /// Decodes a section; `None` if it is of a later version.
+    /// Decodes a section, or returns `None` for an unknown kind.
     fn decode(kind: u8, payload: &[u8]) -> Result<Option<Self>, FrameError> {
         Ok(Some(match kind {
             KIND_CHANGES => Self::Changes(payload.into()),

@@ -14,24 +14,24 @@ use crate::ids::{Boot, CallerHasher, Incarnation, NameError, NodeId, Secret};
 /// A node's identity and address, sent when it connects to a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hello {
-    /// Which run of which node it is.
+    /// The sender's incarnation.
     pub incarnation: Incarnation,
-    /// Where it can be dialled.
+    /// The address at which peers can reach the sender.
     pub advertise: SocketAddr,
-    /// Shows that the session has the cluster's secret, and reveals nothing else.
+    /// Proves knowledge of the cluster secret without revealing it.
     secret_proof: [u8; 8],
 }
 
 /// A hello that cannot be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HelloError {
-    /// Not the bytes of a hello.
+    /// The bytes are not a valid hello.
     #[error("the hello's bytes are malformed")]
     Malformed,
-    /// A region or node with an impossible name.
+    /// The region or node name is invalid.
     #[error(transparent)]
     Name(#[from] NameError),
-    /// Not an address with a port.
+    /// The advertised address is not a socket address.
     #[error("`{0}` is not an address with a port")]
     Address(String),
 }
@@ -45,24 +45,24 @@ struct Body {
     secret_proof: [u8; 8],
 }
 
-/// The proof of a secret. It differs for each session, so that no table of proofs can be made in advance.
+/// Computes the proof of a secret, salted with the incarnation to prevent precomputation.
 fn proof_of(secret: &Secret, incarnation: &Incarnation) -> [u8; 8] {
     let hasher = CallerHasher::new(secret).part("secret proof").part(&incarnation.id.to_string());
     hasher.part(&incarnation.boot.0.to_string()).finish().0[0].to_le_bytes()
 }
 
 impl Hello {
-    /// The hello of a session that has this secret.
+    /// Creates a hello that proves knowledge of `secret`.
     pub fn new(incarnation: Incarnation, advertise: SocketAddr, secret: &Secret) -> Self {
         Self { secret_proof: proof_of(secret, &incarnation), incarnation, advertise }
     }
 
-    /// Whether its sender has this secret too.
+    /// Whether the sender has the same secret.
     pub fn proves(&self, secret: &Secret) -> bool {
         self.secret_proof == proof_of(secret, &self.incarnation)
     }
 
-    /// Its bytes; at most 256, since names are at most 63 bytes long.
+    /// Encodes the hello. The result is at most 256 bytes, since names are at most 63.
     pub fn encode(&self) -> Vec<u8> {
         let body = Body {
             region: self.incarnation.id.region.to_string(),
@@ -76,7 +76,7 @@ impl Hello {
         bytes
     }
 
-    /// Decodes a hello, which must be all of these bytes.
+    /// Decodes a hello, rejecting trailing bytes.
     pub fn decode(bytes: &[u8]) -> Result<Self, HelloError> {
         let body: Body = codec::decode_all(bytes).map_err(|_| HelloError::Malformed)?;
         let id = NodeId::new(&body.region, &body.node)?;
@@ -120,7 +120,7 @@ mod tests {
         assert!(bytes.len() <= 256, "{}", bytes.len());
     }
 
-    /// Nodes of two versions run together. The proof also shows that they give a caller the same hash.
+    /// Mixed-version clusters depend on these bytes. The proof also pins the caller hash.
     #[test]
     fn a_hello_of_version_0_2_has_these_bytes() {
         let incarnation =

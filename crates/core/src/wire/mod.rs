@@ -5,8 +5,8 @@
 //! section  = kind (1 byte) · length (varint) · payload
 //! ```
 //!
-//! A reader skips sections of a kind it does not know, so that a later version can add some. Every
-//! length is limited, and reading arbitrary bytes gives an error at worst.
+//! Readers skip unknown section kinds, so that later versions can add new ones. All lengths are bounded, and decoding
+//! arbitrary bytes never panics.
 
 pub(crate) use changes::{ChangeWriter, MAX_CHANGES, WireLimit, read_changes};
 pub use codec::MAX_FRAME_BYTES;

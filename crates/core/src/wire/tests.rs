@@ -1,4 +1,4 @@
-//! Frames survive their bytes; other bytes give errors and nothing worse.
+//! Round-trip and robustness tests for the wire format.
 
 use alloc::{format, vec, vec::Vec};
 
@@ -58,7 +58,7 @@ fn spec(counting: Counting) -> LimitSpec {
     LimitSpec { limit: LimitId(9), window, scope: Scope::Global, quota: 100, counting }
 }
 
-/// Changes as a sender has them. Most numbers are 0, so that the short forms occur.
+/// Generates changes from the sender's point of view. Most numbers are 0, to exercise the compact forms.
 fn changes() -> impl Strategy<Value = Vec<Change>> {
     use Counting::{Bucket, FixedWindow, SlidingWindow, Strict};
     let rare = || prop_oneof![12 => Just(0), 1 => 0..=MAX_COUNT];
@@ -231,7 +231,7 @@ proptest! {
     }
 }
 
-/// A fresh change with the sender's own use.
+/// A fresh change with only the sender's usage.
 fn usual(caller: u64, counting: Counting) -> Change {
     let entry = Entry::new(
         RegionNumber::LOCAL,
@@ -248,7 +248,7 @@ fn usual(caller: u64, counting: Counting) -> Change {
     Change { kind: ChangeKind::Fresh, ..copy }
 }
 
-/// Nodes of two versions run together, so these bytes must stay readable.
+/// Mixed-version clusters depend on these bytes staying readable.
 #[test]
 fn a_frame_of_version_0_3_has_these_bytes() {
     let link = LinkReport {

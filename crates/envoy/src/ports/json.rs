@@ -1,4 +1,4 @@
-//! The messages of `ShouldRateLimit` in [the JSON of Protocol Buffers](https://protobuf.dev/programming-guides/json/).
+//! The [Protobuf JSON encoding](https://protobuf.dev/programming-guides/json/) of `ShouldRateLimit` messages.
 
 use serde::{Deserialize, Deserializer, de::Error as _};
 use serde_json::{Value, json};
@@ -9,7 +9,7 @@ use crate::rate_limit::{
     rate_limit::Unit,
 };
 
-/// Each field has two spellings, and may be `null`.
+/// Fields may be in snake case or camel case, and may be `null`.
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct JsonRequest {
@@ -61,7 +61,7 @@ fn number<'de, D: Deserializer<'de>, T: TryFrom<u64>>(from: D) -> Result<Option<
         .ok_or_else(|| D::Error::custom("expected a whole number within the field's range"))
 }
 
-/// Reads `100`, `100.0` or `1e2`. Some encoders of JSON have only floating-point numbers.
+/// Parses `100`, `100.0` or `1e2`. Some JSON encoders only emit floats.
 fn whole_number(text: &str) -> Option<u64> {
     text.parse().ok().or_else(|| {
         let number: f64 = text.parse().ok()?;
@@ -80,7 +80,6 @@ fn unit<'de, D: Deserializer<'de>>(from: D) -> Result<i32, D::Error> {
     unit.ok_or_else(|| D::Error::custom("expected a unit such as \"MINUTE\""))
 }
 
-/// Reads a request.
 pub(super) fn request(body: &[u8]) -> Result<RateLimitRequest, Status> {
     let request: JsonRequest = serde_json::from_slice(body)
         .map_err(|error| Status::invalid_argument(error.to_string()))?;
@@ -105,7 +104,6 @@ pub(super) fn request(body: &[u8]) -> Result<RateLimitRequest, Status> {
     })
 }
 
-/// Writes a response.
 pub(super) fn response(response: &RateLimitResponse) -> Value {
     let header = |Entry { key, value }: &Entry| json!({ "key": key, "value": String::from_utf8_lossy(value) });
     without_defaults(json!({
@@ -132,7 +130,7 @@ fn status(status: &DescriptorStatus) -> Value {
     }))
 }
 
-/// Leaves out the fields that have their default, as the format demands.
+/// Omits fields with default values, as the format requires.
 fn without_defaults(mut message: Value) -> Value {
     let defaults = [Value::Null, json!(0), json!(""), json!([])];
     if let Some(fields) = message.as_object_mut() {

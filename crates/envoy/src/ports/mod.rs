@@ -1,6 +1,6 @@
-//! The HTTP endpoints of envoyproxy/ratelimit, for the process that is started under that name.
+//! The envoyproxy/ratelimit HTTP endpoints, served when running as its drop-in replacement.
 //!
-//! As there, each endpoint accepts every method.
+//! As in the original, every endpoint accepts any method.
 
 use std::{net::IpAddr, sync::Arc};
 
@@ -29,7 +29,7 @@ mod json;
 /// The node behind the endpoints.
 #[async_trait]
 pub trait RatelimitBackend: Send + Sync + 'static {
-    /// Answers `ShouldRateLimit`.
+    /// Handles `ShouldRateLimit`.
     async fn decide(
         &self,
         request: RateLimitRequest,
@@ -40,7 +40,7 @@ pub trait RatelimitBackend: Send + Sync + 'static {
     /// Whether calls should be sent here.
     fn is_healthy(&self) -> bool;
 
-    /// The descriptors in force, as text.
+    /// Returns the active descriptors as text.
     fn descriptors(&self) -> String;
 
     /// The counters of the descriptors, as text.
@@ -58,18 +58,18 @@ pub fn http(backend: Backend) -> HttpService {
     HttpService::new(router.fallback(not_found).with_state(backend)).with_peer()
 }
 
-/// The endpoints on `DEBUG_PORT`. They change nothing. Every other path lists them, so a probe may use any.
+/// Serves the read-only endpoints on `DEBUG_PORT`. Other paths return an index, so a probe may use any path.
 pub fn debug(backend: Backend) -> HttpService {
     let router = Router::new()
         .route("/rlconfig", any(async |State(it): State<Backend>| it.descriptors()))
         .route("/stats", any(async |State(it): State<Backend>| it.stats()))
-        .fallback(async || "/rlconfig: the descriptors in force\n/stats: their counters\n");
+        .fallback(async || "/rlconfig: active descriptors\n/stats: their counters\n");
     HttpService::new(router.with_state(backend))
 }
 
 /// The metrics on `PROMETHEUS_ADDR`, at this path.
 pub fn metrics(backend: Backend, path: String) -> HttpService {
-    // As a route, a path with braces would be a pattern.
+    // Match by hand, because the router would treat braces in the path as a pattern.
     let metrics = move |uri: Uri| async move {
         if uri.path() != path {
             return not_found().await.into_response();

@@ -1,4 +1,4 @@
-//! The address that peers dial: a name in `cluster.advertise` is looked up when the node starts.
+//! Resolves `cluster.advertise`, the address that peers dial.
 
 use std::{
     io,
@@ -15,9 +15,9 @@ use tracing::warn;
 use crate::config::{ClusterConfig, NodeAddress};
 use crate::error::LimiterError;
 
-/// How long a starting node waits for its name to exist. In Kubernetes, that is some seconds after the pod has started.
+/// How long to retry DNS at startup. In Kubernetes, a pod's name appears a few seconds after it starts.
 const MAX_START: Duration = Duration::from_secs(30);
-/// The pause between two attempts at the start.
+/// Delay between lookups at startup.
 const PAUSE: Duration = Duration::from_millis(500);
 /// How often the name is looked up while the node runs, and how long that may take.
 const DNS_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
@@ -35,7 +35,7 @@ pub(crate) async fn address(cluster: &ClusterConfig) -> Result<SocketAddr, Limit
             Ok(addresses) => {
                 let address = addresses[0];
                 if address.ip().is_loopback() && !cluster.listen.ip().is_loopback() {
-                    warn!(%name, %address, "`cluster.advertise` is an address of this machine only: nodes on others cannot connect to it");
+                    warn!(%name, %address, "`cluster.advertise` is a loopback address: nodes on other hosts cannot connect to it");
                 }
                 return Ok(address);
             }
@@ -52,24 +52,24 @@ pub(crate) async fn address(cluster: &ClusterConfig) -> Result<SocketAddr, Limit
     }
 }
 
-/// Warns when the name has other addresses than the one that this node advertises. Never returns if there is a name.
+/// Warns when the hostname stops resolving to the advertised address. Runs forever, unless an IP address is configured.
 pub(crate) async fn watch(cluster: &ClusterConfig, advertised: SocketAddr) {
     let NodeAddress::Name(name) = &cluster.advertise else { return };
     let mut is_logged = false;
     loop {
         time::sleep(DNS_REFRESH_INTERVAL).await;
-        // A name server that does not answer changes nothing.
+        // Ignore DNS failures.
         let Ok(addresses) = look_up(name, cluster.listen).await else { continue };
         let has_moved = !addresses.contains(&advertised);
         if has_moved && !is_logged {
             let now = addresses[0];
-            warn!(%name, %advertised, %now, "`cluster.advertise` has another address now: restart this node, or new nodes cannot connect to it");
+            warn!(%name, %advertised, %now, "`cluster.advertise` now resolves to a different address: restart this node, or new nodes cannot connect to it");
         }
         is_logged = has_moved;
     }
 }
 
-/// The addresses of a name, at least one. Only those are left out that a node at `listen` cannot be reached by.
+/// Resolves `name` to at least one address in a family that `listen` accepts.
 async fn look_up(name: &str, listen: SocketAddr) -> io::Result<Vec<SocketAddr>> {
     let found = time::timeout(DNS_REFRESH_INTERVAL, net::lookup_host(name)).await??;
     let takes_both = listen.ip() == Ipv6Addr::UNSPECIFIED;

@@ -1,4 +1,4 @@
-//! Reloads the certificate for other nodes, its key and the authorities: all or none. Warns before it expires.
+//! Atomically reloads the peer certificate, key and CAs, and warns before the certificate expires.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,10 +15,10 @@ use crate::{config::ClusterConfig, network::ClusterNetwork, telemetry::Metrics};
 
 /// How often the certificate's expiry is checked.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(3600);
-/// A certificate is about to expire in the last 1/`EXPIRY_WARNING_DIVISOR` of its life.
+/// Warn during the last 1/`EXPIRY_WARNING_DIVISOR` of a certificate's lifetime.
 const EXPIRY_WARNING_DIVISOR: u32 = 10;
 const EXPIRED: &str =
-    "the certificate in `cluster.cert` has expired, and peers refuse its new connections";
+    "the certificate in `cluster.cert` has expired, and peers reject its new connections";
 const REMEDY: &str = "make another with `tidegate certs region` or `node`; no restart is needed";
 
 /// Keeps the certificate for other nodes up to date.
@@ -26,7 +26,7 @@ pub(crate) struct PeerCertificate {
     network: Arc<ClusterNetwork>,
     metrics: Arc<Metrics>,
     pub(crate) state: ReloadState,
-    /// Requests a reload although no file has changed.
+    /// Forces a reload even if no file has changed.
     pub(crate) requests: watch::Sender<()>,
 }
 
@@ -59,7 +59,7 @@ impl PeerCertificate {
         Ok(self.network.replace_credentials(&ca?, &cert?, &key?)?)
     }
 
-    /// Puts the certificates in the files in force, if they are valid and not in force already.
+    /// Applies the certificate files if they are valid and have changed.
     fn reload(&self, cluster: &ClusterConfig) {
         let replaced = self.replace(cluster);
         self.state.record(&replaced);
@@ -70,7 +70,7 @@ impl PeerCertificate {
     }
 }
 
-/// What an operator must know and do, if the node's certificate has expired.
+/// Returns a message for the operator if the node's certificate has expired.
 pub(crate) fn expiry_problem(network: &ClusterNetwork) -> Option<String> {
     let has_expired = end(network.validity()?, clock::unix_time()) == CertificateExpiry::Past;
     has_expired.then(|| format!("{EXPIRED}: {REMEDY}"))

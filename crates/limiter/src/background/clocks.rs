@@ -1,4 +1,4 @@
-//! Monitors the store's clock: reads it even where checks are rare, and logs when it is off.
+//! Polls the store's clock, even when idle, and logs excessive skew.
 
 use tidegate_core::time::Micros;
 use tokio::time;
@@ -8,7 +8,7 @@ use crate::service::Limiter;
 
 /// How often the store's clock is read.
 const READ_INTERVAL: Micros = Micros::from_secs(1);
-/// How often it is read before its first answer: until then, window ids are a guess.
+/// Poll interval until the first successful read. Window IDs are only estimates until then.
 const READ_FIRST: Micros = Micros::from_millis(50);
 
 /// Never returns.
@@ -32,7 +32,7 @@ pub(crate) async fn watch(limiter: &Limiter) {
                      synchronize the clocks of all stores and nodes with NTP"
                 );
             } else {
-                info!(error_ms, "the clock of this region's store is right again");
+                info!(error_ms, "the clock of this region's store is back in sync");
             }
         }
         let next = now.next_tick(if was_read { READ_INTERVAL } else { READ_FIRST });

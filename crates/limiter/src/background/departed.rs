@@ -1,5 +1,4 @@
-//! Removes peers from the engine that are no members any more. Otherwise a removed region would count as unreachable
-//! for ever.
+//! Removes former members from the engine, so that a removed region is not reported as unreachable forever.
 
 use std::{collections::BTreeSet, time::Duration};
 

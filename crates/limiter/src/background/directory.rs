@@ -1,4 +1,4 @@
-//! Takes what checks have noted about callers to the store's directory: names and scores.
+//! Flushes the caller labels and scores recorded by checks to the store's directory.
 
 use std::{cmp::Reverse, sync::atomic::Ordering::Relaxed, time::Duration};
 
@@ -25,12 +25,12 @@ use crate::{
     service::Limiter,
 };
 
-/// How long names wait for others, to share a call.
+/// Batching delay for label writes.
 const NAMES_WAIT: Duration = Duration::from_millis(50);
 /// How often scores are written, and how soon a write that has failed is repeated.
 const TICK: Duration = Duration::from_secs(1);
 
-/// Writes until `stop`, and then for a second at most.
+/// Runs until `stop`, then allows up to one second for a final flush.
 pub(crate) async fn run(limiter: &Limiter, stop: &CancellationToken) {
     let writer = DirectoryWriter { limiter, stop, failures: LogThrottle::default() };
     tokio::select! {
@@ -45,11 +45,11 @@ struct DirectoryWriter<'a> {
     failures: LogThrottle,
 }
 
-/// The lowest scores of a limit's rankings by use, and when those rankings are replaced.
+/// The lowest scores in each limit's usage rankings, and when those cached values expire.
 type Floors = HashMap<LimitId, (Score, ClusterTime)>;
 
 impl DirectoryWriter<'_> {
-    /// Waits for `work`. Returns false if the node stops meanwhile: the next round is the last then.
+    /// Waits for `work`. Returns false on shutdown, in which case the next round is the last.
     async fn wait_for<T>(&self, work: impl Future<Output = T>) -> bool {
         self.stop.run_until_cancelled(work).await.is_some()
     }
@@ -59,7 +59,7 @@ impl DirectoryWriter<'_> {
         if self.limiter.store().is_reachable()
             && let Some(times) = self.failures.take_count(self.limiter.clock().now())
         {
-            warn!(times, "the store has not taken {what}: {error}");
+            warn!(times, "failed to store {what}: {error}");
         }
     }
 
@@ -135,7 +135,7 @@ impl DirectoryWriter<'_> {
             tables.names.sweep(limiter.cluster_time(), CallerSlice::new(round));
             let before = std::mem::replace(&mut epochs, limiter.store().epochs());
             if before.iter().any(|known| !epochs.contains(known)) {
-                // The store may have lost its directory. The review of all counts restores the rankings.
+                // The store may have lost its directory. The next full scan rebuilds the rankings.
                 tables.thresholds.forget();
                 tables.rankings_lost_at.store(limiter.cluster_time().0, Relaxed);
                 floors.clear();
@@ -144,10 +144,10 @@ impl DirectoryWriter<'_> {
             let now = limiter.cluster_time();
             floors.retain(|_, (_, until)| now < *until);
             for (id, scores) in tables.scores.take(|id| floors.get(&id).map(|(floor, _)| *floor)) {
-                // A limit that has come with a request cannot be listed.
+                // Limits defined inline by a request are not ranked.
                 let Some((policy, limit)) = policies.limit(id) else { continue };
                 if let Err(error) = self.rank(policy, limit, scores, now, &mut floors).await {
-                    self.log("the ranks of callers", &error);
+                    self.log("caller rankings", &error);
                     break;
                 }
             }

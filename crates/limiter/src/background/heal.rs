@@ -1,4 +1,4 @@
-//! Logs new epochs of the store, when it is healed, and records that have collected too many epochs.
+//! Logs new store epochs, recovery progress, and records that have accumulated too many epochs.
 
 use std::time::Duration;
 
@@ -8,9 +8,9 @@ use tracing::{info, warn};
 
 use crate::service::Limiter;
 
-/// How often the status is read: healing takes a second at least.
+/// Status poll interval. Recovery takes at least a second.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// For this long after an epoch began, answers of the previous epoch may still arrive.
+/// How long responses from the previous epoch may still be in flight.
 const IN_FLIGHT_GRACE: Duration = Duration::from_secs(1);
 /// The minimum time between two warnings about full records.
 const FULL_RECORD_INTERVAL: Duration = Duration::from_secs(60);
@@ -27,7 +27,7 @@ pub(crate) async fn watch(limiter: &Limiter) {
     }
 }
 
-/// What was logged so far.
+/// The state that was last logged.
 #[derive(Debug, Default)]
 struct HealLog {
     status: HealStatus,
@@ -35,7 +35,7 @@ struct HealLog {
     begun: HealStatus,
     /// When the newest epoch was first seen.
     began_at: Option<Instant>,
-    /// Whether an answer of an older epoch was logged since.
+    /// Whether a stale response has been logged in this epoch.
     has_logged_old: bool,
     /// The count and the time of the last warning about full records.
     full_records: u64,
@@ -68,7 +68,7 @@ impl HealLog {
             self.begun = before;
             warn!(
                 %epoch, parts = status.epochs - before.epochs,
-                "the store may have lost counts: this node restores those that it has"
+                "the store may have lost counts: restoring them from this node's cache"
             );
         } else if before.epoch.is_none() {
             info!(%epoch, "this node has identified the store's data");
@@ -78,7 +78,7 @@ impl HealLog {
             self.has_logged_old = true;
             warn!(
                 newest = %epoch,
-                "the store answered with outdated data: a server that was replaced still receives calls"
+                "the store returned stale data: a server that was replaced still receives calls"
             );
         }
         // A small cache is written back between two readings of the status.

@@ -7,7 +7,7 @@ use tracing::{error, warn};
 
 use crate::{callers::CallerId, service::Limiter};
 
-/// The most lines that itemize one loss.
+/// Maximum number of detail lines logged per loss.
 const MAX_LINES: usize = 1_000;
 /// The interval at which the engine's losses are logged.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);

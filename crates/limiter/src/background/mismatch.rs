@@ -1,4 +1,4 @@
-//! Detects a region whose nodes use different stores, which would silently admit too much.
+//! Detects nodes in one region that use different stores, which would silently cause over-admission.
 
 use std::collections::BTreeMap;
 
@@ -112,7 +112,7 @@ mod tests {
         }
     }
 
-    /// What `eu/eu-0` reports at this second.
+    /// Returns the mismatches that `eu/eu-0` reports at `second`.
     fn reported(
         mismatches: &mut Mismatches,
         second: u64,

@@ -1,4 +1,4 @@
-//! What a limiter does beside checks, one loop in each module. [`LimiterTasks`](crate::LimiterTasks) runs them.
+//! Background loops, one per module, run by [`LimiterTasks`](crate::LimiterTasks).
 
 pub(crate) mod advertise;
 pub(crate) mod certificates;

@@ -1,4 +1,4 @@
-//! Detects policy drift: nodes with other policies in force than this one.
+//! Detects policy drift: nodes whose active policies differ from this node's.
 
 use std::time::Duration;
 
@@ -9,12 +9,12 @@ use tracing::{info, warn};
 
 use crate::{network::ClusterNetwork, service::Limiter};
 
-/// A shorter drift is not worth a warning. Each change, and each step of a canary, reaches some nodes before others.
+/// Grace period before warning, since every rollout and canary step reaches some nodes before others.
 const WARN_AFTER: Duration = Duration::from_secs(3);
-/// How many nodes one log line names; `/readyz` names all.
+/// Maximum number of nodes listed in a log line. `/readyz` lists them all.
 const MAX_NAMED: usize = 8;
 
-/// A node with other policies in force than this one.
+/// A node whose active policies differ from this node's.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct DriftedNode {
     pub(crate) node: NodeId,
@@ -22,13 +22,12 @@ pub(crate) struct DriftedNode {
     pub(crate) hash: String,
 }
 
-/// Other nodes, of this region too, that have other policies in force now.
+/// Returns the nodes, in any region, whose policies currently differ.
 pub(crate) fn current(limiter: &Limiter, network: &ClusterNetwork) -> Vec<DriftedNode> {
     drifted_nodes(&network.members(), &limiter.engine().incarnation().id, &limiter.policies().hash)
 }
 
-/// The members, siblings included, whose policies in force do not have this `hash`. Members without a sign of life do
-/// not count, nor members whose policies are not known yet.
+/// Returns the live members whose policy hash is known and differs from `hash`.
 fn drifted_nodes(members: &[Member], own: &NodeId, hash: &str) -> Vec<DriftedNode> {
     // Gossip about this node may be older than its own state.
     let others = members.iter().filter(|member| member.live && member.id != *own);
@@ -42,7 +41,7 @@ fn drifted_nodes(members: &[Member], own: &NodeId, hash: &str) -> Vec<DriftedNod
         .collect()
 }
 
-/// A peer may announce any text of any length, so only a text that looks like a hash is shown.
+/// Sanitizes a hash for display, since a peer may announce arbitrary text.
 fn shown(hash: &str) -> String {
     let is_hash = hash.len() == 16 && hash.bytes().all(|byte| byte.is_ascii_hexdigit());
     if is_hash { hash } else { "unreadable" }.to_owned()
@@ -90,7 +89,7 @@ fn named(differing: &[DriftedNode]) -> String {
     listed(&names.collect::<Vec<_>>())
 }
 
-/// The first nodes by name, and how many more there are.
+/// Lists the first few nodes, followed by a count of the rest.
 pub(crate) fn listed(nodes: &[String]) -> String {
     let names = nodes[..nodes.len().min(MAX_NAMED)].join(", ");
     match nodes.len().saturating_sub(MAX_NAMED) {

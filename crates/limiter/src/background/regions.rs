@@ -1,4 +1,4 @@
-//! Follows changes of the regions: logs how far they have come, and passes them on to gossip.
+//! Logs the progress of region reconfigurations and passes them on to gossip.
 
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ pub(crate) async fn watch(limiter: &Limiter, config: &LimiterConfig, network: &C
     }
 }
 
-/// The present regions, as `cluster.regions` is written.
+/// Formats the current regions in the syntax of `cluster.regions`.
 pub(crate) fn as_setting(regions: &Regions) -> String {
     let entry = |name| format!("\"{name}\" = {}", regions.weight(RegionNumber::of(name)));
     format!("{{ {} }}", regions.present_names().map(entry).collect::<Vec<_>>().join(", "))
@@ -46,8 +46,8 @@ fn log_regions(now: &Regions, in_settings: &Regions) {
         info!("the regions are {regions}");
     } else {
         warn!(
-            "the regions are {regions}, as the stores have them. `cluster.regions` differs: correct it, since regions \
-             that lose all their stores begin anew by it. Only `tidegate cluster regions` changes the regions"
+            "the regions are {regions}, according to the stores. `cluster.regions` differs: correct it, since regions \
+             that lose all their stores are reinitialized from it. Only `tidegate cluster regions` changes the regions"
         );
     }
 }

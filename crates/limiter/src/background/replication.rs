@@ -18,11 +18,11 @@ use crate::{error::TaskError, network::ClusterNetwork, service::Limiter};
 const EVENT_BATCH_SIZE: usize = 64;
 /// How long a rejected peer keeps its connection, and so how often it is tried again.
 const REJECTED_PEER_PAUSE: Duration = Duration::from_secs(2);
-/// How long a stopping node waits at most until other regions have acknowledged its last changes.
+/// Maximum wait at shutdown for other regions to acknowledge the final changes.
 const MAX_HANDOVER: Duration = Duration::from_secs(2);
-/// It does not wait for a region that has acknowledged nothing for this long.
+/// Shutdown does not wait for a region that has acknowledged nothing for this long.
 const MAX_UNANSWERED: Micros = Micros::from_secs(1);
-/// The time for its last frames to leave, since closing the transport drops those that wait.
+/// Time allowed for the final frames to be sent, since closing the transport drops queued frames.
 const FLUSH_GRACE: Duration = Duration::from_millis(50);
 
 /// Runs the replication with peers; without a cluster, only its timer.
@@ -33,11 +33,11 @@ pub(crate) struct ReplicationDriver {
 }
 
 impl ReplicationDriver {
-    /// Replicates counts until `stop` completes, sends the remaining ones, and closes the connections.
+    /// Replicates until `stop` completes, then flushes the remaining changes and closes the connections.
     ///
     /// # Errors
     ///
-    /// Why this node cannot receive from peers any more. Peers that are still connected receive the remaining counts.
+    /// Fails if this node can no longer receive from peers. Peers that are still connected get the remaining changes.
     pub(crate) async fn run(mut self, stop: impl Future<Output = ()>) -> Result<(), TaskError> {
         tokio::select! {
             ended = self.run_until(|_| false) => ended?,
@@ -52,7 +52,7 @@ impl ReplicationDriver {
             let changes = self.limiter.status().unacknowledged;
             info!(
                 changes,
-                "other regions have not acknowledged all changes: a sweep of the store sends them later"
+                "other regions have not acknowledged all changes: anti-entropy will send them later"
             );
         }
         time::sleep(FLUSH_GRACE).await;
@@ -74,7 +74,7 @@ impl ReplicationDriver {
             }
             let is_idle = self.limiter.engine().is_idle();
             if was_idle && !is_idle {
-                // The timer of calls to the store was deferred too.
+                // The store call timer was also deferred while idle.
                 self.limiter.wake_store_calls();
             }
             was_idle = is_idle;
@@ -89,7 +89,7 @@ impl ReplicationDriver {
         }
     }
 
-    /// Whether a stopping node has handed over its changes, or waits only for regions that do not take them.
+    /// Whether shutdown can proceed: all changes are handed off, or only unreachable regions remain.
     fn may_end(&self) -> bool {
         let engine = self.limiter.engine();
         let mut waiting = engine.other_regions(self.limiter.clock().now());
@@ -110,7 +110,7 @@ impl ReplicationDriver {
                             %peer, %reason,
                             "connected, but the peer was rejected: the connection is closed and retried later"
                         );
-                        // There may be room soon, but an open connection is not offered to the engine again.
+                        // Capacity may free up, but the engine only reconsiders a peer when it reconnects.
                         if let Some(transport) = self.network.transport() {
                             let cause = "there is no room for this peer";
                             transport.close_after(&peer, REJECTED_PEER_PAUSE, cause);

@@ -1,4 +1,4 @@
-//! Measures the round trip to Redis, so that the timeouts can follow it.
+//! Measures the round-trip time to Redis in order to scale the default timeouts.
 
 use std::time::Duration;
 
@@ -13,29 +13,29 @@ use crate::{
     error::LimiterError,
 };
 
-/// How long a measurement may take, with its connection.
+/// Deadline for a measurement, including connection setup.
 const MAX_MEASUREMENT: Duration = Duration::from_secs(3);
-/// The timeout of a call that measures. The configured one may be shorter than the round trip.
+/// Timeout for each probe. The configured timeout may be shorter than the round trip.
 pub const MAX_CALL: Micros = Micros::from_secs(1);
-/// The most calls of a measurement. The fastest counts, since a busy machine only makes calls slower.
+/// Maximum probes per measurement. We use the fastest, since load can only add latency.
 const MAX_SAMPLES: usize = 20;
 /// No further call begins after this time.
 const MAX_SAMPLING: Duration = Duration::from_millis(250);
-/// How long other servers may take to answer, after one has failed.
+/// How long to wait for other servers after one has failed.
 const MAX_OTHER_SERVERS: Duration = Duration::from_millis(200);
 /// How often a connecting store is checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How often a node that has started without a measurement tries again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A measurement that failed at the start. It can only lead to advice, since the timeouts are fixed by then.
+/// A measurement to retry after startup. Timeouts are fixed by then, so it can only produce a warning.
 pub(crate) struct LateMeasurement {
     settings: RedisSettings,
     claim: StoreClaim,
     timeouts: Timeouts,
 }
 
-/// Makes the default timeouts follow the round trip to Redis, and warns about those that are too short.
+/// Scales the default timeouts to the Redis round-trip time, and warns about any that are too short.
 pub(crate) async fn adapt_timeouts(
     config: &mut LimiterConfig,
 ) -> Result<Option<LateMeasurement>, LimiterError> {
@@ -55,7 +55,7 @@ pub(crate) async fn adapt_timeouts(
     let fitted = config.timeouts().unwrap_or(timeouts);
     if fitted != timeouts {
         info!(
-            "redis is {} ms away, and the default timeouts follow: {fitted}",
+            "redis is {} ms away, so the default timeouts were raised: {fitted}",
             round_trip.as_millis()
         );
     }
@@ -64,7 +64,7 @@ pub(crate) async fn adapt_timeouts(
 }
 
 impl LateMeasurement {
-    /// Measures once the node's own store has worked, and warns if the timeouts are too short.
+    /// Measures once the store is reachable, and warns if the timeouts are too short.
     pub(crate) async fn advise(self, store: &Store) {
         loop {
             time::sleep(RETRY_INTERVAL).await;
@@ -80,7 +80,7 @@ impl LateMeasurement {
 fn warn_if_short(timeouts: Timeouts, round_trip: Duration) {
     if let Some(advice) = timeouts.advice(round_trip) {
         warn!(
-            "redis is {} ms away, so checks may time out and be answered by on_store_failure: set {advice}",
+            "redis is {} ms away, so checks may time out and fall back to on_store_failure: set {advice}",
             round_trip.as_millis()
         );
     }
@@ -105,7 +105,7 @@ pub async fn connect_and_measure(store: &Store) -> Result<Duration, StoreError> 
     let mut failed_after = None;
     while !store.is_reachable() {
         if let Some(error) = store.last_error() {
-            // One of several servers may fail before the others have answered.
+            // One server may fail before the others have responded.
             let failed_after = *failed_after.get_or_insert_with(|| began.elapsed());
             if began.elapsed() >= failed_after + MAX_OTHER_SERVERS {
                 return Err(error);

@@ -1,4 +1,4 @@
-//! Lets the nodes of a region find each other in their store. They then need no list of each other, and no other region.
+//! Discovers siblings through the shared store, without relying on seed lists or other regions.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -8,10 +8,10 @@ use tokio::time;
 
 use crate::service::Limiter;
 
-/// How often a node renews its entry, and how long that lasts.
+/// How often a node renews its registration.
 const RENEW_INTERVAL: Duration = Duration::from_secs(10);
 const REGISTRATION_TTL: Micros = Micros::from_secs(35);
-/// How soon a call that has failed is repeated.
+/// Initial retry delay.
 const RETRY: Duration = Duration::from_millis(100);
 
 /// Keeps this node listed in its store, and the other listed nodes dialled. Never returns.

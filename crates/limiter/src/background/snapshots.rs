@@ -1,4 +1,4 @@
-//! Keeps a snapshot of the memory store: loads it at the start, and writes it regularly and at the end.
+//! Memory store snapshots: loaded at startup, and written periodically and at shutdown.
 
 use std::{io, sync::Arc};
 
@@ -21,7 +21,7 @@ use crate::{config::SnapshotConfig, error::LimiterError, service::Limiter};
 pub(crate) struct Snapshots {
     config: SnapshotConfig,
     claim: StoreClaim,
-    /// One snapshot is written at a time, and only by the owner of the file.
+    /// The file lock. The mutex also serializes writes.
     lock: Mutex<Option<Lock>>,
 }
 
@@ -31,7 +31,7 @@ impl Snapshots {
         let lock = match Lock::take(&config.path) {
             Ok(lock) => Some(lock),
             Err(LockError::Taken) => return Err(LimiterError::SnapshotTaken { path: config.path }),
-            // If no lock file can be written, no snapshot can either. Each write tries again, and logs it.
+            // If the lock file isn't writable, neither is the snapshot. Each write retries and reports the error.
             Err(LockError::Io(_)) => None,
         };
         Ok(Self { config, claim, lock: Mutex::new(lock) })
@@ -85,11 +85,11 @@ impl Snapshots {
             if let (Err(error), false) = (&result, has_failed) {
                 warn!(
                     %path, %error,
-                    "the snapshot of the store cannot be written (`store.snapshot`); after a restart, the node \
+                    "failed to write the store snapshot (`store.snapshot`); after a restart, the node \
                      loads the last one that was written"
                 );
             } else if has_failed && result.is_ok() {
-                info!(%path, "the snapshot of the store is written again");
+                info!(%path, "store snapshots are being written again");
             }
             has_failed = result.is_err();
         }
@@ -105,8 +105,8 @@ impl Snapshots {
             Ok(records)
         });
         match written {
-            Ok(records) => info!(%path, records, "the snapshot of the store is written"),
-            Err(error) => warn!(%path, %error, "the last snapshot of the store cannot be written"),
+            Ok(records) => info!(%path, records, "wrote the store snapshot"),
+            Err(error) => warn!(%path, %error, "failed to write the final store snapshot"),
         }
     }
 

@@ -1,4 +1,4 @@
-//! Decides when a limiter that starts can take checks.
+//! Startup sequence: decides when the limiter is ready to serve checks.
 
 use std::{
     net::SocketAddr,
@@ -22,9 +22,9 @@ use crate::{
     service::Limiter,
 };
 
-/// How long a node that starts waits for its store, before it accepts callers.
+/// How long startup waits for the store before serving anyway.
 const MAX_START: Duration = Duration::from_secs(2);
-/// How long it waits for its seeds. Their clocks determine its windows, and they take its first changes.
+/// How long startup waits for seeds, which provide clock readings and receive the first changes.
 const MAX_SEEDS: Duration = Duration::from_millis(500);
 /// How long it then waits for `strict` limits. This covers loading the region weights, and a recovery in which every
 /// region responds. A longer recovery affects all nodes of the region alike, and must not hold up the other limits.
@@ -34,7 +34,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How often the node checks that Redis still has the secret.
 const SECRET_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How far a start has come.
+/// Startup progress.
 #[derive(Default)]
 pub(crate) struct StartProgress {
     has_secret: AtomicBool,
@@ -51,7 +51,7 @@ impl StartProgress {
     }
 }
 
-/// Starts the limiter once the seeds have answered, and then keeps its secret in the store. Never returns.
+/// Starts the limiter once the seeds have responded, then maintains the secret in the store. Never returns.
 pub(crate) async fn run(
     limiter: &Limiter,
     network: &ClusterNetwork,
@@ -68,8 +68,8 @@ pub(crate) async fn run(
     let open_at_last = Instant::now() + MAX_START;
     let agreed = time::timeout_at(open_at_last, secret()).await;
     if agreed.is_err() {
-        // Only Redis has the secret, and it does not answer. Until it does, `on_store_failure` decides, and `degrade`
-        // counts under a secret of this node's own.
+        // The secret is in Redis, which is unreachable. Meanwhile `on_store_failure` applies, and `degrade` uses a
+        // temporary local secret.
         progress.due.cancel();
         secret().await;
     }
@@ -128,7 +128,7 @@ async fn keep_secret(limiter: &Limiter, store: &Store, config: &LimiterConfig) {
     }
 }
 
-/// Waits until the store can serve every caller: each server of a Redis Cluster has a part of them.
+/// Waits until the whole store is available, including every server of a Redis Cluster.
 async fn wait_until_available(store: &Store) {
     while !store.is_reachable() || !store.unavailable().is_empty() {
         time::sleep(POLL_INTERVAL).await;
@@ -146,7 +146,7 @@ async fn wait_for_strict(limiter: &Limiter) {
     }
 }
 
-/// Waits a short while until every seed has answered.
+/// Waits briefly for every seed to respond.
 async fn wait_for_seeds(limiter: &Limiter, network: &ClusterNetwork, config: &LimiterConfig) {
     let (Some(cluster), Some(transport)) = (&config.cluster, network.transport()) else { return };
     let mut look = time::interval(POLL_INTERVAL);
@@ -158,7 +158,7 @@ async fn wait_for_seeds(limiter: &Limiter, network: &ClusterNetwork, config: &Li
         }
         let has_responded = |addresses: &Vec<SocketAddr>| {
             let peers = limiter.engine().peers(limiter.clock().now());
-            // A peer has answered when it has sent a reading of its clock.
+            // A peer counts as having responded once it has sent a clock reading.
             let mut incarnations =
                 addresses.iter().filter_map(|address| transport.peer_at(*address));
             incarnations.any(|incarnation| {
@@ -173,7 +173,7 @@ async fn wait_for_seeds(limiter: &Limiter, network: &ClusterNetwork, config: &Li
     };
     if time::timeout(MAX_SEEDS, answered).await.is_err() {
         let seeds = silent.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-        info!(%seeds, "starting without these seeds, which have not answered yet");
+        info!(%seeds, "starting without these seeds, which have not responded yet");
     }
 }
 
@@ -181,7 +181,7 @@ async fn wait_for_seeds(limiter: &Limiter, network: &ClusterNetwork, config: &Li
 async fn addresses_of(seed: &NodeAddress) -> Vec<SocketAddr> {
     match seed {
         NodeAddress::Address(address) => vec![*address],
-        // Membership resolves names too, again and again, and logs what is wrong with them.
+        // Membership also resolves seed names, and logs any failures.
         NodeAddress::Name(name) => {
             net::lookup_host(name).await.map(Iterator::collect).unwrap_or_default()
         }

@@ -1,4 +1,4 @@
-//! Carries out the background calls of the engine to its store: merges, the sweep, healing, recovery and transfers.
+//! Executes the engine's background store calls: merges, anti-entropy, write-back, recovery and transfers.
 
 use std::time::Duration;
 
@@ -17,18 +17,16 @@ use crate::service::Limiter;
 
 /// How often the store is checked for a new epoch.
 const POLL_INTERVAL: Micros = Micros::from_millis(100);
-/// The shortest pause, unless an answer or a frame of another region comes before.
+/// Minimum sleep between polls, unless a response or frame arrives first.
 const MIN_PAUSE: Micros = Micros::from_millis(2);
-/// Most calls under way at a time.
+/// Maximum number of in-flight calls.
 const MAX_CALLS: usize = 256;
-/// How long a node that stops tries to write what it has admitted without its store.
+/// How long shutdown tries to flush usage that was admitted without the store.
 const MAX_WRITE: Duration = Duration::from_secs(2);
 
-/// A call's ticket and result.
 type CallResult = (PendingCall, Result<StoreResponse, StoreFailure>);
 
-/// Carries out calls until `stop` completes. Then writes what waits for the store, and tells peers that this
-/// node is leaving.
+/// Executes calls until `stop` completes, then flushes pending writes and tells peers that this node is leaving.
 pub(crate) async fn run(limiter: &Limiter, stop: impl Future<Output = ()>) {
     let engine = limiter.engine();
     let cancel = CancellationToken::new();
@@ -50,8 +48,8 @@ pub(crate) async fn run(limiter: &Limiter, stop: impl Future<Output = ()>) {
     limiter.wake_frames();
 }
 
-/// A node that has not started may not have met its siblings. A call to an unreachable store would only count as a
-/// failure.
+/// Whether to make store calls. Before startup completes, siblings may still be unknown, and calls to an unreachable
+/// store would only count as failures.
 fn may_call(limiter: &Limiter) -> bool {
     limiter.has_started() && limiter.store().is_reachable()
 }
@@ -59,7 +57,7 @@ fn may_call(limiter: &Limiter) -> bool {
 struct StoreCaller<'a> {
     limiter: &'a Limiter,
     cancel: &'a CancellationToken,
-    /// They outlast one phase of a stop, since the engine waits for each ticket.
+    /// Kept across shutdown phases, since the engine expects a result for every call.
     in_flight: FuturesUnordered<BoxFuture<'a, CallResult>>,
 }
 
@@ -74,7 +72,7 @@ impl StoreCaller<'_> {
         }
     }
 
-    /// Carries out calls until `is_done`. No call is lost if this is cancelled.
+    /// Executes calls until `is_done`. Cancel safe.
     async fn run_until(&mut self, is_done: impl Fn() -> bool) {
         let limiter = self.limiter;
         let (engine, store, clock) = (limiter.engine(), limiter.store(), limiter.clock());
@@ -107,7 +105,7 @@ impl StoreCaller<'_> {
                 Some((pending, response)) = self.in_flight.next() => {
                     engine.handle_store(&policies, clock.now(), pending, response);
                     send_news(limiter);
-                    // The memory store answers at once, so a backlog of merges would keep this thread from checks.
+                    // The memory store never awaits, so a backlog of merges would starve checks on this thread.
                     if matches!(**store, Store::Memory(_)) {
                         task::yield_now().await;
                     }
@@ -119,7 +117,7 @@ impl StoreCaller<'_> {
     }
 }
 
-/// Sends frames at once if other regions wait for a transfer, or for news of this region.
+/// Flushes frames immediately if another region is waiting for a transfer or a status update.
 fn send_news(limiter: &Limiter) {
     if limiter.engine().is_urgent() {
         limiter.wake_frames();

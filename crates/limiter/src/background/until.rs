@@ -1,4 +1,4 @@
-//! Gives the policies the time, so that overrides and rows end.
+//! Advances the policy clock so that overrides and table rows expire.
 
 use std::time::Duration;
 
@@ -6,10 +6,10 @@ use tidegate_system::clock;
 
 use crate::service::Limiter;
 
-/// An override or a row ends at most this much after its `until`.
+/// Maximum delay between an entry's `until` and its expiry.
 const TICK: Duration = Duration::from_millis(250);
 
-/// Keeps the time of the policies in force at the cluster time. Never returns.
+/// Keeps the active policies in sync with cluster time. Never returns.
 pub(crate) async fn keep_time(limiter: &Limiter) {
     let mut ticks = clock::ticks(TICK);
     loop {

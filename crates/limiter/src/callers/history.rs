@@ -74,7 +74,7 @@ impl ProfileHistory {
         Self { expires: expires.0.div_ceil(1_000_000).try_into().unwrap_or(u32::MAX), entries }
     }
 
-    /// Decodes a note. One that is missing or corrupt is an empty history.
+    /// Decodes a stored history. Missing or corrupt data yields an empty one.
     pub(crate) fn decode(bytes: &[u8]) -> Self {
         let (expires, stored): (u32, Vec<StoredEntry>) =
             codec::decode(&bytes[..bytes.len().min(MAX_HISTORY_BYTES)]).unwrap_or_default();
@@ -134,7 +134,8 @@ impl ProfileHistory {
         self.entries = kept.into_iter().cloned().collect();
     }
 
-    /// The profile of the last request, admitted or not. A billing date that it lacks is filled in.
+    /// Returns the profile of the last request, admitted or not, with missing billing dates filled in from earlier
+    /// ones.
     pub(crate) fn latest(&self) -> Option<Profile> {
         let mut profile = self.entries.last()?.profile.clone();
         let mut seen: BTreeSet<_> = profile.anchors.iter().map(|(limit, _)| *limit).collect();

@@ -1,7 +1,7 @@
-//! What a node notes about callers beside their counts: their names, their ranks, and the thresholds that they reach.
+//! Tracks callers' labels, rankings and threshold crossings.
 //!
-//! A check only writes into bounded tables of this node. `background/directory.rs` takes them to the store's
-//! [directory](tidegate_store::directory), and [`queries`](crate::queries) reads them there.
+//! Checks only write to bounded in-memory tables. `background/directory.rs` flushes those to the store's
+//! [directory](tidegate_store::directory), where [`queries`](crate::queries) reads them.
 
 use std::{fmt, str::FromStr, sync::atomic::AtomicU64};
 
@@ -32,13 +32,13 @@ mod resolved;
 pub(crate) mod scores;
 mod thresholds;
 
-/// A caller's fingerprint as operators see it: 32 hex digits. It is the same in all regions, and reveals no attribute.
+/// An opaque caller ID of 32 hex digits. It is the same in all regions and reveals none of the caller's attributes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = String))]
 pub struct CallerId(pub Caller);
 
 impl CallerId {
-    /// How much of an export is done when it has reached this caller: 0 to 1.
+    /// Returns the fraction of an export, from 0 to 1, that is complete on reaching this caller.
     pub fn export_progress(self) -> f64 {
         CallerSlice::of(self.0).index() as f64 / CallerSlice::COUNT as f64
     }
@@ -77,7 +77,7 @@ impl<'de> Deserialize<'de> for CallerId {
     }
 }
 
-/// An instant in microseconds since 1970. In JSON it is RFC 3339, such as `2027-03-01T00:00:00Z`.
+/// A Unix timestamp in microseconds. Serialized to JSON as RFC 3339, such as `2027-03-01T00:00:00Z`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = String, format = DateTime))]
 pub struct UtcTime(pub u64);
@@ -101,16 +101,16 @@ pub(crate) struct CallerTables {
     pub(crate) names: NameCache,
     pub(crate) scores: Scoreboard,
     pub(crate) thresholds: Thresholds,
-    /// The cluster time at which the store has last lost its rankings, as far as this node has seen; else 0.
+    /// Cluster time at which this node last saw the store lose its rankings, or 0 if never.
     pub(crate) rankings_lost_at: AtomicU64,
 }
 
-/// A decision, and what is known of its request.
+/// A decision and the context of its request.
 pub(crate) struct DecidedRequest<'a, F> {
     pub(crate) decision: &'a Decision,
     /// Empty for a settlement, which has no attributes.
     pub(crate) subjects: &'a [CheckSubject<'a>],
-    /// Whether it is a check. A report or a settlement is never refused.
+    /// False for reports and settlements, which are never denied.
     pub(crate) is_check: bool,
     pub(crate) now: MonoTime,
     /// Reads the cluster time. That takes a lock, so it is called only when needed.
@@ -126,20 +126,20 @@ impl<F: Fn() -> ClusterTime> DecidedRequest<'_, F> {
         self.subjects.get(verdict.subjects.first().copied().unwrap_or(0))
     }
 
-    /// Whether a limit has refused the request, or would have outside shadow mode.
+    /// Whether a limit denied the request, or would have outside shadow mode.
     fn is_denial(&self, verdict: &LimitVerdict) -> bool {
         self.is_check && !verdict.allowed && !verdict.policy.counts_unlimited()
     }
 }
 
-/// The limit that a verdict is about, also if its caller is unlimited.
+/// Returns the ID of the verdict's limit, even if the caller is unlimited.
 pub(crate) fn limit_of(verdict: &LimitVerdict) -> LimitId {
     let id = verdict.limit().id;
     if verdict.policy.counts_unlimited() { id.unlimited() } else { id }
 }
 
 impl CallerTables {
-    /// Notes a decision. For policies without `labels` and `notify`, this only reads these two fields.
+    /// Records a decision. Nearly free for policies without `labels` or `notify`.
     #[inline]
     pub(crate) fn observe(&self, request: &DecidedRequest<'_, impl Fn() -> ClusterTime>) {
         for (index, verdict) in request.verdicts().enumerate() {
@@ -149,7 +149,7 @@ impl CallerTables {
                     self.names.observe(request, verdict);
                 }
             }
-            // Without the store, the use is a guess. The next check raises the event.
+            // Usage is only an estimate while degraded, so leave the event to a later check.
             if !verdict.limit().notify.is_empty() && !request.decision.degraded {
                 self.thresholds.observe(request, verdict);
             }

@@ -1,6 +1,6 @@
-//! The profiles that this node has seen lately (a write-behind cache).
+//! A write-behind cache of recently seen caller profiles.
 //!
-//! It spares the store a write for most checks, and restores the names of a store that has lost them.
+//! It avoids a store write for most checks, and restores labels after the store loses them.
 
 use std::{
     collections::VecDeque,
@@ -28,27 +28,27 @@ use super::{
     scores::DENIALS_KEPT,
 };
 
-/// The memory of one shard: 32 MiB in all, which is about 170,000 callers.
+/// Memory budget per shard. The total of 32 MiB holds about 170,000 callers.
 const MAX_SHARD_BYTES: usize = 512 << 10;
-/// What a cached profile takes beside its bytes.
+/// Per-entry overhead, excluding the encoded profile.
 const ENTRY_BYTES: usize = 128;
-/// A profile is written again after this long, since another node may have written another one meanwhile.
+/// Profiles are rewritten after this long, in case another node has overwritten them.
 const MAX_FRESH: Micros = Micros::from_secs(600);
-/// With shorter windows, it is still written only once in this time.
+/// Minimum rewrite interval, even for shorter windows.
 const MIN_FRESH: Micros = Micros::from_secs(10);
-/// How many callers without a count get a name in a second. An attacker can invent them at no cost.
+/// Maximum profiles stored per second for callers with no usage, which an attacker can invent for free.
 const MAX_UNCOUNTED: u32 = 16;
 /// A shorter window keeps its own labels only if it is the policy's longest. Each tracked window costs memory and writes.
 const MIN_BILLING_WINDOW: Micros = Micros::from_secs(3_600);
 /// The maximum number of changes waiting to be pushed to other regions. Anti-entropy delivers the rest.
 const MAX_UNSENT: usize = 16_384;
 
-/// Of the returning callers that a full cache lacks, one in this many has its profile written again.
+/// When the cache is full, only one in this many misses for a returning caller triggers a write.
 const SAMPLE: u64 = 16;
 
-/// Whether an earlier check has very probably stored the caller's name for as long as this count.
+/// Whether an earlier check has most likely stored labels that will outlive this usage.
 fn has_stored_name(verdict: &LimitVerdict) -> bool {
-    // Other algorithms carry use over from the window before, whose name may expire sooner.
+    // Other algorithms carry over usage from the previous window, whose labels may expire sooner.
     let checks = if verdict.limit().algorithm == Algorithm::FixedWindow { 1 } else { 8 * SAMPLE };
     verdict.allowed && verdict.used > verdict.cost.max(1).saturating_mul(checks)
 }
@@ -56,11 +56,11 @@ fn has_stored_name(verdict: &LimitVerdict) -> bool {
 pub(crate) struct NameCache {
     shards: Box<[Mutex<NameShard>]>,
     hashes: DefaultHashBuilder,
-    /// How many callers without a count have got a name in this second.
+    /// Profiles recorded in this second for callers with no usage.
     uncounted: AtomicU32,
-    /// Profiles that were evicted before the store had taken them.
+    /// Number of profiles evicted before they were written.
     pub(crate) dropped: AtomicU64,
-    /// Wakes the task that writes.
+    /// Wakes the writer task.
     pub(crate) has_unwritten: Notify,
     /// The store's epochs as of the last flush, or `None` if that failed.
     pub(crate) flushed: Mutex<Option<Vec<(StoreShard, StoreEpoch)>>>,
@@ -78,7 +78,7 @@ struct NameShard {
     oldest: VecDeque<Caller>,
     unwritten: HashSet<Caller>,
     bytes: usize,
-    /// How often [`sample`](Self::sample) was called.
+    /// Number of calls to [`sample`](Self::sample).
     misses: u64,
 }
 
@@ -191,7 +191,7 @@ impl NameCache {
         &self.shards[CallerSlice::of(caller).index()]
     }
 
-    /// Notes the profile of the caller whose first verdict this is, unless the store has it.
+    /// Records a caller's profile, unless it is already stored. `first` is the caller's first verdict.
     pub(super) fn observe(
         &self,
         request: &DecidedRequest<'_, impl Fn() -> ClusterTime>,
@@ -216,7 +216,7 @@ impl NameCache {
         let labels = || first.policy.shown(subject.attributes);
         let mut hasher = self.hashes.build_hasher();
         let shown = labels().inspect(|pair| pair.hash(&mut hasher)).count();
-        // A report often has only the key. It must not replace the name that checks have brought.
+        // Reports often carry only the key, and must not overwrite the labels from checks.
         if shown == 0 || !request.is_check && shown < first.policy.labels.len() {
             return;
         }
@@ -364,7 +364,7 @@ impl NameCache {
         }
     }
 
-    /// Forgets the expired profiles of one shard. Call it every second.
+    /// Evicts expired profiles from one shard. Must be called once a second.
     pub(crate) fn sweep(&self, now: ClusterTime, slice: CallerSlice) {
         self.uncounted.store(0, Relaxed);
         let NameShard { by_caller, oldest, unwritten, bytes, .. } =
@@ -394,13 +394,13 @@ impl NameShard {
         self.bytes > MAX_SHARD_BYTES / 16 * 15
     }
 
-    /// Whether this miss is one of the sample.
+    /// Counts a cache miss, and returns whether it is sampled.
     const fn sample(&mut self) -> bool {
         self.misses += 1;
         self.misses.is_multiple_of(SAMPLE)
     }
 
-    /// Adds a profile. Returns how many unwritten ones had to make room.
+    /// Inserts a profile, and returns the number of unwritten profiles evicted.
     fn insert(&mut self, caller: Caller, cached: CachedProfile) -> u64 {
         self.bytes += cached.memory_bytes();
         match self.by_caller.insert(caller, cached) {

@@ -11,7 +11,7 @@ use tidegate_core::{
 
 use super::ProfileHistory;
 
-/// The number under which a policy's profiles are stored.
+/// Returns the ID under which a policy's profiles are stored.
 pub(crate) fn names_of(policy_id: &str) -> LimitId {
     LimitId::of(&["names", policy_id])
 }
@@ -36,14 +36,14 @@ pub(crate) struct Profile {
     pub(crate) version: Version,
     /// The attributes of the policy's `labels`, with their values.
     pub(crate) labels: Vec<(String, String)>,
-    /// The limits for which it has a quota of its own, by their numbers. `None` means unlimited.
+    /// Custom quotas by limit ID. `None` means unlimited.
     pub(crate) quotas: Vec<(u32, Option<u64>)>,
-    /// Its anchors, by the numbers of their limits.
+    /// Billing anchors by limit ID.
     pub(crate) anchors: Vec<(u32, Anchor)>,
 }
 
 impl Profile {
-    /// Reads the latest profile in a note; `None` if Tidegate did not write it.
+    /// Decodes a stored history and returns its latest profile, or `None` if it is empty or invalid.
     pub(crate) fn read(bytes: &[u8]) -> Option<Self> {
         ProfileHistory::decode(bytes).latest()
     }
@@ -71,7 +71,7 @@ impl Profile {
         self.anchors.iter().find(|(id, _)| *id == limit.id.0).map(|(_, anchor)| *anchor)
     }
 
-    /// Its attributes, except those that the policy no longer shows.
+    /// Returns the labels that are still listed in the policy.
     pub(crate) fn shown_by(&self, policy: &Policy) -> BTreeMap<String, String> {
         let is_shown =
             |(name, _): &&(String, String)| policy.labels.iter().any(|one| **one == **name);

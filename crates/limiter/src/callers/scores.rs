@@ -1,7 +1,7 @@
-//! Candidates for the rankings of callers (top-k by a threshold).
+//! Collects top-k candidates for the caller rankings.
 //!
-//! A verdict has its caller's use in all regions. So the node that answers a heavy caller sees that it is one, and no node
-//! has to read all counts. It notes only scores above the lowest one of the region's ranking.
+//! Each verdict includes the caller's global usage, so the node that serves a heavy caller can identify it without
+//! scanning the store. Only scores above the lowest one in the region's ranking are recorded.
 
 use bincode::{Decode, Encode};
 use hashbrown::HashMap;
@@ -15,30 +15,30 @@ use tidegate_core::{
 };
 use tidegate_store::directory::CallerSlice;
 
-/// Refusals are ranked in periods of this length, …
+/// Length of each denial ranking period.
 const DENIAL_PERIOD: Micros = Micros::from_secs(300);
-/// … of which this many count.
+/// Number of periods included in the denial ranking.
 const DENIAL_PERIODS: u64 = 3;
-/// The longest time for which a refusal counts.
+/// Maximum time that a denial counts towards the ranking.
 pub(crate) const DENIALS_KEPT: Micros = DENIAL_PERIOD.times(DENIAL_PERIODS);
-/// The shortest period of a ranking by use. Scores reach the store once a second.
+/// Minimum period of a usage ranking. Scores are flushed once a second.
 const MIN_PERIOD: Micros = Micros::from_secs(10);
-/// The most callers of one limit that wait in a shard.
+/// Maximum pending callers per limit and shard.
 const MAX_WAITING: usize = 256;
 
-/// The order of a list of callers.
+/// The sort order for a list of callers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, Encode, Decode)]
 #[serde(rename_all = "snake_case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum RankBy {
-    /// The units that count against the limit now.
+    /// Current usage, in units.
     #[default]
     Used,
-    /// The requests that the limit has refused in the last 10 to 15 minutes.
+    /// Requests denied in the last 10 to 15 minutes.
     Denied,
-    /// The use as a part of the caller's own quota.
+    /// Usage as a fraction of the caller's quota.
     Share,
-    /// The time for which the limit's ban still lasts.
+    /// Time remaining on the caller's ban.
     Banned,
 }
 
@@ -48,19 +48,19 @@ pub(crate) struct Ranking {
     pub(crate) name: String,
     /// When its period begins.
     pub(crate) begins: ClusterTime,
-    /// Until when it counts.
+    /// When the ranking expires.
     pub(crate) ends: ClusterTime,
 }
 
 impl RankBy {
-    /// The rankings of a limit that count at `now`, the newest first.
+    /// Returns the limit's active rankings at `now`, newest first.
     pub(crate) fn rankings(self, policy: &Policy, limit: &Limit, now: ClusterTime) -> Vec<Ranking> {
         let window = policy.ban_length(limit).unwrap_or(limit.window);
         let by_length = |length| Window::new(length).expect("the constant is a valid window");
         let (periods, count) = match self {
             Self::Denied => (by_length(DENIAL_PERIOD), DENIAL_PERIODS),
             _ if resets_each_window(limit) => (window, 1),
-            // Use in the period before may still count.
+            // Usage from the previous period may still count.
             _ if window.nominal_length() >= MIN_PERIOD => (window, 2),
             _ => (by_length(MIN_PERIOD), 2),
         };
@@ -77,24 +77,24 @@ impl RankBy {
     }
 }
 
-/// Whether a limit's rankings by use begin empty with each of its windows. Anchored ones differ by caller.
+/// Whether a limit's usage rankings reset with each window. Anchored windows don't qualify, since they vary by caller.
 pub(crate) fn resets_each_window(limit: &Limit) -> bool {
     limit.algorithm == Algorithm::FixedWindow
         && limit.anchor.is_none()
         && limit.window.nominal_length() >= MIN_PERIOD
 }
 
-/// What a caller has for each ranking of a limit.
+/// A caller's score in each of a limit's rankings.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Score {
     pub(crate) used: u64,
-    /// In millionths of its capacity.
+    /// Usage in millionths of the caller's capacity.
     pub(crate) share: u64,
     pub(crate) denied: u64,
 }
 
 impl Score {
-    /// The score of this use. A caller without a capacity is unlimited or blocked, and has no share.
+    /// Scores the given usage. Unlimited and blocked callers have a share of zero.
     pub(crate) fn from_usage(used: u64, capacity: Option<u64>) -> Self {
         let share = capacity.filter(|capacity| *capacity > 0).map_or(0, |capacity| {
             // A ranking holds 53 bits.
@@ -116,17 +116,17 @@ impl Score {
     }
 }
 
-/// The scores of a limit's callers, each with the window of its use.
+/// The scores of a limit's callers, with the window that each applies to.
 pub(crate) type LimitScores = Vec<(Caller, (WindowId, Score))>;
 
-/// The scores that wait for the store.
+/// Scores waiting to be flushed to the store.
 pub(crate) struct Scoreboard {
     shards: Box<[Mutex<HashMap<LimitId, WaitingScores>>]>,
 }
 
 #[derive(Default)]
 struct WaitingScores {
-    /// A caller needs more than this to enter a ranking. Refusals add up, so their floor is 0.
+    /// The score to beat to enter a ranking. Denials accumulate, so their floor is 0.
     floor: Score,
     by_caller: HashMap<Caller, (WindowId, Score)>,
 }
@@ -144,7 +144,7 @@ impl Scoreboard {
         self.note(limit, verdict.caller, verdict.window_id, score);
     }
 
-    /// Notes a caller's use in a window, and further refusals.
+    /// Records a caller's usage in a window, and adds to its denial count.
     pub(crate) fn note(&self, limit: LimitId, caller: Caller, window_id: WindowId, score: Score) {
         let mut shard = self.shards[CallerSlice::of(caller).index()].lock();
         let waiting = shard.entry(limit).or_default();

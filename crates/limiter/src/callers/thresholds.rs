@@ -28,12 +28,12 @@ use tokio::sync::Notify;
 use super::{CallerId, DecidedRequest, UtcTime};
 use crate::codec;
 
-/// The most crossings that wait for the store.
+/// Maximum number of queued crossings.
 const MAX_WAITING: usize = 16_384;
-/// How many crossings a node remembers as raised. Two that share a slot only cost the store a read.
+/// Size of the deduplication table. A collision only costs an extra store read.
 const RAISED_SLOTS: usize = 1 << 16;
 
-/// A caller has reached a threshold of a limit. This is the body of a webhook.
+/// The webhook payload sent when a caller reaches a limit's threshold.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Encode, Decode)]
 #[serde(tag = "type", rename = "limit.threshold")]
 pub struct ThresholdEvent {
@@ -42,7 +42,7 @@ pub struct ThresholdEvent {
     pub id: String,
     /// When it was raised.
     pub timestamp: UtcTime,
-    /// What has happened.
+    /// The event details.
     pub data: EventData,
 }
 
@@ -53,7 +53,7 @@ pub struct EventData {
     pub policy: String,
     /// The limit's name.
     pub limit: String,
-    /// Such as `80%`.
+    /// The threshold that was reached, such as `80%`.
     pub threshold: String,
     /// The caller, as in lists and exports.
     #[serde(serialize_with = "as_caller_id")]
@@ -62,7 +62,7 @@ pub struct EventData {
     pub labels: BTreeMap<String, String>,
     /// The settled usage when it was raised.
     pub used: u64,
-    /// The caller's own quota; of a bucket, its burst.
+    /// The caller's quota, or its burst size for a token bucket.
     pub quota: u64,
     /// When the window ends.
     pub window_end: UtcTime,
@@ -73,7 +73,7 @@ fn as_caller_id<S: Serializer>(bytes: &[u8; 16], to: S) -> Result<S::Ok, S::Erro
 }
 
 impl ThresholdEvent {
-    /// Reads an event of the store's queue; `None` if this release did not write it.
+    /// Decodes an event from the store's queue. Returns `None` if the format is not recognized.
     pub fn read(bytes: &[u8]) -> Option<Self> {
         codec::decode(bytes)
     }
@@ -94,11 +94,11 @@ pub(crate) struct Crossing {
     pub(crate) used: u64,
     pub(crate) window_total: u64,
     pub(crate) reset_generation: u64,
-    /// `None` if only the store has the caller's name.
+    /// `None` if the labels must be read from the store.
     pub(crate) labels: Option<BTreeMap<String, String>>,
 }
 
-/// The thresholds of a limit that this use has reached, in millionths.
+/// Returns the thresholds that `used` has reached, in millionths.
 pub(crate) fn reached(limit: &Limit, used: u64) -> &[u32] {
     let is_reached = |part: &u32| {
         used > 0 && u128::from(used) * 1_000_000 >= u128::from(*part) * u128::from(limit.capacity())
@@ -156,21 +156,21 @@ impl Crossing {
     }
 }
 
-/// The crossings that wait for the store, and those that it has had.
+/// Queues crossings for the store and deduplicates those already submitted.
 #[derive(Default)]
 pub(crate) struct Thresholds {
     waiting: Mutex<VecDeque<Crossing>>,
     /// Crossings that could not be confirmed yet.
     retries: Mutex<BTreeMap<SeriesKey, Crossing>>,
     pub(crate) has_retries: Notify,
-    /// Hashes of crossings, each in the slot that its lowest bits name. Allocated at the first one.
+    /// A direct-mapped table of crossing hashes, allocated on first use.
     raised: OnceLock<Box<[AtomicU64]>>,
     hashes: DefaultHashBuilder,
-    /// Crossings that found no room here or in the store's queue.
+    /// Number of crossings deferred because this queue or the store's was full.
     pub(crate) deferred: AtomicU64,
-    /// Wakes the task that writes.
+    /// Wakes the writer task.
     pub(crate) has_waiting: Notify,
-    /// Wakes the task that delivers.
+    /// Wakes the delivery task.
     pub(crate) has_queued: Notify,
 }
 
@@ -195,7 +195,7 @@ impl Thresholds {
         if slot.load(Relaxed) == hash || slot.swap(hash, Relaxed) == hash {
             return;
         }
-        // A report often has only the key. The store has the name then.
+        // Reports often carry only the key, in which case the labels come from the store.
         let has_name = |subject: &&CheckSubject<'_>| {
             request.is_check || policy.shown(subject.attributes).count() == policy.labels.len()
         };
@@ -219,7 +219,7 @@ impl Thresholds {
         });
     }
 
-    /// Adds a crossing, if there is room.
+    /// Queues a crossing, or defers it if the queue is full.
     pub(crate) fn push(&self, crossing: Crossing) {
         let mut waiting = self.waiting.lock();
         if waiting.len() >= MAX_WAITING {
@@ -229,7 +229,7 @@ impl Thresholds {
         self.has_waiting.notify_one();
     }
 
-    /// Leaves a crossing to its caller's next check, or to the review of all counts.
+    /// Defers a crossing to the caller's next check or the next full scan.
     pub(crate) fn defer(&self, crossing: &Crossing) {
         self.rearm(crossing);
         self.deferred.fetch_add(1, Relaxed);
@@ -259,14 +259,14 @@ impl Thresholds {
         retries.into_values().collect()
     }
 
-    /// Takes the first crossings that wait.
+    /// Dequeues up to `count` crossings.
     pub(crate) fn take(&self, count: usize) -> Vec<Crossing> {
         let mut waiting = self.waiting.lock();
         let count = count.min(waiting.len());
         waiting.drain(..count).collect()
     }
 
-    /// Forgets which crossings the store has had, since it may have lost its queue.
+    /// Clears the deduplication table, since the store may have lost its queue.
     pub(crate) fn forget(&self) {
         self.raised.get().into_iter().flatten().for_each(|slot| slot.store(0, Relaxed));
     }

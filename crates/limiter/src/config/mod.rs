@@ -1,7 +1,6 @@
-//! A limiter's configuration: the file as written, and the settings that it runs with ([`LimiterConfig`]). It is
-//! checked as a whole, so that all mistakes are reported at once.
+//! Parses a configuration file into a [`LimiterConfig`], reporting all validation errors at once.
 //!
-//! A node's file has these settings and more. `docs/reference/settings.md` describes them.
+//! A node's configuration is a superset of these settings. See `docs/reference/settings.md`.
 
 use std::{
     env, fmt,
@@ -37,10 +36,10 @@ pub mod syntax;
 mod timeouts;
 mod variables;
 
-/// The longest configuration file, in bytes.
+/// Maximum size of a configuration file, in bytes.
 pub const MAX_FILE_BYTES: u64 = 64 << 10;
 
-/// The settings that a limiter runs with. The default is one region that counts in memory.
+/// Validated limiter settings. Defaults to a single region with an in-memory store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LimiterConfig {
@@ -49,15 +48,15 @@ pub struct LimiterConfig {
     pub id: NodeId,
     /// How long a check may wait for the store: 1 ms to 10 s.
     pub deadline: Duration,
-    /// Its region's store.
+    /// The regional store.
     #[doc(hidden)]
     pub store: StoreBackend,
-    /// The timeouts that follow the round trip to Redis.
+    /// Which timeouts scale with the Redis round-trip time.
     #[doc(hidden)]
     pub default_timeouts: DefaultTimeouts,
     /// How long the store keeps idempotency records (`Idempotency-Key`): 1 s to 24 h.
     pub idempotency_ttl: Duration,
-    /// How it connects to other nodes; `None` for a single region without peers.
+    /// Cluster settings, or `None` for a single region without peers.
     #[doc(hidden)]
     pub cluster: Option<ClusterConfig>,
 }
@@ -65,18 +64,18 @@ pub struct LimiterConfig {
 /// The regional store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StoreBackend {
-    /// In the process, for a region of one node.
+    /// An in-memory store, for a single-node region.
     Memory(MemoryStoreConfig),
-    /// In Redis, shared by the nodes of a region.
+    /// Redis, shared by all nodes in the region.
     Redis(Box<RedisConfig>),
 }
 
-/// Settings of the store in the process' own memory.
+/// Settings for the in-memory store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemoryStoreConfig {
-    /// Records in the store, at most: 64 to 100,000,000.
+    /// Maximum number of records: 64 to 100,000,000.
     pub max_records: usize,
-    /// Where the records are saved for restarts; `None`: nowhere.
+    /// Snapshot settings, or `None` to disable persistence.
     pub snapshot: Option<SnapshotConfig>,
 }
 
@@ -89,46 +88,46 @@ pub struct SnapshotConfig {
     pub every: Duration,
 }
 
-/// A Redis server as regional store.
+/// Settings for a Redis store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RedisConfig {
-    /// Where it is.
+    /// The connection URL.
     pub url: RedisUrl,
-    /// TLS settings; `None`: plain text.
+    /// TLS settings, or `None` for plaintext.
     pub tls: Option<RedisTls>,
     /// The timeout of a call: 1 ms to 5 s.
     pub timeout: Duration,
     /// The prefix of all its keys: 1 to 32 of `A-Z`, `a-z`, `0-9`, `_`, `-`.
     pub namespace: String,
-    /// Calls that may wait for it at a time, at most: 1 to 65,536.
+    /// Maximum concurrent calls: 1 to 65,536.
     pub max_calls: u32,
-    /// When the circuit breaker opens, since the store fails or is slow.
+    /// Circuit breaker thresholds.
     pub breaker: breaker::BreakerSettings,
 }
 
 /// Certificate files (PEM) for TLS with a Redis server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RedisTls {
-    /// The certificate authorities of the server, or its own certificate; `None`: the system's.
+    /// The server's CA or self-signed certificate. Defaults to the system roots.
     pub ca: Option<PathBuf>,
     /// The node's certificate and its key, if the server requires one.
     pub client: Option<(PathBuf, PathBuf)>,
-    /// The name that the certificates of servers must have; `None`: their host.
+    /// The name to verify in server certificates. Defaults to each server's host.
     pub name: Option<ServerName<'static>>,
 }
 
 /// How nodes find and authenticate each other.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterConfig {
-    /// Where it listens (UDP).
+    /// The UDP listen address.
     pub listen: SocketAddr,
-    /// The address that peers dial. A name is looked up at the start.
+    /// The address that peers dial. Hostnames are resolved at startup.
     pub advertise: NodeAddress,
-    /// Where other regions reach any node of this region; `None`: they dial each node.
+    /// A shared address for this region's nodes. If `None`, other regions dial each node directly.
     pub region_address: Option<NodeAddress>,
-    /// Peers to begin with; its own address among them is harmless.
+    /// Seed nodes. May include this node's own address.
     pub seeds: Vec<NodeAddress>,
-    /// The certificate of the authority that signs all nodes, PEM.
+    /// The cluster CA certificate, as PEM.
     pub ca: PathBuf,
     /// The node's certificate, PEM.
     pub cert: PathBuf,
@@ -142,8 +141,7 @@ pub struct ClusterConfig {
     pub max_clock_skew: Duration,
     /// How long an unreachable region or node keeps its share of a limit: 1 s to 1 h.
     pub reclaim_after: Duration,
-    /// The regions that share `strict` limits, with their weights, until a store has them. Without them there are no
-    /// such limits.
+    /// The initial regions and weights, used until the store has a copy. Required for `strict` limits.
     pub regions: Option<Regions>,
 }
 
@@ -152,7 +150,7 @@ pub struct ClusterConfig {
 pub enum NodeAddress {
     /// An IP address and port.
     Address(SocketAddr),
-    /// `name:port`; a name may have several addresses, and others later.
+    /// A `hostname:port`, which may resolve to several addresses and change over time.
     Name(String),
 }
 
@@ -240,7 +238,7 @@ impl Default for LimiterConfig {
     }
 }
 
-/// Reads a configuration file by `parse`, which gets its text and its directory. Errors name the file.
+/// Reads a configuration file and passes its text and directory to `parse`. Errors include the file name.
 pub fn load_file<T>(
     file: &Path,
     parse: impl FnOnce(&str, &Path) -> Result<T, ConfigError>,

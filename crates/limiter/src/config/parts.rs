@@ -12,7 +12,7 @@ use tidegate_system::clock;
 use super::{ClusterConfig, LimiterConfig, NodeAddress, RedisConfig, RedisTls, StoreBackend};
 use crate::error::LimiterError;
 
-/// The most checks whose refusal a node with Redis remembers.
+/// Capacity of the denial cache when the store is Redis.
 const MAX_DENIALS: usize = 16_384;
 
 impl LimiterConfig {
@@ -22,7 +22,7 @@ impl LimiterConfig {
         StoreClaim::new(&self.id.region, self.cluster.as_ref().map(|cluster| cluster.secret))
     }
 
-    /// The settings of the engine of this session.
+    /// Returns the engine settings for this incarnation.
     #[doc(hidden)]
     pub fn engine_settings(&self, incarnation: &Incarnation) -> EngineSettings {
         let mut settings = EngineSettings::new(incarnation.clone());
@@ -49,7 +49,7 @@ impl LimiterConfig {
 }
 
 impl RedisConfig {
-    /// The settings of the store. This reads its certificates.
+    /// Builds the store settings, reading any TLS certificates from disk.
     pub fn settings(&self) -> Result<RedisSettings, LimiterError> {
         let tls = self.tls.as_ref().map(|RedisTls { ca, client, name }| {
             let client = client.as_ref().map(|(cert, key)| (&**cert, &**key));
@@ -76,7 +76,7 @@ impl ClusterConfig {
             .map(|(field, path)| fs::read(path).map_err(LimiterError::of_file(field, path)))
     }
 
-    /// Removes this node and the address of its region from its seeds, as far as it is visible there.
+    /// Removes this node's known addresses and its region's address from the seed list.
     pub(crate) fn remove_own_seeds(&mut self, advertise: SocketAddr) {
         let [listen, advertise] = [self.listen, advertise].map(NodeAddress::Address);
         let ours = [listen, advertise, self.advertise.clone()];

@@ -1,4 +1,4 @@
-//! Reads policies for a limiter, and refuses limits that its configuration cannot serve.
+//! Loads policies, and rejects limits that the limiter's configuration cannot support.
 
 use std::{fmt::Display, fs, path::Path};
 
@@ -9,11 +9,11 @@ use super::LimiterConfig;
 use crate::error::LimiterError;
 
 impl LimiterConfig {
-    /// Reads a policy file for a limiter with this configuration. Limits that can be served, but not well, are logged.
+    /// Reads a policy file, validates it against this configuration, and logs any warnings.
     ///
     /// # Errors
     ///
-    /// The file cannot be read, has mistakes, or has limits that need other settings.
+    /// Fails if the file is unreadable or invalid, or has limits that this configuration cannot support.
     pub fn read_policies(&self, file: impl AsRef<Path>) -> Result<PolicySet, LimiterError> {
         let path = file.as_ref();
         let text = fs::read_to_string(path).map_err(LimiterError::of_file("policies", path))?;

@@ -1,15 +1,15 @@
-//! Mistakes in a configuration, with file, line and field.
+//! Configuration errors, with file, line and field.
 
 use std::{fmt, ops::Range, path::PathBuf};
 
-/// One mistake in a configuration.
+/// A single error in a configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfigProblem {
-    /// The line in the file, from 1, if there is one.
+    /// The 1-based line number, if known.
     pub line: Option<usize>,
     /// The field, such as `cluster.gossip_interval`; empty for the file as a whole.
     pub field: String,
-    /// What is wrong, what was expected, and how to correct it.
+    /// A description of the problem and how to fix it.
     pub message: String,
 }
 
@@ -44,12 +44,12 @@ impl fmt::Display for ConfigProblem {
     }
 }
 
-/// Everything that is wrong in a configuration, shown as one line for each problem.
+/// All errors found in a configuration, displayed one per line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfigError {
     /// The file, if there is one.
     pub file: Option<PathBuf>,
-    /// At least one.
+    /// The problems found. Never empty.
     pub problems: Vec<ConfigProblem>,
 }
 

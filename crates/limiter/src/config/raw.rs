@@ -15,7 +15,7 @@ use super::{ConfigError, ConfigProblem, Variables, syntax};
 /// Text with its position.
 pub type SpannedText = Spanned<String>;
 
-/// A limiter's settings, in a file of its own or of a node.
+/// The limiter's settings, from either a standalone file or a node's configuration.
 pub struct LimiterTables<'a> {
     pub region: &'a Option<SpannedText>,
     pub node: &'a Option<SpannedText>,
@@ -56,70 +56,71 @@ struct ListenTable {
     "cert": ["key"], "key": ["cert"], "snapshot_interval": ["snapshot"], "url": ["kind"], "url_file": ["kind"]
 }))]
 pub struct StoreTable {
-    /// `memory` counts inside the process, for a region with one node. `redis` counts on a server that all nodes of the
-    /// region share.
+    /// Where counters are stored. Use `memory` for a single-node region, or `redis` to share counters between the nodes
+    /// in a region.
     #[schemars(with = "Option<String>")]
     #[schemars(extend("enum" = ["memory", "redis"]))]
     #[schemars(extend("default" = "memory"))]
     pub kind: Option<SpannedText>,
-    /// Where Redis is: `redis://[user:password@]host:port/database`, `redis-sentinel://host:port,host:port/name`,
-    /// `redis-cluster://host:port,host:port`, `redis-proxy://host:port` or `unix:///path`. For TLS, write `rediss` for
-    /// `redis`. Percent-encode a password, unless it is a variable of its own.
+    /// The Redis URL: `redis://[user:password@]host:port/database`, `redis-sentinel://host:port,host:port/name`,
+    /// `redis-cluster://host:port,host:port`, `redis-proxy://host:port` or `unix:///path`. For TLS, replace `redis`
+    /// with `rediss`. Percent-encode the password unless it comes from its own environment variable.
     #[schemars(with = "Option<syntax::RedisUrl>")]
     pub url: Option<SpannedText>,
-    /// A file with that URL, instead of `store.url`. Its user and password may change while the node runs.
+    /// A file containing the Redis URL, as an alternative to `store.url`. The username and password can be rotated
+    /// without a restart.
     #[schemars(with = "Option<syntax::Path>")]
     pub url_file: Option<SpannedText>,
-    /// A file with the password of Redis, if the URL has none. It may change while the node runs. The user stays in the
-    /// URL: `redis://user@host`.
+    /// A file containing the Redis password, if the URL has none. It can be rotated without a restart. Keep the
+    /// username in the URL: `redis://user@host`.
     #[schemars(with = "Option<syntax::Path>")]
     pub password_file: Option<SpannedText>,
-    /// A file with the password of the sentinels (their `requirepass`). It may change while the node runs.
+    /// A file containing the Sentinel password (`requirepass`). It can be rotated without a restart.
     #[schemars(with = "Option<syntax::Path>")]
     pub sentinel_password_file: Option<SpannedText>,
-    /// The name in the certificates of all Redis servers and sentinels. The default is the server's host.
+    /// The name to verify in the certificates of all Redis servers and sentinels. Defaults to each server's host.
     #[schemars(with = "Option<String>")]
     pub tls_name: Option<SpannedText>,
-    /// The CA that signed Redis' certificate, or a self-signed certificate (PEM). The default is the system's. All TLS
-    /// settings need `rediss`.
+    /// The CA that signed the Redis certificate, or the certificate itself if it is self-signed (PEM). Defaults to the
+    /// system roots. All TLS settings require a `rediss` URL.
     #[schemars(with = "Option<syntax::Path>")]
     pub ca: Option<SpannedText>,
-    /// The node's certificate (PEM), for a Redis that requires one. It is read only at startup.
+    /// The client certificate (PEM), if Redis requires mutual TLS. Read only at startup.
     #[schemars(with = "Option<syntax::Path>")]
     pub cert: Option<SpannedText>,
-    /// The key of `store.cert` (PEM).
+    /// The private key for `store.cert` (PEM).
     #[schemars(with = "Option<syntax::Path>")]
     pub key: Option<SpannedText>,
-    /// How long a request waits for a call to Redis: `1ms` to `5s`, and at most `listen.deadline`. If Redis is 5 ms
-    /// away or more at startup, the default grows by three round trips.
+    /// The timeout for Redis calls: `1ms` to `5s`, and at most `listen.deadline`. If the round-trip time at startup is
+    /// 5 ms or more, the default is increased by three round trips.
     #[schemars(with = "Option<syntax::Duration>", extend("default" = "30ms"))]
     pub timeout: Option<SpannedText>,
-    /// How long the store remembers a request with an `Idempotency-Key`: `1s` to `24h`. Each takes one key or record.
+    /// How long an `Idempotency-Key` is remembered: `1s` to `24h`. Each one uses a Redis key or an in-memory record.
     #[schemars(with = "Option<syntax::Duration>", extend("default" = "1h"))]
     pub idempotency_ttl: Option<SpannedText>,
-    /// The prefix of all keys in Redis: 1 to 32 letters, digits, `-` or `_`. Regions that share a server need different
-    /// ones.
+    /// The prefix for all Redis keys: 1 to 32 letters, digits, `-` or `_`. Regions that share a server must use
+    /// different namespaces.
     #[schemars(with = "Option<syntax::Namespace>", extend("default" = "tidegate"))]
     pub namespace: Option<SpannedText>,
-    /// The maximum number of calls that may wait for Redis. Below this, the node adapts to what Redis answers in time.
-    /// `on_store_failure` answers further checks.
+    /// The maximum number of concurrent Redis calls. The node lowers its limit adaptively when Redis is slow. Checks
+    /// over the limit fall back to `on_store_failure`.
     #[schemars(with = "Option<u64>", range(min = 1, max = 65_536), extend("default" = 8_192))]
     pub max_calls: Option<Spanned<u64>>,
-    /// How many live keys the memory store holds, including those from other regions. Then `on_store_failure` answers
-    /// checks of new keys.
+    /// The maximum number of live keys in the memory store, including those replicated from other regions. When it is
+    /// full, checks for new keys fall back to `on_store_failure`.
     #[schemars(with = "Option<u64>")]
     #[schemars(range(min = 64, max = 100_000_000))]
     #[schemars(extend("default" = 4_000_000))]
     pub max_records: Option<Spanned<u64>>,
-    /// A file that keeps the memory store's counts over a restart. Its directory must exist, and each node needs its
-    /// own file.
+    /// A file for persisting the memory store across restarts. The directory must exist, and each node needs its own
+    /// file.
     #[schemars(with = "Option<syntax::Path>")]
     pub snapshot: Option<SpannedText>,
     /// How often `store.snapshot` is written: `1s` to `1h`.
     #[schemars(with = "Option<syntax::Duration>", extend("default" = "10s"))]
     pub snapshot_interval: Option<SpannedText>,
-    /// The circuit breaker stops calls to a failing or slow Redis, for up to 5 s at a time. Meanwhile
-    /// `on_store_failure` answers at once. It also opens when half of the recent calls fail.
+    /// The circuit breaker suspends calls to a failing or slow Redis for up to 5 s at a time. While it is open, checks
+    /// immediately fall back to `on_store_failure`. It also opens when half of recent calls fail.
     #[schemars(with = "Option<BreakerTable>")]
     pub breaker: Option<Spanned<BreakerTable>>,
 }
@@ -127,8 +128,8 @@ pub struct StoreTable {
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BreakerTable {
-    /// The breaker opens when the 95th percentile of call times is above this: `1ms` to `5s`, or `off`. Keep it above
-    /// the round trip to Redis. The default grows like that of `store.timeout`.
+    /// The p95 latency above which the breaker opens: `1ms` to `5s`, or `off`. Keep it above the Redis round-trip time.
+    /// The default scales in the same way as `store.timeout`.
     #[schemars(with = "Option<syntax::DurationOrOff>", extend("default" = "50ms"))]
     pub p95: Option<SpannedText>,
     /// The breaker opens when this many calls fail in a row, over 100 ms or longer. Raise it if Redis often pauses, for
@@ -140,49 +141,49 @@ pub struct BreakerTable {
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterTable {
-    /// Where other nodes reach this one, over UDP.
+    /// The UDP address to listen on for cluster traffic.
     #[schemars(with = "syntax::SocketAddress")]
     pub listen: Option<SpannedText>,
-    /// The address that other nodes dial. A host name is looked up at startup. The default is `cluster.listen`, with
-    /// this machine's address in place of `0.0.0.0`.
+    /// The address that other nodes dial. Hostnames are resolved at startup. Defaults to `cluster.listen`, with
+    /// `0.0.0.0` replaced by this machine's address.
     #[schemars(with = "Option<syntax::HostAndPort>")]
     pub advertise: Option<SpannedText>,
-    /// One address for all nodes of this region, such as a UDP load balancer. Other regions dial only this. The
-    /// region's nodes find each other through Redis.
+    /// A shared address for all nodes in this region, such as a UDP load balancer. Other regions dial only this
+    /// address, and nodes within the region discover each other through Redis.
     #[schemars(with = "Option<syntax::HostAndPort>")]
     pub region_address: Option<SpannedText>,
-    /// Nodes or regions to contact first, as `host:port`. One that runs is enough. The node's own address may be among
-    /// them. Names are looked up every 10 s.
+    /// Nodes or regions to contact when joining, as `host:port`. One reachable seed is enough, and the list may include
+    /// this node. Hostnames are re-resolved every 10 s.
     #[serde(default)]
     #[schemars(with = "Vec<syntax::HostAndPort>")]
     pub seeds: Vec<SpannedText>,
-    /// The certificates of the CAs that sign those of all nodes (PEM).
+    /// The CA certificates used to verify nodes (PEM).
     #[schemars(with = "syntax::Path")]
     pub ca: Option<SpannedText>,
     /// The certificate of this node or its region (PEM), from `tidegate certs`.
     #[schemars(with = "syntax::Path")]
     pub cert: Option<SpannedText>,
-    /// The key of `cluster.cert` (PEM).
+    /// The private key for `cluster.cert` (PEM).
     #[schemars(with = "syntax::Path")]
     pub key: Option<SpannedText>,
-    /// A file with the secret that hashes callers: 32 to 128 hexadecimal digits, or 16 to 4,096 other bytes. It must be
-    /// the same on all nodes of all regions.
+    /// A file containing the secret used to hash caller identities: 32 to 128 hex digits, or 16 to 4,096 raw bytes. It
+    /// must be identical on every node in every region.
     #[schemars(with = "syntax::Path")]
     pub secret_file: Option<SpannedText>,
-    /// How often a node sends changed counts to other regions: `10ms` to `10s`. A shorter time makes global limits more
-    /// exact, and a longer one saves traffic.
+    /// How often usage is replicated to other regions: `10ms` to `10s`. Shorter intervals make global limits more
+    /// accurate but use more bandwidth.
     #[schemars(with = "Option<syntax::Duration>", extend("default" = "50ms"))]
     pub gossip_interval: Option<SpannedText>,
-    /// How far the clock of this region's store may be from the median of all regions: `10ms` to `1h`. Beyond that,
+    /// The maximum skew between this region's store clock and the median of all regions: `10ms` to `1h`. Beyond this,
     /// `strict` limits deny every request.
     #[schemars(with = "Option<syntax::Duration>", extend("default" = "500ms"))]
     pub max_clock_skew: Option<SpannedText>,
-    /// How long an unreachable region keeps its part of `eventual` limits: `1s` to `1h`. With a longer time, a
-    /// partition exceeds limits by less, but a dead region's part stays unused for longer.
+    /// How long an unreachable region keeps its share of `eventual` limits: `1s` to `1h`. Longer values reduce
+    /// over-admission during a partition, but leave a failed region's share unused for longer.
     #[schemars(with = "Option<syntax::Duration>", extend("default" = "30s"))]
     pub reclaim_after: Option<SpannedText>,
-    /// The regions that share `strict` limits, with their weights: `{ eu = 2, us = 1 }`. These limits need it. After
-    /// the first start, only `tidegate cluster regions` changes them.
+    /// The regions that share `strict` limits, with their weights: `{ eu = 2, us = 1 }`. Required for `strict` limits.
+    /// After the first start, use `tidegate cluster regions` to change them.
     #[schemars(with = "Option<BTreeMap<String, u32>>")]
     pub regions: Option<Spanned<BTreeMap<String, u32>>>,
 }
@@ -220,8 +221,7 @@ fn removed_settings(text: &str, root: &DeTable<'_>) -> impl Iterator<Item = Conf
     })
 }
 
-/// Parses the text of a configuration, and replaces its variables. One that is not TOML, or has unknown fields or other
-/// types, has one problem only.
+/// Parses a configuration and expands its variables. Stops at the first syntax error, unknown field or type mismatch.
 pub fn parse<T: DeserializeOwned>(
     text: &str,
     variables: &mut Variables<'_>,

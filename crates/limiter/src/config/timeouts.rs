@@ -1,4 +1,4 @@
-//! Fits the default timeouts to the round trip to Redis.
+//! Scales the default timeouts to the Redis round-trip time.
 
 use std::{fmt, time::Duration};
 
@@ -6,12 +6,12 @@ use tidegate_system::clock;
 
 use super::{LimiterConfig, StoreBackend};
 
-/// The usual defaults are long enough for a round trip below this.
+/// The base defaults are sufficient below this round-trip time.
 const NEARBY_ROUND_TRIP: Duration = Duration::from_millis(5);
-/// A longer round trip counts as this one, so that all timeouts stay within their ranges.
+/// Round-trip times are capped at this value to keep the timeouts in range.
 pub const MAX_ROUND_TRIP: Duration = Duration::from_secs(1);
 
-/// The timeouts that the configuration leaves out. They follow the round trip to Redis.
+/// Flags the timeouts that are unset and therefore scale with the Redis round-trip time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DefaultTimeouts {
     /// `store.timeout`.
@@ -26,14 +26,14 @@ pub struct DefaultTimeouts {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timeouts {
     timeout: Duration,
-    /// `None`: it is off.
+    /// `None` if disabled.
     p95: Option<Duration>,
     deadline: Duration,
 }
 
 impl Timeouts {
-    /// The usual defaults, with three round trips more for each call. With fewer, the concurrency limit would take the
-    /// distance for congestion. A check may wait for two calls.
+    /// Adds three round trips per call to the base defaults, allowing two calls per check. With less, the concurrency
+    /// limiter would mistake network latency for congestion.
     fn for_round_trip(round_trip: Duration) -> Self {
         let millis = Duration::from_millis;
         let added = 3 * millis(clock::span(round_trip.min(MAX_ROUND_TRIP)).as_millis());
@@ -44,7 +44,7 @@ impl Timeouts {
         }
     }
 
-    /// The values to set, if these leave a call less than two round trips.
+    /// Returns recommended values if these timeouts allow less than two round trips per call.
     pub fn advice(self, round_trip: Duration) -> Option<Self> {
         let min = 2 * round_trip.min(MAX_ROUND_TRIP);
         let is_short =
@@ -58,7 +58,7 @@ impl Timeouts {
     }
 }
 
-/// As lines of a configuration, separated by commas.
+/// Formats the timeouts as comma-separated settings.
 impl fmt::Display for Timeouts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let p95 = self.p95.map_or_else(|| "off".to_owned(), |p95| format!("{}ms", p95.as_millis()));
@@ -72,7 +72,7 @@ impl fmt::Display for Timeouts {
 }
 
 impl LimiterConfig {
-    /// The timeouts in force; `None` with the memory store.
+    /// Returns the effective timeouts, or `None` for the memory store.
     #[doc(hidden)]
     pub fn timeouts(&self) -> Option<Timeouts> {
         let StoreBackend::Redis(redis) = &self.store else { return None };
@@ -80,7 +80,7 @@ impl LimiterConfig {
         Some(Timeouts { timeout: redis.timeout, p95, deadline: self.deadline })
     }
 
-    /// Lengthens the timeouts that the configuration leaves out, for a Redis with this round trip.
+    /// Scales any unset timeouts to the given Redis round-trip time.
     #[doc(hidden)]
     pub fn follow_round_trip(&mut self, round_trip: Duration) {
         let StoreBackend::Redis(redis) = &mut self.store else { return };
@@ -110,7 +110,7 @@ mod tests {
 
     use super::*;
 
-    /// Timeout, p95 and deadline in ms: those in force at this round trip, and those advised.
+    /// Returns the effective and recommended `[timeout, p95, deadline]`, in milliseconds.
     fn fitted(settings: &str, round_trip_ms: u64) -> ([u128; 3], Option<[u128; 3]>) {
         let text = format!("store.kind = 'redis'\nstore.url = 'redis://x'\n{settings}");
         let mut config = LimiterConfig::parse(&text, Path::new("")).expect("it is valid");

@@ -1,6 +1,6 @@
-//! Environment variables in a configuration file: `${NAME}` in any text value.
+//! Expands `${NAME}` environment variables in configuration strings.
 //!
-//! They are replaced after the file is parsed. So a value can contain anything, and cannot add settings.
+//! Expansion happens after parsing, so values need no escaping and cannot inject settings.
 
 use std::{cmp::Reverse, collections::BTreeMap, env::VarError, ops::Range};
 
@@ -12,11 +12,11 @@ use toml::{
 
 use super::{ConfigError, ConfigProblem};
 
-/// What a user name or password in a URL may contain as it is.
+/// The percent-encoding set for URL usernames and passwords.
 const LITERAL: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
-/// The settings whose user and password may have characters that mean something in a URL.
+/// URL settings whose credentials are percent-encoded on expansion.
 const URLS: [&str; 2] = ["store.url", "policies.source"];
-/// Errors show values that have fewer bytes. They are no secrets, and other words may contain them.
+/// Shorter values are not redacted. They are unlikely to be secrets and could match unrelated text.
 const MIN_SECRET_BYTES: usize = 8;
 
 /// The reason that a `${NAME}` cannot be expanded.
@@ -51,7 +51,7 @@ impl<'a> Variables<'a> {
         Self { look_up, used: BTreeMap::new() }
     }
 
-    /// Replaces the variables in all text values of `table`. Returns what is wrong with them.
+    /// Expands the variables in every string in `table`, and returns any errors.
     pub(super) fn replace(&mut self, text: &str, table: &mut DeTable<'_>) -> Vec<ConfigProblem> {
         let mut errors = Vec::new();
         for (name, value) in table.iter_mut() {
@@ -63,7 +63,7 @@ impl<'a> Variables<'a> {
         errors
     }
 
-    /// Shows the names of variables in errors, and not their values, which may be secrets.
+    /// Redacts variable values in errors by replacing them with the variable names.
     pub fn hide(&self, mut error: ConfigError) -> ConfigError {
         let is_secret = |(_, value): &(&String, &String)| value.len() >= MIN_SECRET_BYTES;
         let mut secrets: Vec<_> = self.used.iter().filter(is_secret).collect();
@@ -92,7 +92,7 @@ impl<'a> Variables<'a> {
         Ok(value)
     }
 
-    /// Replaces the variables in a value and its parts. `reject` gets the position, the field and each mistake.
+    /// Recursively expands the variables in `value`, calling `reject` with the span and field of each error.
     fn replace_in(
         &mut self,
         field: &str,
@@ -119,7 +119,7 @@ impl<'a> Variables<'a> {
         }
     }
 
-    /// The text with the values of its variables. Errors never repeat a value, which may be a secret.
+    /// Expands the variables in a string. Errors never include values, which may be secrets.
     fn replaced(
         &mut self,
         field: &str,
@@ -159,7 +159,7 @@ fn is_variable_name(name: &str) -> bool {
     begins_well && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
 }
 
-/// Where user and password are in a URL.
+/// Returns the range of a URL's userinfo.
 fn login_in(url: &str) -> Range<usize> {
     match (url.find("://"), url.rfind('@')) {
         (Some(scheme), Some(end)) if scheme < end => scheme..end,

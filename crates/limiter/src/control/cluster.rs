@@ -1,4 +1,4 @@
-//! The cluster as a limiter sees it, from gossip and replication together.
+//! Combines gossip and replication state into this node's view of the cluster.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use tidegate_core::{PeerStatus, ids, time::Micros};
 use super::{ClusterView, ConnectionState, LimiterControl, NodeView, RemoteRegionView};
 use crate::background::policy_drift;
 
-/// A connected peer that has sent nothing for longer is half open: peers send every second.
+/// Silence after which a connection counts as half-open. Peers send every second.
 const MAX_SILENCE: Micros = Micros::from_secs(3);
 
 /// One node of another region, from membership and replication together.
@@ -29,8 +29,8 @@ impl RemoteNode {
         }
     }
 
-    /// The node for operators. `addresses` has those of connected nodes. `is_relayed`: its counts can arrive through
-    /// another node of its region.
+    /// Builds the operator view. `addresses` covers connected nodes, and `is_relayed` is true if this node's counts can
+    /// arrive via one of its siblings.
     fn view(&self, addresses: &BTreeMap<String, String>, is_relayed: bool) -> NodeView {
         let member = self.member.as_ref();
         let is_indirect = is_relayed && member.is_some_and(|member| member.live);

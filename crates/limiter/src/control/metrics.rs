@@ -1,6 +1,6 @@
-//! Metrics that a scrape reads from the parts of a limiter. Each is declared here once: name, help text, labels and value.
+//! Metrics that are sampled at scrape time.
 //!
-//! What is counted while requests pass is declared in [`telemetry::Metrics`](crate::telemetry::Metrics).
+//! Metrics updated on the request path are declared in [`telemetry::Metrics`](crate::telemetry::Metrics).
 
 use std::{collections::BTreeMap, sync::atomic::Ordering::Relaxed};
 
@@ -28,7 +28,7 @@ use crate::{
 };
 
 impl LimiterControl {
-    /// Reads all metrics of this scrape.
+    /// Samples the scrape-time metrics.
     #[doc(hidden)]
     pub fn sample(&self) -> MetricsSample {
         let (engine, now) = (self.limiter.engine(), self.limiter.clock().now());
@@ -91,7 +91,7 @@ impl LimiterControl {
         );
     }
 
-    /// By how much each global limit in force was exceeded, and the region's allocations.
+    /// Adds over-admission and allocation metrics for the active global limits.
     fn add_global_limits(&self, out: &mut MetricsSample, stats: &EngineStats) {
         let policies = self.limiter.policies();
         // In a canary, a limit has two versions. The first one counts.
@@ -146,13 +146,13 @@ impl LimiterControl {
         match self.limiter.store().fill() {
             Some(StoreFill::Bytes { used, max }) => {
                 out.gauge("tidegate_store_used_bytes", "Memory that Redis uses", used);
-                out.gauge("tidegate_store_max_bytes", "The most memory that Redis may use", max);
+                out.gauge("tidegate_store_max_bytes", "Redis memory limit", max);
             }
             Some(StoreFill::Records { used, max }) => {
                 out.gauge("tidegate_store_records", "Records in the memory store", used);
                 out.gauge(
                     "tidegate_store_max_records",
-                    "The most records that the memory store takes",
+                    "Maximum number of records in the memory store",
                     max,
                 );
             }
@@ -160,7 +160,7 @@ impl LimiterControl {
         }
         out.gauge(
             "tidegate_reservations",
-            "Open reservations, and places of concurrency limits, taken through this node",
+            "Open reservations and concurrency slots acquired through this node",
             status.reservations.open,
         );
         out.gauge(
@@ -179,12 +179,12 @@ impl LimiterControl {
         let tables = self.limiter.callers();
         out.counter(
             "tidegate_names_dropped",
-            "Names of callers that left this node's cache before the store had taken them",
+            "Caller labels evicted from this node's cache before being written to the store",
             tables.names.dropped.load(Relaxed),
         );
         out.counter(
             "tidegate_events_deferred",
-            "Events that found a queue full, and are raised again later",
+            "Events deferred because a queue was full",
             tables.thresholds.deferred.load(Relaxed),
         );
     }
@@ -245,7 +245,7 @@ fn add_peers(out: &mut MetricsSample, peers: &[PeerStatus]) {
     out.counters("tidegate_peer_bytes", "Bytes of frames exchanged", traffic(|t| t.bytes));
 }
 
-/// Frames and connections that were refused.
+/// Adds metrics for dropped frames and rejected peers.
 fn add_network(
     out: &mut MetricsSample,
     stats: &EngineStats,
@@ -265,7 +265,7 @@ fn add_network(
     );
     out.counters(
         "tidegate_peer_rejected",
-        "Connections of peers that were refused",
+        "Rejected peer connections",
         transport.rejected.iter().map(|(reason, times)| ([("reason", *reason)], *times)),
     );
     out.gauges(
@@ -329,7 +329,7 @@ fn add_checks(out: &mut MetricsSample, stats: &EngineStats, status: &EngineStatu
     );
     out.gauge(
         "tidegate_pending_write_backs",
-        "Sums of units that were admitted without the store, and wait to be written",
+        "Pending writes of usage that was admitted without the store",
         stats.unwritten,
     );
     out.counter(
@@ -355,7 +355,7 @@ fn add_checks(out: &mut MetricsSample, stats: &EngineStats, status: &EngineStatu
     );
 }
 
-/// Outboxes, merges and the sweep.
+/// Adds metrics for outboxes, merges and anti-entropy.
 fn add_replication(
     out: &mut MetricsSample,
     stats: &EngineStats,
@@ -369,7 +369,7 @@ fn add_replication(
     );
     out.counter(
         "tidegate_outbox_dropped",
-        "Changes that found no room in an outbox, and are left to the sweep",
+        "Changes dropped from a full outbox and left to anti-entropy",
         stats.replication.overflowed,
     );
     let merges = status.merges;
@@ -380,7 +380,7 @@ fn add_replication(
     );
     out.counters(
         "tidegate_merges",
-        "Changes that the store has merged, or refused for good",
+        "Changes that the store has merged, or permanently rejected",
         [([("result", "merged")], merges.merged), ([("result", "rejected")], merges.rejected)],
     );
     out.counter(
@@ -390,12 +390,12 @@ fn add_replication(
     );
     out.gauge(
         "tidegate_anti_entropy_pending",
-        "Whether another region waits for a fast sweep of this region's store (1) or not (0)",
+        "Whether another region is waiting for a fast anti-entropy scan of this region's store (1) or not (0)",
         status.needs_anti_entropy,
     );
     out.counter(
         "tidegate_anti_entropy_changes",
-        "Changes that this node's sweep has sent, summed over the regions",
+        "Changes sent by this node's anti-entropy scan, summed over the regions",
         stats.replication.swept,
     );
     out.counter(
@@ -425,13 +425,13 @@ fn add_store_guard(out: &mut MetricsSample, guard: &CallAdmissionStatus) {
     out.gauge("tidegate_store_calls", "Calls waiting for the store", u64::from(guard.calls));
     out.gauge(
         "tidegate_store_calls_limit",
-        "Calls that may wait for the store at the same time",
+        "Current limit on concurrent store calls",
         u64::from(guard.calls_limit),
     );
 }
 
-/// Counters by name, with 0 for events that have not occurred. An alert on an increase misses the first event of a
-/// series that begins with it.
+/// Returns every counter by name, including zeros. Without an initial zero, an alert on an increase would miss the
+/// first event.
 fn with_zeros<'a, K: Ord + Copy>(
     all: &'a [K],
     counted: &'a BTreeMap<K, u64>,

@@ -60,12 +60,12 @@ impl LimiterControl {
         }
     }
 
-    /// Decides checks.
+    /// Returns the limiter that serves checks.
     pub const fn limiter(&self) -> &Limiter {
         &self.limiter
     }
 
-    /// The settings in force. Default timeouts have followed the round trip to Redis.
+    /// Returns the effective settings, with default timeouts scaled to the Redis round-trip time.
     pub const fn config(&self) -> &LimiterConfig {
         &self.config
     }
@@ -76,7 +76,7 @@ impl LimiterControl {
         &self.network
     }
 
-    /// The injector of faults, if the limiter was built with one.
+    /// Returns the fault injector, if any.
     #[doc(hidden)]
     pub fn faults(&self) -> Option<&FaultInjector> {
         self.faults.as_deref()
@@ -97,34 +97,36 @@ impl LimiterControl {
         }
 
         let limiter = &self.limiter;
-        // Each node would admit the whole limit, so a rollout with a wrong address or password must not go on.
+        // Without a store, each node would admit the full quota, so a rollout with a wrong address or password must
+        // stall.
         (limiter.store().has_worked() && limiter.has_started())
             || self.progress.is_store_outage.load(Ordering::Relaxed)
     }
 
-    /// Replaces the policies in force by what `change` makes of them, and returns their hash.
+    /// Replaces the active policies with the result of `change`, and returns the new hash.
     pub fn change_policies(&self, change: impl FnOnce(&PolicySet) -> PolicySet) -> Box<str> {
         let _alone = self.policy_change.lock();
         let policies = Arc::new(change(&self.limiter.policies()));
-        // In this order: a new hash among the members starts a comparison with the policies in force.
+        // Apply before announcing, since a new hash triggers a comparison with the active policies.
         self.limiter.set_policies(Arc::clone(&policies));
         self.network.announce(|metadata| metadata.policy_hash = policies.hash.to_string());
         policies.hash.clone()
     }
 
-    /// Risks that cause no denials, each with its possible cost and its fix: Redis settings, and an incomplete recovery.
+    /// Returns warnings about risky Redis settings and incomplete recovery, each with its impact and fix. These do not
+    /// cause denials.
     pub fn warnings(&self) -> Vec<String> {
         let settings = self.limiter.store().warnings();
         let recovery = strict::incomplete_recovery(&self.limiter);
         settings.iter().map(ToString::to_string).chain(recovery).collect()
     }
 
-    /// Reloads the certificates of `[cluster]` soon. Changed files are reloaded without this too.
+    /// Schedules a reload of the `[cluster]` certificates. Changed files are also reloaded automatically.
     pub fn request_reload(&self) {
         self.certificate.requests.send_replace(());
     }
 
-    /// Whether the last reload of these certificates was accepted.
+    /// Whether the last cluster certificate reload succeeded.
     #[doc(hidden)]
     pub fn has_accepted_certificates(&self) -> bool {
         self.certificate.state.is_ok()

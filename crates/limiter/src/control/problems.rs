@@ -1,4 +1,4 @@
-//! What is wrong with a limiter, its store or its cluster.
+//! Diagnoses problems with a limiter, its store and its cluster.
 
 use tidegate_cluster::transport::Transport;
 use tidegate_core::{store_guard::StoreFailure, store_guard::breaker::BreakerState, time::Micros};
@@ -10,7 +10,7 @@ use crate::background::{
     strict::{self, StrictOutage},
 };
 
-/// A region that acknowledges no changes for longer is cut off, or without its store.
+/// A region that acknowledges nothing for this long is partitioned or has lost its store.
 const MAX_UNANSWERED: Micros = Micros::from_secs(3);
 
 impl LimiterControl {
@@ -26,7 +26,7 @@ impl LimiterControl {
         }
     }
 
-    /// What is wrong, as sentences for operators.
+    /// Returns the current problems, with messages for operators.
     pub fn problems(&self) -> Vec<NodeProblem> {
         let store = self.limiter.store();
         let is_reachable = store.is_reachable();
@@ -82,9 +82,8 @@ impl LimiterControl {
                 // The server has responded, so its own message says more than a hint about the URL.
                 Some(error) if error.kind == StoreFailure::Rejected => error.to_string(),
                 Some(error) => format!("{error}: see `store.url` or `store.url_file`"),
-                None => {
-                    "the store has not answered yet: see `store.url` or `store.url_file`".to_owned()
-                }
+                None => "the store has not responded yet: see `store.url` or `store.url_file`"
+                    .to_owned(),
             });
         }
 
@@ -118,7 +117,7 @@ impl LimiterControl {
         if let Some(peer) = transport.and_then(Transport::rejected_as_duplicate) {
             let name = &self.limiter.engine().incarnation().id;
             let reason = format!(
-                "{peer} refuses this node, because another process runs as {name} (the log has its address): give \
+                "{peer} rejects this node, because another process runs as {name} (the log has its address): give \
                  each its own `node`, or stop one"
             );
             add(ProblemKind::DuplicateName, reason);

@@ -1,4 +1,4 @@
-//! The status of a node, field for field as in its JSON.
+//! Node status types, as serialized to JSON.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ pub enum ConnectionState {
     Connected,
     /// A connection is open, but nothing has been received for a while.
     HalfOpen,
-    /// A live node of another region has no connection with this one, but its region is connected. Not for regions.
+    /// The node is live but reachable only through other nodes in its region. Never applies to a region.
     Indirect,
     /// There is no connection.
     Missing,
@@ -38,12 +38,12 @@ pub struct Readiness {
     pub reasons: Vec<String>,
 }
 
-/// Something that is wrong with a node, or that it has detected in the cluster.
+/// A problem that a node has detected in itself or the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Encode, Decode)]
 pub struct NodeProblem {
-    /// What it is about.
+    /// The problem's category.
     pub kind: ProblemKind,
-    /// What is wrong and how to fix it, as in the `reasons` of `/readyz`.
+    /// A description and suggested fix, as in the `reasons` of `/readyz`.
     pub text: String,
 }
 
@@ -53,9 +53,9 @@ pub struct NodeProblem {
 #[non_exhaustive]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum ProblemKind {
-    /// The store, or a part of it, does not answer.
+    /// All or part of the store is unavailable.
     Store,
-    /// The secret or the store of another node does not fit this node's.
+    /// Another node's secret or store does not match this node's.
     Mismatch,
     /// Another process runs under this node's name.
     DuplicateName,
@@ -73,15 +73,15 @@ pub enum ProblemKind {
     Quarantine,
     /// The last reload of a file was rejected.
     RejectedFile,
-    /// The source of policies does not answer or has wrong rows, or their cache cannot be written.
+    /// The policy source is unavailable or has invalid rows, or the policy cache cannot be written.
     PolicySource,
     /// The source has policies whose canary was rolled back.
     RolledBack,
-    /// Deliveries of webhooks wait, have failed, or may be lost.
+    /// Webhook deliveries are delayed, failing or at risk of being lost.
     Webhooks,
-    /// Events of `notify` thresholds do not reach their receiver.
+    /// `notify` threshold events are not being delivered.
     Events,
-    /// Another node has different policies in force.
+    /// Another node is running different policies.
     PolicyDrift,
     /// `strict` limits are paused while the store recovers lost counts. This ends without intervention.
     Recovering,
@@ -99,15 +99,15 @@ pub struct ClusterView {
     pub region: String,
     /// The node's name.
     pub node: String,
-    /// Identifies this run of the node.
+    /// The boot number, which changes with each restart.
     pub boot: u64,
     /// The node's release.
     pub version: String,
-    /// The hash of its policies.
+    /// The hash of the node's policies.
     pub policy_hash: String,
     /// Whether all live nodes have the same policies.
     pub agree: bool,
-    /// The other nodes of its region.
+    /// The other nodes in the local region.
     pub nodes: Vec<NodeView>,
     /// The other regions.
     pub regions: Vec<RemoteRegionView>,
@@ -119,9 +119,9 @@ pub struct ClusterView {
 pub struct RemoteRegionView {
     /// The region's name.
     pub region: String,
-    /// The best of its nodes' states.
+    /// The best connection state among the region's nodes.
     pub state: ConnectionState,
-    /// The age of its counts on this node, or null if none have arrived.
+    /// The age of the latest usage received from the region, or null if none has arrived.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub staleness_ms: Option<u64>,
     /// The latest round-trip time.
@@ -130,7 +130,7 @@ pub struct RemoteRegionView {
     /// How far its clock is ahead of this node's.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub clock_offset_ms: Option<i64>,
-    /// Its nodes.
+    /// The region's nodes.
     pub nodes: Vec<NodeView>,
 }
 
@@ -140,7 +140,7 @@ pub struct RemoteRegionView {
 pub struct NodeView {
     /// The node's name.
     pub node: String,
-    /// Where it listens for its peers.
+    /// The node's cluster address.
     pub address: String,
     /// `half_open` means silent for 3 s, and `indirect` means reachable only through other nodes.
     pub state: ConnectionState,

@@ -1,4 +1,4 @@
-//! The use of a caller under its own quotas, and its refusals, from all regions.
+//! Queries a caller's usage and denials across all regions.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -19,14 +19,14 @@ use super::{
 };
 use crate::callers::{CallerId, Profile, RankBy, name_key};
 
-/// How long a region may take. Top callers need two such rounds.
+/// Timeout for one round of region queries. Listing top callers takes two rounds.
 pub(super) const MAX_ROUND: Duration = Duration::from_millis(950);
-/// The most callers of one query.
+/// Maximum number of callers per query.
 const MAX_CALLERS: usize = 2 * MAX_RANKED;
-/// How many callers are read at a time. Checks share the store's call limit with them.
+/// Maximum concurrent reads, which share the store's concurrency limit with checks.
 const MAX_READS: usize = 16;
 
-/// A caller under a policy.
+/// A caller's usage under one policy.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CallerUse {
@@ -39,7 +39,7 @@ pub struct CallerUse {
     /// The attributes in the policy's `labels`, or null if they are unknown.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub labels: Option<BTreeMap<String, String>>,
-    /// Its usage of each limit.
+    /// The caller's usage of each limit.
     pub limits: Vec<CallerLimit>,
     /// The regions that did not respond.
     pub missing_regions: Vec<String>,
@@ -55,12 +55,13 @@ pub struct CallerLimit {
     pub scope: &'static str,
     /// The limit's algorithm, as in the policy file.
     pub algorithm: &'static str,
-    /// The units that count against it now, in all regions.
+    /// Current usage across all regions, in units.
     pub used: u64,
     /// The caller's quota as of its last request, or a bucket's burst. Null if unlimited.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub quota: Option<u64>,
-    /// `used` divided by `quota`; for a regional limit, in the fullest region. Null if unlimited or blocked.
+    /// `used` divided by `quota`. A regional limit uses the region with the highest usage. Null if unlimited or
+    /// blocked.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub share: Option<f64>,
     /// Denials in the last 10 to 15 minutes.
@@ -85,7 +86,7 @@ pub struct RegionShare {
     pub denied: u64,
 }
 
-/// A caller as one region's store has it.
+/// A caller's state in one region's store.
 #[derive(Debug, Encode, Decode)]
 pub(super) struct CallerReading {
     pub(super) profile: Option<Profile>,
@@ -96,26 +97,26 @@ pub(super) struct CallerReading {
 pub(super) struct LimitReading {
     pub(super) capacity: Option<u64>,
     pub(super) used: u64,
-    /// The use of each region, as far as it has arrived.
+    /// Per-region usage replicated to this store so far.
     regions: Vec<(String, u64)>,
-    /// The refusals of the region that answers.
+    /// Denials in the responding region.
     denied: u64,
     reset_after_ms: u64,
     window_id: u64,
 }
 
-/// The limit with a number, and its policy.
+/// Looks up a limit and its policy by limit ID.
 pub(super) fn find_limit(policies: &PolicySet, id: u32) -> Result<(&Policy, &Limit), RegionError> {
     let found = policies.limit(LimitId(id));
     found.ok_or(RegionError::UnknownLimit)
 }
 
 impl ClusterQueries {
-    /// What a caller has used under each limit of a policy.
+    /// Returns a caller's usage of each limit in a policy.
     ///
     /// # Errors
     ///
-    /// If there is no such policy with `labels`, or no region answers.
+    /// Fails if the policy does not exist or has no `labels`, or if no region responds.
     pub async fn caller(&self, policy: &str, id: CallerId) -> Result<CallerUse, QueryError> {
         let policies = self.limiter().policies();
         let name = LimitChoice { policy: Some(policy), limit: None }.policy_name(&policies)?;
@@ -125,7 +126,7 @@ impl ClusterQueries {
         Ok(callers.swap_remove(0))
     }
 
-    /// The use of each caller, from these regions.
+    /// Queries `regions` and merges each caller's usage.
     pub(super) async fn callers(
         &self,
         regions: &[String],
@@ -143,7 +144,7 @@ impl ClusterQueries {
             let readings = responses.answered.iter();
             let mut readings: Vec<_> =
                 readings.filter_map(|(region, all)| Some((&**region, all.get(index)?))).collect();
-            // The region with the newest profile has read the counts by the caller's present quota.
+            // The region with the newest profile used the caller's current quota for its reading.
             readings.sort_by_key(|(_, one)| one.profile.as_ref().map(|profile| profile.version));
             let profile = readings.last().and_then(|(_, newest)| newest.profile.as_ref());
             let of_limit = |(index, limit): (usize, &&Limit)| {
@@ -189,7 +190,7 @@ impl ClusterQueries {
         Ok(readings)
     }
 
-    /// The recent refusals of a limit in this region, and the most that a caller may have beyond them.
+    /// Returns a limit's recent local denials by caller, and an upper bound on any caller's unranked denials.
     pub(super) async fn local_denials(
         &self,
         policy: &Policy,
@@ -208,7 +209,7 @@ impl ClusterQueries {
         Ok((sums, unlisted))
     }
 
-    /// Reads the profiles of callers, and their use as a check would find it. Refusals are left at 0.
+    /// Reads callers' profiles and their usage as a check would see it. Denials are left at 0.
     pub(super) async fn read_callers(
         &self,
         limits: &[(&Policy, &Limit)],
@@ -258,7 +259,7 @@ impl ClusterQueries {
     }
 }
 
-/// Merges the readings of regions. The last one has the caller's present quota.
+/// Merges per-region readings. The last one must have the caller's current quota.
 pub(super) fn merge_limit(
     limit: &Limit,
     readings: &[(&str, &LimitReading)],
@@ -266,7 +267,7 @@ pub(super) fn merge_limit(
     let (_, newest) = readings.last()?;
     let is_regional = limit.scope == Scope::Region;
     let has_one_level = !is_regional && limit.bucket().is_some() && newest.capacity.is_some();
-    // A node that has not met a region calls it by its number. That must not count beside the region's name.
+    // A node uses a placeholder name for a region that it hasn't seen. Resolve those to avoid double counting.
     let all = readings.iter().flat_map(|(_, reading)| &reading.regions);
     let names: HashMap<_, _> = all
         .filter_map(|(name, _)| {
@@ -276,7 +277,7 @@ pub(super) fn merge_limit(
     let mut regions: BTreeMap<String, RegionShare> = BTreeMap::new();
     for (region, reading) in readings {
         regions.entry((*region).to_owned()).or_default().denied = reading.denied;
-        // Unlimited use has a record of its own.
+        // Unlimited usage is kept in a separate record.
         if has_one_level || reading.capacity.is_some() != newest.capacity.is_some() {
             continue;
         }
@@ -304,7 +305,7 @@ pub(super) fn merge_limit(
         quota: newest.capacity,
         share: newest.capacity.filter(|all| *all > 0).map(|all| fullest as f64 / all as f64),
         denied: regions.values().map(|part| part.denied).fold(0, u64::saturating_add),
-        // A regional ban may last in another region only.
+        // A regional ban may be active only in another region.
         reset_after_ms: readings
             .iter()
             .filter(|(_, one)| is_regional && one.used > 0)

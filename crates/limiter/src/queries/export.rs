@@ -1,10 +1,10 @@
-//! The use of all callers of a limit in one window, slice by slice.
+//! Exports every caller's usage of a limit in one window, one slice at a time.
 //!
-//! Every region sends all entries that its store has of a slice, and they are merged like replicated counts. So the sums
-//! are exact also while changes are on their way, and after a store has lost what another one still has.
+//! Each region sends all of its entries for a slice, and they are merged as in replication. Totals are therefore exact
+//! even while changes are in flight, or when one store has lost data that another still has.
 //!
-//! A [barrier](super::barrier) first ensures that no node is ahead of its store. The stores' epochs are compared before
-//! and after, because a store that loses data halfway would just return fewer rows.
+//! A [barrier](super::barrier) first ensures that no node is ahead of its store. Store epochs are compared before and
+//! after, because a store that lost data midway would silently return fewer rows.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -35,27 +35,27 @@ use super::{
 };
 use crate::callers::{CallerId, ProfileHistory, UtcTime, name_key};
 
-/// How many slices are on their way at a time, to hide the round trip.
+/// Number of slices fetched concurrently to hide latency.
 const PREFETCH_SLICES: usize = 4;
-/// How long a region may take for a slice.
+/// Timeout for reading one slice from a region.
 const MAX_SLICE: Duration = Duration::from_secs(20);
-/// How often a region is tried for a slice, and the pause between. That outlasts the restart of a node.
+/// Attempts per region and slice. Together with the delay, enough to ride out a node restart.
 const ATTEMPTS: u32 = 3;
 const PAUSE: Duration = Duration::from_secs(1);
-/// The rows of one batch. Checks get their turn between two batches.
+/// Maximum rows per batch. The export yields to checks between batches.
 const MAX_ROWS: usize = 256;
 /// How long after its end a window may still be charged, by checks in flight or regions whose clocks are behind.
 const CLOSING_GRACE: Micros = Micros::from_secs(2);
 
-/// Which window is exported. Under a limit with `anchor`, it is each caller's own.
+/// The window to export. For a limit with `anchor`, this is relative to each caller's billing cycle.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum ExportWindow {
-    /// The running one.
+    /// The current window.
     #[default]
     Current,
-    /// The one before. It can be read until the running one ends.
+    /// The previous window, available until the current one ends.
     Previous,
 }
 
@@ -73,10 +73,10 @@ pub struct ExportRow {
     /// The usage of each region.
     #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, u64>))]
     pub regions: BTreeMap<Arc<str>, u64>,
-    /// The first instant of the window.
+    /// The start of the window (inclusive).
     pub window_start: UtcTime,
-    /// The first instant after it. Null for a caller without `labels` under a limit with `anchor`. Such a caller has a
-    /// row for each possible period, and `window_start` is that period's earliest start.
+    /// The end of the window (exclusive). Null if the limit has an `anchor` and the caller has no `labels`. Such a
+    /// caller has a row for each possible period, and `window_start` is that period's earliest start.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub window_end: Option<UtcTime>,
     /// The regions that did not respond.
@@ -116,11 +116,11 @@ pub(super) struct SliceResponse {
     reserved: BTreeSet<([u8; 16], u64)>,
     /// The callers whose records have advanced too far to hold the first window.
     advanced: BTreeSet<[u8; 16]>,
-    /// Callers and the bytes of their profiles.
+    /// Encoded profiles by caller.
     profiles: Vec<([u8; 16], Vec<u8>)>,
 }
 
-/// The entries of one record in the windows: region, epoch, used, refunded and window of each.
+/// One record's entries in the requested windows, as `(region, epoch, used, refunded, window)`.
 #[derive(Debug, Encode, Decode)]
 struct SliceEntry {
     caller: [u8; 16],
@@ -141,7 +141,7 @@ fn merge_profiles(responses: &[(String, SliceResponse)]) -> Profiles {
 /// The rows of a slice, and the regions that it lacks.
 type SliceResult = Result<(VecDeque<ExportRow>, Vec<String>), QueryError>;
 
-/// What every slice of an export needs.
+/// Context shared by all slices of an export.
 #[derive(Clone)]
 struct ExportJob {
     queries: ClusterQueries,
@@ -156,19 +156,19 @@ struct ExportJob {
     allows_missing: bool,
 }
 
-/// An export that is under way. It reads only as far ahead as its rows are taken.
+/// An export in progress. It prefetches only a few slices ahead of its consumer.
 pub struct Export {
     job: ExportJob,
     /// Each region's store epochs before the first slice was read.
     epochs: BTreeMap<String, Vec<u64>>,
     rows: VecDeque<ExportRow>,
     next_slice: usize,
-    /// These are tasks, since a response that waits unread would hold up replication.
+    /// Spawned as tasks, because an unread response would stall replication.
     ahead: VecDeque<AbortOnDropHandle<SliceResult>>,
     _permit: OwnedSemaphorePermit,
 }
 
-/// Why the counts of a limit are not the whole use of its callers, if they are not.
+/// Explains why a limit's counters don't reflect its callers' full usage, or returns `None` if they do.
 pub(super) fn unexportable_reason(
     policies: &PolicySet,
     policy: &Policy,
@@ -180,7 +180,7 @@ pub(super) fn unexportable_reason(
         "a concurrency limit stores only what is in use now: export a fixed window of the policy"
             .into()
     } else if versions.clone().any(|version| version.shadow) {
-        "a limit in shadow mode stops counting at its quota: to count without refusing, make a tier \"unlimited\"".into()
+        "a limit in shadow mode stops counting at its quota: to count without denying, make a tier \"unlimited\"".into()
     } else if limits.any(|other| other.is_version_of(limit) && other.id != limit.id) {
         "a canary changes how this limit counts, so some callers have other counts: abort it first"
             .into()
@@ -190,12 +190,12 @@ pub(super) fn unexportable_reason(
 }
 
 impl ClusterQueries {
-    /// Begins an export, and reads its first slice. With `allows_missing`, it goes on without regions and nodes that fail.
+    /// Starts an export and reads its first slice. With `allows_missing`, failed regions and nodes are skipped.
     ///
     /// # Errors
     ///
-    /// If `choice` names no limit with counts of a policy with `labels`, this node runs two exports, a region is missing,
-    /// or a connected node holds usage that its store lacks.
+    /// Fails if `choice` is not an exportable limit of a policy with `labels`, two exports are already running on this
+    /// node, a region is missing, or a connected node has unwritten usage.
     pub async fn export(
         &self,
         choice: LimitChoice<'_>,
@@ -240,7 +240,7 @@ impl ClusterQueries {
         &self,
         query: &SliceQuery,
     ) -> Result<SliceResponse, RegionError> {
-        // A region with other policies has counted under another number.
+        // A region with different policies may have counted under a different limit ID.
         let policies = self.limiter().policies();
         let limit = find_limit(&policies, query.limit)?;
         let _turn = self.reading.lock().await;
@@ -299,8 +299,8 @@ impl ClusterQueries {
         Ok(SliceResponse { entries, reserved, advanced, profiles })
     }
 
-    /// The records of a slice. A store refunds an expired reservation only at the next step on its record. The caller
-    /// may never return, and must not be billed for it.
+    /// Reads a slice's records after releasing expired holds. The store only refunds them when the record is next
+    /// touched, and a caller that never returns must not be billed for them.
     async fn records_without_expired_holds(
         &self,
         limit: (&Policy, &Limit),
@@ -311,7 +311,8 @@ impl ClusterQueries {
         let read = async || directory.records(id, slice).await.map_err(RegionError::Store);
         let now = self.limiter().cluster_time();
         let mut before = Vec::new();
-        // A step ends only some holds of a record. Reading the slice costs far more, so each round doubles its steps.
+        // Each transaction releases a limited number of holds. Rereading the slice costs far more, so double the
+        // transactions each round.
         for round in 0..=MAX_HOLDS.div_ceil(MAX_ENDED_HOLDS).ilog2() {
             let records = read().await?;
             let first_expired = |(caller, record): &(Caller, Record)| {
@@ -344,7 +345,7 @@ impl Export {
         &self.job.limit.name
     }
 
-    /// The regions that have not answered so far.
+    /// The regions that have failed to respond so far.
     pub fn missing_regions(&self) -> &[String] {
         &self.job.missing
     }
@@ -354,21 +355,22 @@ impl Export {
         &self.job.missing_nodes
     }
 
-    /// The regions that have answered so far.
+    /// The regions that have responded so far.
     pub fn regions(&self) -> &[String] {
         &self.job.regions
     }
 
-    /// The attributes that name its callers.
+    /// The names of the label attributes.
     pub fn labels(&self) -> &[Box<str>] {
         &self.job.policy.labels
     }
 
-    /// The next rows; `None` after the last.
+    /// Returns the next batch of rows, or `None` when the export is complete.
     ///
     /// # Errors
     ///
-    /// If a region is missing or has lost data, a bill was evicted, or the window has expired. The export is incomplete then.
+    /// Fails if a region is missing or has lost data, a bill was evicted, or the window has expired. The rows returned
+    /// so far are then incomplete.
     pub async fn next_rows(&mut self) -> Result<Option<Vec<ExportRow>>, QueryError> {
         task::yield_now().await;
         while self.rows.is_empty() {
@@ -401,7 +403,7 @@ impl Export {
 }
 
 impl ExportJob {
-    /// The exported one among these windows.
+    /// Returns the ID of the exported window on this schedule.
     fn id_in(&self, window: Window) -> WindowId {
         let current = window.id_at(self.began);
         if self.window == ExportWindow::Previous { current.previous() } else { current }
@@ -410,7 +412,7 @@ impl ExportJob {
     /// Whether the counts of the exported window may be gone for some caller.
     fn has_expired(&self) -> bool {
         let window = match self.limit.window.unit() {
-            // Each midnight begins a period of some callers.
+            // Some callers' billing periods may roll over at every midnight.
             Some((_, zone)) if self.limit.anchor.is_some() => {
                 Window::calendar(CalendarUnit::Day, zone)
             }
@@ -507,13 +509,13 @@ impl ExportJob {
             slice,
         });
         let answered = self.gather::<SliceResponse>(&query, MAX_SLICE).await?;
-        // A record keeps two windows. Without this, the rest of the callers would be missing in silence.
+        // A record only keeps two windows, so continuing would silently omit the remaining callers.
         if self.has_expired() {
             return Err(QueryError::WindowExpired);
         }
         self.skip(self.unmet_regions(&answered))?;
 
-        // It takes tens of milliseconds for a million callers, and checks must not wait.
+        // Merging takes tens of milliseconds with a million callers, and must not block checks.
         let merge = task::spawn_blocking(move || {
             let profiles = merge_profiles(&answered);
             self.check_evictions(&answered, &profiles)?;
@@ -553,7 +555,8 @@ impl ExportJob {
         Ok(())
     }
 
-    /// The regions with counts that gossip has not named. With `cluster.regions`, these were removed.
+    /// Returns regions that have usage but are unknown to gossip. With `cluster.regions` set, such regions were removed
+    /// and are not reported.
     fn unmet_regions(&self, responses: &[(String, SliceResponse)]) -> Vec<(String, String)> {
         if !self.queries.control.present_regions().is_empty() {
             return Vec::new();
@@ -563,7 +566,7 @@ impl ExportJob {
             responses.iter().flat_map(|(_, one)| &one.entries).flat_map(|entry| &entry.counts);
         let unknown: BTreeSet<_> =
             counts.map(|(region, ..)| *region).filter(|one| !names.contains_key(one)).collect();
-        let reason = "it has counts, and this node has not met it: set `cluster.regions`";
+        let reason = "it has usage, but is unknown to this node: set `cluster.regions`";
         unknown
             .into_iter()
             .map(|region| (RegionNumber(region).placeholder_name(), reason.to_owned()))
@@ -609,7 +612,7 @@ impl ExportJob {
             let profile = bill.as_ref().map(|bill| bill.profile);
             let window = bill.as_ref().map_or(self.limit.window, |bill| bill.dates);
             let schedule = bill.map_or_else(|| window.latest(), |bill| bill.schedule);
-            // Only a profile has the anchor. A guess would drop the caller's use, or bill a period that still runs.
+            // Only the profile has the anchor. Guessing could drop usage or bill a period that is still open.
             let is_dated = profile.is_some() || self.limit.anchor.is_none();
             if is_dated && window_id != self.id_in(schedule) {
                 continue;

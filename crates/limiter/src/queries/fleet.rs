@@ -96,7 +96,7 @@ pub(super) struct FleetState {
     cache: Mutex<Option<(MonoTime, Arc<FleetStatus>)>>,
 }
 
-/// One run of a node.
+/// Identifies one incarnation of a node.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 struct IncarnationId {
     region: String,

@@ -1,6 +1,6 @@
-//! Operators' queries about the whole cluster: top callers, one caller, a search by name, exports and traffic.
+//! Cluster-wide admin queries: top callers, caller details, search, exports and traffic.
 //!
-//! The node that gets a query sends it to one node of each region, and merges the responses (scatter-gather).
+//! The receiving node fans a query out to one node per region and merges the responses.
 
 use std::sync::Arc;
 
@@ -46,15 +46,15 @@ mod tests;
 mod top;
 mod traffic;
 
-/// The most exports that a node runs at a time.
+/// Maximum concurrent exports per node.
 const MAX_EXPORTS: usize = 2;
 
-/// Answers queries from all regions. Clones share everything.
+/// Runs queries across all regions. Clones share state.
 #[derive(Clone)]
 pub struct ClusterQueries {
     control: Arc<LimiterControl>,
     exports: Arc<Semaphore>,
-    /// Held while a slice is read for an export or a search. So the store has one such call of this node at a time.
+    /// Serializes slice reads for exports and searches, to limit the load on the store.
     reading: Arc<Mutex<()>>,
     /// Held while a batch of an import is written.
     importing: Arc<Mutex<()>>,
@@ -63,19 +63,19 @@ pub struct ClusterQueries {
     hints: Arc<parking_lot::Mutex<handoff::HeldHints>>,
 }
 
-/// The last traffic, and when it was collected.
+/// The cached traffic sample and its collection time.
 type LastTraffic = Option<(MonoTime, Arc<ClusterTraffic>)>;
 
-/// Why a query has no answer.
+/// The reason that a query failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum QueryError {
-    /// It does not name a policy with `labels` and one of its limits.
+    /// The policy or limit was not found, or the policy has no `labels`.
     #[error("{0}")]
     NotFound(String),
-    /// The limit cannot answer it.
+    /// The limit does not support this query.
     #[error("{0}")]
     Unsupported(String),
-    /// Regions that it needs have not answered.
+    /// Required regions did not respond.
     #[error("{}", .0.iter().map(|(region, reason)| format!("region {region} is missing: {reason}")).collect::<Vec<_>>().join("; "))]
     MissingRegions(Vec<(String, String)>),
     /// An import cannot run, because a region is unreachable or recovering.
@@ -85,7 +85,7 @@ pub enum QueryError {
     NotReady {
         /// The region's name.
         region: String,
-        /// Its problem.
+        /// Why the region is not ready.
         reason: String,
     },
     /// Nodes may hold usage that their stores lack. Each message names a node and the reason.
@@ -94,17 +94,17 @@ pub enum QueryError {
     /// A region's store started a new epoch while it was being exported.
     #[error("the store of region {0} may have lost data during the export: run it again")]
     StoreChanged(String),
-    /// This node runs as many exports as it may.
+    /// This node is already running the maximum number of exports.
     #[error(
         "this node runs {MAX_EXPORTS} exports already: try again when one has ended, or use another node"
     )]
     Busy,
-    /// The counts of an export's window have expired while it ran.
+    /// The exported window expired during the export.
     #[error("a new window has begun during the export, so the counts of the exported one are gone")]
     WindowExpired,
 }
 
-/// The names of a policy and of one of its limits. Each may be left out if there is only one to choose.
+/// Selects a policy and one of its limits by name. Either name may be omitted if there is only one choice.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct LimitChoice<'a> {
     /// A policy with `labels`.
@@ -113,12 +113,12 @@ pub struct LimitChoice<'a> {
     pub limit: Option<&'a str>,
 }
 
-/// The policies whose callers have names. In a canary, a policy is there twice.
+/// Returns the policies that have `labels`. A policy appears twice during a canary.
 fn listed(policies: &PolicySet) -> impl Iterator<Item = &Arc<Policy>> + Clone {
     policies.policies.iter().filter(|policy| !policy.labels.is_empty())
 }
 
-/// The name that was given if it is known, or else the only known one.
+/// Validates `given`, or defaults to the only known name if it is omitted.
 fn choose_name<'a>(
     kind: &str,
     given: Option<&str>,

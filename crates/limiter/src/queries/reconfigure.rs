@@ -1,7 +1,7 @@
-//! Changes the regions that share `strict` limits, for an operator.
+//! Reconfigures the regions that share `strict` limits.
 //!
-//! A call takes the next step that is safe, and reports what is still awaited. So an operator repeats it until nothing
-//! is, through any node. No node remembers a change that has not begun.
+//! Each call takes the next safe step and reports what it is waiting for. The operator repeats the call, on any node,
+//! until the change completes. No state is kept for a change that has not begun.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,7 +20,7 @@ use super::{
     regions::{RegionQuery, RegionResponses},
 };
 
-/// How long a region may take to answer.
+/// Timeout for each region's response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An idempotent change to the set of regions.
@@ -42,9 +42,9 @@ pub struct RegionChange {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RegionsReport {
-    /// The number of the configuration; 0 until the first change.
+    /// The configuration version. 0 until the first change.
     pub number: u64,
-    /// The present regions, and those that the last change has removed.
+    /// The current regions, plus those removed by the last change.
     pub regions: Vec<RegionReport>,
     /// Whether this configuration has the requested regions and weights.
     pub has_begun: bool,
@@ -64,16 +64,16 @@ pub struct RegionReport {
     /// Its weight, or null if it was removed.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub weight: Option<u32>,
-    /// `ready`, `changing`, `no response`, `removed` or `gone`.
+    /// `ready`, `changing`, `no answer`, `removed` or `gone`.
     pub state: String,
 }
 
-/// How far a region has come, as one of its nodes sees it.
+/// A region's reconfiguration progress, as seen by one of its nodes.
 #[derive(Debug, Encode, Decode)]
 pub(super) struct ConfigProgress {
-    /// Its configuration; `None` while it has only that of its settings.
+    /// Fingerprint of the stored configuration, or `None` if the region is still using its settings.
     fingerprint: Option<u64>,
-    /// From when on its store splits windows by it, in µs since 1970; `None` while that is not agreed.
+    /// When the weights take effect, in Unix microseconds. `None` until the regions agree.
     agreed: Option<u64>,
     /// Whether it has `strict` limits.
     is_strict: bool,
@@ -159,7 +159,7 @@ impl RegionResponses<ConfigProgress> {
     /// Why a region is not ready for the next change, if it is not.
     fn obstacle(&self, region: &RegionName, regions: &Regions) -> Option<String> {
         let Some(progress) = self.of(region.as_str()) else {
-            return Some(format!("region {region} does not answer"));
+            return Some(format!("region {region} does not respond"));
         };
         let reason = if !progress.is_strict {
             "has no `strict` limit: give it the same policies"
@@ -180,11 +180,11 @@ impl RegionResponses<ConfigProgress> {
 }
 
 impl ClusterQueries {
-    /// Takes the next step of a change, if there is one, and reports the regions.
+    /// Advances `change` by one step, if given, and reports the state of the regions.
     ///
     /// # Errors
     ///
-    /// [`QueryError::Unsupported`] if the change is not possible. Nothing was changed then.
+    /// Returns [`QueryError::Unsupported`], without side effects, if the change is invalid.
     pub async fn change_regions(
         &self,
         change: Option<&RegionChange>,
@@ -217,7 +217,7 @@ impl ClusterQueries {
         let is_gone = |name: &&RegionName| gone.iter().any(|gone| *gone == name.as_str());
         let needed = regions.present_names().filter(|name| !is_gone(name)).chain(weights.keys());
         let needed: BTreeSet<_> = needed.collect();
-        // If a further region is silent, this node may be the one that is cut off.
+        // If any other region is also unresponsive, this node may be the one that is partitioned.
         if needed.iter().all(|name| progress.of(name.as_str()).is_some()) {
             let gone: Vec<_> = regions.names().filter(is_gone).map(RegionNumber::of).collect();
             history.declare_gone(limiter.clock().now(), &gone);
@@ -246,7 +246,7 @@ impl ClusterQueries {
         })
     }
 
-    /// Sends the next configuration to the coordinator. Returns what is awaited now.
+    /// Proposes the next configuration to the coordinator, and returns a description of what to wait for.
     async fn propose(&self, regions: &Regions, weights: &Weights) -> String {
         let is_coordinator =
             |name: &&RegionName| Some(RegionNumber::of(name)) == regions.coordinator();
@@ -254,7 +254,7 @@ impl ClusterQueries {
             regions.names().filter(is_coordinator).map(ToString::to_string).collect();
         let weights = weights.iter().map(|(name, weight)| (name.to_string(), *weight)).collect();
         let proposal = RegionQuery::ProposeRegions { after: regions.epoch().0, weights };
-        // Whatever the answer, the next call sees whether the store has taken it.
+        // Ignore the response. The next call will see whether the store recorded the change.
         self.gather::<bool>(&coordinator, &proposal, RESPONSE_TIMEOUT).await;
         format!("the store of region {} has not recorded the change yet", coordinator.concat())
     }
@@ -273,7 +273,7 @@ impl ClusterQueries {
         }
     }
 
-    /// Returns whether this node has taken the proposal.
+    /// Returns whether this node accepted the proposal.
     pub(super) fn local_proposal(
         &self,
         after: u64,

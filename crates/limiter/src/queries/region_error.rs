@@ -23,7 +23,7 @@ pub(super) enum RegionError {
     NoRoute,
     #[error("there is no cluster")]
     NoCluster,
-    #[error("it has not answered within {0:?}")]
+    #[error("it did not respond within {0:?}")]
     TimedOut(Duration),
     #[error("the request timed out")]
     HandoffTimedOut,

@@ -1,4 +1,4 @@
-//! Sends a query to regions, and answers the queries of other nodes.
+//! Sends queries to other regions and serves queries from peers.
 
 use std::time::Duration;
 
@@ -21,31 +21,31 @@ use super::{
 };
 use crate::{callers::RankBy, codec, control::ConnectionState};
 
-/// The most queries of other nodes that this node answers at a time.
+/// Maximum number of peer queries served concurrently.
 const MAX_CONCURRENT_QUERIES: usize = 64;
 /// How many nodes are tried for one region.
 const MAX_ATTEMPTS: usize = 3;
 
-/// What a region is queried for. Limits are named by their numbers, and callers by their bytes.
+/// A query to one region. Limits and callers are identified by their raw IDs.
 #[derive(Debug, Clone, Encode, Decode)]
 pub(super) enum RegionQuery {
     /// The callers that may be among the first `count` of a limit.
     Candidates { limit: u32, by: RankBy, count: u32 },
-    /// The use of some callers under some limits of one policy.
+    /// The usage of the given callers under limits of one policy.
     Callers { limits: Vec<u32>, callers: Vec<[u8; 16]> },
-    /// The callers with a name.
+    /// The callers whose labels match `name`.
     Search { name: String, is_whole: bool },
     /// The counts and names of a slice.
     Slice(SliceQuery),
-    /// The requests of all its nodes.
+    /// Request counts for all nodes in the region.
     Traffic,
-    /// The requests of the node that answers.
+    /// Request counts for the responding node.
     NodeTraffic,
     /// Resets of regional limits and buckets, which replication does not carry.
     Resets(Vec<WireReset>),
-    /// How far it has come with the configuration of regions.
+    /// The region's reconfiguration progress.
     ConfigProgress,
-    /// The regions and weights that are to follow the configuration with this number.
+    /// Proposes the regions and weights that succeed configuration epoch `after`.
     ProposeRegions { after: u64, weights: Vec<(String, u32)> },
     /// Pending writes of a stopping node, for the receiver to adopt or hold.
     Handoff(Hint),
@@ -74,7 +74,7 @@ pub(super) enum RegionQuery {
 /// The responses of regions, by their names.
 pub(super) struct RegionResponses<T> {
     pub(super) answered: Vec<(String, T)>,
-    /// Each with the reason.
+    /// The regions that failed, each with the reason.
     pub(super) missing: Vec<(String, String)>,
 }
 
@@ -87,7 +87,7 @@ impl<T> RegionResponses<T> {
         self.missing.iter().map(|(region, _)| region.clone()).collect()
     }
 
-    /// An error if no region has answered.
+    /// Fails if no region responded.
     pub(super) fn unless_empty(self) -> Result<Self, QueryError> {
         if self.answered.is_empty() {
             Err(QueryError::MissingRegions(self.missing))
@@ -103,8 +103,7 @@ impl ClusterQueries {
         self.control.config().id.region.as_str()
     }
 
-    /// The regions of the cluster: the configured ones and those that are connected. If none are configured, all that
-    /// gossip has named.
+    /// Returns the configured and connected regions, or all regions known to gossip if none are configured.
     pub(super) fn regions(&self) -> Vec<String> {
         let mut regions: Vec<_> =
             self.control.present_regions().iter().map(ToString::to_string).collect();
@@ -128,7 +127,7 @@ impl ClusterQueries {
         peers
     }
 
-    /// Sends a query to these regions, and waits for each `within` this time.
+    /// Queries `regions` concurrently, with a timeout of `within` for each.
     pub(super) async fn gather<T: Decode<()>>(
         &self,
         regions: &[String],
@@ -192,7 +191,7 @@ impl ClusterQueries {
         read(&transport.request(peer, &codec::encode(&(region, query))).await?)?
     }
 
-    /// Answers a query from this region's store.
+    /// Executes a query in the local region.
     async fn respond(&self, query: &RegionQuery) -> Result<Vec<u8>, RegionError> {
         Ok(match query {
             RegionQuery::Candidates { limit, by, count } => {
@@ -237,7 +236,7 @@ impl ClusterQueries {
         })
     }
 
-    /// Answers the queries of other nodes. Never returns.
+    /// Serves queries from peers. Never returns.
     pub(crate) async fn serve(&self, transport: &Transport) {
         let mut requests = transport.requests();
         let mut responding = JoinSet::new();

@@ -15,12 +15,12 @@ use tracing::warn;
 use super::{ClusterQueries, RegionError, regions::RegionQuery};
 use crate::{callers::ResolvedCaller, service::AdjustmentError};
 
-/// The most resets of one query.
+/// Maximum resets per query.
 const MAX_BATCH: usize = 256;
-/// Queries under way at a time. One to a region that has fallen silent waits for [`RESPONSE_TIMEOUT`].
+/// Maximum in-flight queries. One sent to an unresponsive region holds its slot for [`RESPONSE_TIMEOUT`].
 const MAX_QUERIES: usize = 32;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How many resets of a query are carried out at a time. Checks share the store's call limit with them.
+/// Maximum concurrent resets per query. They share the store's concurrency limit with checks.
 const MAX_CALLS: usize = 8;
 
 /// The caller, the limit's number packed with the caller's anchor, and the time of the request.
@@ -76,7 +76,7 @@ impl ClusterQueries {
             warn!(
                 times,
                 regions,
-                "resets have not reached all regions, so their callers may stay refused there"
+                "resets have not reached all regions, so their callers may still be denied there"
             );
         }
     }

@@ -1,7 +1,7 @@
-//! Reads all counts of long fixed windows slowly, for what no check has shown (anti-entropy).
+//! Slowly scans long fixed windows for rankings and threshold crossings that checks missed.
 //!
-//! A quiet caller may have reached a rank or a threshold by the sum of regions. Or its node was killed, or its store has
-//! lost the ranking.
+//! An idle caller may reach a rank or threshold only once all regions are summed. A crossing or score can also be lost
+//! when a node is killed or a store loses data.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,14 +19,14 @@ use tokio::time;
 use super::{ClusterQueries, MAX_TOP, listed};
 use crate::callers::{Crossing, Profile, Score, names_of, reached};
 
-/// Shorter windows end before a pass does.
+/// Shorter windows would end before a scan completes.
 const MIN_WINDOW: Micros = Micros::from_secs(600);
 /// The shortest pause after a slice.
 const MIN_PAUSE: Duration = Duration::from_secs(1);
-/// A pause is this many times as long as the reading before it. Reading a large slice from Redis is mostly pauses too.
-/// So the nodes of a region take 1 to 4 % of their store's time.
+/// Ratio of pause time to read time. Large Redis reads are themselves throttled, so a region's scans use 1–4% of its
+/// store's time.
 const PAUSE_FACTOR: u32 = 25;
-/// A reading that has taken longer has waited for the store, or for other regions.
+/// Cap on the measured read time. Anything longer was spent waiting for the store or other regions.
 const MAX_READING: Duration = Duration::from_secs(2);
 
 fn is_reviewed(policy: &Policy, limit: &Limit) -> bool {
@@ -65,7 +65,7 @@ impl ClusterQueries {
     /// Never returns.
     pub(crate) async fn keep_reviewing(&self) {
         let (clock, mut ticks) = (self.limiter().clock(), clock::ticks(MIN_PAUSE));
-        // Nodes may live for minutes only, so each begins somewhere else.
+        // Start at a random slice, since a node may not live long enough to finish a scan.
         for round in usize::from(rand::random::<u8>()).. {
             ticks.tick().await;
             let policies = self.limiter().policies();
@@ -73,7 +73,7 @@ impl ClusterQueries {
             for policy in listed(&policies) {
                 for limit in policy.limits.iter().filter(|limit| is_reviewed(policy, limit)) {
                     let began = clock.now();
-                    // The next pass has the slice again, and other tasks report a store that fails.
+                    // The next scan retries this slice, and other tasks report store failures.
                     let _ = self.review(policy, limit, CallerSlice::new(round)).await;
                     took += clock::duration(clock.now().since(began)).min(MAX_READING);
                 }
@@ -85,7 +85,7 @@ impl ClusterQueries {
         }
     }
 
-    /// Notes the scores and the crossings of the callers in a slice. Those without local usage are left to other regions.
+    /// Records scores and crossings for a slice. Callers without local usage are left to other regions.
     pub(super) async fn review(
         &self,
         policy: &Policy,
@@ -183,7 +183,7 @@ impl ClusterQueries {
         Ok(())
     }
 
-    /// Raises the events of callers by what all regions have of them. Another region may know of a larger quota.
+    /// Submits crossings using data from all regions, since another region may know of a larger quota.
     async fn confirm(&self, policy: &Policy, limit: &Limit, crossings: &[&Crossing]) {
         let callers: Vec<_> = crossings.iter().map(|crossing| crossing.caller).collect();
         let callers =

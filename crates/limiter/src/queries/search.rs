@@ -1,4 +1,4 @@
-//! Finds callers by name. Each region reads all its names, so no check pays for an index.
+//! Searches callers by label. Each region does a full scan, so checks don't have to maintain an index.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -17,9 +17,9 @@ use crate::{
     codec,
 };
 
-/// The most callers of a result.
+/// Maximum number of results.
 const MAX_FOUND: usize = 20;
-/// How long a region searches. That is enough for about a million of its names.
+/// Search time limit per region, enough for about a million callers.
 const MAX_SEARCH: Duration = Duration::from_secs(10);
 
 /// The callers that match a name.
@@ -46,7 +46,7 @@ pub struct FoundCaller {
     pub labels: BTreeMap<String, String>,
 }
 
-/// One region's response: policy, caller and profile of each.
+/// One region's matches, as `(policy, caller, profile)`.
 #[derive(Debug, Default, Encode, Decode)]
 pub(super) struct NameMatches {
     found: Vec<(String, [u8; 16], Profile)>,
@@ -54,12 +54,12 @@ pub(super) struct NameMatches {
 }
 
 impl ClusterQueries {
-    /// The callers of which some attribute in `labels` is `name`, in any ASCII case. If there are none, those of which
-    /// one contains it.
+    /// Finds callers with a label equal to `name`, ignoring ASCII case. Falls back to substring matching if there are
+    /// none.
     ///
     /// # Errors
     ///
-    /// If no region answers.
+    /// Fails if no region responds.
     pub async fn search(&self, name: &str) -> Result<SearchResult, QueryError> {
         let whole = self.search_exact(name).await?;
         if whole.callers.is_empty() && !whole.more {
@@ -117,7 +117,7 @@ impl ClusterQueries {
         let policies = self.limiter().policies();
         let until = Instant::now() + MAX_SEARCH;
         let name = name.to_ascii_lowercase();
-        // With its length in front, as a profile has it, a text is found only as a whole.
+        // Including the length prefix from the profile encoding restricts the search to whole values.
         let text = if is_whole { codec::encode(&name) } else { name.clone().into_bytes() };
         let fits = |value: &String| {
             if is_whole {

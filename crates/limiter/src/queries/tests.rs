@@ -1,4 +1,4 @@
-//! What checks note about callers and what queries find, on a limiter with a memory store.
+//! Tests for caller tracking and queries, using the memory store.
 
 use std::time::Duration;
 
@@ -35,7 +35,7 @@ async fn check(limiter: &Limiter, customer: &str, tier: &str, cost: u64) -> Deci
     limiter.check(CheckRequest::new(&attributes, cost)).await.unwrap()
 }
 
-/// Waits until the first caller of a list is this one.
+/// Waits until `first` tops the ranking.
 async fn top(tasks: &LimiterTasks, limit: &str, by: RankBy, first: &str) -> TopCallers {
     let choice = LimitChoice { policy: None, limit: Some(limit) };
     for _ in 0..3_000 {
@@ -118,7 +118,7 @@ async fn an_export_does_not_bill_expired_reservations() {
     check(&limiter, "gone", "large", 3).await;
     let attributes = [("api_key", "gone"), ("customer", "gone"), ("tier", "large")];
     let ttl = Duration::from_millis(500);
-    // One step ends fewer than these.
+    // More holds than one transaction can release.
     for _ in 0..100 {
         let request = CheckRequest { reserve: Some(ttl), ..CheckRequest::new(&attributes, 2) };
         assert!(limiter.check(request).await.unwrap().allowed);
@@ -138,7 +138,7 @@ async fn a_heavy_caller_is_found_among_more_callers_than_any_table_holds() {
     }
     let list = top(&tasks, "quota", RankBy::Share, "early").await;
     assert_eq!(list.callers.iter().map(|one| one.usage.used).collect::<Vec<_>>(), [800, 50, 50]);
-    // A bucket's level is held against its burst.
+    // A bucket's share is relative to its burst.
     let level = &top(&tasks, "burst", RankBy::Used, "early").await.callers[0].usage;
     assert_eq!((level.used, level.quota, level.share), (800, Some(5_000), Some(0.16)));
 

@@ -1,6 +1,7 @@
-//! The top callers of a limit, in two rounds: each region names its candidates, and then all regions read the best.
+//! Finds a limit's top callers in two rounds: each region nominates candidates, then all regions report usage for the
+//! best ones.
 //!
-//! The bound on callers that no region has named is that of the threshold algorithm (Fagin, Lotem and Naor, 2001).
+//! Scores of callers that no region nominated are bounded as in the threshold algorithm (Fagin, Lotem and Naor, 2001).
 
 use std::{cmp::Reverse, collections::BTreeMap, sync::atomic::Ordering::Relaxed};
 
@@ -17,9 +18,9 @@ use super::{
 };
 use crate::callers::{CallerId, RankBy, Score};
 
-/// The most callers of a list.
+/// Maximum number of top callers returned.
 pub const MAX_TOP: usize = 100;
-/// How many more callers are read than listed. Their order may have changed since they were ranked.
+/// Extra candidates to read, since their order may have changed after they were ranked.
 const EXTRA_CANDIDATES: usize = 20;
 
 /// The callers with the highest usage, share or denials.
@@ -38,7 +39,7 @@ pub struct TopCallers {
     pub estimate: bool,
 }
 
-/// One caller of a list.
+/// An entry in the list of top callers.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct TopCaller {
@@ -47,7 +48,7 @@ pub struct TopCaller {
     /// The attributes in the policy's `labels`, or null if they are unknown.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub labels: Option<BTreeMap<String, String>>,
-    /// Its usage.
+    /// The caller's usage.
     #[serde(flatten)]
     pub usage: CallerLimit,
 }
@@ -63,16 +64,16 @@ impl TopCaller {
 #[derive(Debug, Default, Encode, Decode)]
 pub(super) struct Candidates {
     scores: Vec<([u8; 16], u64)>,
-    /// The most that this region adds to the score of a caller beyond `scores`.
+    /// Upper bound on this region's contribution to any score not listed in `scores`.
     unlisted: u64,
 }
 
 impl ClusterQueries {
-    /// The first `count` callers of a limit in all regions, at most [`MAX_TOP`]. It answers within two seconds.
+    /// Returns a limit's top `count` callers across all regions, up to [`MAX_TOP`]. Completes within two seconds.
     ///
     /// # Errors
     ///
-    /// If `choice` names no limit of a policy with `labels`, or no region answers.
+    /// Fails if `choice` is not a limit of a policy with `labels`, or if no region responds.
     pub async fn top(
         &self,
         choice: LimitChoice<'_>,
@@ -134,7 +135,7 @@ impl ClusterQueries {
         callers.truncate(count);
         let lowest =
             callers.last().filter(|_| callers.len() == count).map_or(0, |last| last.score(by));
-        // A full ranking of refusals has forgotten some of them, perhaps also of listed callers.
+        // A full denial ranking has dropped some denials, possibly including those of listed callers.
         let may_lack = unlisted > if by == RankBy::Denied || lists_bans { 0 } else { lowest };
         let estimate = may_lack || !missing_regions.is_empty();
         let policy = policy.name.to_string();
@@ -142,7 +143,7 @@ impl ClusterQueries {
         Ok(TopCallers { policy, limit, callers, missing_regions, estimate })
     }
 
-    /// The first callers of this region's rankings, with their present scores.
+    /// Returns the top callers in the local rankings, with their current scores.
     pub(super) async fn local_candidates(
         &self,
         limit: u32,
@@ -179,11 +180,12 @@ impl ClusterQueries {
                     reading.limits.first().map(|one| Score::from_usage(one.used, one.capacity));
                 present.insert(*caller, score.unwrap_or_default().by(by));
             }
-            // Use drains, is refunded, or gets a larger quota. Such callers must make room for others (read repair).
+            // Read repair: lower the scores that have fallen through draining, refunds or a larger quota, so that other
+            // callers can enter the ranking.
             let fallen = ranked.iter().filter(|(caller, score)| present[caller] < *score);
             let fallen: Vec<_> = fallen.map(|(caller, _)| (*caller, present[caller])).collect();
             if !fallen.is_empty() {
-                // The answer does not depend on it.
+                // Best effort. The response doesn't depend on this write.
                 let _ = directory
                     .rank(&ranking.name, Scoring::Replace, &fallen, ranking.ends.since(now))
                     .await;

@@ -1,4 +1,4 @@
-//! The requests that each node of the cluster has admitted and refused, by policy.
+//! Allowed and denied request counts for every node, by policy.
 
 use std::{cmp::Reverse, sync::Arc, time::Duration};
 
@@ -15,61 +15,61 @@ use super::{
 };
 use crate::telemetry::{LimitTraffic, RequestCounts};
 
-/// The most policies of one node: those with the most requests.
+/// Maximum policies reported per node. The busiest are kept.
 const MAX_POLICIES: usize = 100;
-/// How long a sibling may take.
+/// Timeout for each sibling's response.
 const MAX_SIBLING: Duration = Duration::from_millis(400);
-/// How long an answer is repeated. It needs no token, so many requests must not reach all nodes.
+/// The endpoint is unauthenticated, so cache results to keep a flood of requests from fanning out to every node.
 const CACHE_TTL: Micros = Micros::from_millis(500);
 
-/// The requests of all nodes.
+/// Request counts for the whole cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ClusterTraffic {
-    /// The regions that have answered.
+    /// The regions that responded.
     pub regions: Vec<RegionTraffic>,
-    /// The others.
+    /// The regions that did not respond.
     pub missing_regions: Vec<String>,
 }
 
-/// The requests of one region.
+/// Request counts for one region.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Encode, Decode)]
 pub struct RegionTraffic {
-    /// Its name.
+    /// The region's name.
     pub region: String,
-    /// The nodes that have answered.
+    /// The nodes that responded.
     pub nodes: Vec<NodeTraffic>,
 }
 
-/// The requests of one node since its start. Two of these give a rate.
+/// A node's cumulative request counts since startup. Compare two samples to get a rate.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Encode, Decode)]
 pub struct NodeTraffic {
-    /// Its name.
+    /// The node's name.
     pub node: String,
-    /// The boot number of its run.
+    /// The boot number, which changes with each restart.
     pub boot: u64,
-    /// When it has read its counters, in milliseconds of its own clock.
+    /// The sample time in milliseconds, on the node's monotonic clock.
     pub at_ms: u64,
-    /// All its requests, also those without a policy.
+    /// All requests, including those that matched no policy.
     pub requests: RequestCounts,
     /// Up to 100 policies, the busiest first.
     pub policies: Vec<PolicyTraffic>,
 }
 
-/// The requests of one policy.
+/// Request counts for one policy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Encode, Decode)]
 pub struct PolicyTraffic {
-    /// Its name.
+    /// The policy's name.
     pub name: String,
     /// Whether it is in shadow mode.
     pub shadow: bool,
-    /// Its requests.
+    /// Totals for the policy.
     pub requests: RequestCounts,
-    /// Those of each limit.
+    /// Counts for each limit.
     pub limits: Vec<LimitTraffic>,
 }
 
 impl ClusterQueries {
-    /// The requests of all nodes, at most half a second old. They name no caller.
+    /// Returns request counts for all nodes, cached for up to 500 ms. Contains no caller data.
     pub async fn traffic(&self) -> Arc<ClusterTraffic> {
         let (mut last, clock) = (self.traffic.lock().await, self.limiter().clock());
         if let Some((_, traffic)) =

@@ -1,6 +1,6 @@
-//! The order in which the checks of a batch run.
+//! Schedules the checks in a batch.
 //!
-//! Checks of one caller run one after the other, as if sent one by one. Others run concurrently.
+//! Checks that share a caller run sequentially, as if sent one by one. All others run concurrently.
 
 use std::{
     collections::HashMap,
@@ -12,24 +12,24 @@ use std::{
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use tidegate_core::ids::Caller;
 
-/// The most checks of one batch that wait for the store at one time.
+/// Maximum in-flight checks per batch.
 const MAX_IN_FLIGHT: usize = 64;
-/// After this many checks that did not wait, other tasks get their turn.
+/// Yield to other tasks after this many checks that completed without waiting.
 pub(super) const CHECKS_PER_YIELD: usize = 128;
-/// The steps of matching that count as one unit of Tokio's cooperative budget. A task has 128 units in each turn.
+/// Matching steps per unit of Tokio's cooperative budget. A task gets 128 units per poll.
 const STEPS_PER_UNIT: u64 = 256;
 
-/// Gives other tasks their turns, in proportion to the steps that matching a check takes.
+/// Consumes cooperative budget in proportion to the work of matching a check.
 ///
-/// Tokio's budget belongs to the task. So unlike `yield_now`, this also holds up the concurrent checks of the batch.
+/// The budget is per task, so unlike `yield_now` this also pauses the batch's other checks.
 pub(super) async fn yield_for_steps(steps: u64) {
     for _ in 0..steps / STEPS_PER_UNIT {
         tokio::task::coop::consume_budget().await;
     }
 }
 
-/// Runs `count` checks, and returns their results in order. `check` runs the check with an index, and `callers` returns
-/// the callers that it counts for.
+/// Runs `count` checks and returns their results in order. `check` runs the check at an index, and `callers` returns
+/// the callers that it charges.
 pub(super) async fn run_in_order<T, F: Future<Output = T>>(
     count: usize,
     callers: impl Fn(usize) -> Vec<Caller>,
@@ -43,7 +43,7 @@ pub(super) async fn run_in_order<T, F: Future<Output = T>>(
         let mut running = Box::pin(check(index));
         match poll_fn(|cx| Poll::Ready(running.as_mut().poll(cx))).await {
             Poll::Ready(result) => results.push(result),
-            // The store does not answer at once: from here on, waits overlap.
+            // The store did not respond immediately, so run the rest concurrently.
             Poll::Pending => {
                 let order = BatchOrder::new((index..count).map(callers));
                 let rest = run_concurrently(order, running, |offset| check(index + offset));
@@ -55,7 +55,7 @@ pub(super) async fn run_in_order<T, F: Future<Output = T>>(
     results
 }
 
-/// Runs the checks of `order`; `first`, the first of them, waits already.
+/// Runs the checks in `order`. The first one has already started, as `first`.
 async fn run_concurrently<T, F: Future<Output = T>>(
     mut order: BatchOrder,
     first: Pin<Box<F>>,
@@ -86,7 +86,7 @@ async fn run_concurrently<T, F: Future<Output = T>>(
     results.into_iter().flatten()
 }
 
-/// Which checks may begin: those whose callers' earlier checks have finished.
+/// A dependency graph in which each check waits for earlier checks that share a caller.
 struct BatchOrder {
     checks: Vec<Dependencies>,
     /// Checks that may begin now; the earliest is last.
@@ -110,7 +110,7 @@ impl BatchOrder {
         for (index, callers) in callers.enumerate() {
             checks.push(Dependencies::default());
             for caller in callers {
-                // A check may count twice for one caller.
+                // A check may list the same caller twice.
                 if let Some(before) = latest.insert(caller, index).filter(|before| *before != index)
                 {
                     checks[before].followers.push(index);
@@ -143,10 +143,10 @@ mod tests {
 
     use super::*;
 
-    /// Answers a check only when the test allows it.
+    /// A store that responds only when the test tells it to.
     #[derive(Default)]
     struct SlowStore {
-        /// Checks that have begun and have no answer.
+        /// Checks awaiting a response.
         waiting: Mutex<BTreeMap<usize, Arc<Notify>>>,
         /// All checks, in the order in which they began.
         begun: Mutex<Vec<usize>>,
@@ -176,7 +176,7 @@ mod tests {
         }
     }
 
-    /// Begins a batch, given the callers of each check; the store answers those of caller `f` at once.
+    /// Starts a batch, given each check's callers. Checks for caller `f` complete immediately.
     fn begin(store: &Arc<SlowStore>, checks: &'static [&'static str]) -> JoinHandle<Vec<usize>> {
         let store = Arc::clone(store);
         let callers = |index: usize| -> Vec<Caller> {

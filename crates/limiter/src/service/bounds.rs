@@ -4,21 +4,21 @@ use std::ops::RangeInclusive;
 
 use tidegate_core::store::MAX_COUNT;
 
-/// The maximum number of attributes of one request.
+/// Maximum number of attributes per request.
 pub const MAX_ATTRIBUTES: usize = 32;
-/// The longest name of an attribute, in bytes.
+/// Maximum length of an attribute name, in bytes.
 pub const MAX_NAME_BYTES: usize = 64;
-/// The longest value of an attribute, in bytes: as long as the longest head of a request in HTTP. So a gateway can pass
-/// on any path and any token, and each endpoint accepts the same callers.
+/// Maximum length of an attribute value, in bytes. Matches the HTTP request head limit, so a gateway can forward any
+/// path or token and all endpoints accept the same callers.
 pub const MAX_VALUE_BYTES: usize = 64 << 10;
 /// The largest cost of one check: 2^53 - 1.
 pub const MAX_COST: u64 = MAX_COUNT;
-/// The maximum number of units that one request has a cost in.
+/// Maximum number of per-unit costs in a request.
 pub const MAX_COSTS: usize = 16;
-/// The maximum number of subjects of one check.
+/// Maximum number of subjects per check.
 #[doc(hidden)]
 pub const MAX_SUBJECTS: usize = 256;
-/// The maximum number of checks of one batch.
+/// Maximum number of checks per batch.
 pub const MAX_CHECKS: usize = 1000;
 /// The longest idempotency key, in bytes.
 pub const MAX_IDEMPOTENCY_KEY_BYTES: usize = 255;
@@ -35,7 +35,7 @@ pub fn is_cost(cost: u64) -> bool {
 #[doc(hidden)]
 pub const COST_EXPECTED: &str = "expected a whole number from 0 to 9007199254740991";
 
-/// What is wrong with an attribute's name, if anything.
+/// Returns an error message if an attribute name is invalid.
 #[doc(hidden)]
 pub fn name_error(name: &str) -> Option<&'static str> {
     match name.len() {
@@ -45,7 +45,7 @@ pub fn name_error(name: &str) -> Option<&'static str> {
     }
 }
 
-/// What is wrong with an attribute's value, if anything.
+/// Returns an error message if an attribute value is invalid.
 #[doc(hidden)]
 pub fn value_error(value: &str) -> Option<&'static str> {
     (value.len() > MAX_VALUE_BYTES).then_some("an attribute's value has at most 65536 bytes")

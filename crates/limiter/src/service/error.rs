@@ -1,11 +1,11 @@
-//! Why a call of the limiter fails. A protocol translates these errors, and may add what its clients can do.
+//! Errors returned by limiter calls. Protocol layers translate them and may add advice for their clients.
 
 use tidegate_core::{
     check::PlanError,
     engine::{CreditError, UpdateError},
 };
 
-/// Why a check fails. Nothing was charged.
+/// An error from a check. Nothing was charged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CheckError {
@@ -17,15 +17,15 @@ pub enum CheckError {
         "the idempotency key was already used for a different request, or the limits have changed since"
     )]
     IdempotencyMismatch,
-    /// A check of a batch has an idempotency key. Its decision could not be repeated without the others'.
-    #[error("a check of a batch cannot have an idempotency key")]
+    /// A batched check has an idempotency key. Its decision could not be replayed independently of the batch.
+    #[error("a check in a batch cannot have an idempotency key")]
     IdempotencyKeyInBatch,
-    /// The check has to wait for units of another region, and its request does not allow that.
-    #[error("the check has to wait for units of another region: send it alone")]
+    /// The check needs a transfer from another region, but the request does not allow waiting.
+    #[error("the check has to wait for units from another region: send it alone")]
     WouldWait,
 }
 
-/// Why a batch fails.
+/// An error from a batch of checks.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{} checks of the batch failed", failed.len())]
 pub struct BatchError {
@@ -33,24 +33,24 @@ pub struct BatchError {
     pub failed: Vec<FailedCheck>,
 }
 
-/// A check of a batch that failed.
+/// A failed check within a batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FailedCheck {
-    /// Its index in the batch, from 0 on.
+    /// The check's zero-based index in the batch.
     pub index: usize,
-    /// Why it failed.
+    /// The cause of the failure.
     pub error: CheckError,
 }
 
-/// Why a report, a settlement or a refund fails.
+/// An error from a report, settlement or refund.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SettleError {
     /// The policies cannot be applied to the report or the settlement.
     #[error(transparent)]
     Plan(#[from] PlanError),
-    /// The node has no room to queue or to count it; a later retry may help.
-    #[error("this node has no room for it")]
+    /// The node has no capacity to queue or count the update. Retry later.
+    #[error("this node is at capacity")]
     Full,
     /// The reservation or the window is unknown.
     #[error(
@@ -60,12 +60,12 @@ pub enum SettleError {
     /// The idempotency key belongs to another request.
     #[error("the idempotency key was already used for a different request")]
     IdempotencyMismatch,
-    /// The store did not respond, and may have carried out the refund. Without an idempotency key, a retry may refund
-    /// twice.
-    #[error("the region's store does not answer, and may have refunded it or not")]
+    /// The store did not respond, so the refund may or may not have been applied. Retrying without an idempotency key
+    /// may refund twice.
+    #[error("the region's store did not respond, so the refund may or may not have been applied")]
     Uncertain,
     /// The store did not respond; a retry is safe.
-    #[error("the region's store does not answer")]
+    #[error("the region's store did not respond")]
     StoreUnavailable,
 }
 
@@ -79,22 +79,22 @@ impl From<UpdateError> for SettleError {
     }
 }
 
-/// Why a credit or a reset fails.
+/// An error from a credit or reset.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum AdjustmentError {
     /// The credit was rejected, or the store did not confirm it.
     #[error(transparent)]
     Credit(#[from] CreditError),
-    /// Too many resets wait for other regions. Nothing was done.
-    #[error("too many resets wait for other regions: try again in a moment")]
+    /// Too many resets are queued for other regions. Nothing was changed.
+    #[error("too many resets are queued for other regions: try again in a moment")]
     Full,
     /// The store has not confirmed the reset; a retry is safe.
-    #[error("the region's store does not answer, or may have lost counts: try again in a moment")]
+    #[error("the region's store did not respond, or may have lost counts: try again in a moment")]
     NotReset,
 }
 
-/// Why usage cannot be reported.
+/// An error from reading usage.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum UsageError {
@@ -107,7 +107,7 @@ pub enum UsageError {
     StoreUnavailable {
         /// The kind of the store.
         store: &'static str,
-        /// What is wrong with it, as the end of a sentence that begins with the store.
+        /// A phrase describing the failure, which follows the store's name in the message.
         reason: &'static str,
     },
 }

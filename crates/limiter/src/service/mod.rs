@@ -41,16 +41,17 @@ mod recent;
 pub struct CheckRequest<'a> {
     /// Up to 32 name-value pairs, which select the policies and identify the caller.
     pub attributes: &'a Attributes<'a>,
-    /// How much the request charges, 0 to 2^53 - 1.
+    /// The number of units to charge, 0 to 2^53 - 1.
     pub cost: u64,
     /// The costs for limits with a `unit`, by name: up to 16. An omitted unit costs 0.
     pub costs: &'a Costs<'a>,
-    /// Further subjects of the same check, within [`bounds::MAX_SUBJECTS`]. All are charged, or none.
+    /// Additional subjects, up to [`bounds::MAX_SUBJECTS`] in total. All are charged atomically.
     #[doc(hidden)]
     pub further: &'a [CheckSubject<'a>],
     /// How long the check may wait for the store, capped by the configured `listen.deadline`.
     pub deadline: Option<Duration>,
-    /// Whether the check may wait for units of other regions. Otherwise it fails with [`CheckError::WouldWait`].
+    /// Whether the check may wait for a transfer from another region. If false, a check that would wait fails with
+    /// [`CheckError::WouldWait`].
     pub may_wait: bool,
     /// Checks with the same key (1 to 255 bytes) are charged once, and get the first one's decision.
     pub idempotency_key: Option<&'a str>,
@@ -60,7 +61,7 @@ pub struct CheckRequest<'a> {
     pub charge_on_expiry: bool,
     /// Limits supplied with this request. Accept them only from trusted sources.
     pub limits: &'a [RequestLimit],
-    /// The caller's span, to which that of the check belongs. `None` if it is not traced.
+    /// The parent span, if the request is traced.
     #[doc(hidden)]
     pub trace: Option<&'a TraceSpan>,
 }
@@ -144,7 +145,7 @@ impl<'a> CheckRequest<'a> {
     }
 }
 
-/// The subjects of a check. Nearly every check has one, and is spared the allocation.
+/// The subjects of a check. Avoids allocating in the common single-subject case.
 enum Subjects<'a> {
     One([CheckSubject<'a>; 1]),
     Several(Vec<CheckSubject<'a>>),
@@ -161,16 +162,16 @@ impl<'a> Deref for Subjects<'a> {
     }
 }
 
-/// A call of Envoy's rate-limit service.
+/// A request to the Envoy rate limit service.
 #[derive(Debug, Clone, Copy)]
 pub struct DescriptorRequest<'a> {
-    /// Chooses the tree of descriptors.
+    /// Selects the descriptor tree.
     pub domain: &'a str,
-    /// Within [`bounds::MAX_SUBJECTS`].
+    /// Up to [`bounds::MAX_SUBJECTS`] descriptors.
     pub descriptors: &'a [CallDescriptor<'a>],
     /// How long the call may wait for the store, capped by the configured `listen.deadline`.
     pub deadline: Duration,
-    /// The caller's span, to which that of the check belongs. `None` if it is not traced.
+    /// The parent span, if the request is traced.
     #[doc(hidden)]
     pub trace: Option<&'a TraceSpan>,
 }
@@ -186,7 +187,7 @@ pub struct ReportRequest<'a> {
     pub cost: u64,
     /// How much was used in each unit, as in a check.
     pub costs: &'a Costs<'a>,
-    /// Limits of this request.
+    /// Limits supplied with this request.
     pub limits: &'a [RequestLimit],
     /// Reports with the same key are counted once.
     pub idempotency_key: Option<&'a str>,
@@ -219,11 +220,11 @@ impl<'a> ReportRequest<'a> {
 #[must_use]
 #[non_exhaustive]
 pub struct SettleRequest<'a> {
-    /// The text from [`RateLimiter::reservation_token`].
+    /// The token from [`RateLimiter::reservation_token`].
     pub token: &'a str,
-    /// All usage so far, 0 to 2^53 - 1: more or less than was reserved. `None`: what was reserved.
+    /// Total usage so far, 0 to 2^53 - 1. May be above or below the reserved amount, which is the default.
     pub actual: Option<u64>,
-    /// All usage so far in each unit. [`Reservation::usage_of`] has the rule for units that are left out.
+    /// Total usage so far in each unit. See [`Reservation::usage_of`] for how omitted units are treated.
     pub costs: &'a Costs<'a>,
     /// Whether the reservation ends. Otherwise its TTL restarts.
     pub is_final: bool,
@@ -272,7 +273,7 @@ pub struct RefundRequest<'a> {
     pub window: WindowId,
     /// The limits that came with the check. Accept them only from trusted sources.
     pub limits: &'a [RequestLimit],
-    /// Refunds with the same key are carried out once.
+    /// Refunds with the same key are applied once.
     pub idempotency_key: Option<&'a str>,
 }
 
@@ -293,14 +294,14 @@ impl<'a> RefundRequest<'a> {
     }
 }
 
-/// One limit of one caller.
+/// The caller and limit to reset.
 #[derive(Debug, Clone, Copy)]
 #[must_use]
 #[non_exhaustive]
 pub struct ResetTarget<'a> {
-    /// The attributes of a request of the caller.
+    /// Request attributes that identify the caller.
     pub attributes: &'a Attributes<'a>,
-    /// A policy in force that applies to it.
+    /// An active policy that applies to the caller.
     pub policy: &'a Policy,
     /// One of that policy's limits.
     pub limit: &'a Limit,
@@ -343,14 +344,14 @@ pub trait RateLimiter: Send + Sync + 'static {
         requests: &[CheckRequest<'_>],
     ) -> impl Future<Output = Result<Vec<Decision>, BatchError>> + Send;
 
-    /// Decides a call by the descriptors of its domain. `None` if the domain has none, and policies must decide.
+    /// Decides a call using its domain's descriptors. Returns `None` if the domain has none and policies apply instead.
     #[doc(hidden)]
     fn check_descriptors(
         &self,
         request: DescriptorRequest<'_>,
     ) -> impl Future<Output = Result<Option<DescriptorDecision>, OverrideError>> + Send;
 
-    /// The policies in force.
+    /// Returns the active policies.
     fn policies(&self) -> Arc<PolicySet>;
 
     /// The key that callers are hashed with.
@@ -406,8 +407,8 @@ pub trait RateLimiter: Send + Sync + 'static {
         of: ResetTarget<'_>,
     ) -> impl Future<Output = Result<(), AdjustmentError>> + Send;
 
-    /// The recent checks of a caller that this node remembers, the newest first: all denials, and a sample of the
-    /// others.
+    /// Returns a caller's recent checks on this node, newest first. Includes all denials and a sample of allowed
+    /// checks.
     #[doc(hidden)]
     fn recent_checks(&self, caller: Caller) -> Vec<RecentCheck>;
 

@@ -1,7 +1,7 @@
-//! A sample of the recent checks, by caller. It shows operators why a request was refused.
+//! Recent checks by caller, to help operators see why a request was denied.
 //!
-//! All refusals are recorded, also those in shadow mode, and a part of the admitted requests. Repeated ones of a caller are counted in one record.
-//! The memory is divided by callers, so that a flood of one of them leaves most of the others' records alone.
+//! All denials are recorded, including shadow denials, along with a sample of allowed requests. Repeats are folded into
+//! one record. Storage is sharded by caller, so a flood from one caller leaves most other records intact.
 
 use std::{
     collections::VecDeque,
@@ -20,47 +20,46 @@ use tidegate_core::{
     policy::Attributes,
 };
 
-/// Into how many parts the callers are divided.
 const SHARDS: usize = 64;
-/// How many records each part has; the oldest makes room.
+/// Records per shard. The oldest is evicted first.
 const MAX_RECORDS: usize = 256;
 /// One admitted request in this many is recorded.
 const ADMITTED_SAMPLE: u32 = 64;
-/// Among how many of the newest records a repeated one is looked for.
+/// Number of recent records searched for a repeat.
 const LOOK_BACK: usize = 8;
-/// Later than this, a repeated request gets a record of its own.
+/// Maximum gap between requests that are folded into one record.
 const REPEATED_WITHIN: Duration = Duration::from_secs(10);
-/// Longer attributes of a request are not recorded, in bytes.
+/// Attributes are not recorded if their total size exceeds this.
 const MAX_ATTRIBUTE_BYTES: usize = 512;
 const SEPARATOR: &str = "\0";
 
 /// Recent checks of one caller with the same result.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RecentCheck {
-    /// Whom it was counted for.
+    /// The caller that was checked.
     pub caller: Caller,
-    /// The limit that decided, or that was nearest to refusing.
+    /// The limit that denied the request, or came closest to denying it.
     pub limit: LimitId,
     /// Whether the request was admitted.
     pub allowed: bool,
     /// Whether it was admitted only because the limit is in shadow mode.
     pub shadow: bool,
-    /// Why it was refused, or decided without the store.
+    /// Why the request was denied or decided without the store.
     pub reason: Option<Reason>,
-    /// When the last one was decided, as the time since 1970.
+    /// The Unix time of the latest check.
     pub at: Duration,
-    /// The cost of the last one.
+    /// The cost of the latest check.
     pub cost: u64,
-    /// How many were recorded, up to 4,294,967,295.
+    /// The number of checks recorded, saturating at `u32::MAX`.
     pub times: u32,
-    /// The one that has needed the most of the limit; `None` if its attributes are too long or not known.
+    /// The request that needed the most quota, or `None` if its attributes are unknown or too long.
     pub peak: Option<Arc<RecordedRequest>>,
 }
 
-/// A request, and what it has needed of each limit. It shows whether other quotas would admit it.
+/// A request and the quota it needed under each limit, used to test whether other quotas would admit it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct RecordedRequest {
-    /// Names and values in turn, each followed by [`SEPARATOR`].
+    /// Alternating names and values, each followed by [`SEPARATOR`].
     attributes: Box<str>,
     needed: Vec<(LimitId, Caller, u64)>,
 }
@@ -79,13 +78,13 @@ impl RecordedRequest {
         Some(Self { attributes: joined.into(), needed: needed.collect() })
     }
 
-    /// Its bytes, with the two counters of its `Arc`.
+    /// Returns the heap size, including the `Arc` reference counts.
     fn memory_bytes(&self) -> usize {
         let needed = self.needed.capacity() * size_of::<(LimitId, Caller, u64)>();
         2 * size_of::<usize>() + size_of::<Self>() + self.attributes.len() + needed
     }
 
-    /// Takes the use in a later reading, where that is higher or the limit is new.
+    /// Merges in a later usage reading, keeping the higher value for each limit.
     pub fn raise_to(&mut self, usage: &Decision) {
         for verdict in &usage.limits {
             let key = (verdict.limit().id, verdict.caller);
@@ -102,13 +101,14 @@ impl RecordedRequest {
         std::iter::from_fn(|| texts.next().zip(texts.next())).collect()
     }
 
-    /// The caller's use of a limit before the request, and its cost. `None` if the limit did not apply.
+    /// Returns the caller's prior usage plus the request's cost, or `None` if the limit did not apply.
     pub fn needed(&self, limit: LimitId, caller: Caller) -> Option<u64> {
         self.needed.iter().find(|found| (found.0, found.1) == (limit, caller)).map(|found| found.2)
     }
 }
 
-/// What a request has needed of a limit. A bucket in shadow mode never shows more than its capacity as used.
+/// Returns the quota that a request needed. Shadow denials are adjusted because a bucket never reports usage above its
+/// capacity.
 fn needed(decision: &Decision, verdict: &LimitVerdict) -> u64 {
     let min =
         if verdict.policy.shadow && !verdict.allowed { verdict.limit().capacity() + 1 } else { 0 };
@@ -116,7 +116,7 @@ fn needed(decision: &Decision, verdict: &LimitVerdict) -> u64 {
 }
 
 impl fmt::Debug for RecordedRequest {
-    /// Attributes may be API keys.
+    /// Omits the attributes, which may include API keys.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("RecordedRequest")
     }
@@ -136,8 +136,8 @@ impl Default for RecentChecks {
 }
 
 impl RecentChecks {
-    /// Records a decision, if it is in the sample. `unix_now` is called only then. `attributes` are those of
-    /// the check, if it has one subject and only the limits of policies.
+    /// Records a decision if it is sampled, calling `unix_now` only in that case. `attributes` is given for
+    /// single-subject checks without inline limits.
     pub(super) fn note(
         &self,
         decision: &Decision,

@@ -1,4 +1,4 @@
-//! What a limiter records about its work: metrics for Prometheus, and spans for OpenTelemetry.
+//! Prometheus metrics and OpenTelemetry spans.
 
 pub use metrics::{
     EnvoyMetrics, HeaderMeaning, LimitTraffic, Metrics, ReloadResult, RequestCounts, SpanResult,

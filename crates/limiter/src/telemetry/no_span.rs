@@ -1,11 +1,11 @@
-//! In place of spans, without the feature `traces`.
+//! Stub spans for builds without the `traces` feature.
 
-/// There are no spans without the feature `traces`.
+/// An uninhabited placeholder, used without the `traces` feature.
 #[derive(Debug)]
 pub enum TraceSpan {}
 
 impl TraceSpan {
-    /// Begins a part of this span.
+    /// Starts a child span.
     pub fn begin(&self, _name: &'static str) -> Option<Self> {
         match *self {}
     }

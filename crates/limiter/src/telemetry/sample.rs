@@ -1,4 +1,4 @@
-//! Metrics whose values other parts of the node keep. They are read at each scrape.
+//! Metrics that are read from other components at scrape time.
 
 use std::fmt::Write as _;
 

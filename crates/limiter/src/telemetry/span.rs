@@ -6,7 +6,7 @@ use opentelemetry::{
 };
 use opentelemetry_sdk::trace::SdkTracer;
 
-/// A span of the caller, or of this node. The latter ends when it is dropped.
+/// A remote parent span, or a local span that ends when dropped.
 #[derive(Debug)]
 pub struct TraceSpan {
     sdk: SdkTracer,
@@ -14,12 +14,12 @@ pub struct TraceSpan {
 }
 
 impl TraceSpan {
-    /// The caller's span in this context. Its parts are recorded by `sdk`.
+    /// Wraps the caller's span context. Child spans are recorded by `sdk`.
     pub const fn of_caller(sdk: SdkTracer, span: Context) -> Self {
         Self { sdk, span }
     }
 
-    /// Begins a part of this span, if it is sampled.
+    /// Starts a child span, if it is sampled.
     pub fn begin(&self, name: &'static str) -> Option<Self> {
         let is_ours = self.span.span().is_recording();
         let kind = if is_ours { SpanKind::Internal } else { SpanKind::Server };
@@ -29,7 +29,7 @@ impl TraceSpan {
         is_sampled.then(|| Self { sdk: self.sdk.clone(), span: Context::new().with_span(span) })
     }
 
-    /// Adds an attribute. It must not contain a client's text.
+    /// Adds an attribute, which must not contain client-supplied text.
     pub fn set(&self, key: &'static str, value: impl Into<String>) {
         self.span.span().set_attribute(KeyValue::new(key, value.into()));
     }

@@ -6,16 +6,16 @@
 //! passes := level + cost × unit <= capacity × unit
 //! ```
 //!
-//! A bucket of tokens is the same seen from the other side: its tokens are the capacity less the level. This is the
-//! *generic cell rate algorithm* (GCRA, ITU-T I.371) in its form as a leaky bucket; its theoretical arrival time is the
-//! instant at which the level is zero.
+//! A token bucket is the mirror image: its tokens are the capacity minus the level. This is the leaky bucket form of
+//! the *generic cell rate algorithm* (GCRA, ITU-T I.371), whose theoretical arrival time is the instant the level
+//! reaches zero.
 //!
-//! A bucket that *shapes* admits the same requests, and returns a delay for each, so that they proceed at the steady
-//! rate: until the level before it has drained.
+//! A *shaping* bucket admits the same requests, but delays each until the level ahead of it has drained, so that they
+//! proceed at a steady rate.
 //!
-//! Levels are whole numbers of *units*: a token is `unit` of them, and `drain` of them drain in each tick, such that
-//! `drain / (unit × tick) = quota / window` exactly. So nothing is lost by rounding, however often a key is used. A
-//! tick is 1 µs, or longer where a full bucket would not fit below 2^53.
+//! Levels are integer *units*. A token is `unit` units, and `drain` units drain per tick, such that `drain / (unit ×
+//! tick) = quota / window` exactly. Rounding errors therefore never accumulate. A tick is 1 µs, or longer if a full
+//! bucket would otherwise exceed 2^53.
 
 use crate::{
     amount::MAX_COUNT,
@@ -24,28 +24,29 @@ use crate::{
 
 /// The longest time that a full bucket may take to drain.
 pub const MAX_DRAINS: Micros = Micros::from_secs(4_000 * 86_400);
-/// A tick is at most this part of a window.
+/// The minimum number of ticks per window.
 const MIN_TICKS: u64 = 1_000;
 
 /// The parameters of a token bucket or leaky bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Bucket {
-    /// Tokens that fit.
+    /// The capacity in tokens.
     pub capacity: u64,
-    /// Units of a token.
+    /// Units per token.
     pub unit: u64,
-    /// Units that drain in a tick.
+    /// Units drained per tick.
     pub drain: u64,
-    /// µs of a tick.
+    /// The tick length in µs.
     pub tick: u64,
     /// Whether admitted requests get a delay, until those before them have drained.
     pub shapes: bool,
 }
 
 impl Bucket {
-    /// A bucket that drains `quota` tokens in a window and holds `capacity`. `None` if the window has no length, or
-    /// if it takes longer than 4,000 days to drain. Also `None` if it does not fit into 2^53 with a tick of at most a
-    /// thousandth of the window.
+    /// Creates a bucket that holds `capacity` tokens and drains `quota` per window.
+    ///
+    /// Returns `None` if the window has no fixed length, the bucket takes over 4,000 days to drain, or a full level
+    /// exceeds 2^53 even with a tick of a thousandth of the window.
     pub fn new(quota: u64, window: Window, capacity: u64) -> Option<Self> {
         let length = window.length()?.0;
         let mut tick = 1;
@@ -68,7 +69,7 @@ impl Bucket {
         None
     }
 
-    /// This bucket, with shaping.
+    /// Enables shaping.
     #[must_use]
     pub const fn shaping(self) -> Self {
         Self { shapes: true, ..self }
@@ -94,9 +95,9 @@ fn gcd(a: u64, b: u64) -> u64 {
 /// How full a bucket is, at the time of its [`Meter`](super::Meter).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Level {
-    /// In units.
+    /// The level in units.
     pub units: u64,
-    /// Units of a token, when it was written.
+    /// Units per token at the time the level was written.
     pub unit: u64,
     /// Whole tokens that reports have used beyond the capacity. They move into the level as it drains.
     pub debt: u64,
@@ -117,12 +118,13 @@ impl Level {
         Self { units, unit: bucket.unit, debt: debt.min(u128::from(MAX_COUNT)) as u64 }
     }
 
-    /// Drains what drains between two times. A level that was written under another quota is first converted to
-    /// this one's units. One that was written under a larger burst is first cut to the capacity: otherwise callers
-    /// would wait for the old burst to drain at the new rate.
+    /// Drains the level from `before` to `at`.
+    ///
+    /// A level written under a different quota is first converted to this bucket's units. One written under a larger
+    /// burst is clamped to the capacity, so that callers do not wait for the old burst to drain at the new rate.
     pub fn drain(&mut self, bucket: &Bucket, before: StoreTime, at: StoreTime) {
         if self.unit != bucket.unit {
-            // The script has no other numbers than these.
+            // Use doubles to match the Lua script.
             let units = self.units as f64 * bucket.unit as f64 / self.unit as f64;
             (self.units, self.unit) = (libm::ceil(units) as u64, bucket.unit);
         }
@@ -144,7 +146,7 @@ impl Level {
         self.units = bucket.full().saturating_sub((headroom - repaid * bucket.unit as f64) as u64);
     }
 
-    /// Charges a cost with or without room. What does not fit becomes a debt.
+    /// Charges `cost` unconditionally. Any excess over the capacity becomes debt.
     pub fn report(&mut self, bucket: &Bucket, cost: u64) {
         self.debt = self.debt.saturating_add(cost).min(MAX_COUNT);
         self.repay(bucket, 0);
@@ -172,15 +174,15 @@ impl Level {
         cost <= bucket.capacity && cost * bucket.unit <= bucket.full().saturating_sub(self.units)
     }
 
-    /// Charges a cost that there is room for.
+    /// Charges a cost that is known to fit.
     pub fn charge(&mut self, bucket: &Bucket, cost: u64) {
         self.units += cost.min(bucket.capacity) * bucket.unit;
     }
 
-    /// Refunds `amount`, which was used at `used_by` or before.
+    /// Refunds `amount`, which was used no later than `used_by`.
     ///
-    /// How full the bucket was then is unknown. It is taken for full, so that a busy caller gets all of it back.
-    /// Nothing comes back once a full bucket would have drained since: what a caller leaves unused is not saved up.
+    /// The level at that time is unknown and assumed to be full, so that a busy caller gets a full refund. Nothing is
+    /// refunded once a full bucket would have drained, since callers cannot bank unused capacity.
     pub fn refund(&mut self, bucket: &Bucket, amount: u64, used_by: StoreTime, at: StoreTime) {
         let of_debt = amount.min(self.debt);
         self.debt -= of_debt;
@@ -213,14 +215,14 @@ impl Level {
     }
 }
 
-/// What is left of a level after a time.
+/// The level that remains after draining from `before` to `at`.
 fn drained(units: u64, bucket: &Bucket, before: StoreTime, at: StoreTime) -> u64 {
-    // One step of the store reads a level several times at one instant.
+    // A store transaction reads the level several times at the same instant.
     if at <= before {
         return units;
     }
     let ticks = at.0 / bucket.tick - before.0 / bucket.tick;
-    // In this order no product leaves 2^53.
+    // Comparing first keeps the product below 2^53.
     if ticks >= units.div_ceil(bucket.drain) { 0 } else { units - ticks * bucket.drain }
 }
 
@@ -250,8 +252,7 @@ mod tests {
     }
 
     proptest! {
-        /// As many tokens as the rate says, to the token, over any number of requests; none is lost while the bucket
-        /// is never empty.
+        /// As long as the level never reaches zero, no token is lost to rounding, however many requests there are.
         #[test]
         fn it_admits_the_rate_and_the_capacity_exactly(
             quota in 1..5_000_u64,
@@ -322,10 +323,10 @@ mod tests {
             level.refund(&bucket, refund, used_by, used_by + Micros(after));
             level.used(&bucket)
         };
-        // The caller was busy: all of it comes back, and no more than there is.
+        // A busy caller gets a full refund, capped at the level.
         assert_eq!([0, 300_000, 600_000].map(|after| left(after, 4)), [6, 6, 6]);
         assert_eq!(left(0, 99), 0);
-        // What was full then has drained since, in part and altogether.
+        // By now a full bucket would have drained partly, and then completely.
         assert_eq!([800_000, 1_000_000].map(|after| left(after, 4)), [8, 10]);
     }
 

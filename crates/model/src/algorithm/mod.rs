@@ -1,13 +1,14 @@
-//! Rate limiting algorithms: how earlier usage counts against the next request. One file each, with its formula.
+//! Rate limiting algorithms, which determine how past usage counts against the next request. Each module gives its
+//! formula.
 //!
-//! Every record counts the usage of a window and of the one before. Fixed and sliding windows need no more. Buckets and
-//! logs also keep a [`Meter`], which the store's step reads and writes by the [`Rule`] in each command. So for all
-//! algorithms, regions exchange the same counts. A bucket's level travels beside them.
+//! Every record counts usage in the current and previous window, which is all that fixed and sliding windows need.
+//! Buckets and logs also keep a [`Meter`], which the store updates according to each command's [`Rule`]. Regions
+//! therefore exchange the same counts for every algorithm, plus the level for buckets.
 //!
-//! Times are the store's. A meter keeps the time when it was last read, and follows a clock that is set back. Windows
-//! do not need that, since their numbers only grow.
+//! All times use the store's clock. A meter records when it was last read and adjusts if the clock steps back. Windows
+//! need no adjustment, since their IDs only increase.
 //!
-//! All numbers are whole and stay below 2^53, where the script in Redis counts exactly.
+//! All values are integers below 2^53, so that the Redis Lua script represents them exactly.
 
 use crate::time::{Micros, StoreTime};
 
@@ -18,10 +19,10 @@ pub mod bucket;
 pub mod sliding_log;
 pub mod sliding_window;
 
-/// The algorithm of a limit whose counts in a window do not decide alone, and the parameters that the store needs for it.
+/// The algorithm and parameters of a limit that needs more than the current window's count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Rule {
-    /// Usage in the window, and a part of the usage in the one before.
+    /// Usage in the current window, plus a weighted share of the previous one.
     SlidingWindow(WindowBounds),
     /// Usage within one window's length.
     SlidingLog(WindowBounds),
@@ -32,25 +33,25 @@ pub enum Rule {
 /// An operation's window in the store's time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct WindowBounds {
-    /// Its first instant.
+    /// The start of the window, inclusive.
     pub starts: StoreTime,
     /// How long a window is.
     pub length: Micros,
 }
 
 impl WindowBounds {
-    /// The first instant after it.
+    /// The end of the window, exclusive.
     pub fn ends(self) -> StoreTime {
         self.starts + self.length
     }
 }
 
-/// State that a record holds for a key beside its counts.
+/// Per-key algorithm state that a record stores alongside its counts.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Meter {
     /// When it was last read, by the store's clock.
     pub at: StoreTime,
-    /// Its state as of then.
+    /// The state as of `at`.
     pub held: MeterState,
 }
 
@@ -101,21 +102,21 @@ impl Rule {
 /// The state of a limit after an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct LimitStatus {
-    /// What counts as used, rounded up.
+    /// The effective usage, rounded up.
     pub used: u64,
-    /// Time until a refused operation would pass without other requests; meaningless if it never will. If it passes:
-    /// the delay that a shaping bucket imposes, else zero.
+    /// For a denied operation, the time until it would pass given no other requests (meaningless if it never can). For
+    /// an allowed one, the shaping delay or zero.
     pub wait: Micros,
-    /// Time until nothing counts as used any more, without further requests.
+    /// The time until usage falls to zero, given no further requests.
     pub reset: Micros,
 }
 
-/// The state of a limit at an instant, by its rule, for the store's step.
+/// A limit's state at one instant, as evaluated by a store transaction.
 pub struct MeterReading<'a> {
     state: State<'a>,
     /// The store's clock.
     now: StoreTime,
-    /// Net use of all entries in the record's newest window and in the one before it.
+    /// Net usage across all entries, in the record's newest and previous windows.
     totals: [u64; 2],
 }
 
@@ -152,11 +153,11 @@ impl Meter {
         Some(Self { at, held })
     }
 
-    /// Moves the meter from the time when it was last read to `now`.
+    /// Advances the meter from its last reading to `now`.
     ///
-    /// If the store's clock was set back, the time that has really passed is unknown. The size of the step counts as
-    /// passed, so that no caller waits until the clock is where it was. A clock that moves back and forth therefore
-    /// drains a bucket by the length of its whole way, in both directions.
+    /// If the store's clock stepped back, the real elapsed time is unknown. The size of the step is treated as elapsed,
+    /// so that callers do not have to wait for the clock to catch up. An oscillating clock therefore drains a bucket in
+    /// both directions.
     pub fn move_to(&mut self, rule: &Rule, now: StoreTime) {
         let earlier = self.at.min(now);
         let later = self.at.max(now);
@@ -176,7 +177,7 @@ impl Meter {
         self.at = now;
     }
 
-    /// Heap bytes that it owns.
+    /// Heap usage in bytes.
     pub fn memory_bytes(&self) -> usize {
         match &self.held {
             MeterState::Level(_) => 0,
@@ -186,7 +187,7 @@ impl Meter {
 }
 
 impl<'a> MeterReading<'a> {
-    /// The state at `now`, to which the meter is moved.
+    /// Advances the meter to `now` and returns its state.
     pub fn new(
         rule: &'a Rule,
         now: StoreTime,
@@ -200,8 +201,8 @@ impl<'a> MeterReading<'a> {
         Self { state: State::new(rule, held), now, totals }
     }
 
-    /// Takes `growth` units by which a merge has raised the counts; they were used at `used_by` or before. `sent` and
-    /// `is_recent` are those of the store's `Merge`.
+    /// Applies `growth` units that a merge added to the counts, used no later than `used_by`. `sent` and `is_recent`
+    /// come from the store's `Merge`.
     pub fn merge(&mut self, growth: u64, used_by: StoreTime, sent: Option<Level>, is_recent: bool) {
         let now = self.now;
         match &mut self.state {
@@ -212,7 +213,8 @@ impl<'a> MeterReading<'a> {
             State::Bucket(bucket, level) => {
                 let Some(sent) = sent else { return };
                 if is_recent {
-                    // A store that has lost the entry takes all of it for new. The sender's level has what is left.
+                    // If the store lost the entry, all of it looks new, so cap the growth at the sender's remaining
+                    // level.
                     level.report(bucket, growth.min(sent.used(bucket)));
                 } else if (sent.debt, sent.units) > (level.debt, level.units) {
                     **level = sent;
@@ -222,7 +224,7 @@ impl<'a> MeterReading<'a> {
         }
     }
 
-    /// Forgets all that the meter holds. Counts are not part of it.
+    /// Resets the meter, leaving the counts unchanged.
     pub fn clear(&mut self) {
         match &mut self.state {
             State::Bucket(_, level) => (level.units, level.debt) = (0, 0),
@@ -231,7 +233,7 @@ impl<'a> MeterReading<'a> {
         }
     }
 
-    /// What counts as used, rounded up.
+    /// The effective usage, rounded up.
     pub fn used(&self) -> u64 {
         let [current, previous] = self.totals;
         match &self.state {
@@ -266,7 +268,7 @@ impl<'a> MeterReading<'a> {
         }
     }
 
-    /// Charges `cost` to the meter, with or without room; the caller updates the counts.
+    /// Charges `cost` to the meter even if it exceeds the limit. The caller updates the counts.
     pub fn report(&mut self, cost: u64) {
         let now = self.now;
         match &mut self.state {
@@ -276,8 +278,8 @@ impl<'a> MeterReading<'a> {
         }
     }
 
-    /// Refunds `amount`, which was used at `used_by` or before: of a log the oldest entries, of a bucket what can
-    /// still be in it.
+    /// Refunds `amount`, which was used no later than `used_by`. A log refunds its oldest entries, and a bucket refunds
+    /// at most what may not have drained yet.
     pub fn refund(&mut self, amount: u64, used_by: StoreTime) {
         let now = self.now;
         match &mut self.state {
@@ -325,7 +327,7 @@ impl<'a> MeterReading<'a> {
         }
     }
 
-    /// Time until nothing counts as used any more, without further requests.
+    /// The time until usage falls to zero, given no further requests.
     pub fn reset(&self) -> Micros {
         let counts = self.totals;
         match &self.state {

@@ -9,7 +9,7 @@ use alloc::vec::Vec;
 
 use crate::time::{Micros, StoreTime};
 
-/// The largest quota that may be logged: a record never has more entries than that.
+/// The maximum quota of a sliding log, which also bounds its number of entries.
 pub const MAX_QUOTA: u64 = 1_000;
 
 /// Times and costs, the oldest first.
@@ -22,7 +22,7 @@ impl SlidingLog {
         &self.0
     }
 
-    /// A log of these entries, which are sorted.
+    /// Creates a log from entries sorted by time.
     pub fn from_entries(entries: Vec<(StoreTime, u64)>) -> Self {
         Self(entries)
     }
@@ -42,7 +42,7 @@ impl SlidingLog {
         self.0.iter_mut().for_each(|(used, _)| *used = *used - span);
     }
 
-    /// Adds what was used at an instant.
+    /// Records `cost` at the given instant.
     pub(super) fn add(&mut self, at: StoreTime, cost: u64) {
         let index = self.0.partition_point(|(used, _)| *used < at);
         match self.0.get_mut(index) {
@@ -51,7 +51,8 @@ impl SlidingLog {
         }
     }
 
-    /// Adds use beyond the limit. In a full log, the oldest entry joins the next: the others fill any limit alone.
+    /// Records usage that may exceed the limit. A full log folds its oldest entry into the next, which is safe because
+    /// the remaining entries alone exhaust any quota.
     pub(super) fn report(&mut self, at: StoreTime, cost: u64) {
         self.add(at, cost);
         if self.0.len() as u64 > MAX_QUOTA {
@@ -64,13 +65,13 @@ impl SlidingLog {
         self.0.iter().fold(0, |sum, (_, cost)| sum.saturating_add(*cost))
     }
 
-    /// Refunds use of an unknown time: the oldest entries first, which would have expired the soonest.
+    /// Refunds usage from an unknown time, starting with the oldest entries, which would expire soonest.
     pub(super) fn refund(&mut self, amount: u64) {
         take_from(self.0.iter_mut(), amount);
         self.0.retain(|(_, cost)| *cost > 0);
     }
 
-    /// Refunds use of a known time: its own entry first, and then older ones. Later entries are of other requests.
+    /// Refunds usage from a known time: its own entry first, then older ones. Later entries belong to other requests.
     pub(super) fn refund_at(&mut self, amount: u64, used_at: StoreTime) {
         take_from(self.0.iter_mut().rev().skip_while(|(used, _)| *used > used_at), amount);
         self.0.retain(|(_, cost)| *cost > 0);
@@ -93,7 +94,7 @@ impl SlidingLog {
     }
 }
 
-/// Lowers the costs of these entries, in their order, by `amount` in all.
+/// Subtracts a total of `amount` from the entries, in iteration order.
 fn take_from<'a>(entries: impl Iterator<Item = &'a mut (StoreTime, u64)>, mut amount: u64) {
     for (_, cost) in entries {
         let less = amount.min(*cost);

@@ -1,20 +1,20 @@
-//! The sliding window counter: the usage in the current window, plus a part of the usage in the previous one. It is the
-//! part that a window ending now still covers, as if usage had been even.
+//! The sliding window counter: the current window's usage, plus the previous window's weighted by its overlap with a
+//! window ending now. This assumes that usage was evenly spread.
 //!
 //! ```text
 //! left := ⌈(length - elapsed) / tick⌉      all := ⌊length / tick⌋      tick := ⌈length / 2^20⌉ µs
 //! used := current + ⌈previous × left / all⌉
 //! ```
 //!
-//! The fraction has at most 2^20 steps, so that its products stay below 2^53; it is rounded up. The formula is that of
-//! Cloudflare's counter (*How we built rate limiting capable of scaling to millions of domains*, 2017). It is off where
-//! usage was uneven: a burst at the end of a window leaves its successor less, and never more than one window's
-//! quota in the next whole window; see `docs/how-it-works/algorithm.md`.
+//! The fraction is rounded up and has at most 2^20 steps, which keeps products below 2^53. The formula is Cloudflare's
+//! (*How we built rate limiting capable of scaling to millions of domains*, 2017). It is approximate for uneven usage:
+//! a burst at the end of a window leaves less for the next, and no aligned window admits more than the quota. See
+//! `docs/how-it-works/algorithm.md`.
 
 use super::WindowBounds;
 use crate::time::{ClusterTime, Micros, StoreTime};
 
-/// The most steps that a window is divided into.
+/// The maximum number of ticks per window.
 const STEPS: u64 = 1 << 20;
 
 /// The part of the previous window's usage that still counts at a cluster time.
@@ -44,7 +44,7 @@ pub fn weight(previous: u64, window: WindowBounds, at: StoreTime) -> u64 {
     part(previous, left(window, at).0, window.length)
 }
 
-/// Time until `cost` has room under `ceiling`.
+/// The time until `cost` fits under `ceiling`.
 pub fn wait(
     [current, previous]: [u64; 2],
     window: WindowBounds,
@@ -58,17 +58,17 @@ pub fn wait(
         let headroom = ceiling - current - cost;
         return Micros(rest - until(previous, headroom, rest, length));
     }
-    // In the next window this one is the previous one.
+    // Wait into the next window, where the current usage becomes the previous usage.
     let headroom = ceiling.saturating_sub(cost);
     Micros(rest + length.0 - until(current, headroom, length.0, length))
 }
 
-/// The most that may be left of a window, of at most `max`, for `previous` to count no more than `headroom`.
+/// The largest remaining window time, up to `max`, at which the weighted `previous` usage fits within `headroom`.
 fn until(previous: u64, headroom: u64, max: u64, length: Micros) -> u64 {
     if part(previous, max, length) <= headroom {
         return max;
     }
-    // It fits with `low` ticks left, and not with `high`.
+    // Invariant: the usage fits with `low` ticks left, but not with `high`.
     let tick = tick(length);
     let (mut low, mut high) = (0, max.div_ceil(tick));
     while high - low > 1 {
@@ -78,7 +78,7 @@ fn until(previous: u64, headroom: u64, max: u64, length: Micros) -> u64 {
     low * tick
 }
 
-/// Time until nothing counts any more.
+/// The time until usage falls to zero.
 pub fn reset([current, previous]: [u64; 2], window: WindowBounds, at: StoreTime) -> Micros {
     let rest = left(window, at);
     match (current, previous) {
@@ -107,7 +107,7 @@ mod tests {
     }
 
     proptest! {
-        /// It is the exact part, rounded up to whole units and to a millionth of the window.
+        /// The weight is exact up to rounding to whole units and to a millionth of the window.
         #[test]
         fn it_is_the_exact_part_rounded_up(
             previous in 0..=crate::amount::MAX_COUNT,

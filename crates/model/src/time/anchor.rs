@@ -4,10 +4,11 @@ use bincode::{Decode, Encode};
 
 use super::calendar::days_in_month;
 
-/// A packed number keeps this many bits for itself. Times and window ids need no more.
+/// The bits reserved for the number in a packed value, enough for times and window IDs.
 const NUMBER_BITS: u32 = 53;
 
-/// A day of the year. Months begin on its day, and years on its month and day, or on the last day of a shorter month.
+/// The day on which a caller's months or years start, clamped to the last day of shorter months. Monthly windows ignore
+/// the month.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct Anchor {
     pub(super) month: u8,
@@ -15,15 +16,15 @@ pub struct Anchor {
 }
 
 impl Anchor {
-    /// No window with the same number begins later than by this anchor.
+    /// The anchor that gives any window ID its latest possible start.
     pub(super) const LATEST: Self = Self { month: 12, day: 31 };
 
-    /// The anchor of a month, 1 to 12, and a day. `None` if no year has that date.
+    /// Creates an anchor from a month (1 to 12) and day, or `None` if no year has that date.
     pub fn new(month: u8, day: u8) -> Option<Self> {
         Self::in_year(2000, month, day)
     }
 
-    /// Its month, 1 to 12, and its day.
+    /// Returns the month (1 to 12) and day.
     pub const fn month_and_day(self) -> (u8, u8) {
         (self.month, self.day)
     }
@@ -51,13 +52,13 @@ impl Anchor {
         Self::in_year(year.into(), month as u8, day as u8)
     }
 
-    /// Puts an anchor into the free bits of a number below 2^53. Without an anchor, the number stays as it is.
+    /// Packs an anchor into the high bits of a number below 2^53. `None` leaves the number unchanged.
     pub fn pack(anchor: Option<Self>, number: u64) -> u64 {
         let bits = anchor.map_or(0, |anchor| u64::from(anchor.month) << 5 | u64::from(anchor.day));
         bits << NUMBER_BITS | number
     }
 
-    /// Reads what [`pack`](Self::pack) writes.
+    /// The inverse of [`pack`](Self::pack).
     pub fn unpack(packed: u64) -> (Option<Self>, u64) {
         let bits = packed >> NUMBER_BITS;
         (Self::new((bits >> 5) as u8, (bits % 32) as u8), packed % (1 << NUMBER_BITS))
@@ -115,7 +116,7 @@ mod tests {
     }
 
     proptest! {
-        /// What replication, expiry and "at most one more period" rely on.
+        /// Replication, expiry and the "at most one extra period" guarantee rely on this.
         #[test]
         fn any_anchor_is_in_one_of_two_windows(
             unit in prop::sample::select(&[CalendarUnit::Month, CalendarUnit::Year][..]),

@@ -1,27 +1,26 @@
-//! Days, weeks, months and years, numbered from 1970 on, over dates of the Gregorian calendar.
+//! Gregorian days, weeks, months and years, numbered from 1970.
 //!
-//! A date is a whole number here: days since 1970-01-01. Which date it is where and when is the business of
-//! [zones](super::zone).
+//! Dates are represented as days since 1970-01-01. [Zones](super::zone) map instants to local dates.
 
 use super::{Anchor, Micros};
 
-/// No clock reaches a window with this number. What is computed from it stays within 64 bits.
+/// An upper bound that no real clock reaches, and that keeps derived values within 64 bits.
 pub(super) const MAX_WINDOW_ID: u64 = 1 << 40;
 
-/// Later years begin with this one, so that their seconds stay within 64 bits.
+/// Years are clamped to this, so that their seconds fit in 64 bits.
 const MAX_YEAR: i64 = 1 << 36;
 /// Monday 1969-12-29, in days since 1970-01-01: the first day of week 0.
 const FIRST_MONDAY: i64 = -3;
 
 const DAYS_PER_WEEK: i64 = 7;
 
-/// Days of 400 years, after which the calendar repeats itself.
+/// Days in the 400-year Gregorian cycle.
 const DAYS_PER_ERA: i64 = 146_097;
 
-/// From 0000-03-01, where years begin whose leap day is their last, to 1970-01-01, in days.
+/// Days from 0000-03-01 to 1970-01-01. Starting years in March puts the leap day last.
 const DAYS_TO_1970: i64 = 719_468;
 
-/// A unit of the calendar, as the length of a window.
+/// A calendar unit used as a window length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum CalendarUnit {
     /// From midnight to midnight. Day 0 is 1970-01-01.
@@ -35,10 +34,10 @@ pub enum CalendarUnit {
 }
 
 impl CalendarUnit {
-    /// All there are.
+    /// All calendar units.
     pub const ALL: [Self; 4] = [Self::Day, Self::Week, Self::Month, Self::Year];
 
-    /// The word for it in policy files.
+    /// The unit's name in policy files.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Day => "day",
@@ -48,12 +47,12 @@ impl CalendarUnit {
         }
     }
 
-    /// The unit of this word.
+    /// Parses a unit's name.
     pub fn of(word: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|unit| unit.as_str() == word)
     }
 
-    /// About how long it is: 24 hours, 7, 30 or 365 times that.
+    /// The approximate length: 1, 7, 30 or 365 days of 24 hours.
     pub(super) const fn nominal_length(self) -> Micros {
         let days = match self {
             Self::Day => 1,
@@ -64,7 +63,7 @@ impl CalendarUnit {
         Micros::from_secs(days * 86_400)
     }
 
-    /// The number of the unit that a date is in; 0 for dates before.
+    /// The number of the period containing `day`, or 0 for dates before 1970.
     pub(super) fn number_of(self, day: i64) -> u64 {
         let number = match self {
             Self::Day => day,
@@ -78,7 +77,7 @@ impl CalendarUnit {
         u64::try_from(number).unwrap_or(0)
     }
 
-    /// The first date of a unit, by its number, which is at most [`MAX_WINDOW_ID`].
+    /// The first date of period `number`, which is clamped to [`MAX_WINDOW_ID`].
     pub(super) fn first_day(self, number: u64) -> i64 {
         let number = number.min(MAX_WINDOW_ID) as i64;
         match self {
@@ -102,9 +101,9 @@ pub(super) const fn days_in_month(year: i64, month: i64) -> i64 {
     day_of(year + month / 12, month % 12 + 1, 1) - day_of(year, month, 1)
 }
 
-/// A date, which exists, in days since 1970-01-01; `month` is 1 to 12.
+/// Converts a valid date to days since 1970-01-01. `month` is 1 to 12.
 pub const fn day_of(year: i64, month: i64, day: i64) -> i64 {
-    // Years from March on: the leap day is the last, and the lengths of months before it follow a rule.
+    // Start years in March, so that the leap day comes last and month lengths follow a formula.
     let year = if month <= 2 { year - 1 } else { year };
     let era = year.div_euclid(400);
     let year_of_era = year.rem_euclid(400);
@@ -118,7 +117,7 @@ const fn month_of(day: i64) -> (i64, i64) {
     let day = day + DAYS_TO_1970;
     let era = day.div_euclid(DAYS_PER_ERA);
     let day_of_era = day.rem_euclid(DAYS_PER_ERA);
-    // Less the leap days before it: one each 4 years, none each 100, and one each 400.
+    // Subtract the preceding leap days: every 4 years, except every 100, but including every 400.
     let without_leap = day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096;
     let year_of_era = without_leap / 365;
     let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);

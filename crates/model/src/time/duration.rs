@@ -1,10 +1,10 @@
-//! Spans of time as people write them in settings: `250ms`, `1s`, `5m`, `1h`, `1d`.
+//! Parses human-readable durations such as `250ms`, `1s`, `5m`, `1h` and `1d`.
 
 use core::str::FromStr;
 
 use super::Micros;
 
-/// A text that is not a duration.
+/// The error returned when parsing an invalid duration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "not a duration: write a whole number and one unit of ms, s, m, h, d, such as \"250ms\" or \"1h\""

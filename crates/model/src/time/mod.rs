@@ -1,7 +1,7 @@
-//! Three kinds of time that do not mix, the spans between their instants, and the numbers of windows.
+//! Three distinct clock types, durations and window IDs.
 //!
-//! All instants and spans are whole microseconds. A microsecond since 1970 stays below 2^53 until the
-//! year 2255, so that Redis' Lua, which knows doubles only, counts it exactly.
+//! All instants and durations are integer microseconds. Unix timestamps stay below 2^53 until the year 2255, so Redis
+//! Lua, which only has doubles, represents them exactly.
 
 use core::ops::{Add, AddAssign, Sub};
 
@@ -24,7 +24,7 @@ mod zone;
 pub struct Micros(pub u64);
 
 impl Micros {
-    /// No time at all.
+    /// The zero duration.
     pub const ZERO: Self = Self(0);
 
     /// A span of `n` microseconds.
@@ -117,11 +117,11 @@ macro_rules! instant_type {
 }
 
 instant_type! {
-    /// Monotonic time of one node, for ages and timers: microseconds since some instant of its own.
+    /// A node's monotonic time, used for ages and timers, in microseconds since an arbitrary origin.
     MonoTime
 }
 
-/// The period of an idle node's timers. Waking costs such a node more than its work does.
+/// The timer period of an idle node, whose wake-ups cost more than the work they do.
 pub const IDLE_TICK: Micros = Micros::from_millis(250);
 
 impl MonoTime {
@@ -133,11 +133,11 @@ impl MonoTime {
     }
 }
 instant_type! {
-    /// The clock of one regional store, for its records: microseconds since 1970.
+    /// A regional store's time, used for its records, in microseconds since the Unix epoch.
     StoreTime
 }
 instant_type! {
-    /// The clock that all regions share as well as they can, for windows: microseconds since 1970.
+    /// The approximately synchronized time that all regions use for windows, in microseconds since the Unix epoch.
     ClusterTime
 }
 
@@ -151,7 +151,7 @@ impl WindowId {
         Self(self.0.saturating_add(1))
     }
 
-    /// The previous window; for window 0, itself.
+    /// The previous window, saturating at 0.
     pub const fn previous(self) -> Self {
         Self(self.0.saturating_sub(1))
     }

@@ -1,4 +1,4 @@
-//! Chooses the limits of a reset or a credit, from a caller's attributes and the names that a request gives.
+//! Selects the limits to reset or credit, from a caller's attributes and optional policy and limit names.
 
 use std::sync::Arc;
 
@@ -7,13 +7,13 @@ use tidegate_core::policy::{Attributes, Limit, Policy};
 use tidegate_limiter::ResetTarget;
 use tidegate_listener::problem::HttpProblem;
 
-/// Why a request chooses no limits.
+/// An error selecting limits.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ChoiceError {
     NoLimit,
-    /// A request for one limit fits several. The text lists them.
+    /// One limit was expected, but the listed ones all match.
     SeveralLimits(String),
-    /// The date for a limit's `anchor` is missing: the names of the limit and of the attribute.
+    /// A limit's `anchor` date is missing. Holds the limit name and the attribute name.
     NoDate(Box<str>, Box<str>),
     /// The attributes identify several callers, such as an organisation and an address. The text lists the policies.
     SeveralCallers(String),
@@ -23,27 +23,27 @@ impl From<ChoiceError> for HttpProblem {
     fn from(error: ChoiceError) -> Self {
         match error {
             ChoiceError::NoLimit => {
-                let detail = "no limit fits these attributes and names, and identifies the caller by them. A policy \
-                              that other callers share must be named by `policy`. Beside `api_key` or `user`, that is \
+                let detail = "no limit matches this request and identifies a caller by these attributes. A policy \
+                              that other callers share must be named in `policy`. With `api_key` or `user`, that means \
                               any policy with another key. `tidegate policy explain` shows which policies apply";
                 Self::new(StatusCode::NOT_FOUND, detail)
             }
             ChoiceError::SeveralLimits(limits) => {
                 let detail = format!(
-                    "several limits fit, so nothing was changed. Choose one by `policy` and `limit`: {limits}"
+                    "several limits match, so nothing was changed. Choose one with `policy` and `limit`: {limits}"
                 );
                 Self::new(StatusCode::CONFLICT, detail)
             }
             ChoiceError::NoDate(limit, attribute) => {
                 let detail = format!(
-                    "limit \"{limit}\" begins on the caller's own day: add the attribute `{attribute}` with its date, or \
+                    "limit \"{limit}\" is anchored to the caller's billing date: add the attribute `{attribute}` with its date, or \
                      with 2026-01-01 for a caller without one"
                 );
                 Self::new(StatusCode::BAD_REQUEST, detail)
             }
             ChoiceError::SeveralCallers(policies) => {
                 let detail = format!(
-                    "these attributes identify several callers, so nothing was changed. Choose one policy by \
+                    "these attributes identify several callers, so nothing was changed. Choose one policy with \
                      `policy` (--policy): {policies}"
                 );
                 Self::new(StatusCode::CONFLICT, detail)
@@ -81,7 +81,7 @@ pub(super) fn choose_among<'a>(
             .map_or_else(|| !is_shared(policy, attributes), |name| policy.is_known_as(name));
         let has_name = |limit: &&Limit| limit_name.is_none_or(|name| limit.is_known_as(name));
         let limits: Vec<_> = policy.limits.iter().filter(has_name).collect();
-        // Without an identity, the request would stand for all others without one.
+        // Skip anonymous requests, whose counter is shared by all anonymous callers.
         if !is_meant || limits.is_empty() || policy.is_anonymous(attributes) {
             continue;
         }
@@ -100,17 +100,17 @@ pub(super) fn choose_among<'a>(
     }
 }
 
-/// Whether other callers share the count of a request under a policy. The policy must then be named.
+/// Whether this request's counter is shared with other callers, in which case the policy must be named explicitly.
 fn is_shared<'a>(policy: &'a Policy, attributes: &Attributes<'a>) -> bool {
     let identity = policy.identity(attributes);
     let is_of_request = |(name, _): &(&str, &str)| matches!(*name, "route" | "method" | "tier");
     let is_personal = |(name, _): &(&str, &str)| matches!(*name, "api_key" | "user");
-    // Beside a key or a user, all other attributes name a group, such as its organisation.
+    // If an API key or user is given, any other attribute identifies a group, such as an organization.
     identity.iter().all(is_of_request)
         || (attributes.iter().any(is_personal) && !identity.iter().any(is_personal))
 }
 
-/// Like [`choose`], for a request that is about one limit.
+/// Like [`choose`], but requires exactly one limit.
 pub(super) fn choose_one<'a>(
     policies: impl Iterator<Item = &'a Arc<Policy>>,
     attributes: &'a Attributes<'a>,
@@ -127,7 +127,7 @@ pub(super) fn choose_one<'a>(
     }
 }
 
-/// By the calendar, a request would change a period that has not begun, and leave the caller refused.
+/// Requires the anchor date. Falling back to the calendar would adjust the wrong period and leave the caller denied.
 fn require_date(
     policy: &Policy,
     limit: &Limit,

@@ -1,7 +1,7 @@
-//! The protocols that a node speaks to callers and operators.
+//! A node's client and admin APIs.
 //!
-//! [`http`] and `grpc` translate between their protocol and the [limiter](tidegate_limiter) that decides.
-//! [`admin`] has the endpoints for operators. All are served by [`tidegate_listener`].
+//! [`http`] and `grpc` adapt their protocols to the [limiter](tidegate_limiter), and [`admin`] holds the admin
+//! endpoints. All are served by [`tidegate_listener`].
 
 pub mod admin;
 mod choice;

@@ -1,4 +1,4 @@
-//! HTTP for senders of webhooks, on `webhook.listen`. It is the only listener that strangers may reach.
+//! Webhook ingress on `webhook.listen`, the only listener that may be exposed to untrusted clients.
 
 use std::{io, sync::Arc};
 
@@ -16,10 +16,10 @@ use tidegate_listener::{
 };
 use tidegate_webhook::{Admission, Sender, WebhookError, Webhooks};
 
-/// Seconds after which a sender should repeat a delivery that was not taken.
+/// The `Retry-After` value, in seconds, for a delivery that could not be queued.
 const REPEAT_AFTER: &str = "60";
 
-/// Takes deliveries until `shutdown` completes and the requests under way are answered.
+/// Accepts deliveries until `shutdown` completes and in-flight requests finish.
 pub async fn serve(
     listener: Listener,
     webhooks: Arc<Webhooks>,
@@ -38,7 +38,7 @@ pub async fn serve(
 /// The sender that a path names.
 pub(super) fn sender<'a>(webhooks: &'a Webhooks, name: &str) -> Result<&'a Sender, HttpProblem> {
     let unknown = || {
-        HttpProblem::new(StatusCode::NOT_FOUND, "there is no [webhook.sender.NAME] of this name")
+        HttpProblem::new(StatusCode::NOT_FOUND, "there is no [webhook.sender.NAME] with this name")
     };
     webhooks.sender(name).ok_or_else(unknown)
 }
@@ -65,7 +65,7 @@ async fn receive(
             response::json(status, &json!({ "result": taken.as_str() }))
         }
         Err(WebhookError::StoreUnavailable) => {
-            not_taken("the queue does not answer: send this delivery again later")
+            not_taken("the queue is unavailable: send this delivery again later")
         }
         Err(WebhookError::Invalid(reason)) => {
             HttpProblem::new(StatusCode::FORBIDDEN, reason.to_string()).into_response()

@@ -1,6 +1,6 @@
-//! One kept-alive connection to a node, and one request over it.
+//! A keep-alive connection to a node.
 //!
-//! A connection is driven by hand: a pooled client would cost more than some of the answers measured.
+//! The connection is driven manually because a pooled client's overhead would exceed some of the latencies measured.
 
 use std::time::Duration;
 
@@ -37,17 +37,17 @@ impl Target {
             anyhow!("--url {url}: {reason}; expected http://HOST:PORT or https://HOST:PORT")
         };
         let uri: Uri = url.parse().map_err(|_| wrong("not a URL"))?;
-        let authority = uri.authority().ok_or_else(|| wrong("names no host"))?;
+        let authority = uri.authority().ok_or_else(|| wrong("missing host"))?;
         let default_port = match uri.scheme_str() {
             Some("http") => 80,
             Some("https") => 443,
-            _ => return Err(wrong("has another scheme")),
+            _ => return Err(wrong("unsupported scheme")),
         };
         if uri.path_and_query().is_some_and(|path| path != "/") {
             return Err(wrong("has a path, but requests always go to /v1/check"));
         }
         if authority.as_str().contains('@') {
-            return Err(wrong("holds credentials"));
+            return Err(wrong("contains credentials"));
         }
         let host = HeaderValue::from_str(authority.as_str()).map_err(|_| wrong("not a host"))?;
         let port = authority.port_u16().unwrap_or(default_port);
@@ -57,7 +57,7 @@ impl Target {
     }
 }
 
-/// A node's answer.
+/// The node's decision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum BenchResponse {
     Allowed,
@@ -79,14 +79,14 @@ impl Connection {
         let (sender, connection) = http1::handshake(stream).await?;
         spawn_local(async move {
             if let Err(error) = connection.await {
-                // The request that waits for an answer fails as well, and is counted.
+                // The in-flight request also fails, and is counted as an error.
                 tracing::debug!(%error, "a connection ended");
             }
         });
         Ok(Self { sender })
     }
 
-    /// Whether another request can be sent. A node that stops closes its connections, each after an answer.
+    /// Whether another request can be sent. A draining node closes each connection after its next response.
     pub(super) async fn is_open(&mut self) -> bool {
         self.sender.ready().await.is_ok()
     }
@@ -99,7 +99,7 @@ impl Connection {
     ) -> anyhow::Result<BenchResponse> {
         timeout(TIMEOUT, self.send_and_read(target, body))
             .await
-            .map_err(|_| anyhow!("no answer within 5 s"))?
+            .map_err(|_| anyhow!("no response within 5 s"))?
     }
 
     async fn send_and_read(
@@ -123,7 +123,7 @@ impl Connection {
         match status {
             StatusCode::OK => Ok(BenchResponse::Allowed),
             StatusCode::TOO_MANY_REQUESTS => Ok(BenchResponse::Denied),
-            other => Err(anyhow!("{} answered {other}", target.address)),
+            other => Err(anyhow!("{} returned {other}", target.address)),
         }
     }
 }

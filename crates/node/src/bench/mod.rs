@@ -1,10 +1,10 @@
-//! `tidegate bench`: puts load on nodes and measures how they answer.
+//! `tidegate bench`: generates load and measures latency and throughput.
 //!
-//! With a rate it is an *open loop*: each request is due at its instant, whether or not earlier ones are answered, and
-//! its latency counts from that instant. A node that stalls shows in the latency of all that was due meanwhile. With
-//! `max` it is a closed loop: each connection has one request under way, and sends the next when that is answered.
+//! A fixed rate runs an *open loop*: requests are scheduled regardless of earlier responses, and latency is measured
+//! from the scheduled time, which avoids coordinated omission. `max` runs a closed loop with one request in flight per
+//! connection.
 //!
-//! All load comes from one thread: one core of load, and the cost per request stays the same.
+//! Load is generated on a single thread, so it uses one core and has a constant cost per request.
 
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ mod report;
 mod requests;
 mod schedule;
 
-/// Requests under way in an open loop, at most. What is due beyond them waits, and its latency counts on.
+/// The default cap on in-flight requests in an open loop. Excess requests queue, and the wait counts as latency.
 const OPEN_LOOP_CONNECTIONS: u32 = 4096;
 const CLOSED_LOOP_CONNECTIONS: u32 = 64;
 
@@ -60,7 +60,7 @@ pub(crate) fn run(args: &Bench) -> Result<Exit, CliError> {
         output::line(&report.table());
     }
     if report.answered() == 0 {
-        return Err(CliError::unreachable("no request was answered"));
+        return Err(CliError::unreachable("no request succeeded"));
     }
     Ok(Exit::Done)
 }

@@ -1,7 +1,7 @@
-//! Wakes the load at the instants at which requests are due.
+//! Wakes the load generator when requests are due.
 //!
-//! A thread that sleeps wakes within some 50 µs. The runtime's timers count whole milliseconds: longer than many an
-//! answer takes, and it would be counted as the node's latency.
+//! A sleeping thread wakes within about 50 µs. Tokio's timers have millisecond resolution, which is longer than many
+//! responses take and would inflate the measured latency.
 
 use std::{
     io,
@@ -12,12 +12,12 @@ use std::{
 
 use tokio::sync::Notify;
 
-/// More wake-ups than this would cost more than they gain.
+/// Waking more often would cost more than it gains.
 const SHORTEST: Duration = Duration::from_micros(100);
-/// So that the pacer ends in time.
+/// Bounds how long the pacer takes to stop.
 const LONGEST: Duration = Duration::from_millis(100);
 
-/// Starts a thread that notifies every `period` from `start` on, or often enough. It ends when the result is dropped.
+/// Spawns a thread that notifies once per (clamped) `period` from `start`, until the returned handle is dropped.
 #[expect(clippy::disallowed_methods, reason = "the thread is its own and serves no task")]
 pub(super) fn start(start: Instant, period: Duration) -> io::Result<Arc<Notify>> {
     let period = period.clamp(SHORTEST, LONGEST);
@@ -30,7 +30,7 @@ pub(super) fn start(start: Instant, period: Duration) -> io::Result<Arc<Notify>>
             next += period;
             match next.checked_duration_since(Instant::now()) {
                 Some(rest) => thread::sleep(rest),
-                // Behind schedule: one wake-up serves all that is due.
+                // Behind schedule. One wake-up covers all overdue requests.
                 None => next = Instant::now(),
             }
         }

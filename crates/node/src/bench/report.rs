@@ -1,4 +1,4 @@
-//! The results of a load.
+//! Benchmark results.
 
 use std::time::Duration;
 
@@ -21,12 +21,12 @@ pub(super) struct Report {
     pub(super) errors: u64,
     #[serde(skip)]
     pub(super) first_error: Option<String>,
-    /// From the start to the last answer.
+    /// Seconds from the start to the last response.
     pub(super) duration_s: f64,
     latency_us: Latencies,
 }
 
-/// The latencies of answers, in microseconds from the instant at which the request was due.
+/// Response latencies in microseconds, measured from each request's scheduled time.
 #[derive(Debug)]
 struct Latencies(Histogram<u64>);
 
@@ -82,8 +82,8 @@ impl Report {
         };
         format!(
             "offered   {offered:>12}\nsent      {sent:>12}{unsent}\nallowed   {allowed:>12}\n\
-             refused   {denied:>12}\nerrors    {errors:>12}\n\
-             answered  {rate:>12.0} per second, {duration_s:.2} s\nlatency   {p50:>12} us p50\n\
+             denied    {denied:>12}\nerrors    {errors:>12}\n\
+             responses {rate:>12.0} per second, {duration_s:.2} s\nlatency   {p50:>12} us p50\n\
              {p90:>22} us p90\n{p99:>22} us p99\n{p999:>22} us p99.9\n{max:>22} us max"
         )
     }

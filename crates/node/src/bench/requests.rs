@@ -1,10 +1,10 @@
-//! The bodies of requests.
+//! Request bodies.
 
 use anyhow::bail;
 use bytes::Bytes;
 use serde_json::{Map, Value};
 
-/// Creates the bodies of requests, one after the other.
+/// Generates request bodies.
 #[derive(Debug)]
 pub(super) struct Requests {
     fixed: Map<String, Value>,
@@ -14,7 +14,7 @@ pub(super) struct Requests {
 }
 
 impl Requests {
-    /// Requests with these attributes and, with `keys`, one of that number of values of `api_key`.
+    /// Every request carries `attributes`. If `keys` is set, `api_key` is drawn at random from that many values.
     pub(super) fn new(attributes: &[(String, String)], keys: Option<u64>) -> anyhow::Result<Self> {
         let mut fixed = Map::new();
         for (name, value) in attributes {

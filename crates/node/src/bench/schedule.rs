@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use super::RequestRate;
 
-/// The instants at which requests are due: all those of a run, or those of one lane.
+/// The request schedule for a whole run or a single lane.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Schedule {
     rate: RequestRate,
-    /// How long requests are due.
+    /// The length of the run.
     pub(super) duration: Duration,
     lane: u64,
     lanes: u64,
@@ -33,7 +33,7 @@ impl Schedule {
         Self { lane: lane as u64, lanes: lanes as u64, ..self }
     }
 
-    /// Takes the next request if it is due at `now`: the instant at which it was due.
+    /// Takes the next request if it is due by `now`, and returns its scheduled time.
     pub(super) fn take(&mut self, now: Duration) -> Option<Duration> {
         let due = match self.rate {
             RequestRate::PerSecond(rate) => {
@@ -47,7 +47,7 @@ impl Schedule {
         })
     }
 
-    /// How many requests were due in all; in a closed loop those that were taken.
+    /// Returns the total number of requests scheduled or, in a closed loop, taken.
     pub(super) fn offered(&self) -> u64 {
         match self.rate {
             RequestRate::PerSecond(rate) => {

@@ -12,24 +12,24 @@ use super::commands::{LogFormat, without_credentials};
 /// `tidegate serve` and `tidegate webhook`.
 #[derive(Debug, Args)]
 pub(crate) struct Serve {
-    /// Configuration file; without one: one region, memory store, HTTP on 127.0.0.1:8080.
+    /// Configuration file. Default: a single region with the memory store, serving HTTP on 127.0.0.1:8080.
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
-    /// Only check the configuration and all files that it names.
+    /// Validate the configuration and the files it references, then exit.
     #[arg(long)]
     pub(crate) check: bool,
-    /// Serve PUT /v1/faults, which cuts, delays and drops traffic to other regions.
+    /// Enable PUT /v1/faults, which injects partitions, latency and packet loss between regions.
     #[arg(long)]
     pub(crate) enable_faults: bool,
-    /// Format of the log lines.
+    /// Log format.
     #[arg(long, value_enum, default_value_t, env = "TIDEGATE_LOG_FORMAT")]
     pub(crate) log_format: LogFormat,
-    /// File with the simulated distances to other regions.
+    /// File of simulated latencies to other regions.
     #[arg(long, value_name = "FILE", hide = true)]
     pub(crate) wan: Option<PathBuf>,
 }
 
-/// The URL of a store as it was given: it may hold a password, and does not show it.
+/// An unvalidated store URL whose `Debug` output omits credentials.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct GivenUrl(pub(crate) String);
 
@@ -46,49 +46,50 @@ impl fmt::Debug for GivenUrl {
     }
 }
 
-/// Where a region keeps its counts.
+/// Where each region stores its counters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum StoreChoice {
-    /// In the node.
+    /// In the node's memory.
     Memory,
-    /// In a Redis of the region.
+    /// In one Redis per region.
     Redis,
 }
 
-/// How far the regions of a local cluster are from each other.
+/// Simulated latency between the regions of a local cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Wan {
-    /// Without added delays.
+    /// No added latency.
     None,
-    /// With the delays between continents.
+    /// Typical intercontinental latency.
     Typical,
 }
 
 /// `tidegate dev`.
 #[derive(Debug, Args)]
 pub(crate) struct Dev {
-    /// Names of the regions, at most 10.
+    /// Region names, up to 10.
     #[arg(long, value_delimiter = ',', default_value = "eu,us,ap", value_name = "NAME,…")]
     pub(crate) regions: Vec<String>,
-    /// Policy file of all nodes. Default: an example, with 5 requests a minute for each API key, and the policy for adapters.
+    /// Policy file for all nodes. Default: an example that allows 5 requests per minute per API key and includes the
+    /// policy for adapters.
     #[arg(long, value_name = "FILE")]
     pub(crate) policies: Option<PathBuf>,
     /// The first port. Node k of region i uses base+100k+10i for HTTP, and the next three ports.
     #[arg(long, default_value_t = 18000, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) base_port: u16,
-    /// Where a region keeps its counts.
+    /// Where each region stores its counters.
     #[arg(long, value_enum, default_value_t = StoreChoice::Memory)]
     pub(crate) store: StoreChoice,
-    /// Running Redis servers, one per region in the order of `--regions`. Default: a new one for each region.
+    /// Existing Redis servers, one per region in the order of `--regions`. Default: start one per region.
     #[arg(long, value_name = "URL", num_args = 1..)]
     pub(crate) redis_url: Vec<GivenUrl>,
     /// Nodes in each region; more than one needs `--store redis`.
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=100))]
     pub(crate) nodes_per_region: u16,
-    /// A file with the service token. Default: the token `tidegate-dev-token`, if a policy accepts request limits.
+    /// File containing the service token. Default: the token `tidegate-dev-token`, if a policy accepts request limits.
     #[arg(long, value_name = "FILE")]
     pub(crate) token_file: Option<PathBuf>,
-    /// How far the regions are from each other.
+    /// Simulated latency between regions.
     #[arg(long, value_enum, default_value_t = Wan::None)]
     pub(crate) wan: Wan,
     /// Restart processes that die.
@@ -99,21 +100,21 @@ pub(crate) struct Dev {
 /// Certificates (PEM) for a node whose URL begins with `https://`.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct TlsFiles {
-    /// For https: the authority that signed the node's certificate. Default: those that the system trusts.
+    /// CA certificate used to verify an HTTPS node. Default: the system trust store.
     #[arg(long, value_name = "FILE")]
     pub(crate) ca: Option<PathBuf>,
-    /// For https: your own certificate, if the node requires one.
+    /// Client certificate, if the node requires mutual TLS.
     #[arg(long, value_name = "FILE", requires = "key")]
     pub(crate) cert: Option<PathBuf>,
-    /// The key of that certificate.
+    /// Private key for the client certificate.
     #[arg(long, value_name = "FILE", requires = "cert")]
     pub(crate) key: Option<PathBuf>,
 }
 
-/// How a command reaches `listen.admin`.
+/// Credentials for the admin listener.
 #[derive(Debug, Args)]
 pub(crate) struct AdminAccess {
-    /// The file with the token, if the node has `listen.admin_token_file`.
+    /// File containing the admin token, if the node sets `listen.admin_token_file`.
     #[arg(long, value_name = "FILE")]
     pub(crate) token_file: Option<PathBuf>,
     #[command(flatten)]
@@ -131,7 +132,7 @@ pub(crate) struct Check {
     pub(crate) cost: u64,
     #[command(flatten)]
     pub(crate) tls: TlsFiles,
-    /// Attributes of the request, such as `api_key=k route=/x`.
+    /// Request attributes, such as `api_key=k route=/x`.
     #[arg(value_name = "NAME=VALUE", value_parser = attribute)]
     pub(crate) attributes: Vec<(String, String)>,
 }
@@ -139,10 +140,10 @@ pub(crate) struct Check {
 /// `tidegate ready`.
 #[derive(Debug, Args)]
 pub(crate) struct Ready {
-    /// `listen.admin` of the node.
+    /// The node's admin URL (`listen.admin`).
     #[arg(long, default_value = "http://127.0.0.1:9090", env = "TIDEGATE_ADMIN_URL")]
     pub(crate) url: String,
-    /// How long to wait until the node is ready, such as 30s. Default: not at all.
+    /// How long to wait for the node to become ready, such as 30s. Default: do not wait.
     #[arg(long, value_name = "TIME", value_parser = duration)]
     pub(crate) wait: Option<std::time::Duration>,
     #[command(flatten)]
@@ -154,7 +155,7 @@ pub(crate) struct Ready {
 pub(crate) struct Status {
     #[command(flatten)]
     pub(crate) node: AnyNode,
-    /// Print the node's JSON instead of a table.
+    /// Print JSON instead of a table.
     #[arg(long)]
     pub(crate) json: bool,
 }
@@ -164,7 +165,7 @@ pub(crate) struct Status {
 pub(crate) struct Usage {
     #[command(flatten)]
     pub(crate) node: AnyNode,
-    /// Print the node's JSON instead of a table.
+    /// Print JSON instead of a table.
     #[arg(long)]
     pub(crate) json: bool,
     /// A name from a policy's `labels`, such as `acme`, or attributes, such as `api_key=k`.
@@ -186,7 +187,7 @@ pub(crate) struct CallerSelector {
 /// The node through which a command reaches all regions.
 #[derive(Debug, Args)]
 pub(crate) struct AnyNode {
-    /// `listen.admin` of any node. Without a token it has to be on this machine.
+    /// Admin URL (`listen.admin`) of any node. Remote nodes require a token.
     #[arg(long, default_value = "http://127.0.0.1:9090", env = "TIDEGATE_ADMIN_URL")]
     pub(crate) url: String,
     #[command(flatten)]
@@ -198,13 +199,13 @@ pub(crate) struct AnyNode {
 pub(crate) struct Reset {
     #[command(flatten)]
     pub(crate) node: AnyNode,
-    /// Reset only this policy. One that other callers share must be named.
+    /// Reset only this policy. Required to reset a policy that is shared with other callers.
     #[arg(long, value_name = "NAME")]
     pub(crate) policy: Option<String>,
-    /// Reset only limits of this name. Without it, all limits of the caller start anew, also a monthly one.
+    /// Reset only limits with this name. Default: all of the caller's limits, including monthly quotas.
     #[arg(long, value_name = "NAME")]
     pub(crate) limit: Option<String>,
-    /// List the limits that would be reset, and reset none.
+    /// List the limits that would be reset without resetting them.
     #[arg(long)]
     pub(crate) dry_run: bool,
     #[command(flatten)]
@@ -216,16 +217,16 @@ pub(crate) struct Reset {
 pub(crate) struct Credit {
     #[command(flatten)]
     pub(crate) node: AnyNode,
-    /// The policy, if several could be meant.
+    /// The policy, if more than one matches.
     #[arg(long, value_name = "NAME")]
     pub(crate) policy: Option<String>,
     /// The limit, if the caller has several.
     #[arg(long, value_name = "NAME")]
     pub(crate) limit: Option<String>,
-    /// How many units are added.
+    /// Number of units to add.
     #[arg(long, value_name = "N")]
     pub(crate) amount: u64,
-    /// A text such as the number of a ticket. A repeat with the same one adds nothing.
+    /// A unique key, such as a support ticket number. Retrying with the same key does not add the credit again.
     #[arg(long, value_name = "KEY")]
     pub(crate) idempotency_key: Option<String>,
     #[command(flatten)]
@@ -237,10 +238,10 @@ pub(crate) struct Credit {
 pub(crate) struct ListedLimit {
     #[command(flatten)]
     pub(crate) node: AnyNode,
-    /// A policy with `labels`. Default: the only one.
+    /// A policy with `labels`. Optional if there is only one.
     #[arg(long, value_name = "NAME")]
     pub(crate) policy: Option<String>,
-    /// One of its limits. Default: the only one.
+    /// A limit in that policy. Optional if there is only one.
     #[arg(long, value_name = "NAME")]
     pub(crate) limit: Option<String>,
 }
@@ -250,14 +251,14 @@ pub(crate) struct ListedLimit {
 pub(crate) struct Top {
     #[command(flatten)]
     pub(crate) of: ListedLimit,
-    /// The order: by use, by the refusals of the last 10 to 15 minutes, or by the share of each caller's own quota.
-    /// `banned` lists the running bans.
+    /// Sort by usage, by denials in the last 10 to 15 minutes, or by the share of quota used. `banned` lists active
+    /// bans.
     #[arg(long, default_value = "used", value_parser = ["used", "denied", "share", "banned"])]
     pub(crate) by: String,
-    /// How many callers are listed, at most 100.
+    /// Number of callers to list, up to 100.
     #[arg(long, default_value_t = 20, value_name = "N")]
     pub(crate) count: usize,
-    /// Print the node's JSON instead of a table.
+    /// Print JSON instead of a table.
     #[arg(long)]
     pub(crate) json: bool,
 }
@@ -267,13 +268,13 @@ pub(crate) struct Top {
 pub(crate) struct Export {
     #[command(flatten)]
     pub(crate) of: ListedLimit,
-    /// The running window, or the one before.
+    /// The window to export.
     #[arg(long, default_value = "current", value_parser = ["current", "previous"])]
     pub(crate) window: String,
-    /// One line of JSON for each caller, or CSV. Default: csv if the name of --out ends with it, else json.
+    /// Output format: JSON Lines or CSV. Default: csv if --out ends in .csv, otherwise json.
     #[arg(long, value_parser = ["json", "csv"])]
     pub(crate) format: Option<String>,
-    /// The file to write. It appears only when the export is whole. Default: standard output.
+    /// Output file, created only once the export is complete. Default: standard output.
     #[arg(long, value_name = "FILE")]
     pub(crate) out: Option<PathBuf>,
     /// Export even if a region does not respond, or a node holds unwritten usage. The totals may then be wrong.
@@ -301,7 +302,7 @@ pub(crate) struct Import {
 pub(crate) enum RequestRate {
     /// Requests per second, above zero.
     PerSecond(f64),
-    /// As fast as answers arrive.
+    /// As fast as responses arrive.
     Max,
 }
 
@@ -313,7 +314,7 @@ impl FromStr for RequestRate {
         match (text, text.parse()) {
             ("max", _) => Ok(Self::Max),
             (_, Ok(rate)) if RATES.contains(&rate) => Ok(Self::PerSecond(rate)),
-            _ => Err(anyhow!("a rate is requests per second, from 0.001 to 10000000, or `max`")),
+            _ => Err(anyhow!("expected requests per second, from 0.001 to 10000000, or `max`")),
         }
     }
 }
@@ -321,13 +322,13 @@ impl FromStr for RequestRate {
 /// `tidegate bench`.
 #[derive(Debug, Args)]
 pub(crate) struct Bench {
-    /// URLs of the nodes, which receive requests in turn.
+    /// Node URLs. Requests are distributed round-robin.
     #[arg(long, required = true, num_args = 1.., value_name = "URL")]
     pub(crate) url: Vec<String>,
-    /// Requests per second, sent even if earlier ones are not answered yet. `max` sends as fast as answers arrive.
+    /// Requests per second, sent without waiting for earlier responses. `max` sends as fast as responses arrive.
     #[arg(long, value_name = "R|max")]
     pub(crate) rate: RequestRate,
-    /// Duration of the load, such as 10s or 500ms.
+    /// How long to run, such as 10s or 500ms.
     #[arg(long, default_value = "10s", value_name = "TIME", value_parser = duration)]
     pub(crate) duration: std::time::Duration,
     /// Connections, each with one request at a time. With a rate, this is the maximum (default 4096). With `max`, all
@@ -337,7 +338,7 @@ pub(crate) struct Bench {
     /// Spread requests evenly over this many values of the attribute `api_key`: key-0, key-1, …
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) keys: Option<u64>,
-    /// An attribute of every request.
+    /// An attribute to send with every request.
     #[arg(long = "attribute", value_name = "NAME=VALUE", value_parser = attribute)]
     pub(crate) attributes: Vec<(String, String)>,
     /// Print JSON on one line instead of a table.
@@ -350,16 +351,16 @@ pub(crate) struct Bench {
 /// `tidegate certs`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Certs {
-    /// Make a certificate authority: ca.pem and ca.key.
+    /// Create a certificate authority (CA): ca.pem and ca.key.
     Ca {
         /// The directory to write to.
         #[arg(long, value_name = "DIR")]
         out: PathBuf,
-        /// How long it is valid, such as 3650d, which is the default.
+        /// Validity period. Default: 3650d.
         #[arg(long, value_name = "TIME")]
         validity: Option<Micros>,
     },
-    /// Make the certificate that all nodes of a region share: node.pem and node.key.
+    /// Issue a certificate shared by all nodes in a region: node.pem and node.key.
     Region {
         /// The directory with ca.pem and ca.key.
         #[arg(long, value_name = "DIR")]
@@ -367,14 +368,14 @@ pub(crate) enum Certs {
         /// The region.
         #[arg(long)]
         region: String,
-        /// The directory to write to. Default: one with the region's name.
+        /// The directory to write to. Default: the region's name.
         #[arg(long, value_name = "DIR")]
         out: Option<PathBuf>,
-        /// How long it is valid, such as 90d. Default: 365d. It never outlives its authority.
+        /// Validity period, such as 90d, capped at the CA's expiry. Default: 365d.
         #[arg(long, value_name = "TIME")]
         validity: Option<Micros>,
     },
-    /// Make the certificate of one node: node.pem and node.key.
+    /// Issue a certificate for a single node: node.pem and node.key.
     Node {
         /// The directory with ca.pem and ca.key.
         #[arg(long, value_name = "DIR")]
@@ -388,7 +389,7 @@ pub(crate) enum Certs {
         /// The directory to write to.
         #[arg(long, value_name = "DIR")]
         out: PathBuf,
-        /// How long it is valid, such as 90d. Default: 365d. It never outlives its authority.
+        /// Validity period, such as 90d, capped at the CA's expiry. Default: 365d.
         #[arg(long, value_name = "TIME")]
         validity: Option<Micros>,
     },
@@ -397,18 +398,18 @@ pub(crate) enum Certs {
 /// `tidegate cluster`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
-    /// Show or change the regions that share `strict` limits. A change needs no restart.
+    /// Show or change the regions that share `strict` limits, without a restart.
     Regions(Box<super::regions::Regions>),
 }
 
 /// `tidegate store`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum StoreCommand {
-    /// Show what works on a Redis, what does not, and what to change. It writes only keys of its own, and removes them.
+    /// Check that a Redis server is compatible, and suggest fixes. Writes only temporary keys, which it then deletes.
     Check(Box<StoreCheck>),
 }
 
-/// `tidegate store check`. Each option is the setting of `[store]` with that name.
+/// `tidegate store check`. Each option mirrors the `[store]` setting of the same name.
 #[derive(Debug, Args)]
 pub(crate) struct StoreCheck {
     /// The server, as in `store.url`.
@@ -417,25 +418,25 @@ pub(crate) struct StoreCheck {
     /// Take the URL and all other settings from a node's configuration file.
     #[arg(long, value_name = "FILE", exclusive = true)]
     pub(crate) config: Option<PathBuf>,
-    /// The prefix of keys that the user may write. Default: tidegate.
+    /// A key prefix that the Redis user can write to. Default: tidegate.
     #[arg(long, value_name = "NAME")]
     pub(crate) namespace: Option<String>,
-    /// The file with the password, if the URL has none.
+    /// File containing the password, if it is not in the URL.
     #[arg(long, value_name = "FILE")]
     pub(crate) password_file: Option<PathBuf>,
-    /// The file with the sentinels' own password.
+    /// File containing the Sentinel password.
     #[arg(long, value_name = "FILE")]
     pub(crate) sentinel_password_file: Option<PathBuf>,
-    /// For TLS: the server's authority, or its self-signed certificate. Default: those that the system trusts.
+    /// The server's CA certificate or self-signed certificate. Default: the system trust store.
     #[arg(long, value_name = "FILE")]
     pub(crate) ca: Option<PathBuf>,
-    /// For TLS: your own certificate, if the server requires one.
+    /// Client certificate, if the server requires mutual TLS.
     #[arg(long, value_name = "FILE")]
     pub(crate) cert: Option<PathBuf>,
-    /// The key of that certificate.
+    /// Private key for the client certificate.
     #[arg(long, value_name = "FILE")]
     pub(crate) key: Option<PathBuf>,
-    /// For TLS: the name in the server's certificate, if it is not the host.
+    /// The name in the server's TLS certificate, if it differs from the host name.
     #[arg(long, value_name = "NAME")]
     pub(crate) tls_name: Option<String>,
 }
@@ -443,61 +444,62 @@ pub(crate) struct StoreCheck {
 /// `tidegate policy`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum PolicyCommand {
-    /// List the mistakes in a policy file, or in Envoy's descriptors, one per line.
+    /// Validate a policy file or Envoy descriptors, printing one error per line.
     Check {
-        /// A policy file, a YAML file of descriptors, or a folder of either.
+        /// A policy file, a YAML descriptor file, or a directory of either.
         file: PathBuf,
-        /// Allow several files of descriptors with one domain.
+        /// Allow multiple descriptor files to share a domain.
         #[arg(long, env = "MERGE_DOMAIN_CONFIG", value_parser = ratelimit_flag)]
         merge_domains: bool,
     },
-    /// Translate descriptors of envoyproxy/ratelimit into a policy file, and print it.
+    /// Convert envoyproxy/ratelimit descriptors to a policy file and print it.
     Import {
-        /// A YAML file of descriptors, or a folder of them.
+        /// A YAML descriptor file or directory.
         file: PathBuf,
     },
     /// Show which policies, tiers and overrides apply to a request, who its caller is, and why the others do not apply.
     Explain {
-        /// The policy file, or a folder of them.
+        /// A policy file or directory.
         file: PathBuf,
-        /// Attributes of the request, such as `api_key=k route=/x`.
+        /// Request attributes, such as `api_key=k route=/x`.
         #[arg(value_name = "NAME=VALUE", value_parser = attribute)]
         attributes: Vec<(String, String)>,
     },
-    /// Show what new policies change, and which callers they would newly refuse or admit.
+    /// Preview a policy change, including which callers it would newly deny or allow.
     Plan(Box<Plan>),
-    /// Show or steer the release of new policies, in all regions.
+    /// Inspect or control a canary rollout of new policies across all regions.
     Canary(CanaryArguments),
 }
 
 /// `tidegate policy plan`.
 #[derive(Debug, Args)]
 pub(crate) struct Plan {
-    /// The policies in force: a file, or a folder of them.
+    /// The current policy file or directory.
     pub(crate) old: PathBuf,
     /// The new policies.
     pub(crate) new: PathBuf,
-    /// Decide these requests by both: a CSV file with the column `time`, or an access log.
+    /// Requests to replay against both versions: an access log, or a CSV file with a `time` column.
     #[arg(long, value_name = "FILE")]
     pub(crate) trace: Option<PathBuf>,
-    /// The trace's format: csv (the default), nginx, envoy, json, or your own log format of nginx or Envoy.
+    /// Trace format: csv (the default), nginx, envoy, json, or a custom nginx or Envoy log format.
     #[arg(long, requires = "trace")]
     pub(crate) format: Option<String>,
-    /// The column with an attribute, the time or the cost, such as `api_key=http_x_key`. It may be repeated.
+    /// Map an attribute, the time or the cost to a column, such as `api_key=http_x_key`. Can be repeated.
     #[arg(long = "column", value_name = "NAME=COLUMN", value_parser = attribute, requires = "trace")]
     pub(crate) columns: Vec<(String, String)>,
-    /// The rows of a table in PostgreSQL, as CSV with a header: policy, client, tier, quotas, and optionally until and anchor.
+    /// CSV export of the PostgreSQL table, with a header: policy, client, tier, quotas, and optionally until and
+    /// anchor.
     #[arg(long, value_name = "FILE", conflicts_with = "live")]
     pub(crate) rows: Option<PathBuf>,
-    /// Compare the new policies with the recent checks of a running node.
+    /// Evaluate the new policies against a running node's recent checks.
     #[arg(long, conflicts_with = "trace")]
     pub(crate) live: bool,
-    /// With --live: `listen.admin` of the node. Without a token it has to be on this machine.
+    /// The node's admin URL (`listen.admin`), for --live. Remote nodes require a token.
     #[arg(long, default_value = "http://127.0.0.1:9090", env = "TIDEGATE_ADMIN_URL")]
     pub(crate) url: String,
     #[command(flatten)]
     pub(crate) access: AdminAccess,
-    /// How many callers are listed.
+    /// Number of callers to list.
     #[arg(long, default_value_t = 20, value_name = "N")]
     pub(crate) top: usize,
     /// Print JSON with all callers.
@@ -508,40 +510,40 @@ pub(crate) struct Plan {
 /// `tidegate policy canary`.
 #[derive(Debug, Args)]
 pub(crate) struct CanaryArguments {
-    /// What to do.
+    /// The action to perform.
     pub(crate) action: CanaryAction,
-    /// `listen.admin` of any node. Without a token it has to be on this machine, except for `status`.
+    /// Admin URL (`listen.admin`) of any node. Remote nodes require a token, except for `status`.
     #[arg(long, default_value = "http://127.0.0.1:9090", env = "TIDEGATE_ADMIN_URL")]
     pub(crate) url: String,
     #[command(flatten)]
     pub(crate) access: AdminAccess,
-    /// Print the node's JSON.
+    /// Print JSON.
     #[arg(long)]
     pub(crate) json: bool,
 }
 
-/// What `tidegate policy canary` does.
+/// The actions of `tidegate policy canary`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum CanaryAction {
-    /// Try the source's new policies on the first share of callers, also again after a rollback.
+    /// Start rolling out the source's new policies to the first share of callers, or retry after a rollback.
     Start,
-    /// Show the source, the policies in force and the canary.
+    /// Show the policy source, the active policies and the canary's state.
     Status,
-    /// Put the new policies in force for all callers now.
+    /// Apply the new policies to all callers immediately.
     Promote,
-    /// Put the old policies in force for all callers again, also after a promotion.
+    /// Roll all callers back to the old policies, even after a promotion.
     Abort,
 }
 
-/// Reads `name=value`; the value may hold further `=`.
+/// Parses `name=value`. The value may contain `=`.
 pub(super) fn attribute(text: &str) -> anyhow::Result<(String, String)> {
     match text.split_once('=') {
         Some((name, value)) if !name.is_empty() => Ok((name.into(), value.into())),
-        _ => Err(anyhow!("an attribute is written name=value, such as api_key=k")),
+        _ => Err(anyhow!("expected name=value, such as api_key=k")),
     }
 }
 
-/// Reads a length of time: a whole number and `ms`, `s`, `m` or `h`.
+/// Parses a duration: an integer followed by `ms`, `s`, `m` or `h`.
 pub(super) fn duration(text: &str) -> anyhow::Result<std::time::Duration> {
     let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let unit_ms = match &text[digits.len()..] {
@@ -554,11 +556,11 @@ pub(super) fn duration(text: &str) -> anyhow::Result<std::time::Duration> {
     let millis = unit_ms.zip(digits.parse::<u64>().ok()).map(|(unit, n)| n.saturating_mul(unit));
     match millis {
         Some(millis @ 1..=86_400_000) => Ok(std::time::Duration::from_millis(millis)),
-        _ => Err(anyhow!("a time is a whole number and a unit (ms, s, m, h), from 1ms to 24h")),
+        _ => Err(anyhow!("expected an integer with a unit (ms, s, m, h), from 1ms to 24h")),
     }
 }
 
-/// Reads a boolean as `tidegate ratelimit` reads its variables.
+/// Parses a boolean the same way as `tidegate ratelimit` parses environment variables.
 fn ratelimit_flag(text: &str) -> Result<bool, &'static str> {
     if text.is_empty() { Ok(false) } else { parse_flag(text).ok_or("expected true or false") }
 }

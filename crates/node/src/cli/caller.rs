@@ -1,4 +1,4 @@
-//! `tidegate usage`, `reset` and `credit`: what a caller has used, a new start for it, and more units.
+//! `tidegate usage`, `reset` and `credit`: inspect and adjust a caller's usage.
 
 use std::time::Duration;
 
@@ -13,12 +13,12 @@ use super::{
     request::NodeListener,
 };
 
-/// From this age on, the count of another region is marked as old.
+/// The age at which another region's count is reported as stale.
 const OLD_COUNTS_MS: u64 = 5_000;
 /// Finding a name scans every profile, which the node allows 15 s for.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Prints what a caller has used, and which of its requests were refused lately.
+/// Prints a caller's usage and recent denials.
 pub(crate) async fn usage(args: &Usage) -> Result<Exit, CliError> {
     let body = select_caller(&args.caller, json!({}))?;
     let response = admin(&args.node).send(Method::POST, "/v1/callers/usage", Some(body)).await?;
@@ -43,7 +43,7 @@ pub(crate) async fn usage(args: &Usage) -> Result<Exit, CliError> {
     Ok(Exit::Done)
 }
 
-/// Frees a caller in all regions, and lists the limits.
+/// Resets a caller's usage in all regions and lists the affected limits.
 pub(crate) async fn reset(args: &Reset) -> Result<Exit, CliError> {
     let options = json!({ "id": args.selector.id, "policy": args.policy, "limit": args.limit, "dry_run": args.dry_run });
     let body = select_caller(&args.selector.caller, options)?;
@@ -65,7 +65,7 @@ pub(crate) async fn reset(args: &Reset) -> Result<Exit, CliError> {
     Ok(Exit::Done)
 }
 
-/// Adds units to a caller's quota, and says what it has now.
+/// Adds units to a caller's quota and prints the new total.
 pub(crate) async fn credit(args: &Credit) -> Result<Exit, CliError> {
     let options = json!({ "id": args.selector.id, "policy": args.policy, "limit": args.limit, "amount": args.amount });
     let body = select_caller(&args.selector.caller, options)?;
@@ -209,7 +209,7 @@ pub(super) fn items(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
-/// Why a limit's figures may not explain a refusal: counts that are old, and units that other regions cannot pass on.
+/// Notes that explain a denial below the quota: stale counts and stranded units.
 fn missing_units(limit: &Value) -> impl Iterator<Item = String> {
     let regions = limit["regions"].as_object().into_iter().flatten();
     let old = regions.filter_map(|(region, one)| {
@@ -221,7 +221,7 @@ fn missing_units(limit: &Value) -> impl Iterator<Item = String> {
     old.chain(stranded.map(note))
 }
 
-/// A time in its two largest units: `2 h 5 m`, `12 s`, `340 ms`.
+/// Formats a duration using its two largest units: `2 h 5 m`, `12 s`, `340 ms`.
 pub(super) fn duration_text(millis: u64) -> String {
     let units = [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000)];
     let Some(index) = units.iter().position(|(_, length)| millis >= *length) else {

@@ -1,4 +1,4 @@
-//! `tidegate policy canary`: shows or steers the release of new policies.
+//! `tidegate policy canary`: inspects or controls a policy rollout.
 
 use hyper::Method;
 use tidegate_node::{
@@ -15,7 +15,7 @@ use super::{
     request::NodeListener,
 };
 
-/// Sends the command, and prints the state after it. `status` ends with 1 while the source's policies are rejected or
+/// Sends the command and prints the resulting state. `status` exits with 1 if the source's policies were rejected or
 /// rolled back.
 pub(crate) async fn run(args: &CanaryArguments) -> Result<Exit, CliError> {
     let (method, path) = match args.action {
@@ -26,7 +26,7 @@ pub(crate) async fn run(args: &CanaryArguments) -> Result<Exit, CliError> {
     };
     let response = NodeListener::admin(&args.url, &args.access).send(method, path, None).await?;
     let status: PolicyStatus = serde_json::from_value(response).map_err(|error| {
-        CliError::broken(format_args!("the node's answer cannot be read: {error}"))
+        CliError::broken(format_args!("cannot parse the node's response: {error}"))
     })?;
     if args.json {
         output::json(&status);
@@ -43,7 +43,7 @@ pub(crate) async fn run(args: &CanaryArguments) -> Result<Exit, CliError> {
 fn text(status: &PolicyStatus) -> String {
     let mut lines = vec![
         format!("source:   {}", status.source),
-        format!("in force: {}", version(&status.current)),
+        format!("active:   {}", version(&status.current)),
     ];
     lines.extend(status.error.iter().map(|error| format!("error:    {error}")));
     let Some(canary) = &status.canary else { return lines.join("\n") + "\ncanary:   none" };
@@ -55,8 +55,8 @@ fn text(status: &PolicyStatus) -> String {
     if canary.state == CanaryState::Running {
         let counts = canary.counts;
         lines.push(format!(
-            "so far:   of {} requests, the new policies refused {}, and the old ones would have refused {}. \
-             {} of {} callers had more refusals",
+            "so far:   of {} requests, the new policies denied {}, and the old ones would have denied {}. \
+             {} of {} callers had more denials",
             counts.requests, counts.denied_new, counts.denied_old, counts.callers_harmed, counts.callers
         ));
     }

@@ -1,4 +1,4 @@
-//! `tidegate certs`: makes a certificate authority, and certificates of nodes and regions.
+//! `tidegate certs`: creates a CA and issues node and region certificates.
 
 use std::{path::Path, time::Duration};
 
@@ -7,7 +7,7 @@ use tidegate_system::{certs, clock};
 
 use super::{exit::CliError, print_error};
 
-/// A certificate that is shorter than requested by less than this needs no warning.
+/// Warn only if a certificate's validity is shortened by more than this.
 const HOUR: Duration = Duration::from_secs(3_600);
 
 /// Writes a new certificate authority, `ca.pem` and `ca.key`, to `out`.
@@ -15,8 +15,7 @@ pub(crate) fn write_ca(out: &Path, validity: Option<Micros>) -> Result<(), CliEr
     certs::make_ca(out, validity.map(clock::duration)).map_err(CliError::usage)
 }
 
-/// Writes `node.pem` and `node.key` for a node or a region, signed by the authority in `ca`, to `out`. Warns if the authority
-/// expires earlier than the certificate would.
+/// Writes `node.pem` and `node.key` to `out`, signed by the CA in `ca`. Warns if the CA's expiry shortens the validity.
 pub(crate) fn write_node(
     ca: &Path,
     subject: impl Into<certs::Subject>,
@@ -29,7 +28,7 @@ pub(crate) fn write_node(
     if made + HOUR < wanted {
         let hours = made.as_secs() / 3_600;
         print_error(&format_args!(
-            "warning: the certificate expires in {} days and {} hours, together with the authority in {}",
+            "warning: the certificate expires in {} days and {} hours, together with the CA in {}",
             hours / 24,
             hours % 24,
             ca.display()

@@ -18,7 +18,7 @@ use super::{
     open_files, output,
 };
 
-/// How long threads that read files may take to end, once all else has ended.
+/// How long shutdown waits for blocking file reads.
 const MAX_LAST_READS: Duration = Duration::from_secs(1);
 
 pub(crate) use tidegate_node::{config::without_credentials, telemetry::LogFormat};
@@ -28,12 +28,12 @@ pub(crate) fn start_logs(format: LogFormat) -> Result<(), CliError> {
     telemetry::init_logs(format).map_err(CliError::usage)
 }
 
-/// Refuses a node's configuration file with mistakes; the error lists all of them.
+/// Validates a node's configuration file, reporting all errors at once.
 pub(crate) fn validate_config(file: &Path) -> Result<(), CliError> {
     NodeConfig::load(Some(file)).map(drop).map_err(CliError::usage)
 }
 
-/// Prints each mistake in a node's configuration file, and in the files that it names.
+/// Prints every error in a configuration file and the files it references.
 fn check_config(file: Option<&Path>) -> Result<Exit, CliError> {
     let mut errors = match NodeConfig::load(file) {
         Ok(config) => check_files(&config),
@@ -46,7 +46,7 @@ fn check_config(file: Option<&Path>) -> Result<Exit, CliError> {
     Ok(if errors.is_empty() { Exit::Done } else { Exit::Usage })
 }
 
-/// Runs a node until it has stopped, or only checks its files. `takes_webhooks`: the command is `tidegate webhook`.
+/// Runs a node until shutdown, or only validates its files. `takes_webhooks` is set for `tidegate webhook`.
 pub(crate) fn serve(arguments: Serve, takes_webhooks: bool) -> Result<Exit, CliError> {
     let Serve { config, check, enable_faults, log_format, wan } = arguments;
     start_logs(log_format)?;
@@ -83,7 +83,7 @@ pub(super) fn run_node(mut config: NodeConfig, options: Options) -> Result<(), C
         let mut hangup = signal(SignalKind::hangup()).map_err(CliError::broken)?;
         let mut terminate = signal(SignalKind::terminate()).map_err(CliError::broken)?;
         let mut interrupt = signal(SignalKind::interrupt()).map_err(CliError::broken)?;
-        // It may wait for the node's own name to exist.
+        // Binding may block until the node's host name resolves.
         let server = tokio::select! {
             server = Server::bind(config, options) => server.map_err(stopped_by)?,
             _ = terminate.recv() => return Ok(()),
@@ -105,7 +105,7 @@ pub(super) fn run_node(mut config: NodeConfig, options: Options) -> Result<(), C
         let reload = async || hangup.recv().await.is_some();
         Box::pin(server.run(stop, reload)).await.map_err(stopped_by)
     });
-    // A thread may still read a file from a disk that does not answer. It must not delay the process.
+    // A read from a hung disk must not block exit.
     runtime.shutdown_timeout(MAX_LAST_READS);
     served
 }
@@ -118,7 +118,7 @@ pub(super) fn stopped_by(error: ServerError) -> CliError {
     }
 }
 
-/// Sends one check to a node, and prints the answer.
+/// Sends one check to a node and prints the response.
 pub(crate) async fn check(args: &Check) -> Result<Exit, CliError> {
     let client = connect::client(&args.url, &args.tls)?;
     let attributes: Vec<_> =

@@ -7,10 +7,10 @@ use tidegate_client::{Certificates, Client, internal::Connector};
 
 use super::{arguments::TlsFiles, exit::CliError};
 
-/// How long a command waits for a check. Its node may be far away.
+/// The check timeout, long enough for a distant node.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Reads the certificates that a command was given, and builds something with them.
+/// Reads the certificate files and passes their contents to `build`.
 fn with_certificates<T, E: Display>(
     files: &TlsFiles,
     build: impl FnOnce(Certificates<'_>) -> Result<T, E>,
@@ -30,7 +30,7 @@ pub(super) fn read(path: &Path) -> Result<Vec<u8>, CliError> {
         .map_err(|error| CliError::usage(format_args!("cannot read {}: {error}", path.display())))
 }
 
-/// Connects to nodes at URLs like this one.
+/// Builds a connector for the scheme of `url`.
 pub(crate) fn connector(url: &Uri, files: &TlsFiles) -> Result<Connector, CliError> {
     with_certificates(files, |certificates| Connector::new(url, &certificates))
 }

@@ -1,15 +1,15 @@
-//! How a command ends: the exit codes that scripts rely on.
+//! Exit codes, which scripts rely on.
 
 use std::{fmt, process::ExitCode};
 
 /// The four exit codes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Exit {
-    /// Allowed, or done.
+    /// The command succeeded, or the request was allowed.
     Done = 0,
-    /// Refused, or a guarantee broken.
+    /// The request was denied, or a guarantee was violated.
     No = 1,
-    /// Wrong usage, configuration or policies, or an address in use.
+    /// Invalid arguments, configuration or policies, or an address already in use.
     Usage = 2,
     /// The node cannot be reached.
     Unreachable = 3,
@@ -25,7 +25,7 @@ impl From<Exit> for ExitCode {
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
 pub(crate) struct CliError {
-    /// How the process ends.
+    /// The exit code.
     pub(crate) exit: Exit,
     message: String,
 }

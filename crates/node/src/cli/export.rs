@@ -1,4 +1,4 @@
-//! `tidegate export`: every caller's use in a window, as lines of JSON or as CSV.
+//! `tidegate export`: every caller's usage in a window, as JSON Lines or CSV.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,7 +24,7 @@ use super::{
     print_error,
 };
 
-/// How long the node may send nothing. It tries a region three times.
+/// The idle timeout, long enough for the node to try a region three times.
 const MAX_SILENCE: Duration = Duration::from_secs(90);
 /// The columns that follow the usage in an exported CSV.
 pub(super) const EXPORT_COLUMNS: [&str; 9] = [
@@ -40,7 +40,7 @@ pub(super) const EXPORT_COLUMNS: [&str; 9] = [
 ];
 const RESUME_HINT: &str = "; --allow-missing exports what is available";
 
-/// A line of the node's answer.
+/// One line of the response body.
 #[derive(Deserialize, Default)]
 #[serde(default)]
 struct ExportLine {
@@ -64,7 +64,7 @@ struct ExportLine {
 /// Writes the lines of an export, and counts them.
 struct ExportWriter<W: Write> {
     to: BufWriter<W>,
-    /// The attributes and the regions, which are the columns of CSV. `None` for JSON.
+    /// The label and region columns for CSV, or `None` for JSON.
     columns: Option<(Vec<String>, Vec<String>)>,
     callers: u64,
     nameless: u64,
@@ -159,9 +159,9 @@ impl<W: Write> ExportWriter<W> {
         let mut progress = Progress::new();
         while let Some(frame) = timeout(MAX_SILENCE, body.frame())
             .await
-            .map_err(|_| anyhow!("the node sends no more"))?
+            .map_err(|_| anyhow!("timed out waiting for the node"))?
         {
-            let frame = frame.map_err(|_| anyhow!("the connection to the node has ended"))?;
+            let frame = frame.map_err(|_| anyhow!("the connection to the node was closed"))?;
             unread.extend_from_slice(&frame.into_data().unwrap_or_default());
             let whole = unread.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1);
             unread[..whole]
@@ -214,7 +214,7 @@ impl<W: Write> ExportWriter<W> {
         print_error(&format_args!("100 %, {} callers exported", self.callers));
         for region in &self.missing {
             print_error(&format_args!(
-                "region {region} is missing: its use counts as far as the others have received it"
+                "region {region} is missing: only the usage it has replicated to other regions is included"
             ));
         }
         for node in &self.missing_nodes {
@@ -239,14 +239,14 @@ impl<W: Write> ExportWriter<W> {
         }
         if self.undated > 0 {
             print_error(&format_args!(
-                "{} rows have no window_end, since a billing date is stored with the name: their period may still run",
+                "{} rows have no window_end, since a billing date is stored with the name: their period may still be open",
                 self.undated
             ));
         }
     }
 }
 
-/// Callers choose their names, and a spreadsheet would run one that begins like a formula (CSV injection).
+/// Prevents CSV injection: names are caller-controlled, and spreadsheets evaluate any that look like a formula.
 fn as_text(name: String) -> String {
     if needs_escape(&name) { format!("'{name}") } else { name }
 }

@@ -1,20 +1,20 @@
-//! The limit of open files: each connection is one.
+//! The open file limit, which also bounds the number of connections.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Open files besides connections.
+/// File descriptors reserved for everything other than connections.
 const OTHER_FILES: u64 = 64;
 
-/// How many connections the limit of open files allows.
+/// The number of connections that the open file limit allows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ConnectionLimit {
-    /// Connections that may be open, at most as many as requested; perhaps none.
+    /// Between zero and the number requested.
     pub(crate) connections: u32,
-    /// The limit of open files; `None` if there is none.
+    /// The open file limit, or `None` if unlimited.
     pub(crate) files: Option<u64>,
 }
 
-/// Raises the limit of open files as far as the system allows and this number of connections needs.
+/// Raises the soft open file limit to fit `connections`, up to the hard limit.
 pub(crate) fn allow(connections: u32) -> ConnectionLimit {
     let needed = files_for(connections);
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);

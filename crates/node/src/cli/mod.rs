@@ -1,4 +1,4 @@
-//! What the commands share: arguments, exit codes, output, and the way to the library.
+//! CLI commands and their shared arguments, exit codes and output helpers.
 
 use std::fmt;
 
@@ -28,8 +28,8 @@ pub(crate) mod status;
 pub(crate) mod store;
 pub(crate) mod top;
 
-/// A runtime on this thread alone: commands other than `serve` need no more, and what `dev` forks must be forked by the
-/// thread that lives as long as the process.
+/// Builds a current-thread runtime. Only `serve` needs more, and `dev` must spawn its children from a thread that lives
+/// as long as the process.
 pub(crate) fn runtime() -> Result<tokio::runtime::Runtime, CliError> {
     tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(|error| {
         CliError::broken(format_args!("cannot start: {error} (too many open files?)"))
@@ -39,6 +39,6 @@ pub(crate) fn runtime() -> Result<tokio::runtime::Runtime, CliError> {
 /// Prints an error or a hint for the operator.
 pub(crate) fn print_error(what: &impl fmt::Display) {
     use std::io::Write;
-    // With standard error closed, the exit code alone has to do.
+    // If stderr is closed, the exit code still reports the failure.
     let _written = writeln!(std::io::stderr(), "tidegate: {what}");
 }

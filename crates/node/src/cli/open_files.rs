@@ -1,4 +1,4 @@
-//! Adapts `listen.max_connections` to the system's limit of open files.
+//! Fits `listen.max_connections` to the open file limit.
 
 use tidegate_node::{
     config::NodeConfig,
@@ -11,13 +11,15 @@ use super::{
     files::{self, ConnectionLimit},
 };
 
-/// Raises the limit of open files for the configured connections. If the system allows fewer, lowers their number and
-/// logs that, or refuses if none are left. `ratelimit` is the number of ports for operators that a process of that name adds.
+/// Raises the open file limit to fit the configured connections. If the hard limit is too low, lowers
+/// `listen.max_connections` with a warning, or fails if none fit.
+///
+/// `ratelimit` is the number of extra admin ports when running as `ratelimit`.
 pub(crate) fn ensure_capacity(
     config: &mut NodeConfig,
     ratelimit: Option<usize>,
 ) -> Result<(), CliError> {
-    // Beside `listen.http`, these may each have `listen.max_connections` connections.
+    // Like `listen.http`, each of these accepts up to `listen.max_connections` connections.
     let further = [config.listen.grpc.is_some(), config.webhook.is_some(), ratelimit.is_some()];
     let listeners = 1 + further.into_iter().map(u32::from).sum::<u32>();
     let beside = MAX_CONNECTIONS_BESIDE_CALLERS + ratelimit.unwrap_or(0) * MAX_OPERATORS;
@@ -41,8 +43,8 @@ pub(crate) fn ensure_capacity(
     Ok(())
 }
 
-/// How many connections may be open on each of `listeners` for clients. The `beside` connections come first, since operators must be able to reach
-/// a node that is full.
+/// Returns the connection limit for each client listener. The `beside` connections are reserved first, so that
+/// operators can still reach a saturated node.
 fn lowered(
     wanted: u32,
     listeners: u32,

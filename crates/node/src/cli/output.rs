@@ -1,4 +1,4 @@
-//! The only way to standard output. Results go here, logs go to standard error.
+//! All writes to stdout go through this module. Results go to stdout and logs to stderr.
 
 use std::{
     io::{self, Write},
@@ -12,9 +12,7 @@ use serde::Serialize;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Writes `text` and a line end, at once and flushed, so that a reader sees whole lines.
-///
-/// A closed standard output is no error: the work goes on.
+/// Writes and flushes one complete line. A closed stdout is ignored.
 pub(crate) fn line(text: &str) {
     let mut out = io::stdout().lock();
     if let Err(error) = writeln!(out, "{text}").and_then(|()| out.flush()) {

@@ -1,4 +1,4 @@
-//! `tidegate policy`, and the check of policies before a cluster starts.
+//! `tidegate policy`, and policy validation before a cluster starts.
 
 use std::path::Path;
 
@@ -24,8 +24,7 @@ use super::{
     output, print_error,
 };
 
-/// Prints one line per mistake in a policy file. Prints to standard error what a node with the default
-/// `cluster.max_clock_skew` would warn of.
+/// Prints one line per error in a policy file. Warnings go to stderr and assume the default `cluster.max_clock_skew`.
 pub(crate) fn check(file: &Path, merge_domains: bool) -> Result<Exit, CliError> {
     let texts = read_path(file);
     let has_no_policies = texts.as_ref().is_ok_and(|texts| texts.documents.is_empty());
@@ -49,11 +48,11 @@ pub(crate) fn check(file: &Path, merge_domains: bool) -> Result<Exit, CliError> 
     }
 }
 
-/// Prints one line per mistake in descriptors. It is a mistake if there are none, so that a wrong path does not pass.
+/// Prints one line per descriptor error. Finding no descriptors is also an error, which catches a mistyped path.
 fn check_descriptors(path: &Path, merge_domains: bool) -> Result<Exit, CliError> {
     let errors = match descriptors(path, merge_domains)? {
         Ok(found) if found.is_empty() => format!(
-            "{} has no policies and no descriptors: name the folder that has the files *.toml or *.yaml",
+            "{} has no policies and no descriptors: specify a directory of *.toml or *.yaml files",
             path.display()
         ),
         Ok(found) => {
@@ -67,12 +66,12 @@ fn check_descriptors(path: &Path, merge_domains: bool) -> Result<Exit, CliError>
     Ok(Exit::Usage)
 }
 
-/// Prints what was checked. Standard output stays empty, since scripts take each line there for a mistake.
+/// Reports success on stderr, because scripts treat every line on stdout as an error.
 fn confirm(path: &Path, content: &str) {
-    print_error(&format_args!("{} has no mistakes ({content})", path.display()));
+    print_error(&format_args!("{} is valid ({content})", path.display()));
 }
 
-/// Prints descriptors as a policy file. Prints to standard error where the policies decide otherwise.
+/// Prints descriptors as a policy file, and warns on stderr about differences in behavior.
 pub(crate) fn import(file: &Path) -> Result<Exit, CliError> {
     let (text, differences) = descriptors(file, true)?.map_err(CliError::usage)?.to_policy_file();
     output::line(text.trim_end());
@@ -87,7 +86,7 @@ pub(crate) fn import(file: &Path) -> Result<Exit, CliError> {
     Ok(if errors.is_empty() { Exit::Done } else { Exit::No })
 }
 
-/// The descriptors of a file or a folder, or their mistakes. Prints their warnings to standard error.
+/// Loads descriptors from a file or directory, printing any warnings to stderr.
 fn descriptors(path: &Path, merge_domains: bool) -> Result<anyhow::Result<Descriptors>, CliError> {
     commands::start_logs(commands::LogFormat::Text)?;
     let mut config = EnvoyConfig::default();
@@ -118,21 +117,21 @@ pub(crate) fn explain(file: &Path, attributes: &[(String, String)]) -> Result<Ex
     Ok(Exit::No)
 }
 
-/// The policies of a file or a folder. The error lists all mistakes.
+/// Loads policies from a file or directory, reporting all errors at once.
 pub(crate) fn load(path: &Path) -> Result<PolicySet, CliError> {
     texts(path)?.validate().map_err(CliError::usage)
 }
 
-/// The texts of a file, or of a folder that has policy files.
+/// Reads a policy file, or a directory containing at least one.
 pub(super) fn texts(path: &Path) -> Result<PolicyTexts, CliError> {
     let texts = read_path(path).map_err(CliError::usage)?;
     if texts.documents.is_empty() {
-        return Err(CliError::usage(format_args!("{} has no file *.toml", path.display())));
+        return Err(CliError::usage(format_args!("{} contains no *.toml files", path.display())));
     }
     Ok(texts)
 }
 
-/// What one policy means for a request, on several lines.
+/// Formats a multi-line explanation of how a policy treats a request.
 fn explanation(explained: &PolicyExplanation<'_>, attributes: &Attributes<'_>) -> String {
     let name = &explained.policy.name;
     if !explained.failed.is_empty() {
@@ -140,7 +139,7 @@ fn explanation(explained: &PolicyExplanation<'_>, attributes: &Attributes<'_>) -
         let reasons: Vec<_> = reasons.collect();
         return format!("{name} does not apply: {}", reasons.join("; "));
     }
-    let shadow = if explained.policy.shadow { ", in shadow mode: it refuses nothing" } else { "" };
+    let shadow = if explained.policy.shadow { ", in shadow mode: it denies nothing" } else { "" };
     let identity: Vec<_> =
         explained.identity.iter().map(|(name, value)| format!("{name}={value}")).collect();
     let caller = if explained.policy.key.is_empty() {
@@ -156,13 +155,13 @@ fn explanation(explained: &PolicyExplanation<'_>, attributes: &Attributes<'_>) -
     lines.into_iter().chain(limits).collect::<Vec<_>>().join("\n")
 }
 
-/// Why a condition does not fit.
+/// Explains why a condition failed.
 fn reason(condition: &Condition, attributes: &Attributes<'_>) -> String {
     let name = &condition.attribute;
     let patterns = patterns_text(condition);
     match attribute(attributes, name) {
-        Some(value) if condition.negated => format!("{name}={value} fits {patterns}"),
-        Some(value) => format!("{name}={value} does not fit {patterns}"),
+        Some(value) if condition.negated => format!("{name}={value} matches {patterns}"),
+        Some(value) => format!("{name}={value} does not match {patterns}"),
         None => format!("the request has no attribute {name}"),
     }
 }

@@ -1,4 +1,4 @@
-//! The program under the name `ratelimit`: it ignores its arguments, and reads the environment of envoyproxy/ratelimit.
+//! The `ratelimit` entry point, which ignores its arguments and reads envoyproxy/ratelimit's environment variables.
 
 use std::{
     io::{self, Write},
@@ -21,14 +21,14 @@ use super::{
 pub(crate) fn run(ignored_arguments: usize) -> Result<Exit, CliError> {
     let RatelimitSettings { node, process, log_filter, logs_json, traces, warnings, names } =
         RatelimitSettings::from_environment().map_err(CliError::usage)?;
-    // No LOG_LEVEL hides the warnings of this module.
+    // Show this module's warnings regardless of LOG_LEVEL.
     let filter = format!("{log_filter},{}=warn", module_path!());
     let format = if logs_json { LogFormat::Json } else { LogFormat::Text };
     let names = Arc::new(names);
     let log = TranslatedLog(Arc::clone(&names));
     telemetry::init_logs_with(format, &filter, move || log.clone()).map_err(CliError::usage)?;
     if ignored_arguments > 0 {
-        // An argument may be a password, so the log has only their number.
+        // Log only the count, since an argument could be a password.
         warn!(ignored_arguments, "arguments have no effect: set environment variables instead");
     }
     for warning in warnings {
@@ -46,7 +46,7 @@ pub(crate) fn run(ignored_arguments: usize) -> Result<Exit, CliError> {
     served.map(|()| Exit::Done).map_err(|error| error.reworded(|text| names.translate(text)))
 }
 
-/// Standard error, with variables in place of the node's settings: this operator has never written `store.url`.
+/// A stderr writer that replaces setting names such as `store.url` with the environment variables the operator set.
 #[derive(Clone)]
 struct TranslatedLog(Arc<VariableNames>);
 
@@ -61,7 +61,7 @@ impl Write for TranslatedLog {
     }
 }
 
-/// A variable that envoyproxy/ratelimit accepts must not stop the process because of traces.
+/// Disables tracing on error, because settings that envoyproxy/ratelimit accepts must not prevent startup.
 fn trace_settings(RatelimitTraces { ratio, attributes }: RatelimitTraces) -> Option<TraceSettings> {
     let settings = TraceSettings::turned_on(ratio, attributes);
     settings.inspect_err(|error| warn!("traces are off: {error}")).ok().flatten()

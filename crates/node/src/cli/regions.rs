@@ -15,23 +15,23 @@ use super::{
 };
 
 const PATH: &str = "/v1/cluster/regions";
-/// The pause between two steps.
+/// The polling interval.
 const PAUSE: Duration = Duration::from_millis(250);
-/// Shorter waits are not worth a line.
+/// How long to wait before printing progress.
 const REPORT_AFTER: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Args)]
 pub(crate) struct Regions {
-    /// Add a region whose nodes run already. Its weight is 1, unless you give one.
+    /// Add a region whose nodes are already running. The weight defaults to 1.
     #[arg(long, value_name = "NAME[=WEIGHT]", value_parser = perhaps_weighted)]
     add: Vec<(String, Option<u32>)>,
-    /// Change a region's weight. Its part of each limit is its weight, divided by the sum of all.
+    /// Change a region's weight. Its share of each limit is its weight divided by the total.
     #[arg(long, value_name = "NAME=WEIGHT", value_parser = weighted)]
     weight: Vec<(String, u32)>,
-    /// Remove a region that still runs.
+    /// Remove a region that is still running.
     #[arg(long, value_name = "NAME")]
     remove: Vec<String>,
-    /// Remove a region that has stopped for good. If it is only cut off, limits can be exceeded.
+    /// Remove a region that is permanently down. If it is only partitioned, limits can be exceeded.
     #[arg(long, value_name = "NAME")]
     force_remove: Vec<String>,
     /// How long to wait for the regions.
@@ -44,7 +44,7 @@ pub(crate) struct Regions {
 fn weighted(text: &str) -> Result<(String, u32), &'static str> {
     let parts =
         text.split_once('=').and_then(|(name, weight)| Some((name.into(), weight.parse().ok()?)));
-    parts.ok_or("write a region and a whole number, such as eu=2")
+    parts.ok_or("expected a region and an integer weight, such as eu=2")
 }
 
 fn perhaps_weighted(text: &str) -> Result<(String, Option<u32>), &'static str> {
@@ -80,13 +80,13 @@ pub(crate) async fn run(args: &Regions) -> Result<Exit, CliError> {
         }
         if began.elapsed() >= args.wait {
             let state = if report.has_begun {
-                "The change has begun, and ends by itself. Until then, each region has the smaller of its old and new part"
+                "The change has begun and will complete automatically. Until then, each region has the smaller of its old and new share"
             } else {
                 "The weights are unchanged"
             };
             return Err(CliError::broken(format_args!(
-                "{}. {state}. Check the names, and repeat this command to go on. If a present region has stopped for good, \
-                 name it by --force-remove",
+                "{}. {state}. Check the names, and rerun this command to continue. If an existing region is permanently down, \
+                 remove it with --force-remove",
                 report.waiting_for.join("; ")
             )));
         }
@@ -104,7 +104,7 @@ async fn report(
     body: Option<serde_json::Value>,
 ) -> Result<RegionsReport, CliError> {
     serde_json::from_value(node.send(method, PATH, body).await?).map_err(|error| {
-        CliError::broken(format_args!("the node's answer cannot be read: {error}"))
+        CliError::broken(format_args!("cannot parse the node's response: {error}"))
     })
 }
 
@@ -116,17 +116,17 @@ fn print_regions(report: &RegionsReport) {
         let part = one.weight.map_or_else(|| "-".into(), part);
         [one.region.clone(), weight, part, one.state.to_string()]
     });
-    output::line(&output::table(&["region", "weight", "part", "state"], 1..3, rows));
+    output::line(&output::table(&["region", "weight", "share", "state"], 1..3, rows));
 }
 
-/// Prints what is left for the operator to do.
+/// Prints the operator's next steps.
 fn print_advice(report: &RegionsReport, change: &RegionChange) {
     let when = match report.new_windows_in_ms.unwrap_or(0).div_ceil(1_000) {
         0 => "from now on".into(),
         seconds => format!("in {seconds} s or later"),
     };
-    output::line(&format!("\nThese parts hold for windows that begin {when}."));
-    let fetches = "fetches its units from the other regions, and refuses a caller's first request unless the limit has `wait`";
+    output::line(&format!("\nThese shares apply to windows that begin {when}."));
+    let fetches = "fetches its units from the other regions, and denies a caller's first request unless the limit has `wait`";
     for one in &report.regions {
         if one.weight == Some(0) {
             output::line(&format!("With the weight 0, {} always {fetches}.", one.region));
@@ -136,7 +136,7 @@ fn print_advice(report: &RegionsReport, change: &RegionChange) {
     }
     for region in &change.remove {
         output::line(&format!(
-            "Send no more requests to {region}. Stop it when the earlier windows have ended, or its units in them are \
+            "Stop sending requests to {region}. Stop it when the earlier windows have ended, or its units in them are \
              lost. Then run `tidegate cluster regions --force-remove {region}`."
         ));
     }
@@ -145,8 +145,8 @@ fn print_advice(report: &RegionsReport, change: &RegionChange) {
         .iter()
         .filter_map(|one| Some(format!("\"{}\" = {}", one.region, one.weight?)));
     output::line(&format!(
-        "Write regions = {{ {} }} into the settings of all nodes, for their next start. Regions that lose all their \
-         stores at once begin anew by that line.",
+        "Write regions = {{ {} }} in every node's configuration for its next start. Regions that lose all their \
+         stores at once fall back to that setting.",
         weights.collect::<Vec<_>>().join(", ")
     ));
 }

@@ -23,7 +23,7 @@ use super::{
     exit::CliError,
 };
 
-/// How long a node may take to answer.
+/// The default response timeout.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
@@ -33,7 +33,7 @@ pub(super) struct NodeListener<'a> {
     url: &'a str,
     /// The setting that `url` belongs to, for error messages.
     setting: &'static str,
-    /// The file with the operators' token, if the node requires it.
+    /// The admin token file, if the node requires one.
     token_file: Option<&'a Path>,
     tls: &'a TlsFiles,
     pub(super) idempotency_key: Option<&'a str>,
@@ -53,13 +53,13 @@ impl<'a> NodeListener<'a> {
         }
     }
 
-    /// `listen.admin`, with the operators' token if one is given.
+    /// The admin listener, using the admin token if one is given.
     pub(super) fn admin(url: &'a str, access: &'a AdminAccess) -> Self {
         let token_file = access.token_file.as_deref();
         Self { token_file, ..Self::new(url, "listen.admin", &access.tls) }
     }
 
-    /// Sends a request, and returns the answer's JSON. An answer that is no success becomes an error with its detail.
+    /// Sends a request and returns the JSON response. A non-2xx status becomes an error.
     pub(super) async fn send(
         &self,
         method: Method,
@@ -70,7 +70,7 @@ impl<'a> NodeListener<'a> {
         if status.is_success() { Ok(json) } else { Err(self.error_of(path, status, &json)) }
     }
 
-    /// Sends a `GET`, and returns a successful answer whose body is still to be read.
+    /// Sends a `GET` and returns a successful response for streaming.
     pub(super) async fn open(
         &self,
         path: &str,
@@ -79,8 +79,9 @@ impl<'a> NodeListener<'a> {
         let request = self.request(Method::GET, path, None)?;
         let client =
             Client::builder(TokioExecutor::new()).build(connector(request.uri(), self.tls)?);
-        let response =
-            timeout(within, client.request(request)).await.map_err(|_| anyhow!("no answer came"));
+        let response = timeout(within, client.request(request))
+            .await
+            .map_err(|_| anyhow!("the request timed out"));
         let response =
             response.and_then(|result| result.map_err(|error| anyhow!(root_cause(&error))));
         let response = response.map_err(|reason| self.unreachable(path, &reason))?;
@@ -98,7 +99,7 @@ impl<'a> NodeListener<'a> {
     }
 
     pub(super) fn error_of(&self, path: &str, status: StatusCode, json: &Value) -> CliError {
-        let detail = json["detail"].as_str().unwrap_or("the answer has no details");
+        let detail = json["detail"].as_str().unwrap_or("the response has no details");
         let mut text = format!("{}: {status}: {detail}", self.url_of(path));
         text.extend(json["errors"].as_array().into_iter().flatten().filter_map(|error| {
             Some(format!("; {}: {}", error["field"].as_str()?, error["message"].as_str()?))
@@ -107,7 +108,7 @@ impl<'a> NodeListener<'a> {
             text += &format!("; is that `{}` of a node?", self.setting);
         }
         if status == StatusCode::UNAUTHORIZED && self.token_file.is_none() {
-            text += "; give the token's file by --token-file";
+            text += "; pass the admin token with --token-file";
         }
         match status {
             StatusCode::BAD_REQUEST => CliError::usage(text),
@@ -115,7 +116,7 @@ impl<'a> NodeListener<'a> {
         }
     }
 
-    /// Sends a request, and returns the answer whatever its status. A body that is no JSON becomes null.
+    /// Sends a request and returns the response regardless of status. A non-JSON body becomes null.
     pub(super) async fn reply(
         &self,
         method: Method,
@@ -125,7 +126,7 @@ impl<'a> NodeListener<'a> {
         let request = self.request(method, path, body)?;
         let response =
             timeout(self.timeout, fetch(connector(request.uri(), self.tls)?, request)).await;
-        let response = response.unwrap_or_else(|_| Err(anyhow!("no answer came")));
+        let response = response.unwrap_or_else(|_| Err(anyhow!("the request timed out")));
         let (status, body) = response.map_err(|reason| self.unreachable(path, &reason))?;
         Ok((status, serde_json::from_slice(&body).unwrap_or_default()))
     }
@@ -159,7 +160,7 @@ impl<'a> NodeListener<'a> {
         let url = self.url_of(path);
         let setting = self.setting;
         CliError::unreachable(format_args!(
-            "{url}: {reason}; does the node run, and is that its `{setting}`?"
+            "{url}: {reason}; is the node running, and is that its `{setting}`?"
         ))
     }
 
@@ -168,7 +169,8 @@ impl<'a> NodeListener<'a> {
     }
 }
 
-/// Sends a request on a new connection, and reads the whole answer. The error is a reason, such as "Connection refused".
+/// Sends a request on a new connection and buffers the response. Errors are reduced to their root cause, such as
+/// "Connection refused".
 pub(crate) async fn fetch(
     connector: impl Connect + Clone + Send + Sync + 'static,
     request: Request<Full<Bytes>>,

@@ -7,7 +7,7 @@ use super::{exit::Exit, output};
 pub(crate) enum FileKind {
     /// A policy file.
     Policies,
-    /// The settings of a node.
+    /// A node configuration file.
     Node,
 }
 

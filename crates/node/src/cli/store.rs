@@ -1,4 +1,4 @@
-//! `tidegate store check`: prints what works on a Redis, and what to change.
+//! `tidegate store check`: checks a Redis server for compatibility and suggests fixes.
 
 use std::path::{Path, PathBuf};
 
@@ -15,10 +15,10 @@ use super::{
     output,
 };
 
-/// The width of the column of subjects.
+/// The width of the subject column.
 const SUBJECT_CHARS: usize = 16;
 
-/// Tries the store, and prints a line for each trial.
+/// Probes the store and prints each finding.
 pub(crate) async fn check(args: &StoreCheck) -> Result<Exit, CliError> {
     let config = match &args.config {
         Some(file) => NodeConfig::load(Some(file)).map_err(CliError::usage)?,
@@ -58,7 +58,7 @@ fn print(mark: &str, subject: &str, text: &str) {
     output::line(&format!("{head}{}", text.replace(". ", &next_line)));
 }
 
-/// The configuration of a node whose `[store]` has the options, which are named as its settings.
+/// Builds a node configuration whose `[store]` section comes from the command-line options.
 fn config_of_options(args: &StoreCheck) -> Result<NodeConfig, CliError> {
     let path = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string());
     let settings = [

@@ -1,4 +1,4 @@
-//! `tidegate top`: the callers with the highest use, share or refusals.
+//! `tidegate top`: lists the top callers by usage, share of quota or denials.
 
 use hyper::Method;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -18,7 +18,7 @@ impl ListedLimit {
         NodeListener::admin(&self.node.url, &self.node.access)
     }
 
-    /// The names as further parameters of a query.
+    /// Returns the policy and limit as query parameters to append to a URL.
     pub(super) fn parameters(&self) -> String {
         let given = [("policy", &self.policy), ("limit", &self.limit)].into_iter();
         let given = given.filter_map(|(name, value)| Some((name, value.as_ref()?)));
@@ -42,11 +42,11 @@ pub(crate) async fn top(args: &Top) -> Result<Exit, CliError> {
     let missing: Vec<_> = items(&response["missing_regions"]).iter().map(text_of).collect();
     if !missing.is_empty() {
         print_error(&format_args!(
-            "the list lacks {}, which did not answer",
+            "the list excludes {}, which did not respond",
             missing.join(" and ")
         ));
     } else if response["estimate"] == true {
-        print_error(&"this is an estimate: a caller may be missing, or have more refusals");
+        print_error(&"this is an estimate: a caller may be missing, or have more denials");
     }
     Ok(Exit::Done)
 }
@@ -55,7 +55,7 @@ fn bans(response: &Value) -> String {
     let line = |caller: &Value| {
         let [_, _, _, denied, name, _] = row(caller);
         format!(
-            "{name}: banned for {}, {denied} refused\n",
+            "{name}: banned for {}, {denied} denied\n",
             duration_text(number(&caller["reset_after_ms"]))
         )
     };
@@ -92,7 +92,7 @@ fn row(caller: &Value) -> [String; 6] {
             .as_f64()
             .map_or_else(|| "-".into(), |share| format!("{} %", (share * 100.0 + 1e-9).floor())),
         number(&caller["denied"]).to_string(),
-        // Callers choose their names, and a terminal would obey control characters.
+        // Names are caller-controlled and could contain terminal escape sequences.
         sanitize(&key_text(&caller["labels"]).unwrap_or_else(|| text_of(&caller["id"]).to_owned())),
         regions.join(", "),
     ]

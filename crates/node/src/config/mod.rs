@@ -1,5 +1,5 @@
-//! A node's configuration: the file as written (`raw`), and the settings that the node runs with ([`NodeConfig`]). It
-//! is checked as a whole, so that all mistakes are reported at once.
+//! Node configuration: the file as written (`raw`) and the validated settings ([`NodeConfig`]). Validation reports all
+//! errors at once.
 
 use std::{
     env::{self, VarError},
@@ -36,23 +36,23 @@ mod tests;
 /// The settings that a node runs with. Paths are absolute, or relative to the working directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeConfig {
-    /// Its name, its store and its cluster.
+    /// The node's identity, store and cluster settings.
     pub limiter: LimiterConfig,
-    /// The source of policies; without one every request passes, unmatched.
+    /// The policy source. Without one, every request is allowed as unmatched.
     pub policies: Option<PolicyConfig>,
-    /// The addresses that it listens on.
+    /// Listener settings.
     pub listen: ListenConfig,
-    /// How it reads requests that gateways pass on.
+    /// How to extract attributes from requests forwarded by gateways.
     pub identity: IdentityConfig,
-    /// How it answers Envoy's rate-limit service by descriptors.
+    /// Descriptor settings for Envoy's rate limit service.
     pub envoy: EnvoyConfig,
-    /// The webhooks that it takes; set only for `tidegate webhook`.
+    /// Webhook relay settings, set only for `tidegate webhook`.
     pub webhook: Option<WebhookConfig>,
-    /// Where it sends the events of `notify` thresholds.
+    /// The destination for `notify` threshold events.
     pub notify: Option<NotifyConfig>,
 }
 
-// There are no such tables without the feature `webhooks`.
+// These tables require the `webhooks` feature.
 #[cfg(not(feature = "webhooks"))]
 use std::convert::{Infallible as NotifyConfig, Infallible as WebhookConfig};
 
@@ -67,7 +67,7 @@ pub struct EnvoyConfig {
     pub settings: DescriptorSettings,
     /// The near-limit threshold, in millionths of the quota. Only `ratelimit` changes this.
     pub near_limit_per_million: u32,
-    /// The names of response headers for the limit, the remaining units and the reset. `None`: there are none.
+    /// Response header names for the limit, remaining units and reset time. `None` disables the headers.
     pub headers: Option<[String; 3]>,
 }
 
@@ -83,32 +83,32 @@ impl Default for EnvoyConfig {
     }
 }
 
-/// Where a node listens, and for whom.
+/// Listener addresses, TLS and authentication.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListenConfig {
-    /// Checks.
+    /// The address of the HTTP API.
     pub http: ListenAddress,
-    /// Envoy's services over gRPC; `None`: they are off.
+    /// The gRPC address, or `None` to disable gRPC.
     pub grpc: Option<SocketAddr>,
-    /// How long a connection to `grpc` lasts: 1 s to 24 h.
+    /// The maximum age of a gRPC connection: 1 s to 24 h.
     pub grpc_connection_age: Duration,
-    /// Health, metrics, state; not for the public. With port 0 the system chooses one.
+    /// The private address for health, metrics and state. Port 0 picks an ephemeral port.
     pub admin: SocketAddr,
-    /// Client connections that may be open at a time: 1 to 1,000,000.
+    /// The maximum number of concurrent client connections: 1 to 1,000,000.
     pub max_connections: usize,
     /// Whether `/healthz` and `/readyz` are also on `http`.
     pub health: bool,
-    /// How long a node still answers checks after SIGTERM, so that clients can connect to others: 0 to 10 m.
+    /// How long to keep serving after SIGTERM while clients move to other nodes: 0 to 10 minutes.
     pub drain: Duration,
-    /// The certificate of all addresses; `None`: without TLS. A Unix socket never has TLS.
+    /// TLS settings for all listeners, or `None` for plaintext. Unix sockets never use TLS.
     pub tls: Option<ListenTls>,
-    /// What requests that change something on `admin` must have. `None`: only this machine may send them.
+    /// The token required for mutating admin requests. If `None`, only local clients may send them.
     pub admin_token: Option<BearerToken>,
-    /// The token of gateways, for reports and for limits that come with a request.
+    /// The service token, required for reports and request-supplied limits.
     pub token: Option<BearerToken>,
 }
 
-/// Reads a boolean in the spellings of Go.
+/// Parses a Go-style boolean.
 pub fn parse_flag(text: &str) -> Option<bool> {
     match &*text.to_ascii_lowercase() {
         "1" | "t" | "true" => Some(true),
@@ -117,35 +117,35 @@ pub fn parse_flag(text: &str) -> Option<bool> {
     }
 }
 
-/// Removes user and password from a URL, to show it.
+/// Strips the user name and password from a URL for display.
 pub fn without_credentials(url: &str) -> String {
     let (scheme, rest) = url.split_once("://").unwrap_or(("redis", url));
     let server = rest.rsplit_once('@').map_or(rest, |(_, server)| server);
     format!("{scheme}://{server}")
 }
 
-/// How a node reads requests that gateways pass on: who sent them, and for what.
+/// How to identify the caller and route of a request forwarded by a gateway.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IdentityConfig {
-    /// Networks of proxies whose `X-Forwarded-For` counts; none by default.
+    /// Proxy networks whose `X-Forwarded-For` is trusted. Empty by default.
     pub trusted_proxies: Vec<IpNetwork>,
-    /// The header with the client's address, which counts before `X-Forwarded-For`: `ip` in `identity.headers`.
+    /// The client IP header (`identity.headers.ip`), which takes precedence over `X-Forwarded-For`.
     pub ip_header: Option<String>,
     /// How many leading bits of an IPv6 address identify a caller: 1 to 128.
     pub ipv6_prefix: u8,
-    /// The header with the path. Without it, those that gateways usually send are read.
+    /// The header carrying the original path. Defaults to the common gateway headers.
     pub route_header: Option<String>,
-    /// The header with the method. Without it, the one that belongs to the path's header is read.
+    /// The header carrying the original method. Defaults to the counterpart of the path header.
     pub method_header: Option<String>,
-    /// Whether routes are in lower case.
+    /// Whether to lowercase routes.
     pub ignore_case: bool,
     /// Whether `%2F` in a path is a slash.
     pub decode_slashes: bool,
-    /// The status of a refusal: 400 to 499.
+    /// The status code for denials: 400 to 499.
     pub deny_status: StatusCode,
-    /// The attributes that come from headers, each from one of its own.
+    /// Attributes read from headers. No two share a header.
     pub headers: Vec<AttributeHeader>,
-    /// The tokens that prove who a client is; without this, tokens are not read.
+    /// JWT verification settings. If `None`, tokens are ignored.
     pub jwt: Option<JwtConfig>,
 }
 
@@ -154,18 +154,18 @@ pub struct IdentityConfig {
 pub struct AttributeHeader {
     /// The name of the attribute.
     pub attribute: String,
-    /// The name of the header, as it was written. Its letter case does not matter.
+    /// The header name as configured. Matched case-insensitively.
     pub header: String,
 }
 
-/// Tokens (JWT) that prove who a client is.
+/// Settings for authenticating clients with JWTs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JwtConfig {
     /// The name of the header with the token.
     pub header: String,
     /// The file with the keys that verify tokens: JWKS, PEM, or a shared secret.
     pub keys: PathBuf,
-    /// The algorithms by which tokens may be signed; empty: each that a key in the file is for.
+    /// The accepted signature algorithms. If empty, they are inferred from the keys.
     pub algorithms: Vec<Algorithm>,
     /// The issuer (`iss`) that a token must have, if any.
     pub issuer: Option<String>,
@@ -214,8 +214,7 @@ impl IdentityConfig {
 }
 
 impl NodeConfig {
-    /// Reads a configuration file. Without one: one region, memory store, and addresses of this
-    /// machine only.
+    /// Loads a configuration file. Without one, defaults to a single region, the memory store and loopback addresses.
     pub fn load(file: Option<&Path>) -> Result<Self, ConfigError> {
         match file {
             Some(file) => load_file(file, Self::parse),

@@ -1,4 +1,4 @@
-//! Where a node's policies come from, and how new ones are released.
+//! Policy sources and rollout settings.
 
 use std::{fmt, path::PathBuf, time::Duration};
 
@@ -21,12 +21,12 @@ pub(super) enum SourceUrlError {
     #[error("must have a port for each server, such as \"etcd://a:2379,b:2379/tidegate/\"")]
     MissingPort,
     #[error(
-        "must name a table of small letters, digits and \"_\", such as table=billing.rate_limits"
+        "must name a table using lowercase letters, digits and \"_\", such as table=billing.rate_limits"
     )]
     InvalidTable,
     #[cfg(feature = "postgres")]
     #[error(
-        "is no URL of PostgreSQL: {}",
+        "is not a valid PostgreSQL URL: {}",
         std::error::Error::source(.0).map(ToString::to_string).unwrap_or_default()
     )]
     Postgres(tokio_postgres::Error),
@@ -43,14 +43,14 @@ pub(super) enum SourceUrlError {
 pub struct PolicyConfig {
     /// Where the policies are.
     pub source: SourceAddress,
-    /// The file that keeps the last good policies. Without one, a start needs the source.
+    /// A file caching the last known good policies. Without it, the source must be available at startup.
     pub cache: Option<PathBuf>,
-    /// Set if new policies hold for a share of callers first.
+    /// Set if new policies are rolled out to a share of callers first.
     pub canary: Option<CanaryConfig>,
 }
 
 impl PolicyConfig {
-    /// What `policies = "PATH"` means.
+    /// Expands the `policies = "PATH"` shorthand.
     pub const fn of_file(path: PathBuf) -> Self {
         Self { source: SourceAddress::File(path), cache: None, canary: None }
     }
@@ -63,13 +63,13 @@ pub struct CanaryConfig {
     pub share: u32,
     /// How long each step lasts: 1 s to 24 h.
     pub step_duration: Duration,
-    /// The share of callers that may have more refusals than under the old policies, in millionths.
+    /// The share of callers that may be denied more often than under the old policies, in millionths.
     pub max_denied_increase: u32,
     /// Whether new policies wait for `tidegate policy canary start`.
     pub is_manual: bool,
 }
 
-/// A source of policies. It is shown without its credentials.
+/// A policy source. `Display` omits credentials.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SourceAddress {
     /// A policy file.
@@ -84,7 +84,7 @@ pub enum SourceAddress {
 }
 
 impl SourceAddress {
-    /// The name of its table of clients, if it has one.
+    /// Returns the name of the client table, if any.
     pub(crate) fn table(&self) -> Option<&str> {
         match self {
             #[cfg(feature = "postgres")]
@@ -97,22 +97,22 @@ impl SourceAddress {
 /// The keys in etcd whose values are policy files.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EtcdAddress {
-    /// At least one.
+    /// The etcd endpoints. Never empty.
     pub servers: Vec<Authority>,
-    /// It begins and ends with `/`.
+    /// The key prefix, which starts and ends with `/`.
     pub prefix: String,
-    /// Set if etcd needs a user.
+    /// Set if etcd requires authentication.
     pub login: Option<EtcdLogin>,
     /// Set for `etcds://`.
     pub tls: Option<ClientTls>,
 }
 
-/// A user of etcd.
+/// Credentials for etcd.
 #[derive(Clone, PartialEq, Eq)]
 pub struct EtcdLogin {
     /// The user's name.
     pub user: String,
-    /// It is never shown.
+    /// The password, which is omitted from `Debug` output.
     pub password: String,
 }
 

@@ -12,7 +12,7 @@ use super::policies::SourceUrlError;
 pub struct PostgresAddress {
     /// How to connect.
     pub server: tokio_postgres::Config,
-    /// The table, with or without its schema. It needs no quotes in SQL.
+    /// The table name, optionally schema-qualified. Safe to use unquoted in SQL.
     pub table: String,
     /// The file or the folder with the policies that the rows refer to.
     pub base: PathBuf,
@@ -21,7 +21,7 @@ pub struct PostgresAddress {
 }
 
 impl PostgresAddress {
-    /// Reads a URL of libpq with the further parameter `table`. Errors never repeat it.
+    /// Parses a libpq URL with an extra `table` parameter. Errors never include the URL.
     pub(super) fn parse(url: &str, base: PathBuf, tls: ClientTls) -> Result<Self, SourceUrlError> {
         let (server, query) = url.split_once('?').unwrap_or((url, ""));
         let mut table = "rate_limits";

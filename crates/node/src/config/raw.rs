@@ -25,34 +25,33 @@ const JWT_ALGORITHMS: [&str; 12] = [
 #[schemars(title = "Settings of a Tidegate node")]
 #[schemars(extend("dependencies" = { "cluster": ["region"] }))]
 pub(super) struct ConfigFile {
-    /// The node's region. `[cluster]` requires it, and a certificate for the same region.
+    /// The node's region. Required with `[cluster]`, where it must match the node's certificate.
     #[schemars(with = "Option<syntax::Name>", extend("default" = "local"))]
     pub(super) region: Option<SpannedText>,
     /// The node's name, unique in its region. The default is `<region>-0`. In a cluster, it comes from the certificate,
     /// or else the advertised address.
     #[schemars(with = "Option<syntax::Name>")]
     pub(super) node: Option<SpannedText>,
-    /// Usually the path of the policy file: `policies = "policies.toml"`. As a table, it chooses another source or a
-    /// canary. Without it, the node admits every request.
+    /// The path to the policy file, such as `policies = "policies.toml"`, or a table that configures another source or
+    /// a canary. If unset, every request is allowed.
     #[schemars(with = "Option<PoliciesSetting>")]
     pub(super) policies: Option<Spanned<PoliciesSetting>>,
-    /// Where the node listens, and for whom.
+    /// Listener addresses, TLS and authentication.
     #[serde(default)]
     pub(super) listen: ListenTable,
-    /// Where the region counts. Settings of the other kind of store are errors.
+    /// Where the region stores its counters. Settings that do not apply to the chosen kind of store are rejected.
     #[serde(default)]
     pub(super) store: StoreTable,
     /// Connects the node to other nodes. Without it, this region is the only one.
     #[schemars(with = "Option<ClusterTable>")]
     pub(super) cluster: Option<Spanned<ClusterTable>>,
-    /// How the node reads a request that a gateway passes on. Each header can have one meaning only.
+    /// How attributes are extracted from requests forwarded by a gateway. Each header can be used for only one purpose.
     #[serde(default)]
     pub(super) identity: IdentityTable,
-    /// How the node answers Envoy's rate-limit service by descriptors. Envoy calls `listen.grpc`.
+    /// Descriptor settings for Envoy's rate limit service, which is served on `listen.grpc`.
     #[serde(default)]
     pub(super) envoy: EnvoyTable,
-    /// The settings of `tidegate webhook`. It needs a Redis that is standalone or has sentinels. Each bound is for one
-    /// sender.
+    /// Settings for `tidegate webhook`, which requires standalone Redis or Redis Sentinel. All limits apply per sender.
     #[schemars(with = "Option<WebhookTable>")]
     pub(super) webhook: Option<Spanned<WebhookTable>>,
     /// Where the node posts an event when a caller reaches a threshold in a limit's `notify`.
@@ -69,17 +68,17 @@ impl ConfigFile {
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(not(feature = "webhooks"), expect(dead_code, reason = "it is only refused"))]
+#[cfg_attr(not(feature = "webhooks"), expect(dead_code, reason = "parsed only to be rejected"))]
 pub(super) struct WebhookTable {
-    /// Where senders post their webhooks.
+    /// The address that receives webhooks.
     #[schemars(with = "syntax::SocketAddress")]
     pub(super) listen: SpannedText,
-    /// The largest body, in bytes.
+    /// The maximum body size, in bytes.
     #[schemars(with = "Option<u64>")]
     #[schemars(range(min = 1_024, max = 8_388_608))]
     #[schemars(extend("default" = 1_048_576))]
     pub(super) max_body_bytes: Option<Spanned<u64>>,
-    /// The maximum number of deliveries that wait or have failed.
+    /// The maximum number of pending and failed deliveries.
     #[schemars(with = "Option<u64>")]
     #[schemars(range(min = 1, max = 100_000_000))]
     #[schemars(extend("default" = 100_000))]
@@ -90,8 +89,8 @@ pub(super) struct WebhookTable {
     #[schemars(range(min = 2_048, max = 1_099_511_627_776_u64))]
     #[schemars(extend("default" = 268_435_456))]
     pub(super) max_queue_bytes: Option<Spanned<u64>>,
-    /// With `reject`, a full queue answers 503. With `drop-oldest`, it deletes its oldest deliveries instead, the
-    /// failed ones first.
+    /// How to handle a full queue. `reject` responds with 503. `drop-oldest` evicts the oldest deliveries, starting
+    /// with failed ones.
     #[schemars(with = "Option<String>")]
     #[schemars(extend("enum" = ["reject", "drop-oldest"]))]
     #[schemars(extend("default" = "reject"))]
@@ -99,16 +98,16 @@ pub(super) struct WebhookTable {
     /// A delivery fails if it has waited longer than this: `1s` to `90d`.
     #[schemars(with = "Option<syntax::Duration>", extend("default" = "3d"))]
     pub(super) max_age: Option<SpannedText>,
-    /// How long the receiver may take: `10ms` to `1h`.
+    /// The timeout for each delivery attempt: `10ms` to `1h`.
     #[schemars(with = "Option<syntax::Duration>", extend("default" = "10s"))]
     pub(super) timeout: Option<SpannedText>,
-    /// How often the receiver may reject a delivery before it fails.
+    /// How many times the receiver can reject a delivery before it is marked as failed.
     #[schemars(with = "Option<u64>", range(min = 1, max = 1_000), extend("default" = 8))]
     pub(super) max_attempts: Option<Spanned<u64>>,
-    /// The first pause between attempts: `10ms` to `1h`.
+    /// The initial retry delay: `10ms` to `1h`.
     #[schemars(with = "Option<syntax::Duration>", extend("default" = "1s"))]
     pub(super) backoff: Option<SpannedText>,
-    /// The longest pause between attempts: `10ms` to `1h`.
+    /// The maximum retry delay: `10ms` to `1h`.
     #[schemars(with = "Option<syntax::Duration>", extend("default" = "1m"))]
     pub(super) max_backoff: Option<SpannedText>,
     /// The senders, each as `[webhook.sender.NAME]`. A name has 1 to 64 letters, digits, `-` or `_`.
@@ -119,16 +118,16 @@ pub(super) struct WebhookTable {
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(not(feature = "webhooks"), expect(dead_code, reason = "it is only refused"))]
+#[cfg_attr(not(feature = "webhooks"), expect(dead_code, reason = "parsed only to be rejected"))]
 pub(super) struct SenderTable {
-    /// How the sender signs: `github`, `stripe`, or `standard` for Standard Webhooks.
+    /// The signature scheme: `github`, `stripe`, or `standard` for Standard Webhooks.
     #[schemars(with = "String")]
     #[schemars(extend("enum" = ["standard", "github", "stripe"]))]
     pub(super) signature: SpannedText,
-    /// A file with up to 8 secrets of the sender, one per line.
+    /// A file containing up to 8 signing secrets, one per line.
     #[schemars(with = "syntax::Path")]
     pub(super) secrets_file: SpannedText,
-    /// The receiver. With `https://`, the system's CAs must have signed its certificate.
+    /// The URL to deliver to. `https://` certificates are verified against the system trust store.
     #[schemars(with = "syntax::HttpUrl")]
     pub(super) deliver_to: SpannedText,
     /// Delivers one at a time, in order of arrival. A retry then holds up later deliveries.
@@ -138,12 +137,13 @@ pub(super) struct SenderTable {
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(not(feature = "webhooks"), expect(dead_code, reason = "it is only refused"))]
+#[cfg_attr(not(feature = "webhooks"), expect(dead_code, reason = "parsed only to be rejected"))]
 pub(super) struct NotifyTable {
-    /// The receiver of events. It must answer with a 2xx within 10 s, or the event is sent again for three days.
+    /// The URL that receives events. Each event is retried for up to three days until it gets a 2xx response within 10
+    /// s.
     #[schemars(with = "syntax::HttpUrl")]
     pub(super) url: SpannedText,
-    /// A file with the secrets that sign events by Standard Webhooks, one per line: `whsec_` and Base64.
+    /// A file of Standard Webhooks signing secrets, one per line. Each is `whsec_` followed by Base64.
     #[schemars(with = "syntax::Path")]
     pub(super) secret_file: SpannedText,
 }
@@ -186,29 +186,29 @@ impl<'de> Deserialize<'de> for PoliciesSetting {
 #[serde(deny_unknown_fields)]
 #[schemars(extend("dependencies" = { "cert": ["key"], "key": ["cert"] }))]
 pub(super) struct PoliciesTable {
-    /// Where the policies are: `file:PATH`, `dir:PATH`, `etcd://host:2379/prefix/` or
-    /// `postgres://user@host/db?table=rate_limits`. For TLS, write `etcds://` or `sslmode=require`. PostgreSQL has only
-    /// the tiers and quotas of clients.
+    /// The policy source: `file:PATH`, `dir:PATH`, `etcd://host:2379/prefix/` or
+    /// `postgres://user@host/db?table=rate_limits`. For TLS, use `etcds://` or `sslmode=require`. PostgreSQL supplies
+    /// only per-client tiers and quotas.
     #[schemars(with = "syntax::PolicySource")]
     pub(super) source: SpannedText,
     /// The file or directory with the policies, if the source is PostgreSQL.
     #[schemars(with = "Option<syntax::Path>", extend("default" = "policies.toml"))]
     pub(super) base: Option<SpannedText>,
-    /// Keeps the last good policies, for a start while the source is down or wrong. Each node needs its own. The
-    /// default is `<node>.policies.json`.
+    /// A file that caches the last known good policies, so the node can start while the source is down or invalid. Each
+    /// node needs its own. The default is `<node>.policies.json`.
     #[schemars(with = "Option<syntax::Path>")]
     pub(super) cache: Option<SpannedText>,
-    /// The CA that signed the source's certificate (PEM). The default is the system's.
+    /// The CA that signed the source's certificate (PEM). The default is the system trust store.
     #[schemars(with = "Option<syntax::Path>")]
     pub(super) ca: Option<SpannedText>,
     /// The node's certificate (PEM), for a source that requires one.
     #[schemars(with = "Option<syntax::Path>")]
     pub(super) cert: Option<SpannedText>,
-    /// The key of `policies.cert` (PEM).
+    /// The private key for `policies.cert` (PEM).
     #[schemars(with = "Option<syntax::Path>")]
     pub(super) key: Option<SpannedText>,
-    /// Changed policies apply to a share of callers first, and are rolled back if they deny too many. Give all nodes
-    /// the same settings.
+    /// Rolls out policy changes to a share of callers first, and rolls them back if too many are denied. Use the same
+    /// settings on all nodes.
     pub(super) canary: Option<CanaryTable>,
 }
 
@@ -235,21 +235,21 @@ pub(super) struct CanaryTable {
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct EnvoyTable {
-    /// A YAML file of envoyproxy/ratelimit, or a directory of them.
+    /// An envoyproxy/ratelimit YAML file, or a directory of them.
     #[schemars(with = "Option<syntax::Path>")]
     pub(super) descriptors: Option<SpannedText>,
-    /// Allows several files with one domain.
+    /// Allows multiple files to share a domain.
     #[schemars(extend("default" = false))]
     pub(super) merge_domains: Option<bool>,
     /// Whether a denied call is counted on all its limits, or only on those that it exceeds.
     #[schemars(extend("default" = true))]
     pub(super) count_denied: Option<bool>,
-    /// Lets every call to these domains pass. Statuses and metrics still show what is over its limit.
+    /// Allows every call to these domains. Statuses and metrics still report exceeded limits.
     #[schemars(extend("default" = false))]
     pub(super) shadow: Option<bool>,
     /// Adds response headers for the last limit that denies the call, or else the one with the fewest units left.
     pub(super) headers: Option<EnvoyHeadersTable>,
-    /// How all limits of a domain count. The name `"*"` is for all other domains. A name with a dot needs quotes.
+    /// Settings for all limits in a domain. `"*"` matches any unlisted domain. Quote names that contain a dot.
     #[serde(default)]
     pub(super) domain: BTreeMap<String, DomainTable>,
 }
@@ -276,46 +276,48 @@ pub(super) struct ListenTable {
     /// `umask` decides who may use it.
     #[schemars(with = "Option<syntax::ListenAddress>", extend("default" = "127.0.0.1:8080"))]
     pub(super) http: Option<SpannedText>,
-    /// Where clients call over gRPC. By default, gRPC is off.
+    /// The gRPC address. gRPC is disabled by default.
     #[schemars(with = "Option<syntax::SocketAddress>")]
     pub(super) grpc: Option<SpannedText>,
-    /// When gRPC clients are asked to reconnect, so that new nodes get traffic too: `1s` to `24h`.
+    /// The connection age at which gRPC clients are asked to reconnect, which rebalances traffic onto new nodes: `1s`
+    /// to `24h`.
     #[schemars(with = "Option<syntax::Duration>", extend("default" = "5m"))]
     pub(super) grpc_connection_age: Option<SpannedText>,
-    /// Where operators read health, metrics and state. Keep it private.
+    /// The admin address, which serves health, metrics and state. Do not expose it publicly.
     #[schemars(with = "Option<syntax::SocketAddress>", extend("default" = "127.0.0.1:9090"))]
     pub(super) admin: Option<SpannedText>,
-    /// The maximum number of connections on each of `listen.http`, `listen.grpc` and `webhook.listen`. Then an idle one
-    /// makes room, or clients get a 503. The hard `ulimit -n` must allow 448 more files.
+    /// The maximum number of connections on each of `listen.http`, `listen.grpc` and `webhook.listen`. At the limit, an
+    /// idle connection is closed, or the new client gets a 503. The hard `ulimit -n` must allow 448 additional files.
     #[schemars(with = "Option<i64>", range(min = 1, max = 1_000_000), extend("default" = 10_000))]
     pub(super) max_connections: Option<Spanned<i64>>,
-    /// How long a check may take before `on_store_failure` answers it: `1ms` to `10s`. Set at least twice
-    /// `store.timeout`. If Redis is 5 ms away or more at startup, the default grows by six round trips.
+    /// How long a check can take before `on_store_failure` applies: `1ms` to `10s`. Set it to at least twice
+    /// `store.timeout`. If Redis latency is 5 ms or more at startup, the default grows by six round trips.
     #[schemars(with = "Option<syntax::Duration>", extend("default" = "100ms"))]
     pub(super) deadline: Option<SpannedText>,
     /// Serves `/healthz` and `/readyz` on `listen.http` too, for load balancers.
     #[schemars(extend("default" = false))]
     pub(super) health: Option<bool>,
-    /// How long a node still answers after `SIGTERM`: `0s` to `10m`. Give your load balancer time to notice that
-    /// `/readyz` fails.
+    /// How long the node keeps serving after `SIGTERM`: `0s` to `10m`. Allow enough time for your load balancer to
+    /// notice that `/readyz` is failing.
     #[schemars(with = "Option<syntax::Duration>", extend("default" = "5s"))]
     pub(super) drain: Option<SpannedText>,
-    /// The certificate for TLS on these addresses, with its chain (PEM).
+    /// The TLS certificate chain for these listeners (PEM).
     #[schemars(with = "Option<syntax::Path>")]
     pub(super) cert: Option<SpannedText>,
-    /// The key of `listen.cert` (PEM).
+    /// The private key for `listen.cert` (PEM).
     #[schemars(with = "Option<syntax::Path>")]
     pub(super) key: Option<SpannedText>,
-    /// Requires certificates signed by this CA (PEM) from clients and operators. It needs `listen.cert`.
+    /// Enables mutual TLS: clients and operators must present a certificate signed by this CA (PEM). Requires
+    /// `listen.cert`.
     #[schemars(with = "Option<syntax::Path>")]
     pub(super) client_ca: Option<SpannedText>,
-    /// A file with the admin token, in the same form. Requests that change something or name callers need it. Without
-    /// it, only the node's machine may send them.
+    /// A file containing the admin token, in the same format as `listen.token_file`. Requests that change state or
+    /// identify callers require the token. If unset, they are accepted only from the local machine.
     #[schemars(with = "Option<syntax::Path>")]
     pub(super) admin_token_file: Option<SpannedText>,
-    /// A file with the service token, or one token per line during a rotation. It is reloaded when it changes. A token
-    /// has 32 to 128 hexadecimal digits, or at least 16 other characters without spaces. Without it, reports and limits
-    /// that come with a request are rejected.
+    /// A file containing the service token, or one token per line during rotation. It is reloaded on change. A token is
+    /// 32 to 128 hexadecimal digits, or at least 16 other characters without spaces. If unset, reports and
+    /// request-supplied limits are rejected.
     #[schemars(with = "Option<syntax::Path>")]
     pub(super) token_file: Option<SpannedText>,
 }
@@ -323,29 +325,29 @@ pub(super) struct ListenTable {
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct IdentityTable {
-    /// The networks of proxies whose `X-Forwarded-For` counts, such as `10.0.0.0/8`, or `unix:` for the socket. Name
-    /// your gateway, or all its clients count as one address.
+    /// Proxy networks whose `X-Forwarded-For` is trusted, such as `10.0.0.0/8`, or `unix:` for the socket. Include your
+    /// gateway, or all of its clients will share one address.
     #[serde(default)]
     #[schemars(with = "Vec<syntax::Network>")]
     pub(super) trusted_proxies: Vec<SpannedText>,
     /// IPv6 addresses with the same prefix of this length count as one caller.
     #[schemars(with = "Option<u64>", range(min = 1, max = 128), extend("default" = 64))]
     pub(super) ipv6_prefix: Option<Spanned<u64>>,
-    /// The header with the path of the original request. A request without it is a 400, unless the path follows
+    /// The header carrying the original request path. Requests without it get a 400, unless the path is appended to
     /// `/v1/authorize`. By default, the node reads `X-Original-URI`, `X-Forwarded-Uri` and `X-Original-URL`.
     #[schemars(with = "Option<syntax::HeaderName>")]
     pub(super) route_header: Option<SpannedText>,
-    /// The header with the method of the original request. A request without it is a 400. By default, the node reads
+    /// The header carrying the original request method. Requests without it get a 400. By default, the node reads
     /// `X-Original-Method` and `X-Forwarded-Method`.
     #[schemars(with = "Option<syntax::HeaderName>")]
     pub(super) method_header: Option<SpannedText>,
-    /// Makes `/LOGIN` and `/login` one route. Write routes in policies in lower case then.
+    /// Treats `/LOGIN` and `/login` as the same route. Routes in policies must then be lowercase.
     #[schemars(extend("default" = false))]
     pub(super) ignore_case: Option<bool>,
-    /// Makes `/%2Flogin` and `/login` one route. Set it if your service decodes `%2F` before it chooses a handler.
+    /// Treats `/%2Flogin` and `/login` as the same route. Enable this if your service decodes `%2F` before routing.
     #[schemars(extend("default" = false))]
     pub(super) decode_slashes: Option<bool>,
-    /// The status of a denial, for gateways that do not pass on a 429.
+    /// The status code for denials, for gateways that do not forward a 429.
     #[schemars(with = "Option<u64>", range(min = 400, max = 499), extend("default" = 429))]
     pub(super) deny_status: Option<Spanned<u64>>,
     /// Attributes and their headers, such as `{ tier = "X-Plan" }`, or `{ ip = "CF-Connecting-IP" }` behind a CDN. By
@@ -354,8 +356,8 @@ pub(super) struct IdentityTable {
     #[serde(default)]
     #[schemars(with = "BTreeMap<String, syntax::HeaderName>")]
     pub(super) headers: BTreeMap<String, SpannedText>,
-    /// The node verifies tokens (JWT), and their claims become attributes. Without a valid token, a request lacks these
-    /// attributes, whatever its headers. A token must have `exp`, and clocks may differ by 60 s.
+    /// Verifies JWTs and maps their claims to attributes. Without a valid token, these attributes are absent and cannot
+    /// be supplied by headers. Tokens must have `exp`; 60 s of clock skew is tolerated.
     #[schemars(with = "Option<JwtTable>")]
     pub(super) jwt: Option<Spanned<JwtTable>>,
 }
@@ -370,15 +372,14 @@ pub(super) struct JwtTable {
     /// reloads the file, but never downloads keys.
     #[schemars(with = "syntax::Path")]
     pub(super) keys: Option<SpannedText>,
-    /// The allowed algorithms, by default those of the keys. A shared secret needs them named.
+    /// The accepted algorithms, inferred from the keys by default. Required for a shared secret.
     #[serde(default)]
     #[schemars(with = "Vec<String>")]
     #[schemars(extend("items" = { "enum": JWT_ALGORITHMS }))]
     pub(super) algorithms: Vec<SpannedText>,
     /// The `iss` that a token must have. By default, it is not checked.
     pub(super) issuer: Option<String>,
-    /// The `aud` that a token must have, or have in its list. Set it if the issuer also makes tokens for other
-    /// services.
+    /// The value that a token's `aud` must equal or contain. Set it if the issuer also serves other applications.
     pub(super) audience: Option<String>,
     /// Attributes and their claims. `org.id` is the member `id` of the claim `org`. Claims and headers supply at most
     /// 29 attributes.

@@ -1,4 +1,4 @@
-//! Whole configurations, good and contradictory.
+//! Tests of complete configurations, valid and invalid.
 
 use std::fs;
 
@@ -19,7 +19,7 @@ use super::*;
 
 const EXAMPLE: &str = include_str!("../../../../config/node.example.toml");
 
-/// A directory with a secret file that is good and one that is not.
+/// Creates a directory with one valid and one empty secret file.
 fn directory() -> TempDir {
     let directory = tempfile::tempdir().expect("a directory");
     fs::write(directory.path().join("secret"), "0123456789abcdef0123456789abcdef\n")
@@ -32,7 +32,7 @@ fn parse(text: &str) -> Result<NodeConfig, ConfigError> {
     NodeConfig::parse(text, directory().path())
 }
 
-/// What is wrong with a configuration, a line for each problem.
+/// Returns a configuration's errors, one string each.
 fn problems(text: &str) -> Vec<String> {
     let error = parse(text).expect_err("the configuration has problems");
     error.problems.iter().map(ConfigProblem::to_string).collect()
@@ -45,7 +45,7 @@ fn problem(text: &str) -> String {
     problems.remove(0)
 }
 
-/// A configuration of a cluster, with one line of its table replaced or (if empty) left out.
+/// Builds a cluster configuration with the line for `field` replaced by `line`, which may be empty.
 fn cluster(field: &str, line: &str) -> String {
     let all = [
         ("listen", "listen = \"127.0.0.1:7946\""),
@@ -146,7 +146,7 @@ fn the_example_states_what_it_shows() {
 /// A line of the example that sets a field to its default may be left out.
 #[test]
 fn the_example_names_the_defaults() {
-    // These are comments, so that they follow the round trip in a copy of the example.
+    // The example comments these out so that they keep adapting to the store's round-trip time.
     let example = ["deadline", "timeout", "p95"].iter().fold(EXAMPLE.to_owned(), |text, field| {
         text.replace(&format!("\n# {field} = "), &format!("\n{field} = "))
     });
@@ -409,7 +409,8 @@ fn the_number_of_connections_is_bounded_both_ways() {
     }
     for bad in ["0", "-1", "1000001"] {
         let problem = problem(&format!("[listen]\nmax_connections = {bad}"));
-        let expected = format!("2: field \"listen.max_connections\": {bad} is not 1 to 1000000");
+        let expected =
+            format!("2: field \"listen.max_connections\": {bad} is not within 1 to 1000000");
         assert_eq!(problem, expected);
     }
 }
@@ -523,7 +524,7 @@ fn redis_is_spoken_to_by_certificates_if_its_url_reports_it() {
         ("redis://x", "ca = \"a\"", "\"store.ca\": is for TLS: leave it out"),
         ("redis://x", "key = \"c\"", "\"store.key\": is for TLS: leave it out"),
         ("redis://x", "tls_name = 'a'", "\"store.tls_name\": is for TLS: leave it out"),
-        ("rediss://x", "tls_name = 'a b'", "\"store.tls_name\": is no DNS name"),
+        ("rediss://x", "tls_name = 'a b'", "\"store.tls_name\": must be a DNS name"),
         (
             "redis://:p@x",
             "password_file = 'p'",
@@ -535,8 +536,8 @@ fn redis_is_spoken_to_by_certificates_if_its_url_reports_it() {
             "sentinel_password_file = 'p'",
             "\"store.sentinel_password_file\": is for sentinels",
         ),
-        ("rediss://x", "cert = \"b\"", "\"store.cert\": comes with store.key"),
-        ("rediss://x", "key = \"c\"", "\"store.key\": comes with store.cert"),
+        ("rediss://x", "cert = \"b\"", "\"store.cert\": requires store.key"),
+        ("rediss://x", "key = \"c\"", "\"store.key\": requires store.cert"),
         ("rediss://x", "ca = \"\"", "\"store.ca\": is empty"),
     ] {
         let problem = problem(&with(url, more));
@@ -548,8 +549,8 @@ fn redis_is_spoken_to_by_certificates_if_its_url_reports_it() {
 fn redis_is_one_server() {
     let with = |url: &str| format!("[store]\nkind = \"redis\"\nurl = \"{url}\"");
     for (url, wanted) in [
-        ("rediss://:hunter2@x/#insecure", "has something behind a # or ?"),
-        ("redis://:hunter2@x/0?protocol=resp3", "has something behind a # or ?"),
+        ("rediss://:hunter2@x/#insecure", "contains a # or ?"),
+        ("redis://:hunter2@x/0?protocol=resp3", "contains a # or ?"),
         ("rediss://:hunter2@x/notanumber", "is not complete"),
         ("redis://:hunter2/+b=@x/0", "has a / in its user or password; write it as %2F"),
         ("redis-cluster://:hunter2/b@x:1,y:1", "has a / in its user or password"),
@@ -559,7 +560,7 @@ fn redis_is_one_server() {
         ("rediss+sentinel://:hunter2@x/y", "does not begin with redis://"),
         ("redis-cluster://:hunter2@x:1,y/3", "has only database 0"),
         ("redis-cluster://:hunter2@x:1,:hunter2@y:1", "is not redis-cluster://host:port"),
-        ("rediss-cluster://:hunter2@x/0#insecure", "has something behind a # or ?"),
+        ("rediss-cluster://:hunter2@x/0#insecure", "contains a # or ?"),
         ("http://:hunter2@x", "does not begin with redis://"),
         ("x:6379", "does not begin with redis://"),
         ("redis://", "is not complete"),
@@ -611,7 +612,7 @@ fn a_url_may_be_in_a_file() {
         assert!(error.starts_with("3: field \"store.url_file\": "), "{error}");
         assert!(error.contains(wrong) && !error.contains("hunter2"), "{error}");
     }
-    assert!(problem(&format!("{text}\nurl = \"redis://x\"")).contains("write only one"));
+    assert!(problem(&format!("{text}\nurl = \"redis://x\"")).contains("set only one"));
     assert!(problem(&text.replace("\"url\"", "\"none\"")).contains("none cannot be read"));
     assert!(problem("[store]\nurl_file = \"url\"").contains("memory store has no such setting"));
 }
@@ -769,7 +770,7 @@ fn an_identity_has_defaults_and_ranges() {
         ("ipv6_prefix = 129", "identity.ipv6_prefix\": 129 is not within 1 to 128"),
         ("deny_status = 399", "identity.deny_status\": 399 is not within 400 to 499"),
         ("deny_status = 500", "identity.deny_status\": 500 is not within 400 to 499"),
-        ("route_header = \"a b\"", "identity.route_header\": \"a b\" is not the name of a header"),
+        ("route_header = \"a b\"", "identity.route_header\": \"a b\" is not a valid header name"),
     ] {
         let problem = problem(&format!("[identity]\n{line}"));
         assert!(problem.starts_with("2: field \"") && problem.contains(wrong), "{problem}");
@@ -796,8 +797,8 @@ fn attributes_come_from_one_header_each() {
         ("headers = { ip = \"X-User-ID\" }", "already contains the attribute `user`"),
         ("headers = { route = \"X-Path\" }", "use identity.route_header instead"),
         ("headers = { method = \"X-Verb\" }", "use identity.method_header instead"),
-        ("headers = { \"\" = \"X-Device\" }", "the name of an attribute has 1 to 64 bytes"),
-        ("headers = { device = \"X-Device:\" }", "is not the name of a header"),
+        ("headers = { \"\" = \"X-Device\" }", "attribute names must be 1 to 64 bytes"),
+        ("headers = { device = \"X-Device:\" }", "is not a valid header name"),
         ("headers = { device = \"x-api-key\" }", "already contains the attribute `api_key`"),
         ("headers = { a = \"X-A\", b = \"x-a\" }", "already contains the attribute `a`"),
         ("headers = { a = \"X-Forwarded-For\" }", "already contains the address of the client"),
@@ -811,7 +812,7 @@ fn attributes_come_from_one_header_each() {
     let many: Vec<_> = (0..27).map(|n| format!("a{n} = \"X-{n}\"")).collect();
     let problem = problem(&format!("[identity]\nheaders = {{ {} }}", many.join(", ")));
     assert!(
-        problem.contains("30 attributes come from headers and claims, at most 29 may"),
+        problem.contains("30 attributes come from headers and claims, but at most 29 are allowed"),
         "{problem}"
     );
 }

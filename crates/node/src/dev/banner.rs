@@ -1,4 +1,4 @@
-//! What people read when the cluster is ready, and the example that it runs without `--policies`.
+//! The startup banner, and the example policies used without `--policies`.
 
 use std::{
     io::{self, Write as _},
@@ -7,8 +7,8 @@ use std::{
 
 use super::layout::RegionLayout;
 
-/// The limit is small, so that a few requests by hand reach it.
-const EXAMPLE_POLICY: &str = r#"# Each API key may send 5 requests a minute, to all regions together.
+/// The quota is small enough to exhaust by hand.
+const EXAMPLE_POLICY: &str = r#"# Each API key can send 5 requests per minute across all regions.
 
 [[policy]]
 name = "example"
@@ -39,7 +39,7 @@ pub(crate) fn example_policies() -> String {
     [EXAMPLE_POLICY, ADAPTERS_POLICY].concat()
 }
 
-/// Prints the addresses and a request to try. Standard output belongs to the lines for programs.
+/// Prints the addresses and a sample request to stderr. Stdout is reserved for machine-readable lines.
 pub(super) fn print(
     regions: &[RegionLayout],
     policies: &Path,
@@ -52,7 +52,7 @@ pub(super) fn print(
     let rows: Vec<_> =
         firsts().map(|(name, node)| format!("  {name:width$}  http://{}", node.http)).collect();
     let advice = if is_example {
-        "The sixth request of a minute is refused, in whichever region you send it."
+        "The sixth request within a minute is denied, whichever region receives it."
     } else {
         "Give it the attributes that your policies match."
     };
@@ -69,14 +69,14 @@ pub(super) fn print(
         r#"
 Tidegate is ready. The console is at http://{admin}/
 
-Its regions take checks at
+Send checks to any region:
 {rows}
 
 Try this request. {advice}
 
   curl -i http://{http}/v1/check -d '{{"attributes":{{"api_key":"ada"}}}}'
 
-{adapters}The nodes follow your changes to {policies}
+{adapters}The nodes reload automatically when you edit {policies}
 Ctrl-C stops them.
 
 "#,

@@ -1,7 +1,7 @@
-//! Becomes another program that dies with its parent, however the parent dies.
+//! Execs a program that is killed when its parent dies.
 //!
-//! A program of its own stands between `dev` and its children. The request "kill me when my parent dies" must be made
-//! in the child: after the fork, before the exec.
+//! The parent-death signal must be set in the child between fork and exec, so `dev` starts its children through this
+//! wrapper.
 
 use std::{ffi::OsString, os::unix::process::CommandExt, process::Command};
 
@@ -12,16 +12,16 @@ use crate::cli::exit::{CliError, Exit};
 /// `tidegate exec-child --parent PID -- COMMAND ARGUMENTS…`.
 #[derive(Debug, Args)]
 pub(crate) struct ExecChild {
-    /// Process id of who starts this.
+    /// The parent's process ID.
     #[arg(long, value_name = "PID")]
     parent: i32,
-    /// The program to become, and its arguments.
+    /// The program to exec, and its arguments.
     #[arg(last = true, required = true)]
     command: Vec<OsString>,
 }
 
 impl ExecChild {
-    /// The arguments with which this very executable becomes `command`.
+    /// Builds the arguments that make this executable exec `command`.
     pub(super) fn arguments(parent: u32, command: Vec<OsString>) -> Vec<OsString> {
         let mut all: Vec<OsString> =
             ["exec-child", "--parent", &parent.to_string(), "--"].map(OsString::from).into();
@@ -30,9 +30,9 @@ impl ExecChild {
     }
 }
 
-/// Becomes the program. Returns only if it cannot.
+/// Execs the program, returning only on failure.
 ///
-/// The kernel sends the signal when the *thread* that forked ends. So that thread must live as long as its process.
+/// The kernel sends the signal when the forking *thread* exits, so that thread must live as long as the parent process.
 pub(crate) fn run(args: &ExecChild) -> Result<Exit, CliError> {
     die_with_parent(args.parent)?;
     let (program, arguments) = args.command.split_first().expect("clap requires one at least");
@@ -44,16 +44,17 @@ pub(crate) fn run(args: &ExecChild) -> Result<Exit, CliError> {
 fn die_with_parent(parent: i32) -> Result<(), CliError> {
     use rustix::process::{Signal, getppid, set_parent_process_death_signal};
 
-    set_parent_process_death_signal(Some(Signal::KILL))
-        .map_err(|error| CliError::broken(format_args!("cannot be bound to a parent: {error}")))?;
-    // A parent that died before the line above sends no signal any more.
+    set_parent_process_death_signal(Some(Signal::KILL)).map_err(|error| {
+        CliError::broken(format_args!("cannot set parent-death signal: {error}"))
+    })?;
+    // No signal arrives if the parent died before it was set up.
     match getppid() {
         Some(pid) if pid.as_raw_nonzero().get() == parent => Ok(()),
         _ => Err(CliError::broken(format_args!("the parent, process {parent}, is gone"))),
     }
 }
 
-/// Other systems have no such signal: a `dev` that is killed leaves its children behind there.
+/// Only Linux has a parent-death signal. Elsewhere, killing `dev` orphans its children.
 #[cfg(not(target_os = "linux"))]
 fn die_with_parent(_parent: i32) -> Result<(), CliError> {
     Ok(())

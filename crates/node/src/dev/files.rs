@@ -1,4 +1,4 @@
-//! Writes the files of each node: configuration, certificates, secret, distances.
+//! Writes each node's configuration, certificates, secret and simulated latencies.
 
 use std::{
     fmt::Write,
@@ -14,8 +14,8 @@ use super::{
 
 use crate::cli::{arguments::Wan, certs, exit::CliError};
 
-/// The timeout of Redis. It is far longer than the default: a whole cluster shares this machine, and a stall of it
-/// should not look like a broken store.
+/// Much longer than the default, because the whole cluster shares one machine and a stall should not look like a store
+/// outage.
 const STORE_TIMEOUT: &str = "500ms";
 /// How long a check may take, for the same reason. It stays below the default timeout of clients, which is 1 s.
 const CHECK_DEADLINE: &str = "800ms";
@@ -75,7 +75,7 @@ pub(super) fn dev_token(root: &Path) -> Result<PathBuf, CliError> {
     Ok(path)
 }
 
-/// Creates the directory of a region's own Redis below `root`.
+/// Creates the data directory under `root` for a Redis that `dev` starts.
 pub(super) fn redis_home(root: &Path, region: &str) -> Result<PathBuf, CliError> {
     let home = root.join("redis").join(region);
     create_directory(&home)?;
@@ -131,7 +131,7 @@ fn node_toml(node: &NodeLayout, store: &DevStore, home: &Path, shared: &Shared<'
     }
     if !matches!(store, DevStore::Memory) {
         put(&format!("timeout = \"{STORE_TIMEOUT}\""));
-        // On a shared machine, a slow answer says nothing about the store.
+        // On a shared machine, latency is not a sign of store health.
         put("breaker.p95 = \"off\"");
     }
     put("\n[cluster]");
@@ -146,7 +146,7 @@ fn node_toml(node: &NodeLayout, store: &DevStore, home: &Path, shared: &Shared<'
     text
 }
 
-/// Quotes a path as a TOML string; JSON's escapes are valid in TOML. Nothing in it is an environment variable.
+/// Quotes a path as a TOML string (JSON escapes are valid TOML) and escapes variable substitution.
 fn quoted(path: &Path) -> String {
     serde_json::Value::from(path.to_string_lossy().replace("${", "$${")).to_string()
 }
@@ -187,7 +187,7 @@ mod tests {
         }
     }
 
-    /// The configuration as a node parses it, with an existing secret.
+    /// Generates a configuration and parses it as a node would.
     fn parsed(store: &DevStore) -> NodeConfig {
         let home = tempfile::tempdir().expect("a directory");
         let secret = home.path().join("secret");

@@ -13,7 +13,7 @@ use crate::cli::{
     commands::without_credentials,
 };
 
-/// More regions would reach the ports of the next hundred.
+/// More regions would overlap with the next node's port range.
 const MAX_REGIONS: usize = 10;
 
 /// One node of the cluster, and its four ports on the loopback address.
@@ -26,7 +26,7 @@ pub(super) struct NodeLayout {
     pub(super) admin: SocketAddrV4,
     /// UDP.
     pub(super) cluster: SocketAddrV4,
-    /// The addresses of the peers that it starts from.
+    /// Seed node addresses.
     pub(super) seeds: Vec<SocketAddrV4>,
 }
 
@@ -37,9 +37,9 @@ pub(super) enum DevStore {
     Memory,
     /// A Redis that `dev` starts on this port of the loopback address.
     OwnRedis(SocketAddrV4),
-    /// A Redis that runs already.
+    /// An existing Redis server.
     GivenRedis {
-        /// Where it is.
+        /// The server URL.
         url: String,
         /// The prefix of the region's keys: two regions may share one server.
         namespace: String,
@@ -47,7 +47,7 @@ pub(super) enum DevStore {
 }
 
 impl DevStore {
-    /// Its name in a ready line: `memory`, or the URL without user and password.
+    /// Returns the name used in the ready line: `memory`, or the URL without credentials.
     pub(super) fn name(&self) -> String {
         match self {
             Self::Memory => "memory".into(),
@@ -57,7 +57,7 @@ impl DevStore {
     }
 }
 
-/// Without user and password.
+/// Omits credentials.
 impl fmt::Debug for DevStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.name())
@@ -80,8 +80,8 @@ pub(super) fn regions(args: &Dev) -> anyhow::Result<Vec<RegionLayout>> {
     let seeds: Vec<_> = regions.iter().map(|region| region.nodes[0].cluster).collect();
     let neighbour = regions[0].nodes.get(1).map(|node| node.cluster);
     for node in regions.iter_mut().flat_map(|region| &mut region.nodes) {
-        // All nodes start from the first one. That one starts from another region, so that it finds the others again
-        // after it has died.
+        // Every node uses the first as its seed. The first uses a node in another region, so that it can rejoin after a
+        // restart.
         let seed = if node.cluster == seeds[0] {
             seeds.get(1).copied().or(neighbour)
         } else {

@@ -48,7 +48,7 @@ pub(crate) fn run(args: &Dev) -> Result<Exit, CliError> {
     let needs_token =
         policies.is_none_or(|set| set.policies.iter().any(|policy| policy.request_limits));
     runtime()?.block_on(async {
-        // Before the first file and the first child: from here on no signal ends this process without stopping them.
+        // Install signal handlers before creating files or children, so that a signal always triggers cleanup.
         let signal = stop_signal()
             .map_err(|error| CliError::broken(format_args!("cannot receive signals: {error}")))?;
         LocalCluster::prepare(args, regions, needs_token)?.run(signal).await
@@ -58,7 +58,7 @@ pub(crate) fn run(args: &Dev) -> Result<Exit, CliError> {
 /// A cluster whose files are written, and which has not started yet.
 struct LocalCluster {
     regions: Vec<RegionLayout>,
-    /// In the order of the nodes.
+    /// One entry per node, in layout order.
     files: Vec<NodeFiles>,
     policies: PathBuf,
     is_example: bool,
@@ -69,7 +69,7 @@ struct LocalCluster {
     executable: PathBuf,
     restart: bool,
     stop: CancellationToken,
-    /// Removed with the cluster. Only a `dev` that is killed leaves it behind.
+    /// Deleted on exit, unless `dev` is killed.
     root: TempDir,
 }
 
@@ -91,7 +91,7 @@ impl LocalCluster {
             CliError::broken(format_args!("cannot find its own executable: {error}"))
         })?;
         let root = tempfile::Builder::new().prefix("tidegate-dev-").tempdir().map_err(|error| {
-            CliError::broken(format_args!("cannot make a temporary directory: {error}"))
+            CliError::broken(format_args!("cannot create a temporary directory: {error}"))
         })?;
         let policies = match &args.policies {
             Some(own) => std::path::absolute(own)
@@ -112,7 +112,7 @@ impl LocalCluster {
         };
         let files = files::write(root.path(), &regions, &policies, token.as_deref(), args.wan)?;
         for node in &files {
-            // A URL of --redis-url may be invalid; better reported before the first child starts.
+            // Catch an invalid --redis-url before starting any children.
             commands::validate_config(&node.config)?;
         }
         let stop = CancellationToken::new();
@@ -156,12 +156,12 @@ impl LocalCluster {
             broken = broken.or(failure_of(ended));
         }
         if let Err(error) = self.root.close() {
-            tracing::warn!(%error, "the temporary directory is left behind");
+            tracing::warn!(%error, "cannot remove the temporary directory");
         }
         broken.map_or(Ok(Exit::Done), Err)
     }
 
-    /// Greets when all nodes are ready, and never returns.
+    /// Prints the banner once all nodes are ready, then waits forever.
     async fn greet<T>(&self) -> T {
         let _ready = self.announced.acquire_many(self.files.len() as u32).await;
         banner::print(&self.regions, &self.policies, self.is_example, self.token_hint.as_deref());

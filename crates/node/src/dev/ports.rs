@@ -12,7 +12,7 @@ use crate::cli::exit::CliError;
 ///
 /// Another process may still take a port between the probe and the start; then the node reports that itself.
 pub(super) fn check_ports_free(regions: &[RegionLayout]) -> Result<(), CliError> {
-    // All are held until the last has been tried, which also finds two uses of one port.
+    // Holding every socket until the end also detects duplicate ports.
     let mut tcp = Vec::new();
     let mut udp = Vec::new();
     for region in regions {

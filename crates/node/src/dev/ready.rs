@@ -16,7 +16,7 @@ use crate::cli::{output, request::fetch};
 const POLL: Duration = Duration::from_millis(25);
 /// The timeout of one request; after it the node is queried again.
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// How often a message reports that a node is still not ready.
+/// How often to warn that a node is still not ready.
 const REMIND: Duration = Duration::from_secs(10);
 
 /// Fetches a path from a node's admin listener. The error describes anything but a 200 with JSON.

@@ -21,19 +21,19 @@ use crate::cli::exit::{CliError, Exit};
 
 /// How long a child may take to stop after the signal.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
-/// A child that ran this long did not fail at its start.
+/// The uptime after which a child is no longer considered to be crash-looping.
 const HEALTHY_UPTIME: Duration = Duration::from_secs(1);
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
-/// How much is shown of the log of a child that died.
+/// How much of a dead child's log to show.
 const TAIL_LINES: usize = 15;
 const TAIL_BYTES: u64 = 8 * 1024;
 
 /// The supervisor of one child.
 pub(super) struct ChildSupervisor {
-    /// The name in messages: `eu-0`, `Redis of eu`.
+    /// The name used in messages, such as `eu-0`.
     pub(super) name: String,
-    /// This very executable, which becomes `command`.
+    /// The current executable, which execs `command`.
     pub(super) executable: PathBuf,
     pub(super) command: Vec<OsString>,
     /// The file to which its output is appended.
@@ -42,7 +42,7 @@ pub(super) struct ChildSupervisor {
     pub(super) restart: bool,
     /// Signals that the cluster stops.
     pub(super) stop: CancellationToken,
-    /// What is printed whenever it has become ready. Redis has none.
+    /// Printed each time the child becomes ready. `None` for Redis.
     pub(super) ready_message: Option<ReadyMessage>,
 }
 
@@ -78,7 +78,7 @@ impl ChildSupervisor {
                 return Err(CliError::broken(self.with_tail(&fate)));
             }
             let wait = pause.after_uptime(born.elapsed());
-            let fate = format!("{fate}; it is started again in {wait:?}");
+            let fate = format!("{fate}; restarting in {wait:?}");
             tracing::warn!("{}", self.with_tail(&fate));
             tokio::select! {
                 () = self.stop.cancelled() => return Ok(()),
@@ -95,7 +95,8 @@ impl ChildSupervisor {
                 .stdin(Stdio::null())
                 .stdout(output()?)
                 .stderr(output()?)
-                // A process group of its own: ^C reaches only `dev`, which then stops its children in order.
+                // Use a separate process group so that Ctrl-C reaches only `dev`, which then stops its children
+                // gracefully.
                 .process_group(0)
                 .kill_on_drop(true)
                 .spawn()
@@ -107,12 +108,12 @@ impl ChildSupervisor {
         Ok(child)
     }
 
-    /// Stops the child, by SIGTERM at first.
+    /// Sends SIGTERM, then kills the child if it does not exit in time.
     async fn end(&self, mut child: Child) -> Result<(), CliError> {
         if let Some(pid) = child.id().and_then(|pid| Pid::from_raw(pid.cast_signed()))
             && let Err(error) = kill_process(pid, Signal::TERM)
         {
-            tracing::debug!(name = self.name, %error, "was gone already");
+            tracing::debug!(name = self.name, %error, "already exited");
         }
         let ended = match timeout(STOP_TIMEOUT, child.wait()).await {
             Ok(ended) => ended,
@@ -127,7 +128,7 @@ impl ChildSupervisor {
     }
 
     fn unwaitable(&self, error: &io::Error) -> CliError {
-        CliError::broken(format_args!("cannot stop {} or wait for its end: {error}", self.name))
+        CliError::broken(format_args!("cannot stop {} or wait for it to exit: {error}", self.name))
     }
 
     fn with_tail(&self, fate: &str) -> String {
@@ -153,10 +154,10 @@ fn tail(log: &Path) -> io::Result<String> {
     Ok(last.iter().map(|line| format!("  | {line}")).collect::<Vec<_>>().join("\n"))
 }
 
-/// How long to wait before a restart: not at all, unless the child keeps dying.
+/// Restarts immediately at first, and backs off if the child keeps crashing.
 #[derive(Debug, Default)]
 struct RestartBackoff {
-    /// `None` while it has not died, or not at its start.
+    /// The previous delay, or `None` before the first crash.
     last: Option<Duration>,
 }
 

@@ -1,4 +1,4 @@
-//! The distances between the regions of a local cluster, and the file that gives them to a node.
+//! Generates the file that configures simulated latency between local regions.
 
 use std::fmt::Write;
 
@@ -7,10 +7,9 @@ use tidegate_model::latency::typical_round_trip;
 use super::layout::RegionLayout;
 use crate::cli::arguments::Wan;
 
-/// The file for the nodes of `own`: every other region, its cluster addresses, and its round trip.
+/// Builds the file for nodes in region `own`, listing each other region's cluster addresses and round-trip time.
 ///
-/// Without a round trip the region is as near as this machine. It is listed all the same, so that a node knows which
-/// addresses a fault towards that region affects.
+/// Regions are listed even without added latency, because fault injection needs their addresses.
 pub(super) fn file(own: &str, regions: &[RegionLayout], wan: Wan) -> String {
     let mut text = String::from("# What this node must know to imitate a wide area network.\n");
     for region in regions.iter().filter(|region| region.name != own) {

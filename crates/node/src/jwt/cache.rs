@@ -1,4 +1,4 @@
-//! A bounded cache of verified tokens. To verify a signature takes 20 to 150 µs, and to find a token here about one.
+//! A bounded cache of verified tokens. Verification takes 20 to 150 µs, and a cache hit about 1 µs.
 
 use std::sync::Arc;
 
@@ -6,12 +6,12 @@ use quick_cache::sync::Cache;
 use siphasher::sip128::SipHasher24;
 
 const MAX_TOKENS: usize = 8_192;
-/// Tokens whose attributes have more bytes are verified each time, so that memory has a bound.
+/// Tokens with larger attributes are not cached, which bounds memory use.
 const MAX_VALUE_BYTES: usize = 1_024;
 
-/// The tokens that were verified and used last. Invalid tokens are not in it, so no flood of them can evict a valid one.
+/// Recently used valid tokens. Invalid ones are never cached, so a flood of them cannot evict anything.
 pub(super) struct TokenCache {
-    /// Keyed by a random number, so that a client cannot find two tokens with the same fingerprint.
+    /// Randomly keyed, so that clients cannot craft collisions.
     hasher: SipHasher24,
     tokens: Cache<u128, CachedToken>,
 }
@@ -19,7 +19,7 @@ pub(super) struct TokenCache {
 /// A verified token.
 #[derive(Clone)]
 pub(super) struct CachedToken {
-    /// The last second in which it is valid, since 1970.
+    /// The last valid second, as a Unix timestamp.
     pub(super) valid_until: u64,
     /// The values of the attributes, in the order of the settings.
     pub(super) values: Arc<[Option<String>]>,

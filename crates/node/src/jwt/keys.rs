@@ -1,6 +1,6 @@
-//! Reads the keys that verify tokens: from a JWKS file (RFC 7517), a PEM file, or a file with a shared secret.
+//! Loads verification keys from a JWKS (RFC 7517), PEM or shared secret file.
 //!
-//! Each key verifies only algorithms of its own kind. So a client cannot use a public key as the secret of an HMAC.
+//! Each key is restricted to its own algorithm family, so a public key can never be used as an HMAC secret.
 
 use jsonwebtoken::{
     Algorithm, AlgorithmFamily, DecodingKey, DecodingKeyKind, Header, Validation,
@@ -15,9 +15,9 @@ use x509_parser::{
 
 use crate::config::JwtConfig;
 
-/// How far the clocks of a token's issuer and of this machine may differ.
+/// The tolerated clock skew between the issuer and this node.
 pub(super) const LEEWAY_SECONDS: u64 = 60;
-/// The most keys of one file. Those without a `kid` are tried one after the other.
+/// The maximum number of keys per file. Keys without a `kid` are tried in turn.
 const MAX_KEYS: usize = 32;
 /// The shortest modulus of an RSA key, in bytes: 2048 bits.
 const MIN_MODULUS_BYTES: usize = 256;
@@ -52,7 +52,7 @@ pub enum KeyError {
          a private one"
     )]
     UnexpectedPemLabel(String),
-    #[error("this file has a key of another type than RSA, ECDSA and Ed25519, or a damaged one")]
+    #[error("this file has a key that is corrupt or is not RSA, ECDSA or Ed25519")]
     UnsupportedKey,
     #[error("this file has an RSA key of {0} bits, at least 2048 are needed")]
     WeakRsaKey(usize),
@@ -63,9 +63,9 @@ pub enum KeyError {
     WeakSecret(usize),
 }
 
-/// A key, and what a token must fulfil that it verifies.
+/// A key and the validation rules for its tokens.
 pub(super) struct VerificationKey {
-    /// Its name (`kid`). Without one, it is tried for each token.
+    /// The key ID (`kid`). A key without one is tried for every token.
     id: Option<String>,
     pub(super) key: DecodingKey,
     pub(super) validation: Validation,
@@ -82,7 +82,7 @@ impl VerificationKey {
 /// A key in the file.
 struct FileKey {
     id: Option<String>,
-    /// The only algorithm that it is for, if the file says so.
+    /// The algorithm that the file restricts this key to, if any.
     algorithm: Option<Algorithm>,
     key: DecodingKey,
 }
@@ -93,7 +93,7 @@ impl FileKey {
     }
 }
 
-/// Reads the content of a file with keys. The error says what is wrong, and how to correct it.
+/// Parses a key file.
 pub(super) fn parse(
     content: &[u8],
     settings: &JwtConfig,
@@ -106,7 +106,7 @@ pub(super) fn parse(
     } else if is_pem {
         pem_keys(content)?
     } else if has_secret {
-        // Only if the settings say so: a damaged file with public keys must not become a secret.
+        // Secrets require opting in, so that a corrupt public key file is never treated as one.
         let secret = DecodingKey::from_secret(content).map_err(|_| KeyError::EmptySecret)?;
         vec![FileKey::nameless(secret)]
     } else {
@@ -148,7 +148,7 @@ struct JwksFile {
 
 fn jwks_keys(content: &[u8]) -> Result<Vec<FileKey>, KeyError> {
     let file: JwksFile = serde_json::from_slice(content).map_err(|error| {
-        // Not the library's message: it may quote a secret.
+        // Discard the library's message, which could quote a secret.
         KeyError::InvalidJwks(error.line(), error.column())
     })?;
     let mut keys = Vec::new();
@@ -232,7 +232,7 @@ fn algorithms_of(key: &DecodingKey) -> &'static [Algorithm] {
     }
 }
 
-/// Refuses a key that is easy to break.
+/// Rejects weak keys.
 fn check_strength(key: &DecodingKey) -> Result<(), KeyError> {
     match key.kind() {
         DecodingKeyKind::RsaModulusExponent { n, .. } if n.len() < MIN_MODULUS_BYTES => {
@@ -247,7 +247,7 @@ fn check_strength(key: &DecodingKey) -> Result<(), KeyError> {
     }
 }
 
-/// What a token must fulfil, beside its signature.
+/// Builds the claim validation rules.
 fn validation(algorithms: Vec<Algorithm>, settings: &JwtConfig) -> Validation {
     let mut validation = Validation {
         algorithms,

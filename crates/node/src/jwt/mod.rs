@@ -1,4 +1,4 @@
-//! Tokens (JSON Web Tokens, RFC 7519) that prove who a client is. Verifies them, and turns their claims into attributes.
+//! Verifies JSON Web Tokens (RFC 7519) and maps their claims to attributes.
 
 use std::{
     fs::File,
@@ -32,7 +32,7 @@ pub(crate) mod test_tokens;
 #[cfg(test)]
 mod tests;
 
-/// The longest file with keys, in bytes.
+/// The maximum key file size.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// Why a key file cannot be loaded.
@@ -49,31 +49,31 @@ pub enum KeyFileError {
     Invalid(PathBuf, KeyError),
 }
 
-/// Why a token proves nothing. No variant holds a part of the token, so that it can be logged.
+/// Why a token was rejected. Safe to log, since no variant contains token data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// It was valid once.
+    /// The token has expired.
     #[error("it has expired")]
     Expired,
-    /// It begins to be valid later.
+    /// The token's `nbf` is in the future.
     #[error("it is not valid yet (`nbf`): compare the clocks of its issuer and this machine")]
     NotYetValid,
     /// It cannot be parsed, or has no signature.
     #[error("it is not a signed JSON Web Token, or its `alg` is not supported")]
     Malformed,
-    /// No key is for it.
+    /// No key matches the token.
     #[error("`identity.jwt.keys` has no key for its `kid` and `alg`")]
     UnknownKey,
-    /// Something else signed it.
-    #[error("its signature is wrong")]
+    /// The signature is invalid.
+    #[error("its signature is invalid")]
     WrongSignature,
     /// A claim that is checked is missing or malformed.
     #[error("its `exp`, `nbf`, `iss` or `aud` is missing, or has the wrong type")]
     MissingClaim,
-    /// Another issuer made it.
+    /// The issuer does not match.
     #[error("its `iss` is not `identity.jwt.issuer`")]
     WrongIssuer,
-    /// It was made for another service.
+    /// The audience does not match.
     #[error("its `aud` is not `identity.jwt.audience`")]
     WrongAudience,
 }
@@ -94,24 +94,23 @@ impl From<Error> for TokenError {
     }
 }
 
-/// Verifies tokens by the keys in a file, which may be replaced at any time.
+/// Verifies tokens against a reloadable key file.
 pub struct TokenVerifier {
     settings: JwtConfig,
     in_force: ArcSwap<KeySet>,
 }
 
-/// The keys of one state of the file.
+/// The keys from one version of the file.
 struct KeySet {
-    /// The content of the file, by which a change is recognised.
+    /// The raw file contents, used to detect changes.
     content: Vec<u8>,
     keys: Vec<VerificationKey>,
-    /// The tokens that these keys have verified. New keys begin with an empty cache, so a key that was removed verifies
-    /// nothing any more.
+    /// Tokens verified by these keys. A reload starts with an empty cache, so removing a key revokes its tokens.
     cache: TokenCache,
 }
 
 impl TokenVerifier {
-    /// Reads the keys. The error says what is wrong with the file.
+    /// Loads the key file.
     pub fn new(settings: JwtConfig) -> Result<Self, KeyFileError> {
         signatures::install();
         let keys = read(&settings.keys)?;
@@ -119,12 +118,12 @@ impl TokenVerifier {
         Ok(Self { settings, in_force })
     }
 
-    /// The file with the keys.
+    /// Returns the path of the key file.
     pub fn key_file(&self) -> &Path {
         &self.settings.keys
     }
 
-    /// Reads the keys again, and returns whether they have changed. A file with a mistake changes nothing.
+    /// Reloads the keys and returns whether they changed. On error, the current keys stay in use.
     pub fn reload(&self) -> Result<bool, KeyFileError> {
         let content = read(&self.settings.keys)?;
         if content == self.in_force.load().content {
@@ -134,7 +133,7 @@ impl TokenVerifier {
         Ok(true)
     }
 
-    /// The names and values of the attributes that a token proves.
+    /// Verifies a token and returns its attributes as name-value pairs.
     pub fn verify(&self, token: &str) -> Result<Vec<(&str, String)>, TokenError> {
         let now = clock::unix_time().as_secs();
         let key_set = self.in_force.load();
@@ -167,7 +166,7 @@ impl KeySet {
         Ok(Self { content, keys, cache: TokenCache::new(rand::random()) })
     }
 
-    /// The claims of a token whose signature, times, issuer and audience are right.
+    /// Validates the signature, validity period, issuer and audience, and returns the claims.
     fn verified_claims(&self, token: &str) -> Result<Value, TokenError> {
         let header = decode_header(token)?;
         // Names extensions that a reader must understand (RFC 7515, 4.1.11). None are supported.
@@ -188,7 +187,6 @@ impl KeySet {
     }
 }
 
-/// Reads the file with the keys.
 fn read(path: &Path) -> Result<Vec<u8>, KeyFileError> {
     let mut content = Vec::new();
     let read =

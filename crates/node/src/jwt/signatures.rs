@@ -1,4 +1,4 @@
-//! Verifies signatures by `ring`, as TLS does, so that the node has one library for cryptography.
+//! Verifies signatures with `ring`, which TLS also uses, to avoid a second crypto library.
 
 use jsonwebtoken::{
     Algorithm, DecodingKey, DecodingKeyKind, EncodingKey,
@@ -21,7 +21,7 @@ static RING: CryptoProvider = CryptoProvider {
 
 /// Makes `jsonwebtoken` use `ring` in this process.
 pub(super) fn install() {
-    // Fails if it was installed before, which is as good.
+    // Fails only if a provider is already installed.
     let _ = RING.install_default();
 }
 

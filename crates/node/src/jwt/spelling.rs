@@ -1,7 +1,7 @@
-//! Finds the token in a header, and recognises tokens that a client has spelled in another way.
+//! Extracts tokens from headers and detects non-canonical encodings.
 //!
-//! Many libraries accept padding, unused bits, or stray characters in a token. Such a token must not pass as no token,
-//! or a blocked user would count by its address and still reach the service.
+//! Many libraries tolerate padding, trailing bits or stray characters. If such a token were treated as absent, a
+//! blocked user would be limited by IP address instead and could still reach the service.
 
 use base64::{
     Engine as _, alphabet,
@@ -12,7 +12,7 @@ use base64::{
 };
 use serde_json::{Map, Value};
 
-/// Base64 for URLs that ignores the unused bits of the last digit.
+/// A base64url decoder that ignores trailing bits.
 const LENIENT: GeneralPurpose =
     GeneralPurpose::new(&alphabet::URL_SAFE, NO_PAD.with_decode_allow_trailing_bits(true));
 /// Shorter claims have no room for `exp`. Skipping them keeps a header full of dots cheap.
@@ -29,7 +29,7 @@ pub(crate) fn token_in(value: &str) -> Option<&str> {
     is_token.then_some(token)
 }
 
-/// Whether the value of a header has the claims of a JWT, but not the spelling of RFC 7515.
+/// Whether a header value contains JWT claims but is not canonically encoded per RFC 7515.
 pub(crate) fn is_respelled(value: &str) -> bool {
     let Some((before_last_dot, _)) = value.rsplit_once('.') else { return false };
     let mut between_dots = before_last_dot.split('.').skip(1);
@@ -37,7 +37,7 @@ pub(crate) fn is_respelled(value: &str) -> bool {
         && between_dots.any(|part| part.len() >= MIN_CLAIMS_DIGITS && is_json_object(part))
 }
 
-/// Whether a text is three parts in base64 for URLs, without padding and unused bits, and begins with a header.
+/// Whether `token` has three strict base64url parts, the first of which is a JSON header.
 fn is_canonical(token: &str) -> bool {
     let parts: Vec<_> = token.splitn(4, '.').collect();
     parts.len() == 3

@@ -1,4 +1,4 @@
-//! Makes keys and tokens for tests, with `ring` and by hand.
+//! Builds test keys and tokens directly with `ring`.
 
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384, PKCS_ED25519};
 use ring::{
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 /// A shared secret.
 pub(crate) const SECRET: &str = "a secret of 32 bytes or a few more";
 
-/// An RSA key that only tests use. To make one takes too long.
+/// A checked-in test key, since RSA key generation is slow.
 const RSA_KEY: &[u8] = include_bytes!("test_rsa_key.der");
 
 /// A token with these claims, signed by [`SECRET`].

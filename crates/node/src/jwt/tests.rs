@@ -1,4 +1,4 @@
-//! Tokens of every algorithm, and those that clients forge.
+//! Tests of valid and forged tokens for every algorithm.
 
 use std::{fs, path::PathBuf};
 
@@ -26,7 +26,6 @@ impl JwtTest {
         Self::try_new(keys, adjust).unwrap()
     }
 
-    /// The error says what is wrong with the keys.
     fn try_new(
         keys: impl AsRef<[u8]>,
         adjust: impl FnOnce(&mut JwtConfig),
@@ -54,7 +53,7 @@ impl JwtTest {
         })
     }
 
-    /// The user whom a token proves.
+    /// Verifies a token and formats its attributes.
     fn user(&self, token: &str) -> Result<String, TokenError> {
         let attributes = self.verifier.verify(token)?;
         Ok(attributes.into_iter().map(|(name, value)| format!("{name}={value}")).collect())
@@ -87,7 +86,7 @@ fn a_token_of_each_algorithm_proves_its_user() {
     assert_eq!(JwtTest::new(jwks(&[secret]), |_| {}).user(&hs256(ANN)).as_deref(), Ok("user=ann"));
 }
 
-/// The certificate of an issuer, as some publish it.
+/// Some issuers publish their keys as certificates.
 #[test]
 fn a_certificate_has_a_public_key() {
     let pair = rcgen::KeyPair::generate().unwrap();
@@ -111,7 +110,7 @@ fn a_client_cannot_choose_how_his_token_is_verified() {
                 assert_eq!(test.user(&forged), Err(TokenError::UnknownKey));
             }
         }
-        // Its own key, in the header.
+        // An attacker's key embedded in the header.
         let own = TestKey::new("ES256");
         let header = json!({"alg": "ES256", "jwk": own.public_jwk("k")});
         assert_eq!(test.user(&token(&header, ANN, |_| vec![0; 64])), Err(TokenError::UnknownKey));
@@ -161,7 +160,7 @@ fn times_issuer_and_audience_are_checked() {
     ] {
         assert_eq!(user(change.clone()), Err(error), "{change}");
     }
-    // Without the settings, the two may be anything.
+    // `iss` and `aud` are not checked unless configured.
     let test = JwtTest::with_secret(|_| {});
     let other = json!({"sub": "ann", "exp": now, "iss": "x", "aud": "y"}).to_string();
     assert_eq!(test.user(&hs256(&other)).as_deref(), Ok("user=ann"));
@@ -184,7 +183,7 @@ fn keys_are_found_by_their_names_and_replaced_while_the_node_runs() {
     assert!(error.contains("keys: this is not JWKS"), "{error}");
     assert_eq!(users(), [ann(), ann(), Err(TokenError::UnknownKey)]);
 
-    // The first key was stolen. Tokens that it has signed are in the cache.
+    // Revoke the first key while its tokens are cached.
     fs::write(&test.keys, jwks(&[second.public_jwk("2"), third.public_jwk("3")])).unwrap();
     assert_eq!(test.verifier.reload().ok(), Some(true));
     assert_eq!(users(), [Err(TokenError::UnknownKey), ann(), ann()]);
@@ -240,7 +239,7 @@ fn a_file_without_a_usable_key_is_refused() {
         ("short".into(), Some("HS256"), "a secret of 5 bytes, at least 32"),
         (rsa.public_pem(), Some("HS256"), "no key in this file"),
         (rsa.public_pem(), Some("ES256"), "no key in this file"),
-        (rsa.public_pem().replace("MII", "MIA"), None, "or a damaged one"),
+        (rsa.public_pem().replace("MII", "MIA"), None, "is corrupt"),
         (jwks(&[]), None, "no key in this file"),
         (jwks(&[encrypts, json!({"kty": "new"})]), None, "no key in this file"),
         (jwks(&[weak]), None, "an RSA key of 1024 bits"),
@@ -254,7 +253,7 @@ fn a_file_without_a_usable_key_is_refused() {
         let error = result.err().unwrap().to_string();
         assert!(error.contains("keys") && error.contains(wrong), "{error}, not {wrong}");
     }
-    // Keys of unknown types are ignored beside others.
+    // Unknown key types are skipped if a usable key exists.
     let test = JwtTest::new(jwks(&[json!({"kty": "new"}), ec.public_jwk("1")]), |_| {});
     assert_eq!(test.user(&ec.token("1", ANN)).as_deref(), Ok("user=ann"));
 }

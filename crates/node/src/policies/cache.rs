@@ -1,4 +1,4 @@
-//! The last good policies in a file, so that a node can start without their source.
+//! Caches the last known good policies on disk, so that a node can start while their source is down.
 
 use std::{
     fs,
@@ -27,7 +27,7 @@ struct CachedVersion {
     loaded_at_ms: u64,
 }
 
-/// Replaces the file as a whole. Only its owner may read it, since policies can name API keys.
+/// Atomically replaces the file. Only the owner can read it, since policies may contain API keys.
 pub(crate) fn write(path: &Path, rollout: &Rollout) -> io::Result<()> {
     let cached = |version: &PolicyVersion| CachedVersion {
         texts: (*version.texts).clone(),
@@ -45,11 +45,11 @@ pub(crate) fn write(path: &Path, rollout: &Rollout) -> io::Result<()> {
     Ok(())
 }
 
-/// Reads the file, if there is one. `load` validates the policies in it anew.
+/// Reads the cache if it exists, revalidating its policies with `load`.
 ///
 /// # Errors
 ///
-/// Why the file cannot be used, without its path.
+/// Fails if the file is unreadable or invalid. The error does not include the path.
 pub(crate) fn read(
     path: &Path,
     load: impl Fn(PolicyTexts) -> Result<PolicyVersion, LoadError>,

@@ -1,4 +1,4 @@
-//! The rows of a database that give single clients a tier or quotas: their formats, and the report of wrong ones.
+//! Parses database rows that assign a tier or quotas to individual clients, and reports invalid ones.
 
 use std::{fmt, io::Read, str::FromStr, sync::Arc};
 
@@ -31,7 +31,7 @@ pub(crate) struct ClientTable {
 }
 
 impl ClientTable {
-    /// Reads CSV with a header: policy, client, tier, quotas, and optionally until and anchor. An empty text is NULL.
+    /// Parses CSV with a header: policy, client, tier, quotas, and optionally until and anchor. Empty fields are NULL.
     pub(super) fn from_csv(name: &str, csv: impl Read) -> Result<Self, CsvError> {
         let mut rows = RowTable::default();
         for (line, record) in (2..).zip(csv::Reader::from_reader(csv).records()) {
@@ -52,7 +52,7 @@ impl ClientTable {
         Ok(Self { name: name.into(), rows: rows.into() })
     }
 
-    /// Returns these policies with the rows, and the rows that are wrong under them.
+    /// Applies the rows to `set`, returning the result and the rows that were invalid.
     pub(crate) fn add_to(&self, set: &PolicySet) -> (PolicySet, IgnoredRows) {
         let (set, wrong) = set.with_rows(&self.rows, read_quotas);
         let line = |[policy, client, error]: &[String; 3]| {
@@ -65,22 +65,22 @@ impl ClientTable {
     }
 }
 
-/// The wrong rows of a table. Their clients have the quotas that they would have without a row.
+/// A table's invalid rows. Their clients are treated as having no row.
 #[derive(Debug, Clone, Default)]
 pub struct IgnoredRows {
-    /// How many there are.
+    /// The number of invalid rows.
     pub count: u64,
-    /// Some of them, each with its mistake.
+    /// Error messages for a sample of them.
     listed: Vec<String>,
 }
 
 impl fmt::Display for IgnoredRows {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "wrong rows are ignored, {} in all:\n{}", self.count, self.listed.join("\n"))
+        write!(f, "invalid rows are ignored, {} in total:\n{}", self.count, self.listed.join("\n"))
     }
 }
 
-/// The two ends of a client's name, which may be an API key. Errors reach the log and `/readyz`.
+/// Elides the middle of a client name, which may be an API key, since errors appear in logs and `/readyz`.
 pub fn abridged(client: &str) -> String {
     const MAX_WHOLE: usize = 15;
     const END: usize = 4;
@@ -92,7 +92,7 @@ pub fn abridged(client: &str) -> String {
     sanitize(&first.iter().chain(&['…']).chain(last).collect::<String>())
 }
 
-/// Reads the column `quotas`.
+/// Parses the `quotas` column.
 fn read_quotas(json: &str) -> Result<Vec<(String, Option<u64>)>, RowError> {
     let all: Map<String, Value> = serde_json::from_str(json).map_err(|_| RowError::NotAnObject)?;
     let one = |(limit, quota): (String, Value)| match quota.as_u64() {
@@ -142,10 +142,10 @@ mod tests {
         assert_eq!(quotas(&set, "b", ""), [700, 7]);
         assert_eq!(quotas(&set, "*", ""), [100]);
         assert_eq!(quotas(&set, "d", "premium"), [50, 100]);
-        assert_eq!(quotas(&set, "10.1.2.3", ""), [10, 100], "a name is no network");
+        assert_eq!(quotas(&set, "10.1.2.3", ""), [10, 100], "a name is not a network");
         assert_eq!(quotas(&set, "0.0.0.0/0", ""), [50, 100]);
 
-        // Transfers and healing find a limit by its quota.
+        // Transfers and recovery look up limits by quota.
         let [hourly, daily] = [0, 1].map(|at| set.policies[0].limits[at].id);
         assert_eq!(set.largest_limit(hourly).unwrap().1.quota, 700);
         assert!(set.limit_with_quota(daily, 7).is_some());
@@ -211,7 +211,7 @@ plan,b,,"{""cap"": 6}""#;
                 validate(&[["api", "right", "premium", "", ""], [policy, client, tier, own, ""]]);
             let report = ignored.to_string();
             assert!(
-                report.contains("1 in all:\ntable t, ") && report.contains(expected),
+                report.contains("1 in total:\ntable t, ") && report.contains(expected),
                 "{report}"
             );
             assert_eq!(quotas(&set, "right", ""), [50, 100]);

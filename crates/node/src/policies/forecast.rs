@@ -1,6 +1,6 @@
-//! What new policies would make of a node's recent checks, for `tidegate policy plan --live`.
+//! Evaluates new policies against a node's recent checks, for `tidegate policy plan --live`.
 //!
-//! Each recorded check has what its caller had used then, in all regions. That use is compared with the new quotas.
+//! Each recorded check includes the caller's global usage at the time, which is compared with the new quotas.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,7 @@ use utoipa::ToSchema;
 
 use super::clients::abridged;
 
-/// The most callers that a forecast lists, for each direction.
+/// The maximum length of each caller list.
 const MAX_CALLERS: usize = 1_000;
 
 /// How new policies would decide a node's recent checks.
@@ -28,7 +28,7 @@ pub struct LiveForecast {
     pub newly_denied: Vec<CallerForecast>,
     /// Up to 1,000 callers that were denied and would be allowed.
     pub newly_admitted: Vec<CallerForecast>,
-    /// New limits, and buckets with a lower rate, which cannot be judged, as `policy/limit`.
+    /// Limits that cannot be evaluated, as `policy/limit`: new limits, and buckets whose rate was lowered.
     pub unknown_limits: Vec<String>,
 }
 
@@ -36,7 +36,7 @@ pub struct LiveForecast {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = PlannedCaller)]
 pub struct CallerForecast {
-    /// The attributes that name the caller. An API key is abridged.
+    /// The attributes that identify the caller. API keys are truncated.
     pub caller: String,
     /// The denying limit, as `policy/limit`.
     pub limit: String,
@@ -47,7 +47,7 @@ pub struct CallerForecast {
     pub capacity: Option<u64>,
 }
 
-/// Compares recent checks, which `old` has decided, with what `new` would decide. The newest come first.
+/// Compares decisions made under `old` with those `new` would make. `checks` must be ordered newest first.
 pub(crate) fn of(
     checks: &[RecentCheck],
     old: &PolicySet,
@@ -104,10 +104,10 @@ pub(crate) fn of(
     }
 }
 
-/// What new policies make of one request.
+/// The predicted outcome for one request.
 #[derive(Default)]
 struct RequestVerdict {
-    /// The first limit that has no room.
+    /// The first limit that would be exceeded.
     denial: Option<(Caller, CallerForecast)>,
     /// Limits that recent checks say nothing about, as `policy/limit`.
     unknown_limits: Vec<String>,
@@ -137,7 +137,7 @@ fn judge(
     verdict
 }
 
-/// Whether a bucket has a lower rate than before. Then its recorded levels are too low.
+/// Whether a bucket's rate was lowered, in which case its recorded levels are underestimates.
 fn drains_slower(
     limit: &Limit,
     policy: &Policy,

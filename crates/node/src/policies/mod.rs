@@ -1,10 +1,10 @@
-//! Policies from their source to the limiter: read, validated as a whole, and released.
+//! Loads, validates and rolls out policies.
 //!
-//! 1. A `source::PolicySource` returns [`PolicyTexts`]: a file, a folder, etcd or PostgreSQL.
-//! 2. [`PolicyTexts::validate`] is the one validator for all of them.
-//! 3. A `rollout::Rollout` decides which policies are in force: the new ones at once, or a canary first.
-//! 4. The rows of a table are added to the policies in force. They need no canary.
-//! 5. The `cache` and the `row_cache` keep the last good ones over a restart.
+//! 1. A `source::PolicySource` reads [`PolicyTexts`] from a file, a directory, etcd or PostgreSQL.
+//! 2. [`PolicyTexts::validate`] validates them, whatever the source.
+//! 3. A `rollout::Rollout` activates them, either immediately or through a canary.
+//! 4. Client rows are applied to the active policies, bypassing the canary.
+//! 5. `cache` and `row_cache` preserve the last known good state across restarts.
 
 pub(crate) use clients::ClientTable;
 pub use clients::{CsvError, IgnoredRows, abridged};

@@ -1,4 +1,4 @@
-//! What valid policies need of a node's configuration: `strict` limits need `cluster.regions`.
+//! Checks policies against the node's configuration. For example, `strict` limits require `cluster.regions`.
 
 use std::fmt::Display;
 
@@ -8,14 +8,14 @@ use tracing::warn;
 use super::LoadError;
 use crate::config::{IdentityConfig, NodeConfig};
 
-/// How many routes are named in warnings: a generated file may have thousands.
+/// Caps route warnings, since a generated file may have thousands of routes.
 const MAX_ROUTE_WARNINGS: usize = 100;
 
-/// Adapts valid policies to a node with this configuration. Limits that can be served, but not well, are logged.
+/// Adapts valid policies to this node's configuration and logs any warnings.
 ///
 /// # Errors
 ///
-/// The limits that the node cannot serve, one a line. Each line begins with `source`.
+/// Lists the limits that the node cannot serve, one per line, each prefixed with `source`.
 pub(crate) fn adapt(
     policies: PolicySet,
     source: &dyn Display,
@@ -47,7 +47,7 @@ pub(crate) fn adapt(
     Ok(policies)
 }
 
-/// Warns of routes that no request of a gateway has, since `[identity]` spells it in another way.
+/// Warns about routes that can never match after `[identity]` normalization.
 fn unreachable_routes(policies: &PolicySet, identity: &IdentityConfig) -> Vec<String> {
     let mut warnings = Vec::new();
     for policy in &policies.policies {

@@ -1,7 +1,7 @@
-//! Which policies are in force: the stable ones, or a canary release of new ones. A state machine without IO.
+//! A sans-IO state machine that chooses between the stable policies and a canary.
 //!
-//! There is no leader. Each node gossips its [`CanaryProgress`], which is a CRDT: the furthest progress wins, and a
-//! rollback is further than a promotion. So regions agree again after a cut.
+//! There is no leader. Each node gossips its [`CanaryProgress`], a CRDT in which the furthest progress wins and a
+//! rollback outranks a promotion, so regions converge after a partition.
 
 use std::{cmp::Reverse, sync::Arc};
 
@@ -13,22 +13,22 @@ use utoipa::ToSchema;
 use super::PolicyTexts;
 use crate::{config::CanaryConfig, policy_summary};
 
-/// Each step has this many times the callers of the one before.
+/// The factor by which the canary's share grows at each step.
 const STEP_FACTOR: u32 = 5;
-/// Fewer additional refusals never cause a rollback. The very first request alone would be 100 %.
+/// The minimum number of extra denials for a rollback. Without it, one denied first request would count as 100%.
 const MIN_ADDITIONAL_DENIALS: u64 = 10;
 
-/// The states of a canary. Where two nodes differ, the later one in this order wins.
+/// The state of a canary. If nodes disagree, the state listed later wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum CanaryState {
-    /// The old policies hold, until an operator starts it.
+    /// The old policies apply until an operator starts the canary.
     Waiting,
-    /// The new policies hold for a share of callers.
+    /// The new policies apply to a share of callers.
     Running,
-    /// The new policies hold for all callers.
+    /// The new policies apply to all callers.
     Promoted,
-    /// The old policies hold again.
+    /// The old policies have been restored.
     RolledBack,
 }
 
@@ -37,9 +37,9 @@ pub enum CanaryState {
 pub enum CanaryCommand {
     /// Begin with the first step.
     Start,
-    /// Put the new policies in force for all callers.
+    /// Apply the new policies to all callers.
     Promote,
-    /// Put the old policies in force for all callers.
+    /// Roll all callers back to the old policies.
     Abort,
 }
 
@@ -55,7 +55,7 @@ pub enum CanaryError {
     )]
     NoNewPolicies,
     /// A promoted canary cannot be started.
-    #[error("the new policies are in force for all callers already")]
+    #[error("the new policies already apply to all callers")]
     AlreadyPromoted,
 }
 
@@ -70,17 +70,17 @@ pub(crate) struct PolicyVersion {
     pub(crate) loaded_at_ms: u64,
 }
 
-/// How far a canary has come.
+/// A canary's replicated progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CanaryProgress {
-    /// How many commands operators have given. A command outranks all that happened before it.
+    /// The number of operator commands so far. Each command supersedes all earlier progress.
     round: u32,
     pub(crate) state: CanaryState,
-    /// From 0 on.
+    /// The zero-based step number.
     step: u32,
     /// When the step began, in milliseconds since 1970.
     pub(crate) since_ms: u64,
-    /// The counts of all nodes that have caused a rollback; `None` if an operator has.
+    /// The cluster-wide counts that triggered an automatic rollback, if any.
     pub(crate) harm: Option<CanaryCounts>,
 }
 
@@ -122,7 +122,7 @@ struct GossipedCounts {
 #[derive(Debug, Clone)]
 pub(crate) struct Canary {
     pub(crate) new: PolicyVersion,
-    /// What they change, in words.
+    /// A human-readable summary of the changes.
     pub(crate) changes: Arc<[String]>,
     pub(crate) progress: CanaryProgress,
     /// This node's counts in this step.
@@ -151,7 +151,8 @@ pub(crate) struct Rollout {
     /// The policies before the canary. They are kept after its promotion, for a rollback.
     pub(crate) stable: PolicyVersion,
     pub(crate) canary: Option<Canary>,
-    /// Whether other nodes have not released `stable`. A node that starts without its cache has nothing older.
+    /// Whether other nodes have yet to promote `stable`. This happens when a node starts without its cache and has no
+    /// older version.
     pub(crate) is_premature: bool,
 }
 
@@ -167,7 +168,7 @@ impl Rollout {
         self.canary = Some(Canary { new, changes, progress, own, all });
     }
 
-    /// Begins the step of a running canary anew. A node that was down has watched nothing.
+    /// Restarts the current step's timer, since the node observed nothing while it was down.
     pub(crate) fn restart_step(&mut self, now_ms: u64) {
         if let Some(canary) = self.running() {
             canary.progress.since_ms = now_ms;
@@ -192,12 +193,12 @@ impl Rollout {
         }
     }
 
-    /// The policies that the source had last.
+    /// Returns the version most recently read from the source.
     pub(crate) fn newest(&self) -> &PolicyVersion {
         self.canary.as_ref().map_or(&self.stable, |canary| &canary.new)
     }
 
-    /// The set that decides checks, once it has the rows of a table.
+    /// Returns the active policy set, before client rows are applied.
     pub(crate) fn in_force(&self, config: Option<&CanaryConfig>) -> PolicySet {
         match self.canary.as_ref().zip(config) {
             Some((canary, config)) if canary.progress.state == CanaryState::Running => {
@@ -207,8 +208,8 @@ impl Rollout {
         }
     }
 
-    /// Handles what the source has now. Without `config`, it is in force at once. So is a return to the stable
-    /// policies.
+    /// Handles a version read from the source. It takes effect immediately if no canary is configured or if it reverts
+    /// to the stable policies.
     pub(crate) fn handle_version(&mut self, new: PolicyVersion, config: Option<&CanaryConfig>) {
         let is_return = self.stable.id == new.id;
         let is_premature = self.is_premature;
@@ -225,7 +226,7 @@ impl Rollout {
         }
     }
 
-    /// Handles an operator's command. Returns why it is not possible.
+    /// Applies an operator command, failing if it is invalid in the current state.
     pub(crate) fn handle_command(
         &mut self,
         command: CanaryCommand,
@@ -248,8 +249,7 @@ impl Rollout {
         Ok(())
     }
 
-    /// Handles this node's counts since the last call, and the reports of all other nodes. Rolls back, or goes on to
-    /// the next step, if that is due.
+    /// Merges local counts since the last tick with peer reports, then rolls back or advances if due.
     pub(crate) fn handle_tick(
         &mut self,
         now_ms: u64,
@@ -264,7 +264,7 @@ impl Rollout {
             self.is_premature = self.canary.is_none() && furthest.state != CanaryState::Promoted;
         }
         let Some(canary) = &mut self.canary else { return };
-        // `counted` has all callers of this step, and only the requests since the last call.
+        // In `counted`, caller counts are totals for the step, while request counts are deltas.
         canary.own = CanaryCounts { callers: 0, callers_harmed: 0, ..canary.own } + counted;
         let id = canary.new.id.clone();
         let reports = reports.iter().filter(|report| *report.id == *id);
@@ -294,16 +294,16 @@ impl Rollout {
         }
     }
 
-    /// What this node gossips; `None` without a canary.
+    /// Returns the report to gossip, or `None` if there is no canary.
     pub(crate) fn report(&self) -> Option<CanaryReport> {
         let Canary { new, progress, own, .. } = self.canary.as_ref()?;
         Some(CanaryReport { id: new.id.to_string(), progress: *progress, counts: *own })
     }
 }
 
-/// Whether more than `max_denied_increase` of the callers have additional refusals.
+/// Whether the share of callers with extra denials exceeds `max_denied_increase`.
 ///
-/// Each caller counts once. By requests, one busy caller would decide for all.
+/// Counting callers instead of requests keeps one busy caller from dominating the result.
 fn is_harmful(counts: CanaryCounts, config: &CanaryConfig) -> bool {
     let additional = counts.denied_new.saturating_sub(counts.denied_old);
     let tolerated = u128::from(counts.callers) * u128::from(config.max_denied_increase);
@@ -346,7 +346,7 @@ mod tests {
         (rollout.canary.as_ref().unwrap().progress.state, quotas.collect())
     }
 
-    /// Each request has a caller of its own.
+    /// Builds counts in which every request has a distinct caller.
     fn counts(requests: u64, denied_old: u64, denied_new: u64) -> CanaryCounts {
         let callers = requests;
         let callers_harmed = denied_new - denied_old;
@@ -400,7 +400,7 @@ mod tests {
         assert_eq!(state(&cut_off), (RolledBack, vec![100]));
         assert_eq!(cut_off.canary.unwrap().progress.harm, Some(counts(99, 0, 10)));
 
-        // The same policies do not start again by themselves, and the old ones end the canary.
+        // Reloading the same policies does not restart the canary, and reverting ends it.
         us.handle_version(version(10), Some(&CONFIG));
         assert_eq!(state(&us).0, RolledBack);
         us.handle_version(version(100), Some(&CONFIG));

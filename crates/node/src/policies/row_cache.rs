@@ -1,6 +1,6 @@
-//! The last rows of a table in a file beside the cache of policies, so that a node can start without the database.
+//! Caches client rows next to the policy cache, so that a node can start without the database.
 //!
-//! The file is a journal with a line of JSON for each change. It is written anew once most of its lines are obsolete.
+//! The file is a JSON Lines journal, compacted once most of its entries are obsolete.
 
 use std::{
     fs::File,
@@ -12,16 +12,16 @@ use std::{
 use tempfile::NamedTempFile;
 use tidegate_core::policy::{ClientRow, RowTable, Until};
 
-/// So many obsolete lines are never worth a new file.
+/// The minimum number of obsolete lines before compaction.
 const MIN_OBSOLETE_LINES: usize = 1_000;
 
-/// A policy and a client. Then, unless the row was removed: its tier, quotas, end and anchor.
+/// A policy, a client, and the row's tier, quotas, expiry and anchor, or `None` for a deletion.
 type JournalLine<T> = (T, T, Option<(Option<T>, Option<T>, u32, Option<(u8, u8)>)>);
 
 /// The file of rows. Only its owner may read it, since clients can be API keys.
 pub(crate) struct RowCache {
     pub(crate) path: PathBuf,
-    /// Set while the file is known to be whole: its rows, and the number of its lines.
+    /// The file's rows and line count, while it is known to be intact.
     written: Option<(Arc<RowTable>, usize)>,
 }
 
@@ -52,7 +52,7 @@ impl RowCache {
         Ok(rows)
     }
 
-    /// Makes the file have these rows. It may block.
+    /// Persists `rows`. Blocks on file I/O.
     pub(crate) fn write(&mut self, rows: &Arc<RowTable>) -> io::Result<()> {
         // After a failure, the next call replaces the file.
         let lines = match self.written.take() {

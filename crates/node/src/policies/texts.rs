@@ -1,4 +1,4 @@
-//! What a source has, and the validator that makes one set of policies from it.
+//! Raw policy documents, and their validation into a single policy set.
 
 use std::{collections::HashMap, io::Read};
 
@@ -7,15 +7,15 @@ use tidegate_core::policy::{MAX_POLICIES, PolicyFile, PolicySet};
 
 use super::{ClientTable, CsvError, IgnoredRows, LoadError};
 
-/// The most bytes of all documents of a source together.
+/// The maximum combined size of a source's documents.
 pub(super) const MAX_SOURCE_BYTES: usize = 16 << 20;
 
-/// All that a source has at one time, not validated yet.
+/// An unvalidated snapshot of a source.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyTexts {
-    /// In the order in which their policies apply.
+    /// The documents, in the order in which their policies apply.
     pub documents: Vec<PolicyDocument>,
-    /// Tiers and quotas of single clients, if the source is a database. They have a cache of their own.
+    /// Per-client tiers and quotas from a database source. Cached separately.
     #[serde(skip)]
     pub(crate) clients: Option<ClientTable>,
 }
@@ -23,9 +23,9 @@ pub struct PolicyTexts {
 /// The text of a policy file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyDocument {
-    /// Its path or its key, for error messages.
+    /// The file path or etcd key, for error messages.
     pub name: String,
-    /// TOML.
+    /// The TOML source.
     pub text: String,
 }
 
@@ -36,16 +36,16 @@ impl From<Vec<PolicyDocument>> for PolicyTexts {
 }
 
 impl PolicyTexts {
-    /// Returns the policies of all documents, with the quotas of all clients.
+    /// Combines all documents and client rows into a policy set.
     ///
     /// # Errors
     ///
-    /// Every mistake in the documents, one a line. A conflict names both places.
+    /// Lists every error, one per line. Conflicts include both locations.
     pub fn validate(&self) -> Result<PolicySet, LoadError> {
         self.validate_rows().map(|(set, _)| set)
     }
 
-    /// Like [`validate`](Self::validate), and also returns the wrong rows, which are left out.
+    /// Like [`validate`](Self::validate), but also returns the invalid rows that were skipped.
     pub fn validate_rows(&self) -> Result<(PolicySet, IgnoredRows), LoadError> {
         let mut policies = Vec::new();
         let mut errors = Vec::new();
@@ -66,7 +66,7 @@ impl PolicyTexts {
                                 locations.insert(reference.into(), location.clone())
                             {
                                 errors.push(format!(
-                                    "{location}: policy \"{name}\": {first} has this {kind} already: names and ids are unique"
+                                    "{location}: policy \"{name}\": {first} already has this {kind}: names and ids must be unique"
                                 ));
                             }
                         }
@@ -94,23 +94,22 @@ impl PolicyTexts {
         })
     }
 
-    /// These documents with the rows of a table, from CSV with a header: policy, client, tier, quotas, and
-    /// optionally until and anchor.
+    /// Adds client rows from CSV with a header: policy, client, tier, quotas, and optionally until and anchor.
     ///
     /// # Errors
     ///
-    /// The first line that cannot be read.
+    /// Fails on the first malformed line.
     pub fn with_rows(self, table: &str, csv: impl Read) -> Result<Self, CsvError> {
         Ok(Self { clients: Some(ClientTable::from_csv(table, csv)?), ..self })
     }
 
-    /// Whether a document says `policy = []`, so that an empty set is meant.
+    /// Whether a document declares `policy = []`, marking an empty set as intentional.
     pub(crate) fn declares_policies(&self) -> bool {
         self.documents.iter().any(|document| PolicyFile::declares_policies(&document.text))
     }
 }
 
-/// Finds limits of different documents that would share their counts.
+/// Finds limit ID collisions across documents, which would make limits share counters.
 fn same_numbers(set: &PolicySet, locations: &HashMap<Box<str>, String>) -> Vec<String> {
     let mut owners = HashMap::new();
     let mut errors = Vec::new();
@@ -120,9 +119,8 @@ fn same_numbers(set: &PolicySet, locations: &HashMap<Box<str>, String>) -> Vec<S
             let policy = &policy.name;
             let own = format!("{location}: policy \"{policy}\", limit \"{}\"", limit.name);
             if let Some(other) = owners.insert(limit.id, own.clone()) {
-                errors.push(format!(
-                    "{own}: has by chance the same number as {other}: rename one of them"
-                ));
+                errors
+                    .push(format!("{own}: its ID hash collides with {other}: rename one of them"));
             }
         }
     }
@@ -151,12 +149,12 @@ mod tests {
         let error = texts.validate().unwrap_err().to_string();
         let lines: Vec<_> = error.lines().collect();
         assert!(
-            lines[0].starts_with("c.toml:3: policy \"api\": a.toml:3 has this name"),
+            lines[0].starts_with("c.toml:3: policy \"api\": a.toml:3 already has this name"),
             "{error}"
         );
         assert!(lines[1].starts_with("d.toml:3: "), "{error}");
 
         texts.documents[2] = document("c.toml", "plan'\nid = 'api");
-        assert!(texts.validate().unwrap_err().to_string().contains("a.toml:3 has this id already"));
+        assert!(texts.validate().unwrap_err().to_string().contains("a.toml:3 already has this id"));
     }
 }

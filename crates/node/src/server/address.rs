@@ -6,7 +6,7 @@ use tokio::net::{TcpListener, TcpSocket};
 
 use super::ServerError;
 
-/// An address that no other process can listen on, and that refuses connections as yet.
+/// A bound socket that is not listening yet.
 pub(super) struct ReservedAddress {
     field: &'static str,
     address: SocketAddr,
@@ -20,7 +20,7 @@ impl ReservedAddress {
     pub(super) fn new(field: &'static str, address: SocketAddr) -> Result<Self, ServerError> {
         let reserve = || {
             let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-            // As for any listener: connections of the run before may linger.
+            // Connections from the previous run may still be in TIME_WAIT.
             socket.set_reuseaddr(true)?;
             socket.bind(address)?;
             Ok(socket)

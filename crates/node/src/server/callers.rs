@@ -1,4 +1,4 @@
-//! Serves callers over HTTP and gRPC, from when the node can decide until it stops.
+//! Serves HTTP and gRPC clients from readiness until shutdown.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::{
     config::NodeConfig,
 };
 
-/// The addresses that open when the node can decide.
+/// Addresses that start listening once the node is ready.
 pub(super) struct CallerAddresses {
     pub(super) http: HttpAddress,
     #[cfg(feature = "envoy")]
@@ -40,7 +40,7 @@ impl CallerAddresses {
     }
 }
 
-/// Completes when the node has `stopped` and all requests are answered, or when a listener fails.
+/// Runs until `stopped` is set and in-flight requests complete, or until a listener fails.
 pub(super) async fn serve(
     addresses: CallerAddresses,
     api: Api<Limiter>,

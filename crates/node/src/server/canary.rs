@@ -17,7 +17,7 @@ use crate::{
 /// How often a canary is evaluated.
 const TICK: Duration = Duration::from_millis(250);
 
-/// Evaluates the canary again and again. Returns at once if none is configured.
+/// Evaluates the canary periodically. Returns immediately if none is configured.
 pub(super) async fn drive(policies: &Arc<NodePolicies>) {
     let Some(config) = policies.config.canary else { return };
     let mut ticks = clock::ticks(TICK);
@@ -49,7 +49,7 @@ pub(super) fn announce(control: &LimiterControl, rollout: &Rollout) {
     control.network().announce(|metadata| metadata.canary = report.unwrap_or_default());
 }
 
-/// The canary for operators, if there is one.
+/// Returns the admin API's view of the canary, if any.
 pub(super) fn view(rollout: &Rollout, config: &PolicyConfig) -> Option<CanaryView> {
     let (canary, config) = rollout.canary.as_ref().zip(config.canary.as_ref())?;
     Some(CanaryView {
@@ -70,13 +70,13 @@ fn summary(canary: &Canary, config: &CanaryConfig) -> String {
             let end =
                 canary.progress.since_ms.saturating_add(config.step_duration.as_millis() as u64);
             let left = end.saturating_sub(clock::unix_millis()).div_ceil(1_000);
-            format!("new policies hold for {share} of callers, and this step ends in {left} s")
+            format!("new policies apply to {share} of callers, and this step ends in {left} s")
         }
-        (CanaryState::Promoted, _) => "the new policies hold for all callers".into(),
+        (CanaryState::Promoted, _) => "the new policies apply to all callers".into(),
         (CanaryState::RolledBack, None) => "an operator has rolled back the new policies".into(),
         (CanaryState::RolledBack, Some(harm)) => format!(
-            "the new policies were rolled back at {share} of callers. They refused {} of {} requests, and the old \
-             ones would have refused {}. {} of {} callers had more refusals, and `max_denied_increase` allows {}",
+            "the new policies were rolled back at {share} of callers. They denied {} of {} requests, and the old \
+             ones would have denied {}. {} of {} callers had more denials, and `max_denied_increase` allows {}",
             percent(harm.denied_new, harm.requests),
             harm.requests,
             percent(harm.denied_old, harm.requests),
@@ -92,11 +92,11 @@ fn percent(part: u64, whole: u64) -> String {
     format!("{} %", (1e4 * part as f64 / whole.max(1) as f64).round() / 100.0)
 }
 
-/// Says that the source has policies that were rolled back, if it has.
+/// Returns a warning if the source still contains rolled-back policies.
 pub(super) fn rollback_problem(rollout: &Rollout, config: &PolicyConfig) -> Option<String> {
     let canary = view(rollout, config).filter(|canary| canary.state == CanaryState::RolledBack)?;
     Some(format!(
-        "{}. The source still has them: change it, before a node starts without its cache",
+        "{}. The source still has them: revert it before a node starts without its cache",
         canary.summary
     ))
 }
@@ -125,18 +125,18 @@ pub(super) fn add_metrics(policies: Option<&NodePolicies>, out: &mut MetricsSamp
     };
     out.counters(
         "tidegate_canary_requests",
-        "Requests whose policies a canary has changed, by what the new ones have decided and the old ones would have",
+        "Requests affected by a canary, by their result under the new and old policies",
         results("old", counts.denied_old).into_iter().chain(results("new", counts.denied_new)),
     );
     let Some((policies, state)) = policies.zip(state) else { return };
     out.gauges(
         "tidegate_policy_source_up",
-        "Whether the source of policies has answered the last attempt to read it (1) or not (0)",
+        "Whether the policy source responded to the last read (1) or not (0)",
         [([("source", &*policies.config.source.to_string())], state.outage.is_none())],
     );
     out.gauge(
         "tidegate_policy_rows_ignored",
-        "Wrong rows in the table of clients, which are ignored",
+        "Client table rows that are ignored because they are invalid",
         state.ignored_rows.count,
     );
     let canary = view(&state.rollout, &policies.config);
@@ -144,7 +144,7 @@ pub(super) fn add_metrics(policies: Option<&NodePolicies>, out: &mut MetricsSamp
         |state| canary.as_ref().filter(|canary| canary.state == state).map(|canary| canary.share);
     out.gauge(
         "tidegate_canary_share",
-        "The share of callers that a running canary has, from 0 to 1",
+        "Share of callers in the running canary, from 0 to 1",
         share_in(CanaryState::Running).unwrap_or(0.0),
     );
     out.gauge(

@@ -1,4 +1,4 @@
-//! `tidegate serve --check`: reads the files that a start reads, and finds all mistakes in them at once.
+//! `tidegate serve --check`: validates every file read at startup and reports all errors at once.
 
 use std::path::Path;
 
@@ -13,8 +13,7 @@ use super::{
 };
 use crate::config::NodeConfig;
 
-/// Reads the files that this configuration names, and returns what is wrong with them. Opens no connection, and writes
-/// nothing.
+/// Validates the files that `config` references, without opening connections or writing anything.
 pub fn check_files(config: &NodeConfig) -> Vec<String> {
     let mut errors = Vec::new();
     let mut check = |read: Result<(), ServerError>| {
@@ -45,14 +44,14 @@ pub fn check_files(config: &NodeConfig) -> Vec<String> {
     errors
 }
 
-/// Says that there is no directory for a file that the node will create, if there is none.
+/// Returns an error message if the parent directory of `file` does not exist.
 fn missing_directory(field: &str, file: &Path) -> Option<String> {
     let directory = file.parent().filter(|directory| !directory.as_os_str().is_empty())?;
     let is_missing = !directory.is_dir();
     is_missing.then(|| format!("{} is not a directory (`{field}`): create it", directory.display()))
 }
 
-/// Checks the certificates for other nodes. Each file that cannot be read is a mistake of its own.
+/// Validates the cluster certificates, reporting each unreadable file separately.
 fn check_cluster(
     config: &NodeConfig,
     cluster: &ClusterConfig,

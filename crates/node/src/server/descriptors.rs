@@ -1,4 +1,4 @@
-//! Envoy's descriptors: a folder of YAML files, read at the start and when it changes, as a whole or not at all.
+//! Loads Envoy descriptors from a directory of YAML files, and reloads them atomically on change.
 
 use std::{
     fs::{self, File},
@@ -18,9 +18,8 @@ use tracing::{error, info, warn};
 
 use crate::config::{EnvoyConfig, NodeConfig};
 
-/// The longest file, in bytes.
 const MAX_FILE_BYTES: u64 = 32 << 20;
-/// The most entries of the folder.
+/// The maximum number of directory entries.
 const MAX_FILES: usize = 10_000;
 
 /// Why Envoy descriptors cannot be loaded.
@@ -34,11 +33,11 @@ pub enum DescriptorError {
     Invalid(Vec<String>),
 }
 
-/// Reads and validates one YAML file, or all in a folder.
+/// Reads and validates a YAML file or a directory of them.
 ///
 /// # Errors
 ///
-/// Every mistake, one a line.
+/// Lists every error, one per line.
 pub fn read_descriptors(path: &Path, config: &EnvoyConfig) -> Result<Descriptors, DescriptorError> {
     let documents = read_documents(path, config)?;
     Descriptors::from_documents(&documents, &config.settings).map_err(DescriptorError::Invalid)
@@ -54,14 +53,11 @@ fn read_documents(
     let mut errors = Vec::new();
     for file in files {
         if file.is_dir() {
-            warn!("{} is not read: move its files of descriptors one folder up", file.display());
+            warn!("{} is not read: move its descriptor files up one directory", file.display());
             continue;
         }
         if file != path && !is_yaml(&file) {
-            warn!(
-                "{} is not read: if it has descriptors, give it the ending .yaml",
-                file.display()
-            );
+            warn!("{} is not read: descriptor files need a .yaml extension", file.display());
             continue;
         }
         let text =
@@ -76,13 +72,13 @@ fn read_documents(
     if errors.is_empty() { Ok(documents) } else { Err(DescriptorError::Invalid(errors)) }
 }
 
-/// Whether a file's name says that it is YAML.
+/// Whether `file` has a YAML extension.
 pub fn is_yaml(file: &Path) -> bool {
     file.extension().is_some_and(|ending| ending == "yaml" || ending == "yml")
 }
 
-/// The entries of a folder, sorted, or the path itself if it is a file. Hidden folders are left out: a ConfigMap has
-/// every file there a second time.
+/// Returns a directory's sorted entries, or `path` itself if it is a file. Skips hidden directories, where a ConfigMap
+/// mount duplicates every file.
 fn files_in(path: &Path, ignore_dot_files: bool) -> io::Result<Vec<PathBuf>> {
     if !path.metadata()?.is_dir() {
         return Ok(vec![path.into()]);
@@ -111,7 +107,7 @@ fn text_of(file: &Path) -> io::Result<String> {
     Ok(text)
 }
 
-/// The descriptors of the folder that the configuration names; none without one.
+/// Loads the configured descriptors, or an empty set if no directory is configured.
 pub(super) fn read_configured(config: &NodeConfig) -> Result<Descriptors, DescriptorError> {
     let documents = match &config.envoy.dir {
         Some(dir) => read_documents(dir, &config.envoy)?,
@@ -157,11 +153,11 @@ impl NodeDescriptors {
         Arc::new(Self { config, control, reload: ReloadState::new("descriptors") })
     }
 
-    /// Puts documents in force, if all are valid. Each comes with the name of its source.
+    /// Activates `(source name, document)` pairs if all of them are valid.
     ///
     /// # Errors
     ///
-    /// Every mistake, one a line. They are logged and counted too.
+    /// Lists every error, one per line. The failure is also logged and counted.
     pub(super) fn activate(
         &self,
         documents: &[(String, DescriptorDocument)],

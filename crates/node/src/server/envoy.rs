@@ -1,4 +1,4 @@
-//! What a node adds when it is started as `ratelimit`: the ports of envoyproxy/ratelimit, and the xDS client.
+//! Extra components for `ratelimit` mode: envoyproxy/ratelimit's ports and the xDS client.
 
 use std::{
     io,
@@ -30,10 +30,10 @@ use crate::{
     server::{ServerError, listen, listeners::Listeners, status::NodeStatus, until},
 };
 
-/// How long a node waits for its first descriptors although it may start without. Otherwise each new replica would
-/// let its first calls pass.
+/// How long to wait for the first descriptors even if they are optional, so that a new replica does not start out
+/// allowing everything.
 const MAX_FIRST_DESCRIPTORS: Duration = Duration::from_secs(2);
-/// How long a connection to these ports lasts.
+/// The maximum connection age on these ports.
 const CONNECTION_AGE: Duration = Duration::from_secs(86_400);
 
 /// The HTTP ports of envoyproxy/ratelimit. They have no TLS, since probes and scrapers use none.
@@ -56,7 +56,7 @@ impl RatelimitPorts {
         Ok(Self { http, debug, metrics })
     }
 
-    /// Serves each port in a task of `servers`, with as many connections as its like among `listeners`.
+    /// Spawns a server for each port, with the connection limit of the corresponding native listener.
     fn serve(
         self,
         backend: &Arc<dyn RatelimitBackend>,
@@ -79,7 +79,7 @@ impl RatelimitPorts {
     }
 }
 
-/// The additions to a node, before it runs.
+/// The `ratelimit` components, bound but not yet running.
 pub(super) struct RatelimitParts {
     ports: RatelimitPorts,
     process: RatelimitConfig,
@@ -101,8 +101,7 @@ impl RatelimitParts {
         self.process.xds.is_some()
     }
 
-    /// Starts the ports and the xDS client in tasks of `servers`. Returns the health check, once the node may accept
-    /// calls.
+    /// Spawns the HTTP servers and xDS client on `servers`. Returns the health check once the node can accept calls.
     pub(super) async fn start(
         self,
         api: &Arc<Api<Limiter>>,
@@ -144,7 +143,7 @@ impl RatelimitParts {
             if time::timeout(MAX_FIRST_DESCRIPTORS, until(loaded.clone())).await.is_err() {
                 // A server that does not know the node keeps the stream open, and sends nothing.
                 tracing::warn!(
-                    "no valid descriptors have come by xDS yet, so nothing is limited: check CONFIG_GRPC_XDS_SERVER_URL and CONFIG_GRPC_XDS_NODE_ID"
+                    "no valid descriptors have arrived over xDS yet, so nothing is limited: check CONFIG_GRPC_XDS_SERVER_URL and CONFIG_GRPC_XDS_NODE_ID"
                 );
                 if !is_optional {
                     until(loaded).await;
@@ -164,7 +163,7 @@ struct NodeBackend {
 }
 
 impl NodeBackend {
-    /// Names the variables to check, once, if the store has failed and never worked.
+    /// Warns once, listing the variables to check, if the store has only ever failed.
     fn warn_of_unusable_store(&self) {
         let store = self.status.control.limiter().store();
         if !store.has_worked() && store.last_error().is_some() {
@@ -187,7 +186,7 @@ impl RatelimitBackend for NodeBackend {
     ) -> Result<RateLimitResponse, Status> {
         if !self.status.gate.has_opened() {
             return Err(Status::unavailable(
-                "the node is starting, or waits for descriptors by xDS",
+                "the node is starting or waiting for descriptors over xDS",
             ));
         }
         self.service.decide(&request, self.deadline, headers, peer).await

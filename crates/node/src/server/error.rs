@@ -22,7 +22,7 @@ pub enum ServerError {
     #[error(transparent)]
     Descriptors(#[from] DescriptorError),
     /// The JWT keys cannot be loaded.
-    #[error("`identity.jwt.keys` is wrong: {0}")]
+    #[error("`identity.jwt.keys` is invalid: {0}")]
     JwtKeys(#[from] KeyFileError),
     /// The listeners' TLS files are unusable.
     #[error(transparent)]
@@ -50,7 +50,7 @@ pub enum ServerError {
 }
 
 impl ServerError {
-    /// Whether something broke while the node ran. Otherwise it could not start.
+    /// Whether the failure occurred at runtime rather than during startup.
     pub const fn is_broken(&self) -> bool {
         matches!(self, Self::Broken(_) | Self::Limiter(LimiterError::Broken(_)))
     }

@@ -1,4 +1,4 @@
-//! The address for checks: it is reserved at the start, and opened when the node can decide.
+//! The `listen.http` address, reserved at startup and opened once the node is ready.
 
 use std::{io, net::SocketAddr, path::PathBuf, sync::Arc};
 
@@ -8,10 +8,10 @@ use super::{ReservedAddress, ServerError};
 
 const FIELD: &str = "listen.http";
 
-/// Where clients will connect. Connections are refused as yet.
+/// A client address that does not accept connections yet.
 pub(super) enum HttpAddress {
     Tcp(ReservedAddress, Option<Arc<ServerTls>>),
-    /// Only checked to be free: a socket that is bound would look like one of a dead process.
+    /// Checked but not bound, since a bound socket that is not listening would look stale to another process.
     Unix(PathBuf),
 }
 
@@ -31,7 +31,7 @@ impl HttpAddress {
         }
     }
 
-    /// The address as the system knows it; an error for a Unix socket.
+    /// Returns the bound address, or an error for a Unix socket.
     pub(super) fn socket_address(&self) -> io::Result<SocketAddr> {
         match self {
             Self::Tcp(reserved, _) => reserved.socket.local_addr(),
@@ -39,7 +39,7 @@ impl HttpAddress {
         }
     }
 
-    /// The address, for people.
+    /// Returns the address for display.
     pub(super) fn shown(&self) -> io::Result<ListenAddress> {
         match self {
             Self::Tcp(..) => self.socket_address().map(ListenAddress::Tcp),
@@ -47,7 +47,7 @@ impl HttpAddress {
         }
     }
 
-    /// Accepts connections from now on. Fails if another process listens there meanwhile.
+    /// Starts listening. Fails if another process has taken the address in the meantime.
     pub(super) async fn listen(self) -> Result<Listener, ServerError> {
         match self {
             Self::Tcp(reserved, tls) => Ok(Listener::tcp(reserved.listen()?, tls)),

@@ -1,4 +1,4 @@
-//! The connections of a node's listeners, and whether it takes checks.
+//! Listener connection limits and the readiness gate.
 
 use std::sync::{
     Arc,
@@ -10,11 +10,10 @@ use tidegate_listener::{Connections, MAX_TURNED_AWAY};
 
 use crate::config::ListenConfig;
 
-/// Connections that may be open at a time on a listener for operators.
+/// The maximum number of concurrent connections on an admin listener.
 pub const MAX_OPERATORS: usize = 256;
 
-/// Connections that a node may have open beside those of its callers. They belong to operators, and to clients that
-/// are being refused.
+/// Connections needed beyond `listen.max_connections`, for admin clients and for clients being rejected.
 pub const MAX_CONNECTIONS_BESIDE_CALLERS: usize = MAX_OPERATORS + 2 * MAX_TURNED_AWAY;
 
 /// The connections of all listeners. Each has its own bound, so that the clients of one cannot fill another.
@@ -40,8 +39,8 @@ impl Listeners {
     }
 }
 
-/// Whether a node takes checks. Until it can decide, connections are refused, so that load balancers and clients use
-/// another node at once. In a backlog they would wait and time out.
+/// Tracks whether the node accepts checks. Until it is ready, connections are refused so that clients fail over
+/// immediately instead of timing out in the backlog.
 pub(super) struct CallerGate {
     pub(super) control: Arc<LimiterControl>,
     has_opened: AtomicBool,
@@ -69,13 +68,13 @@ impl CallerGate {
         self.is_draining.load(Ordering::Acquire)
     }
 
-    /// Whether clients should send checks here. The node answers them by `on_store_failure` if need be.
+    /// Whether clients should send checks here, even if they may be decided by `on_store_failure`.
     pub(super) fn accepts_checks(&self) -> bool {
         self.has_opened() && !self.is_draining() && self.control.accepts_checks()
     }
 
-    /// Whether all is well, for operators. An open circuit breaker does not make the node unready: all nodes of a region
-    /// would be at once, and none could answer by `on_store_failure`.
+    /// Readiness as reported to operators. Ignores an open circuit breaker, which would make every node in the region
+    /// unready at once and leave none to apply `on_store_failure`.
     pub(super) fn is_ready(&self) -> bool {
         let limiter = self.control.limiter();
         limiter.store().is_reachable() && limiter.has_started() && self.accepts_checks()

@@ -1,4 +1,4 @@
-//! Metrics that a scrape reads from the parts of a node beside its limiter.
+//! Scrape-time metrics for components outside the limiter.
 
 use tidegate_limiter::telemetry::MetricsSample;
 use tidegate_listener::{ConnectionStats, bodies_rejected};
@@ -33,7 +33,7 @@ impl NodeStatus {
     fn add_node(&self, out: &mut MetricsSample) {
         out.gauges(
             "tidegate_build_info",
-            "The version and the commit of this program",
+            "Build version and commit",
             [([("version", env!("CARGO_PKG_VERSION")), ("commit", COMMIT)], true)],
         );
         out.gauge(
@@ -47,7 +47,7 @@ impl NodeStatus {
         if let Some(tls) = &self.certificate.tls {
             out.gauge(
                 "tidegate_listener_certificate_expiry_timestamp_seconds",
-                "When the certificate of listen.cert expires, in seconds since 1970",
+                "Expiry of the listen.cert certificate, as a Unix timestamp",
                 tls.validity().not_after.as_secs(),
             );
         }
@@ -67,17 +67,17 @@ impl NodeStatus {
         out.gauges("tidegate_http_connections", "Open connections", each(|s| s.open));
         out.counters(
             "tidegate_http_connections_rejected",
-            "Connections refused because the maximum was open",
+            "Connections rejected because the connection limit was reached",
             each(|s| s.rejected),
         );
         out.counters(
             "tidegate_http_connections_stalled",
-            "Connections closed because the client sent a request's head or read its answers too slowly",
+            "Connections closed because the client sent request headers or read responses too slowly",
             each(|s| s.stalled),
         );
         out.counter(
             "tidegate_http_bodies_rejected",
-            "Requests refused because the memory for request bodies was full",
+            "Requests rejected because the memory budget for request bodies was exhausted",
             bodies_rejected(),
         );
     }
@@ -109,7 +109,7 @@ fn add_memory(out: &mut MetricsSample) {
     out.gauge("tidegate_allocated_bytes", "Memory allocated and in use", allocated);
     out.gauge(
         "tidegate_resident_bytes",
-        "Memory that the allocator has taken from the system, free memory that it keeps included",
+        "Resident memory held by the allocator, including free pages it retains",
         resident,
     );
 }

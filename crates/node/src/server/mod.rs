@@ -63,14 +63,14 @@ mod supervise;
 mod tests;
 mod wan;
 
-/// Options of a node beside its configuration.
+/// Node options that do not come from the configuration file.
 #[derive(Debug, Default)]
 pub struct Options {
-    /// Offer `/v1/faults`.
+    /// Enables `/v1/faults`.
     pub enable_faults: bool,
     /// Simulated round trips to other regions.
     pub wan: Option<WanLinks>,
-    /// Where traces are sent. `None`: they are off.
+    /// Trace export settings, or `None` to disable tracing.
     pub traces: Option<TraceSettings>,
     /// Set if the process was started as `ratelimit`.
     #[cfg(feature = "envoy")]
@@ -133,7 +133,7 @@ impl Server {
             None => None,
         };
 
-        // Peers learn of this node now, so a start that fails should have failed before.
+        // Spawning announces this node to its peers, so finish all validation first.
         #[cfg(feature = "webhooks")]
         config.webhook.iter().try_for_each(tidegate_webhook::check_files)?;
         let tasks = limiter.spawn()?;
@@ -181,41 +181,42 @@ impl Server {
         Ok(Self { addresses, admin, status, tasks, tracer, config })
     }
 
-    /// The address for checks. Connections are refused until the node can decide. An error if it is a Unix socket.
+    /// Returns the HTTP address, or an error for a Unix socket. Connections are refused until the node is ready.
     pub fn http_address(&self) -> io::Result<SocketAddr> {
         self.addresses.http.socket_address()
     }
 
-    /// The address for operators.
+    /// Returns the admin listener's address.
     pub fn admin_address(&self) -> io::Result<SocketAddr> {
         self.admin.local_addr()
     }
 
-    /// Makes load balancers and clients leave this node, while it still answers checks. Completes after `listen.drain`.
+    /// Tells load balancers and clients to move away while continuing to serve checks. Completes after `listen.drain`.
     ///
-    /// `stop` of [`run`](Self::run) awaits this, so that a stopping node breaks no connection that is in use.
+    /// Await this in the `stop` future passed to [`run`](Self::run) to avoid breaking active connections.
     pub fn drain(&self) -> impl Future<Output = ()> + use<> {
         let status = Arc::clone(&self.status);
         let time = self.config.listen.drain;
         async move {
-            // Before that, no client can have sent a check.
+            // If the gate never opened, there are no clients to drain.
             if time.is_zero() || !status.gate.has_opened() {
                 return;
             }
-            info!(?time, "draining: `/readyz` is a 503, and clients are asked to leave");
+            info!(?time, "draining: `/readyz` returns 503, and clients are asked to disconnect");
             status.gate.drain();
             status.listeners.http.drain();
             tokio::time::sleep(time).await;
         }
     }
 
-    /// Serves requests until `stop` completes, then stops in order. It refuses new connections, answers current
-    /// requests, sends other regions the remaining changes, and writes the last snapshot. `reload` requests a reload of
-    /// policies, certificates and keys for tokens.
+    /// Serves requests until `stop` completes, then shuts down gracefully: stops accepting connections, finishes
+    /// in-flight requests, flushes changes to other regions and writes a final snapshot.
+    ///
+    /// Each time `reload` returns `true`, policies, certificates and JWT keys are reloaded.
     ///
     /// # Errors
     ///
-    /// The failure of a part that the node cannot run without. It stops in order then too.
+    /// Fails if an essential component fails. The shutdown is still graceful.
     pub async fn run(
         self,
         stop: impl Future<Output = ()>,
@@ -260,18 +261,18 @@ impl Server {
         let requests = watch::Sender::new(());
         let mut reloads = Box::pin(async {
             tokio::select! {
-                () = forward_requests(reload, &requests, &status.control) => "the wait for reload signals",
-                () = policies::keep_current(requests.subscribe(), status.policies.as_ref()) => "the watcher of policies",
-                () = status.descriptors.clone().keep_reloading(requests.subscribe()) => "the watcher of descriptors",
-                () = status.certificate.clone().keep_reloading(requests.subscribe()) => "the watcher of certificates",
-                () = status.token_keys.clone().keep_reloading(requests.subscribe()) => "the watcher of keys for tokens",
-                () = status.admin_token.clone().keep_reloading(requests.subscribe()) => "the watcher of the admin token",
-                () = status.service_token.clone().keep_reloading(requests.subscribe()) => "the watcher of the service token",
-                () = status.deliver_events() => "the delivery of events",
+                () = forward_requests(reload, &requests, &status.control) => "the reload signal handler",
+                () = policies::keep_current(requests.subscribe(), status.policies.as_ref()) => "the policy watcher",
+                () = status.descriptors.clone().keep_reloading(requests.subscribe()) => "the descriptor watcher",
+                () = status.certificate.clone().keep_reloading(requests.subscribe()) => "the certificate watcher",
+                () = status.token_keys.clone().keep_reloading(requests.subscribe()) => "the JWT key watcher",
+                () = status.admin_token.clone().keep_reloading(requests.subscribe()) => "the admin token watcher",
+                () = status.service_token.clone().keep_reloading(requests.subscribe()) => "the service token watcher",
+                () = status.deliver_events() => "event delivery",
             }
         });
 
-        // All of these run for as long as the node does; if one ends, the node must.
+        // These tasks should run forever. If one exits, shut down the node.
         let stopped = tokio::select! {
             () = stop => Ok(()),
             error = tasks.failure() => Err(error.into()),
@@ -279,17 +280,17 @@ impl Server {
                 Err(error) => error,
                 Ok(()) => unexpected_end("the HTTP server for checks", Ok(())),
             }),
-            ended = &mut admin => Err(unexpected_end("the HTTP server for operators", task_result(ended))),
+            ended = &mut admin => Err(unexpected_end("the admin server", task_result(ended))),
             what = &mut reloads => Err(unexpected_end(what, Ok(()))),
         };
-        // Stop in order after a failure too, so that no answered check is lost.
+        // Shut down gracefully even after a failure, so that no admitted usage is lost.
         match &stopped {
             Ok(()) => info!("stopping"),
             Err(error) => error!("{error}; stopping"),
         }
         status.gate.drain();
         stop_http.send_replace(true);
-        // Peers and store are needed until the last request is answered.
+        // Keep peers and the store available until the last request completes.
         let answered = if http.is_terminated() {
             Ok(())
         } else {
@@ -329,10 +330,10 @@ fn is_ready(gate: &Arc<CallerGate>) -> IsReady {
     Arc::new(move || gate.accepts_checks())
 }
 
-/// How long requests under way may take to be answered when the node stops.
+/// How long shutdown waits for in-flight requests.
 const MAX_DRAIN_TIME: Duration = Duration::from_secs(10);
 
 async fn until(mut stopped: watch::Receiver<bool>) {
-    // If the sender is gone, so is the reason to go on.
+    // A dropped sender also ends the wait.
     let _ = stopped.wait_for(|stopped| *stopped).await;
 }

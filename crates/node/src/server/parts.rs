@@ -1,4 +1,4 @@
-//! Makes the parts of a node, and their settings, from its configuration.
+//! Builds a node's components from its configuration.
 
 use std::{collections::BTreeMap, sync::Arc};
 

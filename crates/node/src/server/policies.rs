@@ -31,13 +31,13 @@ use crate::{
     },
 };
 
-/// How often the source is read in any case. A notification may be lost.
+/// The fallback polling interval, in case a notification is lost.
 const READ_INTERVAL: Duration = Duration::from_secs(300);
-/// How often a source is tried that does not answer.
+/// The retry interval for an unreachable source.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// The least time between two reads, so that a burst of changes is one reload.
+/// The minimum time between reads, which coalesces a burst of changes into one reload.
 const PAUSE: Duration = Duration::from_millis(100);
-/// How long a plan may read the use of recent callers.
+/// The time budget for reading recent callers' usage for a plan.
 const MAX_USAGE_READS: Duration = Duration::from_secs(5);
 
 /// The policies of a node that has a source.
@@ -46,11 +46,11 @@ pub(super) struct NodePolicies {
     node: NodeConfig,
     pub(super) control: Arc<LimiterControl>,
     pub(super) reload: ReloadState,
-    /// Held from a change until it is in force and in the cache, so that changes keep their order.
+    /// Serializes updates. Held until a change is both active and cached.
     change: Mutex<()>,
     /// Held only to read or replace it.
     state: Mutex<PolicyState>,
-    /// The source of the first read, until it is followed. A new one would read all rows of a table again.
+    /// The source opened at startup, kept for the watcher because a new one would reread the whole table.
     source: Mutex<Option<Box<dyn PolicySource>>>,
     row_cache: Mutex<Option<RowCache>>,
 }
@@ -65,20 +65,20 @@ pub(super) struct FirstPolicies {
 #[derive(Clone)]
 pub(super) struct PolicyState {
     pub(super) rollout: Rollout,
-    /// The rows of a table. They hold at once, for both versions in a canary.
+    /// Client rows, which apply immediately to both versions in a canary.
     table: Option<ClientTable>,
-    /// The wrong rows under the current policies, or else under those of a canary.
+    /// Rows that are invalid under the current policies or, if there are none, under the canary's.
     pub(super) ignored_rows: IgnoredRows,
-    /// Why the source does not answer.
+    /// Why the source is unreachable, if it is.
     pub(super) outage: Option<String>,
     /// Why the cache cannot be written.
     cache_error: Option<String>,
     row_cache_error: Option<String>,
-    /// The requests of all canaries since the start. Its callers have no meaning.
+    /// Request totals for all canaries since startup. The caller counts are not meaningful.
     pub(super) totals: CanaryCounts,
 }
 
-/// What has caused a read of the source.
+/// The trigger for a read.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ReadCause {
     Signal,
@@ -87,11 +87,11 @@ enum ReadCause {
 }
 
 impl FirstPolicies {
-    /// Reads the source. If it is down or wrong, the node starts with the policies in the cache.
+    /// Reads the source, falling back to the cache if it is down or invalid.
     ///
     /// # Errors
     ///
-    /// What is wrong with the source, if there is no cache.
+    /// Returns the source's error if there is no usable cache.
     pub(super) async fn load(config: &PolicyConfig, node: &NodeConfig) -> Result<Self, LoadError> {
         let validate = |texts| validate(texts, config, node);
         let mut source = source::open(&config.source);
@@ -152,7 +152,7 @@ impl FirstPolicies {
 }
 
 impl PolicyState {
-    /// Builds the set that decides checks, and notes the wrong rows.
+    /// Builds the active policy set and records any invalid rows.
     pub(super) fn in_force(&mut self, config: &PolicyConfig) -> PolicySet {
         let set = self.rollout.in_force(config.canary.as_ref());
         let Some(table) = &self.table else { return set };
@@ -198,7 +198,7 @@ impl NodePolicies {
         self.state.lock().clone()
     }
 
-    /// What operators should know, as sentences.
+    /// Returns the problems to report to operators.
     pub(super) fn problems(&self) -> Vec<(ProblemKind, String)> {
         let state = self.state();
         let ignored = state.ignored_rows_text();
@@ -217,7 +217,7 @@ impl NodePolicies {
         of_source.chain(rollback.map(|reason| (ProblemKind::RolledBack, reason))).collect()
     }
 
-    /// Changes the rollout or the rows. If that has an effect, it is put in force and into the cache. It may block.
+    /// Mutates the rollout or rows, then activates and caches any change. May block.
     pub(super) fn update<T>(&self, change: impl FnOnce(&mut PolicyState) -> T) -> T {
         let _alone = self.change.lock();
         let mut state = self.state();
@@ -227,7 +227,7 @@ impl NodePolicies {
         let progress = |rollout: &Rollout| rollout.canary.as_ref().map(|canary| canary.progress);
         let has_changed = progress(&before) != progress(&state.rollout)
             || !Arc::ptr_eq(&before.newest().set, &state.rollout.newest().set);
-        // Equal rows from the source replace those from the cache too, so that only one copy stays.
+        // Compare by pointer, so that identical rows from the source replace the cached copy and free it.
         let address =
             |table: &Option<ClientTable>| table.as_ref().map(|one| Arc::as_ptr(&one.rows));
         let has_new_rows = address(&table_before) != address(&state.table);
@@ -247,18 +247,18 @@ impl NodePolicies {
             canary::log_change(&before, &state.rollout, &self.config);
             state.cache_error = write_cache(self.config.cache.as_deref(), &state.rollout);
         }
-        // Operators see a state only when it holds.
+        // Publish the state only after it has taken effect.
         let mut shown = self.state.lock();
         *shown = PolicyState { outage: shown.outage.take(), ..state };
         result
     }
 
-    /// Handles the result of a read. Policies with a mistake are not used, but the rows of a table are.
+    /// Handles the result of a read. Client rows are applied even if the policies are invalid.
     fn handle_read(&self, mut read: Result<PolicyTexts, SourceError>, cause: ReadCause) {
         let outage = outage_of(&read, &self.config);
         match (std::mem::replace(&mut self.state.lock().outage, outage.clone()), &outage) {
             (None, Some(reason)) => warn!("{reason}. The last good policies stay in force"),
-            (Some(_), None) => info!("the source of policies answers again"),
+            (Some(_), None) => info!("the policy source is reachable again"),
             _ => {}
         }
         if outage.is_some() {
@@ -290,7 +290,7 @@ impl NodePolicies {
                     self.control.limiter().metrics().policies_reloaded(ReloadResult::Loaded);
                 }
             }
-            // It was reported when it began.
+            // Already reported.
             Err(error) if cause != ReadCause::Signal && self.reload.has_rejected(&error) => {}
             Err(error) => {
                 error!("policies not reloaded, the old ones stay in force:\n{error}");
@@ -301,7 +301,7 @@ impl NodePolicies {
     }
 }
 
-/// Validates policies in files, as a start does. A source on another server is not read.
+/// Validates local policy files as startup would. Remote sources are not contacted.
 pub(super) fn check(node: &NodeConfig) -> Result<(), LoadError> {
     let Some(config) = &node.policies else { return Ok(()) };
     let texts = match &config.source {
@@ -328,9 +328,11 @@ fn validate(
     })
 }
 
-/// Refuses a source without any policy while some are in force, unless it says `policy = []`. It is probably
-/// half-written, or was wiped. Without `in_force`, this is a start: an empty file is meant, but no document at all is a
-/// wrong address.
+/// Rejects an update that removes all policies without declaring `policy = []`, since the source is probably
+/// half-written or wiped.
+///
+/// If no policies are active yet, an empty file is accepted. A source with no documents is always rejected, since its
+/// address is probably wrong.
 fn reject_emptied(
     new: PolicyVersion,
     in_force: Option<&PolicySet>,
@@ -352,14 +354,14 @@ fn outage_of(read: &Result<PolicyTexts, SourceError>, config: &PolicyConfig) -> 
     Some(format!("cannot read {} (`policies.source`): {reason}", config.source))
 }
 
-/// Returns why it has failed. The policies are in force all the same.
+/// Writes the cache, returning an error message on failure. The policies stay active either way.
 fn write_cache(path: Option<&Path>, rollout: &Rollout) -> Option<String> {
     let reason = cache_failure(path?, &cache::write(path?, rollout).err()?);
     warn!("{reason}");
     Some(reason)
 }
 
-/// Writes the rows of a table, and returns why it has failed. It logs nothing, since rows may change all the time.
+/// Writes the row cache, returning an error message on failure. Does not log, since rows may change constantly.
 fn write_rows(file: Option<&mut RowCache>, table: Option<&ClientTable>) -> Option<String> {
     let file = file?;
     let error = file.write(&table?.rows).err()?;
@@ -368,7 +370,7 @@ fn write_rows(file: Option<&mut RowCache>, table: Option<&ClientTable>) -> Optio
 
 fn cache_failure(path: &Path, error: &io::Error) -> String {
     let reason = format!(
-        "cannot write {}, so a restart needs the source of policies: {}. Set `policies.cache` to a file in a writable \
+        "cannot write {}, so a restart needs the policy source: {}. Set `policies.cache` to a file in a writable \
          folder",
         path.display(),
         error.kind()
@@ -376,7 +378,7 @@ fn cache_failure(path: &Path, error: &io::Error) -> String {
     reason
 }
 
-/// A version for operators, without the rows of a table.
+/// Builds the admin API's view of a version, excluding client rows.
 pub(super) fn version_view(version: &PolicyVersion) -> VersionView {
     VersionView {
         hash: version.set.hash.to_string(),
@@ -408,7 +410,7 @@ async fn follow(
     mut requests: watch::Receiver<()>,
     policies: &Arc<NodePolicies>,
 ) {
-    // A server may have been down at the start. The watch of a file begins with a change.
+    // Read a remote source immediately, as it may have been down at startup. File watches fire once initially anyway.
     let is_server =
         !matches!(policies.config.source, SourceAddress::File(_) | SourceAddress::Folder(_));
     let mut wait = if is_server { Duration::ZERO } else { READ_INTERVAL };
@@ -431,8 +433,8 @@ async fn follow(
     }
 }
 
-/// The recent checks, with what their callers have used by now. Most admitted checks are not recorded, so the last
-/// record may be far behind.
+/// Returns recent checks with their callers' current usage. Most allowed checks are not recorded, so the recorded usage
+/// may be stale.
 async fn with_current_usage(limiter: &Limiter) -> Vec<RecentCheck> {
     let mut checks = limiter.all_recent_checks();
     let mut known = HashSet::new();
@@ -445,7 +447,7 @@ async fn with_current_usage(limiter: &Limiter) -> Vec<RecentCheck> {
             }
         }
     };
-    // The rest keep their recorded use.
+    // On timeout, the remaining checks keep their recorded usage.
     let _late = time::timeout(MAX_USAGE_READS, update).await;
     checks
 }
@@ -515,7 +517,7 @@ mod tests {
         for emptied in ["", "\n", "# policies\n"] {
             let error = read(&[emptied], Some(&in_force)).unwrap_err().to_string();
             assert!(error.starts_with("p.toml") && error.contains("policy = []"), "{error}");
-            // Without policies in force nothing is lost, and a node may start like this.
+            // With no active policies to lose, a node can start from an empty file.
             assert!(read(&[emptied], None).is_ok());
         }
         assert!(read(&[], None).is_err());

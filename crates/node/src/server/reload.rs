@@ -69,7 +69,7 @@ pub(super) struct TokenKeys {
 
 impl TokenKeys {
     pub(super) fn new(verifier: Option<TokenVerifier>) -> Arc<Self> {
-        let reload = ReloadState::new("keys for tokens");
+        let reload = ReloadState::new("JWT keys");
         Arc::new(Self { verifier: verifier.map(Arc::new), reload })
     }
 

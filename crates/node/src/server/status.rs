@@ -1,4 +1,4 @@
-//! Answers operators, from the parts of a node.
+//! The admin API's backend.
 
 use std::sync::Arc;
 
@@ -67,7 +67,7 @@ impl NodeStatus {
         std::future::pending::<()>().await;
     }
 
-    /// What keeps events from their receiver.
+    /// Returns the problems that prevent event delivery.
     fn event_problems(&self) -> Vec<String> {
         #[cfg(feature = "webhooks")]
         if let Some(notifier) = &self.notifier {

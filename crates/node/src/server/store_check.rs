@@ -1,4 +1,4 @@
-//! `tidegate store check`: tries a Redis as a node would use it, under a namespace of its own.
+//! `tidegate store check`: exercises a Redis server as a node would, in a temporary namespace.
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,15 +23,15 @@ use tokio::time;
 use super::ServerError;
 use crate::config::NodeConfig;
 
-/// How long all trials may take together.
+/// The overall timeout for all probes.
 const MAX_TRIALS: Duration = Duration::from_secs(7);
-/// How long the removal of the keys may take.
+/// The timeout for deleting the temporary keys.
 const MAX_REMOVAL: Duration = Duration::from_millis(2_500);
-/// How often the servers of a store that has several are checked, until all are connected.
+/// How often to poll until all of a store's servers are connected.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long all servers may take to connect, after the first.
 const MAX_ALL_SERVERS: Duration = Duration::from_secs(2);
-/// How many callers are tried to find one whose server runs.
+/// The number of callers to try in search of one whose server is up.
 const MAX_CALLERS: u32 = 256;
 const QUEUE_ADVICE: &str = "If you run `tidegate webhook`, give it another Redis";
 const POLICIES: &str = r#"
@@ -41,7 +41,7 @@ key = ["user"]
 limit = [{ name = "two", quota = 2, window = "400d", scope = "global" }]
 "#;
 
-/// Which limits work on a store. The worst is the greatest.
+/// Which limits work on a store, ordered from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WorkingLimits {
     /// All of them.
@@ -67,13 +67,13 @@ enum TrialError {
     Cleanup { error: StoreError, namespace: String },
     #[error("{round_trip}. {}", .servers.join(". "))]
     ServersDown { round_trip: String, servers: Vec<String> },
-    #[error("a limit of 2 answered three checks with {0:?}: the server loses writes")]
+    #[error("three checks against a limit of 2 returned {0:?}: the server loses writes")]
     LostWrites([bool; 3]),
     #[error("too short for this round trip. Set {advice}")]
     ShortTimeouts { advice: String },
-    #[error("the sweep cannot read records: {0}")]
+    #[error("anti-entropy cannot read records: {0}")]
     Sweep(StoreError),
-    #[error("the sweep does not find the record that was just written")]
+    #[error("anti-entropy cannot find the record that was just written")]
     MissingRecord,
     #[error("their queues need one server, not a cluster or a proxy. {QUEUE_ADVICE}")]
     ShardedQueues,
@@ -85,23 +85,23 @@ enum TrialError {
     Queues(StoreError),
 }
 
-/// The result of one trial.
+/// The result of one probe.
 #[derive(Debug)]
 pub struct StoreFinding {
-    /// What was tried.
+    /// The name of the probe.
     pub subject: &'static str,
-    /// Whether it works.
+    /// Whether the probe passed.
     pub passed: bool,
-    /// How it works, or why it does not and what to change.
+    /// Details on success, or the cause and suggested fix on failure.
     pub detail: String,
     /// Which limits work if it fails.
     if_failed: WorkingLimits,
 }
 
-/// The results of all trials, in their order.
+/// The results of all probes, in order.
 #[derive(Debug, Default)]
 pub struct StoreReport {
-    /// Trials after one that leaves no limit working are left out.
+    /// One finding per probe. Probing stops early if basic checks fail.
     pub findings: Vec<StoreFinding>,
     /// Settings that put counts at risk. All limits work despite them.
     pub warnings: Vec<StoreWarning>,
@@ -126,12 +126,12 @@ impl StoreReport {
     }
 }
 
-/// Tries the Redis of a configuration, and removes the keys that this has written, also if `interrupt` ends the trials.
-/// It never claims the configured namespace, but compares its claim with `expected_claim`, if that is given.
+/// Probes the configured Redis and deletes the keys it wrote, even if interrupted. Never claims the configured
+/// namespace, but compares its claim with `expected_claim` if given.
 ///
 /// # Errors
 ///
-/// If the configuration has no Redis, or a file that it names cannot be read.
+/// Fails if the store is not Redis or a referenced file cannot be read.
 pub async fn check_store(
     config: NodeConfig,
     expected_claim: Option<StoreClaim>,
@@ -173,7 +173,7 @@ pub async fn check_store(
     if let Some(reason) = unfinished {
         let has_decided = report.findings.iter().any(|finding| finding.subject == "checks");
         let working = if has_decided { WorkingLimits::Some } else { WorkingLimits::None };
-        report.add("other trials", working, Err(reason));
+        report.add("other probes", working, Err(reason));
     }
     // Probes have stopped, so none writes a key again.
     let removed = time::timeout(MAX_REMOVAL, redis.remove_keys()).await;
@@ -188,14 +188,14 @@ pub async fn check_store(
     Ok(report)
 }
 
-/// The trials of one store.
+/// The probes for one store.
 #[cfg_attr(not(feature = "webhooks"), expect(dead_code, reason = "two fields are for their trial"))]
 struct Trials<'a> {
     config: NodeConfig,
     store: &'a Arc<Store>,
     redis: &'a RedisStore,
     namespace: &'a str,
-    /// The namespace that nodes use, which the trials only read.
+    /// The namespace that nodes use, which the probes only read.
     node_namespace: String,
     expected_claim: Option<StoreClaim>,
     /// Whether it is a Redis Cluster or a proxy.
@@ -225,7 +225,7 @@ impl Trials<'_> {
         report.warnings = self.store.warnings();
         #[cfg(feature = "webhooks")]
         report.add("webhooks", Limits::All, self.webhooks().await);
-        // Last, since it takes a round trip for each bucket.
+        // Runs last because it takes one round trip per shard.
         report.add("global limits", Limits::Some, self.sweep().await);
     }
 
@@ -250,7 +250,7 @@ impl Trials<'_> {
         for result in self.redis.read_claims(namespace).await {
             match result {
                 Ok(claim) => claims.extend(claim),
-                // The connection trial has reported the servers that are down.
+                // The connection probe already reported the servers that are down.
                 Err(_) if !self.store.unavailable().is_empty() => {}
                 Err(error) => return Err(error.into()),
             }
@@ -267,12 +267,12 @@ impl Trials<'_> {
         })
     }
 
-    /// Uses up a limit, through the same code as a node's checks.
+    /// Exhausts a limit through the normal check path.
     async fn checks(&self) -> Result<String, TrialError> {
         let limiter = self.limiter();
         limiter.start();
         let mut failure = None;
-        // Where some servers are down, another caller may be on one that runs.
+        // If some servers are down, try callers until one maps to a live server.
         'callers: for caller in (0..MAX_CALLERS).map(|number| number.to_string()) {
             let attributes = [("user", &*caller)];
             let mut responses = [false; 3];
@@ -290,7 +290,7 @@ impl Trials<'_> {
             }
             return match responses {
                 [true, true, false] => {
-                    Ok("a limit of 2 admitted two checks, and refused the third".into())
+                    Ok("a limit of 2 admitted two checks and denied the third".into())
                 }
                 _ => Err(TrialError::LostWrites(responses)),
             };
@@ -354,14 +354,14 @@ impl Trials<'_> {
         }
     }
 
-    /// Reads pages as the sweep does, up to the record of the checks.
+    /// Scans pages as anti-entropy does, until it finds the record that the checks wrote.
     async fn sweep(&self) -> Result<String, TrialError> {
         let mut cursor = Some(0);
         while let Some(at) = cursor {
             let page = self.store.read_page(PageRequest { cursor: at, limit: None }).await;
             let page = page.map_err(TrialError::Sweep)?;
             if !page.records.is_empty() {
-                return Ok("the sweep that repairs other regions can read the records".into());
+                return Ok("anti-entropy can read the records".into());
             }
             cursor = page.next;
         }

@@ -1,4 +1,4 @@
-//! Supervises the long-running parts of a node: how each of them ended, and the error for it.
+//! Converts the exit of a long-running task into a server error.
 
 use std::io;
 
@@ -6,15 +6,15 @@ use tokio::task::JoinError;
 
 use super::ServerError;
 
-/// The result of a part that runs as its own task.
+/// Flattens a task's join result.
 pub(super) fn task_result(ended: Result<io::Result<()>, JoinError>) -> io::Result<()> {
     ended.unwrap_or_else(|broken| Err(io::Error::other(broken)))
 }
 
-/// The error for a part that ended although it should not have.
+/// Builds the error for a task that exited unexpectedly.
 pub(super) fn unexpected_end(what: &str, ended: io::Result<()>) -> ServerError {
     let reason =
-        ended.map_or_else(|error| format!("{what} broke: {error}"), |()| format!("{what} ended"));
+        ended.map_or_else(|error| format!("{what} failed: {error}"), |()| format!("{what} ended"));
     ServerError::Broken(io::Error::other(reason))
 }
 
@@ -28,7 +28,7 @@ mod tests {
         assert_eq!(message(Ok(())), "the server stopped: the part ended");
         let failed = tokio::spawn(async { Err(io::Error::other("no more files")) });
         let failed = message(task_result(failed.await));
-        assert!(failed.contains("the part broke: no more files"), "{failed}");
+        assert!(failed.contains("the part failed: no more files"), "{failed}");
         let panicked = message(task_result(tokio::spawn(async { panic!("for the test") }).await));
         assert!(panicked.contains("for the test"), "{panicked}");
     }

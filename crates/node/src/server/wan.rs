@@ -1,4 +1,4 @@
-//! The file that gives a node of a local cluster its simulated round trips to other regions.
+//! Parses the simulated inter-region latencies of a local cluster.
 
 use std::{
     fs, io,
@@ -57,7 +57,7 @@ struct RawLink {
 }
 
 impl WanLinks {
-    /// Reads the file. The error names it, and says what is wrong.
+    /// Loads the file at `path`.
     pub fn load(path: &Path) -> Result<Self, WanError> {
         let text = fs::read_to_string(path).map_err(|error| WanError::Read(path.into(), error))?;
         Self::parse(&text).map_err(|error| WanError::Invalid(path.into(), error.into()))

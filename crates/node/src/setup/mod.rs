@@ -1,7 +1,7 @@
-//! `tidegate setup`: makes the authority, the secrets, and the files of all regions.
+//! `tidegate setup`: generates the CA, the secrets and each region's files.
 //!
-//! It never replaces a region's folder, and each appears whole or not at all. So it can be run again for a further region,
-//! or after an interruption, and the operator's edits stay.
+//! Region directories are created atomically and never overwritten, so the command can be rerun to add a region or
+//! resume after an interruption without losing edits.
 
 use std::{
     collections::BTreeMap,
@@ -38,7 +38,7 @@ mod texts;
 const REGIONS_FILE: &str = "regions.txt";
 const POLICIES_FILE: &str = "policies.toml";
 const SERVICE_TOKEN_FILE: &str = "service-token";
-/// What a folder of a region cannot be called.
+/// Reserved file names that a region cannot use.
 const OWN_FILES: [&str; 6] =
     ["ca", "secret", "admin-token", SERVICE_TOKEN_FILE, POLICIES_FILE, REGIONS_FILE];
 /// The attributes of a typical check from an adapter.
@@ -46,19 +46,20 @@ const ADAPTER_CHECK: [(&str, &str); 2] = [("adapter", "limits"), ("key", "ada")]
 
 #[derive(Debug, Args)]
 pub(crate) struct Setup {
-    /// Each region, and the address of its UDP load balancer or its only node. The port is 7946, unless you give one.
+    /// Each region, with the address of its UDP load balancer or single node. The port defaults to 7946.
     #[arg(value_name = "REGION=ADDRESS", required = true, value_parser = region)]
     regions: Vec<(RegionName, String)>,
-    /// The directory to write to. Name it again to add regions later.
+    /// The output directory. Use the same one to add regions later.
     #[arg(long, value_name = "DIR")]
     out: PathBuf,
-    /// The URL of each region's own Redis. {region} stands for the region's name.
+    /// The Redis URL for each region. {region} is replaced with the region's name.
     #[arg(long, value_name = "URL")]
     redis: GivenUrl,
-    /// The policy file, to which the policy for adapters is added. Default: an example, with 5 requests a minute for each API key.
+    /// Policy file, to which the policy for adapters is added. Default: an example that allows 5 requests per minute
+    /// per API key.
     #[arg(long, value_name = "FILE")]
     policies: Option<PathBuf>,
-    /// Write values for the Helm chart and a Secret, in place of files for machines.
+    /// Generate Helm values and a Kubernetes Secret instead of files for hosts.
     #[arg(long)]
     helm: bool,
 }
@@ -67,7 +68,7 @@ fn region(text: &str) -> anyhow::Result<(RegionName, String)> {
     let (name, address) = text.split_once('=').context("write it as eu=eu.example.com")?;
     let name = RegionName::new(name)?;
     if OWN_FILES.contains(&name.as_str()) {
-        bail!("this command has a file called {name}: choose another name, such as {name}-1");
+        bail!("{name} is a reserved name: choose another name, such as {name}-1");
     }
     let address = match address.parse::<IpAddr>() {
         Ok(ip) => SocketAddr::new(ip, CLUSTER_PORT).to_string(),
@@ -86,9 +87,9 @@ pub(crate) fn run(args: &Setup) -> Result<Exit, CliError> {
         new.iter().map(|region| redis_url(&args.redis.0, region)).collect::<Result<_, _>>()?;
     let policies = read_policies(args)?;
 
-    // Only its owner may enter the directory: it has keys and passwords.
+    // Restrict access to the owner, since the directory holds keys and passwords.
     DirBuilder::new().recursive(true).mode(0o700).create(out).map_err(unwritable(out))?;
-    // Only at first: another authority or secret would keep a further region out of the cluster.
+    // First run only: a region with a different CA or secret could not join the cluster.
     if known.is_empty() {
         create_directory(&out.join("ca"), |dir| certs::write_ca(dir, None))?;
         for name in ["secret", "admin-token"] {
@@ -127,11 +128,11 @@ fn random_secret() -> String {
     format!("{high:032x}{low:032x}\n")
 }
 
-/// The URL of a region's Redis. Errors do not repeat it, since it may have a password.
+/// Expands the Redis URL for a region. Errors omit the URL, which may contain a password.
 fn redis_url(template: &str, region: &RegionName) -> Result<String, CliError> {
     let url = template.replace("{region}", region.as_str());
     if url.contains(['{', '}']) {
-        return Err(CliError::usage("--redis: only {region} may stand in braces"));
+        return Err(CliError::usage("--redis: only {region} is supported as a placeholder"));
     }
     RedisUrl::parse(&url).map_err(|error| CliError::usage(format_args!("--redis: {error}")))?;
     Ok(url)
@@ -143,7 +144,7 @@ fn read_regions(out: &Path) -> Result<BTreeMap<RegionName, String>, CliError> {
     let mut dirs = fs::read_dir(out).into_iter().flatten().flatten().map(|entry| entry.path());
     let has_settings =
         |dir: &PathBuf| ["node.toml", "values.yaml"].iter().any(|name| dir.join(name).exists());
-    // Without the list, a further region would found a cluster of its own.
+    // Without the list, a new region would form a separate cluster.
     if !path.exists()
         && let Some(dir) = dirs.find(has_settings)
     {
@@ -189,7 +190,7 @@ fn with_new_regions(
         .map_err(|error| anyhow!("the list of regions {error}"))
 }
 
-/// The checked text of the policies: those of an earlier run, the given ones, or the example.
+/// Returns validated policy text from an earlier run, `--policies` or the example, in that order.
 fn read_policies(args: &Setup) -> Result<String, CliError> {
     let earlier = Some(args.out.join(POLICIES_FILE)).filter(|path| path.exists());
     let Some(path) = earlier.as_ref().or(args.policies.as_ref()) else {
@@ -200,7 +201,7 @@ fn read_policies(args: &Setup) -> Result<String, CliError> {
     let given = args.policies.as_deref().map(read).transpose()?;
     if given.is_some_and(|given| given != text && with_adapters(given) != text) {
         return Err(CliError::usage(format_args!(
-            "{} has other policies than --policies, and all regions need the same: replace it, or leave --policies out",
+            "{} differs from --policies, but all regions need the same policies: replace it, or omit --policies",
             path.display()
         )));
     }
@@ -257,7 +258,7 @@ fn replace(path: &Path, text: &str) -> Result<(), CliError> {
     file.persist(path).map(drop).map_err(|failure| unwritable(path)(failure.error))
 }
 
-/// Has `fill` write a folder under another name, and then renames it. Does nothing if the folder exists.
+/// Populates a temporary directory with `fill` and renames it to `path`. Does nothing if `path` exists.
 fn create_directory(
     path: &Path,
     fill: impl FnOnce(&Path) -> Result<(), CliError>,

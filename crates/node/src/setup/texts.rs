@@ -1,11 +1,11 @@
-//! What `tidegate setup` writes for a region, and what it prints.
+//! Templates for the files and instructions that `tidegate setup` produces.
 
 use std::{collections::BTreeMap, path::Path};
 
 use tidegate_core::ids::RegionName;
 use tidegate_system::certs::NodeCert;
 
-/// All that a region's files are made of.
+/// The inputs for a region's files.
 pub(super) struct RegionFiles<'a> {
     pub(super) region: &'a RegionName,
     /// All regions, with their addresses.
@@ -18,13 +18,13 @@ pub(super) struct RegionFiles<'a> {
     pub(super) redis: &'a str,
 }
 
-/// A text in quotes. JSON's escapes are valid in TOML and YAML.
+/// Quotes a string. JSON escapes are valid in both TOML and YAML.
 fn quoted(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }
 
 impl RegionFiles<'_> {
-    /// The region's own address, the list of the others, and the entries of `cluster.regions`.
+    /// Returns this region's address, its seed list and the `cluster.regions` entries.
     fn cluster(&self, assign: &str) -> [String; 3] {
         let others = self.all.iter().filter(|(region, _)| *region != self.region);
         let seeds: Vec<_> = others.map(|(_, address)| quoted(address)).collect();
@@ -33,7 +33,7 @@ impl RegionFiles<'_> {
         [quoted(&self.all[self.region]), seeds.join(", "), weights.join(", ")]
     }
 
-    /// The files that nodes read, with these names for the Redis' URL and the operators' token.
+    /// Returns the credential files, using the given names for the Redis URL and admin token.
     fn secrets(&self, [redis, token]: [&'static str; 2]) -> Vec<(&'static str, String)> {
         let NodeCert { cert_pem, key_pem } = self.cert;
         vec![
@@ -47,7 +47,7 @@ impl RegionFiles<'_> {
         ]
     }
 
-    /// The names and texts of the files that each machine of the region gets.
+    /// Returns the name and contents of each file to copy to the region's hosts.
     pub(super) fn for_machines(&self, policies: &str) -> Vec<(&'static str, String)> {
         let (region, [address, seeds, weights]) = (self.region, self.cluster(" = "));
         let port = self.all[region].rsplit(':').next().unwrap_or_default();
@@ -84,7 +84,7 @@ secret_file = "secret"
         files
     }
 
-    /// The names and texts of the chart's values, and of the Secret that they name.
+    /// Returns the Helm values file and the Secret it references.
     pub(super) fn for_helm(&self) -> Vec<(&'static str, String)> {
         let (region, [address, seeds, weights]) = (self.region, self.cluster(": "));
         let values = format!(
@@ -113,7 +113,7 @@ config:
     }
 }
 
-/// What the operator does next. `is_addition`: other regions were set up before.
+/// Formats the next steps. `is_addition` is set when extending an existing cluster.
 pub(super) fn next_steps(
     out: &Path,
     new: &[&RegionName],
@@ -127,29 +127,29 @@ pub(super) fn next_steps(
     let names: Vec<_> = new.iter().map(|region| region.as_str()).collect();
     let start = if is_helm {
         format!(
-            "In the cluster of each region, run the like of:\n\n  \
+            "In each region's Kubernetes cluster, run commands like these:\n\n  \
              kubectl apply -f {out}/{first}/secret.yaml\n  \
              helm upgrade --install tidegate deploy/helm/tidegate -f {out}/{first}/values.yaml \
              --set-file policies={out}/policies.toml\n\n\
-             Then let the region's address lead to its load balancer."
+             Then point the region's address at its load balancer."
         )
     } else {
         format!(
-            "Copy a region's folder to each of its machines, and run there:\n\n  \
+            "Copy a region's directory to each of its machines, then run:\n\n  \
              tidegate serve --config {first}/node.toml\n\n\
-             The region's address must lead to the same UDP port on these machines."
+             The region's address must route to the same UDP port on these machines."
         )
     };
     let last = if is_addition {
         format!(
-            "It has the regions of {out}/regions.txt, and the limits of {out}/policies.toml. These must be up to date.\n\
+            "These files use the regions in {out}/regions.txt and the limits in {out}/policies.toml. These must be up to date.\n\
              With `strict` limits, run this when the nodes have started:\n\n  \
              tidegate cluster regions --add {} --token-file {out}/admin-token --url http://ANY-NODE:9090",
             names.join(" --add ")
         )
     } else {
         format!(
-            "This is a new cluster. Keep {out} safe: a further region needs the same --out, and {out}/ca/ca.key can sign for any region."
+            "This is a new cluster. Keep {out} safe: adding a region requires the same --out, and {out}/ca/ca.key can sign for any region."
         )
     };
     let host = if is_helm { "tidegate" } else { "LOCAL-NODE" };
@@ -157,5 +157,5 @@ pub(super) fn next_steps(
         "Point your app's adapter at the nodes in its region:\n\n  \
          export TIDEGATE_URL=http://{host}:8080 TIDEGATE_TOKEN=$(head -1 '{out}/service-token')\n"
     );
-    format!("Wrote the files of {} to {out}.\n{start}\n{adapters}\n{last}", names.join(", "))
+    format!("Wrote the files for {} to {out}.\n{start}\n{adapters}\n{last}", names.join(", "))
 }

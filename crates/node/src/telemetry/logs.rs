@@ -1,5 +1,4 @@
-//! Structured logs, on stderr. A caller's identity is never in them, and no text in an event can look like another
-//! event.
+//! Structured logging to stderr. Logs never contain caller identities, and event text cannot forge another event.
 
 use std::io::{self, Write};
 
@@ -15,17 +14,17 @@ use crate::audit;
 const FILTER_VARIABLE: &str = "RUST_LOG";
 /// The filter if `RUST_LOG` is not set.
 const FILTER_DEFAULT: &str = "info";
-/// Libraries that read what strangers send. They warn of each broken connection, so a stranger could fill the log.
-/// Metrics count what is refused. `RUST_LOG=h2=warn` shows the warnings all the same.
+/// Quiets libraries that warn on every bad connection, which would let an attacker flood the log. Rejections are still
+/// counted in metrics, and `RUST_LOG=h2=warn` restores the warnings.
 const NOISY_DEPENDENCY_FILTER: &str = "h2=error,quinn_proto=error,rustls=error";
 
 /// The format of a log line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     #[default]
     Text,
-    /// One JSON object a line, for programs.
+    /// One JSON object per line.
     Json,
 }
 
@@ -40,11 +39,11 @@ pub enum BadLogFilter {
     Filter {
         /// The filter.
         filter: String,
-        /// What is wrong with it.
+        /// The parse error.
         source: tracing_subscriber::filter::ParseError,
     },
-    /// Logging has started already in this process.
-    #[error("logs have been set up already")]
+    /// Logging is already initialized.
+    #[error("logging is already initialized")]
     Already,
 }
 
@@ -73,7 +72,7 @@ where
     S: Subscriber + for<'a> LookupSpan<'a>,
     W: for<'w> MakeWriter<'w> + Send + Sync + 'static,
 {
-    // Colours would only disturb log collectors.
+    // ANSI colors would confuse log collectors.
     let lines = fmt::layer().with_ansi(false);
     match format {
         LogFormat::Text => lines.with_writer(Indented(to)).boxed(),
@@ -82,10 +81,10 @@ where
     }
 }
 
-/// What further lines of an event begin with: an event itself begins with its time.
+/// The prefix for continuation lines, which distinguishes them from new events.
 const INDENT: &str = "\n    ";
 
-/// Writes events to `W`, the further lines of each indented.
+/// A writer that indents each event's continuation lines.
 struct Indented<W>(W);
 
 impl<'w, W: MakeWriter<'w>> MakeWriter<'w> for Indented<W> {
@@ -139,7 +138,7 @@ mod tests {
     use super::*;
     use crate::audit::{Actor, AuditEvent, Role};
 
-    /// What two events look like in a format.
+    /// Returns the output from logging two events in `format`.
     fn logged(format: LogFormat) -> String {
         log_of("info", format, || {
             tracing::info!(region = "us", "a peer is gone");

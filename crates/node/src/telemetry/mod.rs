@@ -1,4 +1,4 @@
-//! Where a node's telemetry goes: logs to stderr, and traces to a collector of OpenTelemetry.
+//! Telemetry output: logs to stderr and traces to an OpenTelemetry collector.
 
 use axum::http::HeaderMap;
 use tidegate_listener::request::HeaderList;
@@ -10,7 +10,7 @@ mod logs;
 #[cfg_attr(not(feature = "traces"), path = "no_traces.rs")]
 mod traces;
 
-/// The headers of a request, which may name its caller's span.
+/// Request headers that may carry trace context.
 pub trait TraceHeaders {
     /// The first value of a header, if it is text.
     fn text(&self, name: &str) -> Option<&str>;

@@ -1,4 +1,4 @@
-//! In place of traces, without the feature `traces`. A variable that would turn them on is refused.
+//! Stubs for builds without the `traces` feature. Variables that would enable tracing are rejected.
 
 use std::env;
 
@@ -12,7 +12,7 @@ use super::TraceHeaders;
 const SWITCHES: [&str; 3] =
     ["OTEL_TRACES_EXPORTER", "OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT"];
 
-/// There are none.
+/// Uninhabited without the `traces` feature.
 #[derive(Debug)]
 pub enum TraceSettings {}
 
@@ -37,7 +37,7 @@ impl TraceSettings {
     }
 }
 
-/// There is none.
+/// Uninhabited without the `traces` feature.
 #[derive(Debug, Clone)]
 pub enum Tracer {}
 

@@ -13,12 +13,12 @@ const HEAD: &str = "\
 #
 # Policies differ from descriptors in three ways:
 # - They ignore the order of entries, and entries that they do not name.
-# - A refused request is not counted.
-# - Descriptors of one call that meet the same limit of the same caller are charged once.
+# - A denied request is not counted.
+# - Descriptors of one call that match the same limit and caller are charged once.
 ";
 
 impl Descriptors {
-    /// A policy file with one policy for each limit, and the limits that it translates inexactly, one line each.
+    /// Returns a policy file with one policy per limit, and a one-line warning for each inexact translation.
     pub fn to_policy_file(&self) -> (String, Vec<String>) {
         let mut file =
             PolicyFileWriter { text: HEAD.into(), differences: Vec::new(), names: BTreeSet::new() };
@@ -47,7 +47,7 @@ impl PolicyFileWriter {
                 .push("policies cannot replace each other: write a tier or an override instead");
         }
         if rule.is_quota {
-            differences.push("policies have no quota_mode: this limit refuses by itself");
+            differences.push("policies have no quota_mode: this limit denies requests on its own");
         }
         let policy = rule.rate.map(|rate| {
             let (matches, key) = conditions_and_key(domain, path, &mut differences);
@@ -111,13 +111,14 @@ fn conditions_and_key(
             match siblings.flat_map(|other| globs(&other.value)).collect::<Vec<_>>().join(", ") {
                 none if none.is_empty() => pattern("*"),
                 others => {
-                    differences.push("\"not\" also fits descriptors that lack the entry");
+                    differences.push("\"not\" also matches descriptors that lack the entry");
                     format!("{{ not = [{others}] }}")
                 }
             }
         } else {
             if node.has_wildcard() && siblings.into_iter().any(|other| may_overlap(node, other)) {
-                differences.push("its wildcard may also fit values that have a limit of their own");
+                differences
+                    .push("its wildcard may also match values that have a limit of their own");
             }
             pattern(&node.value)
         };
@@ -126,7 +127,7 @@ fn conditions_and_key(
             key.push(quoted(&node.key));
         }
     }
-    // A longer descriptor meets the limits further down instead.
+    // Longer descriptors match the nested limits instead.
     for child in path.last().iter().flat_map(|step| &step.node.children.nodes) {
         if named.insert(&child.key) {
             matches.push(format!("{} = {{ not = \"**\" }}", attribute(&child.key)));
@@ -135,7 +136,7 @@ fn conditions_and_key(
     (matches, key)
 }
 
-/// Whether a value that fits a node's wildcards may belong to another node.
+/// Whether a value that matches `node`'s wildcards could belong to `other`.
 fn may_overlap(node: &DescriptorNode, other: &DescriptorNode) -> bool {
     match (node.value.split_once('*'), other.value.split_once('*')) {
         _ if node.value == other.value => false,
@@ -178,7 +179,7 @@ fn policy_text(
     text
 }
 
-/// The pattern of a `match` that fits the same values as a value of a descriptor.
+/// Converts a descriptor value to an equivalent `match` pattern.
 fn pattern(value: &str) -> String {
     match &globs(value)[..] {
         [only] => only.clone(),
@@ -186,7 +187,7 @@ fn pattern(value: &str) -> String {
     }
 }
 
-/// The globs that together fit the same values as a value of a descriptor, in quotes.
+/// Converts a descriptor value to an equivalent set of quoted globs.
 fn globs(value: &str) -> Vec<String> {
     let escaped = value.replace('\\', "\\\\").replace('?', "\\?").replace('*', "**");
     let start = escaped.trim_end_matches('*');
@@ -194,20 +195,20 @@ fn globs(value: &str) -> Vec<String> {
         // A policy would read it as a network.
         [quoted(&format!("\\{escaped}"))].into()
     } else if start.len() < escaped.len() && start.ends_with('/') {
-        // `/**` at the end would also fit a value without the slash.
+        // A trailing `/**` would also match the value without the slash.
         [quoted(start), quoted(&format!("{start}?**"))].into()
     } else {
         [quoted(&escaped)].into()
     }
 }
 
-/// The name of an attribute as a key of TOML.
+/// Formats an attribute name as a TOML key.
 fn attribute(name: &str) -> String {
     let is_bare = name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '-'));
     if is_bare { name.into() } else { quoted(name) }
 }
 
-/// A string of TOML.
+/// Formats `text` as a TOML string.
 fn quoted(text: &str) -> String {
     let escaped = text.chars().map(|c| match c {
         '"' | '\\' => format!("\\{c}"),

@@ -79,7 +79,7 @@ impl Domain {
             let mut limit = policy.limit(0).clone();
             if whole.limits.last().is_none_or(|last| last.id != limit.id) {
                 whole.limits.push(limit.clone());
-                // A descriptor may bring any quota, and peers are believed up to the largest one.
+                // A descriptor can supply any quota, and counts from peers are only trusted up to the largest one.
                 limit = Limit { quota: u32::MAX.into(), ..limit };
             }
             whole.adjusted.push(AdjustedLimit { limit, tier: "".into() });
@@ -89,7 +89,7 @@ impl Domain {
     }
 }
 
-/// Mistakes for domains whose limits have the same number.
+/// Reports limit ID collisions between domains.
 fn collisions(domains: &[Domain]) -> impl Iterator<Item = String> {
     let mut owners = BTreeMap::new();
     let limits = domains
@@ -98,11 +98,13 @@ fn collisions(domains: &[Domain]) -> impl Iterator<Item = String> {
     limits.filter_map(move |(id, name)| {
         let one = QuotedText(owners.insert(id, name)?);
         let other = QuotedText(name);
-        Some(format!("limits of the domains {one} and {other} have by chance the same number: rename one of them"))
+        Some(format!(
+            "limits of the domains {one} and {other} have an ID hash collision: rename one of them"
+        ))
     })
 }
 
-/// A hash of everything that decides.
+/// Hashes everything that affects decisions.
 fn fingerprint(domains: &[Domain], settings: &DescriptorSettings) -> u64 {
     let mut hasher = CallerHasher::new(&Secret([0; 16]))
         .numbers(&[settings.count_denied.into(), settings.shadow.into()]);

@@ -1,7 +1,8 @@
 //! Envoy's descriptors: for each domain, a tree of keys and values whose nodes may have a limit.
 //!
 //! The files and the matching rules are those of [envoyproxy/ratelimit](https://github.com/envoyproxy/ratelimit).
-//! A tree may have tens of thousands of limits, and the engine needs few. So all limits of a domain with the same window
+//! A tree may have tens of thousands of limits, and the engine needs few, so all limits of a domain with the same
+//! window
 //! are one [`Limit`] with several quotas, and the descriptor's entries are the caller.
 
 use alloc::{boxed::Box, collections::BTreeMap, format, string::String, sync::Arc, vec::Vec};
@@ -32,16 +33,16 @@ mod validate;
 /// A key and a value of a request's descriptor. A client may have written the value, so it need not be UTF-8.
 pub type DescriptorEntry<'a> = (&'a str, &'a [u8]);
 
-/// Settings for all domains, and what their files cannot say.
+/// Settings that descriptor files cannot express.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DescriptorSettings {
     /// Whether several files may have the same domain.
     pub merge_domains: bool,
-    /// Whether all costs of a refused call are counted. Otherwise only those that exceed their own limit are.
+    /// Whether a denied call is charged to all of its limits, rather than only to those it exceeded.
     pub count_denied: bool,
-    /// Whether every call passes, whatever its statuses are.
+    /// Whether every call is allowed, regardless of its descriptors' statuses.
     pub shadow: bool,
-    /// By the name of a domain. `*` is for all domains without settings of their own.
+    /// Settings by domain name. `*` is the fallback for unlisted domains.
     pub domains: BTreeMap<String, DomainSettings>,
 }
 
@@ -51,12 +52,12 @@ impl Default for DescriptorSettings {
     }
 }
 
-/// How all limits of a domain count.
+/// Settings shared by all limits in a domain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DomainSettings {
-    /// Where counts add up.
+    /// Whether usage is counted per region or globally.
     pub scope: Scope,
-    /// What global limits promise.
+    /// The consistency mode of global limits.
     pub consistency: Consistency,
     /// How calls are decided while the store is unavailable.
     pub on_store_failure: OnStoreFailure,
@@ -104,7 +105,7 @@ impl Descriptors {
         &self.settings
     }
 
-    /// What is valid in the sources but probably not meant, one line each.
+    /// One-line warnings about configuration that is valid but probably unintended.
     pub fn warnings(&self) -> &[String] {
         &self.warnings
     }
@@ -133,7 +134,7 @@ impl Descriptors {
         text
     }
 
-    /// A number that is equal on nodes that decide alike.
+    /// A hash that is equal on nodes with equivalent descriptors.
     pub(super) const fn fingerprint(&self) -> u64 {
         self.fingerprint
     }
@@ -157,7 +158,7 @@ pub struct Domain {
     root: DescriptorLevel,
     /// Has a limit for each window of the tree.
     policy: Arc<Policy>,
-    /// The policies that decide, by their rate and by whether they refuse. Leaves share them.
+    /// The policies used for checks, by rate and by whether they are enforced. Shared between leaves.
     by_rate: hashbrown::HashMap<(Rate, bool), Arc<Policy>>,
 }
 
@@ -168,38 +169,39 @@ pub struct DescriptorRule {
     pub name: Box<str>,
     /// `None`: unlimited.
     pub rate: Option<Rate>,
-    /// The names of rules that do not apply to a call that meets this one.
+    /// The names of rules to skip when a call matches this one.
     pub replaces: Vec<Box<str>>,
-    /// Whether it counts, but never refuses.
+    /// Whether the rule counts usage without ever denying.
     pub is_shadow: bool,
-    /// Whether it refuses only if all other quotas of the call are used up too.
+    /// Whether the rule denies only when all of the call's other quotas are also exhausted.
     pub is_quota: bool,
 }
 
-/// What a descriptor of a request has met in a tree.
+/// The result of matching a request's descriptor against a tree.
 #[derive(Debug, Clone, Copy)]
 pub struct DescriptorMatch<'a> {
     /// The rule at its last entry.
     pub rule: &'a DescriptorRule,
-    /// Whom it is counted for.
+    /// The caller to charge.
     pub caller: Caller,
-    /// Its first two entries as metrics show them. Values are those of the file, unless the file says otherwise.
+    /// Metric labels for the first two entries. They use the configured values unless the file opts in to request
+    /// values.
     pub metric_labels: [DescriptorEntry<'a>; 2],
 }
 
 impl Domain {
-    /// The name that calls have.
+    /// The domain name.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// How its limits count.
+    /// The settings shared by the domain's limits.
     pub const fn settings(&self) -> DomainSettings {
         self.settings
     }
 
-    /// Follows a descriptor down the tree, one entry at each level, and never back up. `None` unless a rule stands at
-    /// its last entry.
+    /// Matches a descriptor against the tree, one entry per level and without backtracking. Returns `None` if the last
+    /// entry has no rule.
     pub fn find<'a>(
         &'a self,
         secret: &Secret,
@@ -227,7 +229,7 @@ impl Domain {
         Some(DescriptorMatch { rule: last.rule.as_ref()?, caller: hasher.finish(), metric_labels })
     }
 
-    /// The caller of a descriptor that brings its own limit.
+    /// Returns the caller for a descriptor that carries a limit override.
     pub fn caller(&self, secret: &Secret, entries: &[DescriptorEntry<'_>]) -> Caller {
         let mut hasher = self.hasher(secret);
         for (key, value) in entries {
@@ -237,9 +239,10 @@ impl Domain {
         hasher.finish()
     }
 
-    /// The policy that decides by a rate; its only limit is at index 0. Unless it `denies`, it is in shadow.
+    /// Returns a policy with a single limit of `rate`. It is in shadow mode unless `denies` is set.
     ///
-    /// `None` if the limit is strict and the tree lacks its window: other regions would transfer none.
+    /// Returns `None` for a strict limit whose window is not in the tree, because other regions would never transfer
+    /// units for it.
     pub fn policy_for(&self, rate: Rate, denies: bool) -> Option<Arc<Policy>> {
         if let Some(policy) = self.by_rate.get(&(rate, denies)) {
             return Some(Arc::clone(policy));
@@ -255,7 +258,7 @@ impl Domain {
     }
 
     fn hasher(&self, secret: &Secret) -> CallerHasher {
-        // No policy has an empty name, so no caller of a policy begins like this.
+        // Policy names are never empty, so this prefix cannot collide with a policy's callers.
         CallerHasher::new(secret).part("").part(&self.name)
     }
 }

@@ -15,7 +15,7 @@ pub enum TimeUnit {
     Hour,
     /// 24 hours.
     Day,
-    /// 7 days, from a Thursday on.
+    /// 7 days, starting on Thursday.
     Week,
     /// 30 days.
     Month,
@@ -28,7 +28,7 @@ impl TimeUnit {
     pub const ALL: [Self; 7] =
         [Self::Second, Self::Minute, Self::Hour, Self::Day, Self::Week, Self::Month, Self::Year];
 
-    /// The word for it in files.
+    /// The name used in descriptor files.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Second => "second",
@@ -41,7 +41,7 @@ impl TimeUnit {
         }
     }
 
-    /// Its length.
+    /// The length of the unit.
     pub const fn length(self) -> Micros {
         const DAY_SECONDS: u64 = 86_400;
         Micros::from_secs(match self {
@@ -61,14 +61,14 @@ impl TimeUnit {
 pub struct Rate {
     /// The unit of the window.
     pub unit: TimeUnit,
-    /// How many of these units the window has. It is 1 in files.
+    /// The window length in units. Always 1 in files.
     pub multiplier: u32,
-    /// What may be used in one window; 0 refuses every request.
+    /// The units allowed per window. 0 denies every request.
     pub quota: u32,
 }
 
 impl Rate {
-    /// Its window; `None` if that is empty, or longer than [`Window::MAX`].
+    /// Returns the window, or `None` if it would be empty or longer than [`Window::MAX`].
     pub(super) fn window(self) -> Option<Window> {
         Window::new(Micros(self.unit.length().0.checked_mul(self.multiplier.into())?))
     }

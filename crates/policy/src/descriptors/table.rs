@@ -10,7 +10,7 @@ use serde_saphyr::{
 
 use crate::{MAX_ATTRIBUTES, PolicyError, error::QuotedText, suggest::choices};
 
-/// The most keys and values in a file. Expanded aliases count, since a short text can multiply them.
+/// The maximum number of keys and values in a file. Expanded aliases count, since a short text can multiply them.
 const MAX_NODES: usize = 8_000_000;
 /// Each level of descriptors is a list and a mapping. The rest is for the innermost `rate_limit`.
 const MAX_DEPTH: usize = 2 * MAX_ATTRIBUTES + 8;

@@ -52,9 +52,9 @@ descriptors:
         r#"0.yaml:9: descriptor "route=/login": an earlier descriptor has this key and value"#,
         r#"0.yaml:11: descriptor 3, field "key": is missing"#,
         r#"0.yaml:13: descriptor "plan", field "share_threshold": needs a value with a wildcard"#,
-        r#"0.yaml:14: descriptor "plan", field "unit": cannot stand beside unlimited"#,
+        r#"0.yaml:14: descriptor "plan", field "unit": cannot be combined with unlimited"#,
         r#"0.yaml:17: descriptor "team", field "name": a limit cannot replace itself"#,
-        r#"1.yaml:1: field "domain": 0.yaml has this domain already"#,
+        r#"1.yaml:1: field "domain": 0.yaml already defines this domain"#,
         r#"2.yaml:1: field "domain": is missing"#,
     ];
     assert_eq!(errors.len(), expected.len(), "{errors:#?}");
@@ -87,8 +87,7 @@ shop.misplaced: unit=DAY requests_per_unit=0, shadow_mode: false
     );
     let [blocks, misplaced] = trees.warnings() else { panic!("{:?}", trees.warnings()) };
     assert!(
-        blocks.contains("refuses every request")
-            && misplaced.ends_with("it belongs beside \"key\"")
+        blocks.contains("denies every request") && misplaced.ends_with("it belongs beside \"key\"")
     );
 }
 

@@ -1,4 +1,4 @@
-//! One level of a tree of descriptors, and how an entry finds its node there.
+//! One level of a descriptor tree, indexed for lookup by entry.
 
 use alloc::{boxed::Box, collections::BTreeSet, vec::Vec};
 
@@ -6,14 +6,14 @@ use hashbrown::HashMap;
 
 use super::DescriptorRule;
 
-/// A key, perhaps a value, and what stands below them.
+/// A key with an optional value, rule and children.
 #[derive(Debug, PartialEq, Eq, Default)]
 pub(super) struct DescriptorNode {
     pub(super) key: Box<str>,
-    /// Empty: any value. Each `*` stands for any text.
+    /// Empty matches any value, and `*` matches any substring.
     pub(super) value: Box<str>,
     pub(super) rule: Option<DescriptorRule>,
-    /// `share_threshold`: all values that fit are one caller.
+    /// `share_threshold`: all matching values count as one caller.
     pub(super) shares_threshold: bool,
     /// `value_to_metric`: metrics show the request's value of this entry.
     pub(super) shows_value: bool,
@@ -39,9 +39,9 @@ pub(super) struct DescriptorLevel {
 /// The positions of the nodes with one key.
 #[derive(Debug, PartialEq, Eq, Default)]
 struct ValueIndex {
-    /// By their value as it is written, also with wildcards.
+    /// Nodes by literal value, including those that contain wildcards.
     exact: HashMap<Box<[u8]>, usize>,
-    /// Those with wildcards, by the text before the first one. So a value is compared with few of them.
+    /// Wildcard nodes by literal prefix, which limits how many a value is compared with.
     by_prefix: HashMap<Box<[u8]>, Vec<usize>>,
     prefix_lengths: BTreeSet<usize>,
     /// The one without a value.
@@ -75,7 +75,7 @@ impl DescriptorLevel {
         true
     }
 
-    /// The node of an entry: that with its exact value, else the first whose wildcards fit, else that without a value.
+    /// Finds an entry's node. Prefers an exact match, then the first wildcard match, then the node without a value.
     pub(super) fn find(&self, key: &str, value: &[u8]) -> Option<&DescriptorNode> {
         let index = self.by_key.get(key)?;
         let by_wildcard = || {
@@ -103,8 +103,8 @@ impl DescriptorLevel {
     }
 }
 
-/// Whether a value fits a pattern with at least one `*`. The earliest position of each part leaves most room for the rest,
-/// so nothing is tried twice.
+/// Whether `value` matches a pattern with at least one `*`. Matching each part at its earliest position makes
+/// backtracking unnecessary.
 pub(super) fn fits(pattern: &str, value: &[u8]) -> bool {
     let mut parts = pattern.split('*').map(str::as_bytes);
     let first = parts.next().unwrap_or_default();

@@ -25,7 +25,7 @@ pub(super) type Trees<'a> = BTreeMap<Box<str>, (&'a str, DescriptorLevel)>;
 
 type Table = Located<Box<DescriptorTable>>;
 
-/// Where a mapping stands in a file.
+/// The role of a mapping in the file.
 #[derive(Clone, Copy, PartialEq)]
 enum TableKind {
     Top,
@@ -60,7 +60,7 @@ impl Validator {
             match trees.get(name.as_str()) {
                 Some((first, _)) if !merge_domains => {
                     let message = format!(
-                        "{first} has this domain already: join the two, or set envoy.merge_domains"
+                        "{first} already defines this domain: merge them, or set envoy.merge_domains"
                     );
                     self.error(*line, "domain", message);
                 }
@@ -89,7 +89,7 @@ impl Validator {
 
             self.path.push(label(&table.value, index));
             if self.descriptor(table).is_some_and(|node| !level.insert(node)) {
-                let message = "an earlier descriptor has this key and value: join the two";
+                let message = "an earlier descriptor has this key and value: merge them";
                 self.error(table.line, "", message);
             }
             self.path.pop();
@@ -145,7 +145,7 @@ impl Validator {
         if flag(table.value.unlimited.as_ref()) {
             // Only a real unit conflicts: generated files have "UNKNOWN" here.
             if let Some(name) = unit.and(name) {
-                let message = "cannot stand beside unlimited: true; leave one of them out";
+                let message = "cannot be combined with unlimited: true; remove one of them";
                 self.error(name.line, "unit", message);
             }
             return None;
@@ -163,7 +163,7 @@ impl Validator {
 
     fn quota(&mut self, table: &Table) -> u32 {
         let Some(Located { line, value }) = table.value.requests_per_unit else {
-            self.warn(table.line, "", "has no \"requests_per_unit\", so it refuses every request");
+            self.warn(table.line, "", "has no \"requests_per_unit\", so it denies every request");
             return 0;
         };
         u32::try_from(value).unwrap_or_else(|_| {

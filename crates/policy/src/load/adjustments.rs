@@ -64,7 +64,7 @@ impl<'a> Builder<'a> {
             && let Some(Limit { name, .. }) = self.resized_bucket(&quotas)
         {
             let message = format!(
-                "names \"{attribute}\", but limit \"{name}\" is a bucket, which has one size for all requests of a caller: write a policy of its own for these requests"
+                "names \"{attribute}\", but limit \"{name}\" is a bucket, which has one size for all requests of a caller: use a separate policy for these requests"
             );
             errors.push(invalid(&table.r#match, message));
         }
@@ -94,7 +94,7 @@ impl<'a> Builder<'a> {
         let names = self.policy.limits.iter().map(|limit| &*limit.name);
         names.clone().position(|known| known == name.get_ref()).ok_or_else(|| {
             let known = choices(name.get_ref(), &names.collect::<Vec<_>>());
-            invalid(name, format!("is no limit of this policy; {known}"))
+            invalid(name, format!("is not a limit in this policy; {known}"))
         })
     }
 

@@ -1,4 +1,4 @@
-//! Validates `match` tables: attributes, and the patterns that their values must fit.
+//! Validates `match` tables.
 
 use alloc::{format, vec::Vec};
 
@@ -39,7 +39,7 @@ fn operands(matcher: &Spanned<Matcher>) -> Result<(bool, Vec<Text>), Invalid> {
     let list = match (&table.r#in, &table.not) {
         (Some(list), None) | (None, Some(list)) => list,
         (Some(_), Some(not)) => {
-            return Err(invalid(not, "cannot stand beside \"in\": leave one of them out"));
+            return Err(invalid(not, "cannot be combined with \"in\": remove one of them"));
         }
         (None, None) => return Err(invalid(matcher, format!("is empty: write {MATCHER_SYNTAX}"))),
     };

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{DomainSettings, OnStoreFailure, Scope};
 
-/// How all limits of an Envoy domain count.
+/// Settings shared by all limits in an Envoy domain.
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct DomainTable {

@@ -17,7 +17,7 @@ use crate::{
     algorithms::regional_only_reason, ban::MIN_BAN, identity::limit_id,
 };
 
-const NEEDS_WINDOW: &str = "is for use in a window, and a concurrency limit has none: leave it out";
+const NEEDS_WINDOW: &str = "is not supported for concurrency limits: remove it";
 
 impl LimitTable {
     /// `None` stands for a value whose error has been recorded. Only the checks that depend on it are skipped.
@@ -81,8 +81,7 @@ impl LimitTable {
         window: Window,
     ) -> Result<Algorithm, Invalid> {
         if let Some(shaper) = self.shaper.as_ref().filter(|_| kind != AlgorithmKind::LeakyBucket) {
-            let message =
-                "is for leaky buckets: leave it out, or write algorithm = \"leaky-bucket\"";
+            let message = "only applies to leaky buckets: leave it out, or write algorithm = \"leaky-bucket\"";
             return Err(invalid(shaper, message));
         }
 
@@ -94,7 +93,7 @@ impl LimitTable {
             (AlgorithmKind::SlidingLog, None) => Algorithm::SlidingLog,
             (AlgorithmKind::Concurrency, None) => Algorithm::Concurrency,
             (_, Some(burst)) => {
-                let message = "is for buckets: leave it out, or write algorithm = \"token-bucket\" or \"leaky-bucket\"";
+                let message = "only applies to buckets: leave it out, or write algorithm = \"token-bucket\" or \"leaky-bucket\"";
                 return Err(invalid(burst, message));
             }
         };
@@ -156,7 +155,7 @@ impl LimitTable {
     fn wait(&self, consistency: Consistency) -> Result<Micros, Invalid> {
         let Some(text) = &self.wait else { return Ok(Micros::ZERO) };
         if !consistency.is_strict() {
-            let message = "is for strict limits, whose units another region may hold: leave it out, or write consistency = \"strict\"";
+            let message = "only applies to strict limits, whose units another region may hold: leave it out, or write consistency = \"strict\"";
             return Err(invalid(text, message));
         }
 

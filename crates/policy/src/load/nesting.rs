@@ -1,7 +1,7 @@
-//! Finds TOML that nests too deeply, before it is parsed.
+//! Detects excessive TOML nesting before parsing.
 //!
-//! The parser bounds brackets, and the parts of one key, but not both together: some kilobytes of
-//! text make a tree so deep that dropping it overflows a thread's stack.
+//! The parser limits bracket depth and dotted keys separately, but not in combination. A few kilobytes can produce a
+//! tree so deep that dropping it overflows the stack.
 
 use alloc::vec::Vec;
 
@@ -63,8 +63,7 @@ fn line_end(bytes: &[u8], at: usize) -> usize {
     at + rest.iter().position(|byte| *byte == b'\n').map_or(rest.len(), |end| end - 1)
 }
 
-/// The first offset behind the string that begins at `at`. A string of one line ends with the line
-/// at the latest.
+/// Returns the offset just past the string that starts at `at`. An unterminated single-line string ends at the newline.
 fn string_end(bytes: &[u8], at: usize) -> usize {
     let quote = bytes[at];
     let escapes = quote == b'"';

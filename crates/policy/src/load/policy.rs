@@ -79,7 +79,7 @@ impl<'a> Validator<'a> {
                 self.limit_ids.insert(limit.id, (&policy.name, &table.name))
             {
                 let message = format!(
-                    "has by chance the same number as policy \"{policy}\", limit \"{other}\": rename one of them"
+                    "has an ID hash collision with policy \"{policy}\", limit \"{other}\": rename one of them"
                 );
                 errors.push(invalid(spanned, message));
             }
@@ -102,7 +102,7 @@ impl Namespace {
         source: &Source<'_>,
     ) -> Result<Box<str>, Invalid> {
         if let Some(line) = self.0.insert(values::name(name)?, source.line_of(name)) {
-            let message = format!("line {line} has this name already: names are unique");
+            let message = format!("line {line} already uses this name: names must be unique");
             return Err(invalid(name, message));
         }
         if let Some(id) = id.filter(|id| *id != name)

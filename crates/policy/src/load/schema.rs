@@ -96,13 +96,13 @@ fn one_or_many<T: JsonSchema>(generator: &mut SchemaGenerator, max: usize) -> [S
 const fn describe_algorithm(algorithm: AlgorithmKind) -> &'static str {
     match algorithm {
         AlgorithmKind::FixedWindow => {
-            "Counts in the current window. Around its end, a caller may use the quota twice."
+            "Counts usage per window. A burst across a window boundary can use twice the quota."
         }
         AlgorithmKind::SlidingWindow => {
             "Counts the current window, and a proportional part of the previous one."
         }
         AlgorithmKind::SlidingLog => "Counts exactly what was used within the last `window`.",
-        AlgorithmKind::TokenBucket => "`quota` tokens come back in each `window`, up to `burst`.",
+        AlgorithmKind::TokenBucket => "Refills `quota` tokens per `window`, up to `burst`.",
         AlgorithmKind::LeakyBucket => {
             "A bucket of `burst` units leaks `quota` units in each `window`."
         }
@@ -115,10 +115,10 @@ const fn describe_algorithm(algorithm: AlgorithmKind) -> &'static str {
 const fn describe_consistency(consistency: crate::Consistency) -> &'static str {
     match consistency {
         crate::Consistency::Eventual => {
-            "Is usually exceeded by less than 1 %, and at worst by what other regions admit before their counts arrive. Near the limit, it may briefly deny what would fit."
+            "Over-admission is typically under 1%, and at worst whatever other regions admit before their counts replicate. Near the limit, requests within the quota may briefly be denied."
         }
         crate::Consistency::Strict => {
-            "Is not exceeded unless Redis loses writes, since each region spends only its own share. It may deny while other regions hold the units left."
+            "The quota is never exceeded unless Redis loses writes, since each region spends only its own share. Requests may be denied while other regions hold the remaining units."
         }
     }
 }

@@ -33,14 +33,14 @@ pub(super) const MATCHER_SYNTAX: &str =
 /// A table whose keys the user chooses.
 pub(super) type Map<T> = Spanned<BTreeMap<Text, Spanned<T>>>;
 
-/// A policy file, at most 4 MiB. It has no environment variables. `tidegate policy check` finds the errors that a
-/// schema cannot.
+/// A policy file of up to 4 MiB. Environment variables are not expanded. Run `tidegate policy check` to catch errors
+/// that a schema cannot.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 #[schemars(title = "Tidegate policies")]
 pub(super) struct FileTable {
-    /// The policies, each as `[[policy]]`. Every policy whose `match` fits a request applies to it. To have none, write
-    /// `policy = []`.
+    /// The policies, one `[[policy]]` table each. A request is subject to every policy that matches it. Use `policy =
+    /// []` to define none.
     #[serde(default)]
     #[schemars(with = "Vec<PolicyTable>", length(max = MAX_POLICIES))]
     pub(super) policy: Vec<Spanned<PolicyTable>>,
@@ -60,43 +60,45 @@ pub(super) struct PolicyTable {
     /// old name. No other policy may have it as its name or `id`.
     #[schemars(with = "schema::Name", default)]
     pub(super) id: Option<Text>,
-    /// The requests that the policy applies to, such as `{ route = "/api/**" }`. All conditions must fit. Without it,
-    /// the policy applies to every request.
+    /// Selects the requests that the policy applies to, such as `{ route = "/api/**" }`. All conditions must match. If
+    /// omitted, the policy applies to every request.
     #[schemars(with = "schema::Conditions", default)]
     pub(super) r#match: Option<Map<Matcher>>,
-    /// What identifies the caller, such as `["api_key", ["tenant", "route"]]`: the first element whose attributes are
-    /// all present counts. Requests that fit no element count as one shared caller. `[]` counts all requests together.
+    /// The attributes that identify the caller, such as `["api_key", ["tenant", "route"]]`. The first entry whose
+    /// attributes are all present is used. Requests that match no entry count as one shared caller. `[]` counts all
+    /// requests together.
     #[schemars(with = "Vec<schema::KeyAlternative>", length(max = MAX_ATTRIBUTES))]
     pub(super) key: Vec<Spanned<OneOrMany>>,
-    /// The attributes by which lists, exports and events name a caller. Their values are kept in the store, cut at 256
-    /// bytes.
+    /// The attributes that identify a caller in lists, exports and events. Their values are truncated to 256 bytes and
+    /// saved in the store.
     #[serde(default)]
     #[schemars(with = "Vec<schema::Attribute>", length(max = MAX_LABELS), extend("uniqueItems" = true))]
     pub(super) labels: Vec<Text>,
-    /// What happens to checks while the store is unavailable. `degrade` limits by the last known counts, `open` admits,
-    /// and `closed` denies. `strict` limits always deny then, so `open` is an error with them.
+    /// How to handle checks while the store is unavailable: `degrade` enforces limits using the last known counts,
+    /// `open` allows requests, and `closed` denies them. `strict` limits always fail closed and cannot be combined with
+    /// `open`.
     #[schemars(with = "schema::OnStoreFailure", default, extend("default" = "degrade"))]
     pub(super) on_store_failure: Option<Text>,
     /// Counts requests and never denies them. Responses and metrics show what would be denied.
     #[serde(default)]
     pub(super) shadow: bool,
-    /// The most that a caller's reservations may hold in one region, of each limit's quota or burst. By default,
-    /// they may hold all of it.
+    /// The maximum percentage of each limit's quota or burst that a caller's reservations can hold in one region. By
+    /// default, they can hold all of it.
     #[schemars(with = "schema::Percentage", default)]
     pub(super) max_reserve: Option<Text>,
-    /// Accepts limits that come with a request. The node needs `listen.token_file` for that.
+    /// Allows requests to supply their own limits. Requires `listen.token_file` on the node.
     #[serde(default)]
     pub(super) request_limits: bool,
-    /// The limits, each as `[[policy.limit]]`. Only a policy with `request_limits` may have none. A request must fit
-    /// all of them. All policies that apply to one request may have 16 limits together.
+    /// The limits, one `[[policy.limit]]` table each. A request must pass all of them. Required unless `request_limits`
+    /// is set. At most 16 limits can apply to a request across all policies.
     #[schemars(with = "Vec<LimitTable>", default, length(min = 1, max = MAX_LIMITS))]
     pub(super) limit: Option<Spanned<Vec<Spanned<LimitTable>>>>,
-    /// Other quotas for requests whose attribute `tier` has a certain value, each as `[policy.tier.NAME]`. An empty
-    /// or unknown tier has the limits' own quotas.
+    /// Per-tier quotas, one `[policy.tier.NAME]` table each, selected by the request's `tier` attribute. An empty or
+    /// unknown tier gets the default quotas.
     #[schemars(with = "BTreeMap<String, TierTable>", default, extend("maxProperties" = MAX_TIERS))]
     pub(super) tier: Option<Map<TierTable>>,
-    /// Other quotas for some callers, each as `[[policy.override]]`. Only the first that fits a request counts. For
-    /// limits that it does not name, the tier's quota counts, or else the limit's.
+    /// Custom quotas for specific callers, one `[[policy.override]]` table each. Only the first matching override
+    /// applies. Limits that it omits fall back to the tier's quota, then to the default.
     #[serde(default)]
     #[schemars(with = "Vec<OverrideTable>", length(max = MAX_OVERRIDES))]
     pub(super) r#override: Vec<Spanned<OverrideTable>>,
@@ -117,55 +119,54 @@ pub(super) struct LimitTable {
     /// old name. No other limit of the policy may have it as its name or `id`.
     #[schemars(with = "schema::Name", default)]
     pub(super) id: Option<Text>,
-    /// How many units a caller may use in each window. A request uses its cost, which is 1 by default. `sliding-log`
-    /// and `concurrency` allow at most 1,000.
+    /// The number of units that each caller can consume per window. A request consumes its cost, which defaults to 1.
+    /// The maximum for `sliding-log` and `concurrency` is 1,000.
     #[schemars(with = "schema::Quota")]
     pub(super) quota: Spanned<u64>,
-    /// Charges the limit what a request's `costs` has for this unit, such as `tokens`, instead of its `cost`. A request
-    /// without the unit is charged 0. The limits of one request have at most 4 units.
+    /// The entry in a request's `costs`, such as `tokens`, to charge instead of its `cost`. Requests without that entry
+    /// are charged 0. A request's limits can use at most 4 different units.
     #[schemars(with = "schema::Name", default)]
     pub(super) unit: Option<Text>,
-    /// A length from `1ms` to `400d`, aligned to 1970-01-01 UTC, or a `day`, `week`, `month` or `year` of the calendar.
-    /// A week begins on Monday. Another window starts the counts at zero.
+    /// A duration from `1ms` to `400d`, aligned to 1970-01-01 UTC, or a calendar `day`, `week`, `month` or `year`.
+    /// Weeks start on Monday. Changing the window resets usage.
     #[schemars(with = "schema::Window")]
     pub(super) window: Text,
-    /// The time zone of a calendar window, by its IANA name, such as `Europe/Zurich`. Other windows do not have it.
+    /// The IANA time zone, such as `Europe/Zurich`. Only valid for calendar windows.
     #[schemars(with = "String", default, pattern("^[A-Za-z0-9/_+-]+$"), extend("default" = "UTC"))]
     pub(super) time_zone: Option<Text>,
-    /// The attribute with the date on which a caller's own `month` or `year` begins, such as 2026-03-17. A request
-    /// without a valid date counts by the calendar.
+    /// The attribute that holds the start date of a caller's `month` or `year`, such as 2026-03-17. Requests without a
+    /// valid date use calendar months or years.
     #[schemars(with = "schema::Attribute", default)]
     pub(super) anchor: Option<Text>,
-    /// How use is counted. Calendar windows support only `fixed-window`. Another algorithm starts the counts at zero.
+    /// The rate limiting algorithm. Calendar windows support only `fixed-window`. Changing the algorithm resets usage.
     #[schemars(with = "schema::Algorithm", default, extend("default" = "fixed-window"))]
     pub(super) algorithm: Option<Text>,
-    /// How many units a `token-bucket` or `leaky-bucket` holds at a time. The default is the quota. Only buckets
-    /// have it.
+    /// The bucket's capacity in units, which defaults to the quota. Only valid for `token-bucket` and `leaky-bucket`.
     #[schemars(with = "schema::Quota", default)]
     pub(super) burst: Option<Spanned<u64>>,
-    /// Tells each admitted request how long to wait (`delay_ms`), so that requests go on at a steady rate. Only a
-    /// regional `leaky-bucket` has it.
+    /// Smooths traffic to a steady rate by telling each allowed request how long to wait (`delay_ms`). Only valid for a
+    /// regional `leaky-bucket`.
     #[schemars(with = "bool", default, extend("default" = false))]
     pub(super) shaper: Option<Spanned<bool>>,
     /// `global` counts all regions together. `region` counts each region separately, and is exact. `sliding-log`,
     /// `concurrency` and shapers are always regional.
     #[schemars(with = "schema::Scope", default, extend("default" = "global"))]
     pub(super) scope: Option<Text>,
-    /// What a global limit guarantees. Regional limits do not have it. `strict` needs `fixed-window`, and in a cluster
-    /// also `cluster.regions`.
+    /// The consistency mode. Only valid for global limits. `strict` requires `fixed-window` and, in a cluster,
+    /// `cluster.regions`.
     #[schemars(with = "schema::Consistency", default, extend("default" = "eventual"))]
     pub(super) consistency: Option<Text>,
-    /// How long a check of a `strict` limit may wait for units that another region holds: `0s` to `5s`. Take two round
-    /// trips to your furthest region. The default timeouts of clients and gateways cover `500ms`. For more, `tidegate
-    /// policy check` names the timeout to set.
+    /// How long a `strict` check can wait for units from another region, from `0s` to `5s`. Allow two round trips to
+    /// your farthest region. The default client and gateway timeouts accommodate `500ms`. For longer waits, `tidegate
+    /// policy check` tells you which timeout to set.
     #[schemars(with = "schema::Duration", default, extend("default" = "0s"))]
     pub(super) wait: Option<Text>,
-    /// How long a caller who exceeds the limit is denied: `1s` to `400d`. The limit then counts as two of a request's
-    /// 16 limits. `concurrency` limits cannot have it.
+    /// How long to ban a caller who exceeds the limit, from `1s` to `400d`. A limit with a ban counts twice toward the
+    /// maximum of 16 per request. Not supported for `concurrency` limits.
     #[schemars(with = "schema::Duration", default)]
     pub(super) ban: Option<Text>,
-    /// Sends an event to the node's `notify.url` when a caller has used so much of its quota, such as `["80%",
-    /// "100%"]`. `concurrency` limits cannot have it.
+    /// The usage thresholds at which an event is sent to the node's `notify.url`, such as `["80%", "100%"]`. Not
+    /// supported for `concurrency` limits.
     #[schemars(with = "Vec<schema::Percentage>", default, length(max = MAX_THRESHOLDS))]
     pub(super) notify: Option<Spanned<Vec<Text>>>,
 }
@@ -173,8 +174,8 @@ pub(super) struct LimitTable {
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, expecting = "a table under [policy.tier.NAME]")]
 pub(super) struct TierTable {
-    /// The tier's quotas by the names of limits, such as `{ hourly = 50_000 }`. `"unlimited"` lifts a limit, and 0
-    /// denies every request.
+    /// The tier's quotas by limit name, such as `{ hourly = 50_000 }`. `"unlimited"` disables a limit, and 0 denies
+    /// every request.
     #[schemars(with = "schema::Quotas", default)]
     pub(super) quota: Option<Map<Value>>,
 }
@@ -182,16 +183,16 @@ pub(super) struct TierTable {
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, expecting = "a table under [[policy.override]]")]
 pub(super) struct OverrideTable {
-    /// The requests that the override is for, such as `{ tenant = "acme" }`. One that resizes a bucket cannot match
-    /// `route` or `method`.
+    /// Selects the requests that the override applies to, such as `{ tenant = "acme" }`. An override that resizes a
+    /// bucket cannot match on `route` or `method`.
     #[schemars(with = "schema::Conditions")]
     pub(super) r#match: Map<Matcher>,
-    /// The quotas of each caller by the names of limits, such as `{ hourly = 10_000 }`. `"unlimited"` lifts a
-    /// limit, and 0 denies every request.
+    /// Per-caller quotas by limit name, such as `{ hourly = 10_000 }`. `"unlimited"` disables a limit, and 0 denies
+    /// every request.
     #[schemars(with = "schema::Quotas")]
     pub(super) quota: Map<Value>,
-    /// When the override ends: a time with an offset, in quotes, such as `"2027-03-01T00:00:00Z"`. Nodes follow it
-    /// without a reload.
+    /// When the override expires, as a quoted timestamp with an offset, such as `"2027-03-01T00:00:00Z"`. Expiry does
+    /// not require a reload.
     #[schemars(with = "schema::Timestamp", default)]
     pub(super) until: Option<Spanned<Value>>,
 }
@@ -200,10 +201,10 @@ pub(super) struct OverrideTable {
 #[serde(deny_unknown_fields, expecting = "a table")]
 #[schemars(extend("minProperties" = 1, "maxProperties" = 1))]
 pub(super) struct MatcherTable {
-    /// Fits requests whose value fits one of these patterns, such as `["GET", "HEAD"]`.
+    /// Matches if the value matches any of these patterns, such as `["GET", "HEAD"]`.
     #[schemars(with = "schema::Patterns", default)]
     pub(super) r#in: Option<Spanned<OneOrMany>>,
-    /// Fits requests whose value fits none of these patterns, and those without the attribute.
+    /// Matches if the attribute is missing or its value matches none of these patterns.
     #[schemars(with = "schema::Patterns", default)]
     pub(super) not: Option<Spanned<OneOrMany>>,
 }

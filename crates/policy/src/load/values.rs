@@ -80,7 +80,7 @@ pub(super) fn consistency(text: Option<&Text>, scope: Scope) -> Result<Consisten
     let Some(text) = text else { return Ok(Consistency::Eventual) };
     let message = match text.get_ref().as_str() {
         _ if scope == Scope::Region => {
-            "is for global limits: leave it out of a regional one, which is exact, or write scope = \"global\""
+            "only applies to global limits: leave it out of a regional one, which is exact, or write scope = \"global\""
         }
         "plain" => "\"plain\" was removed: write \"eventual\"",
         "bounded" => {

@@ -21,15 +21,14 @@ impl LimitTable {
             Window::calendar(unit, errors.check(time_zone(self.time_zone.as_ref()))?)
         } else {
             if let Some(zone) = &self.time_zone {
-                let message = "is for windows of \"day\", \"week\", \"month\" and \"year\": leave it out of a window with a fixed length";
+                let message = "only applies to windows of \"day\", \"week\", \"month\" and \"year\": leave it out of a window with a fixed length";
                 errors.push(invalid(zone, message));
             }
             errors.check(fixed_length(&self.window))?
         };
 
         let Some(anchor) = &self.anchor else { return Some(window) };
-        let message =
-            "is for windows of \"month\" and \"year\": leave it out, or write window = \"month\"";
+        let message = "only applies to windows of \"month\" and \"year\": leave it out, or write window = \"month\"";
         errors.check(window.anchored().ok_or_else(|| invalid(anchor, message)))
     }
 }
@@ -50,12 +49,13 @@ fn time_zone(text: Option<&Text>) -> Result<Zone, Invalid> {
     let name = text.get_ref();
     Zone::named(name).ok_or_else(|| {
         let hint = match &*similar(name, Zone::names()) {
-            [] => "names are such as \"Europe/Zurich\" or \"UTC\"".into(),
+            [] => "expected a name such as \"Europe/Zurich\" or \"UTC\"".into(),
             similar => format!("did you mean {}?", any_of(similar)),
         };
         let name = QuotedText(name);
-        let message =
-            format!("{name} is no time zone of the IANA database, release {DATA_VERSION}: {hint}");
+        let message = format!(
+            "{name} is not a time zone in the IANA database, release {DATA_VERSION}: {hint}"
+        );
         invalid(text, message)
     })
 }

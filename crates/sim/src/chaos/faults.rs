@@ -51,7 +51,7 @@ impl Fault {
         }
     }
 
-    /// Its value for `--fault`.
+    /// Returns the corresponding `--fault` value.
     pub(super) fn argument(self) -> String {
         self.to_possible_value().expect("no variant is skipped").get_name().to_owned()
     }

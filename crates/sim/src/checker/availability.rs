@@ -13,19 +13,19 @@ use tidegate_core::{
 use super::{Charge, Checker, History, Observation, RunMetadata, Violations};
 use crate::queue::SimTime;
 
-/// How long requests may be refused without a violation.
+/// How long requests may be wrongfully denied before it counts as a violation.
 const LONG: Micros = Micros::from_secs(5);
 
-/// After a longer gap between requests, the time of refusals starts anew.
+/// A longer gap between requests resets the denial streak.
 const MAX_REQUEST_GAP: Micros = Micros::from_millis(500);
 
-/// Requests of one cost, of one key, in one region: region, key and cost.
+/// A `(region, key, cost)` triple.
 type RequestClass = (usize, usize, u64);
 
-/// Checks that no client is refused for long while all regions together have enough quota left.
+/// Checks that no client is denied for long while the global quota has headroom.
 #[derive(Debug, Default)]
 pub(crate) struct Availability {
-    /// When requests of a class were first and last refused in a window, although there was room.
+    /// The window, start and end of each class's current streak of wrongful denials.
     denied: BTreeMap<RequestClass, (WindowId, SimTime, SimTime)>,
     violations: Violations,
 }
@@ -83,7 +83,7 @@ impl Availability {
 
 impl Checker for Availability {
     fn observe(&mut self, history: &History, at: SimTime, seen: &Observation<'_>) {
-        // Wrong clocks suspend `strict` on purpose.
+        // Clock skew suspends `strict` limits by design.
         if history.metadata.has_wrong_clocks {
             return;
         }

@@ -1,13 +1,12 @@
-//! The circuit breaker: a store that answers gets calls, one that fails gets none, and never too many wait.
+//! Checks the circuit breaker: a healthy store receives calls, a failing one does not, and in-flight calls are bounded.
 //!
-//! The checker sees the outcome of every call, and when the breaker opened and closed. Then
+//! From call outcomes and state transitions, the checker verifies that:
 //!
-//! - open, nothing is sent until its back-off is over, and after that no more than its probes;
-//! - it opens only for a reason: failures in a row, enough of the last calls failed or slow, a failed or slow probe, or
-//!   no connection;
-//! - it closes only when all probes succeeded, or the connection is back;
-//! - it does not stay closed when calls fail one after the other for long enough;
-//! - no more calls of a node wait at a time than may, and none is shed while there is room for certain.
+//! - an open breaker sends nothing until its backoff elapses, and then only probes;
+//! - it opens only on consecutive failures, too many failed or slow calls, a bad probe, or a lost connection;
+//! - it closes only after all probes succeed or the connection is restored;
+//! - it does not stay closed through a long enough failure streak;
+//! - in-flight calls never exceed the limit, and none is shed below the minimum limit.
 
 use std::collections::VecDeque;
 
@@ -19,13 +18,13 @@ use tidegate_core::{
 use super::{Checker, History, Observation, Violations};
 use crate::queue::SimTime;
 
-/// Failures in a row open a breaker only when they last this long.
+/// The minimum duration of a failure streak that opens the breaker.
 const MIN_ROW: Micros = Micros::from_millis(100);
-/// Calls that may always wait for a store, however late its answers are.
+/// The number of in-flight calls that is always allowed, however slow the store is.
 const MIN_WAIT: u32 = 64;
-/// Breakers measure by clocks that drift by one part in this number at most.
+/// Breaker clocks drift by at most one part in this many.
 const DRIFT: u64 = 100;
-/// Outcomes that are kept per life: more than any scenario has in a window.
+/// Outcomes retained per incarnation, more than any scenario produces in one window.
 const MAX_NOTED: usize = 1 << 17;
 
 /// The outcome of one call.
@@ -36,19 +35,19 @@ struct ObservedCall {
     slow: bool,
 }
 
-/// The observed state of one life's breaker.
+/// The observed state of one incarnation's breaker.
 #[derive(Debug, Default)]
 struct ObservedBreaker {
     closed: bool,
     reachable: bool,
-    /// When it opened, and for how long; `None`: until there is a connection.
+    /// When the breaker opened, and its backoff. Without a backoff, it stays open until reconnection.
     opened: Option<(SimTime, Option<Micros>)>,
-    /// Calls let through so far, and those of them before it last opened or closed.
+    /// Calls admitted so far. `before` is the count at the last state transition.
     calls: u64,
     before: u64,
-    /// Calls under way.
+    /// Calls in flight.
     waiting: u32,
-    /// Calls admitted, and succeeded, since it last opened.
+    /// Calls admitted since the breaker last opened. The next field counts the successful ones.
     probes: u32,
     well: u32,
     /// Outcomes of calls since it last opened or closed.
@@ -56,7 +55,7 @@ struct ObservedBreaker {
 }
 
 impl ObservedBreaker {
-    /// The current streak of failures: how many, and for how long.
+    /// Returns the length and duration of the current failure streak.
     fn failure_streak(&self) -> (usize, Micros) {
         let row = || self.recorded.iter().rev().take_while(|recorded| recorded.failed);
         let span = row().next().zip(row().last()).map(|(last, first)| last.at.since(first.at));
@@ -68,9 +67,9 @@ impl ObservedBreaker {
         row >= settings.consecutive_failures as usize && lasted >= MIN_ROW + slack(lasted)
     }
 
-    /// Whether the outcomes of calls are a reason to open.
+    /// Whether the recorded outcomes justify opening for `cause`.
     fn justifies(&self, settings: &BreakerSettings, cause: TripReason, at: SimTime) -> bool {
-        // The window is divided, and its oldest part drops out as a whole: it may be longer by one part.
+        // The window expires one slice at a time, so it may be one slice longer.
         let window = settings.window + settings.window.divided_by(10);
         let recent = || self.recorded.iter().filter(|n| at.since(n.at) <= window + slack(window));
         let count = |test: fn(&ObservedCall) -> bool| recent().filter(|n| test(n)).count() as u64;
@@ -89,7 +88,7 @@ impl ObservedBreaker {
     }
 }
 
-/// By how much a clock may be off after this time.
+/// Returns the maximum clock drift over `span`.
 fn slack(span: Micros) -> Micros {
     Micros(span.0 / DRIFT + 1)
 }
@@ -146,7 +145,7 @@ impl BreakerChecker {
         let known = &mut self.incarnations[incarnation];
         known.waiting = known.waiting.saturating_sub(1);
         if call <= known.before || outcome == CallOutcome::NotSent {
-            return; // it says nothing of the store as it is now
+            return; // Not evidence of the store's current health.
         }
         let failed = matches!(outcome, CallOutcome::TimedOut | CallOutcome::Failed);
         let slow = history.metadata.store.breaker.p95.is_some_and(|p95| match outcome {
@@ -192,7 +191,7 @@ impl BreakerChecker {
         self.note(history, at, incarnation, &wrong);
     }
 
-    /// Without a connection an open breaker stays open until there is one, whatever its back-off was.
+    /// An open breaker that loses its connection stays open until it reconnects, regardless of its backoff.
     fn connection(&mut self, at: SimTime, incarnation: usize, reachable: bool) {
         let known = &mut self.incarnations[incarnation];
         known.reachable = reachable;
@@ -249,7 +248,7 @@ mod tests {
         BreakerTransition::Opened { cause, wait: Some(Micros::from_millis(wait)) }
     }
 
-    /// A bench whose life 0 has a closed breaker.
+    /// Creates a bench in which incarnation 0 has a closed breaker.
     fn bench() -> CheckerBench<BreakerChecker> {
         let mut bench = CheckerBench::new(history(), BreakerChecker::default());
         connection(&mut bench, 0, true);

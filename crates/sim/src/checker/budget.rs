@@ -1,8 +1,8 @@
-//! Budgets: the promises for use that is known only afterwards, under `strict` limits.
+//! Checks the guarantees of `strict` budgets, whose usage is reported after the fact.
 //!
-//! > Σ over regions of the use that was written there before the region's last admission ≤ quota
+//! > Σ over regions of the usage written before the region's last admission ≤ quota
 //!
-//! All other use was under way at that admission. And stores that lose nothing count each unit exactly once.
+//! Any other usage was in flight at that admission. Unless a store loses data, each unit is also counted exactly once.
 
 use std::collections::BTreeMap;
 
@@ -11,14 +11,14 @@ use tidegate_core::time::WindowId;
 use super::{Checker, History, Observation, Violations, strict_bound::lossless_bound};
 use crate::queue::SimTime;
 
-/// Use that nodes have confirmed to the gateways of one region.
+/// Usage that nodes have acknowledged to one region's gateways.
 #[derive(Debug, Clone, Copy, Default)]
 struct ConfirmedUsage {
     now: u64,
     at_last_admission: u64,
 }
 
-/// Checks the bound of budgets, and that their use is counted once.
+/// Checks that budgets stay within their bound and count usage exactly once.
 #[derive(Debug, Default)]
 pub(crate) struct BudgetChecker {
     violations: Violations,

@@ -1,5 +1,5 @@
-//! The clocks of nodes, and when they agreed. The number of a window follows from the node's clock. A checker may only
-//! expect that two nodes with different clocks each count in their own window.
+//! Tracks node clocks and the periods in which they agreed. Window IDs derive from the local clock, so checkers must
+//! allow skewed nodes to count in different windows.
 
 use std::collections::VecDeque;
 
@@ -7,9 +7,9 @@ use tidegate_core::time::{ClusterTime, Micros, Window};
 
 use crate::{queue::SimTime, scenario::RunSchedule};
 
-/// Clocks that differ by less agree: window bounds tolerate as much.
+/// The largest skew at which clocks are considered to agree. Window bounds tolerate this much.
 const SKEW_TOLERANCE: Micros = Micros::from_millis(500);
-/// Periods of clock skew that are kept; beyond that, the oldest are merged.
+/// The number of skew periods to retain before merging the oldest.
 const MAX_TIMES: usize = 4_096;
 
 /// A period in which clocks differed.
@@ -20,10 +20,10 @@ struct SkewPeriod {
     by: Micros,
 }
 
-/// The clocks of all lives.
+/// The clocks of all incarnations.
 #[derive(Debug, Default)]
 pub(crate) struct ObservedClocks {
-    /// Cluster time minus true time when last sampled, by life.
+    /// Each incarnation's last sampled offset from true time.
     offsets: Vec<Option<i64>>,
     apart: VecDeque<SkewPeriod>,
     /// The largest step of any clock since the last comparison. For a moment that clock differed from others, even if
@@ -55,13 +55,13 @@ impl ObservedClocks {
             .filter_map(|(offset, _)| *offset)
     }
 
-    /// All living nodes' clocks were sampled: compares them.
+    /// Compares the clocks of live nodes once all have been sampled.
     pub(super) fn compare(&mut self, alive: &[bool], at: SimTime) {
         let range = self.offsets(alive).min().zip(self.offsets(alive).max());
         let by = Micros(range.map_or(0, |(min, max)| max.abs_diff(min)));
         let by = by.max(std::mem::take(&mut self.stepped));
         let from = std::mem::replace(&mut self.looked, at);
-        // A smaller difference matters to no window: the shortest is a few milliseconds long.
+        // Skew this small is ignored for all windows.
         if by <= Micros::from_millis(50) {
             return;
         }
@@ -79,7 +79,7 @@ impl ObservedClocks {
         }
     }
 
-    /// Whether clocks agreed on a window's number from one instant to another.
+    /// Whether the clocks agreed on window IDs between `from` and `to`.
     pub(crate) fn agree(&self, window: Window, from: SimTime, to: SimTime) -> bool {
         let max = SKEW_TOLERANCE.min(window.nominal_length().divided_by(2));
         // Clocks that differed at the last sample are assumed to differ still.
@@ -88,7 +88,7 @@ impl ObservedClocks {
         self.apart.iter().filter(meets).all(|apart| apart.by <= max)
     }
 
-    /// The clock that is furthest ahead, extrapolated from the last samples; true time without a living node.
+    /// Returns the clock furthest ahead, extrapolated from the last samples, or true time if no node is alive.
     pub(super) fn latest(&self, alive: &[bool], truth: &RunSchedule, at: SimTime) -> ClusterTime {
         ClusterTime(
             truth.cluster_time(at).0.saturating_add_signed(self.offsets(alive).max().unwrap_or(0)),
@@ -108,7 +108,7 @@ mod tests {
 
     const SECOND: u64 = 1_000_000;
 
-    /// Samples the clocks of nodes, second by second; each differs by this number of milliseconds.
+    /// Samples two clocks once per second, with the given skews in milliseconds.
     fn clocks(apart: &[u64]) -> (ObservedClocks, RunSchedule) {
         let truth = history().metadata.schedule;
         let mut clocks = ObservedClocks::default();

@@ -1,16 +1,16 @@
-//! Conservation: every admission is counted exactly once, in the store of its region.
+//! Conservation: every admission is counted exactly once, in its region's store.
 //!
-//! Never more: no copy of an entry exceeds what its store has charged, and a node's sums do not exceed what it admitted
-//! without the store. Never less: at the end, a store has all sums of its running nodes. It also has all its own use
-//! that these nodes have cached. Each client receives the store's decision, and a late charge of a denied client is
-//! refunded.
+//! No overcounting: no replica of an entry exceeds what its store charged, and a node never writes back more than it
+//! admitted without the store. No undercounting: at the end, a store has received all write-backs from its running
+//! nodes, and holds all local usage that they have cached. Clients receive the store's decision, and a late charge for
+//! a denied request is refunded.
 //!
-//! These are the exceptions, as in the design:
-//! - A check whose reply never arrives counts only if the store has applied it, whatever its client was told.
-//! - A node that is killed loses the sums that it has not written.
-//! - A store that loses its memory loses the counts that no other store and no living node has.
+//! The design allows these exceptions:
+//! - A check whose reply is lost counts only if the store applied it, whatever the client was told.
+//! - A killed node loses its pending write-backs.
+//! - A wiped store loses any counts that no other store or live node holds.
 //!
-//! The sums of a bucket drain while they wait, so only its entries are checked.
+//! Pending write-backs for a token bucket drain over time, so only the bucket's entries are checked.
 
 use super::{Checker, History, Observation, Violations, WindowHistory};
 use crate::{meter::MeterKind, queue::SimTime};
@@ -21,7 +21,7 @@ pub(crate) struct Conservation {
     violations: Violations,
 }
 
-/// Whether a node writes all that it has admitted of a key without its store, each unit in its own window.
+/// Whether every unit of `key` admitted without the store is written back to its original window.
 pub(super) fn has_exact_sums(history: &History, key: usize) -> bool {
     let metadata = &history.keys[key];
     !metadata.is_strict()
@@ -35,7 +35,7 @@ impl Conservation {
             let units = known.unwritten();
             if units > 0 && history.alive[incarnation] && has_exact_sums(history, window.key) {
                 let what = format_args!(
-                    "{}: session {incarnation} has not written {units} units that it admitted",
+                    "{}: incarnation {incarnation} has not written {units} units that it admitted",
                     of()
                 );
                 self.violations.record(at, what);
@@ -47,7 +47,7 @@ impl Conservation {
                 history.alive[incarnation] && history.losses[region].last_loss.is_none();
             if units > 0 && can_refund && history.keys[window.key].enforced {
                 let what = format_args!(
-                    "{}: session {incarnation} left {units} denied units charged",
+                    "{}: incarnation {incarnation} left {units} denied units charged",
                     of()
                 );
                 self.violations.record(at, what);
@@ -96,7 +96,7 @@ impl Checker for Conservation {
             {
                 let Some(window) = history.window(charge.key, charge.window_id) else { return };
                 let known = window.incarnations[incarnation];
-                // A store may lose the idempotency key of a batch, and get its charge back from elsewhere.
+                // A store may lose a batch's idempotency key but recover its charge from elsewhere.
                 let may_forget =
                     history.losses[history.incarnations[incarnation].region].last_loss.is_some()
                         || window.may_expire;
@@ -105,14 +105,14 @@ impl Checker for Conservation {
                 if written > admitted + if may_forget { known.unanswered } else { 0 } {
                     let of = history.keys[charge.key].show(charge.window_id);
                     let what = format_args!(
-                        "{of}: session {incarnation} admitted {admitted} without its store, but wrote {written}"
+                        "{of}: incarnation {incarnation} admitted {admitted} without its store, but wrote {written}"
                     );
                     self.violations.record(at, what);
                 }
             }
             Observation::Answered { store: Some(decided), allowed, .. } if decided != allowed => {
                 let what =
-                    format_args!("the store answered {decided}, but the node answered {allowed}");
+                    format_args!("the store decided {decided}, but the node returned {allowed}");
                 self.violations.record(at, what);
             }
             _ => {}

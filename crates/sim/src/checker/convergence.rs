@@ -1,8 +1,8 @@
-//! Convergence: stores that can talk end with equal totals.
+//! Convergence: connected stores end up with equal totals.
 //!
-//! A store can talk while its region has a living node. Once the load and the last fault have ended, all of them soon
-//! have the same entries of every live window. A window that is over must have had the same use in all of them, unless
-//! there was a fault meanwhile. The only exception is [usage that a busy region may hold back](super::quiet).
+//! A store is connected while its region has a live node. Soon after the load and the last fault end, all connected
+//! stores must have the same entries for every live window. Past windows must show the same usage everywhere unless
+//! they overlapped a fault. The only exception is [usage that a busy region may hold back](super::quiet).
 
 use tidegate_core::{
     store::Counts,
@@ -14,7 +14,7 @@ use super::{
 };
 use crate::queue::SimTime;
 
-/// Changes of a window this long arrive in time, however far apart regions are.
+/// Windows of at least this length replicate before they expire, even between distant regions.
 const MIN_LENGTH: Micros = Micros::from_secs(1);
 
 /// Counts of live windows that stores lack at the end.
@@ -22,7 +22,7 @@ const MIN_LENGTH: Micros = Micros::from_secs(1);
 pub(crate) struct Losses {
     /// Admitted units that some store lacks.
     pub lost: u64,
-    /// The part of it that another store has.
+    /// Lost units that another store still has.
     pub though_known: u64,
     /// Units of quiet callers that were not replicated. They do not count as lost.
     pub held_back: u64,
@@ -34,9 +34,9 @@ pub(crate) struct Convergence {
     quiet: Option<SimTime>,
     /// The windows that were live when the load ended.
     judged: Vec<(usize, WindowId)>,
-    /// How many of them have been equal once.
+    /// The number of those windows that have converged.
     equal: usize,
-    /// When the last of them became equal.
+    /// When the last window converged.
     since: Option<SimTime>,
     /// Counts that stores lack at the end of the run.
     pub losses: Losses,
@@ -44,7 +44,7 @@ pub(crate) struct Convergence {
 }
 
 impl Convergence {
-    /// From quiet to convergence, if it came.
+    /// Returns the time from quiescence to convergence, if the stores converged.
     pub(crate) fn after(&self) -> Option<Micros> {
         Some(self.since?.since(self.quiet?))
     }
@@ -79,7 +79,7 @@ impl Convergence {
     }
 }
 
-/// Whether all stores of a window have some part of the largest copy of each entry that must be replicated.
+/// Whether all stores match the largest replica of each entry that must be replicated, compared by `part`.
 fn agree<T: PartialEq>(
     history: &History,
     window: &WindowHistory,

@@ -1,12 +1,13 @@
-//! Durability: a count that a store has is never lost.
+//! Durability: a stored count is never lost.
 //!
-//! No number of an entry falls while its window counts, whatever happens to nodes, links and other stores. Only a fault
-//! that takes the store's own memory may lower it. Convergence then checks that the other stores bring it back.
+//! An entry's counters never decrease while its window is live, whatever happens to nodes, links or other stores. The
+//! only exception is data loss in the store itself, after which the convergence checker verifies that the other stores
+//! restore it.
 
 use super::{Checker, FallenEntry, History, Observation, Violations};
 use crate::{queue::SimTime, store::ServerChoice};
 
-/// Checks that no entry of a store ever falls.
+/// Checks that stored entries never decrease.
 #[derive(Debug, Default)]
 pub(crate) struct Durability {
     violations: Violations,

@@ -1,9 +1,9 @@
-//! The gate: no single decision admits more than the counts at hand allow, in fixed windows that are not `strict`.
+//! Checks that no decision admits more than the locally known counts allow, for fixed windows that are not `strict`.
 //!
-//! After a step that admits a request, all entries of the store's record together are within the quota. So a window
-//! exceeds its limit only by late or lost counts, and by admissions without a store.
+//! After a transaction admits a request, the record's entries must sum to at most the quota. Over-admission can
+//! therefore come only from late or lost counts, or from admissions without a store.
 //!
-//! Without the store, `closed` admits nothing. `degrade` stays within the quota by what its node has cached.
+//! While the store is unavailable, `closed` admits nothing and `degrade` enforces the quota against the node's cache.
 
 use tidegate_core::{policy::OnStoreFailure, time::WindowId};
 

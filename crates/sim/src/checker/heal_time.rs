@@ -1,8 +1,8 @@
-//! How soon regions exchange counts again once the last fault has ended. This is measured, not judged.
+//! Measures how soon replication resumes after the last fault. It never reports violations.
 //!
-//! For each two regions it is the time until the first frame with changes arrives. Frames sent into a cut are lost, so
-//! such a frame was built after the cut. The time begins at the end of the fault or, where the connection had been
-//! given up, when there is one again: the redial interval is not measured here.
+//! For each pair of regions, this is the time until the first frame with changes arrives. A partition drops frames, so
+//! that frame was built after it healed. Timing starts when the fault ends or, if the connection was dropped, when it
+//! is re-established, which excludes the redial interval.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ pub(crate) struct HealTime {
     since: Option<SimTime>,
     /// When two regions were first connected again after that.
     linked: BTreeMap<(usize, usize), SimTime>,
-    /// How long it took until the second region received changes of the first.
+    /// Time until the first changes arrived, by `(sender, receiver)` region.
     received: BTreeMap<(usize, usize), Micros>,
 }
 
@@ -42,7 +42,7 @@ impl HealTime {
         }
     }
 
-    /// The longest time of any two; `None` if nothing has healed, or some have not exchanged counts.
+    /// Returns the slowest pair's time, or `None` if nothing has healed or a pair has not yet exchanged counts.
     pub(crate) fn after(&self, history: &History) -> Option<Micros> {
         self.since?;
         let regions = || history.living_regions();

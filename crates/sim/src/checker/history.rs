@@ -1,7 +1,7 @@
-//! The record that all checkers share: what clients were admitted for, and what each store has counted.
+//! The history shared by all checkers: admitted requests and each store's counts.
 //!
-//! It is filled from the answers to clients and from the stores' records, never from an engine. A key's newest few
-//! windows are open; an older one is closed and judged.
+//! It is built from client responses and store records, never from engine state. Each key's newest few windows stay
+//! open. Older ones are closed and checked.
 
 use tidegate_core::{
     store::Counts,
@@ -22,47 +22,47 @@ use crate::{
     subjects::CountedKey,
 };
 
-/// A window stays open until every node's clock is this many windows further: all of its counts should have arrived by
-/// then.
+/// A window stays open until every node's clock is this many windows past it, by which time all its counts should have
+/// arrived.
 const MAX_OPEN: u64 = 3;
-/// The shortest window that the sweep reads.
+/// The shortest window that anti-entropy covers.
 const MIN_SWEPT: Micros = Micros::from_secs(5);
-/// Open windows per key, at most, whatever the clocks show.
+/// A hard limit on open windows per key, regardless of clocks.
 const MAX_WINDOWS: usize = 256;
 
-/// One life: one run of one node.
+/// One incarnation of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct IncarnationMetadata {
     pub node: usize,
     pub region: usize,
 }
 
-/// Facts about a run that are known beforehand.
+/// Properties of a run that are known in advance.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct RunMetadata {
-    /// The times of the run.
+    /// The run's timeline.
     pub schedule: RunSchedule,
-    /// Times in which counts may not be replicated as usual, with the time to recover from that.
+    /// Periods in which replication may be disrupted, including recovery time.
     pub disturbed: Vec<(SimTime, SimTime)>,
-    /// Times in which a store fails or has just lost its memory, with the time to recover from that.
+    /// Periods of store failure or data loss, including recovery time.
     pub store_failures: Vec<(SimTime, SimTime)>,
-    /// Whether there are faults that end again.
+    /// Whether the run has transient faults.
     pub faulty: bool,
-    /// When the last fault has ended; not before the load begins.
+    /// When the last fault ends, or when the load starts if that is later.
     pub healed: SimTime,
-    /// How soon after that everything must be normal.
+    /// The time allowed for recovery after `healed`.
     pub recover_within: Micros,
-    /// Whether stores have room for every key.
+    /// Whether stores can hold every key.
     pub roomy: bool,
-    /// Whether the nodes' caches have room for every key.
+    /// Whether node caches can hold every key.
     pub caches_all: bool,
     /// Whether caches or outboxes may drop changes, even without a fault.
     pub may_overflow: bool,
     /// Settings of the stores and their guards.
     pub store: StoreSettings,
-    /// Whether clocks and configurations never change, and stores carry out every command, if they lose nothing.
+    /// Whether clocks and configurations never change and, data loss aside, stores execute every command.
     pub steady: bool,
-    /// How many keys, from the first on, are followed through every step. The book has no windows of others.
+    /// Keys below this index are tracked through every transaction. The history has no windows for the rest.
     pub followed: usize,
     /// Each region's weight for `strict` limits, by configuration.
     pub weights: Vec<Vec<u32>>,
@@ -78,13 +78,13 @@ impl RunMetadata {
         self.weights.iter().all(|weights| weights[region] > 0)
     }
 
-    /// When everything must be normal again.
+    /// Returns the recovery deadline.
     pub(crate) fn recovered(&self) -> SimTime {
         self.healed + self.recover_within
     }
 }
 
-/// The book of one entry: the counts of one region's store in one epoch.
+/// The history of one entry: a region's counts in one store epoch.
 #[derive(Debug, Clone)]
 pub(crate) struct EntryHistory {
     pub id: EntryId,
@@ -92,59 +92,59 @@ pub(crate) struct EntryHistory {
     pub charged: u64,
     /// Each store's copy, by region.
     pub stored: Vec<Counts>,
-    /// The most use that a reply has shown to a life, by life.
+    /// The highest usage that each incarnation has seen in a reply.
     pub cached: Vec<u64>,
 }
 
-/// What one life has of a window.
+/// One incarnation's view of a window.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct IncarnationHistory {
     /// The largest total in a reply that admitted a request.
     pub total: u64,
-    /// Units that it has admitted without its store.
+    /// Units admitted without the store.
     pub without_store: u64,
-    /// The part of them under idempotency keys. The store may have charged these already.
+    /// The part of `without_store` that had idempotency keys, which the store may already have charged.
     pub named: u64,
-    /// The part of them that it must not write, because the store has charged them or never replied.
+    /// The part of `without_store` that must not be written back, because the store charged it or never replied.
     pub charged_late: u64,
-    /// Units that it must refund, because the store charged them after it had denied the client.
+    /// Units to refund because the store charged them after the request was denied.
     pub overcharged: u64,
-    /// Units that the store has charged for its sums.
+    /// Units that the store charged for write-backs.
     pub written: u64,
-    /// The part of them whose reply was lost.
+    /// The part of `written` whose reply was lost.
     pub unanswered: u64,
 }
 
 impl IncarnationHistory {
-    /// Units that it has admitted and that its store certainly lacks.
+    /// Returns the admitted units that are definitely missing from the store.
     pub(crate) const fn unwritten(&self) -> u64 {
         self.without_store.saturating_sub(self.named + self.charged_late + self.written)
     }
 }
 
-/// A store's copy of an entry has fallen.
+/// A stored entry that has decreased.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct FallenEntry {
     /// The entry, as the store has it now.
     pub entry: StoredEntry,
-    /// What the store had before.
+    /// The previous counts.
     pub before: Counts,
 }
 
-/// The book of one window of one key.
+/// The history of one key in one window.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct WindowHistory {
     pub key: usize,
     pub window_id: WindowId,
     /// The entries of all regions and epochs.
     pub entries: Vec<EntryHistory>,
-    /// By life.
+    /// Indexed by incarnation.
     pub incarnations: Vec<IncarnationHistory>,
     /// When something was first and last charged, admitted or carried into it.
     pub used: Option<(SimTime, SimTime)>,
     /// Whether any unit was refunded.
     pub has_refunds: bool,
-    /// Whether a node has sent false counts of it.
+    /// Whether a node sent forged counts for this window.
     pub has_lies: bool,
     /// Whether a store's clock was set forward. Its record may then expire early, which is like an eviction.
     pub may_expire: bool,
@@ -162,7 +162,7 @@ pub(super) fn get_or_grow<T: Default + Clone>(list: &mut Vec<T>, index: usize) -
 }
 
 impl WindowHistory {
-    /// Units that all lives have admitted without their stores.
+    /// Returns the units admitted without a store, across all incarnations.
     pub(crate) fn without_store(&self) -> u64 {
         self.incarnations.iter().map(|incarnation| incarnation.without_store).sum()
     }
@@ -172,7 +172,7 @@ impl WindowHistory {
         self.entries.iter().map(|entry| entry.stored[region]).fold(Counts::default(), Counts::plus)
     }
 
-    /// The book of an entry.
+    /// Returns an entry's history.
     pub(crate) fn entry(&self, id: EntryId) -> Option<&EntryHistory> {
         self.entries.iter().find(|entry| entry.id == id)
     }
@@ -204,39 +204,39 @@ impl WindowHistory {
     }
 }
 
-/// The record that all checkers share.
+/// The history shared by all checkers.
 #[derive(Debug, Default)]
 pub(crate) struct History {
     /// The keys that are counted.
     pub keys: Vec<CountedKey>,
     /// How many regions there are.
     pub regions: usize,
-    /// Facts that are known beforehand.
+    /// Properties of the run that are known in advance.
     pub metadata: RunMetadata,
-    /// Every life so far.
+    /// Every incarnation so far.
     pub incarnations: Vec<IncarnationMetadata>,
-    /// Whether it is running, by life.
+    /// Whether each incarnation is running.
     pub alive: Vec<bool>,
     /// The loss history of each region.
     pub losses: Vec<RegionLosses>,
     pub(super) busy: BusyRegions,
     /// When a node last failed to use its store. Open circuit breakers outlast the fault that caused them.
     last_store_failure: SimTime,
-    /// Windows whose use begins before this may expire early too.
+    /// Windows first used before this time may also expire early.
     expires_until: SimTime,
-    /// The entries that had fallen in the last record that was read, although they still count.
+    /// Live entries that had decreased in the most recently read record.
     pub fallen: Vec<FallenEntry>,
     /// The clocks of the nodes.
     pub clocks: ObservedClocks,
     /// Open windows by key, oldest first.
     open: Vec<Vec<WindowHistory>>,
-    /// Windows before this one are closed for good, by key. Counts in them, of a node whose clock is further behind,
-    /// are not judged.
+    /// For each key, windows below this ID are permanently closed. Counts that a lagging node adds to them are not
+    /// checked.
     closed_below: Vec<WindowId>,
 }
 
 impl History {
-    /// An empty book.
+    /// Creates an empty history.
     pub(crate) fn new(keys: Vec<CountedKey>, regions: usize, metadata: RunMetadata) -> Self {
         let followed = keys.len().min(metadata.followed);
         Self {
@@ -250,7 +250,7 @@ impl History {
         }
     }
 
-    /// The number of keys that it follows, from the first on.
+    /// Returns the number of tracked keys, which have the lowest indices.
     pub(crate) const fn followed(&self) -> usize {
         self.open.len()
     }
@@ -265,7 +265,7 @@ impl History {
         self.open.iter().flatten()
     }
 
-    /// The region of each living node.
+    /// Returns the region of each live node.
     pub(super) fn living_regions(&self) -> impl Iterator<Item = usize> {
         self.incarnations
             .iter()
@@ -274,7 +274,7 @@ impl History {
             .map(|(incarnation, _)| incarnation.region)
     }
 
-    /// The regions whose stores must have the counts of a key: those that share it, and have a living node.
+    /// Returns the regions that must store a key's counts: those in its scope that have a live node.
     pub(crate) fn stores_of(&self, key: usize) -> impl Iterator<Item = usize> + Clone {
         let has_node = |region| self.living_regions().any(|other| other == region);
         (0..self.regions).filter(move |region| {
@@ -282,8 +282,7 @@ impl History {
         })
     }
 
-    /// Whether no fault of a link or a node was active from a window's first use until its counts had to have arrived,
-    /// and nodes' clocks agreed on windows.
+    /// Whether links, nodes and clocks were healthy from a window's first use until its convergence deadline.
     pub(crate) fn undisturbed(&self, window: &WindowHistory) -> bool {
         let Some((start, last)) = window.used else { return true };
         let end = last + self.metadata.schedule.converge_within();
@@ -291,15 +290,15 @@ impl History {
             && self.clocks.agree(self.keys[window.key].window, start, end)
     }
 
-    /// Whether none of some times falls between a window's first use and when its counts had to have arrived.
+    /// Whether none of `times` overlaps the span from a window's first use to its convergence deadline.
     pub(crate) fn is_outside(&self, window: &WindowHistory, times: &[(SimTime, SimTime)]) -> bool {
         let Some((start, last)) = window.used else { return true };
         let end = last + self.metadata.schedule.converge_within();
         times.iter().all(|(from, to)| *to <= start || end <= *from)
     }
 
-    /// Whether stores must have the counts of a window at a time. It has not ended by any node's clock, the clocks have
-    /// agreed since its first use, and stores have had no reason to drop it.
+    /// Whether stores must still hold a window's counts at `at`: the window has not ended on any node's clock, clocks
+    /// have agreed since its first use, and stores had no reason to evict it.
     pub(crate) fn is_live(&self, window: &WindowHistory, at: SimTime) -> bool {
         self.outlasts(window, window.window_id, at)
     }
@@ -316,8 +315,8 @@ impl History {
             && self.clocks.agree(windows, first, at)
     }
 
-    /// Whether stores must receive all counts of a live window. What a node drops of a short one is not swept, and false
-    /// counts reach only some stores.
+    /// Whether a window's counts must reach all stores. Anti-entropy does not repair dropped changes in short windows,
+    /// and forged counts reach only some stores.
     pub(crate) fn must_converge(&self, window: &WindowHistory, at: SimTime) -> bool {
         let is_swept = self.keys[window.key].window.nominal_length() >= MIN_SWEPT;
         (is_swept || !self.metadata.may_overflow) && !window.has_lies && self.is_live(window, at)
@@ -344,11 +343,11 @@ impl History {
         at.since(healed.min(at))
     }
 
-    /// The oldest window of a key that is not over for every node.
+    /// Returns the oldest window of `key` that must stay open.
     fn oldest(&self, key: usize, window_id: WindowId) -> WindowId {
         let open = &self.open[key];
         let newest = open.last().map_or(window_id, |window| window.window_id.max(window_id));
-        // Where clocks differ, a window is over when it is over by the slowest one.
+        // Under skew, the slowest clock decides when a window has ended.
         let behind = self.clocks.earliest(&self.alive, &self.metadata.schedule);
         let behind = behind.map_or(newest, |time| self.keys[key].window.id_at(time).min(newest));
         let too_many =
@@ -362,7 +361,7 @@ impl History {
         window_id: WindowId,
         closed: &mut Vec<WindowHistory>,
     ) -> Option<&mut WindowHistory> {
-        // The newest window is never closed; almost everything is about it.
+        // Fast path: most observations concern the newest window, which is always open.
         if self.open.get(key)?.last().is_some_and(|newest| newest.window_id == window_id) {
             return self.open[key].last_mut();
         }
@@ -374,8 +373,7 @@ impl History {
         {
             return open.get_mut(index);
         }
-        // For good: a clock that falls further behind reopens none of them, since charges in the meantime were not
-        // recorded.
+        // Closing is permanent, even if a clock falls further behind, because charges since then were not recorded.
         let old = open.partition_point(|window| window.window_id < oldest);
         self.closed_below[key] = oldest;
         closed.extend(open.drain(..old));
@@ -492,7 +490,7 @@ impl History {
         }
     }
 
-    /// Notes a key's entries in a region's store. For an ended window, the book keeps the highest counts.
+    /// Records a key's entries in a region's store. For past windows, the history keeps the highest counts.
     fn read_record(
         &mut self,
         at: SimTime,

@@ -1,6 +1,6 @@
-//! The engine's own invariants: those that production counts as broken must not be broken here either.
+//! Checks the engine's internal invariants.
 //!
-//! Debug builds of the engine panic at the first. Other builds count them and answer like a failed store, which no
+//! Debug builds panic on the first violation. Release builds count it and respond as if the store had failed, which no
 //! other checker would notice.
 
 use super::{Checker, History, Observation, Violations};

@@ -1,9 +1,8 @@
-//! Liveness: soon after the last fault has ended, everything is as if there had been none.
+//! Liveness: the cluster fully recovers soon after the last fault ends.
 //!
-//! That is: every request is answered, and by the store's decision; every node runs, and every link is up. And the
-//! counts that any store had at the end of the last fault have reached every store that needs them. The time for this
-//! is measured; what still fails after the stated time is a violation. (That stores then have equal totals is for
-//! convergence, which needs quiet.)
+//! Every request gets the store's decision, every node and link is up, and the counts that existed when the fault ended
+//! have reached every store that needs them. The checker measures how long this takes and reports anything still
+//! failing at the deadline. Equal totals require quiescence, so the convergence checker covers them.
 
 use tidegate_core::{
     store::Counts,
@@ -18,7 +17,7 @@ use crate::queue::SimTime;
 struct UndeliveredCount {
     key: usize,
     window_id: WindowId,
-    /// Its index among the entries of the window.
+    /// The index into the window's entries.
     entry: usize,
     counts: Counts,
 }
@@ -31,13 +30,13 @@ pub(crate) struct Liveness {
     backlog: Vec<UndeliveredCount>,
     /// When something was last wrong.
     last_bad: Option<SimTime>,
-    /// Whether backlog and nodes were judged at the end of the recovery time.
+    /// Whether the backlog and nodes have been checked at the recovery deadline.
     judged: bool,
     violations: Violations,
 }
 
 impl Liveness {
-    /// From the last fault's end until everything was normal.
+    /// Returns the time from the end of the last fault to full recovery.
     pub(crate) fn normal_after(&self, history: &History) -> Option<Micros> {
         let normal = history.metadata.faulty && self.healed && self.backlog.is_empty();
         let last = self.last_bad.unwrap_or(history.metadata.healed);
@@ -100,10 +99,10 @@ impl Checker for Liveness {
                 self.last_bad = None;
             }
             Observation::Answered { store: None, .. } if history.metadata.roomy => {
-                self.bad(history, at, "a request was answered without the store");
+                self.bad(history, at, "a request was decided without the store");
             }
             Observation::Unanswered { region } => {
-                self.bad(history, at, &format!("region {region} has no node that answers"));
+                self.bad(history, at, &format!("region {region} has no running node"));
             }
             Observation::Sampled { unfit } if self.healed => {
                 self.drop_delivered(history, at);
@@ -115,7 +114,7 @@ impl Checker for Liveness {
                 }
                 self.judged = true;
                 if unfit > 0 {
-                    self.bad(history, at, &format!("{unfit} nodes or links do not work"));
+                    self.bad(history, at, &format!("{unfit} nodes or links are down"));
                 }
                 for item in std::mem::take(&mut self.backlog) {
                     let Some(region) = find_uninformed(history, at, &item) else { continue };

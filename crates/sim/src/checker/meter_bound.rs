@@ -1,8 +1,8 @@
-//! The bound of buckets, sliding windows and logs: one ideal meter that counts the admissions of all regions stays
-//! within the capacity.
+//! Checks token buckets, sliding windows and sliding logs: an ideal meter fed with all regions' admissions must stay
+//! within capacity.
 //!
-//! The meter may hold more by the admissions that are in flight or held back, and each refunded unit may be spent
-//! once more. Runs with faults and keys whose quota changes are not checked.
+//! The meter may exceed it by the admissions that are in flight or held back, and refunded units may be spent again.
+//! Runs with faults and keys whose quota changes are skipped.
 
 use std::collections::VecDeque;
 
@@ -17,11 +17,11 @@ use crate::{
 /// How far a store's clock may differ from true time in a run without faults.
 const CLOCK_ERROR: Micros = Micros::from_millis(20);
 
-/// What is kept of one key.
+/// Per-key checker state.
 #[derive(Debug, Clone, Default)]
 struct KeyAudit {
     meter: IdealMeter,
-    /// Refunded units that have excused nothing yet.
+    /// Refunded units not yet offset against an excess.
     credit: f64,
     /// Admissions that other nodes may not know yet, and their sum.
     recent: VecDeque<(SimTime, u64)>,
@@ -32,7 +32,7 @@ struct KeyAudit {
 #[derive(Debug, Default)]
 pub(crate) struct MeterBound {
     keys: Vec<KeyAudit>,
-    /// The most by which a node's clock was ahead of true time, up to [`CLOCK_ERROR`].
+    /// The largest lead of any node's clock over true time, capped at [`CLOCK_ERROR`].
     clock_lead: Micros,
     /// Units admitted beyond the bound.
     pub(super) excess: u64,
@@ -40,7 +40,7 @@ pub(crate) struct MeterBound {
 }
 
 impl MeterBound {
-    /// Notes the cluster time that a node shows.
+    /// Records a sample of a node's cluster time.
     pub(super) fn record_clock(&mut self, history: &History, at: SimTime, shows: ClusterTime) {
         let lead = shows.since(history.metadata.schedule.cluster_time(at));
         self.clock_lead = self.clock_lead.max(lead.min(CLOCK_ERROR));
@@ -74,10 +74,10 @@ impl MeterBound {
         }
         let now = run.schedule.cluster_time(at);
         audit.meter.level(&spec, now);
-        // A node whose clock is a moment behind has counted it in the window before.
+        // A node with a slightly slow clock counted this in the previous window.
         let counted_at = now.min(spec.window.end(charge.window_id) - Micros(1));
         let over = audit.meter.charge(&spec, counted_at, charge.cost, None);
-        // The window before fades by the node's clock. Jitter may put that a few milliseconds ahead.
+        // The previous window decays on the node's clock, which jitter may put a few milliseconds ahead.
         let is_fading = spec.kind == MeterKind::SlidingWindow;
         let by_clocks = if is_fading { spec.units_in(self.clock_lead) } else { 0.0 };
         let other_regions = (0..history.regions)
@@ -105,7 +105,8 @@ impl MeterBound {
 }
 
 impl KeyAudit {
-    /// Takes what is `beyond` a bound out of the meter, so that it counts once. Returns the part that no refund excuses.
+    /// Removes the excess `beyond` from the meter so that it is reported only once. Returns the part not covered by
+    /// refunds.
     fn excuse(&mut self, spec: &MeterSpec, beyond: f64) -> f64 {
         if beyond <= 0.0 {
             return 0.0;

@@ -1,7 +1,7 @@
-//! Checkers: the properties of every run, one in each file.
+//! Checkers for the properties that every run must satisfy, one per file.
 //!
-//! A checker watches and never drives: it receives what the world observed, keeps its own books, and records
-//! violations. None of them queries an engine.
+//! Checkers are passive: they receive observations, track their own state and record violations. They never query an
+//! engine.
 
 use std::fmt::{self, Display};
 
@@ -51,7 +51,7 @@ mod strict_bound;
 #[cfg(test)]
 mod testing;
 
-/// Violations that are described; all are counted.
+/// Violations beyond this number are counted but not described.
 const MAX_VIOLATIONS_SHOWN: usize = 5;
 
 /// Units of one key taken in one window.
@@ -89,7 +89,7 @@ impl Display for EntryId {
     }
 }
 
-/// A charge or a transfer that a store carried out.
+/// A charge or transfer executed by a store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct StepOperation {
     pub key: usize,
@@ -108,10 +108,10 @@ pub(crate) struct StoredEntry {
     pub counts: Counts,
 }
 
-/// Something that the world observed. A *life* is one run of one node, numbered from 0.
+/// An event observed in the simulation. Incarnations are numbered from 0.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Observation<'a> {
-    /// A node started. Lives start in the order of their numbers.
+    /// A node started. Incarnations are numbered in start order.
     Started(IncarnationMetadata),
     /// A node died.
     Stopped { incarnation: usize },
@@ -119,7 +119,7 @@ pub(crate) enum Observation<'a> {
     SiblingLost { incarnation: usize },
     /// A store transferred units, but its reply did not reach the node.
     TransferUnacknowledged { incarnation: usize },
-    /// A store lost its memory, or a part of it. Its records are read next.
+    /// A store lost some or all of its data. Its records are read next.
     StoreLost { region: usize },
     /// A node finished its store's recovery before the deadline.
     RecoveryFinished {
@@ -133,34 +133,34 @@ pub(crate) enum Observation<'a> {
     StrictUnavailable { region: usize, is_recovering: bool },
     /// A store's clock was set: any record that is written until then may expire early.
     StoreExpired { until: SimTime },
-    /// A store's record was read, after a step or as a sample.
+    /// A store's record was read after a transaction, or sampled.
     Stored {
         region: usize,
         server: ServerChoice,
         key: usize,
         /// All entries of the record; none if there is no record.
         entries: &'a [StoredEntry],
-        /// The window in which the step admitted a request or transferred units, if it did.
+        /// The window in which the transaction admitted a request or transferred units, if any.
         spent_in: Option<WindowId>,
     },
     /// A node received the reply to an admission or a transfer: the local `entry`, and the net usage of all entries.
     Cached { incarnation: usize, key: usize, entry: StoredEntry, total: u64 },
-    /// A store charged a sum that a node had admitted without it. The reply may not have reached the node.
+    /// A store applied a node's write-back. The reply may have been lost.
     SumWritten { incarnation: usize, charge: Charge, is_answered: bool },
     /// A node sent false counts.
     Lied { key: usize, window_id: WindowId },
-    /// One life received a frame with changes from another.
+    /// An incarnation received a frame with changes from another.
     Delivered { from: usize, to: usize },
-    /// A node quarantined the life of an honest peer.
+    /// A node quarantined an honest peer.
     Quarantined { incarnation: usize, peer: usize },
-    /// A life accepted a frame whose bytes had changed on the way.
+    /// A node accepted a frame that was corrupted in transit.
     CorruptFrameAccepted { to: usize },
-    /// A store carried out a life's command, with these charges.
+    /// A store executed a node's command, making these charges.
     StoreExecuted { incarnation: usize, server: ServerChoice, steps: &'a [StepOperation] },
-    /// A request was answered.
+    /// A client received a decision.
     Answered {
         incarnation: usize,
-        /// The store's decision, if it was queried and answered in time.
+        /// The store's decision, if it was called and replied in time.
         store: Option<bool>,
         allowed: bool,
         /// Whether it has an idempotency key.
@@ -169,20 +169,20 @@ pub(crate) enum Observation<'a> {
     },
     /// The store has charged a check that was decided without it or, if it was `allowed`, may have.
     ChargedLate { incarnation: usize, allowed: bool, charge: Charge },
-    /// A request was refused although all regions together had enough quota for it. `charges` are what the limits
-    /// without room would have charged, as far as they are `strict`.
+    /// A request was denied although the global quota had headroom. `charges` lists what the denying `strict` limits
+    /// would have charged.
     NeedlessDenial { incarnation: usize, charges: &'a [Charge] },
-    /// A client's refund was carried out, or may have been.
+    /// A client's refund was, or may have been, applied.
     Refunded { charges: &'a [Charge] },
     /// A region admitted a request whose cost is not known yet. This is observed for each of its keys.
     StreamAdmitted { region: usize, key: usize, window_id: WindowId },
-    /// A node answered a gateway that further use of a stream is written.
+    /// A node acknowledged a stream's additional usage to a gateway.
     UseConfirmed { region: usize, charge: Charge },
     /// All streams of a key have ended, and no store or node has lost anything. `stored` is the sum of all stores.
     StreamsEnded { used: Charge, stored: u64 },
     /// A node's cluster time, which determines its windows.
     Clock { incarnation: usize, shows: ClusterTime },
-    /// A node's guard admitted a call to the store. A life's calls are numbered from 1.
+    /// A node's guard admitted a store call. Each incarnation numbers its calls from 1.
     CallStarted { incarnation: usize },
     /// A node's guard shed a call, because too many were waiting.
     Shed { incarnation: usize },
@@ -192,11 +192,11 @@ pub(crate) enum Observation<'a> {
     Connection { incarnation: usize, reachable: bool },
     /// A node's breaker opened or closed.
     BreakerChanged { incarnation: usize, change: BreakerTransition },
-    /// Two nodes are connected, perhaps again.
+    /// Two nodes connected or reconnected.
     PeersConnected { incarnations: [usize; 2] },
-    /// A request came to a region without a living node.
+    /// A request arrived in a region with no live node.
     Unanswered { region: usize },
-    /// A broken invariant of an engine, as counted by the end of its life.
+    /// An engine's violation count for one invariant, read when its incarnation ends.
     InvariantBroken { incarnation: usize, invariant: Invariant, times: u64 },
     /// The last fault has ended.
     Healed,
@@ -209,7 +209,7 @@ pub(crate) enum Observation<'a> {
 /// The violations that a checker found.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Violations {
-    /// How often.
+    /// The number of violations.
     pub count: u64,
     /// Descriptions of the first few.
     pub messages: Vec<String>,
@@ -229,17 +229,17 @@ pub(crate) trait Checker {
     /// Handles an observation; `history` includes it already.
     fn observe(&mut self, history: &History, at: SimTime, seen: &Observation<'_>);
 
-    /// A window is over for good: nothing more will be admitted in it.
+    /// Called when a window closes permanently and can receive no more admissions.
     fn close(&mut self, _history: &History, _at: SimTime, _window: &WindowHistory) {}
 
-    /// The run is over; windows are closed after this.
+    /// Called at the end of the run, before the remaining windows close.
     fn finish(&mut self, _history: &History, _at: SimTime) {}
 
     /// The violations so far.
     fn violations(&self) -> &Violations;
 }
 
-/// All checkers of a run, and the book that they share.
+/// A run's checkers and their shared history.
 #[derive(Default)]
 pub(crate) struct Checkers {
     pub history: History,
@@ -259,7 +259,7 @@ pub(crate) struct Checkers {
 }
 
 impl Checkers {
-    /// All checkers, with an empty book.
+    /// Creates all checkers around an empty history.
     pub(crate) fn new(history: History) -> Self {
         Self { history, ..Self::default() }
     }
@@ -269,7 +269,7 @@ impl Checkers {
         self.gate.excess + self.strict_bound.excess + self.meter_bound.excess
     }
 
-    /// The book, and every checker with its name, in the order of reports.
+    /// Returns the history and the named checkers, in report order.
     pub(crate) fn all(&mut self) -> (&mut History, [(&'static str, &mut dyn Checker); 12]) {
         let checkers: [(_, &mut dyn Checker); 12] = [
             ("durability", &mut self.durability),

@@ -20,7 +20,7 @@ const SHORT_WINDOW: Micros = Micros::from_secs(2);
 /// Tracks the regions in which a node has been busy.
 #[derive(Debug, Default)]
 pub(super) struct BusyRegions {
-    /// The times of the last [`BUSY_CHARGES`] charges, by life.
+    /// The times of each incarnation's last [`BUSY_CHARGES`] charges.
     recent: Vec<VecDeque<SimTime>>,
     regions: BTreeSet<usize>,
 }

@@ -87,7 +87,7 @@ impl RecoveryChecker {
         }
     }
 
-    /// Reports an entry of which its own store has recovered fewer than the `units` that `holder` has.
+    /// Reports a violation if an entry's home store recovered fewer than the `units` that `holder` has.
     fn require(
         &mut self,
         history: &History,

@@ -24,7 +24,7 @@ pub(crate) struct StrictBound {
     pub(super) excess: u64,
     /// The excess that each region's losses explain, by key and window.
     allowances: BTreeMap<(usize, WindowId), Vec<u64>>,
-    /// The net usage of keys that the book does not follow, in their newest even and odd window.
+    /// The net usage of keys that the history does not track, in their newest even and odd windows.
     unfollowed: Vec<[(WindowId, u64); 2]>,
 }
 
@@ -101,7 +101,7 @@ impl StrictBound {
         by_region.or_insert_with(|| vec![0; history.regions])[region] = allowance;
     }
 
-    /// The net usage in the window of a charge, if its key is `strict` and the book does not follow it.
+    /// Returns the net usage in a charge's window, if its key is `strict` and untracked.
     fn unfollowed_usage(&mut self, history: &History, charge: &Charge) -> Option<&mut u64> {
         if charge.key < history.metadata.followed || !history.keys[charge.key].is_strict() {
             return None;

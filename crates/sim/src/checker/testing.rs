@@ -1,4 +1,4 @@
-//! A small world for the checkers' own tests: two regions, one node each, one global limit of 10 a second.
+//! A fixture for checker tests: two single-node regions and a global limit of 10 per second.
 
 use tidegate_core::{
     ids::{Caller, Key, LimitId},
@@ -77,11 +77,11 @@ pub(super) fn strict_history() -> History {
     history
 }
 
-/// Feeds a checker as in a real run, from two lives that have started.
+/// Feeds a checker observations from two running nodes.
 pub(super) struct CheckerBench<C> {
     pub(super) history: History,
     pub(super) checker: C,
-    /// The use of each region, by store.
+    /// Usage indexed by store, then by origin region.
     stored: [[u64; 2]; 2],
 }
 
@@ -111,7 +111,7 @@ impl<C: Checker> CheckerBench<C> {
         }
     }
 
-    /// A node admits by its store's decision.
+    /// Admits a request through the store.
     pub(super) fn admit(&mut self, incarnation: usize, cost: u64) {
         self.step(incarnation, cost);
         let region = self.history.incarnations[incarnation].region;
@@ -125,7 +125,7 @@ impl<C: Checker> CheckerBench<C> {
         self.respond(incarnation, Some(true), cost);
     }
 
-    /// A node admits without its store.
+    /// Admits a request without the store.
     pub(super) fn admit_without_store(&mut self, incarnation: usize, cost: u64) {
         self.respond(incarnation, None, cost);
     }
@@ -141,7 +141,7 @@ impl<C: Checker> CheckerBench<C> {
         });
     }
 
-    /// A store charges a request.
+    /// Charges a request in the store.
     pub(super) fn step(&mut self, incarnation: usize, cost: u64) {
         let region = self.history.incarnations[incarnation].region;
         let steps = &[StepOperation {
@@ -159,7 +159,7 @@ impl<C: Checker> CheckerBench<C> {
         self.read(AT, region, Some(WINDOW_ID));
     }
 
-    /// A region's store has this use of each region.
+    /// Sets the per-region usage held by `region`'s store.
     pub(super) fn store(&mut self, at: SimTime, region: usize, used: [u64; 2]) {
         self.stored[region] = used;
         self.read(at, region, None);

@@ -1,4 +1,4 @@
-//! The faults of a scenario, named for people.
+//! Human-readable descriptions of a scenario's faults.
 
 use std::collections::BTreeMap;
 
@@ -10,13 +10,13 @@ use crate::{
     topology::{LinkPartition, NodeSelector},
 };
 
-/// Faults that are shown, at most: a link that flaps has thousands.
+/// Limits the faults shown, since a flapping link produces thousands.
 const MAX_BANDS: usize = 100;
 
 /// A fault and its time.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct FaultBand {
-    /// What fails, in a few words.
+    /// A short description.
     pub what: String,
     /// When it begins.
     pub start_s: f64,
@@ -24,7 +24,7 @@ pub struct FaultBand {
     pub end_s: f64,
 }
 
-/// The faults of links, nodes and stores, in the order of their beginnings.
+/// Returns the link, node and store faults, ordered by start time.
 pub(crate) fn bands(scenario: &Scenario) -> Vec<FaultBand> {
     let Scenario { topology, faults, schedule, .. } = scenario;
     let regions = topology.region_names();
@@ -32,7 +32,7 @@ pub(crate) fn bands(scenario: &Scenario) -> Vec<FaultBand> {
     let node = |at: usize| format!("{}-{}", regions[nodes[at].0], at % topology.regions[0].nodes);
     let mut all: Vec<(SimTime, SimTime, String)> = Vec::new();
 
-    // One table of the file is a cut for each pair of ends.
+    // One table in the file expands to a partition per pair of endpoints, so regroup them.
     let mut partitions: BTreeMap<_, Vec<&LinkPartition>> = BTreeMap::new();
     for partition in &topology.partitions {
         partitions.entry((partition.start, partition.end)).or_default().push(partition);

@@ -28,12 +28,12 @@ pub struct ScenarioCredit {
     pub attributes: Vec<(String, String)>,
     /// The limit that it raises.
     pub limit: LimitId,
-    /// By how many units.
+    /// The number of units granted.
     pub amount: u64,
 }
 
 impl CreditTable {
-    /// The credit at a time in a region; `None` if its caller has no such limit that takes one.
+    /// Resolves the credit, or returns `None` if the caller has no limit of this name that accepts credits.
     pub(super) fn resolve(
         &self,
         policies: &PolicySet,

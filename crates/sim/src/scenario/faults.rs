@@ -8,41 +8,41 @@ use crate::{queue::SimTime, topology::Topology};
 /// A store clock error that never suspends `strict` limits, even if another store is off the other way.
 const MAX_CLOCK_SKEW: Micros = Micros::from_millis(200);
 
-/// The fate of a region's store when a node restarts.
+/// What happens to a region's store when a node restarts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum StoreFate {
-    /// It runs elsewhere and keeps its memory.
+    /// The store is external and keeps its data.
     Kept,
-    /// It ran in the node and is empty.
+    /// The store was in the node's memory and is wiped.
     Lost,
 }
 
-/// A node dies, and restarts as another session.
+/// A node stops, then restarts as a new incarnation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Restart {
-    /// Which node, by its index in [`Topology::nodes`].
+    /// The node's index in [`Topology::nodes`].
     pub node: usize,
     /// When it dies.
     pub at: SimTime,
-    /// How long until it runs again; `None`: never.
+    /// The downtime, or `None` if the node never restarts.
     pub down: Option<Micros>,
-    /// The fate of its region's store.
+    /// Whether the region's store survives.
     pub store: StoreFate,
-    /// Whether it first hands over its changes, in a part of the time that it is down.
+    /// Whether the node shuts down gracefully, using part of its downtime to hand over its changes.
     pub is_orderly: bool,
-    /// By how much its wall clock is behind the truth when it comes back.
+    /// How far the wall clock lags true time after the restart.
     pub clock_back: Micros,
 }
 
-/// A node's process is paused: events for it wait and are handled afterwards, all at once. Its monotonic clock goes on.
+/// A process pause. Events queue up and are handled in a burst afterwards, while the monotonic clock keeps running.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NodePause {
-    /// Which node.
+    /// The node's index.
     pub node: usize,
-    /// From this instant on …
+    /// When the pause starts.
     pub at: SimTime,
-    /// … for so long.
+    /// How long the pause lasts.
     pub duration: Micros,
 }
 
@@ -50,7 +50,7 @@ pub struct NodePause {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Claims {
-    /// The largest possible use, of each global limit in the frame.
+    /// The maximum possible usage for each global limit in the frame.
     Used,
     /// The largest possible transfer to every other region.
     Granted,
@@ -59,51 +59,51 @@ pub enum Claims {
 /// A node sends false counts to other regions for a while (a Byzantine fault).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Lie {
-    /// Which node.
+    /// The node's index.
     pub node: usize,
-    /// From this instant on …
+    /// The start time, inclusive.
     pub start: SimTime,
-    /// … until just before this one.
+    /// The end time, exclusive.
     pub end: SimTime,
     /// The false claims.
     pub claims: Claims,
 }
 
-/// For a while, some calls to a region's store go wrong. The shares add up to 1 at most.
+/// A period in which some calls to a region's store misbehave. The fractions sum to at most 1.
 #[derive(Debug, Clone, Copy, PartialEq, Default)]
 pub struct StoreFault {
-    /// Whose store, by the region's index.
+    /// The region's index.
     pub region: usize,
-    /// From this instant on …
+    /// The start time, inclusive.
     pub start: SimTime,
-    /// … until just before this one.
+    /// The end time, exclusive.
     pub end: SimTime,
-    /// Share of answers that come late …
+    /// The fraction of replies that arrive late.
     pub late: f64,
-    /// … by this much.
+    /// The delay of late replies.
     pub late_by: Micros,
-    /// Share of answers that arrive twice.
+    /// The fraction of replies that are duplicated.
     pub twice: f64,
-    /// Share of calls that are never answered; half of them are carried out.
+    /// The fraction of calls that get no reply. Half of them are still executed.
     pub never: f64,
-    /// Share of calls that take longer, step and answer alike …
+    /// The fraction of calls whose execution and reply are both delayed.
     pub slow: f64,
-    /// … by an exponential delay of this mean: some beyond the deadline.
+    /// The mean delay of slow calls. It is exponentially distributed, so some miss the deadline.
     pub slow_by: Micros,
-    /// Share of calls that cannot be sent: the node notices at once.
+    /// The fraction of calls that fail immediately without being sent.
     pub gone: f64,
-    /// Share of calls that the store refuses: read-only, or out of memory.
+    /// The fraction of calls that the store rejects, as if read-only or out of memory.
     pub reject: f64,
 }
 
-/// A store loses its memory while its region's nodes live.
+/// A store loses data while its region's nodes keep running.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StoreLoss {
-    /// Whose store.
+    /// The region's index.
     pub region: usize,
-    /// When.
+    /// When the data is lost.
     pub at: SimTime,
-    /// It returns to its state of this long ago, as after a failover to a lagging replica; `None`: empty.
+    /// How far the store rolls back, as in a failover to a lagging replica. `None` wipes it.
     pub back: Option<Micros>,
     /// How long the region's first node goes on using the server that was replaced (split brain). Neither server gets
     /// the other's changes.
@@ -113,33 +113,32 @@ pub struct StoreLoss {
 /// A clock that differs from true time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClockFault {
-    /// A node's clocks, from its starts on: its wall clock, read at its start, is off by `offset` µs, and its monotonic
-    /// clock runs `drift_ppm` millionths too fast.
+    /// Skews a node's clocks in every incarnation: the wall clock, read at startup, by `offset`, and the monotonic
+    /// clock's rate by `drift_ppm`.
     Node {
-        /// Which node.
+        /// The node's index.
         node: usize,
         /// In microseconds; negative is behind.
         offset: i64,
-        /// In millionths; negative is slow.
+        /// In ppm; negative is slow.
         drift_ppm: i64,
     },
-    /// The clock of a region's store: from `at` on it is off by `offset` µs more, and runs `drift_ppm` millionths
-    /// faster.
+    /// Steps a store's clock by `offset` at `at`, and adds `drift_ppm` to its rate.
     Store {
-        /// Whose store.
+        /// The region's index.
         region: usize,
-        /// From when on.
+        /// When the fault takes effect.
         at: SimTime,
         /// In microseconds; negative is behind.
         offset: i64,
-        /// In millionths; negative is slow.
+        /// In ppm; negative is slow.
         drift_ppm: i64,
     },
 }
 
-/// How far a clock that runs `ppm` millionths too fast has got ahead after `elapsed`, in µs.
+/// Returns the µs that a clock drifting by `ppm` gains over `elapsed`.
 pub fn drifted(elapsed: Micros, ppm: i64) -> i64 {
-    // Most clocks do not drift, and a division of this width is slow.
+    // Most clocks do not drift, so skip the slow 128-bit division.
     if ppm == 0 {
         return 0;
     }
@@ -157,7 +156,7 @@ pub struct ScenarioFaults {
     pub lies: Vec<Lie>,
     /// Stores whose calls fail or are slow.
     pub store_faults: Vec<StoreFault>,
-    /// Stores that lose their memory.
+    /// Stores that lose data.
     pub store_losses: Vec<StoreLoss>,
     /// Clocks that are wrong.
     pub clocks: Vec<ClockFault>,
@@ -168,16 +167,16 @@ pub struct ScenarioFaults {
 /// An operator's change of the regions and their weights.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RegionChange {
-    /// When the operator begins.
+    /// When the rollout starts.
     pub at: SimTime,
     /// The new regions and weights.
     pub weights: RegionWeights,
-    /// Regions that are gone for good.
+    /// Regions that are permanently removed.
     pub gone: Vec<RegionNumber>,
 }
 
 impl Restart {
-    /// When the node runs again; when it dies, if it never does.
+    /// Returns when the node restarts, or when it stops if it never does.
     pub fn over(&self) -> SimTime {
         self.at + self.down.unwrap_or_default()
     }
@@ -220,8 +219,8 @@ impl ScenarioFaults {
         })
     }
 
-    /// Every fault's beginning and end. A wrong clock that stays wrong ends with its last step, since nodes adapt to
-    /// it; one that steps is a new fault.
+    /// Returns each fault's start and end. Every clock step is an instantaneous fault, since nodes adapt to a constant
+    /// offset.
     fn spans(&self) -> impl Iterator<Item = (SimTime, SimTime)> {
         let restarts = self.restarts.iter().map(|r| (r.at, r.over()));
         let pauses = self.pauses.iter().map(|p| (p.at, p.at + p.duration));
@@ -229,14 +228,14 @@ impl ScenarioFaults {
         restarts.chain(pauses).chain(lies).chain(self.store_failures())
     }
 
-    /// When the last fault ends, those of links included; `None` if there is none that ends.
+    /// Returns when the last transient fault ends, including link faults.
     pub fn healed(&self, topology: &Topology) -> Option<SimTime> {
         let partitions = topology.partitions.iter().map(|partition| partition.end);
         let links = topology.link_faults.iter().map(|fault| fault.end);
         self.spans().map(|(_, end)| end).chain(partitions).chain(links).max()
     }
 
-    /// Times in which a store fails, loses its memory, or has its clock set.
+    /// Returns the periods in which a store fails, loses data or steps its clock.
     pub fn store_failures(&self) -> Vec<(SimTime, SimTime)> {
         let faults = self.store_faults.iter().map(|f| (f.start, f.end));
         let losses = self.store_losses.iter().map(|l| (l.at, l.at + l.lingers));
@@ -247,7 +246,7 @@ impl ScenarioFaults {
         faults.chain(losses).chain(steps).collect()
     }
 
-    /// Times in which counts may not be replicated as usual, faults of links included.
+    /// Returns the periods in which replication may be disrupted, including by link faults.
     pub fn delays(&self, topology: &Topology) -> Vec<(SimTime, SimTime)> {
         let restarts = self.restarts.iter().map(|r| (r.at, r.over()));
         let pauses = self.pauses.iter().map(|p| (p.at, p.at + p.duration));

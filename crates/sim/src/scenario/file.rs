@@ -1,4 +1,4 @@
-//! A scenario file as it is written: TOML, unknown fields refused, only its structure validated yet.
+//! The raw TOML schema of a scenario file. Unknown fields are rejected, and values are validated later.
 
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
@@ -21,7 +21,7 @@ use crate::duration::DurationText;
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Date(pub(super) ClusterTime);
 
-/// The years that runs may be in.
+/// The supported range of years.
 const YEARS: RangeInclusive<i64> = 1970..=2200;
 
 impl<'de> Deserialize<'de> for Date {
@@ -30,7 +30,7 @@ impl<'de> Deserialize<'de> for Date {
         let wrong = || {
             let (first, last) = YEARS.into_inner();
             D::Error::custom(format_args!(
-                "\"{text}\" is no date of the years {first} to {last}, such as \"2027-03-28\""
+                "\"{text}\" is not a date in the years {first} to {last}, such as \"2027-03-28\""
             ))
         };
         Ok(Self(ClusterTime(days_since_1970(&text).ok_or_else(wrong)? * 86_400_000_000)))

@@ -16,9 +16,9 @@ pub(super) struct PartitionTable {
     pub(super) both_ways: bool,
     pub(super) start: DurationText,
     pub(super) end: DurationText,
-    /// Flapping: cut for so long …
+    /// For a flapping link, how long each outage lasts.
     pub(super) on: Option<DurationText>,
-    /// … and whole for so long, in turn.
+    /// For a flapping link, how long it works between outages.
     pub(super) off: Option<DurationText>,
 }
 

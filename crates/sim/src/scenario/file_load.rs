@@ -98,7 +98,7 @@ pub(super) enum CostValue {
     Uniform([u64; 2]),
     Pareto(Pareto),
     List(Vec<(u64, f64)>),
-    /// It is written as a number, and all others as tables.
+    /// Written as a plain number, whereas the other variants are tables.
     #[serde(skip)]
     Constant(u64),
 }
@@ -120,7 +120,7 @@ fn number_or_table<'de, D: Deserializer<'de>>(input: D) -> Result<Option<CostVal
             f.write_str("a whole number, or a table such as { uniform = [1, 10] }")
         }
         fn visit_i64<E: Error>(self, cost: i64) -> Result<CostValue, E> {
-            // A negative cost is as wrong as 0, and reported with all other mistakes.
+            // Map a negative cost to 0, so that validation reports it along with any other errors.
             Ok(CostValue::Constant(u64::try_from(cost).unwrap_or(0)))
         }
         fn visit_map<M: MapAccess<'de>>(self, map: M) -> Result<CostValue, M::Error> {

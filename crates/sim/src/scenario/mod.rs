@@ -44,23 +44,23 @@ mod variants;
 
 /// Virtual time before the load begins: links come up, and clocks are compared.
 pub const LEAD_IN: Micros = Micros::from_secs(2);
-/// Regions, at most.
+/// The maximum number of regions.
 pub const MAX_REGIONS: usize = 32;
-/// Nodes in one region, at most.
+/// The maximum number of nodes per region.
 pub const MAX_NODES: usize = 16;
-/// Callers over all loads, at most.
+/// The maximum number of callers across all loads.
 pub const MAX_CALLERS: u64 = 100_000;
-/// Windows, at most, warm-up included.
+/// The maximum number of windows, including warm-up.
 pub const MAX_WINDOWS: u64 = 100_000;
-/// Bytes of a scenario file, at most; its policies have a bound of their own.
+/// The maximum size of a scenario file. Policy files have a separate limit.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
-/// The mistakes in a scenario, one line for each.
+/// A scenario's validation errors, one per line.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{}", .0.join("\n"))]
 pub struct ScenarioError(pub Vec<String>);
 
-/// Refunds of admitted requests: all of a request's cost, by the node that admitted it.
+/// Refunds of admitted requests. The admitting node refunds the full cost.
 #[derive(Debug, Clone, Copy, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Refunds {
@@ -71,16 +71,16 @@ pub struct Refunds {
     pub after: Micros,
 }
 
-/// When a refused client tries again.
+/// When a denied client retries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RetryTiming {
-    /// After `retry_after_ms` of the answer's body, if that is two seconds at most.
+    /// After the response's `retry_after_ms`, if that is at most two seconds.
     #[default]
     IfSoon,
-    /// After the whole seconds of the header `Retry-After`.
+    /// After the `Retry-After` header's delay, in whole seconds.
     RetryAfter,
-    /// After a millisecond, whatever the answer says.
+    /// After one millisecond, regardless of the response.
     AtOnce,
 }
 
@@ -88,17 +88,17 @@ pub enum RetryTiming {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct StoreSettings {
-    /// From call to answer; half of it before the step. Zero: at once.
+    /// The round-trip time of a call, which executes halfway through. Zero means immediately.
     #[serde(with = "duration")]
     pub delay: Micros,
     /// After this time a node stops waiting, and the result is unknown.
     #[serde(with = "duration")]
     pub timeout: Micros,
-    /// Records in a store, at most.
+    /// The maximum number of records in a store.
     pub records: usize,
-    /// Calls that it carries out in a second, one after the other; `None`: as many as come.
+    /// The store's throughput in sequential calls per second. `None` is unlimited.
     pub per_second: Option<u32>,
-    /// Calls of a node that may wait for it at a time, at most; fewer while answers are late.
+    /// The maximum in-flight calls per node. The effective limit drops while replies are slow.
     pub max_calls: u32,
     /// Settings of the circuit breaker.
     #[serde(with = "BreakerTable")]
@@ -125,7 +125,7 @@ struct BreakerTable {
 }
 
 impl Default for StoreSettings {
-    /// Answers at once, without a limit on calls, and with a server's defaults.
+    /// An instantaneous store with unlimited throughput, and otherwise the server's defaults.
     fn default() -> Self {
         Self {
             delay: Micros::ZERO,
@@ -138,13 +138,13 @@ impl Default for StoreSettings {
     }
 }
 
-/// The bounds of a node's tables, with a server's defaults.
+/// A node's capacity limits. The defaults match the server's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct NodeSettings {
-    /// The most records in its cache.
+    /// The maximum number of cached records.
     pub max_cached: usize,
-    /// The most changes that wait for one other region.
+    /// The maximum number of changes queued per remote region.
     pub max_outbox: usize,
 }
 
@@ -154,17 +154,17 @@ impl Default for NodeSettings {
     }
 }
 
-/// The times of a run.
+/// The timeline of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct RunSchedule {
-    /// The load begins; the first window too.
+    /// The start of the load and of the first window.
     pub load_start: SimTime,
-    /// Warm-up is over: windows that begin from here on are measured …
+    /// The end of the warm-up. Measured windows start at or after this time.
     pub measured_from: SimTime,
-    /// … and that end by here.
+    /// Measured windows end at or before this time.
     pub measured_to: SimTime,
-    /// The load ends, within one more window and before its limit is spent. So there are counts left to converge, in a
-    /// window that is still live.
+    /// The end of the load. It falls partway through an extra window, before the quota is spent, which leaves live
+    /// counts to converge.
     pub load_end: SimTime,
     /// The run ends: all stores must have equal totals by then.
     pub end: SimTime,
@@ -192,9 +192,9 @@ impl RunSchedule {
 /// Everything that a run needs, validated.
 #[derive(Debug, Clone)]
 pub struct Scenario {
-    /// Its name in reports.
+    /// The name shown in reports.
     pub name: String,
-    /// The seed, unless the command line has another.
+    /// The default seed, which the command line can override.
     pub seed: u64,
     /// The limits.
     pub policies: PolicySet,
@@ -218,22 +218,22 @@ pub struct Scenario {
     pub credits: Vec<ScenarioCredit>,
     /// Faults of nodes, stores and clocks; those of links are in the topology.
     pub faults: ScenarioFaults,
-    /// How soon after the last fault everything must be normal.
+    /// The time allowed for full recovery after the last fault.
     pub recover_within: Micros,
-    /// How often a refused client retries.
+    /// How many times a denied client retries.
     pub retries: u32,
-    /// When it does.
+    /// When a denied client retries.
     pub retry: RetryTiming,
-    /// The times of the run.
+    /// The run's timeline.
     pub schedule: RunSchedule,
-    /// Thresholds that a run must keep.
+    /// Thresholds that a run must meet.
     pub expect: Expectations,
-    /// Whether a run records every answer.
+    /// Whether to record every response.
     pub records_responses: bool,
 }
 
 impl Scenario {
-    /// When the last fault ends, and the last surge; `None` if there is none that ends.
+    /// Returns when the last transient fault or traffic surge ends.
     pub fn healed(&self) -> Option<SimTime> {
         let surges =
             self.loads.iter().filter_map(|load| Some(self.schedule.load_start + load.end?));
@@ -245,7 +245,7 @@ impl Scenario {
         Self::parse(&read(path)?, &path.display().to_string(), &parent_dir(path))
     }
 
-    /// Parses a scenario. `name` is its name in errors; `dir` is the directory of its paths.
+    /// Parses a scenario. `name` identifies it in errors, and relative paths resolve against `dir`.
     pub fn parse(text: &str, name: &str, dir: &Path) -> Result<Self, ScenarioError> {
         let file = file::parse(text, name)?;
         if !file.variant.is_empty() {
@@ -262,7 +262,7 @@ pub(crate) fn parent_dir(path: &Path) -> PathBuf {
     path.parent().map(PathBuf::from).unwrap_or_default()
 }
 
-/// Reads a scenario file, or a file of the same size at most.
+/// Reads a file, enforcing the size limit for scenarios.
 pub fn read(path: &Path) -> Result<String, ScenarioError> {
     read_at_most(path, MAX_FILE_BYTES)
         .map_err(|reason| error_at(&path.display().to_string(), &reason))

@@ -1,4 +1,4 @@
-//! Changes of quotas while policies are in use: nodes reload their policies one after the other.
+//! Quota changes during a run, rolled out one node at a time.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use tidegate_core::{
 
 use crate::queue::SimTime;
 
-/// New policies, from an instant on.
+/// A rolling policy reload.
 #[derive(Debug, Clone)]
 pub struct Reload {
     /// When the first node reloads.
@@ -21,20 +21,20 @@ pub struct Reload {
 }
 
 impl Reload {
-    /// When one of these nodes reloads.
+    /// Returns when `node` reloads, in a cluster of `nodes`.
     fn reaches(&self, node: usize, nodes: usize) -> SimTime {
         let steps = nodes.saturating_sub(1).max(1) as u64;
         self.at + Micros(self.over.0 * node as u64 / steps)
     }
 
-    /// The policies of a node at an instant, if they are not the first.
+    /// Returns the policies that a node has reloaded by `now`, if any.
     pub fn of(reloads: &[Self], node: usize, nodes: usize, now: SimTime) -> Option<&PolicySet> {
         let read = reloads.iter().rev().find(|reload| reload.reaches(node, nodes) <= now);
         read.map(|reload| &reload.policies)
     }
 }
 
-/// Whether two policy sets differ in quotas only: any other change makes another limit, or another caller.
+/// Whether two policy sets differ only in quotas. Any other change would alter the identity of a limit or caller.
 pub(super) fn differ_in_quotas(a: &PolicySet, b: &PolicySet) -> bool {
     let alike = |a: &Arc<Policy>, b: &Arc<Policy>| {
         let ids = |policy: &Policy| policy.limits.iter().map(|limit| limit.id).collect::<Vec<_>>();

@@ -1,4 +1,4 @@
-//! Settings on top of a scenario: tables that replace some of its keys, for variants and for targets.
+//! Applies overrides to a scenario, for variants and accuracy targets.
 
 use std::path::Path;
 
@@ -8,12 +8,12 @@ use toml::{Table, Value};
 
 use super::{Scenario, ScenarioError, build, file, parse_policies, policy_text};
 
-/// An error with one mistake.
+/// Creates a single error at `location`.
 pub fn error_at(location: &str, error: &(impl std::fmt::Display + ?Sized)) -> ScenarioError {
     ScenarioError(vec![format!("{location}: {error}")])
 }
 
-/// Merges `given` into a table: tables key by key, all else as a whole.
+/// Merges `given` into a table. Tables merge recursively, and other values are replaced.
 pub fn merge(into: &mut Table, given: Table) {
     for (key, value) in given {
         match (into.get_mut(&key), value) {
@@ -38,7 +38,7 @@ pub fn scenario(
     let mut policies = parse_policies(&text, &called)?;
     if !limits.is_empty() {
         let changed = change_limits(&text, limits, location)?;
-        // The line numbers match no file now; only the changed settings can be wrong.
+        // Omit line numbers, which no longer match any file. Only the overrides can be wrong here.
         policies = PolicySet::parse(&changed).map_err(|errors| {
             let line = |m: &PolicyError| format!("{location}: {}: {}", m.location, m.message);
             ScenarioError(errors.iter().map(line).collect())
@@ -47,7 +47,7 @@ pub fn scenario(
     build::build(file, policies, location, dir)
 }
 
-/// A scenario's table with its policies inline, and `limits` applied to them: it needs no other file.
+/// Makes a scenario self-contained by inlining its policies, with the `limits` overrides applied.
 pub fn with_inline_policies(
     mut table: Table,
     limits: &Table,

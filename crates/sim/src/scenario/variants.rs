@@ -1,7 +1,7 @@
-//! A scenario in several variants, for `chaos`: settings differ, and requests are the same.
+//! Scenario variants for `chaos`, which run the same traffic under different settings.
 //!
-//! A variant replaces some keys of the scenario. It may change anything but the requests and their time: limits and
-//! their mode, gossip, nodes and links, stores, faults.
+//! A variant may override anything except the requests and their timing: limits, consistency, gossip, topology, stores
+//! and faults.
 
 use std::path::Path;
 
@@ -12,7 +12,7 @@ use super::{
     settings::{self, error_at, merge},
 };
 
-/// Variants in one file, at most: their reports are all kept.
+/// The maximum number of variants per file. All their reports are kept in memory.
 const MAX_VARIANTS: usize = 16;
 /// Keys that no variant may set: the requests and their times.
 const SHARED_KEYS: [&str; 8] =
@@ -23,7 +23,7 @@ const LIMIT_KEYS: [&str; 3] = ["consistency", "algorithm", "burst"];
 /// One variant of a scenario.
 #[derive(Debug, Clone)]
 pub struct Variant {
-    /// Its name.
+    /// The variant's name.
     pub name: String,
     /// Whether the user configured it. `chaos` adds other variants for comparison.
     pub configured: bool,
@@ -46,9 +46,9 @@ impl Variants {
         Self::parse(&read(path)?, &path.display().to_string(), &parent_dir(path))
     }
 
-    /// Parses a scenario with variants. `name` is its name in errors; `dir` is the directory of its paths.
+    /// Parses a scenario with variants. `name` identifies it in errors, and relative paths resolve against `dir`.
     pub fn parse(text: &str, name: &str, dir: &Path) -> Result<Self, ScenarioError> {
-        // Mistakes in the shared part are reported with their lines.
+        // Parse the original text first, so that errors in the shared part have line numbers.
         let file = file::parse(text, name)?;
         let mut base: Table =
             toml::from_str(text).map_err(|error| error_at(name, error.message()))?;

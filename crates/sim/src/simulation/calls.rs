@@ -1,4 +1,4 @@
-//! A call to a region's store: admitted by its node's guard, carried out, and answered or timed out.
+//! The lifecycle of a store call: admission by the node's guard, execution, and reply or timeout.
 
 use tidegate_core::{
     check::{Decision, PendingCheck, TimeoutRace},
@@ -87,7 +87,7 @@ impl Simulation<'_> {
             return self.complete(now, request, pending, response);
         }
         let timeout = self.scenario.store.timeout;
-        // A refusal is an answer to a call that was not carried out.
+        // A rejection is the reply to a call that was not executed.
         let first = fate.responses[0].or(fate.rejected);
         let in_time = first.is_some_and(|after| after <= timeout);
         let call = self.calls.vacant_key();
@@ -109,7 +109,7 @@ impl Simulation<'_> {
         }
     }
 
-    /// Carries out the command of a check that has arrived at the store.
+    /// Executes a check's command when it reaches the store.
     fn apply(&mut self, now: SimTime, request: Request, command: &StoreCommand) -> StoreResult {
         let reply =
             self.run_step(now, request.incarnation, command).map_err(|_| StoreFailure::Full)?;
@@ -158,7 +158,7 @@ impl Simulation<'_> {
     }
 
     pub(super) fn respond(&mut self, now: SimTime, call: usize) {
-        // A duplicate reply, or one to a call that was given up, finds no check and is ignored.
+        // Duplicate replies and replies to abandoned calls are ignored.
         if let Some(call) = self.calls.get_mut(call)
             && let Some(result) = call.response.take()
         {
@@ -271,8 +271,8 @@ impl Simulation<'_> {
         }
     }
 
-    /// Completes a call: reports its outcome to the guard, and the answer to the engine. A command whose window did not
-    /// fit is sent once more, with the same permit.
+    /// Reports a call's outcome to the guard and its reply to the engine. A command with a mismatched window is retried
+    /// once under the same permit.
     fn complete(
         &mut self,
         now: SimTime,
@@ -282,13 +282,13 @@ impl Simulation<'_> {
     ) {
         let InFlightCheck { mut pending_check, mut permit, called_at, again } = pending;
         let Some(incarnation) = self.nodes[request.node].living(request.incarnation) else {
-            // The node died during the call: the client receives no answer.
+            // The node died during the call, so the client gets no response.
             return self.drop_request(now, &request);
         };
         let mono = incarnation.mono(now);
         permit.record(mono.since(incarnation.mono(called_at)), &response);
         let nonce = again.as_ref().and_then(|command| Some(command.idempotency?.nonce));
-        // As a node does: a check with an idempotency key is sent once more if its result is unknown.
+        // Like a real node, retry an idempotent check once if its outcome is unknown.
         let is_unknown = response.as_ref().is_err_and(|failure| !failure.was_not_applied());
         if let Some(command) = again.filter(|_| is_unknown)
             && pending_check.try_resend()
@@ -298,7 +298,7 @@ impl Simulation<'_> {
         }
         let (store, is_charged) = match &response {
             Ok(StoreReply::Done { admitted, .. }) => (Some(*admitted), true),
-            // Charged the first time, and counted then, unless that answer was to this very command and got lost.
+            // The first attempt was already counted, unless it was this same command and its reply was lost.
             Ok(StoreReply::Repeated { first, .. }) => {
                 (Some(first.response.admitted), nonce == Some(first.nonce))
             }

@@ -1,4 +1,4 @@
-//! Grants the credits of a scenario, as an operator does: again each second, until a node confirms one.
+//! Grants a scenario's credits like an operator would, retrying every second until a node confirms.
 
 use tidegate_core::{
     check::{CheckLimits, CheckOptions, CheckSubject},
@@ -14,7 +14,7 @@ const RETRY_AFTER: Micros = Micros::from_secs(1);
 impl Simulation<'_> {
     pub(super) fn add_credit(&mut self, now: SimTime, credit: usize) {
         let is_added = self.try_credit(now, credit).is_some();
-        // The checkers expect it in the window of its first try.
+        // The checkers expect the credit in the window of the first attempt.
         let first = self.scenario.credits[credit].at;
         let next = now + RETRY_AFTER;
         let [first, later] = [first, next].map(|at| self.scenario.schedule.cluster_time(at));

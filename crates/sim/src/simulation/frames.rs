@@ -1,4 +1,4 @@
-//! The path of a frame: a node's timer, the link, the engine at the other end.
+//! Carries frames from a node's timer, across the link, to the receiving engine.
 
 use tidegate_core::{
     ids::Incarnation,
@@ -19,10 +19,10 @@ impl Simulation<'_> {
     pub(super) fn schedule_wake(&mut self, now: SimTime, node: usize) {
         let reachable = self.stores[self.nodes[node].region].is_reachable(now);
         let Some(incarnation) = &mut self.nodes[node].incarnation else { return };
-        // Something has happened to the node, perhaps to its clock, and perhaps for a moment only.
+        // The last event may have changed the node's clock, if only briefly.
         let shows = incarnation.engine.cluster_time(incarnation.mono(now));
         self.checkers.observe(now, &Observation::Clock { incarnation: incarnation.number, shows });
-        // A timer that rang in a pause would be ignored after it.
+        // A timer that fired during a pause would be discarded as stale afterwards.
         let at = incarnation.next_wake(now, reachable).max(incarnation.paused_until);
         if at < incarnation.wake_at {
             incarnation.wake_at = at;
@@ -36,7 +36,7 @@ impl Simulation<'_> {
             return;
         };
         if awake.wake_at != now {
-            return; // an earlier ring has replaced this one
+            return; // Superseded by an earlier wake-up.
         }
         awake.wake_at = SimTime(u64::MAX);
         let mono = awake.mono(now);
@@ -57,7 +57,7 @@ impl Simulation<'_> {
         self.trace.bytes(&bytes);
         let Some(peer) = self.nodes.iter().position(|other| other.id == to.id) else { return };
         let link = self.network.between(node, peer);
-        // A frame for a session that has ended is dropped.
+        // Drop frames addressed to an earlier incarnation.
         let current = self.nodes[peer]
             .incarnation
             .as_ref()
@@ -76,8 +76,8 @@ impl Simulation<'_> {
         let fate = self.network.send(from, to, bytes.len(), now);
         if fate.corrupt {
             bytes = self.network.mangle(from, to, &bytes);
-            // A result that can still be parsed is dropped, as by a transport that authenticates its data. The receiver
-            // must refuse the rest.
+            // Drop corrupted frames that still parse, as an authenticated transport would. The receiver must reject the
+            // rest.
             if frames::outline(&bytes).is_some() {
                 return;
             }
@@ -90,8 +90,8 @@ impl Simulation<'_> {
         }
     }
 
-    /// The frames with false claims that a lying node sends to another region after an honest frame with changes. They
-    /// are about every global key that is followed.
+    /// Forges the frames that a lying node sends to another region after each honest frame with changes. They cover
+    /// every tracked global key.
     fn forge_frames(
         &mut self,
         now: SimTime,
@@ -140,7 +140,7 @@ impl Simulation<'_> {
         else {
             return;
         };
-        // An honest peer did not send the corrupt bytes: they must not count against it.
+        // Corruption in transit must not count against the honest sender.
         let sent_by = if flight.corrupt { &self.unknown_incarnation } else { &from.identity };
         let is_taken = to.engine.handle_frame(to.mono(now), sent_by, &flight.bytes).is_ok();
         while let Some(notice) = to.engine.poll_quarantine() {

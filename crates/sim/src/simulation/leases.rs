@@ -1,7 +1,7 @@
-//! Clients that admit requests by leases. They run [`LeaseHolder`], as the Rust client does.
+//! Clients that admit requests from leases, using the same [`LeaseHolder`] as the Rust client.
 //!
-//! To nodes and checkers, a lease is a reservation. The ledger counts the requests that a client admits, each in the
-//! window of its true time. So a lease that is spent late, or is spent and refunded, shows as over-admission.
+//! Nodes and checkers see a lease as a reservation. The ledger counts each request in the window of its true time, so a
+//! lease that is spent late, or both spent and refunded, shows up as over-admission.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,7 +23,7 @@ use crate::{checker::Charge, queue::SimTime, rng::RandomStream, workload::Leasin
 
 /// All clients of a run.
 pub(super) struct SimClients {
-    /// Killed ones too, since answers and timers may still refer to them.
+    /// Includes killed clients, since responses and timers may still refer to them.
     all: Vec<SimClient>,
     /// The newest client, by region, subject and number within the region.
     newest: BTreeMap<(usize, usize, u64), usize>,
@@ -43,9 +43,9 @@ struct SimClient {
     leases: LeaseHolder<SimLease>,
 }
 
-/// What settles a lease.
+/// The state needed to settle a lease.
 struct SimLease {
-    /// The node that made the reservation, and its life.
+    /// The node and incarnation that made the reservation.
     by: (usize, usize),
     reservation: Reservation,
 }
@@ -102,7 +102,7 @@ impl Simulation<'_> {
         self.scenario.loads[self.subjects.load_of(subject)].leases
     }
 
-    /// Draws the client that receives a request, if its load has leases. A new one replaces one that was killed.
+    /// Picks a random client for a request if its load uses leases, replacing the client if it was killed.
     pub(super) fn draw_client(
         &mut self,
         now: SimTime,
@@ -124,7 +124,7 @@ impl Simulation<'_> {
         newest.get(&index).copied()
     }
 
-    /// Has a client spend a lease for a request. Returns whether it could.
+    /// Tries to admit a request from a client's lease. Returns whether it succeeded.
     pub(super) fn admit_by_lease(
         &mut self,
         now: SimTime,
@@ -195,7 +195,7 @@ impl Simulation<'_> {
         }
     }
 
-    /// Has a client settle the leases that have ended, unless it was killed.
+    /// Settles a client's expired leases, unless it was killed.
     pub(super) fn settle_leases(&mut self, now: SimTime, client: usize) {
         let client = &mut self.clients.all[client];
         while now < client.killed_at
@@ -216,7 +216,7 @@ const fn client_time(now: SimTime) -> Duration {
     Duration::from_micros(now.0)
 }
 
-/// What a client reads in the answer, which has whole milliseconds.
+/// Computes headroom as a client would from the response, which has millisecond precision.
 fn headroom(sent: Duration, decision: &Decision) -> Option<Headroom> {
     let limits = decision.limits.iter().map(|verdict| LimitState {
         used: verdict.used,

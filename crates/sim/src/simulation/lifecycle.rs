@@ -1,4 +1,4 @@
-//! Nodes start, pause, die and restart; stores remove expired records, and lose more by faults.
+//! Node lifecycle (start, pause, stop and restart), record expiry and store data loss.
 
 use tidegate_core::time::{ClusterTime, Micros};
 
@@ -15,9 +15,9 @@ use crate::{
 /// How often stores remove expired records, and how many entries they visit.
 const SWEEP: Micros = Micros::from_millis(100);
 const SWEEP_BUDGET: usize = 256;
-/// How long an orderly stop may take.
+/// The deadline for graceful shutdown.
 const MAX_STOP: Micros = Micros::from_secs(5);
-/// How long the last frames of an orderly stop have to arrive.
+/// The time allowed for a stopping node's final frames to arrive.
 const FLUSH_GRACE: Micros = Micros::from_millis(20);
 
 impl Simulation<'_> {
@@ -64,7 +64,7 @@ impl Simulation<'_> {
         self.trace_event(12, pause.node as u64, pause.duration.0);
         let Some(incarnation) = &mut self.nodes[pause.node].incarnation else { return };
         incarnation.paused_until = now + pause.duration;
-        // Its timer fires as soon as it can.
+        // Fire the timer as soon as the pause ends.
         incarnation.wake_at = incarnation.paused_until;
         self.queue.push(
             incarnation.wake_at,
@@ -75,14 +75,14 @@ impl Simulation<'_> {
         }
     }
 
-    /// Copies a store for a later loss.
+    /// Snapshots a store for a later rollback.
     pub(super) fn save_store(&mut self, loss: usize) {
         let region = self.scenario.faults.store_losses[loss].region;
         self.trace_event(13, region as u64, loss as u64);
         self.stores[region].save(loss);
     }
 
-    /// A store loses its memory while its nodes go on.
+    /// Wipes or rolls back a store while its nodes keep running.
     pub(super) fn lose_store(&mut self, now: SimTime, loss: usize) {
         let metadata = self.scenario.faults.store_losses[loss];
         let kept = metadata.back.map(|_| loss);
@@ -101,7 +101,7 @@ impl Simulation<'_> {
         self.stores[region].server(now, is_first)
     }
 
-    /// Kills a node, or begins its orderly stop.
+    /// Kills a node or starts its graceful shutdown.
     pub(super) fn stop(&mut self, now: SimTime, restart: usize) {
         let Restart { node, down, store, is_orderly, .. } = self.scenario.faults.restarts[restart];
         let Some(incarnation) = &mut self.nodes[node].incarnation else { return };
@@ -125,7 +125,7 @@ impl Simulation<'_> {
         }
     }
 
-    /// Moves an orderly stop to its next stage, as a server does.
+    /// Advances a graceful shutdown to its next stage.
     pub(super) fn hand_over(&mut self, now: SimTime, node: usize) {
         let Some(incarnation) = &mut self.nodes[node].incarnation else { return };
         match incarnation.stop {
@@ -147,7 +147,7 @@ impl Simulation<'_> {
         }
     }
 
-    /// Ends a life, unless it has ended already. After an orderly stop, its peers notice that at once.
+    /// Ends an incarnation if it is still running. Peers notice a graceful shutdown immediately.
     pub(super) fn end(&mut self, now: SimTime, node: usize, incarnation: usize) {
         let Some(incarnation) =
             self.nodes[node].incarnation.take_if(|here| here.number == incarnation)
@@ -171,7 +171,7 @@ impl Simulation<'_> {
         self.checkers.observe(now, &Observation::Stopped { incarnation: incarnation.number });
     }
 
-    /// At the end of a life: reports its engine's broken invariants, and adds up what it has counted.
+    /// Collects an ending incarnation's statistics and reports its broken invariants.
     pub(super) fn examine(&mut self, now: SimTime, incarnation: &NodeIncarnation) {
         let opened = incarnation.guard.calls.state(incarnation.mono(now)).opened;
         for (sum, (_, times)) in self.opened.iter_mut().zip(opened) {

@@ -1,4 +1,4 @@
-//! Links are connected, cut and given up.
+//! Link setup, partitions and idle timeouts.
 
 use tidegate_core::ids::Incarnation;
 
@@ -25,10 +25,10 @@ impl Simulation<'_> {
         } else if alive {
             self.queue.push(now + REDIAL, SimEvent::Dial { link });
         }
-        // Without both ends there is no node to dial: a start does that.
+        // If either end is down, it dials when it restarts.
     }
 
-    /// Whether a handshake can succeed now: the path is whole and neither end is paused.
+    /// Whether a handshake can succeed: there is no partition and neither end is paused.
     fn can_connect(&mut self, now: SimTime, link: usize) -> bool {
         let ends = self.network.link(link).ends;
         let awake = |end: &usize| {
@@ -68,7 +68,7 @@ impl Simulation<'_> {
             {
                 incarnation.engine.handle_disconnected(mono, identity);
             }
-            // A refused session exchanges no counts: the checkers will notice.
+            // A rejected peer exchanges no counts, which the checkers will detect.
             let taken = incarnation.engine.handle_connected(mono, &peer.identity);
             let number = peer.number;
             self.trace_event(8, end as u64, u64::from(taken.is_ok()));
@@ -99,13 +99,13 @@ impl Simulation<'_> {
         }
     }
 
-    /// Schedules the check of a link when its ends would give it up, if they receive nothing from now on.
+    /// Schedules a link's idle timeout, assuming that nothing arrives from now on.
     pub(super) fn expect_silence(&mut self, now: SimTime, link: usize) {
         let epoch = self.network.link(link).epoch;
         self.queue.push(now + MAX_SILENCE, SimEvent::LinkTimeout { link, epoch, since: now });
     }
 
-    /// Breaks a link over which nothing can have passed since `since`, in at least one direction.
+    /// Breaks a link if at least one direction has been blocked continuously from `since` until now.
     pub(super) fn time_out_link(&mut self, now: SimTime, at: usize, epoch: u64, since: SimTime) {
         let [a, b] = self.network.ends(at);
         let partition = self.scenario.topology.partitions.iter().any(|partition| {
@@ -119,14 +119,14 @@ impl Simulation<'_> {
         let is_silent = partition || paused;
         let link = self.network.link(at);
         if link.epoch != epoch {
-            return; // another connection by now
+            return; // The timeout belongs to an earlier connection.
         }
         if link.up && is_silent {
             self.network.break_link(at);
             self.forget_peers(now, at);
             self.queue.push(now + REDIAL, SimEvent::Dial { link: at });
         } else if !link.up {
-            self.forget_peers(now, at); // a dead end has been missed for long enough
+            self.forget_peers(now, at); // The crashed peer has timed out.
         }
     }
 
@@ -143,7 +143,7 @@ impl Simulation<'_> {
         }
     }
 
-    /// Reports to a node that a peer's session is gone, once it can receive that.
+    /// Notifies a node that a peer disconnected, deferring this while the node is paused.
     pub(super) fn lose_peer(&mut self, now: SimTime, node: usize, incarnation: usize, peer: usize) {
         let Some(here) = self.nodes[node].living(incarnation) else { return };
         if self.checkers.history.incarnations[peer].region == self.nodes[node].region {

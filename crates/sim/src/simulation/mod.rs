@@ -1,4 +1,4 @@
-//! The simulated world: one queue of events, which act on nodes, stores, links and books.
+//! The simulation: a single event queue that drives nodes, stores, links and measurements.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -61,13 +61,13 @@ mod waits;
 /// How long after a fault its effects may last.
 const RECOVERY: Micros = Micros::from_secs(4);
 
-/// Room for the idempotency keys of any run that is judged by how much its stores can hold.
+/// Store capacity set aside for idempotency keys when deciding whether all keys fit.
 const MAX_IDEMPOTENCY_KEYS: usize = 500_000;
-/// Room for the batches of sums in such a run. A full store refuses a batch, and its units are lost.
+/// Store capacity set aside for write-back batches. A full store rejects a batch, losing its units.
 const MAX_SUM_BATCHES: usize = 10_000;
 
-/// Following a key through every step costs more than simulating it. A run with more requests than this follows only
-/// some keys. Accuracy, and the bounds of `strict` limits, are always measured for all.
+/// Tracking a key through every transaction costs more than simulating it, so runs with more requests than this track
+/// only some keys. Accuracy and `strict` bounds are still measured for all keys.
 const LARGE_RUN: f64 = 100_000.0;
 const FOLLOWED_IN_LARGE_RUN: usize = 64;
 
@@ -115,19 +115,19 @@ struct RequestSpec {
     cost: u32,
     /// When its client first sent it.
     arrived: SimTime,
-    /// Whether it came while measuring.
+    /// Whether the request arrived in the measured period.
     measured: bool,
-    /// When it is refunded, in microseconds after its admission; 0: never.
+    /// Microseconds from admission to refund, or 0 for no refund.
     refunded: u32,
-    /// How often it was refused before.
+    /// The number of earlier attempts that were denied.
     again: u32,
-    /// The number of its idempotency key; 0: none.
+    /// The idempotency key's number, or 0 for none.
     idempotency_key: u32,
-    /// How its cost is reserved, if it is.
+    /// The reservation plan, if the request reserves its cost.
     reserve: Option<ReservationPlan>,
-    /// Its sender, if that is a client with leases.
+    /// The sender, if it is a leasing client.
     client: Option<ClientCall>,
-    /// Its index among the waiters, if it waits for units.
+    /// The index into `waiters`, while waiting for a quota transfer.
     waiter: Option<u32>,
 }
 
@@ -152,14 +152,14 @@ struct Request {
 
 /// A scheduled refund.
 struct Refund {
-    /// The node that refunds, and its life; `None`: the central limiter.
+    /// The refunding node and incarnation, or `None` for the central limiter.
     by: Option<(usize, usize)>,
     /// Whose request it was.
     subject: usize,
     charges: Vec<Charge>,
 }
 
-/// A check that waits for its store's answer.
+/// A check awaiting the store's reply.
 struct InFlightCheck {
     pending_check: PendingCheck,
     permit: SimCallPermit,
@@ -169,29 +169,28 @@ struct InFlightCheck {
     again: Option<StoreCommand>,
 }
 
-/// A call to a store that is under way.
+/// An in-flight store call.
 struct CallInFlight {
     request: Request,
     command: StoreCommand,
-    /// Taken by the first answer, or by the deadline.
+    /// Taken by the first reply or the deadline.
     pending: Option<InFlightCheck>,
     /// Whether the reply arrives before the node gives up its connection.
     gets_reply: bool,
-    /// After the deadline: the ticket that waits for the reply, and the decision that the client got.
+    /// Set after the deadline: the check still awaiting its reply, and the decision sent to the client.
     late: Option<Box<(PendingCheck, Decision)>>,
     response: Option<StoreResult>,
     /// The number of events that still refer to it.
     events: u8,
 }
 
-/// A frame under way.
 struct FrameInFlight {
     link: usize,
     epoch: u64,
     from: usize,
     to: usize,
     bytes: Vec<u8>,
-    /// Whether the bytes were changed on the way.
+    /// Whether the bytes were corrupted in transit.
     corrupt: bool,
 }
 
@@ -202,7 +201,7 @@ pub struct Simulation<'a> {
     queue: EventQueue<SimEvent>,
     trace: TraceHash,
     events: u64,
-    /// How records name each region.
+    /// Each region's ID in records.
     region_numbers: Vec<RegionNumber>,
     subjects: Subjects,
     nodes: Vec<SimNode>,
@@ -227,7 +226,7 @@ pub struct Simulation<'a> {
     repeating: RandomStream,
     /// Idempotency keys so far.
     idempotency_keys: u32,
-    /// Idempotency keys that a life has admitted without its store.
+    /// The `(idempotency key, incarnation)` pairs admitted without the store.
     local_decisions: BTreeSet<(u32, usize)>,
     /// Draws which requests reserve their cost, and how they are settled.
     reserving: RandomStream,
@@ -242,10 +241,10 @@ pub struct Simulation<'a> {
     /// The apparent sender of corrupt frames.
     unknown_incarnation: Incarnation,
     counts: Vec<RegionReport>,
-    /// How often circuit breakers of former lives opened, by cause.
+    /// Circuit breaker trips in past incarnations, by cause.
     opened: [u64; TripReason::ALL.len()],
     rare_states: BTreeMap<RareState, u64>,
-    /// Steps that replaced servers carried out.
+    /// Transactions executed by replaced servers.
     by_replaced: u64,
     quiet: bool,
     /// The key that was sampled last.
@@ -253,7 +252,7 @@ pub struct Simulation<'a> {
     bytes_before_load: u64,
     bytes_under_load: u64,
     store_work: StoreWork,
-    /// The charges of the last step of any store.
+    /// The charges made by the most recent store transaction.
     steps: Vec<StepOperation>,
     /// Buffers that are reused for each request.
     records: Vec<(usize, Option<WindowId>)>,
@@ -263,7 +262,7 @@ pub struct Simulation<'a> {
 }
 
 impl<'a> Simulation<'a> {
-    /// A world at the beginning of a scenario.
+    /// Creates a simulation at the start of `scenario`.
     pub fn new(scenario: &'a Scenario, seed: u64) -> Result<Self, TooManyWindowsError> {
         let topology = &scenario.topology;
         let regions = topology.regions.len();
@@ -373,8 +372,8 @@ impl<'a> Simulation<'a> {
         }
         for fault in &faults.clocks {
             let ClockFault::Store { region, at, offset, .. } = *fault else { continue };
-            // Records expire early until nodes know of the step. Late replies hide it, and other regions learn of a
-            // step back by the next reports.
+            // Records expire early until nodes detect the clock step. Late replies can mask it, and other regions learn
+            // of a backward step only from the next reports.
             let hiding = faults.store_faults.iter().filter(|f| f.region == region && f.start <= at);
             let known = hiding.map(|fault| fault.end).fold(at, SimTime::max);
             if offset > 0 {
@@ -401,7 +400,7 @@ impl<'a> Simulation<'a> {
         }
     }
 
-    /// Runs to the scenario's end, and sums up the run. It must be called only once.
+    /// Runs the scenario to completion and returns its report. Must be called only once.
     pub fn run(&mut self) -> RunReport {
         let end = self.scenario.schedule.end;
         self.run_until(end);
@@ -475,7 +474,7 @@ impl<'a> Simulation<'a> {
         self.trace.number(b);
     }
 
-    /// Until when an event must wait because its process is paused.
+    /// Returns when an event's node resumes, if it is paused.
     fn paused_until(&mut self, now: SimTime, event: SimEvent) -> Option<SimTime> {
         let (node, incarnation) = match event {
             SimEvent::Wake { node, incarnation } | SimEvent::Check { node, incarnation, .. } => {
@@ -510,16 +509,16 @@ impl<'a> Simulation<'a> {
     }
 }
 
-/// A session that belongs to no node.
+/// Returns an incarnation that belongs to no node.
 fn unknown_incarnation() -> Incarnation {
     let id = NodeId::new("nowhere", "nobody").expect("names");
     Incarnation { id, boot: Boot(0) }
 }
 
-/// The facts of a scenario that the checkers need.
+/// Extracts the scenario properties that the checkers need.
 fn metadata(scenario: &Scenario, subjects: &Subjects) -> RunMetadata {
     let Scenario { schedule, faults, topology, .. } = scenario;
-    // Where frames are lost at random, no window's counts are certain to arrive soon.
+    // With random packet loss, timely replication is never guaranteed.
     let mut disturbed: Vec<_> = if topology.weather.loss > 0.0 {
         vec![(SimTime(0), SimTime(u64::MAX))]
     } else {
@@ -537,11 +536,11 @@ fn metadata(scenario: &Scenario, subjects: &Subjects) -> RunMetadata {
         .collect();
     disturbed.iter_mut().chain(&mut store_failures).for_each(|(_, to)| *to = *to + RECOVERY);
     let healed = scenario.healed();
-    // A store without room for every key refuses some for good.
+    // A store that cannot hold every key rejects some permanently.
     let held = |region: usize| {
         subjects.keys.iter().filter(|key| key.region.is_none_or(|r| r == region)).count()
     };
-    // It stores idempotency keys too: those of clients, and one for each batch of sums.
+    // Stores also hold idempotency keys, from clients and for each write-back batch.
     let has_streams = scenario.loads.iter().any(|load| load.streams.is_some());
     let has_keys = has_streams || scenario.loads.iter().any(|load| load.retries > 0.0);
     let reserved = if has_keys { MAX_IDEMPOTENCY_KEYS } else { MAX_SUM_BATCHES };

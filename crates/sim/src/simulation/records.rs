@@ -1,4 +1,4 @@
-//! Carries out commands on stores, and shows the checkers their charges and records.
+//! Executes store commands and reports the resulting charges and records to the checkers.
 
 use tidegate_core::{
     ids::{Key, RegionNumber},
@@ -16,7 +16,7 @@ use crate::{
 };
 
 impl Simulation<'_> {
-    /// Carries out a command of a life that has arrived at its store.
+    /// Executes a command that has reached the store.
     pub(super) fn run_step(
         &mut self,
         now: SimTime,
@@ -25,7 +25,7 @@ impl Simulation<'_> {
     ) -> Result<StoreReply, TableFull> {
         let IncarnationMetadata { node, region, .. } =
             self.checkers.history.incarnations[incarnation];
-        // A store without a delay works within the event that may have stepped the node's clock into a new window.
+        // A zero-latency store executes within the same event that may have moved the node's clock into a new window.
         if let Some(incarnation) = &self.nodes[node].incarnation {
             let shows = incarnation.engine.cluster_time(incarnation.mono(now));
             self.checkers
@@ -121,7 +121,7 @@ impl Simulation<'_> {
         Some(StepOperation { key, window_id, id, cost: entry.map_or(0, |entry| entry.counts.used) })
     }
 
-    /// Shows the checkers that a life has received the reply to the transfers of the last step.
+    /// Tells the checkers that a node received the reply to the last transaction's transfers.
     pub(super) fn show_cached_transfers(&mut self, now: SimTime, incarnation: usize) {
         let transfers = self.steps.iter().filter(|step| step.id.recipient.is_some());
         for &StepOperation { key, window_id, id, .. } in transfers {
@@ -132,14 +132,14 @@ impl Simulation<'_> {
         }
     }
 
-    /// Shows the checkers all records of a region's store that they follow.
+    /// Reports all tracked records in a region's store to the checkers.
     pub(super) fn show_store(&mut self, now: SimTime, region: usize) {
         for key in 0..self.checkers.history.followed() {
             self.show_record(now, region, ServerChoice::Current, key, None);
         }
     }
 
-    /// Shows the checkers a server's record of a key, if they follow it.
+    /// Reports a server's record to the checkers if they track `key`.
     pub(super) fn show_record(
         &mut self,
         now: SimTime,
@@ -188,7 +188,7 @@ impl Simulation<'_> {
         });
     }
 
-    /// What the store of a node has refunded of its own region's use, of each key in a window.
+    /// Returns the local refunds that a node's store holds for each key and window.
     pub(super) fn stored_refunds(
         &mut self,
         now: SimTime,

@@ -1,4 +1,4 @@
-//! Carries out calls on a store's shard state, and shows the checkers when one ends a recovery.
+//! Executes calls on a store's shard state, and notifies the checkers when one completes a recovery.
 
 use tidegate_core::{
     engine::StoreResponse,
@@ -37,7 +37,7 @@ impl Simulation<'_> {
         self.stores[region].table(ServerChoice::Current).shard_state().is_recovering(time)
     }
 
-    /// The lives of a node and of the siblings that it is connected to.
+    /// Returns the incarnations of a node and its connected siblings.
     fn connected_incarnations(&mut self, node: usize) -> Vec<usize> {
         let region = self.nodes[node].region;
         let mut incarnations = Vec::new();

@@ -23,7 +23,7 @@ pub(super) struct RefundedKey {
 }
 
 impl Simulation<'_> {
-    /// Draws when a request is refunded, in microseconds after its admission; 0: never.
+    /// Draws the microseconds from admission to refund, or 0 for no refund.
     pub(super) fn draw_refund(&mut self) -> u32 {
         let Some(Refunds { share, after }) = self.scenario.refunds else { return 0 };
         if !self.refunding.chance(share) {
@@ -52,7 +52,7 @@ impl Simulation<'_> {
             }
             return;
         };
-        // A client names the window. Windows of different lengths have different numbers.
+        // A refund specifies its window ID, which differs between windows of different lengths.
         let mut windows: Vec<_> =
             charges.iter().map(|charge| (charge.window_id, charge.cost)).collect();
         windows.sort_unstable();
@@ -63,7 +63,7 @@ impl Simulation<'_> {
         self.schedule_wake(now, node);
     }
 
-    /// Has a node refund a subject's charge in one window, as for a client.
+    /// Sends a client's refund for one window through a node.
     fn refund_window(
         &mut self,
         now: SimTime,
@@ -90,7 +90,7 @@ impl Simulation<'_> {
         let Some(here) = &self.nodes[node].incarnation else { return };
         here.engine.handle_caller_refund(mono, pending_check, &result);
         let after = self.stored_refunds(now, node, &records);
-        // Without an answer, the store may have refunded all of it.
+        // If the reply was lost, the store may have applied the full refund.
         let by_store = |at: usize| match &result {
             Ok(StoreReply::Done { operations, .. }) => operations[at].refund,
             Err(failure) if !failure.was_not_applied() => cost,

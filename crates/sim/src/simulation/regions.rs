@@ -5,13 +5,13 @@ use tidegate_core::time::Micros;
 use super::{SimEvent, Simulation};
 use crate::queue::SimTime;
 
-/// How often the operator tries, and for how long.
+/// The operator's retry interval and timeout.
 const RETRY: Micros = Micros::from_millis(250);
 const TIMEOUT: Micros = Micros::from_secs(5);
 
 impl Simulation<'_> {
-    /// Proposes a change to every running node that lacks it. Unlike the command, this does not wait for all regions to
-    /// answer. Two changes may overlap, as those of two operators would.
+    /// Proposes a change to every running node that lacks it. Unlike the CLI, this does not wait for all regions to
+    /// respond, so changes may overlap as if two operators had made them.
     pub(super) fn change_regions(&mut self, now: SimTime, index: usize) {
         let change = &self.scenario.faults.configs[index];
         let mut is_made = false;

@@ -20,8 +20,8 @@ impl Simulation<'_> {
         self.ledger.windows(&self.subjects, |key| self.subjects.keys[key].enforced)
     }
 
-    /// From the end of the last fault until every region had received changes of every other again; `None` if there was
-    /// no fault, or some had not.
+    /// Returns the time from the end of the last fault until all regions exchanged changes again, or `None` if there
+    /// was no fault or some never did.
     pub fn heal_time(&self) -> Option<Micros> {
         self.checkers.heal_time.after(&self.checkers.history)
     }

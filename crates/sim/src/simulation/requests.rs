@@ -22,11 +22,11 @@ use crate::{
     workload::Arrival,
 };
 
-/// The longest wait of clients that retry only if they may do so soon.
+/// The longest delay after which an `if-soon` client still retries.
 const MAX_RETRY: Micros = Micros::from_secs(2);
 /// Mean time in microseconds until a request is sent again with the same idempotency key.
 const REPEATED_AFTER: f64 = 100_000.0;
-/// How long idempotency keys are remembered, as by a server.
+/// How long idempotency keys are retained, matching the server.
 pub(super) const KEYS_REMEMBERED: Micros = Micros::from_secs(3_600);
 
 impl Simulation<'_> {
@@ -91,7 +91,7 @@ impl Simulation<'_> {
             return self.record_no_response(now, region, subject);
         };
         let spec = RequestSpec {
-            // A subject and a cost fit: a scenario bounds both.
+            // Scenario validation ensures that both fit in 32 bits.
             subject: subject as u32,
             cost: cost as u32,
             arrived: now,
@@ -109,7 +109,8 @@ impl Simulation<'_> {
         }
     }
 
-    /// Draws a living node of a region, with its life. A paused one receives requests all the same, and answers later.
+    /// Picks a random live node in a region and returns it with its incarnation. A paused node still receives requests,
+    /// and responds later.
     pub(super) fn draw_node(&mut self, region: usize) -> Option<(usize, usize)> {
         let alive = |node: &&SimNode| {
             node.region == region
@@ -123,7 +124,7 @@ impl Simulation<'_> {
         Some((at, node.incarnation.as_ref()?.number))
     }
 
-    /// Draws whether a request is sent twice with the same idempotency key. Returns the key's number; 0: none.
+    /// Randomly decides whether to duplicate a request. Returns its idempotency key's number, or 0 for none.
     fn draw_idempotency_key(&mut self, subject: usize) -> u32 {
         let share = self.scenario.loads[self.subjects.load_of(subject)].retries;
         if share == 0.0 || !self.repeating.chance(share) {
@@ -133,7 +134,7 @@ impl Simulation<'_> {
         self.idempotency_keys
     }
 
-    /// Has a client send a request again with the same idempotency key, perhaps to another node of the region.
+    /// Schedules a duplicate with the same idempotency key, to a random node in the region.
     fn repeat_later(&mut self, now: SimTime, region: usize, first: RequestSpec) {
         let after = self.repeating.exponential(REPEATED_AFTER) as u64;
         let nodes = self.nodes.iter().enumerate().filter(|(_, node)| node.region == region);
@@ -149,7 +150,7 @@ impl Simulation<'_> {
         }
     }
 
-    /// Records a request without a living node to answer it.
+    /// Records a request that no live node could serve.
     pub(super) fn record_no_response(&mut self, now: SimTime, region: usize, subject: usize) {
         self.counts[region].unanswered += 1;
         self.explain_unchecked(now, region, subject, Cause::NO_RESPONSE);
@@ -221,7 +222,7 @@ impl Simulation<'_> {
                     }
                 }
             },
-            // The node has answered the key before, without its store.
+            // The node already decided this idempotency key without its store.
             CheckPlan::Replayed(decision) => {
                 if !self.wait_for_units(now, &request, &decision) {
                     let arrival = Arrival { region, subject: spec.subject(), cost: spec.cost() };
@@ -244,11 +245,11 @@ impl Simulation<'_> {
         let Request { spec, incarnation, region, node, .. } = request;
         let subject = spec.subject();
         let idempotency_key = spec.idempotency_key;
-        // A node that has restored its store uses no answer of an older epoch.
+        // A node that has restored its store discards replies from older epochs.
         let is_too_old = !decision.allowed
             && matches!(decision.reason, Some(Reason::StoreUnavailable | Reason::StoreRecovering));
         let store = store.filter(|admitted| !(*admitted && is_too_old));
-        // Without its store, a node charges a key once.
+        // Even without its store, a node charges each idempotency key only once.
         let is_charged = is_charged
             && (idempotency_key == 0
                 || store.is_some()
@@ -263,7 +264,7 @@ impl Simulation<'_> {
         let first = charges.first().map_or(0, |charge| charge.window_id.0);
         self.trace_event(3, (node as u64) << 1 | u64::from(decision.allowed), first);
         let waits = self.wait_for_units(now, &request, decision);
-        // A lease admits no request yet.
+        // Acquiring a lease does not itself admit a request.
         if !waits && !spec.client.is_some_and(ClientCall::is_lease) {
             let true_time = self.scenario.schedule.cluster_time(now);
             let held = spec.reserve.map(ReservationPlan::ttl);
@@ -337,7 +338,7 @@ impl Simulation<'_> {
         }
     }
 
-    /// When the client of a request tries again, if it was refused and will do so.
+    /// Returns when a denied client will retry, if at all.
     fn retry_at(&self, now: SimTime, request: &Request, decision: &Decision) -> Option<SimTime> {
         if decision.allowed || request.spec.again >= self.scenario.retries {
             return None;
@@ -352,7 +353,7 @@ impl Simulation<'_> {
         Some(now + wait + Micros::from_millis(1)).filter(|at| *at < self.scenario.schedule.load_end)
     }
 
-    /// Shows a refusal to the checkers if one store for all regions would have admitted the request.
+    /// Reports a denial to the checkers if a single global store would have admitted the request.
     fn audit_denial(&mut self, now: SimTime, request: &Request, decision: &Decision) {
         let Self { subjects, ledger, checkers, refunds_lost, scenario, .. } = self;
         let incarnation = request.incarnation;
@@ -362,13 +363,13 @@ impl Simulation<'_> {
         let true_time = scenario.schedule.cluster_time(now);
         let has_capacity = |(key, verdict): (usize, &LimitVerdict)| {
             let room = ledger.room(key, &subjects.keys[key], true_time, verdict.window_id);
-            // For a window that is not measured the node's own decision counts.
+            // In unmeasured windows, trust the node's decision.
             room.map_or(verdict.allowed, |room| verdict.cost.max(1) <= room)
         };
         if !enforced.clone().all(has_capacity) {
             return;
         }
-        // Regions that refuse the last request transfer its units among each other, until its client retries.
+        // Without retries, the last units may keep moving between the regions that denied a request for them.
         let requests = if scenario.retries > 0 { 1 } else { checkers.history.regions as u64 };
         // Leases may hold the units that are left.
         let has_leases = scenario.loads.iter().any(|load| load.leases.is_some());

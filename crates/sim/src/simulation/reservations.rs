@@ -1,4 +1,4 @@
-//! Requests that reserve their cost. Most are settled later with what they have really used; the others expire.
+//! Requests that reserve their cost. Most settle later at their actual usage, and the rest expire.
 
 use tidegate_core::{
     check::Reservation,
@@ -11,21 +11,21 @@ use tidegate_core::{
 use super::{SimEvent, Simulation, refunds::RefundedKey};
 use crate::{checker::Charge, queue::SimTime};
 
-/// How long a reservation lasts, unless it is settled before.
+/// The lifetime of an unsettled reservation.
 pub(super) const RESERVATION_TTL: Micros = Micros::from_secs(2);
 /// Mean time until a reservation is settled.
 const SETTLED_AFTER: f64 = 300_000.0;
 /// The share of reservations that are never settled.
 const NEVER_SETTLED: f64 = 0.2;
-/// No reservation is made so shortly before the load ends: it must have expired by then, and its node have counted that.
+/// Reservations stop this long before the load ends, so that all have expired and been accounted for by then.
 pub(super) const RESERVATION_CUTOFF: Micros = Micros::from_secs(6);
 
 /// How a client uses its reservation. It is drawn beforehand, so that the central limiter does the same.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ReservationPlan {
-    /// When it is settled, in microseconds after its admission; 0: never.
+    /// Microseconds from admission to settlement, or 0 if it is never settled.
     settled_after: u32,
-    /// What the request has really cost.
+    /// The request's actual cost.
     actual: u32,
 }
 
@@ -47,7 +47,7 @@ impl ReservationPlan {
 
 /// A reservation that its client will settle.
 pub(super) struct ClientSettlement {
-    /// The node that made the reservation, and its life. No other settles it.
+    /// The node and incarnation that made the reservation. Only they settle it.
     pub(super) by: (usize, usize),
     pub(super) reservation: Reservation,
     pub(super) actual: Amounts,
@@ -56,7 +56,7 @@ pub(super) struct ClientSettlement {
 /// A hold in a store.
 pub(super) struct OpenHold {
     incarnation: usize,
-    /// What it refunds when it expires.
+    /// The charges to refund on expiry.
     charges: Vec<Charge>,
 }
 
@@ -79,7 +79,7 @@ impl Simulation<'_> {
         Some(ReservationPlan { settled_after: if is_settled { after } else { 0 }, actual })
     }
 
-    /// Notes a hold that a store has made, until it expires with a refund.
+    /// Tracks a hold that the store will refund on expiry.
     pub(super) fn track_hold(
         &mut self,
         now: SimTime,
@@ -91,12 +91,12 @@ impl Simulation<'_> {
             return;
         }
         self.holds.insert(id, OpenHold { incarnation, charges });
-        // The store refunds it in the first step after that, and its clock may run a little fast.
+        // The store refunds the hold in its first transaction after expiry, and its clock may run slightly fast.
         let expires = now + ttl.times(99).divided_by(100);
         self.queue.push(expires, SimEvent::HoldExpires { id });
     }
 
-    /// A store refunds what a hold still has. The node that made it reads the record later.
+    /// Records the refund of an expired hold's remainder. The node that placed it reads the record later.
     pub(super) fn expire_hold(&mut self, now: SimTime, id: HoldId) {
         let Some(OpenHold { charges, .. }) = self.holds.remove(&id) else { return };
         let refunds: Vec<_> =
@@ -104,7 +104,7 @@ impl Simulation<'_> {
         self.record_hold_refunds(now, id, &refunds);
     }
 
-    /// Records the refunds of a hold. Those of a lease take back no admission.
+    /// Records a hold's refunds. Refunding a lease does not undo any admission.
     fn record_hold_refunds(&mut self, now: SimTime, id: HoldId, refunds: &[RefundedKey]) {
         if self.clients.is_lease(id) {
             self.show_refunds(now, refunds);
@@ -113,7 +113,7 @@ impl Simulation<'_> {
         }
     }
 
-    /// A store's clock was set forward: all of its holds expire.
+    /// Expires all of a region's holds after its store's clock steps forward.
     pub(super) fn expire_holds_of(&mut self, now: SimTime, region: usize) {
         let incarnations = &self.checkers.history.incarnations;
         let of_region =
@@ -124,7 +124,7 @@ impl Simulation<'_> {
         }
     }
 
-    /// Has the client settle a reservation, if it will.
+    /// Schedules a reservation's settlement, if the plan has one.
     pub(super) fn settle_later(
         &mut self,
         now: SimTime,

@@ -5,7 +5,7 @@ use tidegate_core::time::Micros;
 use super::{SimEvent, Simulation};
 use crate::{checker::Observation, queue::SimTime, store::ServerChoice};
 
-/// How many keys are read at a time. Steps show every change of a record, but not that it has expired.
+/// Keys read per sample. Transactions reveal every change to a record except its expiry.
 const READ_BATCH_SIZE: usize = 4;
 /// How often stores are compared once the load has ended, until they agree.
 const QUIET_SAMPLE: Micros = Micros::from_millis(1);

@@ -1,4 +1,4 @@
-//! A node's store calls besides checks: the background calls of its engine, and the clock.
+//! Store calls other than checks: the engine's background tasks and clock reads.
 
 use tidegate_core::{
     engine::{StoreRequest, StoreResponse, StoreResult, StoreTask},
@@ -13,7 +13,7 @@ use crate::{
     queue::SimTime,
 };
 
-/// How often a node reads its store's clock, and how soon again if the store does not answer.
+/// The interval between store clock reads, and the retry delay after a failed one.
 const READ_INTERVAL: Micros = Micros::from_secs(1);
 const READ_RETRY_DELAY: Micros = Micros::from_millis(50);
 
@@ -42,13 +42,13 @@ impl Simulation<'_> {
             now + if took.is_some() { READ_INTERVAL } else { READ_RETRY_DELAY };
         if let Some(took) = took {
             let mono = incarnation.mono(now);
-            // As if the call had been made earlier: a later answer would have the same time.
+            // Backdate the call instead of delaying the reply, which is equivalent.
             incarnation.engine.handle_store_clock(MonoTime(mono.0 - took.0), mono, reading);
             incarnation.engine.handle_epoch(mono, StoreShard::ALL, epoch);
         }
     }
 
-    /// Carries out the background calls of a node at once, if a frame or a reply has made one due.
+    /// Runs a node's background calls immediately if a frame or reply has made one due.
     pub(super) fn serve_store(&mut self, now: SimTime, node: usize) {
         if self.nodes[node]
             .incarnation
@@ -59,8 +59,8 @@ impl Simulation<'_> {
         }
     }
 
-    /// Carries out the background calls of a node's engine that are due. They take no time of their own, but are subject
-    /// to the guard and the store's faults as a check is.
+    /// Runs the engine's due background calls. They take no simulated time, but are subject to the same guard and store
+    /// faults as checks.
     pub(super) fn call_store(&mut self, now: SimTime, node: usize) {
         let region = self.nodes[node].region;
         let policies = self.policies(now, node);
@@ -110,7 +110,7 @@ impl Simulation<'_> {
         }
     }
 
-    /// The result of a call that no guard holds back.
+    /// Makes a store call that bypasses the guard.
     pub(super) fn call_unguarded(
         &mut self,
         now: SimTime,
@@ -128,7 +128,7 @@ impl Simulation<'_> {
         reply.filter(|_| in_time).ok_or(StoreFailure::Timeout)
     }
 
-    /// The result of a command that is no check.
+    /// Runs a command synchronously through the guard.
     pub(super) fn run_command(
         &mut self,
         now: SimTime,
@@ -142,7 +142,7 @@ impl Simulation<'_> {
         response
     }
 
-    /// The store's answer to a command that is no check, and how long it takes.
+    /// Executes a command synchronously and returns its latency and result.
     fn execute(
         &mut self,
         now: SimTime,

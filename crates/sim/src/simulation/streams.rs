@@ -1,5 +1,5 @@
-//! Streams: requests whose cost is known only afterwards, as an AI gateway has them. The gateway reserves and settles, or
-//! it checks with a cost of 0 and reports. Each call goes to a random node of the region.
+//! Streaming requests whose cost is known only afterwards, as in an AI gateway. The gateway either reserves and
+//! settles, or checks at zero cost and reports usage. Each call goes to a random node in the region.
 
 use std::collections::BTreeMap;
 
@@ -23,19 +23,19 @@ use crate::{
 
 /// A gateway that reaches no node tries again after this time.
 const RETRY_AFTER: Micros = Micros::from_millis(100);
-/// A gateway sends this share of its updates twice, as if it had missed the answer.
+/// The fraction of updates that a gateway sends twice, as if the response had been lost.
 const REPEATED: f64 = 0.1;
 
-/// A request whose answer is streaming.
+/// A request whose response is still streaming.
 struct OpenStream {
     number: u64,
     arrival: Arrival,
     settings: StreamSettings,
     began: SimTime,
     reservation: Option<Reservation>,
-    /// Its keys, in the windows of its admission.
+    /// The stream's charges, in the windows in which it was admitted.
     charges: Vec<Charge>,
-    /// Units that a node has accepted, and of those the units that are known to be written.
+    /// Units that a node has accepted. `confirmed` is the part known to be written.
     accepted: u64,
     confirmed: u64,
 }
@@ -45,7 +45,7 @@ struct OpenStream {
 pub(super) struct SimStreams {
     open: Slab<OpenStream>,
     started: u64,
-    /// By key: the use of all its streams, with the window of the first.
+    /// Each key's usage across all streams, with the first stream's window.
     totals: BTreeMap<usize, (Key, Charge)>,
 }
 
@@ -138,7 +138,7 @@ impl Simulation<'_> {
             .map(|_| node)
     }
 
-    /// Has a node decide whether a stream may begin.
+    /// Asks a node whether a stream may start.
     fn check_stream(
         &mut self,
         now: SimTime,
@@ -162,7 +162,7 @@ impl Simulation<'_> {
             CheckPlan::Send(command, pending_check) => Completion::Retry(command, pending_check),
             _ => return None,
         };
-        // A store refuses suspended limits itself, although the answer is degraded.
+        // The store itself denies suspended limits, even though the decision is marked degraded.
         let mut has_store_rejected = false;
         while let Completion::Retry(command, pending_check) = next {
             let result = self.run_command(now, node, &command);
@@ -186,7 +186,7 @@ impl Simulation<'_> {
         Some(decision)
     }
 
-    /// Has a gateway send what a stream has used so far.
+    /// Sends a stream's usage so far.
     pub(super) fn update_stream(&mut self, now: SimTime, stream: usize) {
         let Some(mut open) = self.streams.open.try_remove(stream) else { return };
         let StreamSettings { duration, update_every, .. } = open.settings;
@@ -224,12 +224,12 @@ impl Simulation<'_> {
         let response = self.run_update(now, node, first)?;
         self.schedule_wake(now, node);
         if response == Err(UpdateError::Expired) {
-            // The rest is reported.
+            // Fall back to reporting the remaining usage.
             open.reservation = None;
         }
         let decision = response.ok()?.decision;
         if !decision.degraded {
-            // A report confirms only itself.
+            // Unlike a settlement, a report confirms only its own increment.
             let before = if open.reservation.is_some() {
                 open.confirmed
             } else {
@@ -282,7 +282,7 @@ impl Simulation<'_> {
         incarnation.engine.report(policies, &SECRET, incarnation.mono(now), subject, &options).ok()
     }
 
-    /// Shows the checkers what the stores have counted, of budgets whose window covers a run without losses.
+    /// Reports stored totals to the checkers, for budgets whose window spans a run without data loss.
     pub(super) fn audit_streams(&mut self, now: SimTime) {
         let faults = &self.scenario.faults;
         let may_lose = !(faults.store_losses.is_empty()

@@ -9,7 +9,7 @@ use super::{Request, RequestSpec, SimEvent, Simulation};
 use crate::{queue::SimTime, rare::RareState};
 
 impl Simulation<'_> {
-    /// Has a node decide a check again later, if it may wait. Returns whether it does.
+    /// Schedules a check to be re-evaluated if it may wait. Returns whether it is waiting.
     pub(super) fn wait_for_units(
         &mut self,
         now: SimTime,

@@ -7,15 +7,15 @@ use serde::Deserialize;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum FaultKind {
-    /// Nothing passes between a region and the others, both ways.
+    /// A region is isolated in both directions.
     #[serde(alias = "cut")]
     #[value(alias = "cut")]
     Partition,
-    /// Nothing passes in one direction, between regions or single nodes.
+    /// Traffic between regions or nodes is blocked in one direction.
     #[serde(alias = "one-way-cut")]
     #[value(alias = "one-way-cut")]
     OneWayPartition,
-    /// A link is cut and whole in turn.
+    /// A link repeatedly goes down and comes back.
     Flap,
     /// Frames are lost.
     Loss,
@@ -23,39 +23,39 @@ pub enum FaultKind {
     Duplicate,
     /// Frames arrive out of order.
     Reorder,
-    /// Frames arrive with other bytes.
+    /// Frames are corrupted in transit.
     Corrupt,
-    /// Frames come late, all of them.
+    /// All frames are delayed.
     SlowLink,
     /// A process is paused.
     Pause,
-    /// A node dies and comes back; its store lives on.
+    /// A node crashes and restarts. Its store survives.
     Crash,
     /// A node dies with its region's store.
     CrashWithStore,
     /// All nodes of a region die at once.
     RegionCrash,
-    /// A node dies and never comes back; its siblings and its store live on.
+    /// A node crashes permanently. Its siblings and store survive.
     NodeGone,
-    /// Answers of a store come after the deadline.
+    /// Store replies arrive after the deadline.
     StoreLate,
-    /// Answers come twice.
+    /// Store replies are duplicated.
     StoreTwice,
-    /// Calls are never answered.
+    /// Store calls get no reply.
     StoreNever,
-    /// Steps and answers take longer, some beyond the deadline.
+    /// Store calls are slow, and some miss the deadline.
     StoreSlow,
     /// A store cannot be reached.
     StoreGone,
-    /// A store refuses to carry out anything.
+    /// A store rejects commands.
     StoreReject,
-    /// A store is empty from one moment to the next.
+    /// A store suddenly loses all its data.
     StoreWipe,
     /// A store returns to an earlier state.
     StoreRollback,
-    /// A store loses its memory, while a node goes on using the server that was replaced.
+    /// A store fails over and loses data while one node keeps using the old server.
     StoreSplit,
-    /// A store has no room for all keys, from beginning to end.
+    /// A store is too small to hold all keys, for the entire run.
     StoreFull,
     /// A store's clock is a little off, and drifts.
     ClockSkew,
@@ -65,16 +65,16 @@ pub enum FaultKind {
     ClockStep,
     /// A node comes back with an older wall clock.
     OlderClock,
-    /// Most nodes are restarted, with other weights of regions.
+    /// Region weights change.
     Reconfigure,
-    /// A node hands over its changes, stops, and comes back.
+    /// A node shuts down gracefully and restarts.
     OrderlyStop,
-    /// Caches and outboxes hold only a few keys, from beginning to end.
+    /// Caches and outboxes hold only a few keys, for the entire run.
     SmallTables,
 }
 
 impl FaultKind {
-    /// Its name in files.
+    /// Returns the name used in swarm files.
     pub fn name(self) -> String {
         self.to_possible_value().expect("no kind is skipped").get_name().to_owned()
     }
@@ -90,7 +90,7 @@ impl FaultKind {
     }
 }
 
-/// The names of some kinds.
+/// Returns the names of `kinds`.
 pub fn names(kinds: &[FaultKind]) -> Vec<String> {
     kinds.iter().map(|kind| kind.name()).collect()
 }

@@ -1,4 +1,4 @@
-//! Random faults, each kind from a stream of its own.
+//! Generates random faults, using a separate random stream for each kind.
 
 use std::fmt::Write;
 
@@ -7,14 +7,14 @@ use tidegate_core::time::Micros;
 use super::{FaultKind, MIN_FAULT};
 use crate::rng::RandomStream;
 
-/// How far a node's wall clock is off, in milliseconds. A node that never reaches its store keeps this offset, and
-/// accepts no counts of windows that begin later than its next one.
+/// The maximum wall clock offset of a node, in milliseconds. A node that never reaches its store keeps this offset, and
+/// rejects counts for windows beyond its next one.
 const MAX_NODE_CLOCK: u64 = 400;
 
-/// A replaced server goes on for less than this, in milliseconds.
+/// The upper bound on how long a replaced server keeps running, in milliseconds.
 const MAX_LINGERS: u64 = 550;
 
-/// All faults of these kinds, as tables of a scenario file. They end within `safety` of the load's beginning.
+/// Generates TOML tables for faults of the given kinds. All end within `safety` of the start of the load.
 pub(super) fn draw(
     safety: Micros,
     seed: u64,
@@ -33,7 +33,7 @@ pub(super) fn draw(
     text
 }
 
-/// A time in which a node is down, in milliseconds.
+/// A node's downtime, in milliseconds.
 struct Downtime {
     node: String,
     from: u64,
@@ -71,7 +71,7 @@ impl<'a> FaultWriter<'a> {
         format!("{region}-{}", self.pick(self.nodes))
     }
 
-    /// A random period, in milliseconds: at least the shortest time, and `max` at most.
+    /// Returns a random `(start, end)` period in milliseconds, lasting between `MIN_FAULT` and `max`.
     fn time(&mut self, max: u64) -> (u64, u64) {
         let min = MIN_FAULT.as_millis();
         let length = min + self.pick(max.min(self.safety - 1) - min);
@@ -79,13 +79,13 @@ impl<'a> FaultWriter<'a> {
         (start, start + length)
     }
 
-    /// A share: from two per cent to all, small ones more often.
+    /// Returns a random fraction from 2% to 100%, biased toward small values.
     fn share(&mut self) -> f64 {
         self.one_of(&[0.02, 0.1, 0.3, 0.6, 1.0])
     }
 
     fn line(&mut self, text: std::fmt::Arguments<'_>) {
-        self.text.write_fmt(text).expect("text takes all");
+        self.text.write_fmt(text).expect("infallible");
         self.text.push('\n');
     }
 
@@ -162,7 +162,7 @@ impl<'a> FaultWriter<'a> {
                 FaultKind::SmallTables if round > 0 => {}
                 FaultKind::SmallTables => {
                     let cached = self.one_of(&[2, 16, 100, 10_000]);
-                    // Most worlds have few keys, which overflow only the smallest outbox.
+                    // Most scenarios have so few keys that only the smallest outbox overflows.
                     let outbox = self.one_of(&[10_000, 16, 1, 1]);
                     self.line(format_args!("[node]\nmax_cached = {cached}\nmax_outbox = {outbox}"));
                 }
@@ -178,7 +178,7 @@ impl<'a> FaultWriter<'a> {
                     }
                 }
                 FaultKind::NodeGone => {
-                    // The first node of a region stays, so that requests there are answered.
+                    // Keep each region's first node, so that the region can still serve requests.
                     let region = self.region();
                     let at = self.pick(self.safety);
                     let k = self.pick(self.nodes);
@@ -227,7 +227,7 @@ impl<'a> FaultWriter<'a> {
                         self.line(format_args!("back = \"{back}ms\""));
                     }
                 }
-                // A property of the world.
+                // Handled by the scenario's store settings.
                 FaultKind::StoreFull => {}
                 FaultKind::ClockSkew => {
                     let region = self.region();
@@ -238,7 +238,7 @@ impl<'a> FaultWriter<'a> {
                     self.wrong_clock("node", &node, MAX_NODE_CLOCK, 500);
                 }
                 FaultKind::ClockStep => {
-                    // Forward and, mostly, back again.
+                    // Step the clock, and usually step it back later.
                     let (region, (at, end)) = (self.region(), self.time(6_000));
                     let by = 1 + self.pick(300);
                     let sides = self.one_of(&[["ahead", "behind"], ["behind", "ahead"]]);
@@ -266,7 +266,7 @@ impl<'a> FaultWriter<'a> {
         ));
     }
 
-    /// A store fault with a random share of the calls in this field.
+    /// Writes a store fault with `field` set to a random fraction.
     fn store_share(&mut self, field: &str) {
         let share = self.share();
         self.store_fault(format_args!("{field} = {share}"));
@@ -311,7 +311,7 @@ impl<'a> FaultWriter<'a> {
         }
     }
 
-    /// A restart, unless the node is down already.
+    /// Writes a restart, unless the node is already down.
     fn restart(&mut self, node: &str, at: u64, end: u64, store: &str, more: &str) {
         if self.is_free(node, at, end) {
             let down = end - at;
@@ -319,7 +319,7 @@ impl<'a> FaultWriter<'a> {
         }
     }
 
-    /// Reserves a period under this name; false if it overlaps another one of the name.
+    /// Reserves a period for `name`. Returns `false` if it overlaps an earlier reservation.
     fn is_free(&mut self, name: &str, from: u64, to: u64) -> bool {
         let free = !self.down.iter().any(|d| d.node == name && from <= d.to && d.from <= to);
         if free {

@@ -1,35 +1,35 @@
-//! A random world: topology, policies and traffic.
+//! Generates a random scenario: topology, policies and traffic.
 
 use std::fmt::Write;
 
 use super::{FaultKind, Mode, OBSERVATION_TIME, SwarmRanges, faults};
 use crate::rng::RandomStream;
 
-/// Regions at their usual distances, and one that is at the same distance from all.
+/// Five regions with realistic latencies, and one that is equidistant from all.
 const REGIONS: [&str; 6] = ["us-east", "eu-west", "ap-south", "us-west", "ap-northeast", "mars"];
 
 /// The attribute that anchors billing months.
 const ANCHOR: &str = "since = \"2024-01-17\"";
 
-/// A random limit: the length of its window, and its share of the load's demand.
+/// The name, scope and window length of a generated limit.
 struct RandomLimit {
     name: &'static str,
     scope: &'static str,
     seconds: u64,
 }
 
-/// A seed's world with faults of these kinds, as a scenario file.
+/// Generates the scenario file for `seed`, with faults of the given kinds.
 pub(super) fn draw(name: &str, swarm: &SwarmRanges, seed: u64, kinds: &[FaultKind]) -> String {
     let duration = (swarm.safety + swarm.recover_within + OBSERVATION_TIME).as_millis();
     let mut random = RandomStream::new(seed, "swarm-world", 0);
     let mut pick = |n: u64| random.below(n);
     let mut between = |[min, max]: [u64; 2]| min + pick(max - min + 1);
     let count = between(swarm.regions);
-    // Mistakes show at bounds, so a quarter of large worlds have the most regions.
+    // Bugs cluster at boundaries, so a quarter of large scenarios use the maximum number of regions.
     let is_largest =
         count > REGIONS.len() as u64 && RandomStream::new(seed, "swarm-largest", 0).below(4) == 0;
     let count = if is_largest { swarm.regions[1] } else { count };
-    // Large worlds are slow: few regions have many nodes each, and many have few.
+    // Large clusters are slow to simulate, so more regions means fewer nodes in each.
     let max = swarm.nodes_per_region[1].min(8 / count).max(swarm.nodes_per_region[0]);
     let nodes = between([swarm.nodes_per_region[0], max]);
     let per_second = between(swarm.per_second);
@@ -47,7 +47,7 @@ pub(super) fn draw(name: &str, swarm: &SwarmRanges, seed: u64, kinds: &[FaultKin
         seconds: [20, 60, 300][pick(3) as usize],
     }];
     if swarm.meters {
-        // Use should stop counting within the run. Counts converge within 3 s.
+        // Usage should expire during the run, but counts take up to 3 s to converge.
         limits[0].seconds = 3 + pick(3);
     }
     if pick(2) == 1 {
@@ -67,15 +67,15 @@ pub(super) fn draw(name: &str, swarm: &SwarmRanges, seed: u64, kinds: &[FaultKin
     let shadow = pick(8) == 0;
 
     let mut policies = String::new();
-    // From a stream of its own: modes change nothing else of a seed's world.
+    // Use a separate stream, so that the choice of modes affects nothing else.
     let mut modes = RandomStream::new(seed, "swarm-modes", 0);
-    // In half of the worlds the first caller has another quota, in percent of the usual one.
+    // Half of the scenarios override the first caller's quota with a percentage of the default.
     let mut overrides = RandomStream::new(seed, "swarm-overrides", 0);
     let percent = [20, 50, 150, 300][overrides.below(4) as usize];
     let special = (overrides.below(2) == 1).then_some(percent);
     let mut waits = RandomStream::new(seed, "swarm-waits", 0);
     let mut meters = RandomStream::new(seed, "swarm-meters", 0);
-    // A quarter of the purely `strict` worlds sell a prepaid plan: billing months, and a credit during the faults.
+    // A quarter of `strict`-only scenarios model a prepaid plan, with billing months and a credit during the faults.
     let mut billing = RandomStream::new(seed, "swarm-billing", 0);
     let is_prepaid = swarm.modes == [Mode::Strict] && !swarm.meters && billing.below(4) == 0;
     let mut policy = |name: &str, key: &str, shadow: bool, limits: &[(u64, &RandomLimit)]| {
@@ -89,7 +89,7 @@ pub(super) fn draw(name: &str, swarm: &SwarmRanges, seed: u64, kinds: &[FaultKin
         // Admissions without the store would break the guarantee of `strict`.
         let failure = if has_strict && failure == "open" { "closed" } else { failure };
         write!(policies, "[[policy]]\nname = \"{name}\"\nkey = {key}\non_store_failure = \"{failure}\"\nshadow = {shadow}\n")
-            .expect("text takes all");
+            .expect("infallible");
         for ((quota, RandomLimit { name, scope, seconds }), mode) in limits.iter().zip(with) {
             let mut consistency = match mode {
                 None => String::new(),
@@ -99,7 +99,7 @@ pub(super) fn draw(name: &str, swarm: &SwarmRanges, seed: u64, kinds: &[FaultKin
             if let Some(ms) = [100, 500, 2_000].get(waits.below(6) as usize)
                 && mode == Some(Mode::Strict)
             {
-                writeln!(consistency, "wait = \"{ms}ms\"").expect("text takes all");
+                writeln!(consistency, "wait = \"{ms}ms\"").expect("infallible");
             }
             let size = if swarm.meters {
                 draw_meter(&mut meters, *quota, *seconds, mode.is_some() || swarm.streams)
@@ -112,19 +112,19 @@ pub(super) fn draw(name: &str, swarm: &SwarmRanges, seed: u64, kinds: &[FaultKin
                 policies,
                 "[[policy.limit]]\nname = \"{name}\"\n{size}\nscope = \"{scope}\"\n{consistency}"
             )
-            .expect("text takes all");
+            .expect("infallible");
         }
         if let Some(percent) = special.filter(|_| name == "api")
             && let Some((quota, RandomLimit { name, .. })) = limits.first()
         {
             let quota = (quota * percent / 100).max(1);
             write!(policies, "[[policy.override]]\nmatch = {{ user = \"caller-0\" }}\nquota = {{ {name} = {quota} }}\n")
-                .expect("text takes all");
+                .expect("infallible");
         }
     };
     let load = duration / 1_000;
     let cost = [1, 1, 1 + pick(3), 7][pick(4) as usize];
-    // From a fifth of the demand in a window, or in all of the load, to somewhat more than that.
+    // Quotas are 20% to 130% of the demand in one window, or in the whole run if that is shorter.
     let mut quota = |limit: &RandomLimit, sharers: u64| {
         let wanted = per_second * cost * limit.seconds.min(load) / sharers;
         (wanted * (20 + pick(110)) / 100).max(2 * cost)
@@ -137,7 +137,7 @@ pub(super) fn draw(name: &str, swarm: &SwarmRanges, seed: u64, kinds: &[FaultKin
         policy("everyone", "[]", shadow, &[with_total]);
     }
 
-    // A third of the worlds have reservations, and another third have repeated requests.
+    // A third of the scenarios use reservations, and another third duplicate requests.
     let mut using = RandomStream::new(seed, "swarm-reservations", 0);
     let (reserve, retries) = match using.below(3) {
         _ if swarm.streams => (0, 0),
@@ -159,7 +159,7 @@ pub(super) fn draw(name: &str, swarm: &SwarmRanges, seed: u64, kinds: &[FaultKin
     let mut loads = String::new();
     let mut load = |callers: u64, per_second: u64, split: &str| {
         write!(loads, "[[load]]\nattributes = {{ {ANCHOR} }}\ncaller = \"user\"\ncallers = {callers}\ncost = {cost}\nper_second = {per_second}.0\nreserve = 0.{reserve:02}\nretries = 0.{retries:02}\n{streams}{split}\n")
-            .expect("text takes all");
+            .expect("infallible");
     };
     let split = match pick(4) {
         0 => format!("weights = {{ {} = 1.0 }}", regions[pick(count) as usize]),
@@ -167,7 +167,7 @@ pub(super) fn draw(name: &str, swarm: &SwarmRanges, seed: u64, kinds: &[FaultKin
         _ => "split = \"uniform\"".to_owned(),
     };
     if callers > 1 && pick(2) == 1 {
-        // A hot key beside the others.
+        // Add a hot key.
         load(callers, per_second.div_ceil(2), &split);
         load(1, per_second.div_ceil(2), "split = \"uniform\"");
     } else {
@@ -186,7 +186,7 @@ pub(super) fn draw(name: &str, swarm: &SwarmRanges, seed: u64, kinds: &[FaultKin
     let delay = [0, 0, 1, 3, 8][pick(5) as usize];
     let timeout = [20, 30, 50][pick(3) as usize];
     let records = if kinds.contains(&FaultKind::StoreFull) { 1 + pick(6) } else { 1_000_000 };
-    // A third of the worlds have refunds.
+    // A third of the scenarios have refunds.
     let mut refunding = RandomStream::new(seed, "swarm-refunds", 0);
     let refunds = if refunding.below(3) == 0 {
         let share = 5 + refunding.below(60);
@@ -198,8 +198,8 @@ pub(super) fn draw(name: &str, swarm: &SwarmRanges, seed: u64, kinds: &[FaultKin
     let name = format!("{name}, world {seed}");
     let recover = swarm.recover_within.as_millis();
     let converge = swarm.converge_within.as_millis();
-    // A change that was dropped waits for the sweep under way, and then for its own. With an outbox of one change,
-    // each of their pages takes a round trip. The longest window is the most allowed.
+    // A dropped change may wait for two anti-entropy passes: the current one and the next. With a one-entry outbox,
+    // each page takes a round trip. The deadline cannot exceed the longest window.
     let factor = if kinds.contains(&FaultKind::SmallTables) { 3 } else { 1 };
     let longest = limits.iter().map(|limit| limit.seconds * 1_000).max().unwrap_or(converge);
     let converge = (factor * converge).min(longest).max(converge);
@@ -212,7 +212,7 @@ pub(super) fn draw(name: &str, swarm: &SwarmRanges, seed: u64, kinds: &[FaultKin
     )
 }
 
-/// Quota, window and algorithm of a limit with a meter, as in a policy file.
+/// Generates the TOML for a metered limit's quota, window and algorithm.
 fn draw_meter(random: &mut RandomStream, quota: u64, seconds: u64, is_global: bool) -> String {
     let burst = (quota * [30, 100, 200][random.below(3) as usize] / 100).max(2);
     let algorithm = match random.below(if is_global { 4 } else { 6 }) {

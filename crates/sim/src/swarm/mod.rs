@@ -1,15 +1,13 @@
-//! Swarms: random worlds, each with another random subset of all kinds of faults.
+//! Swarm testing: random scenarios, each with a different subset of fault kinds.
 //!
-//! A world with every fault at once hides the effect of each, and one with a single fault never combines two. So every
-//! seed draws the kinds of its faults first: none, one, some or most. Then it draws the world (topology, policies,
-//! traffic) and the faults of each kind. Each has a random stream of its own, so that a kind can be left out without
-//! changing the others.
+//! Injecting every fault at once masks their individual effects, while a single fault misses interactions. Each seed
+//! therefore picks its fault kinds first (none, one, some or most), then generates the topology, policies, traffic and
+//! faults. Every kind has its own random stream, so removing one leaves the others unchanged.
 //!
-//! All faults fall into the *safety phase*, under load. When the last has ended the *liveness phase* begins, under load
-//! too, in which everything must become normal within the stated time. Then the load ends, and all stores must
-//! converge to equal totals.
+//! All faults occur under load, in the *safety phase*. In the *liveness phase* that follows, the cluster must recover
+//! within a deadline while the load continues. The load then stops, and all stores must converge.
 //!
-//! The result is a scenario file like any other: it can be printed, kept, changed and run by itself.
+//! The output is an ordinary scenario file that can be saved, edited and run on its own.
 
 use clap::ValueEnum;
 use serde::Deserialize;
@@ -29,15 +27,15 @@ mod generate;
 
 /// How long the load goes on after the recovery time, so that the recovery can be observed.
 const OBSERVATION_TIME: Micros = Micros::from_secs(1);
-/// Every fault that lasts does so for at least this long.
+/// The minimum duration of a fault that is not instantaneous.
 const MIN_FAULT: Micros = Micros::from_millis(300);
-/// Nodes in a region, at most: a swarm needs many worlds, not large ones.
+/// The maximum number of nodes per region. A swarm needs many scenarios rather than large ones.
 const MAX_NODES: u64 = 4;
 const MAX_PER_SECOND: u64 = 5_000;
 /// The longest phase.
 const MAX_PHASE: Micros = Micros::from_secs(600);
 
-/// A mode of global limits.
+/// The consistency mode of a global limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
@@ -51,7 +49,7 @@ impl Mode {
     /// All modes.
     pub const ALL: [Self; 2] = [Self::Eventual, Self::Strict];
 
-    /// Its name in files.
+    /// Returns the name used in configuration files.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Eventual => "eventual",
@@ -64,29 +62,29 @@ impl Mode {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Swarm {
-    /// Its name in reports.
+    /// The name shown in reports.
     pub name: String,
-    /// The seed, unless the command line has another.
+    /// The default seed, which the command line can override.
     #[serde(default = "one")]
     pub seed: u64,
     #[serde(rename = "swarm")]
     ranges: SwarmRanges,
 }
 
-/// The ranges from which random worlds are drawn.
+/// The ranges from which scenarios are generated.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 struct SwarmRanges {
-    /// Least and most regions.
+    /// The minimum and maximum number of regions.
     regions: [u64; 2],
-    /// Least and most nodes in each region.
+    /// The minimum and maximum number of nodes per region.
     nodes_per_region: [u64; 2],
-    /// Least and most requests per second, of all regions together.
+    /// The minimum and maximum requests per second, across all regions.
     per_second: [u64; 2],
     /// The length of the safety phase.
     #[serde(with = "duration")]
     safety: Micros,
-    /// How soon after the last fault everything must be normal.
+    /// The time allowed for full recovery after the last fault.
     #[serde(with = "duration")]
     recover_within: Micros,
     /// How soon after the load all stores must have equal totals.
@@ -120,7 +118,7 @@ impl Default for SwarmRanges {
 }
 
 impl Swarm {
-    /// Parses a swarm file. All mistakes are reported at once.
+    /// Parses a swarm file, reporting all errors at once.
     pub fn parse(text: &str) -> Result<Self, Vec<String>> {
         let swarm: Self =
             toml::from_str(text).map_err(|error| vec![error.to_string().trim().to_owned()])?;
@@ -129,7 +127,7 @@ impl Swarm {
         let mut range = |name: &str, [min, max]: [u64; 2], from: u64, to: u64| {
             if min < from || max > to || min > max {
                 errors.push(format!(
-                    "swarm.{name}: [{min}, {max}]; must be least and most, from {from} to {to}"
+                    "swarm.{name}: [{min}, {max}]; must be [min, max], from {from} to {to}"
                 ));
             }
         };
@@ -148,12 +146,12 @@ impl Swarm {
             }
         }
         if settings.modes.is_empty() {
-            errors.push("swarm.modes: there must be one".into());
+            errors.push("swarm.modes: must not be empty".into());
         }
         if errors.is_empty() { Ok(swarm) } else { Err(errors) }
     }
 
-    /// Draws which kinds of faults a world has: none, one, a few, or each with some chance.
+    /// Picks the fault kinds for `seed`, anywhere from none to all.
     pub fn draw_kinds(&self, seed: u64) -> Vec<FaultKind> {
         let mut random = RandomStream::new(seed, "swarm-kinds", 0);
         let count = self.ranges.faults.len() as u64;
@@ -173,12 +171,12 @@ impl Swarm {
         drawn
     }
 
-    /// Draws a world as a scenario file.
+    /// Generates the scenario file for `seed`.
     pub fn draw(&self, seed: u64) -> String {
         self.draw_with(seed, &self.draw_kinds(seed))
     }
 
-    /// Draws a seed's world with these kinds of faults instead of its own.
+    /// Generates the scenario file for `seed`, overriding its fault kinds.
     pub fn draw_with(&self, seed: u64, kinds: &[FaultKind]) -> String {
         generate::draw(&self.name, &self.ranges, seed, kinds)
     }

@@ -16,12 +16,11 @@ use super::{
     recording::{RecordingReader, cost},
 };
 
-/// Bytes of one line, at most.
 const MAX_LINE_BYTES: u64 = 1 << 20;
-/// Lines of one file, at most, whether they are requests or not.
+/// The maximum number of lines per file, including those that are not requests.
 const MAX_LINES: usize = 10_000_000;
 
-/// A load's table `log`: the files, their format, and the columns that matter.
+/// A load's `log` table: the files, their format and the columns to read.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AccessLog {
@@ -29,7 +28,7 @@ pub struct AccessLog {
     /// One file for each region, by the region's name.
     #[serde(default)]
     files: BTreeMap<String, String>,
-    /// One file of all regions, which needs the column `region`.
+    /// A single file for all regions. Requires a `region` column.
     file: Option<String>,
     region: Option<String>,
     time: Option<String>,
@@ -81,7 +80,7 @@ impl AccessLog {
         Ok(recording)
     }
 
-    /// The request in a line; `None` if it was charged nothing.
+    /// Parses the request in a line. Returns `None` if its cost is zero.
     fn request(
         &self,
         reader: &mut RecordingReader<'_>,
@@ -108,19 +107,20 @@ impl AccessLog {
     }
 }
 
-/// The name of a caller. An address is read as a node reads it: without its port, and in IPv6 by its network.
+/// Normalizes a caller name as a node would: addresses lose their port, and IPv6 addresses are reduced to their
+/// network.
 fn caller_name(text: &str) -> String {
     let Some(address) = text.rsplit(',').next().and_then(parse_address) else {
         return text.to_owned();
     };
     let address = address.to_string();
     let mut name = counted_address(&address, IPV6_PREFIX).unwrap_or(address);
-    // The network's first address stands for it, so that policies can still match it.
+    // Represent the network by its first address, so that policies can still match it.
     name.truncate(name.find('/').unwrap_or(name.len()));
     name
 }
 
-/// Passes every line of a file that is not empty to `take`, with its number.
+/// Calls `take` with the number and text of each non-empty line.
 fn read_lines(
     path: &Path,
     mut take: impl FnMut(usize, &str) -> Result<(), RecordingError>,
@@ -146,10 +146,10 @@ fn read_lines(
     }
 }
 
-/// Sorts requests, and counts their times from the first.
+/// Sorts requests and makes their times relative to the first.
 ///
-/// In a log of whole seconds, each region's requests of one second are spread evenly over it. Otherwise all would come
-/// at one instant, before any region could learn of another.
+/// If the log has one-second resolution, each region's requests are spread evenly over their second. Otherwise they
+/// would all arrive before any replication could happen.
 fn put_in_order(requests: &mut [RecordedRequest]) {
     const SECOND: u64 = 1_000_000;
     if requests.iter().all(|request| request.at % SECOND == 0) {

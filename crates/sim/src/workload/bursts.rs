@@ -1,5 +1,4 @@
-//! Bursty traffic: a Poisson process whose rate changes between two at random (a two-state
-//! Markov-modulated Poisson process).
+//! Bursty traffic, modeled as a two-state Markov-modulated Poisson process.
 
 use crate::rng::RandomStream;
 
@@ -17,7 +16,7 @@ pub(super) struct Burstiness {
 }
 
 impl Burstiness {
-    /// Starts at a time in microseconds, as if the states had been going on for ever.
+    /// Starts in the stationary distribution at `start`, in microseconds.
     pub(super) fn new(seed: u64, index: u64, start: f64) -> Self {
         let mut random = RandomStream::new(seed, "bursts", index);
         let state = usize::from(
@@ -28,7 +27,7 @@ impl Burstiness {
         Self { state, until, random }
     }
 
-    /// The pace at a time, and until when it lasts. Times must not fall.
+    /// Returns the rate multiplier at `time` and when it next changes. `time` must not decrease between calls.
     pub(super) fn at(&mut self, time: f64) -> (f64, f64) {
         while self.until <= time {
             self.state = 1 - self.state;

@@ -1,37 +1,37 @@
-//! The costs of requests: constant, or drawn for each.
+//! Request cost distributions.
 
 use crate::rng::RandomStream;
 
-/// No request may cost more, as in the server's interface.
+/// The maximum cost of a request, matching the server's API.
 pub const MAX_COST: u64 = 1_000_000;
 
 /// A cost, or how it is distributed. All costs are from 1 to [`MAX_COST`].
 #[derive(Debug, Clone, PartialEq)]
 pub enum Cost {
-    /// Always this.
+    /// A fixed cost.
     Constant(u64),
-    /// Every whole number from the least to the most, equally likely.
+    /// A uniform distribution over `min..=max`.
     Uniform {
-        /// The least.
+        /// The minimum cost.
         min: u64,
-        /// The most.
+        /// The maximum cost.
         max: u64,
     },
-    /// A Pareto distribution, cut off at the most and rounded down: mostly near the least, and now and then far more.
+    /// A truncated Pareto distribution, rounded down. Most costs are near `min`, and a few are far higher.
     Pareto {
-        /// How steeply larger costs become rare: the smaller, the heavier the tail.
+        /// The shape parameter. Smaller values give a heavier tail.
         shape: f64,
-        /// The least.
+        /// The minimum cost.
         min: u64,
-        /// The most.
+        /// The maximum cost.
         max: u64,
     },
-    /// A list of costs. Each has the cumulative chance that it or one before it is drawn; the last chance is 1.
+    /// Costs paired with their cumulative probabilities, the last of which is 1.
     List(Vec<(u64, f64)>),
 }
 
 impl Cost {
-    /// A list of costs with weights, which need not add up to anything but must be above 0.
+    /// Creates a weighted list. Weights must be positive but need not be normalized.
     pub fn list(weighted: &[(u64, f64)]) -> Self {
         let total: f64 = weighted.iter().map(|(_, weight)| weight).sum();
         let mut sum = 0.0;
@@ -47,7 +47,7 @@ impl Cost {
         match self {
             Self::Constant(cost) => *cost as f64,
             Self::Uniform { min, max } => (*min + *max) as f64 / 2.0,
-            // The sum over all costs of the chance that one is reached.
+            // The tail-sum formula: E[X] = Σ P(X ≥ k).
             Self::Pareto { shape, min, max } => {
                 let beyond = |cost| 1.0 - pareto_below(*shape, *min, *max, cost);
                 *min as f64 + (*min + 1..=*max).map(beyond).sum::<f64>()
@@ -63,7 +63,7 @@ impl Cost {
         }
     }
 
-    /// Draws the cost of the next request. A constant draws nothing, every other cost one number.
+    /// Samples a cost. This consumes one random number unless the cost is constant.
     pub fn draw(&self, random: &mut RandomStream) -> u64 {
         match self {
             Self::Constant(cost) => *cost,
@@ -83,7 +83,7 @@ impl Cost {
     }
 }
 
-/// The chance of a number below `cost`, of a Pareto distribution from the least to just above the most.
+/// Returns P(X < `cost`) for a Pareto distribution truncated to `min..max + 1`.
 fn pareto_below(shape: f64, min: u64, max: u64, cost: u64) -> f64 {
     let low = min as f64;
     let high = max as f64 + 1.0;
@@ -134,7 +134,7 @@ mod tests {
         let mut random = RandomStream::new(7, "cost", 0);
         let cost = Cost::Pareto { shape: 1.0, min: 1, max: 1_000 };
         let large = (0..100_000).filter(|_| cost.draw(&mut random) >= 100).count();
-        // 1/100 less 1/1001, of all but 1/1001.
+        // The expected fraction is (1/100 - 1/1001) / (1 - 1/1001).
         assert!((800..1_000).contains(&large), "{large}");
     }
 }

@@ -8,7 +8,7 @@ use tidegate_core::{
 
 use super::LoadCosts;
 
-/// The secret of every simulated cluster: fingerprints must repeat from run to run.
+/// A fixed cluster secret, which keeps fingerprints reproducible.
 pub(crate) const SECRET: Secret = Secret(*b"tidegate-sim-key");
 
 /// The limits in a node's decision on a request, in order. Fails if a node would reject the request.

@@ -11,21 +11,21 @@ use crate::duration;
 /// One stream of requests from every region.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ScenarioLoad {
-    /// Its name in reports.
+    /// The name shown in reports.
     pub name: String,
-    /// Attributes that all its requests have.
+    /// Attributes common to all requests.
     pub attributes: Vec<(String, String)>,
     /// The attribute that distinguishes its callers, if there are several.
     pub caller: Option<String>,
-    /// Its callers.
+    /// The callers that send the requests.
     pub callers: LoadCallers,
-    /// Its requests.
+    /// Where the requests come from.
     pub requests: RequestSource,
     /// The units that its requests are charged in.
     pub costs: LoadCosts,
-    /// When it begins, after the beginning of all load …
+    /// The start time, relative to the start of the load phase.
     pub start: Micros,
-    /// … until just before this; `None`: to the load's end.
+    /// The exclusive end time, or `None` to run until the load phase ends.
     pub end: Option<Micros>,
     /// The share of requests that reserve their cost.
     pub reserve: f64,
@@ -69,14 +69,14 @@ impl LoadCosts {
     }
 }
 
-/// How gateways handle requests that use their cost evenly over some time.
+/// How gateways handle streaming requests, whose cost accrues evenly over time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StreamSettings {
     /// How long a request lasts.
     pub duration: Micros,
-    /// Units that a gateway reserves; `None`: it checks with a cost of 0, and reports.
+    /// Units to reserve. If `None`, the gateway checks at zero cost and reports usage instead.
     pub reserve: Option<u64>,
-    /// How often it settles or reports, up to `duration`.
+    /// The interval between settlements or reports, at most `duration`.
     pub update_every: Micros,
 }
 
@@ -87,11 +87,11 @@ impl StreamSettings {
     }
 }
 
-/// Services that decide requests by leases, as the Rust client does with its default settings.
+/// Services that admit requests from leases, like the Rust client with its default settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LeasingClients {
-    /// How many there are in each region.
+    /// The number of clients per region.
     pub clients: u32,
     /// The mean time until a client is killed and replaced; `None`: never.
     #[serde(default, deserialize_with = "duration::optional")]
@@ -103,12 +103,12 @@ pub struct LeasingClients {
 pub enum LoadCallers {
     /// This many, named `caller-0` and so on.
     Numbered(u64),
-    /// Those of a recording.
+    /// The callers named in a recording.
     Named(Arc<Recording>),
 }
 
 impl LoadCallers {
-    /// How many.
+    /// Returns the number of callers.
     pub fn count(&self) -> u64 {
         match self {
             Self::Numbered(count) => *count,
@@ -136,7 +136,7 @@ pub enum RequestSource {
     Recorded(Arc<Recording>),
 }
 
-/// Requests at random.
+/// Randomly generated traffic.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RandomTraffic {
     /// Requests per second from all regions together, on average.
@@ -145,10 +145,9 @@ pub struct RandomTraffic {
     pub shape: TrafficShape,
     /// Whether they come in bursts.
     pub bursty: bool,
-    /// What they cost.
+    /// The cost distribution.
     pub cost: Cost,
-    /// The exponent of a Zipf distribution: the share of caller `n`, from 1, is in proportion to `n^-zipf`. `None`: all
-    /// have the same share.
+    /// The Zipf exponent: the `n`th caller's traffic is proportional to `n^-zipf`. `None` is uniform.
     pub zipf: Option<f64>,
     /// How many requests a gateway sends to one node at once.
     pub batch: u32,

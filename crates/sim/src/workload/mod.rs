@@ -1,8 +1,7 @@
-//! Traffic: time, region, caller and cost of every request.
+//! Traffic generation: the time, region, caller and cost of every request.
 //!
-//! A load is drawn at random (Poisson, with rates that may vary over regions and time) or recorded in a file. Every
-//! load has random streams of its own, one for each region. So a new load at the end of the list changes none before
-//! it, and limiters do not affect any.
+//! A load is either a Poisson process, whose rate may vary by region and over time, or a recording. Each load has its
+//! own random stream per region, so neither appending a load nor the limiter's decisions affect existing traffic.
 
 use tidegate_core::time::Micros;
 
@@ -32,51 +31,50 @@ mod shape;
 /// A request that arrives at a region.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Arrival {
-    /// Its region.
+    /// The region's index.
     pub region: usize,
-    /// Its caller.
+    /// The caller's subject index.
     pub subject: usize,
-    /// What it costs.
+    /// The request's cost.
     pub cost: u64,
 }
 
 /// A source of requests, in order of time.
 #[derive(Debug)]
 pub enum ArrivalSource {
-    /// Those of one load from one region, drawn at random.
+    /// One load's random requests in one region.
     Random(Box<RandomArrivals>),
-    /// All of a recorded load.
+    /// A recorded load's requests in all regions.
     Recorded(Replay),
 }
 
-/// Requests at random.
+/// A generator of random requests.
 #[derive(Debug)]
 pub struct RandomArrivals {
     region: usize,
     first_subject: usize,
     callers: u64,
-    /// The summed weights of the callers up to each; empty if all have the same.
+    /// Cumulative caller weights. Empty if callers are equally likely.
     popularity: Vec<f64>,
-    /// Requests of a batch, and how many of the current one are still to come.
+    /// The batch size. `batch_left` counts the requests remaining in the current batch.
     batch: u32,
     batch_left: u32,
-    /// Mean time between two batches at a pace of 1, in microseconds.
+    /// Mean microseconds between batches at a rate multiplier of 1.
     mean_gap: f64,
-    /// What changes the pace over time.
+    /// The shape and bursts modulate the rate over time.
     shape: Option<TrafficShape>,
     bursts: Option<Burstiness>,
     cost: Cost,
-    /// Time of the next request, with the fraction of a microsecond that an event's time cannot hold;
-    /// in microseconds since the load began.
+    /// The next request's time, in fractional microseconds since the load began.
     next: f64,
-    /// Until when it makes requests, in microseconds since the load began.
+    /// When requests stop, in microseconds since the load began.
     end: f64,
     random: RandomStream,
     costs: RandomStream,
 }
 
 impl RandomArrivals {
-    /// `index` selects its random streams, and `length` is that of all load.
+    /// `index` selects the random streams, and `length` is the duration of the load phase.
     fn new(
         load: &ScenarioLoad,
         traffic: &RandomTraffic,
@@ -111,7 +109,7 @@ impl RandomArrivals {
         }
     }
 
-    /// The current rate in multiples of the mean, and the later time until which it stays so.
+    /// Returns the current rate multiplier and when it next changes.
     fn factor(&mut self) -> (f64, f64) {
         let shaped = self.shape.as_ref().map(|shape| shape.share_at(self.region, self.next));
         let (share, until) = shaped.unwrap_or((1.0, f64::INFINITY));
@@ -127,7 +125,7 @@ impl RandomArrivals {
             return Some(self.next as u64);
         }
         self.batch_left = self.batch - 1;
-        // The wait at a pace of 1; a faster one shortens it.
+        // Sample the gap at the mean rate, then scale it piecewise by the multiplier.
         let mut wait = self.random.exponential(self.mean_gap);
         while self.next < self.end {
             let (factor, until) = self.factor();
@@ -157,7 +155,7 @@ impl RandomArrivals {
     }
 }
 
-/// The summed weights of the callers up to each, by a Zipf distribution.
+/// Returns the cumulative weights of a Zipf distribution.
 fn popularity(callers: u64, exponent: f64) -> Vec<f64> {
     let add = |sum: &mut f64, rank: u64| {
         *sum += libm::pow(rank as f64, -exponent);
@@ -167,7 +165,7 @@ fn popularity(callers: u64, exponent: f64) -> Vec<f64> {
 }
 
 impl ArrivalSource {
-    /// The sources of all loads, which last for `length`. A region without a share in a load has none.
+    /// Creates the sources for a load phase of `length`, skipping regions that a load never reaches.
     pub fn all(
         loads: &[ScenarioLoad],
         first_of_load: &[usize],
@@ -195,7 +193,7 @@ impl ArrivalSource {
         sources
     }
 
-    /// When the next request comes, counted from `start`; `None` if no more come.
+    /// Returns the next request's time, offset by `start`, or `None` once exhausted.
     pub fn next(&mut self, start: SimTime) -> Option<SimTime> {
         let at = match self {
             Self::Random(random) => random.next(),

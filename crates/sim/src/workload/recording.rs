@@ -1,9 +1,8 @@
-//! Recorded traffic: a CSV file of requests, and its replay.
+//! Parses and replays CSV request traces.
 //!
-//! The first line names the columns, in any order: `time` (seconds since the load began, such as 0.0153; never falling)
-//! and `region`, and if there are several callers and costs, `caller` (or `key`) and `cost`. Fields are separated by
-//! commas, and there are no quotes, so no field contains a comma. Empty lines and lines that begin with `#` are
-//! ignored. All of it is kept in memory, within bounds.
+//! The header names the columns, in any order. `time` (non-decreasing seconds since the load began, such as 0.0153) and
+//! `region` are required. `caller` (or `key`) and `cost` are optional. Quoting is unsupported, so fields cannot contain
+//! commas. Blank lines and lines starting with `#` are ignored. The trace is held in memory, so its size is limited.
 
 use std::{collections::BTreeMap, io, path::PathBuf, sync::Arc};
 
@@ -11,13 +10,13 @@ use tidegate_access_log::LogError;
 
 use super::{Arrival, MAX_COST, ScenarioLoad};
 
-/// Bytes of a file, at most …
+/// The maximum size of a trace file.
 pub const MAX_BYTES: u64 = 64 << 20;
-/// … and requests in it.
+/// The maximum number of requests in a trace.
 const MAX_REQUESTS: usize = 1_000_000;
-/// Bytes of a caller's name, at most: a server accepts no longer value either.
+/// The maximum length of a caller's name, matching the server.
 const MAX_CALLER_BYTES: usize = 512;
-/// Mistakes that are reported: the first ones.
+/// Parsing stops after this many errors.
 const MAX_ERRORS_SHOWN: usize = 5;
 /// The latest time of a request, in microseconds: 400 days.
 const MAX_TIME: u64 = 400 * 86_400 * 1_000_000;
@@ -27,7 +26,7 @@ const HEADER_HINT: &str = "the first line names the columns, such as time,region
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum RecordingError {
-    #[error("no column is called `{0}`: {HEADER_HINT}")]
+    #[error("unknown column `{0}`: {HEADER_HINT}")]
     UnknownColumn(String),
     #[error("`{0}` is listed twice: {HEADER_HINT}")]
     DuplicateColumn(String),
@@ -39,9 +38,9 @@ pub enum RecordingError {
     Quoted(String),
     #[error("time {time} is before {last}, which is on an earlier line")]
     OutOfOrder { time: String, last: f64 },
-    #[error("no region is called `{name}`; there are {known}")]
+    #[error("unknown region `{name}`; available: {known}")]
     UnknownRegion { name: String, known: String },
-    #[error("more than {MAX_REQUESTS} requests, which is the most that a trace may have")]
+    #[error("the trace exceeds the maximum of {MAX_REQUESTS} requests")]
     TooManyRequests,
     #[error("a caller of {0} bytes; must be 1 to {MAX_CALLER_BYTES}")]
     CallerLength(usize),
@@ -55,9 +54,9 @@ pub enum RecordingError {
         "give `files` with one file for each region, such as {{ eu = \"eu.log\" }}, or `file` and the column `region`"
     )]
     AmbiguousFiles,
-    #[error("there is no request in it")]
+    #[error("the log contains no requests")]
     Empty,
-    #[error("more than {0} lines; take a part of it")]
+    #[error("more than {0} lines; use a shorter excerpt")]
     TooManyLines(usize),
     #[error("line {number}: {error}")]
     AtLine { number: usize, error: Box<Self> },
@@ -74,18 +73,18 @@ pub enum RecordingError {
 pub struct RecordedRequest {
     /// Microseconds since the load began.
     pub at: u64,
-    /// Its region's index.
+    /// The region's index.
     pub region: u32,
-    /// Its caller's index in [`Recording::callers`]; 0 without callers.
+    /// The index into [`Recording::callers`], or 0 if that is empty.
     pub caller: u32,
-    /// What it costs.
+    /// The request's cost.
     pub cost: u64,
 }
 
 /// A recorded load.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Recording {
-    /// In the order of their times.
+    /// The requests, in chronological order.
     pub requests: Vec<RecordedRequest>,
     /// Names of all callers, in the order of their first requests; empty if the file has no such column.
     pub callers: Vec<String>,
@@ -204,7 +203,7 @@ pub(super) fn cost(field: &str) -> Result<u64, RecordingError> {
 }
 
 impl Recording {
-    /// Parses a recording. `regions` are the names of the scenario's regions. An error has the first mistakes.
+    /// Parses a recording against the scenario's region names. On failure, returns the first few errors.
     pub fn parse(text: &str, regions: &[&str]) -> Result<Self, Vec<String>> {
         let contains = |line: &&str| !line.trim().is_empty() && !line.trim_start().starts_with('#');
         let mut lines =
@@ -222,7 +221,7 @@ impl Recording {
             }
         }
         if errors.is_empty() && reader.recording.requests.is_empty() {
-            errors.push("there is no request in the trace".to_owned());
+            errors.push("the trace contains no requests".to_owned());
         }
         if errors.is_empty() { Ok(reader.recording) } else { Err(errors) }
     }
@@ -233,7 +232,7 @@ impl Recording {
         self.requests.len() as f64 * 1e6 / last.max(1) as f64
     }
 
-    /// What a request costs on average.
+    /// Returns the mean cost of a request.
     pub fn mean_cost(&self) -> f64 {
         let sum: u64 = self.requests.iter().map(|request| request.cost).sum();
         sum as f64 / self.requests.len().max(1) as f64
@@ -312,7 +311,7 @@ mod tests {
     fn mistakes_are_reported_with_their_lines() {
         let bad = "time,region,caller,cost\n1,eu,a,1\n\n0.5,eu,a,1\n2,mars,a,1\nsoon,eu,a,1\n2,eu,a,0\n2,eu\n2,eu,,1\n";
         let message = parse(bad).expect_err("bad");
-        let expected = ["line 4: time 0.5", "line 5: no region", "line 6: time `soon`"];
+        let expected = ["line 4: time 0.5", "line 5: unknown region", "line 6: time `soon`"];
         for (line, expected) in message.iter().zip(expected) {
             assert!(line.starts_with(expected), "{line}");
         }
@@ -321,7 +320,7 @@ mod tests {
         for (text, part) in [
             ("time,region,caller\n0,eu,\"a\"\n", "quotes"),
             ("time,region,caller\n0,eu,\n", "line 2: a caller of 0 bytes"),
-            ("0.5,eu\n", "line 1: no column is called `0.5`"),
+            ("0.5,eu\n", "line 1: unknown column `0.5`"),
             ("region,cost\n", "no `time`"),
             ("time,region,time\n", "twice"),
             ("time,region,key,caller\n", "twice"),

@@ -6,7 +6,7 @@
 
 use tidegate_core::time::Micros;
 
-/// Pieces of one period of a wave: a step is at most 1.6 % of the swing.
+/// Steps per sine period. Each changes the rate by at most 1.6% of the swing.
 const STEPS: u64 = 200;
 
 /// The shape of a load. Regions are indices of the topology.
@@ -14,25 +14,25 @@ const STEPS: u64 = 200;
 pub enum TrafficShape {
     /// Each region has a constant share; they add up to 1.
     Still(Vec<f64>),
-    /// One region has most, and after each period the next one.
+    /// A hot spot that moves to the next region after each period.
     Moving {
         /// How many regions there are.
         regions: usize,
-        /// How long one region has most.
+        /// How long each region stays hot.
         period: Micros,
         /// That region's share; the others share the rest evenly. 1 if there is one region.
         share: f64,
     },
-    /// Every region's rate goes up and down, one after the other: it follows the sun.
+    /// Follow-the-sun traffic: a sine wave with a different phase in each region.
     Sine {
         /// How many regions there are.
         regions: usize,
-        /// A day.
+        /// The length of a simulated day.
         period: Micros,
         /// The amplitude, relative to a region's mean: 0 to 1.
         swing: f64,
     },
-    /// A low load from everywhere, and regular flashes from one region.
+    /// A low base load everywhere, plus periodic flash crowds in one region.
     Flash {
         /// How many regions there are.
         regions: usize,
@@ -42,9 +42,9 @@ pub enum TrafficShape {
         more: f64,
         /// The region of the flashes.
         region: usize,
-        /// From one end of a flash to the next …
+        /// The period of the flashes.
         every: Micros,
-        /// … and how long each lasts; it is the last part of that.
+        /// The length of each flash, which occupies the end of its period.
         duration: Micros,
     },
 }
@@ -79,8 +79,8 @@ impl TrafficShape {
         }
     }
 
-    /// A region's share at a time in microseconds since the load began, and until when it has that:
-    /// always later than that time.
+    /// Returns a region's share at `time` and the strictly later time at which it next changes. Times are microseconds
+    /// since the load began.
     pub(super) fn share_at(&self, region: usize, time: f64) -> (f64, f64) {
         let now = time as u64;
         match *self {
@@ -120,7 +120,7 @@ impl TrafficShape {
 mod tests {
     use super::*;
 
-    /// The total of a region from the beginning to a time, at a mean rate of 1 per microsecond.
+    /// Integrates a region's share from 0 to `end`.
     fn total(shape: &TrafficShape, region: usize, end: u64) -> f64 {
         let mut time = 0.0;
         let mut sum = 0.0;

@@ -61,7 +61,7 @@ fn requests_come_at_their_rate() {
     }
 }
 
-/// The dispersion of the number of requests in pieces of this length; 1 for a Poisson process.
+/// Returns the variance-to-mean ratio of requests per interval of length `piece`, which is 1 for a Poisson process.
 fn dispersion(times: &[u64], piece: u64) -> f64 {
     let mut counts = vec![0_f64; (times.last().expect("some") / piece) as usize];
     for at in times {
@@ -94,11 +94,11 @@ fn every_shape_has_the_mean_that_was_asked_for_and_its_own_ups_and_downs() {
     let more = 10.0 / mean;
     let flash = TrafficShape::Flash { regions: 3, base, more, region: 1, every, duration };
     let one = TrafficShape::Still(vec![0.0, 1.0, 0.0]);
-    // For each: region 1's share of all, and the part of that in the two seconds from second 5 on.
+    // Each case has region 1's share of the traffic, and the fraction of that between seconds 5 and 7.
     for (shape, here, then) in [
         (one, 1.0, 2.0 / 210.0),
         (moving, 1.0 / 3.0, 3.0 * 0.9 * 2.0 / 210.0),
-        // Around 60° of its day before its noon at second 10: 1 + 0.9 * cos 48°, for the mean of that.
+        // This interval is centered 48° before the peak at second 10, so its mean rate is about 1 + 0.9 * cos 48°.
         (sine, 1.0 / 3.0, (1.0 + 0.9 * 0.666) * 2.0 / 210.0),
         (flash, base / 3.0 + more * 2.0 / 7.0, 0.0),
     ] {
@@ -146,7 +146,7 @@ fn callers_are_drawn_from_their_own_load() {
     assert_eq!(seen, [3, 4]);
 }
 
-/// All that a source makes.
+/// Collects all of a source's requests.
 fn requests(source: &mut ArrivalSource) -> Vec<(SimTime, Arrival)> {
     let mut next = || source.next(SimTime(0)).map(|at| (at, source.arrival()));
     std::iter::from_fn(&mut next).collect()

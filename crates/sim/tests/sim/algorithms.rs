@@ -63,14 +63,14 @@ fn an_eventual_bucket_leaves_a_region_that_is_cut_off_its_part_of_the_rate() {
     let partition = "duration = '30s'\nload = [{ caller = 'user', multiple = 3.0 }]\n\
                partition = [{ from = 'ap', to = '*', both_ways = true, start = '5s', end = '20s' }]";
     let eventual = simulate("token-bucket", "eventual", partition);
-    // Each side has kept to its rate, so the bucket is empty at the heal. That is one more burst. Another passes
-    // while the backlog is forgiven, and a third of one before the cut is noticed.
+    // Each side keeps to its rate, so the bucket is empty when the partition heals, which allows one extra burst.
+    // Another passes while the backlog is forgiven, and a third of one before the partition is detected.
     assert!(eventual.admitted.abs_diff(31 * 300) < 700, "{eventual}");
 }
 
 #[test]
 fn light_use_moves_no_shares_and_is_never_refused() {
-    // Had `ap` given its share away, it would refuse during the cut.
+    // If `ap` had transferred its share away, it would deny requests during the partition.
     let loads = "duration = '25s'\nload = [\
                  { caller = 'user', per_second = 30.0, weights = { eu = 1.0 } },\
                  { caller = 'user', per_second = 60.0, weights = { ap = 1.0 }, start = '10s', end = '15s' }]\n\

@@ -1,4 +1,4 @@
-//! Use that is known only afterwards: reports and partial settlements.
+//! Usage that is known only after the fact: reports and partial settlements.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! The command line: its output, and its exit codes.
+//! Tests the CLI's output and exit codes.
 
 use std::{
     fs,
@@ -100,7 +100,7 @@ fn a_violated_checker_is_exit_one() {
     assert!(json["convergence_ms"].is_null(), "{json}");
 }
 
-/// A swarm whose counts would have to reach another continent in ten milliseconds: most of its worlds fail.
+/// A swarm that requires intercontinental convergence within 10 ms, so most of its seeds fail.
 const HASTY: &str = "name = \"hasty\"\n[swarm]\nregions = [2, 2]\nnodes_per_region = [1, 1]\n\
     safety = \"2s\"\nrecover_within = \"5s\"\nconverge_within = \"10ms\"\nfaults = [\"store-slow\", \"partition\"]";
 
@@ -118,7 +118,7 @@ fn a_seed_that_fails_is_reported_with_the_command_that_runs_it_again() {
     let seeds: Vec<_> = failures.iter().map(|f| f["seed"].as_u64().expect("a seed")).collect();
     assert!(seeds.is_sorted() && seeds.iter().all(|seed| (100..106).contains(seed)), "{seeds:?}");
     for failure in failures {
-        // With many callers not all views are compared; then the frames show the violation.
+        // Either checker may be the first to report the violation.
         let reported = failure["told"][0].as_str().expect("a text");
         let expected = ["convergence", "conservation"];
         assert!(expected.iter().any(|name| reported.starts_with(name)), "{json}");
@@ -179,7 +179,7 @@ fn mistakes_are_exit_two_and_reported_on_stderr() {
         (&["fly"], "fly"),
         (&["explore", &bad, "--seeds", "1..9"], "windows"),
         (&["explore", &bad], "--seeds"),
-        (&["explore", &bad, "--seeds", "9..1"], "no seed"),
+        (&["explore", &bad, "--seeds", "9..1"], "range is empty"),
         (&["explore", &bad, "--seeds", "9"], "0..200"),
         (&["explore", &bad, "--seeds", "1..9", "--jobs", "0"], "--jobs"),
         (&["run", &quick, "--save-scenario", "x.toml"], "--save-scenario"),

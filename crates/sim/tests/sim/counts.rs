@@ -1,4 +1,4 @@
-//! The stores hold the counts: nodes, stores and links fail, and no count is lost.
+//! Counts survive failures of nodes, stores and links.
 
 use std::{
     fs,
@@ -25,7 +25,7 @@ fn simulate(name: &str, changes: &[(&str, &str)]) -> RunReport {
         text = text.replace(from, to);
     }
     let scenario = Scenario::parse(&text, name, &dir()).unwrap_or_else(|error| panic!("{error}"));
-    run(&scenario, 1).expect("little to measure")
+    run(&scenario, 1).expect("a small scenario")
 }
 
 #[track_caller]

@@ -5,7 +5,7 @@ use std::{fs, process::Command};
 use crate::scratch::dir;
 use tidegate_sim::scenario::{RequestSource, Scenario};
 
-/// Ten a second. Two callers stay within that, and one asks for three times as much.
+/// A limit of 10 per second. Two callers stay within it, and one sends three times as much.
 const SECOND: &str = r#"
 name = "</script>"
 duration = "20s"
@@ -107,8 +107,8 @@ fn access_logs_of_several_regions_become_one_recording() {
     let json = "format = 'json', file = 'all.json', time = 'ts', region = 'at', cost = 'n'";
     assert_eq!(requests(json), Ok(vec![(0, 1, 0, 7)]));
     for (log, expected) in [
-        (nginx.replace("remote_addr", "ip"), "eu.log: line 1: no column is called `ip`"),
-        (nginx.replace("eu =", "mars ="), "no region is called `mars`"),
+        (nginx.replace("remote_addr", "ip"), "eu.log: line 1: unknown column `ip`"),
+        (nginx.replace("eu =", "mars ="), "unknown region `mars`"),
         (json.replace("region = 'at', ", ""), "`file` and the column `region`"),
     ] {
         let message = requests(&log).unwrap_err();

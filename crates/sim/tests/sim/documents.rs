@@ -1,4 +1,4 @@
-//! The documents show what the simulator prints. After a change that is meant, this writes their figures anew:
+//! Checks that the documentation matches the simulator's output. After an intentional change, regenerate it with:
 //!
 //! ```sh
 //! WRITE_DOCUMENTS=1 cargo test --profile sim --test sim -- shows_what_is_printed every_fault_by_itself
@@ -15,14 +15,14 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
-/// Splits a text around the part between two marks.
+/// Splits `text` into the parts before, between and after two markers.
 pub(crate) fn split<'a>(text: &'a str, [start, end]: [&str; 2]) -> [&'a str; 3] {
     let from = text.find(start).unwrap_or_else(|| panic!("{start:?} is missing")) + start.len();
     let to = from + text[from..].find(end).unwrap_or_else(|| panic!("{end:?} is missing"));
     [&text[..from], &text[from..to], &text[to..]]
 }
 
-/// Asserts that a document has a text between two marks, or writes it there.
+/// Asserts that a document contains `printed` between two markers, or updates it if `WRITE_DOCUMENTS` is set.
 pub(crate) fn assert_documented(document: &str, marks: [&str; 2], printed: &str) {
     let path = root().join(document);
     // Several tests write to one document.

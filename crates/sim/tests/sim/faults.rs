@@ -1,4 +1,5 @@
-//! Every fault by itself: its scenario holds, the fault has an effect, and the documents have its figures.
+//! Runs each fault in isolation, checking that its scenario passes, the fault has an effect, and the documented results
+//! are current.
 
 use std::{
     fs,
@@ -13,7 +14,7 @@ use tidegate_sim::{
 
 use crate::documents::assert_documented;
 
-/// The head of the table in config/scenarios/README.md.
+/// The table header in config/scenarios/README.md.
 const HEAD: &str = "\
 | scenario | requests | without store | of which shed | breakers opened | unanswered | wrong admits | lost | lost though known | time to normal |
 |---|---:|---:|---:|---:|---:|---:|---:|---:|---:|
@@ -24,7 +25,7 @@ fn dir() -> PathBuf {
 }
 
 fn result(scenario: &Scenario, seed: u64) -> RunReport {
-    run(scenario, seed).expect("little to measure")
+    run(scenario, seed).expect("a small scenario")
 }
 
 /// How often circuit breakers opened for a reason.
@@ -51,7 +52,7 @@ fn line(name: &str, report: &RunReport) -> String {
 
 #[test]
 fn every_fault_by_itself_holds_and_is_felt() {
-    // By name: the effect that the report must show, so that no fault is one in name only.
+    // The effect that each scenario's report must show, to prove that the fault was injected.
     type FaultEffect = fn(&RunReport) -> bool;
     let without_store: FaultEffect = |r| r.regions["us-east"].without_store > 20;
     let normal: FaultEffect = |r| r.normal_ms.is_some();
@@ -64,7 +65,7 @@ fn every_fault_by_itself_holds_and_is_felt() {
         }),
         ("clock-of-a-node", any),
         ("clock-skew", any),
-        // Of 13 units one for each of four other regions, and under `eventual` one more that was under way.
+        // Out of 13 units, the error is one for each of the four other regions, plus one in flight under `eventual`.
         ("leftovers", |r| {
             let of = |name| r.limits.iter().find(|l| l.name == name).map(|l| l.accuracy);
             let about = of("about/budget");
@@ -96,14 +97,14 @@ fn every_fault_by_itself_holds_and_is_felt() {
         }),
         ("refunds", |r| r.refunded > 5_000 && r.under.mean_pct < 6.0 && r.normal_ms.is_some()),
         ("region-crashed", unanswered),
-        // Its third is stranded for nine seconds, and then shared by the others.
+        // The lost region's third is stranded for nine seconds, then redistributed.
         ("region-gone", |r| {
             let there = &r.regions["us-west"];
             there.admitted > 4_700 && r.under.mean_pct > 10.0 && r.over.worst_pct == 0.0
         }),
-        // A third is left to it until it is considered dead; without that the third would be lost to the end.
+        // The lost region keeps its third only until it is presumed dead, not for the rest of the run.
         ("region-gone-eventual", |r| r.under.mean_pct < 8.0 && r.under.worst_pct > 25.0),
-        // Each side of the cut spends only its own share.
+        // Each side of the partition spends only its own share.
         ("region-joins", |r| r.over.mean_pct < 1.0 && r.regions["eu-west"].denied > 2_000),
         // The quota of 400, and the region's share once more.
         ("region-wiped-partitioned", |r| r.admitted == 600),
@@ -111,7 +112,7 @@ fn every_fault_by_itself_holds_and_is_felt() {
         ("sibling-partitioned", |r| r.under.mean_pct < 5.0 && r.over.mean_pct < 1.0),
         ("store-clock-ahead", slow),
         ("store-clock-steps", normal),
-        // Nothing is spent while the clocks disagree, and by both regions before and after.
+        // Both regions admit requests before and after the skew, but not during it.
         ("store-clock-strict", |r| {
             r.regions.values().all(|of| of.denied > 1_000 && of.admitted > 200)
         }),
@@ -131,20 +132,21 @@ fn every_fault_by_itself_holds_and_is_felt() {
             r.regions["us-east"].without_store > 20 && opened(r, "consecutive_failures") > 0
         }),
         ("store-slow", without_store),
-        // Both servers receive calls, and together admit no more than one may.
+        // Both servers receive calls, yet their combined admissions stay within the quota.
         ("store-split", |r| r.by_replaced > 5 && r.over.worst_pct == 0.0),
         ("store-too-slow", |r| opened(r, "slow") == 2 && opened(r, "probe") > 0),
         ("store-twice", normal),
         ("store-wiped", normal),
-        // Without recovery it would refuse everything after the first third.
+        // Without recovery, the region would deny everything after the first third.
         ("store-wiped-long-window", |r| {
             let there = &r.regions["us-east"];
             there.denied > 0 && there.admitted * 100 > there.offered * 99
         }),
-        // The run covers 40 minutes of a day, in which all stores lose their memory. What fits is admitted, at the
-        // second attempt at least.
+        // All stores lose their data during 40 minutes of a daily window. Requests within the quota succeed by the
+        // second attempt.
         ("stores-restarted", |r| r.over.worst_pct == 0.0 && r.regions["us-east"].denied > 0),
-        // Both regions spend all that they have: the bugs of `scripts/internal/mutations` would give them more.
+        // Both regions exhaust their allocations, so the bugs injected by `scripts/internal/mutations` would
+        // over-admit.
         ("transfers-reported-late", |r| {
             r.regions["us-west"].denied > 1_000 && r.regions["us-east"].denied > 1_000
         }),
@@ -172,7 +174,7 @@ fn every_fault_by_itself_holds_and_is_felt() {
             unexpected += &format!("{name}: {report}\n");
         }
         assert_eq!((report.wrong_admits, report.lost_though_known), (0, 0), "{name}: {report}");
-        // Three policies have a load each, a surge is one more, and some scenarios have other regions.
+        // These scenarios have extra loads or different regions.
         let other_traffic = [
             "answers-after-loss",
             "leftovers",

@@ -1,4 +1,4 @@
-//! Loads in scenario files: each has the requested mean, and mistakes are reported.
+//! Tests the rates and validation of loads in scenario files.
 
 use std::fs;
 
@@ -45,7 +45,7 @@ fn parse(load: &str) -> Scenario {
     parse_in("loads", load).unwrap_or_else(|error| panic!("{error}"))
 }
 
-/// All requests of a scenario's loads in this number of seconds, whatever its own length is.
+/// Generates `seconds` of a scenario's requests, ignoring its configured length.
 fn requests(scenario: &Scenario, seconds: u64) -> Vec<(SimTime, Arrival)> {
     // All tests have one load, or loads of one caller each.
     let first: Vec<usize> = (0..scenario.loads.len()).collect();
@@ -126,14 +126,14 @@ fn a_multiple_counts_what_requests_cost() {
         assert!((units / 600.0 - 1.0).abs() < 0.03, "{cost}: {units}");
         let requests: f64 = regions.iter().sum();
         assert!((100.0..310.0).contains(&requests), "{cost}: {requests}");
-        // One list adds to the next: requests are counted in callers too.
+        // The multiple applies per caller.
         let (_, for_two) = rates(&format!("callers = 2\nmultiple = 3.0\n{cost}"));
         assert!((for_two / 1_200.0 - 1.0).abs() < 0.03, "{cost}: {for_two}");
     }
 }
 
 fn result(load: &str) -> RunReport {
-    let report = run(&parse(load), 3).expect("little to measure");
+    let report = run(&parse(load), 3).expect("a small scenario");
     assert!(report.holds(), "{load}: {report}");
     report
 }
@@ -167,7 +167,7 @@ fn what_a_dead_store_refuses_is_lost_by_honest_callers() {
         .replace("LOAD", "multiple = 0.5\n[[store_fault]]\nregion = \"us\"\nstart = \"3s\"\nend = \"9s\"\ngone = 1.0");
     let scenario = Scenario::parse(&text, "s.toml", &dir("loads")).expect("good");
     let report = run(&scenario, 3).expect("little");
-    // A third of the requests comes to a region that refuses all of it, in six windows of the ten measured.
+    // One region, with a third of the traffic, denies everything in six of the ten measured windows.
     assert!((17.0..23.0).contains(&report.wrongful_denials_pct.unwrap()), "{report}");
     assert!((55.0..65.0).contains(&report.fairness_points), "{report}");
 }
@@ -186,7 +186,7 @@ fn a_trace_is_what_comes() {
     let offered = ["eu", "us", "ap"].map(|region| report.regions[region].offered);
     assert_eq!(offered, [600, 1_200, 600]);
     assert_eq!(report.admitted, 2_400, "100 units a second of each caller, of 200");
-    // Twelve windows less two, of three callers.
+    // Ten measured windows for each of three callers.
     assert_eq!(report.limits[0].accuracy.windows, 30);
     assert_eq!(report.seed, 1);
 }
@@ -206,16 +206,16 @@ fn mistakes_in_a_trace_are_reported_with_file_and_line() {
             "trace = \"mars.csv\"",
             &[
                 "load 1",
-                "mars.csv: line 3: no region is called `mars`; there are eu, us, ap",
+                "mars.csv: line 3: unknown region `mars`; available: eu, us, ap",
                 "line 4: time 0.5 is before 1",
             ] as &[_],
         ),
         ("trace = \"none.csv\"", &["none.csv"]),
         ("trace = \"long.csv\"", &["900000 ms", "`end`"]),
-        ("trace = \"named.csv\"\ncallers = 3", &["`callers` beside a trace"]),
+        ("trace = \"named.csv\"\ncallers = 3", &["`callers` conflicts with a trace"]),
         (
             "trace = \"named.csv\"\nmultiple = 3.0\nbursty = true\ncost = 2",
-            &["`multiple` beside `trace`", "`bursty`", "`cost`"],
+            &["`multiple` conflicts with `trace`", "`bursty`", "`cost`"],
         ),
     ] {
         let message = parse_in("bad-trace", load).expect_err(load).to_string();
@@ -243,7 +243,7 @@ fn mistakes_in_loads_are_reported_all_at_once() {
         ),
         (
             "multiple = 3.0\nsplit = { shape = \"one\", region = \"mars\" }",
-            &["no region is called `mars`"],
+            &["unknown region `mars`"],
         ),
         ("multiple = 3.0\nsplit = { shape = \"moving\", speed = 2 }", &["speed"]),
         ("multiple = 3.0\nsplit = 7", &["a name such as"]),
@@ -253,12 +253,12 @@ fn mistakes_in_loads_are_reported_all_at_once() {
             "split = { shape = \"flash\", add = 1.0, every = \"1s\" }",
             &["split.every must be longer"],
         ),
-        ("split = \"uniform\"", &["give either `multiple`"]),
-        ("multiple = 3.0\nsplit = \"one\"\nweights = { eu = 1.0 }", &["contradict"]),
+        ("split = \"uniform\"", &["set either `multiple`"]),
+        ("multiple = 3.0\nsplit = \"one\"\nweights = { eu = 1.0 }", &["mutually exclusive"]),
         ("multiple = 3.0\ncost = 0", &["`cost` must be 1 to 1000000"]),
         ("multiple = 3.0\ncost = -3", &["`cost` must be 1"]),
         ("multiple = 3.0\ncost = \"dear\"", &["{ uniform = [1, 10] }"]),
-        ("multiple = 3.0\ncost = { uniform = [9, 1] }", &["the least first"]),
+        ("multiple = 3.0\ncost = { uniform = [9, 1] }", &["minimum first"]),
         (
             "multiple = 3.0\ncost = { pareto = { shape = 0.0, max = 2000000 } }",
             &["pareto.shape", "1000000"],

@@ -1,4 +1,4 @@
-//! Tests of the simulator from outside, as one program: linking one is much faster than one for each topic.
+//! The simulator's integration tests, in one binary because that links much faster than one per topic.
 
 mod algorithms;
 mod budgets;

@@ -1,4 +1,4 @@
-//! Whole runs: they are reproducible, their results match the algorithms' notes, and every shipped scenario holds.
+//! End-to-end runs: reproducibility, expected algorithm behavior and the bundled scenarios.
 
 use std::{
     fs,
@@ -28,7 +28,7 @@ fn shipped(name: &str, changes: &[(&str, &str)]) -> Scenario {
 }
 
 fn result(scenario: &Scenario, seed: u64) -> RunReport {
-    run(scenario, seed).expect("little to measure")
+    run(scenario, seed).expect("a small scenario")
 }
 
 fn assert_holds(report: &RunReport) {
@@ -71,7 +71,7 @@ fn a_cut_is_paid_for_and_heals() {
 
 #[test]
 fn what_was_sent_into_a_cut_is_sent_again_after_it() {
-    // Callers so rare that most counts lost in the cut do not change again by themselves.
+    // Callers are so infrequent that most counts lost in the partition never change again.
     let changes = [
         ("quota = 6000", "quota = 6"),
         ("caller = \"api_key\"", "caller = \"api_key\"\ncallers = 300"),
@@ -214,7 +214,7 @@ fn days_of_a_time_zone_end_where_its_clocks_say() {
     let left_out = "date = \"2011-12-29\"";
     let apia = "begin = \"86392s\"";
     for changes in [
-        // No midnight.
+        // A day on which midnight is skipped.
         &[][..],
         // Days of 23 and of 25 hours, which end at other times than usual.
         &at("Europe/Zurich", "date = \"2027-03-27\"", "begin = \"82792s\""),
@@ -226,12 +226,12 @@ fn days_of_a_time_zone_end_where_its_clocks_say() {
         let report = result(&scenario, 1);
         assert_holds(&report);
         assert_eq!(report, result(&scenario, 1), "one seed is one run");
-        // Each limit gets 120 requests a second, for 8 s on either side. 300 of `strict` are spent twice, and no more;
-        // of `eventual` about as many.
+        // Each limit receives 120 requests per second for 8 s on either side of midnight, and admits its quota of 300
+        // twice: exactly under `strict`, approximately under `eventual`.
         let all = admitted(&report);
         assert!((1_160..=1_230).contains(&all), "{all} {report}");
     }
-    // Without the end of the day there is one window of each.
+    // Away from midnight, each limit has just one window.
     let whole = [("begin = \"86392s\"", "begin = \"3600s\"")];
     let report = result(&shipped("daylight-saving.toml", &whole), 1);
     assert_holds(&report);
@@ -254,7 +254,7 @@ fn a_billing_month_ends_on_its_callers_own_day() {
         .map(|begin| result(&shipped("billing-months.toml", &[("\"1382396s\"", begin)]), 1));
     assert_holds(&on_the_day);
     assert_holds(&before);
-    // Only the caller of the 17th gets its quota twice.
+    // Only the caller anchored to the 17th gets a second quota.
     let more = admitted(&on_the_day) - admitted(&before);
     assert!((260..=350).contains(&more), "{more} {on_the_day}");
 }
@@ -270,7 +270,7 @@ fn a_store_that_is_too_slow_is_left_alone_while_the_policies_answer() {
     for (region, counts) in &with.regions {
         assert_eq!(counts.without_store > 50, region == "us-east", "{with}");
     }
-    // Each policy answers in its own way, and all stores have its admissions in the end.
+    // Each policy applies its failure mode, and its admissions eventually reach all stores.
     for only in ["open", "closed"] {
         let changes: Vec<_> =
             [("open", "\"open\"\n"), ("closed", "\"closed\"\n"), ("degrade", "\"degrade\"\n")]
@@ -282,7 +282,7 @@ fn a_store_that_is_too_slow_is_left_alone_while_the_policies_answer() {
                 })
                 .to_vec();
         let changes: Vec<_> = changes.iter().map(|(a, b)| (a.as_str(), b.as_str())).collect();
-        // With room in the limit, only the policy decides.
+        // With ample quota, only the failure mode can deny requests.
         let roomy = [("quota = 110", "quota = 100000"), ("quota = 40", "quota = 40000")];
         let report = slow(&[changes.as_slice(), &roomy].concat());
         assert_holds(&report);
@@ -300,7 +300,7 @@ fn what_a_store_cannot_carry_out_is_shed_before_a_queue_grows() {
     };
     let found = surge("max_calls = 8192");
     let few = surge("max_calls = 64");
-    // With a small enough bound from the beginning no call waits in vain, and no breaker needs to open.
+    // With a low enough limit from the start, no call times out and no breaker opens.
     assert_eq!(few.breaker_opened.values().sum::<u64>(), 0, "{few}");
     assert_eq!(few.regions["us-east"].without_store, few.regions["us-east"].shed, "{few}");
     for report in [&found, &few] {
@@ -311,7 +311,7 @@ fn what_a_store_cannot_carry_out_is_shed_before_a_queue_grows() {
     }
 }
 
-/// Two regions that are cut off from each other each admit the whole of a monthly quota, in a run of 10 s.
+/// Two partitioned regions each admit a full monthly quota in a 10 s run.
 #[test]
 fn a_month_that_the_run_cuts_off_is_measured() {
     let text = r#"

@@ -1,4 +1,4 @@
-//! Mistakes in scenarios: all are reported at once, with place and remedy.
+//! Scenario validation reports all errors at once, each with a location and a suggested fix.
 
 use std::path::Path;
 
@@ -33,7 +33,7 @@ fn parse(text: &str) -> Result<Scenario, ScenarioError> {
     Scenario::parse(text, "s.toml", Path::new(env!("CARGO_MANIFEST_DIR")))
 }
 
-/// The errors of the good scenario with one change.
+/// Returns the errors caused by one replacement in the valid scenario.
 #[track_caller]
 fn errors(from: &str, to: &str) -> String {
     assert!(GOOD.contains(from), "{from:?}");
@@ -73,7 +73,7 @@ fn unknown_fields_and_bad_spans_are_reported_with_their_line() {
 #[test]
 fn a_day_is_no_length_to_count_windows_by() {
     let day = "window = \"day\"\ntime_zone = \"Europe/Zurich\"";
-    assert_error("window = \"1s\"", day, &["windows", "give `duration`"]);
+    assert_error("window = \"1s\"", day, &["windows", "set `duration`"]);
     let text = GOOD.replace("window = \"1s\"", day).replace("windows = 5", "duration = \"5s\"");
     assert!(parse(&text).is_ok());
     let dated = |line: &str| parse(&text.replace("policies =", &format!("{line}\npolicies =")));
@@ -87,7 +87,7 @@ fn a_day_is_no_length_to_count_windows_by() {
         "2027-03-28T00",
     ] {
         let message = dated(&format!("date = \"{bad}\"")).expect_err(bad).to_string();
-        assert!(message.contains("is no date"), "{message}");
+        assert!(message.contains("is not a date"), "{message}");
     }
     // Midnight of the 28th in Zurich is the first after midnight of the 27th in UTC; that day has 23 hours.
     let scenario = dated("date = \"2027-03-27\"\nbegin = \"82799s\"").expect("good");
@@ -122,9 +122,9 @@ fn all_mistakes_are_reported_at_once() {
     for part in [
         "either `multiple`",
         "\"odd\"",
-        "no region is called `mars`; there are eu, us",
+        "unknown region `mars`; available: eu, us",
         "`end` must be after `start`",
-        "no node is called `eu-7`; there are eu-0, us-0",
+        "unknown node `eu-7`; available: eu-0, us-0",
         "after the load's end",
         "add up to more than 1",
         "`late` without `late_by`",
@@ -175,7 +175,7 @@ fn what_cannot_be_simulated_is_refused() {
     assert_error(
         "multiple = 2.0",
         "multiple = 2.0\nstart = \"90s\"",
-        &["load 1", "after all load"],
+        &["load 1", "after the load phase"],
     );
     let unmatched =
         GOOD.replace("key = [\"user\"]", "match = { route = \"/x\" }\nkey = [\"user\"]");

@@ -1,6 +1,6 @@
-//! Random worlds: whatever fails among links, nodes, stores and clocks, no checker finds a violation.
+//! Swarm tests: no combination of link, node, store and clock faults may violate a checker.
 //!
-//! These few have fixed seeds. `scripts/internal/worlds` runs ten thousand fresh ones.
+//! These tests use a few fixed seeds. `scripts/internal/worlds` runs ten thousand fresh ones.
 
 use std::{ops::Range, path::Path};
 
@@ -10,7 +10,7 @@ use tidegate_sim::{
     source::ScenarioSource,
 };
 
-/// Runs these seeds of a swarm in `config/scenarios`. All must hold.
+/// Asserts that the given seeds of a swarm in `config/scenarios` all pass.
 fn assert_scenarios_pass(file: &str, seeds: Range<u64>) -> Exploration {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../config/scenarios").join(file);
     let swarm = ScenarioSource::load(&path).unwrap_or_else(|error| panic!("{error}"));
@@ -25,7 +25,7 @@ fn the_first_fifty_worlds_hold() {
     let result = assert_scenarios_pass("swarm.toml", 0..50);
     assert_eq!(result.seeds, 50);
     assert_eq!((result.wrong_admits, result.lost_though_known), (0, 0));
-    // Without faults they would hold easily.
+    // Passing means little unless the faults had an effect.
     assert_eq!(result.never_reached(), [], "{result}");
     assert!(result.worlds.len() > 20 && result.worlds.values().all(|n| *n > 2), "{result}");
     assert!(result.without_store > 50 && result.unanswered > 50, "{result}");
@@ -36,42 +36,42 @@ fn the_first_fifty_worlds_hold() {
 #[test]
 fn worlds_that_once_failed_hold() {
     for (file, seed) in [
-        // A suspended shadow limit had repeated requests charged again.
+        // A suspended shadow limit caused retried requests to be charged twice.
         ("swarm.toml", 17_985_942_540_746),
-        // A node merged into a replaced server after the sweep had passed.
+        // A node merged into a replaced server after anti-entropy had passed the key.
         ("swarm.toml", 17_985_942_542_387),
-        // The sweep left out a window that had not begun.
+        // Anti-entropy skipped a window that had not yet started.
         ("swarm-meters.toml", 17_985_942_542_699),
         // Records expired too early while cluster time ran at half speed.
         ("swarm-meters.toml", 17_985_942_542_725),
-        // A store was lost before its epoch was reported, and got no sweep.
+        // A store was lost before its epoch was reported, so no anti-entropy pass was triggered.
         ("strict-many.toml", 17_985_968_816_501),
-        // A stalled outbox had the last copy of a count, and delivered it after the receiver's sweep.
+        // A stalled outbox held the last copy of a count and delivered it after the receiver's anti-entropy pass.
         ("swarm.toml", 17_986_126_922_285),
         // Such a copy returned to its own region, but never reached a third one that had lost it too.
         ("strict-many.toml", 17_987_014_886_368),
         // All reports of a store's first epoch were lost, and then the store.
         ("swarm.toml", 17_990_000_002_352),
-        // The checker took the refunds of a sliding log for an excess.
+        // The checker mistook a sliding log's refunds for over-admission.
         ("swarm-meters.toml", 17_990_000_002_585),
         // An old dump brought back counts that both regions had lost.
         ("strict-many.toml", 17_990_000_005_982),
-        // A count of a replaced server arrived behind the sweep, in one region only.
+        // A count from a replaced server reached only one region, after anti-entropy had passed the key.
         ("strict-many.toml", 17_986_198_405_969),
-        // A copy with the last count of a lost store was on a slow link, and arrived behind the sweep.
+        // A slow link delayed the last copy of a lost store's count until anti-entropy had passed the key.
         ("swarm.toml", 17_986_440_922_298),
-        // A sweep read a wiped store before its nodes had healed it.
+        // Anti-entropy read a wiped store before its nodes had restored it.
         ("swarm.toml", 17_986_494_701_466),
         // The checker saw a step of a clock only after the store had begun the next window.
         ("swarm-meters.toml", 17_986_569_353_370),
-        // A record was evicted with its change, and cached again. No sweep followed.
+        // A record was evicted with its pending change and then cached again, without triggering anti-entropy.
         ("swarm.toml", 17_987_236_432_417),
     ] {
         assert_scenarios_pass(file, seed..seed + 1);
     }
 }
 
-/// Worlds of `strict` limits alone keep the bound and recover in time, whatever happens to stores and weights.
+/// `strict` limits stay within their bound and recover in time, whatever happens to stores and weights.
 #[test]
 fn fifty_strict_worlds_hold() {
     let result = assert_scenarios_pass("strict.toml", 150..200);

@@ -98,7 +98,7 @@ fn a_variant_differs_in_what_it_names_and_repeats() {
     let [eventual, slow] = &reports[..] else { panic!("two") };
     assert!(slow.under.mean_pct > eventual.under.mean_pct, "{eventual}{slow}");
     assert!(slow.bytes_per_admitted < 0.7 * eventual.bytes_per_admitted, "{eventual}{slow}");
-    // By itself it is the same run.
+    // A variant without overrides matches the base scenario.
     let alone = BASE.to_owned();
     let scenario = Scenario::parse(&alone, "s.toml", &dir("variants")).expect("good");
     assert_eq!(tidegate_sim::run(&scenario, 7).expect("little"), *eventual);
@@ -175,7 +175,7 @@ fn mistakes_are_reported_with_the_variant() {
     }
     let many: String = (0..17).map(|n| format!("[[variant]]\nname = \"{n}\"\n")).collect();
     assert!(parse(&many).expect_err("many").to_string().contains("at most 16"));
-    // Mistakes in the shared part are reported with their line.
+    // Errors in the shared part include line numbers.
     let message = Variants::parse(&format!("gosip = 3\n{BASE}{TWO}"), "s.toml", &dir("variants"));
     assert!(message.expect_err("unknown").to_string().contains("line 1"));
 }

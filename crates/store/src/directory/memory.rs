@@ -19,10 +19,10 @@ use super::{
 };
 use crate::StoreError;
 
-/// In a snapshot, the queued events are notes with this number.
+/// The ID under which snapshots store queued events as annotations.
 const QUEUE: LimitId = LimitId(2);
 
-/// The notes of one slice, each with its expiry.
+/// The annotations of one slice, with their expiry times.
 type AnnotationTable = HashMap<Key, (StoreTime, Arc<[u8]>)>;
 
 #[derive(Debug)]
@@ -57,7 +57,7 @@ impl MemoryDirectory {
         }
     }
 
-    /// Stores a note, and returns whether there was room.
+    /// Stores an annotation. Returns false if the slice is full.
     fn put(&self, key: Key, expires: StoreTime, bytes: Arc<[u8]>) -> bool {
         let mut table = self.annotations[CallerSlice::of(key.caller).0].lock();
         let before = table.get(&key).map(|(expires, _)| *expires);
@@ -163,14 +163,14 @@ impl MemoryDirectory {
         }
     }
 
-    /// Removes what has expired of the rankings, and of the notes of one slice.
+    /// Removes expired rankings, and expired annotations in one slice.
     pub(crate) fn sweep(&self, slice: CallerSlice) {
         let now = self.clock.store_time();
         self.annotations[slice.0].lock().retain(|_, (expires, _)| *expires > now);
         self.rankings.lock().retain(|_, ranking| ranking.expires > now);
     }
 
-    /// Passes every note and every queued event to `write`, for a snapshot. Rankings are built anew after a start.
+    /// Passes every annotation and queued event to `write`, for a snapshot. Rankings are rebuilt after a restart.
     pub(crate) fn copy<E>(
         &self,
         mut write: impl FnMut(&Key, StoreTime, &[u8]) -> Result<(), E>,

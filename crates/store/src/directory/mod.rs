@@ -1,7 +1,8 @@
-//! The directory of a region: what its store keeps beside the counts, so that operators can list callers.
+//! A region's directory: metadata stored alongside the counts so that operators can list callers.
 //!
-//! It has **notes** (bytes under a key, such as a caller's name), **rankings** (the callers with the highest scores),
-//! a queue of **events**, and the addresses of its **nodes**. No check waits for any of them. [`Directory`](crate::Directory) has the calls.
+//! It holds **annotations** (bytes under a key, such as a caller's labels), **rankings** (the top callers by score), a
+//! queue of **events**, and the addresses of **nodes**. Checks never wait for it. See [`Directory`](crate::Directory)
+//! for the operations.
 
 use std::sync::Arc;
 
@@ -15,14 +16,15 @@ pub(crate) use memory::MemoryDirectory;
 
 mod memory;
 
-/// The most callers of a ranking.
+/// The maximum number of callers in a ranking.
 pub const MAX_RANKED: usize = 512;
-/// The most events that wait in a region.
+/// The maximum number of queued events per region.
 pub const MAX_EVENTS: usize = 100_000;
-/// The notes that show which events were raised.
+/// The ID of the annotations that record which events were raised.
 pub(crate) const MARKS: LimitId = LimitId(1);
 
-/// One of the equal parts into which all stores divide their callers. Regions read the same slice to add it up.
+/// One of the equal partitions of the caller space. All stores use the same ones, so a slice can be summed across
+/// regions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CallerSlice(pub(crate) usize);
 
@@ -46,16 +48,16 @@ impl CallerSlice {
     }
 }
 
-/// Bytes to store under a key. They replace earlier ones, and last as long as those would have at least.
+/// Bytes to store under a key. Overwriting an annotation never shortens its lifetime.
 #[derive(Debug, Clone)]
 pub struct Annotation {
-    /// Its `limit` is a number that no real limit has.
+    /// The key, whose `limit` is an ID that no real limit uses.
     pub key: Key,
-    /// How long it is stored at least.
+    /// The minimum time to keep the annotation.
     pub ttl: Micros,
     /// 1 byte to 64 KiB.
     pub bytes: Arc<[u8]>,
-    /// The bytes that must be stored for the write to succeed. Empty if the key must have no note.
+    /// The expected current value. Empty if the key must not exist.
     pub replaces: Vec<u8>,
 }
 
@@ -75,7 +77,7 @@ pub struct NewEvent {
     pub id: Caller,
     /// How long the ID is remembered.
     pub remember: Micros,
-    /// At most 4,096 bytes, which no event with another ID has.
+    /// The payload: at most 4,096 bytes, and unique to this ID.
     pub bytes: Vec<u8>,
 }
 

@@ -14,9 +14,9 @@ use super::{
     tls::RedisTlsConnector,
 };
 
-/// Characters of a host's name, at most.
+/// The maximum length of a host name.
 const MAX_HOST_CHARS: usize = 253;
-/// How long one sentinel may take to connect, and to answer.
+/// The connect and response timeout for each sentinel.
 const MAX_QUERY: Duration = Duration::from_millis(500);
 
 /// How to find the server.
@@ -36,7 +36,7 @@ pub(super) struct Sentinels {
     tls: Option<RedisTlsConnector>,
 }
 
-/// Some servers of a cluster, and how to log in at all of them.
+/// A cluster's seed servers and its credentials.
 pub(super) struct ClusterSeeds {
     pub(super) addresses: Vec<(String, u16)>,
     login: RedisLogin,
@@ -58,14 +58,14 @@ impl ClusterSeeds {
         self.tls.is_some()
     }
 
-    /// One of its servers.
+    /// Returns the endpoint for a server in the cluster.
     pub(super) fn server(&self, host: &str, port: u16) -> RedisEndpoint {
         RedisEndpoint::new(host, port, self.login.clone(), self.tls.clone())
     }
 }
 
 impl ServerLocator {
-    /// The server, wherever it is now.
+    /// Resolves the server's current endpoint.
     pub(super) async fn server(&self) -> Result<RedisEndpoint, StoreError> {
         match self {
             Self::At(server) => Ok(server.clone()),
@@ -76,7 +76,7 @@ impl ServerLocator {
         }
     }
 
-    /// Whether the primary is known to have moved. Sentinels that do not answer are no reason to leave a server.
+    /// Whether the primary is known to have moved. Returns false if no sentinel responds.
     pub(super) async fn has_moved(&self, server: &RedisEndpoint) -> bool {
         let is_elsewhere =
             |now: SentinelReply| (&*now.host, now.port) != (&*server.host, server.port);
@@ -112,8 +112,8 @@ impl Sentinels {
         Self { name, endpoints, login, tls }
     }
 
-    /// Finds the primary. All sentinels are queried at once, and the one with the latest failover is believed: one that
-    /// was cut off still names the old primary.
+    /// Queries all sentinels concurrently for the primary. The latest failover wins, because a partitioned sentinel
+    /// still reports the old primary.
     async fn primary(&self) -> Result<SentinelReply, StoreError> {
         let name = &self.name;
         let responses = self.endpoints.iter().map(async |sentinel| {
@@ -145,7 +145,7 @@ impl Sentinels {
     }
 }
 
-/// A sentinel's answer about a primary.
+/// A sentinel's response about a primary.
 struct SentinelReply {
     host: String,
     port: u16,
@@ -179,7 +179,7 @@ async fn query(sentinel: &RedisEndpoint, name: &str) -> Result<SentinelReply, St
     known().ok_or_else(|| StoreError::unreadable("it does not report the primary's address".into()))
 }
 
-/// Whether a text may be a host's name or address. Servers name other servers, and the names are logged.
+/// Whether `text` is a plausible host name or address. These come from servers and end up in logs.
 pub(super) fn is_host(text: &str) -> bool {
     let may_stand =
         |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b':' | b'%');

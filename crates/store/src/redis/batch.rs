@@ -1,7 +1,7 @@
-//! Sends the commands of concurrent checks in one call of the script, which decides each by itself.
+//! Batches the commands of concurrent checks into one script call, which applies each independently.
 //!
-//! No command waits for a batch to fill. A batch has what arrived in one turn of the runtime, or while the bucket's
-//! earlier calls were under way. So batches grow when Redis is slow, which makes each check cheaper for it.
+//! Commands never wait for a batch to fill. A batch contains whatever arrived in one scheduler tick, or while the
+//! shard's earlier calls were in flight. Batches therefore grow when Redis is slow, which lowers its cost per check.
 
 use std::{collections::VecDeque, future, panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
@@ -20,12 +20,13 @@ use tokio::{
 use super::{RedisStore, call::StepResults};
 use crate::CallStatus;
 
-/// The most operations of a batch. Other clients wait for Redis meanwhile, for about half a millisecond.
+/// The maximum number of operations per batch. A full batch blocks Redis for about half a millisecond.
 const MAX_OPERATIONS: usize = 64;
-/// A distant server gets one more call for each such part of its round trip. A command waits about this long at most.
+/// One extra call may be in flight for each multiple of this in the round-trip time, which roughly bounds queueing
+/// delay.
 const ROUND_TRIP_PER_CALL: Duration = Duration::from_micros(250);
 
-/// The commands that wait for a call to one bucket. The guard of its server bounds them.
+/// Commands queued for one shard. The server's guard bounds the queue's length.
 pub(super) struct CommandQueue(Mutex<QueueState>);
 
 #[derive(Default)]
@@ -74,7 +75,7 @@ impl CommandQueue {
         needs_sender
     }
 
-    /// Takes the next batch. An empty one ends its sender.
+    /// Takes the next batch. If it is empty, the sender must exit.
     fn take(&self, is_first: bool) -> Vec<WaitingCommand> {
         let mut queue = self.0.lock();
         queue.is_sender_starting &= !is_first;
@@ -91,7 +92,7 @@ impl CommandQueue {
 }
 
 impl RedisStore {
-    /// Carries out a command in the next batch of its bucket. If that is not sent within `within`, the command is not.
+    /// Applies a command as part of its shard's next batch. The command is dropped if it cannot be sent in time.
     pub(super) async fn step_in_batch(
         self: &Arc<Self>,
         shard: StoreShard,
@@ -156,7 +157,7 @@ impl RedisStore {
         until: Instant,
     ) -> StepResults {
         let commands: Vec<_> = commands.iter().collect();
-        // A panic fails only its batch. It must not end the sender uncounted, or the bucket would have none left.
+        // Confine a panic to its batch. If it killed the sender, the sender count would leak and the shard would stall.
         let results = AssertUnwindSafe(self.steps(shard, &commands, until)).catch_unwind().await;
         let results = results.unwrap_or(Err(StoreFailure::Broken.into()));
         results.unwrap_or_else(|error| vec![Err(error); commands.len()])

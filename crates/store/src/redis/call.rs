@@ -1,4 +1,4 @@
-//! One call of the step with several commands, and its reply. `step/arguments.lua` describes both.
+//! Encodes a batch of commands for the step script and decodes its reply. See `step/arguments.lua` for the format.
 
 use redis::{Cmd, Value};
 use tidegate_core::{
@@ -20,13 +20,13 @@ use super::{
 };
 use crate::StoreClaim;
 
-/// Room for an operation, in bytes. Few need more.
+/// The buffer space to reserve per operation. Few need more.
 const OPERATION_BYTES: usize = 96;
 
 /// The result of each command of a call.
 pub(super) type StepResults = Vec<Result<StoreReply, StoreError>>;
 
-/// The script's ways to carry out a command, in the order of its keys and results.
+/// The script's execution paths, in the order of its keys and results.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Path {
     Charges,
@@ -34,7 +34,7 @@ enum Path {
     General,
 }
 
-/// Commands whose records are in one bucket.
+/// Commands whose records are in one shard.
 pub(super) struct StepCall<'a> {
     /// Each with its index among the commands that were given, ordered by path.
     commands: Vec<(Path, usize, &'a StoreCommand)>,
@@ -53,13 +53,13 @@ pub(super) struct Sender<'a> {
 
 /// The reply to a call.
 pub(super) struct StepReply {
-    /// The count of this node's writing calls, or 0 if this was none.
+    /// This node's total number of writing calls, or 0 if this call wrote nothing.
     pub(super) calls: u64,
     pub(super) epoch: StoreEpoch,
     pub(super) results: StepResults,
 }
 
-/// Whether a command is one of merges.
+/// Whether a command consists of merges.
 pub(super) fn has_merges(command: &StoreCommand) -> bool {
     command.operations.first().is_some_and(|first| first.op_kind == OpKind::Merge)
 }
@@ -67,7 +67,7 @@ pub(super) fn has_merges(command: &StoreCommand) -> bool {
 impl<'a> StepCall<'a> {
     pub(super) fn new(commands: &[&'a StoreCommand]) -> Self {
         let path_of = |command: &StoreCommand| {
-            // A command without operations is one of no merges, which costs the script nothing.
+            // Treat an empty command as zero merges, which costs the script nothing.
             if has_merges(command) || command.operations.is_empty() {
                 Path::Merges
             } else if fast_path::has_fast_path_charges(command) {
@@ -134,7 +134,7 @@ impl<'a> StepCall<'a> {
         call
     }
 
-    /// Parses the answer. The results are in the order in which the commands were given.
+    /// Parses the response. The results are in the order in which the commands were given.
     pub(super) fn read(&self, response: &Value) -> Result<StepReply, StoreError> {
         let reply = match response {
             Value::BulkString(bytes) => self.read_values(&mut Unpacker(bytes)),
@@ -166,13 +166,13 @@ impl<'a> StepCall<'a> {
     }
 }
 
-/// The error of a command whose result makes no sense. The script validates less than the node does.
+/// The error for an invalid result. The script validates records less strictly than the node.
 fn damaged() -> StoreError {
     StoreError::new(StoreFailure::Record, "a caller's record is damaged".into())
 }
 
-/// Reads results one after the other. Each method returns `None` if the reply is malformed. A damaged record fails only
-/// its own command, since the others are of other callers.
+/// Reads results sequentially. Each method returns `None` if the reply is malformed. A corrupt record fails only its
+/// own command, since the others belong to different callers.
 struct ResultReader<'a, 'b> {
     values: &'a mut Unpacker<'b>,
     now: StoreTime,
@@ -182,14 +182,14 @@ struct ResultReader<'a, 'b> {
 impl ResultReader<'_, '_> {
     fn charges(&mut self, command: &StoreCommand) -> Option<Result<StoreReply, StoreError>> {
         let is_admitted = self.values.number()? == 1;
-        // If the core decided otherwise than the script, its reply would not show what Redis has.
+        // If the core disagrees with the script, its reply does not reflect the state in Redis.
         Some(self.replay(command)?.and_then(|reply| match reply {
             StoreReply::Done { admitted, .. } if admitted == is_admitted => Ok(reply),
             _ => Err(damaged()),
         }))
     }
 
-    /// The script carries out each merge by itself. If one fails, the others may be done, but a merge can be repeated.
+    /// The script applies merges independently, so some may succeed when one fails. Retrying them is safe.
     fn merges(&mut self, command: &StoreCommand) -> Option<Result<StoreReply, StoreError>> {
         let mut operations = Vec::with_capacity(command.operations.len());
         let mut failure = None;
@@ -245,7 +245,7 @@ impl ResultReader<'_, '_> {
     }
 }
 
-/// Every answer of Redis is parsed or refused.
+/// Checks that any reply is parsed or rejected without a panic.
 #[cfg(any(test, feature = "fuzzing"))]
 pub fn fuzz_reply(bytes: &[u8]) {
     use tidegate_core::{
@@ -289,7 +289,7 @@ mod tests {
         let peek = command(OpKind::Peek);
         let mut reply = Packer::with_capacity(0);
         reply.list(8);
-        // The head, and two refusals. The second has found no record.
+        // The header and two denials, the second without a record.
         reply.numbers(&[1, 1, 1, 0]);
         reply.bytes(b"damaged");
         reply.numbers(&[0]);

@@ -6,7 +6,7 @@ local now
 if string.sub(KEYS[#KEYS], -5) == 'clock' then
   local YEAR_2109 = 4398046511104
   local left = redis.call('PTTL', KEYS[#KEYS])
-  -- A key that moves to another server keeps its time to live, and not its instant. So it is set again now and then.
+  -- Migrating a key preserves its TTL rather than its absolute expiry, so reset it occasionally.
   if left < 0 or left % 128 == 0 then
     local reply = redis.pcall('SET', KEYS[#KEYS], '', 'PXAT', '4398046511104')
     if left < 0 and reply.err then return reply end

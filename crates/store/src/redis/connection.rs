@@ -1,4 +1,4 @@
-//! Connections to a server. Errors explain in terms of `store.url` why there is none.
+//! Connection setup, with errors that point to the relevant setting.
 
 use std::{io, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
@@ -28,7 +28,7 @@ use super::{
 
 /// The size limit of a response, in bytes. The largest has a batch of records with transfers between all regions.
 const MAX_RESPONSE_BYTES: usize = 8 << 20;
-/// Bytes of the answer to the first command, at most. It is one word, or an error.
+/// The size limit for the first response, which is a single word or an error.
 const MAX_GREETING_BYTES: u64 = 16 << 10;
 /// Addresses of one host that are tried at a time.
 const MAX_ADDRESSES: usize = 16;
@@ -38,7 +38,7 @@ pub(super) const WANTS_PASSWORD: &str = "the server requires a password, and `st
     write it before the host, as in redis://:password@host:port, or with a user as in \
     redis://user:password@host:port, or set `store.password_file`";
 
-/// What is wrong with user or password, if that is why a server refused.
+/// Explains an authentication error. Returns `None` for other errors.
 pub(super) fn login_error(error: &RedisError) -> Option<&'static str> {
     // Proxies use the words of Redis 5.
     let contains = |words: &str| error.to_string().contains(words);
@@ -73,9 +73,9 @@ pub(super) struct RedisEndpoint {
 /// Which address a connection goes to.
 #[derive(Clone)]
 enum AddressChoice {
-    /// The address of the host that answers first.
+    /// The address of the host that responds first.
     Any,
-    /// An address of the host that leads to no replica.
+    /// An address of the host that is not a replica.
     Primary,
     Socket(PathBuf),
 }
@@ -85,7 +85,7 @@ enum AddressChoice {
 pub(super) struct ConnectOptions<'a> {
     pub(super) credentials: &'a Credentials,
     pub(super) database: i64,
-    /// The bound on each step, and later on each answer.
+    /// The timeout for each setup step and each later response.
     pub(super) within: Duration,
 }
 
@@ -128,12 +128,12 @@ impl RedisEndpoint {
         self.login.database
     }
 
-    /// Sets another bound on the size of answers.
+    /// Sets another bound on the size of responses.
     pub(super) fn with_response_limit(self, max_answer_bytes: usize) -> Self {
         Self { max_answer_bytes, ..self }
     }
 
-    /// Connects, logs in, and selects a database. `within` bounds each step of that, and later each answer.
+    /// Connects, logs in, and selects a database. `within` bounds each step of that, and later each response.
     ///
     /// If the login is in a file, the connection logs in again whenever that changes.
     pub(super) async fn connect(
@@ -202,7 +202,7 @@ impl RedisEndpoint {
         }
     }
 
-    /// Waits for a step towards a connection.
+    /// Runs one connection setup step with a timeout.
     async fn in_time<T>(
         &self,
         within: Duration,
@@ -224,7 +224,7 @@ impl RedisEndpoint {
         };
         let handshake = time::timeout(options.within, Box::pin(tls.handshake(&self.host, stream)));
         // A server without TLS waits for the end of a line.
-        let stream = handshake.await.map_err(|_| no_tls("no answer in time"))?;
+        let stream = handshake.await.map_err(|_| no_tls("timed out"))?;
         let stream = stream.map_err(|error| no_tls(&error.to_string()))?;
         Box::pin(self.log_in(stream, address, options)).await
     }
@@ -279,7 +279,7 @@ impl RedisEndpoint {
         login.exec_async(connection).await.map_err(|error| self.no_login(&error))
     }
 
-    /// Why a connection could not be made.
+    /// Converts a connect error.
     fn no_connection(&self, error: &io::Error) -> StoreError {
         let kind = match error.kind() {
             io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound => StoreFailure::Unreachable,
@@ -293,7 +293,7 @@ impl RedisEndpoint {
         StoreError::new(kind, detail)
     }
 
-    /// Why the server did not answer the first command. TLS is named as the cause only after a test for it.
+    /// Diagnoses a failure of the first command. TLS is blamed only if a probe confirms that the server uses it.
     async fn no_greeting(
         &self,
         error: &RedisError,
@@ -316,13 +316,13 @@ impl RedisEndpoint {
             // With TLS 1.3, the server's verdict on the node's certificate comes after the handshake.
             Some(_) if error.to_string().contains("alert") => "check `store.cert` and `store.key`",
             Some(_) => "it may be a proxy that reaches no server, or it may require `store.cert`",
-            None => "it may be a proxy that reaches no server, or no Redis at all",
+            None => "it may be a proxy that reaches no server, or not a Redis server",
         };
         no_response(error, "the first command", remedy)
     }
 
-    /// Why the server did not accept the login. An unknown message is not repeated: a server that lacks the command
-    /// puts the password into it.
+    /// Diagnoses an authentication failure. Unknown messages are withheld, because a server without `AUTH` echoes the
+    /// password.
     fn no_login(&self, error: &RedisError) -> StoreError {
         if error.code().is_none() {
             return no_response(
@@ -332,25 +332,25 @@ impl RedisEndpoint {
             );
         }
         let problem = login_error(error).unwrap_or(
-            "the server answers AUTH with an error, which may contain the password and is not shown: does it support \
+            "the server responded to AUTH with an error, which may contain the password and is not shown: does it support \
              the user and password in `store.url`?",
         );
         StoreError::rejected(problem.replace("store.url", self.login.setting()))
     }
 }
 
-/// Whether the server rejects all commands of this node, given its answer to the first.
+/// Whether the server rejects all commands of this node, given its response to the first.
 fn is_turned_away(error: &RedisError, credentials: &Credentials) -> bool {
     match error.code() {
         Some("NOAUTH") => credentials.password.is_none(),
-        // It has no room for another client, or accepts none from other machines.
+        // The server has too many clients or is in protected mode.
         None | Some("ERR" | "DENIED") => true,
         // This user may not send PING, or the server cannot write at the moment: it still reports its cluster.
         Some(_) => false,
     }
 }
 
-/// Why the server did not answer a command of the login as it should. `remedy` is for a closed connection.
+/// Diagnoses a failed setup command. `remedy` is shown if the server closed the connection.
 fn no_response(error: &RedisError, command: &str, remedy: &str) -> StoreError {
     if error.is_timeout() || !error.is_io_error() {
         return StoreError::from_redis(error);
@@ -361,7 +361,7 @@ fn no_response(error: &RedisError, command: &str, remedy: &str) -> StoreError {
     ))
 }
 
-/// Connects to the first address that answers: the others may be of servers that are gone.
+/// Races connections to all addresses, since some may be stale.
 async fn first_of(addresses: impl Iterator<Item = SocketAddr>) -> io::Result<TcpStream> {
     let tries: Vec<_> = addresses.map(|address| Box::pin(TcpStream::connect(address))).collect();
     if tries.is_empty() {
@@ -370,8 +370,8 @@ async fn first_of(addresses: impl Iterator<Item = SocketAddr>) -> io::Result<Tcp
     select_ok(tries).await.map(|(stream, _)| stream)
 }
 
-/// Sends a first command, before the client library has the stream. A server that hangs up at once says why, and the
-/// library drops that. The command is short, since a server that requires a password hangs up at a long one.
+/// Sends `PING` before handing the stream to the client library, which would discard the error that a server sends just
+/// before disconnecting. The command must be short, because servers drop unauthenticated clients that send long ones.
 async fn greet(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> RedisResult<Value> {
     let ping = redis::cmd("PING").get_packed_command();
     let sent = async {
@@ -384,10 +384,10 @@ async fn greet(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> RedisResul
     let invalid = |reason: &str| io::Error::new(io::ErrorKind::InvalidData, reason).into();
     match response {
         None | Some(Err(_)) if stream.limit() == 0 => {
-            Err(invalid(&format!("its answer has more than {MAX_GREETING_BYTES} bytes")))
+            Err(invalid(&format!("its response exceeds {MAX_GREETING_BYTES} bytes")))
         }
         Some(Err(error)) if error.kind() == ErrorKind::Parse => {
-            Err(invalid("its answer is not one of a Redis server"))
+            Err(invalid("its response is not valid Redis protocol"))
         }
         Some(response) => response?.extract_error(),
         None => Err(sent.err().unwrap_or_else(|| io::ErrorKind::UnexpectedEof.into()).into()),
@@ -404,11 +404,11 @@ fn no_tls(reason: &str) -> StoreError {
     } else if reason.contains("Expired") || reason.contains("expired") {
         "renew the server's certificate"
     } else if reason.contains("invalid peer certificate") {
-        "set `store.ca` to the authority that signed the server's certificate, or to that certificate itself"
+        "set `store.ca` to the CA that signed the server's certificate, or to that certificate itself"
     } else if reason.contains("alert") {
         "check `store.cert` and `store.key`"
     } else {
-        "if the server speaks no TLS, begin `store.url` with redis:// or another scheme without rediss; if it is a \
+        "if the server does not use TLS, begin `store.url` with redis:// or another scheme without rediss; if it is a \
          proxy, it may reach no server"
     };
     StoreError::rejected(format!("TLS with the server failed ({}): {remedy}", sanitize(reason)))
@@ -418,13 +418,13 @@ fn no_tls(reason: &str) -> StoreError {
 #[derive(Clone)]
 pub(super) struct RedisConnection {
     calls: MultiplexedConnection,
-    /// The task that writes calls and reads answers.
+    /// The task that writes calls and reads responses.
     driver: Arc<AbortOnDropHandle<()>>,
     budget: Arc<ReadBudget>,
     /// The task that logs in again. It ends with the last clone, and its own clone lacks this field.
     renewal: Option<Arc<AbortOnDropHandle<()>>>,
     pub(super) address: Arc<SocketAddress>,
-    /// How long a call through [`ConnectionLike`] waits for its answer.
+    /// How long a call through [`ConnectionLike`] waits for its response.
     pub(super) within: Duration,
 }
 
@@ -434,7 +434,7 @@ impl RedisConnection {
         self.driver.is_finished()
     }
 
-    /// Sends a command, and waits for its answer without a timeout. The caller must have a deadline.
+    /// Sends a command, and waits for its response without a timeout. The caller must have a deadline.
     pub(super) async fn send_without_timeout(&mut self, command: &Cmd) -> RedisResult<Value> {
         let response = self.calls.req_packed_command(command).await?;
         self.budget.renew();
@@ -442,7 +442,7 @@ impl RedisConnection {
     }
 }
 
-/// Fails a call with a timeout if it takes longer than `within`. Its answer renews the budget.
+/// Fails a call with a timeout if it takes longer than `within`. Its response renews the budget.
 fn with_timeout<'a, T: 'a>(
     within: Duration,
     budget: &'a ReadBudget,
@@ -489,7 +489,7 @@ mod tests {
         RedisEndpoint::new(&address.ip().to_string(), address.port(), login, None)
     }
 
-    /// Connects to a server that gives this answer to a command of this name, and `+OK` to others.
+    /// Connects to a server that gives this response to a command of this name, and `+OK` to others.
     async fn connect_to(
         name: &'static str,
         response: &'static str,

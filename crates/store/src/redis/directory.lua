@@ -1,15 +1,15 @@
--- The directory of a region: notes, rankings, events and nodes. ../directory/mod.rs describes each operation.
--- ARGV[2] names the operation, and KEYS[1] is the bucket's marker. Times in arguments are milliseconds.
+-- A region's directory: annotations, rankings, events and nodes. See ../directory/mod.rs.
+-- ARGV[2] names the operation, and KEYS[1] is the shard's marker. Time arguments are in milliseconds.
 --
--- A note lies in a hash like a record, and is deleted like one: its kind and its expiry in seconds, then its bytes.
--- A ranking is a sorted set with negative scores, so that the highest comes first.
--- The queue is a sorted set of events, by the time at which each is due.
+-- Annotations are stored and purged like records. Each has a kind, an expiry in seconds, and a payload.
+-- A ranking is a sorted set with negated scores, so that the highest comes first.
+-- The queue is a sorted set of events, scored by due time.
 local ANNOTATION_HEAD, ANNOTATION_START = '>BI4', 6
 local now_ms, operations = floor(now / 1000), {}
 
 local function whole(number) return string.format('%.0f', number) end
 
--- The bytes of a stored note; false if it has expired.
+-- The bytes of a stored annotation; false if it has expired.
 local function bytes_of(value)
   return value and (expiry_of(value) or 0) * 1000 > now_ms and string.sub(value, ANNOTATION_START)
 end
@@ -27,7 +27,8 @@ local function write_annotation(hash, caller, ttl, bytes, replaces)
   if period > ceil(stored_expiry / PERIOD_SECONDS) then keep_part(hash, caller, period * PERIOD_SECONDS, expiry) end
 end
 
--- Each note is four values in MessagePack: caller, TTL, bytes, and the bytes it replaces. Its hash is the next key.
+-- Each annotation is four values in MessagePack: caller, TTL, bytes, and the bytes it replaces. Its hash is the next
+-- key.
 function operations.write_annotations(stream)
   local offset, conflicts = 0, {}
   while offset >= 0 do
@@ -45,8 +46,10 @@ function operations.read_annotations(...)
   return annotations
 end
 
--- Reads `count` hashes, the first from `cursor` on, until it has seen `wanted` notes. Returns {how many hashes it has
--- finished, the cursor in the next one, {caller and bytes of each note with the text}}. The text is in lower case.
+-- Reads `count` hashes, the first from `cursor` on, until it has seen `wanted` annotations. Returns {how many hashes it
+-- has
+-- finished, the cursor in the next one, {caller and bytes of each annotation with the text}}. The text is in lower
+-- case.
 function operations.find_annotations(count, cursor, wanted, text)
   local annotations, finished, left = {}, 0, tonumber(wanted)
   while finished < tonumber(count) and left > 0 do
@@ -61,7 +64,7 @@ function operations.find_annotations(count, cursor, wanted, text)
         annotations[last + 1], annotations[last + 2] = fields[i], bytes
       end
     end
-    -- An export takes every live note. So if it has left out more than the header, some have expired.
+    -- An export matches every live annotation, so any omitted field other than the header has expired.
     if text == '' and #annotations - known + 2 < #fields then purge(KEYS[2 + finished], fields) end
     cursor, left = found[1], left - #fields / 2
     if cursor == '0' then finished = finished + 1 end
@@ -70,7 +73,7 @@ function operations.find_annotations(count, cursor, wanted, text)
   return {finished, cursor, annotations}
 end
 
--- The further arguments are a negative score and its caller, in turn.
+-- The remaining arguments are pairs of negated score and caller.
 function operations.rank(adds, ttl, ...)
   local ranking = KEYS[2]
   if adds == '1' then
@@ -99,7 +102,7 @@ function operations.raise_events(...)
       if headroom <= 0 then return i - 1 end
       headroom = headroom - redis.call('ZADD', queue, whole(now_ms), bytes)
       write_annotation(marks, id, remember, '-', '')
-      -- Without a node that delivers them, events must not stay for good.
+      -- Expire the queue in case no node ever delivers the events.
       redis.call('EXPIRE', queue, QUEUE_SECONDS)
     end
   end

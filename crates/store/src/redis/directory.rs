@@ -1,4 +1,4 @@
-//! The directory in Redis: calls of `directory.lua`. Each is about as short as a batch of checks, which wait meanwhile.
+//! The Redis directory, implemented by `directory.lua`. Each call blocks Redis for about as long as a batch of checks.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -15,16 +15,16 @@ use super::{
 };
 use crate::directory::{Annotation, CallerSlice, LeasedEvent, MARKS, NewEvent, Scoring};
 
-/// The most notes of one call.
+/// The maximum number of annotations per call.
 const MAX_ANNOTATIONS: usize = 128;
 
-/// The most addresses of nodes that a call reads. Gossip brings the others.
+/// The maximum number of node addresses to read. The rest are discovered through gossip.
 const MAX_NODES: usize = 256;
 
 /// The pause after a large page of a slice. Redis takes about half a millisecond for such a page.
 const PAGE_PAUSE: Duration = Duration::from_millis(2);
 
-/// A field of a hash of notes, and its bytes.
+/// A field of a hash of annotations, and its bytes.
 type AnnotationField = (Vec<u8>, Vec<u8>);
 
 /// Reads the caller in a field or a member, unless Tidegate did not write it.
@@ -32,12 +32,12 @@ fn caller_of(bytes: &[u8]) -> Option<Caller> {
     bytes.try_into().ok().map(Caller::from_bytes)
 }
 
-/// How many hashes the next call names, after one that has finished this many. Redis takes time for each name.
+/// The number of hashes to pass to the next call, based on the last call's progress. Each key adds overhead in Redis.
 fn next_width(finished: usize) -> usize {
     (2 * finished).clamp(2, MAX_PARTS)
 }
 
-/// Pauses after a page of this many records or notes. So most checks do not wait behind an export.
+/// Pauses after a large page, so that most checks do not queue behind an export.
 async fn pause_after(page: usize) {
     if page >= RecordPage::KEYS as usize / 2 {
         tokio::time::sleep(PAGE_PAUSE).await;
@@ -45,7 +45,7 @@ async fn pause_after(page: usize) {
 }
 
 impl RedisStore {
-    /// The key of an event's mark. It is in the first bucket, so that one script writes it and the queue.
+    /// The key of an event's mark. It is in the first shard, so that one script writes it and the queue.
     pub(crate) const fn mark_of(Caller([low, high]): Caller) -> Key {
         Key { caller: Caller([low & !((STORE_SHARDS as u64 - 1) << 32), high]), limit: MARKS }
     }
@@ -68,7 +68,7 @@ impl RedisStore {
         self.shards[shard.index()].names.part(PartNumber::of(key))
     }
 
-    /// The indices of keys, for each bucket that has any.
+    /// The indices of keys, for each shard that has any.
     fn by_shard<'a>(&self, keys: impl Iterator<Item = &'a Key>) -> Vec<(StoreShard, Vec<usize>)> {
         let mut groups: Vec<_> = self.all_shards().map(|shard| (shard, Vec::new())).collect();
         for (index, key) in keys.enumerate() {

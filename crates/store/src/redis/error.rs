@@ -1,4 +1,4 @@
-//! What the errors of Redis and of its proxies mean to a node.
+//! Classifies errors from Redis and its proxies.
 
 use redis::{ErrorKind, RedisError};
 use tidegate_core::store_guard::StoreFailure;
@@ -6,8 +6,8 @@ use tidegate_system::sanitize::sanitize;
 
 use super::{StoreError, claim::WRONG_STORE, connection::login_error};
 
-/// Messages of Redis and the script for a record that cannot be used, since its key holds something else. Older servers
-/// put other words in front, and the client library separates the first word.
+/// Error fragments that indicate a corrupt or foreign record. Older servers use different prefixes, and the client
+/// library splits off the first word.
 const OF_ONE_RECORD: [&str; 5] = [
     "WRONGTYPE",
     "TIDEGATE record",
@@ -33,7 +33,7 @@ const TRANSIENT: [&str; 10] = [
     "max number of clients",
 ];
 
-/// Messages of Envoy and twemproxy whose server has failed, perhaps after it ran the command.
+/// Error fragments from Envoy and twemproxy when the upstream fails, possibly after running the command.
 const OF_A_PROXY: [&str; 7] = [
     "upstream",
     "Connection ",
@@ -44,16 +44,16 @@ const OF_A_PROXY: [&str; 7] = [
     "timed out",
 ];
 
-/// Whether a message is a proxy's about its server. twemproxy says only `unknown` if that has closed the connection.
+/// Whether a proxy is reporting an upstream failure. twemproxy says only `unknown` if the upstream disconnected.
 pub(super) fn is_of_a_proxy(message: &str) -> bool {
     message.ends_with(" unknown") || OF_A_PROXY.iter().any(|words| message.contains(words))
 }
 
-/// Messages of Redis if the user, or the script, lacks a permission. Servers of version 6 have other words in scripts.
+/// Error fragments for missing permissions. Redis 6 words them differently inside scripts.
 const OF_PERMISSIONS: [&str; 3] =
     ["NOPERM", "ACL failure in script", "The user executing the script can't"];
 
-/// Whether Redis refused since the user, or the script, lacks a permission.
+/// Whether the user or script lacks a permission.
 pub(super) fn is_permission_denied(error: &RedisError) -> bool {
     error.code() == Some("NOPERM") || has_any(&error.to_string(), &OF_PERMISSIONS)
 }
@@ -70,7 +70,7 @@ impl StoreError {
             _ if error.is_timeout() => StoreFailure::Timeout.into(),
             _ if error.is_connection_refusal() => StoreFailure::Unreachable.into(),
             ErrorKind::Io => Self::new(StoreFailure::Broken, sanitize(&message)),
-            // The answer is malformed; the command may have been carried out.
+            // The response is malformed; the command may have been applied.
             ErrorKind::Parse | ErrorKind::UnexpectedReturnType => {
                 Self::unreadable(sanitize(&message))
             }
@@ -86,8 +86,9 @@ impl StoreError {
         }
     }
 
-    /// Converts the text of a server's error. A command reads everything before its first write, and Redis refuses
-    /// only a script's first write. So nothing was written, unless a permission was revoked while the node is connected.
+    /// Converts the text of a server's error. A command reads everything before its first write, and Redis rejects
+    /// only a script's first write, so nothing was written, unless a permission was revoked while the node is
+    /// connected.
     pub(super) fn of_message(message: &str) -> Self {
         let clean = sanitize(message);
         if has_any(message, &OF_PERMISSIONS) {
@@ -101,7 +102,8 @@ impl StoreError {
         } else if message.contains("OOM") {
             Self::rejected(format!("{FULL}: {clean}"))
         } else if is_of_a_proxy(message) {
-            let reason = format!("the proxy of `store.url` has no answer from its server: {clean}");
+            let reason =
+                format!("the proxy of `store.url` got no response from its server: {clean}");
             Self::new(StoreFailure::Broken, reason)
         } else {
             Self::rejected(clean)

@@ -1,7 +1,7 @@
-//! The usual commands, for which the script has a short path: `step/charges.lua` and `step/merges.lua`.
+//! The fast path for common commands: `step/charges.lua` and `step/merges.lua`.
 //!
-//! The script decides and writes, and returns the records as it has found them. The core's step then runs on copies of
-//! these, and gives the whole reply. That takes a node far less time than it would take Redis.
+//! The script decides, writes, and returns the original records. The node then replays the core's step on them to build
+//! the full reply, which is far cheaper than doing so in Redis.
 
 use tidegate_core::{
     algorithm::Rule,
@@ -20,17 +20,17 @@ use super::{
     scripts::{MAX_COMPACT_NUMBER, MAX_COMPACT_WINDOW_ID, NAME_BYTES},
 };
 
-/// An expiry as a record has it.
+/// Rounds an expiry up to seconds, as records store it.
 const fn seconds(time: StoreTime) -> u64 {
     time.0.div_ceil(1_000_000)
 }
 
-/// Whether a plain record can have an operation's window and quota.
+/// Whether an operation's window and quota fit in a compact record.
 const fn fits_compact_record(operation: &Operation) -> bool {
     operation.window_id.0 <= MAX_COMPACT_WINDOW_ID && operation.quota <= MAX_COMPACT_NUMBER
 }
 
-/// Whether a command has only usual charges, each of another record.
+/// Whether a command consists only of fast-path charges to distinct records.
 pub(super) fn has_fast_path_charges(command: &StoreCommand) -> bool {
     let operations = &command.operations;
     let is_fast_path = |(at, operation): (usize, &Operation)| {
@@ -51,7 +51,7 @@ pub(super) fn has_fast_path_charges(command: &StoreCommand) -> bool {
         && operations.iter().enumerate().all(is_fast_path)
 }
 
-/// Writes the charges of a command that [has only usual ones](has_usual_charges).
+/// Encodes a command for which [`has_fast_path_charges`] is true.
 pub(super) fn pack_charges(stream: &mut Packer, operations: &[Operation]) {
     for (more, operation) in (0..operations.len() as u64).rev().zip(operations) {
         let Operation { window_id, expires, quota, not_before, not_after, max_used, .. } =
@@ -69,7 +69,7 @@ pub(super) fn pack_charges(stream: &mut Packer, operations: &[Operation]) {
             max_used,
         ]);
         limit_kind_of(operation, |limit_kind, parameters| {
-            // Lua takes long to build a list, so the parameters are in none.
+            // The parameters are inlined because building a table is slow in Lua.
             stream.numbers(&[operation.enforce.into(), operation.shares_last.0, limit_kind]);
             stream.numbers(parameters);
         });
@@ -97,7 +97,7 @@ pub(super) fn pack_any_merge(stream: &mut Packer, index: u64, operation: &Operat
     }
 }
 
-/// The entry of a usual merge, and its bytes in a plain record.
+/// Returns the entry of a fast-path merge and its compact encoding.
 fn fast_path_entry(operation: &Operation) -> Option<(&Entry, [u8; 16])> {
     let [entry] = &*operation.merge.as_ref()?.entries else { return None };
     let has_fast_path = match operation.limit_kind {

@@ -1,6 +1,6 @@
 //! Decides whether a starting node can trust a marker on a server without a `run_id`.
 //!
-//! An old dump has a valid marker, and only a node that remembers its own calls can tell that it is old. So on such
+//! An old dump has a valid marker, and only a node that remembers its own calls can tell that it is old, so on such
 //! servers every probe counts as a write (a heartbeat). A starting node waits for the next write by a running node,
 //! which confirms the marker. If none comes, it starts an epoch.
 

@@ -1,5 +1,5 @@
-//! Finds out what a server allows when a node connects. What Redis says later of a script that lacks a permission does
-//! not name it.
+//! Checks a server's capabilities and permissions on connect, because later script errors do not name the missing
+//! permission.
 
 use std::time::Duration;
 
@@ -40,7 +40,7 @@ const NEEDED: [&str; 15] = [
     "ZREM KEY -",
 ];
 
-/// What a server offers beyond the commands that every node needs.
+/// A server's optional capabilities.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ServerFindings {
     /// Whether scripts may call `TIME`. Otherwise they read the clock in whole milliseconds.
@@ -56,15 +56,15 @@ pub struct ServerFindings {
 /// How a node uses a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ServerRole {
-    /// It has all records.
+    /// A single server that holds all records.
     Alone,
-    /// It is a proxy. Its `INFO`, if any, is not that of the server with the records.
+    /// A proxy. Its `INFO`, if any, does not describe the server that holds the records.
     Proxy,
-    /// It is a primary of a Redis Cluster.
+    /// A primary in a Redis Cluster.
     InCluster,
 }
 
-/// Connects to a server, and checks that it allows all that a node needs. `names` are of a bucket that it has, if any.
+/// Connects to a server and verifies the required permissions. `names` belongs to one of its shards, if it has any.
 pub(super) async fn connect(
     server: RedisEndpoint,
     role: ServerRole,
@@ -73,7 +73,7 @@ pub(super) async fn connect(
 ) -> Result<ConnectionManager, StoreError> {
     let mut connection = open(&server, within).await?;
     let mut info = None;
-    // twemproxy hangs up at a command that it lacks. A server that has died meanwhile hangs up only once.
+    // Try twice: twemproxy disconnects on every unknown command, whereas a server that crashed does so only once.
     for _ in 0..if role == ServerRole::Proxy { 0 } else { 2 } {
         match read_info(&mut connection).await {
             Err(error) if error.is_io_error() && !error.is_timeout() => {
@@ -119,7 +119,7 @@ async fn open(server: &RedisEndpoint, within: Duration) -> Result<RedisConnectio
         Err(error) if is_permission_denied(&error) => Err(lacks(&["+select".into()])),
         Err(error) if error.is_timeout() => Err(StoreFailure::Timeout.into()),
         Err(error) => Err(StoreError::rejected(format!(
-            "database {database} of `store.url` cannot be selected ({}): proxies and many hosted services have only \
+            "database {database} of `store.url` cannot be selected ({}): proxies and many managed services have only \
              database 0",
             sanitize(&error.to_string())
         ))),
@@ -127,10 +127,10 @@ async fn open(server: &RedisEndpoint, within: Duration) -> Result<RedisConnectio
 }
 
 async fn read_info(connection: &mut RedisConnection) -> RedisResult<String> {
-    // Some proxies answer with a list or a map, of several servers. That says nothing about one of them.
+    // Some proxies return a list or map covering several servers, which is of no use here.
     match redis::cmd("INFO").query_async(connection).await? {
         Value::BulkString(text) => Ok(String::from_utf8_lossy(&text).into_owned()),
-        _ => Err((redis::ErrorKind::Client, "unsupported answer").into()),
+        _ => Err((redis::ErrorKind::Client, "unsupported response").into()),
     }
 }
 
@@ -150,7 +150,7 @@ async fn try_commands(
         }
     }
     let response = match run_inspection(connection, names).await {
-        // The bucket is moving, or the cluster is down. Its calls will show a missing permission.
+        // The shard is moving, or the cluster is down. Its calls will show a missing permission.
         Err(error) if role == ServerRole::InCluster && is_redirect(&error) => {
             run_inspection(connection, None).await
         }
@@ -191,7 +191,7 @@ async fn run_inspection(
     Ok(redis::from_redis_value(INSPECT.send(connection, &call, false).await?)?)
 }
 
-/// Why a script could not be run at all.
+/// Diagnoses a failure to run any script.
 fn no_scripts(error: &RedisError, names: Option<&KeyNames>) -> StoreError {
     let message = error.to_string();
     if is_permission_denied(error) {
@@ -200,7 +200,7 @@ fn no_scripts(error: &RedisError, names: Option<&KeyNames>) -> StoreError {
         lacks(&[format!("+eval and +evalsha{}", on_keys.unwrap_or_default())])
     } else if is_forbidden(&message) {
         StoreError::rejected(format!(
-            "the server of `store.url` runs no Lua scripts (EVAL and EVALSHA), which every check needs: {}. \
+            "the server of `store.url` does not run Lua scripts (EVAL and EVALSHA), which every check needs: {}. \
              If it is a sentinel, write redis-sentinel://",
             sanitize(message.split(", with args").next().unwrap_or_default())
         ))

@@ -1,7 +1,8 @@
-//! Notices that a server has lost writes, without `INFO` and without a broken connection.
+//! Detects lost writes without relying on `INFO` or a broken connection.
 //!
-//! A bucket's marker counts each node's writing calls, and each reply has that count. The node sends the highest count
-//! that it has received. A server that has fewer has lost calls, and the script begins a new epoch before it decides.
+//! A shard's marker counts each node's writing calls, and every reply includes that count. The node sends back the
+//! highest count it has seen. If the server's is lower, it has lost writes, and the script starts a new epoch before
+//! deciding anything.
 
 use parking_lot::Mutex;
 use tidegate_core::{
@@ -15,7 +16,7 @@ use super::scripts::CALL_RETENTION;
 /// A node forgets its count well before the marker may.
 const REMEMBERED: Micros = Micros(CALL_RETENTION / 2);
 
-/// The replies that one node has received from one bucket.
+/// The replies that one node has received from one shard.
 #[derive(Debug, Default)]
 pub(super) struct CallLedger(Mutex<ReceivedCounts>);
 
@@ -35,7 +36,7 @@ impl CallLedger {
         Some(self.0.lock().epoch).filter(|epoch| *epoch > 0).map(StoreEpoch)
     }
 
-    /// What the next call sends: the newest epoch, and how many writing calls the marker must have in it.
+    /// Returns the newest epoch and the minimum write count that the marker must show for it.
     pub(super) fn progress(&self, now: MonoTime) -> [u64; 2] {
         let mut counts = self.0.lock();
         if now.since(counts.last_write) > REMEMBERED {
@@ -76,8 +77,8 @@ impl CallLedger {
         if counts.recent & bit == 0 {
             counts.recent |= bit;
         } else {
-            // Calls that were under way have made up for the lost ones, so the count alone would not show the loss.
-            // No marker has this many, so the next call begins an epoch.
+            // A repeated count means that in-flight calls have masked lost writes. Force a new epoch by expecting a
+            // count that no marker can reach.
             counts.highest = MAX_COUNT;
         }
     }

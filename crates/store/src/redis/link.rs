@@ -12,7 +12,7 @@ use super::{
     inspect::ServerFindings,
 };
 
-/// A connection, and what a call must know of its server. A broken one is never used again.
+/// A connection and the server metadata that calls need. It is never reused once broken.
 pub(super) struct RedisLink {
     pub(super) connection: RedisConnection,
     /// The server's `run_id`; empty if it reports none.

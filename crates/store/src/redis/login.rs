@@ -1,4 +1,4 @@
-//! User and password for a server, and the files that they are read from while the node runs.
+//! Redis credentials, and reloading them from files at runtime.
 
 use std::{
     fmt,
@@ -18,7 +18,7 @@ use super::{
     url::{RedisServers, RedisUrl, UrlError},
 };
 
-/// Bytes of a file with a URL or a password, at most. Redis accepts no longer password.
+/// The maximum size of a URL or password file. Redis does not accept longer passwords.
 const MAX_FILE_BYTES: usize = 16_384;
 
 /// The reason that Redis credentials cannot be loaded. Messages never contain them.
@@ -95,7 +95,7 @@ struct PasswordFile {
     may_have_user: bool,
 }
 
-/// What all connections with one login share, so that each event is logged once.
+/// State shared by all connections with the same login, so that each event is logged once.
 #[derive(Default)]
 struct LoginHistory {
     /// The last content of the files that a server has accepted.
@@ -121,11 +121,11 @@ impl RedisUrl {
         self.login.credentials.password.is_some()
     }
 
-    /// Takes the password from a file: now, at each connect, and when the file changes.
+    /// Reads the password from a file, and rereads it on each connect and whenever it changes.
     ///
     /// # Errors
     ///
-    /// What is wrong with the file, or that the URL has a password too.
+    /// Fails if the file is unusable or the URL also contains a password.
     pub fn with_password_file(mut self, file: &Path) -> Result<Self, LoginError> {
         if self.has_password() {
             return Err(LoginError::DuplicatePassword);
@@ -195,7 +195,7 @@ impl RedisLogin {
         }
     }
 
-    /// User and password as the files have them now. If a file cannot be used: the [last good](Self::last_good) ones.
+    /// Reads the current credentials, falling back to the [last good](Self::last_good) ones if a file is unusable.
     pub(super) async fn current(&self) -> Credentials {
         if !self.has_files() {
             return self.credentials.clone();
@@ -207,7 +207,7 @@ impl RedisLogin {
         let before = self.history.read_error.swap(read.clone().err().map(Arc::new));
         read.unwrap_or_else(|reason| {
             if before.as_deref() != Some(&reason) {
-                warn!(%reason, "the file with the login for redis is ignored; the last login stays in use");
+                warn!(%reason, "the redis credentials file is ignored; the last login stays in use");
             }
             self.last_good()
         })
@@ -239,7 +239,7 @@ impl RedisLogin {
         if let Some((path, servers)) = &self.url_file {
             let mut url = read_url(path)?;
             credentials = mem::take(&mut url.login.credentials);
-            // Half a URL may name another server too. And one server must not get the password of another.
+            // Never send one server's password to another. A partially written URL can also name a different server.
             if url != **servers {
                 return Err(LoginError::ServersChanged(path.clone()));
             }

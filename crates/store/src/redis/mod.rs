@@ -1,9 +1,9 @@
-//! The store on Redis. Only this module and the queue of webhooks use the Redis client.
+//! The Redis store. Only this module and the webhook queue use the Redis client.
 //!
-//! A single server, the primary of sentinels, a proxy and a Redis Cluster differ only in which server has a bucket of
-//! callers. One script for all checks, one shared connection per server, a deadline on every call. A broken connection is replaced, but no
-//! command is ever sent twice. A call that may have been carried out returns [`StoreFailure::Timeout`] or
-//! [`StoreFailure::Broken`], and its caller decides.
+//! Standalone, Sentinel, proxy and Cluster deployments differ only in how shards map to servers. All checks use one
+//! script and one multiplexed connection per server, and every call has a deadline. Broken connections are replaced,
+//! but commands are never resent. A call that may have been applied returns [`StoreFailure::Timeout`] or
+//! [`StoreFailure::Broken`] for the caller to handle.
 
 use std::{
     collections::BTreeMap,
@@ -91,16 +91,16 @@ mod tls;
 mod two_phase;
 mod url;
 
-/// Where Redis is, and how it is used.
+/// Redis connection settings.
 #[derive(Clone)]
 pub struct RedisSettings {
-    /// Its servers, and how to log in there.
+    /// The servers and credentials.
     pub url: RedisUrl,
     /// Certificates, if connections are encrypted.
     pub tls: Option<RedisTlsConnector>,
     /// The prefix of every key.
     pub namespace: String,
-    /// When calls to one server are made, and how long each may take.
+    /// Per-server admission control and timeouts.
     pub calls: CallAdmissionSettings,
 }
 
@@ -110,7 +110,7 @@ impl RedisSettings {
         clock::duration(self.calls.timeout)
     }
 
-    /// How many buckets the callers are divided into.
+    /// How many shards the callers are divided into.
     const fn shards(&self) -> usize {
         if self.url.is_spread() { STORE_SHARDS } else { 1 }
     }
@@ -184,14 +184,14 @@ pub struct RedisStore {
     clock: SystemClock,
 }
 
-/// Which server has which bucket.
+/// Which server has which shard.
 enum Topology {
-    /// One address, and a connection to it for each bucket.
+    /// One address, and a connection to it for each shard.
     At(Box<ServerLocator>, Vec<Arc<Server>>),
     Cluster(Box<ClusterRouter>),
 }
 
-/// A part of the callers whose keys are on one server.
+/// A partition of the callers whose keys live on one server.
 struct RedisShard {
     names: KeyNames,
     /// Its slot in a Redis Cluster.
@@ -275,11 +275,11 @@ impl RedisStore {
 
     // -- calls
 
-    /// Carries out one command. Callers must bound how many run at a time, by [`Store::admit`]. A command over several
-    /// buckets passes the servers' guards by itself.
+    /// Applies a command. Callers must limit concurrency with [`Store::admit`], except for multi-shard commands, which
+    /// acquire their own permits.
     pub async fn call(self: &Arc<Self>, command: &StoreCommand) -> CallStatus {
         match self.store_shard_of(command) {
-            // Checks must not wait for merges, and a reading of the clock not for checks.
+            // Bypass batching, so that merges do not delay checks and checks do not delay clock reads.
             Some(shard) if call::has_merges(command) || command.operations.is_empty() => {
                 CallStatus::Finished(Box::pin(self.step(shard, command)).await)
             }
@@ -295,7 +295,7 @@ impl RedisStore {
         Ok(self.empty_step(shard).await?.now())
     }
 
-    /// Carries out a command in a call of its own.
+    /// Applies a command in a call of its own.
     async fn step(
         &self,
         shard: StoreShard,
@@ -306,7 +306,7 @@ impl RedisStore {
         results.map_err(|_| StoreFailure::Timeout)??.swap_remove(0)
     }
 
-    /// Carries out commands in one call, on the server that has their bucket.
+    /// Applies commands in one call, on the server that has their shard.
     async fn steps(
         &self,
         shard: StoreShard,
@@ -351,7 +351,7 @@ impl RedisStore {
         Ok(reply.results)
     }
 
-    /// Runs an operation of `upkeep.lua` on the server that has a bucket. `keys` follow the marker.
+    /// Runs an operation of `upkeep.lua` on the server that has a shard. `keys` follow the marker.
     async fn upkeep<T: FromRedisValue>(
         &self,
         shard: StoreShard,
@@ -361,7 +361,7 @@ impl RedisStore {
         self.run(&UPKEEP, shard, keys, arguments).await
     }
 
-    /// Runs a script other than the step on the server that has a bucket. `keys` follow the marker.
+    /// Runs a script other than the step on the server that has a shard. `keys` follow the marker.
     async fn run<T: FromRedisValue>(
         &self,
         script: &LuaScript,
@@ -393,7 +393,7 @@ impl RedisStore {
         call
     }
 
-    /// Sends a call to the server that has a bucket, no later than `until`. The wait for the reply is unbounded.
+    /// Sends a call to the server that has a shard, no later than `until`. The wait for the reply is unbounded.
     async fn send(
         &self,
         shard: StoreShard,
@@ -412,13 +412,13 @@ impl RedisStore {
         }
     }
 
-    // -- buckets and servers
+    // -- shards and servers
 
     fn all_shards(&self) -> impl Iterator<Item = StoreShard> + use<> {
         (0..self.shards.len() as u16).map(StoreShard)
     }
 
-    /// The bucket of all callers of a command; `None` if there are several.
+    /// The shard of all callers of a command; `None` if there are several.
     fn store_shard_of(&self, command: &StoreCommand) -> Option<StoreShard> {
         let count = self.shards.len();
         let mut shards = command.operations.iter().map(|o| StoreShard::of(o.key.caller, count));
@@ -450,7 +450,7 @@ impl RedisStore {
 
     // -- state
 
-    /// The guard of the server that has a command's records; `None` for a command over several buckets.
+    /// The guard of the server that has a command's records; `None` for a command over several shards.
     ///
     /// # Errors
     ///
@@ -491,7 +491,7 @@ impl RedisStore {
         of_cluster.or_else(|| self.servers().iter().find_map(|server| server.last_error()))
     }
 
-    /// The parts of several that cannot be used, a sentence for each; empty if all callers are served.
+    /// Describes each partial outage in one sentence. Empty if all callers are served.
     pub fn unavailable(&self) -> Vec<String> {
         let servers = match &self.topology {
             Topology::At(_, servers) => servers,
@@ -501,7 +501,7 @@ impl RedisStore {
         let all = servers.len();
         let summary = (down > 0 && all > 1).then(|| {
             let reason = self.last_error().unwrap_or_else(|| StoreFailure::Unreachable.into());
-            format!("{down} of {all} buckets of callers behind the proxy cannot be used: {reason}")
+            format!("{down} of {all} shards behind the proxy cannot be used: {reason}")
         });
         summary.into_iter().collect()
     }
@@ -515,20 +515,20 @@ impl RedisStore {
         StoreWarning::ALL.into_iter().filter(applies).collect()
     }
 
-    /// What the first reachable server offers; nothing while there is none.
+    /// The capabilities of the first reachable server, or the default if there is none.
     pub fn findings(&self) -> ServerFindings {
         let manager = self.servers().iter().find_map(|server| server.manager().ok());
         manager.map(|manager| manager.findings.clone()).unwrap_or_default()
     }
 
-    /// The newest epochs of its buckets, as far as servers have answered.
+    /// The newest epochs of its shards, as far as servers have answered.
     pub fn epochs(&self) -> impl Iterator<Item = (StoreShard, StoreEpoch)> {
         let shards = self.all_shards().zip(&self.shards);
         shards.filter_map(|(number, shard)| Some((number, shard.ledger.epoch()?)))
     }
 
-    /// Identifies the store by the epoch of its first bucket, which is the microsecond in which that began. `None` while
-    /// its server cannot be reached.
+    /// Identifies the store by its first shard's epoch, which is a microsecond timestamp. Returns `None` while that
+    /// server is unreachable.
     pub fn identity(&self) -> Option<String> {
         self.server_of(StoreShard::ALL).ok().filter(|server| server.is_reachable())?;
         let epoch = self.shards[0].ledger.epoch()?;

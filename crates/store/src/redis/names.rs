@@ -1,6 +1,6 @@
 //! The names of keys in Redis. No other module builds them.
 //!
-//! All keys of a bucket begin with `namespace:{tag}`, so a Redis Cluster or a proxy keeps them on one server.
+//! All keys of a shard begin with `namespace:{tag}`, so a Redis Cluster or a proxy keeps them on one server.
 
 use std::ops::Range;
 
@@ -15,7 +15,7 @@ use crate::directory::CallerSlice;
 /// stores its hash compactly (`hash-max-listpack-entries` is 512).
 const PART_BITS: u32 = 15;
 
-/// The number of a hash of records: a limit, and a part of its callers. Its lowest bits are those of their bucket.
+/// The number of a hash of records: a limit, and a part of its callers. Its lowest bits are those of their shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct PartNumber(pub(super) u64);
 
@@ -29,7 +29,7 @@ impl PartNumber {
         Self(u64::from(key.limit.0) << PART_BITS | u64::from(part.0))
     }
 
-    /// The hashes that have a limit's callers in a slice. They are all in one bucket.
+    /// The hashes that have a limit's callers in a slice. They are all in one shard.
     pub(super) fn of_slice(limit: LimitId, slice: CallerSlice) -> Vec<Self> {
         let parts = (slice.index() as u64..1 << PART_BITS).step_by(CallerSlice::COUNT);
         parts.map(|part| Self(u64::from(limit.0) << PART_BITS | part)).collect()
@@ -65,13 +65,13 @@ pub const fn hash_tag(shard: StoreShard) -> &'static str {
     HASH_TAGS[shard.index()]
 }
 
-/// Builds the names of one bucket's keys.
+/// Builds the names of one shard's keys.
 #[derive(Debug)]
 pub(super) struct KeyNames {
     prefix: String,
-    /// The marker, which has the bucket's epoch. It is the first key of every call, by which proxies route.
+    /// The marker, which has the shard's epoch. It is the first key of every call, by which proxies route.
     pub(super) marker: String,
-    /// The list of the bucket's hashes.
+    /// The list of the shard's hashes.
     pub(super) parts: String,
     /// The key that shows the time where scripts may not call `TIME`; see `clock.lua`.
     pub(super) clock: String,

@@ -81,7 +81,7 @@ impl<'a> Unpacker<'a> {
         Some(numbers)
     }
 
-    /// Passes over the next value, whatever it is.
+    /// Skips the next value.
     pub(super) fn skip(&mut self) -> Option<()> {
         let mut left = 1;
         while left > 0 {

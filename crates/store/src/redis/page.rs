@@ -12,13 +12,13 @@ use tokio::time;
 use super::{RedisStore, StoreError, names::PartNumber, record::read_record};
 use crate::{StoreWarning, directory::CallerSlice};
 
-/// The most hashes of one page.
+/// The maximum number of hashes per page.
 pub(super) const MAX_PARTS: usize = 128;
 /// Beyond this many hashes of a limit, filtering their list costs more than trying every hash of a slice.
 const MAX_FILTERED_PARTS: usize = 1_024;
-/// A cursor is the number of a hash, and in this many further bits the cursor of `HSCAN` within it.
+/// A page cursor is a hash number followed by this many bits of `HSCAN` cursor.
 const WITHIN_BITS: u32 = u64::BITS - PartNumber::BITS;
-/// The time between two pages that are only read to shorten the list of hashes.
+/// The interval between page reads that prune the list of hashes.
 const TIDY_EVERY: Duration = Duration::from_secs(10);
 
 /// The records of some hashes, and where the reading has stopped.
@@ -35,7 +35,7 @@ fn unreadable() -> StoreError {
 }
 
 impl RedisStore {
-    /// Reads a page of the records under global limits, bucket after bucket. A cursor means the same on every node.
+    /// Reads a page of the records under global limits, shard after shard. A cursor means the same on every node.
     pub async fn read_page(&self, request: PageRequest) -> Result<RecordPage, StoreError> {
         let PageRequest { cursor, limit } = request;
         let mut page = RecordPage { records: Vec::new(), next: Some(cursor) };
@@ -53,7 +53,7 @@ impl RedisStore {
             let following_shard =
                 (shard < self.shards.len()).then_some((shard as u64) << WITHIN_BITS);
             page.next = found.next.or(following_shard);
-            // Small buckets share a page, since a slow sweep pauses after each.
+            // Combine small shards into one page, since anti-entropy pauses after each.
             if found.next.is_some() || seen >= MAX_PARTS {
                 break;
             }
@@ -61,7 +61,7 @@ impl RedisStore {
         Ok(page)
     }
 
-    /// Reads a page of a bucket's records, of one limit or of all.
+    /// Reads a page of a shard's records, of one limit or of all.
     ///
     /// A record with many holds or a long log has only the hold that ends first, and the latest use.
     async fn scan(
@@ -80,15 +80,15 @@ impl RedisStore {
             Some(_) if within >= 1 << WITHIN_BITS => return Err(unreadable()),
             Some(part) => Some(part.0 << WITHIN_BITS | within),
             None if parts.len() < MAX_PARTS => None,
-            // The next number of the same bucket.
+            // The next number of the same shard.
             None => (last.0 + self.shards.len() as u64).checked_mul(1 << WITHIN_BITS),
         };
         Ok(RecordPage { records, next })
     }
 
-    /// Reads about a page of the records in some hashes of a bucket, in the first from the cursor `within` on.
+    /// Reads about one page of records from `parts`, starting at the `HSCAN` cursor `within` in the first.
     ///
-    /// If the hashes `are_listed`, those that are missing leave the bucket's list.
+    /// If `are_listed` is set, hashes that no longer exist are removed from the shard's list.
     pub(super) async fn read_parts(
         &self,
         shard: StoreShard,
@@ -106,7 +106,7 @@ impl RedisStore {
                 return Err(unreadable());
             };
             let limit = parts.get(*at as usize).ok_or_else(unreadable)?.limit();
-            // A field that Tidegate did not write must not stop the sweep.
+            // A field that Tidegate did not write must not stop anti-entropy.
             if let (Ok(caller), Some(record)) = (caller[..].try_into(), read_record(bytes)) {
                 records.push((Key { caller: Caller::from_bytes(caller), limit }, record));
             }
@@ -115,7 +115,7 @@ impl RedisStore {
         Ok(PartRecords { records, finished: *finished as usize, within })
     }
 
-    /// The numbers of a bucket's next hashes, from `first` on.
+    /// The numbers of a shard's next hashes, from `first` on.
     async fn list_parts(
         &self,
         shard: StoreShard,
@@ -154,21 +154,22 @@ impl RedisStore {
         Ok(parts)
     }
 
-    /// The names of a bucket's list of hashes, and of some hashes.
+    /// The names of a shard's list of hashes, and of some hashes.
     fn keys_of(&self, shard: StoreShard, parts: &[PartNumber]) -> Vec<Vec<u8>> {
         let names = &self.shards[shard.index()].names;
         let hashes = parts.iter().map(|part| names.part(*part));
         [names.parts.clone().into_bytes()].into_iter().chain(hashes).collect()
     }
 
-    /// Reads a page now and then, which removes expired hashes from the list. A region without others has no sweep.
+    /// Periodically reads a page, which prunes expired hashes from the list. A single region has no anti-entropy to do
+    /// that.
     pub(super) async fn keep_list_short(&self) {
-        // Nodes may live for minutes only, so each begins somewhere else.
+        // Start at a random position, since nodes may be short-lived.
         let anywhere = || rand::random::<u64>() << WITHIN_BITS;
         let mut cursor = anywhere();
         loop {
             time::sleep(TIDY_EVERY).await;
-            // The probes report a server that fails. It must not hold up the other servers' buckets.
+            // The probes report a server that fails. It must not hold up the other servers' shards.
             let page = self.read_page(PageRequest { cursor, limit: None }).await;
             cursor = page.map_or_else(|_| anywhere(), |page| page.next.unwrap_or(0));
         }
@@ -179,7 +180,7 @@ impl RedisStore {
     ///
     /// # Errors
     ///
-    /// The first failure. The keys of other buckets are deleted all the same.
+    /// The first failure. The keys of other shards are deleted all the same.
     pub async fn remove_keys(&self) -> Result<(), StoreError> {
         let remove = async |shard: StoreShard| {
             let mut first = PartNumber(0);

@@ -1,4 +1,4 @@
--- What both scripts know of the pages of holds and logs; see step/general/lists.lua.
+-- Shared definitions for the pages of holds and logs. See step/general/lists.lua.
 
 -- The first columns of a page's row, and the places in a log's meter behind its kind and its time.
 local CONTENT, LENGTH, SUM = 1, 2, 3
@@ -6,7 +6,7 @@ local LOG_SHIFT, LOG_PAGES = 3, 4
 -- A hold: end, ID, when made, window ID, amount, on expiry, position. The lowest byte comes first, so a search for an ID
 -- begins with a byte that is rare.
 local HOLDS_LETTER, HOLD_FIELDS, HOLD_BYTES = 'h', '<I7I7I7I7I7BI7', 43
--- A use in a log: time, amount.
+-- A log entry: time, amount.
 local LOG_LETTER, USAGE_FIELDS, USAGE_BYTES = 'l', '<I7I7', 14
 
 -- The field of a page, in the hash of its record.

@@ -1,11 +1,11 @@
--- What all scripts know of the hashes of records; see step/parts.lua.
+-- Shared helpers for the hashes that hold records. See step/parts.lua.
 
 -- The number of a hash, as its list has it. It ends the hash's name, in 12 hex digits.
 local function number_of_part(hash)
   return string.format('%.0f', tonumber(string.sub(hash, -12, -7), 16) * 16777216 + tonumber(string.sub(hash, -6), 16))
 end
 
--- When a record expires, in seconds since 1970; nil if these bytes are no record of this version.
+-- Returns a record's expiry in Unix seconds, or nil if the value is not a record of this version.
 local function expiry_of(value)
   local kind = #value > 5 and string.byte(value)
   if kind == COMPACT or kind == COMPACT_BUCKET or kind == ANNOTATION then
@@ -27,6 +27,6 @@ local function purge(hash, fields)
     end
     if expiry and expiry * 1000000 <= now then expired[#expired + 1] = fields[i] end
   end
-  -- A server that refuses writes can still be read.
+  -- A server that rejects writes can still be read.
   if expired[1] then redis.pcall('HDEL', hash, unpack(expired)) end
 end

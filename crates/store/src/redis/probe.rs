@@ -1,4 +1,4 @@
-//! Connects to a server, and probes it: whether it answers, its settings, and the epochs of its buckets.
+//! Connects to a server, and probes it: whether it answers, its settings, and the epochs of its shards.
 
 use std::{
     collections::BTreeMap,
@@ -36,19 +36,19 @@ const MAX_CONNECT: Duration = Duration::from_secs(10);
 const PROBES_PER_INSPECTION: u32 = 8;
 /// Probes between two queries of the sentinels: about a second.
 const PROBES_PER_QUERY: u32 = 4;
-/// The buckets behind a proxy fail and return together. For this long, one line in the log stands for all.
+/// Shards behind a proxy fail and recover together, so duplicate log lines are suppressed for this long.
 const ONE_LINE_FOR: Micros = Micros::from_secs(2);
 
-/// What is kept from one probe of a server to the next.
+/// State carried between probes of a server.
 #[derive(Default)]
 struct ProbeState {
     probes: u32,
-    /// The `run_id` under which each of its buckets was last read.
+    /// The `run_id` under which each of its shards was last read.
     read_under: BTreeMap<StoreShard, Arc<String>>,
 }
 
 impl RedisStore {
-    /// Connects to a server, and from then on probes it, until it is retired. `name` is that of one of several.
+    /// Connects to a server and probes it until it is retired. `name` identifies it in logs if there are several.
     pub(super) async fn keep_probing(
         &self,
         server: &Arc<Server>,
@@ -165,10 +165,10 @@ impl RedisStore {
         }
     }
 
-    /// Reads the epochs of a primary's buckets. It reads all of them if the `run_id` has changed or is missing.
-    /// Each probe also reads one bucket in turn, since a wiped server keeps its ID but loses all markers.
+    /// Reads the epochs of a primary's shards. It reads all of them if the `run_id` has changed or is missing.
+    /// Each probe also reads one shard in turn, since a wiped server keeps its ID but loses all markers.
     ///
-    /// A bucket that fails may be moving. That says nothing about the server, and the next probe tries again.
+    /// A shard that fails may be moving. That says nothing about the server, and the next probe tries again.
     async fn read_epochs(&self, shards: &[StoreShard], link: &RedisLink, state: &mut ProbeState) {
         let Some(turn) = (state.probes as usize).checked_rem(shards.len()) else { return };
         let run_id = link.run_id.load_full();
@@ -187,7 +187,7 @@ impl RedisStore {
         state.read_under.extend(read.into_iter().flatten());
     }
 
-    /// Runs an empty step, which begins an epoch if the bucket has lost anything.
+    /// Runs an empty step, which begins an epoch if the shard has lost anything.
     async fn read_epoch(&self, shard: StoreShard, link: &RedisLink) -> Result<(), StoreError> {
         let command = StoreCommand::default();
         let sent_at = time::Instant::now();
@@ -215,11 +215,11 @@ impl RedisStore {
         match (server, error) {
             (_, None) => info!(server, %namespace, "redis is reachable"),
             (None, Some(reason)) => {
-                warn!(%reason, "redis cannot be used; checks are answered by on_store_failure");
+                warn!(%reason, "redis cannot be used; checks fall back to on_store_failure");
             }
             (Some(server), Some(reason)) => warn!(
                 server, %reason,
-                "redis cannot be used; checks of this server's callers are answered by on_store_failure"
+                "redis cannot be used; checks for this server's callers fall back to on_store_failure"
             ),
         }
     }

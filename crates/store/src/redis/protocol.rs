@@ -1,4 +1,4 @@
-//! Any command as the script's general step takes it, and its reply. `step/general/step.lua` describes both.
+//! Encodes commands for the script's general path and decodes their replies. See `step/general/step.lua`.
 
 use tidegate_core::{
     algorithm::{Bucket, Level, LimitStatus, Rule},
@@ -139,7 +139,7 @@ pub(super) fn level_numbers(operation: &Operation) -> Option<[u64; 4]> {
     Some([merge.is_recent.into(), unit, units, debt])
 }
 
-/// Writes two values: the number of an operation's basis, and the list of its parameters.
+/// Writes two values: the number of an operation's kind, and the list of its parameters.
 fn pack_limit_kind(list: &mut Packer, operation: &Operation) {
     limit_kind_of(operation, |limit_kind, parameters| {
         list.numbers(&[limit_kind]);
@@ -147,7 +147,7 @@ fn pack_limit_kind(list: &mut Packer, operation: &Operation) {
     });
 }
 
-/// Passes the number of an operation's basis and its parameters to `write`.
+/// Passes the number of an operation's kind and its parameters to `write`.
 pub(super) fn limit_kind_of(operation: &Operation, write: impl FnOnce(u64, &[u64])) {
     let (limit_kind, parameters): (u64, &[u64]) = match operation.limit_kind {
         LimitKind::Count => (COUNT, &[]),
@@ -164,7 +164,7 @@ pub(super) fn limit_kind_of(operation: &Operation, write: impl FnOnce(u64, &[u64
     write(limit_kind, parameters);
 }
 
-/// Encodes the answer that an idempotency record keeps, as the numbers that the script reads.
+/// Encodes the response that an idempotency record keeps, as the numbers that the script reads.
 fn outcome_numbers(response: &SavedOutcome) -> Vec<u64> {
     let mut numbers = vec![u64::from(response.admitted)];
     for (window_id, reply) in &response.operations {
@@ -260,7 +260,7 @@ fn read_first(numbers: &[u64]) -> Option<IdempotencyRecord> {
     Some(IdempotencyRecord { fingerprint: 0, nonce, at: StoreTime(at), response, progress })
 }
 
-/// Adds the numbers at the end of a reply to their operations: the reservations in the way of refused charges.
+/// Attaches the trailing numbers of a reply, which describe the reservations that blocked denied charges.
 fn with_holds(mut replies: Vec<OperationReply>, numbers: &[u64]) -> Option<Vec<OperationReply>> {
     let (statuses, []) = numbers.as_chunks() else { return None };
     for &[index, amount, wait, too_many] in statuses {

@@ -1,6 +1,6 @@
-//! Reads a record as the script writes it. `step/compact.lua` and `step/general/records.lua` describe its bytes.
+//! Decodes records written by the script. See `step/compact.lua` and `step/general/records.lua` for the format.
 //!
-//! The pages of holds and logs stay in Redis. A reply has neither, and a sweep gets what `upkeep.lua` shows of them.
+//! The pages of holds and logs stay in Redis. Replies omit them, and anti-entropy gets the summary from `upkeep.lua`.
 
 use tidegate_core::{
     algorithm::{Level, Meter, MeterState, SlidingLog},
@@ -17,7 +17,7 @@ use super::{
     },
 };
 
-/// The most numbers of an entry.
+/// The maximum number of fields in an entry.
 const ENTRY_NUMBERS: usize = 9;
 /// The index of the last number, which only transfers have.
 const RECIPIENT: usize = ENTRY_NUMBERS - 1;
@@ -37,11 +37,11 @@ pub(super) fn entry_numbers(entry: &Entry) -> ([u64; ENTRY_NUMBERS], usize) {
     (numbers, RECIPIENT - zeros)
 }
 
-/// The sizes of the fields of a plain record's entry, in bytes: window ID, region, epoch tag and used.
+/// The sizes of the fields of a compact record's entry, in bytes: window ID, region, epoch tag and used.
 const COMPACT_ENTRY: [usize; COMPACT_FIELDS] = [5, 4, 4, 3];
 const COMPACT_FIELDS: usize = 4;
 
-/// The bytes of an entry in a plain record; `None` if it has more than a small count.
+/// The bytes of an entry in a compact record; `None` if it has more than a small count.
 pub(super) fn compact_entry(entry: &Entry) -> Option<[u8; 16]> {
     let ([window_id, region, epoch, used, ..], COMPACT_FIELDS) = entry_numbers(entry) else {
         return None;

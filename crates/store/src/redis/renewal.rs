@@ -1,4 +1,4 @@
-//! Logs in again on an open connection when the file with its password changes. So no call fails when a token expires.
+//! Reauthenticates open connections when the password file changes, so that token rotation fails no calls.
 
 use std::time::Duration;
 
@@ -12,10 +12,10 @@ use super::{
 
 /// How often the files are read.
 const READ_EVERY: Duration = Duration::from_millis(500);
-/// Readings between two attempts with a password that the server rejects, at most. The server may get it later.
+/// The maximum number of polls between retries of a rejected password, which the server may accept later.
 const MAX_READINGS_PER_ATTEMPT: u32 = 16;
 
-/// Keeps the login of a connection equal to the files, until the connection ends.
+/// Keeps a connection's credentials in sync with the files until it closes.
 pub(super) async fn renew_login(
     server: RedisEndpoint,
     mut connection: RedisConnection,
@@ -48,7 +48,7 @@ async fn log_in_again(
     connection: &mut RedisConnection,
     credentials: &Credentials,
 ) -> Result<(), StoreError> {
-    // A wrong password ends the earlier login at twemproxy and Envoy. So another connection tries it first.
+    // twemproxy and Envoy revoke the current login on a wrong password, so test it on a separate connection first.
     let options = ConnectOptions { credentials, database: 0, within: connection.within };
     server.open(&connection.address, options).await?;
     server.authenticate(connection, credentials).await

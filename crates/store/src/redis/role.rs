@@ -39,7 +39,7 @@ pub(super) async fn connect_to_primary(
             Err(error) => errors.push(error),
         }
     }
-    // A server's refusal explains more than another one's silence.
+    // A rejection is more informative than a timeout.
     let error = errors.into_iter().max_by_key(|error| error.kind == StoreFailure::Rejected);
     Err(match error {
         Some(error) if replicas == 0 || error.kind == StoreFailure::Rejected => error,
@@ -52,7 +52,7 @@ pub(super) async fn connect_to_primary(
     })
 }
 
-/// Queries the server's role with `INFO`, or with `ROLE` if it refuses that.
+/// Queries the server's role with `INFO`, or with `ROLE` if it rejects that.
 async fn is_replica(connection: &mut RedisConnection) -> RedisResult<bool> {
     match redis::cmd("INFO").arg("replication").query_async::<String>(connection).await {
         Ok(info) => Ok(info.lines().any(|line| line == "role:slave")),
@@ -77,7 +77,7 @@ mod tests {
 
     const DENIED: &str = "-NOPERM no\r\n";
 
-    /// Starts a server with these answers to `INFO` and `ROLE`. It hangs up instead of an empty one.
+    /// Starts a server with these responses to `INFO` and `ROLE`. It hangs up instead of an empty one.
     async fn server(info: &'static str, role: &'static str) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();

@@ -1,4 +1,4 @@
-//! The texts of the scripts. The numbers that both sides know are in one table.
+//! The script sources, and the constants shared between Rust and Lua.
 
 use tidegate_core::{
     algorithm,
@@ -16,7 +16,7 @@ pub(super) static UPKEEP: StaticScript =
 pub(super) static DIRECTORY: StaticScript =
     StaticScript::new(|| LuaScript::new(with_numbers(DIRECTORY_SCRIPT)));
 
-/// The script that carries out commands: the Lua translation of the core's `step`.
+/// The script that applies commands: a Lua port of the core's `step`.
 pub(super) const STEP_SCRIPT: &str = concat!(
     include_str!("clock.lua"),
     include_str!("step/arguments.lua"),
@@ -64,7 +64,7 @@ pub(super) const UPKEEP_SCRIPT: &str = concat!(
     include_str!("upkeep.lua")
 );
 
-/// The script for notes, rankings and events.
+/// The script for annotations, rankings and events.
 const DIRECTORY_SCRIPT: &str = concat!(
     include_str!("clock.lua"),
     include_str!("claim.lua"),
@@ -101,7 +101,7 @@ macro_rules! numbers_of_the_script {
 }
 
 numbers_of_the_script! {
-    // An operation's work.
+    // Operation kinds.
     PEEK = 0;
     CHARGE = 1;
     REFRESH = 2;
@@ -114,7 +114,7 @@ numbers_of_the_script! {
     EXTEND = 9;
     MERGE = 10;
 
-    // An operation's basis. A meter in a record begins with SLIDING_LOG or BUCKET.
+    // Limit kinds. A record's meter starts with SLIDING_LOG or BUCKET.
     COUNT = 0;
     SLIDING_WINDOW = 1;
     SLIDING_LOG = 2;
@@ -122,12 +122,12 @@ numbers_of_the_script! {
     CONCURRENCY = 4;
     STRICT = 5;
 
-    // How a hold ends that is not settled; also in records.
+    // What happens when an unsettled hold expires. Also stored in records.
     EXPIRY_REFUND = 0;
     EXPIRY_ROLLBACK = 1;
     EXPIRY_CHARGE = 2;
 
-    // The first number of a reply, unless it is 1 for an admitted command, or 0 for a refused one.
+    // Reply codes, in addition to 1 for admitted and 0 for denied.
     WRONG_WINDOW = 2;
     REPEATED = 3;
     IDEMPOTENCY_MISMATCH = 4;
@@ -139,16 +139,16 @@ numbers_of_the_script! {
     RECOVERING = 3;
     STALE_WEIGHTS = 4;
 
-    // A record's first byte. It is the version of a general record, or the kind of a plain one.
+    // A record's first byte: the version of a general record, or the kind of a compact one.
     RECORD_VERSION = 14;
     COMPACT = 9;
     COMPACT_BUCKET = 10;
     ANNOTATION = 12;
-    // The largest count of a plain record, its largest quota and expiry, and its largest window ID.
+    // The largest count of a compact record, its largest quota and expiry, and its largest window ID.
     MAX_COMPACT_COUNT = 16_777_215;
     MAX_COMPACT_NUMBER = 4_294_967_295;
     MAX_COMPACT_WINDOW_ID = 1_099_511_627_775;
-    // The sizes of a plain record's head, level and entry, and of an entry's name.
+    // The sizes of a compact record's head, level and entry, and of an entry's name.
     HEAD_BYTES = 24;
     LEVEL_BYTES = 21;
     ENTRY_BYTES = 16;

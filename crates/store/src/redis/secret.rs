@@ -1,5 +1,5 @@
-//! The secret that hashes callers, for nodes without `[cluster]`. With another secret, all counts start from zero. So
-//! every bucket has a copy, and no single server can lose it.
+//! The secret for hashing callers on nodes without `[cluster]`. Losing it would reset all usage, so every shard keeps a
+//! copy.
 
 use futures_util::future::join_all;
 use tidegate_core::{ids::Secret, store::StoreShard};
@@ -11,7 +11,7 @@ impl RedisStore {
     ///
     /// # Errors
     ///
-    /// If no bucket that answers has a secret, and some do not answer.
+    /// Fails if no reachable shard has a secret and some shards are unreachable.
     pub async fn agree_on_secret(&self, ours: Secret) -> Result<Secret, StoreError> {
         // A running node asks every second, and nearly always finds its own.
         let any = StoreShard(rand::random_range(0..self.shards.len() as u16));
@@ -25,17 +25,17 @@ impl RedisStore {
             Some(secret) => *secret,
             None => {
                 found.iter().cloned().try_for_each(|response| response.map(drop))?;
-                // If several nodes start together, the first one that writes to this bucket sets the secret.
+                // If several nodes start together, the first one that writes to this shard sets the secret.
                 self.secret_of(StoreShard::ALL, Some(ours)).await?.unwrap_or(ours)
             }
         };
         let lacking = self.all_shards().zip(found).filter(|(_, response)| *response == Ok(None));
-        // A bucket that fails now gets its copy later.
+        // A shard that fails now gets its copy later.
         join_all(lacking.map(|(shard, _)| self.secret_of(shard, Some(secret)))).await;
         Ok(secret)
     }
 
-    /// Reads a bucket's secret, after storing `new` if it has none.
+    /// Reads a shard's secret, after storing `new` if it has none.
     async fn secret_of(
         &self,
         shard: StoreShard,

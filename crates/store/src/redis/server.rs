@@ -1,7 +1,7 @@
-//! One server, as a node sees it: its connection, its guard, and what the last probe found.
+//! A server's connection, guard and latest probe results.
 //!
-//! Behind a proxy, each bucket counts as a server. A proxy answers a connection's calls in order, so a server that
-//! hangs would otherwise delay the calls to all others.
+//! Behind a proxy, each shard is treated as a separate server. Proxies reply in order on each connection, so one
+//! stalled server would otherwise block calls to all others.
 
 use std::sync::{
     Arc,
@@ -21,11 +21,11 @@ use crate::{
     guard::{StoreAccess, StoreGuard},
 };
 
-/// A server that has, or had, records of some buckets.
+/// A server that has, or had, records of some shards.
 pub(super) struct Server {
-    /// Its own guard: a server that is slow or gone delays no other.
+    /// Each server has its own guard, so that a slow or failed one does not affect the others.
     pub(super) guard: Arc<StoreGuard>,
-    /// Present while the last probe was answered.
+    /// Present if the last probe succeeded.
     manager: ArcSwapOption<ConnectionManager>,
     /// Why the last probe failed.
     last_error: ArcSwapOption<StoreError>,
@@ -63,7 +63,7 @@ impl Server {
         StoreAccess { guard, reachable, last_error: self.last_error() }
     }
 
-    /// Its connection, if the last probe was answered.
+    /// Returns the connection manager if the last probe succeeded.
     pub(super) fn manager(&self) -> Result<Arc<ConnectionManager>, StoreError> {
         self.manager.load_full().ok_or_else(|| StoreError::without_connection(self.last_error()))
     }
@@ -92,7 +92,7 @@ impl Server {
         self.retired.load(Ordering::Relaxed)
     }
 
-    /// Marks it as no primary of its cluster any more, which ends its probes.
+    /// Stops probing a server that is no longer a cluster primary.
     pub(super) fn retire(&self) {
         self.retired.store(true, Ordering::Relaxed);
         self.wake.notify_one();

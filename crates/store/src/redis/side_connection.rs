@@ -1,4 +1,4 @@
-//! A second connection to the store's server, for large and slow scripts. Checks never wait behind them in a socket.
+//! A separate connection for large or slow scripts, so that checks never queue behind them.
 
 use std::{
     sync::{Arc, Weak},
@@ -13,13 +13,13 @@ use super::{
     RedisStore, StoreError, connection::RedisConnection, link::ConnectionManager, script::LuaScript,
 };
 
-/// How long a call may take, with a new connection and a write to the server's disk.
+/// The call timeout, which allows for reconnecting and for a disk write on the server.
 const MAX_CALL: Duration = Duration::from_secs(5);
 
-/// It follows the store to its current server.
+/// A dedicated connection that follows the store to its current server.
 pub struct SideConnection {
     max_answer_bytes: usize,
-    /// The connection, and the store's own at the time when it was opened.
+    /// The connection, and the store's connection manager at the time it was opened.
     current: Mutex<Option<(Weak<ConnectionManager>, RedisConnection)>>,
 }
 
@@ -29,12 +29,12 @@ impl SideConnection {
         LuaScript::new([include_str!("clock.lua"), text].concat())
     }
 
-    /// A connection whose answers have at most this size. It connects at its first call.
+    /// Creates a lazily established connection with a response size limit.
     pub fn new(max_answer_bytes: usize) -> Self {
         Self { max_answer_bytes, current: Mutex::default() }
     }
 
-    /// Runs a [`script`](Self::script). After an error, it may have run or not.
+    /// Runs a [`script`](Self::script). After an error, it is unknown whether the script ran.
     pub async fn run<T: FromRedisValue>(
         &self,
         store: &RedisStore,
@@ -54,7 +54,7 @@ impl SideConnection {
         let response = time::timeout(MAX_CALL, Box::pin(call))
             .await
             .unwrap_or(Err(StoreFailure::Timeout.into()));
-        // A connection that the network has lost never ends by itself.
+        // A silently dropped connection would never close on its own.
         if response
             .as_ref()
             .is_err_and(|error| error.kind == StoreFailure::Timeout || error.ends_connection())

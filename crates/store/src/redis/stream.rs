@@ -1,7 +1,7 @@
-//! The stream below the client library. It groups writes, and bounds the size of answers.
+//! A stream wrapper that coalesces writes and limits response size.
 //!
-//! The library writes as soon as it has one command. Each write costs the node some microseconds, and the server as
-//! many to read it. The library also buffers an answer until it is complete, however long that is.
+//! The client library writes each command immediately, which costs both sides a few microseconds per write. It also
+//! buffers responses without any bound.
 
 use std::{
     io,
@@ -16,9 +16,10 @@ use std::{
 use futures_util::task::AtomicWaker;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// How many bytes a connection may read until a call has its answer (backpressure).
+/// Limits the bytes that a connection can read without completing a call.
 ///
-/// An endless answer completes no call, so reading stops. Then the calls time out, and the connection is replaced.
+/// An endless response exhausts the budget and stops reading. Pending calls then time out and the connection is
+/// replaced.
 #[derive(Default)]
 pub(super) struct ReadBudget {
     max_bytes: usize,
@@ -31,7 +32,7 @@ impl ReadBudget {
         Arc::new(Self { max_bytes, ..Self::default() })
     }
 
-    /// Records that a call has its answer.
+    /// Resets the budget after a call completes.
     pub(super) fn renew(&self) {
         self.read.store(0, Relaxed);
         self.reader.wake();
@@ -42,8 +43,7 @@ impl ReadBudget {
     }
 }
 
-/// A stream that writes after all tasks that are ready have run, since they may add commands. It reads within
-/// its budget.
+/// A stream that yields before writing, so that other ready tasks can add commands, and reads within a budget.
 pub(super) struct RedisStream<S> {
     stream: S,
     budget: Arc<ReadBudget>,
@@ -91,7 +91,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for RedisStream<S> {
     ) -> Poll<io::Result<()>> {
         if self.budget.is_used_up() {
             self.budget.reader.register(cx.waker());
-            // It may have been renewed just before the waker was there.
+            // The budget may have been renewed just before the waker was registered.
             if self.budget.is_used_up() {
                 return Poll::Pending;
             }

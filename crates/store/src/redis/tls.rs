@@ -126,7 +126,7 @@ impl RedisTlsConnector {
     }
 }
 
-/// Whether the other end answers a TLS handshake. No authority is trusted, so the handshake never completes.
+/// Whether the peer responds to a TLS handshake. No CA is trusted, so the handshake never completes.
 pub(super) async fn speaks_tls(host: &str, stream: TcpStream) -> bool {
     let config = ClientConfig::builder_with_provider(certs::crypto_provider());
     let (Ok(config), Ok(name)) =

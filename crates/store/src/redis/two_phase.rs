@@ -1,4 +1,4 @@
-//! Commands over callers of several buckets, by two-phase commit: read all of them, hold the charges if all have
+//! Commands over callers of several shards, by two-phase commit: read all of them, hold the charges if all have
 //! capacity, then confirm or roll back.
 //!
 //! The core decides the order of the steps ([`TwoPhaseCommit`]). Here each step passes its server's guard, within the
@@ -21,7 +21,7 @@ use super::RedisStore;
 use crate::StoreError;
 
 impl RedisStore {
-    /// Carries out a command over several buckets.
+    /// Applies a command over several shards.
     pub(super) async fn apply_two_phase(
         self: &Arc<Self>,
         command: &StoreCommand,
@@ -29,8 +29,8 @@ impl RedisStore {
         let server = |key: &Key| u64::from(StoreShard::of(key.caller, STORE_SHARDS).0);
         let id = HoldId((rand::random::<u64>() >> 11).max(1));
         let Some(mut commit) = TwoPhaseCommit::new(command, server, id) else {
-            // The command has one bucket, and was sent there.
-            return Err(StoreError::rejected("a command without places".into()));
+            // Single-shard commands never reach this function.
+            return Err(StoreError::rejected("two-phase commit requires multiple shards".into()));
         };
         let within = self.settings.timeout();
         let until = Instant::now() + within;
@@ -47,7 +47,7 @@ impl RedisStore {
                             let is_charge = commit.charges();
                             let (done, undo) = commit.fail(!error.kind.was_not_applied());
                             self.apply_to_each(&undo, within).await;
-                            // Unless everything was rolled back, the command may have been carried out.
+                            // Unless everything was rolled back, the command may have been applied.
                             return Err(if done {
                                 StoreFailure::Timeout.into()
                             } else if is_charge {
@@ -87,7 +87,7 @@ impl RedisStore {
         replies.map_err(|error| error.into_unapplied(StoreFailure::Unserved))
     }
 
-    /// Sends each command to its bucket's server, concurrently. Returns the answers; `None` for a failed call.
+    /// Sends each command to its shard's server, concurrently. Returns the responses; `None` for a failed call.
     async fn apply_to_each(
         self: &Arc<Self>,
         commands: &[(Key, StoreCommand)],

@@ -1,6 +1,6 @@
--- What a node needs of a bucket beside the step. ARGV[2] names the operation, and KEYS[1] is the bucket's marker.
--- These are scripts and not plain commands, since a proxy sends a script to the server of its first key.
--- step/parts.lua describes the hashes of records, and step/epoch.lua the marker.
+-- Shard maintenance operations. ARGV[2] names the operation, and KEYS[1] is the shard's marker.
+-- They are scripts rather than plain commands because proxies route a script by its first key.
+-- See step/parts.lua for the record hashes, and step/epoch.lua for the marker.
 local marker, operations = KEYS[1], {}
 
 -- Returns the secret in KEYS[2], after storing `new`, if that is given and there is none.
@@ -42,9 +42,9 @@ function operations.list_slice(first, last, step, count)
   return numbers
 end
 
--- A record as the node reads it: in the place of pages, it has the numbers of the holds that end first, and the age and
--- amount of a log's latest use. The rest could make a reply longer than a node accepts.
--- `needs_windows` adds one hold of every other window, so that an export can tell whether a window is final.
+-- Summarizes a record to keep the reply small. Pages are replaced by the earliest-expiring holds, and by the age and
+-- amount of a log's latest entry.
+-- `needs_windows` adds one hold from each remaining window, so that an export can tell whether a window is final.
 local function shortened(hash, caller, value, needs_windows)
   local METER, HOLDS, HOLDS_SHOWN = 12, 13, 16
   local function bytes_of(letter, page)
@@ -68,7 +68,7 @@ local function shortened(hash, caller, value, needs_windows)
       end
     end
     fields[HOLDS] = {struct.unpack(string.rep(HOLD_FIELDS, #shown / HOLD_BYTES), shown)}
-    -- The last value is where the reading has stopped.
+    -- Drop the offset that struct.unpack appends.
     table.remove(fields[HOLDS])
   end
   if log then fields[METER] = {SLIDING_LOG, meter[2]} end
@@ -117,7 +117,7 @@ function operations.read_parts(count, cursor, wanted, are_listed)
   while finished < tonumber(count) and left > 0 do
     local hash = KEYS[3 + finished]
     local found = redis.pcall('HSCAN', hash, cursor, 'COUNT', 64)
-    -- A key that holds something else must not stop the sweep.
+    -- A key that holds something else must not stop anti-entropy.
     if found.err and not string.find(found.err, '^WRONGTYPE') then return found end
 
     local fields = found[2] or {}

@@ -45,7 +45,7 @@ pub enum UrlError {
     Scheme,
     /// The URL has a query or a fragment.
     #[error(
-        "has something behind a # or ?, but takes no options. For TLS, begin it with rediss. In a password, \
+        "contains a # or ?, but takes no options. For TLS, begin it with rediss. In a password, \
          write # and ? as %23 and %3F"
     )]
     Options,
@@ -166,7 +166,7 @@ impl RedisUrl {
 
 /// Parses `[user:password@]host:port/database`.
 fn parse_server(text: &str, has_tls: bool) -> Option<(String, u16, RedisLogin)> {
-    // The client library has no TLS here, so it would refuse `rediss://`.
+    // The client library has no TLS here, so it would reject `rediss://`.
     let info = format!("redis://{text}").into_connection_info().ok()?;
     let ConnectionAddr::Tcp(host, port) = info.addr() else { return None };
     let settings = info.redis_settings();

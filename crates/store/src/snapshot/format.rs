@@ -11,17 +11,17 @@
 //! | 16 | only without a cluster: the secret |
 //! | 8 | when an unfinished recovery started, or 0 |
 //! | 4, and its bytes | the text of the region weights; empty if there are none |
-//! | 89 each | 1, caller, limit, window, used, refunded, previous used, previous refunded, expires, refused, quota, tag of its epoch; then its meter: |
+//! | 89 each | 1, caller, limit, window, used, refunded, previous used, previous refunded, expires, denied, quota, tag of its epoch; then its meter: |
 //! | 1 or 9 | 0: none; 1: a level, 2: a log; and its latest time, unless there is none |
 //! | 16 | of a level: units, and units of a token |
 //! | 8 | of a level with a debt (kind 3): the debt |
 //! | 4, and 16 each | of a log: how many entries; time and cost of each |
 //! | 4, and 49 each | how many holds; of each end, ID, start, window, amount, position; on expiry 0: refund, 1: rollback, 2: charge |
 //! | 16 | if there are holds: recovered refunds of the window, and of the previous one |
-//! | 4, and 60 each | entries: how many; of each region, tag of its epoch, recipient, window, used, refunded, refused, time, given |
+//! | 4, and 60 each | entries: how many; of each region, tag of its epoch, recipient, window, used, refunded, denied, time, given |
 //! | 1 | 0: there is no further record |
-//! | 33 each, and its bytes | a note of the directory: 1, caller, limit, expires, how many bytes |
-//! | 1 | 0: there is no further note |
+//! | 33 each, and its bytes | an annotation of the directory: 1, caller, limit, expires, how many bytes |
+//! | 1 | 0: there is no further annotation |
 //! | 16 | SipHash-2-4, 128 bits, of all before it |
 
 use std::{
@@ -46,9 +46,9 @@ use crate::{StoreClaim, directory::MemoryDirectory};
 const MAGIC: [u8; 8] = *b"TGSNAP\r\n";
 const VERSION: u32 = 9;
 const CHECKSUM_BYTES: usize = 16;
-/// Entries of a log or of a record, at most; no record has as many.
+/// A sanity limit on the entries in a log or record.
 const MAX_ENTRIES: usize = 1 << 20;
-/// Bytes of a note, at most.
+/// The maximum size of an annotation.
 const MAX_ANNOTATION_BYTES: usize = 1 << 16;
 const MAX_CLAIM_BYTES: usize = 128;
 const MAX_REGIONS_BYTES: usize = 1 << 20;
@@ -108,7 +108,7 @@ impl<W: Write> SnapshotWriter<W> {
             previous,
             epoch,
             denied,
-            // Shares by demand are an estimate, and the next window has them again.
+            // Demand shares are only an estimate, and are rebuilt in the next window.
             previous_denied: _,
             shares_end: _,
             entries,
@@ -181,7 +181,7 @@ impl<W: Write> SnapshotWriter<W> {
         self.write(&u32::try_from(count).map_err(io::Error::other)?.to_le_bytes())
     }
 
-    /// Ends the records, and writes the notes of a directory.
+    /// Ends the records, and writes the annotations of a directory.
     pub(super) fn annotations(&mut self, directory: &MemoryDirectory) -> io::Result<()> {
         self.write(&[0])?;
         directory.copy(|key, expires, bytes| {
@@ -198,7 +198,7 @@ impl<W: Write> SnapshotWriter<W> {
         self.write(&key.limit.0.to_le_bytes())
     }
 
-    /// Ends the snapshot after its notes, and returns its writer.
+    /// Ends the snapshot after its annotations, and returns its writer.
     pub(super) fn finish(mut self) -> io::Result<W> {
         self.write(&[0])?;
         self.to.write_all(&self.hash.finish128().as_bytes())?;
@@ -213,7 +213,7 @@ pub(super) struct SnapshotReader<R> {
     hash: SipHasher24,
 }
 
-/// What is wrong with a snapshot.
+/// An error from reading a snapshot.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SnapshotError {
     #[error("it is not a snapshot of Tidegate")]
@@ -271,7 +271,7 @@ impl<R: Read> SnapshotReader<R> {
         Ok(bytes)
     }
 
-    /// The key of the next record or note, if there is one more.
+    /// The key of the next record or annotation, if there is one more.
     fn key(&mut self) -> Result<Option<Key>, SnapshotError> {
         match self.read()? {
             [0] => return Ok(None),
@@ -282,11 +282,11 @@ impl<R: Read> SnapshotReader<R> {
         Ok(Some(Key { caller, limit: LimitId(u32::from_le_bytes(self.read()?)) }))
     }
 
-    /// Reads the notes that follow the records into a directory.
+    /// Reads the annotations that follow the records into a directory.
     pub(super) fn annotations(&mut self, directory: &MemoryDirectory) -> Result<(), SnapshotError> {
         while let Some(key) = self.key()? {
             let expires = StoreTime(self.number()?);
-            let bytes = self.bytes(MAX_ANNOTATION_BYTES, "an impossible note")?;
+            let bytes = self.bytes(MAX_ANNOTATION_BYTES, "an invalid annotation")?;
             directory.restore(key, expires, bytes);
         }
         Ok(())
@@ -409,7 +409,7 @@ impl<R: Read> SnapshotReader<R> {
         is_sound.then_some(counts).ok_or(SnapshotError::Damaged("an impossible count"))
     }
 
-    /// Reads the length of a list. Beyond `max`, the snapshot has this `damage`.
+    /// Reads a list length, failing with `damage` if it exceeds `max`.
     fn count(&mut self, max: usize, damage: &'static str) -> Result<usize, SnapshotError> {
         let count = u32::from_le_bytes(self.read()?) as usize;
         if count > max { Err(SnapshotError::Damaged(damage)) } else { Ok(count) }

@@ -1,7 +1,7 @@
-//! A lock on a snapshot: it belongs to one process, since a second one would replace what the first has written.
+//! An exclusive lock that keeps two processes from overwriting each other's snapshots.
 //!
-//! The lock is on a file of its own beside the snapshot, which is itself replaced with each writing. The system
-//! releases the lock when the process ends, however it ends; the file stays, and is empty.
+//! The lock is held on a separate, empty file because each save replaces the snapshot. The OS releases it when the
+//! process exits, and the file is left in place.
 
 use std::{
     fs::{File, OpenOptions},
@@ -14,7 +14,7 @@ use rustix::fs::{FlockOperation, flock};
 
 use super::beside;
 
-/// The right to read and write the snapshot at one path, for as long as this lives.
+/// Exclusive access to a snapshot, released on drop.
 #[derive(Debug)]
 pub struct Lock {
     /// Holds the lock until it is closed.

@@ -34,19 +34,19 @@ mod lock;
 #[cfg(test)]
 mod tests;
 
-/// What was found at the path of a snapshot.
+/// The result of loading a snapshot.
 #[derive(Debug)]
 pub enum LoadedSnapshot {
     /// No file.
     Nothing,
-    /// A whole snapshot: a store with its live records.
+    /// An intact snapshot, restored into a store.
     Store {
         /// The store.
         store: MemoryStore,
         /// The secret of its records, if the snapshot kept it.
         secret: Option<Secret>,
     },
-    /// A whole snapshot with more live records than the store may hold. It is left where it is.
+    /// An intact snapshot with more live records than the store can hold. The file is left in place.
     TooLarge {
         /// How many live records it has.
         records: u64,
@@ -58,7 +58,7 @@ pub enum LoadedSnapshot {
     },
     /// A file that is not a snapshot, or is damaged: no record was restored.
     Unusable {
-        /// What is wrong with it.
+        /// Why the file is unusable.
         reason: String,
         /// Where it was moved, so that the next snapshot does not replace it; `None` if that was not possible.
         kept: Option<PathBuf>,
@@ -95,8 +95,8 @@ pub fn load(
     Ok(LoadedSnapshot::Unusable { reason, kept: put_aside(path) })
 }
 
-/// Moves an unusable file to where the next snapshot does not replace it, and returns the new path. The one that was
-/// moved before is kept too; an earlier one is not.
+/// Renames an unusable file so that the next snapshot does not overwrite it, and returns the new path. The two most
+/// recent are kept.
 fn put_aside(path: &Path) -> Option<PathBuf> {
     let aside = beside(path, "unusable");
     if aside.exists() {
@@ -143,13 +143,12 @@ fn read(
     Ok(LoadedSnapshot::Store { store, secret })
 }
 
-/// Writes a snapshot in place of the old one, if any, and returns how many records it has. The old one stays until the
-/// new one is complete and on the disk. Only its owner may read the file, which includes `secret` if the node has no
-/// cluster.
+/// Atomically and durably replaces the snapshot, and returns the number of records written. The file is readable only
+/// by its owner, because it includes `secret` on a standalone node.
 ///
 /// # Errors
 ///
-/// If the file cannot be written; the old one is still there then.
+/// Fails if the file cannot be written, leaving the old one intact.
 pub fn save(
     path: &Path,
     claim: &StoreClaim,
@@ -157,7 +156,7 @@ pub fn save(
     store: &MemoryStore,
 ) -> io::Result<u64> {
     let temporary = beside(path, "new");
-    // One that a killed node has left may be readable for others.
+    // A file left over from a crash may have looser permissions.
     match fs::remove_file(&temporary) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
@@ -165,7 +164,7 @@ pub fn save(
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
     let written = write(file, claim, secret, store).and_then(|records| {
         fs::rename(&temporary, path)?;
-        // The new name must survive a loss of power too.
+        // Make the rename durable.
         File::open(directory_of(path))?.sync_all()?;
         Ok(records)
     });
@@ -215,7 +214,7 @@ fn take_completed_epoch(path: &Path) -> io::Result<Option<StoreEpoch>> {
     Ok(text.parse().ok().map(StoreEpoch))
 }
 
-/// A path with something behind its name.
+/// Appends `.extension` to a path.
 fn beside(path: &Path, extension: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".");

@@ -1,4 +1,4 @@
-//! What a snapshot restores, and what it refuses.
+//! Tests for saving, restoring and rejecting snapshots.
 
 use std::os::unix::fs::PermissionsExt;
 

@@ -80,7 +80,7 @@ spec:
 {{- mustMergeOverwrite $settings (deepCopy $values.config) | toJson -}}
 {{- end }}
 
-{{/* A value in TOML. JSON writes texts, numbers and lists in the same way, but not tables. */}}
+{{/* Renders a value as TOML. JSON syntax works for everything except tables. */}}
 {{- define "tidegate.toml" -}}
 {{- if kindIs "map" . -}}
 {{- $entries := list -}}
@@ -113,7 +113,7 @@ policies.toml: |
   {{- .Values.policies | trim | nindent 2 }}
 {{- end }}
 
-{{/* Refuses values that do not fit each other. The schema has checked each of them alone. */}}
+{{/* Rejects conflicting values. The schema only validates them individually. */}}
 {{- define "tidegate.validate" -}}
 {{- $settings := include "tidegate.settings" . | fromJson -}}
 {{- $cluster := .Values.cluster -}}
@@ -122,11 +122,11 @@ policies.toml: |
   {{- fail "policies: is missing, so this upgrade would remove all limits. Add --set-file policies=policies.toml. To have no limits, write \"policy = []\" into that file" -}}
 {{- end -}}
 {{- if and (not $redis) (gt (int .Values.replicaCount) 1) -}}
-  {{- fail "replicaCount: a region that counts in memory has one node, since each would count on its own. Set store.kind to \"redis\", or replicaCount to 1" -}}
+  {{- fail "replicaCount: the memory store supports only one node per region, since nodes cannot share it. Set store.kind to \"redis\", or replicaCount to 1" -}}
 {{- end -}}
 {{- if .Values.autoscaling.enabled -}}
   {{- if not $redis -}}
-    {{- fail "autoscaling.enabled: a region that counts in memory has one node, since each would count on its own. Set store.kind to \"redis\"" -}}
+    {{- fail "autoscaling.enabled: the memory store supports only one node per region, since nodes cannot share it. Set store.kind to \"redis\"" -}}
   {{- end -}}
   {{- if gt (int .Values.autoscaling.minReplicas) (int .Values.autoscaling.maxReplicas) -}}
     {{- fail "autoscaling.minReplicas: is above autoscaling.maxReplicas" -}}
@@ -139,7 +139,7 @@ policies.toml: |
   {{- fail "store.url: is missing. Set it to the URL of Redis, or store.existingSecret to the Secret that has the URL" -}}
 {{- end -}}
 {{- if and .Values.store.url .Values.store.existingSecret -}}
-  {{- fail "store.url: store.existingSecret has a URL too. Leave one of them out" -}}
+  {{- fail "store.url: conflicts with store.existingSecret. Set only one of them" -}}
 {{- end -}}
 {{- $urlWithoutVariables := regexReplaceAll "[$]{\\w+}" ($settings.store.url | default "") "" -}}
 {{- if regexMatch "://[^/@]*:[^/@]+@" $urlWithoutVariables -}}
@@ -152,10 +152,10 @@ policies.toml: |
   {{- fail "persistence.enabled: only a memory store needs a volume, since Redis keeps the counts" -}}
 {{- end -}}
 {{- if and $cluster.enabled (not $cluster.existingSecret) -}}
-  {{- fail "cluster.existingSecret: is missing. `tidegate setup --helm` makes this Secret" -}}
+  {{- fail "cluster.existingSecret: is missing. `tidegate setup --helm` generates this Secret" -}}
 {{- end -}}
 {{- if and (not $cluster.enabled) (or $settings.cluster $cluster.seeds $cluster.address $cluster.certManager.issuerName) -}}
-  {{- fail "cluster.enabled: must be true for settings of the cluster" -}}
+  {{- fail "cluster.enabled: must be true to use cluster settings" -}}
 {{- end -}}
 {{- if hasKey (.Values.config.listen | default dict) "drain" -}}
   {{- fail "config.listen.drain: set drainSeconds instead, which also extends the grace period of the pods" -}}
@@ -167,6 +167,6 @@ policies.toml: |
   {{- fail "networkPolicy.operators: is empty, so Prometheus could not read the metrics. Add its pods" -}}
 {{- end -}}
 {{- if $settings.listen.client_ca -}}
-  {{- fail "config.listen.client_ca: Kubernetes has no certificate for its probes. Leave it out, and restrict access by networkPolicy.enabled" -}}
+  {{- fail "config.listen.client_ca: Kubernetes has no certificate for its probes. Remove it, and restrict access with networkPolicy.enabled" -}}
 {{- end -}}
 {{- end }}

@@ -1,4 +1,4 @@
-{{/* What the pods of the nodes have in common with the pod that checks their files. */}}
+{{/* Pod settings shared by the nodes and the validation Job. */}}
 
 {{- define "tidegate.pod" -}}
 automountServiceAccountToken: false
@@ -38,7 +38,7 @@ volumeMounts:
   {{- end }}
 {{- end }}
 
-{{/* All volumes but `counts`. Takes `root`, and the `name` of the ConfigMap, with which that of the Certificate begins. */}}
+{{/* All volumes but `counts`. Takes `root`, and the ConfigMap's `name`, which also prefixes the Certificate's. */}}
 {{- define "tidegate.volumes" -}}
 {{- $values := .root.Values -}}
 {{- $cluster := $values.cluster -}}

@@ -3,7 +3,7 @@
 {{- $name := printf "%s-check" (include "tidegate.fullname" .) }}
 {{- $hook := dict "helm.sh/hook" "pre-install,pre-upgrade" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
 {{- if .Values.serviceAccount.create }}
-# That of the nodes does not exist before the first installation.
+# The nodes' service account does not exist yet on the first install.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -54,7 +54,7 @@ metadata:
     helm.sh/hook-output-log-policy: hook-failed
 spec:
   backoffLimit: 0
-  # Less than Helm waits by default. A pod without its image or a Secret never ends.
+  # Shorter than Helm's default timeout. A pod that is missing its image or a Secret would otherwise hang.
   activeDeadlineSeconds: 240
   ttlSecondsAfterFinished: 86400
   template:

@@ -1,4 +1,4 @@
-// This program lets the Go client take part in the soak. ../driver.py describes the protocol.
+// Soak test driver for the Go client. See ../driver.py for the protocol.
 package main
 
 import (
@@ -32,7 +32,7 @@ func main() {
 			answer = answerOf(check(client, r))
 		case "reserve":
 			answer = answerOf(reserve(client, r))
-			answer["settled"] = false // The client does not show the answers to settlements.
+			answer["settled"] = false // The client does not expose settlement responses.
 		default:
 			log.Fatalf("no such call: %q", r.Call)
 		}
@@ -79,7 +79,7 @@ func answerOf(result tidegate.Result) map[string]any {
 	return answer
 }
 
-// must ends the program after an error that no failing node can cause.
+// must exits on errors that a node failure cannot explain.
 func must(err error) {
 	if err != nil {
 		log.Fatal(err)

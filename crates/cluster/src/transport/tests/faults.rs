@@ -1,4 +1,4 @@
-//! Cuts, and how soon a healed one is found.
+//! Tests for partitions and recovery time.
 
 use tokio::time::Instant;
 
@@ -36,8 +36,8 @@ async fn call(from: Transport, to: Incarnation, text: &'static str) {
     }
 }
 
-/// Cuts two nodes apart both ways for `span`, under traffic that fills every window; returns how
-/// long after the heal frames flow both ways. `delay` is that of each way.
+/// Partitions two nodes for `span` under saturating traffic, and returns how long frames take to flow both ways after
+/// it heals. `delay` is the one-way latency.
 async fn heal_time(span: Duration, delay: Duration) -> Duration {
     let ca = CertificateAuthority::generate().unwrap();
     let eu_faults = slow("eu", delay);
@@ -77,12 +77,12 @@ async fn heal_time(span: Duration, delay: Duration) -> Duration {
     took
 }
 
-/// Frames must flow again this soon after a cut.
+/// Maximum acceptable recovery time after a partition.
 const MAX_HEAL: Duration = Duration::from_secs(1);
 
 #[tokio::test]
 async fn a_short_cut_heals_at_once() {
-    // Shorter than the idle timeout: the connections still stand, with doubled pauses.
+    // Shorter than the idle timeout, so the connections survive but have backed off.
     assert_fastest_below(MAX_HEAL, async || {
         heal_time(Duration::from_millis(2500), Duration::ZERO).await
     })

@@ -9,7 +9,7 @@ use crate::transport::{
     received::{MAX_MESSAGE_BYTES, MAX_RECEIVED_BYTES},
 };
 
-/// As many messages as a peer may have under way, each begun and not ended.
+/// Opens the maximum number of streams and leaves them unfinished.
 async fn begin_all_streams(connection: &Connection) -> Vec<SendStream> {
     let mut streams = Vec::new();
     for _ in 0..MAX_STREAMS {
@@ -82,7 +82,7 @@ async fn peers_that_take_all_room_for_what_is_received_keep_no_other_from_being_
     let mut eu = TransportNode::start(config(&ca, "eu", 1));
     let mut us = TransportNode::start(config(&ca, "us", 1));
     connect(&mut eu, &mut us).await;
-    // One such peer takes room for `MAX_STREAMS` of the longest messages at most.
+    // Each peer can reserve at most `MAX_STREAMS` maximum-size messages.
     let peers = MAX_RECEIVED_BYTES / MAX_MESSAGE_BYTES / MAX_STREAMS as usize + 1;
     let mut kept = Vec::new();
     for n in 0..peers {
@@ -93,10 +93,10 @@ async fn peers_that_take_all_room_for_what_is_received_keep_no_other_from_being_
         let streams = begin_all_streams(&connection).await;
         kept.push((raw, connection, hello, streams));
     }
-    // One byte of each that is read.
+    // Each stream that gets a permit contributes one byte.
     let read = (MAX_RECEIVED_BYTES / MAX_MESSAGE_BYTES) as u64;
     until(|| eu.transport.stats().received_bytes >= read).await;
-    // Before the first of these peers times out, which would be an event.
+    // These must arrive before any greedy peer times out and emits an event.
     for n in 0..10 {
         let text = format!("still heard {n}");
         us.send(&eu, &text).await;

@@ -24,7 +24,8 @@ use crate::faults::FaultInjector;
 /// Far longer than anything here takes, also on a busy machine.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Asserts that one of several trials takes less than `limit`. A busy machine delays some, and a wrong timer all.
+/// Asserts that at least one trial takes less than `limit`. A busy machine slows some trials, but a timer bug slows
+/// them all.
 pub(crate) async fn assert_fastest_below(
     limit: Duration,
     mut trial: impl AsyncFnMut() -> Duration,
@@ -99,7 +100,7 @@ impl TransportNode {
         event.expect("an event in time").expect("a transport that still runs")
     }
 
-    /// The next frame's bytes; the beginning or end of a connection before it is a failure.
+    /// Returns the next frame. Panics on a connect or disconnect event.
     async fn next_frame(&mut self) -> Bytes {
         loop {
             match self.next().await {

@@ -123,7 +123,7 @@ enum RestartAddress {
     Other,
 }
 
-/// Kills a run of `us`, and starts another that dials `eu`; returns how often `eu` has refused it.
+/// Kills and restarts `us`, and returns how many times `eu` rejected the new incarnation.
 fn kill_and_restart(first_boot: u64, second_boot: u64, address: RestartAddress) -> u64 {
     let ca = CertificateAuthority::generate().unwrap();
     let mut first = config(&ca, "us", first_boot);
@@ -133,7 +133,7 @@ fn kill_and_restart(first_boot: u64, second_boot: u64, address: RestartAddress) 
         second.socket = first.socket.try_clone().unwrap();
     }
 
-    // Killed with its runtime, the first run does not close its connections.
+    // Shutting down its runtime kills the first incarnation without closing its connections.
     let killed = tokio::runtime::Runtime::new().unwrap();
     let mut us = killed.block_on(async {
         first.faults = None;
@@ -169,7 +169,7 @@ async fn of_two_live_runs_the_one_that_is_there_stays_whichever_is_newer() {
         assert_eq!(eu.next().await, TransportEvent::Connected(us.incarnation()));
         assert_eq!(us.next().await, TransportEvent::Connected(eu.incarnation()));
 
-        // The copy tries again and again, is refused, and changes nothing.
+        // The duplicate keeps retrying and being rejected, without affecting the original.
         let copy = TransportNode::start(config(&ca, "us", second));
         copy.keep(&[&eu]);
         until(|| eu.rejected("duplicate_name") >= 3).await;

@@ -1,4 +1,4 @@
-//! Peers that are refused, and malformed bytes.
+//! Tests for rejected peers and malformed input.
 
 use std::net::Ipv4Addr;
 
@@ -117,7 +117,7 @@ async fn nodes_of_two_authorities_refuse_each_other() {
     };
     tokio::time::timeout(TIMEOUT, rejected).await.unwrap();
 
-    // A client that trusts our authority but is not from it.
+    // A client that trusts our CA but has a certificate from another.
     let foreign = config(&theirs, "us", 1);
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(ours.cert_pem().as_bytes()).unwrap()).unwrap();
@@ -192,11 +192,11 @@ async fn a_live_name_at_another_address_is_refused() {
     let mut us = TransportNode::start(config(&ca, "us", 5));
     connect(&mut eu, &mut us).await;
     let raw = RawQuicClient::with_certificate(&ca, "us");
-    // A copy that was started later is no better than one that was started before.
+    // A duplicate is rejected regardless of its boot number.
     for boot in [4, 6] {
         let end = raw.introduce(&eu, &hello::packed(&hello_of("us", boot))).await;
         assert_rejected(&end, Rejection::DuplicateName);
-        // The refusal names the running node.
+        // The rejection identifies the running node.
         let live = format!("{} is connected from {}", us.incarnation(), us.address());
         assert!(end.to_string().contains(&live), "{end}");
     }
@@ -213,7 +213,7 @@ async fn a_node_that_is_quarantined_while_introducing_itself_is_not_let_in() {
     let connection = raw.connect(&eu).await;
     let (mut send, mut recv) = connection.open_bi().await.unwrap();
     hello::write_hello(&mut send, &hello_of("us", 1)).await.unwrap();
-    // It has passed the checks, or there would be no answer.
+    // Getting a response means that the initial checks passed.
     hello::read_hello(&mut recv).await.unwrap();
     eu.transport.quarantine(&id("us"), TIMEOUT);
     hello::write(&mut send, &[hello::CONFIRM]).await.unwrap();
@@ -279,7 +279,7 @@ async fn random_bytes_do_no_harm() {
 
     let raw = RawQuicClient::with_certificate(&ca, "us");
     for _ in 0..20 {
-        // A length that will come, then nonsense.
+        // A valid length prefix followed by garbage.
         let mut hello = vec![100, 0];
         hello.extend(bytes(400));
         hello.resize(102, 0);
@@ -295,9 +295,9 @@ async fn random_bytes_do_no_harm() {
         let mut stream = connection.open_uni().await.unwrap();
         let mut nonsense = bytes(70_000);
         if let Some(first) = nonsense.first_mut() {
-            *first |= 0x80; // no channel that there is
+            *first |= 0x80; // an invalid channel
         }
-        // Some are cut short, some are too long.
+        // Some are truncated, and some are too long.
         if stream.write_all(&nonsense).await.is_ok() && n % 3 == 0 {
             let _ = stream.reset(9_u32.into());
         }

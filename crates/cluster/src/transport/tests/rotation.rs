@@ -1,9 +1,9 @@
-//! Certificates that are replaced, revoked and expire while connections stand.
+//! Tests for certificate rotation, revocation and expiry on live connections.
 
 use super::*;
 use crate::transport::TransportError;
 
-/// The texts of a node's files: authorities, certificate, key.
+/// A node's PEM files.
 struct Files {
     ca: String,
     cert: String,
@@ -45,14 +45,14 @@ async fn an_authority_is_rotated_step_by_step_without_a_restart() {
     let given = files("eu", &old, &[&old]);
     assert!(replace(&eu, &given).unwrap(), "another certificate of the same authority");
     assert!(!replace(&eu, &given).unwrap(), "the same once more");
-    // First both authorities are trusted, then the new one signs: no connection ends.
+    // Trust both CAs, then switch to the new signer. No connection is dropped.
     for signer in [&old, &new] {
         replace(&eu, &files("eu", signer, &[&old, &new])).unwrap();
         replace(&us, &files("us", signer, &[&old, &new])).unwrap();
         eu.send(&us, "undisturbed").await;
         assert_eq!(us.next_frame().await, "undisturbed");
     }
-    // The old authority is removed: its connections are made anew.
+    // Removing the old CA forces the connections that relied on it to reconnect.
     replace(&eu, &files("eu", &new, &[&new])).unwrap();
     assert_eq!(eu.next().await, TransportEvent::Disconnected(us.incarnation()));
     assert_eq!(eu.next().await, TransportEvent::Connected(us.incarnation()));
@@ -106,7 +106,7 @@ async fn files_that_are_wrong_change_nothing() {
     for (wrong, expected) in [
         (Files { key: files("eu", &ours, &[]).key, ..good() }, "is not the key"),
         (Files { ca: String::new(), ..good() }, "`cluster.ca`"),
-        (files("us", &ours, &[&ours]), "is that of us/us-0"),
+        (files("us", &ours, &[&ours]), "was issued for us/us-0"),
         (files("eu", &foreign, &[&ours]), "is not valid under"),
     ] {
         let error = replace(&eu, &wrong).unwrap_err().to_string();

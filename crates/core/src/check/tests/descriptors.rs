@@ -1,4 +1,4 @@
-//! Random trees and calls, decided by the engine and by a reference that is written for clarity alone.
+//! Differential tests of the engine against a simple reference, with random descriptor trees and calls.
 
 use alloc::{collections::BTreeMap, string::ToString};
 
@@ -37,7 +37,7 @@ struct FileLimit {
 /// A caller and a unit.
 type CounterKey = (Vec<(String, String)>, TimeUnit);
 
-/// What a client sees of one descriptor: its limit, whether that is exceeded, and what is left.
+/// A descriptor's status as the client sees it: limit, whether it is exceeded, and remaining units.
 type VisibleStatus = Option<(Option<Rate>, bool, u64)>;
 
 fn fits(pattern: &str, value: &str) -> bool {
@@ -198,7 +198,7 @@ impl CheckHarness {
         Self { policies, store: RecordTable::new(1_000, StoreEpoch(1)), ..Self::new(&[]) }
     }
 
-    /// Carries a call out in the order of a node.
+    /// Runs a call in the same order as a node does.
     fn call(&mut self, descriptors: &[CallDescriptor<'_>]) -> (bool, Vec<VisibleStatus>) {
         self.call_with(descriptors, true)
     }
@@ -262,7 +262,7 @@ fn random_trees_decide_as_the_reference_does() {
         let tree = random.level(3);
         let mut harness = CheckHarness::with_tree(&yaml(&tree));
         let mut counts = BTreeMap::new();
-        // Few descriptors, so that calls meet the same counters again.
+        // Use few descriptors, so that calls hit the same counters repeatedly.
         let usual: Vec<_> = (0..6).map(|_| random.descriptor()).collect();
         for _ in 0..12 {
             let mut next = || CallDescriptor {
@@ -284,7 +284,7 @@ fn hit(key: &'static str, cost: u64) -> CallDescriptor<'static> {
     CallDescriptor { entries: [(key, &b"ann"[..])].into(), cost, ..CallDescriptor::default() }
 }
 
-/// Whether a call is refused, and the status and remaining units of each descriptor.
+/// Returns whether a call is denied, and each descriptor's status and remaining units.
 fn outcome(response: (bool, Vec<VisibleStatus>)) -> (bool, Vec<(bool, u64)>) {
     let (is_over, statuses) = response;
     (is_over, statuses.into_iter().flatten().map(|(_, is_over, left)| (is_over, left)).collect())

@@ -1,4 +1,4 @@
-//! The bound on the work of matching a request against policies.
+//! Tests the work budget for matching a request against policies.
 
 use alloc::{format, string::String, vec::Vec};
 

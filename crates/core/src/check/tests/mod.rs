@@ -1,4 +1,4 @@
-//! Results of checks: several subjects, shadow, hopeless costs, and stores that fail.
+//! Tests of check results: multiple subjects, shadow mode, oversized costs and store failures.
 
 use alloc::{boxed::Box, format, string::String, vec::Vec};
 
@@ -180,7 +180,7 @@ fn a_shadow_policy_refuses_nothing_and_is_not_charged_where_it_has_no_room() {
     assert_eq!((decision.reason, decision.binding), (None, Some(1)));
     assert_eq!(used(&decision), [0, 6]);
     assert!(!decision.limits[0].allowed);
-    // Where the enforced one refuses, the one in shadow is not charged either.
+    // If the enforced limit denies, the shadow limit is not charged either.
     let decision = bench.ask(&[("ann", &["watch", "api"], 5)]);
     assert!(!decision.allowed && !decision.shadow);
     assert_eq!(used(&decision), [0, 6]);
@@ -198,11 +198,11 @@ fn each_policy_states_what_a_failed_store_means() {
     let denied = fail(&["degrade"], 1);
     assert!(!denied.allowed && denied.degraded);
     assert_eq!(denied.reason, Some(Reason::StoreUnavailable));
-    // All of them decide together.
+    // Every policy must allow the request.
     assert!(!fail(&["open", "closed"], 1).allowed);
     let shed = bench.fail(&[("ben", &["degrade"], 1)], Err(StoreFailure::Overload));
     assert_eq!((shed.allowed, shed.reason), (true, Some(Reason::Overload)));
-    // What was admitted is written, and what was refused is not.
+    // Only admitted requests are written to the store.
     while let Some(call) = bench.engine.poll_store(&bench.policies, MonoTime(0)) {
         let StoreRequest::Command(command) = &call.request else { panic!("{call:?}") };
         let reply = StoreResponse::Command(bench.store.apply(command, NOW).expect("room"));
@@ -219,7 +219,7 @@ fn degraded_nodes_share_what_is_left() {
     let admits = || bench.fail(&[("ann", &["api"], 1)], Err(StoreFailure::Record)).allowed;
     let admitted = (0..20).filter(|_| admits()).count();
     assert_eq!(admitted, 5, "the other half is the other node's");
-    // A refused check takes nothing from the share of its other subjects.
+    // A denied check does not consume the share of its other subjects.
     let passes = |subjects: &[_]| bench.fail(subjects, Err(StoreFailure::Record)).allowed;
     let ann = ("ann", &["api"][..], 1);
     let ben = ("ben", &["api"][..], 5);

@@ -1,15 +1,15 @@
-//! `strict` limits and clocks: nothing is spent in windows that differ from the other regions'.
+//! `strict` limits under clock skew: a region spends nothing while it disagrees with the others about the window.
 
 use super::*;
 use crate::check::Reason;
 
-/// Checks once. Returns whether it was admitted, or why not.
+/// Runs one check, returning the reason if it is denied.
 fn spend(world: &mut World, at: usize) -> Result<(), Option<Reason>> {
     let decision = world.check(at, "/strict");
     if decision.allowed { Ok(()) } else { Err(decision.reason) }
 }
 
-/// All have connected, and may spend.
+/// Builds a connected cluster in which every region can spend.
 fn open(off: &[i64]) -> World {
     let nodes: Vec<_> = (0..off.len()).collect();
     let mut world = World::new(off, &nodes);
@@ -63,8 +63,8 @@ fn region_that_recovers_under_a_wrong_clock_keeps_its_usage() {
     let mut world = open(&[0, 0]);
     assert_eq!(spend(&mut world, 1), Ok(()));
     world.run(200 * MS);
-    // It dies with its store, and when it is back the other store's clock has been set back: what both
-    // show in the middle is long past.
+    // The node and its store crash while the other store's clock steps back, so after the restart the median of the two
+    // clocks is far in the past.
     world.stores[0].off = -204 * SECOND as i64;
     world.wipe(1);
     world.restart(1, 0);

@@ -1,4 +1,4 @@
-//! `strict` limits with long windows: all of them can be spent wherever the requests are, and no more.
+//! `strict` limits with long windows: any region can spend the whole quota, but no more.
 
 use super::*;
 
@@ -10,7 +10,7 @@ fn open(regions: usize) -> World {
     world
 }
 
-/// Spends as long as some is left, with time for transfers from the others.
+/// Spends until the quota is exhausted, allowing time for transfers.
 fn spend(world: &mut World, at: usize) -> u64 {
     let mut spent = 0;
     let mut denied = 0;

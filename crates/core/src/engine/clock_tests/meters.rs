@@ -1,4 +1,4 @@
-//! Buckets and logs of a region whose store's clock is set, and whose records expire by it.
+//! Buckets and logs when the store's clock, which drives record expiry, is stepped.
 
 use super::*;
 
@@ -18,7 +18,7 @@ fn a_caller_who_keeps_the_limit_is_admitted_while_the_stores_clock_is_set() {
         let mut world = World::new(&[0], &[0]);
         world.policies = policies(algorithm);
         world.settle();
-        // Forward by 20 s all records are over; the node's cache brings them back.
+        // A 20 s step forward expires every record. The node restores them from its cache.
         for off in [0, -20, 0, 20, 0, -36_000, 20, 19] {
             world.stores[0].off = off * SECOND as i64;
             for request in 0..25 {

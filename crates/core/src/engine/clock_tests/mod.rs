@@ -1,4 +1,4 @@
-//! Engines whose clocks are off, drift and are set: windows agree, and counts stay exact.
+//! Windows stay aligned and counts stay exact under clock skew, drift and steps.
 
 use alloc::{boxed::Box, collections::BTreeMap, vec, vec::Vec};
 use core::mem;
@@ -66,18 +66,18 @@ consistency = "strict"
 "#;
 const SECRET: Secret = Secret([3; 16]);
 const REGIONS: [&str; 3] = ["eu", "us", "ap"];
-/// A full minute.
+/// Falls on a minute boundary.
 const START: u64 = 1_700_000_040_000_000;
 const MS: u64 = 1_000;
 const SECOND: u64 = 1_000 * MS;
 const MINUTE: i64 = 60_000_000;
-/// One way between any two nodes.
+/// One-way latency between any two nodes.
 const DELAY: u64 = 10 * MS;
 
 /// A region's store, with a clock of its own.
 struct SkewedStore {
     table: RecordTable,
-    /// How far its clock is off, in µs.
+    /// Clock offset in µs.
     off: i64,
     ppm: i64,
 }
@@ -85,14 +85,14 @@ struct SkewedStore {
 struct SkewedNode {
     engine: Engine<OneThread>,
     region: usize,
-    /// When its monotonic clock began.
+    /// The origin of the node's monotonic clock.
     started: u64,
     ppm: i64,
-    /// The latest window it was answered under, by policy.
+    /// The latest window seen in a decision, by policy.
     window_ids: BTreeMap<&'static str, WindowId>,
 }
 
-/// A frame under way: arrival time, sender and receiver.
+/// A frame in flight: arrival time, sender, receiver and payload.
 struct FrameUnderWay(u64, Incarnation, Incarnation, Vec<u8>);
 
 /// Nodes, stores and true time, in µs since the start.
@@ -102,7 +102,7 @@ struct World {
     nodes: Vec<SkewedNode>,
     mail: Vec<FrameUnderWay>,
     policies: PolicySet,
-    /// What was admitted: by route, region (for the regional limit) and window.
+    /// Admitted requests by route, region (for the regional limit) and window.
     admitted: BTreeMap<(&'static str, usize, WindowId), u64>,
 }
 
@@ -111,7 +111,7 @@ fn drifting(elapsed: u64, ppm: i64) -> u64 {
 }
 
 impl World {
-    /// One store for each of `off`, and as many nodes as `nodes` says; all are connected.
+    /// Builds a connected cluster with one store per offset in `off` and one node per region index in `nodes`.
     fn new(off: &[i64], nodes: &[usize]) -> Self {
         let store = |off: &i64| SkewedStore {
             table: RecordTable::new(1_000, StoreEpoch(1)),
@@ -136,7 +136,7 @@ impl World {
         world
     }
 
-    /// A run of the node `at`, whose own guess at the time is off by `guess` µs.
+    /// Starts an incarnation of node `at` whose initial time estimate is off by `guess` µs.
     fn started(&self, at: usize, region: usize, boot: u64, guess: i64) -> SkewedNode {
         let id = NodeId::new(REGIONS[region], &alloc::format!("n-{at}")).expect("names");
         let incarnation = Incarnation { id, boot: Boot(boot) };
@@ -154,7 +154,7 @@ impl World {
         SkewedNode { engine, region, started: self.now, ppm: 0, window_ids: BTreeMap::new() }
     }
 
-    /// A new run of a node, which reads its store's clock first of all.
+    /// Restarts a node, which begins by reading its store's clock.
     fn restart(&mut self, at: usize, guess: i64) {
         let boot = self.nodes[at].engine.incarnation().boot.0;
         self.nodes[at] = self.started(at, self.nodes[at].region, boot + 1, guess);
@@ -196,7 +196,7 @@ impl World {
         }
     }
 
-    /// Lets time pass in steps of 10 ms; every store's clock is read once a second.
+    /// Advances time in 10 ms steps, reading every store's clock once a second.
     fn run(&mut self, time: u64) {
         let end = self.now + time;
         while self.now < end {
@@ -235,13 +235,12 @@ impl World {
         }
     }
 
-    /// As after a start: all nodes have connected, and read their store's clock.
+    /// Runs until all nodes have connected and read their store's clock.
     fn settle(&mut self) {
         self.run(1_500 * MS);
     }
 
-    /// Checks at a node, which calls its store as often as needed. The answer is the store's, and needs at most one
-    /// other window; a node's windows only grow.
+    /// Runs a check, asserting that the store decided it and that the node's window ID never decreases.
     fn ask(&mut self, at: usize, route: &'static str) -> bool {
         let decision = self.check(at, route);
         let SkewedNode { window_ids, region, .. } = &mut self.nodes[at];
@@ -255,7 +254,7 @@ impl World {
         decision.allowed
     }
 
-    /// Checks at a node, which calls its store as often as needed.
+    /// Runs a check on a node, retrying store calls as needed.
     fn check(&mut self, at: usize, route: &'static str) -> Decision {
         self.check_cost(at, route, 1)
     }
@@ -278,7 +277,7 @@ impl World {
         }
     }
 
-    /// Checks at a node whose store fails.
+    /// Runs a check whose store call fails.
     fn ask_in_vain(&self, at: usize, route: &'static str) {
         let mono = self.mono(at);
         let attributes: &Attributes<'_> = &[("route", route), ("api_key", "k")];
@@ -291,7 +290,7 @@ impl World {
         assert!(decision.allowed && decision.degraded);
     }
 
-    /// Reads a store's clock, off by `off`, and has its nodes maintain their tables.
+    /// Offsets the first store's clock by `off`, then lets the nodes read it and run maintenance.
     fn report_time(&mut self, off: i64) {
         self.stores[0].off = off;
         for (at, SkewedNode { engine, region, .. }) in self.nodes.iter().enumerate() {
@@ -300,7 +299,7 @@ impl World {
         self.run(110 * MS);
     }
 
-    /// More than all limits allow: each node in turn, with time for replication.
+    /// Sends traffic above every limit to each node in turn, allowing time for replication.
     fn load(&mut self, time: u64) {
         let end = self.now + time;
         while self.now < end {
@@ -316,8 +315,8 @@ impl World {
         self.nodes.iter().map(|node| node.engine.stats().window_retries).collect()
     }
 
-    /// What was admitted in each window: no limit was exceeded, and windows with a full minute of load were filled.
-    /// Returns the number of windows.
+    /// Asserts that no limit was exceeded and that every fully loaded window reached its quota. Returns the number of
+    /// windows.
     fn examine(&self, first: WindowId, last: WindowId) -> usize {
         let mut window_ids = 0;
         for ((route, region, window_id), admitted) in &self.admitted {
@@ -363,7 +362,7 @@ fn a_store_clock_that_is_set_under_load_costs_one_relabel_and_one_admission() {
     world.settle();
     for step in [5 * MINUTE, -10 * MINUTE, 10 * MINUTE, -5 * MINUTE] {
         world.load(20 * SECOND);
-        // In the middle of a window: on the way forward all records are over, on the way back none is.
+        // Step mid-window: a forward step expires every record, and a backward step expires none.
         world.stores[0].off += step;
         world.load(20 * SECOND);
     }
@@ -372,7 +371,7 @@ fn a_store_clock_that_is_set_under_load_costs_one_relabel_and_one_admission() {
         "{:?}",
         world.window_retries()
     );
-    // Records that expire early are as good as evicted: the check that shows their loss is lost in the maximum.
+    // Early expiry acts like eviction: merging by maximum drops the check that reveals the loss.
     let over = world.admitted.values_mut().filter(|admitted| matches!(**admitted, 41 | 101));
     assert!(over.map(|admitted| *admitted -= 1).count() <= 4, "two limits, and two steps forward");
     assert_eq!(world.examine(minute(START), minute(world.cluster_time(0))), 3);
@@ -381,7 +380,7 @@ fn a_store_clock_that_is_set_under_load_costs_one_relabel_and_one_admission() {
 
 #[test]
 fn the_only_store_is_followed_forward_at_once_and_backward_slowly() {
-    // Two nodes of one region, which is all there is.
+    // A single region with two nodes.
     let mut world = World::new(&[0], &[0, 0]);
     world.settle();
     world.load(10 * SECOND);
@@ -390,13 +389,13 @@ fn the_only_store_is_followed_forward_at_once_and_backward_slowly() {
     let ahead = world.cluster_time(0) as i64 - (START + world.now) as i64;
     assert!((ahead - 5 * MINUTE).abs() < MINUTE / 60, "{ahead}");
     world.stores[0].off -= 8 * MINUTE;
-    // Eight minutes are made up for in sixteen, at half the speed.
+    // At half speed, it takes sixteen minutes to absorb eight.
     world.load(16 * 60 * SECOND + 10 * SECOND);
     let behind = world.cluster_time(0) as i64 - (START + world.now) as i64;
     assert!((behind + 3 * MINUTE).abs() < MINUTE / 60, "{behind}");
     assert!(world.spread() <= 10 * MS, "{} µs", world.spread());
     assert!(world.window_retries().iter().sum::<u64>() <= 4, "{:?}", world.window_retries());
-    // Windows that were passed over, and those at either end, need not be full.
+    // Skipped windows, and the first and last, need not be full.
     let last = minute(world.cluster_time(0));
     world.examine(WindowId(minute(START).0 + 5), last);
 }
@@ -406,7 +405,7 @@ fn a_node_that_is_alone_learns_from_the_records_how_far_its_region_is() {
     let mut world = World::new(&[5 * MINUTE], &[0]);
     world.settle();
     assert!(world.ask(0, "/region"));
-    // The store's clock is set back, and the node restarts: no other node has the windows in use.
+    // The store's clock steps back and the only node restarts, so no node remembers the current window.
     world.stores[0].off = 0;
     world.restart(0, 3 * MINUTE);
     assert!(world.ask(0, "/region"));
@@ -478,7 +477,7 @@ fn a_restarted_node_whose_clock_numbers_it_lower_is_taken_as_its_latest_run() {
     let earlier = Incarnation { boot: Boot(0), ..later.clone() };
     us.handle_disconnected(MonoTime(1), &later);
     assert_eq!(us.handle_connected(MonoTime(2), &earlier), Ok(()));
-    // A late disconnect of the session before changes nothing.
+    // A late disconnect from the previous incarnation is ignored.
     us.handle_disconnected(MonoTime(2), &later);
     let peers = us.peers(MonoTime(2));
     assert!(peers.iter().all(|peer| peer.connected));
@@ -494,7 +493,7 @@ fn what_a_starting_node_receives_before_it_knows_the_time_is_not_lost() {
             world.ask(0, "/global");
         }
         world.run(500 * MS);
-        // It loses its counts, and its store's clock is off as its own guess is.
+        // The region loses its counts, and its store's clock has the same error as the node's estimate.
         world.stores[0] =
             SkewedStore { table: RecordTable::new(1_000, StoreEpoch(2)), off: guess, ppm: 0 };
         world.restart(0, guess);

@@ -1,10 +1,10 @@
-//! Healing: when the store has begun a new epoch, this node writes its records back into it.
+//! Healing: when the store starts a new epoch, this node writes its cached records back.
 //!
-//! `strict` records come first, because recovery waits for them. The rest of the cache follows. That restores active
-//! callers, also under regional limits, and anti-entropy from other regions restores the idle ones.
+//! `strict` records go first, because recovery waits for them, followed by the rest of the cache. This restores active
+//! callers, including those under regional limits. Anti-entropy from other regions restores the idle ones.
 //!
-//! A store on several servers has an epoch for each bucket of callers. Each bucket that begins one has its own scan, so
-//! that a bucket whose server is gone delays no other.
+//! A sharded store has one epoch per shard. Each shard is scanned separately, so an unreachable server does not delay
+//! the others.
 
 use alloc::{collections::BTreeMap, sync::Arc, vec::Vec};
 use core::{ops::Bound, sync::atomic::Ordering};
@@ -28,16 +28,17 @@ use crate::{
 
 mod scan;
 
-/// Ordinary records in one healing command. A large one counts as several.
+/// The maximum number of records per healing command. A large record counts as several.
 const MAX_RECORDS: usize = 128;
-/// Healing commands that may be under way at a time.
+/// The maximum number of healing commands in flight.
 const MAX_IN_FLIGHT: usize = 4;
-/// The least time between two healing commands: 64,000 records a second, so that checks have their share.
+/// The minimum interval between healing commands. It caps healing at 64,000 records per second, leaving capacity for
+/// checks.
 const EVERY: Micros = Micros::from_millis(2);
 /// Table entries that one call of [`Healing::poll`] examines.
 const MAX_SLOTS: u32 = 4_096;
 
-/// The part of the tables that a healing command has, and what it writes.
+/// A healing command in flight, and the range of the cache that it covers.
 #[derive(Debug)]
 pub(super) struct PendingHeal {
     store_shard: StoreShard,
@@ -47,7 +48,7 @@ pub(super) struct PendingHeal {
     to: ScanPosition,
     records: usize,
     operations: usize,
-    /// How much of [`MAX_IN_FLIGHT`] it takes.
+    /// The number of [`MAX_IN_FLIGHT`] permits that the command holds.
     permits: usize,
     sent_at: MonoTime,
 }
@@ -55,30 +56,30 @@ pub(super) struct PendingHeal {
 /// The status of a store's epochs and their healing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct HealStatus {
-    /// The newest that was seen, of any bucket; `None` before the store's first answer.
+    /// The newest epoch seen in any shard, or `None` before the store's first response.
     pub epoch: Option<StoreEpoch>,
-    /// New epochs since the start, not counting the first of each bucket.
+    /// Epoch changes since startup, not counting each shard's first epoch.
     pub epochs: u64,
-    /// Answers under an older epoch than the newest: of a primary that lags behind.
+    /// Replies with an outdated epoch, which come from a stale primary.
     pub stale_replies: u64,
     /// Records written into new epochs.
     pub healed: u64,
-    /// Records that the store took in none of their tries. Only their next checks heal them now.
+    /// Records skipped after repeated failures. Each is healed by its next check instead.
     pub left_out: u64,
-    /// Whether a scan is under way.
+    /// Whether a scan is in progress.
     pub running: bool,
-    /// Buckets that are being healed.
+    /// The number of shards being healed.
     pub scans: usize,
 }
 
-/// A position in the tables: shard, and entry in it.
+/// A position in the cache: table shard and slot.
 type ScanPosition = (usize, u32);
 
 #[derive(Debug, Default)]
 struct HealProgress {
     status: HealStatus,
     scans: BTreeMap<StoreShard, HealScan>,
-    /// The bucket that was looked at last.
+    /// The shard that was scanned last.
     turn: StoreShard,
     /// Permits of the commands in flight, including those of ended scans.
     in_flight: usize,
@@ -109,9 +110,8 @@ impl<G: GuardFamily> Healing<G> {
         })
     }
 
-    /// Records the epoch of a store's answer about one bucket of callers. A newer epoch than all before begins a scan
-    /// of that bucket, in place of one under way. The first epoch seen begins none: a node that starts has
-    /// nothing to write back.
+    /// Records the epoch that the store reported for a shard. A newer epoch starts a scan of that shard, replacing any
+    /// scan in progress. The first epoch does not, since a new node has nothing to write back.
     pub(crate) fn handle_epoch(&self, now: MonoTime, store_shard: StoreShard, epoch: StoreEpoch) {
         let Some(seen) = self.node.epochs.get(store_shard.index()).filter(|_| epoch.0 > 0) else {
             return;
@@ -138,13 +138,13 @@ impl<G: GuardFamily> Healing<G> {
         });
     }
 
-    /// Where a scan of a bucket begins.
+    /// The position at which a shard's scan starts.
     fn first_position(&self, store_shard: StoreShard) -> ScanPosition {
         let mut shards = store_shard.shards(self.node.epochs.len(), self.node.shards.len());
         (shards.next().unwrap_or_default(), 0)
     }
 
-    /// The next healing command, if one is due. Its callers are of one bucket.
+    /// Returns the next healing command, if one is due. Each command addresses a single shard.
     pub(super) fn poll(&self, now: MonoTime) -> DueCommand<PendingHeal> {
         let cluster = self.node.cluster_time(now);
         let (copies, pending) = self.progress.with(|heal| {
@@ -168,10 +168,11 @@ impl<G: GuardFamily> Healing<G> {
         Some((StoreCommand::new(operations.collect()), pending))
     }
 
-    /// Handles the result of a healing command. A failed one is retried record by record, which is idempotent. A record
-    /// that the store refuses is left out after 4 tries. One without an answer is left out after 32 tries, some eight
-    /// seconds, since that may be the store's fault. A command that the store did not process is retried for as long as
-    /// it takes.
+    /// Handles the result of a healing command.
+    ///
+    /// A failed command is retried one record at a time, which is idempotent. A record is skipped after 4 rejections.
+    /// Missing replies may be the store's fault, so it gets 32 attempts (about eight seconds) for those. A command that
+    /// the store did not process is retried indefinitely.
     pub(super) fn handle(&self, now: MonoTime, pending: &PendingHeal, result: &StoreResult) {
         let healed = match result {
             Ok(reply) if reply.epoch() != pending.epoch => Err(HealFailure::NoReply),
@@ -230,13 +231,13 @@ impl<G: GuardFamily> Healing<G> {
     pub(super) fn next_call(&self, now: MonoTime) -> Option<MonoTime> {
         self.progress.with(|heal| {
             let first = heal.scans.values().map(|scan| scan.not_before).min()?;
-            // With commands under way their answers come first, and are followed by another look.
+            // Responses to commands in flight trigger another poll anyway.
             let rest = if heal.in_flight > 0 { now + EVERY } else { now };
             Some(first.max(heal.not_before).max(rest))
         })
     }
 
-    /// Continues the scan of a bucket until there is enough for a command, or nothing more to examine now.
+    /// Scans a shard until there are enough records for a command, or nothing more can be examined now.
     fn scan_store_shard(
         &self,
         heal: &mut HealProgress,
@@ -304,7 +305,7 @@ impl<G: GuardFamily> Healing<G> {
         ))
     }
 
-    /// Ends each finished stage of a bucket's healing: the careful part, a pass, the scan.
+    /// Advances a shard's healing past any finished stage: record-by-record retries, a pass, or the whole scan.
     fn advance(&self, heal: &mut HealProgress, store_shard: StoreShard, now: MonoTime) {
         let Some(scan) = heal.scans.get_mut(&store_shard) else { return };
         if scan.in_flight > 0 {
@@ -341,7 +342,7 @@ impl<G: GuardFamily> Healing<G> {
 }
 
 impl HealProgress {
-    /// The next bucket that is healed, one after the other and round again.
+    /// Picks the next shard to heal, round-robin.
     fn next_turn(&mut self) -> Option<StoreShard> {
         let behind = (Bound::Excluded(self.turn), Bound::Unbounded);
         let next = self.scans.range(behind).next().or_else(|| self.scans.iter().next());

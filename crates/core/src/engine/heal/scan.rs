@@ -9,20 +9,20 @@ use crate::{
 
 /// How long a scan waits after a command that failed.
 const RETRY_AFTER: Micros = Micros::from_millis(250);
-/// How often one record is refused before it is left to its next check.
+/// Rejections after which a record is skipped, to be healed by its next check.
 const MAX_REJECTED: u8 = 4;
-/// How often a record may get no answer before it is left to them. That takes at least eight seconds. By then a store
-/// that is slow or being replaced is either found again or no longer used.
+/// Unanswered attempts after which a record is skipped. They take at least eight seconds, by which time a slow or
+/// failing-over store is either back or no longer in use.
 const MAX_UNANSWERED: u8 = 32;
 
-/// Why a healing command was not carried out, as far as is known.
+/// Why a healing command failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum HealFailure {
-    /// The command was not sent: that says nothing about the records.
+    /// The command was not sent, so the records are not at fault.
     NotSent,
-    /// No answer came, or one of a server of another epoch: the records may be written, or not.
+    /// There was no reply, or it came from another epoch. The records may or may not have been written.
     NoReply,
-    /// The store refused, or its answer shows that it has not done it.
+    /// The store rejected the command or did not apply it.
     Rejected,
 }
 
@@ -30,7 +30,7 @@ impl From<StoreFailure> for HealFailure {
     fn from(failure: StoreFailure) -> Self {
         match failure {
             StoreFailure::Record | StoreFailure::Full => Self::Rejected,
-            // The store refuses everything at present, whatever the record.
+            // These failures affect every command, regardless of the record.
             StoreFailure::Unreachable
             | StoreFailure::Open
             | StoreFailure::Overload
@@ -46,7 +46,7 @@ impl From<StoreFailure> for HealFailure {
 /// Which records a scan writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum HealPass {
-    /// Those of `strict` limits, which recovery waits for.
+    /// Records of `strict` limits, which recovery waits for.
     Strict,
     /// All others.
     Rest,
@@ -58,12 +58,12 @@ pub(super) struct HealScan {
     pub(super) pass: HealPass,
     pub(super) at: ScanPosition,
     pub(super) not_before: MonoTime,
-    /// Up to where records go one by one, because a command over several failed.
+    /// After a failed batch, records up to this position are sent one at a time.
     pub(super) careful_until: Option<ScanPosition>,
-    /// How often the record at hand was refused, and got no answer.
+    /// Rejected and unanswered attempts for the current record.
     rejected: u8,
     unanswered: u8,
-    /// Its commands under way.
+    /// The number of commands in flight.
     pub(super) in_flight: usize,
 }
 
@@ -82,7 +82,7 @@ impl HealScan {
         }
     }
 
-    /// The record at hand is done with.
+    /// Resets the failure counts for the next record.
     pub(super) fn progress(&mut self) {
         (self.rejected, self.unanswered) = (0, 0);
     }

@@ -1,4 +1,4 @@
-//! The decision whether a shard's recovery may finish.
+//! Decides whether a shard's recovery may finish.
 
 use alloc::vec::Vec;
 
@@ -51,7 +51,7 @@ impl Progress {
         self.awaited_nodes.is_empty()
     }
 
-    /// Whether it is the other regions' turn.
+    /// Whether write-back is complete but other regions still need to resync.
     pub(super) const fn needs_resync(&self) -> bool {
         self.is_written_back() && !self.caches_cover_loss
     }

@@ -1,4 +1,4 @@
-//! Begins the ban of a caller who has exceeded a limit with `ban`, and keeps known bans while the store is away.
+//! Bans callers who exceed a limit with `ban`, and enforces cached bans during store outages.
 
 use crate::{
     check::{LimitVerdict, PendingCheck, Purpose, plan::PlannedLimit},
@@ -9,10 +9,10 @@ use crate::{
     time::{ClusterTime, Micros, Window},
 };
 
-/// Begins the bans that a reply of the store calls for, and has their verdicts refuse.
+/// Starts any bans that a store reply triggers, and turns their verdicts into denials.
 ///
-/// A ban is merged, and not charged: of two levels the higher one holds. So regions that ban a caller at the same time
-/// do not add their bans up.
+/// A ban is merged rather than charged, so the higher level wins. Concurrent bans in several regions therefore do not
+/// add up.
 pub(super) fn begin<G: GuardFamily>(
     node: &NodeState<G>,
     records: &StoreSync<G>,
@@ -22,7 +22,8 @@ pub(super) fn begin<G: GuardFamily>(
 ) {
     for (at, plan) in pending.planned.iter().enumerate().filter(|(_, plan)| plan.policy.is_ban()) {
         let has_exceeded = |(verdict, reply): (&LimitVerdict, &OperationReply)| {
-            // Reservations are mostly refunded. Those of other regions look like use, and a caller who reserves has some.
+            // Exclude reservations, which are mostly refunded. Those in other regions look like usage, so exclude
+            // remote usage too if the caller is reserving.
             let held = reply.holds.as_ref().map_or(0, |holds| holds.amount)
                 + pending.reserve.map_or(0, |_| reply.others);
             let needed = verdict.cost.max(1);
@@ -36,13 +37,13 @@ pub(super) fn begin<G: GuardFamily>(
                 && limits[at].is_ban_of(verdict)
                 && policy.may_start_ban(verdict.limit())
         };
-        // A ban that lasts refuses, and is not prolonged.
+        // An active ban denies the check but is not extended.
         let is_due = pending.purpose == Purpose::Charge
             && limits[at].allowed
             && limits.iter().zip(replies).any(has_exceeded);
         let Some(spec) = node.spec_of(plan.limit()).filter(|_| is_due) else { continue };
         let Some(ttl) = plan.limit().ban.map(Window::nominal_length) else { continue };
-        // Caches and outboxes take only records with an entry.
+        // Caches and outboxes only accept records that have an entry.
         let mark = [Entry::of_no_region(EpochTag(1), plan.window_id, 1)].into_iter().collect();
         let change = Change::copy(plan.key.caller, spec, plan.window_id, &mark);
         records.queue_for_all(Change { empty_at: now + ttl, ..change });
@@ -50,7 +51,7 @@ pub(super) fn begin<G: GuardFamily>(
     }
 }
 
-/// How much longer a planned ban lasts, by the node's cache.
+/// The time left on a ban, according to the node's cache.
 pub(super) fn cached<G: GuardFamily>(
     node: &NodeState<G>,
     plan: &PlannedLimit,

@@ -24,30 +24,31 @@ use crate::{
     time::{Micros, MonoTime, StoreTime, WindowId},
 };
 
-/// The shortest time until siblings have written what they admitted without the store; and in gossip periods.
+/// The minimum time allowed for siblings to write usage admitted during an outage, as a duration and in gossip
+/// intervals.
 const SETTLE: Micros = Micros::from_secs(1);
 const SETTLE_PERIODS: u64 = 10;
 
-/// The result of completing a ticket.
+/// The result of completing a pending check.
 #[derive(Debug)]
 pub enum Completion {
-    /// The answer.
+    /// The check has been decided.
     Decided(Decision),
     /// The command's windows did not match the store's clock, or a refund or a credit has made room. Send this command.
     Retry(StoreCommand, PendingCheck),
-    /// The idempotency key was used before for another request. Nothing was done.
+    /// The idempotency key was already used for a different request. Nothing was charged.
     IdempotencyMismatch,
 }
 
 impl<G: GuardFamily> Engine<G> {
-    /// Turns the result of a store call into the decision. What is admitted without the store is written later (INV-1).
+    /// Turns the result of a store call into a decision. Usage admitted without the store is written later (INV-1).
     pub fn complete(
         &self,
         now: MonoTime,
         pending: PendingCheck,
         result: StoreResult,
     ) -> Completion {
-        // First of all, so that a reply of a replaced server is recognized as one.
+        // Record the epoch first, so that a reply from a replaced server is recognized below.
         if let Ok(reply) = &result
             && let Some(plan) = pending.planned.first()
         {
@@ -194,7 +195,7 @@ impl<G: GuardFamily> Engine<G> {
         Completion::Decided(self.fallback_decision(now, pending, reason, may_be_charged))
     }
 
-    /// Whether a reply keeps all invariants.
+    /// Whether a reply satisfies all invariants.
     pub(super) fn accept_reply(
         &self,
         pending: &PendingCheck,
@@ -264,7 +265,7 @@ impl<G: GuardFamily> Engine<G> {
         adds_capacity
     }
 
-    /// The decision that the store's replies stand for.
+    /// Builds the decision from the store's replies.
     fn decide(
         &self,
         time: CallTime,
@@ -286,10 +287,10 @@ impl<G: GuardFamily> Engine<G> {
                 verdict.record = Some(Box::new(RecordUsage { entries, reserved }));
             }
         }
-        // Also after an admission: units are requested before they run out.
+        // This runs for admitted checks too, so that units are requested before they run out.
         let failure = self.transfers.update_verdicts(now, pending, replies, &mut limits);
         if failure.is_none() {
-            // Also after an admission: a limit in shadow mode may have been exceeded.
+            // This runs for admitted checks too, since a shadow limit may have been exceeded.
             ban::begin(&self.node, &self.records, cluster, (pending, replies), &mut limits);
         }
         if admitted {
@@ -297,7 +298,7 @@ impl<G: GuardFamily> Engine<G> {
         }
         self.explain_estimates(pending, &mut limits);
         let decision = match failure {
-            // The store is recovering, or `strict` is suspended. The caller is not at fault, and the answer must say so.
+            // The store is recovering or `strict` is suspended. The decision must show that the caller is not at fault.
             Some(_) => plan::decision(false, limits, failure),
             None => denial::with_holds(pending, replies, limits),
         };
@@ -305,7 +306,7 @@ impl<G: GuardFamily> Engine<G> {
         decision
     }
 
-    /// Builds the command of a check for the second and last time.
+    /// Builds the command for a check's only retry.
     fn retry(&self, now: MonoTime, mut pending: PendingCheck, reading: StoreTime) -> Completion {
         pending.is_retry = true;
         if let Some(early) = &pending.early {
@@ -315,8 +316,8 @@ impl<G: GuardFamily> Engine<G> {
         Completion::Retry(command, pending)
     }
 
-    /// Adds the use that the store has lost to the replies about windows that the cache showed as spent. Returns false
-    /// if the store has to decide again: a refund has made room, or the wait depends on reservations.
+    /// For windows that the cache showed as spent, adds any usage the store has lost to its replies. Returns false if
+    /// the store must decide again, because a refund freed capacity or the wait depends on reservations.
     fn confirm_spent(&self, pending: &PendingCheck, replies: &mut [OperationReply]) -> bool {
         pending.planned.iter().zip(replies).filter(|(plan, _)| plan.is_spent).all(
             |(plan, reply)| {
@@ -328,8 +329,8 @@ impl<G: GuardFamily> Engine<G> {
         )
     }
 
-    /// Follows the store's windows after a mismatch: its clock was set, or the region is further ahead than this node
-    /// knew.
+    /// Catches up with the store after a window mismatch: either its clock was stepped, or the region is ahead of this
+    /// node.
     pub(crate) fn follow_store_windows(
         &self,
         now: MonoTime,
@@ -340,13 +341,13 @@ impl<G: GuardFamily> Engine<G> {
         self.node.clock.with(|clock| {
             clock.handle_store(pending.sent_at, now, reading);
             for (plan, window_id) in pending.planned.iter().zip(newest) {
-                // The record may have entered its window by another anchor than this request's.
+                // The record may have entered its window under a different anchor.
                 clock.handle_record_time(now, plan.window().for_any_anchor().start(*window_id));
             }
         });
     }
 
-    /// Takes the store's replies to the operations of a check or a report.
+    /// Handles the store's replies to a check or report.
     ///
     /// Returns false if an enforced `strict` limit was decided in an epoch that has ended. The command then counts as
     /// failed, and its other limits are not cached, because a write-back would charge them.
@@ -373,7 +374,7 @@ impl<G: GuardFamily> Engine<G> {
         true
     }
 
-    /// Takes the reply about one limit. Returns false if it is outdated.
+    /// Handles the reply for one limit. Returns false if it is outdated.
     fn observe_limit(
         &self,
         time: CallTime,
@@ -453,7 +454,7 @@ impl<G: GuardFamily> Engine<G> {
         limits
     }
 
-    /// Answers a repeated request as the first time.
+    /// Replays the original decision for a repeated request.
     fn replay_outcome(
         &self,
         now: MonoTime,
@@ -475,7 +476,8 @@ impl<G: GuardFamily> Engine<G> {
         let reservation =
             self.reservations.from_pending(&pending, first.at, replies().map(|op| op.passes));
         let reservation = reservation.filter(|_| first.response.admitted).map(Box::new);
-        // The node that got the first answer has sent the charge on. If it was to this very check, it was lost.
+        // The node that received the original reply has replicated the charge, unless that reply was meant for this
+        // check and was lost.
         let is_local =
             pending.idempotency.is_some_and(|idempotency| idempotency.nonce == first.nonce);
         if pending.unanswered && is_local {

@@ -1,7 +1,7 @@
-//! Refusals from memory (negative caching): a caller who is over a limit and floods a node costs the store two to
-//! five calls a second.
+//! The denial cache (negative caching). A caller who floods a node while over a limit costs only two to five store
+//! calls per second.
 //!
-//! The node repeats the store's refusal for the same check only: the same limits, callers and costs.
+//! A cached denial applies only to an identical check, with the same limits, callers and costs.
 
 use alloc::{boxed::Box, sync::Arc};
 use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -21,49 +21,50 @@ use crate::{
     time::{Micros, MonoTime},
 };
 
-/// The greatest age of a refusal from memory. A credit must hold within a second, and needs the rest to replicate.
+/// The maximum age of a cached denial. A credit must take effect within a second, and needs the other half to
+/// replicate.
 const MAX_AGE: Micros = Micros::from_millis(500);
-/// The store refuses a check this often, each time after its last answer, before the node remembers the refusal. So a
-/// client that seldom retries sees a refund through another node at once.
+/// The number of sequential store denials before one is cached. A client that rarely retries therefore sees a refund
+/// made through another node immediately.
 const MIN_DENIALS: u8 = 3;
-/// A longer pause between two refusals of the store ends a flood.
+/// A longer gap between store denials resets the count.
 const MAX_PAUSE: Micros = Micros::from_secs(2);
-/// The slots for the times of refunds. Keys that share one only cause each other a call to the store.
+/// The size of the refund timestamp table. A collision only costs an extra store call.
 const REFUND_SLOTS: usize = 4_096;
 
-/// The store's last refusal of a check.
+/// The store's most recent denial of a check.
 #[derive(Debug, Clone)]
 pub(crate) struct RememberedDenial {
-    /// How often the store has refused the check without a long pause.
+    /// The number of store denials since the last long pause.
     count: u8,
     sent_at: MonoTime,
     answered_at: MonoTime,
-    /// Until when the decision may be repeated.
+    /// When the cached decision expires.
     until: MonoTime,
-    /// When the count is forgotten.
+    /// When the count expires.
     ends: MonoTime,
-    /// Absent while the count is low.
+    /// `None` until the count reaches the caching threshold.
     decision: Option<Box<Decision>>,
 }
 
 impl RememberedDenial {
-    /// Its bytes on the heap.
+    /// Heap usage in bytes.
     fn memory_bytes(&self) -> usize {
         let bytes = |decision: &Decision| size_of::<Decision>() + size_of_val(&*decision.limits);
         self.decision.as_deref().map_or(0, bytes)
     }
 }
 
-/// Remembers the store's refusals of callers who flood this node.
+/// Caches store denials for callers who flood this node.
 pub(crate) struct Denials<G: GuardFamily> {
     node: Arc<NodeState<G>>,
     peers: Arc<Peers<G>>,
     records: Arc<StoreSync<G>>,
-    /// By a key that mixes the callers of a check.
+    /// Keyed by a hash of the check's callers.
     pub(crate) tables: Box<[G::GuardOf<KeyTable<RememberedDenial>>]>,
-    /// When the last remembered refusal ends. From then on, checks need not lock a table to look for one.
+    /// When the last cached denial expires. After that, checks skip the lookup and its lock.
     until: AtomicU64,
-    /// When this node last refunded a key, by its hash. Empty if the node remembers no refusals.
+    /// When this node last refunded a key, indexed by key hash. Empty if the denial cache is disabled.
     refunded_at: Box<[AtomicU64]>,
 }
 
@@ -80,7 +81,7 @@ impl<G: GuardFamily> Denials<G> {
         Self { tables, until: AtomicU64::new(0), refunded_at, node, peers, records }
     }
 
-    /// Ends the refusals by a key's limit, also those whose reply is still on its way.
+    /// Invalidates a key's denials, including those whose reply is still in flight.
     pub(crate) fn track_refund(&self, now: MonoTime, key: &Key) {
         if let Some(at) = self.refund_slot(key) {
             at.fetch_max(now.0, Relaxed);
@@ -95,7 +96,7 @@ impl<G: GuardFamily> Denials<G> {
         self.refunded_at.get(key_hash(key) as usize % REFUND_SLOTS)
     }
 
-    /// The remembered refusal of a check, if there is one. It counts as demand, like a refusal by the store.
+    /// Returns the cached denial for a check, if any. A hit counts as demand, just like a store denial.
     #[inline]
     pub(super) fn recall(&self, now: MonoTime, pending: &PendingCheck) -> Option<Box<Decision>> {
         if now.0 >= self.until.load(Relaxed) {
@@ -135,7 +136,7 @@ impl<G: GuardFamily> Denials<G> {
         Some(decision)
     }
 
-    /// Takes a refusal by the store, and remembers it if its caller floods this node.
+    /// Records a store denial, and caches it if the caller is flooding this node.
     pub(super) fn remember(
         &self,
         time: CallTime,
@@ -146,7 +147,7 @@ impl<G: GuardFamily> Denials<G> {
         let is_wanted = self.node.settings.max_denials > 0 && !pending.is_derived;
         let Some(key) = memory_key(pending).filter(|_| is_wanted) else { return };
         let Some(ttl) = self.ttl(time, pending, replies, decision) else { return };
-        // The store has decided at some time after this.
+        // The store decided no earlier than `sent_at`.
         let CallTime { sent_at, now, .. } = time;
         let until = sent_at + ttl;
         let ends = now + MAX_PAUSE;
@@ -173,7 +174,7 @@ impl<G: GuardFamily> Denials<G> {
         }
     }
 
-    /// Forgets some of the floods that have ended.
+    /// Incrementally evicts expired entries.
     pub(crate) fn sweep(&self, now: MonoTime) {
         for table in &self.tables {
             table.with(|table| table.sweep(|denial| denial.ends <= now));
@@ -189,7 +190,7 @@ impl<G: GuardFamily> Denials<G> {
         self.tables[shard_of(key.caller, self.tables.len())].with(f)
     }
 
-    /// How long a refusal stays true; `None` if units may return at any time.
+    /// How long a denial stays valid, or `None` if units may be freed at any time.
     fn ttl(
         &self,
         time: CallTime,
@@ -205,12 +206,12 @@ impl<G: GuardFamily> Denials<G> {
         }
         let mut ttl = MAX_AGE;
         for ((plan, reply), verdict) in pending.planned.iter().zip(replies).zip(&decision.limits) {
-            // A verdict names its window.
+            // A verdict includes its window ID, so it cannot outlive the window.
             ttl = ttl.min(plan.window().end(plan.window_id).since(time.cluster));
             if verdict.allowed {
                 continue;
             }
-            // Reservations hold units, or units are left and other regions hold them.
+            // Units held by reservations or other regions may become available at any time.
             if (reply.holds.is_some() || verdict.has_capacity())
                 && decision.ban_of(verdict).is_none()
             {
@@ -227,8 +228,8 @@ impl<G: GuardFamily> Denials<G> {
     }
 }
 
-/// The key of a check in the table of refusals, which mixes its callers and costs. `None` if only the store may refuse
-/// it: the store knows the idempotency keys, and places and reservations end at any time.
+/// Hashes a check's callers and costs into its denial cache key. Returns `None` if the check is not cacheable: only the
+/// store knows idempotency keys, and slots and reservations can be released at any time.
 fn memory_key(pending: &PendingCheck) -> Option<Key> {
     let is_plain = pending.purpose == Purpose::Charge
         && pending.idempotency.is_none()

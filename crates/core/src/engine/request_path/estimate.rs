@@ -1,4 +1,4 @@
-//! `eventual` limits: how much of a limit a check leaves to regions whose newest use is not known yet.
+//! Estimates the headroom that an `eventual` limit leaves for usage that other regions have not reported yet.
 
 use alloc::sync::Arc;
 
@@ -14,12 +14,13 @@ use crate::{
     time::{ClusterTime, Micros, MonoTime},
 };
 
-/// In such a window, a trickle of requests must not end the shares by demand. It could hide a spray.
+/// In windows this long, a trickle of requests must not disable demand-based shares, since it could mask a burst
+/// sprayed across regions.
 const LONG: Micros = Micros::from_secs(60);
 
 impl<G: GuardFamily> Engine<G> {
-    /// Notes the request of a planned limit, if its key is hot, and lowers its ceiling by what other regions are
-    /// expected to use meanwhile. `is_new`: it was not planned before.
+    /// For a hot key, records the request and lowers the ceiling by other regions' expected usage. `is_new` is false on
+    /// a retry.
     pub(super) fn forecast(
         &self,
         shard: &mut TableShard,
@@ -37,10 +38,10 @@ impl<G: GuardFamily> Engine<G> {
             plan.denied = forecast.handle_request(now, spec, plan.cost);
         }
         if forecast.is_busy() || forecast.is_steady() && plan.limit().refill_time() < LONG {
-            // The forecast follows a demand that moves, which the last window's shares would hold back.
+            // The forecast tracks shifting demand, which the previous window's shares would throttle.
             plan.shares_last = Micros::ZERO;
         }
-        // Only a cost that can be refused competes with other regions' requests.
+        // Only a cost that can be denied competes with other regions' requests.
         let Some(record) = shard.cache.get(&plan.key).filter(|_| is_forecast && plan.cost > 0)
         else {
             return;
@@ -66,8 +67,9 @@ impl<G: GuardFamily> Engine<G> {
         }
     }
 
-    /// Whether this node is so new that it leaves a part of a limit to regions that it has not met. A window that
-    /// outlasts this time would only be used up later, and a part that is kept free does not slow a bucket down.
+    /// Whether this node started so recently that it reserves part of a limit for regions it has not heard from. This
+    /// is pointless for longer windows, which would just be exhausted later, and for buckets, whose rate it would not
+    /// reduce.
     pub(crate) fn keeps_for_unmet_regions(&self, limit: &Limit, now: MonoTime) -> bool {
         now.since(self.node.began) < self.node.settings.reclaim_after
             && limit.is_eventual()
@@ -76,15 +78,15 @@ impl<G: GuardFamily> Engine<G> {
             && !self.node.regions.is_one()
     }
 
-    /// Units that are left to configured regions from which no frame has come, since they may be cut off: their parts
-    /// by weight, less their known use.
+    /// Units reserved for configured regions that have not sent a frame and may be partitioned: their base shares minus
+    /// their known usage.
     pub(crate) fn kept_for_unmet_regions(
         &self,
         shard: &TableShard,
         plan: &PlannedLimit,
         now: ClusterTime,
     ) -> u64 {
-        // Without the record, what the store has of these regions would count twice. Its reply brings the record.
+        // Without the record, these regions' stored usage would count twice. The store's reply will populate the cache.
         let Some(record) = shard.cache.get(&plan.key) else { return 0 };
         let limit = plan.limit();
         let regions = self.node.regions.get();
@@ -104,7 +106,7 @@ impl<G: GuardFamily> Engine<G> {
         })
     }
 
-    /// Explains the refusals of `eventual` limits that have room by all that is known.
+    /// Adjusts the verdicts of `eventual` limits that denied a check although known usage leaves capacity.
     pub(crate) fn explain_estimates(&self, pending: &PendingCheck, limits: &mut [LimitVerdict]) {
         for (plan, verdict) in pending.planned.iter().zip(limits) {
             let soon = self.peers.shares_last(plan.limit());
@@ -112,7 +114,7 @@ impl<G: GuardFamily> Engine<G> {
                 continue;
             }
             if verdict.used + plan.needed() > plan.ceiling {
-                // A forecast has refused it, and the other regions' counts will soon show whether that was right.
+                // The denial rests on a forecast, which other regions' counts will soon confirm or correct.
                 verdict.retry_after = verdict.retry_after.map(|wait| wait.min(soon));
             } else if verdict.retry_after.is_some_and(|wait| wait <= plan.shares_last) {
                 verdict.elsewhere = Some(UnitsElsewhere::Withheld);

@@ -1,4 +1,4 @@
-//! Checks that the store does not decide: the policies' `on_store_failure` answers them.
+//! Fallback decisions, made according to `on_store_failure` when the store cannot decide.
 
 use alloc::vec::Vec;
 use core::sync::atomic::Ordering;
@@ -18,12 +18,12 @@ use crate::{
     time::{ClusterTime, Micros, MonoTime, WindowId},
 };
 
-/// The longest wait that a denial without the store asks for.
+/// The maximum `Retry-After` of a fallback denial.
 const MAX_RETRY_AFTER: Micros = Micros::from_secs(5);
 
 impl<G: GuardFamily> Engine<G> {
-    /// Answers by the policies' `on_store_failure`. Admitted units are written when the store answers again.
-    /// `may_be_charged`: the store may have carried the check out.
+    /// Decides according to the policies' `on_store_failure`. Admitted usage is written once the store is back.
+    /// `may_be_charged` is set if the store may have applied the check.
     pub(crate) fn fallback_decision(
         &self,
         now: MonoTime,
@@ -43,7 +43,7 @@ impl<G: GuardFamily> Engine<G> {
             .unwrap_or_else(|| unreachable!("the decision is always committed"))
     }
 
-    /// The known use of a key in a window: the cached record's, and what waits to be written into it.
+    /// A key's known usage in a window: cached plus unwritten.
     fn known_usage(
         &self,
         shard: &TableShard,
@@ -59,7 +59,7 @@ impl<G: GuardFamily> Engine<G> {
         shard.cache.total(&plan.key, window_id).saturating_add(unwritten).min(MAX_COUNT)
     }
 
-    /// Locks the key's shard, and returns its [known use](Self::known_use).
+    /// Locks the key's shard and returns its known usage.
     fn usage_in(&self, plan: &PlannedLimit, window_id: WindowId, now: ClusterTime) -> u64 {
         self.node.with_shard(plan.key, |shard| self.known_usage(shard, plan, window_id, now))
     }
@@ -182,7 +182,7 @@ impl<G: GuardFamily> Engine<G> {
         verdict
     }
 
-    /// Charges a queued report to this node's shares, so that `degrade` refuses when they are used up.
+    /// Charges a queued report to this node's shares, so that `degrade` denies once they are exhausted.
     pub(crate) fn charge_fallback(
         &self,
         now: MonoTime,
@@ -230,7 +230,7 @@ impl<G: GuardFamily> Engine<G> {
         }
     }
 
-    /// The level of a limit that `degrade` answers for by a bucket.
+    /// The status of a bucket limit under `degrade`.
     fn fallback_level(
         &self,
         now: MonoTime,
@@ -244,8 +244,7 @@ impl<G: GuardFamily> Engine<G> {
         self.node.with_shard(plan.key, |shard| shard.degraded.bucket_status(now, &wanted, used))
     }
 
-    /// The most that may be used in the window, as far as is known without the store. The part of the previous window's
-    /// use that still counts is subtracted.
+    /// The usage ceiling without the store: the limit's capacity minus the previous window's usage that still counts.
     fn fallback_ceiling(&self, plan: &PlannedLimit, now: MonoTime) -> u64 {
         let limit = plan.limit();
         let cluster = self.node.cluster_time(now);

@@ -1,5 +1,5 @@
-//! Idempotency keys: a repeated request is charged once. A node remembers the answers that it gave without its store,
-//! since no other node has them.
+//! Idempotency keys ensure that a repeated request is charged once. A node caches the decisions it makes without the
+//! store, since they are recorded nowhere else.
 
 use alloc::{
     boxed::Box,
@@ -16,17 +16,16 @@ use crate::{
     time::{Micros, MonoTime, StoreTime},
 };
 
-/// Most remembered answers to requests with an idempotency key that were admitted without the store. Beyond that, the
-/// oldest is dropped.
+/// The maximum number of cached fallback decisions. The oldest is evicted first.
 const MAX_LOCAL_DECISIONS: usize = 8_192;
-/// The number of locks that these answers are divided among: each is held while a request is decided.
+/// The number of lock shards. Each lock is held while a request is decided.
 const PARTS: usize = 64;
 
-/// One part of the remembered answers, by request id.
+/// One shard of cached decisions, keyed by request ID.
 #[derive(Debug, Default)]
 pub(super) struct DecisionTable {
     answered: BTreeMap<RequestId, LocalDecision>,
-    /// The order in which answers are dropped.
+    /// Eviction order.
     oldest: BTreeSet<(MonoTime, RequestId)>,
 }
 
@@ -68,15 +67,15 @@ impl DecisionTable {
     }
 }
 
-/// A remembered answer to an idempotency key.
+/// The result of finding an idempotency key in the local cache.
 pub(super) enum LocalLookup {
-    /// The key is of the same request.
+    /// The key was used for the same request.
     Same(Decision),
-    /// The key is of another request.
+    /// The key was used for a different request.
     Other,
 }
 
-/// The answers that this node has given without its store, to requests with an idempotency key.
+/// This node's fallback decisions for requests with an idempotency key.
 pub(crate) struct LocalDecisions<G: GuardFamily> {
     parts: Box<[G::GuardOf<DecisionTable>]>,
 }
@@ -90,13 +89,13 @@ impl<G: GuardFamily> LocalDecisions<G> {
         self.parts.iter().map(|part| part.with(|table| table.memory_bytes())).sum()
     }
 
-    /// The part that remembers a request. Ids are keyed fingerprints, so their bits are evenly spread.
+    /// The shard for a request. IDs are keyed hashes, so they are uniformly distributed.
     fn part_of(&self, id: &RequestId) -> &G::GuardOf<DecisionTable> {
         &self.parts[id.0[0] as usize % PARTS]
     }
 
-    /// Answers a check without the store by `response`, once per idempotency key: a repeated request gets the same
-    /// answer. A refusal charged nothing and is not remembered, so a repeated request may reach the store.
+    /// Decides a check by calling `respond`, or replays the earlier decision for its idempotency key. Denials charge
+    /// nothing and are not cached, so a retry may reach the store.
     pub(super) fn decide_idempotently(
         &self,
         now: MonoTime,
@@ -105,7 +104,7 @@ impl<G: GuardFamily> LocalDecisions<G> {
     ) -> Option<Decision> {
         let idempotency = pending.idempotency.filter(|_| pending.purpose == Purpose::Charge);
         let Some(idempotency) = idempotency else { return respond() };
-        // Under the lock, concurrent requests with one key get one answer.
+        // Holding the lock gives concurrent requests with the same key the same decision.
         self.part_of(&idempotency.id).with(|table| {
             let Idempotency { id, fingerprint, ttl, .. } = idempotency;
             if let Some(known) =
@@ -132,7 +131,7 @@ impl<G: GuardFamily> LocalDecisions<G> {
     }
 }
 
-/// A remembered answer as of now: waiting times have become shorter.
+/// Returns a stored response with the elapsed time subtracted from its wait and reset times.
 pub(crate) fn aged_to(first: &IdempotencyRecord, now: StoreTime) -> IdempotencyRecord {
     let passed = now.since(first.at);
     let mut first = first.clone();
@@ -145,8 +144,8 @@ pub(crate) fn aged_to(first: &IdempotencyRecord, now: StoreTime) -> IdempotencyR
     first
 }
 
-/// The idempotency terms of a check, from the key that its client sent. The rest of a repeated request must be the
-/// same. `nonce` is a unique number by which a node recognizes its own command.
+/// Builds a check's idempotency parameters from the client's key and a fingerprint of the request, which a retry must
+/// match. The unique `nonce` lets a node recognize its own command.
 pub(crate) fn idempotency_of(
     name: &str,
     ttl: Micros,

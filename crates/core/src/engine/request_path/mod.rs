@@ -35,11 +35,11 @@ pub enum CheckPlan {
     Unmatched,
     /// A tier or an override has lifted every limit that would apply: the request passes without a store call.
     Unlimited,
-    /// Send the command to the store, then [`Engine::complete`] the ticket.
+    /// Send the command to the store, then call [`Engine::complete`].
     Send(StoreCommand, PendingCheck),
-    /// An earlier answer is repeated: one that this idempotency key got without the store, or a refusal from memory.
+    /// An earlier decision is replayed: a fallback decision for this idempotency key, or a cached denial.
     Replayed(Box<Decision>),
-    /// The idempotency key was used before for another request.
+    /// The idempotency key was already used for a different request.
     IdempotencyMismatch,
 }
 
@@ -187,7 +187,7 @@ impl<G: GuardFamily> Engine<G> {
 
         self.node.with_shard(plan.key, |shard| {
             if let Some(spec) = self.node.spec_of(plan.limit()) {
-                // The store lacks what this node has admitted without it.
+                // The store does not yet have the usage this node admitted during an outage.
                 let unwritten = shard.unwritten.units(plan.key, &spec, plan.window_id, cluster);
                 plan.ceiling = plan.ceiling.saturating_sub(unwritten);
                 plan.is_spent = may_be_spent && {

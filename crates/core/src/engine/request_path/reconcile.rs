@@ -40,10 +40,10 @@ enum Charged {
 }
 
 impl<G: GuardFamily> Engine<G> {
-    /// Decides a check by `on_store_failure` while its store call stays pending. [Completing](Self::complete) the
-    /// ticket that holds `early` later reconciles the store with this decision.
+    /// Decides a check by `on_store_failure` while its store call is still in flight. [Completing](Self::complete) the
+    /// pending check that holds `early` later reconciles the store with this decision.
     ///
-    /// `pending` is either that ticket or a second plan of the same request, which needs no completion. Returns `None`
+    /// `pending` is either that check or a second plan of the same request, which needs no completion. Returns `None`
     /// if the store's reply is already being evaluated.
     pub fn decide_early(
         &self,
@@ -188,7 +188,7 @@ impl<G: GuardFamily> Engine<G> {
             let passes = check.passes.as_deref();
             self.account_fallback(now, &check.pending, passes, charged == Charged::Unknown);
         }
-        // Last, so that the units are never missing from both the cache and the sums.
+        // Do this last, so that the units are never missing from both the cache and the sums.
         for sum in &check.in_flight {
             self.node.with_shard(sum.key, |shard| shard.unwritten.finish(sum));
         }
@@ -215,7 +215,8 @@ impl<G: GuardFamily> Engine<G> {
             pending.planned.iter().for_each(|plan| self.records.refresh_limit(now, plan));
         }
         if let Some(reserve) = pending.reserve.filter(|_| may_be_charged) {
-            // No client can settle a hold that the store may have made, and a quiet caller has no step that ends it.
+            // The store may have created a hold that no client can settle, and an idle caller triggers no transaction
+            // to expire it.
             let expired = now + reserve.ttl + RECHECK_DELAY;
             pending.planned.iter().for_each(|plan| self.records.refresh_limit(expired, plan));
         }

@@ -1,4 +1,4 @@
-//! Usage by region, and by how much a limit may be exceeded, for the answer to a usage query.
+//! Per-region usage and worst-case over-admission for usage queries.
 
 use alloc::vec::Vec;
 
@@ -44,7 +44,7 @@ impl<G: GuardFamily> Engine<G> {
                 views.extend(known.regions.iter().cloned());
                 (known.unmet, known.knows_all_regions())
             });
-            // The store has counts of regions that this node has not met yet, and it has no names.
+            // The store may have counts from regions this node has not met, but it does not know their names.
             let recent =
                 |entry: &&Entry| entry.has_region() && entry.window_id >= window_id.previous();
             for entry in entries.all().iter().filter(recent) {
@@ -106,8 +106,8 @@ fn counts_of(entries: &Entries, region: RegionNumber, window_id: WindowId) -> Co
     of_region.fold(Counts::default(), |sum, entry| sum.plus(entry.counts))
 }
 
-/// The most that a region may have admitted beyond its entries: its rate times the age of its counts, at most what is
-/// left to it. An unreachable region counts with all that is left to it. `docs/how-it-works/proofs.md` has the formula.
+/// The most a region may have admitted beyond its known entries: its rate times the age of its counts, capped at its
+/// headroom. An unreachable region counts with its full headroom. See `docs/how-it-works/proofs.md` for the formula.
 fn exposure(
     limit: &Limit,
     entries: &Entries,

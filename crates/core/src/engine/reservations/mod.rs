@@ -1,11 +1,10 @@
-//! Reservations (leases): checks whose charge is held until it is settled, or until it expires.
+//! Reservations (leases): checks whose charge is held until it is settled or expires.
 //!
-//! The store refunds the unused part when any node settles the reservation, or in the first step after it has expired.
-//! A quiet caller has no such step. So the node that made a reservation refreshes its records when its time is over.
+//! The store refunds the unused part on settlement through any node, or in the first transaction after expiry. An idle
+//! caller triggers no transaction, so the node that made a reservation refreshes its records when it expires.
 //!
-//! A store in a new epoch may have lost its holds. Their charges stay until the window ends, since it is unknown what
-//! was used. Places of concurrency limits are restored: each node sends the store those that it was granted and that
-//! were not released through it.
+//! A store in a new epoch may have lost its holds. Their charges remain until the window ends, since the actual usage
+//! is unknown. Concurrency slots are restored: each node resends the slots that it acquired and has not released.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -27,40 +26,40 @@ use crate::{
 
 pub(crate) mod slots;
 
-/// Most reservations that this node tracks. The sweep ends the others, if their callers stay quiet.
+/// The maximum number of reservations a node tracks. Anti-entropy expires the rest if their callers stay idle.
 pub const MAX_RESERVATIONS: usize = 65_536;
-/// Time from a reservation's expiry to its refresh, since clocks differ.
+/// The delay between a reservation's expiry and its refresh, to allow for clock skew.
 pub(crate) const RECHECK_DELAY: Micros = Micros::from_millis(500);
 /// How long a store remembers a settlement after the reservation's expiry.
 pub(crate) const SETTLING_KEPT: Micros = Micros::from_secs(900);
-/// The settlement of a reservation that lasts no longer than this is remembered only this long.
-/// Clients with leases settle many, and their records would fill the store.
+/// Settlements of reservations with at most this TTL are retained only this long. Clients that use leases settle so
+/// often that the records would otherwise fill the store.
 pub(crate) const BRIEF: Micros = Micros::from_secs(60);
-/// Time between two tries.
+/// The delay between retries.
 const RETRY_AFTER: Micros = Micros::from_secs(1);
-/// How often expired reservations and lost places are looked for.
+/// How often to look for expired reservations and lost slots.
 const POLL_INTERVAL: Micros = Micros::from_millis(100);
 
-/// Metrics of reservations.
+/// Reservation metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ReserveStats {
-    /// Reservations that are tracked now.
+    /// The number of tracked reservations.
     pub open: usize,
 }
 
-/// Reservations (leases) and places of concurrency limits that a node tracks.
+/// The reservations and concurrency slots that a node tracks.
 #[derive(Debug, Default)]
 pub(crate) struct OpenReservations {
     by_id: BTreeMap<HoldId, OpenReservation>,
-    /// When each one's time is over.
+    /// Reservations ordered by expiry.
     due: BTreeSet<(MonoTime, HoldId)>,
-    /// How many of them have only places of concurrency limits.
+    /// The number of reservations that hold only concurrency slots.
     slots: usize,
-    /// Whether a call that restores places is under way.
+    /// Whether a slot restore is in flight.
     is_restoring: bool,
     /// When the next call may be due.
     next_poll: MonoTime,
-    /// The number of new store epochs at the last scan for places to restore, and the position of that scan.
+    /// The count of store epochs at the last scan for lost slots, and that scan's cursor.
     looked: u64,
     looking_at: Option<HoldId>,
     /// When the next scan may begin, if one is due.
@@ -70,11 +69,11 @@ pub(crate) struct OpenReservations {
 #[derive(Debug)]
 struct OpenReservation {
     reservation: Reservation,
-    /// The store's epoch for each charge when it was made. For a place, the epoch that it was last restored in.
+    /// The store epoch in which each charge was made or, for a slot, last restored.
     epochs: Vec<Option<StoreEpoch>>,
-    /// When its time is over, as far as renewals are known.
+    /// When the reservation expires, including known renewals.
     due: MonoTime,
-    /// Whether it has only places of concurrency limits, which expire by themselves.
+    /// Whether it holds only concurrency slots, which expire on their own.
     slots_only: bool,
 }
 
@@ -145,7 +144,6 @@ impl<G: GuardFamily> Reservations<G> {
         Self { open: Guard::new(OpenReservations::default()), node, records, healing }
     }
 
-    /// Metrics of reservations.
     pub(crate) fn stats(&self) -> ReserveStats {
         self.open.with(|reserved| ReserveStats { open: reserved.by_id.len() })
     }
@@ -158,8 +156,7 @@ impl<G: GuardFamily> Reservations<G> {
         })
     }
 
-    /// Empties the charges of a key in a window and in earlier ones, as a reset has done in the store. So no place
-    /// is restored.
+    /// Mirrors a reset by zeroing a key's charges up to and including `window`, so that its slots are not restored.
     pub(super) fn empty_through(&self, key: Key, window: WindowId) {
         self.open.with(|reserved| {
             let all = reserved.by_id.values_mut().flat_map(|open| &mut open.reservation.charged);
@@ -182,7 +179,7 @@ impl<G: GuardFamily> Reservations<G> {
         let reserve = reserve.filter(|_| !plan.policy.is_ban());
         let lease =
             (limit.algorithm == Algorithm::Concurrency).then(|| limit.window.nominal_length());
-        // A place is always released when its time is over.
+        // A slot is always released on expiry.
         let charges = lease.is_none() && reserve.is_some_and(|reserve| reserve.charge_on_expiry);
         let on_expiry = if charges { OnExpiry::Charge } else { OnExpiry::Refund };
         let (id, ttl) = match (reserve, lease) {
@@ -196,7 +193,7 @@ impl<G: GuardFamily> Reservations<G> {
         Some(HoldTerms { id, ttl, on_expiry })
     }
 
-    /// The reservation that the store has made for a ticket, if any. For a plain check, it covers only the
+    /// The reservation that the store made for a pending check, if any. For a plain check, it covers only the
     /// concurrency slots.
     pub(crate) fn from_pending(
         &self,
@@ -233,7 +230,7 @@ impl<G: GuardFamily> Reservations<G> {
             .collect()
     }
 
-    /// Tracks a check's reservation from now on.
+    /// Starts tracking a check's reservation.
     pub(crate) fn track(
         &self,
         now: MonoTime,
@@ -269,12 +266,12 @@ impl<G: GuardFamily> Reservations<G> {
         })
     }
 
-    /// Ends the tracking of a reservation that is settled for good, if this node has made it.
+    /// Stops tracking a reservation after its final settlement.
     pub(crate) fn close(&self, reservation: &Reservation) {
         self.open.with(|reserved| reserved.remove(reservation));
     }
 
-    /// Tracks a reservation until its new expiry, also if another node has made it.
+    /// Tracks a reservation until its new expiry, even if another node made it.
     pub(crate) fn renew(&self, now: MonoTime, reservation: &Reservation) {
         let due = now + reservation.renews_for() + RECHECK_DELAY;
         let known = self.open.with(|reserved| reserved.remove(reservation));
@@ -287,7 +284,7 @@ impl<G: GuardFamily> Reservations<G> {
         self.open.with(|reserved| reserved.add(OpenReservation { due, ..open }));
     }
 
-    /// Refreshes the records of expired reservations, and returns the next command that restores places, if one is due.
+    /// Refreshes the records of expired reservations, and returns the next slot restore command if one is due.
     pub(super) fn poll(
         &self,
         policies: &PolicySet,
@@ -304,7 +301,7 @@ impl<G: GuardFamily> Reservations<G> {
                 self.records.refresh_limit(now, &plan);
             }
         }
-        // One after the other: checks need the store most when it has just lost its memory.
+        // Restore one at a time, since checks need the store most right after it has lost data.
         let next = if is_restoring { None } else { self.poll_slot_restore(policies, now) };
         self.open.with(|reserved| match next {
             Some(_) => reserved.is_restoring = true,

@@ -1,4 +1,4 @@
-//! Restores places of concurrency limits in a store that has lost them.
+//! Restores concurrency slots in a store that has lost them.
 
 use alloc::vec::Vec;
 use core::ops::Bound;
@@ -15,19 +15,19 @@ use crate::{
     time::{ClusterTime, Micros, MonoTime, StoreTime},
 };
 
-/// Reservations that one call examines.
+/// The maximum number of reservations examined per poll.
 const LOOKED_AT_ONCE: usize = 4_096;
 
-/// The reservation whose places a command restores.
+/// A slot restore in flight.
 #[derive(Debug)]
 pub(crate) struct PendingSlotRestore {
     id: HoldId,
-    /// The epochs of the places before.
+    /// The slots' previous epochs, put back if the command fails.
     before: Vec<Option<StoreEpoch>>,
 }
 
 impl<G: GuardFamily> Reservations<G> {
-    /// The next command that restores held places in a store with a new epoch, if one is due.
+    /// Returns the next command to restore held slots after an epoch change, if one is due.
     pub(super) fn poll_slot_restore(
         &self,
         policies: &PolicySet,
@@ -57,7 +57,7 @@ impl<G: GuardFamily> Reservations<G> {
                 let before = open.epochs.clone();
                 let mut operations = Vec::new();
                 for (at, epoch) in in_force.into_iter().enumerate() {
-                    // Only places are restored here. Counts return as entries, and can no longer be settled.
+                    // Only slots are restored here. Counts come back as entries and can no longer be settled.
                     if open.epochs[at] < epoch
                         && let Some(operation) =
                             restore_operation(policies, open, at, clock, shows, cluster)
@@ -67,7 +67,7 @@ impl<G: GuardFamily> Reservations<G> {
                     }
                 }
                 if !operations.is_empty() {
-                    // A place that another node has released is not held again.
+                    // The idempotency key prevents restoring a slot that another node has released.
                     let idempotency = open.reservation.idempotency(Micros::ZERO);
                     let command = StoreCommand::idempotent(idempotency, operations);
                     return Some((command, PendingSlotRestore { id, before }));
@@ -77,7 +77,7 @@ impl<G: GuardFamily> Reservations<G> {
         })
     }
 
-    /// Handles the result of a command that restores places. A failed one is retried.
+    /// Handles the result of a slot restore, scheduling a retry on failure.
     pub(crate) fn handle_slot_restore(
         &self,
         now: MonoTime,
@@ -97,14 +97,14 @@ impl<G: GuardFamily> Reservations<G> {
         self.open.with(|reserved| {
             if let Some(open) = reserved.by_id.get_mut(&pending.id) {
                 open.epochs = pending.before;
-                // Retried in another scan, so that other places do not wait for this one.
+                // Retry in a later scan, so that this slot does not block the others.
                 reserved.another = Some(reserved.another.unwrap_or(now + RETRY_AFTER));
             }
         });
     }
 }
 
-/// The operation that restores a place. `None` if the charge is not a place, or has expired.
+/// Builds the operation that restores a slot, or `None` if the charge is not a slot or has expired.
 fn restore_operation(
     policies: &PolicySet,
     open: &OpenReservation,
@@ -117,7 +117,7 @@ fn restore_operation(
     let policies = policies.for_key(charged.key, None);
     let (_, limit) = policies.limit(charged.key.limit)?;
     let id = open.reservation.id;
-    // A place lasts at most as long as its limit allows.
+    // A slot cannot outlive its limit's window length.
     let ends = open.reservation.ends.min(open.reservation.made() + limit.window.nominal_length());
     if limit.algorithm != Algorithm::Concurrency || ends <= shows {
         return None;

@@ -1,4 +1,4 @@
-//! The sweep's reads: a page of the store's records becomes changes. Replication has its schedule.
+//! Turns pages of store records into anti-entropy changes. Replication schedules the reads.
 
 use alloc::vec::Vec;
 
@@ -14,9 +14,9 @@ use crate::{
     time::{ClusterTime, Micros, MonoTime, StoreTime},
 };
 
-/// Use that counts for less time than this is over before a sweep could bring it.
+/// Usage with a shorter lifetime expires before anti-entropy could deliver it.
 const MIN_DURATION: Micros = Micros::from_secs(5);
-/// Windows of at least this length are also swept after they end, because exports still read them.
+/// Windows of at least this length are repaired even after they end, because exports still read them.
 const MIN_BILLING_WINDOW: Micros = Micros::from_secs(3_600);
 
 impl<G: GuardFamily> StoreSync<G> {
@@ -97,7 +97,7 @@ impl<G: GuardFamily> StoreSync<G> {
         shows: StoreTime,
     ) -> Vec<Change> {
         let in_window = |window_id| RecordWindow { key, spec: *spec, window_id };
-        // A caller that is quiet has no step that ends its holds, and the node that made them may be gone.
+        // An idle caller triggers no transaction to expire its holds, and the node that made them may be gone.
         let holds = record.holds.iter().flat_map(|holds| holds.all());
         for hold in holds.filter(|hold| hold.ends <= shows || hold.on_expiry != OnExpiry::Charge) {
             let at =
@@ -111,8 +111,8 @@ impl<G: GuardFamily> StoreSync<G> {
             let at = record.meter.as_ref().map_or(shows, |meter| shows.max(meter.at));
             cluster + MeterReading::new(&rule, at, record.meter.as_deref_mut(), [0; 2]).reset()
         });
-        // The region's clock may have been ahead. Other regions take the next window, but no later one.
-        // The copies of a `strict` record already include it.
+        // The region's clock may have been ahead. Other regions accept the next window, but none after it. The copies
+        // of a `strict` record already include it.
         let ahead = Change::copy(key.caller, *spec, spec.window.id_at(cluster).next(), &entries);
         let ahead = Some(ahead).filter(|change| !change.entries.is_empty() && !spec.is_strict());
         let ended = (spec.window.nominal_length() >= MIN_BILLING_WINDOW)

@@ -1,12 +1,13 @@
-//! Merges: changes of other regions, and what the store has lost, enter the store in few calls.
+//! Batches remote changes and lost entries into the store.
 //!
-//! A frame is acknowledged when the store has all its changes. If the store fails, they are dropped, and their sender
-//! repeats them. A change is acknowledged too if a full store refuses it, or if only its server is down: it would hold
-//! up all others. This node requests a sweep for it later.
+//! A frame is acknowledged once the store has all its changes. If the store fails, they are dropped and the sender
+//! retransmits them. A change that a full store rejects, or whose shard alone is down, is acknowledged anyway to avoid
+//! head-of-line blocking. This node requests anti-entropy for it later.
 //!
-//! **Read repair.** A change has the weight of all that its sender's store has in the windows that count. If this store has
-//! more, the sender gets the whole record. It would not notice what an eviction or an old dump has taken.
-//! If the difference may be usage that this region has [held back](QuietRule), all regions get the record.
+//! **Read repair.** Each change carries the weight of the sender's record over the relevant windows. If the local
+//! record weighs more, it is sent back in full, since the sender cannot detect entries lost to eviction or a stale
+//! snapshot. If the difference may be usage that this region has [held back](QuietRule), the record goes to all
+//! regions.
 
 use alloc::{
     boxed::Box,
@@ -36,36 +37,36 @@ use crate::{
     time::{ClusterTime, Micros, MonoTime, WindowId},
 };
 
-/// Commands under way at a time. On a store with several servers they are small.
+/// The maximum number of commands in flight. Commands are small on a sharded store.
 const MAX_CALLS: usize = 32;
-/// The most changes that wait. Further frames are not acknowledged.
+/// The maximum number of queued changes. Further frames are not acknowledged.
 const MAX_WAITING: usize = 131_072;
 /// The maximum number of entries in the frames that wait: 64 MiB.
 const MAX_WAITING_ENTRIES: usize = 1 << 20;
 /// The pause after a call that failed.
 const RETRY_AFTER: Micros = Micros::from_millis(100);
-/// How long one of the store's servers may be down before changes for it are left to a sweep.
+/// How long a store server may be down before its changes are left to anti-entropy.
 const GIVE_UP_AFTER: Micros = Micros::from_secs(1);
-/// How long to wait for a reachable server whose breaker is open. Giving up ends the backpressure on senders and
-/// starts a fast sweep of the whole store, so doing it early would keep an overloaded server overloaded.
+/// How long to wait for a reachable server whose breaker is open. Giving up ends the backpressure on senders and starts
+/// a fast anti-entropy pass over the whole store, so doing it early would keep an overloaded server overloaded.
 const GIVE_UP_ON_SLOW_AFTER: Micros = Micros::from_secs(15);
-/// Unacknowledged changes come again within this time, so an older result says nothing about a server.
+/// Unacknowledged changes are resent within this time, so an older result says nothing about a server.
 const RESULT_TTL: Micros = Micros::from_secs(3);
-/// The use of a fresh change has happened within this time.
+/// The maximum age of the usage in a fresh change.
 const FRESH_SPAN: Micros = Micros::from_secs(2);
-/// A region that lacks what this store had so long ago has missed it. Newer changes are still on their way.
+/// A region that lacks a change this old has missed it. Newer changes may still be in flight.
 const SETTLED_AFTER: Micros = Micros::from_secs(1);
-/// Keys whose last weight is remembered for read repair.
+/// The number of weight samples kept for read repair.
 const WEIGHTS: usize = 4_096;
 
 /// Why a change is merged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum MergeReason {
-    /// Another region has sent it, in the frame with this receipt.
+    /// The change came from another region, in the frame identified by `receipt`.
     Received { receipt: u64, from: RegionNumber, is_backlog: bool },
     /// The store has lost it.
     Lost,
-    /// This node has reset or banned the caller, and all regions are to learn that.
+    /// This node reset or banned the caller, and must tell all regions.
     ForAll,
 }
 
@@ -74,7 +75,7 @@ pub(super) enum MergeReason {
 pub(crate) struct PendingMerge {
     store_shard: StoreShard,
     merges: Vec<(Change, MergeReason)>,
-    /// How much of the window it takes while it is in flight.
+    /// The command's share of the congestion window while in flight.
     load: usize,
 }
 
@@ -133,13 +134,13 @@ struct Resolution {
 #[derive(Debug)]
 struct OpenFrame {
     from: Incarnation,
-    /// `None` if it is not to be acknowledged.
+    /// `None` if the frame must not be acknowledged.
     number: Option<u64>,
     left: usize,
     entries: usize,
 }
 
-/// The weight that a key had in this store at a time.
+/// A key's weight in the local store at a point in time.
 #[derive(Debug, Clone, Copy)]
 struct WeightSample {
     key: Key,
@@ -151,9 +152,9 @@ struct WeightSample {
 /// The changes that wait for the store.
 #[derive(Debug, Default)]
 pub(crate) struct MergeQueue {
-    /// A command is for one bucket of the store.
+    /// Grouped by store shard, since a command addresses only one.
     waiting: BTreeMap<StoreShard, VecDeque<(Change, MergeReason)>>,
-    /// The halves of commands that the store has refused for one of their records.
+    /// Halves of batches that the store rejected because of a bad record.
     halves: Vec<PendingMerge>,
     /// This node's own merges for a server that is down, and when each is tried again.
     deferred: VecDeque<(MonoTime, PendingMerge)>,
@@ -161,7 +162,7 @@ pub(crate) struct MergeQueue {
     outages: BTreeMap<StoreShard, (MonoTime, MonoTime)>,
     /// When a command last succeeded.
     merged_at: MonoTime,
-    /// The bucket of the last command.
+    /// The shard of the last command, for round-robin.
     turn: StoreShard,
     len: usize,
     in_flight: usize,
@@ -177,14 +178,14 @@ pub(crate) struct MergeQueue {
     stats: MergeStats,
 }
 
-/// Metrics of merges.
+/// Merge metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct MergeStats {
-    /// Changes that wait for the store, or are under way.
+    /// Changes that are queued or in flight.
     pub waiting: usize,
     /// Changes that the store has merged.
     pub merged: u64,
-    /// Changes that the store has refused for good: it was full, their server was down, or their key held something else.
+    /// Changes abandoned because the store was full, their server was down, or their key held foreign data.
     pub rejected: u64,
     /// Records that read repair has sent to another region.
     pub repairs: u64,
@@ -200,11 +201,11 @@ impl MergeQueue {
             + size_of_val(&*self.weights)
     }
 
-    /// Adds a change of this node, if there is room.
+    /// Queues a local change, unless the queue is full.
     pub(super) fn push(&mut self, store_shard: StoreShard, change: Change, reason: MergeReason) {
         if self.len < 2 * MAX_WAITING {
             self.len += 1;
-            // A caller waits for it, and not for a sweep's backlog.
+            // A caller is waiting on this, so it skips any anti-entropy backlog.
             self.waiting.entry(store_shard).or_default().push_front((change, reason));
         }
     }
@@ -224,7 +225,7 @@ impl MergeQueue {
         }
     }
 
-    /// When the next command is due; `None` if none is, or not before an answer comes.
+    /// When the next command is due, or `None` if there is no work or a response must arrive first.
     pub(crate) fn next_call(&self) -> Option<MonoTime> {
         let is_only_deferred = self.waiting.is_empty() && self.halves.is_empty();
         let due = if is_only_deferred {
@@ -298,7 +299,7 @@ impl MergeQueue {
                 self.bisect(pending);
                 Resolution { acknowledged: Vec::new(), needs_anti_entropy: is_full }
             }
-            // A retry would fail too. A full store may have capacity later, but a sweep cannot fix a damaged key.
+            // A retry would fail too. A full store may have capacity later, but anti-entropy cannot fix a damaged key.
             MergeOutcome::Rejected { is_full } => self.abandon(pending, is_full),
             // The queue does not pause, because the other shards still work.
             MergeOutcome::ShardDown { is_slow } => {
@@ -373,7 +374,7 @@ impl MergeQueue {
             && now.since(self.merged_at) < RESULT_TTL
     }
 
-    /// Notes that a merge has ended. Returns the frame to acknowledge, if it was the last of that.
+    /// Marks a merge as finished. Returns the frame to acknowledge if this was its last change.
     fn finish(&mut self, reason: MergeReason, is_merged: bool) -> Option<(Incarnation, u64)> {
         let MergeReason::Received { receipt, .. } = reason else { return None };
         let frame = self.frames.get_mut(&receipt)?;
@@ -458,14 +459,14 @@ impl<G: GuardFamily> StoreSync<G> {
         self.peers.pacing.want_store();
     }
 
-    /// Queues a change of this node for its store, and then for all regions.
+    /// Queues a local change to be merged into the store and then sent to all regions.
     pub(crate) fn queue_for_all(&self, change: Change) {
         let store_shard = self.node.store_shard_of(change.caller);
         self.merges.with(|queue| queue.push(store_shard, change, MergeReason::ForAll));
         self.peers.pacing.want_store();
     }
 
-    /// The operation that merges a change. `is_recent`: its new use has just happened.
+    /// Builds the operation that merges a change. `is_recent` is set if its new usage was just admitted.
     pub(crate) fn merge_operation(
         &self,
         change: &Change,
@@ -473,7 +474,7 @@ impl<G: GuardFamily> StoreSync<G> {
         now: MonoTime,
     ) -> Operation {
         let cluster = self.node.cluster_time(now);
-        // A sender's level has drained since it admitted that use, and must still cover it.
+        // The sender's level has drained since it admitted that usage, but must still cover it.
         let empty_at = if is_recent {
             change.empty_at.max(cluster - FRESH_SPAN) + FRESH_SPAN
         } else {
@@ -503,11 +504,11 @@ impl<G: GuardFamily> StoreSync<G> {
                     && is_counted_alike
             };
             if known.is_some_and(|local| !local.is_some_and(is_alike)) {
-                // A limit's number stands for its shape. Windows of another length would push the right ones out.
+                // A limit's ID implies its spec. Windows of a different length would evict the correct ones.
                 let spec = LimitSpec { quota: 0, counting: Counting::FixedWindow, ..change.spec };
                 *change = Change::copy(change.caller, spec, WindowId(0), &Entries::new());
             }
-            // A ban has a level without any use.
+            // A ban has a level but no usage.
             let is_recent = change.kind == ChangeKind::Fresh
                 && change.spec.limit != LimitId::AD_HOC_BAN
                 && found.is_none_or(|(policy, _)| !policy.is_ban())
@@ -517,7 +518,7 @@ impl<G: GuardFamily> StoreSync<G> {
         Some((StoreCommand::new(pending.merges.iter_mut().map(operation).collect()), pending))
     }
 
-    /// Takes the reply to one merge. Returns false if it is [outdated](Self::observe).
+    /// Handles the reply to one merge. Returns false if it is [outdated](Self::observe).
     fn observe_merge(
         &self,
         time: CallTime,
@@ -602,7 +603,7 @@ impl<G: GuardFamily> StoreSync<G> {
         }
     }
 
-    /// Sends the records of which this store has more than a change's sender. This also releases held-back usage.
+    /// Sends back any record for which this store is ahead of the sender. This also releases held-back usage.
     fn read_repair(
         &self,
         time: CallTime,
@@ -657,7 +658,7 @@ fn weigh(change: &Change, reply: &OperationReply, now: ClusterTime) -> u64 {
     Change::weigh(windows, reply.entries.all().iter().chain(&local_entries(*window_id, reply)))
 }
 
-/// Copies of all that still counts of the record in the reply to a change.
+/// Copies the live entries of the record in a merge reply.
 fn repair(change: &Change, reply: &OperationReply, now: ClusterTime) -> Vec<Change> {
     let entries = entries_of(change.window_id, reply);
     let empty_at = reply.status.map_or(ClusterTime(0), |status| now + status.reset);

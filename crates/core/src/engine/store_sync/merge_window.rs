@@ -1,20 +1,21 @@
-//! How many merges may be under way at the store: congestion control by delay.
+//! Delay-based congestion control for merges.
 //!
-//! Checks wait in Redis behind merges, and a record with transfers or refunds takes far longer than a plain one. With a
-//! fixed number, a sweep of such records can make calls time out. Their senders repeat them, so the overload lasts.
+//! Checks queue behind merges in Redis, and records with transfers or refunds take far longer to merge than plain ones.
+//! With a fixed limit, an anti-entropy pass over such records can cause timeouts, and retransmissions then sustain the
+//! overload.
 
 use crate::{
     store::{Entries, OperationReply},
     time::Micros,
 };
 
-/// The least and the most merges under way.
+/// Bounds on the number of merges in flight.
 const MIN_SIZE: usize = 32;
 const MAX_SIZE: usize = 512;
-/// A command has this part of the window, so that Redis has the next one while a reply is on its way.
+/// The window is split across this many commands, so that Redis stays busy while a reply is in transit.
 const COMMANDS: usize = 4;
-/// A reply is late after this part of the store's timeout. A measured round trip would be no base: under a long
-/// backlog, no reply is free of the delay that merges themselves cause.
+/// A reply is late after the store timeout divided by this. A measured round trip would be a poor baseline, since under
+/// a long backlog every reply includes the delay that merges cause.
 const LATE_AFTER_PART: u64 = 3;
 
 /// The window of one node, in merges of ordinary records.
@@ -32,12 +33,12 @@ impl Default for MergeWindow {
 }
 
 impl MergeWindow {
-    /// The most merges under way.
+    /// The maximum number of merges in flight.
     pub(crate) const fn size(&self) -> usize {
         self.size
     }
 
-    /// The most merges in one command.
+    /// The maximum number of merges per command.
     pub(crate) const fn command_size(&self) -> usize {
         self.size / COMMANDS
     }
@@ -62,7 +63,7 @@ impl MergeWindow {
         self.handle_delay(load);
     }
 
-    /// Notes that a command of `count` merges was answered. The window grows only while merges wait for it.
+    /// Records the reply to a command of `count` merges. The window only grows while there is a backlog.
     pub(crate) fn handle_reply(
         &mut self,
         count: usize,
@@ -77,7 +78,7 @@ impl MergeWindow {
         }
     }
 
-    /// Notes that a command of `count` merges was slow, or has timed out. A whole window of such halves it.
+    /// Records that a command of `count` merges was slow or timed out. A full window of slow merges halves the size.
     pub(crate) fn handle_delay(&mut self, count: usize) {
         self.size = self.size.saturating_sub(count.div_ceil(2)).max(MIN_SIZE);
     }
@@ -89,7 +90,7 @@ mod tests {
 
     const TIMEOUT: Micros = Micros::from_millis(30);
 
-    /// Keeps a store busy that is `distance` away, and takes `each` for a merge. Returns how long the last call took.
+    /// Saturates a store with latency `distance` that takes `each` per merge. Returns the duration of the last call.
     fn run(window: &mut MergeWindow, distance: Micros, each: Micros) -> Micros {
         let mut took = Micros::ZERO;
         for _ in 0..10_000 {

@@ -1,7 +1,7 @@
-//! Keeps the store's records and the other regions in step.
+//! Keeps the local store and other regions in sync.
 //!
-//! Every reply of the store is cached here, and its change goes to the other regions. [`merge`] writes their changes,
-//! [`refresh`] reads records that have changed without a reply, and [`anti_entropy`] reads all records.
+//! Every store reply is cached here, and its change is replicated. [`merge`] applies remote changes, [`refresh`]
+//! rereads records that changed without a reply, and [`anti_entropy`] scans all records.
 
 use alloc::sync::Arc;
 use core::sync::atomic::{AtomicU64, Ordering};
@@ -25,12 +25,12 @@ pub(crate) mod merge;
 pub(super) mod merge_window;
 pub(crate) mod refresh;
 
-/// The least use, in units, from which a key's demand is watched. For small limits a quarter of the limit is enough.
+/// The usage at which a key's demand starts being tracked. For small limits, a quarter of the quota is enough.
 const MIN_HOT_USAGE: u64 = 8;
 /// The greatest age of another region's counts in normal operation.
 const MAX_STALENESS: Micros = Micros::from_millis(500);
 
-/// Takes the store's replies, and the changes of other regions.
+/// Processes store replies and changes from other regions.
 pub(crate) struct StoreSync<G: GuardFamily> {
     node: Arc<NodeState<G>>,
     peers: Arc<Peers<G>>,
@@ -57,9 +57,9 @@ impl<G: GuardFamily> StoreSync<G> {
         }
     }
 
-    /// Counts a refused request in the window `id` as demand, if other regions decide by that.
+    /// Counts a denied request as demand in window `id`, if other regions base their decisions on it.
     pub(super) fn track_denied_demand(&self, now: MonoTime, plan: &PlannedLimit, id: WindowId) {
-        // A request that can never pass is no demand: no region has to keep units free for it.
+        // A request that can never pass is not demand, so no region needs to reserve units for it.
         if plan.cost == 0 || plan.cost > plan.limit().capacity() {
             return;
         }
@@ -68,7 +68,8 @@ impl<G: GuardFamily> StoreSync<G> {
             forecast.handle_denial(now, plan.cost);
             Some(forecast.is_steady())
         });
-        // A steady caller's next check takes its refusals to the store. A burst has no next check in its window.
+        // A steady caller's denials piggyback on its next check. After a burst, there may be no further check in the
+        // window.
         if is_steady != Some(true)
             && self.peers.shares_last(plan.limit()) > Micros::ZERO
             && let Some(spec) = self.node.spec_of(plan.limit())
@@ -78,9 +79,9 @@ impl<G: GuardFamily> StoreSync<G> {
         }
     }
 
-    /// Takes a reply about a record. `limit` is its limit, if the reply is to a client's request.
+    /// Handles a reply for one record. `limit` is set if the reply is for a client request.
     ///
-    /// Returns false, and ignores the reply, if it is about a `strict` record in an epoch that has ended. The region may
+    /// Returns false and ignores the reply if it concerns a `strict` record in an epoch that has ended. The region may
     /// already have recovered without that write, so the node must neither admit a request nor announce a transfer.
     pub(super) fn observe(&self, seen: &Observation<'_>, limit: Option<&Limit>) -> bool {
         if seen.reply.entries.is_full(seen.record.window_id) {
@@ -105,7 +106,7 @@ impl<G: GuardFamily> StoreSync<G> {
             if let Some(length) = hot_window {
                 shard.hot_keys.watch(&key, spec, length, now);
             }
-            // Changes before the first connection reach no outbox, but make this node request a sweep.
+            // Changes made before the first connection reach no outbox, but make this node request anti-entropy.
             Some(shard.observe(seen, epoch, has_peers || self.node.settings.expects_peers))
         });
         let Some(follow_up) = follow_up else {
@@ -135,7 +136,7 @@ impl<G: GuardFamily> StoreSync<G> {
         self.observe(seen, None)
     }
 
-    /// If a reply shows that a key needs a forecast: the length of its limit's window. Most callers never do.
+    /// Returns the limit's window length if a reply shows that the key needs a forecast. Most keys never do.
     fn hot_window(&self, seen: &Observation<'_>, limit: Option<&Limit>) -> Option<Micros> {
         let (RecordWindow { spec, window_id, .. }, reply) = (seen.record, seen.reply);
         let capacity = limit.map_or(spec.quota, Limit::capacity);
@@ -151,7 +152,8 @@ impl<G: GuardFamily> StoreSync<G> {
             has_transfers
                 || used >= MIN_HOT_USAGE.min(capacity / 4).max(1) && (is_busy || may_run_out)
         } else {
-            // At the highest rate that the limit allows, more than a unit must be on the way between regions.
+            // A forecast only helps if, at the limit's maximum rate, at least one unit can be in flight between
+            // regions.
             let may_be_in_flight =
                 u128::from(spec.quota) * u128::from(MAX_STALENESS.0) >= u128::from(length.0);
             limit.is_some_and(Limit::is_eventual)

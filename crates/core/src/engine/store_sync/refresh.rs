@@ -1,9 +1,9 @@
-//! Refreshes: a record is read again and sent, since the store has changed it without a reply to any node.
+//! Rereads and replicates records that the store changed without any node seeing a reply.
 //!
-//! That happens when a hold expires, a two-phase commit rolls back, or a reply is lost. Without room here, or if this
-//! node ends, the sweep finds the change.
+//! This happens when a hold expires, a two-phase commit rolls back, or a reply is lost. If the queue is full or this
+//! node stops, anti-entropy picks up the change.
 //!
-//! A refresh also takes a caller's refusals to the store, since the next window's shares follow the demand.
+//! A refresh also reports a caller's denials to the store, since the next window's shares depend on demand.
 
 use alloc::{collections::BTreeMap, vec::Vec};
 
@@ -21,14 +21,14 @@ use crate::{
     time::{Micros, MonoTime, WindowId},
 };
 
-/// The most refreshes that wait.
+/// The maximum number of queued refreshes.
 const MAX_WAITING: usize = 65_536;
-/// Refreshes in one command, and commands under way.
+/// Limits on refreshes per command and on commands in flight.
 const MAX_OPERATIONS: usize = 32;
 const MAX_CALLS: usize = 8;
 /// Times are rounded up to this, so that a busy key is refreshed once for many holds.
 const TICK: Micros = Micros::from_millis(250);
-/// Refusals are collected for this part of their window, from [`TICK`] up to [`MAX_DENIALS_TICK`].
+/// Denials are batched for the window length divided by this, clamped between [`TICK`] and [`MAX_DENIALS_TICK`].
 const DENIALS_TICKS: u64 = 60;
 const MAX_DENIALS_TICK: Micros = Micros::from_secs(5);
 
@@ -40,12 +40,12 @@ pub(crate) struct PendingRefresh(Vec<(RecordWindow, Refresh)>);
 #[derive(Debug, Clone, Copy)]
 struct Refresh {
     spec: LimitSpec,
-    /// Whether counts may have changed. Otherwise it has only refusals, whose loss needs no sweep.
+    /// Whether counts may have changed. If not, the refresh only reports denials, and losing it needs no anti-entropy.
     has_counts: bool,
     denied: u64,
 }
 
-/// The records to refresh, by time and by bucket of the store.
+/// The records to refresh, ordered by time and store shard.
 #[derive(Debug, Default)]
 pub(crate) struct RefreshQueue {
     due: BTreeMap<(MonoTime, StoreShard, Key, WindowId), Refresh>,
@@ -53,7 +53,7 @@ pub(crate) struct RefreshQueue {
 }
 
 impl RefreshQueue {
-    /// Whether counts may have changed that no other region has.
+    /// Whether there may be count changes that have not been replicated.
     pub(crate) fn has_counts(&self) -> bool {
         self.calls > 0 || self.due.values().any(|refresh| refresh.has_counts)
     }
@@ -62,14 +62,14 @@ impl RefreshQueue {
         memory::of_tree(&self.due)
     }
 
-    /// When the next command is due; `None` if none is, or not before an answer comes.
+    /// When the next command is due, or `None` if there is no work or a response must arrive first.
     pub(crate) fn next_call(&self) -> Option<MonoTime> {
         self.due.first_key_value().filter(|_| self.calls < MAX_CALLS).map(|((due, ..), _)| *due)
     }
 }
 
 impl<G: GuardFamily> StoreSync<G> {
-    /// Refreshes a record soon after a time, if other regions need its counts.
+    /// Schedules a refresh shortly after `at`, if other regions need the record's counts.
     pub(crate) fn refresh_at(&self, at: MonoTime, record: RecordWindow) {
         let RecordWindow { key, spec, window_id } = record;
         if spec.is_global() && self.peers.has_any() {
@@ -83,14 +83,14 @@ impl<G: GuardFamily> StoreSync<G> {
         }
     }
 
-    /// Takes `denied` units to a record soon, together with the refusals that the key's forecast then has.
+    /// Schedules a write of `denied` units, plus any denials that the key's forecast has accumulated by then.
     pub(crate) fn report_denials(&self, now: MonoTime, record: RecordWindow, denied: u64) {
         let RecordWindow { key, spec, window_id } = record;
         let ticks = spec.window.nominal_length().divided_by(DENIALS_TICKS).0 / TICK.0;
         let due = now.next_tick(TICK.times(ticks).clamp(TICK, MAX_DENIALS_TICK));
         let is_next = self.refreshes.with(|queue| {
             let is_next = queue.due.first_key_value().is_none_or(|((first, ..), _)| due < *first);
-            // Callers decide how many refusals there are. They must leave room for expired holds.
+            // Callers control the number of denials, so reserve half the queue for expired holds.
             if queue.due.len() < MAX_WAITING / 2 {
                 let new = Refresh { spec, has_counts: false, denied: 0 };
                 let slot = (due, self.node.store_shard_of(key.caller), key, window_id);
@@ -111,15 +111,15 @@ impl<G: GuardFamily> StoreSync<G> {
         }
     }
 
-    /// Refreshes the records of a check that the store has not admitted, if it took a two-phase commit. Other regions may
-    /// have received a hold's charge. A rollback can fail without a sign, so this waits until the holds have expired.
+    /// Refreshes the records of a two-phase commit that did not admit its check, since other regions may have received
+    /// a hold's charge. A rollback can fail silently, so this waits until the holds have expired.
     pub(crate) fn refresh_after_rollback(&self, now: MonoTime, planned: &[PlannedLimit]) {
         let mut store_shards = planned.iter().map(|plan| self.node.store_shard_of(plan.key.caller));
         let is_two_phase =
             store_shards.next().is_some_and(|first| store_shards.any(|other| other != first));
-        // Like refusals, these must leave room for expired reservations.
+        // As with denials, leave capacity for expired reservations.
         if is_two_phase && self.refreshes.with(|queue| queue.due.len() < MAX_WAITING / 2) {
-            // The time is rounded up, so that repeated refusals of a key share one refresh.
+            // Round up, so that repeated denials of a key share one refresh.
             let expired = (now + TwoPhaseCommit::HOLDS_FOR + RECHECK_DELAY)
                 .next_tick(TwoPhaseCommit::HOLDS_FOR);
             planned.iter().for_each(|plan| self.refresh_limit(expired, plan));
@@ -166,7 +166,7 @@ impl<G: GuardFamily> StoreSync<G> {
                 Ok(StoreReply::Done { operations, .. }) => {
                     let Some(reply) = operations.get(at) else { continue };
                     if !reply.passes {
-                        // More holds have expired than one operation ends.
+                        // More holds have expired than one operation can release.
                         self.refresh_at(time.now, record);
                     }
                     let source = ReplySource::Change(Extent::Region);

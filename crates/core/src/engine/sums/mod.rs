@@ -1,7 +1,7 @@
-//! Writes what this node has admitted without its store.
+//! Writes the usage that this node admitted while its store was unavailable.
 //!
-//! Each batch of sums has an idempotency key, and is repeated until the store answers. So it is counted once, unless the store
-//! loses the key. A batch ends only when the cache has its counts, since a failover may lose them.
+//! Each batch is retried under one idempotency key until the store responds, so it counts exactly once unless the store
+//! loses the key. A batch is only finished once its counts are cached, since a failover may lose them.
 
 use alloc::{collections::VecDeque, sync::Arc, vec::Vec};
 
@@ -22,45 +22,45 @@ use crate::{
 
 pub(super) mod handoff;
 
-/// Sums in one command, and commands under way.
+/// Limits on sums per command and on commands in flight.
 const MAX_OPERATIONS: usize = 64;
 const MAX_CALLS: usize = 8;
-/// The most checks that wait under their own idempotency keys. Further ones count as uncertain.
+/// The maximum number of checks queued under their own idempotency keys. Further ones count as uncertain.
 const MAX_NAMED: usize = 4_096;
 /// How long the store remembers a batch.
 pub(super) const BATCH_RETENTION: Micros = Micros::from_secs(600);
 /// The pause after a call that failed.
 const PAUSE: Micros = Micros::from_millis(50);
 
-/// Sums of one bucket of the store, which are written together or not at all.
+/// Sums for one store shard, written atomically.
 #[derive(Debug)]
 pub(crate) struct SumBatch {
     idempotency: Idempotency,
     sums: Vec<UnwrittenSum>,
-    /// If the store has answered it as a repeat, which brings no counts. Its next command reads them.
+    /// Set if the store reported a duplicate. That reply has no counts, so the next command reads them.
     stored: Option<StoredBatch>,
     /// The first time that the store may have applied it without replying.
     in_doubt: Option<MonoTime>,
 }
 
-/// In which epoch the store has had a batch, and when it forgets its idempotency key.
+/// The epoch in which the store confirmed a batch, and when its idempotency key expires.
 #[derive(Debug, Clone, Copy)]
 struct StoredBatch {
     epoch: StoreEpoch,
     expires: StoreTime,
 }
 
-/// What follows a batch's command.
+/// The action to take after a batch's command.
 #[derive(Debug, Clone, Copy)]
 enum BatchStep {
     End,
-    /// The store refuses its only sum.
+    /// The store rejected the batch's only sum.
     Lose,
-    /// Nothing was written, and one record must not keep the others out.
+    /// Nothing was written. Split the batch so that one bad record does not block the rest.
     Split,
-    /// The same command, after a pause.
+    /// Resend the same command after a pause.
     Retry,
-    /// Its other command, at once.
+    /// Switch between writing and reading back, and send immediately.
     Send(Option<StoredBatch>),
 }
 
@@ -77,7 +77,7 @@ impl SumBatch {
     }
 
     fn next_after(&self, result: &StoreResult) -> BatchStep {
-        // A store in another epoch may have lost the batch. Its idempotency key tells, until it expires.
+        // A store in a new epoch may have lost the batch. Resending is safe until the idempotency key expires.
         let may_be_lost = |reply: &StoreReply| {
             self.stored
                 .is_some_and(|local| local.epoch != reply.epoch() && reply.now() < local.expires)
@@ -103,7 +103,7 @@ impl SumBatch {
 #[derive(Debug, Default)]
 pub(crate) struct SumQueue {
     batches: VecDeque<SumBatch>,
-    /// Whether a shard may have sums that no batch has.
+    /// Whether any shard may have unbatched sums.
     has_sums: bool,
     /// The shard that is searched next.
     turn: usize,
@@ -122,7 +122,7 @@ impl SumQueue {
             + self.batches.iter().map(|batch| memory::of_vec(&batch.sums)).sum::<usize>()
     }
 
-    /// When the next command is due; `None` if none is, or not before an answer comes.
+    /// When the next command is due, or `None` if there is no work or a response must arrive first.
     pub(crate) fn next_call(&self) -> Option<MonoTime> {
         ((self.has_sums || !self.batches.is_empty()) && self.calls < MAX_CALLS)
             .then_some(self.not_before)
@@ -177,7 +177,8 @@ impl<G: GuardFamily> SumWriter<G> {
     ) -> bool {
         let cluster = self.node.cluster_time(now);
         let mut sums = self.of_check(cluster, pending, passes);
-        // The batch stands for the check if it has all its charges, and begins with the same key on the same server.
+        // The batch can stand in for the check only if it has all its charges and starts with the same key on the same
+        // server.
         let store_shard = |plan: &PlannedLimit| self.node.store_shard_of(plan.key.caller);
         let is_one_step = sums.len() == pending.planned.iter().filter(|plan| plan.cost > 0).count()
             && pending.planned.first().is_some_and(|first| first.cost > 0)
@@ -228,7 +229,7 @@ impl<G: GuardFamily> SumWriter<G> {
             queue.calls += 1;
             Some(batch)
         })?;
-        // The window before the present one takes no more requests, but may still count.
+        // The previous window accepts no more requests, but its usage may still count.
         let not_before = StoreTime(0);
         let not_after = StoreTime(u64::MAX);
         let operation = |sum: &UnwrittenSum, op_kind| Operation {
@@ -248,7 +249,7 @@ impl<G: GuardFamily> SumWriter<G> {
         let mut writes = Vec::new();
         let mut drained = Vec::new();
         for sum in &batch.sums {
-            // Drained units only count: raising a bucket's level by them would lock the caller out.
+            // Drained units are only counted. Adding them to a bucket's level would lock the caller out.
             let count_only = |cost| Operation {
                 limit_kind: LimitKind::Count,
                 ..operation(sum, OpKind::Report { cost })
@@ -329,7 +330,7 @@ impl<G: GuardFamily> SumWriter<G> {
         for over in sums.extract_if(.., |sum| sum.units == 0) {
             self.node.with_shard(over.key, |shard| shard.unwritten.finish(&over));
         }
-        // A record takes its windows in order.
+        // A record's windows must be written in order.
         sums.sort_by_key(|sum| (self.store_shard_of(sum), sum.window_id));
         for shard_sums in sums.chunk_by(|a, b| self.store_shard_of(a) == self.store_shard_of(b)) {
             queue.batches.push_back(self.batch_of(shard_sums));
@@ -354,7 +355,7 @@ impl<G: GuardFamily> SumWriter<G> {
 
         let next = batch.next_after(result);
         if matches!(next, BatchStep::End | BatchStep::Lose) {
-            // What was read may have been charged in an earlier epoch.
+            // Counts that were read back may have been charged in an earlier epoch.
             let extent = batch.stored.map_or(Extent::Present, |_| Extent::Region);
             for (at, sum) in batch.sums.iter().enumerate() {
                 let record = sum.record();

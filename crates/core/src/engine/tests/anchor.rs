@@ -1,4 +1,4 @@
-//! Months that begin on a caller's own day. The tests begin on 2023-11-14 at 22:30.
+//! Monthly windows anchored on a caller's billing date. The tests start on 2023-11-14 at 22:30.
 use super::*;
 use crate::{check::LimitVerdict, time::Anchor};
 
@@ -38,7 +38,7 @@ impl World {
         self.check_since(at, date, cost, &CheckOptions::default()).limits.remove(0)
     }
 
-    /// The use of `k` in a window, in the stores of both regions.
+    /// The usage of `k` in a window, in each region's store.
     fn stored_in(&self, window_id: WindowId) -> [u64; 2] {
         let record = |region: usize| self.stores[region].get(&self.key("k", 0), wall(self.now));
         [EU, US].map(|region| record(region).map_or(0, |record| record.total(window_id)))
@@ -57,7 +57,7 @@ fn a_period_that_began_last_month_outlasts_outages_losses_and_restarts() {
     world.wipe(EU);
     world.run(5_000);
     assert_eq!(world.stored_in(OCTOBER), [35; 2], "the store is healed");
-    // No cache has the record now, so only the sweep can bring it.
+    // No cache has the record now, so only anti-entropy can restore it.
     world.wipe(US);
     (0..2).for_each(|at| world.restart(at));
     world.run(70_000);

@@ -1,4 +1,4 @@
-//! By how much a global limit was exceeded, and may be exceeded.
+//! Measured and worst-case over-admission of global limits.
 use super::*;
 
 fn each_second() -> String {
@@ -33,7 +33,7 @@ fn usage_shows_how_much_may_be_admitted_above_the_limit() {
     assert_eq!(possible(&mut world), Some(0), "no traffic");
     assert!(world.ask(0, "k", 1) && world.ask(1, "k", 4));
     world.run(300);
-    // 4 in 300 ms, and some tenths of a second old: less than the 6 that us could admit at all.
+    // A rate of 4 per 300 ms, a few hundred ms stale, gives less than the 6 units of headroom in `us`.
     assert!((Some(1)..Some(6)).contains(&possible(&mut world)), "{:?}", possible(&mut world));
     world.run_partitioned(2_900, |_, _| false);
     assert_eq!(possible(&mut world), Some(10), "us may admit all of it");

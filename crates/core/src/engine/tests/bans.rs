@@ -4,14 +4,14 @@ use crate::policy::RequestLimit;
 
 const MINUTE: Micros = Micros::from_secs(60);
 
-/// Three regions of which EU has two nodes, with 5 requests in 10 s and a ban of a minute.
+/// Three regions, with two nodes in EU. The limit is 5 requests per 10 s with a one-minute ban.
 fn world(consistency: &str, lines: &str) -> World {
     let policies = global(5, consistency, &format!("window = '10s'\nban = '1m'\n{lines}"));
     World::of(&policies, &[EU, US, AP, EU])
 }
 
 impl World {
-    /// The reason and the wait of a check's refusal.
+    /// Runs a check and returns the reason and retry delay if it is denied.
     fn denial(&mut self, at: usize) -> Option<(Reason, Micros)> {
         let decision = self.check(at, 1);
         assert_eq!(decision.limits.len(), 1, "a ban is in no answer");

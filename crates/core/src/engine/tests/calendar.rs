@@ -1,4 +1,4 @@
-//! Limits of a day in a time zone, between regions.
+//! Daily limits with a time zone, across regions.
 use super::*;
 
 #[test]

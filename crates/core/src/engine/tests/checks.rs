@@ -1,4 +1,4 @@
-//! Checks at one node: windows and deadlines, its bounded cache, and a store that is unreachable.
+//! Checks on a single node: windows, deadlines, the bounded cache and store outages.
 use super::*;
 
 #[test]
@@ -128,7 +128,7 @@ fn a_record_that_the_store_refuses_keeps_no_other_sum_out() {
     assert_eq!(world.nodes[0].status(world.now).lost_units, 3);
 }
 
-/// The fate of a call at a store that refuses one record.
+/// Fails any call that touches the record `bad`.
 pub(super) fn rejecting(bad: Key, call: &StoreCall) -> Fate {
     let has_it = matches!(&call.request, StoreRequest::Command(command) if command.operations.iter().any(|o| o.key == bad));
     if has_it { Fate::Failed(StoreFailure::Record) } else { Fate::Done }
@@ -235,7 +235,7 @@ fn a_call_that_was_given_up_is_not_carried_out_any_more() {
     world.run(1_000);
     let (command, pending) = world.plan(0, 1, &CheckOptions::default());
     let reply = late(&mut world, &command, 30);
-    // A client that still waits, since the store's clock is ahead of the estimate, gets an answer.
+    // If the store's clock is ahead of the estimate, the client is still waiting, so the check is retried.
     let Completion::Retry(command, _) = world.nodes[0].complete(world.now, pending, Ok(reply))
     else {
         panic!("it was carried out")

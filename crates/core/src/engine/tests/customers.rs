@@ -1,4 +1,4 @@
-//! What refusals say, which checks may wait, and who pays for a spray.
+//! Denial reasons, waiting checks, and callers who spray requests across regions.
 
 use super::*;
 use crate::check::{LimitVerdict, MAX_WAIT, UnitsElsewhere, WaitQueue};
@@ -93,7 +93,7 @@ fn waiting_is_bounded_in_time_in_units_and_in_places() {
     assert!(indices[20] > 0, "twenty floods leave places for others");
 }
 
-/// What each region admits of 60 requests at once, in the window after these requests to each.
+/// How many of 60 simultaneous requests each region admits, given its request count in the previous window.
 fn sprayed_after(before: [u64; 3]) -> [usize; 3] {
     let mut world = World::of(&global(60, "eventual", "window = '1m'"), &[EU, US, AP]);
     world.run(5_000);

@@ -1,4 +1,4 @@
-//! Refusals from memory.
+//! The denial cache.
 use super::*;
 
 const HOURLY: &str = "window = '1h'";
@@ -16,7 +16,7 @@ fn flooded() -> World {
 }
 
 impl World {
-    /// Sends three checks of `k` that the store must refuse. Returns whether the next is refused from memory.
+    /// Sends three checks for `k` that the store must deny. Returns whether the next is denied from the cache.
     fn flood(&mut self, cost: u64) -> bool {
         for _ in 0..3 {
             assert!(!self.remembers(cost, &CheckOptions::default()));
@@ -134,7 +134,7 @@ fn refusals_from_memory_reach_the_store_as_demand() {
     else {
         panic!("the refusal has ended")
     };
-    // With the store's last refusal, and the check by which `flood` ends.
+    // This includes the store's last denial and the final check in `flood`.
     assert_eq!(command.operations[0].denied, 52);
 }
 

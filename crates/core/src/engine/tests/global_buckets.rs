@@ -1,8 +1,8 @@
-//! Global buckets: how levels travel between regions, and what must not refill them.
+//! Global token buckets: how levels replicate, and events that must not refill them.
 use super::*;
 use crate::policy::RequestLimit;
 
-/// One global bucket of 100 tokens, which drains in `window`. Requests may bring another quota.
+/// One global bucket of 100 tokens that drains in `window`. Requests may override the quota.
 fn bucket(window: &str) -> String {
     let lines = format!("window = '{window}'\nalgorithm = 'token-bucket'");
     global(100, "eventual", &lines).replace("key =", "request_limits = true\nkey =")
@@ -22,7 +22,7 @@ fn two_regions(window: &str) -> World {
 }
 
 impl World {
-    /// Whether a check passes that brings its own quota.
+    /// Whether a check with its own quota passes.
     fn passes_with(&mut self, quota: u64, cost: u64) -> bool {
         let limits = [RequestLimit::new("l", quota)];
         self.check_with(0, cost, &CheckOptions { limits: &limits, ..CheckOptions::default() })
@@ -92,7 +92,7 @@ fn after_a_cut_the_higher_level_holds() {
 
 #[test]
 fn a_sweep_does_not_refill_a_bucket_whose_quota_has_changed() {
-    // During a cut, `us` keeps the first quota.
+    // During a partition, `us` keeps the first quota.
     for is_partitioned in [false, true] {
         let mut world = two_regions("10h");
         assert!(world.passes_with(10, 1));
@@ -122,7 +122,7 @@ fn reading_usage_does_not_refill_a_bucket_of_another_quota() {
 
 #[test]
 fn a_settlement_refunds_only_tokens_that_have_not_drained() {
-    // The region that has reserved counts from the charge, and the other from the end of the window.
+    // The reserving region measures from the charge, and the other from the end of the window.
     for (wait, cost, free) in [(1_700, 100, [15, 25]), (500, 45, [60, 100]), (50, 1, [95, 100])] {
         let mut world = two_regions("1s");
         let reservation = world.reserve(0, 100);

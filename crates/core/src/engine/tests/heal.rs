@@ -1,8 +1,8 @@
-//! Stores that lose data, and what brings it back.
+//! Healing of stores that have lost data.
 use super::{checks::rejecting, *};
 use crate::store::{Counts, OpKind, OperationReply};
 
-/// A region without others: only its node's cache can heal its store.
+/// A single region, so only the node's cache can heal the store.
 fn alone(names: &[String]) -> World {
     let mut world = World::new(&[EU]);
     names.iter().for_each(|name| assert!(world.ask(0, name, 3)));
@@ -24,7 +24,7 @@ fn siblings_heal_global_and_regional_limits_from_their_caches() {
     let mut world = World::new(&[EU, EU]);
     assert!(world.ask(0, "k", 10) && world.ask(1, "k", 15));
     world.wipe(EU);
-    // Use in the new epoch comes first, and is not lost.
+    // Usage recorded in the new epoch before the write-back is not lost.
     assert!(world.ask(0, "k", 5));
     world.run(500);
     (0..2).for_each(|at| world.restart(at));
@@ -172,7 +172,7 @@ fn one_bad_record_keeps_no_other_out() {
     let status = world.nodes[0].healing.status();
     assert_eq!((status.running, status.left_out), (false, 1));
     assert!(names[1..].iter().all(|name| world.stored(EU, name) == 3));
-    // The next reply about it shows the loss.
+    // The next reply for that record reveals the loss.
     assert!(world.ask(0, "key-0", 1));
     world.run(10);
     assert_eq!(world.stored(EU, "key-0"), 4);
@@ -307,7 +307,7 @@ fn a_write_back_that_the_store_skips_is_retried() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
-    /// INV-11: whatever fails and however often the store loses its data, healing restores all that the cache has.
+    /// INV-11: healing restores everything in the cache, despite any failures and repeated data loss.
     #[test]
     fn healing_brings_everything_back(
         steps in prop::collection::vec((0_usize..40, 1_u64..4, 0_u8..10), 1..60),

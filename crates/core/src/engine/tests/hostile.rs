@@ -1,4 +1,4 @@
-//! A peer with a valid certificate that lies: plausible counts are merged, and impossible ones are not.
+//! A malicious peer with a valid certificate: plausible counts are merged, and impossible ones are rejected.
 use super::*;
 use crate::{
     node_tables::{Change, ChangeKind},
@@ -9,7 +9,7 @@ use crate::{
 };
 
 impl World {
-    /// A node sends a frame with one section to the first node.
+    /// Delivers a single-section frame to the first node.
     pub(super) fn deliver(&self, from: usize, section: Section) -> Result<(), FrameError> {
         let frame = Frame {
             header: FrameHeader { number: u64::MAX, sent: 0, echo: None },
@@ -18,7 +18,7 @@ impl World {
         self.nodes[0].handle_frame(self.now, self.nodes[from].incarnation(), &frame.encode())
     }
 
-    /// A claim about the use of `k` in the sender's region, under a limit.
+    /// Builds a change that claims usage by `k` in the sender's region.
     fn claim(&self, limit: usize, used: u64, refunded: u64) -> Change {
         let spec =
             LimitSpec::of(&self.policies.policies[0].limits[limit], false).expect("it has counts");
@@ -28,7 +28,7 @@ impl World {
         Change::copy(self.key("k", limit).caller, spec, window_id, &[entry].into_iter().collect())
     }
 
-    /// A node sends a change to the first node, for the store of the region `to`.
+    /// Delivers a change addressed to region `to` to the first node.
     fn send(&self, from: usize, to: usize, change: &Change) -> Result<(), FrameError> {
         let mut writer =
             ChangeWriter::new(region_number(self.homes[from]), region_number(to), START);
@@ -67,7 +67,7 @@ fn a_peer_that_reports_impossible_values_again_and_again_is_quarantined() {
         (&notice.incarnation, notice.reason, notice.time),
         (world.nodes[1].incarnation(), Unsound, Micros::from_secs(30))
     );
-    // Frames under way add nothing to it, and a new session does not end it.
+    // Frames in flight do not extend the quarantine, and a new incarnation does not end it.
     (0..100).for_each(|_| world.nodes[0].handle_unreadable(world.now, &notice.incarnation));
     assert_eq!(world.send(1, EU, &world.claim(0, 100, 0)), Err(Quarantined));
     assert_eq!(
@@ -155,7 +155,7 @@ fn number() -> impl Strategy<Value = u64> {
 }
 
 proptest! {
-    /// Each number is possible by itself. The limit is the policy's, so that checks read what was merged.
+    /// Each value is individually valid. The limit matches the policy's, so that checks read the merged data.
     #[test]
     fn no_plausible_change_makes_a_node_panic(
         (algorithm, consistency) in prop::sample::select(&[

@@ -1,8 +1,8 @@
-//! Idle nodes wake seldom, and replicate as soon as busy ones do.
+//! Idle nodes wake rarely, but replicate as promptly as busy ones.
 use super::*;
 
 impl World {
-    /// Lets time pass in steps of 1 ms. Returns how often the first node's task for frames has woken.
+    /// Advances time in 1 ms steps. Returns how often the first node's sender task woke.
     fn count_wakes(&mut self, ms: u64) -> usize {
         (0..ms).for_each(|_| self.step(1, &mut |_, _| true, &mut |_| Fate::Done));
         mem::take(&mut self.timers[0].wakes)

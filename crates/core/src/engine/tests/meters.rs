@@ -1,8 +1,8 @@
-//! Limits with buckets and logs: what becomes of their state when a store loses it or is unavailable.
+//! Bucket and log state under data loss and store outages.
 
 use super::*;
 
-/// One node, whose limit has these lines: 10 in ten seconds.
+/// One node with a limit of 10 per 10 s, further configured by `lines`.
 fn world(lines: &str) -> World {
     World::of(&policy("", &format!("quota = 10\nwindow = '10s'\nscope = 'region'\n{lines}")), &[EU])
 }
@@ -16,7 +16,7 @@ fn each(test: impl Fn(&str, World)) {
 }
 
 impl World {
-    /// How many of `asked` requests pass; `responses`: whether the store does.
+    /// Returns how many of `asked` requests pass, with the store either up or down.
     fn passing(&mut self, asked: u64, responses: bool) -> u64 {
         self.down = (!responses).then_some(EU);
         (0..asked).filter(|_| self.ask(0, "k", 1)).count() as u64
@@ -63,7 +63,7 @@ fn what_was_admitted_without_the_store_weighs_in_the_next_window_too() {
         let wait = world.until_next_window() - 1_000;
         world.run(wait);
         assert_eq!(world.passing(20, false), 10, "{algorithm}");
-        // Two seconds on, in the next window, two tokens have come back, and a tenth of the window is over.
+        // Two seconds later, two tokens have been refilled and a tenth of the next window has passed.
         world.run(2_000);
         let expected = match algorithm {
             "sliding-log" => 0,
@@ -128,7 +128,7 @@ fn a_bucket_states_without_the_store_when_the_next_request_passes() {
     for left in (0..10).rev() {
         assert_eq!(ask(&mut world).remaining, left);
     }
-    // Another window begins meanwhile, and the bucket is as empty as it was.
+    // Crossing a window boundary does not refill the bucket.
     for _ in 0..15 {
         let denied = ask(&mut world);
         assert_eq!((denied.allowed, denied.remaining), (false, 0));
@@ -142,7 +142,7 @@ fn a_bucket_states_without_the_store_when_the_next_request_passes() {
 
 #[test]
 fn a_smaller_quota_after_a_reload_makes_no_caller_wait_for_the_larger_one_to_drain() {
-    // The longest wait for a unit of a limit of 50, after 995 of 1,000 were used, as the algorithm guarantees.
+    // Each algorithm's worst-case wait for one unit after 995 were used and the quota drops from 1,000 to 50.
     let store_shards = Micros::from_millis(1_200);
     let waits =
         [Micros::from_secs(120), Micros::from_secs(60), store_shards, store_shards, store_shards];
@@ -170,7 +170,7 @@ fn what_callers_refund_late_in_a_window_comes_back() {
         world.run(late);
         assert!(world.ask(0, "k", 5), "{algorithm}");
         world.run(1_000);
-        // What stays charged of each: nothing; four of six, since no more was used.
+        // The first refund is complete. Only two units are left for the second, so four of its six stay charged.
         let charged = [3, 6].map(|cost| world.refund(0, cost));
         let expected = [0, 4].map(CallerRefundResult::Charged);
         assert_eq!(charged, expected, "{algorithm}");

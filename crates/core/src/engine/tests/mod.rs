@@ -1,4 +1,4 @@
-//! Engines over a lossy network, with stores that fail. This file has the world that the tests share.
+//! The shared test harness: engines on a lossy network, with stores that can fail.
 use alloc::{boxed::Box, collections::BTreeMap, format, string::String, vec, vec::Vec};
 use core::mem;
 
@@ -82,7 +82,7 @@ const EU: usize = 0;
 const US: usize = 1;
 const AP: usize = 2;
 
-/// How long reservations last, and how long idempotency keys are stored.
+/// The lifetimes of reservations and idempotency keys.
 const TTL: Micros = Micros::from_secs(5);
 const KEPT: Micros = Micros::from_secs(60);
 
@@ -90,14 +90,14 @@ fn parse(policies: &str) -> PolicySet {
     PolicySet::parse(policies).expect("the policies are right")
 }
 
-/// A policy with one limit, which has these lines. `settings` are lines of the policy.
+/// Builds a single-limit policy from TOML fragments for the policy (`settings`) and its `limit`.
 fn policy(settings: &str, limit: &str) -> String {
     format!(
         "[[policy]]\nname = 'p'\nkey = ['api_key']\n{settings}\n[[policy.limit]]\nname = 'l'\n{limit}\n"
     )
 }
 
-/// A policy with one global limit. `lines` has at least its window.
+/// Builds a policy with one global limit. `lines` must set the window.
 fn global(quota: u64, consistency: &str, lines: &str) -> String {
     policy(
         "",
@@ -140,17 +140,17 @@ fn named(name: &str) -> CheckOptions<'_> {
     CheckOptions { idempotency_key: Some((name, KEPT)), ..CheckOptions::default() }
 }
 
-/// A step of a linear congruential generator. Returns its two best bits.
+/// Advances a linear congruential generator and returns its top two bits.
 fn draw(luck: &mut u32) -> usize {
     *luck = luck.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
     *luck as usize >> 30
 }
 
-/// What becomes of a call to a store.
+/// The simulated outcome of a store call.
 #[derive(Debug, Clone, Copy)]
 enum Fate {
     Done,
-    /// It is carried out, and the reply is lost.
+    /// The call is applied, but its reply is lost.
     ReplyLost,
     Failed(StoreFailure),
 }
@@ -172,7 +172,7 @@ impl Fate {
     }
 }
 
-/// A store's answer to a background call.
+/// Executes a background call against a store.
 pub(super) fn respond(
     store: &mut RecordTable,
     request: &StoreRequest,
@@ -187,13 +187,13 @@ pub(super) fn respond(
     }
 }
 
-/// The timers of a node's tasks. A task sleeps as a server's does, so a missing wake-up fails a test.
+/// The timers of a node's tasks. Tasks sleep as they do in the server, so a missed wake-up fails the test.
 #[derive(Debug, Clone, Copy, Default)]
 struct Timers {
     frames: MonoTime,
     store: MonoTime,
     probe: MonoTime,
-    /// How often the task for frames has woken.
+    /// How often the sender task has woken.
     wakes: usize,
 }
 
@@ -215,7 +215,7 @@ struct World {
 }
 
 impl World {
-    /// Connected nodes in these regions, with the usual policies.
+    /// Connected nodes in these regions, with the default policies.
     fn new(homes: &[usize]) -> Self {
         Self::of(POLICIES, homes)
     }
@@ -269,7 +269,7 @@ impl World {
         self.dead = Some(at);
     }
 
-    /// Kills a node, and starts it again. It connects to all others.
+    /// Restarts a node and reconnects it to all others.
     fn restart(&mut self, at: usize) {
         self.restart_with(at, |_| {});
     }
@@ -286,7 +286,7 @@ impl World {
             .for_each(|other| self.connect(at, other));
     }
 
-    /// Replaces a region's store by an older state of it, in a new epoch.
+    /// Promotes a possibly stale replica to be the region's store, in a new epoch.
     fn fail_over(&mut self, region: usize, mut replica: RecordTable) {
         self.now += Micros(1);
         replica.begin_epoch(StoreEpoch(wall(self.now).0), wall(self.now));
@@ -304,12 +304,12 @@ impl World {
         self.run_partitioned(ms, |_, _| true);
     }
 
-    /// Lets time pass. `arrives` decides for each frame, by its sender and its receiver.
+    /// Advances time. `arrives(sender, receiver)` decides whether each frame is delivered.
     fn run_partitioned(&mut self, ms: u64, mut arrives: impl FnMut(usize, usize) -> bool) {
         (0..ms / 10).for_each(|_| self.step(10, &mut arrives, &mut |_| Fate::Done));
     }
 
-    /// Lets time pass. `fate` decides for each background call.
+    /// Advances time. `fate` decides the outcome of each background call.
     fn run_with(&mut self, ms: u64, mut fate: impl FnMut(&StoreCall) -> Fate) {
         (0..ms / 10).for_each(|_| self.step(10, &mut |_, _| true, &mut fate));
     }
@@ -414,14 +414,14 @@ impl World {
         fate.of(|| self.stores[home].apply(command, wall(self.now)).expect("room"))
     }
 
-    /// A commit for which the caller `k` is on another server than all others.
+    /// Builds a two-phase commit with `k` on one server and all other keys on another.
     fn two_phase(&self, command: &StoreCommand) -> TwoPhaseCommit {
         let first = self.key("k", 0);
         TwoPhaseCommit::new(command, |key| u64::from(*key != first), HoldId(1))
             .expect("two servers")
     }
 
-    /// Sends all steps of that commit to the first node's store.
+    /// Runs a two-phase commit against the first node's store.
     fn apply_in_two_phases(&mut self, command: &StoreCommand) -> StoreReply {
         let mut commit = self.two_phase(command);
         let mut step = commit.begin();
@@ -487,12 +487,12 @@ impl World {
         self.decide(at, self.try_plan(at, key, 1, Purpose::Usage, &CheckOptions::default()))
     }
 
-    /// The net use of the first limit, as a node answers.
+    /// The net usage of the first limit, as reported by a node.
     fn used(&mut self, at: usize, key: &str) -> u64 {
         self.usage(at, key).limits[0].used
     }
 
-    /// The use of `k` at each node.
+    /// The usage of `k` at each node.
     fn used_everywhere(&mut self) -> Vec<u64> {
         (0..self.nodes.len()).map(|at| self.used(at, "k")).collect()
     }
@@ -503,7 +503,7 @@ impl World {
         Key { caller: policy.caller(&SECRET, &[("api_key", name)]), limit: policy.limits[limit].id }
     }
 
-    /// The net use of the first limit in a region's store, in the first hour. No node sees this read.
+    /// Reads the first limit's net usage in the first hour directly from a region's store, bypassing the nodes.
     fn stored(&self, region: usize, name: &str) -> u64 {
         self.stores[region]
             .get(&self.key(name, 0), wall(self.now))
@@ -522,7 +522,7 @@ impl World {
         *self.check_with(at, cost, &self.reserving(at)).reservation.expect("there is room")
     }
 
-    /// Settles a reservation for good. Returns what stays charged.
+    /// Makes the final settlement of a reservation. Returns the units that stay charged.
     fn settle(
         &mut self,
         at: usize,
@@ -573,7 +573,7 @@ impl World {
         Some(self.nodes[at].handle_caller_refund(self.now, pending, &result))
     }
 
-    /// Refunds a cost of `k` in the present window of the first limit.
+    /// Refunds `k` in the first limit's current window.
     fn refund(&mut self, at: usize, cost: u64) -> CallerRefundResult {
         let window_id =
             self.policies.policies[0].limits[0].window.id_at(self.nodes[at].cluster_time(self.now));

@@ -1,4 +1,4 @@
-//! Busy nodes keep quiet callers in their region.
+//! Busy nodes hold back replication for low-usage callers.
 use super::*;
 
 /// The node under load. Its idle sibling, node 0, runs anti-entropy.

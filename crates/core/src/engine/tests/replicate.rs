@@ -1,8 +1,8 @@
-//! Changes between regions: outboxes, relays, read repair and the sweep.
+//! Replication between regions: outboxes, relays, read repair and anti-entropy.
 use super::{checks::rejecting, *};
 use crate::store::{STORE_SHARDS, TwoPhaseStep};
 
-/// Nodes in these regions, whose first sweeps are over. So the next slow one begins in most of a minute.
+/// A cluster whose initial anti-entropy passes have finished. The next slow pass is almost a minute away.
 fn swept(homes: &[usize], tune: impl Fn(&mut EngineSettings)) -> World {
     let mut world = World::tuned(&global(100, "eventual", "window = '1h'"), homes, tune);
     world.run(5_000);
@@ -111,7 +111,7 @@ fn a_record_that_the_store_refuses_keeps_no_other_change_out() {
 
 #[test]
 fn a_store_that_was_full_requests_a_sweep_ever_less_often_until_it_has_room() {
-    // Only the second node of `eu` has a link, and the first one sweeps.
+    // Only the second node of `eu` has a link, and the first one runs anti-entropy.
     let mut world =
         World::unconnected(&global(100, "eventual", "window = '1h'"), &[EU, EU, US], |_| {});
     world.connect(0, 1);
@@ -164,7 +164,7 @@ fn the_known_use_of_a_region_that_a_new_node_has_not_met_counts_once() {
 
 #[test]
 fn the_sweep_brings_what_an_outbox_had_no_room_for() {
-    // The second node has the traffic, and the first one sweeps. The callers use too much to be held back.
+    // The second node has the traffic, and the first one runs anti-entropy. The callers use too much to be held back.
     let mut world = swept(&[EU, EU, US], |settings| settings.max_outbox = 64);
     let names = names(2_000);
     for names in names.chunks(50) {
@@ -191,7 +191,7 @@ fn the_sweep_brings_what_the_cache_evicted_before_it_was_sent() {
 fn a_cache_that_is_full_of_busy_callers_evicts_none_whose_change_is_unsent() {
     let mut world = swept(&[EU, US], |settings| (settings.max_cached, settings.shards) = (16, 1));
     for round in 0..20 {
-        // Each caller comes twice, so that all count as used.
+        // Each caller checks twice, so that all count as recently used.
         for name in (0..12).map(|at| format!("{round}-{at}")) {
             assert!(world.ask(0, &name, 1) && world.ask(0, &name, 1));
         }
@@ -204,7 +204,7 @@ fn a_cache_that_is_full_of_busy_callers_evicts_none_whose_change_is_unsent() {
 fn a_quick_deploy_needs_no_fast_sweep_and_the_slow_one_goes_on() {
     let mut world = swept(&[EU, EU, US], |settings| settings.max_outbox = 2_000);
     let names = names(3_000);
-    // The nodes have losses and requests for sweeps in their past.
+    // Give the nodes a history of losses and anti-entropy requests.
     names.iter().for_each(|name| assert!(world.ask(1, name, 1)));
     world.run_with(200, |call| {
         if call.task() == StoreTask::Merge { Fate::Failed(StoreFailure::Full) } else { Fate::Done }
@@ -271,7 +271,7 @@ fn a_server_that_is_down_keeps_no_change_from_the_others_and_gets_a_sweep_afterw
 
 #[test]
 fn a_sibling_sweeps_after_a_node_was_killed() {
-    // A node that becomes the sweeper makes a slow pass too.
+    // A node that takes over anti-entropy also makes a slow pass.
     for (killed, survivor, passes) in [(0, 1, 2), (1, 0, 1)] {
         let mut world = swept(&[EU, EU, US], |_| {});
         assert!(world.ask(killed, "k", 10));
@@ -319,7 +319,7 @@ fn a_sibling_relays_changes_to_a_region_without_a_link() {
     world.run(200);
     assert_eq!(world.used_everywhere(), [15; 3]);
     assert!(world.usage(1, "k").limits[0].staleness.is_some_and(|age| age < Micros::from_secs(2)));
-    // A link that is connected and silent is as good as none.
+    // A connected but silent link is treated as missing.
     world.connect(1, 2);
     world.run(2_000);
     assert!(world.ask(1, "k", 10));
@@ -344,7 +344,7 @@ fn the_rollback_of_a_commit_that_broke_off_reaches_other_regions_without_a_sweep
         let TwoPhaseStep::Send(_, hold) = commit.handle_reads(replies.collect()) else { panic!() };
         world.apply(0, &hold).expect("a reply");
         assert!(!world.complete(0, pending, Err(failure)).allowed);
-        // The change of the caller's next check has the hold's charge too.
+        // The caller's next check replicates the hold's charge too.
         let (command, pending) = world.plan(0, 1, &CheckOptions::default());
         let reply = world.apply(0, &command);
         assert!(world.complete(0, pending, reply).allowed);
@@ -355,7 +355,7 @@ fn the_rollback_of_a_commit_that_broke_off_reaches_other_regions_without_a_sweep
     }
 }
 
-/// An eviction begins no epoch, so the store that has lost the record has no sign of it.
+/// Eviction does not start an epoch, so the store cannot tell that it lost the record.
 #[test]
 fn read_repair_returns_a_record_that_a_store_has_evicted() {
     let mut world = swept(&[EU, EU, US], |_| {});
@@ -363,7 +363,7 @@ fn read_repair_returns_a_record_that_a_store_has_evicted() {
     world.run(4_000);
     let before = world.nodes[2].status(world.now).merges.repairs;
     world.stores[EU] = RecordTable::new(100, StoreEpoch(1));
-    // This node has not cached the caller. Its admission is lost in the maximum.
+    // This node has not cached the caller, so merging by maximum drops this admission.
     assert!(world.ask(1, "k", 1));
     world.run(100);
     assert_eq!(
@@ -375,7 +375,7 @@ fn read_repair_returns_a_record_that_a_store_has_evicted() {
 #[test]
 fn an_evicted_record_returns_with_the_window_before() {
     for algorithm in ["sliding-window", "token-bucket"] {
-        // The second node has not cached the caller, and the first one has if it was used there.
+        // The second node never has the caller cached. The first does if it served the original request.
         for (used_at, returns_at) in [(0, 1), (2, 1), (0, 0)] {
             let lines = format!("window = '20s'\nalgorithm = '{algorithm}'");
             let mut world = World::of(&global(100, "eventual", &lines), &[EU, EU, US]);
@@ -418,7 +418,7 @@ fn a_driver_that_sleeps_until_the_deadline_never_spins() {
     let engine = &world.nodes[0];
     let mut now = MonoTime(0);
     let mut turns = 0;
-    // Nothing arrives, so the change is sent again and again.
+    // Nothing is delivered, so the change keeps being retransmitted.
     while now < MonoTime(10_000_000) {
         engine.handle_timeout(now);
         while engine.poll_frame(now).is_some() {}
@@ -484,8 +484,8 @@ fn a_region_that_left_is_not_waited_for_once_all_have_agreed() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
-    /// INV-1, INV-2 and INV-8: whatever fails, all stores end with the exact net use. A store loses only what another
-    /// region has, and a node is killed only when it has written its sums.
+    /// INV-1, INV-2 and INV-8: all stores converge on the exact net usage despite failures, provided that stores lose
+    /// only replicated data and nodes are killed only after writing their sums.
     #[test]
     fn stores_converge_to_what_was_admitted(
         steps in prop::collection::vec((0_usize..4, 0_u8..16, 1_u64..5, any::<u32>()), 1..40),

@@ -1,7 +1,7 @@
-//! Reservations, places of concurrency limits, and idempotency keys.
+//! Reservations, concurrency slots and idempotency keys.
 use super::*;
 
-/// Two nodes of one region, and one of another, whose first sweeps are over.
+/// Two nodes in one region and one in another, after their initial anti-entropy passes.
 fn world() -> World {
     let mut world = World::new(&[EU, EU, US]);
     world.run(4_000);
@@ -107,7 +107,7 @@ fn a_store_that_lost_a_hold_or_its_settlement_leaves_it_charged() {
     }
 }
 
-/// A replica that is behind has a hold that was settled.
+/// A stale replica still has a hold that was already settled.
 #[test]
 fn a_settlement_that_is_repeated_after_a_failover_frees_no_later_use() {
     let mut world = world();
@@ -153,7 +153,7 @@ fn an_idempotency_key_is_charged_once_at_any_node() {
     assert_eq!(world.used_everywhere(), [35; 3]);
 }
 
-/// A client that waits as `Retry-After` says, and then repeats the request under its key, must get in.
+/// A client that honors `Retry-After` and retries with the same key must be admitted.
 #[test]
 fn a_refused_check_is_decided_anew_under_its_idempotency_key() {
     let mut world = world();
@@ -177,7 +177,7 @@ fn what_was_answered_without_the_store_is_answered_again_and_counts_once() {
     assert!(!world.check_with(0, 3, &named("a")).degraded, "it is forgotten in time");
 }
 
-/// A command with an idempotency key is sent again when no reply comes. No node has sent the first one's change on.
+/// A command with an idempotency key is resent if no reply arrives. No node has replicated the first attempt's change.
 #[test]
 fn checks_that_are_sent_again_count_once_in_all_regions() {
     let mut world = world();
@@ -190,7 +190,7 @@ fn checks_that_are_sent_again_count_once_in_all_regions() {
     assert_eq!([EU, US].map(|region| world.stored(region, "k")), [4; 2]);
 }
 
-/// The repeat gets only the stored answer. Its client sees no failure.
+/// The retry gets only the stored response, and the client sees no failure.
 #[test]
 fn a_charge_whose_reply_was_lost_survives_the_store_once_a_node_has_read_it() {
     for (ms_until_loss, is_settled_before, used) in [(0, false, 0), (0, true, 1), (250, false, 11)]
@@ -239,7 +239,7 @@ fn an_idempotency_key_may_be_used_again_while_its_first_reservation_goes_on() {
     assert_eq!(world.settle(0, &second, 10), Ok(10));
 }
 
-/// Four places at a time, for ten seconds at most.
+/// Four concurrency slots, each held for at most ten seconds.
 fn slots() -> World {
     World::of(&policy("", "quota = 4\nwindow = '10s'\nalgorithm = 'concurrency'"), &[EU, EU])
 }
@@ -255,7 +255,7 @@ fn places_are_taken_and_released() {
     );
     assert_eq!(world.settle(0, &taken[2], 0), Ok(0));
     assert!(world.ask(0, "k", 1) && !world.ask(0, "k", 1));
-    // The place of a check lasts as long as the window.
+    // A plain check holds its slot for the length of the window.
     world.run(5_010);
     assert_eq!(world.check(0, 1).limits[0].used, 2, "three have ended, and one was taken");
 }
@@ -311,7 +311,7 @@ fn places_are_restored_after_a_loss_and_one_that_fails_holds_up_no_other() {
     assert_eq!(world.used(0, "k"), 2);
 }
 
-/// A slot of a Redis Cluster that moved begins a new epoch, but has lost nothing.
+/// A migrated Redis Cluster hash slot starts a new epoch without losing data.
 #[test]
 fn a_place_that_another_node_has_released_is_not_restored() {
     let mut world = slots();

@@ -1,4 +1,4 @@
-//! Resets: an operator frees a caller in all regions.
+//! Resetting a caller's usage in all regions.
 use super::*;
 
 impl World {

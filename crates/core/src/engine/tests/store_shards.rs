@@ -1,4 +1,4 @@
-//! A store on several servers: each bucket of callers is on one of them, and in an epoch of its own.
+//! A multi-server store, where each shard lives on one server and has its own epoch.
 
 use alloc::collections::BTreeSet;
 
@@ -7,12 +7,12 @@ use crate::store::STORE_SHARDS;
 
 const SERVERS: usize = 4;
 
-/// A node, and the servers that its store lies on.
+/// A node and the servers that make up its store.
 struct ClusterStore {
     engine: Engine<OneThread>,
     policies: PolicySet,
     now: MonoTime,
-    /// Each with how far its clock is ahead.
+    /// Each server's records and clock offset.
     servers: Vec<(RecordTable, Micros)>,
 }
 
@@ -37,7 +37,7 @@ impl ClusterStore {
         Key { caller: policy.caller(&SECRET, attributes), limit: policy.limits[limit].id }
     }
 
-    /// Which bucket all callers of a command are in.
+    /// The single shard that a command addresses.
     fn store_shard_of(&self, command: &StoreCommand) -> StoreShard {
         let store_shards =
             command.operations.iter().map(|o| self.engine.node.store_shard_of(o.key.caller));
@@ -71,7 +71,7 @@ impl ClusterStore {
         unreachable!("it is decided")
     }
 
-    /// A server loses everything, and its buckets are probed.
+    /// Wipes a server and probes its shards.
     fn wipe(&mut self, at: usize) {
         let newer = self.servers.iter().map(|(table, _)| table.epoch().0).max().expect("some") + 1;
         self.servers[at].0 = RecordTable::new(4_000, StoreEpoch(newer));
@@ -90,7 +90,7 @@ impl ClusterStore {
             .map(|store_shard| StoreShard(store_shard as u16))
     }
 
-    /// Carries out healing commands for a while; `fate` decides for each by its server.
+    /// Runs healing for `steps` steps. `fate` decides each command's outcome by server.
     fn heal(&mut self, steps: u64, mut fate: impl FnMut(usize) -> Fate) {
         for _ in 0..steps {
             while let Some(StoreCall { request, pending }) =
@@ -176,8 +176,8 @@ fn buckets_that_cannot_be_healed_hold_up_no_others() {
     assert!(names.iter().all(|name| spread.stored(name) == 3));
 }
 
-/// A server whose clock is ahead by more than a deadline considers the command late. It returns its clock's reading,
-/// and is called once more.
+/// A server whose clock is ahead by more than the timeout considers the command late. It returns its clock reading, and
+/// the command is retried once.
 #[test]
 fn servers_whose_clocks_differ_are_asked_twice_at_most_and_decide_all_checks() {
     for ahead in [0, 20, 45, 200, 400] {
@@ -202,8 +202,7 @@ fn servers_whose_clocks_differ_are_asked_twice_at_most_and_decide_all_checks() {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
-    /// INV-11 for buckets: whatever fails on the way, and whichever servers lose their data, in the end each has the
-    /// node's counts.
+    /// INV-11 for shards: every server ends up with the node's counts, despite any failures and data loss.
     #[test]
     fn whichever_servers_forget_all_is_brought(
         steps in prop::collection::vec((0_usize..60, 1_u64..3, 0_u8..12), 1..60),

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Two nodes of one region, and one of another. They share 1,000 units; `settings` are of the policy.
+/// Two nodes in one region and one in another, sharing 1,000 units. `settings` are added to the policy.
 fn world(settings: &str) -> World {
     let limit = "quota = 1000\nwindow = '1h'\nscope = 'global'\nconsistency = 'eventual'";
     let mut world = World::of(&policy(settings, limit), &[EU, EU, US]);
@@ -31,7 +31,7 @@ impl World {
         self.run_update(at, self.settlement(at, reservation, actual, is_final)).expect("accepted")
     }
 
-    /// Lets the first command of an update time out, after the store has carried it out or without that.
+    /// Fails an update's first command, with or without the store having applied it.
     fn time_out(
         &mut self,
         at: usize,
@@ -51,7 +51,7 @@ impl World {
         response
     }
 
-    /// The use in the store and in the other region, after background calls for some seconds.
+    /// The usage in the local and remote region after running for `seconds`.
     fn used_after(&mut self, seconds: u64) -> [u64; 2] {
         self.run(1_000 * seconds);
         [self.used(0, "k"), self.used(2, "k")]

@@ -1,4 +1,4 @@
-//! The answer to an update: what stays charged, and whether there is room for more.
+//! Builds the response to an update: the units that stay charged, and whether capacity remains.
 
 use alloc::{boxed::Box, vec::Vec};
 
@@ -14,7 +14,8 @@ use crate::{
 };
 
 impl<G: GuardFamily> Engine<G> {
-    /// The verdicts on one more unit, after a part is written. Requests units if an allocation runs short.
+    /// Returns each limit's verdict on one more unit after a part is written. Requests transfers if an allocation runs
+    /// short.
     pub(super) fn verdicts_after(
         &self,
         now: MonoTime,
@@ -25,7 +26,7 @@ impl<G: GuardFamily> Engine<G> {
         self.apply_credits(check, replies);
         let peers = self.peers.snapshot(now);
         let each = || check.planned.iter().zip(replies);
-        // As refusals, so that they have a waiting time.
+        // Build them as denials, so that they include a retry delay.
         let verdicts = each().map(|(plan, reply)| plan.verdict_from(false, reply, peers.cluster));
         let mut verdicts = self.with_other_regions(now, check, verdicts.collect());
         for ((plan, reply), verdict) in each().zip(&mut verdicts) {
@@ -60,7 +61,7 @@ impl<G: GuardFamily> Engine<G> {
         pending.to_settlement(verdicts, None)
     }
 
-    /// Puts an update into the queue, and answers it by the policies' `on_store_failure`.
+    /// Queues an update and responds according to the policies' `on_store_failure`.
     pub(super) fn queue_update(
         &self,
         now: MonoTime,
@@ -83,7 +84,7 @@ impl<G: GuardFamily> Engine<G> {
             }
             part.set_costs(progress, before);
             if index > pending.written {
-                // This finds its windows and ceilings.
+                // Called only to compute the part's windows and ceilings.
                 self.build_command(&mut part.check, now, None);
             }
             self.charge_fallback(now, cluster, &part.check);
@@ -107,7 +108,8 @@ impl<G: GuardFamily> Engine<G> {
 }
 
 impl PendingUpdate {
-    /// The answer, from the limits' verdicts on one more unit. `queued` is why the update waits, if it does.
+    /// Builds the response from each limit's verdict on one more unit. `queued` is the reason the update was queued, if
+    /// it was.
     fn to_settlement(
         &self,
         mut verdicts: Vec<LimitVerdict>,
@@ -119,12 +121,12 @@ impl PendingUpdate {
             |verdict: &LimitVerdict| Key { caller: verdict.caller, limit: verdict.limit().id };
         verdicts.sort_by_key(|verdict| self.keys.iter().position(|key| *key == key_of(verdict)));
         for verdict in &mut verdicts {
-            // A request may go on with what it holds.
+            // A request may continue as long as it stays within its hold.
             let is_slot = verdict.limit().algorithm == Algorithm::Concurrency;
             let key = key_of(verdict);
             verdict.allowed |= open.is_some_and(|open| {
                 let slot = open.slot_of(key);
-                // Beside units, the cost counts the request itself. A stream needs no second one to go on.
+                // With named units, the cost counts the request itself, and a stream does not need another to continue.
                 let needed = u64::from(slot > 0 || open.units.is_empty());
                 is_slot || used.get(slot).saturating_add(needed) <= reserved_of(&open.charged, key)
             });

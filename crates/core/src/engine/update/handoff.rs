@@ -18,7 +18,7 @@ use crate::{
     time::{Anchor, ClusterTime, MonoTime, StoreTime, WindowId},
 };
 
-/// An [`PendingUpdate`] in transit.
+/// A [`PendingUpdate`] in transit.
 #[derive(Debug, Clone, Encode, Decode)]
 pub(crate) struct HandoffUpdate {
     idempotency: Idempotency,

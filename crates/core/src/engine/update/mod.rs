@@ -1,10 +1,10 @@
-//! Updates: use that is known only afterwards. An update is a report, or a settlement of a reservation in part or whole.
+//! Updates record usage that is only known after the fact: reports, and partial or final settlements.
 //!
-//! The store keeps the [`Progress`] of each request, and a command changes it by compare-and-set. A command charges only
-//! the difference to the stored progress. So an update may be repeated at any node, and in any order with others.
+//! The store keeps each request's [`Progress`], which commands advance by compare-and-set, charging only the
+//! difference. Updates can therefore be retried on any node and applied in any order.
 //!
-//! An update needs no room, and so no two-phase commit: each server of the store gets its own command. While the store
-//! does not answer, the update waits in a queue.
+//! An update cannot be denied, so it needs no two-phase commit: each store server gets its own command. Updates are
+//! queued while the store is unavailable.
 
 use alloc::{boxed::Box, string::String, vec::Vec};
 
@@ -43,25 +43,25 @@ mod reply;
 /// How long the store remembers a report without an idempotency key, so that its node can send it again.
 const UNNAMED_KEPT: Micros = Micros::from_secs(60);
 
-/// What to do next for a report or a settlement.
+/// The next step of a report or settlement.
 #[derive(Debug)]
 pub enum UpdateStep {
     /// Send the command to the store, then call [`Engine::handle_update`].
     Send(StoreCommand, Box<PendingUpdate>),
-    /// Answer the client.
+    /// Return this result to the client.
     Done(Result<Box<Settlement>, UpdateError>),
 }
 
-/// The answer to a report or a settlement.
+/// The result of a report or settlement.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Settlement {
     /// Units that stay charged for the request so far.
     pub charged: u64,
-    /// What stays charged in each unit of a reservation.
+    /// The amount that stays charged in each of the reservation's named units.
     pub costs: Vec<(String, u64)>,
-    /// The state of the limits afterwards. It is `allowed` if there is room for more, and `degraded` if the update waits
-    /// in the queue. It has the reservation, if that is still open.
+    /// The state of the limits after the update. It is `allowed` if capacity remains and `degraded` if the update was
+    /// queued. It includes the reservation if that is still open.
     pub decision: Decision,
 }
 
@@ -78,21 +78,21 @@ impl Settlement {
 pub enum UpdateError {
     /// The reservation has expired, or belongs to another region.
     Expired,
-    /// The idempotency key was used before for another request.
+    /// The idempotency key was already used for a different request.
     IdempotencyMismatch,
-    /// The node has no room to queue the update.
+    /// The node's update queue is full.
     Full,
 }
 
-/// The state of an update: return it with the store's result, exactly once.
+/// An update in flight. Hand it back with the store's result exactly once.
 #[derive(Debug)]
-#[must_use = "an update is counted only if its ticket is returned"]
+#[must_use = "an update is counted only once the pending call is completed"]
 pub struct PendingUpdate {
     idempotency: Idempotency,
     /// Whether the client can repeat it under the same ID.
     is_repeatable: bool,
     reservation: Option<Reservation>,
-    /// The progress that the client has sent. Each part finds its own `kept`.
+    /// The progress that the client sent. Each part computes its own `kept`.
     goal: Progress,
     /// The progress that was charged before, as far as the node knows. The store may have lost it.
     known: Progress,
@@ -101,18 +101,18 @@ pub struct PendingUpdate {
     arrived: MonoTime,
     /// How long it had already waited at other nodes, if it was handed off.
     age_on_arrival: Micros,
-    /// The last goal with which it was queued, and its client answered.
+    /// The latest goal that was queued and acknowledged to the client.
     queued: Option<Progress>,
     /// The windows in which its latest usage was queued. Empty until then.
     windows: Vec<(Key, WindowId)>,
     /// Usage that the last command left out, because its window is no longer retained.
     expired: Vec<PendingUsage>,
-    /// The keys in the order of the answer.
+    /// The keys in response order.
     keys: Vec<Key>,
     parts: Vec<UpdatePart>,
     /// How many parts are written.
     written: usize,
-    /// Commands for the next part, since the update last left the queue.
+    /// Attempts at the next part since the update last left the queue.
     tries: u8,
 }
 
@@ -123,17 +123,17 @@ struct UpdatePart {
     check: PendingCheck,
     /// The slot of each limit of the check.
     slots: Vec<usize>,
-    /// The reservation's charges, also of limits that no longer exist.
+    /// The reservation's charges, including those of limits that no longer exist.
     holds: Vec<LimitCharge>,
     /// The progress that the store is expected to have.
     stored: Option<Progress>,
-    /// Whether the store has shown that progress.
+    /// Whether the store has confirmed `stored`.
     is_read: bool,
-    /// Set if the store no longer has the holds: units of them that stay charged.
+    /// If the store no longer has the holds, the held units that stay charged.
     kept_without_hold: Option<Amounts>,
     /// Set once the reservation is known to be open although the store has evicted an empty hold.
     skips_empty_holds: bool,
-    /// Whether a command got no reply. If the store has carried it out, no node has counted it.
+    /// Whether a command got no reply. If the store applied it, no node has seen the result.
     is_unanswered: bool,
     /// The update's age when that first happened. Zero if it happened at another node.
     unanswered_at_age: Micros,
@@ -164,7 +164,7 @@ impl UpdatePart {
         self.check.planned.iter_mut().map(|plan| core::mem::take(&mut plan.cost)).sum()
     }
 
-    /// Sets each limit's cost: its use beyond the reservation, as far as that is not charged yet.
+    /// Sets each limit's cost to the usage beyond the reservation that has not been charged yet.
     fn set_costs(&mut self, progress: Progress, known: Progress) {
         let stored = self.stored.unwrap_or_default();
         for (plan, &slot) in self.check.planned.iter_mut().zip(&self.slots) {
@@ -268,7 +268,7 @@ impl PendingUpdate {
         self.parts.iter().any(|part| part.is_unanswered)
     }
 
-    /// The progress that the next part's command stores. Use only grows, so a late update takes nothing back.
+    /// The progress that the next part's command will store. Usage only grows, so a late update cannot roll it back.
     fn next_progress(&self) -> Progress {
         let part = &self.parts[self.written];
         let used = self.goal.used.max(self.known.used).max(part.stored.unwrap_or_default().used);
@@ -276,7 +276,7 @@ impl PendingUpdate {
         Progress { used, kept, ..self.goal }
     }
 
-    /// Whether a command fails without this hold. A place may expire before the rest of its reservation.
+    /// Whether a command fails without this hold. A slot may expire before the rest of its reservation.
     fn needs_hold(&self, key: Key) -> bool {
         let part = &self.parts[self.written];
         if part.kept_without_hold.is_some() || (part.skips_empty_holds && part.is_empty_hold(key)) {
@@ -299,7 +299,8 @@ impl PendingUpdate {
 }
 
 impl<G: GuardFamily> Engine<G> {
-    /// Begins a report: a subject's cost, or that in a unit, is charged to every limit that applies, with or without room.
+    /// Starts a report, which charges the subject's cost or per-unit costs to every matching limit, even beyond its
+    /// quota.
     pub fn report(
         &self,
         policies: &PolicySet,
@@ -339,10 +340,10 @@ impl<G: GuardFamily> Engine<G> {
         Ok(self.begin_update(now, pending, used, true))
     }
 
-    /// Begins a report of `cost` to each of these limits.
+    /// Starts a report of `cost` to each of these limits.
     ///
-    /// The store does not remember it, since refused clients cause such reports, and could fill the store. So a report
-    /// whose reply is lost cannot be retried, and counts as uncertain.
+    /// The store keeps no idempotency record, since denied clients trigger these reports and could fill it. A report
+    /// whose reply is lost therefore cannot be retried, and counts as uncertain.
     pub fn report_matched(&self, now: MonoTime, limits: &[MatchedLimit], cost: u64) -> UpdateStep {
         let planned = limits.iter().map(MatchedLimit::plan).collect();
         let mut pending = self.pending_update(
@@ -356,8 +357,8 @@ impl<G: GuardFamily> Engine<G> {
         self.begin_update(now, pending, cost.into(), true)
     }
 
-    /// Begins a settlement: the request has used `actual` units so far, more or less than were reserved. Unless it
-    /// `is_final`, the reservation stays open and its time begins anew.
+    /// Starts a settlement for a request that has used `actual` units so far, which may be more or less than it
+    /// reserved. Unless `is_final` is set, the reservation stays open and its TTL restarts.
     pub fn settle(
         &self,
         policies: &PolicySet,
@@ -416,7 +417,8 @@ impl<G: GuardFamily> Engine<G> {
         self.begin_update(now, pending, actual, is_final)
     }
 
-    /// A ticket without a goal. `units` are those of a report; a reservation has its own slots.
+    /// Creates a pending update with no goal yet. `units` applies to reports only, since a reservation has its own
+    /// slots.
     fn pending_update(
         &self,
         now: MonoTime,
@@ -492,7 +494,7 @@ impl<G: GuardFamily> Engine<G> {
         for part in &mut pending.parts {
             part.stored = (known.used.sum() > 0 && !known.is_final).then_some(known);
         }
-        // An update must not overtake one that waits: that one may have a write to count.
+        // Do not overtake a queued update, which may have a write to account for.
         if let Some(earlier) = self.updates.with(|updates| updates.take_earlier(&pending)) {
             let later = core::mem::replace(&mut pending, earlier);
             pending.absorb(&later);
@@ -500,7 +502,8 @@ impl<G: GuardFamily> Engine<G> {
         self.continue_update(now, pending, None)
     }
 
-    /// The command for the next part, or the answer if all are written. `reading` is the store's clock, if just read.
+    /// Returns the next part's command, or the response once all parts are written. `reading` is the store's clock, if
+    /// just read.
     fn continue_update(
         &self,
         now: MonoTime,
@@ -520,7 +523,7 @@ impl<G: GuardFamily> Engine<G> {
         let mut reports = self.build_command(&mut part.check, now, reading).operations;
         pending.expired = self.backdate(part, &pending.windows, &mut reports);
         operations.append(&mut reports);
-        // Further commands are no new demand.
+        // Further commands must not count as new demand.
         part.check.is_retry = true;
         let command = StoreCommand {
             idempotency: Some(Idempotency { nonce: progress.used.get(0), ..pending.idempotency }),
@@ -588,7 +591,7 @@ impl<G: GuardFamily> Engine<G> {
             let op_kind = match plan.filter(|_| part.is_slot(charge.key)) {
                 _ if progress.is_final => OpKind::Settle { hold, keep },
                 None => OpKind::Extend { hold, keep },
-                // A place stays taken, for as long as its limit allows at a time.
+                // A slot stays held, renewed for at most its limit's window length.
                 Some(place) => {
                     let ttl = hold.ttl.min(place.limit().window.nominal_length());
                     OpKind::Extend { hold: HoldTerms { ttl, ..hold }, keep: 0 }

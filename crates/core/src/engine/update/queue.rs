@@ -16,27 +16,27 @@ use crate::{
     time::{Micros, MonoTime, StoreTime},
 };
 
-/// The most reports and reservations whose updates wait at a node. It remembers the progress of as many.
+/// The maximum number of requests with queued updates per node, and of requests whose progress it caches.
 pub const MAX_UPDATES: usize = 65_536;
 /// An update is dropped after it has waited this long.
 pub(super) const MAX_WAIT: Micros = Micros::from_secs(86_400);
 /// The time between two attempts of an update.
 const RETRY_INTERVAL: Micros = Micros::from_millis(20);
-/// The pause of all updates after a call has failed.
+/// How long all updates pause after a failed call.
 const PAUSE: Micros = Micros::from_millis(20);
-/// The most calls under way at a time.
+/// The maximum number of calls in flight.
 const MAX_CALLS: usize = 16;
 
 /// Metrics of reports and settlements.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct UpdateStats {
-    /// Those that wait for the store now.
+    /// Updates currently waiting for the store.
     pub queued: usize,
-    /// Those that were queued and never written: they waited for a day, or the store rejected them.
+    /// Queued updates that were never written, because they timed out after a day or the store rejected them.
     pub dropped: u64,
 }
 
-/// What a node remembers of an update, in case its store loses the progress.
+/// An update's cached progress, in case the store loses it.
 #[derive(Debug, Clone, Copy)]
 struct RecentUpdate {
     fingerprint: u64,
@@ -80,7 +80,7 @@ impl UpdateQueue {
             + self.oldest.capacity() * size_of::<RequestId>()
     }
 
-    /// Adds what this node knows of earlier updates of the same request to a ticket.
+    /// Fills in the cached progress of earlier updates for the same request.
     pub(super) fn recall(&self, now: MonoTime, pending: &mut PendingUpdate) {
         let is_same = |recent: &&RecentUpdate| {
             recent.fingerprint == pending.idempotency.fingerprint && now < recent.until
@@ -92,7 +92,7 @@ impl UpdateQueue {
         }
     }
 
-    /// Remembers the progress that is written of a ticket.
+    /// Caches the progress that an update has written.
     pub(super) fn remember(&mut self, now: MonoTime, pending: &PendingUpdate) {
         self.in_flight.remove(&pending.goal.writer);
         if !pending.is_repeatable {
@@ -118,9 +118,9 @@ impl UpdateQueue {
         }
     }
 
-    /// Fails unless an update may wait.
+    /// Checks that an update can be queued.
     pub(super) fn check_capacity(&self, pending: &PendingUpdate) -> Result<(), UpdateError> {
-        // A client repeats a refused update. Without an ID, what is written of it would count twice.
+        // Clients retry rejected updates. Without an ID, anything already written would count twice.
         let may_be_written = pending.written > 0 || pending.is_unanswered();
         let max = if may_be_written { MAX_UPDATES + MAX_UPDATES / 8 } else { MAX_UPDATES };
         match self.waiting.get(&pending.idempotency.id) {
@@ -160,18 +160,18 @@ impl UpdateQueue {
         Some(pending)
     }
 
-    /// Lets an update wait for its next try.
+    /// Requeues an update for a later retry.
     pub(super) fn put_back(&mut self, now: MonoTime, mut pending: Box<PendingUpdate>) {
         pending.tries = 0;
         self.insert(now + RETRY_INTERVAL, pending);
     }
 
-    /// Lets an update send its next command before all others.
+    /// Puts an update at the front of the queue.
     pub(super) fn put_first(&mut self, pending: Box<PendingUpdate>) {
         self.insert(MonoTime(0), pending);
     }
 
-    /// Updates of one request wait as one, so a stream takes one slot however often it settles.
+    /// Coalesces updates of the same request, so a stream takes one queue entry however often it settles.
     fn insert(&mut self, due: MonoTime, mut pending: Box<PendingUpdate>) {
         self.in_flight.remove(&pending.goal.writer);
         let id = pending.idempotency.id;
@@ -180,7 +180,7 @@ impl UpdateQueue {
             self.waiting.insert(id, (due, pending));
             return;
         };
-        // Only its own ticket recognizes a write without a reply.
+        // Keep the update with an unanswered write, since only it can recognize that write.
         if (!pending.is_unanswered(), pending.arrived) < (!first.is_unanswered(), first.arrived) {
             core::mem::swap(first, &mut pending);
         }
@@ -200,7 +200,7 @@ impl UpdateQueue {
         self.dropped += 1;
     }
 
-    /// When the next call is due; `None` if none is, or not before an answer comes.
+    /// When the next call is due, or `None` if there is no work or a response must arrive first.
     pub(crate) fn next_call(&self) -> Option<MonoTime> {
         let (due, _) = self.due.first().filter(|_| self.calls < MAX_CALLS)?;
         Some(self.not_before.max(*due))

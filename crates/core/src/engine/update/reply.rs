@@ -1,4 +1,4 @@
-//! What the store's reply to an update means: written, to be sent again, or to be queued.
+//! Interprets the store's reply to an update, which is then finished, retried or queued.
 
 use alloc::{boxed::Box, vec::Vec};
 
@@ -16,12 +16,13 @@ use crate::{
     time::{Micros, MonoTime, StoreTime},
 };
 
-/// The most commands for one part in a row. Only a race with other updates of the reservation needs more.
+/// The maximum number of consecutive attempts at one part. Only a race with other updates of the reservation needs
+/// more.
 const MAX_TRIES: u8 = 8;
 
-/// How an update goes on after a reply.
+/// The action to take after a reply.
 enum NextMove {
-    /// With this part again, or with the next one.
+    /// Retry this part or move on to the next.
     Continue,
     Queue(Reason),
     Fail(UpdateError),
@@ -192,7 +193,7 @@ impl<G: GuardFamily> Engine<G> {
         }
     }
 
-    /// Handles a reply with another progress than the command expected.
+    /// Handles a reply whose stored progress differs from what the command expected.
     fn handle_stored(
         &self,
         now: MonoTime,
@@ -211,7 +212,7 @@ impl<G: GuardFamily> Engine<G> {
             replies.push(reply.clone());
         }
         if core::mem::take(&mut part.is_unanswered) && stored.writer == pending.goal.writer {
-            // The store has carried out this node's command, and no node has sent its result.
+            // The store applied this node's command, but no node has replicated the result.
             for plan in &part.check.planned {
                 self.records.refresh_limit(now, plan);
                 let hold = part.holds.iter().find(|hold| hold.key == plan.key);
@@ -238,7 +239,7 @@ impl<G: GuardFamily> Engine<G> {
         progress: Progress,
         replies: &[OperationReply],
     ) -> NextMove {
-        // The first part's amount holds everywhere.
+        // The first part's amount applies to all parts.
         pending.goal = Progress { writer: pending.goal.writer, ..progress };
         pending.renew(step.at);
         let part = &mut pending.parts[pending.written];
@@ -250,7 +251,7 @@ impl<G: GuardFamily> Engine<G> {
 }
 
 impl PendingUpdate {
-    /// Notes that the time of the reservation has begun anew.
+    /// Restarts the reservation's TTL.
     pub(super) fn renew(&mut self, at: StoreTime) {
         if let Some(reservation) = &self.reservation {
             self.ends = self.ends.max(at + reservation.renews_for());
@@ -274,7 +275,7 @@ impl PendingUpdate {
         }
     }
 
-    /// Decides whether a settlement goes on without its hold. It does if it has reached the node in time.
+    /// Decides whether a settlement proceeds without its hold, which it does if it reached the node before expiry.
     fn handle_missing_holds(
         &mut self,
         now: MonoTime,

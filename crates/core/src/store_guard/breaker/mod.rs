@@ -1,10 +1,10 @@
-//! A circuit breaker: stops calls to a store that fails or is slow.
+//! A circuit breaker that stops calls to a failing or slow store.
 //!
-//! While closed, it admits all calls and records their outcomes. While open, it admits none, so that no client waits
-//! for a reply that will not come, and the store can recover. After a back-off it is half open: it admits a few calls,
-//! whose outcomes close it or open it again, for longer.
+//! While closed, it admits all calls and records their outcomes. While open, it admits none, so that clients fail fast
+//! and the store can recover. After a backoff it becomes half-open and admits a few probes, which either close it or
+//! reopen it with a longer backoff.
 //!
-//! It has no clock and no lock. Time is an argument, and the constructor takes the random generator.
+//! The breaker has no clock or lock: the caller supplies the time and the random number generator.
 //!
 //! ```
 //! use rand::{SeedableRng, rngs::Xoshiro256PlusPlus};
@@ -38,28 +38,28 @@ use window::CallWindow;
 mod tests;
 mod window;
 
-/// Failures in a row over a shorter time are a hiccup, such as a fork of the store's process or a lost packet.
+/// Minimum duration of a failure streak. Shorter ones are transient, such as a fork of the store or a lost packet.
 const MIN_ROW: Micros = Micros::from_millis(100);
 
-/// When a breaker opens, and how it closes again.
+/// Thresholds and backoff for a circuit breaker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BreakerSettings {
-    /// It opens when this many percent of the calls of a window fail: 1 to 100.
+    /// Percentage of failed calls in a window that opens the breaker, from 1 to 100.
     pub failures_percent: u32,
-    /// It opens when the 95th percentile of the call times in a window is above this. A call that timed out counts as
-    /// slower, whatever its deadline. `None`: slowness alone does not open it.
+    /// The breaker opens if p95 latency over a window exceeds this. Timeouts always count as exceeding it. `None`
+    /// disables the latency check.
     pub p95: Option<Micros>,
-    /// Fewer calls in a window are not evaluated: 1 or more.
+    /// Minimum number of calls for a window to be evaluated; at least 1.
     pub calls_min: u32,
-    /// It opens when this many calls fail in a row, over 100 ms at least: 1 or more.
+    /// Number of consecutive failures that opens the breaker, if they span at least 100 ms. Must be at least 1.
     pub consecutive_failures: u32,
-    /// Length of the window in which calls count, evaluated ten times in that span.
+    /// Length of the sliding window. It is evaluated ten times per length.
     pub window: Micros,
-    /// How long it stays open the first time; twice as long each further time, with jitter.
+    /// Initial time that the breaker stays open. Doubles with each reopening, with jitter.
     pub backoff: Micros,
-    /// The longest that it stays open.
+    /// Maximum time that the breaker stays open.
     pub max_backoff: Micros,
-    /// Calls that it admits while half open; all must succeed, and fast: 1 or more.
+    /// Number of probes admitted while half-open; at least 1. All must succeed within the latency threshold.
     pub probes: u32,
 }
 
@@ -78,25 +78,25 @@ impl Default for BreakerSettings {
     }
 }
 
-/// What a breaker does with calls.
+/// The state of a circuit breaker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum BreakerState {
-    /// All pass.
+    /// All calls are admitted.
     Closed,
-    /// A few pass.
+    /// Only probes are admitted.
     HalfOpen,
-    /// None passes.
+    /// No calls are admitted.
     Open,
 }
 
 /// Why a breaker opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum TripReason {
-    /// Calls failed one after the other.
+    /// Too many consecutive calls failed.
     ConsecutiveFailures,
-    /// Too large a share of the calls failed.
+    /// The failure rate was too high.
     Failures,
-    /// The 95th percentile of the calls' times was too high.
+    /// The p95 latency was too high.
     Slow,
     /// There was no connection.
     Unreachable,
@@ -105,7 +105,7 @@ pub enum TripReason {
 }
 
 impl TripReason {
-    /// All of them.
+    /// All variants.
     pub const ALL: [Self; 5] =
         [Self::ConsecutiveFailures, Self::Failures, Self::Slow, Self::Unreachable, Self::Probe];
 
@@ -124,11 +124,11 @@ impl TripReason {
 /// The outcome of a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CallOutcome {
-    /// The store replied after this time, even if it refused or rejected the request.
+    /// The store replied with this latency. Includes denials and rejected requests.
     Answered(Micros),
     /// The store did not reply in time: this counts as failed and as slow.
     TimedOut,
-    /// The store reported that it can do nothing at present, or the connection broke.
+    /// The store reported that it is unavailable, or the connection broke.
     Failed,
     /// The call was not sent after all.
     NotSent,
@@ -137,22 +137,22 @@ pub enum CallOutcome {
 /// A change of state to report to operators.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BreakerTransition {
-    /// It opened.
+    /// The breaker opened.
     Opened {
-        /// Why.
+        /// The condition that tripped it.
         cause: TripReason,
-        /// After which it is half open; `None`: when there is a connection again.
+        /// Time until it becomes half-open, or `None` if it stays open until the connection returns.
         wait: Option<Micros>,
     },
-    /// It closed.
+    /// The breaker closed.
     Closed,
 }
 
-/// The permit of an admitted call: return it with its outcome, exactly once.
+/// A permit for one admitted call. Return it exactly once, with the call's outcome.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use = "a call that is never completed keeps a half-open breaker from deciding"]
 pub struct BreakerPermit {
-    /// Number of the breaker's state that admitted it. Outcomes from earlier states are ignored.
+    /// The generation of the state that admitted the call. Outcomes from earlier generations are ignored.
     turn: u64,
 }
 
@@ -161,11 +161,11 @@ enum Phase {
     Closed {
         since: MonoTime,
         window: CallWindow,
-        /// Failures in a row, and when the first of them was recorded.
+        /// The length and start of the current failure streak.
         row: u32,
         row_since: MonoTime,
     },
-    /// `until: None`: until there is a connection.
+    /// If `until` is `None`, the breaker stays open until there is a connection.
     Open {
         until: Option<MonoTime>,
     },
@@ -180,9 +180,9 @@ pub struct Breaker {
     settings: BreakerSettings,
     phase: Phase,
     turn: u64,
-    /// Times that it opened without having been closed for a whole window in between.
+    /// Number of trips since the breaker last stayed closed for a full window.
     relapses: u32,
-    /// By cause, in the order of [`TripReason::ALL`].
+    /// Trip counts, in the order of [`TripReason::ALL`].
     opened: [u64; TripReason::ALL.len()],
     random: Box<dyn Rng + Send>,
 }
@@ -260,8 +260,8 @@ impl Breaker {
         }
     }
 
-    /// Records whether there is a connection over which the store replies at all. Losing it opens the breaker without
-    /// statistics, and its return closes it without probes.
+    /// Records whether the store is reachable. Losing the connection opens the breaker immediately, and regaining it
+    /// closes the breaker without probes.
     pub fn set_reachable(&mut self, now: MonoTime, reachable: bool) -> Option<BreakerTransition> {
         match (&mut self.phase, reachable) {
             (Phase::Open { until: None }, true) => Some(self.close(now)),
@@ -276,7 +276,7 @@ impl Breaker {
         }
     }
 
-    /// What it would do with a call now.
+    /// Returns the state at `now`.
     pub fn state(&self, now: MonoTime) -> BreakerState {
         match self.phase {
             Phase::Closed { .. } => BreakerState::Closed,
@@ -286,7 +286,7 @@ impl Breaker {
         }
     }
 
-    /// How often it has opened, by cause.
+    /// Returns the number of trips by cause.
     pub fn opened(&self) -> [(TripReason, u64); TripReason::ALL.len()] {
         core::array::from_fn(|at| (TripReason::ALL[at], self.opened[at]))
     }

@@ -230,7 +230,7 @@ fn a_lost_connection_opens_it_at_once_until_it_is_back() {
     assert_eq!(breaker.set_reachable(ms(6), false), None);
     assert_eq!(breaker.state(ms(100_000)), BreakerState::Open);
     assert_eq!(breaker.set_reachable(ms(100_000), true), Some(BreakerTransition::Closed));
-    // Also out of any back-off: while there is no connection, there is nothing to try.
+    // Disconnection overrides any backoff, since there is nothing to probe.
     let (mut breaker, due) = opened(BreakerSettings::default());
     assert_eq!(breaker.set_reachable(ms(101), false), None);
     assert_eq!(breaker.admit(due), None);
@@ -238,8 +238,8 @@ fn a_lost_connection_opens_it_at_once_until_it_is_back() {
 }
 
 proptest! {
-    /// Whatever happens, no more probes than allowed are under way, and it closes only when it may. After a good while
-    /// a store that replies is called again.
+    /// For any sequence of events, in-flight probes stay within the limit, and the breaker eventually closes once the
+    /// store is healthy.
     #[test]
     fn it_always_finds_back(events in prop::collection::vec((0..6_u8, 0..400_u64), 0..300)) {
         let settings = BreakerSettings { consecutive_failures: 3, calls_min: 10, ..BreakerSettings::default() };
@@ -279,7 +279,7 @@ proptest! {
             breaker.complete(now, call, CallOutcome::NotSent);
         }
         breaker.set_reachable(now, true);
-        // It may open once more by what it had seen before.
+        // Earlier outcomes may still trip it once more.
         for _ in 0..3 {
             now += Micros::from_secs(5);
             for _ in 0..3 {

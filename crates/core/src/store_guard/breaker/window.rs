@@ -1,12 +1,11 @@
-//! Outcomes of the calls in a sliding window of ten parts.
+//! Call outcomes in a sliding window of ten intervals.
 
 use super::{BreakerSettings, TripReason};
 use crate::time::{Micros, MonoTime};
 
-/// Parts of a window.
+/// Number of intervals per window.
 const PARTS: usize = 10;
-/// One call in this many may be slow: a 95th percentile is above a bound exactly when more than a twentieth of the
-/// values are.
+/// The p95 exceeds a threshold exactly when more than one call in 20 does.
 const SLOW_ONE_IN: u64 = 20;
 
 #[derive(Clone, Copy, Default)]
@@ -20,7 +19,7 @@ struct CallInterval {
 pub(super) struct CallWindow {
     parts: [CallInterval; PARTS],
     at: usize,
-    /// When the current part began.
+    /// Start of the current interval.
     began: MonoTime,
 }
 
@@ -29,8 +28,8 @@ impl CallWindow {
         Self { parts: [CallInterval::default(); PARTS], at: 0, began: now }
     }
 
-    /// Counts a call. When a part ends, the whole window is evaluated. So a hiccup that is shorter than a part weighs
-    /// no more than its share, however few calls came before it.
+    /// Records a call. The window is evaluated only at the end of an interval, so that a brief hiccup is not
+    /// overweighted when few calls preceded it.
     pub(super) fn record(
         &mut self,
         settings: &BreakerSettings,
@@ -55,7 +54,7 @@ impl CallWindow {
         cause
     }
 
-    /// Replaces this many of the oldest parts with new ones.
+    /// Advances the window by `parts` intervals.
     fn turn(&mut self, parts: u64) {
         for _ in 0..parts {
             self.at = (self.at + 1) % PARTS;

@@ -1,4 +1,4 @@
-//! Settings of the cluster.
+//! Validates the `[cluster]` table.
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
@@ -31,7 +31,7 @@ impl Resolver<'_> {
                 let found = local_address(listen, seeds.iter().flatten());
                 found.map(NodeAddress::Address).or_else(|| {
                     let message = format_args!(
-                        "{listen} is no address that a peer can dial, and this machine has no route that shows its own"
+                        "{listen} is not an address that a peer can dial, and the local address could not be detected"
                     );
                     self.missing("cluster.advertise", table.span(), message)
                 })
@@ -97,7 +97,7 @@ impl Resolver<'_> {
         Some(Regions::first(weights).with_names(names))
     }
 
-    /// Reads a required field by `read`.
+    /// Parses a required field with `read`.
     fn required<T>(
         &mut self,
         field: &str,

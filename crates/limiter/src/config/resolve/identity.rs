@@ -1,4 +1,4 @@
-//! The defaults of a node's address and name, so that all nodes of a region can have the same file.
+//! Derives a node's default address and name, so that all nodes in a region can share one configuration file.
 
 use std::{
     fs,
@@ -10,10 +10,10 @@ use tidegate_system::certs;
 
 use crate::config::{ClusterConfig, NodeAddress};
 
-/// The usual port for other nodes. It is left out of names.
+/// The standard cluster port, which is omitted from generated node names.
 pub const CLUSTER_PORT: u16 = 7946;
 
-/// Addresses for documentation (RFC 5737 and 3849). They take the default route.
+/// Reserved documentation addresses (RFC 5737 and 3849), used to find the default route.
 const ROUTE_PROBE_ADDRESSES: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
@@ -36,8 +36,8 @@ pub(super) fn local_address<'a>(
     })
 }
 
-/// The name in the node's certificate. With a certificate for the region, its address is its name: no other node of
-/// the region has that, and it stays the same over a restart.
+/// Returns the name in the node's certificate. With a region-wide certificate, derives one from the node's address,
+/// which is unique in the region and stable across restarts.
 pub(super) fn own_name(cluster: &ClusterConfig) -> Option<NodeName> {
     // A certificate that cannot be read is reported when the node starts.
     let chain = fs::read(&cluster.cert).ok().and_then(|pem| certs::certificates(&pem).ok());

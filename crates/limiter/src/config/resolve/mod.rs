@@ -1,4 +1,4 @@
-//! Turns a parsed file into the settings of a limiter, and reports every contradiction.
+//! Validates a parsed file and resolves it into limiter settings.
 
 use std::{fmt, ops::Range, path::Path, time::Duration};
 
@@ -22,18 +22,18 @@ pub use identity::CLUSTER_PORT;
 
 const REGION: &str = "local";
 
-/// Collects problems: a method that finds one returns `None`, and the others go on.
+/// Accumulates validation errors. A method that finds one records it and returns `None`, so validation can continue.
 pub struct Resolver<'a> {
     /// The file's text.
     pub text: &'a str,
-    /// What its paths are relative to.
+    /// The base directory for relative paths.
     pub directory: &'a Path,
-    /// The mistakes so far.
+    /// The errors found so far.
     pub problems: Vec<ConfigProblem>,
 }
 
 impl Resolver<'_> {
-    /// What `resolve` makes of a file, or all problems that it has found, by line.
+    /// Runs `resolve` and returns its result, or all recorded errors in line order.
     pub fn run<T>(
         text: &str,
         directory: &Path,
@@ -57,7 +57,7 @@ impl Resolver<'_> {
         None
     }
 
-    /// Records that a field is missing that another one, at `location`, requires.
+    /// Records that `field` is missing but required by the setting at `location`.
     pub fn missing<T>(
         &mut self,
         field: &str,
@@ -97,18 +97,18 @@ impl Resolver<'_> {
         })
     }
 
-    /// Refuses a store that may take longer than a check.
+    /// Rejects a store timeout that exceeds the check deadline.
     fn store_within_deadline(
         &mut self,
         raw: &LimiterTables<'_>,
         redis: &RedisConfig,
         deadline: Duration,
     ) {
-        // The defaults fit, so the file has one of the two.
+        // The defaults are consistent, so a conflict means that at least one was set explicitly.
         let written = raw.store.timeout.as_ref().or(raw.deadline.as_ref());
         let Some(written) = written.filter(|_| redis.timeout > deadline) else { return };
         let message = format_args!(
-            "{:?} is longer than listen.deadline, which is {:?}: lower store.timeout, or raise listen.deadline, best \
+            "{:?} is longer than listen.deadline, which is {:?}: lower store.timeout, or raise listen.deadline, ideally \
              to twice store.timeout",
             redis.timeout, deadline,
         );
@@ -128,7 +128,7 @@ impl Resolver<'_> {
         }
     }
 
-    /// The node's name. `region` and `cluster` are `None` if they have mistakes, or if there is no cluster.
+    /// Resolves the node name. `region` and `cluster` are `None` if invalid, or if there is no cluster.
     fn node(
         &mut self,
         raw: &LimiterTables<'_>,
@@ -151,7 +151,7 @@ impl Resolver<'_> {
     }
 }
 
-/// Reads a setting that may be absent. `None`: it has a mistake.
+/// Parses an optional setting. The outer `None` means that it is invalid.
 fn optional<W, T>(written: &Option<W>, read: impl FnOnce(&W) -> Option<T>) -> Option<Option<T>> {
     written.as_ref().map_or(Some(None), |written| read(written).map(Some))
 }

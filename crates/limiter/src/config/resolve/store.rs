@@ -33,7 +33,7 @@ impl Resolver<'_> {
         }
     }
 
-    /// The memory store, which refuses the settings of Redis.
+    /// Resolves the memory store, rejecting Redis-only settings.
     fn memory(&mut self, raw: &raw::StoreTable) -> Option<StoreBackend> {
         let of_redis = [
             ("store.url", location(&raw.url)),
@@ -84,7 +84,7 @@ impl Resolver<'_> {
                 file.and_then(|file| self.taken("store.url_file", text, RedisUrl::read(&file)))
             }
             (Some(_), Some(file)) => {
-                self.reject("store.url_file", file, "comes in place of store.url: write only one")
+                self.reject("store.url_file", file, "conflicts with store.url: set only one")
             }
             (None, None) => {
                 let message = "write url = \"redis://127.0.0.1:6379/0\", or url_file and the path of a file with it";
@@ -134,7 +134,7 @@ impl Resolver<'_> {
         Some(BreakerSettings { p95: p95?, consecutive_failures: consecutive_failures?, ..usual })
     }
 
-    /// The TLS settings, if the URL has TLS. Beside a wrong URL, they are read as if it had.
+    /// Resolves the TLS settings. If the URL is invalid, they are validated as though it used TLS.
     fn redis_tls(
         &mut self,
         raw: &raw::StoreTable,
@@ -163,12 +163,12 @@ impl Resolver<'_> {
                     Some(_) => ("store.cert", &raw.cert, "key"),
                     None => ("store.key", &raw.key, "cert"),
                 };
-                let message = format_args!("comes with store.{other}: write both, or neither");
+                let message = format_args!("requires store.{other}: set both or neither");
                 return self.reject(field, text.as_ref()?, message);
             }
         };
         let name = optional(&raw.tls_name, |text| {
-            let wrong = "is no DNS name or IP address: write one such as \"redis.example.com\"";
+            let wrong = "must be a DNS name or IP address, such as \"redis.example.com\"";
             let name = ServerName::try_from(text.get_ref().clone()).map_err(|_| wrong);
             self.taken("store.tls_name", text, name)
         });
@@ -196,7 +196,7 @@ impl Resolver<'_> {
 
     /// A URL that the client can use. Errors do not repeat the URL: it may hold a password.
     fn redis_url(&mut self, text: &SpannedText) -> Option<RedisUrl> {
-        const WANTED: &str = "that of a single server is like \"redis://127.0.0.1:6379/0\"";
+        const WANTED: &str = "a single-server URL looks like \"redis://127.0.0.1:6379/0\"";
         match RedisUrl::parse(text.get_ref()) {
             Ok(url) => Some(url),
             Err(wrong) => self.reject("store.url", text, format_args!("{wrong}: {WANTED}")),
@@ -214,7 +214,7 @@ impl Resolver<'_> {
     }
 }
 
-/// Where a setting is in the file, if it is written.
+/// Returns the span of a setting, if present.
 fn location<T>(written: &Option<Spanned<T>>) -> Option<Range<usize>> {
     written.as_ref().map(Spanned::span)
 }

@@ -63,7 +63,7 @@ impl Resolver<'_> {
         })
     }
 
-    /// The meaning of one of these words.
+    /// Parses a keyword from `choices`.
     pub fn word<T: Copy>(
         &mut self,
         field: &str,
@@ -86,7 +86,7 @@ impl Resolver<'_> {
     }
 }
 
-/// A time as settings have it, in the largest unit that fits.
+/// Formats a duration in the largest unit that divides it evenly.
 fn as_setting(time: Micros) -> String {
     const UNITS: [(u64, &str); 3] = [(3_600_000, "h"), (60_000, "m"), (1_000, "s")];
     let millis = time.as_millis();

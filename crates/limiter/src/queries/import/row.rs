@@ -293,7 +293,7 @@ impl Resolver<'_> {
     }
 
     fn check_values(&self, attributes: &Attributes<'_>) -> Result<(), RowError> {
-        // A tier that resembles none is valid: `free` often just means the default quota.
+        // An unknown tier is valid unless it looks like a typo: `free` often just means the default quota.
         if let Some(tier) = self.policies.unknown_tier(self.policy, attributes)
             && let Some(similar) = self.policy.tier_like(tier)
         {

@@ -12,7 +12,7 @@ use super::Limiter;
 use crate::callers::limit_of;
 
 impl Limiter {
-    /// Counts each mistake in a request's attributes once for each policy. A settlement has no subjects.
+    /// Counts attribute problems, once per policy. `subjects` is empty for settlements.
     #[inline]
     pub(super) fn record_attributes(
         &self,
@@ -54,7 +54,7 @@ impl Limiter {
         let inner = &self.0;
         let policy = &verdict.policy;
         let subject = subjects.get(verdict.subjects.first().copied().unwrap_or(0));
-        // A verdict with a tier's quota has found its tier.
+        // If a tier's quota was applied, the tier is known.
         let Some(subject) = subject.filter(|_| policy.tier_of(verdict.index).is_empty()) else {
             return;
         };
@@ -63,12 +63,12 @@ impl Limiter {
         };
         inner.metrics.unknown_tier(verdict.limit().id);
         if let Some(times) = inner.unknown_tiers.take_count(now) {
-            // No attribute of a caller is logged, so the line has only the policy's own text.
+            // Caller attributes are never logged, so only include text from the policy.
             warn!(
                 policy = &*policy.name,
                 similar_to = policy.tier_like(name),
                 times,
-                "a request has an unknown tier, so it gets the quotas of no tier: send the tier as the policy \
+                "a request has an unknown tier, so it gets the default quotas: send the tier as the policy \
                  spells it, or add [policy.tier.NAME], which may be empty"
             );
         }

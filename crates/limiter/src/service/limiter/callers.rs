@@ -1,4 +1,4 @@
-//! Passes decisions to the tables of callers, and reads callers' use for queries.
+//! Records decisions in the caller tables, and reads usage for queries.
 
 use tidegate_core::{
     check::{CheckOptions, CheckSubject, Decision, LimitVerdict, MatchedLimit, Purpose},
@@ -9,7 +9,7 @@ use tidegate_store::StoreError;
 use super::{Limiter, decide::IncomingCheck};
 use crate::callers::{CallerTables, DecidedRequest};
 
-/// How often a peek is tried. It is shed before checks are.
+/// Maximum attempts for a peek, which is shed before checks under load.
 const MAX_PEEKS: usize = 3;
 
 impl Limiter {
@@ -29,7 +29,7 @@ impl Limiter {
         self.0.callers.thresholds.has_queued.notified().await;
     }
 
-    /// Notes the callers of a decision. `is_check`: it is not that of a report or a settlement.
+    /// Records a decision's callers. `is_check` is false for reports and settlements.
     #[inline]
     pub(super) fn record_callers(
         &self,
@@ -43,7 +43,7 @@ impl Limiter {
         self.0.callers.observe(&DecidedRequest { decision, subjects, is_check, now, cluster });
     }
 
-    /// Reads from the store what counts against these limits, and charges nothing.
+    /// Reads the current usage of these limits without charging them.
     pub(crate) async fn peek(
         &self,
         matched: &[MatchedLimit],

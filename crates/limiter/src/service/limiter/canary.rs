@@ -1,7 +1,7 @@
-//! Measures a canary: what the old policies would have decided for the requests that the new ones have.
+//! Compares a canary's decisions with what the old policies would have decided.
 //!
-//! The real counts cannot show that, since they stop at the new quota. So each such request is checked a second
-//! time, in the background, by copies of the old limits that have counts of their own.
+//! The real counters can't show this, because they stop at the new quota. Instead, each affected request is checked
+//! again in the background against copies of the old limits, which have separate counters.
 
 use std::{
     collections::HashMap,
@@ -24,9 +24,9 @@ use tokio::sync::Semaphore;
 
 use super::Limiter;
 
-/// The most second checks that wait for the store. Further requests are not compared.
+/// Maximum in-flight comparison checks. Requests beyond this are not compared.
 const MAX_COMPARISONS: usize = 256;
-/// The most callers that a node judges in one step. Further ones count only by their requests.
+/// Maximum callers tracked per canary step. Any others only contribute to the request counts.
 const MAX_CALLERS: usize = 65_536;
 
 /// The requests and callers that a canary's changes applied to.
@@ -40,7 +40,7 @@ pub struct CanaryCounts {
     pub denied_new: u64,
     /// Requests that the old policies would have denied.
     pub denied_old: u64,
-    /// Their callers, counted once per changed policy and node.
+    /// Distinct callers, counted once per changed policy and node.
     pub callers: u64,
     /// Callers that were denied more often than under the old policies.
     pub callers_harmed: u64,
@@ -65,13 +65,13 @@ impl Add for CanaryCounts {
 struct CanaryTally {
     /// Requests since they were last taken, and callers since the step began.
     counts: CanaryCounts,
-    /// The refusals of each caller by the new policies, less those by the old ones. A bucket with another rate refuses
-    /// at other moments, so a single request proves no harm.
+    /// Per caller, denials under the new policies minus denials under the old. Buckets with different rates deny at
+    /// different moments, so one request alone doesn't prove harm.
     additional_denials: HashMap<Caller, i64>,
 }
 
 impl CanaryTally {
-    /// Counts a request. `callers` has each caller of its changed policies, and whether such a policy refused it.
+    /// Counts a request. `callers` maps each caller under a changed policy to whether that policy denied it.
     fn count(&mut self, callers: &HashMap<Caller, bool>, is_denied_new: bool, is_denied_old: bool) {
         let Self { counts, additional_denials } = self;
         counts.requests += 1;
@@ -93,7 +93,7 @@ impl CanaryTally {
 
 /// The state of the comparison.
 pub(super) struct CanaryComparison {
-    /// Whether the policies in force have a canary. Without one, a check reads only this.
+    /// Whether a canary is active. This is the only field that checks read otherwise.
     is_on: AtomicBool,
     permits: Arc<Semaphore>,
     tally: Mutex<CanaryTally>,
@@ -117,7 +117,7 @@ impl CanaryComparison {
 }
 
 impl Limiter {
-    /// The counts of the canary: its requests since the last call, and its callers since the step began.
+    /// Returns the canary's request counts since the last call, and its caller counts for the current step.
     #[doc(hidden)]
     pub fn take_canary_counts(&self) -> CanaryCounts {
         let mut tally = self.0.canary.tally.lock();
@@ -150,7 +150,7 @@ impl Limiter {
             return;
         };
 
-        // Each request needs a permit, so that those which are left out are not of one kind.
+        // Take a permit even if no second check is needed, so that shedding doesn't bias the sample.
         let Ok(permit) = Arc::clone(&self.0.canary.permits).try_acquire_owned() else { return };
         let is_denied_new = !decision.allowed;
         let mut callers = HashMap::<Caller, bool>::new();
@@ -237,17 +237,17 @@ impl Baseline {
     }
 }
 
-/// Whether an old limit would have refused, if the real decision shows that.
+/// Whether the old limit would have denied, if that can be inferred from the real decision.
 fn known_denial(old: &Limit, caller: Caller, decision: &Decision) -> Option<bool> {
     let same_counts =
         decision.limits.iter().find(|new| (new.limit().id, new.caller) == (old.id, caller));
     match same_counts {
         Some(new) if new.limit() == old => Some(!new.allowed),
-        // This includes use from before the canary, which the copy lacks.
+        // This includes usage from before the canary, which the copy lacks.
         Some(new) if decision.needed(new) > old.capacity() && !drains_faster(old, new.limit()) => {
             Some(true)
         }
-        // No settlement would release the places of a copy.
+        // Nothing would ever release a copy's concurrency slots.
         _ if old.algorithm == Algorithm::Concurrency => Some(false),
         _ => None,
     }

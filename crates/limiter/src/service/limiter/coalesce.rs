@@ -1,8 +1,8 @@
-//! Request coalescing (single-flight): checks whose records other checks are using at the store wait until one of those
-//! returns. Then they share one call ([`CoalescedCommands`]).
+//! Request coalescing (single-flight). Checks for records that already have calls in flight queue up and share the next
+//! call ([`CoalescedCommands`]).
 //!
-//! So a hot key costs the store a call or two at a time, however many checks there are. Each check is decided as if it
-//! were alone. It waits for one call of others, and then for its own.
+//! A hot key therefore costs only one or two concurrent store calls, whatever its request rate. Each check is decided
+//! as if it had been sent alone, at the cost of waiting for one extra call.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -25,12 +25,11 @@ use super::{
 };
 use crate::service::CheckError;
 
-/// The number of locks.
+/// Number of lock shards.
 const SHARDS: usize = 64;
-/// Concurrent calls for the same records: while one answer is on its way back, another call is carried out.
+/// Concurrent calls per key. With two, the store can execute one while the other's reply is in transit.
 const MAX_CONCURRENT_CALLS: u32 = 2;
-/// Kinds of checks of the same records that wait separately. Where a window begins or policies are replaced, some
-/// checks still use the previous ones.
+/// Maximum separate batches per key. Around a window boundary or policy change, old and new checks cannot share a call.
 const MAX_KINDS: usize = 4;
 
 /// Coalesces checks by their first record (single-flight).
@@ -39,13 +38,13 @@ pub(super) struct CheckCoalescer {
     shards: Box<[Mutex<HashMap<Key, KeyQueue>>]>,
 }
 
-/// The checks whose first record is the same.
+/// Checks that share a first record.
 #[derive(Default)]
 struct KeyQueue {
     calls: u32,
-    /// Whether the last of them was refused.
+    /// Whether the most recent check was denied.
     denied: bool,
-    /// One batch for each kind, the longest waiting first.
+    /// One batch per kind of check, oldest first.
     waiting: VecDeque<CheckBatch>,
 }
 
@@ -62,12 +61,12 @@ struct BatchedCheck {
     client: Client,
 }
 
-/// The client of a batched check, until its wait has ended.
+/// The response channel for a batched check, or `None` after it has timed out.
 struct Client(Option<oneshot::Sender<CheckOutcome>>);
 
 impl Client {
     fn respond(self, outcome: CheckOutcome) {
-        // If the client has gone away, its check is counted all the same.
+        // The check still counts if the client has gone away.
         if let Some(sender) = self.0 {
             let _ = sender.send(outcome);
         }
@@ -76,21 +75,21 @@ impl Client {
 
 /// The role of a check in coalescing.
 pub(super) enum CoalesceRole {
-    /// It goes to the store now; others wait until its slot is dropped.
+    /// Calls the store now. Other checks queue until its slot is dropped.
     Leader(CallSlot, StoreCommand, PendingCheck),
-    /// It shares a call with others, and receives its result here.
+    /// Shares a call with other checks, and receives its result on this channel.
     Follower(oneshot::Receiver<CheckOutcome>),
-    /// It goes to the store now, and no other check waits for it.
+    /// Calls the store now, without coalescing.
     Alone(StoreCommand, PendingCheck),
 }
 
-/// One of the concurrent calls for the same records. Dropping it sends the checks that wait meanwhile.
+/// A slot for one in-flight call on a key. Dropping it dispatches the next queued batch.
 pub(super) struct CallSlot {
     inner: Arc<LimiterInner>,
     key: Key,
     /// Reused from one call to the next.
     pub(super) permit: Option<Permit>,
-    /// Whether the last check was refused.
+    /// Whether the last check was denied.
     denied: bool,
 }
 
@@ -166,7 +165,7 @@ impl KeyQueue {
 
 impl Drop for CallSlot {
     fn drop(&mut self) {
-        // Without a runtime no check waits any more.
+        // Without a runtime, nothing can still be waiting.
         let runtime = Handle::try_current().ok();
         let waiting = {
             let mut groups = self.inner.coalescer.shard(&self.key).lock();
@@ -181,7 +180,8 @@ impl Drop for CallSlot {
             }
             waiting
         };
-        // A runtime that shuts down drops the new task, and this slot with it. So no lock may be held here.
+        // No lock may be held here: during runtime shutdown, `spawn` drops the task and its slot, which re-enters this
+        // method.
         if let Some((waiting, runtime)) = waiting.zip(runtime) {
             let inner = Arc::clone(&self.inner);
             let permit = self.permit.take();
@@ -216,12 +216,12 @@ impl CallSlot {
         outcome
     }
 
-    /// Sends batches until no check waits any more.
+    /// Sends batches until the queue is empty.
     async fn run_waiting(mut self, waiting: CheckBatch) {
         let mut next = Some(waiting);
         while let Some(waiting) = next {
             self.run_batch(waiting).await;
-            // A client that was answered and sends another check waits with the others, and does not go ahead alone.
+            // Let the clients that just got a response join the next batch, rather than each calling the store alone.
             yield_now().await;
             let mut groups = self.inner.coalescer.shard(&self.key).lock();
             next = groups.get_mut(&self.key).and_then(|group| {
@@ -231,13 +231,13 @@ impl CallSlot {
         }
     }
 
-    /// Sends calls until all checks of a batch are answered, or wait again.
+    /// Sends calls until every check in the batch is decided or requeued.
     async fn run_batch(&mut self, CheckBatch { mut commands, policies, priority }: CheckBatch) {
         if commands.len() > 1 {
             self.inner.metrics.events.coalesced.inc_by(commands.len() as u64);
         }
         while !commands.is_empty() {
-            // Checks that were answered without the store are counted already, and must not be charged there.
+            // Checks that got a fallback decision are already counted, and must not be charged again.
             for member in commands.remove_if(|member| member.pending.is_answered()) {
                 self.conclude(&policies, member, Err(NOT_CHARGED.into()));
             }
@@ -273,7 +273,7 @@ impl CallSlot {
         }
     }
 
-    /// Ends the wait of a call's clients, and leaves their tickets to its late reply.
+    /// Times out a call's clients, and leaves their pending checks to be completed by the late reply.
     fn time_out(&self, mut commands: CoalescedCommands<BatchedCheck>, reply: LateReply) {
         let clients: Vec<_> =
             commands.tags_mut().map(|member| Client(member.client.0.take())).collect();
@@ -285,7 +285,7 @@ impl CallSlot {
         }
     }
 
-    /// Completes one check of a batch. If its window did not fit, it is sent once more.
+    /// Completes one batched check, requeuing it if its window did not match the store's.
     fn conclude(
         &self,
         policies: &Arc<PolicySet>,
@@ -305,7 +305,7 @@ impl CallSlot {
         }
     }
 
-    /// Has a check wait for the next call; one of a further kind runs alone.
+    /// Queues a check for the next call, or runs it alone if no batch can take it.
     fn requeue(&self, policies: &Arc<PolicySet>, command: StoreCommand, member: BatchedCheck) {
         let waits = {
             let mut groups = self.inner.coalescer.shard(&self.key).lock();

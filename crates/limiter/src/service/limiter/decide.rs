@@ -1,4 +1,4 @@
-//! The path of a check through a node: plan, one step of the store, complete.
+//! The check path: plan, run one store transaction, complete.
 
 use std::{ops::ControlFlow, pin::pin, sync::Arc, time::Duration};
 
@@ -25,20 +25,20 @@ use super::{
 };
 use crate::{service::CheckError, telemetry::TraceSpan};
 
-/// How long a client waits for a store's reply that is being evaluated when its deadline passes.
+/// Grace period past the deadline for a reply that is already being evaluated.
 const MAX_EVALUATION: Duration = Duration::from_millis(1);
 
-/// The permit that a check of a batch has waited for, or why it got none. Other checks have `Ok(None)`, and request
-/// their permits when they are planned.
+/// The result of acquiring a permit up front for a batched check. Other checks pass `Ok(None)` and acquire one after
+/// planning.
 pub(super) type EarlyPermit = Result<Option<Permit>, StoreError>;
 
-/// Completes a check that the store has certainly not charged, where no call of its own has failed.
+/// The failure used for a check that was definitely not charged but has no error of its own.
 pub(super) const NOT_CHARGED: StoreFailure = StoreFailure::Unreachable;
 
-/// How a client's wait for Redis ends.
+/// The outcome of waiting for Redis.
 pub(super) enum CheckOutcome {
     Decided(Result<LimiterDecision, CheckError>),
-    /// The client needs a fallback decision, while the check's ticket awaits the late reply.
+    /// The client needs a fallback decision, while the pending check awaits the late reply.
     TimedOut(LateReplyGuard),
 }
 
@@ -53,7 +53,7 @@ pub(super) struct IncomingCheck<'a> {
     pub(super) span: Option<&'a TraceSpan>,
 }
 
-/// The label of a check's calls in the metrics of the store.
+/// Returns the operation label for store metrics.
 pub(super) const fn op_of(purpose: Purpose) -> &'static str {
     match purpose {
         Purpose::Charge => "check",
@@ -63,7 +63,7 @@ pub(super) const fn op_of(purpose: Purpose) -> &'static str {
 }
 
 impl Limiter {
-    /// Decides a check within the deadline, whatever the store does.
+    /// Decides a check within the deadline, even if the store is slow or down.
     pub(super) async fn decide(
         &self,
         check: &IncomingCheck<'_>,
@@ -72,12 +72,12 @@ impl Limiter {
     ) -> Result<LimiterDecision, CheckError> {
         match &*self.0.store {
             Store::Memory(store) => self.decide_in_memory(store, check),
-            // Boxed, since this future is large. Otherwise checks of the memory store would have to copy it too.
+            // Boxed so that this large future doesn't inflate the memory store's path.
             Store::Redis(_) => Box::pin(self.decide_within(check, permit, deadline)).await,
         }
     }
 
-    /// Plans the call to the store, or decides a check that needs or gets none.
+    /// Plans the store call, or returns a decision if no call is needed or possible.
     #[inline]
     pub(super) fn plan(
         &self,
@@ -107,7 +107,7 @@ impl Limiter {
         Ok(ControlFlow::Break(decision))
     }
 
-    /// Decides a check by Redis, or by `on_store_failure` once the deadline has passed or its call has timed out.
+    /// Decides a check with Redis, falling back to `on_store_failure` if the deadline passes or the call times out.
     async fn decide_within(
         &self,
         check: &IncomingCheck<'_>,
@@ -137,7 +137,8 @@ impl Limiter {
         }
     }
 
-    /// Decides a check by `on_store_failure` while its call goes on. Returns `None` if the reply is being evaluated.
+    /// Applies `on_store_failure` while the call is still in flight. Returns `None` if the reply is already being
+    /// evaluated.
     fn decide_early(
         &self,
         check: &IncomingCheck<'_>,
@@ -157,7 +158,7 @@ impl Limiter {
         early.claim(allowed).then_some(result)
     }
 
-    /// Plans a second ticket for a fallback decision, because the call to the store owns the first.
+    /// Plans a second pending check for the fallback decision, because the store call owns the first.
     fn plan_again(
         &self,
         check: &IncomingCheck<'_>,
@@ -176,7 +177,7 @@ impl Limiter {
         }
     }
 
-    /// Decides a check by the reply of Redis. Its client may be answered before, through `early`.
+    /// Decides a check from the Redis reply. `early` arbitrates the race with a fallback decision.
     async fn decide_by_redis(
         &self,
         check: &IncomingCheck<'_>,
@@ -194,10 +195,10 @@ impl Limiter {
             ControlFlow::Break(decision) => return decided(decision),
             ControlFlow::Continue(call) => call,
         };
-        // Ends when the store has answered, or when the client is answered without it.
+        // The span ends when the store responds or the client gets a fallback decision.
         let _waiting = check.span.and_then(|span| span::of_store(span, &inner.store));
         pending.allow_early_decision(early.clone());
-        // A check keeps a permit that its own call does not use until it is answered, so that batches stay bounded.
+        // Hold even an unused permit until the check is decided, so that batches stay bounded.
         let (on_one_server, mut permit) = match (inner.store.access(&command), permit) {
             (Ok(access), Ok(permit)) => (access.is_some(), permit),
             (Err(reason), _) | (_, Err(reason)) => {
@@ -233,7 +234,7 @@ impl Limiter {
             return Ok(outcome);
         }
 
-        error!("a check failed unexpectedly; it is answered by on_store_failure");
+        error!("a check failed unexpectedly; falling back to on_store_failure");
         let error = StoreError::new(StoreFailure::Broken, "a check broke".into());
         decided(match self.plan_again(check)? {
             ControlFlow::Continue(pending) => inner.without_store(pending, error),
@@ -243,7 +244,7 @@ impl Limiter {
 }
 
 impl LimiterInner {
-    /// Runs a check at the store, or answers it without the store if the guard rejects it.
+    /// Runs a check against the store, or falls back if admission control rejects the call.
     pub(super) async fn run_if_admitted(
         self: &Arc<Self>,
         op: &'static str,
@@ -257,7 +258,7 @@ impl LimiterInner {
         }
     }
 
-    /// Runs a check at the store, and once more if its windows did not fit the store's clock.
+    /// Runs a check against the store, retrying if its windows don't match the store's clock.
     pub(super) async fn run_check(
         self: &Arc<Self>,
         op: &'static str,
@@ -302,7 +303,7 @@ impl LimiterInner {
         }
     }
 
-    /// Completes a check with the store's answer. Also returns the error, if the store has not decided the check.
+    /// Completes a check with the store's response. Also returns the error if the store did not decide it.
     #[inline]
     pub(super) fn conclude(
         &self,

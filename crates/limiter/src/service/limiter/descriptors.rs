@@ -1,4 +1,4 @@
-//! Carries out a call to a domain of Envoy's descriptors: its refunds, its check, and the report of what was refused.
+//! Handles an Envoy descriptor call: applies refunds, runs the check, and reports denied costs.
 
 use std::time::Duration;
 
@@ -57,7 +57,7 @@ impl Limiter {
         let decision = if charges.iter().all(|limit| limit.cost <= 1) {
             self.check_and_report(charges, count_denied, time_left, span).await
         } else {
-            // Envoy cancels a call that is slow. A large cost must be counted all the same, so it gets a task.
+            // Envoy cancels slow calls. Spawn a task so that a large cost is still counted.
             let limiter = self.clone();
             let charges = charges.to_vec();
             let task = async move {
@@ -102,7 +102,7 @@ impl Limiter {
         result.expect("matched limits need no policy, and have no idempotency key")
     }
 
-    /// Checks, and reports the costs that the check has not charged. The report goes on after the deadline.
+    /// Runs the check, then reports any costs that it did not charge. The report may outlive the deadline.
     async fn check_and_report(
         &self,
         charges: &[MatchedLimit],
@@ -116,14 +116,14 @@ impl Limiter {
         if !uncharged.is_empty() {
             let limiter = self.clone();
             let report = tokio::spawn(async move { limiter.report_uncharged(uncharged).await });
-            // The caller's next call should find the cost counted.
+            // Wait for the report, so that the caller's next request sees the cost.
             let spent = clock::duration(self.0.clock.now().since(started));
             let _late = timeout(deadline.saturating_sub(spent), report).await;
         }
         decision
     }
 
-    /// Reports costs. A report has one cost for all its limits, and most calls have only one.
+    /// Sends one report per distinct cost. Most calls have only one.
     async fn report_uncharged(&self, mut limits: Vec<MatchedLimit>) {
         let inner = &self.0;
         limits.sort_by_key(|limit| limit.cost);
@@ -134,8 +134,8 @@ impl Limiter {
         let lost = join_all(reports).await.into_iter().filter(Result::is_err).count();
         inner.metrics.envoy.lost_reports.inc_by(lost as u64);
 
-        // The report may have used up this region's share. Only a check requests more, and Envoy does not retry one
-        // that is refused meanwhile.
+        // The report may have exhausted this region's allocation. Only checks request transfers, and Envoy doesn't
+        // retry denials, so send a zero-cost check now.
         limits.retain(|limit| limit.cost > 1 && limit.policy.limit(0).consistency.is_strict());
         if !limits.is_empty() {
             limits.iter_mut().for_each(|limit| limit.cost = 0);

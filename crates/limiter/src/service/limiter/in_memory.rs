@@ -1,4 +1,4 @@
-//! Checks and batches on the memory store, which answers at once.
+//! The synchronous path for checks and batches on the memory store.
 
 use std::ops::ControlFlow;
 
@@ -31,7 +31,7 @@ impl Limiter {
         self.decide_limits(store, limits, &secret, check)
     }
 
-    /// Decides the checks of a batch in order. `limits` are those of each request.
+    /// Decides a batch in order. `limits` has one entry per request.
     pub(super) async fn check_batch_in_memory(
         &self,
         store: &MemoryStore,

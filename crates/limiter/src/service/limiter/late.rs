@@ -1,7 +1,7 @@
 //! Calls that outlive `store.timeout`.
 //!
-//! A timeout ends the client's wait, but only the reply shows whether Redis applied the call. So the call's tickets
-//! stay open until that arrives. They hold no permit or coalescing slot meanwhile, so they cannot delay a failover.
+//! A timeout releases the client, but only the reply tells us whether Redis applied the call, so it stays pending until
+//! then. Late calls hold no permit or coalescing slot, and so cannot delay a failover.
 
 use std::{sync::Arc, time::Duration};
 

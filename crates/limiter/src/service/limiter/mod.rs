@@ -1,4 +1,4 @@
-//! The limiter of a node. It connects the engine with the store: `decide` has the path of a check.
+//! The limiter, which connects the engine to the store. See `decide` for the check path.
 
 use std::{
     sync::{
@@ -65,11 +65,11 @@ mod webhook;
 /// Settings of a limiter.
 #[derive(Debug, Clone, Copy)]
 pub struct LimiterSettings {
-    /// The first secret that callers are hashed with.
+    /// The initial secret for hashing callers.
     pub secret: Secret,
     /// How long idempotency keys are remembered.
     pub idempotency_ttl: Micros,
-    /// How long a check waits for the store. Then `on_store_failure` answers it.
+    /// How long a check waits for the store before falling back to `on_store_failure`.
     pub deadline: Duration,
 }
 
@@ -79,7 +79,7 @@ pub struct LimiterSettings {
 #[derive(Clone)]
 pub struct Limiter(Arc<LimiterInner>);
 
-/// A decision, and the store's error if the store has not made it.
+/// A decision, with the store error if it is a fallback.
 type LimiterDecision = (Decision, Option<StoreError>);
 
 struct LimiterInner {
@@ -104,17 +104,17 @@ struct LimiterInner {
     coalescer: CheckCoalescer,
     late_calls: LateCalls,
     waiting: Mutex<WaitQueue>,
-    /// Until the start is over, checks are answered by `on_store_failure`.
+    /// Checks fall back to `on_store_failure` until this is set.
     started: AtomicBool,
     /// Wakes the task that sends frames, when peers should receive a check's result at once.
     frames_requested: Notify,
-    /// Wakes the task that calls the store in the background, when a frame or a reply has brought work for it.
+    /// Wakes the background store task when a frame or reply creates work for it.
     store_calls_requested: Notify,
 }
 
 impl Limiter {
-    /// A limiter without background tasks, for trials. It needs a call of [`start`](Self::start). Services use
-    /// [`builder`](Self::builder).
+    /// Creates a limiter without background tasks, for testing. Call [`start`](Self::start) before using it. Services
+    /// should use [`builder`](Self::builder).
     #[doc(hidden)]
     pub fn new(
         engine: Arc<Engine<Mutexes>>,
@@ -151,31 +151,31 @@ impl Limiter {
         }))
     }
 
-    /// Its engine.
+    /// Returns the engine.
     #[doc(hidden)]
     pub fn engine(&self) -> &Arc<Engine<Mutexes>> {
         &self.0.engine
     }
 
-    /// Its region's store.
+    /// Returns the regional store.
     #[doc(hidden)]
     pub fn store(&self) -> &Arc<Store> {
         &self.0.store
     }
 
-    /// What it counts about its work.
+    /// Returns the limiter's metrics.
     #[doc(hidden)]
     pub fn metrics(&self) -> &Arc<Metrics> {
         &self.0.metrics
     }
 
-    /// Its clock.
+    /// Returns the limiter's clock.
     #[doc(hidden)]
     pub fn clock(&self) -> SystemClock {
         self.0.clock
     }
 
-    /// The status of its engine now.
+    /// Returns the engine's current status.
     pub(crate) fn status(&self) -> EngineStatus {
         self.0.engine.status(self.0.clock.now())
     }
@@ -198,7 +198,7 @@ impl Limiter {
         self.0.frames_requested.notified().await;
     }
 
-    /// Requests that frames are sent to peers at once.
+    /// Wakes the replication task to send frames immediately.
     pub(crate) fn wake_frames(&self) {
         self.0.frames_requested.notify_one();
     }
@@ -208,23 +208,23 @@ impl Limiter {
         self.0.store_calls_requested.notified().await;
     }
 
-    /// Requests that the background calls to the store that are due are made at once.
+    /// Wakes the background store task.
     pub(crate) fn wake_store_calls(&self) {
         self.0.store_calls_requested.notify_one();
     }
 
-    /// The policies in force.
+    /// Returns the active policies.
     pub fn policies(&self) -> Arc<PolicySet> {
         self.0.policies.load_full()
     }
 
-    /// Why the store has refused a call within the last minute, if it has.
+    /// Returns the error if the store has rejected a call in the last minute.
     #[doc(hidden)]
     pub fn recent_store_rejection(&self) -> Option<StoreError> {
         self.0.failure_log.recent_rejection(self.0.clock.now())
     }
 
-    /// Puts other policies in force, for every check that begins from now on.
+    /// Replaces the policies for all subsequent checks.
     pub(crate) fn set_policies(&self, policies: Arc<PolicySet>) {
         self.0.metrics.set_active_policies(&policies);
         self.0.canary.follow(&policies);
@@ -254,7 +254,7 @@ impl Limiter {
         self.0.secret.store(Arc::new(secret));
     }
 
-    /// Reads the store's clock, and returns whether it answered. Where checks are rare, the last reading grows old.
+    /// Refreshes the store clock reading, which goes stale when checks are rare. Returns whether the store responded.
     #[doc(hidden)]
     pub async fn read_clock(&self) -> bool {
         let inner = &self.0;
@@ -273,8 +273,8 @@ impl Limiter {
         self.0.call(op, CallPriority::Background, command).await.into_result()
     }
 
-    /// Decides a check, and records the result. A check of a batch has a `turn`: its permit, and the part of its
-    /// deadline that it has waited for that.
+    /// Decides a check and records the result. For a batched check, `turn` holds its permit and the time spent
+    /// acquiring it.
     async fn check_with(
         &self,
         request: CheckRequest<'_>,
@@ -294,7 +294,7 @@ impl Limiter {
         let deadline = self.deadline_of(&request).saturating_sub(waited);
         let result = match self.decide(&check, permit, deadline).await {
             Ok(denial) if denial.0.may_wait() && !request.may_wait => Err(CheckError::WouldWait),
-            // A batch has one answer, so one check's wait would hold up all others.
+            // A batch has a single response, so one waiting check would delay all the others.
             Ok(denial) if denial.0.may_wait() && !is_in_batch => {
                 Box::pin(self.wait_for_units(&mut check, denial, request.deadline)).await
             }
@@ -304,8 +304,8 @@ impl Limiter {
         result.map(|(decision, _)| decision)
     }
 
-    /// Decides a check of a batch when the store has room for it (backpressure). It waits before it is planned, since a
-    /// command expires. After one check of a batch has waited in vain, the others do not wait.
+    /// Waits for store capacity, then decides a batched check. Planning happens after the wait because commands expire.
+    /// Once one check times out, the rest of the batch stops waiting.
     async fn check_in_turn(
         &self,
         request: CheckRequest<'_>,
@@ -330,12 +330,12 @@ impl Limiter {
         request.deadline.map_or(self.0.deadline, |own| own.min(self.0.deadline))
     }
 
-    /// The options of a request, as the engine takes them.
+    /// Converts a request to the engine's options.
     #[inline]
     fn options_of<'a>(&self, request: &CheckRequest<'a>) -> CheckOptions<'a> {
         let reserve = request.reserve.map(|ttl| ReservationTerms {
             id: self.0.engine.hold_id(),
-            // A token has no room for a longer time.
+            // A token cannot encode a longer TTL.
             ttl: clock::span(ttl.min(Duration::from_millis(*RESERVE_MILLIS.end()))),
             charge_on_expiry: request.charge_on_expiry,
         });
@@ -373,7 +373,7 @@ impl Limiter {
 }
 
 impl LimiterInner {
-    /// Wakes the background tasks for which the store's last reply has brought work.
+    /// Wakes any background tasks that have new work.
     #[inline]
     fn wake_tasks(&self) {
         if self.engine.is_urgent() {
@@ -403,7 +403,7 @@ impl LimiterInner {
         CallStatus::Finished(Err(error))
     }
 
-    /// Runs a command at the store, and also returns when it was answered.
+    /// Runs a store command, and returns its status and completion time.
     async fn call_with(
         &self,
         op: &'static str,
@@ -429,7 +429,7 @@ impl LimiterInner {
     }
 }
 
-/// The limits of each check of a batch and the steps of matching it, or the errors of all checks that cannot be planned.
+/// Matches every check in a batch. Returns their limits and matching step counts, or all planning errors.
 async fn limits_of_batch(
     policies: &PolicySet,
     secret: &Secret,

@@ -1,4 +1,4 @@
-//! Gives a caller more room: a credit or a reset.
+//! Quota credits and usage resets.
 
 use std::sync::Arc;
 
@@ -17,10 +17,10 @@ use crate::{
     service::{AdjustmentError, ResetTarget},
 };
 
-/// The most resets that wait to be sent to other regions.
+/// Maximum number of resets queued for other regions.
 const MAX_UNSENT: usize = 8_192;
 
-/// The resets that this node has carried out, until they are sent to the other regions.
+/// Local resets waiting to be sent to other regions.
 pub(crate) struct UnsentResets {
     sender: mpsc::Sender<CallerReset>,
     pub(crate) receiver: Mutex<mpsc::Receiver<CallerReset>>,
@@ -34,13 +34,14 @@ impl Default for UnsentResets {
 }
 
 impl Limiter {
-    /// Adds units to a caller's quota until its window ends. Under a global limit they hold in all regions.
+    /// Adds units to a caller's quota until the end of its window. For a global limit, the credit applies in all
+    /// regions.
     ///
-    /// Credits with the same idempotency key count once in a window.
+    /// Credits with the same idempotency key are applied once per window.
     ///
     /// # Errors
     ///
-    /// If the limit or the caller takes no credit, or the store does not answer.
+    /// Fails if the limit or caller cannot be credited, or the store does not respond.
     #[doc(hidden)]
     pub async fn credit(
         &self,
@@ -59,7 +60,7 @@ impl Limiter {
         let number = idempotency_key.map_or_else(rand::random, hash);
         let limiter = self.clone();
         let credit = Credit { limit: limit.id, amount, number };
-        // The task owns the ticket.
+        // Spawned so that the pending call completes even if this future is dropped.
         let task = tokio::spawn(async move {
             let inner = &limiter.0;
             let credits = limiter.0.engine.credits();

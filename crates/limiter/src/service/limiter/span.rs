@@ -1,4 +1,4 @@
-//! What the spans of a check say. They never contain a client's text.
+//! Span attributes for checks. They never include client-supplied text.
 
 use tidegate_core::{
     check::{Decision, Reason},
@@ -10,7 +10,7 @@ use tidegate_store::Store;
 use super::LimiterDecision;
 use crate::{service::CheckError, telemetry::TraceSpan};
 
-/// Begins the span of a check's call to the store. It includes the wait for a call that checks share.
+/// Starts the span for a check's store call, which includes any coalescing delay.
 pub(super) fn of_store(check: &TraceSpan, store: &Store) -> Option<TraceSpan> {
     let span = check.begin("rate_limit.store")?;
     span.set("store.kind", store.kind());
@@ -47,10 +47,10 @@ pub(super) fn describe(
     }
 }
 
-/// The result of a check, in the words of the metric `rate_limit_requests_total`.
+/// Returns the check's result, using the label values of `rate_limit_requests_total`.
 fn status(decision: &Decision) -> &'static str {
     let has_failed = matches!(decision.reason, Some(Reason::StoreUnavailable | Reason::Overload));
-    // `degrade` compares with the known counts. The other modes answer without them.
+    // Only `degrade` decides from cached usage. The other modes count as errors.
     let is_weighed = |binding: usize| {
         decision.limits[binding].policy.on_store_failure == OnStoreFailure::Degrade
     };

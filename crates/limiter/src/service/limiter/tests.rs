@@ -1,4 +1,4 @@
-//! The limiter as a client in the same process uses it, over a memory store.
+//! Tests for the in-process API, using the memory store.
 
 use std::fmt::Write as _;
 

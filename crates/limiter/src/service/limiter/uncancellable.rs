@@ -1,4 +1,4 @@
-//! A future that runs to its end, even if the request that awaits it is cancelled.
+//! A future that runs to completion even if the request awaiting it is cancelled.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -8,9 +8,9 @@ use std::{
 
 use tokio::runtime::Handle;
 
-/// Runs a future in the task that awaits it, and moves it to a new task when it is dropped unfinished.
+/// Polls a future inline, and spawns it as a task if it is dropped before completion.
 ///
-/// Few requests are cancelled, so this is cheaper than a task for each. Its output is `None` if the future has panicked.
+/// Cancellation is rare, so this is cheaper than always spawning. Yields `None` if the future panics.
 pub(super) struct Uncancellable<F: Future<Output: Send> + Send + 'static>(Option<Pin<Box<F>>>);
 
 impl<F: Future<Output: Send> + Send + 'static> Uncancellable<F> {

@@ -1,4 +1,4 @@
-//! Changes of counts after the fact: reports, settlements and refunds.
+//! After-the-fact usage updates: reports, settlements and refunds.
 
 use tidegate_core::{
     check::{
@@ -84,7 +84,7 @@ impl Limiter {
         let subject = CheckSubject { attributes, cost: cost.min(MAX_COST - 1) };
         let now = inner.clock.now();
         let options = CheckOptions { idempotency_key, limits, ..CheckOptions::default() };
-        // A refund has the bounds of a check.
+        // Refunds are subject to the same bounds as checks.
         CheckLimits::find(&policies, &secret, &[subject], &options)?;
         let planned =
             inner.engine.plan_caller_refund(&policies, &secret, now, &subject, window, &options);
@@ -138,7 +138,7 @@ impl Limiter {
         self.send_if_started(op, priority, command).await.into_result().map_err(|error| error.kind)
     }
 
-    /// Runs a refund. A task owns its ticket.
+    /// Runs a refund in a task, so that it completes even if this future is dropped.
     pub(super) async fn run_refund(
         &self,
         command: StoreCommand,
@@ -175,7 +175,7 @@ impl Limiter {
             self.0.engine.plan_import(self.0.clock.now(), purpose, limit, anchor, window_id)?;
         let op = if purpose == Purpose::Report { "report" } else { "usage" };
 
-        // A task owns the ticket, so that a write is replicated even if the import is canceled.
+        // Spawned so that the write is replicated even if the import is canceled.
         let limiter = self.clone();
         let task = tokio::spawn(async move {
             let result = limiter.call_if_started(op, CallPriority::FailsOpen, &command).await;
@@ -194,7 +194,7 @@ impl Limiter {
         mut step: UpdateStep,
     ) -> Result<Settlement, SettleError> {
         let limiter = self.clone();
-        // The task owns the ticket.
+        // Spawned so that the pending call completes even if this future is dropped.
         let task = tokio::spawn(async move {
             let inner = &limiter.0;
             loop {

@@ -10,10 +10,10 @@ use tokio::time::sleep;
 use super::{Limiter, LimiterDecision, decide::IncomingCheck};
 use crate::service::CheckError;
 
-/// With less time for its last decision, a check might end as if the store had failed.
+/// Minimum time for the final attempt. With less, it could time out and look like a store failure.
 const MIN_STORE_TIME: Duration = Duration::from_millis(10);
 
-/// A permit of the waiting room. A request that is cancelled frees it too.
+/// A slot in the wait queue, released on drop.
 struct WaitPermit<'a> {
     room: &'a Mutex<WaitQueue>,
     waiter: Option<Waiter>,
@@ -28,8 +28,8 @@ impl Drop for WaitPermit<'_> {
 }
 
 impl Limiter {
-    /// Decides a refused check again until it passes, or may wait no longer. `deadline` is its client's, if known.
-    /// `check.now` becomes the start of the last decision, so that the node's latency does not include the wait.
+    /// Retries a denied check until it is allowed or its wait expires. `deadline` is the client's deadline, if known.
+    /// `check.now` is advanced to the last attempt, so latency metrics exclude the wait.
     pub(super) async fn wait_for_units(
         &self,
         check: &mut IncomingCheck<'_>,
@@ -39,13 +39,13 @@ impl Limiter {
         let inner = &self.0;
         let now = self.0.clock.now();
         let left = deadline.map(|all| all.saturating_sub(clock::duration(now.since(check.now))));
-        // The last decision needs time too.
+        // Leave time for the final attempt.
         let for_store = left.map_or(inner.deadline, |left| inner.deadline.min(left / 4));
         let has_time = for_store >= MIN_STORE_TIME.min(inner.deadline);
         let within = left.map_or(MAX_WAIT, |left| clock::span(left.saturating_sub(for_store)));
         let entry = has_time.then(|| inner.waiting.lock().enter(&denial.0, now, within));
         let Some((waiter, mut pause)) = entry.flatten() else {
-            // Otherwise a `wait` that is much too short would show in no metric.
+            // Count this, or a `wait` that is far too short would be invisible in metrics.
             inner.metrics.events.waited[usize::from(false)].inc();
             return Ok(denial);
         };

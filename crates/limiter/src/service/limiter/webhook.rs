@@ -1,4 +1,4 @@
-//! Checks the delivery of a webhook, apart from the requests of users.
+//! Rate-limits webhook deliveries separately from user requests.
 
 use std::sync::Arc;
 
@@ -13,8 +13,8 @@ use super::Limiter;
 const ATTRIBUTE: &str = "webhook";
 
 impl Limiter {
-    /// Checks and charges one delivery. Only policies whose `match` names the attribute `webhook` apply. A policy for
-    /// all requests would count deliveries together with anonymous users.
+    /// Checks and charges one delivery. Only policies that match on the `webhook` attribute apply, since a catch-all
+    /// policy would lump deliveries in with anonymous users.
     #[doc(hidden)]
     pub async fn check_delivery(&self, sender: &str) -> Decision {
         let policies = self.policies();

@@ -1,6 +1,6 @@
-//! The metrics of Envoy's rate-limit service, under the names of envoyproxy/ratelimit.
+//! Envoy rate limit service metrics, named as in envoyproxy/ratelimit.
 //!
-//! Those names of counters lack `_total`.
+//! For compatibility, those counter names have no `_total` suffix.
 
 use std::{
     collections::HashMap,
@@ -23,7 +23,7 @@ use tidegate_core::{
 use super::{ReloadResult, histogram};
 use crate::telemetry::MetricsSample;
 
-/// The most combinations of domain and keys. Further ones count together, since a client may choose their values.
+/// Cardinality limit, since clients may control label values. Any further series are aggregated into one.
 const MAX_SERIES: usize = 10_000;
 /// The longest domain, key or value in a label, in bytes.
 const MAX_TEXT_BYTES: usize = 256;
@@ -35,7 +35,7 @@ const METHOD: (&str, &str) = ("grpc_method", "ShouldRateLimit");
 /// The counters of each series, in the order of [`hits_of`].
 const KINDS: [(&str, &str); 5] = [
     ("total_hits", "Costs of descriptors"),
-    ("within_limit", "Costs that their limit had room for"),
+    ("within_limit", "Costs within the limit"),
     ("near_limit", "Costs between the near-limit threshold and the limit"),
     ("over_limit", "Costs beyond the limit"),
     ("shadow_mode", "Costs beyond a limit in shadow mode"),
@@ -43,7 +43,7 @@ const KINDS: [(&str, &str); 5] = [
 
 type HitCounts = [AtomicU64; KINDS.len()];
 
-/// What a node counts about calls of Envoy's rate-limit service. Nothing is exported until that service is on.
+/// Metrics for the Envoy rate limit service. Only exported when that service is enabled.
 #[derive(Default)]
 pub struct EnvoyMetrics {
     is_on: AtomicBool,
@@ -54,9 +54,9 @@ pub struct EnvoyMetrics {
     errors: Counter,
     /// Calls that passed only because of `envoy.shadow`.
     pub(crate) shadowed_calls: Counter,
-    /// Reports of refused costs that the node had no room for.
+    /// Reports of denied costs that were dropped for lack of capacity.
     pub(crate) lost_reports: Counter,
-    /// Calls with negative hits that the store did not answer.
+    /// Calls with negative hits that got no response from the store.
     pub(crate) lost_refunds: Counter,
     loads: Counter,
     rejected_loads: Counter,
@@ -72,19 +72,19 @@ impl Default for ResponseTime {
         let seconds = family.get_or_create_owned(&[METHOD]);
         let mut registry = Registry::default();
         let name = "ratelimit_service_response_time_seconds";
-        registry.register(name, "Time to answer a call", family);
+        registry.register(name, "Call latency", family);
         Self(seconds, registry)
     }
 }
 
 impl EnvoyMetrics {
-    /// Exports the metrics from now on. Use above this part of a limit, in millionths, is near it.
+    /// Enables these metrics, with the near-limit threshold given in millionths of a limit.
     pub fn turn_on(&self, near_limit_per_million: u32) {
         self.near_limit_per_million.store(near_limit_per_million.into(), Relaxed);
         self.is_on.store(true, Relaxed);
     }
 
-    /// Counts a call, and the time until its answer or its error.
+    /// Records a call and its latency.
     pub fn count_call(&self, elapsed: Duration, has_failed: bool) {
         self.calls.inc();
         if has_failed {
@@ -166,7 +166,7 @@ impl EnvoyMetrics {
         let help = "Calls that failed";
         let labels = [("err_type", "service_error")];
         add("ratelimit_service_should_rate_limit_error", help, &labels, &self.errors);
-        let help = "Descriptors that were put in force";
+        let help = "Successful descriptor loads";
         add("ratelimit_service_config_load_success", help, &[], &self.loads);
         let help = "Descriptors that were rejected";
         add("ratelimit_service_config_load_error", help, &[], &self.rejected_loads);
@@ -174,18 +174,18 @@ impl EnvoyMetrics {
         add("ratelimit_service_global_shadow_mode", help, &[], &self.shadowed_calls);
         out.counter(
             "tidegate_envoy_lost_reports",
-            "Costs of refused calls that could not be counted",
+            "Costs of denied calls that could not be counted",
             self.lost_reports.get(),
         );
         out.counter(
             "tidegate_envoy_lost_refunds",
-            "Calls with negative hits that the store did not answer",
+            "Calls with negative hits that got no response from the store",
             self.lost_refunds.get(),
         );
         encode_registry(&mut out.0, &self.response_time.1).expect("a string takes every text");
     }
 
-    /// The counters by their names for StatsD, one a line, as `/stats` of envoyproxy/ratelimit has them.
+    /// Renders the counters under their StatsD names, in the format of envoyproxy/ratelimit's `/stats`.
     pub fn stats(&self) -> String {
         let mut text = String::new();
         for (name, counter) in [
@@ -208,7 +208,7 @@ impl EnvoyMetrics {
     }
 }
 
-/// Writes the name of a series. It has only printable ASCII that needs no escape: other bytes become `_`.
+/// Writes a series name, replacing any byte that is not printable ASCII or needs escaping with `_`.
 fn write_name(name: &mut Vec<u8>, domain: &str, labels: [DescriptorEntry<'_>; 2]) {
     let append = |name: &mut Vec<u8>, text: &[u8]| {
         let is_plain = |byte: u8| matches!(byte, b' '..=b'~') && !matches!(byte, b'"' | b'\\');
@@ -231,12 +231,12 @@ fn write_name(name: &mut Vec<u8>, domain: &str, labels: [DescriptorEntry<'_>; 2]
     }
 }
 
-/// What a descriptor adds to each of [`KINDS`].
+/// Returns a descriptor's contribution to each of [`KINDS`].
 fn hits_of(state: &DescriptorUsage, near_limit_per_million: u64) -> [u64; KINDS.len()] {
     let DescriptorUsage { cost, used_before, is_over, .. } = *state;
     let limit = u64::from(state.rate.quota);
     let used_after = used_before.saturating_add(cost);
-    // A forecast or a failed store may refuse a cost that the counts have room for.
+    // A forecast or store failure can deny a request that is within the limit.
     let is_denied_early = is_over && used_after <= limit;
     let over = if is_denied_early { cost } else { used_after.saturating_sub(limit).min(cost) };
     let near_from = limit * near_limit_per_million / 1_000_000;

@@ -1,6 +1,6 @@
 //! Counters whose series do not depend on the policies.
 //!
-//! All series exist from the start: an alert on an increase misses the first event of a series that begins with it.
+//! Every series starts at zero, so that an alert on an increase catches the first event.
 
 use prometheus_client::metrics::counter::Counter;
 use tidegate_core::store_guard::StoreFailure;
@@ -11,46 +11,46 @@ use crate::telemetry::{LabelPair, MetricsSample};
 /// The result of a reload of the policies or the certificates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReloadResult {
-    /// The new ones are in force.
+    /// The new version is active.
     Loaded,
-    /// They are wrong; the old ones stay in force.
+    /// The new version is invalid, and the old one remains active.
     Rejected,
 }
 
-/// What an ambiguous header says about a request that a gateway passes on.
+/// The request property that an ambiguous gateway header describes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HeaderMeaning {
-    /// Its path.
+    /// The request path.
     Route,
-    /// Its method.
+    /// The request method.
     Method,
-    /// Its caller's identity.
+    /// The caller's identity.
     Identity,
 }
 
-/// The result of verifying the token of a client.
+/// The result of verifying a client's token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TokenResult {
-    /// It proves who the client is.
+    /// The token is valid.
     Valid,
-    /// There is none.
+    /// No token was sent.
     Missing,
-    /// It proves nothing.
+    /// The token failed verification.
     Invalid,
-    /// It was valid once.
+    /// The token has expired.
     Expired,
 }
 
-/// What became of a finished span.
+/// The export result of a finished span.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SpanResult {
-    /// The collector has taken it.
+    /// The collector accepted the span.
     Exported,
-    /// The queue was full, or the collector has not taken it.
+    /// The queue was full, or the export failed.
     Dropped,
 }
 
-/// An array has one counter for each value of a label, in the order of its enum, or for `false` and `true`.
+/// Arrays hold one counter per label value, indexed by enum discriminant or `bool`.
 #[derive(Default)]
 pub(crate) struct EventCounters {
     /// Checks that no policy applied to.
@@ -72,12 +72,12 @@ pub(crate) struct EventCounters {
 }
 
 impl Metrics {
-    /// Counts a request that was refused because of an ambiguous header.
+    /// Counts a request rejected because of an ambiguous header.
     pub fn ambiguous_request(&self, header: HeaderMeaning) {
         self.events.ambiguous[header as usize].inc();
     }
 
-    /// Counts a request whose `X-Forwarded-For` was ignored, since it came from no trusted proxy.
+    /// Counts a request whose `X-Forwarded-For` was ignored because the peer is not a trusted proxy.
     pub fn untrusted_forwarded(&self) {
         self.events.untrusted_forwarded.inc();
     }
@@ -87,7 +87,7 @@ impl Metrics {
         self.events.unsupported_by_gateway.inc();
     }
 
-    /// Counts a request by the token of its client.
+    /// Counts a token verification.
     pub fn count_token(&self, result: TokenResult) {
         self.events.tokens[result as usize].inc();
     }
@@ -97,7 +97,7 @@ impl Metrics {
         self.events.spans[result as usize].clone()
     }
 
-    /// Counts a call to the store without a usable answer.
+    /// Counts a failed store call.
     pub(crate) fn store_failed(&self, failure: StoreFailure) {
         if let Some(index) = StoreFailure::ALL.iter().position(|kind| *kind == failure) {
             self.events.store_errors[index].inc();
@@ -134,7 +134,7 @@ impl EventCounters {
         );
         out.counters(
             "tidegate_waited_checks",
-            "Checks under a `wait` that needed units from another region, by their answer",
+            "Checks under a `wait` that needed units from another region, by result",
             series("result", ["denied", "allowed"], &self.waited),
         );
         out.counters(
@@ -144,7 +144,7 @@ impl EventCounters {
         );
         out.counters(
             "tidegate_ambiguous_requests",
-            "Requests from gateways refused because a header was given twice, or two headers differed",
+            "Requests from gateways rejected because a header was given twice, or two headers differed",
             series("header", ["route", "method", "identity"], &self.ambiguous),
         );
         out.counter(
@@ -159,14 +159,14 @@ impl EventCounters {
         );
         out.counters(
             "tidegate_tokens",
-            "Requests from gateways by the token of their client",
+            "Requests from gateways by token verification result",
             series("result", ["valid", "missing", "invalid", "expired"], &self.tokens),
         );
         let spans = series("result", ["exported", "dropped"], &self.spans);
-        out.counters("tidegate_spans", "Spans of sampled requests by what became of them", spans);
+        out.counters("tidegate_spans", "Spans of sampled requests by export result", spans);
         out.counters(
             "tidegate_store_errors",
-            "Calls to the regional store without a usable answer",
+            "Failed calls to the regional store",
             series("kind", StoreFailure::ALL.map(StoreFailure::name), &self.store_errors),
         );
         let reloads = series("result", ["loaded", "rejected"], &self.policy_reloads);

@@ -1,4 +1,4 @@
-//! Metrics under their documented names. No label holds what a caller sent, unless a file of descriptors says so.
+//! Prometheus metrics. Labels never contain client-supplied values, unless a descriptor file opts in.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -38,7 +38,7 @@ const BUCKETS: [f64; 15] = [
     0.05, 0.1, 0.25, 1.0,
 ];
 
-/// The operations of the store, by which its response times are labelled.
+/// Values of the `op` label on the store latency histogram.
 const STORE_OPS: [&str; 11] = [
     "check",
     "report",
@@ -56,7 +56,7 @@ const STORE_OPS: [&str; 11] = [
 /// The results of a limit's verdict on a check.
 const RESULTS: [&str; 4] = ["allowed", "denied", "shadow_denied", "error"];
 
-/// What a node counts about its work. Every method may be called from any thread.
+/// A node's metrics. Safe to update from any thread.
 pub struct Metrics {
     /// The metrics of Envoy's rate-limit service.
     pub envoy: EnvoyMetrics,
@@ -72,10 +72,10 @@ pub struct Metrics {
     unknown_tiers: Family<PolicyLabels, Counter>,
     missing_anchors: Family<PolicyLabels, Counter>,
     policy_info: Family<[(&'static str, String); 1], Gauge>,
-    /// Requests in all, and by policy. They are not exported.
+    /// Request counts, in total and by policy. Not exported to Prometheus.
     all_requests: RequestCounters,
     by_policy: Family<PolicyLabels, RequestCounters>,
-    /// The counters of each limit in force, so that a check looks up a number, not labels.
+    /// Counters for each active limit, keyed by ID to avoid label lookups on the hot path.
     limits: ArcSwap<BTreeMap<LimitId, LimitCounters>>,
 }
 
@@ -83,7 +83,7 @@ pub struct Metrics {
 struct VerdictLabels {
     policy: Arc<str>,
     limit: Arc<str>,
-    /// The tier whose quota applied; empty if it was that of no tier.
+    /// The tier whose quota applied, or empty for the default quota.
     tier: Arc<str>,
     result: &'static str,
 }
@@ -106,12 +106,12 @@ struct LimitCounters {
     by_tier: Vec<(Arc<str>, VerdictCounters)>,
     exceeded: Counter,
     near_limit: Counter,
-    /// Requests without an identity, by the policy of this limit.
+    /// Anonymous requests. Shared by all limits in the policy.
     anonymous: Counter,
-    /// Requests with an unknown tier, and without a valid date, by the policy of this limit.
+    /// Requests with an unknown tier. Shared by all limits in the policy, as is `missing_anchors`.
     unknown_tiers: Counter,
     missing_anchors: Counter,
-    /// All requests of the policy of this limit.
+    /// Request counts for this limit's policy.
     of_policy: RequestCounters,
 }
 
@@ -125,7 +125,7 @@ impl Default for Metrics {
 }
 
 impl Metrics {
-    /// Everything at zero.
+    /// Creates the metrics with all counters at zero.
     pub fn new() -> Self {
         let mut registry = Registry::default();
         let all = &mut registry;
@@ -134,7 +134,7 @@ impl Metrics {
         all.register("rate_limit_check_seconds", help, check_seconds.clone());
         let by_op = Family::new_with_constructor(histogram as fn() -> Histogram);
         let store_seconds = STORE_OPS.map(|op| (op, by_op.get_or_create_owned(&[("op", op)])));
-        let help = "Time that the regional store took to answer a call";
+        let help = "Latency of calls to the regional store";
         all.register("rate_limit_store_seconds", help, by_op);
         // The library appends `_total` to the names of counters.
         Self {
@@ -166,7 +166,7 @@ impl Metrics {
                 "tidegate_missing_anchors",
                 "Checks and reports without a valid date for a limit's anchor",
             ),
-            policy_info: declare(all, "tidegate_policy_info", "The policies in force"),
+            policy_info: declare(all, "tidegate_policy_info", "The active policies"),
             check_seconds,
             store_seconds,
             all_requests: RequestCounters::default(),
@@ -176,7 +176,7 @@ impl Metrics {
         }
     }
 
-    /// Counts one check, once: the verdicts of its limits, and the time from its arrival to its decision.
+    /// Records a check's verdicts and latency. Call it once per check.
     pub fn observe(&self, decision: &Decision, elapsed: Duration) {
         self.check_seconds.observe(elapsed.as_secs_f64());
         let failed = matches!(decision.reason, Some(Reason::StoreUnavailable | Reason::Overload));
@@ -187,14 +187,13 @@ impl Metrics {
         let mut policy = None;
         let mut has_denied = false;
         for verdict in &decision.limits {
-            // A check that was decided by replaced policies counts if its limit still exists. Otherwise it would reopen
-            // an ended series for good.
+            // Skip limits that a reload has removed, or their series would be recreated and never cleaned up.
             let Some(counters) = limits.get(&verdict.limit().id) else { continue };
             counters.count(verdict, failed);
             if decision.allowed && verdict.allowed && !failed && is_near_limit(verdict) {
                 counters.near_limit.inc();
             }
-            // Once for all limits of a policy.
+            // Count once per policy, not once per limit.
             let (own, _) = verdict.policy.without_credit(verdict.index);
             let is_first = policy.replace(own).is_none_or(|before| !Arc::ptr_eq(before, own));
             if is_first && verdict.is_anonymous {
@@ -234,8 +233,8 @@ impl Metrics {
         }
     }
 
-    /// Exports which policies are in force, from the start and after each reload. Series of removed limits end, so that
-    /// reloads do not pile them up.
+    /// Registers the active policies at startup and after each reload. Series for removed limits are deleted so that
+    /// they don't accumulate.
     pub(crate) fn set_active_policies(&self, policies: &PolicySet) {
         self.policy_info.clear();
         self.policy_info.get_or_create(&[("hash", policies.hash.to_string())]).set(1);
@@ -316,16 +315,16 @@ impl LimitLabels {
 }
 
 impl LimitCounters {
-    /// Counts one verdict; `failed`: the store did not answer.
+    /// Counts one verdict. `failed` is true if the store did not respond.
     fn count(&self, verdict: &LimitVerdict, failed: bool) {
-        // Only `degrade` compares with the known counts; the other modes answer without them.
+        // Only `degrade` decides from cached usage. The other modes count as errors.
         let has_counts = verdict.limit().algorithm != Algorithm::Concurrency;
         let unweighed =
             failed && !(has_counts && verdict.policy.on_store_failure == OnStoreFailure::Degrade);
         let (policy, index) = verdict.policy.without_credit(verdict.index);
         let tier = policy.tier_of(index);
         let of_tier = self.by_tier[1..].iter().find(|(name, _)| **name == *tier);
-        // A tier that new policies have removed counts with the rest.
+        // A tier removed by a reload is counted under the default.
         let (_, [allowed, denied, shadow_denied, error]) = of_tier.unwrap_or(&self.by_tier[0]);
         let result = match (unweighed, verdict.allowed, verdict.policy.shadow) {
             (true, ..) => error,
@@ -345,14 +344,14 @@ fn is_near_limit(verdict: &LimitVerdict) -> bool {
     verdict.used >= verdict.remaining.saturating_mul(4)
 }
 
-/// Turns the library's OpenMetrics text into the older format, which every tool reads: there, a
-/// counter is declared by the name that its samples bear, with `_total`.
+/// Converts OpenMetrics text to the more widely supported Prometheus format, in which counter declarations include the
+/// `_total` suffix.
 fn plain_text(open_metrics: &str) -> String {
     let mut text = String::with_capacity(open_metrics.len() + 512);
     let mut lines = open_metrics.lines().peekable();
     while let Some(line) = lines.next() {
         let declared = match line.strip_prefix("# HELP ") {
-            // The next line says of what type it is.
+            // The metric type is on the next line.
             Some(help) => {
                 lines.peek().is_some_and(|next| next.ends_with(" counter")).then_some(help)
             }

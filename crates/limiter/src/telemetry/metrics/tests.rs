@@ -40,7 +40,7 @@ fn policies(names: &[(&str, bool)]) -> PolicySet {
     set
 }
 
-/// A decision of every limit in `set`, of which those in `full` refuse.
+/// Returns a decision over every limit in `set`, in which the policies in `full` deny.
 fn decision(set: &PolicySet, full: &[&str], reason: Option<Reason>) -> Decision {
     let verdict = |policy: &Arc<Policy>| {
         let mut verdict = LimitVerdict::new(policy.clone(), 0, Caller([1, 2]));
@@ -119,7 +119,7 @@ fn admitted_checks_are_near_the_limit_from_four_fifths_on() {
         decision.limits[0].remaining = 10 - used;
         metrics.observe(&decision, Duration::ZERO);
     }
-    // Another limit has refused this one.
+    // This request was denied by another limit.
     let mut denied = decision(&set, &[], Some(Reason::Limit));
     (denied.allowed, denied.limits[0].remaining) = (false, 0);
     metrics.observe(&denied, Duration::ZERO);
@@ -138,7 +138,7 @@ fn series_of_limits_that_are_gone_end_and_others_go_on() {
     assert!(!text.contains(r#"policy="old""#), "{text}");
     assert!(text.contains(r#"rate_limit_exceeded_total{policy="kept",limit="hourly"} 1"#));
     assert!(text.contains(r#"rate_limit_exceeded_total{policy="new",limit="hourly"} 0"#));
-    // A check that was under way when the policies changed is still counted.
+    // A check that was in flight during the reload is still counted.
     metrics.observe(&decision(&before, &["kept"], None), Duration::ZERO);
     let lines = lines(&metrics, MetricsSample::default());
     assert_has(&lines, r#"rate_limit_exceeded_total{policy="kept",limit="hourly"} 2"#);
@@ -237,7 +237,7 @@ fn a_policy_counts_only_its_own_refusals_and_keeps_them_over_a_reload() {
     metrics.observe(&decision(&set, &[], None), Duration::ZERO);
     let mut denial = decision(&set, &["b"], Some(Reason::Limit));
     denial.allowed = false;
-    // Two limits of one policy have no room.
+    // Two limits in the same policy deny.
     denial.limits.push(denial.limits[1].clone());
     metrics.observe(&denial, Duration::ZERO);
     metrics.set_active_policies(&set);

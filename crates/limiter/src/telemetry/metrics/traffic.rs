@@ -9,16 +9,16 @@ use tidegate_core::policy::Policy;
 
 use super::Metrics;
 
-/// How many requests were admitted and refused since the node's start.
+/// Requests allowed and denied since startup.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Encode, Decode)]
 pub struct RequestCounts {
     /// Admitted requests.
     pub allowed: u64,
-    /// Refused requests. A policy counts only those that one of its own limits had no room for.
+    /// Denied requests. A policy counts only those denied by its own limits.
     pub denied: u64,
 }
 
-/// How full a limit was for the requests since the node's start.
+/// Request counts for one limit since startup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Encode, Decode)]
 pub struct LimitTraffic {
     /// The limit's name.
@@ -27,7 +27,7 @@ pub struct LimitTraffic {
     pub checks: u64,
     /// Admitted requests after which at least 80 % of it was used.
     pub near: u64,
-    /// Requests that it had no room for, also in shadow mode.
+    /// Requests that exceeded the limit, including in shadow mode.
     pub exceeded: u64,
 }
 
@@ -45,19 +45,19 @@ impl RequestCounters {
 }
 
 impl Metrics {
-    /// All requests that this node has decided, also those without a policy.
+    /// Returns this node's total request counts, including requests that matched no policy.
     pub fn all_requests(&self) -> RequestCounts {
         self.all_requests.get()
     }
 
-    /// The requests of a policy in force.
+    /// Returns the request counts for an active policy.
     pub fn requests_of(&self, policy: &Policy) -> RequestCounts {
         let limits = self.limits.load();
         let counters = policy.limits.first().and_then(|limit| limits.get(&limit.id));
         counters.map(|counters| counters.of_policy.get()).unwrap_or_default()
     }
 
-    /// The requests of each limit of a policy in force.
+    /// Returns the request counts for each limit in an active policy.
     pub fn limits_of(&self, policy: &Policy) -> Vec<LimitTraffic> {
         let limits = self.limits.load();
         let traffic = policy.limits.iter().filter_map(|limit| {

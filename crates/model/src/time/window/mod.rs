@@ -4,15 +4,14 @@ use alloc::{format, string::String};
 
 use super::{Anchor, CalendarUnit, ClusterTime, Micros, WindowId, Zone, calendar::MAX_WINDOW_ID};
 
-/// How time is divided into windows: by a length, or by a unit of the calendar in a time zone.
+/// Divides time into windows, either of a fixed length or by a calendar unit in a time zone.
 ///
-/// Windows cover time without gap or overlap. By a length, window *n* is the time from `n * length` to `(n + 1) *
-/// length` since 1970. By a unit, it is the *n*th day, week or month of local dates, and begins with the first instant
-/// whose date is in it. Window 0 begins with 1970, wherever that falls. If a zone has skipped a date, the window of
-/// that day is empty: it begins when the next one does, and holds no instant.
+/// Windows have no gaps or overlaps. With a fixed length, window *n* runs from `n * length` to `(n + 1) * length` since
+/// 1970. With a calendar unit, it is the *n*th local day, week, month or year, and starts at the first instant whose
+/// date falls in it. Window 0 always starts at the Unix epoch. A date that a zone skipped has an empty window.
 ///
-/// An [anchored](Self::anchored) month or year begins on each caller's own day, and has the number of the month or year
-/// in which it begins. So every caller is in the calendar's window or in the one before, whatever its anchor.
+/// An [anchored](Self::anchored) month or year starts on each caller's anchor day, and takes the ID of the calendar
+/// period in which it starts. Every caller is therefore in either the current calendar window or the previous one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Window(WindowKind);
 
@@ -26,11 +25,11 @@ enum WindowKind {
 /// The day on which a unit of the calendar begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum FirstDay {
-    /// The calendar's, for all callers.
+    /// The first day of the calendar period, for all callers.
     Fixed,
-    /// Each caller's own, which is not known here. Numbers and bounds are the calendar's.
+    /// A per-caller anchor that is not known here. IDs and bounds follow the calendar.
     AnyAnchor,
-    /// One caller's own.
+    /// A specific caller's anchor.
     Anchor(Anchor),
 }
 
@@ -45,12 +44,12 @@ impl Window {
         (Self::MIN..=Self::MAX).contains(&length).then_some(Self(WindowKind::Length(length)))
     }
 
-    /// A window that is a unit of the calendar, by the dates of a zone.
+    /// Creates a calendar window in the given time zone.
     pub const fn calendar(unit: CalendarUnit, zone: Zone) -> Self {
         Self(WindowKind::Calendar(unit, zone, FirstDay::Fixed))
     }
 
-    /// These windows, begun on each caller's own day. `None` unless they are months or years.
+    /// Makes windows start on each caller's anchor day. Returns `None` unless they are months or years.
     pub const fn anchored(self) -> Option<Self> {
         match self.0 {
             WindowKind::Calendar(unit @ (CalendarUnit::Month | CalendarUnit::Year), zone, _) => {
@@ -60,12 +59,12 @@ impl Window {
         }
     }
 
-    /// Whether its windows begin on each caller's own day.
+    /// Whether windows start on each caller's anchor day.
     pub const fn is_anchored(self) -> bool {
         matches!(self.0, WindowKind::Calendar(.., FirstDay::AnyAnchor | FirstDay::Anchor(_)))
     }
 
-    /// The windows of a caller with this anchor. Without one, or if they are not anchored, they stay as they are.
+    /// Applies a caller's anchor. Has no effect if `anchor` is `None` or the window is not anchored.
     #[must_use]
     #[inline]
     pub const fn at_anchor(self, anchor: Option<Anchor>) -> Self {
@@ -77,7 +76,7 @@ impl Window {
         }
     }
 
-    /// The windows as their limit has them, without a caller's anchor.
+    /// Removes the caller's anchor, returning the window as the limit defines it.
     #[inline]
     pub const fn for_any_anchor(self) -> Self {
         match self.0 {
@@ -88,14 +87,14 @@ impl Window {
         }
     }
 
-    /// The latest that these windows can be. That differs only if they are anchored, and the anchor is not known.
+    /// Assumes the latest possible anchor. Has no effect unless the window is anchored and the anchor is unknown.
     #[must_use]
     #[inline]
     pub const fn latest(self) -> Self {
         self.at_anchor(Some(Anchor::LATEST))
     }
 
-    /// The length of all its windows; `None` for units of the calendar, which differ.
+    /// The fixed length, or `None` for calendar windows, whose lengths vary.
     pub const fn length(self) -> Option<Micros> {
         match self.0 {
             WindowKind::Length(length) => Some(length),
@@ -103,7 +102,7 @@ impl Window {
         }
     }
 
-    /// The unit and the zone, if it is a calendar's.
+    /// The unit and time zone of a calendar window.
     pub const fn unit(self) -> Option<(CalendarUnit, Zone)> {
         match self.0 {
             WindowKind::Length(_) => None,
@@ -127,7 +126,7 @@ impl Window {
         }
     }
 
-    /// The number of the window that holds `now`.
+    /// The ID of the window containing `now`.
     pub fn id_at(self, now: ClusterTime) -> WindowId {
         match self.0 {
             WindowKind::Length(length) => WindowId(now.0 / length.0),
@@ -162,7 +161,7 @@ impl Window {
         self.start(window_id.next())
     }
 
-    /// Until when counts of the window that ends at `end` are kept: as long as the window that begins there.
+    /// When the counts of the window ending at `end` expire, which is the end of the following window.
     pub fn kept_until(self, end: ClusterTime) -> ClusterTime {
         match self.0 {
             WindowKind::Length(length) => end + length,
@@ -170,12 +169,12 @@ impl Window {
         }
     }
 
-    /// Its part in the number of a limit's shape: a length in µs, or unit and zone.
+    /// The window's input to the limit ID hash: a length in µs, or a unit and zone.
     pub fn spec(self) -> String {
         match self.0 {
             WindowKind::Length(length) => format!("{}", length.0),
             WindowKind::Calendar(unit, zone, _) => {
-                // With the calendar's counts, a new anchor would make last month a caller's running period.
+                // Keep anchored counts separate, or adding an anchor could make last month's usage count as current.
                 let anchored = if self.is_anchored() { " anchored" } else { "" };
                 format!("{} {}{anchored}", unit.as_str(), zone.name())
             }

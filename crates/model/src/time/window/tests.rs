@@ -1,4 +1,4 @@
-//! Windows by length, and by days, weeks and months, which are compared with another calendar.
+//! Fixed-length and calendar windows, checked against jiff.
 
 use alloc::vec::Vec;
 
@@ -75,8 +75,7 @@ fn first_date(unit: CalendarUnit, window_id: u64) -> Date {
     .expect("in range")
 }
 
-/// When a date begins, by jiff's rules: with its midnight, the first if it comes twice; and where there is none, with
-/// the change of clocks that has left it out.
+/// When a date starts according to jiff: at its first midnight, or at the transition that skipped midnight.
 fn begins(zone: &TimeZone, date: Date) -> ClusterTime {
     let midnight = zone.to_ambiguous_timestamp(date.at(0, 0, 0, 0));
     let is_left_out = matches!(midnight.offset(), AmbiguousOffset::Gap { .. });
@@ -125,7 +124,7 @@ fn check(unit: CalendarUnit, zone: &str) {
         assert_eq!(window.start(window_id.next()), ends);
         assert_eq!(window.length_of(window_id), ends.since(starts));
         assert!(starts <= ends, "{zone} {unit:?} {window_id:?}");
-        // Also where the clocks go back behind its beginning.
+        // Include instants after clocks fall back across the start of the window.
         let minutes = [0, 1, 20, 45, 70, 130, 200].map(|n| Micros::from_secs(60 * n));
         let within = minutes.into_iter().map(|after| starts + after).filter(|at| *at < ends);
         for instant in within.chain((starts < ends).then(|| ends - Micros::new(1))) {
@@ -159,13 +158,13 @@ fn days_have_the_hours_that_clocks_give_them() {
         ("America/New_York", "2026-11-01T18:00:00Z", 25),
         ("UTC", "2027-03-28T12:00:00Z", 24),
         ("Antarctica/Troll", "2027-03-28T12:00:00Z", 22),
-        // The midnight that did not exist: the day before is whole, and it lacks an hour itself.
+        // A skipped midnight shortens the new day, not the previous one.
         ("America/Sao_Paulo", "2018-11-03T15:00:00Z", 24),
         ("America/Sao_Paulo", "2018-11-04T15:00:00Z", 23),
         ("America/Sao_Paulo", "2018-02-17T15:00:00Z", 25),
         ("Africa/Cairo", "2026-04-24T12:00:00Z", 23),
         ("Asia/Beirut", "2026-03-29T12:00:00Z", 23),
-        // The date came back for an hour at 0:01: it had begun, and the new one lasts on.
+        // Clocks fell back across midnight at 0:01. The new day had already started, so it gets the extra hour.
         ("America/St_Johns", "2010-11-06T15:00:00Z", 24),
         ("America/St_Johns", "2010-11-07T15:00:00Z", 25),
     ] {
@@ -210,9 +209,9 @@ fn a_date_that_a_zone_has_left_out_is_an_empty_window() {
     assert_eq!(window.id_at(change), left_out.next());
     assert_eq!((window.start(left_out), window.end(left_out)), (change, change));
     assert_eq!(window.length_of(left_out), Micros::ZERO);
-    // What is kept is kept as long as the day that comes.
+    // Retention extends through the next non-empty day.
     assert_eq!(window.kept_until(change), change + hours(24));
-    // The week had six days, and the year as well.
+    // That week had only six days.
     let week = in_zone(CalendarUnit::Week, "Pacific/Apia");
     assert_eq!(week.length_of(week.id_at(change)), hours(6 * 24));
 }
@@ -265,8 +264,7 @@ fn shapes_of_windows_are_distinguished() {
 }
 
 proptest! {
-    /// In any zone, at any instant until 2100: the instant is within its window, whose ends are jiff's, and window
-    /// numbers grow with time.
+    /// In any zone until 2100, a window contains its instant, its bounds match jiff's, and window IDs are monotonic.
     #[test]
     fn an_instant_is_in_the_window_that_jiff_puts_it_in(
         zone in any::<prop::sample::Index>(),

@@ -1,5 +1,5 @@
-//! Changing a node or reading its callers needs the operators' token. Without a token, only clients on the node's own
-//! machine may do so, and not through a proxy.
+//! Admin access control. Mutations and caller data require the admin token. If none is configured, they are restricted
+//! to local, unproxied clients.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -9,14 +9,14 @@ use tidegate_system::secret::BearerToken;
 
 use crate::audit::{Actor, Role};
 
-/// How the names of headers begin that a proxy adds to a request which it forwards.
+/// Prefixes of the headers that proxies add.
 const PROXY_HEADERS: [&str; 6] =
     ["forwarded", "via", "x-forwarded-", "x-real-ip", "x-envoy-", "l5d-"];
 
-/// How the paths begin whose answers name callers.
+/// Prefixes of the paths whose responses identify callers.
 const NAMING_PATHS: [&str; 4] = ["/v1/top", "/v1/export", "/v1/callers", "/v1/policies/in-force"];
 
-/// Whether a request changes nothing, and its answer names no caller.
+/// Whether a request is read-only and exposes no callers.
 pub(super) fn is_public(request: &Parts) -> bool {
     request.method.is_safe()
         && !NAMING_PATHS.iter().any(|start| request.uri.path().starts_with(start))
@@ -36,12 +36,12 @@ pub(super) fn check(
         return Ok(Actor::new(Role::Admin, header, peer));
     }
 
-    // A client that connects to the machine's own address has that address itself. Other loopback addresses are
-    // chosen on purpose: Istio's sidecar forwards from 127.0.0.6, and adds no header to plain TCP.
+    // A local client that connects to the machine's address also uses it as its source. Other loopback addresses are
+    // not trusted: Istio's sidecar forwards from 127.0.0.6, and adds no header to plain TCP.
     let own = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST), local_address];
     if !peer.is_some_and(|peer| own.contains(&peer)) || is_forwarded(request) {
-        let detail = "only a client on the node's own machine may change something or look up a caller here, and \
-                      not through a proxy: run this there, or set `listen.admin_token_file`";
+        let detail = "without an admin token, changes and caller lookups require a local, unproxied client: \
+                      run this on the node's own machine, or set `listen.admin_token_file`";
         return Err(HttpProblem::new(StatusCode::FORBIDDEN, detail));
     }
 
@@ -53,7 +53,7 @@ pub(super) fn check(
     Ok(Actor::new(Role::Local, None, peer))
 }
 
-/// Whether a proxy has marked a request. Its client may then be anywhere.
+/// Whether the request came through a proxy, and so could be from anywhere.
 fn is_forwarded(request: &Parts) -> bool {
     let mut names = request.headers.keys();
     names.any(|name| PROXY_HEADERS.iter().any(|start| name.as_str().starts_with(*start)))

@@ -1,5 +1,5 @@
-//! The endpoints about the callers of all regions: `/v1/top`, `/v1/export`, `/v1/callers`, `/v1/credit` and `/v1/traffic`.
-//! `/v1/cluster/regions` queries all regions too.
+//! Endpoints that query all regions: `/v1/top`, `/v1/export`, `/v1/callers`, `/v1/credit`, `/v1/traffic` and
+//! `/v1/cluster/regions`.
 
 use std::{io, time::Duration};
 
@@ -36,18 +36,18 @@ use crate::{
     audit::{Actor, AuditEvent},
 };
 
-/// The time for an export's last line to leave, before its connection is broken off.
+/// Time allowed to flush a failed export's last line before aborting the connection.
 const LAST_LINE: Duration = Duration::from_millis(100);
 
 #[derive(Deserialize, utoipa::IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 struct TopQuery {
-    /// Required if there are several.
+    /// The policy name. Required if there is more than one.
     policy: Option<String>,
-    /// Required if there are several.
+    /// The limit name. Required if there is more than one.
     limit: Option<String>,
-    /// Defaults to `used`.
+    /// The metric to rank by. Defaults to `used`.
     #[serde(default)]
     #[param(inline, example = "share")]
     by: RankBy,
@@ -59,11 +59,11 @@ struct TopQuery {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 struct ExportQuery {
-    /// Required if there are several.
+    /// The policy name. Required if there is more than one.
     policy: Option<String>,
-    /// Required if there are several.
+    /// The limit name. Required if there is more than one.
     limit: Option<String>,
-    /// Defaults to `current`.
+    /// The window to export. Defaults to `current`.
     #[serde(default)]
     #[param(inline)]
     window: ExportWindow,
@@ -86,7 +86,7 @@ pub(super) fn routes<S>(queries: ClusterQueries) -> Router<S> {
         .route("/v1/top", get(top))
         .route("/v1/export", get(export))
         .route("/v1/import", post(super::import::import))
-        // As a `POST`, it keeps names out of URLs.
+        // Uses `POST` to keep names out of URLs.
         .route("/v1/callers/search", post(search))
         .route("/v1/callers/{policy}/{id}", get(caller))
         .route("/v1/callers/usage", post(super::usage::usage))
@@ -173,7 +173,7 @@ async fn top(
     if !(1..=MAX_TOP).contains(&count) {
         return Err(HttpProblem::field(
             "count",
-            format!("expected 1 to {MAX_TOP}; an export has all callers"),
+            format!("expected 1 to {MAX_TOP}; use an export to list all callers"),
         ));
     }
     let choice = LimitChoice { policy: policy.as_deref(), limit: limit.as_deref() };
@@ -274,7 +274,7 @@ async fn export(
 /// Chunks of a body.
 type Chunks = stream::BoxStream<'static, io::Result<Vec<u8>>>;
 
-/// The next lines, and the export if it goes on. `None` at its end.
+/// Returns the next lines, along with the export unless it failed. Returns `None` when it is complete.
 async fn next_lines(mut export: Export) -> Option<(Chunks, Option<Export>)> {
     let mut lines = Vec::new();
     match export.next_rows().await.transpose()? {
@@ -284,7 +284,7 @@ async fn next_lines(mut export: Export) -> Option<(Chunks, Option<Export>)> {
         }
         Err(error) => {
             add_line(&mut lines, &json!({ "error": error.to_string() }));
-            // The status is sent already. A body that ends in order would pass for a whole export.
+            // The status has already been sent, and a clean end of body would look like a complete export.
             let break_off = async move {
                 tokio::time::sleep(LAST_LINE).await;
                 Err(io::Error::other(error))

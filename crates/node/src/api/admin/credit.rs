@@ -105,7 +105,7 @@ pub(super) async fn credit(
     let mut targets =
         resolver.targets(Selector::new(name.as_deref(), id.as_deref(), &attributes)?).await?;
 
-    // A burst limit beside the quota takes no credit, so it does not make the request ambiguous.
+    // Burst limits cannot be credited, so they do not make the request ambiguous.
     if targets.iter().any(|(_, limit)| limit.algorithm == Algorithm::FixedWindow) {
         targets.retain(|(_, limit)| limit.algorithm == Algorithm::FixedWindow);
     }

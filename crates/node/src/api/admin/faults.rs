@@ -1,5 +1,5 @@
-//! `/v1/faults`: fault injection. Delays, loses or cuts what this node sends to other regions, and nothing else, to
-//! test its guarantees. Exists only if it was enabled at the start.
+//! `/v1/faults`: fault injection for testing. Delays, drops or partitions this node's traffic to other regions.
+//! Available only if enabled at startup.
 
 use axum::{Extension, body::Body, extract::State, http::StatusCode, response::Response};
 use serde::{Deserialize, Serialize};
@@ -84,7 +84,7 @@ pub(super) async fn read(State(node): AdminState) -> Result<Response, HttpProble
     injector(&*node).map(table)
 }
 
-/// Delay, drop or cut this node's traffic to a region.
+/// Delay, drop or partition this node's traffic to a region.
 ///
 /// Faults apply in one direction. Omitted fields return to the baseline: no fault, or the delays of `--wan`.
 #[utoipa::path(
@@ -102,7 +102,7 @@ pub(super) async fn set(
     let request = parse_body::<FaultChange>(&body)?.checked()?;
     // The ranges are checked, so only the region can be wrong.
     if injector.set(&request).is_err() {
-        let detail = format!("no other region is called `{}`", request.to);
+        let detail = format!("no other region is named `{}`", request.to);
         return Err(HttpProblem::new(StatusCode::NOT_FOUND, detail));
     }
 

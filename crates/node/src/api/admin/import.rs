@@ -21,9 +21,9 @@ use crate::{
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct ImportRequest {
-    /// Required if there are several.
+    /// The policy name. Required if there is more than one.
     policy: Option<String>,
-    /// Required if there are several.
+    /// The limit name. Required if there is more than one.
     limit: Option<String>,
     /// Only validates the rows.
     #[serde(default)]

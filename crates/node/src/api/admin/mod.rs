@@ -1,4 +1,4 @@
-//! The endpoints for operators, on their own listener: health, readiness, the cluster, metrics, faults, the console.
+//! The admin API: health, readiness, cluster status, metrics, fault injection and the console.
 
 use std::{future::Future, io, net::IpAddr, sync::Arc};
 
@@ -56,12 +56,12 @@ mod usage;
 #[cfg(feature = "webhooks")]
 mod webhooks;
 
-/// The status of a node, for operators. Every method but `usage` and `reset` responds from memory, without waiting.
+/// The node as seen by the admin API. All methods except `usage` and `reset` return immediately from memory.
 pub trait Admin: Send + Sync + 'static {
     /// Whether checks should be sent here.
     fn ready(&self) -> Readiness;
 
-    /// What is wrong: the `reasons` of [`Admin::ready`], each with its kind.
+    /// Returns the `reasons` of [`Admin::ready`], each with its kind.
     fn problems(&self) -> Vec<NodeProblem>;
 
     /// Risks that cause no denials, such as an eviction policy in Redis.
@@ -70,7 +70,7 @@ pub trait Admin: Send + Sync + 'static {
     /// The cluster as this node sees it.
     fn cluster(&self) -> ClusterView;
 
-    /// Its region.
+    /// Returns the node's region.
     fn region(&self) -> String;
 
     /// Resets each caller's usage of a limit; see [`ClusterQueries::reset`].
@@ -82,7 +82,7 @@ pub trait Admin: Send + Sync + 'static {
     /// Lists and exports the callers of all regions; `None` without a limiter.
     fn queries(&self) -> Option<ClusterQueries>;
 
-    /// The policies in force.
+    /// Returns the active policies.
     fn policies(&self) -> Arc<PolicySet>;
 
     /// The source of the policies and their canary; `None` if the node has no source.
@@ -101,10 +101,10 @@ pub trait Admin: Send + Sync + 'static {
     /// The recent checks of a caller that this node remembers, the newest first.
     fn recent_checks(&self, caller: Caller) -> Vec<RecentCheck>;
 
-    /// What the node counts about its work.
+    /// Returns the node's metrics.
     fn metrics(&self) -> &Metrics;
 
-    /// The token that requests must have if they change something or name callers. `None`: only this machine may send them.
+    /// The admin token, required for mutations and caller data. If `None`, those are restricted to local clients.
     fn token(&self) -> Option<&BearerToken>;
 
     /// The service token, which resets need if there is no admin token.
@@ -156,7 +156,7 @@ pub(super) fn document() -> utoipa::openapi::OpenApi {
     document
 }
 
-/// The endpoints for operators, on a listener with this address.
+/// Builds the admin API for a listener bound to `address`.
 pub fn service(admin: Arc<dyn Admin>, address: IpAddr) -> HttpService {
     let guard = from_fn_with_state((Arc::clone(&admin), address), reject_strangers);
     let router = admin.queries().map_or_else(Router::new, callers::routes);
@@ -179,7 +179,7 @@ pub fn service(admin: Arc<dyn Admin>, address: IpAddr) -> HttpService {
     HttpService::new(router).with_peer()
 }
 
-/// Answers operators until `shutdown` completes and the requests under way are answered.
+/// Serves the admin API until `shutdown` completes and in-flight requests finish.
 pub async fn serve(
     listener: Listener,
     admin: Arc<dyn Admin>,
@@ -194,7 +194,7 @@ pub async fn serve(
     connections::serve(listener, service, (), connections, shutdown).await
 }
 
-/// Refuses a request that changes something or names callers, unless it comes from an operator. `address` is that of the listener.
+/// Requires admin access for requests that mutate state or expose callers. `address` is the listener's address.
 async fn reject_strangers(
     State((node, address)): State<(Arc<dyn Admin>, IpAddr)>,
     request: Request,

@@ -1,8 +1,8 @@
-//! Keeps web pages from changing anything on a node, or reading its callers, through an operator's browser.
+//! CSRF and DNS rebinding protection for the admin API.
 //!
-//! A browser that can reach `listen.admin` sends requests there for any page that it shows. It names the page in
-//! `Origin`, and does so for every request that may change something. A page can also give the node's address to a
-//! DNS name of its own (DNS rebinding). Then `Origin` and `Host` agree, and only the name in `Host` is foreign.
+//! Any page open in an operator's browser can send requests to `listen.admin`, but the browser identifies the page in
+//! `Origin` on every mutating request. With DNS rebinding, a page points its own hostname at the node. `Origin` and
+//! `Host` then agree, and only the unexpected name in `Host` gives it away.
 
 use axum::http::{
     HeaderName, StatusCode,
@@ -13,14 +13,14 @@ use tidegate_listener::problem::HttpProblem;
 
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
-/// Refuses a request that may have been sent by a page of another site.
+/// Rejects a request that may be cross-site.
 ///
-/// An IP address or `localhost` in `Host` is never a page's own name. Another name is taken only on a listener
-/// that other machines reach, and only from clients that are no browsers: these send no `Origin`.
+/// An IP address or `localhost` in `Host` cannot result from rebinding. Other hostnames are accepted only on a
+/// non-loopback listener, and only from non-browser clients, which send no `Origin`.
 pub(super) fn check(request: &Parts, is_loopback: bool) -> Result<(), HttpProblem> {
     let text =
         |name| request.headers.get_all(name).iter().map(|value| value.to_str().unwrap_or(""));
-    // HTTP/2 has it in the URI.
+    // HTTP/2 carries the host in the URI.
     let in_uri = request.uri.authority().map(|authority| authority.as_str());
     let mut hosts = in_uri.into_iter().chain(text(HOST));
     let mut origins = text(ORIGIN);
@@ -32,7 +32,7 @@ pub(super) fn check(request: &Parts, is_loopback: bool) -> Result<(), HttpProble
         host.is_some() && authority == host
     };
     if !origins.all(is_same) || !sites.all(|site| ["same-origin", "none"].contains(&site)) {
-        let detail = "this request came from a web page of another site; only this node's own pages may change its \
+        let detail = "this request came from a web page on another site; only this node's own pages may change its \
                       state";
         return Err(HttpProblem::new(StatusCode::FORBIDDEN, detail));
     }
@@ -84,7 +84,7 @@ mod tests {
                 assert!(!put(&[("host", host), ("origin", "null")]), "{host}");
                 assert!(!put(&[("host", host), ("sec-fetch-site", "cross-site")]), "{host}");
             }
-            // The page's DNS name leads to this node.
+            // DNS rebinding: the page's hostname resolves to this node.
             let rebound = [("host", "evil.example:9090"), ("origin", "http://evil.example:9090")];
             assert!(!put(&rebound));
             assert!(!put(&[

@@ -1,4 +1,4 @@
-//! `/v1/policies`: where the policies come from, commands for their canary, and a plan from recent checks.
+//! `/v1/policies`: policy source status, canary commands, and plans based on recent checks.
 
 use std::sync::Arc;
 
@@ -27,16 +27,16 @@ use crate::{
     policies::{CanaryCommand, CanaryError, CanaryState, LiveForecast, LoadError},
 };
 
-/// What operators may read and change about a node's policies.
+/// Admin operations on a node's policies.
 pub trait PolicyControl: Send + Sync {
     /// Where the policies come from, and the state of their canary.
     fn status(&self) -> PolicyStatus;
 
-    /// Carries out a command, and passes it on to all nodes. The error says why it is not possible.
+    /// Runs a canary command and propagates it to all nodes.
     fn command(&self, command: CanaryCommand) -> Result<(), CanaryError>;
 
-    /// Compares recent checks with the policies in these files: names and texts. It may take seconds. The error has the
-    /// mistakes in the files.
+    /// Evaluates recent checks against the policies in `files`, given as names and contents. May take seconds. Fails if
+    /// the files are invalid.
     fn forecast(&self, files: Vec<(String, String)>) -> Result<LiveForecast, LoadError>;
 }
 
@@ -55,7 +55,7 @@ pub struct PolicyStatus {
     /// The hash of the rows, if the source is a table. The hash of the policies does not cover them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rows_hash: Option<String>,
-    /// The last canary, until the source has other policies.
+    /// The latest canary, until the source changes again.
     #[schema(required)]
     pub canary: Option<CanaryView>,
 }
@@ -64,27 +64,27 @@ pub struct PolicyStatus {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = PolicyVersion)]
 pub struct VersionView {
-    /// Its hash.
+    /// The hash of this version.
     pub hash: String,
-    /// How many policies it has.
+    /// The number of policies.
     pub policies: usize,
-    /// How many rows of a table it has.
+    /// The number of client rows loaded from a table.
     pub clients: usize,
-    /// When it was read from the source, in milliseconds since 1970.
+    /// When this version was loaded, as a Unix timestamp in milliseconds.
     pub loaded_at_ms: u64,
 }
 
-/// A canary.
+/// A canary rollout.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 #[schema(as = Canary)]
 pub struct CanaryView {
-    /// Its progress.
+    /// The state of the rollout.
     pub state: CanaryState,
-    /// The state as a sentence, with the reason of a rollback.
+    /// A human-readable summary, including the reason for any rollback.
     pub summary: String,
-    /// The policies on trial.
+    /// The policies being rolled out.
     pub new: VersionView,
-    /// What they change, in up to 10 lines.
+    /// A summary of the changes, up to 10 lines.
     pub changes: Vec<String>,
     /// The share of callers in the current or last step: 0 to 1.
     pub share: f64,
@@ -173,7 +173,7 @@ async fn plan(State(node): AdminState, body: Body) -> Result<Response, HttpProbl
     .await
 }
 
-/// Answers from another thread, since large policies take long, and checks must not wait.
+/// Runs `work` on a blocking thread, so that large policy sets do not delay checks.
 async fn respond_slowly<T: Serialize + Send + 'static>(
     node: Arc<dyn Admin>,
     work: impl FnOnce(&dyn PolicyControl) -> Result<T, HttpProblem> + Send + 'static,

@@ -1,4 +1,4 @@
-//! `POST /v1/reset`: an operator frees a caller whose limits are used up.
+//! `POST /v1/reset`: resets a caller's usage.
 
 use axum::{Extension, body::Body, extract::State, http::StatusCode, response::Response};
 use futures_util::future::join_all;

@@ -1,4 +1,4 @@
-//! Finds the caller that an operator means, from a name, an id or some attributes.
+//! Resolves a caller from a name, an ID or attributes.
 
 use std::collections::BTreeMap;
 
@@ -63,7 +63,7 @@ impl<'a> Selector<'a> {
 #[derive(Default)]
 pub(super) struct Matches<'a> {
     pub(super) callers: Vec<ResolvedCaller<'a>>,
-    /// Why there may be others.
+    /// The reason the list may be incomplete.
     pub(super) incomplete: Option<String>,
 }
 

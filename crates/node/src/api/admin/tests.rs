@@ -1,4 +1,4 @@
-//! The endpoints for operators.
+//! Admin API tests.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! `/v1/webhooks`: the queues of webhooks, and what becomes of failed deliveries.
+//! `/v1/webhooks`: queue status, and retrying or discarding failed deliveries.
 
 use std::sync::Arc;
 
@@ -37,7 +37,7 @@ pub(super) fn routes() -> Router<Arc<dyn Admin>> {
 
 fn webhooks(node: &dyn Admin) -> Result<&Webhooks, HttpProblem> {
     node.webhooks().ok_or_else(|| {
-        HttpProblem::new(StatusCode::NOT_FOUND, "this process is no `tidegate webhook`")
+        HttpProblem::new(StatusCode::NOT_FOUND, "this process is not running `tidegate webhook`")
     })
 }
 
@@ -78,7 +78,7 @@ async fn command(
     let released = actor.track(&[event], release).await.map_err(|_| {
         HttpProblem::new(
             StatusCode::SERVICE_UNAVAILABLE,
-            "Redis does not answer: it is safe to try again",
+            "Redis is unavailable; it is safe to retry",
         )
     })?;
     Ok(response::json(StatusCode::OK, &ReleasedDeliveries { deliveries: released }))

@@ -1,4 +1,4 @@
-//! `Authorization/Check`: Envoy describes a request, and gets the answer of `/v1/authorize` in a message.
+//! `Authorization/Check`: the gRPC equivalent of `/v1/authorize`, for Envoy's `ext_authz` filter.
 
 use std::{net::IpAddr, sync::Arc};
 
@@ -17,7 +17,8 @@ use tonic::{Code, Status};
 use super::RateLimitService;
 use crate::api::http::authorize::{self, ClientRequest};
 
-/// The most headers of a request: ten times Envoy's default. Empty ones take far more memory than their bytes.
+/// The maximum number of request headers: ten times Envoy's default. Empty headers use far more memory than their wire
+/// size.
 const MAX_HEADERS: usize = 1_000;
 
 pub(super) async fn check<L: RateLimiter>(
@@ -27,7 +28,7 @@ pub(super) async fn check<L: RateLimiter>(
     api.respond(decide(&api, &call).await.map(|response| to_message(&response)))
 }
 
-/// A client's mistake is an answer, and no error: Envoy may let a request pass after an error.
+/// Invalid client input yields a denial rather than a gRPC error, because Envoy may fail open on errors.
 async fn decide<L: RateLimiter>(
     api: &RateLimitService<L>,
     call: &GrpcCall,

@@ -1,6 +1,6 @@
-//! gRPC for Envoy, on `listen.grpc`: rate limits, external authorization, health and reflection.
+//! Envoy's gRPC services on `listen.grpc`: rate limiting, external authorization, health and reflection.
 //!
-//! Calls are routes of an HTTP [`listener`](tidegate_listener), so they have its TLS and its bounds.
+//! Methods are routes on an HTTP [`listener`](tidegate_listener), and inherit its TLS and resource limits.
 
 use std::{io, sync::Arc};
 
@@ -19,9 +19,9 @@ use crate::config::EnvoyConfig;
 mod authorization;
 mod rate_limit;
 
-/// What Envoy's services need. [`decide`](Self::decide) answers a call of the rate-limit service.
+/// Shared state for Envoy's services. [`decide`](Self::decide) handles rate limit calls.
 pub struct RateLimitService<L> {
-    /// Envoy's clients get the same answers as those of other gateways.
+    /// Shared with the HTTP API, so that Envoy behaves like other gateways.
     http: Arc<Api<L>>,
     /// As in [`EnvoyConfig::headers`].
     headers: Option<[String; 3]>,
@@ -31,14 +31,14 @@ pub struct RateLimitService<L> {
 }
 
 impl<L> RateLimitService<L> {
-    /// A service that decides by the limiter of `http`.
+    /// Creates a service that shares the limiter of `http`.
     pub fn new(http: Arc<Api<L>>, config: &EnvoyConfig, metrics: Arc<Metrics>) -> Self {
         let clock = SystemClock::start();
         let errors = LogThrottle::default();
         Self { http, headers: config.headers.clone(), metrics, clock, errors }
     }
 
-    /// The response to a call. Errors are logged, since Envoy hides them, and by default lets the request pass.
+    /// Encodes the response. Errors are logged, because Envoy hides them and fails open by default.
     fn respond(&self, result: Result<impl Message + 'static, Status>) -> Response {
         if let Err(status) = &result {
             self.log_error(status.message());
@@ -48,12 +48,12 @@ impl<L> RateLimitService<L> {
 
     fn log_error(&self, error: &str) {
         if let Some(times) = self.errors.take_count(self.clock.now()) {
-            warn!(times, "refused a call over gRPC: {error}");
+            warn!(times, "rejected a gRPC call: {error}");
         }
     }
 }
 
-/// Answers calls until `shutdown` completes and the calls under way are answered.
+/// Serves gRPC until `shutdown` completes and in-flight calls finish.
 pub async fn serve<L: RateLimiter>(
     listener: Listener,
     service: Arc<RateLimitService<L>>,

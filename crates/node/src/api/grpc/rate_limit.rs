@@ -1,5 +1,5 @@
-//! `RateLimitService/ShouldRateLimit`. The tree of a domain decides a call. In a domain without one, policies do: each
-//! descriptor is a subject, and all of them are one check.
+//! `RateLimitService/ShouldRateLimit`. Calls are decided by their domain's descriptor tree. If it has none, policies
+//! apply, and the descriptors become the subjects of a single check.
 
 use std::{borrow::Cow, net::IpAddr, sync::Arc, time::Duration};
 
@@ -53,11 +53,11 @@ pub(super) async fn should_rate_limit<L: RateLimiter>(
 }
 
 impl<L: RateLimiter> RateLimitService<L> {
-    /// Decides a call, and waits for the store no longer than `deadline`.
+    /// Decides a call, waiting up to `deadline` for the store.
     ///
     /// # Errors
     ///
-    /// A mistake in Envoy's configuration. What a client of Envoy can cause is a refusal instead.
+    /// Fails if Envoy is misconfigured. Anything that a downstream client can trigger yields a denial instead.
     pub async fn decide(
         &self,
         request: &RateLimitRequest,
@@ -149,12 +149,12 @@ impl<L: RateLimiter> RateLimitService<L> {
                 self.http.gateway.report_unsupported(&decision);
                 Ok(to_message(&decision, subjects.len()))
             }
-            // By optional headers, a client chooses how many limits apply.
+            // Deny rather than fail, since a client can use optional headers to control how many limits apply.
             Err(error) => Ok(self.reject(&error.to_string())),
         }
     }
 
-    /// Refuses a request that cannot be checked. After an error, Envoy would let it pass.
+    /// Denies a request that cannot be checked. An error would make Envoy fail open.
     fn reject(&self, reason: &str) -> RateLimitResponse {
         self.log_error(reason);
         RateLimitResponse { overall_code: code(false), ..Default::default() }
@@ -191,13 +191,13 @@ fn validate_for_policies(request: &RateLimitRequest) -> Result<(), Status> {
             _ => continue,
         };
         return Err(Status::unimplemented(format!(
-            "descriptors[{index}].{field}: needs a file of descriptors for this domain; with policies, use {remedy}"
+            "descriptors[{index}].{field}: requires a descriptor file for this domain; with policies, use {remedy}"
         )));
     }
     Ok(())
 }
 
-/// A descriptor's attributes. Of two with one name, policies see the first.
+/// Converts a descriptor to attributes. If a name is repeated, policies see the first value.
 fn attributes_of<'a>(
     api: &Api<impl RateLimiter>,
     domain: &'a str,
@@ -209,7 +209,7 @@ fn attributes_of<'a>(
     let mut other_routes = Vec::new();
     for Entry { key, value } in &descriptor.entries {
         let mut value = String::from_utf8_lossy(value);
-        // Otherwise a client could avoid a policy by a query, or by another spelling.
+        // Normalize, so that a client cannot evade a policy with a query string or another spelling.
         if key == "route" && value.starts_with('/') {
             other_routes.append(&mut api.gateway.other_routes(&value));
             value = Cow::Owned(api.gateway.route_of(&value).into_owned());
@@ -230,7 +230,7 @@ fn to_message(decision: &Decision, descriptors: usize) -> RateLimitResponse {
     RateLimitResponse {
         overall_code: code(decision.allowed),
         statuses: (0..descriptors).map(|subject| status_of(decision, subject)).collect(),
-        // Envoy makes `X-RateLimit-*` itself, from the statuses.
+        // Envoy derives `X-RateLimit-*` from the statuses.
         response_headers_to_add: headers::without_legacy(decision).fields().map(header).collect(),
     }
 }

@@ -1,4 +1,4 @@
-//! Token checks on the listeners for clients.
+//! Token authentication for the client-facing listeners.
 
 use std::net::IpAddr;
 

@@ -1,13 +1,13 @@
-//! The attributes of a request, as they were read.
+//! Parsed request attributes.
 
 use std::borrow::Cow;
 
 use tidegate_limiter::bounds::MAX_NAME_BYTES;
 
-/// Names and values as they were read: borrowed from the request where nothing had to be decoded.
+/// Name-value pairs, borrowed from the request unless they needed decoding.
 pub(crate) type AttributePairs<'a> = Vec<(Cow<'a, str>, Cow<'a, str>)>;
 
-/// The pairs as the limiter takes them.
+/// Borrows the pairs in the form that the limiter expects.
 pub(crate) fn borrowed<'p>(pairs: &'p AttributePairs<'_>) -> Vec<(&'p str, &'p str)> {
     pairs.iter().map(|(name, value)| (&**name, &**value)).collect()
 }

@@ -1,4 +1,4 @@
-//! `POST /v1/check` and `GET /check`: one request, one answer.
+//! Single checks: `POST /v1/check` and `GET /check`.
 
 use std::{str, sync::Arc};
 
@@ -29,7 +29,7 @@ use super::{
 
 /// Check a request.
 ///
-/// The request is charged if every limit has room. The response has [rate-limit headers](http-behaviour.md#headers).
+/// The request is charged if every limit allows it. The response has [rate-limit headers](http-behaviour.md#headers).
 /// With `Prefer: return=minimal`, an allowed request gets no body unless it has a `delay_ms` or a `reservation`.
 #[utoipa::path(
     post, path = "/v1/check", operation_id = "check", tag = "checks", security((), ("gateway" = [])),
@@ -59,13 +59,13 @@ pub(crate) async fn post<L: RateLimiter>(
         .await
 }
 
-/// Whether a request is for [`response`]. That of a web page takes the usual way, where it is refused.
+/// Whether the fast path may call `handle`. Browser requests go to the router, which rejects them.
 pub(super) fn accepts(request: &RawRequest<'_>) -> bool {
     (request.method, request.path) == ("POST", "/v1/check")
         && request.headers.values("origin").next().is_none()
 }
 
-/// Answers `POST /v1/check` as [`post`] does.
+/// The fast-path equivalent of [`post`].
 pub(super) async fn handle<L: RateLimiter>(
     api: &Api<L>,
     request: &RawRequest<'_>,
@@ -103,7 +103,7 @@ pub(crate) async fn get<L: RateLimiter>(
     api.decide(check, ResponseDetail::preferred(&headers)).await
 }
 
-/// How much a client wants to read about an admitted check.
+/// How much detail to return for an allowed check.
 #[derive(Clone, Copy)]
 pub(super) enum ResponseDetail {
     Whole,
@@ -128,12 +128,12 @@ pub(in crate::api) async fn key_and_body(
 ) -> Result<(Option<String>, RequestBody<'static>), HttpProblem> {
     let (head, body) = request.into_parts();
     let key = idempotency_key(&(&head.headers).into())?.map(str::to_owned);
-    // A client may take seconds to send the body. Its head takes no memory meanwhile.
+    // Free the head now, since the body may take seconds to arrive.
     drop(head);
     Ok((key, body::read(body, MAX_BODY_BYTES).await?))
 }
 
-/// The idempotency key of a request, which is charged once under it.
+/// Parses and validates the optional `Idempotency-Key` header.
 pub(super) fn idempotency_key<'a>(
     headers: &HeaderList<'a>,
 ) -> Result<Option<&'a str>, HttpProblem> {
@@ -148,7 +148,7 @@ pub(super) fn idempotency_key<'a>(
         Ok(key) if is_printable && (1..=MAX_IDEMPOTENCY_KEY_BYTES).contains(&key.len()) => {
             Ok(Some(key))
         }
-        _ => wrong("expected 1 to 255 printable characters of ASCII"),
+        _ => wrong("expected 1 to 255 printable ASCII characters"),
     }
 }
 
@@ -172,7 +172,7 @@ impl<L: RateLimiter> Api<L> {
         self.decide(check, length).await
     }
 
-    /// Runs a check, and answers with 200 or, when refused, with 429.
+    /// Runs a check, and responds with 200 if it is allowed or 429 if it is denied.
     pub(super) async fn decide(
         &self,
         request: CheckRequest<'_>,

@@ -8,20 +8,20 @@ use tidegate_core::{
 };
 use tidegate_limiter::RateLimiter;
 
-/// About how many bytes an answer takes without its limits.
+/// The approximate size of a response, excluding its limits.
 const TOP_BYTES: usize = 288;
 /// About how many bytes each limit adds.
 const LIMIT_BYTES: usize = 288;
 
-/// The limit that describes the answer.
+/// Returns the binding limit, which the top-level fields describe.
 pub(crate) fn binding(decision: &Decision) -> Option<&LimitVerdict> {
     decision.limits.get(decision.binding?)
 }
 
-/// Appends the answer to `buffer`, in the documented order; absent values are null.
+/// Appends the response to `buffer`, with fields in the documented order and absent values as null.
 ///
-/// Written by hand: the answer is most of this node's work for a check, and a general serializer looks for escapes in
-/// every field name.
+/// Hand-written because serialization dominates the cost of a check, and a generic serializer scans every field name
+/// for escapes.
 fn write(buffer: &mut Vec<u8>, decision: &Decision, cost: u64) {
     let binding = binding(decision);
     let limit = binding.map(LimitVerdict::limit);
@@ -110,7 +110,7 @@ impl JsonWriter<'_> {
 
     #[inline]
     fn flag(&mut self, value: bool) {
-        // A call for each word copies a constant length, which needs no loop.
+        // Separate calls let each copy have a constant length.
         _ = if value { self.raw("true") } else { self.raw("false") };
     }
 
@@ -141,12 +141,12 @@ impl JsonWriter<'_> {
     }
 }
 
-/// About how many bytes an answer has: a buffer of this size seldom has to grow.
+/// Estimates the response size, so that the buffer rarely has to grow.
 pub(crate) fn estimated_bytes(decision: &Decision) -> usize {
     TOP_BYTES + LIMIT_BYTES * decision.limits.len()
 }
 
-/// The JSON of an answer.
+/// Serializes a decision as JSON.
 pub(crate) fn body(decision: &Decision, cost: u64) -> Vec<u8> {
     let mut buffer = Vec::with_capacity(estimated_bytes(decision));
     write(&mut buffer, decision, cost);

@@ -1,16 +1,15 @@
-//! What errors of the service are in HTTP: a status, a field, and a text for the client.
+//! Maps limiter errors to HTTP problems.
 
 use axum::http::StatusCode;
 use tidegate_core::{check::PlanError, engine::CreditError};
 use tidegate_limiter::{AdjustmentError, BatchError, CheckError, SettleError, UsageError};
 use tidegate_listener::problem::{FieldErrors, HttpProblem};
 
-/// A limiter error that becomes an HTTP answer.
+/// A limiter error that maps to an HTTP response.
 pub(crate) trait ClientError {
     fn into_problem(self) -> HttpProblem;
 }
 
-/// The answer for such an error.
 pub(crate) fn to_problem(error: impl ClientError) -> HttpProblem {
     error.into_problem()
 }
@@ -34,7 +33,7 @@ impl ClientError for CheckError {
             Self::Plan(error) => error.into_problem(),
             Self::IdempotencyMismatch => {
                 let detail = "`Idempotency-Key` was already used for a different request, or the limits have \
-                              changed since. Use a new key only for a new request, since it is charged anew";
+                              changed since. Use a new key only for a new request, since it is charged again";
                 HttpProblem::new(StatusCode::UNPROCESSABLE_ENTITY, detail)
             }
             Self::IdempotencyKeyInBatch => HttpProblem::field("checks", self.to_string()),
@@ -75,12 +74,12 @@ impl ClientError for SettleError {
                 HttpProblem::new(StatusCode::UNPROCESSABLE_ENTITY, detail)
             }
             Self::Uncertain => {
-                let detail = "the region's store does not answer, so the refund may have happened or not. Only a \
-                              request with an `Idempotency-Key` is safe to repeat";
+                let detail = "the region's store is unavailable, so the refund may or may not have been applied. Only a \
+                              request with an `Idempotency-Key` is safe to retry";
                 HttpProblem::new(StatusCode::SERVICE_UNAVAILABLE, detail)
             }
             Self::StoreUnavailable => {
-                let detail = "the region's store does not answer: try again in a moment. A repeated request takes \
+                let detail = "the region's store is unavailable: try again in a moment. A repeated request takes \
                               effect only once";
                 HttpProblem::new(StatusCode::SERVICE_UNAVAILABLE, detail)
             }
@@ -110,7 +109,7 @@ impl ClientError for UsageError {
             Self::StoreUnavailable { store, reason } => {
                 let detail = format!(
                     "usage is not available now, because the {store} store of this region {reason}. Try again in a \
-                     moment; checks are still answered. Operators find details in `/readyz` and the node's log"
+                     moment; checks are still served. For details, see `/readyz` and the node's log"
                 );
                 HttpProblem::new(StatusCode::SERVICE_UNAVAILABLE, detail)
             }

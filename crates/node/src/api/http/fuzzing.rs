@@ -1,4 +1,4 @@
-//! Invariants of all that the request parsers accept.
+//! Fuzz targets for the request parsers.
 
 use tidegate_limiter::bounds::{MAX_ATTRIBUTES, MAX_CHECKS, is_cost, name_error, value_error};
 

@@ -1,4 +1,4 @@
-//! The rate-limit headers of an answer.
+//! Rate limit response headers.
 
 use std::time::Duration;
 
@@ -14,8 +14,8 @@ use super::encode::binding;
 /// The largest integer that a structured field may hold.
 const MAX_INTEGER: u64 = 999_999_999_999_999;
 
-/// The headers of an answer: the state of its limits and, for a refusal, its reason. `unix_now` is called only where a
-/// header needs it.
+/// Builds the headers for a decision: the state of its limits and the reason for any denial. `unix_now` is only called
+/// if needed.
 pub(crate) fn of(decision: &Decision, unix_now: impl FnOnce() -> Duration) -> HeaderLines {
     let mut lines = without_legacy(decision);
     if let Some(binding) = binding(decision) {
@@ -30,7 +30,7 @@ pub(crate) fn of(decision: &Decision, unix_now: impl FnOnce() -> Duration) -> He
     lines
 }
 
-/// The headers of an answer, except `X-RateLimit-*`.
+/// Builds all headers except `X-RateLimit-*`.
 pub(crate) fn without_legacy(decision: &Decision) -> HeaderLines {
     let mut lines = HeaderLines::with_capacity(256 + 96 * decision.limits.len());
     if binding(decision).is_some() {
@@ -42,7 +42,7 @@ pub(crate) fn without_legacy(decision: &Decision) -> HeaderLines {
         let wait = binding(decision).and_then(|binding| binding.retry_after);
         lines.field("retry-after").number(wait.map_or(1, |wait| wait.as_secs_ceil().max(1)));
     }
-    // Why a check was refused, for the logs of gateways.
+    // Expose the reason for a denial to gateway access logs.
     if !decision.allowed {
         if let Some(binding) = binding(decision) {
             lines.field("tidegate-policy").text(&binding.policy.name);
@@ -59,15 +59,15 @@ pub(crate) fn without_legacy(decision: &Decision) -> HeaderLines {
     lines
 }
 
-/// When [`reset_after`](LimitVerdict::reset_after) ends, as the time since 1970.
+/// Returns the Unix time at which [`reset_after`](LimitVerdict::reset_after) elapses.
 ///
-/// A window with an id ends at a fixed time. The clock has moved on since the decision, and may differ from the one
-/// that decided. With it, the same window would end in one second or in the next.
+/// This is derived from the window ID where possible. The local clock has advanced since the decision and may differ
+/// from the store's, so using it would make the same window's reset time vary by a second.
 fn reset_at(verdict: &LimitVerdict, unix_now: impl FnOnce() -> Duration) -> Micros {
     let window = verdict.window();
     let end = match verdict.limit().algorithm {
         Algorithm::FixedWindow => window.end(verdict.window_id),
-        // What is used in a sliding window counts until the next one ends.
+        // Usage in a sliding window counts until the next window ends.
         Algorithm::SlidingWindow if verdict.reset_after > verdict.window_length() => {
             window.end(verdict.window_id.next())
         }
@@ -91,7 +91,7 @@ fn write_policies(out: &mut HeaderLines, decision: &Decision) {
         let limit = verdict.limit();
         out.quoted(&limit.name).raw(";q=").number(limit.quota.min(MAX_INTEGER));
         let window = verdict.window_length();
-        // Whole seconds cannot say how long a shorter window is.
+        // `w` is in whole seconds, so omit it for sub-second windows.
         if window >= Micros::from_secs(1) {
             out.raw(";w=").number(window.as_secs_ceil());
         }

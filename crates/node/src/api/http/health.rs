@@ -1,5 +1,5 @@
-//! `/healthz` and `/readyz` on `listen.http`, for load balancers that know only this address. What is wrong is shown on
-//! `listen.admin` alone.
+//! `/healthz` and `/readyz` on `listen.http`, for load balancers that can only probe that address. Details are
+//! available only on `listen.admin`.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! HTTP for callers, on `listen.http`: reads requests, calls the [`RateLimiter`], and writes answers.
+//! The client-facing HTTP API on `listen.http`, backed by a [`RateLimiter`].
 
 use std::{future::Future, io, sync::Arc, time::Duration};
 
@@ -67,34 +67,34 @@ pub(super) mod usage;
 ))]
 pub(super) struct Endpoints;
 
-/// What the endpoints for callers need.
+/// Shared state for the client-facing endpoints.
 pub struct Api<L> {
     /// Decides the checks.
     pub limiter: Arc<L>,
     /// The region of this node.
     pub region: RegionName,
-    /// How requests that gateways pass on are read.
+    /// Parses requests forwarded by gateways.
     pub gateway: Gateway,
-    /// The time since 1970, for `X-RateLimit-Reset`.
+    /// Returns the Unix time, for `X-RateLimit-Reset`.
     pub unix_now: Arc<dyn Fn() -> Duration + Send + Sync>,
     /// Set if `/healthz` and `/readyz` are served too.
     pub is_ready: Option<IsReady>,
     /// Set if traces are on.
     pub tracer: Option<Tracer>,
-    /// The token of gateways, if there is one.
+    /// The service token, if configured.
     pub token: Option<BearerToken>,
     /// The admin token, if there is one. It also authorizes refunds and resets.
     pub admin_token: Option<BearerToken>,
 }
 
 impl<L> Api<L> {
-    /// The caller's span, to which those of this request belong. `None` if it is not traced.
+    /// Returns the parent span from the request's headers, or `None` if it is not traced.
     pub(crate) fn trace(&self, headers: &impl TraceHeaders) -> Option<TraceSpan> {
         self.tracer.as_ref()?.caller(headers)
     }
 }
 
-/// The endpoints that requests wait for, without hyper and axum.
+/// The latency-critical endpoints, served without hyper or axum.
 struct DirectChecks<L>(Arc<Api<L>>);
 
 impl<L> Clone for DirectChecks<L> {
@@ -120,13 +120,13 @@ impl<L: RateLimiter> DirectEndpoints for DirectChecks<L> {
     }
 }
 
-/// The endpoints for callers, as a service for one connection each.
+/// Builds the client-facing HTTP service.
 pub fn service<L: RateLimiter>(api: impl Into<Arc<Api<L>>>) -> HttpService {
     let api = api.into();
     let health = api.is_ready.clone().map_or_else(Router::new, health::routes);
     let router = Router::new()
         .route("/v1/check", post(check::post::<L>))
-        // HEAD would charge, and its answer has no body.
+        // HEAD would charge without returning a body.
         .route("/check", get(check::get::<L>).head(method_not_allowed))
         .route("/v1/check/batch", post(batch::post_json::<L>))
         .route("/v1/check/lines", post(batch::post_lines::<L>))
@@ -148,13 +148,14 @@ pub fn service<L: RateLimiter>(api: impl Into<Arc<Api<L>>>) -> HttpService {
     HttpService::new(router).without_pages()
 }
 
-/// Answers `/` with where to go instead. It is an error, so that a gateway with a wrong path admits nothing by it.
+/// Responds to `/` with a usage hint. The status is 404, so that a gateway with a misconfigured path does not allow
+/// everything.
 async fn signpost() -> HttpProblem {
     let detail = r#"this is Tidegate's port for checks: POST {"attributes":{"api_key":"ada"}} to /v1/check. /openapi.json describes the API, and the console is on `listen.admin`"#;
     HttpProblem::new(StatusCode::NOT_FOUND, detail)
 }
 
-/// Answers callers until `shutdown` completes and the requests under way are answered.
+/// Serves the API until `shutdown` completes and in-flight requests finish.
 pub async fn serve<L: RateLimiter>(
     listener: Listener,
     api: impl Into<Arc<Api<L>>>,

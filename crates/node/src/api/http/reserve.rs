@@ -1,4 +1,4 @@
-//! `POST /v1/reserve`, `/v1/settle`, `/v1/report`, `/v1/refund`: use that is known only afterwards.
+//! `POST /v1/reserve`, `/v1/settle`, `/v1/report` and `/v1/refund`, for costs that are not known up front.
 
 use std::{sync::Arc, time::Duration};
 
@@ -43,18 +43,18 @@ const TTL: ExtraField = ExtraField {
     values: ExtraValues::Numbers(RESERVE_MILLIS),
     expected: "expected the length of the reservation in milliseconds, from 1 to 86400000",
 };
-/// What becomes of a reservation that is not settled in time.
+/// How to handle a reservation that expires before it is settled.
 const ON_EXPIRY: ExtraField = ExtraField {
     name: "on_expiry",
     values: ExtraValues::Words(&ON_EXPIRY_WORDS),
     expected: r#"expected "refund" or "charge""#,
 };
 const ON_EXPIRY_WORDS: [&str; 2] = ["refund", "charge"];
-/// The id of a window, as in answers.
+/// The window ID from a check's response.
 const LABEL: ExtraField = ExtraField {
     name: "window_id",
     values: ExtraValues::Numbers(0..=(1 << 53) - 1),
-    expected: "expected the `window_id` of one of the limits in the answer to a check",
+    expected: "expected the `window_id` of one of the limits in the response to a check",
 };
 
 /// The body that settles a reservation.
@@ -138,7 +138,7 @@ pub(crate) async fn reserve<L: RateLimiter>(
 
 /// Record usage after the fact.
 ///
-/// The usage always counts, even beyond the limit. `allowed` says whether there is room for more. While the store is
+/// The usage always counts, even beyond the limit. `allowed` indicates whether any quota remains. While the store is
 /// down, the node queues the report. Without `costs`, it fails with 400 if a `concurrency` limit applies.
 #[utoipa::path(
     post, path = "/v1/report", tag = "budgets", security(("gateway" = [])),
@@ -167,7 +167,7 @@ pub(crate) async fn report<L: RateLimiter>(
 
 /// Settle a reservation.
 ///
-/// Refunds the unused part, or charges the excess. In the response, `allowed` says whether there is room for more.
+/// Refunds the unused part, or charges the excess. In the response, `allowed` indicates whether any quota remains.
 #[utoipa::path(
     post, path = "/v1/settle", tag = "budgets", security((), ("gateway" = [])),
     request_body(content = SettleBody, example = json!({"reservation": "…", "actual": 312})),
@@ -280,7 +280,7 @@ impl<L: RateLimiter> Api<L> {
     }
 }
 
-/// Runs a call of the limiter in a span of this name, if its request is traced.
+/// Runs a limiter call in a span called `name`, if the request is traced.
 async fn traced<T>(
     trace: Option<TraceSpan>,
     name: &'static str,

@@ -1,4 +1,4 @@
-//! `POST /v1/reset` for services: a good login clears the failures.
+//! `POST /v1/reset` for services, for example to clear failed attempts after a successful login.
 
 use std::{collections::BTreeMap, sync::Arc};
 

@@ -45,7 +45,7 @@ pub(super) struct CheckResponse<'a> {
     reason: Option<&'static str>,
     /// Whether the request passed only because a limit is in shadow mode.
     shadow: bool,
-    /// That limit. Present only with `shadow`.
+    /// The shadow limit that would have denied the request. Present only if `shadow` is true.
     #[serde(skip_serializing_if = "Option::is_none")]
     would_deny: Option<ShadowDenial<'a>>,
     /// Whether `on_store_failure` decided instead of the store.
@@ -106,7 +106,7 @@ struct LimitResponse<'a> {
     consistency: Option<&'static str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     unit: Option<&'a str>,
-    /// Whether this limit had room.
+    /// Whether this limit allowed the request.
     allowed: bool,
     /// The usage after this check.
     used: u64,

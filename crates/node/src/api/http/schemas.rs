@@ -137,7 +137,7 @@ pub(super) struct IdempotencyKey {
     key: String,
 }
 
-/// Where counts add up: in each region, or across all regions.
+/// Whether usage is counted per region or globally.
 #[derive(ToSchema)]
 #[schema(rename_all = "snake_case")]
 pub(in crate::api) enum Scope {

@@ -32,7 +32,7 @@ use super::{
     schemas::{self, Algorithm, AttributeQuery, Check, Consistency, Scope},
 };
 
-/// The most recent checks in one answer, for each policy.
+/// The maximum number of recent checks listed per policy.
 const MAX_RECENT: usize = 10;
 
 /// A caller's usage under each matching policy.
@@ -81,7 +81,7 @@ struct RecentUse<'a> {
     shadow: bool,
     #[schema(value_type = Option<schemas::Reason>, required)]
     reason: Option<&'static str>,
-    /// When the last one was decided, in milliseconds since 1970.
+    /// The time of the latest check, as a Unix timestamp in milliseconds.
     at_ms: u64,
     cost: u64,
     /// How many checks had this result.
@@ -130,9 +130,9 @@ struct LimitUsage<'a> {
 /// The region's share of a `strict` limit.
 #[derive(Debug, Serialize, ToSchema)]
 struct RegionAllocation {
-    /// The total that it may spend.
+    /// The total that this region may spend.
     held: u64,
-    /// Units that it has transferred to other regions.
+    /// Units that this region has transferred to others.
     granted: u64,
     /// Units that other regions hold and cannot currently transfer.
     stranded: u64,
@@ -168,7 +168,7 @@ pub(crate) async fn get<L: RateLimiter>(
 ) -> Result<Response, HttpProblem> {
     let query = query::attributes(request.uri().query().unwrap_or_default())?;
     if query.cost.is_some() {
-        return Err(HttpProblem::field("cost", "a query for usage has no cost: leave it out"));
+        return Err(HttpProblem::field("cost", "not allowed in a usage query"));
     }
     respond(&api, &borrowed(&query.attributes), &[]).await
 }
@@ -202,7 +202,7 @@ async fn respond<L: RateLimiter>(
     Ok(response::json(StatusCode::OK, &usage))
 }
 
-/// The use of one policy's limits; there is at least one.
+/// Builds the usage for one policy. `limits` must not be empty.
 fn policy_usage<'a>(
     decision: &Decision,
     limits: &'a [LimitVerdict],
@@ -210,7 +210,7 @@ fn policy_usage<'a>(
     recent: &[RecentCheck],
 ) -> PolicyUsage<'a> {
     let policy = policy_of(&limits[0]);
-    // Checks by a limit that the policies no longer have are left out.
+    // Skip checks against limits that have since been removed.
     let recent = recent.iter().filter_map(|check| {
         let limit = policy.limits.iter().find(|limit| limit.id == check.limit)?;
         Some(RecentUse {

@@ -1,4 +1,4 @@
-//! Generates the load: lanes of connections, one lane for each target.
+//! The load generator, with one lane of connections per target.
 
 use std::{
     cell::RefCell,
@@ -22,7 +22,7 @@ use super::{
     schedule::Schedule,
 };
 
-/// For the answers that are still missing at the end; longer than any request may take.
+/// How long to wait for outstanding responses at the end. Exceeds the request timeouts.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// The parameters of a load.
@@ -30,11 +30,11 @@ pub(super) struct Load {
     pub(super) targets: Vec<Target>,
     pub(super) requests: Arc<Requests>,
     pub(super) schedule: Schedule,
-    /// Over all targets; at least one for each.
+    /// The total across all targets, with at least one per target.
     pub(super) connections: u32,
 }
 
-/// The instant at which a request was due, from the start of the load.
+/// A request's scheduled time, relative to the start of the run.
 type Due = Duration;
 
 /// One target with its share of requests and connections.
@@ -49,15 +49,14 @@ struct Lane {
 
 struct LaneState {
     schedule: Schedule,
-    /// Workers that wait for a request; the last to have worked is the first to work again.
+    /// Idle workers, reused in LIFO order.
     idle: Vec<oneshot::Sender<Due>>,
     open: usize,
     closed: bool,
 }
 
 impl Load {
-    /// Runs the whole load. An error if a target cannot be reached at the start.
-    /// Must be called within a `LocalSet`.
+    /// Runs the benchmark, failing if a target is unreachable at the start. Must be called within a `LocalSet`.
     pub(super) async fn run(self) -> anyhow::Result<Report> {
         let mut first = Vec::new();
         for target in &self.targets {
@@ -82,7 +81,7 @@ impl Load {
         let last = async { while workers.join_next().await.is_some() {} };
         if timeout(DRAIN_TIMEOUT, last).await.is_err() {
             tracing::warn!(
-                "some requests were not answered; they are counted neither as answers nor as errors"
+                "some requests were still in flight; they are not counted as responses or errors"
             );
         }
         let mut report = report.take();
@@ -109,7 +108,7 @@ impl Load {
         self.targets.iter().enumerate().map(lane).collect()
     }
 
-    /// Hands out requests until the last was due.
+    /// Dispatches requests until the schedule ends.
     async fn dispatch(
         &self,
         start: Instant,
@@ -126,7 +125,7 @@ impl Load {
             return Ok(());
         };
         let wake = pacer::start(start, period)
-            .map_err(|error| anyhow!("no thread for the pacer: {error}"))?;
+            .map_err(|error| anyhow!("cannot spawn the pacer thread: {error}"))?;
         loop {
             let over = tokio::select! {
                 () = wake.notified() => false,
@@ -143,8 +142,7 @@ impl Load {
 }
 
 impl Lane {
-    /// Hands every request that is due to a worker, as long as there is one or may be one more. The others stay due:
-    /// the next idle worker takes them.
+    /// Assigns due requests to idle workers, spawning more up to the connection limit. The rest wait for a free worker.
     fn release(self: &Rc<Self>, workers: &mut JoinSet<()>) {
         loop {
             let mut state = self.state.borrow_mut();
@@ -170,14 +168,14 @@ impl Lane {
         }
     }
 
-    /// Stops sending. Workers end once they have their answers.
+    /// Stops sending. Workers exit once their in-flight requests complete.
     fn close(&self) {
         let mut state = self.state.borrow_mut();
         state.closed = true;
         state.idle.clear();
     }
 
-    /// Runs one connection: `first`, and then one request after the other.
+    /// Sends requests sequentially on one connection, starting with `first`.
     async fn work(self: Rc<Self>, mut connection: Option<Connection>, first: Option<Due>) {
         let mut next = if first.is_some() { first } else { self.next().await };
         while let Some(due) = next {

@@ -1,4 +1,4 @@
-//! Loads on a server within the test.
+//! Load generator tests against an in-process server.
 
 use std::{
     net::SocketAddr,
@@ -11,11 +11,11 @@ use tokio::{net::TcpListener, task::LocalSet};
 use super::*;
 use crate::cli::arguments::{RequestRate, TlsFiles};
 
-/// The requests that a test server has received, and how it answers.
+/// A test server's request count and behavior.
 #[derive(Default)]
 struct BenchTestServer {
     asked: AtomicU64,
-    /// It refuses every `deny_every`th request.
+    /// Denies every `deny_every`th request.
     deny_every: u64,
     /// The number of the request at which it stalls, and for how long.
     stall: Option<(u64, Duration)>,
@@ -27,7 +27,7 @@ async fn respond(State(server): State<Arc<BenchTestServer>>, _body: String) -> S
     if let Some((at, stall)) = server.stall
         && number == at
     {
-        // On the only thread: no request is answered meanwhile.
+        // Blocks the server's only thread, stalling all requests.
         std::thread::sleep(stall);
     }
     match server.deny_every {
@@ -93,7 +93,7 @@ fn a_stall_is_in_the_latency_of_all_that_was_due_meanwhile() {
     let report =
         run(vec![serve(server)], RequestRate::PerSecond(500.0), 800, 4096).expect("reachable");
     assert_eq!((report.offered, report.errors), (400, 0));
-    // Of 400 requests some 150 were due during the stall: a quarter of all waited 50 ms and more.
+    // About 150 of the 400 requests were due during the stall, so over a quarter waited at least 50 ms.
     let json = serde_json::to_value(&report).expect("is JSON");
     let at = |name: &str| json["latency_us"][name].as_u64().expect("a number");
     assert!(at("p90") > 50_000, "{json}");
@@ -105,7 +105,7 @@ fn what_cannot_be_sent_in_time_is_offered_but_not_sent() {
     let stall = Duration::from_millis(400);
     let server =
         Arc::new(BenchTestServer { stall: Some((10, stall)), ..BenchTestServer::default() });
-    // One connection, and it stands still until after the end.
+    // The only connection stalls until after the run ends.
     let report =
         run(vec![serve(server)], RequestRate::PerSecond(100.0), 300, 1).expect("reachable");
     assert_eq!(report.offered, 30);

@@ -1,4 +1,4 @@
-//! Parses the file of an import: an export in JSON lines or CSV, or a CSV of attributes and usage.
+//! Parses an import file: an export in JSON Lines or CSV, or a CSV of attributes and usage.
 
 use std::collections::{BTreeMap, BTreeSet};
 

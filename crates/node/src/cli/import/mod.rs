@@ -19,7 +19,7 @@ use file::{ImportFile, Line, LineErrors};
 mod file;
 
 const PATH: &str = "/v1/import";
-/// The rows of one request, whose labels must also fit into one message between nodes.
+/// The maximum size of a batch. Its labels must also fit in one peer message.
 const MAX_BATCH_BYTES: usize = 60 << 10;
 const MAX_REPORTED_ERRORS: usize = 20;
 /// The import gives up after this long without progress.

@@ -1,4 +1,4 @@
-//! `tidegate policy plan`: what new policies change, and for which callers.
+//! `tidegate policy plan`: previews a policy change and the callers it affects.
 
 use std::{collections::BTreeSet, fs::File, path::Path};
 
@@ -25,14 +25,15 @@ use trace::Trace;
 mod replay;
 mod trace;
 
-/// Prints the plan. It ends with 1 if a caller gets another answer or, without requests, if the policies differ.
+/// Prints the plan. Exits with 1 if any decision changes or, when there are no requests to evaluate, if the policies
+/// differ.
 pub(crate) fn run(args: &Plan) -> Result<Exit, CliError> {
     let old = load(&args.old, args.rows.as_deref())?;
     let new = load(&args.new, args.rows.as_deref())?;
     let changes = policy_summary::changes(&old, &new);
     let mut text = changes.clone();
     if changes.is_empty() {
-        text.push("The policies decide alike.".to_owned());
+        text.push("The policies are equivalent.".to_owned());
     }
     let mut response = json!({ "changes": changes, "warnings": old.reset_warnings(&new) });
     let has_effect = if let Some(path) = &args.trace {
@@ -51,7 +52,7 @@ pub(crate) fn run(args: &Plan) -> Result<Exit, CliError> {
         let forecast = runtime()?.block_on(forecast(args))?;
         text.extend(live_text(&forecast, args.top));
         response["live"] = json!(forecast);
-        // A limit that cannot be judged must not pass a pipeline.
+        // A limit that cannot be evaluated must fail a CI pipeline.
         !(forecast.newly_denied.is_empty()
             && forecast.newly_admitted.is_empty()
             && forecast.unknown_limits.is_empty())
@@ -67,7 +68,7 @@ pub(crate) fn run(args: &Plan) -> Result<Exit, CliError> {
     Ok(if has_effect { Exit::No } else { Exit::Done })
 }
 
-/// The policies of a file or a folder, with the rows in a CSV file.
+/// Loads policies from a file or directory, with optional client rows from a CSV file.
 fn load(path: &Path, rows: Option<&Path>) -> Result<PolicySet, CliError> {
     let mut texts = policy::texts(path)?;
     if let Some(file) = rows {
@@ -84,7 +85,7 @@ fn load(path: &Path, rows: Option<&Path>) -> Result<PolicySet, CliError> {
     Ok(set)
 }
 
-/// Warns of what a trace cannot show. Without the attribute that names callers, one caller would have all requests.
+/// Warns about the trace's blind spots. For example, without the key attribute, all requests map to one caller.
 fn warn_of_gaps(trace: &Trace, sets: [&PolicySet; 2]) {
     let mut warnings = BTreeSet::new();
     for policy in sets.into_iter().flat_map(|set| &set.policies) {
@@ -100,14 +101,14 @@ fn warn_of_gaps(trace: &Trace, sets: [&PolicySet; 2]) {
         for limit in policy.limits.iter().filter(|limit| limit.algorithm == Algorithm::Concurrency)
         {
             warnings.insert(format!(
-                "warning: {}/{} is not judged, since a trace does not show when requests end",
+                "warning: {}/{} is not evaluated, since a trace does not show when requests end",
                 policy.name, limit.name
             ));
         }
     }
     for policy in sets[1].policies.iter().filter(|policy| policy.shadow) {
         warnings.insert(format!(
-            "warning: policy \"{}\" is in shadow mode, and refuses nothing: plan a copy without `shadow`",
+            "warning: policy \"{}\" is in shadow mode and denies nothing: plan a copy without `shadow`",
             policy.name
         ));
     }
@@ -117,16 +118,16 @@ fn warn_of_gaps(trace: &Trace, sets: [&PolicySet; 2]) {
 fn trace_text(comparison: &TraceComparison, top: usize) -> Vec<String> {
     let TraceComparison { requests, denied_old, denied_new, callers, .. } = comparison;
     let mut lines = vec![format!(
-        "\nOf {requests} requests, the old policies refuse {denied_old}, and the new ones {denied_new}."
+        "\nOf {requests} requests, the old policies deny {denied_old}, and the new ones {denied_new}."
     )];
     if callers.is_empty() {
-        lines.push("No request gets another answer.".into());
+        lines.push("No decisions change.".into());
         return lines;
     }
     let denied = comparison.newly_denied;
     let admitted = comparison.newly_admitted;
     let count = callers.len();
-    lines.push(format!("Newly refused: {denied}. Newly admitted: {admitted}. Callers: {count}."));
+    lines.push(format!("Newly denied: {denied}. Newly admitted: {admitted}. Callers: {count}."));
     let rows = callers.iter().take(top).map(|one| {
         let CallerChange { caller, requests, newly_denied, newly_admitted, limits } = one;
         let caller = shown(caller);
@@ -138,7 +139,7 @@ fn trace_text(comparison: &TraceComparison, top: usize) -> Vec<String> {
             format!("{caller} ({limits})"),
         ]
     });
-    let header = ["requests", "newly refused", "newly admitted", "caller (limits)"];
+    let header = ["requests", "newly denied", "newly admitted", "caller (limits)"];
     lines.push(format!("\n{}", output::table(&header, 0..3, rows)));
     lines.extend(omitted_rows(count, top));
     lines
@@ -153,7 +154,7 @@ fn live_text(forecast: &LiveForecast, top: usize) -> Vec<String> {
         format!("  {} needed at least {needed} of {limit}{room}", shown(caller))
     };
     for (title, callers) in
-        [("refused", &forecast.newly_denied), ("admitted", &forecast.newly_admitted)]
+        [("denied", &forecast.newly_denied), ("admitted", &forecast.newly_admitted)]
     {
         lines.push(format!("Newly {title}: {}", callers.len()));
         lines.extend(callers.iter().take(top).map(row));
@@ -162,13 +163,13 @@ fn live_text(forecast: &LiveForecast, top: usize) -> Vec<String> {
     if !forecast.unknown_limits.is_empty() {
         let limits = forecast.unknown_limits.join(", ");
         lines.push(format!(
-            "Not judged, since they are new, or buckets with a lower rate: {limits}. Use --trace, or shadow = true."
+            "Not evaluated, since they are new, or buckets with a lower rate: {limits}. Use --trace, or shadow = true."
         ));
     }
     lines
 }
 
-/// A caller for the log of a pipeline, which must not have whole API keys.
+/// Formats a caller with its API key truncated, since the output may end up in CI logs.
 fn shown(caller: &str) -> String {
     let pair = |pair: &str| match pair.strip_prefix("api_key=") {
         Some(key) => format!("api_key={}", abridged(key)),
@@ -198,5 +199,5 @@ async fn forecast(args: &Plan) -> Result<LiveForecast, CliError> {
         _ => error,
     })?;
     serde_json::from_value(response)
-        .map_err(|error| CliError::usage(format_args!("the node's answer cannot be read: {error}")))
+        .map_err(|error| CliError::usage(format_args!("cannot parse the node's response: {error}")))
 }

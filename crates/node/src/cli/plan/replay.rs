@@ -1,6 +1,6 @@
-//! Replays a trace through the engine and the store of a node, in the trace's own time, once for each set of policies.
+//! Replays a trace through the engine and store in virtual time, once per policy set.
 //!
-//! All requests go to one region, and all counts begin at zero.
+//! All requests go to one region, and all counters start at zero.
 
 use std::{
     cmp::Reverse,
@@ -23,12 +23,12 @@ use tidegate_core::{
 
 use super::trace::{Trace, TraceRequest};
 
-/// The most records that are kept at a time: one for each caller and limit.
+/// The maximum number of live records, one per caller and limit.
 const MAX_RECORDS: usize = 50_000_000;
-/// How many records are looked at for each request, to drop those that have expired.
+/// The number of records scanned for expiry per request.
 const SWEEP_BUDGET: usize = 4;
 
-/// How the answers to a trace differ.
+/// How two policy sets' decisions differ over a trace.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct TraceComparison {
     pub(super) requests: usize,
@@ -36,20 +36,20 @@ pub(super) struct TraceComparison {
     pub(super) denied_new: u64,
     pub(super) newly_denied: u64,
     pub(super) newly_admitted: u64,
-    /// The callers with another answer, those with the most new refusals first.
+    /// Affected callers, sorted by new denials in descending order.
     pub(super) callers: Vec<CallerChange>,
 }
 
-/// How the answers to one caller differ.
+/// How the decisions differ for one caller.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct CallerChange {
-    /// The attributes that name the caller in the policy that refuses.
+    /// The caller's key attributes under the denying policy.
     pub(super) caller: String,
-    /// The requests of this caller that a refusing policy applies to.
+    /// The number of this caller's requests that match a denying policy.
     pub(super) requests: u64,
     pub(super) newly_denied: u64,
     pub(super) newly_admitted: u64,
-    /// The limits that refuse these requests, as `policy/limit`.
+    /// The denying limits, as `policy/limit`.
     pub(super) limits: BTreeSet<String>,
 }
 
@@ -106,7 +106,7 @@ impl ReplayNode {
             CheckPlan::Send(command, pending) => (command, pending),
             _ => return Ok(None),
         };
-        // The engine repeats a command once at most.
+        // The engine retries a command at most once.
         loop {
             let reply = self.store.apply(&command, clock).map_err(|_| full())?;
             match self.engine.complete(now, pending, Ok(reply)) {
@@ -118,7 +118,7 @@ impl ReplayNode {
     }
 }
 
-/// Decides each request of a trace by both sets. The trace has at least one.
+/// Evaluates every request against both policy sets. The trace must not be empty.
 pub(super) fn compare(
     trace: &Trace,
     old: PolicySet,

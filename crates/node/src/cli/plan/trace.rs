@@ -13,11 +13,11 @@ use tidegate_core::policy::parse_address;
 use tidegate_limiter::bounds::{COST_EXPECTED, is_cost};
 use tidegate_node::{api::http::route_of, config::IdentityConfig};
 
-/// The most requests of a trace. Each takes about 100 bytes of memory.
+/// The maximum trace length. Each request takes about 100 bytes of memory.
 const MAX_REQUESTS: usize = 50_000_000;
-/// Separates the values of a request. A value that has it is refused.
+/// Separates a request's values. Values that contain it are rejected.
 const SEPARATOR: char = '\0';
-/// The attributes in the usual columns of nginx and Envoy.
+/// Maps attributes to the standard nginx and Envoy log columns.
 const DEFAULT_COLUMNS: [(&str, &str); 9] = [
     ("ip", "remote_addr"),
     ("ip", "REQ(X-FORWARDED-FOR)"),
@@ -30,7 +30,7 @@ const DEFAULT_COLUMNS: [(&str, &str); 9] = [
     ("tenant", "http_x_tenant_id"),
 ];
 
-/// Requests in the order of their times.
+/// Requests in chronological order.
 #[derive(Default)]
 pub(super) struct Trace {
     /// The names of the attributes, and whether any request has a value for each.
@@ -40,7 +40,7 @@ pub(super) struct Trace {
     pub(super) skipped_lines: usize,
     /// The warning about these lines.
     pub(super) warning: Option<String>,
-    /// Routes get the spelling that a node gives them by default.
+    /// Normalizes routes as a node does by default.
     identity: IdentityConfig,
 }
 
@@ -61,7 +61,7 @@ struct TraceColumns {
 }
 
 impl TraceColumns {
-    /// Takes the last column that is named for each of `time`, `cost` and the attributes.
+    /// Builds the mapping from `(name, column)` pairs. The last pair for a name wins.
     fn new(named: impl IntoIterator<Item = (String, String)>) -> Self {
         let mut columns = Self { time: "time".into(), cost: None, attributes: Vec::new() };
         for (name, column) in named {
@@ -79,9 +79,9 @@ impl TraceColumns {
 }
 
 impl Trace {
-    /// Reads a file. `named` has the user's own pairs of attribute and column. An error names the file and the line.
+    /// Reads a trace, with user-supplied `(attribute, column)` mappings in `named`. Errors include the file and line.
     ///
-    /// A wrong line is an error in CSV, and is skipped in an access log.
+    /// Malformed lines are errors in CSV, but are skipped in access logs.
     pub(super) fn read(
         path: &Path,
         format: Option<&str>,
@@ -98,9 +98,9 @@ impl Trace {
             }
         }
         if trace.requests.is_empty() {
-            bail!("{}: it has no request", path.display());
+            bail!("{}: it contains no requests", path.display());
         }
-        // A log has each request when it ends.
+        // Access logs are ordered by completion time.
         trace.requests.sort_by_key(|request| request.time);
         Ok(trace)
     }
@@ -112,7 +112,7 @@ impl Trace {
         let columns = TraceColumns::new(own_names.chain(named.iter().cloned()));
         if !header.iter().any(|name| name == columns.time) {
             bail!(
-                "its first line names no column `{}`. For an access log, add --format nginx, envoy or json",
+                "the header has no column `{}`. For an access log, add --format nginx, envoy or json",
                 columns.time
             );
         }
@@ -123,7 +123,7 @@ impl Trace {
                 let index = header.iter().position(|called| called == name);
                 index
                     .map(|index| record[index].into())
-                    .with_context(|| format!("no column is called `{name}`"))
+                    .with_context(|| format!("unknown column `{name}`"))
             };
             let line = record.position().map_or(0, csv::Position::line);
             self.add(&columns, column).with_context(|| format!("line {line}"))?;
@@ -146,7 +146,7 @@ impl Trace {
         };
         let mut columns = TraceColumns::new(Vec::new());
         let mut tally = LineTally::default();
-        // The named columns that no line has had so far, each with its error.
+        // Requested columns not seen yet, each with the error to report.
         let mut unseen: Vec<_> = named.iter().map(|(_, source)| (source.as_str(), None)).collect();
         for (index, bytes) in BufReader::new(file).split(b'\n').enumerate() {
             let bytes = bytes?;
@@ -156,14 +156,14 @@ impl Trace {
             }
             self.check_capacity()?;
             let added = format.read(&text).map_err(anyhow::Error::from).and_then(|line| {
-                // The first request decides, since a message before it has other fields.
+                // Infer columns from the first request, since any log messages before it have different fields.
                 if self.requests.is_empty() {
                     columns = columns_of(&line);
                     if columns.attributes.is_empty() {
-                        bail!("it has no column with an attribute: name one by --column");
+                        bail!("no attribute column found: specify one with --column");
                     }
                 }
-                // JSON logs leave out what a request does not have, such as its key.
+                // JSON logs omit absent fields, such as a missing API key.
                 let is_request =
                     columns.attributes.iter().any(|(_, source)| line.column(source).is_ok());
                 unseen.retain(|(source, _)| line.column(source).is_err());
@@ -184,7 +184,7 @@ impl Trace {
 
     fn check_capacity(&self) -> anyhow::Result<()> {
         if self.requests.len() == MAX_REQUESTS {
-            bail!("there are more than {MAX_REQUESTS} requests: use a shorter time");
+            bail!("there are more than {MAX_REQUESTS} requests: use a shorter trace");
         }
         Ok(())
     }
@@ -311,7 +311,7 @@ mod tests {
             read(&log, Some("envoy"), &[])
                 .unwrap_err()
                 .to_string()
-                .contains("line 1: it does not fit")
+                .contains("line 1: does not match")
         );
     }
 
@@ -322,7 +322,7 @@ mod tests {
         assert!(found[0] == "1 1 user=x" && found[1].contains("api_key=k"), "{found:?}");
         let mistyped =
             read(&log, Some("json"), &[("user", "a"), ("api_key", "c")]).unwrap_err().to_string();
-        assert!(mistyped.contains("no column is called `c`"), "{mistyped}");
+        assert!(mistyped.contains("unknown column `c`"), "{mistyped}");
         let mostly_wrong = log + &"\n?".repeat(19);
         assert!(
             read(&mostly_wrong, Some("json"), &[("user", "a")])

@@ -1,4 +1,4 @@
-//! Reads typed values from environment variables, and collects all mistakes.
+//! Parses typed values from environment variables, collecting all errors.
 
 use std::{
     collections::BTreeMap,
@@ -11,7 +11,7 @@ use std::{
 
 use crate::config::parse_flag;
 
-/// The variables of the process. A method that finds a mistake records it, and acts as if the variable were not set.
+/// The process environment. Accessors record invalid values as errors and treat them as unset.
 pub(super) struct Environment {
     values: BTreeMap<String, String>,
     /// The variables that are set and empty.
@@ -33,7 +33,7 @@ impl Environment {
         self.empty.contains_key(name)
     }
 
-    /// Turns the mistakes that `read` finds into warnings. It is for values with which envoyproxy/ratelimit starts.
+    /// Downgrades errors recorded by `read` to warnings, for invalid values that envoyproxy/ratelimit tolerates.
     pub(super) fn tolerate<T>(&mut self, read: impl FnOnce(&mut Self) -> T) -> T {
         let before = self.errors.len();
         let value = read(self);
@@ -55,13 +55,13 @@ impl Environment {
         self.text(name).unwrap_or_else(|| default.into())
     }
 
-    /// Records a mistake.
+    /// Records an error.
     pub(super) fn reject<T>(&mut self, name: &str, message: impl fmt::Display) -> Option<T> {
         self.errors.push(format!("{name}: {message}"));
         None
     }
 
-    /// A value that is no secret: the error repeats it.
+    /// Parses a variable. Not for secrets, because the error includes the value.
     pub(super) fn parsed<T>(
         &mut self,
         name: &str,
@@ -81,13 +81,13 @@ impl Environment {
         self.flag(name).unwrap_or(false)
     }
 
-    /// One of these words, in any letter case.
+    /// Matches one of `words`, ignoring case.
     pub(super) fn word(&mut self, name: &str, words: &[&'static str]) -> Option<&'static str> {
         let find = |text: &str| words.iter().copied().find(|word| word.eq_ignore_ascii_case(text));
         self.parsed(name, &words.join(" or "), find)
     }
 
-    /// A number, kept within 0 to 1.
+    /// Parses a number and clamps it to `0.0..=1.0`.
     pub(super) fn ratio(&mut self, name: &str) -> Option<f64> {
         let parse = |text: &str| f64::from_str(text).ok().filter(|ratio| !ratio.is_nan());
         let found = self.parsed(name, "a number from 0 to 1", parse)?;
@@ -102,7 +102,7 @@ impl Environment {
         self.parsed(name, "a duration such as 50ms or 1h30m", parse_duration)
     }
 
-    /// An absolute path, so that it does not depend on the folder of the node's file.
+    /// Returns an absolute path, so that it is not resolved against the configuration file's directory.
     pub(super) fn path(&mut self, name: &str) -> Option<PathBuf> {
         self.parsed(name, "a path", |text| path::absolute(text).ok())
     }
@@ -124,7 +124,7 @@ impl Environment {
         SocketAddr::new(ip.unwrap_or(any), port.unwrap_or(default_port))
     }
 
-    /// An address to listen on, from one variable such as `:9090`. `None` if the variable is wrong.
+    /// Parses a listen address such as `:9090` from one variable. Returns `None` if it is invalid.
     pub(super) fn joined_address(&mut self, name: &str, default_port: u16) -> Option<SocketAddr> {
         let any = self.any_address;
         if self.text(name).is_none() {
@@ -161,7 +161,7 @@ fn parse_port(text: &str) -> Option<u16> {
     u16::from_str_radix(digits, radix).ok()
 }
 
-/// Reads a duration as Go writes it: numbers with units, such as `1h30m` or `0.5s`. A negative one is 0.
+/// Parses a Go duration such as `1h30m` or `0.5s`. Negative durations become zero.
 fn parse_duration(text: &str) -> Option<Duration> {
     let is_negative = text.starts_with('-');
     let text = text.strip_prefix(['+', '-']).unwrap_or(text);

@@ -1,6 +1,6 @@
-//! The settings of the process that is started as `ratelimit`: the environment variables of envoyproxy/ratelimit.
+//! Configuration for `ratelimit` mode, read from envoyproxy/ratelimit's environment variables.
 //!
-//! `docs/reference/ratelimit-variables.md` describes each variable.
+//! See `docs/reference/ratelimit-variables.md`.
 
 use std::{
     collections::BTreeMap,
@@ -26,9 +26,9 @@ mod unsupported;
 /// Everything that the environment sets.
 #[derive(Debug)]
 pub struct RatelimitSettings {
-    /// The node.
+    /// The node configuration.
     pub node: NodeConfig,
-    /// What the process does beside that.
+    /// Settings specific to `ratelimit` mode.
     pub process: RatelimitConfig,
     /// The filter for logs, unless `RUST_LOG` is set.
     pub log_filter: &'static str,
@@ -60,13 +60,13 @@ pub struct RatelimitConfig {
 }
 
 impl RatelimitConfig {
-    /// How many ports are for operators: `DEBUG_PORT`, and `PROMETHEUS_ADDR` if it is served.
+    /// Returns the number of admin ports: `DEBUG_PORT`, plus `PROMETHEUS_ADDR` if enabled.
     pub fn operator_ports(&self) -> usize {
         1 + usize::from(self.metrics.is_some())
     }
 }
 
-/// The variables `TRACING_*`.
+/// The `TRACING_*` variables.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RatelimitTraces {
     /// The share of new traces that is sampled: 0 to 1.
@@ -75,7 +75,7 @@ pub struct RatelimitTraces {
     pub attributes: Vec<(&'static str, String)>,
 }
 
-/// Which variable has set which setting of the node.
+/// Maps node settings to the environment variables that set them.
 #[derive(Debug, Default)]
 pub struct VariableNames(BTreeMap<&'static str, &'static str>);
 
@@ -88,14 +88,14 @@ impl VariableNames {
         self.0.get(setting).copied()
     }
 
-    /// Replaces the settings in a message by their variables.
+    /// Replaces setting names in a message with their variable names.
     pub fn translate(&self, error: &str) -> String {
         let ends_word = |c: char| !c.is_ascii_alphanumeric() && c != '.' && c != '_';
         let translate = |piece: &str| {
             let word = piece.trim_end_matches(ends_word);
             format!("{}{}", self.of(word).unwrap_or(word), &piece[word.len()..])
         };
-        // The node's one URL is made of several variables.
+        // `store.url` is assembled from several variables.
         let error =
             error.replace("password in `store.url`", "password in `REDIS_AUTH` or `store.url`");
         error.split_inclusive(ends_word).map(translate).collect()
@@ -110,11 +110,11 @@ pub struct EnvironmentError {
 }
 
 impl RatelimitSettings {
-    /// Reads the environment, and the file that `TIDEGATE_CONFIG` names.
+    /// Reads the environment and the `TIDEGATE_CONFIG` file.
     ///
     /// # Errors
     ///
-    /// One line for each mistake, with its variable.
+    /// Returns every error found, each with its variable name.
     pub fn from_environment() -> Result<Self, EnvironmentError> {
         let values = env::vars_os().map(|(name, value)| {
             (name.to_string_lossy().into_owned(), value.to_string_lossy().into_owned())
@@ -145,7 +145,7 @@ impl RatelimitSettings {
     }
 }
 
-/// The address that accepts all connections. In Go, `0.0.0.0` includes IPv6, and clusters without IPv4 rely on that.
+/// Returns the wildcard address. In Go, `0.0.0.0` includes IPv6, which IPv6-only clusters rely on.
 fn any_address() -> IpAddr {
     let only_v6 = fs::read_to_string("/proc/sys/net/ipv6/bindv6only");
     let is_dual = only_v6.is_ok_and(|text| text.trim() == "0")
@@ -171,7 +171,7 @@ fn process(environment: &mut Environment) -> RatelimitConfig {
     }
 }
 
-/// Writes the variables for descriptors over `[envoy]`.
+/// Overlays the descriptor variables on `[envoy]`.
 fn descriptors(
     environment: &mut Environment,
     names: &mut VariableNames,
@@ -193,7 +193,7 @@ fn descriptors(
         envoy.dir = Some(parts.iter().collect());
         names.add("envoy.descriptors", "RUNTIME_ROOT/RUNTIME_SUBDIRECTORY/RUNTIME_APPDIRECTORY");
     }
-    // The folder is polled through all links, which covers both ways to watch it.
+    // Polling follows symlinks, which covers both watch modes.
     environment.flag("RUNTIME_WATCH_ROOT");
     for (setting, name) in [
         (&mut envoy.ignore_dot_files, "RUNTIME_IGNOREDOTFILES"),
@@ -253,7 +253,7 @@ fn xds_tls(environment: &mut Environment) -> ClientTls {
     }
 }
 
-/// Reads a server as gRPC names it: the scheme, the host and the port are each optional.
+/// Parses a gRPC target, in which the scheme, host and port are all optional.
 fn grpc_target(text: &str) -> Option<Authority> {
     let mut schemes = ["dns:///", "passthrough:///"].into_iter();
     let server = with_host(schemes.find_map(|scheme| text.strip_prefix(scheme)).unwrap_or(text));
@@ -263,7 +263,7 @@ fn grpc_target(text: &str) -> Option<Authority> {
     (!server.host().is_empty() && server.port().is_some() && !text.contains('@')).then_some(server)
 }
 
-/// Completes an address such as `:6379`. In Go, it means this machine.
+/// Expands an address such as `:6379` to localhost, as Go does.
 fn with_host(address: &str) -> String {
     // A login may begin with a colon too.
     let lacks_host = address.starts_with(':') && !address.contains('@');

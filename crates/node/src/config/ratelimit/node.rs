@@ -1,4 +1,4 @@
-//! The settings of the node: the file of `TIDEGATE_CONFIG`, with the variables written over it.
+//! Builds the node configuration by overlaying environment variables on the `TIDEGATE_CONFIG` file.
 
 use std::{env::VarError, fmt::Write as _, path::Path, time::Duration};
 
@@ -16,9 +16,9 @@ use toml::Spanned;
 use super::{VariableNames, environment::Environment};
 use crate::config::{NodeConfig, parse_flag, raw::ConfigFile, resolve};
 
-/// Tidegate's own endpoints are not offered to the network, unless the file names addresses for them.
+/// Tidegate's native endpoints bind to loopback unless the file gives them addresses.
 const THIS_MACHINE: &str = "127.0.0.1:0";
-/// What is encoded in the path of a URL.
+/// The characters to percent-encode in a URL path.
 const IN_PATH: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/');
 const DAY: Duration = Duration::from_secs(86_400);
 /// The upper end of `store.timeout`.
@@ -75,7 +75,7 @@ pub(super) fn config(
     Some(config)
 }
 
-/// Writes variables over the settings of a file. A variable's default applies only where the file has nothing.
+/// Overlays variables on file settings. A variable's default applies only if the file omits the setting.
 struct Overlay<'a> {
     environment: &'a mut Environment,
     names: &'a mut VariableNames,
@@ -114,7 +114,7 @@ impl Overlay<'_> {
         }
         let age = self.environment.duration("GRPC_MAX_CONNECTION_AGE");
         if age.is_some() || listen.grpc_connection_age.is_none() {
-            // 0 means no bound there.
+            // In envoyproxy/ratelimit, 0 means unlimited.
             let age = age.filter(|age| !age.is_zero()).unwrap_or(DAY);
             listen.grpc_connection_age = written(millis(age.clamp(Duration::from_secs(1), DAY)));
         }
@@ -132,11 +132,11 @@ impl Overlay<'_> {
             let unread = [CA, SAN].into_iter().find(|name| environment.text(name).is_some());
             let name = unread.filter(|_| config.listen.tls.is_some())?;
             let message =
-                "has no effect beside listen.cert: set listen.client_ca in that file instead";
+                "has no effect with listen.cert: set listen.client_ca in that file instead";
             return environment.reject(name, message);
         }
         if config.listen.tls.is_some() {
-            let message = "the file of TIDEGATE_CONFIG has listen.cert too: remove one of the two";
+            let message = "the TIDEGATE_CONFIG file also sets listen.cert: remove one of the two";
             return environment.reject(SWITCH, message);
         }
         let client_ca = environment.path(CA);
@@ -171,7 +171,7 @@ impl Overlay<'_> {
                 store.password_file = None;
             }
             if store.password_file.is_none() {
-                // A message may advise to set it.
+                // Error messages may suggest this setting even though it is unset.
                 self.names.add("store.password_file", "REDIS_AUTH_FILE");
             }
             for (file, setting, name) in [
@@ -182,7 +182,7 @@ impl Overlay<'_> {
                 if let Some(path) = self.environment.path(name).filter(|_| has_tls) {
                     *file = self.set(setting, name, path.to_string_lossy());
                 } else if file.is_none() {
-                    // A message may advise to set it.
+                    // Error messages may suggest this setting even though it is unset.
                     self.names.add(setting, name);
                 }
             }
@@ -197,7 +197,7 @@ impl Overlay<'_> {
             store.namespace = written(namespace(&prefix));
         }
         if let Some(timeout) = self.environment.duration("REDIS_TIMEOUT") {
-            // 0 means no bound there.
+            // In envoyproxy/ratelimit, 0 means no timeout.
             let timeout = if timeout.is_zero() { MAX_TIMEOUT } else { timeout };
             let timeout = timeout.clamp(Duration::from_millis(1), MAX_TIMEOUT);
             store.timeout = self.set("store.timeout", "REDIS_TIMEOUT", millis(timeout));
@@ -211,7 +211,7 @@ impl Overlay<'_> {
         }
     }
 
-    /// Refuses TLS and passwords that would silently be left out of the file's `store.url`.
+    /// Rejects TLS and password variables that would be silently ignored because `store.url` comes from the file.
     fn reject_parts_of_redis_url(&mut self) {
         for name in ["REDIS_TLS", "REDIS_TLS_CACERT", "REDIS_AUTH", "REDIS_AUTH_FILE"] {
             let value = self.environment.text(name);
@@ -248,7 +248,7 @@ impl Overlay<'_> {
             Ok(merged) => merged,
             Err(message) => return environment.reject(NAME, message),
         };
-        // The store's messages advise schemes such as rediss-cluster://, so these work here too.
+        // Store errors suggest schemes such as rediss-cluster://, so accept them here too.
         let (scheme, servers) = servers.split_once("://").unwrap_or(("", &servers));
         let has_tls = environment.is_on("REDIS_TLS") || scheme.starts_with("rediss");
         let servers = super::with_host(servers);
@@ -268,29 +268,29 @@ impl Overlay<'_> {
             },
             _ => ("", servers),
         };
-        // A login in the URL wins.
+        // Credentials in the URL take precedence.
         let login = self.redis_login().filter(|_| !servers.contains('@')).unwrap_or_default();
         let scheme = if has_tls { "rediss" } else { "redis" };
         Some((format!("{scheme}{kind}://{login}{servers}"), has_tls))
     }
 
-    /// The value of `store.url` for `[user:password@]/path`, and that it has no TLS.
+    /// Builds `store.url` from `[user:password@]/path`. The TLS flag is always false.
     fn redis_socket_url(&mut self, socket: &str) -> Option<(String, bool)> {
         let kind = self.environment.word("REDIS_TYPE", &["SINGLE", "SENTINEL", "CLUSTER"]);
         if self.environment.is_on("REDIS_TLS") || kind.is_some_and(|kind| kind != "SINGLE") {
-            let message = "a Unix socket leads to one server, without TLS: remove REDIS_TLS and REDIS_TYPE, or write host:port";
+            let message = "a Unix socket connects to a single server without TLS: remove REDIS_TLS and REDIS_TYPE, or write host:port";
             return self.environment.reject("REDIS_URL", message);
         }
         let login = self.redis_login().filter(|_| socket.starts_with('/')).unwrap_or_default();
         Some((format!("unix://{login}{socket}"), false))
     }
 
-    /// Adds the logins that `store.url` cannot hold: that in a file, and that of the sentinels.
+    /// Adds the credentials that `store.url` cannot express: the auth file and the Sentinel login.
     fn redis_logins(&mut self, config: &mut NodeConfig) {
         const FILE: &str = "REDIS_AUTH_FILE";
         const SENTINEL: &str = "REDIS_SENTINEL_AUTH";
         let StoreBackend::Redis(redis) = &mut config.limiter.store else { return };
-        // A login in the URL wins.
+        // Credentials in the URL take precedence.
         if let Some(file) = self.environment.path(FILE).filter(|_| !redis.url.has_password())
             && let Err(wrong) = redis.url.follow_auth_file(&file)
         {
@@ -325,7 +325,7 @@ fn millis(time: Duration) -> String {
     format!("{}ms", time.as_millis())
 }
 
-/// The namespace for a prefix of keys. If a namespace cannot hold the prefix, a hash keeps it apart from others.
+/// Converts a key prefix to a namespace, appending a hash to avoid collisions if the conversion is lossy.
 fn namespace(prefix: &str) -> String {
     let is_plain = |c: &char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
     let mut name: String = prefix.chars().filter(is_plain).take(32).collect();

@@ -3,9 +3,9 @@
 use super::environment::Environment;
 use crate::config::parse_flag;
 
-const STATSD: &str = "there is no statsd; set USE_PROMETHEUS=true and scrape PROMETHEUS_ADDR";
+const STATSD: &str = "StatsD is not available; set USE_PROMETHEUS=true and scrape PROMETHEUS_ADDR";
 
-/// Names, separated by spaces, with their advice. A `*` at the end stands for anything.
+/// Space-separated variable names and the advice for them. A trailing `*` is a wildcard.
 const UNSUPPORTED: &[(&str, &str)] = &[
     ("USE_STATSD USE_DOG_STATSD* STATSD_HOST STATSD_PORT STATS_FLUSH_INTERVAL", STATSD),
     ("EXTRA_TAGS", "add labels in the scrape configuration of Prometheus"),
@@ -14,11 +14,8 @@ const UNSUPPORTED: &[(&str, &str)] = &[
         "PROMETHEUS_MAPPER_YAML PROMETHEUS_RESPONSE_TIME_AS_MILLISECONDS SANITIZE_DESCRIPTOR_METRIC_DOTS",
         "metrics have the names and units of the default mapping; rename them in Prometheus if necessary",
     ),
-    (
-        "GRPC_MAX_CONNECTION_AGE_GRACE",
-        "an old connection ends when its calls are answered; remove it",
-    ),
-    ("GRPC_MAX_CONCURRENT_STREAMS", "a connection has up to 100 calls at a time; remove it"),
+    ("GRPC_MAX_CONNECTION_AGE_GRACE", "old connections close once their calls complete; remove it"),
+    ("GRPC_MAX_CONCURRENT_STREAMS", "each connection allows 100 concurrent calls; remove it"),
     (
         "GRPC_SERVER_TLS_CA_CERT",
         "envoyproxy/ratelimit does not read it either; set GRPC_CLIENT_TLS_CACERT to require client certificates",
@@ -29,9 +26,9 @@ const UNSUPPORTED: &[(&str, &str)] = &[
     ),
     (
         "CONFIG_GRPC_XDS_SERVER_CONNECT_RETRY_INTERVAL XDS_CLIENT_BACKOFF_*",
-        "the pause before a new connection grows from 0.25 s to 10 s; remove it",
+        "the reconnect backoff grows from 0.25 s to 10 s; remove it",
     ),
-    ("XDS_CLIENT_MAX_MSG_SIZE_IN_BYTES", "a response may have 64 MiB; remove it"),
+    ("XDS_CLIENT_MAX_MSG_SIZE_IN_BYTES", "responses can be up to 64 MiB; remove it"),
     ("LOCAL_CACHE_SIZE_IN_BYTES", "the cache of records has a fixed size; remove it"),
     ("EXPIRATION_JITTER_MAX_SECONDS", "Tidegate sets the expiry of its keys itself; remove it"),
     (
@@ -43,11 +40,14 @@ const UNSUPPORTED: &[(&str, &str)] = &[
         "these headers are not sent; use LIMIT_RESPONSE_HEADERS_ENABLED, or enable_x_ratelimit_headers in Envoy",
     ),
     ("QUOTA_MODE", "write quota_mode: true in the descriptors"),
-    ("RESPONSE_DYNAMIC_METADATA", "answers have no dynamic metadata; remove what depends on it"),
+    (
+        "RESPONSE_DYNAMIC_METADATA",
+        "responses have no dynamic metadata; remove anything that depends on it",
+    ),
     ("REDIS_PERSECOND*", "all limits are counted in the Redis of REDIS_URL; remove it"),
     (
         "REDIS_POOL_* REDIS_PIPELINE_* REDIS_CLUSTER_PIPELINE_PARALLELISM REDIS_MAX_INFLIGHT",
-        "calls share one pipelined connection to each server; store.max_calls in the file of TIDEGATE_CONFIG bounds \
+        "calls share one pipelined connection to each server; store.max_calls in the TIDEGATE_CONFIG file bounds \
          them",
     ),
     (
@@ -59,14 +59,11 @@ const UNSUPPORTED: &[(&str, &str)] = &[
         "REDIS_HEALTH_CHECK_PING_INTERVAL REDIS_HEALTH_CHECK_FAILURE_THRESHOLD",
         "set REDIS_HEALTH_CHECK_ACTIVE_CONNECTION=true",
     ),
-    (
-        "REDIS_AWS_IAM_*",
-        "let a sidecar write user:token into the file of REDIS_AUTH_FILE, and renew it there",
-    ),
+    ("REDIS_AWS_IAM_*", "let a sidecar write user:token to REDIS_AUTH_FILE, and renew it there"),
     (
         "REDIS_TLS_SKIP_HOSTNAME_VERIFICATION",
         "the name is always verified; write a name of the server's certificate in REDIS_URL, or as \
-         store.tls_name in the file of TIDEGATE_CONFIG",
+         store.tls_name in the TIDEGATE_CONFIG file",
     ),
     ("MEMCACHE_*", "counts are in Redis; remove it"),
 ];
@@ -74,7 +71,7 @@ const UNSUPPORTED: &[(&str, &str)] = &[
 /// One line for each variable that is set and has no effect.
 pub(super) fn warnings(environment: &Environment) -> Vec<String> {
     let values = environment.values();
-    // `false` and `0` turn off what does not exist here.
+    // Disabling an unsupported feature with `false` or `0` needs no warning.
     let in_use = values.iter().filter(|(_, value)| parse_flag(value) != Some(false));
     let mut warnings: Vec<_> = in_use
         .filter_map(|(name, _)| Some(format!("{name} is not supported: {}", advice(name)?)))

@@ -6,7 +6,7 @@ use tidegate_limiter::config::Resolver;
 
 use crate::config::{EnvoyConfig, raw::EnvoyTable};
 
-/// A setting that is wrong is recorded, and has its default in the result.
+/// Invalid settings are recorded as errors and replaced with their defaults.
 pub(super) fn read_envoy(resolver: &mut Resolver<'_>, raw: &EnvoyTable) -> EnvoyConfig {
     let default = EnvoyConfig::default();
     let dir = raw.descriptors.as_ref().and_then(|path| resolver.path("envoy.descriptors", path));

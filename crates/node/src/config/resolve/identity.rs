@@ -1,4 +1,4 @@
-//! `[identity]`: how requests that gateways pass on are read.
+//! `[identity]`: attribute extraction from forwarded requests.
 
 use axum::http::{HeaderName, StatusCode};
 use tidegate_core::policy::{MAX_ATTRIBUTE_BYTES, MAX_ATTRIBUTES};
@@ -48,7 +48,7 @@ pub(super) fn read_identity(
         header: usual.header.clone(),
         meaning: format!("the attribute `{}`", usual.attribute),
     }));
-    // A header that is refused is left out here. The recorded problem refuses the whole file.
+    // Invalid headers are skipped here. The recorded error still rejects the file.
     let route_header = raw.route_header.as_ref().and_then(|written| {
         read_header(resolver, "identity.route_header", written, "the route", &mut in_use)
     });
@@ -78,7 +78,7 @@ pub(super) fn read_identity(
     let last = raw.headers.values().chain(written_claims).last();
     if let (true, Some(written)) = (count > MAX_HEADERS, last) {
         let message = format_args!(
-            "{count} attributes come from headers and claims, at most {MAX_HEADERS} may"
+            "{count} attributes come from headers and claims, but at most {MAX_HEADERS} are allowed"
         );
         return resolver.reject("identity", written, message);
     }
@@ -124,7 +124,7 @@ fn read_attribute_header(
     Some(AttributeHeader { attribute: attribute.into(), header })
 }
 
-/// Refuses an attribute in the table `table` whose name is too long, or that has a setting of its own.
+/// Rejects an attribute in `table` whose name has an invalid length or that has a dedicated setting.
 pub(super) fn check_attribute(
     resolver: &mut Resolver<'_>,
     table: &str,
@@ -142,13 +142,13 @@ pub(super) fn check_attribute(
         return resolver.reject(&format!("{table}.{attribute}"), written, message);
     }
     if !(1..=MAX_ATTRIBUTE_BYTES).contains(&attribute.len()) {
-        let message = format_args!("the name of an attribute has 1 to {MAX_ATTRIBUTE_BYTES} bytes");
+        let message = format_args!("attribute names must be 1 to {MAX_ATTRIBUTE_BYTES} bytes");
         return resolver.reject(table, written, message);
     }
     Some(())
 }
 
-/// The name of a header that has no other meaning yet.
+/// Validates a header name and checks that it is not already in use.
 pub(super) fn read_header(
     resolver: &mut Resolver<'_>,
     field: &str,
@@ -158,14 +158,13 @@ pub(super) fn read_header(
 ) -> Option<String> {
     let header = written.get_ref();
     if HeaderName::from_bytes(header.as_bytes()).is_err() {
-        let message = format_args!(
-            "{header:?} is not the name of a header: write one such as \"X-Device-ID\""
-        );
+        let message =
+            format_args!("{header:?} is not a valid header name: use one such as \"X-Device-ID\"");
         return resolver.reject(field, written, message);
     }
     if let Some(other) = in_use.iter().find(|other| other.header.eq_ignore_ascii_case(header)) {
         let message = format_args!(
-            "the header {header} already contains {}: name another header",
+            "the header {header} already contains {}: use a different header",
             other.meaning
         );
         return resolver.reject(field, written, message);

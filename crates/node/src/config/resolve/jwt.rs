@@ -1,4 +1,4 @@
-//! `[identity.jwt]`: the tokens that prove who a client is.
+//! `[identity.jwt]`: client authentication with JWTs.
 
 use jsonwebtoken::Algorithm;
 use tidegate_limiter::config::{Resolver, raw::SpannedText};
@@ -7,7 +7,7 @@ use toml::Spanned;
 use super::identity::HeaderPurpose;
 use crate::config::{AttributeClaim, JwtConfig, raw::JwtTable};
 
-/// The header with the token, unless the file names another.
+/// The default token header.
 const HEADER: &str = "Authorization";
 
 /// The attributes that come from a token: `user` from `sub`, unless the file names others.

@@ -1,4 +1,4 @@
-//! Settings of the listeners: where they are, who may use them, and how long a check may take.
+//! Validates `[listen]`: addresses, TLS and tokens.
 
 use std::{net::SocketAddr, ops::RangeInclusive};
 
@@ -14,10 +14,10 @@ pub(super) const DRAIN_RANGE: RangeInclusive<Micros> = Micros::ZERO..=Micros::fr
 pub(super) const AGE: Micros = Micros::from_secs(300);
 pub(super) const AGE_RANGE: RangeInclusive<Micros> =
     Micros::from_secs(1)..=Micros::from_secs(86_400);
-/// How the path of a Unix socket begins, and how requests over it are called in `identity.trusted_proxies`.
+/// The prefix of a Unix socket path, and the socket's name in `identity.trusted_proxies`.
 const UNIX: &str = "unix:";
 
-/// Where clients send checks: an IP address and a port, or the path of a Unix socket.
+/// Parses `listen.http`, which is a socket address or a Unix socket path.
 pub(super) fn read_http_address(
     resolver: &mut Resolver<'_>,
     text: &SpannedText,
@@ -32,7 +32,7 @@ pub(super) fn read_http_address(
     }
 }
 
-/// Where Envoy calls, if it is set. It must differ from the other addresses, as far as these are valid.
+/// Parses the optional gRPC address and checks that it does not overlap with the other listeners.
 pub(super) fn read_grpc_address(
     resolver: &mut Resolver<'_>,
     raw: &raw::ListenTable,
@@ -61,17 +61,16 @@ pub(super) fn read_listen_tls(
     let (cert, key) = match (&raw.cert, &raw.key) {
         (Some(cert), Some(key)) => (cert, key),
         (Some(cert), None) => {
-            let message = "comes with listen.key: write both, or neither";
+            let message = "requires listen.key: set both or neither";
             return resolver.reject("listen.cert", cert, message);
         }
         (None, Some(key)) => {
-            let message = "comes with listen.cert: write both, or neither";
+            let message = "requires listen.cert: set both or neither";
             return resolver.reject("listen.key", key, message);
         }
         (None, None) => {
             let Some(ca) = &raw.client_ca else { return Some(None) };
-            let message =
-                "clients show certificates only over TLS: write listen.cert and listen.key too";
+            let message = "client certificates require TLS: set listen.cert and listen.key too";
             return resolver.reject("listen.client_ca", ca, message);
         }
     };
@@ -84,7 +83,7 @@ pub(super) fn read_listen_tls(
     Some(Some(ListenTls::new(cert?, key?, client_ca?)))
 }
 
-/// The token in the file that a setting names, if it is set.
+/// Reads an optional token file.
 pub(super) fn read_token(
     resolver: &mut Resolver<'_>,
     field: &'static str,
@@ -115,7 +114,7 @@ pub(super) fn read_proxy_network(
     }
 }
 
-/// Whether one process cannot listen on both addresses.
+/// Whether binding both addresses would conflict.
 pub(super) fn collide(one: &ListenAddress, other: SocketAddr) -> bool {
     let ListenAddress::Tcp(one) = one else { return false };
     let meet = one.ip() == other.ip() || one.ip().is_unspecified() || other.ip().is_unspecified();

@@ -1,4 +1,4 @@
-//! Turns a parsed file into the settings of a node, and reports every contradiction.
+//! Resolves a parsed file into node settings, reporting every validation error.
 
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
@@ -97,7 +97,7 @@ fn read_listen(resolver: &mut Resolver<'_>, raw: &raw::ListenTable) -> Option<Li
         listen::read_token(resolver, "listen.admin_token_file", raw.admin_token_file.as_ref());
     let http = http?;
     let admin = admin?;
-    // The defaults differ, so the file has one of the two if they collide.
+    // The defaults do not collide, so at least one address was set explicitly.
     if let (true, Some(text)) =
         (listen::collide(&http, admin), raw.admin.as_ref().or(raw.http.as_ref()))
     {
@@ -124,7 +124,7 @@ fn read_max_connections(resolver: &mut Resolver<'_>, raw: &raw::ListenTable) -> 
     let Some(written) = &raw.max_connections else { return Some(CONNECTIONS) };
     let max = usize::try_from(*written.get_ref()).ok();
     max.filter(|max| (1..=MAX_CONNECTIONS).contains(max)).or_else(|| {
-        let message = format_args!("{} is not 1 to {MAX_CONNECTIONS}", written.get_ref());
+        let message = format_args!("{} is not within 1 to {MAX_CONNECTIONS}", written.get_ref());
         resolver.reject("listen.max_connections", written, message)
     })
 }

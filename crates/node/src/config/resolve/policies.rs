@@ -30,7 +30,7 @@ pub(super) fn read_policies(
             return resolver.reject(
                 "policies",
                 written,
-                "is the path of a file: write source = \"…\" under [policies]",
+                "must be a file path: for other sources, set source = \"…\" under [policies]",
             );
         }
         PoliciesSetting::File(path) => {
@@ -83,7 +83,7 @@ fn read_source(resolver: &mut Resolver<'_>, table: &PoliciesTable) -> Option<Sou
         _ => (false, false),
     };
     if let Some(base) = table.base.as_ref().filter(|_| !has_base) {
-        return resolver.reject("policies.base", base, "is for PostgreSQL: leave it out");
+        return resolver.reject("policies.base", base, "applies only to PostgreSQL: remove it");
     }
     if !has_tls && (table.ca.is_some() || table.cert.is_some()) {
         let message = "has no TLS, but there are certificates: write etcds://, or sslmode=require";
@@ -145,7 +145,7 @@ fn read_canary(resolver: &mut Resolver<'_>, table: &CanaryTable) -> Option<Canar
     })
 }
 
-/// Reads `//user:password@host:port,host:port/prefix/`. Errors never repeat it.
+/// Parses `//user:password@host:port,host:port/prefix/`. Errors never include the URL.
 fn etcd(rest: &str, tls: Option<ClientTls>) -> Result<SourceAddress, SourceUrlError> {
     let rest = rest.strip_prefix("//").ok_or(SourceUrlError::Malformed)?;
     let (login, rest) =

@@ -1,4 +1,4 @@
-//! Settings of webhooks.
+//! Validates `[webhook]` and `[notify]`.
 
 use axum::http::Uri;
 use tidegate_core::time::Micros;
@@ -94,7 +94,8 @@ fn read_url(resolver: &mut Resolver<'_>, setting: &str, text: &SpannedText) -> O
             && url.authority().is_some_and(|server| !server.as_str().contains('@'))
     };
     let url = text.get_ref().parse().ok().filter(is_usable);
-    let url = url.ok_or("must be a URL without a user, such as \"http://127.0.0.1:3000/hooks\"");
+    let url =
+        url.ok_or("must be a URL without credentials, such as \"http://127.0.0.1:3000/hooks\"");
     resolver.taken(setting, text, url)
 }
 
@@ -108,7 +109,7 @@ fn read_sender(
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
     if !(1..=MAX_NAME_BYTES).contains(&name.len()) || !name.bytes().all(is_plain) {
         let message =
-            format_args!("a name has 1 to {MAX_NAME_BYTES} letters, digits, \"-\" or \"_\"");
+            format_args!("a name must be 1 to {MAX_NAME_BYTES} letters, digits, \"-\" or \"_\"");
         return resolver.reject("webhook.sender", table, message);
     }
     let schemes = [
@@ -149,7 +150,7 @@ mod tests {
                 "must be \"standard\" or \"github\"",
             ),
             ("http://127", "127", "webhook.sender.github.deliver_to"),
-            ("sender.github", "sender.\"a/b\"", "a name has"),
+            ("sender.github", "sender.\"a/b\"", "a name must be"),
             ("[webhook]", "[webhook]\nmax_queue_bytes = 9", "webhook.max_queue_bytes"),
         ] {
             let error = read(&EXAMPLE.replace(right, wrong)).unwrap_err();

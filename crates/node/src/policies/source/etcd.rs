@@ -1,7 +1,7 @@
-//! etcd as a source: each key under a prefix has the text of a policy file.
+//! An etcd policy source, where each key under a prefix holds one policy file.
 //!
-//! It uses three calls of [etcd's API](https://etcd.io/docs/v3.5/learning/api/), through tonic. The
-//! crate `etcd-client` would need `protoc` on every machine that builds Tidegate.
+//! Calls three methods of [etcd's API](https://etcd.io/docs/v3.5/learning/api/) directly through tonic, because
+//! `etcd-client` would make `protoc` a build dependency.
 
 use std::time::Duration;
 
@@ -57,7 +57,7 @@ impl EtcdSource {
         }
     }
 
-    /// Reads all keys over a new connection, so that no token has expired.
+    /// Reads all keys, using a new connection so that the auth token is always fresh.
     async fn read_server(&mut self) -> Result<RangeResponse, Status> {
         let EtcdAddress { servers, tls, login, .. } = &self.address;
         let server = servers[self.failures % servers.len()].clone();
@@ -75,7 +75,7 @@ impl EtcdSource {
         Ok(found)
     }
 
-    /// Tries each server once. Each has a share of the time, so that one that hangs leaves time for the others.
+    /// Tries each server once, splitting the timeout so that a hung server cannot starve the others.
     async fn read_any_server(&mut self) -> Result<RangeResponse, SourceError> {
         let servers = self.address.servers.len();
         let max_time = MAX_READ / servers as u32 * 9 / 10;
@@ -90,7 +90,7 @@ impl EtcdSource {
                     return Err(SourceError::Wrong(sanitize(status.message())));
                 }
                 Ok(Err(status)) => reasons.push(grpc_client::describe(&status)),
-                Err(_) => reasons.push(format!("it did not answer within {max_time:?}")),
+                Err(_) => reasons.push(format!("it did not respond within {max_time:?}")),
             }
             self.failures += 1;
         }
@@ -105,7 +105,7 @@ impl EtcdSource {
             self.last_read.as_mut().ok_or_else(|| Status::unavailable("no connection"))?;
         let create = Some(KeyRange { start_revision: *revision + 1, ..keys });
 
-        // The watch lasts as long as its request. A request that never ended would keep its connection open for ever.
+        // The watch lasts as long as the request stream. End the stream on drop, or the connection would leak.
         let (_watching, ended) = oneshot::channel::<()>();
         let messages =
             stream::iter([WatchRequest { create }]).chain(stream::pending().take_until(ended));
@@ -172,7 +172,8 @@ impl PolicySource for EtcdSource {
     }
 }
 
-/// The fields that `RangeRequest` and `WatchCreateRequest` have in common. In a range, field 3 is a limit: 0 is none.
+/// The fields shared by `RangeRequest` and `WatchCreateRequest`. In a range request, field 3 is the limit, and 0 means
+/// unlimited.
 #[derive(Clone, PartialEq, Message)]
 struct KeyRange {
     #[prost(string, tag = "1")]
@@ -216,7 +217,7 @@ struct WatchRequest {
 struct WatchResponse {
     #[prost(bool, tag = "4")]
     canceled: bool,
-    /// They are not read: each change is followed by a read of all keys.
+    /// The contents are ignored, since any event triggers a full read.
     #[prost(message, repeated, tag = "11")]
     events: Vec<()>,
 }

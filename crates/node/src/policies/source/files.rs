@@ -1,4 +1,4 @@
-//! A policy file, or a folder of them, as a source.
+//! File and directory policy sources.
 
 use std::{
     fs, io,
@@ -12,7 +12,7 @@ use tokio::task;
 use super::{PolicySource, SourceError};
 use crate::policies::{LoadError, PolicyDocument, PolicyTexts, texts::MAX_SOURCE_BYTES};
 
-/// The most files of a folder.
+/// The maximum number of policy files in a directory.
 const MAX_FILES: usize = 1_000;
 
 pub(super) struct FileSource {
@@ -48,7 +48,7 @@ impl PolicySource for FileSource {
     }
 }
 
-/// Reads a policy file, or all policy files of a folder. The error names what cannot be read.
+/// Reads a policy file or every policy file in a directory.
 pub fn read_path(path: &Path) -> Result<PolicyTexts, LoadError> {
     if path.is_dir() { read_directory(path) } else { read_file(path) }
 }
@@ -76,7 +76,7 @@ fn document(path: &Path) -> Result<PolicyDocument, LoadError> {
     Ok(PolicyDocument { name: path.display().to_string(), text })
 }
 
-/// The files `*.toml` of a folder, sorted by name. Names with a leading dot belong to editors and to Kubernetes.
+/// Lists a directory's `*.toml` files by name, skipping the dotfiles that editors and Kubernetes create.
 fn policy_files(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(dir)? {

@@ -1,4 +1,4 @@
-//! Where policies come from. A source reads texts and notices changes. It validates nothing.
+//! Policy sources, which read documents and detect changes but do not validate.
 
 use std::time::Duration;
 
@@ -17,26 +17,26 @@ mod files;
 #[cfg(feature = "postgres")]
 mod postgres;
 
-/// How long a source may take to answer.
+/// The default read timeout.
 const MAX_READ: Duration = Duration::from_secs(10);
 
-/// Why a source has returned no texts.
+/// An error reading a policy source.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub enum SourceError {
-    /// Its server does not answer, or refuses the request. Another attempt may succeed.
+    /// The server did not respond or rejected the request. Retrying may succeed.
     Unreachable(String),
-    /// What it has cannot be used, until that changes.
+    /// The content is unusable until it changes.
     Wrong(String),
 }
 
-/// A place that has policies. The caller may drop the future of either method at any time.
+/// A source of policies. Both async methods must be cancel safe.
 #[async_trait]
 pub(crate) trait PolicySource: Send + Sync {
-    /// Returns all that the source has now.
+    /// Returns the source's current contents.
     async fn read(&mut self) -> Result<PolicyTexts, SourceError>;
 
-    /// Completes when the source may differ from the last read. It may complete without a change.
+    /// Waits until the source may have changed since the last read. Spurious wake-ups are allowed.
     async fn changed(&mut self);
 
     /// Makes the next read fetch everything, if the source usually fetches only changes.
@@ -48,7 +48,7 @@ pub(crate) trait PolicySource: Send + Sync {
     }
 }
 
-/// The source at an address. It connects with its first read.
+/// Creates a source, which connects lazily on its first read.
 pub(crate) fn open(address: &SourceAddress) -> Box<dyn PolicySource> {
     match address {
         SourceAddress::File(path) => Box::new(files::FileSource::file(path)),
@@ -56,7 +56,7 @@ pub(crate) fn open(address: &SourceAddress) -> Box<dyn PolicySource> {
         #[cfg(feature = "etcd")]
         SourceAddress::Etcd(address) => Box::new(etcd::EtcdSource::new((**address).clone())),
         #[cfg(not(feature = "etcd"))]
-        SourceAddress::Etcd(_) => unreachable!("the configuration refuses it"),
+        SourceAddress::Etcd(_) => unreachable!("the configuration rejects it"),
         #[cfg(feature = "postgres")]
         SourceAddress::Postgres(address) => {
             Box::new(postgres::PostgresSource::new((**address).clone()))
@@ -75,6 +75,6 @@ async fn within<T>(
     max_time: Duration,
     response: impl Future<Output = Result<T, SourceError>>,
 ) -> Result<T, SourceError> {
-    let late = || SourceError::Unreachable(format!("it did not answer within {max_time:?}"));
+    let late = || SourceError::Unreachable(format!("it did not respond within {max_time:?}"));
     time::timeout(max_time, response).await.unwrap_or_else(|_| Err(late()))
 }

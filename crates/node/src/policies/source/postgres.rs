@@ -1,8 +1,8 @@
-//! PostgreSQL as a source: a table has the tiers and quotas of clients, and files have the policies.
+//! A PostgreSQL source: a table holds per-client tiers and quotas, and files hold the policies.
 //!
-//! `config/rate_limits.sql` creates the table, and a second one with the transaction that has last changed each client.
-//! A node reads all rows once for each connection. Then it polls for the transactions that its last snapshot did not
-//! see. So it misses no transaction that commits late, as it would by a sequence or a timestamp.
+//! `config/rate_limits.sql` creates the table, along with a change table recording the last transaction to modify each
+//! client. A node reads all rows once per connection, then polls for transactions that were not visible in its last
+//! snapshot. Unlike a sequence or timestamp cursor, this never misses a late commit.
 
 use std::{error::Error as _, future::pending, sync::Arc, time::Duration};
 
@@ -20,11 +20,10 @@ use crate::{
     policies::{ClientTable, PolicyTexts},
 };
 
-/// The most rows of a table.
 const MAX_ROWS: usize = 2_000_000;
-/// The rows of one query, when all are read.
+/// The page size for a full read.
 const PAGE_ROWS: usize = 10_000;
-/// After more changes at once, all rows are read.
+/// The number of pending changes that triggers a full read.
 const MAX_CHANGES: usize = 50_000;
 /// How often a node looks for changes.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -33,8 +32,11 @@ const MAX_WHOLE_READ: Duration = Duration::from_secs(300);
 /// A query that waits for a lock would outlive its connection. Stale statistics must not cause a scan of all rows.
 const SETTINGS: &str =
     "SET LOCAL statement_timeout = '9s'; SET LOCAL enable_seqscan = off; SET LOCAL jit = off";
-/// The columns after `policy` and `client`. Only a row that exists has the first: its end, in seconds since 1970.
-/// No row may make the query fail, which would hold back all others. `to_char` fails for a date in the far future.
+/// The columns after `policy` and `client`. The first is the expiry as a Unix timestamp, which is non-null for any
+/// existing row.
+///
+/// Values are clamped so that one bad row cannot fail the whole query. For example, `to_char` fails on far-future
+/// dates.
 const COLUMNS: &str = "floor(least(greatest(extract(epoch FROM coalesce(until, 'infinity')), 0), 4294967295))::bigint, \
     left(tier, 256), left(quotas::text, 8192), \
     CASE WHEN anchor BETWEEN '0001-01-01' AND '9999-12-31' THEN to_char(anchor, 'MM-DD') END";
@@ -49,12 +51,12 @@ pub(super) struct PostgresSource {
 
 struct PostgresSession {
     client: Client,
-    /// The configuration has checked the name.
+    /// Validated with the configuration, so it is safe to interpolate into SQL.
     table: String,
     _driver: AbortOnDropHandle<()>,
 }
 
-/// The changes that a snapshot does not see, as SQL from `FROM` on.
+/// A `FROM … WHERE …` fragment selecting the changes not visible in a snapshot.
 struct UnseenChanges(String);
 
 impl PostgresSource {
@@ -65,7 +67,7 @@ impl PostgresSource {
     }
 
     async fn connect(&self) -> Result<PostgresSession, SourceError> {
-        // Without `sslmode=require`, the connection does not use it.
+        // The TLS configuration is used only with `sslmode=require`.
         let files = self.address.tls.clone();
         let tls = task::spawn_blocking(move || tls_config(&files)).await;
         let tls = tls.map_err(|panic| SourceError::Unreachable(panic.to_string()))?;
@@ -99,7 +101,7 @@ impl PostgresSource {
             let next = session.snapshot().await?;
             let Some(changes) = session.changes(&unseen).await? else { continue };
             let rows = session.apply(rows, changes).await?;
-            // The policies in force share the old rows. An equal copy would double the memory.
+            // The active policies share the old rows, so keeping an identical copy would double memory use.
             if rows != self.rows {
                 self.rows = rows;
             }
@@ -241,7 +243,7 @@ fn client_row(row: &SimpleQueryRow) -> Option<ClientRow<'_>> {
     Some(ClientRow { tier: row.get(3), quotas: row.get(4), until, anchor })
 }
 
-/// A text in SQL. A customer may have chosen it.
+/// Escapes untrusted text as an SQL string literal.
 fn literal(text: &str) -> String {
     format!("E'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
 }

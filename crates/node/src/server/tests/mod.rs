@@ -1,4 +1,4 @@
-//! Whole nodes in this process, and disks that do not answer.
+//! In-process node tests, including hung disks.
 
 use std::{
     fs::{self, File},
@@ -32,8 +32,8 @@ pub(super) async fn start(config: NodeConfig) -> Server {
     Server::bind(config, Options::default()).await.expect("listening")
 }
 
-/// The configuration of a region's only node, with a seed and more tables. Each call gives it other ports; the files in
-/// this directory are made once.
+/// Configures a single-node region with an optional seed and extra TOML. Each call picks new ports but reuses the files
+/// in `home`.
 pub(super) fn config(
     home: &Path,
     region: &str,
@@ -93,7 +93,7 @@ async fn a_reserved_address_refuses_connections_and_belongs_to_one_process() {
 #[tokio::test]
 async fn certificates_that_cannot_be_read_at_once_hold_nothing_up() {
     let home = tempfile::tempdir().unwrap();
-    // All on one thread: a task that blocks it on the disk stops everything.
+    // The runtime is single-threaded, so blocking on disk I/O would stall everything.
     let server = node(home.path()).await;
     let client = Client::builder()
         .node(format!("http://{}", server.http_address().unwrap()))
@@ -101,7 +101,7 @@ async fn certificates_that_cannot_be_read_at_once_hold_nothing_up() {
         .build()
         .unwrap();
     let status = Arc::clone(&server.status);
-    // A pipe is a file whose reader waits for its writer.
+    // Reading a FIFO blocks until it has a writer.
     let certificate = home.path().join("eu-0/node.pem");
     let good = home.path().join("good");
     fs::rename(&certificate, &good).unwrap();

@@ -1,4 +1,4 @@
-//! Nodes that stop, whose transport breaks under them, or that are refused.
+//! Tests of shutdown, transport failure and duplicate nodes.
 
 use std::{future::pending, sync::Arc, time::Duration};
 
@@ -70,7 +70,7 @@ async fn a_node_whose_transport_breaks_answers_what_it_was_asked_and_keeps_its_c
     until("the first snapshot, which is empty", written).await;
     until("readiness", || status.ready().ready).await;
 
-    // A check whose caller has not sent all of it.
+    // Start a check, but hold back its body.
     let body = br#"{"attributes":{"api_key":"k"}}"#;
     let mut response = Vec::new();
     let mut caller = TcpStream::connect(http).await.unwrap();
@@ -135,7 +135,7 @@ async fn a_copy_of_a_running_node_is_refused_and_reports_it() {
 #[tokio::test]
 async fn a_node_that_stops_hands_its_last_change_to_the_other_region() {
     let home = tempfile::tempdir().unwrap();
-    // The change waits for the next gossip period when the node stops.
+    // A long gossip interval leaves the change unsent until shutdown.
     let us_config = config(home.path(), "us", None, "");
     let eu = start(config(home.path(), "eu", Some(&us_config), "gossip_interval = \"1s\"\n")).await;
     let us = start(us_config).await;

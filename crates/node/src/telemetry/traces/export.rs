@@ -1,4 +1,4 @@
-//! What the SDK leaves to its users: counts of lost spans, and connections to the collector.
+//! Adds dropped-span metrics and a collector connection to the OpenTelemetry SDK.
 
 use std::{mem, sync::Arc, time::Duration};
 
@@ -27,7 +27,7 @@ use tracing::warn;
 
 use super::TraceSettings;
 
-/// The queue of finished spans, with the SDK's thread that sends them.
+/// Builds the span queue, which is drained by the SDK's export thread.
 pub(super) fn queue(
     settings: TraceSettings,
     metrics: &Metrics,
@@ -62,11 +62,11 @@ pub(super) fn queue(
     CountingQueue { sdk, room, dropped }
 }
 
-/// The SDK's queue. It drops spans while it is full, but does not report how many.
+/// Wraps the SDK's queue to count the spans dropped while it is full.
 #[derive(Debug)]
 pub(super) struct CountingQueue {
     sdk: BatchSpanProcessor,
-    /// For how many spans there is room.
+    /// The remaining queue capacity.
     room: Arc<Semaphore>,
     dropped: Counter,
 }
@@ -96,7 +96,7 @@ impl SpanProcessor for CountingQueue {
     }
 }
 
-/// The SDK's exporter. It encodes spans and tries again, but counts nothing.
+/// Wraps the SDK's exporter to count exported and dropped spans.
 #[derive(Debug)]
 struct CountingExporter {
     sdk: opentelemetry_otlp::SpanExporter,
@@ -127,7 +127,7 @@ impl SpanExporter for CountingExporter {
             };
             warn!(
                 spans = lost, times, reason = %sanitize(&reason),
-                "the collector of traces has not taken spans. It must speak OTLP over HTTP, usually on port 4318"
+                "the trace collector did not accept spans. It must speak OTLP over HTTP, usually on port 4318"
             );
         }
         sent
@@ -138,7 +138,7 @@ impl SpanExporter for CountingExporter {
     }
 }
 
-/// Reaches the collector by connections with Tidegate's TLS.
+/// An HTTP client for the collector that uses Tidegate's TLS connector.
 #[derive(Debug)]
 struct Collector {
     client: HyperClient<Connector>,
@@ -155,7 +155,7 @@ impl HttpClient for Collector {
         let response = self.runtime.spawn(async move { client.send_bytes(request).await }).await?;
         *self.problem.lock() = match &response {
             Ok(response) => {
-                // Some collectors answer with a text. The status says whether they have taken the spans.
+                // Some collectors respond with plain text. In that case, rely on the status code.
                 let response = ExportTraceServiceResponse::decode(response.body().clone());
                 response.unwrap_or_default().partial_success.unwrap_or_default()
             }

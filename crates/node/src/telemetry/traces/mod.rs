@@ -1,6 +1,7 @@
-//! Traces: spans of requests, for any collector that speaks OpenTelemetry's protocol.
+//! Request tracing over OTLP.
 //!
-//! OpenTelemetry's SDK samples, batches and sends them. Its own thread waits for the collector, so no request does.
+//! The OpenTelemetry SDK samples spans and exports them in batches from its own thread, so requests never wait for the
+//! collector.
 
 use std::time::Duration;
 
@@ -30,7 +31,7 @@ mod settings;
 #[cfg(test)]
 mod tests;
 
-/// How long a node that stops tries to send the remaining spans.
+/// How long shutdown waits to flush the remaining spans.
 const MAX_LAST_EXPORT: Duration = Duration::from_secs(2);
 /// The longest `tracestate` that is passed on. W3C asks for at least 512 bytes.
 const MAX_STATE_BYTES: usize = 512;
@@ -83,9 +84,9 @@ impl Tracer {
         Self { sdk: provider.tracer("tidegate"), provider, follows_caller }
     }
 
-    /// The caller's span, to which those of its request belong. `None` if the caller does not sample it.
+    /// Extracts the parent span from W3C Trace Context headers, or returns `None` if the caller is not sampling.
     ///
-    /// A request that names no span (W3C Trace Context) begins new traces.
+    /// A request without trace context starts a new trace.
     pub fn caller(&self, headers: &impl TraceHeaders) -> Option<TraceSpan> {
         // Most requests are not sampled. The SDK would take 4,000 instructions to find out.
         let caller = headers.text("traceparent").filter(|_| self.follows_caller);
@@ -97,11 +98,11 @@ impl Tracer {
         Some(TraceSpan::of_caller(self.sdk.clone(), span))
     }
 
-    /// Sends the remaining spans, for a short time.
+    /// Flushes the remaining spans, with a short timeout.
     pub async fn stop(self) {
         let stop = move || self.provider.shutdown_with_timeout(MAX_LAST_EXPORT);
         if !matches!(task::spawn_blocking(stop).await, Ok(Ok(()))) {
-            warn!("the last spans are lost, since the collector of traces does not answer");
+            warn!("the last spans were dropped because the trace collector is not responding");
         }
     }
 }

@@ -1,59 +1,59 @@
-//! The settings of traces: the standard environment variables of OpenTelemetry.
+//! Trace settings from the standard OpenTelemetry environment variables.
 //!
-//! The SDK reads most of them, but replaces wrong values by defaults. So a node checks them before.
+//! The SDK silently replaces invalid values with defaults, so they are validated here first.
 
 use std::{collections::BTreeMap, env, fs, ops::RangeInclusive, str::FromStr, time::Duration};
 
 use hyper::Uri;
 use tidegate_client::{Certificates, internal::Connector};
 
-/// The most spans that may wait.
+/// The upper bound on the span queue size.
 const MAX_QUEUE: usize = 1 << 16;
 
-/// What the SDK does not read itself.
+/// The trace settings that the SDK does not read itself.
 #[derive(Debug, Clone)]
 pub struct TraceSettings {
     /// The collector's URL for traces.
     pub(super) url: Uri,
     pub(super) connector: Connector,
-    /// How long the collector may take to answer.
+    /// The export timeout.
     pub(super) timeout: Duration,
-    /// The most spans that may wait.
+    /// The maximum number of queued spans.
     pub(super) max_queue_length: usize,
     pub(super) service_name: Option<String>,
     /// Whether the caller decides if a request is sampled.
     pub(super) follows_caller: bool,
-    /// The share of new traces that is sampled; `None`: the SDK reads it.
+    /// The sampling ratio for new traces, or `None` to leave it to the SDK.
     pub(super) ratio: Option<f64>,
-    /// More attributes of the resource.
+    /// Additional resource attributes.
     pub(super) attributes: Vec<(&'static str, String)>,
     /// Variables that have no effect.
     pub(super) unused: Vec<String>,
 }
 
-/// Environment variables that a node cannot follow.
+/// Invalid or unsupported tracing variables.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{}", errors.join("\n"))]
 pub struct BadTraceSettings {
-    /// Each begins with the variable's name.
+    /// Error messages, each prefixed with its variable name.
     pub errors: Vec<String>,
 }
 
 impl TraceSettings {
-    /// Reads the environment. `None` if traces are off.
+    /// Reads the environment, returning `None` if tracing is disabled.
     ///
     /// # Errors
     ///
-    /// If a variable is wrong, or demands what a node cannot do.
+    /// Fails if a variable is invalid or unsupported.
     pub fn from_environment() -> Result<Option<Self>, BadTraceSettings> {
         Self::read(environment())
     }
 
-    /// Reads the environment for traces that are on by default, with this share of samples and these attributes.
+    /// Reads the environment with tracing enabled by default, using the given sampling ratio and attributes.
     ///
     /// # Errors
     ///
-    /// If a variable is wrong, or demands what a node cannot do.
+    /// Fails if a variable is invalid or unsupported.
     pub fn turned_on(
         ratio: f64,
         attributes: Vec<(&'static str, String)>,
@@ -97,7 +97,7 @@ impl TraceSettings {
     }
 }
 
-/// The variables of OpenTelemetry.
+/// Collects the `OTEL_*` variables.
 fn environment() -> BTreeMap<String, String> {
     let variables = env::vars_os().filter_map(|(name, value)| {
         let name = name.into_string().ok().filter(|name| name.starts_with("OTEL_"))?;
@@ -114,7 +114,7 @@ impl OtelVariables {
         self.0.get(name).map(|value| &**value).filter(|value| !value.is_empty())
     }
 
-    /// A variable of the exporter: that for traces, or else that for all signals.
+    /// Reads an exporter variable, preferring the trace-specific one to the generic one.
     fn of_exporter(&self, name: &str) -> Option<&str> {
         let for_traces = self.get(&format!("OTEL_EXPORTER_OTLP_TRACES_{name}"));
         for_traces.or_else(|| self.get(&format!("OTEL_EXPORTER_OTLP_{name}")))
@@ -129,7 +129,7 @@ impl OtelVariables {
         has_collector && exporter != Some("none") && !is_disabled
     }
 
-    /// Checks all variables. Returns those that have no effect, or else what is wrong.
+    /// Validates all variables and returns the names of those that have no effect.
     fn check(&self) -> Result<Vec<String>, Vec<String>> {
         let mut unused = Vec::new();
         let mut errors = Vec::new();
@@ -137,7 +137,7 @@ impl OtelVariables {
             match self.expected(name, value) {
                 // The value may be secret.
                 Some((false, expected)) => errors.push(format!("{name}: expected {expected}")),
-                // `none` turns something off that a node does not have.
+                // Disabling an unsupported feature with `none` needs no warning.
                 None if value != "none" => unused.push(name.clone()),
                 _ => {}
             }
@@ -145,7 +145,7 @@ impl OtelVariables {
         if errors.is_empty() { Ok(unused) } else { Err(errors) }
     }
 
-    /// Whether the value of a variable is valid, and which values are. `None` if the variable has no effect.
+    /// Returns whether `value` is valid and a description of valid values, or `None` if the variable has no effect.
     fn expected(&self, name: &str, value: &str) -> Option<(bool, &'static str)> {
         let of_exporter = name.strip_prefix("OTEL_EXPORTER_OTLP_");
         let of_exporter = of_exporter.map(|name| name.strip_prefix("TRACES_").unwrap_or(name));
@@ -194,7 +194,7 @@ impl OtelVariables {
         url.parse().expect("it is checked")
     }
 
-    /// What opens connections to the collector, with the certificates that the variables name.
+    /// Builds the collector's connector from the certificate variables.
     fn connector(&self, url: &Uri) -> Result<Connector, BadTraceSettings> {
         let invalid = |name: &str, reason: &str| BadTraceSettings {
             errors: vec![format!("OTEL_EXPORTER_OTLP_{name}: {reason}")],

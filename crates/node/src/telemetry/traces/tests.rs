@@ -1,4 +1,4 @@
-//! A whole node, and a collector in the same process.
+//! Tests with an in-process node and collector.
 
 use std::{collections::BTreeMap, fs, future::pending, net::SocketAddr, time::Duration};
 
@@ -40,7 +40,7 @@ struct Export {
     body: Bytes,
 }
 
-/// Starts a collector that gives this answer. Returns its URL, and a channel with the requests that it receives.
+/// Starts a collector that replies with `response`. Returns its URL and a channel of received requests.
 async fn collector(response: ExportTraceServiceResponse) -> (String, mpsc::Receiver<Export>) {
     let (received, exports) = mpsc::channel(16);
     let take = async move |headers: HeaderMap, body: Bytes| {
@@ -141,12 +141,12 @@ async fn a_sampled_request_has_spans_in_its_callers_trace_and_no_name_of_a_tenan
     let (status, _) = send(node, Method::POST, "/v1/settle", &caller, &body).await;
     assert_eq!(status, 200);
 
-    // The authorisations and this check are answered without hyper.
+    // The authorize calls and this check take the fast path, bypassing hyper.
     let body = r#"{"attributes":{"user":"v"}}"#;
     let (status, _) = send(node, Method::POST, "/v1/check", &caller, body).await;
     assert_eq!(status, 200);
 
-    // A node that stops sends what remains.
+    // Shutdown flushes the remaining spans.
     stop.send(()).unwrap();
     running.await.unwrap().unwrap();
     let Export { headers, body } = exports.try_recv().expect("one request");

@@ -80,12 +80,12 @@ fn a_zone_that_is_not_known_is_refused_and_a_near_one_named() {
         ("America/NewYork", "did you mean \"America/New_York\"?"),
         ("US/New_York", "did you mean \"America/New_York\"?"),
         ("Utc", "\"UTC\""),
-        ("", "names are such as \"Europe/Zurich\" or \"UTC\""),
-        ("GMT+99:00", "names are such as"),
+        ("", "expected a name such as \"Europe/Zurich\" or \"UTC\""),
+        ("GMT+99:00", "expected a name such as"),
     ] {
         let error = of_limit(&format!("window = \"day\"\ntime_zone = \"{zone}\""));
         let location = "8: policy \"p\", limit \"l\", field \"time_zone\": ";
-        assert!(error.starts_with(&format!("{location}\"{zone}\" is no time zone")), "{error}");
+        assert!(error.starts_with(&format!("{location}\"{zone}\" is not a time zone")), "{error}");
         assert!(error.contains(meant), "{error}");
     }
     let error = of_limit("window = \"day\"\ntime_zone = 1");
@@ -95,9 +95,9 @@ fn a_zone_that_is_not_known_is_refused_and_a_near_one_named() {
 #[test]
 fn a_length_has_no_zone() {
     let error = of_limit("window = \"1d\"\ntime_zone = \"UTC\"");
-    assert!(
-        error.starts_with("8: policy \"p\", limit \"l\", field \"time_zone\": is for windows of")
-    );
+    assert!(error.starts_with(
+        "8: policy \"p\", limit \"l\", field \"time_zone\": only applies to windows of"
+    ));
     let both = errors(&file("key = []", "window = \"1x\"\ntime_zone = \"UTC\""));
     assert_eq!(both.len(), 2, "{both:?}");
     // Without a window it is unknown whether a zone is allowed.
@@ -128,9 +128,10 @@ fn an_anchor_needs_a_month_or_a_year() {
     let plain = limit("window = 'year'");
     let own = limit("window = 'year'\nanchor = 'since'");
     assert!(own.window.is_anchored() && !plain.window.is_anchored() && own.id != plain.id);
-    for (lines, reason) in
-        [("window = '30d'", "is for windows of"), ("window = 'week'", "is for windows of")]
-    {
+    for (lines, reason) in [
+        ("window = '30d'", "only applies to windows of"),
+        ("window = 'week'", "only applies to windows of"),
+    ] {
         let error = of_limit(&format!("{lines}\nanchor = 'since'"));
         assert!(error.contains(&format!("field \"anchor\": {reason}")), "{error}");
     }

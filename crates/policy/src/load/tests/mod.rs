@@ -30,13 +30,13 @@ fn file(policy: &str, limit: &str) -> String {
     )
 }
 
-/// The mistakes of a file as people see them.
+/// Returns a file's errors as displayed to the user.
 fn errors(text: &str) -> Vec<String> {
-    let errors = PolicySet::parse(text).expect_err("the file has mistakes");
+    let errors = PolicySet::parse(text).expect_err("the file has errors");
     errors.iter().map(PolicyError::to_string).collect()
 }
 
-/// The one mistake that further lines of a policy and of its limit make.
+/// Returns the single error caused by these extra policy and limit lines.
 fn only_error(policy: &str, limit: &str) -> String {
     let mut errors = errors(&file(policy, limit));
     assert_eq!(errors.len(), 1, "{errors:?}");
@@ -150,10 +150,10 @@ window = "1d"
     assert_eq!(
         errors(text),
         [
-            r#"5: policy "public-api", field "on_store_failure": unknown value "opened"; did you mean "open"? known are "degrade", "open", "closed""#,
+            r#"5: policy "public-api", field "on_store_failure": unknown value "opened"; did you mean "open"? expected one of "degrade", "open", "closed""#,
             r#"9: policy "public-api", limit "burst", field "quota": must be a whole number from 1 to 9007199254740991"#,
             r#"15: policy "public-api", limit "hourly", field "window": "0h" is not within "1ms" to "400d""#,
-            r#"20: policy "public-api", field "name": line 3 has this name already: names are unique"#,
+            r#"20: policy "public-api", field "name": line 3 already uses this name: names must be unique"#,
             r#"21: policy "public-api", field "key": an alternative names no attribute: write key = [] to count all requests together"#,
         ]
     );
@@ -182,7 +182,7 @@ fn decoding_errors_have_a_line_a_location_and_a_suggestion() {
         ("\n[limit]", r#"2: field "limit": unknown; only "policy" is known"#),
         (
             &file("key = []", "windw = '1h'"),
-            r#"7: policy "p", limit "l", field "windw": unknown; did you mean "window"? known are "name", "id","#,
+            r#"7: policy "p", limit "l", field "windw": unknown; did you mean "window"? expected one of "name", "id","#,
         ),
         (
             &file("key = []", ""),
@@ -230,7 +230,7 @@ fn a_limit_name_stands_once_in_its_policy() {
     assert_eq!(
         errors(&text),
         [
-            r#"9: policy "p", limit "l", field "name": line 5 has this name already: names are unique"#
+            r#"9: policy "p", limit "l", field "name": line 5 already uses this name: names must be unique"#
         ]
     );
     let other = format!("[[policy]]\nname = \"q\"\nkey = []\n{limit}");
@@ -384,9 +384,9 @@ fn a_limit_is_global_and_eventual_by_default_if_its_algorithm_can_be() {
 #[test]
 fn only_a_global_limit_has_a_consistency() {
     let error = of_limit("window = '1s'\nconsistency = 'eventual'\nscope = 'region'");
-    assert!(
-        error.starts_with("8: policy \"p\", limit \"l\", field \"consistency\": is for global")
-    );
+    assert!(error.starts_with(
+        "8: policy \"p\", limit \"l\", field \"consistency\": only applies to global"
+    ));
     let error = of_limit("window = '1s'\nconsistency = 'eventual'\nalgorithm = 'sliding-log'");
     assert!(error.contains("a sliding-log cannot be global"), "{error}");
 }
@@ -460,7 +460,7 @@ fn two_limits_with_one_number_are_reported() {
     let limit = |n| format!("[[policy.limit]]\nname = \"{n}\"\nquota = 1\nwindow = \"1s\"\n");
     let text = format!("[[policy]]\nname = \"p\"\nkey = []\n{}{}", limit(first), limit(second));
     let expected = format!(
-        "8: policy \"p\", limit \"{second}\": has by chance the same number as policy \"p\", limit \"{first}\": rename one of them"
+        "8: policy \"p\", limit \"{second}\": has an ID hash collision with policy \"p\", limit \"{first}\": rename one of them"
     );
     assert_eq!(errors(&text), [expected]);
 }
@@ -562,18 +562,18 @@ fn each_algorithm_has_its_fields() {
     let bucket = of("token-bucket", "burst = 20");
     assert_eq!((bucket.algorithm.as_str(), bucket.capacity()), ("token-bucket", 20));
     assert_eq!(of("leaky-bucket", "").capacity(), 10);
-    // A shaper is the same key as a meter.
+    // Enabling the shaper does not change the limit ID.
     let shaper = of("leaky-bucket", "shaper = true");
     assert!(shaper.shapes() && !of("leaky-bucket", "shaper = false").shapes());
     assert_eq!(shaper.id, of("leaky-bucket", "scope = 'region'").id);
-    // Another burst is the same key, and another policy.
+    // Neither does changing the burst, but changing the algorithm does.
     assert_eq!(bucket.id, of("token-bucket", "").id);
     assert_ne!(bucket.id, of("leaky-bucket", "").id);
 
     let error = of_limit("window = \"1s\"\nburst = 2");
-    assert!(error.contains("field \"burst\": is for buckets"), "{error}");
+    assert!(error.contains("field \"burst\": only applies to buckets"), "{error}");
     let error = of_limit("window = \"1s\"\nalgorithm = \"token-bucket\"\nshaper = true");
-    assert!(error.contains("field \"shaper\": is for leaky buckets"), "{error}");
+    assert!(error.contains("field \"shaper\": only applies to leaky buckets"), "{error}");
     let rejected =
         |lines: &str| errors(&file("key = []", lines).replace("quota = 1\n", "")).remove(0);
     let many = rejected("quota = 1001\nwindow = \"1s\"\nalgorithm = \"sliding-log\"");

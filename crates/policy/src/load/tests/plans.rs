@@ -129,7 +129,7 @@ fn mistakes_in_plans_are_named_with_their_place() {
         (
             "quota.burst = 50",
             "quota.bust = 50",
-            "tier \"premium\", field \"quota\", field \"bust\": is no limit of this policy; did you mean \"burst\"?",
+            "tier \"premium\", field \"quota\", field \"bust\": is not a limit in this policy; did you mean \"burst\"?",
         ),
         (
             "\"unlimited\"",
@@ -163,10 +163,10 @@ fn what_probably_never_fits_is_warned_about() {
     );
     let warnings = PolicySet::parse(&text).expect("right").warnings(true);
     let expected = [
-        "field \"key\": gateways send no attribute \"apikey\": did you mean \"api_key\"?",
-        "field \"match\": no method fits \"get\": write \"GET\"",
-        "field \"match\": gateways send no attribute \"rout\": did you mean \"route\"?",
-        "field \"match\": \"/api/\" fits only this one route, not those below it: write \"/api/**\"",
+        "field \"key\": gateways do not send the attribute \"apikey\": did you mean \"api_key\"?",
+        "field \"match\": no method matches \"get\": write \"GET\"",
+        "field \"match\": gateways do not send the attribute \"rout\": did you mean \"route\"?",
+        "field \"match\": \"/api/\" matches only this route, not those below it: write \"/api/**\"",
     ];
     let expected = expected.map(|warning| format!("policy \"api\", {warning}"));
     assert_eq!(warnings, expected);
@@ -202,7 +202,7 @@ fn limits_that_serve_a_burst_or_a_spray_badly_are_warned_about() {
 #[test]
 fn wait_is_short_and_only_for_strict_limits() {
     for (lines, expected) in [
-        ("wait = '500ms'", "is for strict limits"),
+        ("wait = '500ms'", "only applies to strict limits"),
         ("consistency = 'strict', wait = '6s'", "is longer than \"5s\""),
         ("consistency = 'strict', wait = 'soon'", "\"soon\" is "),
     ] {

@@ -18,16 +18,16 @@ use crate::{
     topology::{LinkFault, LinkPartition, NodeSelector, Topology},
 };
 
-/// How often a flapping link goes down in one table, at most.
+/// The maximum number of flaps in one partition table.
 const MAX_FLAPS: u64 = 1_000;
-/// Faults of one kind, at most.
+/// The maximum number of faults of each kind.
 const MAX_FAULTS: usize = 1_000;
 /// The largest offset of a clock: a day.
 const MAX_OFFSET: Micros = Micros::from_secs(86_400);
-/// The largest drift of a clock, in millionths: 1 %.
+/// The maximum clock drift in ppm (1%).
 const MAX_DRIFT: i64 = 10_000;
 
-/// Validates a scenario's faults; those of links go into the topology.
+/// Validates a scenario's faults and adds the link faults to `topology`.
 pub(super) fn build(
     errors: &mut ScenarioErrors,
     file: &ScenarioFile,
@@ -59,7 +59,7 @@ struct FaultBuilder<'a> {
 }
 
 impl FaultBuilder<'_> {
-    /// Adds all tables of a kind. Mistakes name a table by its kind and its number.
+    /// Adds all tables of one kind. Errors identify a table by kind and number.
     fn add_each<T>(&mut self, kind: &str, tables: &[T], add: fn(&mut Self, &str, &T)) {
         let length = tables.len();
         if length > MAX_FAULTS {
@@ -72,7 +72,7 @@ impl FaultBuilder<'_> {
         }
     }
 
-    /// The instant of a table's field, which is given from the load's beginning on and must lie within the load.
+    /// Converts an offset from the start of the load to an instant, which must fall within the load.
     fn moment(&mut self, location: &str, field: &str, after: Micros) -> SimTime {
         let at = self.schedule.load_start + after;
         if at > self.schedule.load_end {
@@ -101,8 +101,7 @@ impl FaultBuilder<'_> {
         let at = self.names.iter().position(|node| node == name);
         if at.is_none() {
             let names = self.names.join(", ");
-            self.errors
-                .add(location, format_args!("no node is called `{name}`; there are {names}"));
+            self.errors.add(location, format_args!("unknown node `{name}`; available: {names}"));
         }
         at
     }
@@ -111,7 +110,7 @@ impl FaultBuilder<'_> {
         self.errors.region(location, self.topology, name)
     }
 
-    /// Finds a node of this name, else a region.
+    /// Resolves a name to a node or, failing that, a region.
     fn end(&mut self, location: &str, name: &str) -> Option<NodeSelector> {
         match self.names.iter().position(|node| node == name) {
             Some(node) => Some(NodeSelector::Node(node)),
@@ -119,7 +118,7 @@ impl FaultBuilder<'_> {
         }
     }
 
-    /// The pairs of ends that a fault of links affects, in one direction.
+    /// Returns the directed endpoint pairs that a link fault affects.
     fn pairs(
         &mut self,
         location: &str,
@@ -163,7 +162,7 @@ impl FaultBuilder<'_> {
         }
     }
 
-    /// The times in which a link is down: one, or many if it flaps.
+    /// Returns the periods in which a link is down. There are several if it flaps.
     fn flaps(
         &mut self,
         location: &str,
@@ -175,7 +174,7 @@ impl FaultBuilder<'_> {
             (None, None) => return vec![(start, end)],
             (Some(on), Some(off)) if on.0 > Micros::ZERO && off.0 > Micros::ZERO => (on.0, off.0),
             _ => {
-                self.errors.add(location, "a flapping link needs `on` and `off`, both above 0: how long it is cut each time, and how long it works in between");
+                self.errors.add(location, "a flapping link needs `on` and `off`, both above 0: the duration of each outage, and the time between outages");
                 return Vec::new();
             }
         };
@@ -184,7 +183,7 @@ impl FaultBuilder<'_> {
         if count > MAX_FLAPS {
             self.errors.add(
                 location,
-                format_args!("cut {count} times; at most {MAX_FLAPS}: lengthen `on` and `off`"),
+                format_args!("the link flaps {count} times, but the maximum is {MAX_FLAPS}; increase `on` and `off`"),
             );
             return Vec::new();
         }
@@ -358,17 +357,17 @@ impl FaultBuilder<'_> {
     fn add_clock(&mut self, location: &str, clock: &ClockFaultTable) {
         let [ahead, behind] = [clock.ahead, clock.behind].map(|by| by.unwrap_or_default().0);
         if clock.ahead.is_some() && clock.behind.is_some() {
-            self.errors.add(location, "`ahead` and `behind` contradict each other; give one");
+            self.errors.add(location, "`ahead` and `behind` are mutually exclusive");
         }
         if ahead.max(behind) > MAX_OFFSET {
-            self.errors.add(location, "must be off by a day at most");
+            self.errors.add(location, "the offset must not exceed one day");
         }
         if clock.drift_ppm.abs() > MAX_DRIFT {
             let message = format!("{}; must be {} to {MAX_DRIFT}", clock.drift_ppm, -MAX_DRIFT);
             self.errors.add(&format!("{location}, drift_ppm"), message);
         }
         if ahead == behind && clock.drift_ppm == 0 {
-            self.errors.add(location, "changes nothing; give `ahead`, `behind` or `drift_ppm`");
+            self.errors.add(location, "has no effect; set `ahead`, `behind` or `drift_ppm`");
         }
         let offset = ahead.0 as i64 - behind.0 as i64;
         let drift_ppm = clock.drift_ppm;
@@ -388,7 +387,7 @@ impl FaultBuilder<'_> {
                     self.faults.clocks.push(ClockFault::Store { region, at, offset, drift_ppm });
                 }
             }
-            _ => self.errors.add(location, "give either `node` (a node's clocks) or `store` (the clock of a region's store, by the region's name)"),
+            _ => self.errors.add(location, "set either `node` (a node's clocks) or `store` (the clock of a region's store, by the region's name)"),
         }
     }
 }

@@ -21,15 +21,15 @@ use crate::{
     },
 };
 
-/// Requests per second, at most: more than can be simulated.
+/// The maximum request rate, already more than is practical to simulate.
 const MAX_PER_SECOND: f64 = 10_000_000.0;
 /// The range of a Pareto cost's shape, from the heaviest tail to the lightest.
 const PARETO_SHAPES: std::ops::RangeInclusive<f64> = 0.1..=100.0;
 /// With a larger exponent, the first caller has all requests.
 const MAX_ZIPF: f64 = 10.0;
-/// Checks in one batch, at most, as on a server.
+/// The maximum batch size, as on a real server.
 const MAX_BATCH: u32 = 1_000;
-/// Costs in one list, at most.
+/// The maximum length of `cost.list`.
 const MAX_LIST: usize = 1_000;
 
 pub(super) fn build(
@@ -104,7 +104,7 @@ pub(super) fn build(
         }
         let is_fixed = |limit: &&Limit| limit.algorithm == Algorithm::FixedWindow;
         if load.leases.is_some() && !matched_limits(&load, policies).iter().all(is_fixed) {
-            errors.add(&location, "clients take leases of fixed windows only; leave out `leases`");
+            errors.add(&location, "leases support only fixed windows; remove `leases`");
         }
         match subject(&load, policies) {
             None => errors.add(
@@ -183,10 +183,13 @@ fn check_callers(
 ) {
     if let LoadCallers::Named(_) = callers {
         if file.caller.is_none() {
-            errors.add(location, "its trace names callers; say which attribute that is, such as `caller = \"api_key\"`");
+            errors.add(location, "its trace names callers; set the attribute that identifies them, such as `caller = \"api_key\"`");
         }
         if file.callers != 1 {
-            errors.add(location, "`callers` beside a trace that names them; leave it out");
+            errors.add(
+                location,
+                "`callers` conflicts with a trace that names its callers; remove it",
+            );
         }
     }
     if file.callers == 0 {
@@ -197,10 +200,7 @@ fn check_callers(
     }
     let is_recorded = file.trace.is_some() || file.log.is_some();
     if file.callers > 1 && is_recorded && !matches!(callers, LoadCallers::Named(_)) {
-        errors.add(
-            location,
-            "`callers` beside a trace without a column `caller`; add one to the trace",
-        );
+        errors.add(location, "multiple callers require a `caller` column in the trace");
     }
     if let Some(name) = file.caller.as_ref().filter(|name| file.attributes.contains_key(*name)) {
         errors.add(location, format_args!("`{name}` is both `caller` and one of `attributes`"));
@@ -220,8 +220,8 @@ fn matched_limits<'a>(load: &ScenarioLoad, policies: &'a PolicySet) -> Vec<&'a L
     policies.policies.iter().filter(|p| p.applies_to(&attributes)).flat_map(limits_of).collect()
 }
 
-/// The limit by which a load's multiples and the run's windows are measured: the first global one that applies to the
-/// load, else the first.
+/// Returns the reference limit for `multiple` and `windows`: the first global limit that applies to the load, or else
+/// the first of any scope.
 pub(super) fn subject<'a>(load: &ScenarioLoad, policies: &'a PolicySet) -> Option<&'a Limit> {
     let met = matched_limits(load, policies);
     met.iter().find(|limit| limit.scope == Scope::Global).or(met.first()).copied()
@@ -238,13 +238,13 @@ fn allowed(limit: &Limit, callers: u64) -> f64 {
     limit.quota as f64 * 1e6 / limit.window.nominal_length().0 as f64 * callers.max(1) as f64
 }
 
-/// By how much a load exceeds what one of its limits allows.
+/// Returns a load's rate as a multiple of what `limit` allows.
 pub(super) fn multiple_of(load: &ScenarioLoad, limit: &Limit) -> f64 {
     let fixed_demand = load.costs.fixed_cost(limit).map(|cost| load.per_second() * cost as f64);
     fixed_demand.unwrap_or_else(|| load.units_per_second()) / allowed(limit, load.callers.count())
 }
 
-/// Records loads that reach beyond the end of all load.
+/// Reports loads that extend past the end of the load phase.
 pub(super) fn check_times(
     errors: &mut ScenarioErrors,
     loads: &[ScenarioLoad],
@@ -254,7 +254,10 @@ pub(super) fn check_times(
     for (n, load) in loads.iter().enumerate() {
         let location = format!("load {}", n + 1);
         if load.end.unwrap_or(load.start) > all {
-            let message = format!("it begins or ends after all load, at {} ms", all.as_millis());
+            let message = format!(
+                "starts or ends after the load phase, which ends at {} ms",
+                all.as_millis()
+            );
             errors.add(&location, message);
         }
         if let (RequestSource::Recorded(recording), None) = (&load.requests, load.end)
@@ -264,7 +267,7 @@ pub(super) fn check_times(
             let last = last / 1_000;
             let all = all.as_millis();
             errors.add(&location, format_args!(
-                "its trace goes on to {last} ms, and all load ends at {all} ms; lengthen the load, or cut the trace off with `end`"));
+                "the trace runs until {last} ms, but the load phase ends at {all} ms; extend the run, or truncate the trace with `end`"));
         }
     }
 }
@@ -291,7 +294,7 @@ fn traffic(
         (None, Some(per_second), None) => per_second,
         (None, None, Some(mean)) => mean * allowed_requests,
         (_, _, None) => {
-            errors.add(location, "give either `multiple` (of its limit, for every caller) or `per_second` (for all callers together)");
+            errors.add(location, "set either `multiple` (of its limit, for every caller) or `per_second` (for all callers together)");
             allowed_requests
         }
         (_, _, Some(_)) => {
@@ -329,7 +332,7 @@ fn build_cost(errors: &mut ScenarioErrors, location: &str, file: &CostValue) -> 
     let errors_before = errors.0.len();
     let range = |errors: &mut ScenarioErrors, min: u64, max: u64| {
         if min < 1 || max > MAX_COST || min > max {
-            errors.add(location, format_args!("`cost` must be 1 to {MAX_COST}, the least first"));
+            errors.add(location, format_args!("`cost` must be 1 to {MAX_COST}, minimum first"));
         }
     };
     let cost = match file {
@@ -360,7 +363,7 @@ fn build_cost(errors: &mut ScenarioErrors, location: &str, file: &CostValue) -> 
             Cost::list(list)
         }
     };
-    // The mistake is recorded already; the cost is not used.
+    // After an error, return a placeholder that is never used.
     if errors.0.len() == errors_before { cost } else { Cost::Constant(1) }
 }
 
@@ -383,7 +386,7 @@ fn read_recording(
         (None, Some(log)) => {
             ("log".into(), log.read(dir, &regions).map_err(|reason| vec![reason.to_string()]))
         }
-        (Some(_), Some(_)) => ("log".into(), Err(vec!["give `trace` or `log`, not both".into()])),
+        (Some(_), Some(_)) => ("log".into(), Err(vec!["set `trace` or `log`, not both".into()])),
     };
     shapes::reject_trace_conflicts(errors, location, file);
     for error in read.as_ref().err().into_iter().flatten() {

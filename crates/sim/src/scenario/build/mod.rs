@@ -1,4 +1,4 @@
-//! Builds a scenario from its file, and reports all mistakes at once.
+//! Builds a scenario from its file, reporting all errors at once.
 
 use std::{fmt::Display, path::Path};
 
@@ -24,20 +24,20 @@ mod loads;
 mod shapes;
 mod store;
 
-/// The load begins at the first window's start from this Unix time on: a fixed day, since runs must repeat.
+/// The load starts with the first window at or after this Unix time. It is fixed to keep runs reproducible.
 const EPOCH: ClusterTime = ClusterTime(1_728_000_000_000_000);
-/// Windows of warm-up, which are not measured, unless the scenario sets another number.
+/// The default number of unmeasured warm-up windows.
 const WARM_UP: u64 = 2;
 /// The longest simulated time.
 const MAX_DURATION: Micros = Micros::from_secs(400 * 86_400);
-/// Changes of policies, at most.
+/// The maximum number of policy reloads.
 const MAX_RELOADS: usize = 16;
 /// The largest cache or outbox of a node.
 const MAX_ENTRIES: usize = 100_000_000;
 /// The shortest gossip period.
 const MIN_GOSSIP: Micros = Micros::from_millis(1);
 
-/// Collects mistakes.
+/// Collects validation errors.
 #[derive(Default)]
 struct ScenarioErrors(Vec<String>);
 
@@ -54,10 +54,13 @@ impl ScenarioErrors {
         ScenarioError(self.0.into_iter().map(|line| format!("{name}: {line}")).collect())
     }
 
-    /// Records a share that is not between 0 and 1.
+    /// Reports an error unless `share` is between 0 and 1.
     fn share(&mut self, location: &str, share: f64) {
         if !(0.0..=1.0).contains(&share) {
-            self.add(location, format_args!("{share} is not a share; write a number from 0 to 1"));
+            self.add(
+                location,
+                format_args!("{share} is out of range; expected a fraction from 0 to 1"),
+            );
         }
     }
 
@@ -65,7 +68,7 @@ impl ScenarioErrors {
         let at = topology.region(name);
         if at.is_none() {
             let names = topology.region_names().join(", ");
-            self.add(location, format_args!("no region is called `{name}`; there are {names}"));
+            self.add(location, format_args!("unknown region `{name}`; available: {names}"));
         }
         at
     }
@@ -86,7 +89,7 @@ pub(super) fn build(
         errors.add("reclaim_after", "must be from 1s to 1h");
     }
     if file.retry.is_some() && file.retries == 0 {
-        errors.add("retry", "says when clients retry; also say how often, such as `retries = 3`");
+        errors.add("retry", "requires a retry count, such as `retries = 3`");
     }
     for (location, max) in
         [("node.max_cached", file.node.max_cached), ("node.max_outbox", file.node.max_outbox)]
@@ -173,7 +176,7 @@ pub(super) fn build(
     })
 }
 
-/// Policies that replace others while they are in use.
+/// Validates and builds the policy reloads.
 fn build_reloads(
     errors: &mut ScenarioErrors,
     written: &[file::ReloadTable],
@@ -274,7 +277,7 @@ fn build_topology(errors: &mut ScenarioErrors, file: &file::TopologyTable) -> To
     topology
 }
 
-/// How long the load lasts, and which part of it is measured, from its beginning on.
+/// Phase boundaries, as offsets from the start of the load.
 struct Lengths {
     warm_up: Micros,
     measured: Micros,
@@ -293,18 +296,23 @@ fn build_schedule(
     let length = window.nominal_length();
     if let (Some(_), Some((unit, _))) = (file.windows, window.unit()) {
         let unit = unit.as_str();
-        errors.add("windows", format_args!("the limit's window is a calendar {unit}, which has no fixed length: give `duration`"));
+        errors.add(
+            "windows",
+            format_args!(
+                "the limit's window is a calendar {unit}, which has no fixed length: set `duration`"
+            ),
+        );
         return None;
     }
     let lengths = match (file.windows, file.duration) {
         (Some(windows), None) => lengths_in_windows(errors, file, windows, length, multiple),
         (None, Some(all)) => lengths_in_time(errors, file, all.0, length),
         _ => {
-            errors.add("windows", "give either `windows` (full windows of the limit) or `duration` (of the load, such as \"20s\")");
+            errors.add("windows", "set either `windows` (full windows of the limit) or `duration` (of the load, such as \"20s\")");
             None
         }
     }?;
-    // Two gossip periods, one and a half round trips, and time to answer.
+    // Two gossip intervals, one and a half round trips, and some processing time.
     let usual = file.gossip_interval.0.times(2)
         + topology.longest_round_trip().times(3).divided_by(2)
         + Micros::from_millis(100);
@@ -312,7 +320,7 @@ fn build_schedule(
     let limit = if file.duration.is_some() { longest } else { length };
     if within == Micros::ZERO || within > limit {
         errors.add("converge_within", format_args!(
-            "{} ms for counts to converge; must be above 0 and at most a window, {} ms: lengthen the window, or give `converge_within`",
+            "{} ms for counts to converge; must be above 0 and at most a window, {} ms: lengthen the window, or set `converge_within`",
             within.as_millis(), limit.as_millis()));
         return None;
     }
@@ -339,7 +347,7 @@ fn build_schedule(
     })
 }
 
-/// A number of full windows, and a part of one more.
+/// Computes the phases from `windows`, adding a partial window at the end.
 fn lengths_in_windows(
     errors: &mut ScenarioErrors,
     file: &file::ScenarioFile,
@@ -372,7 +380,7 @@ fn lengths_in_windows(
     Some(Lengths { warm_up: length.times(warm_up), measured, all: measured + tail })
 }
 
-/// A duration, however many windows it has.
+/// Computes the phases from `duration`.
 fn lengths_in_time(
     errors: &mut ScenarioErrors,
     file: &file::ScenarioFile,

@@ -24,18 +24,18 @@ const SETTINGS: [(&str, &[&str]); 4] = [
 /// How long a moving load stays in one region, and that region's share.
 const HOP: Micros = Micros::from_secs(5);
 const HOP_SHARE: f64 = 0.9;
-/// A day of a load that follows the sun.
+/// The period of a follow-the-sun load.
 const DAY: Micros = Micros::from_secs(20);
 const SWING: f64 = 0.9;
-/// The base load beside flashes, in multiples of the limit; and the interval of flashes, in windows.
+/// Flash crowd defaults: the base load as a multiple of the limit, then the interval and duration in windows.
 const BASE: f64 = 0.5;
 const FLASH_INTERVAL: u64 = 7;
 const FLASH_DURATION: u64 = 2;
-/// The longest duration: a year and a bit, so that no sum overflows. The shortest: a millisecond.
+/// Bounds on durations. The maximum keeps sums from overflowing.
 const MAX_SPAN: Micros = Micros::from_secs(400 * 86_400);
 const MIN_SPAN: Micros = Micros::from_millis(1);
 
-/// Builds the shape of a load whose mean is `multiple` times its limit, which has windows of this length.
+/// Builds the shape of a load that averages `multiple` times its limit. `window` is that limit's window length.
 pub(super) fn build(
     errors: &mut ScenarioErrors,
     location: &str,
@@ -49,7 +49,7 @@ pub(super) fn build(
         (split, None) => split.as_ref(),
         (None, Some(table)) => return weights(errors, location, table, topology),
         (Some(_), Some(_)) => {
-            errors.add(location, "`split` and `weights` contradict each other; give one");
+            errors.add(location, "`split` and `weights` are mutually exclusive");
             None
         }
     };
@@ -93,7 +93,7 @@ pub(super) fn build(
     }
 }
 
-/// Records settings that do not belong to a split's shape.
+/// Reports settings that do not apply to a split's shape.
 fn reject_inapplicable_settings(errors: &mut ScenarioErrors, location: &str, split: &SplitTable) {
     let given = [
         ("region", split.region.is_some()),
@@ -129,14 +129,14 @@ fn period_or(
     usual
 }
 
-/// The base of a flash in multiples of the limit, and the part of the time that flashes last.
+/// Returns a flash crowd's base load as a multiple of the limit, its interval and its duration.
 fn flash_of(split: &SplitTable, window: Micros) -> (f64, Micros, Micros) {
     let every = split.every.map_or(window.times(FLASH_INTERVAL), |length| length.0);
     let duration = split.duration.map_or(window.times(FLASH_DURATION), |length| length.0);
     (split.base.unwrap_or(BASE), every, duration)
 }
 
-/// The mean, in multiples of the limit, of a load with flashes of `add` times the limit beside its base.
+/// Returns the mean load when flashes put `add` on top of the base. Both are multiples of the limit.
 pub(super) fn mean_of_flash(split: &SplitTable, add: f64, window: Micros) -> f64 {
     let (base, every, duration) = flash_of(split, window);
     base + add * duration.0 as f64 / every.0.max(1) as f64
@@ -154,7 +154,7 @@ fn flash(
     if duration < MIN_SPAN || every <= duration || every > MAX_SPAN {
         errors.add(
             location,
-            "split.every must be longer than split.duration, at most 400d, and that 1ms or longer",
+            "split.every must be longer than split.duration (at least 1ms), and at most 400d",
         );
         return TrafficShape::Still(vec![1.0; regions]);
     }
@@ -191,7 +191,7 @@ fn weights(
     TrafficShape::Still(weights.iter().map(|weight| weight / sum).collect())
 }
 
-/// Records settings that do not apply to a recorded load.
+/// Reports settings that do not apply to a recorded load.
 pub(super) fn reject_trace_conflicts(
     errors: &mut ScenarioErrors,
     location: &str,
@@ -212,7 +212,7 @@ pub(super) fn reject_trace_conflicts(
         errors.add(
             location,
             format_args!(
-                "`{name}` beside `{recording}`, which already contains the requests; leave one out"
+                "`{name}` conflicts with `{recording}`, which already defines the requests; remove one"
             ),
         );
     }

@@ -7,9 +7,9 @@ use tidegate_core::{store_guard::breaker::BreakerSettings, time::Micros};
 use super::ScenarioErrors;
 use crate::scenario::StoreSettings;
 
-/// Calls per second that a store may carry out, if that is limited: a service time in whole microseconds.
+/// The valid range of a store's throughput limit. Service times have microsecond resolution.
 const CALLS_PER_SECOND: RangeInclusive<u32> = 1..=1_000_000;
-/// Calls of a node that may wait, at most.
+/// The upper bound on `store.max_calls`.
 const MAX_CALLS: u32 = 65_536;
 
 pub(super) fn check(errors: &mut ScenarioErrors, settings: &StoreSettings) {
@@ -32,7 +32,7 @@ pub(super) fn check(errors: &mut ScenarioErrors, settings: &StoreSettings) {
     }
 }
 
-/// The ranges are those of a server.
+/// Enforces the same ranges as the server.
 fn check_breaker(errors: &mut ScenarioErrors, breaker: &BreakerSettings) {
     let mut count = |field: &str, n: u32, max: u32| {
         if !(1..=max).contains(&n) {

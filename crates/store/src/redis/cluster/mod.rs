@@ -1,9 +1,8 @@
-//! Routes calls in a Redis Cluster, where each bucket of callers is on one of several servers.
+//! Routes calls to the Redis Cluster server that owns each shard.
 //!
-//! This module follows the slot map itself. The client library's cluster client resends a command after a connection
-//! broke, and cannot be limited to redirections. Here a command is resent only after an answer that says that it was
-//! not carried out, since its slot is elsewhere or being moved. Every other failure is returned to the caller, as by
-//! any store.
+//! This module tracks the slot map itself, because the library's cluster client also retries after a broken connection.
+//! Here, a command is only resent after a redirection proves that it was not applied. Every other failure is returned
+//! to the caller.
 
 use std::{sync::Arc, time::Duration};
 
@@ -29,10 +28,10 @@ mod monitor;
 mod redirect;
 mod slot_map;
 
-/// How often one command is sent at most. Two redirections are usual where a slot moves; each further one follows a
-/// back-off.
+/// The maximum number of attempts per command. Two redirections are normal during a slot migration; later attempts back
+/// off.
 const MAX_SENT: u32 = 16;
-/// The first back-off before a command is resent whose slot is being moved; each is twice as long as the one before.
+/// The initial backoff while a slot is migrating. It doubles on each retry.
 const REST: Duration = Duration::from_millis(1);
 const MAX_REST: Duration = Duration::from_millis(16);
 
@@ -42,7 +41,7 @@ pub(super) struct ClusterRouter {
     routes: ArcSwap<Routes>,
     /// Wakes the task that refreshes the slot map.
     stale: Notify,
-    /// Why no server reports the slot map.
+    /// The error from the last slot map refresh.
     last_error: ArcSwapOption<StoreError>,
 }
 
@@ -79,7 +78,7 @@ impl ClusterRouter {
         })
     }
 
-    /// Why no server reports the slot map, if so.
+    /// The error from the last slot map refresh, if it failed.
     pub(super) fn last_error(&self) -> Option<StoreError> {
         self.last_error.load_full().map(|error| (*error).clone())
     }
@@ -162,7 +161,7 @@ impl ClusterRouter {
                     break;
                 }
             }
-            // Two servers that redirect to each other do so for a moment only.
+            // Redirection loops are transient, so back off and retry.
             if named.is_none() || sent >= 2 {
                 time::sleep_until(until.min(Instant::now() + rest)).await;
                 rest = MAX_REST.min(2 * rest);
@@ -172,7 +171,7 @@ impl ClusterRouter {
     }
 }
 
-/// Checks that a server finds its cluster up.
+/// Checks that the server reports a healthy cluster.
 pub(super) async fn check_state(connection: &RedisConnection) -> Result<(), StoreError> {
     let response = redis::cmd("CLUSTER").arg("INFO").query_async(&mut connection.clone()).await;
     let info: String = response.map_err(|error| StoreError::from_redis(&error))?;

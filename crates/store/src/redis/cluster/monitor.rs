@@ -1,4 +1,4 @@
-//! Monitors a cluster: which server has which slot. Each primary is probed for as long as it is one.
+//! Tracks a cluster's slot map and probes its current primaries.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -20,9 +20,9 @@ use super::{
 const POLLS_PER_QUERY: u32 = 4;
 /// The least time between two queries of the slot map.
 const QUERY_INTERVAL: Duration = Duration::from_millis(20);
-/// Servers that are queried at a time. One that was cut off reports an old map; others correct it.
+/// The number of servers to query at once. A partitioned server reports a stale map, which the others correct.
 const MAX_QUERIED: usize = 3;
-/// How long one server may take to connect, and to answer.
+/// The connect and response timeout for each server.
 const MAX_QUERY: Duration = Duration::from_millis(500);
 
 /// A primary that needs probes.
@@ -86,7 +86,7 @@ impl ClusterRouter {
         routes.map.uncovered() == 0 && routes.primaries.iter().all(|p| p.is_reachable())
     }
 
-    /// Queries a few connected servers, or if none of them answers, those that the URL names.
+    /// Queries a few connected servers, falling back to the seeds if none responds.
     async fn fetch_slot_map(&self, turn: usize) -> Result<SlotMap, StoreError> {
         let routes = self.routes.load_full();
         let links =

@@ -1,11 +1,11 @@
-//! Redirections and similar errors of a cluster's servers. They mean that a command was not carried out: its slot is on
+//! Redirections and similar errors of a cluster's servers. They mean that a command was not applied: its slot is on
 //! another server, or is being moved.
 
 use redis::{ErrorKind, RedisError, ServerErrorKind};
 
 use super::slot_map::Address;
 
-/// Where to send the command instead. It was certainly not carried out.
+/// Where to send the command instead. It was certainly not applied.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Redirect {
     /// `MOVED`: to the server that has the slot; `None` if the address cannot be parsed.
@@ -25,7 +25,7 @@ pub(in crate::redis) fn is_redirect(error: &RedisError) -> bool {
 }
 
 impl Redirect {
-    /// Parses an error of the server at an address; `None` if it is no redirection.
+    /// Parses an error from `sent_by`. Returns `None` if it is not a redirection.
     pub(super) fn of(error: &RedisError, sent_by: &Address) -> Option<Self> {
         let to = || Address::parse(error.redirect_node()?.0, sent_by);
         match error.kind() {

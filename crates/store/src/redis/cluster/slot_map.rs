@@ -6,7 +6,7 @@ use super::super::address::is_host;
 
 /// Slots of every Redis Cluster.
 pub(in crate::redis) const SLOTS: usize = 16_384;
-/// Primaries at a time, at most: as many as a Redis Cluster should have. Further ones are ignored.
+/// The maximum number of primaries, which is the recommended size limit for a Redis Cluster. Any more are ignored.
 pub(super) const MAX_PRIMARIES: usize = 1_000;
 
 /// The address of a server.
@@ -62,7 +62,7 @@ fn crc16(bytes: &[u8]) -> u16 {
 /// The slot map: which primary has each slot.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct SlotMap {
-    /// Servers that are no replicas, with slots or without.
+    /// All primaries, including those without slots.
     pub(super) primaries: Vec<PrimaryServer>,
     /// For each slot its primary's index in the list plus one, or 0 if none has it. Empty if no slot has a primary.
     owners: Vec<u16>,
@@ -124,8 +124,8 @@ impl<'a> NodeLine<'a> {
 }
 
 impl SlotMap {
-    /// Merges the reports of several servers: each slot belongs to the claim with the highest epoch, since a server
-    /// that was cut off reports old ones. `None` if no report has a primary.
+    /// Merges reports from several servers. The highest epoch wins each slot, since a partitioned server reports stale
+    /// claims. Returns `None` if no report lists a primary.
     pub(super) fn merged(reports: &[(Address, String)], named: bool) -> Option<Self> {
         let mut indices: BTreeMap<&str, u16> = BTreeMap::new();
         let mut map = Self { primaries: Vec::new(), owners: vec![0; SLOTS] };

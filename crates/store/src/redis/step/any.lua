@@ -1,7 +1,7 @@
--- Any other command. Most calls have none, and never make the general step.
+-- The general path. It is constructed lazily because most calls never need it.
 local general
 
--- Carries out a command. Returns its result, or the text of its error in a list: the other commands go on.
+-- Applies a command. Errors are returned as a one-element list so that the rest of the batch can continue.
 local function run_general(command)
   general = general or make_general()
   local is_done, result = pcall(general.step, command)

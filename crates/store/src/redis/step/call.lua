@@ -1,4 +1,4 @@
--- The call itself.
+-- The script's entry point.
 local key = FIRST_HASH
 if charge_all then key = charge_all(ARGV[2], key) end
 if merge_all then merge_all(ARGV[3], key) end
@@ -18,7 +18,7 @@ elseif ARGV[4] then
   if not has_written and string.find(result.err, 'READONLY') then return result end
 end
 if has_written and calls == 0 then
-  -- A new node deletes the counts of those that have not written for a long time.
+  -- On its first write, a node removes the counters of long-inactive nodes.
   local fields = redis.call('HGETALL', KEYS[1])
   for i = 1, #fields, 2 do
     local is_node = #fields[i] == NODE_BYTES and #fields[i + 1] == CALLS_BYTES

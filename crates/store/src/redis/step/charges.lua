@@ -1,14 +1,13 @@
--- The usual command: one charge each of some fixed windows, sliding windows or buckets, without holds.
+-- The fast path for charges: one charge per record, for windows and buckets without holds.
 --
--- A charge is 12 values: how many more its command has, caller, window ID, expiry in seconds, quota, cost, not_before,
--- not_after, max_used, enforce, shares_last and basis. The parameters of its basis follow.
+-- A charge is 12 values: the number of charges left in its command, caller, window ID, expiry in seconds, quota, cost,
+-- not_before, not_after, max_used, enforce, shares_last and limit kind. The kind's parameters follow.
 --
--- The result is whether the command is admitted, and each record as it was found. The node runs the core's step on
--- these records for the rest of the reply. If any record is not plain, the general step decides instead.
+-- The result is whether the command was admitted, plus the original records, on which the node replays the core's step
+-- to build the full reply. If any record is not compact, the general step decides instead.
 --
--- A function call costs more than the arithmetic here. So the code compares where it could call min and max, and
--- windows, the most common case, are decided inline.
--- A call without charges does not create this function.
+-- Function calls cost more than this arithmetic, so the code uses comparisons instead of min and max, and inlines
+-- windows, the most common case. The function is only created if the call has charges.
 local charge_all = ARGV[2] ~= '' and function(stream, key)
   local read = cmsgpack.unpack_limit
 
@@ -19,7 +18,7 @@ local charge_all = ARGV[2] ~= '' and function(stream, key)
     local units = units_of(found, kind, capacity * unit, unit, drain, tick)
     if not units then return end
 
-    -- A ceiling below the capacity keeps the difference free.
+    -- Model a ceiling below the capacity as a correspondingly larger cost.
     if max_used < capacity then needed = needed + capacity - max_used end
     local passes = needed <= capacity and needed * unit <= capacity * unit - units
 
@@ -45,7 +44,7 @@ local charge_all = ARGV[2] ~= '' and function(stream, key)
     -- Only the general step can tell the node why it may not spend.
     if access_of(config, starts) ~= OPEN then return end
 
-    -- A plain record has no transfers, but it may have local usage from earlier epochs.
+    -- A compact record has no transfers, but it may have local usage from earlier epochs.
     for at = first_entry, #found, ENTRY_BYTES do
       local entry_window_id, region, entry_used = unpack_bytes('>I5I4xxxxI3', found, at)
       if region == LOCAL_REGION and entry_window_id == window_id then usage = usage + entry_used end
@@ -54,7 +53,7 @@ local charge_all = ARGV[2] ~= '' and function(stream, key)
   end
 
   -- Decides the charge at an offset of the stream. With `is_denied`, its command charges nothing.
-  -- Returns the next offset, how many charges follow, whether it refuses its command, the record as it was found, and
+  -- Returns the next offset, how many charges follow, whether it rejects its command, the record as it was found, and
   -- the arguments of `write_record`. Returns nothing if it needs the general step.
   local function decide(hash, offset, is_denied)
     local next_offset, more, caller, window_id, needed_expiry, quota, cost, not_before, not_after, max_used, enforce,
@@ -98,7 +97,7 @@ local charge_all = ARGV[2] ~= '' and function(stream, key)
           total_before = total_before + entry_used
         end
       end
-      -- Only the general step knows shares by demand. A plain record has no denials, so a bucket has no shares.
+      -- Demand shares need the general step. They cannot apply to a bucket here, since compact records have no denials.
       if total_before > quota and shares_last > 0 then return end
       if limit_kind == SLIDING_WINDOW then
         local starts, length
@@ -128,8 +127,8 @@ local charge_all = ARGV[2] ~= '' and function(stream, key)
     return next_offset, more, enforce == 1 and not passes, found, caller, value, stored_expiry, expiry, needed_expiry
   end
 
-  -- Decides the charges of a command from `key` on, and carries them out unless one needs the general step. `admitted`
-  -- is the verdict of the earlier ones. Returns the next offset and key, and the command's verdict.
+  -- Decides a command's charges from `key` onward, and applies them unless one needs the general step. `admitted` is
+  -- the verdict so far. Returns the next offset and key, and the command's verdict.
   local function charge(key, offset, index, admitted)
     local hash = KEYS[key]
     local next_offset, more, denies, found, caller, value, stored_expiry, expiry, needed_expiry =
@@ -158,7 +157,7 @@ local charge_all = ARGV[2] ~= '' and function(stream, key)
     if has_written then
       next_offset, next_key, admitted = charge(key, offset, index + 1, true)
     else
-      -- A full server refuses a script's first write. The general step reports that for this command alone.
+      -- A full server rejects a script's first write. The general step reports that for this command alone.
       local is_done
       is_done, next_offset, next_key, admitted = pcall(charge, key, offset, index + 1, true)
       if not is_done and has_written then error(next_offset) elseif not is_done then next_offset = nil end

@@ -1,5 +1,5 @@
--- Plain records: those with nothing but small counts, and perhaps a bucket's level. Nearly all records are plain.
--- Their fields have fixed sizes, so the usual commands read and write them without building tables.
+-- Compact records: those with nothing but small counts, and perhaps a bucket's level. Nearly all records are compact.
+-- Their fields have fixed sizes, so the fast-path commands read and write them without building tables.
 -- ../record.rs reads the same bytes, and general/records.lua has the form of all other records.
 --
 -- head     kind, expiry in seconds, window ID, epoch tag, used, previous used, quota
@@ -8,7 +8,7 @@
 local HEAD, LEVEL_FIELDS = '>BI4I5I4I3I3I4', '>I7I7I7'
 
 -- Reads a record. Returns its bytes or '', the offset of its first entry, and its head. An expired record counts as an
--- empty one in window `window_id`. Returns nothing if the record is not plain.
+-- empty one in window `window_id`. Returns nothing if the record is not compact.
 local function read_compact(hash, caller, window_id)
   local found = redis.pcall('HGET', hash, caller)
   if not found then return '', 1, COMPACT, 0, window_id, present_tag, 0, 0, 0 end
@@ -25,7 +25,7 @@ local function read_compact(hash, caller, window_id)
   return found, first_entry, kind, expiry, own_window_id, tag, used, previous, quota
 end
 
--- The units in a plain record's bucket now, as general/bucket.lua drains them. Returns nil if the quota has changed,
+-- The units in a compact record's bucket now, as general/bucket.lua drains them. Returns nil if the quota has changed,
 -- or the clock was set back.
 local function units_of(found, kind, full, unit, drain, tick)
   if kind ~= COMPACT_BUCKET then return 0 end

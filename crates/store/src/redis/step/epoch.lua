@@ -1,4 +1,4 @@
--- The epoch. A new one begins when the bucket's records may be incomplete.
+-- The epoch. A new one begins when the shard's records may be incomplete.
 --
 -- The marker is a hash. ../marker.rs describes its fields `marker` and `regions`, and `before` is the previous run_id.
 -- `claim` names the region and cluster secret that the shard belongs to (../claim.rs).

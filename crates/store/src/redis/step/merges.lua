@@ -1,9 +1,8 @@
--- The usual merge: one entry of another region, with nothing but a small count.
+-- The fast path for merges: a single remote entry with only a small count.
 --
--- A merge is 7 values: caller, window ID, expiry in seconds, quota, the entry's name as a plain record has it, its count,
--- and of a bucket {its parameters, perhaps the sender's level}. Any other merge has 0 for the name, and its operation in
--- the last value. The result is the record as it was found, as for a usual charge.
--- A call without merges does not create this function.
+-- A merge is 7 values: caller, window ID, expiry in seconds, quota, the entry's compact name, its count, and for a
+-- bucket {parameters, optional sender's level}. Other merges have 0 as the name and their operation as the last value.
+-- As with charges, the result is the original record. The function is only created if the call has merges.
 local merge_all = ARGV[3] ~= '' and function(stream, key)
   local read, find = cmsgpack.unpack_limit, string.find
 

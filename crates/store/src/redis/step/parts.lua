@@ -1,17 +1,17 @@
--- Parts: the hashes that hold the records. A limit's callers are divided into 32,768 parts. Redis stores such small
--- hashes in a third of the memory of single keys, and a sweep can name them without SCAN.
+-- Parts: the hashes that hold records. Each limit's callers are spread over 32,768 parts. Small hashes take a third of
+-- the memory of individual keys, and anti-entropy can enumerate them without SCAN.
 --
--- A field is a caller's fingerprint, and its value a record with its own expiry. The field '' is the hash's header:
--- {when the hash expires, when its expired records are next deleted, the cursor of that deletion}, in seconds.
--- A hash lives at least to the end of the period in which a record expires. So a write that moves a record's expiry
--- within its period need not look at the header.
--- KEYS[2] is a sorted set of the numbers of all hashes. The sweep removes those that have expired.
--- Redis may evict that list. A hash then enters it again with a new caller, or with a merge that adds no use: other
--- regions' sweeps make one for each record.
+-- Each field maps a caller's fingerprint to a record with its own expiry. The field '' is a header: {hash expiry, next
+-- purge time, purge cursor}, with times in seconds. A hash lives at least until the end of the period in which a record
+-- expires, so writes that stay within that period can skip the header.
+--
+-- KEYS[2] is a sorted set of all hash numbers, from which anti-entropy removes expired ones. If Redis evicts it, a hash
+-- is listed again on its next new caller or no-op merge. Other regions' anti-entropy sends such a merge for every
+-- record.
 
 local function list_part(hash, list)
   local number = number_of_part(hash)
-  -- Records are written already, so this must not fail the command. The sweep reports a list that is none.
+  -- The records are already written, so this must not fail the command. Anti-entropy reports a corrupt list.
   redis.pcall('ZADD', list, number, number)
 end
 
@@ -40,10 +40,10 @@ local function accepts_caller(hash, caller)
   return false
 end
 
--- Keeps a hash until a caller's `expiry`. A usual record of its limit would expire at `base_expiry`. The hash enters `list`,
--- if given.
+-- Keeps a hash alive until a caller's `expiry`, and adds it to `list` if given. `base_expiry` is the typical expiry for
+-- the limit.
 local function keep_part(hash, caller, expiry, base_expiry, list)
-  -- The spread keeps all hashes of a window from expiring at once. Two deletions are PURGE_SECONDS apart at least.
+  -- Jitter keeps a window's hashes from all expiring at once. Purges are at least PURGE_SECONDS apart.
   local SPREAD_SECONDS, PURGE_SECONDS, LONG_SECONDS = 60, 30, 600
   local MAX_COMPACT, STEP = 512, 64
   local header, seconds = redis.call('HGET', hash, ''), floor(now / 1000000)
@@ -53,9 +53,9 @@ local function keep_part(hash, caller, expiry, base_expiry, list)
   if list and (expiry > lives_until or expiry > seconds + LONG_SECONDS) then list_part(hash, list) end
   local is_due = purge_at and purge_at <= seconds
   if is_due then
-    -- All hashes of a limit become due when a window ends, and purging them at once would stall the server for seconds.
-    -- So a write purges only by chance, and examines four records on average (amortisation). A fingerprint's byte is
-    -- random. HSCAN returns a compact hash whole, and any other in steps.
+    -- All of a limit's hashes become due when a window ends, and purging them together would stall the server for
+    -- seconds. Writes therefore purge probabilistically, using a fingerprint byte for randomness, and examine four
+    -- records on average. HSCAN returns a compact hash all at once, and others incrementally.
     local records = math.min(redis.call('HLEN', hash), cursor == '0' and MAX_COMPACT or STEP)
     is_due = (string.byte(caller) + seconds) % ceil(records / 4) == 0
   end
@@ -74,7 +74,8 @@ local function keep_part(hash, caller, expiry, base_expiry, list)
   redis.call('HSET', hash, '', cmsgpack.pack(lives_until, purge_at, cursor))
 end
 
--- Writes a record whose expiry was `stored_expiry`, or 0 if it is new. Its operation alone needs it until `base_expiry`.
+-- Writes a record. `stored_expiry` is 0 if it is new, and `base_expiry` is the expiry that the operation alone
+-- requires.
 local function write_record(hash, caller, value, stored_expiry, expiry, base_expiry)
   redis.call('HSET', hash, caller, value)
   has_written = true

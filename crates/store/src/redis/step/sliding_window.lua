@@ -1,4 +1,4 @@
--- What a sliding window counts of the window before: crates/model/src/algorithm/sliding_window.rs.
+-- Weighting of the previous window: crates/model/src/algorithm/sliding_window.rs.
 
 -- The part of `previous` that counts while `left` of the window remains.
 local function weighted(previous, left, length)

@@ -1,67 +1,67 @@
-//! Allocations follow their caller, and leave a reserve behind.
+//! Moves allocations toward the caller while leaving a reserve in other regions.
 //!
-//! `stocks.rs` divides units by the regions' rates. But most callers have no steady rate: they send
-//! a burst or a few requests, to one region. This file corrects the amounts for them.
+//! `stocks.rs` divides units by each region's rate, but most callers have no steady rate: they send a burst, or a few
+//! requests, to one region. This module adjusts the amounts for them.
 
 use alloc::vec::Vec;
 use core::cmp::Reverse;
 
 use crate::{ids::RegionNumber, time::Micros};
 
-/// Under a limit with a longer window, a region borrows only the units that it needs within this time.
+/// For windows longer than this, a region borrows only what it expects to need within this horizon.
 pub(crate) const HORIZON: Micros = Micros::from_secs(300);
-/// [`CallerNeed::recent`] covers 5 s of such a limit, and so this part of the horizon.
+/// The ratio of the horizon to the 5 s that [`CallerNeed::recent`] covers for such limits.
 const RECENT_PER_HORIZON: f64 = 60.0;
-/// A cut strands borrowed units. So a region holds at most this part of a long limit, whatever the caller's rate …
+/// A partition strands borrowed units, so borrowing under a long window is capped at the quota divided by this.
 const BORROWED_PART: u64 = 50;
-/// … or as many units as the caller has just requested, up to this number.
+/// The cap rises to the caller's recent demand, up to this many units.
 const BORROWED_UNITS: f64 = 1_000.0;
-/// For large requests, it holds up to this part.
+/// For large requests, the cap is the quota divided by this.
 const LARGE_PART: u64 = 20;
-/// Units for the next request are fetched only if the limit has room for this many such requests.
+/// Units for the next request are prefetched only if the quota covers this many such requests.
 const MIN_REQUESTS: u64 = 5;
 
-/// What a caller needs in the own region, after one of its requests.
+/// A caller's demand in the local region after a request.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct CallerNeed {
-    /// Units that the region holds and has not used.
+    /// The region's unspent units.
     pub(crate) left: u64,
     /// The cost of the request, 1 or more.
     pub(crate) cost: u64,
     /// The cost of a recent large request.
     pub(crate) unit: u64,
-    /// Units that this node has refused within the last second, if it has refused this request; else 0.
+    /// Units this node denied in the last second, or 0 if it allowed this request.
     pub(crate) denied: u64,
-    /// The nodes of the region.
+    /// The number of nodes in the region.
     pub(crate) nodes: u64,
-    /// Units that the caller has requested here within the last seconds.
+    /// Units the caller requested here in the last few seconds.
     pub(crate) recent: f64,
     /// The caller's quota.
     pub(crate) capacity: u64,
     /// Whether the limit takes longer than [`HORIZON`] to free its capacity.
     pub(crate) is_long: bool,
-    /// Whether it frees a hundred units or more within a second.
+    /// Whether the limit frees at least 100 units per second.
     pub(crate) is_fast: bool,
 }
 
-/// Another region that can be reached.
+/// A reachable remote region.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Giver {
     pub(crate) region: RegionNumber,
-    /// Units that it holds and has not used.
+    /// The region's unspent units.
     pub(crate) left: u64,
-    /// Whether the caller has not sent it a request in the last seconds.
+    /// Whether the region has had no requests from the caller in the last few seconds.
     pub(crate) is_idle: bool,
     pub(crate) delay: Micros,
 }
 
 impl CallerNeed {
-    /// The unused units that the region should hold at least.
+    /// The minimum number of unspent units the region should hold.
     fn least(&self) -> u64 {
         let fits = |times| self.cost == 1 || self.cost <= self.capacity / times;
         match self.denied {
             0 if fits(MIN_REQUESTS) => self.cost,
-            // Siblings refuse as many, and a node requests again only when its own refusals have doubled.
+            // Assume each sibling denies as many. A node only asks again once its own denials have doubled.
             denied if fits(BORROWED_PART) => {
                 let guessed = (self.capacity / BORROWED_PART).max(BORROWED_UNITS as u64);
                 let max = if self.is_long { guessed.max(denied) } else { u64::MAX };
@@ -71,12 +71,12 @@ impl CallerNeed {
         }
     }
 
-    /// Whether the region lacks units for the caller's refused requests, or for its next one.
+    /// Whether the region lacks units for the caller's denied requests or its next request.
     pub(crate) fn is_short(&self) -> bool {
         self.left < self.least()
     }
 
-    /// Corrects the `amounts` to request from each region. Returns whether it has added some.
+    /// Adjusts the `amounts` to request from each region. Returns whether any were increased.
     pub(crate) fn correct(&self, amounts: &mut Vec<(RegionNumber, u64)>, givers: &[Giver]) -> bool {
         if self.is_long {
             self.keep_reserve(amounts);
@@ -112,7 +112,7 @@ impl CallerNeed {
             (giver.is_idle && left > 0).then_some(Giver { left, ..*giver })
         };
         let mut idle: Vec<_> = givers.iter().filter_map(spare).collect();
-        // Less than one request needs is useless.
+        // A transfer that cannot cover one request is useless.
         let is_useful = held + idle.iter().map(|giver| giver.left).sum::<u64>() >= self.cost;
         if missing == 0 || idle.is_empty() || !is_useful {
             return false;

@@ -54,7 +54,7 @@ pub(super) type PendingTasks = BTreeMap<StoreShard, Vec<Task>>;
 /// The tasks of a command in flight, in the order of its operations.
 #[derive(Debug)]
 pub(crate) struct PendingTransfer {
-    /// Each with the largest quota that the local policies grant any caller, before credits.
+    /// Each task is paired with the largest quota that the local policies grant any caller, before credits.
     tasks: Vec<(Task, u64)>,
 }
 

@@ -1,19 +1,18 @@
-//! How many units a region requests from others, and how many it gives. Any amounts are safe, since a store gives only
-//! what it holds. These are chosen so that few requests are refused without need.
+//! Sizes transfers between regions. Any amount is safe, since a store only gives what it holds; these are chosen to
+//! minimize wrongful denials.
 //!
-//! Only a client's request triggers a transfer. A region requests units when it has refused a client for lack of them,
-//! or when those left would be spent before more could arrive. It requests enough to last as long as the others' units
-//! last them.
+//! Only client requests trigger transfers. A region asks for units when it has denied a request for lack of them, or
+//! would run out before more could arrive. It asks for enough that all regions run out at the same time.
 
 use alloc::vec::Vec;
 
 use crate::{ids::RegionNumber, time::Micros};
 
-/// A region requests more when its remaining units last for less.
+/// A region requests more units when it would run out within this time.
 const LOW: Micros = Micros::from_millis(300);
-/// A region keeps room for one large request if at least this many are expected in the rest of the window.
+/// A region reserves units for one large request if it expects at least this many in the rest of the window.
 const MIN_EXPECTED: f64 = 0.1;
-/// For a refused request, a region gives all but what it needs itself within this many one-way delays.
+/// When the requester is denying checks, a giver keeps only enough for this many one-way delays.
 const KEPT_DELAYS: u64 = 4;
 
 /// A region's estimated balance and demand for one key.
@@ -21,24 +20,24 @@ const KEPT_DELAYS: u64 = 4;
 pub(crate) struct Stock {
     /// The region.
     pub(crate) region: RegionNumber,
-    /// Units that it holds and has not used, by now.
+    /// Estimated unspent units.
     pub(crate) left: f64,
-    /// Units per second that its clients request.
+    /// Demand in units per second.
     pub(crate) rate: f64,
-    /// How long a message takes to or from there; zero for the own region.
+    /// One-way delay to the region, or zero for the local region.
     pub(crate) delay: Micros,
 }
 
 /// The demand that a region requests units for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Need {
-    /// The cost of a request that was refused for want of units; 0: none was.
+    /// The cost of the request that was denied for lack of units, or 0 if none was.
     pub(crate) denied: u64,
     /// The cost of a recent large request, 1 or more.
     pub(crate) unit: u64,
-    /// The region's own part of the quota.
+    /// The region's base share of the quota.
     pub(crate) base: u64,
-    /// How long the window still lasts.
+    /// The time until the window ends.
     pub(crate) time_left: Micros,
 }
 
@@ -46,7 +45,7 @@ pub(super) fn seconds(span: Micros) -> f64 {
     span.0 as f64 / 1e6
 }
 
-/// How long all that is left lasts, at most until the window ends.
+/// Seconds until all regions' units run out, capped at the end of the window.
 fn runway(stocks: impl Iterator<Item = Stock>, time_left: Micros) -> f64 {
     let (left, rate) =
         stocks.fold((0.0, 0.0), |(left, rate), stock| (left + stock.left, rate + stock.rate));
@@ -54,12 +53,12 @@ fn runway(stocks: impl Iterator<Item = Stock>, time_left: Micros) -> f64 {
     ttl.min(seconds(time_left))
 }
 
-/// Units that a region can spare for one that has refused a request, or that will run short.
+/// Units that a region can spare for one that is denying requests or running low.
 fn free(stock: Stock, runway: f64, for_denied: bool, unit: u64) -> f64 {
     if for_denied {
         // A large request may need all that is left, a little from each region.
         let kept = if unit > 1 { 0.0 } else { runway.min(seconds(stock.delay.times(KEPT_DELAYS))) };
-        // Half of it is given in any case: another limit may refuse the requests that it is kept for.
+        // Always give at least half, since another limit may deny the requests that the units are kept for.
         return libm::floor(stock.left - stock.rate * kept).max(libm::ceil(stock.left / 2.0));
     }
     libm::floor(stock.left - stock.rate * runway).max(0.0)
@@ -74,13 +73,13 @@ impl Need {
     }
 }
 
-/// Whether a region should request more: it has refused a request, or what is left will be used soon.
+/// Whether a region should request more units, because it denied a request or is about to run out.
 pub(crate) fn is_low(local: Stock, need: &Need) -> bool {
     let soon = local.rate * seconds(need.time_left.min(LOW));
     need.denied as f64 > local.left || local.left < soon.max(need.kept(local.rate))
 }
 
-/// Units that the region `local` requests from each of the `others`, never zero. All `others` must be reachable.
+/// Returns the non-zero amounts that `local` should request from `others`, which must all be reachable.
 pub(crate) fn units_to_request(
     local: Stock,
     others: &[Stock],
@@ -107,7 +106,7 @@ pub(crate) fn units_to_request(
         .collect();
     givers.sort_by(|(a, _), (b, _)| b.total_cmp(a));
     let all: f64 = givers.iter().map(|(free, _)| free).sum();
-    // Less than a large request needs is useless.
+    // A transfer that cannot cover a large request is useless.
     let is_enough = need.unit == 1 || want <= all;
     let want = if is_enough { want } else { least };
     if want <= 0.0 || (need.unit > 1 && want > all) {
@@ -140,8 +139,8 @@ pub(crate) fn units_for_debt(debt: u64, others: &[Stock]) -> Vec<(RegionNumber, 
     givers.map(|other| (other.region, amount(other))).collect()
 }
 
-/// Units that the region `local` gives to another one that requests `amount` more. `is_denied`: that region has refused
-/// a client for lack of them. `unit` is as in [`Need`].
+/// Returns how many of the requested `amount` units `local` should give. `is_denied` is set if the requester has denied
+/// a check for lack of them. `unit` is as in [`Need`].
 pub(crate) fn units_to_transfer(
     local: Stock,
     others: &[Stock],
@@ -195,10 +194,10 @@ mod tests {
     #[test]
     fn small_requests_are_requested_ahead_and_in_proportion() {
         let others = [stock(B, 100.0, 0.0), stock(C, 300.0, 0.0)];
-        // 400 units last 4 s: until then all of them are needed.
+        // At this rate all 400 units are spent within 4 s.
         let amounts = units_to_request(stock(A, 0.0, 100.0), &others, &need(1, 1));
         assert_eq!(amounts, [(C, 300), (B, 100)]);
-        // Others keep what lasts them as long: 500 units, 100 a second.
+        // Each region keeps enough for the common runway: 500 units at 100 per second.
         let busy = [stock(B, 200.0, 50.0), stock(C, 300.0, 0.0)];
         assert_eq!(units_to_request(stock(A, 0.0, 50.0), &busy, &need(0, 1)), [(C, 250)]);
     }

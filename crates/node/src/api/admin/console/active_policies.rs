@@ -1,4 +1,5 @@
-//! `GET /v1/policies/in-force`: the policies in words. Conditions may name callers, so only operators may read it.
+//! `GET /v1/policies/in-force`: a readable summary of the active policies. Admin only, because conditions may name
+//! callers.
 
 use axum::{extract::State, http::StatusCode, response::Response};
 use serde::Serialize;
@@ -6,7 +7,7 @@ use tidegate_listener::response;
 
 use crate::{api::admin::AdminState, policy_summary};
 
-/// The most overrides of one policy in an answer.
+/// The maximum number of overrides listed per policy.
 const MAX_OVERRIDES: usize = 100;
 
 #[derive(Serialize)]
@@ -20,7 +21,7 @@ struct PolicySummary<'a> {
     name: &'a str,
     /// In a canary, the old version comes before the new one.
     in_canary: bool,
-    /// Names and texts, in the order of a policy file.
+    /// Setting names and descriptions, in policy file order.
     settings: Vec<(String, String)>,
     overrides_left_out: usize,
 }

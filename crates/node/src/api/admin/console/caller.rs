@@ -1,6 +1,6 @@
-//! `POST /v1/caller`: what a caller has used, and which policies, tiers and overrides apply.
+//! `POST /v1/caller`: a caller's usage, and the policies, tiers and overrides that apply.
 //!
-//! It changes nothing. As a `POST`, it keeps callers' names out of URLs, and only operators may send it.
+//! It is read-only, but uses `POST` to keep caller names out of URLs and to require admin access.
 
 use std::collections::BTreeMap;
 
@@ -22,9 +22,9 @@ use crate::api::{
     http::{errors::to_problem, parse_body, usage::Usage},
 };
 
-/// The most policies that one answer explains. Those that apply come first.
+/// The maximum number of policies explained in a response. Matching policies come first.
 const MAX_EXPLAINED: usize = 100;
-/// The most patterns of one condition in an answer.
+/// The maximum number of patterns listed per condition.
 const MAX_PATTERNS: usize = 8;
 
 #[derive(Deserialize)]
@@ -40,12 +40,12 @@ struct CallerResponse<'a> {
     explanation: Vec<PolicyMatch<'a>>,
 }
 
-/// What one policy means for the request.
+/// How one policy applies to the request.
 #[derive(Serialize)]
 struct PolicyMatch<'a> {
     policy: &'a str,
     shadow: bool,
-    /// The policy applies if there are none.
+    /// The conditions that did not match. Empty if the policy applies.
     failed: Vec<FailedCondition<'a>>,
     key: BTreeMap<&'a str, &'a str>,
     anonymous: bool,
@@ -76,7 +76,7 @@ struct LimitSource<'a> {
     row: bool,
 }
 
-/// Reads the caller's use from the store, and charges nothing.
+/// Reads the caller's usage from the store without charging anything.
 pub(super) async fn look_up(State(node): AdminState, body: Body) -> Result<Response, HttpProblem> {
     let body = body::read(body, MAX_BODY_BYTES).await?;
     let CallerRequest { attributes } = parse_body(&body)?;

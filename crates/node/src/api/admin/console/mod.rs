@@ -41,7 +41,7 @@ const FILES: [(&str, &str, &str); 16] = [
     ("/console/credit.js", SCRIPT, include_str!("page/credit.js")),
 ];
 
-/// Allows only the node's own files, and no text that becomes markup. No other page may frame the console.
+/// Allows only same-origin resources, and forbids HTML injection and framing.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
     connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
     require-trusted-types-for 'script'";

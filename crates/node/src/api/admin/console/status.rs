@@ -1,4 +1,4 @@
-//! `GET /v1/status`: the cluster, the problems and the policies of a node, in one answer.
+//! `GET /v1/status`: a node's cluster view, problems and policies in one response.
 
 use axum::{extract::State, http::StatusCode, response::Response};
 use serde::Serialize;
@@ -7,9 +7,9 @@ use tidegate_listener::response;
 
 use crate::api::admin::{AdminState, ClusterView, NodeProblem, PolicyControl, PolicyStatus};
 
-/// The most problems in one answer.
+/// The maximum number of problems in a response.
 const MAX_PROBLEMS: usize = 100;
-/// The most names of attributes in one answer.
+/// The maximum number of attribute names in a response.
 const MAX_ATTRIBUTE_NAMES: usize = 8;
 /// How many overrides of a policy are searched for names of attributes.
 const MAX_OVERRIDES_READ: usize = 100;
@@ -34,11 +34,11 @@ struct ListedLimit<'a> {
     shadow: bool,
     has_ban: bool,
     algorithm: &'static str,
-    /// Approximate for a unit of the calendar.
+    /// Approximate for calendar windows.
     window_ms: u64,
 }
 
-/// Answers from memory. The answer has nothing of any request, so it needs no token.
+/// Served from memory. The response contains no caller data, so it needs no token.
 pub(super) async fn status(State(node): AdminState) -> Response {
     let in_force = node.policies();
     let mut policies: Vec<_> =

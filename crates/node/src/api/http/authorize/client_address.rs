@@ -5,11 +5,11 @@ use std::net::IpAddr;
 use tidegate_core::policy::parse_address;
 use tidegate_listener::request::HeaderList;
 
-/// The addresses that a request has passed, in one or several lines. Each proxy appends the one that it got it from.
+/// The chain of client and proxy addresses, in one or more header lines. Each proxy appends its peer.
 pub(super) const FORWARDED_FOR: &str = "x-forwarded-for";
 
-/// The client's address. It is the peer, or the address that a trusted proxy names in `X-Forwarded-For`, through any
-/// number of trusted proxies. What stands left of that may be forged.
+/// Returns the client's address by walking `X-Forwarded-For` from the right while the hops are trusted. Entries further
+/// left may be forged.
 pub(super) fn client_address(
     peer: IpAddr,
     headers: &HeaderList<'_>,
@@ -25,7 +25,7 @@ pub(super) fn client_address(
     client
 }
 
-/// The text of an address. For IPv4 this takes 370 instructions, and `Display` 1,470.
+/// Formats an address. IPv4 takes 370 instructions here, compared with 1,470 through `Display`.
 pub(super) fn text_of(address: IpAddr) -> String {
     let IpAddr::V4(address) = address else { return address.to_string() };
     let [a, b, c, d] = address.octets();

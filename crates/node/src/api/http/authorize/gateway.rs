@@ -1,4 +1,4 @@
-//! How requests of gateways are read, and what operators learn about them.
+//! Parsing and diagnostics for gateway requests.
 
 use std::{borrow::Cow, mem, net::IpAddr, sync::Arc};
 
@@ -21,10 +21,10 @@ use crate::{
     jwt::{TokenError, TokenVerifier},
 };
 
-/// The settings of `/v1/authorize`, and the log of what gateways and their clients send wrong.
+/// Settings and diagnostics for `/v1/authorize`.
 ///
-/// A gateway throws away the answer to a malformed request, so the log has to explain it. Clients decide how often that
-/// happens, so each kind is logged at a limited rate.
+/// Gateways discard the response to a malformed request, so the reason has to be logged. Clients can trigger these
+/// messages at will, so each kind is throttled.
 pub struct Gateway {
     pub(super) settings: IdentityConfig,
     tokens: Option<Arc<TokenVerifier>>,
@@ -38,7 +38,7 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    /// Reads requests by these settings. `tokens` verifies the tokens of clients, if `settings.jwt` is there.
+    /// Creates a gateway handler. `tokens` verifies client JWTs if `settings.jwt` is set.
     pub fn new(
         settings: IdentityConfig,
         tokens: Option<Arc<TokenVerifier>>,
@@ -63,12 +63,12 @@ impl Gateway {
         path::route_of(uri, &self.settings)
     }
 
-    /// What else a service may take a path or a full URL for.
+    /// Returns other routes that an upstream service might interpret this path or URL as.
     pub(crate) fn other_routes(&self, uri: &str) -> Vec<String> {
         readings::other_routes(uri, &self.settings)
     }
 
-    /// Refuses a request whose headers have mistakes.
+    /// Rejects a request with invalid headers.
     pub(super) fn check_headers(&self, headers: &mut HeaderReader<'_>) -> Result<(), HttpProblem> {
         if let Some(meaning) = headers.ambiguous {
             self.metrics.ambiguous_request(meaning);
@@ -76,7 +76,7 @@ impl Gateway {
         if let Some(error) = headers.errors.first()
             && let Some(times) = self.rejected.take_count(self.clock.now())
         {
-            warn!(times, "refused a request of a gateway: {error}");
+            warn!(times, "rejected a gateway request: {error}");
         }
         mem::take(&mut headers.errors).or_else_ok(())
     }
@@ -114,13 +114,13 @@ impl Gateway {
             };
             warn!(
                 %peer, times,
-                "ignored {header}, since it came from no trusted proxy: all clients behind this peer count as one \
+                "ignored {header} from an untrusted proxy: all clients behind this peer count as one \
                  address. If it is your gateway, add \"{network}\" to identity.trusted_proxies"
             );
         }
     }
 
-    /// The attributes that a client's token proves. Without a valid token there are none.
+    /// Returns the attributes from a verified client token, or none if it is missing or invalid.
     pub(super) fn token_attributes(&self, token: Option<&str>) -> Vec<(&str, String)> {
         let Some(verifier) = &self.tokens else { return Vec::new() };
         let (result, attributes) = match token.map(|token| verifier.verify(token)) {
@@ -129,7 +129,7 @@ impl Gateway {
             Some(Err(TokenError::Expired)) => (TokenResult::Expired, Vec::new()),
             Some(Err(error)) => {
                 if let Some(times) = self.invalid_token.take_count(self.clock.now()) {
-                    warn!(times, "the token of a client proves nothing: {error}");
+                    warn!(times, "ignoring an invalid client token: {error}");
                 }
                 (TokenResult::Invalid, Vec::new())
             }
@@ -138,7 +138,7 @@ impl Gateway {
         attributes
     }
 
-    /// Counts and logs the limits of a decision that need more from a gateway than to allow or deny the request.
+    /// Counts and logs limits that a gateway cannot enforce by simply allowing or denying.
     pub(crate) fn report_unsupported(&self, decision: &Decision) {
         for verdict in &decision.limits {
             let limit = verdict.limit();

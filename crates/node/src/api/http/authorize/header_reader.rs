@@ -1,4 +1,4 @@
-//! Reads headers that must have one clear value.
+//! Reads headers that must have a single unambiguous value.
 
 use std::{borrow::Cow, net::IpAddr};
 
@@ -8,14 +8,14 @@ use tidegate_listener::{problem::FieldErrors, request::HeaderList};
 
 use crate::jwt::{is_respelled, token_in};
 
-/// What is wrong with two values that a gateway has joined.
-const JOINED: &str = "has a comma, as if it was given twice, so it is not clear which one counts";
+/// The error for repeated headers that a gateway has joined with a comma.
+const JOINED: &str = "has a comma, as if it was given twice, so its value is ambiguous";
 
-/// Reads the headers of one request, and collects what is wrong with them. No mistake repeats a value.
+/// Reads a request's headers and collects errors. Errors never echo header values.
 pub(super) struct HeaderReader<'a> {
     headers: &'a HeaderList<'a>,
     pub(super) errors: FieldErrors,
-    /// What the first ambiguous header says about the request.
+    /// The role of the first ambiguous header.
     pub(super) ambiguous: Option<HeaderMeaning>,
 }
 
@@ -26,7 +26,7 @@ impl<'a> HeaderReader<'a> {
 
     /// Whether a header is there and not empty.
     pub(super) fn is_present(&self, header: &str) -> bool {
-        // A gateway may append its own value to an empty one of the client.
+        // A gateway may append its value after an empty one sent by the client.
         self.headers.values(header).any(|value| !value.is_empty())
     }
 
@@ -35,7 +35,7 @@ impl<'a> HeaderReader<'a> {
         let mut values = self.headers.values(header);
         let value = values.next()?;
         if values.next().is_some() {
-            self.add_ambiguous(header, meaning, "given twice, so it is not clear which one counts");
+            self.add_ambiguous(header, meaning, "given twice, so its value is ambiguous");
             return None;
         }
         let text = str::from_utf8(value).ok();
@@ -63,7 +63,7 @@ impl<'a> HeaderReader<'a> {
     /// The value of an attribute that identifies the caller.
     pub(super) fn identity(&mut self, attribute: &str, header: &str) -> Option<&'a str> {
         let value = self.value(header, HeaderMeaning::Identity)?;
-        // API keys come from clients. Envoy and nginx join a header that a client sends twice, by a comma.
+        // API keys are client-controlled, and Envoy and nginx join repeated headers with a comma.
         if attribute == "api_key" && value.contains(',') {
             self.add_ambiguous(header, HeaderMeaning::Identity, JOINED);
             return None;
@@ -71,7 +71,7 @@ impl<'a> HeaderReader<'a> {
         Some(value)
     }
 
-    /// The address in a header that has only one.
+    /// Parses a header that must contain exactly one IP address.
     pub(super) fn address(&mut self, header: &str) -> Option<IpAddr> {
         let address = parse_address(self.value(header, HeaderMeaning::Identity)?);
         if address.is_none() {
@@ -85,7 +85,7 @@ impl<'a> HeaderReader<'a> {
     pub(super) fn token(&mut self, header: &str) -> Option<&'a str> {
         let value = self.value(header, HeaderMeaning::Identity)?;
         let has_scheme = |credentials: &str| credentials.contains(' ');
-        // Neither a scheme nor a token has a comma. But `Digest` has a list, which is no mistake.
+        // Schemes and tokens never contain commas, but a `Digest` parameter list legitimately does.
         if let Some((first, _)) = value.split_once(',')
             && (!has_scheme(first) || value.split(',').any(is_bearer))
         {
@@ -95,17 +95,17 @@ impl<'a> HeaderReader<'a> {
         token_in(value)
     }
 
-    /// Records a mistake if a header has a token in a spelling that only some services accept.
+    /// Records an error if the token has a non-canonical encoding that only some services accept.
     pub(super) fn check_token_spelling(&mut self, header: &str) {
         if self.value(header, HeaderMeaning::Identity).is_some_and(is_respelled) {
-            let message = "has a token with padding, unused bits or other text, so it is not clear whether it counts: \
-                           send `Bearer`, a space, and the token as RFC 7515 spells it";
+            let message = "has a token with padding, unused bits or other text, so it is ambiguous: \
+                           send `Bearer`, a space, and the token encoded as in RFC 7515";
             self.add_ambiguous(header, HeaderMeaning::Identity, message);
         }
     }
 
-    /// The value that all present headers of `names` have in common, after `normalize`. If they differ, one of them is
-    /// the client's.
+    /// Returns the normalized value that all present headers in `names` agree on. A mismatch means that the client
+    /// forged one.
     pub(super) fn common_value(
         &mut self,
         names: impl Iterator<Item = &'static str>,
@@ -120,7 +120,7 @@ impl<'a> HeaderReader<'a> {
                 None => first = Some((name, value)),
                 Some((other, common)) if *common != value => {
                     let message = format!(
-                        "differs from {other}, so one of them is the client's: set `{setting}` to the header that the \
+                        "differs from {other}, so the client may have forged one: set `{setting}` to the header that the \
                          gateway writes"
                     );
                     self.add_ambiguous(name, meaning, message);

@@ -1,10 +1,10 @@
-//! `/v1/authorize`: a gateway checks a request before it forwards it.
+//! `/v1/authorize`: checks a request before a gateway forwards it.
 //!
-//! Attributes come from the path and the headers that the gateway passes on. The client may have written some of these
-//! headers itself. So where a value is there in two versions, the request is refused, and no order chooses one.
+//! Attributes come from the path and the forwarded headers, some of which the client may have set. Conflicting values
+//! are therefore rejected rather than resolved by precedence.
 //!
-//! The body and the query are ignored. So is `Idempotency-Key`: gateways pass on the original request's headers, so it
-//! belongs to that request, not to the check.
+//! The body and query are ignored, as is `Idempotency-Key`, which belongs to the original request rather than the
+//! check.
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
@@ -97,7 +97,7 @@ pub(super) async fn handle<L: RateLimiter>(
     Ok(respond(api, &api.limiter.check(check).await.map_err(to_problem)?))
 }
 
-/// A client's request as the gateway has received it. No header can name another route or method.
+/// The original request as received by the gateway. Headers cannot override its route or method.
 pub(crate) struct ClientRequest<'a> {
     pub(crate) method: &'a str,
     /// The path and the query.
@@ -132,12 +132,12 @@ pub(crate) async fn respond_to_client<L: RateLimiter>(
 
 fn respond<L: RateLimiter>(api: &Api<L>, decision: &Decision) -> RawResponse {
     api.gateway.report_unsupported(decision);
-    // Gateways throw away the body of an admission.
+    // Gateways discard the body when a request is allowed.
     let body = if decision.allowed { Vec::new() } else { encode::body(decision, 1) };
     api.respond(decision, api.gateway.settings.deny_status, body)
 }
 
-/// The attributes of the original request, or why they are not clear.
+/// Extracts the original request's attributes, failing if they are invalid or ambiguous.
 fn read_attributes<'a, L: RateLimiter>(
     api: &'a Api<L>,
     mut headers: HeaderReader<'a>,
@@ -153,7 +153,7 @@ fn read_attributes<'a, L: RateLimiter>(
     let token = settings.jwt.as_ref().and_then(|jwt| headers.token(&jwt.header));
     pairs.extend(original.route.map(|route| ("route".into(), route)));
     let mut method = original.method;
-    // Some services run the handler of `POST` for `post` too.
+    // Some services treat `post` as `POST`.
     if method.bytes().any(|byte| byte.is_ascii_lowercase()) {
         method.to_mut().make_ascii_uppercase();
     }
@@ -166,7 +166,7 @@ fn read_attributes<'a, L: RateLimiter>(
     }
     gateway.check_headers(&mut headers)?;
     let proven = gateway.token_attributes(token);
-    // A valid token has the right spelling, so only other requests pay for this check.
+    // Valid tokens are always canonical, so skip this check for them.
     if proven.is_empty()
         && let Some(jwt) = &settings.jwt
     {

@@ -23,18 +23,18 @@ const USUAL: [HeaderPair; 3] = [
 /// All headers for methods in [`USUAL`].
 const COMMON_METHODS: [&str; 2] = ["X-Original-Method", "X-Forwarded-Method"];
 
-/// The attributes of the original request that each protocol finds in its own way.
+/// The protocol-specific attributes of the original request.
 pub(super) struct OriginalRequest<'a> {
     pub(super) route: Option<Cow<'a, str>>,
-    /// What else a service may take the path for.
+    /// Other routes that an upstream service might interpret the path as.
     pub(super) other_routes: Vec<String>,
     pub(super) method: Cow<'a, str>,
     pub(super) ip: Option<IpAddr>,
 }
 
 impl<'a> OriginalRequest<'a> {
-    /// Reads the route and the method. `path` is what the gateway has appended to the path of this endpoint.
-    /// `own_method` is that of the gateway's request, and counts if no header names one.
+    /// Reads the route and method. `path` is the suffix after this endpoint's path. `own_method` is the method of the
+    /// gateway's request, used if no header supplies one.
     pub(super) fn read(
         headers: &mut HeaderReader<'a>,
         settings: &'a IdentityConfig,
@@ -76,7 +76,7 @@ impl<'a> OriginalRequest<'a> {
     }
 }
 
-/// The usual headers from which the route of this request comes, if any.
+/// Returns the well-known headers that supply this request's route.
 fn route_headers(
     headers: &HeaderReader<'_>,
     settings: &IdentityConfig,

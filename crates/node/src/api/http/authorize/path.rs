@@ -1,4 +1,4 @@
-//! Paths as routes: each in one spelling, so that a client cannot choose the policy by the way it writes the path.
+//! Path normalization, so that a client cannot pick a policy by how it spells a path.
 
 use std::borrow::Cow;
 
@@ -35,7 +35,7 @@ pub(super) fn folded<'a>(mut route: Cow<'a, str>, settings: &IdentityConfig) -> 
 pub(super) fn path_of(uri: &str) -> &str {
     let end = uri.bytes().position(|byte| matches!(byte, b'?' | b'#'));
     let path = &uri[..end.unwrap_or(uri.len())];
-    // The usual case. The search for a scheme would take 340 instructions more.
+    // Fast path: searching for a scheme would cost 340 more instructions.
     if path.starts_with('/') {
         return path;
     }
@@ -71,7 +71,7 @@ pub(crate) fn normalized(path: &str) -> Cow<'_, str> {
     Cow::Owned(normal)
 }
 
-/// Whether a path has nothing that needs a closer look, as nearly all have.
+/// A cheap check for paths that are already normalized, as nearly all are.
 fn is_plainly_normal(path: &str) -> bool {
     let bytes = path.as_bytes();
     path.starts_with('/')
@@ -106,9 +106,8 @@ pub(super) fn resolved_before_merging(path: &str) -> Cow<'_, str> {
     Cow::Owned(unresolved(&kept.join("/")).into_owned())
 }
 
-/// Writes each character in one way: plainly if a URL's path may contain it unencoded, else as `%20`. Only an encoded
-/// slash stays as it is. Other reserved characters are decoded, although RFC 3986 tells `%3A` from `:`, since services do
-/// not.
+/// Canonicalizes percent-encoding: characters allowed in a path are decoded, except for `%2F`, and all others are
+/// encoded. RFC 3986 distinguishes `%3A` from `:`, but services do not.
 fn with_one_spelling(path: &str) -> String {
     let mut text = String::with_capacity(path.len());
     let mut rest = path.as_bytes();
@@ -143,7 +142,7 @@ fn hex_value(digit: u8) -> Option<u8> {
     char::from(digit).to_digit(16).map(|value| value as u8)
 }
 
-/// What a path may contain unencoded. `%` alone is not among it.
+/// Whether `byte` may appear unencoded in a path. A bare `%` may not.
 fn is_plain(byte: u8) -> bool {
     // The range from `&` to `;` has the digits and `'()*+,-./:`.
     matches!(byte, b'a'..=b'z' | b'&'..=b';' | b'@'..=b'Z' | b'!' | b'$' | b'=' | b'_' | b'~')

@@ -1,7 +1,8 @@
-//! Paths that services read in different ways, such as `/api/../x`.
+//! Ambiguous paths, such as `/api/../x`.
 //!
-//! A file server takes that path for `/x`, and a router for a path below `/api`. The node does not know the service. So
-//! a request must meet the policies of every reading, or a client could choose one that has no limit.
+//! A file server interprets that as `/x`, while a router sees a path under `/api`. The node cannot know which applies
+//! upstream, so a request must satisfy the policies of every interpretation. Otherwise, a client could pick one that
+//! has no limit.
 
 use std::{borrow::Cow, collections::BTreeSet};
 
@@ -13,25 +14,25 @@ use crate::{
     config::IdentityConfig,
 };
 
-/// The longest path that may have several readings, in bytes. It has up to 12, and each is built and matched.
+/// The maximum length of an ambiguous path. Each of its up to 12 interpretations has to be built and matched.
 const MAX_AMBIGUOUS_BYTES: usize = 2 << 10;
 
-/// Why no reading of a path can be chosen.
+/// An ambiguous path that cannot be resolved safely.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum AmbiguousRoute {
-    /// No reading meets the limits of all others.
+    /// No interpretation covers the limits of all the others.
     #[error(
-        "services read this path in several ways, which have different limits: write it without `..`, `\\` and `%2F`"
+        "this path is ambiguous, and its interpretations have different limits: write it without `..`, `\\` and `%2F`"
     )]
     OtherLimits,
-    /// Comparing the readings would take too long.
+    /// Comparing the interpretations would take too long.
     #[error(
-        "services read this path in several ways, and it is too long to compare them: write it without `..`, `\\` and `%2F`"
+        "this path is ambiguous, and too long to resolve: write it without `..`, `\\` and `%2F`"
     )]
     TooLong,
 }
 
-/// The routes that a service may take a URI for, besides [`path::route_of`]. Nearly all URIs have none.
+/// Returns the interpretations of a URI other than [`path::route_of`]. Almost always empty.
 pub(crate) fn other_routes(uri: &str, settings: &IdentityConfig) -> Vec<String> {
     let path = path_of(uri);
     let is_unclear = |at: usize| match &path.as_bytes()[at..] {
@@ -46,7 +47,7 @@ pub(crate) fn other_routes(uri: &str, settings: &IdentityConfig) -> Vec<String> 
         let has_slash = settings.decode_slashes && (path.contains("%2f") || path.contains("%2F"));
         let is_ambiguous =
             has_slash || path.contains('\\') || has_dot_segment(&path::unresolved(path));
-        // `choose_route` refuses a route of this length, so its readings are not built.
+        // `choose_route` rejects a route this long, so skip building its interpretations.
         return Vec::from_iter(is_ambiguous.then(|| path.to_owned()));
     }
     let mut spellings = vec![path.to_owned(), path.replace('\\', "/")];
@@ -61,11 +62,13 @@ pub(crate) fn other_routes(uri: &str, settings: &IdentityConfig) -> Vec<String> 
     routes.into_iter().map(Cow::into_owned).collect()
 }
 
-/// Replaces the attribute `route` by one of `other_routes`, if only that one meets the limits of all readings.
+/// Replaces the `route` attribute with one of `other_routes` if that is needed to cover the limits of every
+/// interpretation.
 ///
 /// # Errors
 ///
-/// If none does, or the routes are too long for their bound or for the budget. The attributes are then unchanged.
+/// Fails, leaving the attributes unchanged, if no route covers them all or the routes exceed the length limit or
+/// `budget`.
 pub(crate) fn choose_route(
     policies: &PolicySet,
     pairs: &mut AttributePairs<'_>,
@@ -76,14 +79,14 @@ pub(crate) fn choose_route(
     if other_routes.iter().any(|route| route.len() > MAX_AMBIGUOUS_BYTES) {
         return Err(AmbiguousRoute::TooLong);
     }
-    // Each limit is the index of its policy, and its index there. An override has an index of its own.
+    // Limits are identified by (policy index, limit index). Overrides have their own limit indices.
     let mut limits_of = |route: &str| {
         let mut attributes: Vec<(&str, &str)> = borrowed(pairs);
         attributes[index].1 = route;
         let mut limits = BTreeSet::new();
         for number in policies.candidates(&attributes) {
             let policy = &policies.policies[number];
-            // A policy in shadow mode must not refuse anything.
+            // A policy in shadow mode must never cause a rejection.
             if !policy.shadow && policy.applies_within(&attributes, budget) {
                 limits
                     .extend(policy.limits_within(&attributes, budget).map(|limit| (number, limit)));
@@ -129,7 +132,7 @@ mod tests {
 
     const ONE_CALLER: &str = "key = []";
 
-    /// The route that counts for a URI, under policies for these patterns with these further lines.
+    /// Returns the route chosen for `uri`, given one policy per pattern with `lines` appended.
     fn route(patterns: &[&str], lines: &str, uri: &str) -> Result<String, AmbiguousRoute> {
         let policy = |(number, pattern)| {
             format!(
@@ -158,7 +161,7 @@ mod tests {
             ("/login", "/login\\#", "/login/"),
             ("/api/login", "/api//../login", "/api/login"),
             ("/api/search/*", "/api/search/.", "/api/search/."),
-            // The usual reading stays where it meets all policies.
+            // The default interpretation is kept if it covers all policies.
             ("/login", "/x/../login", "/login"),
             ("/login", "/%2Flogin", "/login"),
             ("/api/**", "/api/a/../b?c=..", "/api/b"),

@@ -22,7 +22,7 @@ impl UnitCosts {
         self.0.is_empty()
     }
 
-    /// The costs as the limiter takes them.
+    /// Borrows the costs in the form that the limiter expects.
     #[inline]
     pub(crate) fn borrowed(&self) -> Vec<(&str, u64)> {
         self.iter().collect()

@@ -1,7 +1,7 @@
-//! Reads the JSON of one check and of a batch, in one pass over the bytes.
+//! A single-pass, zero-copy JSON parser for checks and batches.
 //!
-//! Names and values stay borrowed from the body unless they contain an escape. Parsing goes on after an invalid value,
-//! so that one answer lists several mistakes. Only invalid JSON, or a value in place of an object, ends it.
+//! Strings are borrowed from the body unless they contain escapes. Parsing continues after an invalid value, so that
+//! one response can report several errors. It stops only on invalid JSON or when an expected object is missing.
 
 use std::{
     fmt,
@@ -29,7 +29,7 @@ use value::{Leaf, Text};
 mod costs;
 mod value;
 
-/// The checks of one batch. All their attributes stand in one list.
+/// A batch of checks, with all their attributes in one flat list.
 pub(crate) struct Batch<'a> {
     /// Names and values of all checks, one check after the other.
     pub(crate) pairs: AttributePairs<'a>,
@@ -74,7 +74,7 @@ pub(crate) struct CheckBody<'a> {
 }
 
 impl CheckBody<'_> {
-    /// Refuses a body with limits, unless its client has `access`.
+    /// Requires `access` if the body contains per-request limits.
     pub(crate) fn if_allowed(
         self,
         access: impl FnOnce() -> Result<(), HttpProblem>,
@@ -151,14 +151,14 @@ pub(crate) fn batch(body: &[u8]) -> Result<Batch<'_>, HttpProblem> {
     reader.finish(read.map(|checks| Batch { pairs, checks }))
 }
 
-/// Reads a body that is neither a check nor a batch, by the derived parser of its type.
+/// Parses any other request body with serde.
 pub(crate) fn parse_body<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, HttpProblem> {
     serde_json::from_slice(body).map_err(|error| HttpProblem::field("body", error.to_string()))
 }
 
 /// Reads a body that is one object.
 fn read_all<'de, V: Visitor<'de>>(body: &'de [u8], visitor: V) -> serde_json::Result<V::Value> {
-    // Checked once for all strings.
+    // Validate UTF-8 once rather than per string.
     let text = str::from_utf8(body).map_err(serde_json::Error::custom)?;
     let mut json = serde_json::Deserializer::from_str(text);
     let value = json.deserialize_map(visitor)?;
@@ -166,7 +166,7 @@ fn read_all<'de, V: Visitor<'de>>(body: &'de [u8], visitor: V) -> serde_json::Re
     Ok(value)
 }
 
-/// Reads an inner object by this visitor.
+/// Deserializes a nested object with the given visitor.
 struct Object<V>(V);
 
 impl<'de, V: Visitor<'de>> DeserializeSeed<'de> for Object<V> {
@@ -192,7 +192,7 @@ struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    /// Records a mistake in a member of the check being read.
+    /// Records an error in a field of the current check.
     fn wrong(&mut self, member: &str, message: impl Into<String>) {
         if !self.errors.is_full() {
             let field = match self.index {
@@ -203,7 +203,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Records a mistake in an attribute of the check being read.
+    /// Records an error in an attribute of the current check.
     fn wrong_attribute(&mut self, name: &str, message: impl Into<String>) {
         if !self.errors.is_full() {
             self.wrong(&format!("attributes.{}", excerpt(name)), message);
@@ -255,7 +255,7 @@ impl<'a> Reader<'a> {
         Ok(CheckBody { pairs, cost, costs, limits })
     }
 
-    /// Returns what was read, or all mistakes.
+    /// Returns the parsed value, or all errors.
     fn finish<T>(mut self, read: serde_json::Result<T>) -> Result<T, HttpProblem> {
         match read {
             Ok(value) => self.errors.or_else_ok(value),

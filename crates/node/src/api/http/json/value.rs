@@ -1,4 +1,4 @@
-//! Single values of a check's JSON.
+//! JSON value types used in checks.
 
 use std::{borrow::Cow, fmt};
 
@@ -11,16 +11,16 @@ use utoipa::ToSchema;
 
 use crate::api::http::schemas::{Algorithm, Scope};
 
-/// A limit that comes with a request.
+/// A limit supplied with the request.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, expecting = "an object with `name` and `quota`")]
 #[schema(as = RequestLimit)]
 pub(crate) struct LimitObject {
     /// The name of one of the policy's limits, or a new name.
     name: String,
-    /// How much may be used in one window. 0 blocks the caller.
+    /// The number of units allowed per window. 0 blocks the caller.
     quota: u64,
-    /// Such as `1m` or `month`. Required with a new name.
+    /// The window, such as `1m` or `month`. Required for a new limit.
     window: Option<String>,
     #[schema(value_type = Option<Algorithm>)]
     algorithm: Option<String>,
@@ -28,7 +28,7 @@ pub(crate) struct LimitObject {
     burst: Option<u64>,
     /// How long a caller who exceeds the limit is denied, from `1ms` to `400d`.
     ban: Option<String>,
-    /// Where counts add up.
+    /// Whether usage is counted per region or globally.
     #[schema(value_type = Option<Scope>)]
     scope: Option<String>,
     /// Required if several policies match.
@@ -53,7 +53,7 @@ impl From<LimitObject> for RequestLimit {
 #[serde(transparent)]
 pub(super) struct Text<'a>(#[serde(borrow)] pub(super) Cow<'a, str>);
 
-/// Any value; only those that a check may hold are kept.
+/// Any JSON value. Only the types that are valid in a check keep their contents.
 pub(super) enum Leaf<'a> {
     Text(Cow<'a, str>),
     Whole(u64),

@@ -1,4 +1,4 @@
-//! `/v1/authorize`: what a gateway passes on, and what its clients write into it.
+//! Tests for `/v1/authorize`, including headers forged by clients.
 
 use std::io::{self, Write};
 
@@ -15,7 +15,7 @@ use crate::{
     },
 };
 
-/// The address of a gateway that is no trusted proxy.
+/// The address of an untrusted gateway.
 const PEER: &str = "192.0.2.1";
 
 /// A node behind a gateway.
@@ -26,7 +26,7 @@ struct GatewayTest {
 }
 
 impl GatewayTest {
-    /// A node with these settings in `[identity]`, which decides everything alike.
+    /// Creates a node with these `[identity]` settings that always returns `decision`.
     fn new(decision: Decision, identity: &str) -> Self {
         let config = format!("[identity]\n{identity}");
         let config = NodeConfig::parse(&config, std::path::Path::new("")).unwrap();
@@ -46,7 +46,7 @@ impl GatewayTest {
         send(service, request.body(Body::from("ignored, {whatever")).unwrap()).await
     }
 
-    /// The attributes by which a request is checked. It must be answered with 200.
+    /// Sends a request, asserts a 200, and returns the attributes that were checked.
     async fn attributes(&self, peer: &str, request: Builder) -> Vec<(String, String)> {
         let reply = self.send(peer, request).await;
         assert_eq!(reply.status, 200, "{}", reply.body);
@@ -55,13 +55,13 @@ impl GatewayTest {
         attributes
     }
 
-    /// One attribute by which a request is checked.
+    /// Sends a request and returns one of the checked attributes.
     async fn attribute(&self, name: &str, request: Builder) -> Option<String> {
         let attributes = self.attributes(PEER, request).await;
         attributes.into_iter().find(|(found, _)| found == name).map(|(_, value)| value)
     }
 
-    /// The headers that are wrong in a request. It must be answered with 400, and charge nothing.
+    /// Sends a request, asserts an uncharged 400, and returns the invalid headers.
     async fn wrong_headers(&self, request: Builder) -> Vec<String> {
         let reply = self.send(PEER, request).await;
         assert!(!reply.body.contains("made-up"), "{}", reply.body);
@@ -83,7 +83,7 @@ impl GatewayTest {
     }
 }
 
-/// What this thread logs.
+/// Captures this thread's log output.
 struct CapturedLog {
     text: Arc<Mutex<Vec<u8>>>,
     _guard: DefaultGuard,
@@ -164,7 +164,7 @@ async fn without_a_path_the_gateways_headers_have_the_original_request() {
         let asked = node.attributes(PEER, request).await;
         assert_eq!(asked, pairs(&[("route", "/a/b"), ("method", "POST"), ip]), "{route_header}");
     }
-    // The method that belongs to another header than the path is the client's.
+    // A method header that is not paired with the route header came from the client.
     let request =
         ask("/v1/authorize").header("X-Forwarded-Uri", "/a").header("X-Original-Method", "OPTIONS");
     assert_eq!(node.attribute("method", request).await.as_deref(), Some("GET"));
@@ -294,7 +294,7 @@ async fn a_tier_comes_only_from_the_header_that_a_setting_names() {
     assert_eq!(asked, pairs(&expected));
 }
 
-/// `X-API-Key` twice, the first one made up.
+/// Sends `X-API-Key` twice, with a forged value first.
 #[tokio::test]
 async fn a_header_that_identifies_is_given_once() {
     let log = CapturedLog::start();
@@ -320,13 +320,13 @@ async fn a_header_that_identifies_is_given_once() {
     assert!(log[0].contains("X-API-Key: given twice"), "{log:?}");
     assert!(!log[0].contains("made-up"), "{log:?}");
 
-    // Several lines of this one are usual.
+    // `X-Forwarded-For` may legitimately be repeated.
     let node = GatewayTest::new(admitted(), "trusted_proxies = [\"192.0.2.0/24\"]");
     let request = ask("/v1/authorize/x")
         .header("X-Forwarded-For", "6.6.6.6")
         .header("X-Forwarded-For", "198.51.100.7");
     assert_eq!(node.attribute("ip", request).await.as_deref(), Some("198.51.100.7"));
-    // Some gateways join the two headers of a client. A user's name may have a comma.
+    // Some gateways join repeated headers with a comma, which is valid in a user name but not in a key.
     let joined = ask("/v1/authorize/x").header("X-API-Key", "made-up-72,real-73");
     assert_eq!(node.wrong_headers(joined).await, ["X-API-Key"]);
     let user = ask("/v1/authorize/x").header("X-User-ID", "cn=ann,o=acme");
@@ -421,7 +421,7 @@ async fn a_method_counts_in_upper_case() {
     assert_eq!(gateway.attribute("method", request).await.as_deref(), Some("POST"));
 }
 
-/// A node that finds the user and the tenant in a token, beside a client who sends `X-User-ID` itself.
+/// A node that reads the user and tenant from a JWT, with a client that forges `X-User-ID`.
 struct TokenTest {
     node: GatewayTest,
     _keys: tempfile::NamedTempFile,
@@ -439,7 +439,7 @@ impl TokenTest {
         Self { node: GatewayTest::new(admitted(), &settings), _keys: keys }
     }
 
-    /// A request with the client's own headers, and this one.
+    /// Builds a request with forged identity headers plus `header`.
     fn request(header: &str, value: &str) -> Builder {
         ask("/v1/authorize/x")
             .header("X-User-ID", "made-up")
@@ -489,7 +489,7 @@ async fn only_a_valid_token_states_who_the_client_is() {
     }
     let log = log.lines();
     assert_eq!(log.len(), 1, "{log:?}");
-    assert!(log[0].contains("the token of a client proves nothing: it"), "{log:?}");
+    assert!(log[0].contains("ignoring an invalid client token: "), "{log:?}");
     assert!(!log[0].contains(&token[..20]), "{log:?}");
 }
 

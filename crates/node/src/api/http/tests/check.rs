@@ -55,7 +55,7 @@ async fn reset_is_the_second_at_which_the_window_ends() {
         let reply = get(&front, "/check").await;
         reply.header("x-ratelimit-reset").unwrap().parse::<u64>().unwrap()
     };
-    // Whatever the clock shows when the header is written.
+    // The result must not depend on the current time.
     let window_ends = (480_211 + 1) * 3600;
     for left in [Micros::new(1), Micros::from_millis(999), Micros::from_secs(3600)] {
         assert_eq!(reset(Algorithm::FixedWindow, left).await, window_ends);
@@ -63,7 +63,7 @@ async fn reset_is_the_second_at_which_the_window_ends() {
         let next = reset(Algorithm::SlidingWindow, left + Micros::from_secs(3600)).await;
         assert_eq!(next, window_ends + 3600, "what is used now counts in the next window too");
     }
-    // A log has no windows. Now is a quarter of a second after a full one.
+    // A sliding log has no fixed windows, so it uses the clock, which is 250 ms past the second.
     let of_log = async |left| reset(Algorithm::SlidingLog, Micros::from_millis(left)).await;
     assert_eq!([of_log(750).await, of_log(751).await], [1_700_000_001, 1_700_000_002]);
 }

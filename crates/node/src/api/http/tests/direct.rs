@@ -1,4 +1,4 @@
-//! Checks that are answered without hyper, beside the same ones with it.
+//! Compares the fast path with hyper.
 
 use std::{collections::BTreeSet, future::pending, net::SocketAddr};
 
@@ -15,7 +15,7 @@ use super::{
 };
 use crate::api::http::DirectChecks;
 
-/// The answer to a request on a new connection, as its lines without the date.
+/// Sends a request on a new connection, and returns the response lines without the date.
 async fn response_lines(node: SocketAddr, request: &str) -> BTreeSet<String> {
     let mut client = TcpStream::connect(node).await.unwrap();
     client.write_all(request.as_bytes()).await.unwrap();
@@ -79,7 +79,7 @@ async fn checks_of_clients_and_gateways_need_no_hyper() {
     let node = listener.local_addr().unwrap();
     let limiter = Arc::new(FakeLimiter::deciding(admitted()));
     let direct = DirectChecks(Arc::new(api(limiter)));
-    // What comes to hyper is a 404 here.
+    // Anything that reaches hyper gets a 404.
     let front = HttpService::new(Router::new());
     let connections = Connections::new(100);
     tokio::spawn(connections::serve(listener.into(), front, direct, connections, pending()));

@@ -1,4 +1,4 @@
-//! The interface over TLS and over a Unix socket, and health checks on the same address.
+//! Tests for TLS, Unix sockets and health checks on the client listener.
 
 use std::{fs, future::pending, io, os::unix::net::UnixListener, path::Path};
 
@@ -37,7 +37,7 @@ fn serve_with(
     limiter
 }
 
-/// Writes a new certificate for 127.0.0.1, which is its own authority, and returns it.
+/// Writes and returns a self-signed certificate for 127.0.0.1.
 fn new_certificate(home: &Path, name: &str) -> String {
     let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     fs::write(home.join(format!("{name}.pem")), made.cert.pem()).unwrap();
@@ -127,7 +127,7 @@ async fn a_handshake_that_never_ends_delays_no_other_and_loses_its_permit() {
     assert_eq!(connections.stats().stalled, 1);
 }
 
-/// Answers that are longer than what the system buffers for a connection.
+/// Returns a limiter whose responses exceed the socket buffer.
 fn long_responses() -> FakeLimiter {
     let limits = vec![limit("burst", 10, Micros::from_secs(1), Scope::Region)];
     let policy = policy(&"p".repeat(8 << 20), limits);
@@ -138,7 +138,7 @@ fn long_responses() -> FakeLimiter {
     FakeLimiter::deciding(decision)
 }
 
-/// Sends a check, reads no answer, and waits until the node has closed the connection.
+/// Sends a check without reading the response, and waits for the node to disconnect.
 async fn read_nothing(mut client: impl AsyncWrite + Unpin, connections: &Connections) {
     client.write_all(CHECK.as_bytes()).await.unwrap();
     client.flush().await.unwrap();

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// Sends a body that must be refused; yields status and fields.
+/// Posts a body that must be rejected, and returns the status and invalid fields.
 async fn rejected_post(uri: &str, body: impl Into<Body>) -> (u16, Vec<String>) {
     let (limiter, front) = FakeLimiter::deciding(admitted()).into_front();
     let problem = post(&front, uri, body).await.problem();
@@ -31,7 +31,7 @@ fn fields(names: &[&str]) -> Vec<String> {
     names.iter().map(|name| (*name).to_owned()).collect()
 }
 
-/// This many attributes, `a0` and on.
+/// Builds an object with `count` attributes, starting at `a0`.
 fn attributes(count: usize) -> String {
     let pairs: Vec<_> = (0..count).map(|i| format!(r#""a{i}":"v""#)).collect();
     format!("{{{}}}", pairs.join(","))
@@ -101,7 +101,7 @@ async fn attributes_have_bounds() {
 
     let body = format!(r#"{{"attributes":{}}}"#, attributes(33));
     assert_eq!(rejected_post("/v1/check", body).await, (400, fields(&["attributes"])));
-    // Only a batch has room for a longer value.
+    // A longer value only fits in a batch body.
     let batch = |value: &str| format!(r#"{{"checks":[{{"attributes":{{"a":"{value}"}}}}]}}"#);
     let longest = "ü".repeat(32 << 10);
     assert_eq!(post(&front, "/v1/check/batch", batch(&longest)).await.status, 200);
@@ -212,7 +212,7 @@ async fn unknown_paths_and_methods_are_problems() {
     assert_eq!(get(&front, "/v1/check").await.header("allow"), Some("POST"));
 }
 
-/// Something near JSON: parts of checks, strung together.
+/// Generates almost-valid JSON from fragments of checks.
 fn nearly_json() -> impl Strategy<Value = Vec<u8>> {
     let part = prop_oneof![
         Just("{".to_owned()),

@@ -1,4 +1,4 @@
-//! Drives the whole interface in process, with a limiter whose answers the test sets.
+//! In-process tests of the HTTP API against a fake limiter.
 
 use std::{sync::Arc, time::Duration};
 
@@ -41,20 +41,20 @@ mod serving;
 mod untrusted_clients;
 mod usage;
 
-/// The time at which every test takes place, since 1970.
+/// The fixed Unix time used by all tests.
 const NOW: Duration = Duration::from_micros(1_700_000_000_250_000);
 
 type RecordedCheck = (Vec<(String, String)>, u64);
 type Decide = dyn Fn(&Attributes<'_>, u64) -> Result<Decision, PlanError> + Send + Sync;
 
-/// Gives the answers that the test has set, and records its calls.
+/// Returns canned decisions and records its calls.
 struct FakeLimiter {
     decide: Box<Decide>,
     usage: Result<Decision, UsageError>,
     asked: Mutex<Vec<RecordedCheck>>,
     /// Idempotency keys and reservation times of the checks.
     options: Mutex<Vec<(Option<String>, Option<Duration>)>>,
-    /// The settlements that it received, and its answer to them.
+    /// The settlements received.
     settled: Mutex<Vec<(String, u64)>>,
     settles: Result<u64, SettleError>,
     recent: Vec<RecentCheck>,
@@ -241,7 +241,7 @@ fn verdict(policy: &Arc<Policy>, index: usize, used: u64, reset_after: Micros) -
     verdict
 }
 
-/// The answer of the contract's example, with both limits.
+/// The allowed decision from the contract's example, with both limits.
 fn admitted() -> Decision {
     let policy = public_api();
     let burst = verdict(&policy, 0, 1, Micros::from_millis(400));
@@ -252,7 +252,7 @@ fn admitted() -> Decision {
     decision
 }
 
-/// Refused by `hourly`, for another 122.3 seconds.
+/// Denied by `hourly` for another 122.3 seconds.
 fn denied() -> Decision {
     let mut decision = admitted();
     decision.allowed = false;

@@ -90,13 +90,13 @@ async fn what_cannot_be_settled_is_reported_why() {
         (
             SettleError::StoreUnavailable,
             503,
-            "the region's store does not answer: try again in a moment. A repeated request takes effect only once",
+            "the region's store is unavailable: try again in a moment. A repeated request takes effect only once",
         ),
         (
             SettleError::Uncertain,
             503,
-            "the region's store does not answer, so the refund may have happened or not. Only a request with an \
-             `Idempotency-Key` is safe to repeat",
+            "the region's store is unavailable, so the refund may or may not have been applied. Only a request with an \
+             `Idempotency-Key` is safe to retry",
         ),
     ] {
         let fake = FakeLimiter { settles: Err(error), ..FakeLimiter::deciding(admitted()) };
@@ -138,7 +138,7 @@ async fn a_check_may_have_a_name_and_a_batch_may_not() {
     let mismatch = named(&front, "/v1/check", "another's", body).await;
     assert_eq!(mismatch.problem().0, 422);
     let detail = "`Idempotency-Key` was already used for a different request, or the limits have changed since. Use \
-                  a new key only for a new request, since it is charged anew";
+                  a new key only for a new request, since it is charged again";
     assert_eq!(mismatch.json()["detail"], detail);
     let wrong = (400, vec!["Idempotency-Key".to_owned()]);
     let batch = named(&front, "/v1/check/batch", "a", r#"{"checks":[{"attributes":{}}]}"#).await;

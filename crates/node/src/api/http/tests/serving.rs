@@ -1,4 +1,4 @@
-//! The interface on real sockets: who the peer is, large bodies, stopping.
+//! Tests over real sockets: peer addresses, large bodies and shutdown.
 
 use tidegate_listener::Connections;
 use tokio::{
@@ -10,9 +10,9 @@ use tokio::{
 
 use super::*;
 
-/// A request that hyper answers.
+/// A request served by hyper.
 pub(super) const QUERY: &str = "GET /check HTTP/1.1\r\nHost: t\r\n\r\n";
-/// A request that is answered without hyper.
+/// A request served by the fast path.
 pub(super) const CHECK: &str =
     "POST /v1/check HTTP/1.1\r\nHost: t\r\nContent-Length: 17\r\n\r\n{\"attributes\":{}}";
 
@@ -45,7 +45,7 @@ pub(super) async fn start_with(
     HttpTestServer { address, limiter, stop, served }
 }
 
-/// Sends a request that asks for the connection to be closed; yields all that comes back.
+/// Sends a request with `Connection: close` and returns the whole response.
 pub(super) async fn send_and_read(server: &HttpTestServer, head: &str, body: &[u8]) -> String {
     let mut stream = TcpStream::connect(server.address).await.unwrap();
     let head =
@@ -107,7 +107,7 @@ async fn what_a_connection_in_http_2_may_hold_is_reported_to_its_client() {
     const MAX_HEADER_LIST_SIZE: u16 = 6;
     let server = start().await;
     let mut client = TcpStream::connect(server.address).await.unwrap();
-    // The preface, and settings without any.
+    // The connection preface and an empty SETTINGS frame.
     client.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.unwrap();
     let mut head = [0; 9];
     client.read_exact(&mut head).await.unwrap();
@@ -155,7 +155,7 @@ async fn a_check_that_arrives_with_the_stop_is_answered() {
     server.served.await.unwrap().unwrap();
 }
 
-/// Inspected so often that long timeouts take a moment.
+/// A short inspection interval, so that timeouts fire quickly.
 pub(super) const QUICK: Duration = Duration::from_millis(200);
 
 #[tokio::test]
@@ -167,12 +167,12 @@ async fn a_head_that_never_ends_loses_its_place() {
     let mut reply = Vec::new();
     assert_eq!(slow.read_to_end(&mut reply).await.unwrap(), 0, "closed without an answer");
     assert_eq!(connections.stats().stalled, 1);
-    // The place is free for another client.
+    // The permit is available to another client.
     let reply = send_and_read(&server, "GET /check HTTP/1.1", b"").await;
     assert!(reply.starts_with("HTTP/1.1 200 OK\r\n"), "{reply}");
 }
 
-/// One answer on a connection that stays open.
+/// Reads one response from a keep-alive connection.
 pub(super) async fn read_one_response(stream: &mut TcpStream) -> String {
     let mut response = String::new();
     loop {
@@ -233,8 +233,8 @@ async fn beyond_the_bound_a_connection_is_refused_with_the_reason() {
     assert!(reply.contains("application/problem+json") && reply.contains("too many"), "{reply}");
     assert_eq!(connections.stats().rejected, 1);
 
-    // A client that sends before it is accepted receives the answer too, and sees no reset. (Nothing is awaited between
-    // connecting and sending, so that the node finds both.)
+    // A client that sends before being accepted also gets the response rather than a reset. There is no await between
+    // connecting and sending, so the node sees both at once.
     let mut asking = std::net::TcpStream::connect(server.address).unwrap();
     std::io::Write::write_all(&mut asking, b"GET /check HTTP/1.1\r\nHost: t\r\n\r\n").unwrap();
     asking.set_nonblocking(true).unwrap();
@@ -244,7 +244,7 @@ async fn beyond_the_bound_a_connection_is_refused_with_the_reason() {
     assert!(reply.starts_with("HTTP/1.1 503 Service Unavailable\r\n"), "{reply}");
     assert_eq!(connections.stats().rejected, 2);
 
-    // A connected client is served, and one that leaves makes room.
+    // Existing connections are still served, and closing one frees a permit.
     held[0]
         .write_all(b"GET /check HTTP/1.1\r\nHost: t\r\nConnection: close\r\n\r\n")
         .await
@@ -259,7 +259,7 @@ async fn beyond_the_bound_a_connection_is_refused_with_the_reason() {
     assert!(reply.starts_with("HTTP/1.1 200 OK\r\n"), "{reply}");
 }
 
-/// A connection whose first request is answered.
+/// Opens a connection and completes one request on it.
 async fn used_connection(server: &HttpTestServer) -> TcpStream {
     let mut stream = TcpStream::connect(server.address).await.unwrap();
     stream.write_all(QUERY.as_bytes()).await.unwrap();
@@ -272,7 +272,7 @@ async fn used_connection(server: &HttpTestServer) -> TcpStream {
 async fn among_strangers_the_oldest_connection_without_a_request_makes_room() {
     let connections = Connections::with(Duration::from_secs(3_600), u64::MAX, 3).allow_untrusted();
     let server = start_within(connections.clone()).await;
-    // The node asks for the body, so this request is under way.
+    // Once the node sends 100 Continue, this request is in flight.
     let mut busy = TcpStream::connect(server.address).await.unwrap();
     let head =
         "POST /v1/check HTTP/1.1\r\nHost: t\r\nExpect: 100-continue\r\nContent-Length: 17\r\n\r\n";
@@ -299,7 +299,7 @@ async fn a_connection_of_a_caller_makes_room_once_it_has_been_idle_for_a_while()
     while send_and_read(&server, "GET /check HTTP/1.1", b"").await.starts_with("HTTP/1.1 503 ") {
         tokio::time::sleep(QUICK / 4).await;
     }
-    // One that has ended by itself, after much more time, is not counted.
+    // The much later idle timeout would not have counted as stalled.
     assert_eq!(connections.stats().stalled, 1);
 }
 

@@ -1,4 +1,4 @@
-//! Clients that take what others need: room for bodies, for answers and for heads, over HTTP/2.
+//! HTTP/2 clients that try to exhaust the memory for bodies, responses and headers.
 
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tidegate_listener::Connections;
@@ -15,14 +15,14 @@ use super::{
 const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
 
-/// A client in HTTP/2 that can break the protocol.
+/// An HTTP/2 client that can violate the protocol.
 struct RawHttp2Client {
     stream: TcpStream,
     next: u32,
 }
 
 impl RawHttp2Client {
-    /// Connects, and takes no byte of any answer's body.
+    /// Connects with a zero flow control window, so that no response body can be sent.
     async fn connect(server: &HttpTestServer) -> Self {
         let mut stream = TcpStream::connect(server.address).await.unwrap();
         let initial_window_size = [0, 4, 0, 0, 0, 0];
@@ -34,7 +34,7 @@ impl RawHttp2Client {
         Self { stream, next: 1 }
     }
 
-    /// Sends the head of a `POST`, and of its body what is given; without any, the body never comes.
+    /// Sends a `POST`. If `body` is `None`, the stream is left open.
     async fn post(&mut self, path: &str, body: Option<&[u8]>) -> std::io::Result<()> {
         let fields =
             [(":method", "POST"), (":path", path), (":scheme", "http"), (":authority", "t")];
@@ -62,7 +62,7 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
 }
 
-/// A field as HPACK has it without a table and without Huffman's code.
+/// Encodes an HPACK literal field without indexing or Huffman coding.
 fn literal(name: &str, value: &str) -> Vec<u8> {
     let text = |text: &str| [&[u8::try_from(text.len()).unwrap()], text.as_bytes()].concat();
     [vec![0], text(name), text(value)].concat()
@@ -93,7 +93,7 @@ async fn bodies_that_are_announced_and_never_come_take_no_room() {
         }
         strangers.push(outsider);
     }
-    // What a stranger sent is read before the answer to its ping.
+    // A ping ACK proves that the node has read the earlier frames.
     for outsider in &mut strangers {
         outsider.stream.write_all(&frame(6, 0, 0, b"finished")).await.unwrap();
         let mut seen = Vec::new();
@@ -116,14 +116,14 @@ async fn a_client_that_reads_no_answer_is_closed() {
 
 #[tokio::test]
 async fn unread_answers_make_room_for_others() {
-    // No inspection happens during this test: a few answers exceed the bound, and that closes connections.
+    // Inspections never run here, so only the pending response limit closes connections.
     let connections = Connections::with(Duration::from_secs(3_600), 4 << 20, 1_000);
     let server = start_within(connections.clone()).await;
     let mut strangers = Vec::new();
     let batch = batch(1_000);
     while connections.stats().stalled < 20 {
         let mut outsider = RawHttp2Client::connect(&server).await;
-        // More would exceed the window that a connection begins with.
+        // Any more would exceed the initial connection window.
         for _ in 0..2 {
             // It may be closed already.
             let _ = outsider.post("/v1/check/batch", Some(&batch)).await;
@@ -157,7 +157,7 @@ async fn a_head_has_a_hundred_fields_at_most() {
 async fn a_web_page_cannot_post_but_a_gateway_can_ask_about_its_request() {
     let server = start().await;
     let status = async |path: &str| {
-        // It is written as usual, so that a check could be answered without hyper.
+        // An ordinary request that would otherwise qualify for the fast path.
         let request = format!(
             "POST {path} HTTP/1.1\r\nHost: t\r\nOrigin: http://t\r\nContent-Length: 17\r\n\r\n{{\"attributes\":{{}}}}"
         );

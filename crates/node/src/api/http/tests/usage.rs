@@ -63,12 +63,12 @@ async fn without_a_policy_there_is_nothing_to_report() {
 async fn what_cannot_be_reported_is_a_problem() {
     let mut fake = FakeLimiter::deciding(unmatched());
     fake.usage =
-        Err(UsageError::StoreUnavailable { store: "redis", reason: "did not answer in time" });
+        Err(UsageError::StoreUnavailable { store: "redis", reason: "did not respond in time" });
     let (_, front) = fake.into_front();
     let reply = get(&front, "/v1/usage?api_key=k").await;
     assert_eq!(reply.problem(), (503, vec![]));
-    let detail = "usage is not available now, because the redis store of this region did not answer in time. Try \
-                  again in a moment; checks are still answered. Operators find details in `/readyz` and the node's \
+    let detail = "usage is not available now, because the redis store of this region did not respond in time. Try \
+                  again in a moment; checks are still served. For details, see `/readyz` and the node's \
                   log";
     assert_eq!(reply.json()["detail"], detail);
     let reply = get(&front, "/v1/usage?api_key=k&cost=1").await;

@@ -28,7 +28,7 @@ local function make_bucket()
     return ticks == 0 and 0 or max(ticks * rule.tick - now % rule.tick, 0)
   end
 
-  -- A ceiling below the capacity keeps the difference free, as a larger cost would.
+  -- Models a ceiling below the capacity as a correspondingly larger cost.
   local function with_ceiling(rule, cost, ceiling)
     return cost + max(rule.capacity - ceiling, 0)
   end
@@ -38,7 +38,7 @@ local function make_bucket()
     repay(meter, rule, 0)
   end
 
-  -- Refunds use from before some instant, but only what can still be in the bucket.
+  -- Refunds usage from before `used_by`, capped at the amount that cannot have drained yet.
   local function refund(meter, rule, amount, used_by)
     local of_debt = min(amount, meter.debt)
     local still_there = drained(rule.full, rule, ticks_between(rule, used_by, now))
@@ -60,7 +60,7 @@ local function make_bucket()
     meter = function(list, rule)
       if not list then return {units = 0, unit = rule.unit, debt = 0} end
       local at, meter = list[READ_AT], {units = list[LEVEL], unit = rule.unit, debt = list[DEBT] or 0}
-      -- The level may be of another quota, or of a larger burst.
+      -- The level may have been stored under a different quota or a larger burst.
       if list[UNIT] ~= rule.unit then meter.units = ceil(meter.units * rule.unit / list[UNIT]) end
       meter.units = min(meter.units, rule.full)
       local ticks = ticks_between(rule, min(at, now), max(at, now))
@@ -87,15 +87,15 @@ local function make_bucket()
     charge = function(meter, rule, cost)
       meter.units = meter.units + cost * rule.unit
     end,
-    -- `sent` is the sender's level: {whether the new use is recent, unit, units, debt}.
+    -- `sent` is the sender's level: {whether the new usage is recent, unit, units, debt}.
     merge = function(meter, rule, growth, _, sent)
       if not sent then return end
       local is_recent, unit, units, debt = unpack(sent)
       if is_recent == 1 then
-        -- A store that has lost the entry takes all of it for new. The sender's level has what is left.
+        -- If this store lost the entry, all of its usage looks new, so cap it at the sender's level.
         report(meter, rule, min(growth, ceil(units / rule.unit) + debt))
       elseif debt > meter.debt or debt == meter.debt and units > meter.units then
-        -- Counts cannot show how much of older use has drained, so the higher level holds.
+        -- Counts do not show how much older usage has drained, so the higher level wins.
         meter.unit, meter.units, meter.debt = unit, units, debt
       end
     end,

@@ -1,6 +1,6 @@
--- Changes of a record's own counts, for commands that need drafts.
+-- Updates to a record's local counts.
 
--- The own counts that an operation works on: used and refunded. Any window but the newest has the previous ones.
+-- Returns the local used and refunded counts. Any window other than the newest maps to the previous counts.
 local function counts_of(record, window_id)
   if window_id == record.window_id then return record.used, record.refunded end
   return record.previous_used, record.previous_refunded
@@ -20,7 +20,7 @@ local function charge(record, window_id, cost)
   set_counts(record, window_id, min(used + cost, MAX_COUNT), refunded)
 end
 
--- Refunds up to `amount` of the own region's entries in a window, and returns how much.
+-- Refunds up to `amount` from local entries of earlier epochs. Returns the amount refunded.
 local function refund_earlier_epochs(record, window_id, amount)
   local left = amount
   for index, entry in ipairs(record.entries) do
@@ -36,7 +36,7 @@ local function refund_earlier_epochs(record, window_id, amount)
   return amount - left
 end
 
--- Refunds up to `amount` of the own region's use in a window, and returns how much. The present epoch comes first.
+-- Refunds up to `amount` of local usage in a window, starting with the current epoch. Returns the amount refunded.
 local function refund(record, window_id, amount)
   local used, refunded = counts_of(record, window_id)
   local present = min(amount, max(used - refunded, 0))

@@ -23,7 +23,7 @@ local function share_wait(record, operation, used)
   if all <= operation.quota or operation.limit_kind == BUCKET and denied == 0 then return nil end
   local headroom = max(operation.max_used - used, 0) + total(record, record.window_id)
   if local_usage + max(operation.amount, 1) <= headroom * own / all + 0.5 then return nil end
-  -- A clock that was set back must not prolong them.
+  -- A backward clock step must not extend the shares.
   local latest = now + operation.shares_last
   record.shares_end = has_begun and min(record.shares_end, latest) or latest
   return record.shares_end - now

@@ -1,9 +1,9 @@
--- Entries, a PN-counter whose actors are the regions' stores, and a record's own counts: the translation of
--- crates/core/src/gcounter.rs, and of what record.rs does with them.
+-- A PN-counter whose actors are the regional stores, plus a record's local counts. Ported from
+-- crates/core/src/gcounter.rs and record.rs.
 --
--- An entry is a list with these fields, also without zeros at its end. It needs no conversion but that of its window ID,
--- which is stored as the difference to the entry before. The first one has the difference to the record's window ID.
--- Only a transfer has a recipient, and it keeps that field even if it is zero.
+-- An entry is a list of these fields with trailing zeros omitted. Stored window IDs are delta-encoded against the
+-- previous entry, or against the record for the first one. Only transfers have a recipient, which is kept even if it is
+-- zero.
 local WINDOW_ID, REGION, EPOCH, USED, REFUNDED, DENIED, AT, GIVEN, RECIPIENT = 1, 2, 3, 4, 5, 6, 7, 8, 9
 
 local function net_of(entry)
@@ -15,14 +15,14 @@ local function has_counted(entry)
   return entry[USED] > 0 or max(entry[DENIED] or 0, entry[GIVEN] or 0) > 0
 end
 
--- The own counts in a window: used and refunded.
+-- The local counts in a window: used and refunded.
 local function counts_in(record, window_id)
   if window_id == record.window_id then return record.used, record.refunded end
   if window_id + 1 == record.window_id then return record.previous_used, record.previous_refunded end
   return 0, 0
 end
 
--- The net use in a window by all entries, and by those alone that are not the own counts.
+-- Returns a window's net usage, first including and then excluding the record's local counts.
 local function total(record, window_id)
   local entries, others = record.entries, 0
   for i = 1, #entries do
@@ -33,7 +33,8 @@ local function total(record, window_id)
   return min(max(used - refunded, 0) + others, MAX_COUNT), min(others, MAX_COUNT)
 end
 
--- Returns a record's entries for modification. Most commands change none, so the outcomes of a draft share the list
+-- Returns a record's entries for modification. Most commands change none, so the outcomes of a staged write share the
+-- list
 -- (copy-on-write) and reuse its stored bytes. The entries themselves stay shared: replace them instead of changing them.
 local function edit_entries(record)
   if record.shares_entries then
@@ -116,8 +117,8 @@ local function merge_entry(record, new)
   if raised then edit_entries(record)[index] = raised end
 end
 
--- Makes the own counts an entry like any other, if they are of an earlier epoch. The store may have lost a part of
--- them, which other regions have. So it must not count on from there.
+-- Moves local counts from an earlier epoch into a regular entry. The store may have lost increments that other regions
+-- have seen, so it must not keep adding to them.
 local function enter_epoch(record, tag)
   if record.tag == tag then return end
   local current = {record.window_id, LOCAL_REGION, record.tag, record.used, record.refunded, record.denied}

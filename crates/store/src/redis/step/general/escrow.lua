@@ -1,4 +1,4 @@
--- The admission rule of `strict` limits: the translation of crates/core/src/store/escrow.rs.
+-- The admission rule of `strict` limits: a port of crates/core/src/store/escrow.rs.
 -- Parameters: {quota, base, version of the weights, start of the window}.
 
 -- Returns the local region's net usage in the operation's window, the most that it may use, and the units it holds.

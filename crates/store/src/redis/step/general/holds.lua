@@ -1,5 +1,5 @@
--- A record's holds: the translation of crates/core/src/store/hold.rs. They are a long list (lists.lua), the first to
--- end at the front. A reservation is any hold that does not roll back.
+-- A record's holds, ported from crates/core/src/store/hold.rs. They form a paged list (lists.lua) ordered by expiry. A
+-- reservation is any hold that does not roll back.
 
 local function new_hold(ends, id, made, window_id, amount, on_expiry, position)
   return {
@@ -155,7 +155,7 @@ local function make_holds()
   return Holds
 end
 
--- Made with the first `holds` of a record. A record has these only if it has any hold, or its operation may make one.
+-- Created lazily. A record has `holds` only if it contains a hold or its operation may create one.
 local Holds
 
 local function holds_of(record, pages)

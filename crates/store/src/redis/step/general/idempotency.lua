@@ -1,5 +1,5 @@
 -- Idempotency keys. An idempotency record is a list in MessagePack: OUTCOME_VERSION, fingerprint, progress (a list,
--- perhaps empty), nonce, time of the first run, and the numbers of its answer.
+-- perhaps empty), nonce, time of the first run, and the numbers of its response.
 local OUTCOME_VERSION = 4
 local VERSION, FINGERPRINT, PROGRESS, NONCE = 1, 2, 3, 4
 
@@ -15,7 +15,7 @@ local function idempotency_of(list)
   }
 end
 
--- The reply to a command that was carried out before, or whose key belongs to another. Returns nil if the command is
+-- The reply to a command that was applied before, or whose key belongs to another. Returns nil if the command is
 -- new, or replaces the stored progress (compare-and-set).
 local function recall(idempotency)
   local expected = idempotency.expected
@@ -24,7 +24,7 @@ local function recall(idempotency)
   local is_parsed, stored = pcall(cmsgpack.unpack, value)
   local is_ours = is_parsed and type(stored) == 'table' and stored[VERSION] == OUTCOME_VERSION
   if not is_ours or type(stored[PROGRESS]) ~= 'table' then
-    fail_at(idempotency.key, 'no answer that Tidegate stored')
+    fail_at(idempotency.key, 'an invalid idempotency record')
   end
   if stored[FINGERPRINT] ~= idempotency.fingerprint then return {{IDEMPOTENCY_MISMATCH}, {}} end
   -- The third number of a progress is whether it is final, and the fourth its writer. All others are amounts.
@@ -40,8 +40,8 @@ local function recall(idempotency)
   return {reply, {}}
 end
 
--- Stores the command's answer, or the one that it brings. A command that changed nothing may be carried out again. If
--- its answer were stored, a denied client could fill the store with idempotency keys.
+-- Saves the command's outcome, or the one it supplies. Commands that changed nothing are safe to repeat, and saving
+-- their outcomes would let a denied client fill the store with idempotency keys.
 local function remember(idempotency, saved_outcome, has_changed)
   local is_admitted = saved_outcome[1] == 1
   if idempotency.millis == 0 or not (is_admitted and (has_changed or idempotency.saved_outcome) or idempotency.keeps_denials) then return end

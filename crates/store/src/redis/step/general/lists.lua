@@ -4,7 +4,7 @@
 -- Entries have a fixed size, and lie in pages of bytes. The record has a row for each page: {its content, how many
 -- entries it has, the sum of their amounts, further sums}. The content is the number of a field beside the record
 -- (../../pages.lua), or the bytes themselves: those of an only page, and those that this command has changed.
--- Both outcomes of a draft share pages, so `pages` and its rows are replaced and never changed.
+-- Both outcomes of a staged write share pages, so `pages` and its rows are replaced and never changed.
 --
 -- The `kind` of a list has the `letter` of its fields, the `size` of an entry, the row of an `empty` page,
 -- read(bytes, at), write(entry), and tally(row, entry, sign), which adds an entry to a row's sums or takes it out.
@@ -34,7 +34,7 @@ local function make_lists()
     return page
   end
 
-  -- The position of an entry's page, and its first byte there. Behind the last entry is the end of a page that has room.
+  -- Returns an entry's page and byte offset. An index past the end maps to the end of a page with free space.
   local function locate(list, index)
     local pages = list.pages
     for position = 1, #pages do
@@ -46,7 +46,7 @@ local function make_lists()
     return #pages + 1, 1
   end
 
-  -- Splits or joins a page that has a new length. So pages stay short, and few.
+  -- Splits or merges a page after its length changes, to keep pages small and few.
   local function balance(list, position)
     local pages, kind = list.pages, list.kind
     local length, bytes = pages[position][LENGTH], pages[position][CONTENT]
@@ -127,7 +127,7 @@ local function make_lists()
     self.pages = pages
   end
 
-  -- How many entries at the front pass a test that no later one passes. Mostly that is none or all.
+  -- Counts the leading entries that satisfy `passes`, which must partition the list. Usually that is none or all.
   function List:count_while(passes)
     if not self.pages[1] or not passes(self:get(1)) then return 0 end
     local passing, failing = 1, self:total(LENGTH)
@@ -139,8 +139,8 @@ local function make_lists()
     return passing
   end
 
-  -- The first entry with which a column sums up to `target`, its index, and the excess; nil if there is none.
-  -- `share` is what an entry adds to that column.
+  -- Returns the first entry at which a column's running total reaches `target`, with its index and the excess, or nil.
+  -- `share` returns an entry's contribution to the column.
   function List:reach(column, target, share)
     local kind, before = self.kind, 0
     for _, page in ipairs(self.pages) do
@@ -192,7 +192,8 @@ local function make_lists()
     if changed then changed[CONTENT] = table.concat(pieces) .. sub(bytes, copied + 1) end
   end
 
-  -- Calls visit(entry, index), which may return a replacement. It leaves a page unless is_wanted(row, index).
+  -- Calls visit(entry, index), which may return a replacement. Skips the rest of a page once is_wanted(row, index) is
+  -- false.
   function List:visit_all(is_wanted, visit)
     local first = 1
     for position, page in ipairs(self.pages) do

@@ -1,5 +1,5 @@
--- Any merge: the translation of crates/core/src/store/merge.rs. A merge decides nothing, so it needs no
--- drafts.
+-- The general merge, ported from crates/core/src/store/merge.rs. Merges are unconditional, so they need no staged
+-- writes.
 
 -- Remembers the local refunds that merging `entry` is about to restore, if a settlement could repeat them.
 local function track_recovered_refunds(record, entry)
@@ -44,7 +44,7 @@ local function merge_into(record, entry)
   if window_id + 1 < record.window_id then return end
   local is_present_usage = entry[REGION] == LOCAL_REGION and tag == record.tag and not entry[RECIPIENT]
   if not is_present_usage then return merge_entry(record, entry) end
-  -- An eviction begins no epoch, so the store's present entry may return too.
+  -- Eviction does not start a new epoch, so peers may also restore the current epoch's entry.
   if not has_counted(entry) then return end
   local used, refunded, denied = entry[USED], entry[REFUNDED] or 0, entry[DENIED] or 0
   enter_window(record, window_id)
@@ -58,16 +58,16 @@ local function merge_into(record, entry)
   end
 end
 
--- Whether the meter follows a merge that has changed the total by `growth`. A rule with an outdated quota would cut
--- the level, or drain it too fast. So another quota must come with new use, and then becomes the record's.
+-- Whether to update the meter after a merge that changed the total by `growth`. A stale quota would truncate the level
+-- or drain it too fast, so a different quota is adopted only together with new usage.
 local function follows(record, quota, growth, sent)
   if quota == 0 then return true end
-  -- Use of unknown age does not show which quota is the newer. The larger one cuts nothing.
+  -- Usage of unknown age does not show which quota is newer. Prefer the larger, which truncates nothing.
   if growth > 0 and (sent and sent[1] == 1 or quota > record.quota) then record.quota = quota end
   return growth < 0 or quota == record.quota
 end
 
--- Carries out a merge, and returns its result.
+-- Applies a merge, and returns its result.
 local function merge(operation)
   local key, _, window_id, expires, caller, quota, entries, limit_kind, parameters, sent = unpack(operation)
   local record, numbers = read(key, caller, 0), {1, 1, NO_DETAIL}
@@ -98,7 +98,7 @@ local function merge(operation)
   end
   local form = stored_form(record)
   require_space(record)
-  -- A meter changes with every merge, since it has the time.
+  -- Meters contain a timestamp, so their bytes change on every merge.
   if record.found and (growth == 0 or form.value == record.found.value) then list_part(KEYS[key], KEYS[2]) end
   write(record, form, expires)
   return {numbers, {form.reply}}

@@ -1,7 +1,7 @@
--- One operation, by its basis. Each function here carries it out on the outcome `charged`. It returns whether the
--- operation passes, how much it has refunded, and how long to wait if only the record shows that.
+-- Applies one operation to the `charged` outcome, according to its limit kind. Each function returns whether the
+-- operation passes, the amount refunded, and the wait time if it depends on the record.
 
--- What counts as used, and how long until nothing does.
+-- Returns the current usage and the time until it reaches zero.
 local function weigh(record, operation)
   local rule = operation.rule
   if rule then
@@ -15,7 +15,7 @@ local function weigh(record, operation)
   return total(record, record.window_id), 0
 end
 
--- Carries out an operation on a fixed window.
+-- Applies an operation on a fixed window.
 local function by_counts(record, operation)
   local op_kind, window_id = operation.op_kind, operation.window_id
   if not can_hold(record, operation) then return false, 0, hold_wait(record, operation) end
@@ -65,7 +65,7 @@ end
 -- Returns how much was refunded.
 local function refund_to_meter(staged, operation)
   local record, rule, is_reset = staged.charged, operation.rule, operation.amount == MAX_COUNT
-  -- A caller that is reset starts anew, whatever was used in earlier windows.
+  -- A reset clears the meter, including usage from earlier windows.
   if is_reset and record.meter then record.meter = rule.algorithm.meter(nil, rule, record) end
   local refunded = refund(record, operation.window_id, operation.amount)
   if refunded > 0 and record.meter then rule.algorithm.refund(record.meter, rule, refunded, latest_usage(rule)) end
@@ -73,7 +73,7 @@ local function refund_to_meter(staged, operation)
   return refunded
 end
 
--- Carries out an operation on a sliding window, a log or a bucket.
+-- Applies an operation on a sliding window, a log or a bucket.
 local function by_meter(staged, operation)
   local record, rule, op_kind = staged.charged, operation.rule, operation.op_kind
   local passes, refunded, wait = op_kind ~= TRANSFER, 0, 0
@@ -86,14 +86,14 @@ local function by_meter(staged, operation)
     refunded = refund_to_meter(staged, operation)
   end
   if operation.limit_kind == BUCKET then
-    -- A level is stored until it has drained. If the refill was slowed, even a refusal must make the record live
-    -- longer: else the bucket is full too early.
+    -- The record must outlive its level. If the refill rate was lowered, even a denial must extend the expiry, or the
+    -- bucket would refill early.
     record.expires = max(record.expires, now + rule.algorithm.reset(record, rule))
   end
   return passes, refunded, wait
 end
 
--- Carries out an operation on a concurrency limit.
+-- Applies an operation on a concurrency limit.
 local function by_slots(record, operation)
   local op_kind, cost = operation.op_kind, operation.amount
   if op_kind ~= CHARGE then return op_kind == PEEK or op_kind == REFUND and cost == MAX_COUNT, 0, 0 end

@@ -1,6 +1,7 @@
 -- Records: how the general step reads and writes them. ../../record.rs reads the same bytes.
 --
--- A record that is not plain (../compact.lua) is a sequence of values in MessagePack. A missing list is a 0, and zeros at
+-- A record that is not compact (../compact.lua) is a sequence of values in MessagePack. A missing list is a 0, and
+-- zeros at
 -- the end are left out:
 --   RECORD_VERSION, expiry in seconds, window ID, epoch tag, used, previous used, quota, entries, refunded,
 --   previous refunded, denied, meter, the pages of its holds, previous denied, the end of shares, recovered refunds,
@@ -8,12 +9,12 @@
 -- Later fields go to the end, where this script ignores them.
 -- Meter and holds stay lists here, since most commands do not look into them. Their files describe them.
 
--- Ends the command, since a key holds something else than a record.
+-- Aborts the command because a key holds invalid data.
 local function fail_at(key, what)
   error('TIDEGATE record ' .. KEYS[key] .. ' has ' .. what, 0)
 end
 
--- With all its fields, a table need not grow.
+-- All fields are preallocated so that the table never grows.
 local function empty_record(key, caller, window_id)
   return {
     key = key, caller = caller, found = false, expires = 0, window_id = window_id, tag = present_tag, quota = 0,
@@ -24,10 +25,10 @@ local function empty_record(key, caller, window_id)
   }
 end
 
--- An entry of a plain record.
+-- An entry of a compact record.
 local ENTRY = '>I5I4I4I3'
 
--- Fills a record from a plain one of this kind, and returns its expiry.
+-- Fills a record from a compact one of this kind, and returns its expiry.
 local function parse_compact(record, value, kind)
   local _, expiry, first_entry
   _, expiry, record.window_id, record.tag, record.used, record.previous_used, record.quota, first_entry =
@@ -54,7 +55,7 @@ local function parse_compact(record, value, kind)
   return expiry
 end
 
--- A field that may be left out. The arithmetic raises an error at anything but a number.
+-- Reads an optional numeric field. The addition raises an error for other types.
 local function number_in(field)
   return (field or 0) + 0
 end
@@ -118,7 +119,7 @@ local function seconds_of(micros)
   return ceil(micros / 1000000)
 end
 
--- The bytes of entries in a plain record; nil if one does not fit that form.
+-- The bytes of entries in a compact record; nil if one does not fit that form.
 local function pack_compact_entries(entries)
   -- Credits never fit, and come last.
   for i = #entries, 1, -1 do
@@ -141,7 +142,7 @@ local function pack_entries(entries, window_id)
   end
   local bytes = cmsgpack.pack(entries)
 
-  -- The step goes on with the entries, so they get their whole window IDs back.
+  -- Undo the delta encoding, since the entries are still in use.
   for i = 1, #entries do
     window_id = window_id + entries[i][WINDOW_ID]
     entries[i][WINDOW_ID] = window_id
@@ -149,7 +150,7 @@ local function pack_entries(entries, window_id)
   return bytes
 end
 
--- The bytes of a record as a plain one; nil if it does not fit that form.
+-- The bytes of a record as a compact one; nil if it does not fit that form.
 local function packed_compact(record)
   local expiry, meter = seconds_of(record.expires), record.meter_list
   if record.hold_pages or record.refunded + record.previous_refunded > 0 then return nil end
@@ -187,8 +188,8 @@ local function packed(record, meter, holds)
   return cmsgpack.pack(unpack(fields, 1, HEAD_VALUES)) .. record.packed_entries .. tail
 end
 
--- The rows of a long list (lists.lua) as they are stored. Changed pages get the lowest free numbers. `fields` gets
--- their bytes, and false for each page that was `found` and is gone.
+-- Returns the stored rows of a paged list (lists.lua), assigning the lowest free numbers to changed pages. Adds their
+-- bytes to `fields`, and false for each page to delete.
 local function stow(record, letter, pages, found, fields)
   local had_fields = found and found[1] and type(found[1][CONTENT]) == 'number'
   local needs_fields = pages and pages[2]
@@ -210,7 +211,7 @@ local function stow(record, letter, pages, found, fields)
   return stored
 end
 
--- What a record becomes in Redis: its `value`, the `fields` of its changed pages, and its bytes for the `reply`.
+-- Serializes a record into its `value`, the `fields` of its changed pages, and its bytes for the `reply`.
 local function stored_form(record)
   local found, fields, meter, log = record.found, {}, record.meter_list, log_pages_of(record)
   local holds = stow(record, HOLDS_LETTER, record.hold_pages, found and found.hold_pages, fields)
@@ -223,7 +224,7 @@ local function stored_form(record)
   return {value = value, fields = fields, reply = (holds or log) and packed(record) or value}
 end
 
--- Whether a record has nothing that is worth a key.
+-- Whether a record has nothing worth storing.
 local function is_empty(record)
   local meter = record.meter_list
   return record.used == 0 and record.previous_used == 0 and not record.entries[1] and not record.hold_pages
@@ -236,12 +237,12 @@ local function require_space(record)
   error('request limits have filled their share of Redis: raise `maxmemory`, or move them to the policy file', 0)
 end
 
--- Writes a record if it has changed. `base_expiry` is the time that its operation alone needs it until.
+-- Writes a record if it has changed. `base_expiry` is the expiry that the operation alone requires.
 local function write(record, form, base_expiry)
   local found, hash = record.found, KEYS[record.key]
   if found and form.value == found.value and not next(form.fields) then return end
   if not found and (is_empty(record) or record.expires <= now) then return end
-  -- In this order a record never names a missing page, even if Redis refuses the upkeep of its hash.
+  -- In this order a record never names a missing page, even if Redis rejects the upkeep of its hash.
   for field, bytes in pairs(form.fields) do
     if bytes then redis.call('HSET', hash, field, bytes) end
   end

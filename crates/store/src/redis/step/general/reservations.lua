@@ -1,5 +1,5 @@
--- What a record does with its holds: the translation of that part of crates/core/src/store/record.rs.
--- Terms of an operation: {hold ID, how long it lasts, on expiry, max_held}.
+-- Operations on a record's holds, ported from crates/core/src/store/record.rs.
+-- An operation's terms are {hold ID, TTL, on expiry, max_held}.
 
 -- Adds a hold, if there is room for it. The record lives until the hold ends.
 local function add_hold(record, hold)
@@ -52,7 +52,7 @@ local function expire_holds(record, rule)
   return has_expired
 end
 
--- Carries out a settlement, an extension, a confirmation or a restoration. Returns whether it passes.
+-- Applies a settlement, an extension, a confirmation or a restoration. Returns whether it passes.
 local function change_hold(record, operation)
   local op_kind, terms = operation.op_kind, operation.terms
   local ends, rolls_back = now + terms.ttl, terms.on_expiry == EXPIRY_ROLLBACK

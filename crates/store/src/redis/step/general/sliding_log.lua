@@ -1,6 +1,6 @@
--- The sliding window log: crates/model/src/algorithm/sliding_log.rs. Parameters: {start of the window, its length}.
--- Its meter in a record: {SLIDING_LOG, when it was last read, shift, the pages of its uses (lists.lua), oldest first}.
--- The times of all uses are stored too late by the shift. So a clock that is set back rewrites none of them.
+-- The sliding window log: crates/model/src/algorithm/sliding_log.rs. Parameters: {window start, window length}.
+-- Its meter is {SLIDING_LOG, time of last read, shift, pages of entries (lists.lua), oldest first}.
+-- Stored times are offset by the shift, so a backward clock step does not require rewriting them.
 local function make_sliding_log()
   local kind = {letter = LOG_LETTER, size = USAGE_BYTES, empty = {'', 0, 0}}
 
@@ -27,7 +27,7 @@ local function make_sliding_log()
     log:drop_first(count_until(log, now - rule.length))
   end
 
-  -- The time until a use counts no more, if there is one.
+  -- The time until a log entry expires, or 0 if there is none.
   local function time_left(log, rule, use)
     return use and max(use.time - log.shift + rule.length - now, 0) or 0
   end
@@ -44,7 +44,8 @@ local function make_sliding_log()
     log:replace(index + 1, 0, {time = time, amount = cost})
   end
 
-  -- Adds use beyond the limit. In a full log, the oldest use joins the next: the others fill any limit alone.
+  -- Adds usage regardless of the limit. A full log merges its two oldest entries, since the rest already exhaust any
+  -- quota.
   local function report(log, rule, cost, instant)
     add(log, rule, cost, instant)
     if cost > 0 and log:total(LENGTH) > MAX_LOG_ENTRIES then
@@ -62,7 +63,7 @@ local function make_sliding_log()
     end,
     meter = function(list, rule, record)
       local log = new_list(kind, record, list and list[LOG_PAGES])
-      -- A clock that was set back ages all use by the size of its step.
+      -- A backward clock step ages all usage by the size of the step.
       log.shift = log.pages[1] and list[LOG_SHIFT] + 2 * max(list[READ_AT] - now, 0) or 0
       forget_old(log, rule)
       return log
@@ -81,14 +82,14 @@ local function make_sliding_log()
     reset = function(record, rule)
       return time_left(record.meter, rule, record.meter:last())
     end,
-    -- The time of the use is unknown, so the oldest goes first.
+    -- The time of the refunded usage is unknown, so refund the oldest first.
     refund = function(log, _, amount)
       local use, index, rest = log:reach(SUM, amount, amount_of)
       if not use then return log:fill({}) end
       log:drop_first(index - 1)
       set_amount(log, 1, use, rest)
     end,
-    -- A hold's own use goes first, and then older ones. Later ones are of other requests.
+    -- Refund the hold's own entry first, then older ones. Newer entries belong to other requests.
     refund_hold = function(log, _, amount, made)
       for index = count_until(log, made), 1, -1 do
         local use = log:get(index)

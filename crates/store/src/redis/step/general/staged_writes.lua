@@ -1,8 +1,8 @@
--- Operations with named fields, and drafts: the records of a command while the step works on them.
+-- Decoded operations, and staged writes: a command's working copies of its records.
 --
--- A draft has two `outcomes`. `lifted` is moved to the window and the epoch, and has the facts of the operations. It is
--- written if the command is denied. `charged` is written if it is admitted. `moved` says whether anything but time
--- has moved the meter.
+-- A staged write has two `outcomes`. `lifted` has only the updated window, epoch and metadata, and is written if the
+-- command is denied. `charged` is written if it is admitted. `moved` is set if anything other than time changed the
+-- meter.
 
 local function operation_of(list)
   local key, op_kind, window_id, expires, caller, quota, amount, not_before, not_after, max_used, enforce, denied,
@@ -25,17 +25,17 @@ local function unfold(record)
   end
 end
 
--- A draft that has only the outcome `lifted` so far.
+-- A staged write that has only the outcome `lifted` so far.
 local function new_staged_write(operation)
   local record, rule = read(operation.key, operation.caller, operation.window_id), operation.rule
   if not pcall(unfold, record) then fail_at(operation.key, 'other content') end
-  -- The clock was set back. A refusal writes that too: else the meter would stand still until the clock is back.
+  -- Persist a backward clock step even on a denial, or the meter would stall until the clock catches up.
   local is_ahead = rule and record.meter_list and record.meter_list[READ_AT] > now
   if is_ahead and meter_of(record, rule) then keep_meter(record) end
   return {lifted = record, charged = false, outcomes = {record}, moved = false, base_expiry = operation.expires}
 end
 
--- A copy of a record that the step can change by itself.
+-- Returns an independently modifiable copy of a record.
 local function copy_of(record)
   record.shares_entries = true
   return {
@@ -51,7 +51,7 @@ local function copy_of(record)
   }
 end
 
--- Moves a draft to an operation's epoch and window. Returns false if the record has moved on.
+-- Moves a staged write to an operation's epoch and window. Returns false if the record has moved on.
 local function advance_staged_write(staged, operation)
   local op_kind, window_id = operation.op_kind, operation.window_id
   for _, record in ipairs(staged.outcomes) do enter_epoch(record, present_tag) end
@@ -59,13 +59,13 @@ local function advance_staged_write(staged, operation)
   for _, record in ipairs(staged.outcomes) do
     if not enter_window(record, window_id) then return false end
   end
-  -- The record no longer has what counts against the window before the newest, and holds are made in the newest.
+  -- Sliding windows and new holds require the newest window. The record lacks the history to decide an older one.
   local newest_only = operation.terms and (op_kind == CHARGE or op_kind == RESTORE)
     or operation.limit_kind == SLIDING_WINDOW and (op_kind == CHARGE or op_kind == REPORT or op_kind == PEEK)
   return not newest_only or window_id == staged.lifted.window_id
 end
 
--- Takes what an operation states, whether its command is admitted or not.
+-- Applies an operation's metadata, whether or not its command is admitted.
 local function update_metadata(record, operation)
   local window_id = operation.window_id
   record.expires = max(record.expires, operation.expires)
@@ -73,8 +73,8 @@ local function update_metadata(record, operation)
   if window_id == record.window_id then record.denied = min(record.denied + operation.denied, MAX_COUNT) end
 end
 
--- The draft of an operation's record, moved to its window. Returns nil if the window does not fit the store's clock,
--- or the record has moved on. `staged_writes` are those of the command, by index into KEYS.
+-- Returns the staged write for an operation's record, advanced to its window. Returns nil if that window disagrees with
+-- the store's clock or is too old. `staged_writes` is indexed like KEYS.
 local function staged_write_for(staged_writes, operation)
   if not operation.changes_hold and not operation.is_valid then return nil end
   local staged = staged_writes[operation.key] or new_staged_write(operation)
@@ -88,13 +88,13 @@ local function staged_write_for(staged_writes, operation)
       if operation.terms or operation.limit_kind == CONCURRENCY then record.holds = record.holds or holds_of(record) end
     end
   end
-  -- Up to here the outcomes of a new draft are the same, so the work was done once.
+  -- Both outcomes are identical up to this point, so copy only now.
   staged.charged = staged.charged or copy_of(staged.lifted)
   staged.outcomes[2] = staged.charged
   return fits and staged or nil
 end
 
--- The record that a draft leaves, with the lists that are stored.
+-- Selects the outcome to write and prepares its lists for storage.
 local function outcome_of(staged, admitted)
   local record = admitted and staged.charged or staged.lifted
   -- Time alone is not worth a write.

@@ -2,28 +2,29 @@
 --
 -- command    {idempotency, operations …}, or {0, one merge}
 -- idempotency
---            0, or {index into KEYS, ms to keep the answer, fingerprint, nonce, whether a refusal is kept, answer to
+--            0, or {index into KEYS, ms to keep the response, fingerprint, nonce, whether a denial is kept, response to
 --            keep, new progress, the progress that must be stored}
 -- progress   {} or {used, kept, whether final, writer}, and perhaps used and kept of each unit
 -- operation  {index into KEYS, work, window ID, expires, caller, quota, amount, not_before, not_after, max_used, enforce,
---            denied, shares_last}, and unless it is a COUNT without a hold: basis, its parameters, perhaps hold terms
--- merge      {index into KEYS, MERGE, window ID, expires, caller, quota, entries}, and of a bucket or a log: basis, its
+--            denied, shares_last}, and unless it is a COUNT without a hold: kind, its parameters, perhaps hold terms
+-- merge      {index into KEYS, MERGE, window ID, expires, caller, quota, entries}, and of a bucket or a log: kind, its
 --            parameters, perhaps the sender's level
 --
 -- The amount is a cost, the part of a hold to keep, or a transfer's new total. A transfer has its region in the place of
--- max_used. The file of each basis describes its parameters.
+-- max_used. The file of each kind describes its parameters.
 --
 -- The result is two lists. The first has numbers:
 --   {WRONG_WINDOW, the newest window ID of each operation's record or 0}
 --   {IDEMPOTENCY_MISMATCH}
---   {REPEATED, how many numbers of a progress follow, nonce, time of the first run, its answer}
+--   {REPEATED, how many numbers of a progress follow, nonce, time of the first run, its response}
 --   {admitted, for each operation: passes (of a refund 1 + its amount) and a detail; then for each peek or denied charge with
 --   open reservations: its index from 0 on, their amount, the wait for them, and whether there are too many}
 -- A detail is NO_DETAIL, or STATUS with used, wait and reset. Here the access follows it for STRICT, unless skipped.
--- An answer is `admitted`, and for each operation: window ID, passes, used, refunded, use of other entries, and a detail.
+-- A response is `admitted`, and for each operation: window ID, passes, used, refunded, usage of other entries, and a
+-- detail.
 -- The second list has each operation's record after the step, or an empty string. The node reads all counts there.
 
--- Carries out an operation on its draft, and keeps the result in it. Returns whether it has changed anything.
+-- Applies an operation to its staged write and records the result. Returns whether anything changed.
 local function decide(staged, operation)
   local record, op_kind, amount = staged.charged, operation.op_kind, operation.amount
   local passes, refunded, wait = execute(staged, operation)
@@ -38,7 +39,7 @@ local function decide(staged, operation)
     operation.held, operation.held_for = Holds.status(record.holds, 1)
     operation.too_many = 0
   elseif op_kind == REFUND and passes and amount == MAX_COUNT then
-    -- A reset has refunded what is held. The end of a hold must not refund later use.
+    -- A reset has already refunded the held units, so ending those holds must not refund later usage.
     local used, given_back = counts_of(record, operation.window_id)
     local has_emptied = record.holds and used <= given_back
       and Holds.empty_where(record.holds, function(hold) return hold.window_id <= operation.window_id end)
@@ -50,7 +51,8 @@ local function decide(staged, operation)
   return has_changed
 end
 
--- Decides a command. Returns its drafts, whether it is admitted, and whether it has changed anything; or nil if a
+-- Decides a command. Returns its staged writes, whether it is admitted, and whether it has changed anything; or nil if
+-- a
 -- window does not fit.
 local function decide_all(operations)
   local staged_writes, admitted, has_changed = {}, true, false
@@ -60,14 +62,14 @@ local function decide_all(operations)
       has_changed = decide(staged, operation) or has_changed
       admitted = admitted and (operation.passes > 0 or not operation.enforce)
     elseif op_kind ~= REFUND and op_kind ~= RESTORE then
-      -- Those two are left out instead: a window that takes no more requests needs no healing.
+      -- Refunds and restores are skipped instead, since a closed window needs no correction.
       return nil
     end
   end
   return staged_writes, admitted, has_changed
 end
 
--- The reply to windows that do not fit. It has the newest window of each record, so that one retry is enough.
+-- The reply for a window mismatch. It includes each record's newest window so that one retry is enough.
 local function wrong_window(operations)
   local reply = {WRONG_WINDOW}
   for _, operation in ipairs(operations) do reply[#reply + 1] = read(operation.key, operation.caller, 0).window_id end
@@ -84,7 +86,7 @@ local function status_of(operation)
   return {STATUS, used, operation.wait, reset}
 end
 
--- Adds an operation's part to the answer that an idempotency record keeps.
+-- Adds an operation's part to the response that an idempotency record keeps.
 local function add_to_outcome(saved_outcome, operation, status)
   local used, refunded, tag, others = 0, 0, 0, 0
   if operation.staged then

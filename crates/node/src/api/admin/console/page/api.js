@@ -23,7 +23,7 @@ export const publicRequest = (path) => send(path, {}, TIMEOUT_MS);
 /** Reads `path`, or posts `body` to it. Throws an error with the node's message and `status`. */
 export function request(path, body, timeout = TIMEOUT_MS, extraHeaders = {}) {
   const headers = { ...extraHeaders, ...(token && { authorization: `Bearer ${token}` }) };
-  // With the page's own policy, "no-referrer", some browsers send `Origin: null`. The node refuses that.
+  // Under the page's "no-referrer" policy, some browsers send `Origin: null`, which the node rejects.
   const post = body && { method: "POST", body: JSON.stringify(body), referrerPolicy: "same-origin" };
   return send(path, { headers, ...post }, timeout);
 }
@@ -34,7 +34,7 @@ async function send(path, options, timeout) {
     response = await fetch(path, { cache: "no-store", signal: AbortSignal.timeout(timeout), ...options });
     answer = await response.json();
   } catch {
-    throw new Error(response ? `the answer has status ${response.status}, and no JSON` : "the node does not answer");
+    throw new Error(response ? `received a non-JSON response with status ${response.status}` : "the node is unreachable");
   }
   if (!response.ok) throw Object.assign(new Error(answer.detail), { status: response.status });
   return answer;

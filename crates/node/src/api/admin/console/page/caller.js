@@ -1,4 +1,4 @@
-// The look-up of a caller by attributes: use by region, denials, a request without a charge, and a reset.
+// Caller lookup by attributes: usage by region, recent denials, dry runs and resets.
 
 import { ask, operatorRequest, request } from "./api.js";
 import {
@@ -21,17 +21,17 @@ import {
 } from "./dom.js";
 import { isPartitioned } from "./map.js";
 
-/** Counts of another region are stale from this age on. Peers send every second. */
+/** The age at which another region's counts are considered stale. Peers send every second. */
 const STALE_MS = 3_000;
-/** For how long the view mentions a reset. */
+/** How long the view mentions a reset. */
 const FREED_MS = 15_000;
-/** For how long the answer mentions a denial. */
+/** How long the summary mentions a denial. */
 const LATELY_MS = 60_000;
 const MAX_DENIAL_ROWS = 5;
 const MAX_UNMATCHED_ROWS = 8;
 
 const REASONS = {
-  limit: "had no room",
+  limit: "was exceeded",
   quota_elsewhere: "had units left, but other regions held them",
   cost_exceeds_limit: "is smaller than the cost",
   too_many_reservations: "had too many open reservations",
@@ -39,11 +39,11 @@ const REASONS = {
   banned: "was exceeded, and bans this caller",
   blocked: "blocks this caller",
   store_recovering: "denied while the store was recovering",
-  store_unavailable: "denied while the store did not answer",
+  store_unavailable: "denied while the store was unavailable",
   overload: "denied while the store was overloaded",
 };
 
-/** The last answer of `/v1/status`. */
+/** The latest response from `/v1/status`. */
 let status;
 /** The caller in view: `attributes`, the node's `answer` or an `error`, and the result of a reset. */
 let current;
@@ -53,7 +53,7 @@ export function refreshCaller(newStatus) {
   status = newStatus;
   drawFields();
   draw();
-  // After a denial, another request would be denied too.
+  // Do not retry after a 4xx, which would only fail again.
   if (current?.answer && !current.isReading && !(current.error?.status < 500)) read(current, request);
 }
 
@@ -103,7 +103,7 @@ byId("free").onclick = async () => {
   const policies = policiesOf(caller.answer);
   const own = await ownPolicies(caller);
   const cut = status.cluster.regions.filter(isPartitioned).map((region) => region.region);
-  show(byId("confirm-title"), `Free ${nameOf(policies)}?`);
+  show(byId("confirm-title"), `Reset ${nameOf(policies)}?`);
   const choices = resetChoices(
     policies.filter((policy) => !policy.anonymous),
     own,
@@ -111,11 +111,11 @@ byId("free").onclick = async () => {
   const ticked = () => choices.filter(({ box }) => box.checked);
   byId("confirm").onchange = () => (byId("confirm").querySelector(".main").disabled = !ticked().length);
   byId("confirm").onchange();
-  // Not by `show`, which would keep the boxes of an earlier question.
+  // Avoid `show`, which would reuse the checkboxes of an earlier dialog.
   byId("confirm-text").replaceChildren(
     html(
       "div",
-      html("p", "This sets the usage of the ticked limits back to 0, in every region:"),
+      html("p", "This sets the usage of the selected limits back to 0, in every region:"),
       html("ul.rows", choices.map(resetRow)),
       cut.length > 0 && html("p", `Usage in ${list(cut)} is reset only when the connection is back. Regional limits and buckets there need another reset then.`),
       html("p", "The limits themselves do not change. You cannot undo this."),
@@ -134,8 +134,8 @@ byId("free").onclick = async () => {
     failure = sentence(error.message);
   }
   const text = [
-    freed.length > 0 && [html("b.ok", "Freed"), ` under ${list(freed)}.`],
-    failure !== undefined && [html("b.bad", freed.length ? " The rest is not freed. " : "Not freed. "), failure],
+    freed.length > 0 && [html("b.ok", "Reset"), ` ${list(freed)}.`],
+    failure !== undefined && [html("b.bad", freed.length ? " The remaining limits were not reset. " : "Reset failed. "), failure],
   ];
   caller.reset = { at: performance.now(), text };
   read(caller, request);
@@ -150,7 +150,7 @@ async function ownPolicies({ attributes }) {
   }
 }
 
-/** Each limit with a box. Those that are used up are ticked, unless other callers may share their counts. */
+/** Pairs each limit with a checkbox. Exhausted limits are preselected, unless other callers may share their counts. */
 function resetChoices(policies, own) {
   const limits = policies.flatMap((policy) => policy.limits).filter((limit) => limit.use);
   return limits.map((limit) => {
@@ -160,7 +160,7 @@ function resetChoices(policies, own) {
   });
 }
 
-/** What a reset does to one limit. */
+/** Renders one limit in the reset dialog. */
 function resetRow({ limit, isOwn, box }) {
   const { policy, use, capacity } = limit;
   const amounts = [
@@ -174,7 +174,7 @@ function resetRow({ limit, isOwn, box }) {
   return html("li", html("label.choice", box, text));
 }
 
-/** The policies that apply, each limit with its use. An unlimited limit has no use. */
+/** The policies that apply, with each limit's usage. Unlimited limits have none. */
 function policiesOf({ explanation, usage }) {
   return explanation
     .filter((policy) => !policy.failed.length)
@@ -215,13 +215,13 @@ function judge({ use, capacity }, cost) {
     return { why, wait: ((use.used + needed - capacity) * use.window_ms) / use.quota, when: "in about" };
   }
   if (use.allocation?.held === 0 && status.problems.some(({ kind }) => ["limits_closed", "recovering"].includes(kind)))
-    return { why: "refuses all requests in this region as a precaution (see the overview)" };
+    return { why: "denies all requests in this region as a precaution (see the overview)" };
   if (use.allocation && needed > use.remaining - use.allocation.stranded)
     return { why: `${left}, but in regions that cannot transfer them` };
   return { hasRoom: true, why: left };
 }
 
-/** Judges all limits. `denial` is the one that refuses for longest. */
+/** Evaluates all limits. `denial` is the one with the longest wait. */
 function judgeAll(policies, cost) {
   const all = policies.flatMap((policy) => policy.limits).map((limit) => ({ limit, ...judge(limit, cost) }));
   const wait = (verdict) => Math.min(verdict.wait ?? Infinity, Number.MAX_VALUE);
@@ -250,10 +250,10 @@ function draw() {
 }
 
 function verdict(policies) {
-  if (current?.error) return { state: "warn", title: "The look-up failed", text: sentence(current.error.message) };
+  if (current?.error) return { state: "warn", title: "Lookup failed", text: sentence(current.error.message) };
   if (!current?.answer) {
     const text =
-      "Enter the attributes of one of the caller's requests, with those that policies match. Leave the others empty.";
+      "Enter the attributes of one of the caller's requests, including any that policies match on. Leave the others empty.";
     return { title: "Look up a caller", text };
   }
   if (!policies.length) {
@@ -270,7 +270,7 @@ function verdict(policies) {
     const isBlocked = limit.capacity === 0;
     const next = isBlocked
       ? ` To admit it, change ${sourceOf(limit)}.`
-      : when && ` The next request passes ${when} ${duration(wait)}.`;
+      : when && ` The next request will be allowed ${when} ${duration(wait)}.`;
     return {
       state: "bad",
       isBlocked,
@@ -282,13 +282,13 @@ function verdict(policies) {
   const left = ({ limit }) => limit.use.remaining / limit.capacity;
   const [fullest] = all.filter(({ limit }) => limit.use && !limit.policy.shadow).sort((a, b) => left(a) - left(b));
   const text = fullest
-    ? ["Its fullest limit, ", limitName(fullest.limit), `, ${fullest.why}.`]
-    : "No limit can refuse it.";
+    ? ["Its most used limit, ", limitName(fullest.limit), `, ${fullest.why}.`]
+    : "No limit can deny it.";
   // A larger cost, or a forecast, may be denied although a unit is left.
   const denied = policies.flatMap((policy) => policy.recent).filter((check) => !check.allowed);
   const age = current.answer.now_ms - Math.max(0, ...denied.map((check) => check.at_ms));
   const lately = age < LATELY_MS && ` This node last denied it ${duration(age)} ago.`;
-  return { state: "ok", title: `${name} passes`, unsureTitle: `${name} may pass`, text: [text, lately] };
+  return { state: "ok", title: `${name} is allowed`, unsureTitle: `${name} may be allowed`, text: [text, lately] };
 }
 
 /** The attributes that the policies read, and that the operator has left out. */
@@ -299,10 +299,10 @@ function withAssumptions(lead, policies) {
   if (!lead.unsureTitle || !leftOut().length) return lead;
   const assumption = `This assumes requests without ${list(leftOut())}.`;
   const matched = current.answer.explanation.flatMap((policy) => policy.failed.map(({ attribute }) => attribute));
-  // Most other attributes are keys of other policies. They would make every look-up a warning.
+  // Most other attributes are keys of other policies. They would make every lookup a warning.
   if (!leftOut().some((name) => name === "tier" || matched.includes(name))) return { ...lead, text: [lead.text, " ", assumption] };
   const hasNames = policies.some(({ policy }) => status.listed.some((listed) => listed.policy === policy));
-  const action = html("b", "Enter what its requests have", hasNames && [", or ", link("#overview", "find it by name")], ".");
+  const action = html("b", "Enter the missing attributes", hasNames && [", or ", link("#overview", "find it by name")], ".");
   const text = [action, " ", assumption, html("br"), lead.text];
   return { ...lead, state: "warn", title: `${lead.unsureTitle}: attributes are missing`, text };
 }
@@ -337,7 +337,7 @@ function limitRow(limit) {
       const colour = regionColour(status.cluster, region);
       return { region, colour, age, amount: Math.max(0, used - refunded), isStale: age === null || age >= STALE_MS };
     });
-  // A bucket has one level. The counts of a global one's regions are those of a window, and do not add up to it.
+  // A bucket has a single level. Its per-region counts cover a window, and do not add up to that level.
   const isBucket = use.algorithm.endsWith("bucket");
   const isDivided = !isBucket && (use.used === 0 || parts.some((part) => part.amount > 0));
   const legend = parts.map(({ region, colour, amount, age, isStale }) =>
@@ -376,7 +376,7 @@ function limitRow(limit) {
     stale.length > 0 &&
       html(
         "p.small.note",
-        `No counts arrive from ${list(stale)}, so the real usage may be higher.`,
+        `No updates are arriving from ${list(stale)}, so the real usage may be higher.`,
         use.worst_over_admission > 0 &&
           ` All regions together may exceed the limit by up to ${number(use.worst_over_admission)}.`,
       ),
@@ -385,7 +385,7 @@ function limitRow(limit) {
 
 function periodOf({ calendar, use }) {
   if (use.algorithm === "concurrency") return "at a time";
-  return calendar ? `a ${calendar}` : period(use.window_ms);
+  return calendar ? `per ${calendar}` : period(use.window_ms);
 }
 
 function drawTry(policies) {
@@ -397,9 +397,9 @@ function drawTry(policies) {
   }
   const { all, denial } = judgeAll(policies, Number(text));
   const wait = denial?.when
-    ? ` It passes ${denial.when} ${duration(denial.wait)}.`
+    ? ` It will be allowed ${denial.when} ${duration(denial.wait)}.`
     : denial?.wait === Infinity && " Waiting does not help.";
-  show(byId("try-verdict"), denial ? [html("b.bad", "Would be denied."), wait] : html("b.ok", "Would pass."));
+  show(byId("try-verdict"), denial ? [html("b.bad", "Would be denied."), wait] : html("b.ok", "Would be allowed."));
   const row = ({ limit, hasRoom, why }) =>
     html(
       "li",
@@ -414,7 +414,7 @@ function denials(policies, now) {
   const denied = policies.flatMap(({ policy, recent }) =>
     recent.filter((check) => !check.allowed || check.shadow).map((check) => ({ ...check, policy })),
   );
-  if (!denied.length) return html("p.empty", "This node remembers no denial of this caller.");
+  if (!denied.length) return html("p.empty", "No recent denials for this caller on this node.");
   const row = ({ policy, limit, reason, shadow, at_ms, cost, times }) =>
     html(
       "li",

@@ -1,4 +1,4 @@
-// Builds elements, and writes numbers and times. Data only ever becomes text, never markup.
+// DOM and formatting helpers. Data is always inserted as text, never as markup.
 
 export const byId = (id) => document.getElementById(id);
 
@@ -37,7 +37,7 @@ export function show(parent, ...children) {
 
 const STATES = { ok: "Good", warn: "Warning", bad: "Bad", wait: "Waiting" };
 
-/** The sign of a state: ok, warn, bad or wait. */
+/** The icon for a state: ok, warn, bad or wait. */
 export const sign = (state, size = 16, place = {}) =>
   svg(
     "svg",
@@ -45,7 +45,7 @@ export const sign = (state, size = 16, place = {}) =>
     svg("use", { href: `#sign-${state}` }),
   );
 
-/** Shows the answer of a view: a sign, a heading and a line. A screen reader reads it when `state` changes. */
+/** Shows a view's summary: an icon, a heading and a description. A screen reader reads it when `state` changes. */
 export function showLead(parent, { state, title, text }) {
   if (parent.dataset.state !== state) byId("announcement").textContent = title;
   parent.dataset.state = state;
@@ -89,7 +89,7 @@ export function regionColour(cluster, region) {
   return `region-${(Math.max(0, names.indexOf(region)) % REGION_COLOURS) + 1}`;
 }
 
-/** A message of the node as a sentence. What it has in backticks becomes code. */
+/** Formats a node's message as a sentence, rendering backticks as code. */
 export function sentence(message) {
   // Names of nodes and settings keep their case.
   const text = message.replace(/^[a-z]+[ :,]/, (word) => word[0].toUpperCase() + word.slice(1));
@@ -112,9 +112,9 @@ const UNITS = [
   ["s", 1],
 ];
 
-const PERIODS = { 1000: "a second", 60000: "a minute", 3600000: "an hour", 86400000: "a day" };
+const PERIODS = { 1000: "per second", 60000: "per minute", 3600000: "per hour", 86400000: "per day" };
 
-/** A window after a quota: "a minute", "per 15 min". */
+/** A window after a quota: "per minute", "per 15 min". */
 export const period = (millis) => PERIODS[millis] ?? `per ${duration(millis)}`;
 
 /** A time in its two largest units: "2 h 5 min", "12 s", "0.3 s". */

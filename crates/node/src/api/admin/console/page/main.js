@@ -1,4 +1,4 @@
-// The frame of the console: views, theme, and a refresh every second.
+// The console shell: routing, theme and polling.
 
 import { publicRequest } from "./api.js";
 import { refreshCaller } from "./caller.js";
@@ -13,7 +13,7 @@ const REFRESH_MS = 1_000;
 /** Each view, and the function that reads its own data. No view waits for another one's request. */
 const VIEWS = { overview: refreshTop, named: refreshNamed, caller: refreshCaller, policies: refreshPolicies };
 
-/** The last answer of `/v1/status`, and the error of a later request. */
+/** The latest response from `/v1/status`, and the error of a later request. */
 let status, failure;
 /** The same for `/v1/cluster/status`. */
 let fleet, fleetFailure;
@@ -35,7 +35,7 @@ function draw() {
 }
 
 async function refresh() {
-  // A tab in the background costs the node nothing.
+  // Background tabs do not poll.
   if (!document.hidden) {
     refreshTraffic();
     try {

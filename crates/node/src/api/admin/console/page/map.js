@@ -1,5 +1,5 @@
-// The picture of the regions: this node's region, and its link to each other one.
-// It is drawn at the width there is, so that its text is never scaled.
+// The region map: the local region and its links to the others.
+// It is drawn at the available width, so that text is never scaled.
 
 import { count, duration, html, regionColour, sign, svg } from "./dom.js";
 
@@ -10,7 +10,7 @@ export const isPartitioned = (region) => region.state !== "connected";
 /** Whether a node's counts arrive: from itself, or through another node of its region. */
 export const isReached = (node) => node.state === "connected" || node.state === "indirect";
 
-/** Draws `cluster`. With too many regions, those that are cut off come first. */
+/** Draws `cluster`. With too many regions, partitioned ones come first. */
 export function regionMap(cluster, width) {
   const all = cluster.regions;
   const regions = all.length > MAX_REGIONS ? all.toSorted((a, b) => isPartitioned(b) - isPartitioned(a)).slice(0, MAX_REGIONS) : all;
@@ -39,7 +39,7 @@ export function regionMap(cluster, width) {
   ];
 }
 
-/** The own region on the left, and the others on the right. */
+/** The local region on the left, and the others on the right. */
 function fan(others, width) {
   const [boxWidth, step] = [148, others > 3 ? 76 : others > 2 ? 96 : 150];
   const height = BOX_HEIGHT + step * Math.max(0, others - 1);
@@ -59,7 +59,7 @@ function fan(others, width) {
   return { height, boxWidth, other, own: { x: others ? 0 : right / 2, y: height / 2 } };
 }
 
-/** For narrow screens: the own region on top, and the others below it. */
+/** For narrow screens: the local region on top, and the others below it. */
 function tree(others, width) {
   const [boxWidth, step] = [136, 80];
   const right = width - boxWidth;
@@ -72,7 +72,7 @@ function tree(others, width) {
 
 function linkText(region) {
   const age = region.staleness_ms === null ? null : duration(region.staleness_ms);
-  if (isPartitioned(region)) return ["cut off", age ? `for ${age}` : "no counts yet"];
+  if (isPartitioned(region)) return ["no link", age ? `for ${age}` : "no counts yet"];
   const trip = region.rtt_ms === null ? "connected" : `${region.rtt_ms || "< 1"} ms`;
   return [trip, age ? `counts ${age} old` : "no counts yet"];
 }
@@ -105,7 +105,7 @@ function box(cluster, region, { x, y }, width) {
     svg(
       "text",
       { class: up < all && !cut ? "warn" : "", x: 12, y: 45 },
-      cut ? "does not answer" : isOwn ? `here · ${nodes}` : nodes,
+      cut ? "unreachable" : isOwn ? `here · ${nodes}` : nodes,
     ),
   );
 }

@@ -1,4 +1,4 @@
-// A caller from a list or a search: its use in all regions, under its own quotas.
+// The detail view for a listed caller: its usage in all regions against its own quotas.
 
 import { operatorRequest, request } from "./api.js";
 import { offerCredit } from "./credit.js";
@@ -26,7 +26,7 @@ const RELATED_TIMEOUT_MS = 30_000;
 /** A caller is near its quota from this share on. */
 const NEAR = 0.8;
 
-/** The last answer of `/v1/status`. */
+/** The latest response from `/v1/status`. */
 let status;
 /** The caller in view: its `path`, the node's `answer` or an `error`, and when the next read is due. */
 let current;
@@ -43,7 +43,7 @@ export function nameOf({ labels, id }) {
   return values.map(([, value]) => value).join(", ") || `Unnamed ${id.slice(0, 8)}`;
 }
 
-/** The use that counts against the quota. Under a regional limit, it is that of the fullest region. */
+/** The usage that counts against the quota. Under a regional limit, it is that of the busiest region. */
 export const fullest = ({ used, share, quota }) => (share === null ? used : Math.min(used, Math.round(share * quota)));
 /** Rounded down, so that only a limit that is used up has 100 %. */
 export const shareText = ({ share }) => `${share < 0.01 ? "< 1" : number(Math.floor(100 * share + 1e-9))}\u00a0%`;
@@ -118,16 +118,16 @@ function draw() {
 
 function verdict(limits) {
   const { answer, error } = current;
-  if (error) return { state: "warn", title: "The look-up failed", text: sentence(error.message) };
-  if (!answer) return { state: "wait", title: "Reading the caller…", text: "" };
+  if (error) return { state: "warn", title: "Lookup failed", text: sentence(error.message) };
+  if (!answer) return { state: "wait", title: "Loading the caller…", text: "" };
   const { state, title, text } = judge(limits);
   const missing = answer.missing_regions;
-  const lacks = missing.length > 0 && [" ", html("b.warn", `No answer from ${list(missing)}.`), " Its use and denials may be higher."];
+  const lacks = missing.length > 0 && [" ", html("b.warn", `No response from ${list(missing)}.`), " Its usage and denials may be higher."];
   const name = shorten(nameOf(answer));
   return { state: lacks && state === "ok" ? "warn" : state, title: `${name} ${title}`, text: [text, lacks, current.warnings?.map((warning) => [" ", html("b.warn", sentence(warning))])] };
 }
 
-/** The gravest fact about a caller. */
+/** Returns the caller's most severe status. */
 function judge(limits) {
   const enforced = limits.filter((limit) => !limit.shadow);
   const [full] = enforced.filter(({ share }) => share !== null).sort((a, b) => b.share - a.share);
@@ -140,11 +140,11 @@ function judge(limits) {
   }
   if (denying) return { state: "warn", title: "was denied recently", text: about(denying, [" has", denialsText(denying)]) };
   if (!current.answer.labels && limits.every(({ used }) => used === 0)) {
-    return { state: "warn", title: "has no counts", text: "Its name has expired with them, so its own quotas are unknown." };
+    return { state: "warn", title: "has no usage", text: "Its labels have expired, so its quotas are unknown." };
   }
-  if (!full) return { state: "ok", title: "passes", text: "None of these limits can deny it." };
-  const text = about(full, ` is its fullest, with ${number(full.quota - fullest(full))} of ${number(full.quota)} left.`);
-  return full.share >= NEAR ? { state: "warn", title: "is near its quota", text } : { state: "ok", title: "passes", text };
+  if (!full) return { state: "ok", title: "is allowed", text: "None of these limits can deny it." };
+  const text = about(full, ` is closest to its quota, with ${number(full.quota - fullest(full))} of ${number(full.quota)} left.`);
+  return full.share >= NEAR ? { state: "warn", title: "is near its quota", text } : { state: "ok", title: "is allowed", text };
 }
 
 function denialsText({ denied, regions }) {
@@ -170,7 +170,7 @@ function limitRow(limit) {
   const amounts = [
     html("b", number(fullest(limit))),
     quota === null ? ", unlimited" : ` of ${isBucket ? "a burst of " : ""}${number(quota)}`,
-    isRegional && " in the fullest region",
+    isRegional && " in the busiest region",
     share >= 1 && [", ", html("b.bad", "used up")],
   ];
   const resets = `${algorithm === "fixed-window" ? "resets" : "back to 0"} in ${duration(limit.reset_after_ms)}`;
@@ -195,6 +195,6 @@ function identitySection({ labels: attributes, id }) {
     html("header", html("h2", "Caller"), html("span.small", "as of its last request")),
     html("dl.pairs", Object.entries(attributes ?? {}).map(pair), pair(["id", html("code", id)])),
     html("p.small.note", "Other policies are listed if they show or count by these attributes. They refresh every minute."),
-    html("p.small.note", "To free this caller or to try a request, ", link("#caller", "look it up by its attributes"), "."),
+    html("p.small.note", "To reset this caller or to try a request, ", link("#caller", "look it up by its attributes"), "."),
   );
 }

@@ -1,4 +1,4 @@
-// The overview: whether all is well, the top callers, the regions and their traffic.
+// The overview: cluster health, top callers, regions and traffic.
 
 import { byId, count, duration, html, list, number, sentence, show, showLead, sign } from "./dom.js";
 import { regionMap } from "./map.js";
@@ -14,9 +14,9 @@ const PROBLEMS = {
   store: {
     state: "bad",
     title: "The store is failing",
-    effect: "Policies decide by `on_store_failure` meanwhile",
+    effect: "Policies fall back to `on_store_failure` until it recovers",
   },
-  mismatch: { state: "bad", title: "Settings of nodes do not fit", effect: "Limits are counted wrongly meanwhile" },
+  mismatch: { state: "bad", title: "Node settings do not match", effect: "Usage is miscounted until this is fixed" },
   duplicate_name: {
     state: "bad",
     title: "Two nodes have the same name",
@@ -40,36 +40,36 @@ const PROBLEMS = {
   quarantine: {
     state: "warn",
     title: "A node is in quarantine",
-    effect: "Its counts are ignored meanwhile",
+    effect: "Its counts are being ignored",
   },
   rejected_file: {
     state: "warn",
     title: "A file was rejected",
-    effect: "The node goes on with the last valid one",
+    effect: "The node keeps using the last valid one",
   },
   certificate: {
     state: "bad",
     title: "A node's certificate has expired",
-    effect: "Other nodes refuse it, so it gets no counts and sends none",
+    effect: "Other nodes reject it, so it cannot replicate",
   },
   policy_source: {
     state: "warn",
-    title: "The source of policies needs attention",
-    effect: "The last good policies stay in force",
+    title: "The policy source needs attention",
+    effect: "The last good policies remain active",
   },
   rolled_back: {
     state: "warn",
     title: "New policies were rolled back",
-    effect: "The old ones hold for all callers again",
+    effect: "The previous policies apply to all callers again",
   },
   webhooks: {
     state: "warn",
     title: "Webhooks need attention",
-    effect: "Some deliveries are late, or wait for you",
+    effect: "Some deliveries are delayed or need manual action",
   },
   events: {
     state: "warn",
-    title: "Events are not delivered",
+    title: "Events are not being delivered",
     effect: "Callers reach their `notify` thresholds without a warning",
   },
   policy_drift: {
@@ -80,7 +80,7 @@ const PROBLEMS = {
   unreachable_node: {
     state: "warn",
     title: "A node is unreachable",
-    effect: "Other nodes of its region still answer",
+    effect: "Other nodes in its region are still responding",
   },
   recovering: {
     state: "wait",
@@ -140,7 +140,7 @@ function verdict(status, fleet, problems, failure) {
     const age = status && ` The figures below are ${duration(performance.now() - status.readAt)} old.`;
     return {
       state: "bad",
-      title: "The console has lost its node",
+      title: "Lost connection to the node",
       text: [sentence(failure.message), " This page keeps trying.", age],
     };
   }

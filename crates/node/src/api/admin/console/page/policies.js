@@ -1,4 +1,4 @@
-// The policies in force, in words.
+// A readable summary of the active policies.
 
 import { operatorRequest } from "./api.js";
 import { byId, count, html, sentence, show, showLead } from "./dom.js";
@@ -6,7 +6,7 @@ import { byId, count, html, sentence, show, showLead } from "./dom.js";
 /** The hash of the policies that were last requested. */
 let requested;
 
-// The view tries again when it is opened again.
+// Refetch whenever the view is reopened.
 addEventListener("hashchange", () => (requested = undefined), { capture: true });
 
 /** Reads the policies when the view is opened, and when they have changed. `main.js` calls it every second. */
@@ -15,8 +15,8 @@ export async function refreshPolicies({ cluster }) {
   requested = cluster.policy_hash;
   try {
     const { hash, policies } = await operatorRequest("v1/policies/in-force");
-    const text = [`Node ${cluster.node} decides by these. Their hash is `, html("code", hash), "."];
-    showLead(byId("policies-lead"), { title: "Policies in force", text: policies.length ? text : "There are none." });
+    const text = [`Node ${cluster.node} is enforcing these policies. Their hash is `, html("code", hash), "."];
+    showLead(byId("policies-lead"), { title: "Active policies", text: policies.length ? text : "There are none." });
     show(byId("in-force"), policies.map(policySection));
   } catch (error) {
     showLead(byId("policies-lead"), { state: "warn", title: "The policies cannot be read", text: sentence(error.message) });

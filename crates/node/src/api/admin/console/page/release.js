@@ -1,4 +1,4 @@
-// Where the policies come from, and their canary: the old and the new ones side by side.
+// The policy source and canary, comparing the old and new policies.
 
 import { bar, count, duration, html, number, percent, sentence, sign } from "./dom.js";
 
@@ -9,11 +9,11 @@ export function releaseSection({ source, source_up, current, canary }) {
   const row = (state, ...text) => html("li", sign(state), html("p", text));
   const isCompared = canary?.counts.requests > 0 && canary.state !== "promoted";
   return [
-    html("header", html("h2", "Source of the policies"), html("span.small", "on this node")),
+    html("header", html("h2", "Policy source"), html("span.small", "on this node")),
     html(
       "ul.signs",
-      row(source_up ? "ok" : "warn", html("code", source), !source_up && " does not answer"),
-      row("ok", "In force: ", version(current)),
+      row(source_up ? "ok" : "warn", html("code", source), !source_up && " is unreachable"),
+      row("ok", "Active: ", version(current)),
       canary && row(SIGNS[canary.state], html("b", "Canary. "), sentence(canary.summary)),
     ),
     canary && html("pre.changes", canary.changes.join("\n")),

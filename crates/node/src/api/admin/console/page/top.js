@@ -1,4 +1,4 @@
-// The top callers of all regions, by denials, by share and by use, their bans, and the search by name.
+// Top callers across regions by denials, quota share and usage, plus bans and search.
 
 import { getToken, request, takeToken } from "./api.js";
 import { bar, byId, count, duration, html, link, list, number, sentence, show } from "./dom.js";
@@ -13,7 +13,7 @@ const MAX_ROWS = 7;
 /** The node searches twice, for up to 15 s each. */
 const SEARCH_TIMEOUT_MS = 32_000;
 
-/** The last answer of `/v1/status`. */
+/** The latest response from `/v1/status`. */
 let status;
 /** By path: the `answer` of `/v1/top` or an `error`, and the time `at` which it arrived. */
 const results = new Map();
@@ -27,13 +27,13 @@ const limitName = ({ policy, limit }) => `${limit} of ${policy}`;
 const pathOf = ({ policy, limit }, by) => `v1/top?${new URLSearchParams({ policy, limit, by, count: MAX_ROWS })}`;
 const resultOf = (limit, by) => results.get(pathOf(limit, by));
 
-/** The limit of the lists by share and by use. By default, it is the enforced one with the longest window. */
+/** The limit shown in the share and usage lists. By default, it is the enforced one with the longest window. */
 function chosenLimit() {
   const [longest] = status.listed.toSorted((a, b) => a.shadow - b.shadow || b.window_ms - a.window_ms);
   return status.listed.find((limit) => limitName(limit) === choice) ?? longest;
 }
 
-/** The limits whose denials are read next. Half are those that refuse most now, and the others take turns. */
+/** The limits whose denials are read next. Half are those with the most recent denials; the rest rotate. */
 function denyingLimits() {
   const all = status.listed.map((limit) => ({ ...limit, ...denialsOf(limit), at: resultOf(limit, "denied")?.at ?? 0 }));
   all.sort((a, b) => b.recent - a.recent || b.total - a.total);
@@ -111,14 +111,14 @@ function notice() {
   if (!status.listed.length) {
     return [
       html("b", "To list who is denied, who is near the quota and who uses most,"),
-      sentence(' add `labels` to a policy. It has the attributes that name a caller, such as `labels = ["customer", "tier"]`'),
+      sentence(' add `labels` to a policy. It lists the attributes that name a caller, such as `labels = ["customer", "tier"]`'),
     ];
   }
-  if (!denial) return !results.size && "Reading the callers…";
+  if (!denial) return !results.size && "Loading the callers…";
   if (denial.error.status === 403) return [html("b", "Only operators can list callers. "), sentence(denial.error.message)];
   return [
-    denial.token ? html("b.bad", "The node has rejected this token.") : html("b", "Enter the admin token to list and find callers."),
-    sentence(" It is in the file of `listen.admin_token_file`. This page keeps it until you reload"),
+    denial.token ? html("b.bad", "The node rejected this token.") : html("b", "Enter the admin token to list and find callers."),
+    sentence(" Find it in the file set by `listen.admin_token_file`. This page keeps it until you reload"),
   ];
 }
 
@@ -127,7 +127,7 @@ function byDenials() {
   const read = all.filter(({ at }) => at);
   const callers = read.flatMap(({ limit, answer }) => answer?.callers.map((caller, place) => ({ caller, limit, place })) ?? []);
   const byCount = (a, b) => b.caller.denied - a.caller.denied;
-  // The first caller of each limit comes before any second one. So a flood under one limit hides no other limit.
+  // Interleave the limits, so that a flood under one cannot hide the others.
   const shown = callers.sort((a, b) => a.place - b.place || byCount(a, b)).slice(0, MAX_ROWS);
   const row = ({ caller, limit }) => {
     const regions = Object.keys(caller.regions).filter((region) => caller.regions[region].denied > 0);
@@ -138,8 +138,8 @@ function byDenials() {
   const unread = all.length - read.length;
   return [
     html("header", html("h2", "Denied"), html("span.small", "requests, last 10 to 15 min")),
-    callerList(read, shown.sort(byCount).map(row), "No caller with a name was denied."),
-    unread > 0 && read.length > 0 && html("p.small.note", `Reading ${count(unread, "more limit")}…`),
+    callerList(read, shown.sort(byCount).map(row), "No named caller was denied."),
+    unread > 0 && read.length > 0 && html("p.small.note", `Loading ${count(unread, "more limit")}…`),
   ];
 }
 
@@ -152,7 +152,7 @@ function byBans() {
   );
   return [
     html("header", html("h2", "Banned"), html("span.small", "time left")),
-    callerList(read, rows, "No caller with a name is banned."),
+    callerList(read, rows, "No named caller is banned."),
     read.some(({ answer }) => answer?.callers.length === MAX_ROWS) && html("p.small.note", "List more:", html("code.command", "tidegate top --by banned --count 100")),
   ];
 }
@@ -179,12 +179,12 @@ function byUse(limit) {
     const where = html("span.small", regions.length > 0 && `in ${regions.join(", ")}`);
     return callerRow(limit.policy, caller, html("b", number(caller.used)), where, html("span.small", quota));
   };
-  const command = ["tidegate export", `--policy ${limit.policy}`, `--limit ${limit.limit}`, "--out use.csv"];
+  const command = ["tidegate export", `--policy ${limit.policy}`, `--limit ${limit.limit}`, "--out usage.csv"];
   const hint = html("code.command", command.map((part, place) => [place > 0 && " ", html("span", part)]));
   return [
     html("header", html("h2", "Most used"), html("span.small", limit.limit)),
     callerList(result ? [result] : [], result?.answer?.callers.map(row) ?? [], "No caller has used this limit."),
-    limit.algorithm !== "concurrency" && html("p.small.note", "Export the use of all callers:", hint),
+    limit.algorithm !== "concurrency" && html("p.small.note", "Export the usage of all callers:", hint),
   ];
 }
 
@@ -196,20 +196,20 @@ function callerRow(policy, caller, ...cells) {
 
 /** The rows that come from these results, and what they lack. */
 function callerList(from, rows, emptyText) {
-  if (!from.length) return html("p.empty", "Reading…");
+  if (!from.length) return html("p.empty", "Loading…");
   const error = from.find((result) => result.error)?.error;
   const missing = [...new Set(from.flatMap(({ answer }) => answer?.missing_regions ?? []))];
   const isEstimate = !missing.length && from.some(({ answer }) => answer?.estimate);
   return [
     rows.length ? html("ul.callers", rows) : !error && html("p.empty", emptyText),
-    error && html("p.small.note", html("b.warn", "A query has failed. "), sentence(error.message)),
+    error && html("p.small.note", html("b.warn", "A query failed. "), sentence(error.message)),
     missingNote(missing),
     isEstimate && html("p.small.note", "An estimate: a caller may be missing."),
   ];
 }
 
 const missingNote = (regions) =>
-  regions.length > 0 && html("p.small.note", html("b.warn", `No answer from ${list(regions)}.`), " Callers there may be missing.");
+  regions.length > 0 && html("p.small.note", html("b.warn", `No response from ${list(regions)}.`), " Callers there may be missing.");
 
 byId("name").oninput = () => show(byId("found"));
 byId("search").onsubmit = async (event) => {
@@ -226,7 +226,7 @@ byId("search").onsubmit = async (event) => {
     show(byId("found"), !opens && foundCallers(found));
     if (opens) location.hash = callerUrl(found.callers[0].policy, found.callers[0].id);
   } catch (error) {
-    show(byId("found"), html("p", html("b.warn", "The search has failed. "), sentence(error.message)));
+    show(byId("found"), html("p", html("b.warn", "The search failed. "), sentence(error.message)));
   }
   button.disabled = false;
 };

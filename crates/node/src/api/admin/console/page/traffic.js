@@ -1,4 +1,4 @@
-// The requests of all nodes: rates by region and by policy, and how full the limits are.
+// Cluster traffic: request rates by region and policy, and limit utilization.
 
 import { publicRequest } from "./api.js";
 import { bar, byId, html, key, list, number, percent, regionColour, sentence, show, svg } from "./dom.js";
@@ -7,20 +7,20 @@ import { bar, byId, html, key, list, number, percent, regionColour, sentence, sh
 const HISTORY_MS = 120_000;
 /** The shortest time that the charts span, while the page is new. */
 const MIN_CHART_MS = 15_000;
-/** Rates are means over this time. */
+/** Rates are averaged over this time. */
 const RATE_MS = 5_000;
 /** The time that "nearly used up" describes. */
 const NEAR_MS = 60_000;
 const MAX_POLICY_ROWS = 12;
 const MAX_LIMIT_ROWS = 6;
 
-/** The answers of the last `HISTORY_MS`, the oldest first. Each has its `nodes` by region, name and boot. */
+/** The responses from the last `HISTORY_MS`, the oldest first. Each has its `nodes` by region, name and boot. */
 let history = [];
 /** The error of the last request. */
 let failure;
 let isReading = false;
 
-/** Adds an answer of `/v1/traffic` to the history. */
+/** Adds a response from `/v1/traffic` to the history. */
 export async function refreshTraffic() {
   if (isReading) return;
   isReading = true;
@@ -55,7 +55,7 @@ const ofRegion = (region) => (node) => (node.region === region ? node.requests :
 const ofPolicy = (policy) => (node) => node.policies.get(policy)?.requests;
 const ofLimit = (policy, limit) => (node) => node.policies.get(policy)?.limits.find(({ name }) => name === limit);
 
-/** The growth a second of the counters that `pick` selects, summed over nodes. `undefined` before two samples. */
+/** The per-second rate of the counters that `pick` selects, summed over nodes. `undefined` before two samples. */
 function rate(pick, span = RATE_MS, end = history.at(-1)) {
   const earlier = history.filter((sample) => sample.at < end.at && end.at - sample.at <= span);
   let sums;
@@ -71,7 +71,7 @@ function rate(pick, span = RATE_MS, end = history.at(-1)) {
   return sums;
 }
 
-/** What a limit refuses: `recent` a second in the last minute, and `total` since the nodes have started. */
+/** A limit's denials: `recent` per second over the last minute, and `total` since the nodes have started. */
 export function denialsOf({ policy, limit }) {
   const pick = ofLimit(policy, limit);
   const total = newestNodes().reduce((sum, node) => sum + (pick(node)?.exceeded ?? 0), 0);
@@ -91,9 +91,9 @@ export function trafficFacts() {
     .filter(({ denied }) => denied > 0)
     .sort((a, b) => share(b) - share(a));
   return [
-    [`Allowed ${where}`, now ? number(now.allowed) : "–", "a second"],
-    [`Denied ${where}`, now ? number(now.denied) : "–", now?.denied ? `a second, ${deniedText(now)}` : "a second"],
-    ["Region that refuses most", worst?.region ?? (now ? "none" : "–"), worst ? `refuses ${deniedText(worst)}` : ""],
+    [`Allowed ${where}`, now ? number(now.allowed) : "–", "per second"],
+    [`Denied ${where}`, now ? number(now.denied) : "–", now?.denied ? `per second, ${deniedText(now)}` : "per second"],
+    ["Highest denial rate", worst?.region ?? (now ? "none" : "–"), worst ? `denies ${deniedText(worst)}` : ""],
   ];
 }
 
@@ -109,7 +109,7 @@ function regionTraffic(cluster) {
   const { missing } = history.at(-1);
   const rows = [...regions(), ...missing].sort().map((region) => ({
     label: [key(regionColour(cluster, region)), html("b", region)],
-    note: missing.includes(region) && html("b.bad", "does not answer"),
+    note: missing.includes(region) && html("b.bad", "unreachable"),
     pick: ofRegion(region),
   }));
   return trafficTable("region-traffic", "Region", rows, { sharesScale: true });
@@ -127,8 +127,8 @@ function policies() {
 
 function policyTraffic() {
   const all = policies();
-  if (!all.length) return html("p.empty", "No policy is in force, so the nodes admit every request.");
-  // Rows by name do not jump.
+  if (!all.length) return html("p.empty", "No policies are active, so every request is allowed.");
+  // Sort by name to keep rows from jumping around.
   const shown = all.slice(0, MAX_POLICY_ROWS).sort((a, b) => a.name.localeCompare(b.name));
   const row = ({ name, shadow }) => ({ label: html("b", name), note: shadow && "shadow mode", pick: ofPolicy(name) });
   const more = all.length - shown.length;
@@ -136,7 +136,7 @@ function policyTraffic() {
     trafficTable("policy-traffic", "Policy", shown.map(row)),
     html(
       "p.small.note",
-      `Means over ${RATE_MS / 1000} s. Denied counts all limits of the policy. Each chart has its own scale.`,
+      `Averaged over ${RATE_MS / 1000} s. Denied counts all limits of the policy. Each chart has its own scale.`,
       more > 0 && ` ${number(more)} more with fewer requests are not shown.`,
     ),
   ];
@@ -144,7 +144,7 @@ function policyTraffic() {
 
 /** A table for the element `id`, with a chart and two rates in each row. */
 function trafficTable(id, title, rows, { sharesScale } = {}) {
-  // The first drawing has no table to measure, and no rates to draw.
+  // On the first render, there is no table to measure and no data to draw.
   const width = Math.max(40, byId(id).querySelector("th:nth-child(2)")?.clientWidth ?? 0);
   const series = rows.map(({ pick }) => pointsOf(pick));
   const highest = (points) => Math.max(1, ...points.map((point) => point.allowed + point.denied));

@@ -1,4 +1,4 @@
-// The queues of webhooks, which all nodes of a region share.
+// Webhook queues, shared by all nodes in a region.
 
 import { duration, html, number, percent, sentence, sign } from "./dom.js";
 
@@ -9,7 +9,7 @@ export function webhooksSection(senders) {
   const row = ({ sender, queue, fullness }) =>
     html(
       "tr",
-      html("td", html("b", sender), html("div.small", queue ? `${percent(fullness, 1)} full` : "Redis does not answer")),
+      html("td", html("b", sender), html("div.small", queue ? `${percent(fullness, 1)} full` : "Redis is unreachable")),
       html("td.number", queue ? number(queue.waiting) : "–"),
       html("td.number", queue?.waiting ? duration(queue.oldest_ms) : "–"),
       html("td.number", queue ? number(queue.failed) : "–"),
