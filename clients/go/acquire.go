@@ -8,9 +8,9 @@ import (
 )
 
 const (
-	backoffMin = 10 * time.Millisecond
-	backoffMax = time.Second
-	jitterMax  = 250 * time.Millisecond
+	minBackoff = 10 * time.Millisecond
+	maxBackoff = time.Second
+	maxJitter  = 250 * time.Millisecond
 )
 
 // Acquire blocks until the request is allowed, including any shaper delay, or until ctx is done.
@@ -19,7 +19,7 @@ const (
 // If ctx is done, the error wraps ctx.Err() and the last denial, if any.
 func (c *Client) Acquire(ctx context.Context, request Request) (Result, error) {
 	var denied *DeniedError
-	for backoff := backoffMin; ; backoff = min(2*backoff, backoffMax) {
+	for backoff := minBackoff; ; backoff = min(2*backoff, maxBackoff) {
 		result, err := c.Check(ctx, request)
 		if err != nil && denied != nil {
 			return denied.Result, fmt.Errorf("%w: %w", denied, err)
@@ -40,7 +40,7 @@ func (c *Client) Acquire(ctx context.Context, request Request) (Result, error) {
 			pause = max(pause, d.RetryAfter.Duration())
 			hopeless = d.Reason == "cost_exceeds_limit" || d.Reason == "blocked"
 		}
-		jitter := min(pause/4, jitterMax)
+		jitter := min(pause/4, maxJitter)
 		if deadline, ok := ctx.Deadline(); ok {
 			// Half of the spare time is left for the check itself.
 			jitter = min(jitter, (time.Until(deadline)-pause)/2)
@@ -48,6 +48,6 @@ func (c *Client) Acquire(ctx context.Context, request Request) (Result, error) {
 		if hopeless || jitter < 0 {
 			return result, denied
 		}
-		_ = sleep(ctx, pause+rand.N(jitter+1)) // The next check returns the error of ctx.
+		_ = sleep(ctx, pause+rand.N(jitter+1)) // The next check returns ctx.Err().
 	}
 }

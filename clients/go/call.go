@@ -13,10 +13,10 @@ import (
 )
 
 const (
-	bodyBytesMax  = 16 << 10
-	batchBytesMax = 1 << 20
+	maxBodyBytes  = 16 << 10
+	maxBatchBytes = 1 << 20
 	// minCallTimeout is the minimum timeout for calls other than checks.
-	patience = time.Second
+	minCallTimeout = time.Second
 )
 
 // A call is one HTTP request to a node: a POST if it has a body, otherwise a GET.
@@ -26,16 +26,16 @@ type call struct {
 	// checks is the number of checks in the call. If it is zero, nodes marked down are tried as a last resort.
 	checks int
 	// minTimeout extends the client's timeout for this call.
-	patience time.Duration
+	minTimeout time.Duration
 	// first is the node to try first. Nil means round robin.
 	first *node
 	// read parses the response. It returns false for anything unexpected, such as a proxy's error page.
-	read func(answer) bool
+	read func(rawResponse) bool
 	// abandoned, if non-nil, receives a response that arrives after the caller has stopped waiting.
-	abandoned func(answer)
+	abandoned func(rawResponse)
 }
 
-type answer struct {
+type rawResponse struct {
 	status int
 	header http.Header
 	body   []byte
@@ -43,15 +43,15 @@ type answer struct {
 }
 
 // newCall validates and encodes a body, so that invalid input is not mistaken for a node failure.
-func newCall(path, key string, body any, bytesMax int) (call, error) {
+func newCall(path, key string, body any, maxBytes int) (call, error) {
 	if request, ok := body.(interface{ validate() error }); ok {
 		if err := request.validate(); err != nil {
 			return call{}, err
 		}
 	}
 	encoded, _ := json.Marshal(body) // Strings and whole numbers cannot fail.
-	if len(encoded) > bytesMax {
-		return call{}, fmt.Errorf("%w: it may have %d KiB", errTooLong, bytesMax>>10)
+	if len(encoded) > maxBytes {
+		return call{}, fmt.Errorf("%w: the maximum is %d KiB", errTooLong, maxBytes>>10)
 	}
 	if len(key) > 255 || !printable(key) {
 		return call{}, fmt.Errorf("%w: IdempotencyKey may have up to 255 printable ASCII characters", ErrInvalid)
@@ -78,16 +78,16 @@ func (r Request) encodable() Request {
 }
 
 // decode unmarshals a 200 response into value and reports whether it succeeded.
-func (a answer) decode(value any) bool {
+func (a rawResponse) decode(value any) bool {
 	return a.status == http.StatusOK && json.Unmarshal(a.body, value) == nil
 }
 
 // failure converts an unexpected response to an error.
-func (a answer) failure() error {
+func (a rawResponse) failure() error {
 	problem := &NodeError{}
 	isProblem := strings.HasPrefix(a.header.Get("Content-Type"), problemType)
 	if !isProblem || json.Unmarshal(a.body, problem) != nil || problem.Detail == "" {
-		return fmt.Errorf("%w: %s is no node, or has answered wrongly: %d %.120q", ErrUnavailable, a.node.name, a.status, a.body)
+		return fmt.Errorf("%w: unexpected response from %s: %d %.120q", ErrUnavailable, a.node.name, a.status, a.body)
 	}
 	problem.Status = a.status
 	switch a.status {
@@ -107,7 +107,7 @@ func (c *Client) send(ctx context.Context, call call) error {
 	}
 
 	var failure error
-	for candidates := c.inTurn(call); len(candidates) > 0; {
+	for candidates := c.failoverOrder(call); len(candidates) > 0; {
 		// Choose afresh each time, because a node may have recovered while the call was queued for another.
 		next := max(0, slices.IndexFunc(candidates, (*node).isUp))
 		n := candidates[next]
@@ -138,8 +138,8 @@ func (c *Client) send(ctx context.Context, call call) error {
 	return failure
 }
 
-// inTurn returns all nodes, starting with the one that the call should try first.
-func (c *Client) inTurn(call call) []*node {
+// failoverOrder returns all nodes, starting with the one that the call should try first.
+func (c *Client) failoverOrder(call call) []*node {
 	first := slices.Index(c.nodes, call.first)
 	if first < 0 {
 		first = int(c.turn.Add(1) % uint32(len(c.nodes)))

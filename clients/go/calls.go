@@ -10,7 +10,7 @@ import (
 )
 
 // minResetTimeout allows for the second that a node takes to lift a ban.
-const resetPatience = 3 * time.Second
+const minResetTimeout = 3 * time.Second
 
 // Batch checks 1 to 1,000 requests in one call and returns their decisions in order. It never fails open. The whole
 // batch is rejected if any request is invalid or has an idempotency key.
@@ -18,14 +18,14 @@ func (c *Client) Batch(ctx context.Context, requests []Request) ([]Decision, err
 	checks := make([]Request, len(requests))
 	for i, request := range requests {
 		if request.IdempotencyKey != "" {
-			return nil, fmt.Errorf("%w: a batch takes no IdempotencyKey: use Check", ErrInvalid)
+			return nil, fmt.Errorf("%w: Batch does not support IdempotencyKey: use Check", ErrInvalid)
 		}
 		if err := request.validate(); err != nil {
 			return nil, err
 		}
 		checks[i] = request.encodable()
 	}
-	call, err := newCall("/v1/check/batch", "", map[string]any{"checks": checks}, batchBytesMax)
+	call, err := newCall("/v1/check/batch", "", map[string]any{"checks": checks}, maxBatchBytes)
 	if err != nil {
 		return nil, err
 	}
@@ -41,7 +41,7 @@ func (c *Client) Usage(ctx context.Context, attributes Attributes) (Usage, error
 		values.Set(name, value)
 	}
 	path := "/v1/usage?" + values.Encode()
-	if len(path) > 3*bodyBytesMax { // Percent-encoding may triple the attributes of a valid check.
+	if len(path) > 3*maxBodyBytes { // Percent-encoding may triple the attributes of a valid check.
 		return Usage{}, errTooLong
 	}
 	return query(ctx, c, call{path: path}, func(u Usage) bool { return u.Policies != nil })
@@ -50,7 +50,7 @@ func (c *Client) Usage(ctx context.Context, attributes Attributes) (Usage, error
 // Report records usage after the fact, even if it exceeds the limit. The decision shows whether any quota remains. It
 // requires [WithToken]. Set the cost to 0 if a check has already counted the request.
 func (c *Client) Report(ctx context.Context, request Request) (Decision, error) {
-	call, err := newCall("/v1/report", request.IdempotencyKey, request.encodable(), bodyBytesMax)
+	call, err := newCall("/v1/report", request.IdempotencyKey, request.encodable(), maxBodyBytes)
 	if err != nil {
 		return Decision{}, err
 	}
@@ -64,16 +64,16 @@ func (c *Client) Reset(ctx context.Context, attributes Attributes, limit, policy
 		Request
 		Limit  string `json:"limit"`
 		Policy string `json:"policy,omitempty"`
-	}{Request{Attributes: attributes}.encodable(), limit, policy}, bodyBytesMax)
+	}{Request{Attributes: attributes}.encodable(), limit, policy}, maxBodyBytes)
 	if err != nil {
 		return err
 	}
-	call.patience = resetPatience
+	call.minTimeout = minResetTimeout
 	type reset struct{ Limit string }
 	_, err = query(ctx, c, call, func(r reset) bool { return r.Limit != "" })
 	var problem *NodeError
 	if errors.As(err, &problem) && problem.Status == http.StatusNotFound {
-		return fmt.Errorf("%w: %w", ErrInvalid, problem) // No limit has this name, and identifies this caller.
+		return fmt.Errorf("%w: %w", ErrInvalid, problem) // No limit with this name applies to the caller.
 	}
 	return err
 }
@@ -81,8 +81,8 @@ func (c *Client) Reset(ctx context.Context, attributes Attributes, limit, policy
 // query sends a call other than a check, and returns the decoded response if it satisfies valid.
 func query[T any](ctx context.Context, c *Client, call call, valid func(T) bool) (T, error) {
 	var body, none T
-	call.patience = max(call.patience, patience)
-	call.read = func(a answer) bool { return a.decode(&body) && valid(body) }
+	call.minTimeout = max(call.minTimeout, minCallTimeout)
+	call.read = func(a rawResponse) bool { return a.decode(&body) && valid(body) }
 	if err := c.send(ctx, call); err != nil {
 		return none, err
 	}

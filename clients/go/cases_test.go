@@ -81,7 +81,7 @@ func (s step) run(t *testing.T, c *Client, got map[string]any) error {
 		list, _ := got[key].([]any)
 		got[key] = append(list, value)
 	}
-	noteLimits := func(limits []LimitState) {
+	recordLimits := func(limits []LimitState) {
 		if got["used"] == nil {
 			got["used"], got["remaining"] = Costs{}, Costs{}
 		}
@@ -89,10 +89,10 @@ func (s step) run(t *testing.T, c *Client, got map[string]any) error {
 			got["used"].(Costs)[limit.Name], got["remaining"].(Costs)[limit.Name] = limit.Used, limit.Remaining
 		}
 	}
-	note := func(result Result, err error) error {
+	record := func(result Result, err error) error {
 		got["outcome"], got["allowed"] = result.Outcome, result.Allowed
 		if result.Decision != nil {
-			noteLimits(result.Decision.Limits)
+			recordLimits(result.Decision.Limits)
 		}
 		return err
 	}
@@ -102,11 +102,11 @@ func (s step) run(t *testing.T, c *Client, got map[string]any) error {
 		for range s.Release {
 			result.Release()
 		}
-		return note(result, err)
+		return record(result, err)
 	case "acquire":
 		ctx, cancel := context.WithTimeout(background, s.Timeout.Duration())
 		defer cancel()
-		return note(c.Acquire(ctx, s.request()))
+		return record(c.Acquire(ctx, s.request()))
 	case "concurrent":
 		for _, result := range checkAll(c, checks) {
 			add("outcomes", result.Outcome)
@@ -126,12 +126,12 @@ func (s step) run(t *testing.T, c *Client, got map[string]any) error {
 	case "usage":
 		usage, err := c.Usage(background, s.Attributes)
 		for _, policy := range usage.Policies {
-			noteLimits(policy.Limits)
+			recordLimits(policy.Limits)
 		}
 		return err
 	case "report":
 		decision, err := c.Report(background, s.request())
-		return note(Result{Allowed: decision.Allowed, Decision: &decision}, err)
+		return record(Result{Allowed: decision.Allowed, Decision: &decision}, err)
 	case "reset":
 		return c.Reset(background, s.Attributes, s.Limit, "")
 	case "reserve":
@@ -147,7 +147,7 @@ func (s step) run(t *testing.T, c *Client, got map[string]any) error {
 			defer func() { equal(t, "panic", recover(), "the block fails") }()
 		}
 		defer reservation.Settle()
-		note(reservation.Result, nil)
+		record(reservation.Result, nil)
 		for _, use := range s.Use {
 			time.Sleep(s.Pause.Duration())
 			got["room"] = must(reservation.use(background, use.Cost, use.Costs))
@@ -257,7 +257,7 @@ func (example middlewareCase) run(t *testing.T, mode OnFailure, want message) {
 			headers[name] = w.Header().Get(name)
 		}
 	}
-	equal(t, "answer", []any{w.Code, headers, outcome, handled}, []any{want.Status, want.Headers, example.Outcome, want.Status == 200})
+	equal(t, "rawResponse", []any{w.Code, headers, outcome, handled}, []any{want.Status, want.Headers, example.Outcome, want.Status == 200})
 	if want.Status != 200 {
 		equal(t, "type", w.Header().Get("Content-Type"), "application/problem+json")
 		equal(t, "body", json.RawMessage(w.Body.Bytes()), want.Body)

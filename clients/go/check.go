@@ -16,9 +16,9 @@ type Outcome string
 
 const (
 	Admitted    Outcome = "admitted"    // A node has admitted the request.
-	Denied      Outcome = "denied"      // A limit has no room.
-	Unavailable Outcome = "unavailable" // No node has decided, or a node has refused because of its store.
-	Invalid     Outcome = "invalid"     // The request has a mistake. It never fails open.
+	Denied      Outcome = "denied"      // A limit was exceeded.
+	Unavailable Outcome = "unavailable" // No node responded, or the node's store failed.
+	Invalid     Outcome = "invalid"     // The request is invalid. It never fails open.
 )
 
 // A Result is the result of checking one request.
@@ -49,12 +49,12 @@ var customerHeaders = [...]string{
 // request is not allowed. With a shaper, wait for [Result.Delay] before you proceed. With a concurrency limit, call
 // [Result.Release] when the work is done.
 func (c *Client) Check(ctx context.Context, request Request) (Result, error) {
-	call, err := newCall("/v1/check", request.IdempotencyKey, request.encodable(), bodyBytesMax)
+	call, err := newCall("/v1/check", request.IdempotencyKey, request.encodable(), maxBodyBytes)
 	result := Result{Err: err}
 	if err == nil && call.key == "" {
 		// With an idempotency key, the slots of an abandoned check belong to its retry instead.
 		call.abandoned = c.releaseAbandoned
-		result = c.share(ctx, call)
+		result = c.coalesce(ctx, call)
 	} else if err == nil {
 		result = c.decide(ctx, call)
 	}
@@ -84,7 +84,7 @@ func (c *Client) releaseSlots(result Result) {
 }
 
 // releaseAbandoned frees the slots of a check whose caller is no longer waiting.
-func (c *Client) releaseAbandoned(response answer) {
+func (c *Client) releaseAbandoned(response rawResponse) {
 	if result, ok := readResult(response); ok {
 		c.releaseSlots(result)
 	}
@@ -101,7 +101,7 @@ func (r Result) Delay() time.Duration {
 // decide sends one check or reservation. The result has a node's decision, or only an error.
 func (c *Client) decide(ctx context.Context, call call) (result Result) {
 	call.checks = 1
-	call.read = func(a answer) (ok bool) {
+	call.read = func(a rawResponse) (ok bool) {
 		result, ok = readResult(a)
 		return ok
 	}
@@ -119,7 +119,7 @@ type decisionBody struct {
 }
 
 // readResult parses a response and reports whether it contains a valid decision.
-func readResult(a answer) (Result, bool) {
+func readResult(a rawResponse) (Result, bool) {
 	var body decisionBody
 	if json.Unmarshal(a.body, &body) != nil || body.Limits == nil {
 		return Result{}, false
@@ -136,7 +136,7 @@ func readResult(a answer) (Result, bool) {
 	}
 	result.Outcome = Denied
 	if body.Reason == "store_unavailable" || body.Reason == "store_recovering" || body.Reason == "overload" {
-		result.Err = fmt.Errorf("%w: %s has refused because of its store: %s", ErrUnavailable, a.node.name, body.Reason)
+		result.Err = fmt.Errorf("%w: %s reported a store failure: %s", ErrUnavailable, a.node.name, body.Reason)
 	}
 	return result, a.status == http.StatusTooManyRequests
 }

@@ -26,7 +26,7 @@ func oneProcessor(t *testing.T) {
 	t.Cleanup(func() { runtime.GOMAXPROCS(before) })
 }
 
-func TestWrongSettings(t *testing.T) {
+func TestInvalidOptions(t *testing.T) {
 	for _, url := range []string{"", "unix:", "localhost:8080", "ftp://x", "http://x?y", "http://ada:secret@x"} {
 		if _, err := New([]string{url}); err == nil || strings.Contains(err.Error(), "secret") {
 			t.Errorf("%q: %v", url, err)
@@ -56,7 +56,7 @@ func TestTLSAndUnixSockets(t *testing.T) {
 	equal(t, "unix", outcome(connect(t, "unix:"+directory+"/node"), Request{}), Admitted)
 }
 
-func TestNodesTakeTurnsAndADeadOneIsPassedOver(t *testing.T) {
+func TestRoundRobinSkipsDeadNode(t *testing.T) {
 	a, b := startFake(t, admit), startFake(t, admit)
 	c := connect(t, a.url+","+dead+","+b.url)
 	for range 30 {
@@ -86,8 +86,8 @@ func TestASentCheckIsNeverRepeated(t *testing.T) {
 	}
 }
 
-func TestMistakesNeverFailOpen(t *testing.T) {
-	equal(t, "a key that is no header", outcome(connect(t, dead), Request{IdempotencyKey: "a\nb"}), Invalid)
+func TestInvalidRequestsNeverFailOpen(t *testing.T) {
+	equal(t, "invalid header value", outcome(connect(t, dead), Request{IdempotencyKey: "a\nb"}), Invalid)
 	c := connect(t, startNode(t), WithToken("wrong"))
 	request := Request{Attributes: Attributes{"route": "/chat", "user": "a"}, Limits: []Limit{{Name: "requests"}}}
 	for range 3 {
@@ -118,17 +118,17 @@ func TestACancelledCheckNeitherPassesNorMarksTheNodeDown(t *testing.T) {
 	equal(t, "up", c.nodes[0].isUp(), true)
 }
 
-func TestChecksShareRequestsWithinTheirBounds(t *testing.T) {
+func TestCoalescingRespectsLimits(t *testing.T) {
 	oneProcessor(t)
 	for _, size := range []int{1, 3000} {
-		var underWay atomic.Int32
+		var inFlight atomic.Int32
 		node := startFake(t, func(w http.ResponseWriter, r *http.Request, body string) {
 			lines := int32(strings.Count(body, "\n") + 1)
-			if now := underWay.Add(lines); now > underWayMax || lines > linesMax || len(body) > bodyBytesMax {
-				t.Errorf("%d lines in %d bytes, and %d under way", lines, len(body), now)
+			if now := inFlight.Add(lines); now > maxInFlight || lines > maxLines || len(body) > maxBodyBytes {
+				t.Errorf("%d lines in %d bytes, and %d in flight", lines, len(body), now)
 			}
 			time.Sleep(5 * time.Millisecond)
-			underWay.Add(-lines)
+			inFlight.Add(-lines)
 			admit(w, r, body)
 		})
 		requests := make([]Request, 500)
@@ -168,7 +168,7 @@ func gather(c *Client, contexts []context.Context, requests []Request) (outcomes
 	return outcomes
 }
 
-func TestEachLineHasItsOwnAnswer(t *testing.T) {
+func TestCoalescedChecksGetSeparateResults(t *testing.T) {
 	all := []context.Context{background, background, background}
 	chat := Attributes{"route": "/chat", "user": "a"}
 	requests := []Request{{Attributes: chat}, {Attributes: chat, Cost: Cost(11)}, {Cost: Cost(-1)}}
@@ -178,7 +178,7 @@ func TestEachLineHasItsOwnAnswer(t *testing.T) {
 	defer leave()
 	node := startFake(t, func(w http.ResponseWriter, r *http.Request, body string) {
 		if r.URL.Path == "/v1/check" {
-			refuse(w, "limit", 1)
+			writeDenial(w, "limit", 1)
 			return
 		}
 		leave()
@@ -190,8 +190,8 @@ func TestEachLineHasItsOwnAnswer(t *testing.T) {
 	equal(t, "too many lines", gather(c, all, requests[:2]), []Outcome{Unavailable, Unavailable})
 }
 
-func TestAcquireIsNoTightLoop(t *testing.T) {
-	node := startFake(t, func(w http.ResponseWriter, _ *http.Request, _ string) { refuse(w, "limit", 0) })
+func TestAcquireBacksOff(t *testing.T) {
+	node := startFake(t, func(w http.ResponseWriter, _ *http.Request, _ string) { writeDenial(w, "limit", 0) })
 	for url, want := range map[string]error{node.url: ErrDenied, dead: ErrUnavailable} {
 		ctx, cancel := context.WithTimeout(background, time.Second)
 		_, err := connect(t, url).Acquire(ctx, Request{OnFailure: FailClosed})
@@ -211,7 +211,7 @@ func TestTheFinalSettlementIsRepeatedAndSurvivesCancellation(t *testing.T) {
 	node := startFake(t, func(w http.ResponseWriter, _ *http.Request, _ string) {
 		switch count.Add(1) {
 		case 1:
-			refuse(w, "quota_elsewhere", 1)
+			writeDenial(w, "quota_elsewhere", 1)
 		case 2:
 			io.WriteString(w, reserved)
 		case 3:
@@ -262,7 +262,7 @@ func TestAnAbandonedReservationIsRefunded(t *testing.T) {
 	equal(t, "end", []any{err == context.Canceled, <-refund}, []any{true, `{"reservation":"first"}`})
 }
 
-func TestEachPathHasOneSpelling(t *testing.T) {
+func TestPathNormalization(t *testing.T) {
 	for target, want := range map[string]string{
 		"/a/b/?c": "/a/b", "//%61//.b/": "/a/.b", "/caf%c3%a9/%2f%2541": "/caf%C3%A9/%2F%2541", "/é\\": "/%C3%A9%5C",
 		"http://host": "/", "http://host/a": "/a", "*": "*", "/a/%2e%2E/b": "", "/a/./b": "",

@@ -50,13 +50,13 @@ type NodeError struct {
 	Status int    `json:"status"`
 	Detail string `json:"detail"`
 	// Errors lists the invalid request fields.
-	Mistakes []struct{ Field, Message string } `json:"errors"`
+	Errors []struct{ Field, Message string } `json:"errors"`
 }
 
 func (e *NodeError) Error() string {
-	text := fmt.Sprintf("the node answered %d: %s", e.Status, e.Detail)
-	if len(e.Mistakes) > 1 {
-		text += fmt.Sprintf(": %v", e.Mistakes)
+	text := fmt.Sprintf("the node returned %d: %s", e.Status, e.Detail)
+	if len(e.Errors) > 1 {
+		text += fmt.Sprintf(": %v", e.Errors)
 	}
 	return text
 }

@@ -46,7 +46,7 @@ func ExampleClient_Acquire() {
 	defer cancel()
 	_, err := client.Acquire(ctx, tidegate.Request{Attributes: tidegate.Attributes{"partner": "maps"}})
 	if errors.Is(err, tidegate.ErrDenied) {
-		fmt.Println("no room within 30 s")
+		fmt.Println("no quota within 30 s")
 	}
 }
 

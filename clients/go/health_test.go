@@ -65,7 +65,7 @@ func TestQueuedChecksLeaveFrozenNode(t *testing.T) {
 	frozen := startFake(t, admit)
 	frozen.frozen.Store(true)
 	c := connect(t, frozen.url+","+startFake(t, admit).url, WithTimeout(time.Second))
-	if failed := 300 - countAdmitted(checkAll(c, unshared(300))); failed > underWayMax {
+	if failed := 300 - countAdmitted(checkAll(c, unshared(300))); failed > maxInFlight {
 		t.Errorf("%d checks failed open, more than can be in flight", failed)
 	}
 }
@@ -74,7 +74,7 @@ func TestQueueHasNoTimeoutAndOverflowNeverFailsOpen(t *testing.T) {
 	t.Parallel()
 	c := connect(t, startFake(t, admit).url, WithTimeout(time.Second))
 	permits := &c.nodes[0].checks
-	must(0, permits.acquire(background, underWayMax, nil))
+	must(0, permits.acquire(background, maxInFlight, nil))
 	queued := make(chan Outcome)
 	go func() { queued <- outcome(c, Request{}) }()
 	ctx, drain := context.WithCancel(background)
@@ -88,7 +88,7 @@ func TestQueueHasNoTimeoutAndOverflowNeverFailsOpen(t *testing.T) {
 
 	drain()
 	time.Sleep(1300 * time.Millisecond)
-	permits.release(underWayMax)
+	permits.release(maxInFlight)
 	equal(t, "queued check", <-queued, Admitted)
 }
 

@@ -20,13 +20,13 @@ import (
 
 const (
 	// maxInFlight caps in-flight checks per node. Other calls have a separate cap of the same size.
-	underWayMax = 64
+	maxInFlight = 64
 	// maxResponseBytes is large enough for the largest batch response.
-	answerBytesMax = 16 << 20
+	maxResponseBytes = 16 << 20
 	// linger is how long a timed-out call stays open, so that slots granted by a late response can be released.
 	linger = 30 * time.Second
 	// maxLingering caps lingering calls per node. It covers everything in flight when a node stalls.
-	maxLingering = 2 * underWayMax
+	maxLingering = 2 * maxInFlight
 )
 
 // errNoConnection marks the only failure after which a call was certainly not sent.
@@ -55,7 +55,7 @@ func newNode(address string, config *tls.Config, connectTimeout time.Duration) (
 		// The message leaves out the URL, which may have a password.
 		return nil, errors.New("tidegate: a URL must not have a user, a query or a fragment")
 	case err != nil || parsed.Host == "" || parsed.Scheme != "http" && parsed.Scheme != "https":
-		return nil, fmt.Errorf("tidegate: %q is no URL that begins with http://, https:// or unix:", address)
+		return nil, fmt.Errorf("tidegate: %q must be a URL starting with http://, https:// or unix:", address)
 	case config != nil && parsed.Scheme != "https":
 		return nil, fmt.Errorf("tidegate: WithTLS needs URLs with https://, not %q", address)
 	}
@@ -92,18 +92,18 @@ func newNode(address string, config *tls.Config, connectTimeout time.Duration) (
 		DialContext:         connect,
 		DialTLSContext:      connect,
 		DisableCompression:  true,
-		MaxIdleConnsPerHost: 2 * underWayMax,
-		IdleConnTimeout:     30 * time.Second, // A node closes them after 75 s, and no check should meet that moment.
+		MaxIdleConnsPerHost: 2 * maxInFlight,
+		IdleConnTimeout:     30 * time.Second, // A node closes them after 75 s; avoid racing with that.
 		WriteBufferSize:     8 << 10,          // A node is fastest with a request that arrives in one piece.
 	}
 	return n, nil
 }
 
 // exchange sends a call to one node, and waits for the response, the timeout or the end of ctx.
-func (c *Client) exchange(ctx context.Context, n *node, call call) (answer, error) {
+func (c *Client) exchange(ctx context.Context, n *node, call call) (rawResponse, error) {
 	down, cause := n.health.status()
 	if cause != nil && call.checks > 0 {
-		return answer{}, fmt.Errorf("%w: %w", errNodeDown, cause)
+		return rawResponse{}, fmt.Errorf("%w: %w", errNodeDown, cause)
 	}
 	permits := &n.others
 	if call.checks > 0 {
@@ -111,13 +111,13 @@ func (c *Client) exchange(ctx context.Context, n *node, call call) (answer, erro
 	}
 	count := max(call.checks, 1)
 	if err := permits.acquire(ctx, count, down); errors.Is(err, errNodeDown) {
-		return answer{}, fmt.Errorf("%w: %s: %w", ErrUnavailable, n.name, err)
+		return rawResponse{}, fmt.Errorf("%w: %s: %w", ErrUnavailable, n.name, err)
 	} else if err != nil {
-		return answer{}, err
+		return rawResponse{}, err
 	}
 
 	// The request outlives a caller who leaves: it may still take a slot, or reveal a frozen node.
-	responses := make(chan answer)
+	responses := make(chan rawResponse)
 	failures := make(chan error, 2) // a timeout, then the aborted request's error
 	callerLeft := make(chan struct{})
 	defer close(callerLeft)
@@ -141,21 +141,21 @@ func (c *Client) exchange(ctx context.Context, n *node, call call) (answer, erro
 	case response := <-responses:
 		return response, nil
 	case err := <-failures:
-		return answer{}, err
+		return rawResponse{}, err
 	case <-ctx.Done():
-		return answer{}, ctx.Err()
+		return rawResponse{}, ctx.Err()
 	}
 }
 
 // attempt performs a call and updates the node's health. On a timeout, it calls release and reports to failures
 // immediately, but still returns a response that arrives while the call lingers.
-func (c *Client) attempt(n *node, call call, failures chan<- error, release func()) (answer, bool) {
+func (c *Client) attempt(n *node, call call, failures chan<- error, release func()) (rawResponse, bool) {
 	ctx, cancel := context.WithCancel(c.life)
 	defer cancel()
 	responsesBefore := n.health.responses.Load()
 	isSilent := func() bool { return n.health.responses.Load() == responsesBefore }
 
-	timer := &ioTimer{timeout: max(c.timeout, call.patience)}
+	timer := &ioTimer{timeout: max(c.timeout, call.minTimeout)}
 	timer.onExpiry = func() {
 		err := fmt.Errorf("%w: %s did not respond within %v (WithTimeout)", ErrUnavailable, n.name, timer.timeout)
 		// Other calls, such as a large batch, can be slow on a healthy node.
@@ -197,7 +197,7 @@ func (n *node) cancelAfterLinger(ctx context.Context, cancel func()) {
 }
 
 // roundTrip runs timer from when the request is written until the response has been read.
-func (c *Client) roundTrip(ctx context.Context, n *node, call call, timer *ioTimer) (answer, error) {
+func (c *Client) roundTrip(ctx context.Context, n *node, call call, timer *ioTimer) (rawResponse, error) {
 	defer timer.stop()
 	// WroteRequest would be too late: writing a large body to a frozen node blocks.
 	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{WroteHeaders: timer.start})
@@ -210,9 +210,9 @@ func (c *Client) roundTrip(ctx context.Context, n *node, call call, timer *ioTim
 		}
 		return response, nil
 	case isResourceExhaustion(err):
-		return answer{}, fmt.Errorf("%w: %w", ErrOverloaded, err)
+		return rawResponse{}, fmt.Errorf("%w: %w", ErrOverloaded, err)
 	}
-	return answer{}, fmt.Errorf("%w: %s: %w", ErrUnavailable, n.name, err)
+	return rawResponse{}, fmt.Errorf("%w: %s: %w", ErrUnavailable, n.name, err)
 }
 
 // isResourceExhaustion reports whether this host has run out of file descriptors, memory or ephemeral ports.
@@ -234,14 +234,14 @@ func isResourceExhaustion(err error) bool {
 	return ok && destination.IP.To4() != nil
 }
 
-func (n *node) do(ctx context.Context, call call, token string) (answer, error) {
+func (n *node) do(ctx context.Context, call call, token string) (rawResponse, error) {
 	method := http.MethodPost
 	if call.body == nil {
 		method = http.MethodGet
 	}
 	request, err := http.NewRequestWithContext(ctx, method, n.base+call.path, bytes.NewReader(call.body))
 	if err != nil {
-		return answer{}, err
+		return rawResponse{}, err
 	}
 	request.Header.Set("Content-Type", "application/json")
 	if token != "" {
@@ -254,11 +254,11 @@ func (n *node) do(ctx context.Context, call call, token string) (answer, error) 
 	}
 	response, err := n.transport.RoundTrip(request)
 	if err != nil {
-		return answer{}, err
+		return rawResponse{}, err
 	}
 	defer response.Body.Close()
 	var body bytes.Buffer
 	body.Grow(int(min(response.ContentLength, 64<<10)) + bytes.MinRead)
-	_, err = body.ReadFrom(io.LimitReader(response.Body, answerBytesMax))
-	return answer{response.StatusCode, response.Header, body.Bytes(), n}, err
+	_, err = body.ReadFrom(io.LimitReader(response.Body, maxResponseBytes))
+	return rawResponse{response.StatusCode, response.Header, body.Bytes(), n}, err
 }

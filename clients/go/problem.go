@@ -66,9 +66,9 @@ func advice(d *Decision, seconds int64) string {
 		return l.Policy == d.Policy && l.Name == d.Limit && l.Algorithm == "fixed-window"
 	}
 	if d.Reason == "limit" && d.ResetAfter > d.RetryAfter+1000 && slices.ContainsFunc(d.Limits, isFixed) {
-		return " It resets in " + inWords((int64(d.ResetAfter)+999)/1000) + ", but quota may free up sooner as in-flight requests finish."
+		return " It resets in " + formatDuration((int64(d.ResetAfter)+999)/1000) + ", but quota may free up sooner as in-flight requests finish."
 	}
-	return " Try again in " + inWords(seconds) + "."
+	return " Try again in " + formatDuration(seconds) + "."
 }
 
 // WriteError writes the response for an error from [Client.Reserve] or [Client.Acquire]: rate limit headers and a
@@ -93,7 +93,7 @@ func (p *Problem) write(w http.ResponseWriter) {
 }
 
 // formatDuration formats a duration for humans, rounding up.
-func inWords(seconds int64) string {
+func formatDuration(seconds int64) string {
 	switch {
 	case seconds == 1:
 		return "1 second"

@@ -13,14 +13,14 @@ import (
 )
 
 const (
-	amountMax    = 1<<53 - 1
+	maxAmount    = 1<<53 - 1
 	reserveTries = 3
 	// maxRenewalPeriod stops a leaked reservation that is still reachable from being renewed forever.
 	maxRenewalPeriod = 24 * time.Hour
 )
 
 // settleBackoff is the delay before each attempt at a final settlement.
-var settlePauses = [...]time.Duration{0, 50 * time.Millisecond, 300 * time.Millisecond, time.Second}
+var settleBackoff = [...]time.Duration{0, 50 * time.Millisecond, 300 * time.Millisecond, time.Second}
 
 // A ReserveOption is a setting for [Client.Reserve].
 type ReserveOption func(*reserveBody)
@@ -80,14 +80,14 @@ func (c *Client) Reserve(ctx context.Context, request Request, options ...Reserv
 		option(&body)
 	}
 
-	call, err := newCall("/v1/reserve", request.IdempotencyKey, body, bodyBytesMax)
-	call.patience = patience // Failing open would leave a whole answer uncounted.
+	call, err := newCall("/v1/reserve", request.IdempotencyKey, body, maxBodyBytes)
+	call.minTimeout = minCallTimeout // Failing open would leave the whole operation uncounted.
 
 	// No caller can end an abandoned reservation, unless a retry with the same idempotency key receives it.
 	var failedOpen bool
 	returned := make(chan struct{})
 	defer close(returned)
-	call.abandoned = func(response answer) {
+	call.abandoned = func(response rawResponse) {
 		late, ok := readResult(response)
 		if !ok || request.IdempotencyKey != "" {
 			return
@@ -108,7 +108,7 @@ func (c *Client) Reserve(ctx context.Context, request Request, options ...Reserv
 		if try == reserveTries || d == nil || d.Allowed || d.Reason != "quota_elsewhere" || d.RetryAfter > 1000 {
 			break
 		}
-		_ = sleep(ctx, d.RetryAfter.Duration()) // The next try returns the error of ctx.
+		_ = sleep(ctx, d.RetryAfter.Duration()) // The next try returns ctx.Err().
 	}
 	if result, err = c.conclude(ctx, result, request.OnFailure); err != nil {
 		return nil, err
@@ -275,12 +275,12 @@ func (s *scope) add(cost *int64, costs Costs) error {
 	if s.cost != nil {
 		sum = *s.cost
 	}
-	wrong := cost != nil && (*cost < 0 || *cost > amountMax-sum)
+	wrong := cost != nil && (*cost < 0 || *cost > maxAmount-sum)
 	for unit, amount := range costs {
 		if _, ok := s.estimates[unit]; !ok {
 			return fmt.Errorf("%w: name %q in the Costs of the reservation", ErrInvalid, unit)
 		}
-		wrong = wrong || amount < 0 || amount > amountMax-s.costs[unit]
+		wrong = wrong || amount < 0 || amount > maxAmount-s.costs[unit]
 	}
 	if wrong {
 		return fmt.Errorf("%w: an amount must be at least 0, and their sum at most 2^53 - 1", ErrInvalid)
@@ -350,7 +350,7 @@ func (s *scope) finish(path string, buildBody func() map[string]any) {
 
 // finalize sends a final settlement or a refund. Both are idempotent, so it retries transient failures.
 func (c *Client) finalize(origin *node, path string, body map[string]any) (err error) {
-	for try, pause := range settlePauses {
+	for try, pause := range settleBackoff {
 		_ = sleep(c.life, pause) // After Close, each attempt fails immediately.
 		_, err = c.sendSettlement(context.Background(), origin, try, path, body)
 		var problem *NodeError
@@ -366,7 +366,7 @@ func (c *Client) finalize(origin *node, path string, body map[string]any) (err e
 func (c *Client) sendSettlement(
 	ctx context.Context, origin *node, try int, path string, body map[string]any,
 ) (decisionBody, error) {
-	call, err := newCall(path, "", body, bodyBytesMax)
+	call, err := newCall(path, "", body, maxBodyBytes)
 	if err != nil {
 		return decisionBody{}, err
 	}

@@ -31,7 +31,7 @@ type waiter struct {
 func (s *semaphore) acquire(ctx context.Context, count int, down <-chan struct{}) (err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.queued == 0 && s.taken+count <= underWayMax {
+	if s.queued == 0 && s.taken+count <= maxInFlight {
 		s.taken += count
 		return nil
 	}
@@ -77,7 +77,7 @@ func (s *semaphore) release(count int) {
 }
 
 func (s *semaphore) serve() {
-	for s.waiters.Len() > 0 && s.taken+s.waiters.Front().Value.(waiter).count <= underWayMax {
+	for s.waiters.Len() > 0 && s.taken+s.waiters.Front().Value.(waiter).count <= maxInFlight {
 		next := s.waiters.Remove(s.waiters.Front()).(waiter)
 		s.queued -= next.count
 		s.taken += next.count

@@ -9,7 +9,7 @@ import (
 	"strings"
 )
 
-const linesMax = 32
+const maxLines = 32
 
 // A group is a set of checks coalesced into one HTTP request.
 type group struct {
@@ -17,18 +17,18 @@ type group struct {
 	size  int
 	done  chan struct{}
 	// Once done is closed, there is either one response per line or a single result for the whole group.
-	answers []answer
-	result  Result
+	responses []rawResponse
+	result    Result
 }
 
 // coalesce sends a check together with concurrent checks from other goroutines.
-func (c *Client) share(ctx context.Context, check call) Result {
+func (c *Client) coalesce(ctx context.Context, check call) Result {
 	if err := ctx.Err(); err != nil {
 		return Result{Err: err}
 	}
 	c.mu.Lock()
 	g := c.gathering
-	if g == nil || len(g.lines) == linesMax || g.size+len(check.body)+1 > bodyBytesMax {
+	if g == nil || len(g.lines) == maxLines || g.size+len(check.body)+1 > maxBodyBytes {
 		g = &group{done: make(chan struct{})}
 		c.gathering = g
 		// The group has its own goroutine, so that each caller can leave without disturbing the others.
@@ -44,10 +44,10 @@ func (c *Client) share(ctx context.Context, check call) Result {
 		return Result{Err: ctx.Err()}
 	case <-g.done:
 	}
-	if g.answers == nil {
+	if g.responses == nil {
 		return g.result
 	}
-	a := g.answers[line]
+	a := g.responses[line]
 	if a.status == http.StatusTooEarly {
 		return c.decide(ctx, check) // It has to wait for units, and was not charged.
 	}
@@ -61,10 +61,10 @@ func (c *Client) share(ctx context.Context, check call) Result {
 // abandonLine frees any slots that the group's request takes for a caller who has left.
 func (c *Client) abandonLine(g *group, line int) {
 	<-g.done
-	if g.answers == nil {
+	if g.responses == nil {
 		c.releaseSlots(g.result)
 	} else {
-		c.releaseAbandoned(g.answers[line])
+		c.releaseAbandoned(g.responses[line])
 	}
 }
 
@@ -86,26 +86,26 @@ func (c *Client) sendGroup(g *group, first call) {
 		path:   "/v1/check/lines",
 		body:   bytes.Join(g.lines, []byte("\n")),
 		checks: len(g.lines),
-		abandoned: func(a answer) {
+		abandoned: func(a rawResponse) {
 			for _, line := range splitLines(a, len(g.lines)) {
 				c.releaseAbandoned(line)
 			}
 		},
-		read: func(a answer) bool {
-			g.answers = splitLines(a, len(g.lines))
-			return g.answers != nil
+		read: func(a rawResponse) bool {
+			g.responses = splitLines(a, len(g.lines))
+			return g.responses != nil
 		},
 	})
 }
 
 // splitLines splits a coalesced response, returning nil unless it has count valid lines. Each line contains a status,
 // headers and a body, separated by tabs.
-func splitLines(whole answer, count int) []answer {
+func splitLines(whole rawResponse, count int) []rawResponse {
 	lines := strings.Split(strings.TrimSuffix(string(whole.body), "\n"), "\n")
 	if whole.status != http.StatusOK || len(lines) != count {
 		return nil
 	}
-	answers := make([]answer, count)
+	responses := make([]rawResponse, count)
 	for i, line := range lines {
 		fields := strings.Split(line, "\t")
 		status, err := strconv.Atoi(fields[0])
@@ -113,11 +113,11 @@ func splitLines(whole answer, count int) []answer {
 			return nil
 		}
 		last := len(fields) - 1
-		answers[i] = answer{status, http.Header{}, []byte(fields[last]), whole.node}
+		responses[i] = rawResponse{status, http.Header{}, []byte(fields[last]), whole.node}
 		for _, field := range fields[1:last] {
 			name, value, _ := strings.Cut(field, ": ")
-			answers[i].header.Add(name, value)
+			responses[i].header.Add(name, value)
 		}
 	}
-	return answers
+	return responses
 }

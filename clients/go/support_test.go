@@ -125,7 +125,7 @@ func admit(w http.ResponseWriter, r *http.Request, body string) {
 	}
 }
 
-func refuse(w http.ResponseWriter, reason string, retryAfter int) {
+func writeDenial(w http.ResponseWriter, reason string, retryAfter int) {
 	w.WriteHeader(http.StatusTooManyRequests)
 	fmt.Fprintf(w, `{"allowed":false,"limits":[],"reason":%q,"retry_after_ms":%d}`, reason, retryAfter)
 }

@@ -16,7 +16,7 @@ use tokio::process::Command;
 use crate::{child::Process, eventually, programs};
 
 /// How long a server may take to start.
-const MAX_START: Duration = Duration::from_secs(60);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The nodes' password, chosen to need percent-encoding in a URL.
 const PASSWORD: &str = "p@ss/word";
 const PASSWORD_IN_URL: &str = "p%40ss%2Fword";
@@ -90,7 +90,8 @@ impl EtcdServer {
             self.port
         );
         let line = [&words(&access), command].concat();
-        eventually(MAX_START, "etcd answers", async || run(&line, self.home.path()).await).await;
+        eventually(STARTUP_TIMEOUT, "etcd answers", async || run(&line, self.home.path()).await)
+            .await;
     }
 
     /// Returns `[policies]` settings for the prefix `/t/`. The first endpoint is deliberately unreachable.
@@ -192,8 +193,10 @@ impl PostgresServer {
             self.port
         );
         let line = [postgres_line("psql", &access), vec![sql.into()]].concat();
-        eventually(MAX_START, "PostgreSQL answers", async || run(&line, self.home.path()).await)
-            .await;
+        eventually(STARTUP_TIMEOUT, "PostgreSQL answers", async || {
+            run(&line, self.home.path()).await
+        })
+        .await;
     }
 
     /// Signals the server and all of its per-connection processes.
@@ -220,7 +223,7 @@ impl PostgresServer {
             "pg_isready",
             &format!("-h {} -p {}", self.home.path().display(), self.port),
         );
-        eventually(MAX_START, "PostgreSQL runs again", async || {
+        eventually(STARTUP_TIMEOUT, "PostgreSQL runs again", async || {
             if self.process.has_ended() {
                 self.process = start("postgres", &self.line, self.home.path());
             }

@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::{child::Process, ensure, eventually, http::HttpClient, node::NodeClient, programs};
 
 /// How long a server may take to start.
-const MAX_START: Duration = Duration::from_secs(20);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A running server. It scrapes and evaluates twice a second.
 #[derive(Debug)]
@@ -62,7 +62,7 @@ impl Prometheus {
         let log = home.join("log");
         let process = Process::start_program("prometheus", &program, &arguments, &log, &home);
         let client = HttpClient::default();
-        eventually(MAX_START, "Prometheus is ready", async || {
+        eventually(STARTUP_TIMEOUT, "Prometheus is ready", async || {
             let url = format!("http://{address}/-/ready");
             let response = client.request(Method::GET, &url, &[], "").await;
             let status = response.map_err(|error| error.to_string())?.status;

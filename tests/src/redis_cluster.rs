@@ -52,7 +52,7 @@ impl RedisCluster {
         }
         for at in 0..primaries {
             let [from, to] = [at, at + 1].map(|at| usize::from(SLOTS) * at / primaries);
-            cluster.of_slots(at, "ADDSLOTS", from..to).await;
+            cluster.change_slots(at, "ADDSLOTS", from..to).await;
         }
         for at in 1..count {
             let [port, bus] = cluster.ports(at).map(|port| port.to_string());
@@ -108,8 +108,8 @@ impl RedisCluster {
             eventually(SOON, "the servers agree", async || {
                 let info = self.try_command::<String>(at, &["CLUSTER", "INFO"]).await?;
                 let size = format!("cluster_known_nodes:{}", self.servers.len());
-                let is_well = ["cluster_state:ok", "cluster_slots_ok:16384", &size];
-                ensure(is_well.iter().all(|line| info.contains(line)), || info.clone())
+                let healthy = ["cluster_state:ok", "cluster_slots_ok:16384", &size];
+                ensure(healthy.iter().all(|line| info.contains(line)), || info.clone())
             })
             .await;
         }
@@ -172,8 +172,8 @@ impl RedisCluster {
     }
 
     /// Returns the hash slot of a store shard.
-    pub async fn slot_of_shard(&self, bucket: u16) -> u16 {
-        self.slot_of(&format!("{{{}}}", hash_tag(StoreShard(bucket)))).await
+    pub async fn slot_of_shard(&self, shard: u16) -> u16 {
+        self.slot_of(&format!("{{{}}}", hash_tag(StoreShard(shard)))).await
     }
 
     /// The slots in which a server has records.
@@ -261,25 +261,25 @@ impl RedisCluster {
         let others: Vec<_> = (0..self.servers.len()).filter(|at| *at != gone).collect();
         for at in &others {
             // A server won't take slots that it still believes another server owns.
-            self.of_slots(*at, "DELSLOTS", from..end).await;
+            self.change_slots(*at, "DELSLOTS", from..end).await;
         }
-        self.of_slots(to, "ADDSLOTS", from..end).await;
+        self.change_slots(to, "ADDSLOTS", from..end).await;
         self.command::<String>(to, &["CLUSTER", "BUMPEPOCH"]).await;
         for at in &others {
             eventually(SOON, "the others agree", async || {
                 // Gossip may bring back a removed server until all others have removed it.
                 let _ = self.try_command::<()>(*at, &["CLUSTER", "FORGET", &self.ids[gone]]).await;
                 let info = self.try_command::<String>(*at, &["CLUSTER", "INFO"]).await?;
-                let is_well =
+                let healthy =
                     info.contains("cluster_state:ok") && info.contains("cluster_slots_ok:16384");
-                ensure(is_well, || info.clone())
+                ensure(healthy, || info.clone())
             })
             .await;
         }
     }
 
     /// Adds or removes these slots on a server. Old versions do not support ranges, so it lists each slot.
-    async fn of_slots(&self, at: usize, word: &str, slots: Range<usize>) {
+    async fn change_slots(&self, at: usize, word: &str, slots: Range<usize>) {
         let slots: Vec<_> = slots.map(|slot| slot.to_string()).collect();
         let words = ["CLUSTER", word].into_iter().chain(slots.iter().map(String::as_str));
         self.command::<()>(at, &words.collect::<Vec<_>>()).await;

@@ -130,7 +130,7 @@ impl Site {
     /// Creates another certificate authority, in a directory of this name.
     pub fn ca(&self, name: &str) -> PathBuf {
         let directory = self.home().join(name);
-        done(&["certs", "ca", "--out"], &[&directory]);
+        run_tidegate(&["certs", "ca", "--out"], &[&directory]);
         directory
     }
 
@@ -152,7 +152,7 @@ impl Site {
         let certificate = self.home().join(format!("{issuer}-{region}-{node}"));
         let ca = self.home().join(issuer);
         let names = ["certs", "node", "--region", region, "--node", node];
-        done(&names, &[Path::new("--ca"), &ca, Path::new("--out"), &certificate]);
+        run_tidegate(&names, &[Path::new("--ca"), &ca, Path::new("--out"), &certificate]);
         let region = region.into();
         let node = node.into();
         let http = self.port();
@@ -292,7 +292,7 @@ impl TestNode {
 }
 
 /// Runs `tidegate`, which must succeed.
-fn done(words: &[&str], paths: &[&Path]) {
+fn run_tidegate(words: &[&str], paths: &[&Path]) {
     let words = words.iter().map(OsString::from);
     let paths = paths.iter().map(|path| OsString::from(*path));
     let output = binary::run(words.chain(paths));

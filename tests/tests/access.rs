@@ -57,7 +57,7 @@ async fn charge(served: &TestNode) -> Value {
 }
 
 #[tokio::test]
-async fn lowering_usage_needs_a_token_as_soon_as_one_is_configured() {
+async fn lowering_usage_requires_token_once_configured() {
     for (listen, token) in [(SERVICE_ONLY, SERVICE), (ADMIN_ONLY, ADMIN), (BOTH, SERVICE)] {
         let site = Site::new(POLICIES);
         let served = serve(&site, listen).await;

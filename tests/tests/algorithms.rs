@@ -29,7 +29,7 @@ const ROUTES: [&str; 7] = [
 ];
 const QUOTA: u64 = 40;
 /// The daily quota, small enough for a test to exhaust.
-const OF_CALENDAR: u64 = 2 * QUOTA;
+const CALENDAR_QUOTA: u64 = 2 * QUOTA;
 const WINDOW: Duration = Duration::from_secs(2);
 
 /// A policy for each route.
@@ -37,7 +37,7 @@ fn policies(more: &str) -> String {
     let policy = |route: &str| {
         let (algorithm, quota, window, more) = match route {
             "shaper" => ("leaky-bucket", QUOTA, "2s", "shaper = true\n"),
-            "calendar" => ("fixed-window", OF_CALENDAR, "day", ""),
+            "calendar" => ("fixed-window", CALENDAR_QUOTA, "day", ""),
             bucket if bucket.ends_with("bucket") => (bucket, QUOTA, "2s", more),
             other => (other, QUOTA, "2s", ""),
         };
@@ -62,7 +62,7 @@ async fn alone() -> (Site, TestNode) {
 }
 
 #[tokio::test]
-async fn a_client_that_waits_for_retry_after_passes() {
+async fn admits_client_that_honors_retry_after() {
     let (_site, served) = alone().await;
     for algorithm in ALGORITHMS {
         let attributes = route(algorithm);
@@ -95,7 +95,7 @@ async fn a_client_that_waits_for_retry_after_passes() {
 }
 
 #[tokio::test]
-async fn a_late_refund_from_a_log_leaves_newer_use() {
+async fn late_sliding_log_refund_keeps_newer_usage() {
     let (_site, served) = alone().await;
     let attributes = [("api_key", "k"), ("route", "/sliding-log")];
     let post = async |path, body: Value| {
@@ -228,7 +228,7 @@ async fn every_algorithm_keeps_its_limit_while_nodes_are_killed() {
         let ambiguous: u64 = clients.map(|client| client.ambiguous + client.degraded).sum();
         match name {
             "fixed-window" | "calendar" => {
-                let quota = if name == "calendar" { OF_CALENDAR } else { QUOTA };
+                let quota = if name == "calendar" { CALENDAR_QUOTA } else { QUOTA };
                 for (admitted, denied) in by_window(responses).into_values() {
                     // A window denies only when full, but a killed node may have charged without responding.
                     let min = if denied > 0 { quota.saturating_sub(ambiguous) } else { 0 };

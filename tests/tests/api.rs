@@ -91,7 +91,7 @@ async fn alone() -> (Site, TestNode) {
     (site, served)
 }
 
-fn has_exactly(object: &Value, fields: &[&str]) {
+fn assert_fields(object: &Value, fields: &[&str]) {
     let mut found: Vec<_> = object.as_object().expect("an object").keys().collect();
     let mut wanted: Vec<_> = fields.to_vec();
     found.sort_unstable();
@@ -100,15 +100,15 @@ fn has_exactly(object: &Value, fields: &[&str]) {
 }
 
 #[tokio::test]
-async fn an_answer_has_every_field_and_header_of_the_contract() {
+async fn response_has_all_contract_fields_and_headers() {
     let (_site, served) = alone().await;
     let caller = [("api_key", "k"), ("route", "/api/orders")];
     let response = served.node.check_raw(&caller, 3).await;
     let body = response.json();
     assert_eq!(response.status, 200, "{body}");
-    has_exactly(&body, &RESPONSE);
+    assert_fields(&body, &RESPONSE);
     for limit in body["limits"].as_array().unwrap() {
-        has_exactly(limit, &LIMIT);
+        assert_fields(limit, &LIMIT);
         assert_eq!((&limit["used"], &limit["algorithm"]), (&json!(3), &json!("fixed-window")));
     }
     // The tightest limit is reported: 7 of 10 remaining, not 37 of 40.
@@ -135,7 +135,7 @@ async fn an_answer_has_every_field_and_header_of_the_contract() {
     let denied = served.node.check_raw(&caller, 8).await;
     let body = denied.json();
     assert_eq!(denied.status, 429, "{body}");
-    has_exactly(&body, &RESPONSE);
+    assert_fields(&body, &RESPONSE);
     assert_eq!((&body["allowed"], &body["reason"]), (&json!(false), &json!("limit")));
     let wait = body["retry_after_ms"].as_u64().unwrap().div_ceil(1000).to_string();
     assert_eq!(denied.header("retry-after"), Some(&*wait));
@@ -151,7 +151,7 @@ async fn an_answer_has_every_field_and_header_of_the_contract() {
         (unmatched.status, &body["policy"], &body["limits"]),
         (200, &json!(null), &json!([]))
     );
-    has_exactly(&body, &RESPONSE);
+    assert_fields(&body, &RESPONSE);
     for name in ["ratelimit", "ratelimit-policy", "x-ratelimit-limit"] {
         assert_eq!(unmatched.header(name), None);
     }
@@ -159,7 +159,7 @@ async fn an_answer_has_every_field_and_header_of_the_contract() {
 }
 
 #[tokio::test]
-async fn a_request_id_is_taken_or_made() {
+async fn echoes_or_generates_request_id() {
     let (_site, served) = alone().await;
     let request_id = async |headers: &[(&str, &str)]| {
         let response = served.node.request(Method::GET, "/check?api_key=k", headers, "").await;
@@ -173,7 +173,7 @@ async fn a_request_id_is_taken_or_made() {
 }
 
 #[tokio::test]
-async fn all_limits_of_all_policies_are_charged_or_none() {
+async fn charges_all_matching_limits_atomically() {
     let (_site, served) = alone().await;
     let node = &served.node;
     let both = [("api_key", "k"), ("tenant", "acme"), ("route", "/api/x")];
@@ -209,7 +209,7 @@ async fn a_shadow_policy_decides_and_counts_but_admits() {
 }
 
 #[tokio::test]
-async fn a_batch_is_answered_in_order_and_a_query_like_a_body() {
+async fn batch_preserves_order_and_query_matches_body() {
     let (_site, served) = alone().await;
     let node = &served.node;
     let check = |key: &str, cost: u64| json!({ "attributes": { "api_key": key, "route": "/api/x" }, "cost": cost });
@@ -217,7 +217,7 @@ async fn a_batch_is_answered_in_order_and_a_query_like_a_body() {
     let response = node.batch(&checks).await;
     let results = response.json()["results"].as_array().cloned().unwrap();
     assert_eq!(response.status, 200);
-    results.iter().for_each(|result| has_exactly(result, &RESPONSE));
+    results.iter().for_each(|result| assert_fields(result, &RESPONSE));
     let passes: Vec<_> = results.iter().map(|result| result["allowed"].clone()).collect();
     assert_eq!(passes, [true, true, false, true]);
     assert_eq!((&results[1]["remaining"], &results[3]["policy"]), (&json!(6), &json!(null)));
@@ -225,7 +225,7 @@ async fn a_batch_is_answered_in_order_and_a_query_like_a_body() {
     let query = "/check?user_id=u&tenant_id=t&route=/api/x&cost=2";
     let response = node.request(Method::GET, query, &[], "").await;
     assert_eq!(response.status, 200, "{}", response.text());
-    has_exactly(&response.json(), &RESPONSE);
+    assert_fields(&response.json(), &RESPONSE);
     assert!(response.header("ratelimit").is_some());
     assert_eq!(node.used(&[("tenant", "t")]).await.unwrap(), 2);
     assert_eq!(node.used(&[("user", "u"), ("route", "/api/x")]).await.unwrap(), 2);
@@ -233,7 +233,7 @@ async fn a_batch_is_answered_in_order_and_a_query_like_a_body() {
 }
 
 #[tokio::test]
-async fn a_gateway_sends_the_headers_of_the_original_request() {
+async fn authorize_uses_original_request_headers() {
     let (_site, served) = alone().await;
     let node = &served.node;
     let authorize = async |method: Method, path: &str, headers: &[(&str, &str)]| {
@@ -314,13 +314,13 @@ async fn operators_see_the_cluster_metrics_and_faults() {
         Ok(view)
     })
     .await;
-    has_exactly(
+    assert_fields(
         &view,
         &["region", "node", "boot", "version", "policy_hash", "agree", "nodes", "regions"],
     );
     let us = &view["regions"][0];
-    has_exactly(us, &["region", "state", "staleness_ms", "rtt_ms", "clock_offset_ms", "nodes"]);
-    has_exactly(&us["nodes"][0], &["node", "address", "state", "policy_hash"]);
+    assert_fields(us, &["region", "state", "staleness_ms", "rtt_ms", "clock_offset_ms", "nodes"]);
+    assert_fields(&us["nodes"][0], &["node", "address", "state", "policy_hash"]);
     assert_eq!((&view["agree"], &us["region"]), (&json!(true), &json!("us")));
     let (status, ready) = eu.readyz().await.unwrap();
     let expected = json!({
@@ -346,7 +346,7 @@ async fn operators_see_the_cluster_metrics_and_faults() {
 }
 
 #[tokio::test]
-async fn faults_can_be_injected_only_where_that_is_enabled() {
+async fn fault_injection_is_disabled_by_default() {
     let site = Site::new(POLICIES);
     let spec = site.spec("eu", "eu-0");
     let served = site.serve_plain(&spec, &site.config_alone(&spec, ""));
@@ -368,11 +368,11 @@ async fn bench_prints_its_report_as_json() {
     let text = String::from_utf8(output.stdout).unwrap();
     assert_eq!((output.status.code(), text.lines().count()), (Some(0), 1), "{text}");
     let report: Value = serde_json::from_str(&text).unwrap();
-    has_exactly(
+    assert_fields(
         &report,
         &["offered", "sent", "allowed", "denied", "errors", "duration_s", "latency_us"],
     );
-    has_exactly(&report["latency_us"], &["p50", "p90", "p99", "p999", "max"]);
+    assert_fields(&report["latency_us"], &["p50", "p90", "p99", "p999", "max"]);
     assert_eq!((&report["offered"], &report["errors"]), (&json!(50), &json!(0)), "{report}");
     // The requests carry no caller attribute, so they all share one limit of 10.
     assert_eq!((&report["allowed"], &report["denied"]), (&json!(10), &json!(40)), "{report}");

@@ -29,7 +29,7 @@ scope = "galaxy"
 const LINES: [u32; 5] = [4, 5, 8, 9, 10];
 
 #[tokio::test]
-async fn every_invalid_value_in_a_policy_file_is_reported_at_once() {
+async fn reports_all_policy_errors_at_once() {
     let site = Site::new(FIVE_ERRORS);
     let file = site.home().join("policies.toml");
     let reported = |text: &str| {
@@ -55,7 +55,7 @@ async fn every_invalid_value_in_a_policy_file_is_reported_at_once() {
 }
 
 #[tokio::test]
-async fn limits_that_cannot_work_are_refused_by_name() {
+async fn rejects_unsupported_limits_with_specific_errors() {
     let site = Site::new(POLICIES);
     let limit = "scope = \"global\"\n";
     for (more, named) in [
@@ -77,7 +77,7 @@ async fn limits_that_cannot_work_are_refused_by_name() {
 }
 
 #[tokio::test]
-async fn a_contradictory_configuration_is_exit_2_and_names_the_fields() {
+async fn invalid_config_exits_2_and_names_fields() {
     let site = Site::new(POLICIES);
     let spec = site.spec("eu", "eu-0");
     let good = site.config(&spec, &[]);
@@ -180,7 +180,7 @@ async fn malformed_and_oversized_requests_charge_nothing() {
 }
 
 #[tokio::test]
-async fn check_reports_its_result_by_its_exit_code() {
+async fn check_exit_code_reflects_result() {
     let site = Site::new(POLICIES);
     let spec = site.spec("eu", "eu-0");
     let served = site.serve_ready(&spec, &site.config_alone(&spec, "")).await;

@@ -109,7 +109,7 @@ impl Pair {
 }
 
 #[tokio::test]
-async fn a_peer_without_a_certificate_is_refused() {
+async fn rejects_peer_without_certificate() {
     let pair = Pair::start().await;
     let client = RawClient::without_certificate(&pair.ca);
     client.wait_for_rejection(pair.port, &hello("ap", "ap-0")).await;
@@ -118,7 +118,7 @@ async fn a_peer_without_a_certificate_is_refused() {
 }
 
 #[tokio::test]
-async fn a_node_of_another_authority_is_refused() {
+async fn rejects_peer_from_foreign_ca() {
     let pair = Pair::start().await;
     pair.site.ca("foreign");
     let spec = pair.site.spec_under("foreign", "ap", "ap-0");
@@ -143,7 +143,7 @@ async fn a_node_of_another_authority_is_refused() {
 }
 
 #[tokio::test]
-async fn a_peer_with_another_regions_name_is_refused() {
+async fn rejects_peer_claiming_another_region() {
     let pair = Pair::start().await;
     // The certificate is for `us`, but the hello claims `ap`.
     let spec = pair.site.spec("us", "us-1");
@@ -196,7 +196,7 @@ async fn a_peer_that_reports_impossible_values_is_quarantined() {
 }
 
 #[tokio::test]
-async fn random_and_truncated_datagrams_break_nothing() {
+async fn survives_random_and_truncated_datagrams() {
     let pair = Pair::start().await;
     let mut random = StdRng::seed_from_u64(7);
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
@@ -221,7 +221,7 @@ async fn random_and_truncated_datagrams_break_nothing() {
 }
 
 #[tokio::test]
-async fn random_bytes_of_a_peer_break_nothing() {
+async fn survives_random_bytes_from_peer() {
     let pair = Pair::start().await;
     let mut random = StdRng::seed_from_u64(8);
     let mut bytes = |length: usize| {

@@ -92,7 +92,7 @@ async fn nodes_that_reach_only_their_redis_share_a_strict_limit() {
 
 /// A full Redis still responds to `PING`, so the operator needs to be told the cause.
 #[tokio::test]
-async fn readyz_names_a_redis_that_is_out_of_memory() {
+async fn readyz_reports_redis_out_of_memory() {
     let site = Site::new(POLICIES);
     let spec = site.spec("eu", "eu-0");
     let redis = RedisServer::start().await.unwrap();
@@ -119,7 +119,7 @@ async fn readyz_names_a_redis_that_is_out_of_memory() {
 }
 
 #[tokio::test]
-async fn an_unreachable_redis_is_answered_by_on_store_failure_until_it_appears() {
+async fn applies_on_store_failure_until_redis_is_reachable() {
     let site = Site::new(POLICIES);
     let spec = site.spec("eu", "eu-0");
     let mut redis = RedisServer::start().await.unwrap();
@@ -245,25 +245,25 @@ async fn usage_refers_to_readyz(served: &TestNode) {
 }
 
 #[tokio::test]
-async fn a_missing_wrong_or_needless_password_is_reported() {
+async fn reports_missing_wrong_or_unexpected_password() {
     const MISSING: &str = "the server requires a password, and `store.url` has none";
     const WRONG: &str = "does not accept the user or the password in `store.url`";
     const UNWANTED: &str = "the server has no password, and `store.url` has one";
     let site = Site::new(POLICIES);
     let open = RedisServer::start().await.unwrap();
     let locked = RedisServer::start().await.unwrap();
-    let of_cluster = RedisServer::start_with(&["--cluster-enabled", "yes"]).await.unwrap();
-    of_cluster.command::<()>(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]).await.unwrap();
+    let cluster_server = RedisServer::start_with(&["--cluster-enabled", "yes"]).await.unwrap();
+    cluster_server.command::<()>(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]).await.unwrap();
     let sentinel = Sentinel::of(locked.port());
     eventually(SOON, "the sentinel has found the primary", async || {
         sentinel.primary().await.map(drop)
     })
     .await;
-    for server in [&locked, &of_cluster] {
+    for server in [&locked, &cluster_server] {
         server.command::<()>(&["CONFIG", "SET", "requirepass", "right"]).await.unwrap();
     }
-    let [open, locked, of_cluster] =
-        [&open, &locked, &of_cluster].map(|server| format!("127.0.0.1:{}", server.port()));
+    let [open, locked, cluster_server] =
+        [&open, &locked, &cluster_server].map(|server| format!("127.0.0.1:{}", server.port()));
     let sentinel = format!("127.0.0.1:{}/main", sentinel.port());
     for (at, (url, reason)) in [
         (format!("redis://{locked}"), MISSING),
@@ -272,8 +272,8 @@ async fn a_missing_wrong_or_needless_password_is_reported() {
         (format!("redis://:right@{open}"), UNWANTED),
         (format!("redis-sentinel://{sentinel}"), MISSING),
         (format!("redis-sentinel://:wrong@{sentinel}"), WRONG),
-        (format!("redis-cluster://{of_cluster}"), MISSING),
-        (format!("redis-cluster://:wrong@{of_cluster}"), WRONG),
+        (format!("redis-cluster://{cluster_server}"), MISSING),
+        (format!("redis-cluster://:wrong@{cluster_server}"), WRONG),
     ]
     .into_iter()
     .enumerate()
@@ -288,7 +288,7 @@ async fn a_missing_wrong_or_needless_password_is_reported() {
         served.stop().await;
     }
     let spec = site.spec("eu", "eu-9");
-    let store = format!("kind = \"redis\"\nurl = \"redis-cluster://:right@{of_cluster}\"");
+    let store = format!("kind = \"redis\"\nurl = \"redis-cluster://:right@{cluster_server}\"");
     site.serve_ready(&spec, &site.config_alone(&spec, &store)).await.stop().await;
 }
 

@@ -222,7 +222,7 @@ async fn wait_for_states(cluster: &Cluster, states: [&str; 2]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sums_are_exact_with_one_link_to_each_region_and_after_a_node_is_killed() {
+async fn counts_exactly_with_one_link_per_region_and_node_loss() {
     let BalancedCluster { mut cluster, regions, _firewalls } = BalancedCluster::start(&[]).await;
     wait_for_states(&cluster, ["connected", "indirect"]).await;
     assert_counts(&cluster, "start", &["eu-0", "us-1"]).await;
@@ -261,7 +261,7 @@ async fn sums_are_exact_with_one_link_to_each_region_and_after_a_node_is_killed(
 
 /// The other regions' balancers rewrite its source addresses, like a NAT.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sums_are_exact_with_a_region_that_can_only_dial_out() {
+async fn counts_exactly_with_outbound_only_region() {
     let BalancedCluster { mut cluster, regions: _balancers, _firewalls } =
         BalancedCluster::start(&["us"]).await;
     wait_for_states(&cluster, ["connected", "indirect"]).await;
@@ -277,7 +277,7 @@ async fn sums_are_exact_with_a_region_that_can_only_dial_out() {
 /// Uses the output of `tidegate setup` with only ports and paths changed. No node is configured with a name or a
 /// sibling.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_files_of_setup_make_three_regions_and_then_a_fourth() {
+async fn setup_creates_three_regions_and_adds_a_fourth() {
     let site = Site::new(POLICIES);
     let out = site.home().join("out");
     let policies = site.home().join("policies.toml");

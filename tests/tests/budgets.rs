@@ -76,7 +76,7 @@ async fn cluster(policies: &str) -> Cluster {
 }
 
 #[tokio::test]
-async fn a_report_beyond_the_limit_closes_every_region_also_after_a_cut() {
+async fn over_limit_report_blocks_all_regions_after_partition() {
     let policies = GlobalPolicy::all(600, 400 * 86_400);
     let cluster = cluster(&policies.iter().map(|policy| &*policy.text).collect::<String>()).await;
     let request = |policy: &GlobalPolicy, cost: u64| json!({ "attributes": { "api_key": "k", "route": policy.route }, "cost": cost });
@@ -103,7 +103,7 @@ async fn a_report_beyond_the_limit_closes_every_region_also_after_a_cut() {
 }
 
 #[tokio::test]
-async fn one_region_spends_the_whole_quota_of_a_request() {
+async fn one_region_can_spend_entire_request_quota() {
     let cluster = cluster(POLICIES).await;
     let request = |cost: u64, quota: u64| json!({ "attributes": { "api_key": "k" }, "cost": cost, "limits": [{ "name": "budget", "quota": quota }] });
     until_status(cluster.node("eu-0"), &request(9_000_000_000, 9_000_000_000), 200).await;
@@ -121,7 +121,7 @@ async fn one_region_spends_the_whole_quota_of_a_request() {
 }
 
 #[tokio::test]
-async fn a_lowered_budget_is_divided_anew_and_a_cut_means_a_short_wait() {
+async fn reallocates_lowered_budget_and_retries_soon_when_partitioned() {
     let cluster = cluster(POLICIES).await;
     let [eu, us, ap] = ["eu-0", "us-0", "ap-0"].map(|name| cluster.node(name));
     let request = |key: &str, cost: u64, quota: u64| json!({ "attributes": { "api_key": key }, "cost": cost, "limits": [{ "name": "budget", "quota": quota }] });
@@ -158,7 +158,7 @@ async fn a_lowered_budget_is_divided_anew_and_a_cut_means_a_short_wait() {
 }
 
 #[tokio::test]
-async fn a_stream_is_settled_for_key_and_team_by_any_node_of_a_redis_cluster() {
+async fn any_node_settles_stream_for_key_and_team_on_redis_cluster() {
     let site = Site::new(POLICIES);
     let redis = RedisCluster::start(3, 0).await;
     let store = store_with_long_timeout(&redis.url());
@@ -204,7 +204,7 @@ async fn a_stream_is_settled_for_key_and_team_by_any_node_of_a_redis_cluster() {
 }
 
 #[tokio::test]
-async fn use_during_an_outage_is_written_once_when_the_store_returns_empty() {
+async fn outage_usage_is_written_once_to_empty_store() {
     let site = Site::new(POLICIES);
     let mut redis = RedisServer::start().await.unwrap();
     let served = serve(&site, "eu-0", &store_with_long_timeout(&redis.url())).await;
@@ -239,7 +239,7 @@ async fn use_during_an_outage_is_written_once_when_the_store_returns_empty() {
 }
 
 #[tokio::test]
-async fn a_settlement_without_the_token_exceeds_its_reservation_by_one_limit_at_most() {
+async fn unauthenticated_settlement_overrun_is_capped_at_one_quota() {
     let site = Site::new(POLICIES);
     let served = serve(&site, "eu-0", "").await;
     let bearer = format!("Bearer {TOKEN}");
@@ -260,7 +260,7 @@ async fn a_settlement_without_the_token_exceeds_its_reservation_by_one_limit_at_
 }
 
 #[tokio::test]
-async fn reports_and_limits_need_the_token_and_mistakes_are_named() {
+async fn reports_and_request_limits_are_authenticated_and_validated() {
     let site = Site::new(POLICIES);
     let spec = site.spec("eu", "eu-1");
     let (code, log) = site.rejected(&spec, &site.config_alone(&spec, "")).await;
@@ -330,7 +330,7 @@ async fn reports_and_limits_need_the_token_and_mistakes_are_named() {
 }
 
 #[test]
-fn the_example_keeps_its_promises() {
+fn llm_gateway_example_passes() {
     let ports = Ports::claim();
     let output = std::process::Command::new("python3")
         .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/llm-gateway/story.py"))

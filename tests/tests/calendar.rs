@@ -121,7 +121,7 @@ fn now() -> i64 {
 
 /// Asserts that a limit in a response has the expected window. The request was made between `from` and `to`, in Unix
 /// milliseconds.
-fn assert_is(limit: &Value, name: &str, from: i64, to: i64) {
+fn assert_window(limit: &Value, name: &str, from: i64, to: i64) {
     let Expected { number, begins, ends } = expected(name, from / 1_000);
     let number_of =
         |field: &str| limit[field].as_i64().unwrap_or_else(|| panic!("{field}: {limit}"));
@@ -134,7 +134,7 @@ fn assert_is(limit: &Value, name: &str, from: i64, to: i64) {
 }
 
 #[tokio::test]
-async fn windows_have_the_lengths_of_the_calendar() {
+async fn window_lengths_follow_the_calendar() {
     let site = Site::new(REGIONAL);
     let spec = site.spec("eu", "eu-0");
     let served = site.serve_ready(&spec, &site.config_alone(&spec, "kind = \"memory\"")).await;
@@ -153,8 +153,8 @@ async fn windows_have_the_lengths_of_the_calendar() {
         for (at, name) in names.into_iter().enumerate() {
             let limit = &body["limits"][at];
             assert_eq!((&limit["name"], &limit["used"]), (&name.into(), &3.into()), "{limit}");
-            assert_is(limit, name, from, to);
-            assert_is(&usages[at], name, from, to);
+            assert_window(limit, name, from, to);
+            assert_window(&usages[at], name, from, to);
         }
         let quotas = [100, 200, 300, 400];
         let policies: Vec<_> = names
@@ -220,7 +220,7 @@ async fn day_at(node: &NodeClient) -> (u64, u64, u64) {
 }
 
 #[tokio::test]
-async fn a_day_ends_everywhere_where_a_midnight_does_not_exist() {
+async fn day_rolls_over_when_dst_skips_midnight() {
     let mut stores = Vec::new();
     for _ in 0..2 {
         stores.push(SkewedRedis::start().await.expect("redis-server"));
@@ -239,8 +239,8 @@ async fn a_day_ends_everywhere_where_a_midnight_does_not_exist() {
     assert_eq!(of(0).spend(&ABOUT, 5).await, 5);
     cluster.wait_for_usage(&ABOUT, &[("eu", 5), ("us", 0)]).await;
     assert_eq!(of(1).spend(&ABOUT, 5).await, 5);
-    let (label, window, left) = day_at(of(1)).await;
-    assert_eq!((label, window), (LAST_DAY, 86_400_000));
+    let (window_id, window, left) = day_at(of(1)).await;
+    assert_eq!((window_id, window), (LAST_DAY, 86_400_000));
     assert!(left < 40_000, "{left}");
     assert!(!of(1).check(&ABOUT, 1).await.allowed, "ten are used");
     eventually(SOON, "strict serves", async || {
@@ -253,8 +253,8 @@ async fn a_day_ends_everywhere_where_a_midnight_does_not_exist() {
     // In both regions, the next day starts at 01:00 and lasts 23 hours.
     for node in [of(0), of(1)] {
         eventually(2 * SOON, "the next day", async || {
-            let (label, window, left) = day_at(node).await;
-            ensure(label == LAST_DAY + 1, || format!("{label}"))?;
+            let (window_id, window, left) = day_at(node).await;
+            ensure(window_id == LAST_DAY + 1, || format!("{window_id}"))?;
             assert_eq!(window, 82_800_000);
             assert!((82_700_000..=82_800_000).contains(&left), "{left}");
             Ok(())

@@ -60,11 +60,11 @@ async fn get(node: &NodeClient, path: &str) -> Value {
 async fn wait_for_top(node: &NodeClient, by: &str, first: &[(&str, f64)]) -> Value {
     eventually(SOON, &format!("the list by {by} begins with {first:?}"), async || {
         let top = get(node, &format!("/v1/top?by={by}&count=5")).await;
-        let fits = |(index, (name, value)): (usize, &(&str, f64))| {
+        let is_match = |(index, (name, value)): (usize, &(&str, f64))| {
             let caller = &top["callers"][index];
             caller["labels"]["customer"] == *name && caller[by].as_f64() == Some(*value)
         };
-        ensure(first.iter().enumerate().all(fits), || top.to_string()).map(|()| top)
+        ensure(first.iter().enumerate().all(is_match), || top.to_string()).map(|()| top)
     })
     .await
 }
@@ -241,7 +241,7 @@ async fn any_node_lists_finds_and_exports_the_callers_of_all_regions() {
 }
 
 #[tokio::test]
-async fn a_memory_store_exports_the_previous_window_and_keeps_names_over_a_restart() {
+async fn memory_store_exports_previous_window_and_persists_labels() {
     let policies = format!(
         "{POLICIES}\n[[policy]]\nname = \"brief\"\nkey = [\"api_key\"]\nlabels = [\"customer\"]\n\
          limit = [{{ name = \"rate\", quota = 900, window = \"3s\" }}]"
@@ -346,7 +346,7 @@ async fn cluster_with_events() -> (Cluster, Arc<EventReceiver>) {
 }
 
 #[tokio::test]
-async fn events_have_one_id_in_all_regions_and_outlast_their_receiver_and_their_node() {
+async fn events_share_an_id_and_survive_receiver_and_node_failures() {
     let (mut cluster, receiver) = cluster_with_events().await;
     let (eu, us) = (cluster.node("eu-0").clone(), cluster.node("us-0").clone());
     assert!(charge(&eu, "acme", "pro", 799).await && charge(&eu, "acme", "pro", 1).await);
@@ -483,7 +483,7 @@ async fn an_event_fires_while_a_region_with_usage_stays_unreachable() {
 }
 
 #[tokio::test]
-async fn a_flood_of_events_arrives_and_a_report_raises_one() {
+async fn delivers_report_events_and_event_floods() {
     let site = Site::new(POLICIES);
     let redis = RedisServer::start_restricted().await.expect("redis-server");
     let ((receiver, settings), spec) = (EventReceiver::start(&site).await, site.spec("eu", "eu-0"));

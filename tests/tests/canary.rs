@@ -77,7 +77,7 @@ async fn callers_with(node: &NodeClient, quota: u64) -> BTreeSet<usize> {
 }
 
 #[tokio::test]
-async fn a_zero_too_few_harms_only_the_canary_and_is_rolled_back() {
+async fn quota_typo_affects_only_canary_and_rolls_back() {
     let mut fixture = Fixture::start("share = '5%', step_duration = '10m'").await;
     for caller in 0..CALLERS {
         fixture.node(caller).check(&[("api_key", &caller.to_string())], 30).await;
@@ -137,7 +137,7 @@ async fn a_zero_too_few_harms_only_the_canary_and_is_rolled_back() {
 }
 
 #[tokio::test]
-async fn refusals_that_the_old_policies_had_too_do_not_stop_a_release() {
+async fn preexisting_denials_do_not_stop_rollout() {
     let fixture = Fixture::start(
         "share = '100%', step_duration = '10m', max_denied_increase = '20%', start = 'manual'",
     )
@@ -202,7 +202,7 @@ async fn a_blocked_key_cannot_roll_back_its_block() {
 }
 
 #[tokio::test]
-async fn a_harmless_change_reaches_all_callers_by_itself() {
+async fn harmless_change_is_promoted_automatically() {
     let fixture = Fixture::start("share = '20%', step_duration = '1s'").await;
     fixture.0.write_policies(&policies(200));
     fixture.reaches("promoted").await;

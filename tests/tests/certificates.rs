@@ -57,7 +57,7 @@ fn renew(ca: &Path, spec: &TestNodeSpec) {
 }
 
 /// Waits until the node has rejected a peer's certificate `times` times and is disconnected from `region`.
-async fn shut_out(node: &NodeClient, region: &str, times: f64) {
+async fn wait_for_rejections(node: &NodeClient, region: &str, times: f64) {
     let what = format!("{} refuses {region} for its certificate", node.name);
     eventually(SOON, &what, async || {
         let series = r#"tidegate_peer_rejected_total{reason="foreign_certificate"}"#;
@@ -69,7 +69,7 @@ async fn shut_out(node: &NodeClient, region: &str, times: f64) {
 }
 
 #[tokio::test]
-async fn an_expired_certificate_shuts_its_node_out_until_it_has_another() {
+async fn expired_certificate_isolates_node_until_renewed() {
     let site = Site::new(POLICIES);
     let eu_spec = site.spec("eu", "eu-0");
     let us_spec = site.spec("us", "us-0");
@@ -83,7 +83,7 @@ async fn an_expired_certificate_shuts_its_node_out_until_it_has_another() {
     cluster::wait_for_usage(nodes, &KEY, &[("eu", 0), ("us", 2)]).await;
 
     // The existing connection is closed and new ones are rejected.
-    shut_out(&eu.node, "us", 3.0).await;
+    wait_for_rejections(&eu.node, "us", 3.0).await;
     let (_, readiness) = us.node.readyz().await.unwrap();
     assert!(readiness["reasons"].to_string().contains("has expired"), "{readiness}");
     // Both nodes keep serving independently.
@@ -100,7 +100,7 @@ async fn an_expired_certificate_shuts_its_node_out_until_it_has_another() {
 }
 
 #[tokio::test]
-async fn a_connected_peer_is_revoked_by_taking_its_authority_out() {
+async fn removing_ca_revokes_connected_peer() {
     let site = Site::new(POLICIES);
     site.ca("new");
     let eu_spec = site.spec_under("new", "eu", "eu-0");
@@ -123,11 +123,11 @@ async fn a_connected_peer_is_revoked_by_taking_its_authority_out() {
 
     site.write("eu.pem", &new);
     reloads(&eu.node, "loaded", 1.0).await;
-    shut_out(&eu.node, "us", 3.0).await;
+    wait_for_rejections(&eu.node, "us", 3.0).await;
     assert_eq!((eu.node.spend(&KEY, 3).await, us.node.spend(&KEY, 4).await), (3, 4));
     assert_eq!(eu.node.usage(&KEY).await.unwrap()["regions"]["us"]["used"], 2);
     // Reconnection attempts keep failing.
-    shut_out(&eu.node, "us", 6.0).await;
+    wait_for_rejections(&eu.node, "us", 6.0).await;
     assert_eq!(eu.node.usage(&KEY).await.unwrap()["regions"]["us"]["used"], 2);
     for served in [eu, us] {
         assert!(!served.process.log().contains("panicked"));
@@ -136,7 +136,7 @@ async fn a_connected_peer_is_revoked_by_taking_its_authority_out() {
 }
 
 #[tokio::test]
-async fn an_authority_is_replaced_step_by_step_while_nodes_run() {
+async fn rotates_ca_without_restarts() {
     let site = Site::new(POLICIES);
     let eu_spec = site.spec("eu", "eu-0");
     let us_spec = site.spec("us", "us-0");

@@ -122,7 +122,7 @@ async fn the_lease_of_a_dead_client_stays_charged_only_under_strict() {
 }
 
 #[tokio::test]
-async fn a_renewed_reservation_keeps_its_estimate_whether_it_settles_or_its_client_dies() {
+async fn renewed_reservation_keeps_estimate_if_settled_or_abandoned() {
     let cluster = cluster().await;
     let client = client(&cluster, LeaseSettings::default());
     let ttl = Duration::from_millis(1_500);
@@ -177,7 +177,7 @@ async fn the_layer_settles_with_the_response_and_a_batch_sees_it() {
 }
 
 #[tokio::test]
-async fn a_check_that_waits_for_units_holds_up_no_other_of_its_request() {
+async fn waiting_check_does_not_block_others_in_its_batch() {
     let limit =
         "{ name = 'burst', quota = 90, window = '100d', consistency = 'strict', wait = '5s' }";
     let policies = format!("[[policy]]\nname = 'api'\nkey = ['user']\nlimit = [{limit}]");

@@ -143,7 +143,7 @@ async fn checks_of_clients_that_disconnect_are_counted() {
 
 /// If the store fails, queued checks fall back to `on_store_failure`. Later checks go to the store again.
 #[tokio::test]
-async fn checks_that_wait_for_a_failed_store_are_answered_without_it() {
+async fn queued_checks_fall_back_when_store_fails() {
     let mut region = region(1, POLICIES).await;
     let node = region.node("eu-0").clone();
     assert!(node.check(&[("api_key", "k")], 1).await.allowed);

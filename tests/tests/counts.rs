@@ -20,7 +20,7 @@ use tidegate_tests::{
 const REGIONS: [&str; 3] = ["eu", "us", "ap"];
 
 /// Shorter than the slow anti-entropy interval, so that a slow pass can't mask a failure.
-const BEFORE_SLOW_SWEEP: Duration = Duration::from_secs(40);
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Windows that no test outlasts.
 const POLICIES: &str = r#"
@@ -63,7 +63,7 @@ async fn charge_in(cluster: &Cluster, regions: &[&str], callers: &Callers) {
 async fn wait_for_stores(cluster: &Cluster, callers: &Callers, used: u64) {
     for region in REGIONS {
         if let Some(node) = cluster.nodes_in(region).first() {
-            callers.wait_for_usage(node, used, BEFORE_SLOW_SWEEP).await;
+            callers.wait_for_usage(node, used, REPAIR_TIMEOUT).await;
         }
     }
 }
@@ -100,7 +100,7 @@ async fn a_busy_region_holds_back_a_quiet_caller_until_it_appears_elsewhere() {
     let [eu, us, ap] = REGIONS.map(|region| cluster.nodes_in(region)[0]);
 
     let mut round = 0;
-    let api_key = eventually(BEFORE_SLOW_SWEEP, "eu holds back a caller", async || {
+    let api_key = eventually(REPAIR_TIMEOUT, "eu holds back a caller", async || {
         round += 1;
         Callers::new("/wide", round * 50..(round + 1) * 50).charge(eu, 1).await;
         let held_back = eu.metric("tidegate_held_back_changes_total").await?;
@@ -113,7 +113,7 @@ async fn a_busy_region_holds_back_a_quiet_caller_until_it_appears_elsewhere() {
         // Once a later change has arrived, the quiet caller's is not merely in flight.
         let loud = Callers::new("/wide", 1_000_000 + round..1_000_001 + round);
         loud.charge(eu, 2).await;
-        loud.wait_for_usage(ap, 2, BEFORE_SLOW_SWEEP).await;
+        loud.wait_for_usage(ap, 2, REPAIR_TIMEOUT).await;
 
         let usages = ap.usages(&caller).await?;
         ensure(usages.iter().all(|limit| limit["used"] == 0), || format!("{usages:?}"))?;
@@ -123,7 +123,7 @@ async fn a_busy_region_holds_back_a_quiet_caller_until_it_appears_elsewhere() {
 
     let caller = [("api_key", &*api_key), ("route", "/wide")];
     assert!(us.check(&caller, 1).await.allowed);
-    eventually(BEFORE_SLOW_SWEEP, "a third region has both units", async || {
+    eventually(REPAIR_TIMEOUT, "a third region has both units", async || {
         let usages = ap.usages(&caller).await?;
         ensure(usages.iter().all(|limit| limit["used"] == 2), || format!("{usages:?}"))
     })
@@ -173,7 +173,7 @@ async fn spent_quotas_stay_spent_when_all_nodes_are_stopped_or_killed() {
 }
 
 #[tokio::test]
-async fn rolling_restarts_leave_records_as_large_as_they_were() {
+async fn rolling_restarts_do_not_grow_records() {
     let mut cluster = ClusterBuilder::new(&REGIONS[..2], POLICIES).redis(2).start().await;
     let callers = Callers::new("/global", 0..200);
     let mut used = 0;
@@ -198,7 +198,7 @@ async fn rolling_restarts_leave_records_as_large_as_they_were() {
 }
 
 #[tokio::test]
-async fn invented_keys_harm_no_other_caller() {
+async fn random_key_flood_does_not_affect_other_callers() {
     /// The capacity of a node's record cache.
     const MAX_CACHED: usize = 262_144;
     let policies = format!("{POLICIES}{}", wide_policy().replace("'global'", "'region'"));
@@ -268,7 +268,7 @@ impl LosingRegion {
 }
 
 #[tokio::test]
-async fn a_wiped_redis_gets_its_counts_back() {
+async fn restores_counters_after_redis_wipe() {
     let redis = RedisServer::start().await.unwrap();
     let mut region = LosingRegion::start(&redis).await;
     region.use_more().await;
@@ -277,7 +277,7 @@ async fn a_wiped_redis_gets_its_counts_back() {
 }
 
 #[tokio::test]
-async fn a_redis_that_restarts_from_an_old_dump_gets_its_counts_back() {
+async fn restores_counters_after_restart_from_stale_dump() {
     let mut redis = RedisServer::start().await.unwrap();
     let mut region = LosingRegion::start(&redis).await;
     redis.command::<()>(&["SAVE"]).await.unwrap();
@@ -288,7 +288,7 @@ async fn a_redis_that_restarts_from_an_old_dump_gets_its_counts_back() {
 }
 
 #[tokio::test]
-async fn a_replica_that_was_behind_gets_its_counts_back() {
+async fn restores_counters_after_failover_to_lagging_replica() {
     let mut primary = RedisServer::start_with(&["--repl-diskless-sync-delay", "0"]).await.unwrap();
     let mut region = LosingRegion::start(&primary).await;
     let port = primary.port().to_string();
@@ -305,7 +305,7 @@ async fn a_replica_that_was_behind_gets_its_counts_back() {
 
 /// An eviction triggers neither a new epoch nor anti-entropy, so only read repair can restore the record this quickly.
 #[tokio::test]
-async fn a_quiet_caller_whose_record_was_evicted_is_healed_by_its_next_request() {
+async fn read_repair_restores_evicted_record() {
     let mut cluster = ClusterBuilder::new(&REGIONS, POLICIES).redis(1).start().await;
     cluster.wait_for_stores().await;
     for name in ["us-0", "ap-0"] {
@@ -322,7 +322,7 @@ async fn a_quiet_caller_whose_record_was_evicted_is_healed_by_its_next_request()
     tokio::time::sleep(Duration::from_secs(1)).await;
     let eu = cluster.node("eu-0");
     assert_eq!(eu.check(&GLOBAL, 1).await.remaining, Some(89), "it was not evicted");
-    eventually(BEFORE_SLOW_SWEEP, "the record is whole again", async || {
+    eventually(REPAIR_TIMEOUT, "the record is whole again", async || {
         let used = eu.used(&GLOBAL).await?;
         ensure(used == 81, || used.to_string())
     })
@@ -331,7 +331,7 @@ async fn a_quiet_caller_whose_record_was_evicted_is_healed_by_its_next_request()
 }
 
 #[tokio::test]
-async fn a_region_that_loses_its_redis_and_its_nodes_gets_its_counts_from_the_other_stores() {
+async fn restores_lost_region_from_other_stores() {
     let mut cluster = ClusterBuilder::new(&REGIONS, POLICIES).redis(2).start().await;
     let callers = Callers::new("/global", 0..600);
     charge_in(&cluster, &REGIONS, &callers).await;
@@ -353,7 +353,7 @@ async fn a_region_that_loses_its_redis_and_its_nodes_gets_its_counts_from_the_ot
 }
 
 #[tokio::test]
-async fn a_cut_with_more_changes_than_an_outbox_holds_ends_with_exact_sums() {
+async fn converges_after_partition_overflows_outbox() {
     const MAX_OUTBOX: usize = 65_536;
     let cluster = ClusterBuilder::new(&REGIONS[..2], &wide_policy()).redis(2).start().await;
     let number = MAX_OUTBOX / WIDE_LIMITS * 5 / 4;
@@ -369,12 +369,12 @@ async fn a_cut_with_more_changes_than_an_outbox_holds_ends_with_exact_sums() {
     assert!(waiting < number * WIDE_LIMITS, "{waiting}");
 
     cluster.heal().await;
-    callers.wait_for_usage(cluster.node("us-0"), 1, BEFORE_SLOW_SWEEP).await;
+    callers.wait_for_usage(cluster.node("us-0"), 1, REPAIR_TIMEOUT).await;
     cluster.stop().await;
 }
 
 #[tokio::test]
-async fn use_without_redis_is_limited_locally_and_counted_once_afterwards() {
+async fn outage_usage_is_limited_locally_and_counted_once() {
     let mut cluster = ClusterBuilder::new(&REGIONS[..2], POLICIES).redis(2).start().await;
     assert_eq!(cluster.node("us-0").spend(&GLOBAL, 10).await, 10);
     cluster.wait_for_usage(&GLOBAL, &[("us", 10)]).await;

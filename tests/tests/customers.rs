@@ -79,7 +79,7 @@ async fn on_redis_a_burst_waits_and_units_follow_a_login() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn on_redis_a_spray_gets_each_region_only_its_share() {
+async fn on_redis_a_spray_is_limited_to_regional_shares() {
     let trials =
         [CustomerTrial::new(0, Customer::Sprays, 0, "quota = 3, window = '2s'", Micros::ZERO)];
     let cluster = start(&trials).await;

@@ -61,7 +61,7 @@ fn every_attempt_of_a_login_passes() {
 }
 
 #[test]
-fn a_spray_pays_only_once() {
+fn repeated_sprays_over_admit_only_at_first() {
     for (quota, window) in [(60, "10s"), (300, "1s")] {
         play(Customer::Sprays, (quota, window), EVENTUAL, |got| {
             // Even an exact sliding window admits only about the quota of two such sprays.
@@ -81,7 +81,7 @@ fn a_customer_who_fails_over_gets_what_is_left() {
 }
 
 #[test]
-fn a_refusal_in_an_outage_names_the_store() {
+fn outage_denials_are_attributed_to_store() {
     play(Customer::MeetsOutage, (600, "1m"), EVENTUAL, all_at_once);
     play(Customer::MeetsOutage, (600, "1m"), WAITING, |got| got.store_denials == got.due);
 }

@@ -101,7 +101,7 @@ fn assert_100_ms(waited: Duration) {
 }
 
 #[tokio::test]
-async fn a_check_waits_until_the_timeout_of_the_store() {
+async fn check_waits_until_store_timeout() {
     assert_100_ms(wait_for_frozen_redis(100, 1_000, &[None]).await);
 }
 
@@ -112,12 +112,12 @@ async fn a_check_waits_until_its_deadline() {
 
 /// Checks for one caller queue behind each other, and two calls would exceed the deadline.
 #[tokio::test]
-async fn coalesced_checks_wait_no_longer() {
+async fn coalesced_checks_respect_deadline() {
     assert_100_ms(wait_for_frozen_redis(80, 100, &[None; 10]).await);
 }
 
 /// A check with an idempotency key is not sent again while its reply may still arrive.
 #[tokio::test]
-async fn a_check_with_an_idempotency_key_waits_no_longer() {
+async fn idempotent_check_respects_store_timeout() {
     assert_100_ms(wait_for_frozen_redis(100, 1_000, &[Some("order-1")]).await);
 }

@@ -104,7 +104,7 @@ impl Dev {
 }
 
 #[tokio::test]
-async fn its_regions_share_a_limit_and_dead_processes_are_restarted() {
+async fn shares_limit_across_regions_and_restarts_dead_processes() {
     let mut dev = Dev::start(&format!("{TWO_NODES_ON_REDIS} --wan typical --restart"), 4).await;
     let redis = redis::Client::open(&*dev.nodes["eu-0"].store).unwrap();
     let mut connection = redis.get_multiplexed_async_connection().await.unwrap();
@@ -133,7 +133,7 @@ async fn its_regions_share_a_limit_and_dead_processes_are_restarted() {
 }
 
 #[tokio::test]
-async fn it_starts_nothing_when_a_port_is_in_use() {
+async fn starts_nothing_if_port_is_in_use() {
     let ports = Ports::claim();
     // The Redis of the second region.
     let port = ports.base() + 14;
@@ -144,14 +144,14 @@ async fn it_starts_nothing_when_a_port_is_in_use() {
 }
 
 #[tokio::test]
-async fn its_children_end_even_when_it_is_killed() {
+async fn children_exit_when_dev_is_killed() {
     let mut dev = Dev::start(TWO_NODES_ON_REDIS, 4).await;
     dev.process.kill().await;
     dev.assert_no_children(&[]).await;
 }
 
 #[tokio::test]
-async fn it_reports_a_dead_node_and_stops_the_rest() {
+async fn reports_dead_node_and_stops_the_rest() {
     let mut dev = Dev::start("", 2).await;
     child::kill(dev.nodes["us-0"].pid);
     dev.assert_ends(1, &[]).await;
@@ -159,7 +159,7 @@ async fn it_reports_a_dead_node_and_stops_the_rest() {
 }
 
 #[tokio::test]
-async fn without_arguments_it_greets_with_a_request_that_works() {
+async fn default_banner_shows_working_request() {
     let ports = Ports::claim();
     let scratch = tempfile::tempdir().expect("a folder");
     let log = scratch.path().join("log");

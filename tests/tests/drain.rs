@@ -98,7 +98,7 @@ async fn readiness(node: &NodeClient) -> (u16, u16) {
 }
 
 #[tokio::test]
-async fn clients_leave_a_node_that_stops_and_no_request_fails() {
+async fn drains_connections_without_failing_requests() {
     let site = Site::new(POLICIES);
     let mut served = start(&site).await;
     let node = &served.node;

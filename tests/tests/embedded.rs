@@ -91,7 +91,7 @@ async fn a_service_shares_a_strict_limit_with_a_sibling_and_another_region() {
 }
 
 #[test]
-fn a_strict_limit_without_a_list_of_regions_is_refused() {
+fn rejects_strict_limit_without_region_list() {
     let site = Site::new(POLICIES);
     let config = for_limiter(&site.config(&site.spec("eu", "shop-0"), &[]));
     let config = LimiterConfig::parse(&config, site.home()).unwrap();
@@ -103,7 +103,7 @@ fn a_strict_limit_without_a_list_of_regions_is_refused() {
 }
 
 #[test]
-fn a_service_gets_no_allocator_database_web_server_or_command_line() {
+fn limiter_crate_has_no_server_dependencies() {
     let tree = Command::new(env!("CARGO"))
         .args([
             "tree",

@@ -51,9 +51,9 @@ const SAME_REQUEST: [&str; 12] = [
 ];
 
 /// Verifies every behavior that a recipe documents for a gateway with one node.
-async fn keeps_its_promises(gateway: Gateway, changes: &[(&str, &str)]) {
+async fn assert_documented_behavior(gateway: Gateway, changes: &[(&str, &str)]) {
     let mut setup = GatewaySetup::start(gateway, changes).await;
-    limits_again(&setup).await;
+    wait_until_limiting(&setup).await;
     denies_the_fourth_request(gateway, &setup).await;
     clients_cannot_choose_their_limit(&setup).await;
     // The `ratelimit` filter sends no keys.
@@ -165,7 +165,7 @@ async fn responds_without_the_node(setup: &mut GatewaySetup) {
         .await;
     }
     resume(node);
-    limits_again(setup).await;
+    wait_until_limiting(setup).await;
 
     setup.kill_node().await;
     let client = setup.new_client();
@@ -173,7 +173,7 @@ async fn responds_without_the_node(setup: &mut GatewaySetup) {
     assert_eq!(response.status, 200, "{}", response.text);
     assert!(response.text.ends_with("name=alice"), "the body arrives: {}", response.text);
     setup.restart_node().await;
-    limits_again(setup).await;
+    wait_until_limiting(setup).await;
 }
 
 async fn returns_503_without_the_store(setup: &mut GatewaySetup) {
@@ -194,7 +194,7 @@ async fn returns_503_without_the_store(setup: &mut GatewaySetup) {
     .await;
 }
 
-async fn limits_again(setup: &GatewaySetup) {
+async fn wait_until_limiting(setup: &GatewaySetup) {
     eventually(SOON, "the node decides again", async || {
         let statuses = setup.four("GET /login", &[]).await;
         ensure(statuses == DENIED, || format!("{statuses:?}"))
@@ -205,7 +205,7 @@ async fn limits_again(setup: &GatewaySetup) {
 /// Applies the recipe's fail-closed change and asserts that clients get one of `statuses` while the node is down.
 async fn can_deny_without_the_node(gateway: Gateway, change: (&str, &str), statuses: &[u16]) {
     let mut setup = GatewaySetup::start(gateway, &[change]).await;
-    limits_again(&setup).await;
+    wait_until_limiting(&setup).await;
     let node = setup.node().process.pid();
     pause(node);
     // The signal may reach the node after a first request.
@@ -251,7 +251,7 @@ async fn nginx_keeps_a_site_working() {
         location = /own { try_files /missing =403; }
         location / {";
     let mut setup = GatewaySetup::start(Gateway::Nginx, &[("location / {", site)]).await;
-    limits_again(&setup).await;
+    wait_until_limiting(&setup).await;
     let upload = setup.request(setup.new_client(), "POST /upload", &[], &"a".repeat(1_500)).await;
     assert_eq!(upload.status, 200, "{}", upload.text);
     setup.kill_node().await;
@@ -260,15 +260,15 @@ async fn nginx_keeps_a_site_working() {
 
 /// nginx passes a backslash on, and Express reads it as a slash.
 #[tokio::test]
-async fn nginx_counts_every_reading_of_a_path() {
+async fn nginx_limits_backslash_path_variant() {
     let setup = GatewaySetup::start(Gateway::Nginx, &[]).await;
-    limits_again(&setup).await;
+    wait_until_limiting(&setup).await;
     assert_eq!(setup.four("GET /login\\", &[]).await, DENIED);
 }
 
 #[tokio::test]
 async fn nginx() {
-    keeps_its_promises(Gateway::Nginx, &[]).await;
+    assert_documented_behavior(Gateway::Nginx, &[]).await;
 }
 
 #[tokio::test]
@@ -279,7 +279,7 @@ async fn nginx_variants() {
 
 #[tokio::test]
 async fn envoy() {
-    keeps_its_promises(Gateway::Envoy, &[]).await;
+    assert_documented_behavior(Gateway::Envoy, &[]).await;
 }
 
 #[tokio::test]
@@ -290,13 +290,13 @@ async fn envoy_variants() {
 
 #[tokio::test]
 async fn envoy_with_the_rate_limit_service() {
-    keeps_its_promises(Gateway::EnvoyGrpc, &[]).await;
+    assert_documented_behavior(Gateway::EnvoyGrpc, &[]).await;
     let closed = ("failure_mode_deny: false", "failure_mode_deny: true");
     can_deny_without_the_node(Gateway::EnvoyGrpc, closed, &[503]).await;
 }
 
 #[tokio::test]
-async fn envoy_sends_a_cost_and_makes_headers_of_the_status() {
+async fn envoy_sends_cost_and_derives_headers_from_status() {
     let setup = GatewaySetup::start(Gateway::EnvoyGrpc, &[("# hits_addend", "hits_addend")]).await;
     assert_eq!(setup.four("GET /login", &[]).await, [200, 429, 429, 429]);
     let response = setup.get("/login").await;
@@ -306,7 +306,7 @@ async fn envoy_sends_a_cost_and_makes_headers_of_the_status() {
 }
 
 #[tokio::test]
-async fn envoy_with_files_of_descriptors() {
+async fn envoy_with_descriptor_files() {
     let mut files = files_of("envoy-grpc");
     let page = files_of("envoy-descriptors");
     let node = page["node.toml"].replace("\"descriptors\"", "\"shop.yaml\"") + "[identity]\n";
@@ -343,13 +343,13 @@ async fn envoy_with_authorization_over_grpc() {
         ..envoy.find("          - name: envoy.filters.http.router").unwrap()];
     for more in ["", "              encode_raw_headers: true\n"] {
         let filter = files["ext_authz"].clone() + more;
-        keeps_its_promises(Gateway::EnvoyGrpc, &[(rate_limit, &filter)]).await;
+        assert_documented_behavior(Gateway::EnvoyGrpc, &[(rate_limit, &filter)]).await;
     }
 }
 
 #[tokio::test]
 async fn caddy() {
-    keeps_its_promises(Gateway::Caddy, &[]).await;
+    assert_documented_behavior(Gateway::Caddy, &[]).await;
 }
 
 #[tokio::test]
@@ -361,7 +361,7 @@ async fn caddy_variants() {
 
 #[tokio::test]
 async fn haproxy() {
-    keeps_its_promises(Gateway::HaProxy, &[]).await;
+    assert_documented_behavior(Gateway::HaProxy, &[]).await;
 }
 
 #[tokio::test]
@@ -372,7 +372,7 @@ async fn haproxy_variants() {
 
 #[tokio::test]
 async fn the_plug_in_for_kong() {
-    keeps_its_promises(Gateway::Kong, &[]).await;
+    assert_documented_behavior(Gateway::Kong, &[]).await;
 }
 
 #[tokio::test]
@@ -524,7 +524,7 @@ async fn node_understands(page: &str, path: &str, headers: &[(&str, &str)]) {
 }
 
 #[tokio::test]
-async fn requests_of_gateways_that_are_not_run() {
+async fn handles_traefik_and_gateway_api_requests() {
     let traefik = [
         ("X-Forwarded-For", "192.0.2.1"),
         ("X-Forwarded-Method", "POST"),

@@ -65,7 +65,7 @@ async fn global_limits_renew_on_redis_clusters() {
 }
 
 #[tokio::test]
-async fn a_large_cost_passes_once_for_all_regions_and_survives_the_loss_of_their_stores() {
+async fn large_cost_is_admitted_once_and_survives_store_loss() {
     let policies = policies(100 * 86_400);
     let cluster = ClusterBuilder::new(&REGIONS, &file(&policies)).redis(1).start().await;
     cluster.wait_until_replicated().await;
@@ -117,7 +117,7 @@ async fn a_node_without_a_cluster_admits_exactly_the_limit() {
 
 /// A sliding window without `scope` and `consistency`, on nodes without `cluster.regions`, on a Redis that may evict.
 #[tokio::test]
-async fn a_default_sliding_window_admits_a_burst_counts_all_regions_and_outlives_its_store() {
+async fn default_sliding_window_is_global_and_survives_store_outage() {
     let site = Site::new(
         "[[policy]]\nname = 'p'\nkey = ['api_key']\n\
          limit = [{ name = 'l', quota = 60, window = '400d', algorithm = 'sliding-window' }]",

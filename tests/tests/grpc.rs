@@ -149,7 +149,7 @@ fn descriptor(key: &str, value: impl Into<Vec<u8>>, hits_addend: Option<u64>) ->
 }
 
 #[tokio::test]
-async fn descriptors_are_one_check_and_each_has_its_status() {
+async fn descriptors_form_one_check_with_separate_statuses() {
     let redis = RedisServer::start().await.unwrap();
     for store in [MEMORY.into(), format!("kind = 'redis'\nurl = '{}'\ntimeout = '2s'", redis.url())]
     {
@@ -193,7 +193,7 @@ async fn descriptors_are_one_check_and_each_has_its_status() {
 }
 
 #[tokio::test]
-async fn mistakes_of_operators_are_errors_and_those_of_clients_do_not_pass() {
+async fn misconfiguration_errors_and_bad_client_input_is_denied() {
     let site = Site::new(POLICIES);
     let (node, port) = serve(&site, "", MEMORY).await;
     let channel = Channel::to(port).await;
@@ -242,7 +242,7 @@ async fn mistakes_of_operators_are_errors_and_those_of_clients_do_not_pass() {
 }
 
 #[tokio::test]
-async fn a_frozen_store_is_awaited_as_long_as_the_caller_waits() {
+async fn waits_for_frozen_store_until_grpc_deadline() {
     let site = Site::new(POLICIES);
     let redis = RedisServer::start().await.unwrap();
     let store = format!("kind = 'redis'\nurl = '{}'\ntimeout = '5s'", redis.url());
@@ -261,7 +261,7 @@ async fn a_frozen_store_is_awaited_as_long_as_the_caller_waits() {
 }
 
 #[tokio::test]
-async fn tools_find_the_services_and_see_the_node_stop() {
+async fn serves_reflection_and_health() {
     let site = Site::new(POLICIES);
     let (node, port) = serve(&site, "", MEMORY).await;
     let channel = Channel::to(port).await;
@@ -292,7 +292,7 @@ async fn tools_find_the_services_and_see_the_node_stop() {
 }
 
 #[tokio::test]
-async fn connections_have_a_bound_of_their_own_and_end_in_order_when_old() {
+async fn connections_have_separate_limit_and_max_age() {
     let site = Site::new(POLICIES);
     let (node, port) =
         serve(&site, "max_connections = 1\ngrpc_connection_age = '4s'", MEMORY).await;
@@ -312,7 +312,7 @@ async fn connections_have_a_bound_of_their_own_and_end_in_order_when_old() {
 }
 
 #[tokio::test]
-async fn with_an_authority_only_its_clients_are_served() {
+async fn client_ca_requires_client_certificate() {
     let site = Site::new(POLICIES);
     let made = rcgen::generate_simple_self_signed(["tidegate".to_owned()]).unwrap();
     site.write("both.pem", &made.cert.pem());

@@ -28,7 +28,7 @@ async fn spend(nodes: &[&NodeClient], attributes: &[(&str, &str)], times: usize)
 }
 
 #[tokio::test]
-async fn a_healed_cut_converges_to_the_exact_sum() {
+async fn healed_partition_converges_to_exact_total() {
     let cluster =
         ClusterBuilder::new(&["eu", "us", "ap"], POLICIES).redis(2).far_apart().start().await;
     let [eu, us, ap] = ["eu", "us", "ap"].map(|region| cluster.nodes_in(region));
@@ -72,7 +72,7 @@ async fn a_healed_cut_converges_to_the_exact_sum() {
 }
 
 #[tokio::test]
-async fn a_killed_node_on_the_memory_store_gets_its_counts_from_another_region() {
+async fn killed_memory_store_node_recovers_from_another_region() {
     let mut cluster = ClusterBuilder::new(&["eu", "us"], POLICIES).start().await;
     let eu = cluster.nodes_in("eu");
     assert_eq!(spend(&eu, &GLOBAL, 30).await, 30);

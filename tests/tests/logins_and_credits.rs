@@ -33,16 +33,16 @@ async fn reset(node: &NodeClient, token: &str, ip: &str, user: &str, limit: &str
 }
 
 /// Waits until the usage of the caller's first limit satisfies the predicate.
-async fn wait_for(node: &NodeClient, caller: &[(&str, &str)], fits: impl Fn(&Value) -> bool) {
+async fn wait_for(node: &NodeClient, caller: &[(&str, &str)], is_match: impl Fn(&Value) -> bool) {
     eventually(SOON, &format!("the usage at {}", node.name), async || {
         let usage = node.usages(caller).await?.swap_remove(0);
-        ensure(fits(&usage), || usage.to_string())
+        ensure(is_match(&usage), || usage.to_string())
     })
     .await;
 }
 
 #[tokio::test]
-async fn the_login_example_locks_an_address_out_and_a_good_login_clears_its_failures() {
+async fn login_example_bans_address_and_resets_on_success() {
     let mut cluster = ClusterBuilder::new(&["eu", "us", "ap"], LOGIN).redis(2).prepare().await;
     cluster.site().write("token", TOKEN);
     cluster.configure(|_, config| config.replace("[listen]\n", "[listen]\ntoken_file = 'token'\n"));

@@ -60,7 +60,7 @@ async fn two_nodes_share_one_limit_on_a_restricted_server() {
 }
 
 #[tokio::test]
-async fn two_nodes_that_take_a_proxy_for_a_server_share_one_limit() {
+async fn shares_limit_through_proxy_with_plain_redis_url() {
     for program in [ProxyProgram::Twemproxy, ProxyProgram::Envoy] {
         let proxy = RedisProxy::start(program).await;
         let region = region_on(&proxy.url().replace("redis-proxy:", "redis:")).await;
@@ -99,12 +99,12 @@ async fn share_one_limit_and_lose_a_server(program: ProxyProgram) {
 }
 
 #[tokio::test]
-async fn two_nodes_behind_twemproxy_share_one_limit_and_lose_only_a_dead_servers_callers() {
+async fn twemproxy_server_loss_affects_only_its_callers() {
     share_one_limit_and_lose_a_server(ProxyProgram::Twemproxy).await;
 }
 
 #[tokio::test]
-async fn two_nodes_behind_envoy_share_one_limit_and_lose_only_a_dead_servers_callers() {
+async fn envoy_server_loss_affects_only_its_callers() {
     share_one_limit_and_lose_a_server(ProxyProgram::Envoy).await;
 }
 
@@ -112,7 +112,7 @@ async fn two_nodes_behind_envoy_share_one_limit_and_lose_only_a_dead_servers_cal
 ///
 /// A node notices on its first call, so only in-flight admissions can be lost: at most one per client.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_failover_behind_a_proxy_loses_only_what_was_admitted_until_a_node_noticed() {
+async fn failover_behind_proxy_loses_only_in_flight_admissions() {
     let mut primary = RedisServer::start_with(&["--repl-diskless-sync-delay", "0"]).await.unwrap();
     let port = primary.port().to_string();
     let replica = RedisServer::start_with(&["--replicaof", "127.0.0.1", &port]).await.unwrap();
@@ -176,7 +176,7 @@ async fn a_failover_behind_a_proxy_loses_only_what_was_admitted_until_a_node_not
 
 /// Without a replication ID, a new connection or a new node must not look like a loss.
 #[tokio::test]
-async fn thirty_restarts_behind_a_proxy_begin_no_epoch_and_add_no_entry() {
+async fn restarts_behind_proxy_add_no_epochs_or_entries() {
     let proxy = RedisProxy::start(ProxyProgram::Twemproxy).await;
     let mut region = region_on(&proxy.url()).await;
     let callers = Callers::new("/wide", 0..CALLERS);

@@ -96,7 +96,7 @@ async fn strict_admits_the_whole_quota_in_one_region_and_then_nothing() {
 
 /// A black-box test of INV-13 and INV-14: with transfers on one side of a partition, no unit is spent on both sides.
 #[tokio::test]
-async fn strict_is_kept_by_both_sides_of_a_cut_and_spent_whole_after_it() {
+async fn strict_holds_during_partition_and_is_fully_spent_after() {
     let cluster = open(builder(STRICT)).await;
     // Send requests to every region, since an idle one gives away nearly all of its share.
     let mut sum = 0;
@@ -136,7 +136,7 @@ async fn strict_recovers_a_lost_memory_store_from_other_regions() {
 }
 
 #[tokio::test]
-async fn settings_that_break_the_guarantee_are_refused_at_load() {
+async fn rejects_settings_that_break_strict() {
     let open = policies(QUOTA, LONG, STRICT).replace("key =", "on_store_failure = \"open\"\nkey =");
     let site = Site::new(&open);
     let spec = site.spec("eu", "eu-0");

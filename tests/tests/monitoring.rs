@@ -175,7 +175,7 @@ impl Fixture {
         }
         wait_connected(nodes.into_iter().take(4)).await;
         let fired = Mutex::default();
-        let lab = Self {
+        let fixture = Self {
             eu,
             eu_redis,
             eu_spec,
@@ -188,7 +188,7 @@ impl Fixture {
             fired,
             site,
         };
-        (lab, RegionToLose { node: ap, spec: ap_spec })
+        (fixture, RegionToLose { node: ap, spec: ap_spec })
     }
 
     /// Sends checks, so that all counters have values.
@@ -523,45 +523,46 @@ fn with_variables(query: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_alert_fires_for_its_fault_and_the_dashboard_has_data() {
-    let (lab, ap) = Fixture::start().await;
-    lab.is_quiet().await;
-    lab.use_limits().await;
+    let (fixture, ap) = Fixture::start().await;
+    fixture.is_quiet().await;
+    fixture.use_limits().await;
     eventually(SOON, "eu has used up the strict limit", async || {
-        let spent = lab.eu.node.spend(&PAID, 40).await;
-        let used = lab.eu.node.used(&PAID).await?;
+        let spent = fixture.eu.node.spend(&PAID, 40).await;
+        let used = fixture.eu.node.used(&PAID).await?;
         ensure(used >= 37, || format!("{spent} more, {used}"))
     })
     .await;
-    let left = lab
+    let left = fixture
         .eu
         .node
         .metric(r#"tidegate_allocation_remaining_units{policy="paid",limit="quota"}"#)
         .await;
     assert!(left.as_ref().is_ok_and(|left| *left <= 3.0), "{left:?}");
     let evicted_at = Instant::now();
-    lab.evict_and_overspend().await;
+    fixture.evict_and_overspend().await;
     // Overshoot is measured per window, so this must precede the fault that moves a clock.
-    tokio::join!(lab.dashboard_has_data(), lab.a_burst_comes());
+    tokio::join!(fixture.dashboard_has_data(), fixture.a_burst_comes());
 
     let (ap, misconfigured, ..) = tokio::join!(
-        lab.a_region_is_lost(ap),
-        lab.a_node_is_misconfigured(),
-        lab.redis_may_evict(),
-        lab.a_redis_fills(),
-        lab.a_clock_is_wrong(),
-        lab.files_are_wrong(),
-        lab.a_peer_lies(),
-        lab.a_gateway_checks_a_shaper_without_its_key(),
-        lab.a_redis_hangs(),
-        lab.a_node_is_full(),
-        lab.snapshots_fail(),
+        fixture.a_region_is_lost(ap),
+        fixture.a_node_is_misconfigured(),
+        fixture.redis_may_evict(),
+        fixture.a_redis_fills(),
+        fixture.a_clock_is_wrong(),
+        fixture.files_are_wrong(),
+        fixture.a_peer_lies(),
+        fixture.a_gateway_checks_a_shaper_without_its_key(),
+        fixture.a_redis_hangs(),
+        fixture.a_node_is_full(),
+        fixture.snapshots_fail(),
     );
     let fault = "a record is evicted, and the window ends";
-    lab.fires("TidegateStrictLimitExceeded", &[("policy", "paid")], fault, evicted_at).await;
+    fixture.fires("TidegateStrictLimitExceeded", &[("policy", "paid")], fault, evicted_at).await;
     drop((ap, misconfigured));
 
     let since = Instant::now();
-    let without_nodes = Prometheus::start(lab.site.home(), lab.site.port(), &[], &rules()).await;
+    let without_nodes =
+        Prometheus::start(fixture.site.home(), fixture.site.port(), &[], &rules()).await;
     eventually(SOON, "TidegateNotScraped fires", async || {
         let firing = without_nodes.firing().await?;
         ensure(firing.iter().any(|alert| alert.name == "TidegateNotScraped"), || {
@@ -569,7 +570,7 @@ async fn every_alert_fires_for_its_fault_and_the_dashboard_has_data() {
         })
     })
     .await;
-    let mut fired = lab.fired.into_inner();
+    let mut fired = fixture.fired.into_inner();
     fired.push(("TidegateNotScraped".into(), "Prometheus has no nodes", since.elapsed()));
 
     for (name, fault, after) in &fired {

@@ -73,7 +73,7 @@ async fn a_new_node_finds_the_counts_that_another_one_restored() {
 }
 
 #[tokio::test]
-async fn a_user_without_permissions_keeps_the_node_unready_and_they_are_named() {
+async fn missing_acl_permissions_are_listed_and_block_readiness() {
     let site = Site::new(POLICIES);
     let spec = site.spec("eu", "eu-0");
     let redis = RedisServer::start().await.unwrap();

@@ -29,7 +29,7 @@ const CALLERS: [&str; 4] =
     ["key-of-alice-71", "bob-the-user-72", "carol-the-tenant-73", "mallory 74"];
 
 #[tokio::test]
-async fn no_secret_and_no_caller_shows_anywhere() {
+async fn never_leaks_secrets_or_callers() {
     let mut redis = RedisServer::start().await.expect("redis-server");
     let mut connection = redis.connection().await.expect("connected");
     let set = ["CONFIG", "SET", "requirepass", PASSWORD];

@@ -66,9 +66,9 @@ async fn links_that_flap_lose_nothing() {
     let mut spent = 0;
     for flap in 0..FLAPS {
         ticks.tick().await;
-        let cut = flap % 2 == 0;
-        eu.put_fault(&json!({ "to": "us", "partition": cut })).await;
-        us.put_fault(&json!({ "to": "eu", "partition": cut })).await;
+        let partitioned = flap % 2 == 0;
+        eu.put_fault(&json!({ "to": "us", "partition": partitioned })).await;
+        us.put_fault(&json!({ "to": "eu", "partition": partitioned })).await;
         // Flap one direction of another link on a different cycle.
         ap.put_fault(&json!({ "to": "eu", "partition": flap % 3 == 0 })).await;
         for node in [eu, us, ap] {
@@ -82,7 +82,7 @@ async fn links_that_flap_lose_nothing() {
 }
 
 #[tokio::test]
-async fn a_second_process_under_a_name_is_refused_until_the_first_is_gone() {
+async fn rejects_duplicate_node_name_until_original_exits() {
     let site = Site::new(POLICIES);
     let eu_spec = site.spec("eu", "eu-0");
     let us_spec = site.spec("us", "us-0");

@@ -101,7 +101,7 @@ fn count(response: &Value, reason: &Value) -> usize {
 }
 
 #[tokio::test]
-async fn batches_wait_for_room_and_checks_that_fail_closed_are_shed_last() {
+async fn batches_wait_for_capacity_and_fail_closed_is_shed_last() {
     let site = Site::new(POLICIES);
     let spec = site.spec("eu", "eu-0");
     let redis = RedisServer::start().await.unwrap();
@@ -143,7 +143,7 @@ async fn batches_wait_for_room_and_checks_that_fail_closed_are_shed_last() {
 }
 
 #[tokio::test]
-async fn callers_over_their_limit_are_refused_from_memory_until_a_refund() {
+async fn denies_over_limit_callers_from_memory_until_refund() {
     let policies = POLICIES.replace("quota = 1000", "quota = 1");
     let region = ClusterBuilder::new(&["eu"], &policies).redis(2).start().await;
     let node = region.node("eu-0");
@@ -162,9 +162,10 @@ async fn callers_over_their_limit_are_refused_from_memory_until_a_refund() {
 
     let caller = [("api_key", "b0"), ("route", "/closed")];
     let refund = async |through: &NodeClient| {
-        let label = node.check_raw(&caller, 1).await.json()["limits"][0]["window_id"].take();
+        let window_id = node.check_raw(&caller, 1).await.json()["limits"][0]["window_id"].take();
         let attributes = json!({ "api_key": "b0", "route": "/closed" });
-        let body = json!({ "attributes": attributes, "cost": 1, "window_id": label }).to_string();
+        let body =
+            json!({ "attributes": attributes, "cost": 1, "window_id": window_id }).to_string();
         assert_eq!(through.request(Method::POST, "/v1/refund", &[], body).await.status, 200);
     };
     refund(node).await;
@@ -174,7 +175,7 @@ async fn callers_over_their_limit_are_refused_from_memory_until_a_refund() {
 }
 
 #[tokio::test]
-async fn checks_that_pass_their_deadline_are_answered_and_charged_once() {
+async fn timed_out_checks_get_a_decision_and_are_charged_once() {
     let site = Site::new(POLICIES);
     let spec = site.spec("eu", "eu-0");
     let redis = RedisServer::start().await.unwrap();
@@ -222,7 +223,7 @@ async fn checks_that_pass_their_deadline_are_answered_and_charged_once() {
 }
 
 #[tokio::test]
-async fn a_full_memory_store_answers_new_keys_by_on_store_failure() {
+async fn full_memory_store_applies_on_store_failure_to_new_keys() {
     let site = Site::new(POLICIES);
     let spec = site.spec("eu", "eu-0");
     let config = site.config_alone(&spec, "kind = \"memory\"\nmax_records = 64");

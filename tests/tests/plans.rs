@@ -82,7 +82,7 @@ async fn has_refunded(cluster: &Cluster, region: &str, caller: &Attributes) {
 }
 
 #[tokio::test]
-async fn an_operator_frees_a_caller_in_all_regions_also_after_a_cut() {
+async fn reset_reaches_all_regions_after_partition() {
     let cluster = cluster().await;
     let caller = [("tenant", "small")];
     assert_left(&cluster, &caller, 120).await;
@@ -104,7 +104,7 @@ async fn an_operator_frees_a_caller_in_all_regions_also_after_a_cut() {
 }
 
 #[tokio::test]
-async fn usage_shows_why_a_caller_was_refused() {
+async fn usage_shows_denial_reason() {
     let cluster = cluster().await;
     let node = cluster.node("us-0");
     let denied = node.check(&[("tenant", "gone")], 1).await;

@@ -37,7 +37,7 @@ fn plan(site: &Site, new: &str, more: &[&str]) -> (Option<i32>, Value) {
 }
 
 #[tokio::test]
-async fn the_plan_of_a_trace_is_what_nodes_do_with_it() {
+async fn trace_plan_matches_real_nodes() {
     let site = Site::new(&policies(40, 10, 50));
     site.write("new.toml", &policies(30, 6, 90));
     let old = start(&site, "old", "policies.toml").await;
@@ -111,7 +111,7 @@ async fn a_live_plan_compares_recent_checks_with_the_new_quotas() {
 }
 
 #[tokio::test]
-async fn a_shadow_refusal_is_in_the_answer_and_in_the_recent_checks() {
+async fn shadow_denial_appears_in_response_and_recent_checks() {
     let site = Site::new(&policies(100, 1, 5).replace("match =", "shadow = true\nmatch ="));
     let node = &start(&site, "eu-0", "policies.toml").await;
     let node = &node.node;

@@ -19,10 +19,10 @@ use tokio::{process::Command, sync::oneshot, time::Instant};
 
 const CALLER: [(&str, &str); 1] = [("api_key", "load")];
 /// Added to every quota so that the load is never denied.
-const ROOM: u64 = 1_000_000_000;
+const HEADROOM: u64 = 1_000_000_000;
 
 fn policy(name: &str, quota: u64) -> String {
-    let limit = format!("{{ name = 'l', quota = {}, window = '400d' }}", ROOM + quota);
+    let limit = format!("{{ name = 'l', quota = {}, window = '400d' }}", HEADROOM + quota);
     format!("[[policy]]\nname = '{name}'\nkey = ['api_key']\nlimit = [{limit}]\n")
 }
 
@@ -52,7 +52,7 @@ impl Fixture {
         let began = Instant::now();
         eventually(SOON, after, async || {
             let found = self.node().usage(&CALLER).await?["quota"].clone();
-            ensure(found == ROOM + quota, || found.to_string())
+            ensure(found == HEADROOM + quota, || found.to_string())
         })
         .await;
         println!("in force {:?} after {after}", began.elapsed());
@@ -125,7 +125,7 @@ impl Fixture {
 }
 
 #[tokio::test]
-async fn a_folder_is_one_set() {
+async fn directory_loads_as_one_policy_set() {
     let site = Site::new("");
     let dir = site.home().join("policies.d");
     fs::create_dir(&dir).unwrap();
@@ -148,7 +148,7 @@ async fn a_folder_is_one_set() {
 }
 
 #[tokio::test]
-async fn etcd_is_wrong_frozen_killed_and_back() {
+async fn survives_invalid_frozen_and_restarted_etcd() {
     let site = Site::new("");
     let mut etcd = EtcdServer::start(site.port(), site.port()).await;
     etcd.put("/t/a", &policy("api", 1)).await;
@@ -194,12 +194,12 @@ async fn etcd_is_wrong_frozen_killed_and_back() {
 }
 
 #[tokio::test]
-async fn postgres_is_wrong_frozen_killed_and_back() {
-    let site = Site::new(&format!("{}tier.premium.quota.l = {}", policy("api", 1), ROOM + 2));
+async fn survives_invalid_frozen_and_restarted_postgres() {
+    let site = Site::new(&format!("{}tier.premium.quota.l = {}", policy("api", 1), HEADROOM + 2));
     let mut postgres = PostgresServer::start(site.port()).await;
     let mut fixture = Fixture::start(site, &postgres.settings()).await;
     let set = |quota| {
-        format!("UPDATE rate_limits SET quotas = '{{\"l\": {}}}', tier = NULL", ROOM + quota)
+        format!("UPDATE rate_limits SET quotas = '{{\"l\": {}}}', tier = NULL", HEADROOM + quota)
     };
     fixture
         .under_load(async || {
@@ -233,7 +233,7 @@ async fn postgres_is_wrong_frozen_killed_and_back() {
 }
 
 #[tokio::test]
-async fn rows_hold_at_once_and_leave_a_rollback_alone() {
+async fn rows_apply_immediately_without_undoing_rollback() {
     let site = Site::new(&policy("api", 1));
     let postgres = PostgresServer::start(site.port()).await;
     let fixture =
@@ -251,11 +251,14 @@ async fn rows_hold_at_once_and_leave_a_rollback_alone() {
     postgres
         .execute(&format!(
             "INSERT INTO rate_limits VALUES ('api', 'load', NULL, '{{\"l\": {}}}')",
-            ROOM + 3
+            HEADROOM + 3
         ))
         .await;
     fixture.has_quota(3, "a new row").await;
-    assert_eq!(fixture.node().usage(&[("api_key", "another")]).await.unwrap()["quota"], ROOM + 1);
+    assert_eq!(
+        fixture.node().usage(&[("api_key", "another")]).await.unwrap()["quota"],
+        HEADROOM + 1
+    );
     fixture.reports(&["rolled back"]).await;
 }
 
@@ -264,7 +267,7 @@ async fn both_have(nodes: &[TestNode; 2], quotas: &[(&str, u64)]) {
     for (running, (client, quota)) in nodes.iter().flat_map(|one| repeat(one).zip(quotas)) {
         eventually(SOON, client, async || {
             let found = running.node.usage(&[("api_key", client)]).await?["quota"].clone();
-            ensure(found == ROOM + quota, || format!("{found} instead of {quota} more"))
+            ensure(found == HEADROOM + quota, || format!("{found} instead of {quota} more"))
         })
         .await;
     }
@@ -285,11 +288,11 @@ async fn both_count(nodes: &[TestNode; 2], rows: u64) {
 }
 
 #[tokio::test]
-async fn nodes_read_only_changed_rows_miss_none_and_end_them_on_time() {
+async fn rows_sync_incrementally_and_expire_on_time() {
     let ended =
         "override = [{ match.api_key = 'c1', quota.l = 0, until = '2020-01-01T00:00:00Z' }]";
     let site =
-        Site::new(&format!("{}tier.premium.quota.l = {}\n{ended}", policy("api", 1), ROOM + 2));
+        Site::new(&format!("{}tier.premium.quota.l = {}\n{ended}", policy("api", 1), HEADROOM + 2));
     let postgres = PostgresServer::start(site.port()).await;
     // More than a page, with names that need escapes in SQL.
     postgres
@@ -308,7 +311,7 @@ async fn nodes_read_only_changed_rows_miss_none_and_end_them_on_time() {
     both_count(&nodes, 11_000).await;
     both_have(&nodes, &[("c1", 2), ("c11000%27%5C", 2), ("new", 1)]).await;
     let set = |client: &str, quota: u64| {
-        let quotas = format!("'{{\"l\": {}}}'", ROOM + quota);
+        let quotas = format!("'{{\"l\": {}}}'", HEADROOM + quota);
         format!("UPDATE rate_limits SET quotas = {quotas} WHERE client = '{client}'")
     };
 

@@ -287,7 +287,7 @@ impl Replica {
 }
 
 #[tokio::test]
-async fn replicas_with_the_environment_of_istio_share_their_counts() {
+async fn replicas_share_counters_with_istio_environment() {
     let mut fixture = Fixture::new(2).await;
     let more = "LIMIT_RESPONSE_HEADERS_ENABLED=true REDIS_HEALTH_CHECK_ACTIVE_CONNECTION=true";
     let one = fixture.start("one", ISTIO);
@@ -360,7 +360,7 @@ async fn a_replica_is_unhealthy_until_redis_has_accepted_it() {
 }
 
 #[tokio::test]
-async fn a_start_that_fails_names_the_variable() {
+async fn startup_errors_name_the_variable() {
     let fixture = Fixture::new(1).await;
     let taken = fixture.xds.local_addr().unwrap().port();
     for (index, (variables, name)) in [
@@ -384,7 +384,7 @@ async fn a_start_that_fails_names_the_variable() {
 }
 
 #[tokio::test]
-async fn the_environment_of_envoy_gateway_receives_descriptors_by_xds() {
+async fn envoy_gateway_environment_loads_descriptors_via_xds() {
     let fixture = Fixture::new(1).await;
     let replica = fixture.start("replica", ENVOY_GATEWAY);
     let mut subscriber = fixture.subscriber().await;
@@ -445,7 +445,7 @@ async fn calls_need_descriptors_and_the_right_client_certificate() {
 
 /// Follows `docs/recipes/gateways/envoy-gateway.md`, in which no file contains a pod's name or address.
 #[tokio::test]
-async fn the_pods_of_envoy_gateway_share_a_limit_between_regions() {
+async fn envoy_gateway_pods_share_limit_across_regions() {
     const QUOTA: u32 = 1_000;
     const USED_IN_EU: u32 = 20;
     let fixture = Fixture::new(1).await;

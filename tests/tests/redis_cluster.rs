@@ -104,7 +104,7 @@ async fn four_nodes_admit_exactly_the_limit_while_slots_move() {
 /// A primary is killed under load while its replica lags. No limit may be exceeded. In-flight commands may have been
 /// charged and still fall back to `on_store_failure`, so each client can end up one unit short.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn four_nodes_admit_no_more_than_the_limit_while_a_primary_is_replaced() {
+async fn never_exceeds_limit_during_primary_failover() {
     let mut redis = RedisCluster::start(3, 1).await;
     let region = region_on(&redis, POLICIES).await;
     let load = load(&region);
@@ -125,7 +125,7 @@ async fn four_nodes_admit_no_more_than_the_limit_while_a_primary_is_replaced() {
 
 /// Exercises merges, refreshes and anti-entropy with callers on every server.
 #[tokio::test]
-async fn a_region_on_a_cluster_has_exact_sums_and_heals_and_is_healed() {
+async fn replicates_exactly_and_repairs_in_both_directions() {
     /// Shorter than the slow anti-entropy interval, so that a slow pass can't mask a failure.
     const WITHIN: Duration = Duration::from_secs(40);
     let policies = "[[policy]]\nname = 'all'\nkey = ['api_key']\n\
@@ -185,7 +185,7 @@ async fn a_region_on_a_cluster_has_exact_sums_and_heals_and_is_healed() {
 
 /// One dead server of three: the node stays ready, reports which it is, and serves the callers of the others.
 #[tokio::test]
-async fn a_dead_server_is_named_and_the_callers_of_others_are_served() {
+async fn reports_dead_server_and_serves_other_callers() {
     let mut cluster = RedisCluster::start(3, 0).await;
     let site = Site::new(POLICIES);
     let spec = site.spec("eu", "eu-0");
@@ -226,7 +226,7 @@ async fn a_dead_server_is_named_and_the_callers_of_others_are_served() {
 
 /// Only calls to a server that hangs wait for a timeout, until its breaker opens. Those to other servers never do.
 #[tokio::test]
-async fn a_server_that_hangs_holds_up_no_other() {
+async fn hung_server_does_not_block_others() {
     let redis = RedisCluster::start(3, 0).await;
     let store = redis_store(&redis.url(), "timeout = \"2s\"\nbreaker.p95 = \"off\"");
     let region = ClusterBuilder::new(&["eu"], POLICIES).store("eu", 1, &store).start().await;
@@ -261,7 +261,7 @@ async fn a_server_that_hangs_holds_up_no_other() {
 
 /// A check that matches several policies involves several callers, which may live on different servers.
 #[tokio::test]
-async fn checks_of_several_callers_are_decided_at_all_their_servers() {
+async fn multi_caller_checks_span_servers() {
     let cluster = RedisCluster::start(3, 0).await;
     let second = "\n[[policy]]\nname = \"users\"\nmatch = { route = \"/both\" }\nkey = [\"user\"]\non_store_failure = \"open\"\n[[policy.limit]]\nname = \"quota\"\nquota = 3\nwindow = \"400d\"\n";
     let site = Site::new(&format!("{POLICIES}{second}"));
@@ -288,7 +288,7 @@ async fn checks_of_several_callers_are_decided_at_all_their_servers() {
 /// Sends idempotent multi-caller checks across servers while two of four nodes are killed. Each key is charged once per
 /// caller, and a dead node's unconfirmed holds expire.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_idempotency_key_of_several_callers_is_charged_once_to_each_while_nodes_are_killed() {
+async fn multi_caller_idempotency_survives_node_kills() {
     let cluster = RedisCluster::start(3, 0).await;
     let policies = ["api_key", "user", "tenant"].map(|key| {
         format!(
@@ -316,7 +316,7 @@ async fn an_idempotency_key_of_several_callers_is_charged_once_to_each_while_nod
 }
 
 #[tokio::test]
-async fn a_server_that_is_no_cluster_keeps_the_node_unready() {
+async fn non_cluster_server_keeps_node_unready() {
     let redis = RedisServer::start().await.expect("redis-server");
     let site = Site::new(POLICIES);
     let spec = site.spec("eu", "eu-0");

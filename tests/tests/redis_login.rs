@@ -46,7 +46,7 @@ async fn admits_until_logged(served: &TestNode, words: &str) {
 }
 
 #[tokio::test]
-async fn a_changed_url_file_logs_in_again_on_the_open_connection() {
+async fn url_file_change_reauthenticates_open_connection() {
     let site = Site::new(POLICIES);
     let redis = RedisServer::start().await.unwrap();
     let write =

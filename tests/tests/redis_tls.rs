@@ -113,7 +113,7 @@ async fn new_connections_use_rotated_certificates_or_the_last_valid_ones() {
 }
 
 #[tokio::test]
-async fn redis_over_tls_requires_certificates_of_both_sides() {
+async fn mutual_tls_verifies_both_certificates() {
     let site = Site::new(POLICIES);
     let dir = site.ca("redis-ca");
     let (redis, tls) = server(&dir).await;
@@ -159,7 +159,7 @@ async fn redis_over_tls_requires_certificates_of_both_sides() {
 
 /// The Sentinel reports an IP address, but the certificate only has a DNS name.
 #[tokio::test]
-async fn sentinels_with_tls_and_a_password_lead_to_a_server_with_a_pinned_certificate() {
+async fn tls_sentinel_with_password_and_pinned_certificate() {
     let site = Site::new(POLICIES);
     let mut params = CertificateParams::new(["localhost".to_owned()]).expect("a name");
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained); // Matches the OpenSSL default.
@@ -168,8 +168,8 @@ async fn sentinels_with_tls_and_a_password_lead_to_a_server_with_a_pinned_certif
     let key = site.write("own.key", &key.serialize_pem());
     let cert = cert.to_str().expect("text");
     let key = key.to_str().expect("text");
-    let of_server = RedisPort::claim();
-    let of_sentinel = RedisPort::claim();
+    let server_port = RedisPort::claim();
+    let sentinel_port = RedisPort::claim();
     let settings = |port: &RedisPort| {
         let port = port.number.to_string();
         [
@@ -183,18 +183,18 @@ async fn sentinels_with_tls_and_a_password_lead_to_a_server_with_a_pinned_certif
         .map(|(name, value)| format!("tls-{name} {value}\n"))
         .concat()
     };
-    let file = site.write("tls.conf", &settings(&of_server));
+    let file = site.write("tls.conf", &settings(&server_port));
     let _redis = RedisServer::start_with(&["--include", file.to_str().expect("text")])
         .await
         .expect("redis-server");
     let _sentinel =
-        Sentinel::with(of_server.number, &(settings(&of_sentinel) + "requirepass right"));
+        Sentinel::with(server_port.number, &(settings(&sentinel_port) + "requirepass right"));
     site.write("right", "right");
     site.write("wrong", "wrong");
     let store = |host: &str, more: &str| {
         format!(
             "url = 'rediss-sentinel://{host}:{}/main'\nca = 'own.pem'\n{more}\n",
-            of_sentinel.number
+            sentinel_port.number
         )
     };
     let right = "sentinel_password_file = 'right'";
@@ -263,7 +263,7 @@ async fn a_url_with_the_wrong_scheme_for_tls_is_reported() {
 }
 
 #[tokio::test]
-async fn a_missing_or_invalid_certificate_stops_the_start() {
+async fn missing_or_invalid_certificate_fails_startup() {
     let site = Site::new(POLICIES);
     let spec = site.spec("eu", "eu-0");
     let nowhere = "url = \"rediss://127.0.0.1:1/0\"\nca = \"nowhere.pem\"\n";
@@ -285,9 +285,9 @@ async fn a_cluster_over_tls_requires_certificates_too() {
     let site = Site::new(POLICIES);
     let dir = site.ca("redis-ca");
     // The certificate does not have this address, only the name in the URL.
-    let of_cluster =
+    let cluster_args =
         ["--cluster-enabled", "yes", "--tls-cluster", "yes", "--cluster-announce-ip", "127.0.0.2"];
-    let (redis, tls) = server_with(&dir, &of_cluster).await;
+    let (redis, tls) = server_with(&dir, &cluster_args).await;
     let port = tls.number;
     redis.command::<()>(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]).await.expect("it takes slots");
     // A new primary refuses writes for its first two seconds.

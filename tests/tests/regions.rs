@@ -28,7 +28,7 @@ fn policies(window: &str) -> String {
 
 /// Bootstraps a cluster of `regions` and waits until each admits checks. The rest of [`REGIONS`] is left out of
 /// `cluster.regions`.
-async fn found(builder: ClusterBuilder, regions: &[&str]) -> Cluster {
+async fn bootstrap(builder: ClusterBuilder, regions: &[&str]) -> Cluster {
     let mut cluster = builder.prepare().await;
     let weights: Vec<_> = regions.iter().map(|region| format!("{region} = 1")).collect();
     cluster.set_regions(&format!("regions = {{ {} }}", weights.join(", ")));
@@ -75,7 +75,7 @@ async fn wait_for_reason(node: &NodeClient, reason: &str) {
 }
 
 /// Waits until the node admits `cost` in a new caller's first request, which shows that no transfer is needed.
-async fn holds(node: &NodeClient, cost: u64) {
+async fn wait_for_share(node: &NodeClient, cost: u64) {
     let mut number = 0;
     eventually(SOON, &format!("{} holds {cost} units", node.name), async || {
         number += 1;
@@ -86,11 +86,12 @@ async fn holds(node: &NodeClient, cost: u64) {
 }
 
 #[tokio::test]
-async fn a_region_joins_and_weights_change_under_load_and_no_window_is_exceeded() {
+async fn join_and_reweight_under_load_never_exceed_quota() {
     // `eu`'s store applies a change one shard at a time.
     let spread = RedisCluster::start(1, 0).await;
     let store = redis_store(&spread.url(), LONG_TIMEOUT);
-    let mut cluster = found(on_redis(&policies("2s")).store("eu", 2, &store), &["eu", "us"]).await;
+    let mut cluster =
+        bootstrap(on_redis(&policies("2s")).store("eu", 2, &store), &["eu", "us"]).await;
     cluster.set_regions("regions = { eu = 1, us = 1, ap = 1 }");
     cluster.start_regions(&["ap"]).await;
     for node in cluster.nodes_in("ap") {
@@ -98,7 +99,7 @@ async fn a_region_joins_and_weights_change_under_load_and_no_window_is_exceeded(
     }
     assert!(!cluster.node("ap-0").check(&KEY, 1).await.allowed);
     // The joining region's different region list must not suspend the others.
-    holds(cluster.node("us-0"), QUOTA / 2).await;
+    wait_for_share(cluster.node("us-0"), QUOTA / 2).await;
 
     let mut admitted = BTreeMap::<u64, u64>::new();
     let load = async {
@@ -113,11 +114,11 @@ async fn a_region_joins_and_weights_change_under_load_and_no_window_is_exceeded(
     let changes = async {
         let table = change(cluster.node("ap-1"), "--add ap").await;
         assert_eq!(table, ["ap 1 33 % ready", "eu 1 33 % ready", "us 1 33 % ready"]);
-        holds(cluster.node("ap-0"), QUOTA / 3).await;
+        wait_for_share(cluster.node("ap-0"), QUOTA / 3).await;
         change(cluster.node("us-1"), "--weight eu=10").await;
-        holds(cluster.node("eu-0"), 100).await;
+        wait_for_share(cluster.node("eu-0"), 100).await;
         change(cluster.node("eu-1"), "--weight eu=0 --weight us=0").await;
-        holds(cluster.node("ap-1"), QUOTA).await;
+        wait_for_share(cluster.node("ap-1"), QUOTA).await;
     };
     tokio::select! {
         () = load => {}
@@ -128,14 +129,14 @@ async fn a_region_joins_and_weights_change_under_load_and_no_window_is_exceeded(
 }
 
 #[tokio::test]
-async fn a_change_outlasts_restarts_with_old_settings_and_the_loss_of_a_store() {
-    let mut cluster = found(on_redis(&policies("2s")), &REGIONS).await;
+async fn change_survives_stale_config_restarts_and_store_loss() {
+    let mut cluster = bootstrap(on_redis(&policies("2s")), &REGIONS).await;
     change(cluster.node("eu-0"), "--weight us=10").await;
     cluster.stop_all().await;
     cluster.redis("us").wipe().await;
     cluster.set_regions("regions = { eu = 5, us = 1, ap = 1 }");
     cluster.start_all().await;
-    holds(cluster.node("us-0"), 100).await;
+    wait_for_share(cluster.node("us-0"), 100).await;
     let table = change(cluster.node("us-0"), "--weight us=10").await;
     assert_eq!(table, ["ap 1 8 % ready", "eu 1 8 % ready", "us 10 83 % ready"]);
     assert_eq!(cluster.node("us-0").metric("tidegate_config_epoch").await, Ok(1.0));
@@ -146,8 +147,8 @@ async fn a_change_outlasts_restarts_with_old_settings_and_the_loss_of_a_store() 
 }
 
 #[tokio::test]
-async fn two_operators_at_once_both_get_their_change() {
-    let cluster = found(on_redis(&policies("400d")), &REGIONS).await;
+async fn concurrent_changes_both_apply() {
+    let cluster = bootstrap(on_redis(&policies("400d")), &REGIONS).await;
     let load = CheckLoad::closed(cluster.nodes(), &[("/", "k")]);
     tokio::join!(
         change(cluster.node("us-0"), "--weight us=2"),
@@ -160,8 +161,8 @@ async fn two_operators_at_once_both_get_their_change() {
 }
 
 #[tokio::test]
-async fn a_running_window_is_spent_exactly_by_a_region_that_joins_and_one_that_leaves() {
-    let mut cluster = found(on_redis(&policies("400d")), &["eu", "us"]).await;
+async fn current_window_stays_exact_across_join_and_leave() {
+    let mut cluster = bootstrap(on_redis(&policies("400d")), &["eu", "us"]).await;
     let mut sum = all_admit(&cluster, "k").await;
     cluster.set_regions("regions = { eu = 1, us = 1, ap = 1 }");
     cluster.start_regions(&["ap"]).await;
@@ -173,8 +174,8 @@ async fn a_running_window_is_spent_exactly_by_a_region_that_joins_and_one_that_l
 }
 
 #[tokio::test]
-async fn a_change_waits_for_a_silent_region_until_that_is_named_as_gone() {
-    let mut cluster = found(on_redis(&policies("2s")), &REGIONS).await;
+async fn change_waits_for_unreachable_region_until_force_removed() {
+    let mut cluster = bootstrap(on_redis(&policies("2s")), &REGIONS).await;
     for (options, error) in
         [("--force-remove ap", "ap still runs"), ("--remove pa", "there is no region pa")]
     {
@@ -186,20 +187,21 @@ async fn a_change_waits_for_a_silent_region_until_that_is_named_as_gone() {
     assert!(code == 1 && text.contains("eu does not respond. The weights are unchanged"), "{text}");
     let table = change(cluster.node("us-0"), "--force-remove eu").await;
     assert_eq!(table, ["ap 1 50 % ready", "eu - - gone", "us 1 50 % ready"]);
-    holds(cluster.node("ap-1"), QUOTA / 2).await;
+    wait_for_share(cluster.node("ap-1"), QUOTA / 2).await;
 
     // If the removed region comes back, it denies checks and the others are unaffected.
     cluster.start_regions(&["eu"]).await;
     wait_for_reason(cluster.node("eu-0"), "--add eu").await;
     assert!(!cluster.node("eu-0").check(&KEY, 1).await.allowed);
-    holds(cluster.node("us-0"), QUOTA / 2).await;
+    wait_for_share(cluster.node("us-0"), QUOTA / 2).await;
     change(cluster.node("us-0"), "--add eu").await;
-    holds(cluster.node("eu-1"), QUOTA / 3).await;
+    wait_for_share(cluster.node("eu-1"), QUOTA / 3).await;
 }
 
 #[tokio::test]
 async fn a_wiped_region_with_outdated_settings_relearns_weights_and_usage() {
-    let mut cluster = found(ClusterBuilder::new(&["eu", "us"], &policies("400d")), &["eu"]).await;
+    let mut cluster =
+        bootstrap(ClusterBuilder::new(&["eu", "us"], &policies("400d")), &["eu"]).await;
     cluster.set_regions("regions = { eu = 1, us = 1 }");
     cluster.start_regions(&["us"]).await;
     change(cluster.node("eu-0"), "--add us").await;
@@ -211,7 +213,7 @@ async fn a_wiped_region_with_outdated_settings_relearns_weights_and_usage() {
     cluster.set_regions("regions = { eu = 1 }");
     cluster.spawn("eu-0");
     cluster.node("eu-0").ready(SOON).await;
-    holds(cluster.node("eu-0"), QUOTA).await;
+    wait_for_share(cluster.node("eu-0"), QUOTA).await;
     child::resume(cluster.process("us-0").pid());
 
     let table = change(cluster.node("us-0"), "--weight us=1").await;
@@ -221,7 +223,7 @@ async fn a_wiped_region_with_outdated_settings_relearns_weights_and_usage() {
 }
 
 #[tokio::test]
-async fn a_cluster_does_not_begin_while_its_settings_differ() {
+async fn bootstrap_waits_for_matching_region_settings() {
     let mut cluster =
         ClusterBuilder::new(&["eu", "us"], &policies("400d")).redis(1).prepare().await;
     cluster.start_regions(&["eu"]).await;
@@ -243,7 +245,7 @@ async fn is_dialled(port: u16) -> bool {
 }
 
 #[tokio::test]
-async fn a_removed_region_is_forgotten_within_a_minute_and_one_that_is_down_is_not() {
+async fn forgets_removed_region_but_not_unreachable_one() {
     let site = Site::new(&policies("2s"));
     let [eu, us, ap] = REGIONS.map(|region| site.spec(region, &format!("{region}-0")));
     let serve = |spec: &TestNodeSpec, seeds: &[&TestNodeSpec]| {

@@ -40,7 +40,7 @@ async fn node(file: &Path) -> (Server, Client, String) {
 }
 
 #[tokio::test]
-async fn a_changed_file_is_reloaded_also_behind_the_links_of_a_config_map() {
+async fn reloads_changed_file_behind_config_map_symlinks() {
     let home = tempfile::tempdir().expect("a directory");
     // As Kubernetes mounts a ConfigMap: the file is a link into a directory that is swapped as a whole.
     let version = |name: &str, quota| {
@@ -156,7 +156,7 @@ async fn an_invalid_file_changes_nothing_and_a_valid_one_keeps_the_counts() {
 }
 
 #[tokio::test]
-async fn a_slow_read_of_policies_blocks_nothing_and_replaces_no_newer_ones() {
+async fn slow_read_neither_blocks_nor_overwrites_newer_policies() {
     let home = tempfile::tempdir().expect("a directory");
     let point_to = |name: &str| {
         let fresh = home.path().join("fresh");
@@ -226,7 +226,7 @@ async fn reports_differing(node: &NodeClient, others: &[(&str, &str)]) -> Result
 }
 
 #[tokio::test]
-async fn nodes_with_other_policies_are_named_by_all_until_they_have_the_same() {
+async fn reports_policy_mismatch_until_resolved() {
     let site = Site::new(&policies(5, "global"));
     site.write("other.toml", &policies(6, "global"));
     // The divergent node has both a sibling and a peer in another region.

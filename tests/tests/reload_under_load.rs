@@ -19,7 +19,7 @@ const RATE: u32 = if cfg!(debug_assertions) { 400 } else { 10_000 };
 /// The number of policy replacements.
 const REPLACEMENTS: usize = 20;
 /// How long a replaced file may take to be noticed.
-const NOTICED: Duration = Duration::from_secs(20);
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(20);
 /// The connections that the load uses: a stall of a second must not exhaust them.
 const CONNECTIONS: &str = "512";
 
@@ -149,7 +149,7 @@ async fn policies_are_replaced_under_load_without_an_error_or_a_reset() {
     let mut file = MountedPolicies { cluster: &cluster, home: home.path(), version: 0 };
     assert_eq!(node.spend(&BLOCKED, FIRST + 1).await, FIRST);
 
-    let mut answered = BenchTotals::default();
+    let mut totals = BenchTotals::default();
     let mut running = load(node);
     let mut load_used = 0;
     let mut admitted = FIRST;
@@ -163,7 +163,7 @@ async fn policies_are_replaced_under_load_without_an_error_or_a_reset() {
             let before = (reloads(node, "rejected").await, hash(node).await.expect("answered"));
             // The first policy is valid, the second is not: neither is applied.
             file.replace(&policies(1_000, true, "a while"), way);
-            eventually(NOTICED, &format!("{way:?}: rejected"), async || {
+            eventually(RELOAD_TIMEOUT, &format!("{way:?}: rejected"), async || {
                 let now = reloads(node, "rejected").await;
                 ensure(now > before.0, || format!("{now}"))
             })
@@ -178,7 +178,7 @@ async fn policies_are_replaced_under_load_without_an_error_or_a_reset() {
             let text = policies(quota, replacement % 3 == 0, "400d");
             let before = hash(node).await;
             file.replace(&text, way);
-            eventually(NOTICED, &format!("{way:?}: loaded"), async || {
+            eventually(RELOAD_TIMEOUT, &format!("{way:?}: loaded"), async || {
                 let now = hash(node).await;
                 ensure(now != before, || format!("{now:?}"))
             })
@@ -195,15 +195,15 @@ async fn policies_are_replaced_under_load_without_an_error_or_a_reset() {
         assert!(now >= load_used, "{now} after {load_used}");
         load_used = now;
         if running.is_finished() {
-            answered.add(&running.await.expect("it ends"));
+            totals.add(&running.await.expect("it ends"));
             running = load(node);
         }
     }
-    answered.add(&running.await.expect("it ends"));
+    totals.add(&running.await.expect("it ends"));
 
     // Every admission since the start is counted.
-    assert_eq!(used(node, &LOAD).await, answered.allowed, "{answered:?}");
-    assert!(answered.allowed >= u64::from(RATE), "{answered:?}");
+    assert_eq!(used(node, &LOAD).await, totals.allowed, "{totals:?}");
+    assert!(totals.allowed >= u64::from(RATE), "{totals:?}");
     assert!(reloads(node, "loaded").await >= loaded && reloads(node, "rejected").await >= rejected);
     assert!(hashes.len() >= 5, "policies of different kinds: {hashes:?}");
 
@@ -211,12 +211,12 @@ async fn policies_are_replaced_under_load_without_an_error_or_a_reset() {
     for (window, used_before) in [("399d", 0), ("400d", admitted)] {
         let before = hash(node).await;
         file.replace(&policies(admitted, false, window), UpdateMethod::Signalled);
-        eventually(NOTICED, "the other window is in force", async || {
+        eventually(RELOAD_TIMEOUT, "the other window is in force", async || {
             ensure(hash(node).await != before, || "still the old one".into())
         })
         .await;
         assert_eq!(used(node, &BLOCKED).await, used_before, "{window}");
     }
-    println!("{RATE} checks/s, {loaded} loaded, {rejected} rejected: {answered:?}");
+    println!("{RATE} checks/s, {loaded} loaded, {rejected} rejected: {totals:?}");
     cluster.stop().await;
 }

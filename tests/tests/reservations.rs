@@ -124,8 +124,8 @@ async fn any_node_of_the_region_settles_and_all_regions_get_the_result() {
 
     // Refund without a reservation, using the window ID from the check's response.
     let check = first.check(&TOKENS, 40).await;
-    let label = check.limits[0].window_id;
-    let body = json!({ "attributes": { "api_key": "k", "route": "/tokens" }, "cost": 15, "window_id": label });
+    let window_id = check.limits[0].window_id;
+    let body = json!({ "attributes": { "api_key": "k", "route": "/tokens" }, "cost": 15, "window_id": window_id });
     for node in [first, second] {
         let refunded = post(node, "/v1/refund", &[("Idempotency-Key", "r")], &body).await;
         let settled = json!({ "settled": true, "charged": 0 });
@@ -134,7 +134,7 @@ async fn any_node_of_the_region_settles_and_all_regions_get_the_result() {
     assert_eq!(second.used(&TOKENS).await.unwrap(), 75);
     until_used(far, 75).await;
     let nowhere =
-        json!({ "attributes": { "route": "/tokens" }, "cost": 15, "window_id": label + 7 });
+        json!({ "attributes": { "route": "/tokens" }, "cost": 15, "window_id": window_id + 7 });
     assert_eq!(post(first, "/v1/refund", &[], &nowhere).await.status, 404);
     cluster.stop().await;
 }
@@ -201,22 +201,22 @@ async fn an_idempotency_key_is_charged_once_while_nodes_are_killed() {
 
 /// Concurrency slots, as counted by the clients.
 #[derive(Debug, Default)]
-struct Places {
+struct Slots {
     held: AtomicU64,
     taken: AtomicU64,
 }
 
 /// Acquires a slot if one is free, holds it briefly and releases it. The idempotency key makes retries safe.
-async fn hold_slot(nodes: &[NodeClient], first: usize, key: &str, specs: &Places) {
+async fn hold_slot(nodes: &[NodeClient], first: usize, key: &str, slots: &Slots) {
     let request = reserving("/places", 1, 60_000);
     let response = post_until_decided(nodes, first, "/v1/reserve", key, &request).await;
     if response.status == 429 {
         return;
     }
-    assert!(specs.held.fetch_add(1, SeqCst) < 10, "more than ten places are held");
-    specs.taken.fetch_add(1, SeqCst);
+    assert!(slots.held.fetch_add(1, SeqCst) < 10, "more than ten places are held");
+    slots.taken.fetch_add(1, SeqCst);
     sleep(Duration::from_millis(30)).await;
-    specs.held.fetch_sub(1, SeqCst);
+    slots.held.fetch_sub(1, SeqCst);
     let release = json!({ "reservation": response.json()["reservation"], "actual": 0 });
     let released = post_until_decided(nodes, first + 1, "/v1/settle", key, &release).await;
     assert_eq!(released.status, 200, "{}", released.text());
@@ -226,22 +226,22 @@ async fn hold_slot(nodes: &[NodeClient], first: usize, key: &str, specs: &Places
 async fn a_concurrency_limit_is_kept_while_nodes_are_killed() {
     let mut cluster = ClusterBuilder::new(&["eu"], POLICIES).redis(4).start().await;
     let nodes: Arc<[NodeClient]> = cluster.nodes().cloned().collect();
-    let specs = Arc::<Places>::default();
+    let slots = Arc::<Slots>::default();
     let mut driver = Driver::default();
     for client in 0..32 {
         let nodes = Arc::clone(&nodes);
-        let specs = Arc::clone(&specs);
+        let slots = Arc::clone(&slots);
         driver.add(Arrivals::Every(Duration::from_millis(15)), move |tick| {
             let nodes = Arc::clone(&nodes);
-            let specs = Arc::clone(&specs);
+            let slots = Arc::clone(&slots);
             let key = format!("{client}-{}", tick.number);
-            async move { hold_slot(&nodes, client + tick.number, &key, &specs).await }
+            async move { hold_slot(&nodes, client + tick.number, &key, &slots).await }
         });
     }
     let more_are_taken = async || {
-        let wanted = specs.taken.load(SeqCst) + 100;
+        let wanted = slots.taken.load(SeqCst) + 100;
         eventually(SOON, "more places are taken", async || {
-            ensure(specs.taken.load(SeqCst) >= wanted, || format!("{specs:?}"))
+            ensure(slots.taken.load(SeqCst) >= wanted, || format!("{slots:?}"))
         })
         .await;
     };

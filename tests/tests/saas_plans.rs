@@ -29,7 +29,7 @@ fn day_of(time: &Value) -> u8 {
 }
 
 #[tokio::test]
-async fn the_example_sells_plans_by_each_customers_own_month() {
+async fn example_uses_per_customer_billing_months() {
     let mut cluster = ClusterBuilder::new(&["ap", "eu", "us"], POLICIES).redis(2).prepare().await;
     let (receiver, settings) = EventReceiver::start(cluster.site()).await;
     cluster.configure(|_, config| format!("{config}{settings}"));

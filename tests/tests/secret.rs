@@ -41,7 +41,7 @@ async fn reports(served: &TestNode, metric: &str, value: f64, reasons: usize, wo
 }
 
 #[tokio::test]
-async fn regions_with_different_secrets_stay_apart_until_they_have_the_same() {
+async fn regions_do_not_connect_until_secrets_match() {
     let site = Site::new(POLICIES);
     site.write("other-secret", "ffeeddccbbaa99887766554433221100");
     let (eu, us) = (site.spec("eu", "eu-0"), site.spec("us", "us-0"));
@@ -137,7 +137,7 @@ async fn secret_in(redis: &mut MultiplexedConnection) -> Option<Vec<u8>> {
 }
 
 /// Polls until there is a secret.
-async fn until_there_is_one(redis: &mut MultiplexedConnection) -> Vec<u8> {
+async fn wait_for_secret(redis: &mut MultiplexedConnection) -> Vec<u8> {
     for _ in 0..1_000 {
         if let Some(secret) = secret_in(redis).await {
             return secret;
@@ -160,8 +160,8 @@ async fn a_wiped_redis_gets_the_secret_of_the_running_node() {
     let server = Server::bind(config, Options::default()).await.expect("listening");
     let node = tokio::spawn(server.run(pending(), async || pending().await));
 
-    let before = until_there_is_one(&mut connection).await;
+    let before = wait_for_secret(&mut connection).await;
     redis::cmd("FLUSHALL").query_async::<()>(&mut connection).await.expect("wiped");
-    assert_eq!(until_there_is_one(&mut connection).await, before);
+    assert_eq!(wait_for_secret(&mut connection).await, before);
     node.abort();
 }

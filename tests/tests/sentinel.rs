@@ -28,7 +28,7 @@ algorithm = "token-bucket"
 const KEY: [(&str, &str); 1] = [("api_key", "k")];
 
 #[tokio::test]
-async fn nodes_follow_a_primary_and_count_on_where_they_were() {
+async fn follows_failover_without_losing_usage() {
     let mut first = RedisServer::start().await.expect("redis-server");
     let port = first.port().to_string();
     let second =

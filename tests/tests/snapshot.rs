@@ -10,7 +10,7 @@ use tidegate_tests::{
 };
 
 /// How long a node may take to write two snapshots. They are 1 s apart.
-const WRITTEN: Duration = Duration::from_secs(20);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(20);
 const POLICIES: &str = r#"
 [[policy]]
 name = "all"
@@ -55,9 +55,9 @@ async fn snapshots(node: &NodeClient, result: &str) -> Result<f64, String> {
 }
 
 /// Waits for a snapshot that starts after this call.
-async fn another(node: &NodeClient) {
+async fn wait_for_snapshot(node: &NodeClient) {
     let before = snapshots(node, "written").await.expect("the metric is there");
-    eventually(WRITTEN, "two more snapshots", async || {
+    eventually(SNAPSHOT_TIMEOUT, "two more snapshots", async || {
         let now = snapshots(node, "written").await?;
         // The first one may have started before this call.
         ensure(now >= before + 2.0, || format!("{now} after {before}"))
@@ -70,7 +70,7 @@ async fn a_killed_node_has_the_counts_of_its_last_snapshot() {
     let alone = SingleNode::new();
     let mut served = alone.start().await;
     assert_eq!(served.node.spend(&CALLER, 12).await, 12);
-    another(&served.node).await;
+    wait_for_snapshot(&served.node).await;
     assert_eq!(served.node.spend(&CALLER, 3).await, 3);
     served.process.kill().await;
 
@@ -125,11 +125,11 @@ async fn a_damaged_snapshot_is_reported_renamed_and_ignored() {
 }
 
 #[tokio::test]
-async fn a_snapshot_that_cannot_be_written_is_reported_and_checks_go_on() {
+async fn write_failure_is_reported_and_checks_continue() {
     let alone = SingleNode::new();
     let config = alone.config("snapshot = \"nowhere/counts\"");
     let served = alone.site.serve_ready(&alone.spec, &config).await;
-    eventually(WRITTEN, "the failure is counted", async || {
+    eventually(SNAPSHOT_TIMEOUT, "the failure is counted", async || {
         let failed = snapshots(&served.node, "failed").await?;
         ensure(failed >= 1.0, || format!("{failed}"))
     })
@@ -141,7 +141,7 @@ async fn a_snapshot_that_cannot_be_written_is_reported_and_checks_go_on() {
 }
 
 #[tokio::test]
-async fn a_snapshot_that_cannot_be_read_stops_the_start() {
+async fn unreadable_snapshot_fails_startup() {
     let alone = SingleNode::new();
     fs::create_dir(alone.file()).unwrap();
     let config = alone.config("snapshot = \"counts\"");
@@ -151,7 +151,7 @@ async fn a_snapshot_that_cannot_be_read_stops_the_start() {
 }
 
 #[tokio::test]
-async fn a_node_in_a_cluster_keeps_regional_counts_over_its_own_restart() {
+async fn clustered_node_keeps_regional_counters_across_restart() {
     let site = Site::new(POLICIES);
     let spec = site.spec("eu", "eu-0");
     let config = site.config_with(&spec, &[], "kind = \"memory\"\nsnapshot = \"counts\"");
@@ -192,7 +192,7 @@ async fn orderly_restarts_add_no_entry_and_keep_the_counts_of_other_regions() {
 }
 
 #[tokio::test]
-async fn a_lowered_bound_on_records_stops_the_start_and_keeps_the_snapshot() {
+async fn too_low_max_records_fails_startup_and_keeps_snapshot() {
     let alone = SingleNode::new();
     let served = alone.start().await;
     for n in 0..300 {
@@ -213,7 +213,7 @@ async fn a_lowered_bound_on_records_stops_the_start_and_keeps_the_snapshot() {
 }
 
 #[tokio::test]
-async fn two_nodes_on_one_snapshot_are_one_too_many() {
+async fn rejects_second_node_on_same_snapshot() {
     let alone = SingleNode::new();
     let mut served = alone.start().await;
     let other = alone.site.spec("eu", "eu-1");

@@ -107,7 +107,7 @@ async fn a_node_that_starts_waits_for_all_servers_of_a_redis_cluster() {
 }
 
 #[tokio::test]
-async fn a_node_whose_store_is_down_at_the_start_answers_without_it() {
+async fn serves_degraded_if_store_is_down_at_startup() {
     let site = Site::new(&without_store("open"));
     let spec = site.spec("eu", "eu-0");
     let store = format!("kind = \"redis\"\nurl = \"redis://127.0.0.1:{}/0\"", site.port());
@@ -155,7 +155,7 @@ async fn load_balancers_avoid_a_node_whose_login_is_rejected() {
 }
 
 #[tokio::test]
-async fn a_node_that_stops_answers_what_is_under_way() {
+async fn shutdown_completes_in_flight_requests() {
     let site = Site::new(POLICIES);
     let spec = site.spec("eu", "eu-0");
     let mut served = site.serve_ready(&spec, &site.config_alone(&spec, "")).await;
@@ -199,7 +199,7 @@ async fn rejected_for(site: &Site, spec: &TestNodeSpec, field: &str, port: u16) 
 }
 
 #[tokio::test]
-async fn an_address_in_use_is_exit_2_and_named() {
+async fn address_in_use_exits_2_and_names_setting() {
     let site = Site::new(POLICIES);
     let spec = site.spec("eu", "eu-0");
     let http = TcpListener::bind(("127.0.0.1", spec.http)).unwrap();

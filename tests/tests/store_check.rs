@@ -22,7 +22,7 @@ async fn keys(redis: &RedisServer) -> Vec<Vec<u8>> {
 }
 
 #[tokio::test]
-async fn it_reports_what_works_and_leaves_only_the_keys_of_others() {
+async fn reports_results_and_removes_only_its_own_keys() {
     let redis = RedisServer::start().await.unwrap();
     let password = format!(">{PASSWORD}");
     let user = ["ACL", "SETUSER", "limiter", "on", &password, "~shop:*", "+@all"];
@@ -47,7 +47,7 @@ async fn it_reports_what_works_and_leaves_only_the_keys_of_others() {
 }
 
 #[tokio::test]
-async fn it_finds_timeouts_that_are_too_short_for_a_distant_proxy() {
+async fn flags_timeouts_too_short_for_distant_proxy() {
     let redis = RedisServer::start().await.unwrap();
     let site = Site::new("");
     let proxy = Forwarder::start(redis.port()).await.unwrap();

@@ -62,7 +62,7 @@ impl Fixture {
         let fixture = Self { cluster: builder.start().await, stores, right };
         // A node follows its own store's clock until it hears from the others.
         for (region, ahead) in ahead.into_iter().enumerate() {
-            fixture.is_off(region, ahead).await;
+            fixture.wait_for_skew(region, ahead).await;
         }
         fixture
     }
@@ -76,10 +76,10 @@ impl Fixture {
     }
 
     /// Spends `times` units in a region, asserting that all land in the given window.
-    async fn spend(&self, region: usize, times: u64, label: u64) {
+    async fn spend(&self, region: usize, times: u64, window_id: u64) {
         for _ in 0..times {
             let check = self.node(region).check(&KEY, 1).await;
-            assert_eq!((check.allowed, check.limits[0].window_id), (true, label), "{check:?}");
+            assert_eq!((check.allowed, check.limits[0].window_id), (true, window_id), "{check:?}");
             assert!(!check.degraded, "{check:?}");
         }
     }
@@ -91,7 +91,7 @@ impl Fixture {
     }
 
     /// Waits until a node reports that its store's clock is off by about this number of seconds.
-    async fn is_off(&self, region: usize, seconds: i64) {
+    async fn wait_for_skew(&self, region: usize, seconds: i64) {
         let node = self.node(region);
         eventually(SOON, &format!("{} is off by {seconds} s", node.name), async || {
             let off = node.metric("tidegate_clock_skew_seconds").await?;
@@ -103,8 +103,8 @@ impl Fixture {
     }
 
     /// Checks that exactly the rest of the quota is left, and stops the nodes.
-    async fn spend_the_rest(self, spent: u64, label: u64) {
-        self.spend(1, QUOTA - spent, label).await;
+    async fn spend_the_rest(self, spent: u64, window_id: u64) {
+        self.spend(1, QUOTA - spent, window_id).await;
         for node in self.cluster.nodes() {
             eventually(SOON, "every node counts the whole quota", async || {
                 let used = node.used(&KEY).await?;
@@ -118,12 +118,12 @@ impl Fixture {
 }
 
 #[tokio::test]
-async fn a_stores_clock_that_is_set_by_minutes_begins_no_window() {
+async fn store_clock_jump_does_not_start_new_window() {
     let fixture = Fixture::start(APART).await;
-    let label = fixture.node(0).check(&KEY, 1).await.limits[0].window_id;
-    fixture.spend(0, 4, label).await;
-    fixture.spend(1, 5, label).await;
-    fixture.spend(2, 5, label).await;
+    let window_id = fixture.node(0).check(&KEY, 1).await.limits[0].window_id;
+    fixture.spend(0, 4, window_id).await;
+    fixture.spend(1, 5, window_id).await;
+    fixture.spend(2, 5, window_id).await;
     fixture.agree([5, 5, 5]).await;
     let window_retries = async |region: usize| {
         fixture.node(region).metric("tidegate_window_retries_total").await.expect("it is there")
@@ -132,10 +132,10 @@ async fn a_stores_clock_that_is_set_by_minutes_begins_no_window() {
     for (region, step) in [(0, STEP), (2, -STEP)] {
         for ahead in [APART[region] + step, APART[region]] {
             fixture.set(region, ahead).await;
-            fixture.spend(region, 5, label).await;
+            fixture.spend(region, 5, window_id).await;
             used[region] += 5;
             fixture.agree(used).await;
-            fixture.is_off(region, ahead).await;
+            fixture.wait_for_skew(region, ahead).await;
         }
     }
     // A node also reads the store's clock once a second, and may do so between a step and the next check.
@@ -143,28 +143,28 @@ async fn a_stores_clock_that_is_set_by_minutes_begins_no_window() {
         window_retries(0).await + window_retries(2).await > 0.0,
         "no check has noticed a new time"
     );
-    fixture.spend_the_rest(35, label).await;
+    fixture.spend_the_rest(35, window_id).await;
 }
 
 #[tokio::test]
 async fn a_store_that_is_minutes_ahead_does_not_move_cluster_time() {
     let mut fixture = Fixture::start([STEP, 0, -9]).await;
-    let label = fixture.node(1).check(&KEY, 1).await.limits[0].window_id;
-    fixture.spend(1, 4, label).await;
-    fixture.spend(0, 5, label).await;
+    let window_id = fixture.node(1).check(&KEY, 1).await.limits[0].window_id;
+    fixture.spend(1, 4, window_id).await;
+    fixture.spend(0, 5, window_id).await;
     fixture.agree([5, 5, 0]).await;
 
     // A node of another region restarts, and has not received the clocks yet.
     fixture.cluster.restart("ap-0").await;
     fixture.cluster.wait_connected().await;
-    fixture.spend(2, 5, label).await;
+    fixture.spend(2, 5, window_id).await;
     fixture.agree([5, 5, 5]).await;
-    fixture.spend_the_rest(15, label).await;
+    fixture.spend_the_rest(15, window_id).await;
 }
 
 /// A replica whose clock is behind takes over, or the clock is corrected.
 #[tokio::test]
-async fn a_caller_who_keeps_the_limit_passes_while_the_stores_clock_is_set() {
+async fn admits_compliant_caller_across_clock_jumps() {
     const ALGORITHMS: [&str; 3] = ["token-bucket", "leaky-bucket", "sliding-log"];
     let policy = |algorithm: &str| {
         format!(

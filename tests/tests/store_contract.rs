@@ -75,7 +75,7 @@ struct StoreFixture {
     proxy: Option<RedisProxy>,
     clock: SystemClock,
     /// The shard that all callers are placed in.
-    bucket: u16,
+    shard: u16,
 }
 
 impl StoreFixture {
@@ -104,7 +104,7 @@ impl StoreFixture {
         let cluster = redis_cluster::RedisCluster::start(3, 0).await;
         let mut subject = Self::at(&cluster.url());
         subject.cluster = Some(cluster);
-        subject.until_whole().await;
+        subject.until_fully_available().await;
         subject
     }
 
@@ -118,13 +118,13 @@ impl StoreFixture {
         let proxy = RedisProxy::start(program).await;
         let mut subject = Self::at(&proxy.url());
         subject.proxy = Some(proxy);
-        subject.until_whole().await;
+        subject.until_fully_available().await;
         subject
     }
 
     /// Returns the shard that actually holds the callers. A single server has only one.
     fn stored_shard(&self) -> StoreShard {
-        StoreShard(if self.cluster.is_some() || self.proxy.is_some() { self.bucket } else { 0 })
+        StoreShard(if self.cluster.is_some() || self.proxy.is_some() { self.shard } else { 0 })
     }
 
     /// Returns the key of the shard's marker.
@@ -133,8 +133,8 @@ impl StoreFixture {
     }
 
     /// Places all callers in the given shard.
-    fn in_shard(mut self, bucket: u16) -> Self {
-        self.bucket = bucket;
+    fn in_shard(mut self, shard: u16) -> Self {
+        self.shard = shard;
         self
     }
 
@@ -142,7 +142,7 @@ impl StoreFixture {
     fn seen_epoch(&self) -> Option<StoreEpoch> {
         let own = self.stored_shard();
         let mut epochs = self.store.epochs().into_iter();
-        epochs.find_map(|(bucket, epoch)| (bucket == own).then_some(epoch))
+        epochs.find_map(|(shard, epoch)| (shard == own).then_some(epoch))
     }
 
     fn memory() -> Self {
@@ -156,7 +156,7 @@ impl StoreFixture {
             cluster: None,
             proxy: None,
             clock,
-            bucket: 0,
+            shard: 0,
         }
     }
 
@@ -222,7 +222,7 @@ impl StoreFixture {
             cluster: None,
             proxy: None,
             clock,
-            bucket: 0,
+            shard: 0,
         }
     }
 
@@ -256,7 +256,7 @@ impl StoreFixture {
     }
 
     /// Waits until every server is available and every shard's epoch has been read.
-    async fn until_whole(&self) {
+    async fn until_fully_available(&self) {
         eventually(Duration::from_secs(10), "the store is whole", async || {
             let unavailable = self.store.unavailable();
             let epochs = self.store.epochs().len();
@@ -291,7 +291,7 @@ impl StoreFixture {
     }
 
     fn key(&self, caller: u64) -> Key {
-        let index = u64::from(self.bucket) << 32;
+        let index = u64::from(self.shard) << 32;
         let limit = LimitId(caller as u32 % 3);
         Key { caller: Caller([caller | index, caller << 32]), limit }
     }
@@ -315,14 +315,14 @@ impl Drop for StoreFixture {
 
 #[derive(Debug, PartialEq)]
 enum CommandOutcome {
-    Relabel(Vec<WindowId>),
+    WrongWindow(Vec<WindowId>),
     Done { admitted: bool, operations: Vec<(bool, Counts)> },
 }
 
 impl CommandOutcome {
     fn of(reply: StoreReply) -> Self {
         match reply {
-            StoreReply::WrongWindow { newest, .. } => Self::Relabel(newest),
+            StoreReply::WrongWindow { newest, .. } => Self::WrongWindow(newest),
             StoreReply::Done { admitted, operations, .. } => Self::Done {
                 admitted,
                 operations: operations.iter().map(|o| (o.passes, o.counts)).collect(),
@@ -335,7 +335,7 @@ impl CommandOutcome {
     fn only(&self) -> (bool, Counts) {
         match self {
             Self::Done { operations, .. } => operations[0],
-            Self::Relabel(_) => panic!("relabel"),
+            Self::WrongWindow(_) => panic!("relabel"),
         }
     }
 }
@@ -386,7 +386,7 @@ async fn contract(s: &StoreFixture) {
     assert_eq!((s.used(1, 5).await, s.used(1, 6).await), (10, 2));
     assert!(!admitted(&s.outcome(vec![s.charge(1, 5, 1, 10)]).await));
     let window_retries = s.outcome(vec![s.charge(30, 4, 1, 10), s.charge(1, 4, 1, 10)]).await;
-    assert_eq!(window_retries, CommandOutcome::Relabel(vec![WindowId(0), WindowId(6)]));
+    assert_eq!(window_retries, CommandOutcome::WrongWindow(vec![WindowId(0), WindowId(6)]));
 
     // Charges across several callers are atomic.
     assert!(!admitted(&s.outcome(vec![s.charge(2, 5, 1, 10), s.charge(3, 5, 9, 8)]).await));
@@ -470,10 +470,10 @@ async fn contract(s: &StoreFixture) {
 }
 
 #[tokio::test]
-async fn every_store_keeps_the_contract() {
+async fn every_store_satisfies_contract() {
     for (kind, mut subject) in StoreFixture::all().await {
-        for bucket in if kind == "cluster" { &ON_THREE_SERVERS[..] } else { &[0] } {
-            subject = subject.in_shard(*bucket);
+        for shard in if kind == "cluster" { &ON_THREE_SERVERS[..] } else { &[0] } {
+            subject = subject.in_shard(*shard);
             contract(&subject).await;
             escrow::contract(&subject).await;
         }
@@ -481,7 +481,7 @@ async fn every_store_keeps_the_contract() {
 }
 
 #[tokio::test]
-async fn a_restarted_redis_is_found_again_and_is_empty() {
+async fn reconnects_to_restarted_empty_redis() {
     let mut s = StoreFixture::redis().await;
     assert!(admitted(&s.outcome(vec![s.charge(1, 5, 7, 10)]).await));
     let mut redis = s.redis.take().expect("a server");
@@ -558,7 +558,7 @@ impl PortForwarder {
 }
 
 #[tokio::test]
-async fn a_record_of_another_version_or_type_is_an_error_and_nothing_is_charged() {
+async fn foreign_record_fails_without_charging() {
     let s = StoreFixture::redis().await;
     assert!(admitted(&s.outcome(vec![s.charge(1, 5, 7, 10)]).await));
     let redis = s.redis.as_ref().expect("a server");
@@ -595,7 +595,7 @@ async fn a_record_of_another_version_or_type_is_an_error_and_nothing_is_charged(
 }
 
 #[tokio::test]
-async fn a_redis_that_is_far_away_is_reached() {
+async fn connects_to_high_latency_redis() {
     let redis = RedisServer::start().await.expect("redis-server");
     let forwarder = Forwarder::start(redis.port()).await.expect("a port");
     forwarder.delay(Duration::from_millis(200));
@@ -620,7 +620,7 @@ const fn in_own_shard(mut operation: Operation) -> Operation {
 }
 
 #[tokio::test]
-async fn a_full_memory_store_takes_no_new_key() {
+async fn full_memory_store_rejects_new_keys() {
     let clock = SystemClock::start();
     let store = MemoryStore::new(64, clock);
     let mut s = StoreFixture::memory();

@@ -44,7 +44,7 @@ async fn logs_timeout_after(served: &TestNode, text: &str) {
 }
 
 #[tokio::test]
-async fn the_default_timeouts_follow_the_round_trip() {
+async fn default_timeouts_adapt_to_round_trip() {
     let redis = RedisServer::start().await.unwrap();
     let site = Site::new(POLICIES);
     let forwarder = far_away(&redis).await;
@@ -66,7 +66,7 @@ async fn the_default_timeouts_follow_the_round_trip() {
 }
 
 #[tokio::test]
-async fn timeouts_that_cannot_follow_get_advice() {
+async fn recommends_timeouts_when_they_cannot_adapt() {
     let redis = RedisServer::start().await.unwrap();
     let site = Site::new(POLICIES);
     let forwarder = far_away(&redis).await;

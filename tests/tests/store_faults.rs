@@ -226,7 +226,7 @@ async fn paused() {
 /// Pauses Redis with the breaker disabled. On resuming, Redis sees one node's late calls alongside the other's, which
 /// already account for the fallback decisions made instead.
 #[tokio::test]
-async fn paused_again_and_again_without_a_breaker() {
+async fn paused_repeatedly_without_breaker() {
     let redis = RedisServer::start().await.unwrap();
     let patient = format!("{SHORT_TIMEOUT}\nbreaker.consecutive_failures = 1000");
     let region = LoadedRegion::on_server(&redis.url(), &patient).await;
@@ -254,7 +254,7 @@ async fn wiped() {
 }
 
 #[tokio::test]
-async fn its_scripts_flushed() {
+async fn scripts_flushed() {
     let redis = RedisServer::start().await.unwrap();
     let region = LoadedRegion::on_server(&redis.url(), LONG_TIMEOUT).await;
     let healed = Instant::now();
@@ -318,7 +318,7 @@ async fn read_only() {
 }
 
 #[tokio::test]
-async fn a_user_without_a_permission() {
+async fn permission_revoked() {
     let redis = RedisServer::start().await.unwrap();
     redis.command::<()>(&["ACL", "SETUSER", "tide", "on", ">gate", "~*", "+@all"]).await.unwrap();
     let url = redis.url().replace("redis://", "redis://tide:gate@");
@@ -385,7 +385,7 @@ async fn slow() {
 }
 
 #[tokio::test]
-async fn a_clusters_primary_is_replaced_by_its_replica() {
+async fn cluster_primary_fails_over() {
     let mut redis = RedisCluster::start(3, 1).await;
     let region = LoadedRegion::on_cluster(&redis, LONG_TIMEOUT).await;
     let began = Instant::now();
@@ -399,7 +399,7 @@ async fn a_clusters_primary_is_replaced_by_its_replica() {
 
 /// The resumed primary reads the commands that were sent to it meanwhile, and then learns that it is a replica.
 #[tokio::test]
-async fn a_clusters_primary_goes_on_after_it_was_replaced() {
+async fn cluster_primary_resumes_after_failover() {
     let redis = RedisCluster::start(3, 1).await;
     let region = LoadedRegion::on_cluster(&redis, SHORT_TIMEOUT).await;
     let began = Instant::now();
@@ -415,7 +415,7 @@ async fn a_clusters_primary_goes_on_after_it_was_replaced() {
 }
 
 #[tokio::test]
-async fn a_clusters_primary_comes_back_empty() {
+async fn cluster_primary_restarts_empty() {
     let mut redis = RedisCluster::start(3, 0).await;
     let region = LoadedRegion::on_cluster(&redis, LONG_TIMEOUT).await;
     let began = Instant::now();

@@ -61,7 +61,7 @@ fn seconds(results: &LoadResults) -> BTreeMap<u64, u64> {
 
 /// Waits until three windows that begin from now on have admitted nearly their whole quota.
 async fn until_normal(load: &CheckLoad, after: &str) {
-    let before = load.read(seconds).last_key_value().map_or(0, |(label, _)| *label);
+    let before = load.read(seconds).last_key_value().map_or(0, |(window_id, _)| *window_id);
     eventually(SOON, &format!("all is admitted after {after}"), async || {
         let seconds = load.read(seconds);
         let since: Vec<_> = seconds.range(before + 1..).map(|(_, admitted)| *admitted).collect();
@@ -72,7 +72,7 @@ async fn until_normal(load: &CheckLoad, after: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_window_is_over_while_slots_move_and_a_server_comes_back_empty() {
+async fn never_exceeds_quota_during_resharding_and_data_loss() {
     let mut eu = RedisCluster::start(3, 0).await;
     let us = RedisCluster::start(3, 0).await;
     let cluster = regions_on(&eu, &us, POLICIES).start().await;

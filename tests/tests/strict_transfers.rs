@@ -33,11 +33,11 @@ struct Fixture(Cluster);
 impl Fixture {
     /// Starts all nodes and waits until every region admits checks.
     async fn open(policies: &str) -> Self {
-        let lab = Self(ClusterBuilder::new(&REGIONS, policies).redis(2).start().await);
+        let fixture = Self(ClusterBuilder::new(&REGIONS, policies).redis(2).start().await);
         for at in 0..3 {
-            lab.admits(at, "warm").await;
+            fixture.admits(at, "warm").await;
         }
-        lab
+        fixture
     }
 
     fn nodes(&self, at: usize) -> impl Iterator<Item = &NodeClient> {
@@ -66,79 +66,79 @@ impl Fixture {
 
 #[tokio::test]
 async fn stores_are_restarted_and_wiped_one_after_the_other() {
-    let mut lab = Fixture::open(&policies(QUOTA)).await;
+    let mut fixture = Fixture::open(&policies(QUOTA)).await;
     let mut sum = 0;
     for at in 0..3 {
-        sum += lab.admits(at, "k").await;
+        sum += fixture.admits(at, "k").await;
     }
     for at in [0, 1, 2, 1, 0] {
-        lab.0.redis_mut(REGIONS[at]).kill_and_restart().await;
+        fixture.0.redis_mut(REGIONS[at]).kill_and_restart().await;
         // Try a caller unknown to the other regions, and one known to all.
-        lab.admits(at, &format!("new-{at}")).await;
-        sum += lab.admits(at, "k").await;
+        fixture.admits(at, &format!("new-{at}")).await;
+        sum += fixture.admits(at, "k").await;
     }
     for region in REGIONS {
-        lab.0.redis(region).wipe().await;
+        fixture.0.redis(region).wipe().await;
     }
     for at in 0..3 {
-        sum += lab.admits(at, "k").await;
+        sum += fixture.admits(at, "k").await;
     }
-    lab.assert_left(QUOTA - sum).await;
+    fixture.assert_left(QUOTA - sum).await;
 }
 
 #[tokio::test]
 async fn an_old_dump_does_not_repeat_a_refund() {
-    let mut lab = Fixture::open(&policies(QUOTA)).await;
+    let mut fixture = Fixture::open(&policies(QUOTA)).await;
     let caller = [("api_key", "k")];
-    let eu: Vec<_> = lab.nodes(0).cloned().collect();
+    let eu: Vec<_> = fixture.nodes(0).cloned().collect();
     let check = eu[0].check(&caller, 60).await;
     assert!(check.allowed);
-    let label = check.limits[0].window_id;
-    let back = json!({ "attributes": { "api_key": "k" }, "cost": 20, "window_id": label });
+    let window_id = check.limits[0].window_id;
+    let back = json!({ "attributes": { "api_key": "k" }, "cost": 20, "window_id": window_id });
     let json = [("content-type", "application/json")];
     let response = eu[0].request(Method::POST, "/v1/refund", &json, back.to_string()).await;
     assert_eq!(response.status, 200, "{response:?}");
-    lab.0.redis("eu").command::<()>(&["SAVE"]).await.expect("saved");
+    fixture.0.redis("eu").command::<()>(&["SAVE"]).await.expect("saved");
     assert!(eu[1].check(&caller, 40).await.allowed);
     // 100 units were used, and 20 refunded. In the dump, only 60 were used.
-    lab.0.redis_mut("eu").kill_and_restart().await;
-    let sum = lab.admits(0, "k").await;
-    lab.assert_left(QUOTA - 80 - sum).await;
+    fixture.0.redis_mut("eu").kill_and_restart().await;
+    let sum = fixture.admits(0, "k").await;
+    fixture.assert_left(QUOTA - 80 - sum).await;
 }
 
 #[tokio::test]
-async fn a_raised_quota_holds_at_once() {
-    let lab = Fixture::open(&policies(QUOTA)).await;
-    lab.assert_left(QUOTA).await;
-    lab.0.write_policies(&policies(2 * QUOTA));
+async fn raised_quota_applies_immediately() {
+    let fixture = Fixture::open(&policies(QUOTA)).await;
+    fixture.assert_left(QUOTA).await;
+    fixture.0.write_policies(&policies(2 * QUOTA));
     let mut more = 0;
     for at in 0..3 {
-        more += lab.admits(at, "k").await;
+        more += fixture.admits(at, "k").await;
     }
-    lab.assert_left(QUOTA - more).await;
+    fixture.assert_left(QUOTA - more).await;
 }
 
 /// Units move to where they are needed, and back.
 #[tokio::test]
 async fn requests_larger_than_a_share_pass() {
     const LARGE: u64 = 50_000;
-    let lab = Fixture::open(&policies(LARGE)).await;
+    let fixture = Fixture::open(&policies(LARGE)).await;
     for round in 0..20 {
         // Two regions together spend 32% of the quota.
         let caller = format!("two-{round}");
-        assert!(lab.check(0, &caller, 8_000).await.allowed);
-        lab.0.wait_for_usage(&[("api_key", &caller)], &[("eu", 8_000)]).await;
-        assert!(lab.check(1, &caller, 8_000).await.allowed);
+        assert!(fixture.check(0, &caller, 8_000).await.allowed);
+        fixture.0.wait_for_usage(&[("api_key", &caller)], &[("eu", 8_000)]).await;
+        assert!(fixture.check(1, &caller, 8_000).await.allowed);
     }
     for at in 0..3 {
         // More than a region's share passes at the second attempt.
         let caller = format!("one-{at}");
-        let denied = lab.check(at, &caller, 20_000).await;
+        let denied = fixture.check(at, &caller, 20_000).await;
         let wait = denied.retry_after_ms.expect("it will pass");
         assert!(!denied.allowed && wait <= MAX_TRANSFER_MS, "{denied:?}");
         eventually(SOON, "the next try passes", async || {
             time::sleep(Duration::from_millis(wait)).await;
-            let next = lab.check(at, &caller, 20_000).await;
+            let next = fixture.check(at, &caller, 20_000).await;
             ensure(next.allowed, || format!("{next:?}"))
         })
         .await;
@@ -147,22 +147,25 @@ async fn requests_larger_than_a_share_pass() {
 
 /// A client makes one large request and never retries. The units transferred for it must remain available elsewhere.
 #[tokio::test]
-async fn units_that_moved_in_vain_are_found_again() {
-    let lab = Fixture::open(&policies(100)).await;
+async fn unused_transfers_remain_spendable() {
+    let fixture = Fixture::open(&policies(100)).await;
     for round in 0..12 {
         let caller = format!("c-{round}");
         for at in 0..3 {
-            assert!(lab.check(at, &caller, 15).await.allowed);
+            assert!(fixture.check(at, &caller, 15).await.allowed);
         }
         // 55 units are left, about 18 in each region.
         let (first, second) = (round % 3, (round + 1 + round / 6) % 3);
-        lab.0.wait_for_usage(&[("api_key", &caller)], &REGIONS.map(|region| (region, 15))).await;
-        let denied = lab.check(first, &caller, 55).await;
+        fixture
+            .0
+            .wait_for_usage(&[("api_key", &caller)], &REGIONS.map(|region| (region, 15)))
+            .await;
+        let denied = fixture.check(first, &caller, 55).await;
         let wait = denied.retry_after_ms.expect("it will pass");
         assert!(!denied.allowed && wait <= MAX_TRANSFER_MS, "{denied:?}");
         time::sleep(Duration::from_millis(40 * round as u64)).await;
         eventually(SOON, "what is left passes", async || {
-            let next = lab.check(second, &caller, 30).await;
+            let next = fixture.check(second, &caller, 30).await;
             let wait = next.retry_after_ms.unwrap_or(0);
             assert!(wait <= MAX_TRANSFER_MS, "it would wait until the window ends: {next:?}");
             time::sleep(Duration::from_millis(wait)).await;
@@ -173,14 +176,14 @@ async fn units_that_moved_in_vain_are_found_again() {
 }
 
 #[tokio::test]
-async fn a_quiet_cluster_is_quiet() {
-    let lab = Fixture::open(&policies(1_000_000)).await;
+async fn idle_cluster_sends_only_heartbeats() {
+    let fixture = Fixture::open(&policies(1_000_000)).await;
     for caller in 0..30 {
         for at in 0..3 {
-            assert!(lab.check(at, &format!("c-{caller}"), 1).await.allowed);
+            assert!(fixture.check(at, &format!("c-{caller}"), 1).await.allowed);
         }
     }
-    let node = lab.nodes(0).next().expect("runs");
+    let node = fixture.nodes(0).next().expect("runs");
     let sent = async || -> Result<f64, String> {
         let all = node.metrics().await?;
         let sent = all.lines().filter(|line| {

@@ -208,7 +208,7 @@ impl Fixture {
     }
 
     /// Waits until the receiver has accepted exactly these GitHub deliveries.
-    async fn has_taken(&self, numbers: &[usize]) {
+    async fn wait_for_deliveries(&self, numbers: &[usize]) {
         let expected: Vec<_> = numbers.iter().map(|number| format!("github-{number}")).collect();
         eventually(SOON, "the receiver has them", async || {
             let taken = self.receiver.taken.lock().clone();
@@ -220,7 +220,7 @@ impl Fixture {
 
 impl WebhookNode {
     /// Waits until the GitHub queue has the given waiting and failed counts, and returns its status.
-    async fn has_queue(&self, waiting: u64, failed: u64) -> Value {
+    async fn wait_for_queue(&self, waiting: u64, failed: u64) -> Value {
         eventually(SOON, "the queue", async || {
             let response = self.running.node.request_admin(Method::GET, "/v1/webhooks", "").await;
             let queue = response.map_err(|error| error.to_string())?.json()[0]["queue"].clone();
@@ -325,7 +325,7 @@ async fn storm(ordered: bool) {
         numbers.dedup();
         assert!(numbers.iter().copied().eq(0..all / SENDERS.len()), "{sender}: {numbers:?}");
     }
-    assert_eq!(other.has_queue(0, 0).await["bytes"], 0);
+    assert_eq!(other.wait_for_queue(0, 0).await["bytes"], 0);
 }
 
 #[tokio::test]
@@ -341,12 +341,12 @@ async fn a_restricted_server_queues_and_retries_deliveries() {
     })
     .await;
     *fixture.receiver.rejects.lock() = None;
-    fixture.has_taken(&[0, 1]).await;
-    node.has_queue(0, 0).await;
+    fixture.wait_for_deliveries(&[0, 1]).await;
+    node.wait_for_queue(0, 0).await;
 }
 
 #[tokio::test]
-async fn deliveries_wait_for_their_own_policy_and_leave_users_alone() {
+async fn deliveries_are_limited_only_by_webhook_policies() {
     let policies = |quota| {
         format!(
             "[[policy]]\nname = 'hooks'\nmatch.webhook = 'github'\nkey = ['webhook']\nlimit = [{{ name = 'l', quota = {quota}, window = '400d' }}]\n\
@@ -357,7 +357,7 @@ async fn deliveries_wait_for_their_own_policy_and_leave_users_alone() {
     let node = fixture.start("one", "max_queue_length = 3").await;
     let post = async |number| fixture.post(node.spec.cluster, "github", number, SECRET).await;
     assert_eq!([post(0).await, post(1).await, post(0).await], [202, 202, 200]);
-    fixture.has_taken(&[0, 1]).await;
+    fixture.wait_for_deliveries(&[0, 1]).await;
     eventually(SOON, "they have left the queue", async || {
         let waiting: u64 =
             redis.command(&["XLEN", WAITING]).await.map_err(|error| error.to_string())?;
@@ -368,7 +368,7 @@ async fn deliveries_wait_for_their_own_policy_and_leave_users_alone() {
         [post(2).await, post(3).await, post(4).await, post(5).await, post(4).await],
         [202, 202, 202, 503, 200]
     );
-    node.has_queue(3, 0).await;
+    node.wait_for_queue(3, 0).await;
     assert_eq!(
         node.running.node.metric(r#"tidegate_webhook_waiting{sender="github"}"#).await,
         Ok(3.0)
@@ -376,7 +376,7 @@ async fn deliveries_wait_for_their_own_policy_and_leave_users_alone() {
     assert_eq!(node.running.node.spend(&[("user", "ann")], 2).await, 1);
 
     fixture.site.write("policies.toml", &policies(100));
-    fixture.has_taken(&[0, 1, 2, 3, 4]).await;
+    fixture.wait_for_deliveries(&[0, 1, 2, 3, 4]).await;
     assert_eq!(post(5).await, 202);
 
     // A new secret works beside the old one, without a restart.
@@ -392,7 +392,7 @@ async fn deliveries_wait_for_their_own_policy_and_leave_users_alone() {
 }
 
 #[tokio::test]
-async fn a_rejected_delivery_is_kept_and_an_unavailable_receiver_is_waited_for() {
+async fn keeps_rejected_delivery_and_retries_unavailable_receiver() {
     let (fixture, _redis) = Fixture::new("policy = []").await;
     let node = fixture.start("one", "max_attempts = 3").await;
     let post = async |number| {
@@ -406,11 +406,11 @@ async fn a_rejected_delivery_is_kept_and_an_unavailable_receiver_is_waited_for()
         ensure(fixture.receiver.attempts.load(Relaxed) > 5, String::new)
     })
     .await;
-    node.has_queue(3, 0).await;
+    node.wait_for_queue(3, 0).await;
 
     *fixture.receiver.rejects.lock() = Some(("-1", StatusCode::BAD_REQUEST));
-    fixture.has_taken(&[0, 2]).await;
-    let failure = &node.has_queue(0, 1).await["failures"][0];
+    fixture.wait_for_deliveries(&[0, 2]).await;
+    let failure = &node.wait_for_queue(0, 1).await["failures"][0];
     assert!(
         failure["id"] == "github-1" && failure["reason"].as_str().unwrap().contains("400"),
         "{failure}"
@@ -421,16 +421,16 @@ async fn a_rejected_delivery_is_kept_and_an_unavailable_receiver_is_waited_for()
     *fixture.receiver.rejects.lock() = Some(("-3", StatusCode::UNPROCESSABLE_ENTITY));
     assert_eq!(node.command("retry").await, 1);
     post(3).await;
-    fixture.has_taken(&[0, 2, 1]).await;
+    fixture.wait_for_deliveries(&[0, 2, 1]).await;
     eventually(SOON, "it has failed", async || {
         ensure(node.command("discard").await == 1, String::new)
     })
     .await;
-    assert_eq!(node.has_queue(0, 0).await["bytes"], 0);
+    assert_eq!(node.wait_for_queue(0, 0).await["bytes"], 0);
 }
 
 #[tokio::test]
-async fn deliveries_run_side_by_side_and_each_arrives_once() {
+async fn concurrent_deliveries_arrive_once() {
     let (fixture, _redis) = Fixture::new("policy = []").await;
     let node = fixture.start_with_order("one", "timeout = '10m'", false).await;
     fixture.receiver.responds_from.store(10, Relaxed);
@@ -442,12 +442,12 @@ async fn deliveries_run_side_by_side_and_each_arrives_once() {
         ensure(taken >= 40, || taken.to_string())
     })
     .await;
-    node.has_queue(0, 0).await;
+    node.wait_for_queue(0, 0).await;
     assert_eq!(fixture.receiver.attempts.load(Relaxed), 40);
 }
 
 #[tokio::test]
-async fn an_outage_fails_no_delivery_and_a_bad_delivery_holds_up_no_other() {
+async fn outage_fails_nothing_and_bad_delivery_blocks_nothing() {
     for ordered in [false, true] {
         let (fixture, _redis) = Fixture::new("policy = []").await;
         let node = fixture.start_with_order("one", "max_attempts = 2", ordered).await;
@@ -485,7 +485,7 @@ async fn an_outage_fails_no_delivery_and_a_bad_delivery_holds_up_no_other() {
 }
 
 #[tokio::test]
-async fn only_the_same_id_with_the_same_body_is_a_repeat() {
+async fn deduplicates_on_id_and_body() {
     let (fixture, _redis) = Fixture::new("policy = []").await;
     let node = fixture.start("one", "").await;
     for (id, body, status) in [
@@ -499,7 +499,7 @@ async fn only_the_same_id_with_the_same_body_is_a_repeat() {
             fixture.post_body(node.spec.cluster, "github", id, body.into(), SECRET).await;
         assert_eq!(response, status, "{id} {body}");
     }
-    fixture.has_taken(&[1, 1, 2]).await;
+    fixture.wait_for_deliveries(&[1, 1, 2]).await;
 }
 
 #[tokio::test]
@@ -515,7 +515,7 @@ async fn a_queue_is_bounded_in_number_age_and_size() {
     for (number, status) in [(0, 202), (1, 202), (2, 202), (499, 413)] {
         assert_eq!(fixture.post(node.spec.cluster, "github", number, SECRET).await, status);
     }
-    assert!(node.has_queue(0, 2).await["failures"].to_string().contains("max_age"));
+    assert!(node.wait_for_queue(0, 2).await["failures"].to_string().contains("max_age"));
     let dropped = r#"tidegate_webhook_removed_total{sender="github",result="dropped"}"#;
     assert_eq!(node.running.node.metric(dropped).await, Ok(1.0));
     *fixture.receiver.rejects.lock() = None;
@@ -550,5 +550,5 @@ async fn a_queue_drains_after_redis_was_full_and_its_first_entry_was_deleted() {
     })
     .await;
     *fixture.receiver.rejects.lock() = None;
-    fixture.has_taken(&[1, 2]).await;
+    fixture.wait_for_deliveries(&[1, 2]).await;
 }

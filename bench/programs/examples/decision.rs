@@ -148,14 +148,14 @@ fn time_round(
     // Start at a random offset to avoid keys that the previous round left in the CPU caches.
     let first = rand::random_range(0..names.len());
     let decide = |thread: usize| {
-        let before = on_processor()?;
+        let before = thread_cpu_nanos()?;
         for i in (first + thread..first + decisions).step_by(threads) {
             // This stride visits every key, but never adjacent keys in a row.
             if !black_box(limiters[thread].decide(&names[i * 7_919 % names.len()])?) {
                 return Err("refused".into());
             }
         }
-        Ok(on_processor()? - before)
+        Ok(thread_cpu_nanos()? - before)
     };
     let used: Result<u64, Failed> = thread::scope(|scope| {
         let running: Vec<_> = (0..threads).map(|at| scope.spawn(move || decide(at))).collect();
@@ -176,7 +176,7 @@ fn median_ratio(figures: &[f64], base: &[f64]) -> f64 {
 }
 
 /// Returns this thread's total CPU time in nanoseconds.
-fn on_processor() -> Result<u64, Failed> {
+fn thread_cpu_nanos() -> Result<u64, Failed> {
     // Without this, the kernel updates the figure only at its ticks, which are milliseconds apart.
     thread::yield_now();
     let text = fs::read_to_string("/proc/thread-self/schedstat")?;

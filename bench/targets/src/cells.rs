@@ -120,13 +120,13 @@ mod tests {
     }
 
     #[test]
-    fn every_option_meets_every_other() {
+    fn combinations_form_cartesian_product() {
         let axes = [vec!["a".to_owned(), "b".to_owned()], vec!["1".to_owned(), "2".to_owned()]];
         assert_eq!(combinations(&axes), [["a", "1"], ["a", "2"], ["b", "1"], ["b", "2"]]);
     }
 
     #[test]
-    fn settings_go_into_every_load_and_every_global_limit() {
+    fn overrides_apply_to_all_loads_and_global_limits() {
         let mut settings = CellSettings::new(table(
             "gossip_interval = \"50ms\"\n[[load]]\nmultiple = 1.0\nsplit = { shape = \"flash\", add = 1.0 }\n[[load]]\ncost = 2\n",
         ));

@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn means_are_means_of_all_windows_and_worst_is_the_worst_of_any_seed() {
+    fn aggregates_mean_and_worst_across_seeds() {
         let samples = [sample(&[(1.0, 0.0), (3.0, 8.0)]), sample(&[(4.0, 0.0), (0.0, 0.0)])];
         let of = |measure: Measure| measure.aggregate(&samples);
         assert_eq!((of(Measure::OverMean), of(Measure::OverWorst)), (2.0, 4.0));
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_good_window_counts_from_the_end_of_the_fault() {
+    fn heal_window_counts_from_end_of_fault() {
         let mut healed = sample(&[(0.0, 0.0), (9.0, 0.0), (0.5, 5.0), (0.5, 1.0)]);
         healed.healed = Some(1);
         let measure = Measure::HealWindow { over: 1.0, under: 2.0 };
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn violations_are_those_of_the_named_checkers_and_panics() {
+    fn counts_panics_and_selected_checkers() {
         let mut bad = sample(&[]);
         for (name, count) in [("gate", 2), ("convergence", 3)] {
             bad.violations.push(CheckerReport { name, violations: count, messages: Vec::new() });

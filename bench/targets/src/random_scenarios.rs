@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn one_seed_is_one_world_within_what_was_asked() {
+    fn scenarios_are_deterministic_and_in_range() {
         let worlds = worlds("");
         assert_eq!(worlds.errors(), [""; 0]);
         assert_eq!(worlds.draw(3), worlds.draw(3));
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_drawn_from_is_reported() {
+    fn reports_invalid_ranges() {
         let reported = |settings: &str| worlds(settings).errors().join("\n");
         for (settings, part) in [
             ("regions = [3, 2]", "worlds.regions"),

@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn the_projects_targets_are_all_there_in_short_too() {
+    fn bundled_targets_load_in_full_and_short_form() {
         let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../config/scenarios/targets");
         let read = |short| load(&dir, &[], short).unwrap_or_else(|error| panic!("{error}"));
         let whole = read(false);

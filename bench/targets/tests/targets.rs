@@ -76,7 +76,7 @@ const MISSED: &str =
     "[[grid]]\nmode = \"eventual\"\ncells = [[[\"calm\", \"hot\"]]]\nover_mean = 0.5\n";
 
 #[test]
-fn all_met_is_exit_zero() {
+fn exits_zero_when_all_targets_are_met() {
     let dir = targets_in("met", &[("A", MET), ("B", MET)]);
     let output = measure(&dir, &[]);
     assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
@@ -88,7 +88,7 @@ fn all_met_is_exit_zero() {
 }
 
 #[test]
-fn a_miss_is_exit_one_names_the_worst_cell_and_can_be_run_again() {
+fn missed_target_exits_one_and_is_reproducible() {
     let dir = targets_in("missed", &[("A", MET), ("B", MISSED)]);
     let kept = dir.join("kept");
     let output = measure(&dir, &["--keep", &kept.display().to_string()]);
@@ -104,7 +104,7 @@ fn a_miss_is_exit_one_names_the_worst_cell_and_can_be_run_again() {
 }
 
 #[test]
-fn a_measure_without_a_target_is_shown_and_misses_nothing() {
+fn report_only_metric_never_fails() {
     let dir = targets_in("reported", &[("A", &MISSED.replace("0.5", "\"report\""))]);
     let output = measure(&dir, &["--json"]);
     assert_eq!(output.status.code(), Some(0));
@@ -114,7 +114,7 @@ fn a_measure_without_a_target_is_shown_and_misses_nothing() {
 }
 
 #[test]
-fn mistakes_are_exit_two_and_all_reported() {
+fn invalid_input_exits_two_with_all_errors() {
     let negative = MISSED.replace("0.5", "-1.0");
     let unknown = MET.replace("calm", "wild");
     let none = "[[grid]]\nmode = \"eventual\"\ncells = [[[\"calm\"]]]\n";
@@ -161,7 +161,7 @@ fn dir_without_targets() -> PathBuf {
 }
 
 #[test]
-fn a_mode_that_is_refused_is_a_row_and_a_miss() {
+fn rejected_mode_counts_as_miss() {
     let unknown = MET.replace("\"eventual\"", "\"perfect\"");
     let dir = targets_in("refused", &[("A", &unknown)]);
     let output = measure(&dir, &[]);
@@ -182,7 +182,7 @@ fn json_is_one_line() {
 }
 
 #[test]
-fn random_worlds_are_measured_too() {
+fn measures_random_scenarios() {
     let worlds = "[[grid]]\nmode = \"eventual\"\nviolations = { checkers = [\"gate\", \"durability\"], at_most = 0.0 }\n\
         [grid.worlds]\nregions = [2, 4]\nnodes_per_region = [1, 2]\nquota = [7, 100]\n\
         gossip_interval = [\"10ms\", \"1s\"]\nmultiple = [0.5, 10.0]\nloss = 0.3\nclocks = \"400ms\"\npartitions_within = \"2s\"\n";

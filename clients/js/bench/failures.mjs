@@ -11,12 +11,12 @@ const REQUESTS = 500;
 const cleanups = [];
 const scope = { after: (cleanup) => cleanups.push(cleanup) };
 
-/** Each function puts a node into a state. It returns a URL if the client must use another one than the node's. */
+/** Each function puts a node into a state, and may return a URL to use instead of the node's. */
 const states = {
   healthy: () => {},
   dead: (node) => node.kill(),
   "hangs (SIGSTOP)": (node) => node.child.kill("SIGSTOP") && sleep(100),
-  "slow (50 ms)": (node) => proxy(scope, node.url, { answerMs: 50 }),
+  "slow (50 ms)": (node) => proxy(scope, node.url, { responseMs: 50 }),
 };
 
 async function measure(url, onFailure, requests) {
@@ -30,12 +30,12 @@ async function measure(url, onFailure, requests) {
     });
   });
   const service = await listen(scope, server);
-  const answers = new Set();
+  const statuses = new Set();
   for (let sent = 0; sent < requests; sent++) {
     const { status, headers } = await get(service);
-    answers.add(headers.ratelimit ? `${status} with limits` : status);
+    statuses.add(headers.ratelimit ? `${status} with limits` : status);
   }
-  return { samples, answers: [...answers].join(" or ") };
+  return { samples, statuses: [...statuses].join(" or ") };
 }
 
 function median(samples) {
@@ -53,15 +53,15 @@ try {
   for (const [name, prepare] of Object.entries(states)) {
     const node = await start();
     const url = (await prepare(node)) ?? node.url;
-    const { samples, answers } = await measure(url, "open", REQUESTS);
+    const { samples, statuses } = await measure(url, "open", REQUESTS);
     const skipped = samples.filter(({ code }) => code === "nodes_down");
     row(
       name,
       median(samples.slice(0, 1)),
       median(samples),
       median(skipped),
-      answers,
-      (await measure(url, "closed", 10)).answers,
+      statuses,
+      (await measure(url, "closed", 10)).statuses,
     );
   }
 } finally {

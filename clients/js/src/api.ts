@@ -15,7 +15,7 @@ export interface Amounts {
   costs?: Record<string, number>;
 }
 
-/** A limit that comes with a request. It needs the `token`, and a policy with `request_limits = true`. */
+/** A per-request limit. Requires `token` and a policy with `request_limits = true`. */
 export interface RequestLimit {
   name: string;
   quota?: number;
@@ -33,7 +33,7 @@ export interface RequestLimit {
 export interface CheckRequest extends Amounts {
   attributes: Attributes;
   limits?: RequestLimit[];
-  /** A request is charged once, however often it is sent with this key. */
+  /** Retries with the same key are charged only once. */
   idempotencyKey?: string;
 }
 
@@ -52,11 +52,11 @@ export interface LimitState {
   reset_after_ms: number;
 }
 
-/** The main fields of a node's answer to a check. */
+/** The main fields of a check response. */
 export interface Decision {
   allowed: boolean;
   /**
-   * Why the request was refused, or decided without the store: `limit`, `quota_elsewhere`, `cost_exceeds_limit`,
+   * Why the request was denied, or decided without the store: `limit`, `quota_elsewhere`, `cost_exceeds_limit`,
    * `max_reserve`, `too_many_reservations`, `blocked`, `banned`, `store_unavailable`, `store_recovering` or `overload`.
    */
   reason: string | null;
@@ -74,13 +74,13 @@ export interface Decision {
   reservation?: string | null;
 }
 
-/** What a caller has used, for each policy that applies. */
+/** A caller's usage under each matching policy. */
 export interface Usage {
   region: string;
   policies: { policy: string; key: Record<string, string>; limits: Omit<LimitState, "policy">[] }[];
 }
 
-export interface Answer<Body = string> {
+export interface NodeResponse<Body = string> {
   status: number;
   /** Header names are lowercase. */
   headers: Record<string, string>;
@@ -96,10 +96,10 @@ export interface Call<Body> {
   idempotencyKey?: string;
   /** The number of checks in it, each of which counts toward `maxChecks`. */
   checks?: number;
-  /** Reads a node's answer. Returns `undefined` for an error, and for the answer of a proxy or another server. */
-  read(answer: Answer): Body | undefined;
+  /** Parses a response. Returns `undefined` for errors and for responses that did not come from a node. */
+  read(response: NodeResponse): Body | undefined;
   /** Receives a response that arrives after the call has timed out. */
-  onLate?(answer: Answer): void;
+  onLate?(response: NodeResponse): void;
 }
 
 export const CHECK_PATH = "/v1/check";
@@ -107,20 +107,20 @@ export const LINES_PATH = "/v1/check/lines";
 export const PROBLEM_TYPE = "application/problem+json";
 export const MAX_BODY_BYTES = 16 * 1024;
 const MAX_BATCH_BYTES = 1024 * 1024;
-const MISTAKES = [400, 401, 403, 409, 422];
+const INVALID_STATUSES = [400, 401, 403, 409, 422];
 
-/** Reads the answer to a call, or throws the error that it stands for. */
-export function read<Body>(call: Call<Body>, answer: Answer, node: string): Answer<Body> {
-  const { status, headers, body: text } = answer;
-  const body = call.read(answer);
-  if (body !== undefined) return { status, headers, body, node: answer.node };
+/** Parses a response, or throws the corresponding error. */
+export function read<Body>(call: Call<Body>, response: NodeResponse, node: string): NodeResponse<Body> {
+  const { status, headers, body: text } = response;
+  const body = call.read(response);
+  if (body !== undefined) return { status, headers, body, node: response.node };
   const fromNode = headers["content-type"]?.startsWith(PROBLEM_TYPE) && typeof parse(text)?.detail === "string";
   // For a check, a 404 means a wrong URL. For other calls, it means an unknown limit or reservation.
-  const isMistake = fromNode && (call.checks ? MISTAKES.includes(status) : status < 500);
+  const isInvalid = fromNode && (call.checks ? INVALID_STATUSES.includes(status) : status < 500);
   const detail: string = fromNode ? parse(text).detail : text;
-  let message = `${node} answered ${status}: ${detail.slice(0, 500).replace(/\s+/g, " ")}`;
+  let message = `${node} returned ${status}: ${detail.slice(0, 500).replace(/\s+/g, " ")}`;
   if (fromNode && status === 401) message += " (check `token`, which a storage backend also reads from TIDEGATE_TOKEN)";
-  throw new TidegateError(isMistake ? "rejected" : "bad_response", message);
+  throw new TidegateError(isInvalid ? "rejected" : "bad_response", message);
 }
 
 export function check(request: CheckRequest): Call<Decision> {
@@ -128,8 +128,8 @@ export function check(request: CheckRequest): Call<Decision> {
   return { path: CHECK_PATH, body, idempotencyKey: keyOf(request), checks: 1, read: readDecision };
 }
 
-/** Several checks in one request. Each line of the answer has the status, the headers and the body of one. */
-export function lines(checks: Call<Decision>[]): Call<Answer[]> {
+/** Coalesces checks into one request. Each response line has one check's status, headers and body. */
+export function lines(checks: Call<Decision>[]): Call<NodeResponse[]> {
   return {
     path: LINES_PATH,
     body: checks.map(({ body }) => body).join("\n"),
@@ -194,19 +194,19 @@ function keyOf({ idempotencyKey: key }: CheckRequest): string | undefined {
   throw new TidegateError("rejected", "`idempotencyKey` must have 1 to 255 printable ASCII characters");
 }
 
-function json(value: object, bytesMax = MAX_BODY_BYTES): string {
+function json(value: object, maxBytes = MAX_BODY_BYTES): string {
   const text = JSON.stringify(value);
-  if (Buffer.byteLength(text) <= bytesMax) return text;
-  throw new TidegateError("too_long", `the request is longer than ${bytesMax / 1024} KiB`);
+  if (Buffer.byteLength(text) <= maxBytes) return text;
+  throw new TidegateError("too_long", `the request is longer than ${maxBytes / 1024} KiB`);
 }
 
-function readDecision({ status, body }: Answer): Decision | undefined {
+function readDecision({ status, body }: NodeResponse): Decision | undefined {
   const decision = parse(body);
   const isDecision = typeof decision?.allowed === "boolean" && Array.isArray(decision.limits);
   return isDecision && status === (decision.allowed ? 200 : 429) ? decision : undefined;
 }
 
-function readLine(line: string): Answer {
+function readLine(line: string): NodeResponse {
   const fields = line.split("\t");
   const status = Number(fields[0]);
   const headers: Record<string, string> = {};
@@ -221,7 +221,7 @@ function readLine(line: string): Answer {
 
 /** Makes a reader that accepts a 200 whose JSON has this field. */
 function okWith(field: string) {
-  return ({ status, body }: Answer) => {
+  return ({ status, body }: NodeResponse) => {
     const value = parse(body);
     return status === 200 && value?.[field] ? value : undefined;
   };

@@ -5,7 +5,7 @@ import { Node } from "./node.js";
 import { rejectOptions, requireOption } from "./options.js";
 import { Region } from "./region.js";
 import { Reservation } from "./reservation.js";
-import { resultOfAnswer, resultOfError, type CheckResult, type OnFailure } from "./result.js";
+import { resultOfResponse, resultOfError, type CheckResult, type OnFailure } from "./result.js";
 import { Transport, type TlsOptions } from "./transport.js";
 import { afterTransfers, shape, untilAllowed } from "./waiting.js";
 
@@ -18,11 +18,11 @@ export interface ClientOptions {
   timeoutMs?: number;
   /** How long to wait for DNS, TCP and TLS before trying the next node. Default: 500 ms. */
   connectTimeoutMs?: number;
-  /** Admits (`open`, the default) or refuses (`closed`) requests while no node answers. */
+  /** Whether to allow (`open`, the default) or deny (`closed`) requests when no node is available. */
   onFailure?: OnFailure;
-  /** Receives every failure. Default: a warning on standard error, once in 10 s for each code. */
+  /** Called on every failure. By default, logs to stderr at most once every 10 s per error code. */
   onError?: (error: TidegateError) => void;
-  /** The most checks under way to each node. Default: 64. */
+  /** Maximum number of in-flight checks per node. Default: 64. */
   maxChecks?: number;
   tls?: TlsOptions;
 }
@@ -35,14 +35,14 @@ export interface CheckOptions extends api.CheckRequest {
 export interface AcquireOptions extends CheckOptions {
   /** The longest time to wait. */
   timeoutMs: number;
-  /** Ends the wait. A check that is under way finishes first. */
+  /** Aborts the wait once any in-flight check has finished. */
   signal?: AbortSignal;
 }
 
 export interface ReserveOptions extends CheckOptions {
   /** How long the reservation survives once this process stops renewing it. Default: 5 minutes. */
   ttlMs?: number;
-  /** What becomes of the units that are held when it expires. Default: `charge`. */
+  /** Whether held units are charged or refunded on expiry. Default: `charge`. */
   onExpiry?: "refund" | "charge";
 }
 
@@ -87,9 +87,9 @@ export class Client {
   async check({ onFailure, ...request }: CheckOptions): Promise<CheckResult> {
     let grantor: Node | undefined;
     const result = await this.decide(async () => {
-      const answer = await this.sendCheck(request);
-      grantor = answer.node;
-      return answer;
+      const response = await this.sendCheck(request);
+      grantor = response.node;
+      return response;
     }, onFailure);
     const token = result.decision?.reservation;
     if (token) {
@@ -99,7 +99,7 @@ export class Client {
     return result;
   }
 
-  /** Waits until a request is admitted. It throws a `NotAllowedError` as soon as waiting cannot help in time. */
+  /** Waits until a request is allowed. Throws `NotAllowedError` as soon as it cannot succeed within the timeout. */
   async acquire({ timeoutMs, signal, ...request }: AcquireOptions): Promise<CheckResult> {
     requireOption(timeoutMs >= 0, "`acquire` needs `timeoutMs`, the longest time to wait");
     return untilAllowed(() => this.check(request), timeoutMs, signal);
@@ -119,13 +119,13 @@ export class Client {
       call.onLate = (late) => {
         const body = call.read(late);
         if (!body?.reservation) return;
-        const unclaimed = open(resultOfAnswer({ ...late, body }), late.node);
+        const unclaimed = open(resultOfResponse({ ...late, body }), late.node);
         // After failing open the work went ahead, so it keeps its estimate.
         void (onFailure === "open" ? unclaimed.settle() : unclaimed.cancel());
       };
-      const answer = await this.region.call(call);
-      grantor = answer.node;
-      return answer;
+      const response = await this.region.call(call);
+      grantor = response.node;
+      return response;
     };
     const result = await afterTransfers(() => this.decide(send, onFailure));
     const reservation = open(result, grantor);
@@ -143,17 +143,17 @@ export class Client {
     return (await this.call(() => this.region.call(api.batch(requests)))).results;
   }
 
-  /** Reads what a caller has used, and charges nothing. */
+  /** Returns a caller's current usage without charging anything. */
   usage(attributes: api.Attributes): Promise<api.Usage> {
     return this.call(() => this.region.call(api.usage(attributes)));
   }
 
-  /** Counts use that has happened, also beyond the limit. `allowed` says whether there is room for more. */
+  /** Records usage after the fact, even if it exceeds the limit. `allowed` indicates whether quota remains. */
   report(request: api.CheckRequest): Promise<api.Decision> {
     return this.call(() => this.region.call(api.report(request)));
   }
 
-  /** Clears one limit of one caller, such as after a good login. `limit` is a name or a request limit. */
+  /** Resets a caller's usage, for example after a successful login. `limit` is a name or a per-request limit. */
   async reset(attributes: api.Attributes, limit: string | api.RequestLimit, policy?: string): Promise<void> {
     await this.call(() => this.region.call(api.reset(attributes, limit, policy)));
   }
@@ -185,7 +185,7 @@ export class Client {
     return error;
   }
 
-  private sendCheck(request: api.CheckRequest): Promise<api.Answer<api.Decision>> {
+  private sendCheck(request: api.CheckRequest): Promise<api.NodeResponse<api.Decision>> {
     const call = api.check(request);
     call.onLate = (late) => {
       const token = call.read(late)?.reservation;
@@ -204,7 +204,7 @@ export class Client {
   }
 
   /** Sends a call. It logs a failure, and throws it. */
-  private async call<Body>(send: () => Promise<api.Answer<Body>>): Promise<Body> {
+  private async call<Body>(send: () => Promise<api.NodeResponse<Body>>): Promise<Body> {
     try {
       return (await send()).body;
     } catch (error) {
@@ -214,13 +214,13 @@ export class Client {
 
   /** Sends a check. It logs a failure, and turns it into a result. */
   private async decide(
-    send: () => Promise<api.Answer<api.Decision>>,
+    send: () => Promise<api.NodeResponse<api.Decision>>,
     onFailure = this.onFailure,
   ): Promise<CheckResult> {
     requireOnFailure(onFailure);
     let result;
     try {
-      result = resultOfAnswer(await send());
+      result = resultOfResponse(await send());
     } catch (error) {
       if (!(error instanceof TidegateError)) throw error;
       result = resultOfError(error, onFailure);

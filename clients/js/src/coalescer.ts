@@ -8,13 +8,13 @@ const TOO_EARLY = 425;
 
 interface Waiter {
   call: api.Call<api.Decision>;
-  resolve(answer: api.Answer<api.Decision> | Promise<api.Answer<api.Decision>>): void;
+  resolve(response: api.NodeResponse<api.Decision> | Promise<api.NodeResponse<api.Decision>>): void;
   reject(error: unknown): void;
 }
 
-/** Request coalescing: the checks of one turn of the event loop share a request. */
+/** Coalesces checks made in the same event loop iteration into one request. */
 export class Coalescer {
-  private readonly linesMax: number;
+  private readonly maxLines: number;
   private waiters: Waiter[] = [];
   private bytes = 0;
 
@@ -22,14 +22,14 @@ export class Coalescer {
     private readonly region: Region,
     maxChecks: number,
   ) {
-    this.linesMax = Math.min(MAX_LINES, maxChecks);
+    this.maxLines = Math.min(MAX_LINES, maxChecks);
   }
 
-  check(call: api.Call<api.Decision>): Promise<api.Answer<api.Decision>> {
+  check(call: api.Call<api.Decision>): Promise<api.NodeResponse<api.Decision>> {
     // The key is a header, so it would apply to all lines.
     if (call.idempotencyKey) return this.region.call(call);
     const bytes = Buffer.byteLength(call.body!) + 1;
-    if (this.waiters.length === this.linesMax || this.bytes + bytes > api.MAX_BODY_BYTES) this.flush();
+    if (this.waiters.length === this.maxLines || this.bytes + bytes > api.MAX_BODY_BYTES) this.flush();
     if (this.waiters.length === 0) afterPoll(() => this.flush());
     this.bytes += bytes;
     return new Promise((resolve, reject) => this.waiters.push({ call, resolve, reject }));
@@ -46,7 +46,7 @@ export class Coalescer {
       combined.onLate = (late) =>
         combined.read(late)?.forEach((line, index) => calls[index]!.onLate?.({ ...line, node: late.node }));
       this.region.call(combined).then(
-        ({ body: lines, node }) => waiters.forEach((waiter, index) => this.answer(waiter, { ...lines[index]!, node })),
+        ({ body: lines, node }) => waiters.forEach((waiter, index) => this.deliver(waiter, { ...lines[index]!, node })),
         (error) => waiters.forEach(({ reject }) => reject(error)),
       );
     } else if (first) {
@@ -54,7 +54,7 @@ export class Coalescer {
     }
   }
 
-  private answer({ call, resolve, reject }: Waiter, line: api.Answer): void {
+  private deliver({ call, resolve, reject }: Waiter, line: api.NodeResponse): void {
     try {
       resolve(line.status === TOO_EARLY ? this.region.call(call) : api.read(call, line, "a node"));
     } catch (error) {

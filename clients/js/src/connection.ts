@@ -3,7 +3,7 @@ import type { Socket } from "node:net";
 import type { buildConnector, Dispatcher } from "undici";
 // undici's main module would install its own dispatcher for the application's `fetch`, and Bun replaces it with a stub.
 import HttpClient from "undici/lib/dispatcher/client.js";
-import type { Answer } from "./api.js";
+import type { NodeResponse } from "./api.js";
 import { TidegateError, UnsentError } from "./error.js";
 import { afterPoll, startTimeout } from "./timers.js";
 
@@ -49,7 +49,11 @@ export class Connection {
   }
 
   /** Sends a request, and waits `timeoutMs` from when it is written. A failure closes the connection. */
-  send(request: Dispatcher.DispatchOptions, timeoutMs: number, onLate?: (answer: Answer) => void): Promise<Answer> {
+  send(
+    request: Dispatcher.DispatchOptions,
+    timeoutMs: number,
+    onLate?: (response: NodeResponse) => void,
+  ): Promise<NodeResponse> {
     const { name, lingering } = this.endpoint;
     return new Promise((resolve, reject) => {
       const headers: Record<string, string> = {};
@@ -88,10 +92,10 @@ export class Connection {
         },
         onComplete: () => {
           cancelTimeout();
-          const answer = { status, headers, body: Buffer.concat(chunks).toString() };
-          if (!timedOut) return resolve(answer);
+          const response = { status, headers, body: Buffer.concat(chunks).toString() };
+          if (!timedOut) return resolve(response);
           closeSoon();
-          onLate?.(answer);
+          onLate?.(response);
         },
         onError: (cause) => {
           cancelTimeout();

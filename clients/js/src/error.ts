@@ -22,10 +22,10 @@ const STATUS: Partial<Record<ErrorCode, number>> = {
 };
 const WARNING_INTERVAL_MS = 10_000;
 
-/** A call without a decision. Express reads `status` and `headers` when it answers an error. */
+/** A call failed without a decision. Express uses `status` and `headers` for its error response. */
 export class TidegateError extends Error {
   override readonly name = "TidegateError";
-  /** `invalid` is a mistake in the call. With `unavailable`, the same call may succeed later. */
+  /** An `unavailable` call may succeed if retried, but an `invalid` one will not. */
   readonly outcome: "invalid" | "unavailable";
   /** The status for the customer, unless the client fails open. */
   readonly status: number;

@@ -1,5 +1,5 @@
 import type { FastifyPluginAsync, FastifyReply, FastifyRequest } from "fastify";
-import { answerError, createLimiter, type LimiterOptions, type Next, type Responses } from "./limiter.js";
+import { sendError, createLimiter, type LimiterOptions, type Next, type Responses } from "./limiter.js";
 import { requireOption } from "./options.js";
 import { routeOf } from "./route.js";
 
@@ -9,7 +9,7 @@ export type FastifyRateLimitOptions = LimiterOptions<FastifyRequest, FastifyRepl
 };
 
 const replies: Responses<FastifyReply> = {
-  hasAnswered: (reply) => reply.sent || reply.raw.headersSent,
+  hasResponded: (reply) => reply.sent || reply.raw.headersSent,
   setHeader: (reply, name, value) => reply.header(name, value),
   send(reply, status, body, type) {
     if (type) reply.type(type);
@@ -18,9 +18,9 @@ const replies: Responses<FastifyReply> = {
   },
 };
 
-/** A handler for `setErrorHandler`, which answers a `NotAllowedError` as the plugin does. It passes other errors on. */
+/** A `setErrorHandler` handler that renders `NotAllowedError` like the plugin does, and rethrows other errors. */
 export function errorHandler(error: unknown, _request: FastifyRequest, reply: FastifyReply): void {
-  if (!answerError(replies, error, reply)) throw error;
+  if (!sendError(replies, error, reply)) throw error;
 }
 
 /** A Fastify plugin that limits all routes of the context that registers it. */

@@ -11,7 +11,7 @@ import { Slot, type Exchange } from "./slot.js";
 import { shape } from "./waiting.js";
 
 type Callback<Req, Res, T> = (request: Req, response: Res) => T | Promise<T>;
-/** A callback that also receives the attribute `route`, which is equal for all spellings of a path. */
+/** A callback that also receives the normalized `route`. */
 type RouteCallback<Req, Res, T> = (request: Req, response: Res, route: string) => T | Promise<T>;
 type Value = string | string[] | number | null | undefined;
 type Key = Value | Record<string, Value>;
@@ -19,9 +19,9 @@ type Message = string | Record<string, unknown>;
 export type Next = (error?: unknown) => void;
 
 export type LimiterOptions<Req, Res> = ClientSource<Omit<ClientOptions, "onFailure">> & {
-  /** Identifies the caller. A string is the attribute `api_key`, and an object gives attributes. */
+  /** Identifies the caller. Return a string to set `api_key`, or an object to set any attributes. */
   key?: RouteCallback<Req, Res, Key>;
-  /** The name of `key` in express-rate-limit. Its result is always the attribute `api_key`. */
+  /** The express-rate-limit equivalent of `key`. Always sets the `api_key` attribute. */
   keyGenerator?: RouteCallback<Req, Res, Value>;
   /**
    * The proxies whose `X-Forwarded-For` is trusted: addresses, CIDR ranges, or `"unix"` for a peer on a Unix socket.
@@ -32,7 +32,7 @@ export type LimiterOptions<Req, Res> = ClientSource<Omit<ClientOptions, "onFailu
   cost?: number | RouteCallback<Req, Res, number>;
   /** Lets a request pass without a check. It is not called for an ambiguous path. */
   skip?: RouteCallback<Req, Res, boolean>;
-  /** Admits (`open`) or refuses (`closed`) a request while no node answers. Default: as in `client`, or `open`. */
+  /** Whether to allow (`open`) or deny (`closed`) when no node is available. Default: from `client`, or `open`. */
   onFailure?: OnFailure | RouteCallback<Req, Res, OnFailure>;
   /** The status of a denial. Default: 429. */
   statusCode?: number;
@@ -40,7 +40,7 @@ export type LimiterOptions<Req, Res> = ClientSource<Omit<ClientOptions, "onFailu
   message?: Message | Callback<Req, Res, Message>;
   /** The body of the 503, if the node's store fails or the client fails closed. An object is sent as JSON. */
   unavailableMessage?: Message | Callback<Req, Res, Message>;
-  /** Answers a refused request. */
+  /** Sends the response to a denied request. */
   handler?: (request: Req, response: Res, next: Next, options: { statusCode: number; message: Message }) => unknown;
   /** Sends `RateLimit` and `RateLimit-Policy`. Default: true. */
   standardHeaders?: boolean | "draft-8";
@@ -48,7 +48,7 @@ export type LimiterOptions<Req, Res> = ClientSource<Omit<ClientOptions, "onFailu
   legacyHeaders?: boolean;
   /** The property of the request that receives a `RateLimitInfo`. Default: `rateLimit`. */
   requestPropertyName?: string;
-  /** The name of `onFailure` in express-rate-limit: `true` is open, and `false` is closed. */
+  /** The express-rate-limit equivalent of `onFailure`: `true` fails open, and `false` fails closed. */
   passOnStoreError?: boolean;
 };
 
@@ -63,15 +63,15 @@ export interface Framework<Req, Res> extends Responses<Res> {
 }
 
 export interface Responses<Res> {
-  hasAnswered(response: Res): boolean;
+  hasResponded(response: Res): boolean;
   setHeader(response: Res, name: string, value: string): void;
-  /** Sends a text or JSON. Without `type`, it chooses the content type. */
+  /** Sends text or JSON. The content type is inferred unless `type` is given. */
   send(response: Res, status: number, body: Message, type?: string): void;
 }
 
-/** Answers a `NotAllowedError` with its headers and its problem. Returns `false` if it leaves the error to others. */
-export function answerError<Res>(framework: Responses<Res>, error: unknown, response: Res): boolean {
-  if (!(error instanceof NotAllowedError) || framework.hasAnswered(response)) return false;
+/** Sends the response for a `NotAllowedError`. Returns `false` if the error was not handled. */
+export function sendError<Res>(framework: Responses<Res>, error: unknown, response: Res): boolean {
+  if (!(error instanceof NotAllowedError) || framework.hasResponded(response)) return false;
   for (const [name, value] of Object.entries(error.headers)) framework.setHeader(response, name, value);
   framework.send(response, error.status, error.result.problem, PROBLEM_TYPE);
   return true;
@@ -115,7 +115,7 @@ export function createLimiter<Req extends object, Res>(
     name.startsWith("x-ratelimit") ? legacyHeaders : name === "retry-after" || standardHeaders,
   );
 
-  /** Resolves to `true` if the request may proceed. Otherwise it answers the request. */
+  /** Resolves to `true` if the request may proceed. Otherwise sends an error response. */
   async function admit(request: Req, response: Res, next: Next): Promise<boolean> {
     const { route = "", method, ip } = framework.describe(request);
     // An ambiguous path has no route. It would pass a `skip` such as `route !== "/login"`.
@@ -139,13 +139,13 @@ export function createLimiter<Req extends object, Res>(
     const proceed = () => result.allowed && (slot?.handOver() ?? true);
 
     // Another middleware, such as a timeout, may have responded during the check.
-    if (framework.hasAnswered(response)) return proceed();
+    if (framework.hasResponded(response)) return proceed();
     for (const name of headerNames) {
       const value = result.headers[name];
       if (value) framework.setHeader(response, name, value);
     }
 
-    if (!result.allowed) await refuse(request, response, next, result.problem);
+    if (!result.allowed) await deny(request, response, next, result.problem);
     else if (result.decision?.delay_ms) await shape(result);
     return proceed();
   }
@@ -155,7 +155,7 @@ export function createLimiter<Req extends object, Res>(
     return false;
   }
 
-  async function refuse(request: Req, response: Res, next: Next, problem: Problem): Promise<void> {
+  async function deny(request: Req, response: Res, next: Next, problem: Problem): Promise<void> {
     const isDenial = problem.status === 429;
     const status = isDenial ? statusCode : problem.status;
     const custom = isDenial ? message : status === 503 ? unavailableMessage : undefined;

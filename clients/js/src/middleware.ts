@@ -1,22 +1,22 @@
 import type { IncomingMessage, ServerResponse } from "node:http";
-import { answerError, createLimiter, type Framework, type LimiterOptions, type Next } from "./limiter.js";
+import { sendError, createLimiter, type Framework, type LimiterOptions, type Next } from "./limiter.js";
 import { routeOf } from "./route.js";
 
-/** A request of Node.js, with the fields that Express adds. */
+/** A Node.js request, plus the fields that Express adds. */
 type Request = IncomingMessage & { originalUrl?: string; ip?: string };
 
 export type RateLimitOptions<Req = Request, Res = ServerResponse> = LimiterOptions<Req, Res>;
 
-/** Makes a middleware for Express or a plain Node.js server. It calls `next(error)` if one of your callbacks throws. */
+/** Creates middleware for Express or a plain Node.js server. Errors from your callbacks are passed to `next`. */
 export function rateLimit<Req extends Request = Request, Res extends ServerResponse = ServerResponse>(
   options: RateLimitOptions<Req, Res>,
 ): (request: Req, response: Res, next: Next) => void {
   return createLimiter<Req, Res>(options, framework).middleware;
 }
 
-/** An error handler for Express, which answers a `NotAllowedError` as the middleware does. Add it after your routes. */
+/** An Express error handler that renders `NotAllowedError` like the middleware does. Add it after your routes. */
 export function errorHandler(error: unknown, _request: IncomingMessage, response: ServerResponse, next: Next): void {
-  if (!answerError(framework, error, response)) next(error);
+  if (!sendError(framework, error, response)) next(error);
 }
 
 const framework: Framework<Request, ServerResponse> = {
@@ -26,7 +26,7 @@ const framework: Framework<Request, ServerResponse> = {
     ip: request.ip ?? request.socket.remoteAddress,
   }),
   unwrap: (incoming, outgoing) => ({ incoming, outgoing }),
-  hasAnswered: (response) => response.headersSent,
+  hasResponded: (response) => response.headersSent,
   setHeader: (response, name, value) => response.setHeader(name, value),
   send(response, status, body, type) {
     const isText = typeof body === "string";

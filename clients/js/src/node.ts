@@ -1,4 +1,4 @@
-import { read, type Answer, type Call } from "./api.js";
+import { read, type NodeResponse, type Call } from "./api.js";
 import { TidegateError, UnsentError } from "./error.js";
 import { Semaphore } from "./semaphore.js";
 import { delay, now } from "./timers.js";
@@ -33,7 +33,7 @@ export class Node {
     return now() < this.frozenUntil;
   }
 
-  async call<Body>(call: Call<Body>, timeoutMs: number): Promise<Answer<Body>> {
+  async call<Body>(call: Call<Body>, timeoutMs: number): Promise<NodeResponse<Body>> {
     const permits = call.checks ?? 1;
     const semaphore = call.checks ? this.inFlight.checks : this.inFlight.others;
     await semaphore.acquire(permits);
@@ -44,7 +44,7 @@ export class Node {
     }
   }
 
-  private async send(call: Call<unknown>, timeoutMs: number): Promise<Answer> {
+  private async send(call: Call<unknown>, timeoutMs: number): Promise<NodeResponse> {
     const responsesBefore = this.responses;
     // A retry with the same idempotency key receives the same grant, so that must stay valid.
     const onLate = call.idempotencyKey ? undefined : call.onLate;

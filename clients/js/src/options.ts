@@ -1,7 +1,7 @@
 const IN_POLICY = "set `quota` and `window` in the node's policy, or use TidegateStore with express-rate-limit";
 const USE_STORE = "use TidegateStore with express-rate-limit";
 
-/** Replacements for the options of express-rate-limit that this package cannot follow. */
+/** Alternatives to unsupported express-rate-limit options. */
 const ADVICE: Record<string, string> = {
   limit: IN_POLICY,
   max: IN_POLICY,

@@ -1,17 +1,17 @@
-// The default answers to customers, in the format of RFC 9457.
+// Default error responses, as RFC 9457 problem details.
 
 import { STATUS_CODES } from "node:http";
 import type { Decision } from "./api.js";
 
-/** The body of an answer with the type `application/problem+json`. */
+/** An `application/problem+json` response body. */
 export type Problem = {
   type: string;
   title: string;
   status: number;
   detail?: string;
-  /** The name of the limit that refused the request. */
+  /** The name of the limit that denied the request. */
   "violated-policies"?: string[];
-  /** The seconds of the header `Retry-After`. */
+  /** The `Retry-After` value, in seconds. */
   retry_after?: number;
 };
 
@@ -19,7 +19,7 @@ export function problemOf(status: number, detail?: string): Problem {
   return { type: "about:blank", title: STATUS_CODES[status]!, status, ...(detail && { detail }) };
 }
 
-/** The problem of a failed check. It leaves out the cause, which is no business of the customer. */
+/** Problem details for a failed check. The internal cause is deliberately omitted. */
 export function failureProblem(status: number): Problem {
   return problemOf(status, status === 503 ? "The rate limiter failed, please try again later." : undefined);
 }
@@ -53,17 +53,17 @@ function sentence({ reason, remaining }: Decision, limit: string): string {
   }
 }
 
-/** When to come back. A retry may be due before a fixed window ends, since reservations may be refunded. */
+/** Says when to retry. That may be before a fixed window ends, since reservations can be refunded. */
 function adviceOf({ reason, policy, limit, limits, retry_after_ms }: Decision, seconds: number): string {
   const state = limits.find((one) => one.policy === policy && one.name === limit && one.algorithm === "fixed-window");
   if (reason === "limit" && state && state.reset_after_ms > (retry_after_ms ?? 0) + 1000) {
-    const end = inWords(Math.ceil(state.reset_after_ms / 1000));
+    const end = formatDuration(Math.ceil(state.reset_after_ms / 1000));
     return ` It resets in ${end}, but quota may free up sooner as in-flight requests finish.`;
   }
-  return ` Try again in ${inWords(seconds)}.`;
+  return ` Try again in ${formatDuration(seconds)}.`;
 }
 
-function inWords(seconds: number): string {
+function formatDuration(seconds: number): string {
   if (seconds < 120) return seconds === 1 ? "1 second" : `${seconds} seconds`;
   if (seconds < 120 * 60) return `${Math.ceil(seconds / 60)} minutes`;
   if (seconds < 48 * 3600) return `${Math.ceil(seconds / 3600)} hours`;

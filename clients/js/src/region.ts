@@ -1,4 +1,4 @@
-import { CHECK_PATH, LINES_PATH, type Answer, type Call } from "./api.js";
+import { CHECK_PATH, LINES_PATH, type NodeResponse, type Call } from "./api.js";
 import { TidegateError, UnsentError } from "./error.js";
 import type { Node } from "./node.js";
 import { delay } from "./timers.js";
@@ -22,7 +22,7 @@ export class Region {
    * Sends a call to the next node that accepts a connection. It throws a `TidegateError`.
    * A release or settlement starts at its `grantor`, which may be the only node that knows it, and takes no turn.
    */
-  async call<Body>(call: Call<Body>, grantor?: Node): Promise<Answer<Body>> {
+  async call<Body>(call: Call<Body>, grantor?: Node): Promise<NodeResponse<Body>> {
     const first = grantor ? this.nodes.indexOf(grantor) : this.turn;
     const untried = [...this.nodes.slice(first), ...this.nodes.slice(0, first)];
     let failure: TidegateError | undefined;
@@ -42,7 +42,7 @@ export class Region {
   }
 
   /** Sends a call that is safe to repeat, and retries it while the nodes are unavailable. */
-  async callWithRetries<Body>(call: Call<Body>, grantor?: Node): Promise<Answer<Body>> {
+  async callWithRetries<Body>(call: Call<Body>, grantor?: Node): Promise<NodeResponse<Body>> {
     for (const delayMs of RETRY_DELAYS_MS) {
       try {
         return await this.call(call, grantor);

@@ -9,18 +9,18 @@ import { delay, now } from "./timers.js";
 const MAX_INTERVAL_MS = 1000;
 const MAX_RENEWAL_AGE_MS = 24 * 3600 * 1000;
 
-/** Units that are held for a request whose real cost is not known yet. None of its calls throws because nodes fail. */
+/** A hold on quota for a request whose actual cost is not yet known. Its methods never throw on node failures. */
 export class Reservation {
   /** The result of the check that made the reservation. */
   readonly result: CheckResult;
   /** The rate-limit headers for the customer. */
   readonly headers: Record<string, string>;
-  /** The newest text that settles the reservation. Nothing is held without one, as after failing open. */
-  private text?: string | null;
+  /** The latest settlement token. Absent if nothing is held, for example after failing open. */
+  private token?: string | null;
   private cost?: number;
   private readonly costs = new Map<string, number>();
   private readonly renewal = new AbortController();
-  private hasRoom = true;
+  private hasQuota = true;
   private expired = false;
   private readonly intervalMs: number;
   private settledAt = now();
@@ -38,12 +38,12 @@ export class Reservation {
   ) {
     this.result = result;
     this.headers = result.headers;
-    this.text = result.decision?.reservation;
+    this.token = result.decision?.reservation;
     // A concurrency slot expires after its limit's window, even if the reservation lasts longer.
     const slots = result.decision?.limits.filter(({ algorithm }) => algorithm === "concurrency") ?? [];
     const renewalMs = Math.min(ttlMs, ...slots.map(({ window_ms }) => window_ms)) / 3;
     this.intervalMs = Math.min(MAX_INTERVAL_MS, renewalMs);
-    if (this.text) void Reservation.renew(new WeakRef(this), renewalMs, this.renewal.signal);
+    if (this.token) void Reservation.renew(new WeakRef(this), renewalMs, this.renewal.signal);
   }
 
   /** Keeps an open reservation from expiring. The reference is weak, so that a leaked one is collected and expires. */
@@ -52,32 +52,29 @@ export class Reservation {
     while (reference.deref() && now() < deadline) {
       await delay(intervalMs, { ref: false, signal }).catch(() => {});
       if (signal.aborted) return;
-      await reference.deref()?.settleInPart();
+      await reference.deref()?.settlePartially();
     }
   }
 
-  /**
-   * Adds to the use so far, and resolves to whether there is room for more.
-   * About once a second it reports the usage to a node.
-   */
+  /** Records usage and resolves to whether more may be consumed. Usage is sent to a node about once a second. */
   async use(amounts: api.Amounts): Promise<boolean> {
     const advice = "write `{ cost }` or `{ costs: { tokens } }`";
     requireOption(typeof amounts === "object", `\`use\` takes an object: ${advice}`);
     const { cost, costs = {}, ...others } = amounts;
     rejectOptions(others, advice);
-    // One wrong amount or unit would spoil all later settlements.
+    // An invalid amount or unit would make every later settlement fail.
     for (const amount of [cost === undefined ? 0 : cost, ...Object.values(costs)]) {
       requireOption(Number.isSafeInteger(amount) && amount >= 0, `use must be a whole number from 0, not ${amount}`);
     }
     for (const unit of Object.keys(costs))
       requireOption(Object.hasOwn(this.estimates, unit), `name \`${unit}\` in the \`costs\` of the reservation`);
-    if (!this.text) return true;
+    if (!this.token) return true;
     if (this.ended || this.expired) return false;
     if (cost !== undefined) this.cost = add(this.cost, cost);
     for (const [unit, amount] of Object.entries(costs)) this.costs.set(unit, add(this.costs.get(unit), amount));
 
-    if (!this.partial && now() - this.settledAt > this.intervalMs) await this.settleInPart();
-    return this.hasRoom && !this.expired;
+    if (!this.partial && now() - this.settledAt > this.intervalMs) await this.settlePartially();
+    return this.hasQuota && !this.expired;
   }
 
   /** Charges the counted usage, and refunds the rest. A unit that was never counted is charged its estimate. */
@@ -85,9 +82,9 @@ export class Reservation {
     return (this.ended ??= this.end(() => this.finalSettlement()));
   }
 
-  /** Refunds all that was not settled. Only the first call of `settle` or `cancel` counts. */
+  /** Refunds everything not yet settled. Only the first call to `settle` or `cancel` has an effect. */
   cancel(): Promise<void> {
-    return (this.ended ??= this.end(() => api.refund({ reservation: this.text! })));
+    return (this.ended ??= this.end(() => api.refund({ reservation: this.token! })));
   }
 
   [Symbol.asyncDispose](): Promise<void> {
@@ -97,10 +94,10 @@ export class Reservation {
   private finalSettlement(): api.Call<api.Decision> {
     // The estimates are explicit, because the node treats a cost of 0 without `costs` as a cancellation.
     const costs = { ...this.estimates, ...Object.fromEntries(this.costs) };
-    return api.settle(this.text!, { cost: this.cost, costs }, true);
+    return api.settle(this.token!, { cost: this.cost, costs }, true);
   }
 
-  private settleInPart(): Promise<void> {
+  private settlePartially(): Promise<void> {
     return (this.partial ??= this.reportUsage().finally(() => (this.partial = undefined)));
   }
 
@@ -108,9 +105,9 @@ export class Reservation {
     // An omitted cost would settle the whole estimate, and settled usage cannot be refunded.
     const usage = { cost: this.cost ?? 0, costs: Object.fromEntries(this.costs) };
     try {
-      const { body } = await this.region.call(api.settle(this.text!, usage, false), this.grantor);
-      this.text = body.reservation ?? this.text;
-      this.hasRoom = body.allowed || body.degraded;
+      const { body } = await this.region.call(api.settle(this.token!, usage, false), this.grantor);
+      this.token = body.reservation ?? this.token;
+      this.hasQuota = body.allowed || body.degraded;
     } catch (error) {
       const failure = error as TidegateError;
       this.log(failure);
@@ -125,7 +122,7 @@ export class Reservation {
   }
 
   private async end(call: () => api.Call<unknown>): Promise<void> {
-    if (!this.text) return;
+    if (!this.token) return;
     this.renewal.abort();
     await this.partial;
     try {

@@ -1,4 +1,4 @@
-import type { Answer, Decision } from "./api.js";
+import type { NodeResponse, Decision } from "./api.js";
 import { mayFailOpen, TidegateError } from "./error.js";
 import { failureProblem, denialProblem, type Problem } from "./problem.js";
 
@@ -15,7 +15,7 @@ export const STORE_REASONS: unknown[] = ["store_unavailable", "store_recovering"
 export type OnFailure = "open" | "closed";
 
 /**
- * The result of a check. `allowed` says whether the request may proceed: if no node answers, `onFailure` decides.
+ * The result of a check. `allowed` says whether the request may proceed: if no node responds, `onFailure` decides.
  * `headers` and `problem` are for the customer.
  */
 export type CheckResult = {
@@ -28,7 +28,7 @@ export type CheckResult = {
     | { outcome: "unavailable" | "invalid"; decision?: undefined; error: TidegateError }
   );
 
-/** The error of `acquire` and `reserve` if a request may not proceed. `errorHandler` answers it. */
+/** Thrown by `acquire` and `reserve` when a request is not allowed. `errorHandler` turns it into a response. */
 export class NotAllowedError extends Error {
   override readonly name = "NotAllowedError";
   readonly outcome: CheckResult["outcome"];
@@ -48,7 +48,7 @@ export class NotAllowedError extends Error {
 /** The `release` of a result that holds no slots. */
 async function release(): Promise<void> {}
 
-export function resultOfAnswer({ headers: all, body: decision }: Answer<Decision>): CheckResult {
+export function resultOfResponse({ headers: all, body: decision }: NodeResponse<Decision>): CheckResult {
   const headers: Record<string, string> = {};
   for (const name of HEADERS) {
     const value = all[name];
@@ -66,8 +66,8 @@ export function resultOfAnswer({ headers: all, body: decision }: Answer<Decision
       problem: denialProblem(decision, retryAfter),
     };
   }
-  // The node's policy has refused the request, so it never fails open.
-  const error = new TidegateError("store", `the node refused because of its store: ${decision.reason}`);
+  // The policy denies on store failure, so do not fail open.
+  const error = new TidegateError("store", `the node reported a store failure: ${decision.reason}`);
   return { ...resultOfError(error, "closed"), headers: { "retry-after": retryAfter ?? "1" } };
 }
 

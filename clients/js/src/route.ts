@@ -1,11 +1,11 @@
 import { unescape } from "node:querystring";
 
 const ORIGIN = /^https?:\/\/(?:[\w.-]+|\[[\da-f:.]+\])(?::\d*)?(?=\/|$)/i;
-/** Most paths have their one spelling already. */
+/** Fast path: most paths are already normalized. */
 const PLAIN = /^(?:\/[a-z\d_-]+)+$/;
 
 /**
- * Writes a request's path in one spelling, so that a customer cannot choose the policy by another one.
+ * Normalizes a request's path, so that an alternative encoding cannot bypass a policy.
  *
  * Returns `undefined` for an ambiguous path. A router takes `/a/../b` for a path below `/a`, and a file server for `/b`.
  * Either choice would escape the policy of the other. Parsers also disagree about backslashes.

@@ -1,7 +1,7 @@
 import net from "node:net";
 import { connect as connectTls, createSecureContext, type SecureContextOptions } from "node:tls";
 import { urlToHttpOptions } from "node:url";
-import { CHECK_PATH, LINES_PATH, type Answer, type Call } from "./api.js";
+import { CHECK_PATH, LINES_PATH, type NodeResponse, type Call } from "./api.js";
 import { Connection, type Endpoint } from "./connection.js";
 import { requireOption } from "./options.js";
 import { immediatesAreFaked } from "./timers.js";
@@ -15,10 +15,10 @@ export class Transport {
   readonly name: string;
   isClosed = false;
   private readonly basePath: string;
-  /** The headers of all requests. They hold the token, and `console.log` shows no field with `#`. */
+  /** Headers sent with every request. A `#` field keeps the token out of `console.log`. */
   readonly #headers: Record<string, string>;
   private readonly endpoint: Endpoint;
-  /** A node answers checks faster on a connection that has carried nothing else. */
+  /** A node serves checks faster on a connection that has carried nothing else. */
   private readonly idle = { checks: [] as Connection[], others: [] as Connection[] };
 
   constructor(url: string, connectTimeoutMs: number, token?: string, tls?: TlsOptions) {
@@ -37,7 +37,7 @@ export class Transport {
     const target = isUnix ? { path: url.slice("unix:".length) } : { host: hostname!, port: Number(port) };
     let openSocket = () => net.connect(target);
     if (secure) {
-      // TLS forbids an address as the server's name.
+      // SNI does not allow IP addresses.
       const servername = tls?.servername ?? (net.isIP(hostname!) ? undefined : hostname!);
       const options = { ...target, servername, secureContext: createSecureContext(tls) };
       openSocket = () => connectTls(options);
@@ -51,8 +51,8 @@ export class Transport {
   async send(
     { path, body, idempotencyKey }: Call<unknown>,
     timeoutMs: number,
-    onLate?: (answer: Answer) => void,
-  ): Promise<Answer> {
+    onLate?: (response: NodeResponse) => void,
+  ): Promise<NodeResponse> {
     const headers = { ...this.#headers };
     if (idempotencyKey) headers["idempotency-key"] = idempotencyKey;
     if (body) headers["content-type"] = "application/json";

@@ -1,4 +1,4 @@
-// The calls that repeat a refused check.
+// Retry loops for denied checks.
 
 import { NotAllowedError, type CheckResult } from "./result.js";
 import { delay, now } from "./timers.js";
@@ -29,7 +29,7 @@ export async function untilAllowed(check: Check, timeoutMs: number, signal?: Abo
   }
 }
 
-/** Repeats a check only while the missing units are on their way from another region. */
+/** Retries a check while quota is being transferred from another region. */
 export async function afterTransfers(check: Check): Promise<CheckResult> {
   for (let tries = 1; ; tries++) {
     const result = await check();

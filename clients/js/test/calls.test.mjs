@@ -11,7 +11,7 @@ const byName = (limits = [], field) => Object.fromEntries(limits.map((limit) => 
 const requestOf = ({ idempotency_key, ...fields }) => ({ ...fields, idempotencyKey: idempotency_key });
 const summary = ({ outcome, decision }) => ({ outcome, remaining: byName(decision?.limits, "remaining") });
 
-/** Each function makes a call, and returns what a step may expect. The client refuses unknown fields of a request. */
+/** Each function makes a call and returns the values to assert on. The client rejects unknown request fields. */
 const calls = {
   async check(client, { release = 0, ...request }) {
     const result = await client.check(request);

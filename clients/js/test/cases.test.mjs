@@ -18,9 +18,9 @@ async function run(t, example, start, onFailure) {
   const attributes = Object.fromEntries(
     Object.entries(example.request.attributes).map(([name, value]) => [name, value.repeat(repeat)]),
   );
-  let request, answeredAt, handledAt;
+  let request, respondedAt, handledAt;
   const node = await fakeNode(t, (response) => {
-    answeredAt = performance.now();
+    respondedAt = performance.now();
     setTimeout(play, example.node.after_ms ?? 0, example.node, response);
   });
   const errors = [];
@@ -36,21 +36,21 @@ async function run(t, example, start, onFailure) {
     },
   };
   if (example.node.after_ms) delete options.timeoutMs;
-  const answer = await get(await start(t, options, () => String((handledAt = performance.now()))));
+  const actual = await get(await start(t, options, () => String((handledAt = performance.now()))));
 
-  const headers = Object.entries(answer.headers).filter(([name]) =>
+  const headers = Object.entries(actual.headers).filter(([name]) =>
     /^((x-)?ratelimit|retry-after|tidegate)/.test(name),
   );
   const { body, ...expected } = example[onFailure] ?? example.open;
-  assert.deepEqual({ status: answer.status, headers: Object.fromEntries(headers) }, expected);
+  assert.deepEqual({ status: actual.status, headers: Object.fromEntries(headers) }, expected);
   if (body)
-    assert.deepEqual([answer.headers["content-type"], JSON.parse(answer.body)], ["application/problem+json", body]);
+    assert.deepEqual([actual.headers["content-type"], JSON.parse(actual.body)], ["application/problem+json", body]);
   assert.equal(request.rateLimit.outcome, example.outcome);
-  assert.equal(handledAt !== undefined, answer.status === 200);
+  assert.equal(handledAt !== undefined, actual.status === 200);
   assert.equal(errors.length, ["unavailable", "invalid"].includes(example.outcome) ? 1 : 0);
   const check = { attributes: { route: "/", method: "GET", ip: "127.0.0.1", ...attributes }, cost };
   assert.deepEqual(node.checks, failure === "dead" ? [] : [check]);
-  if (example.delay_ms) assert.ok(handledAt - answeredAt >= example.delay_ms);
+  if (example.delay_ms) assert.ok(handledAt - respondedAt >= example.delay_ms);
 }
 
 for (const example of cases) {

@@ -33,11 +33,11 @@ test("require and import give the same class", () => {
 
 function freeze(node) {
   const pending = [];
-  const { answer, health } = node;
-  node.answer = () => {};
+  const { respond, health } = node;
+  node.respond = () => {};
   node.health = (response) => pending.push(response);
   return () => {
-    Object.assign(node, { answer, health });
+    Object.assign(node, { respond, health });
     pending.forEach(health);
   };
 }
@@ -97,14 +97,14 @@ test("a 5xx or a reset takes a node out only if its probe fails too", async (t) 
 });
 
 test("one slow check does not take out a node that responds to others", async (t) => {
-  const node = await fakeNode(t, () => (node.answer = admit));
+  const node = await fakeNode(t, () => (node.respond = admit));
   const client = connect(node.url, { timeoutMs: 200 });
   assert.deepEqual((await atOnce(client, 2)).sort(), ["admitted", "timeout"]);
   assert.equal(await check(client), "admitted");
 });
 
 test("a slow call that is not a check only starts a probe", async (t) => {
-  const node = await fakeNode(t, () => (node.answer = admit));
+  const node = await fakeNode(t, () => (node.respond = admit));
   const client = connect(node.url, { timeoutMs: 1000 });
   await assert.rejects(client.report({ attributes: {} }), { code: "timeout" });
   assert.equal(await check(client, "not coalesced"), "admitted");
@@ -119,7 +119,7 @@ test("invalid checks do not mark a node down", async (t) => {
   assert.equal(await check(client), "admitted");
 });
 
-test("nodes take turns, and a dead node loses no check", async (t) => {
+test("round robin skips a dead node without losing checks", async (t) => {
   const [a, b] = [await fakeNode(t), await fakeNode(t)];
   assert.deepEqual(await inTurn(connect([DEAD, a.url, "unix:missing.sock", b.url]), 20), times(20, "admitted"));
   assert.deepEqual([a.checks.length, b.checks.length, a.sockets.length], [10, 10, 1]);
@@ -129,22 +129,22 @@ test("a check that was sent is not repeated, on a new or a reused connection", a
   const [a, b] = [await fakeNode(t), await fakeNode(t)];
   const client = connect([a.url, b.url]);
   await inTurn(client, 2);
-  a.answer = (response) => response.destroy();
+  a.respond = (response) => response.destroy();
   assert.deepEqual(await inTurn(client, 3), ["connection", "admitted", "connection"]);
   assert.deepEqual([a.checks.length, b.checks.length], [3, 2]);
 });
 
-test("a blocked event loop causes no timeout, before the check or after the answer", async (t) => {
+test("a blocked event loop does not cause a timeout", async (t) => {
   const node = await fakeNode(t);
   const client = connect(node.url, { timeoutMs: 100 });
   const results = atOnce(client, 6);
   block(1200);
   assert.deepEqual(await results, times(6, "admitted"));
-  node.answer = (response) => admit(response).on("finish", () => block(1200));
+  node.respond = (response) => admit(response).on("finish", () => block(1200));
   assert.equal(await check(client), "admitted");
 });
 
-test("a burst waits for sockets while the node answers in time", async (t) => {
+test("a burst queues for sockets while the node is responsive", async (t) => {
   const node = await fakeNode(t, (response) => setTimeout(admit, 50, response));
   assert.deepEqual(await atOnce(connect(node.url, { timeoutMs: 500, maxChecks: 2 }), 40), times(40, "admitted"));
   assert.equal(node.sockets.length, 2);
@@ -205,7 +205,7 @@ test("connections that close just before their use do not mark a node down", asy
   assert.equal(await check(client), "admitted");
 });
 
-test("a restarted node on a Unix socket answers the next checks", async (t) => {
+test("reconnects to a restarted node on a Unix socket", async (t) => {
   const http = `unix:${temporaryDirectory(t)}/http.sock`;
   const client = connect(http);
   for (let run = 0; run < 2; run++) {
@@ -258,18 +258,18 @@ test("a server that does not speak HTTP is a connection failure", async (t) => {
   }
 });
 
-test("the token is sent and never shown, and only a node can refuse it", async (t) => {
-  const refuse = (type) => (response) => response.writeHead(401, { "content-type": type }).end('{"detail":"no"}');
-  const node = await fakeNode(t, refuse("application/problem+json"));
+test("the token is sent but never logged, and only a node can reject it", async (t) => {
+  const unauthorized = (type) => (response) => response.writeHead(401, { "content-type": type }).end('{"detail":"no"}');
+  const node = await fakeNode(t, unauthorized("application/problem+json"));
   const client = connect(node.url, { token: "secret\n" });
   assert.equal(await check(client), "rejected");
   assert.equal(node.requests[0].headers.authorization, "Bearer secret");
-  node.answer = refuse("application/json");
+  node.respond = unauthorized("application/json");
   assert.equal(await check(client), "bad_response");
   assert.doesNotMatch(inspect(client, { depth: 20 }), /secret/);
 });
 
-test("an idempotency key cannot add a header, and an unknown field is a mistake", async () => {
+test("rejects header injection and unknown fields", async () => {
   assert.equal(await check(connect(DEAD), "k\r\nx: y"), "rejected");
   await assert.rejects(connect(DEAD).check({ api_key: "k" }), /`api_key`/);
 });

@@ -19,11 +19,11 @@ test("concurrent checks share requests of at most 32 lines and 16 KiB", async (t
   }
 });
 
-test("each line counts for the bound on checks under way", async (t) => {
-  let [answered, most] = [0, 0];
+test("each line counts toward the in-flight limit", async (t) => {
+  let [responded, most] = [0, 0];
   const node = await fakeNode(t, (response) => {
-    most = Math.max(most, node.checks.length - answered);
-    setTimeout(() => (answered += admit(response).req.bodies.length), 20);
+    most = Math.max(most, node.checks.length - responded);
+    setTimeout(() => (responded += admit(response).req.bodies.length), 20);
   });
   assert.deepEqual(await together(connect(node.url), 200), times(200, "admitted"));
   assert.ok(most <= 64, `${most} checks were under way`);
@@ -32,7 +32,7 @@ test("each line counts for the bound on checks under way", async (t) => {
 test("a line with 425 is sent again alone, and one with 503 fails alone", async (t) => {
   const node = await fakeNode(t, (response) => {
     response.end(line(200) + line(425) + line(503));
-    node.answer = admit;
+    node.respond = admit;
   });
   assert.deepEqual(await together(connect(node.url), 3), ["admitted", "admitted", "unavailable"]);
   assert.deepEqual(sizes(node), [3, 1]);

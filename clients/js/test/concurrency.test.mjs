@@ -66,7 +66,7 @@ for (const [name, start] of Object.entries(services)) {
   test(`${name}: a disconnect during the check releases the slot, and skips the handler`, async (t) => {
     let serverSocket;
     const node = await fakeNode(t, (response) => {
-      node.answer = grant;
+      node.respond = grant;
       serverSocket.on("close", () => grant(response));
       socket.destroy();
     });
@@ -89,7 +89,7 @@ test("aborting `acquire` during a shaper's delay releases the slot", async (t) =
   await until(() => releases(node) === 1);
 });
 
-test("releases and settlements go to the granting node, and take no turn", async (t) => {
+test("releases and settlements go to the granting node, bypassing round robin", async (t) => {
   const nodes = [await fakeNode(t, grant), await fakeNode(t, grant), await fakeNode(t, grant)];
   const client = connect(nodes.map(({ url }) => url));
   const results = [...(await checkTogether(client, 1)), ...(await checkTogether(client, 2))];

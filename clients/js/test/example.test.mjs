@@ -48,7 +48,7 @@ test("the chat example shares one budget among three regions", { timeout: 120_00
     return policies[0].limits.find(({ name }) => name === "tokens").used;
   }
 
-  // A denial before the end is for a moment: other streams hold the rest, or the regions have not met yet.
+  // Early denials are transient: other streams hold the remaining quota, or the regions have not connected yet.
   let streamed = 0;
   async function stream(service) {
     const response = await chat(service, "ada", Math.min(1000, BUDGET - streamed));
@@ -59,7 +59,7 @@ test("the chat example shares one budget among three regions", { timeout: 120_00
   }
   await Promise.all(services.map((service) => until(() => stream(service))));
   await Promise.all(services.map((service) => until(async () => (await stream(service), streamed >= 8000))));
-  // Regions that all want the whole rest are in each other's way for seconds, so one of them spends it.
+  // Regions would contend for the last units for seconds, so spend them in just one.
   await until(async () => streamed >= BUDGET || (await stream(services[0]), false));
   assert.equal(streamed, BUDGET);
 
@@ -75,7 +75,7 @@ test("the chat example shares one budget among three regions", { timeout: 120_00
   await until(async () => (await used(nodes[0], "grace")) === 6);
   assert.equal((await chat(services[0], "", 1)).status, 401);
 
-  // A customer who hangs up pays less than the whole answer of 750 tokens. On a busy machine, one may be too late.
+  // Disconnecting early costs less than the full 750 tokens. Retry, since a busy machine may disconnect too late.
   let customers = 0;
   await until(async () => {
     const key = `customer ${customers++}`;

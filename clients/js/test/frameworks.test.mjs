@@ -28,7 +28,7 @@ for (const [name, start] of Object.entries(services)) {
       }
     });
 
-    await t.test("no spelling escapes a route's policy", async (t) => {
+    await t.test("alternative path encodings cannot bypass a policy", async (t) => {
       const service = await start(t, { ...node, key: () => "spellings" });
       await expectStatus(service, 200, [PATH, "/other", "/other?to=/../"]);
       await expectStatus(service, 429, [
@@ -45,7 +45,7 @@ for (const [name, start] of Object.entries(services)) {
       await expectStatus(service, name === "plain" ? 400 : 200, ["//x/api/token"]);
     });
 
-    await t.test("callbacks receive the route in its one spelling", async (t) => {
+    await t.test("callbacks receive the normalized route", async (t) => {
       const { url, checks } = await fakeNode(t);
       const service = await start(t, {
         url,
@@ -78,13 +78,13 @@ for (const [name, start] of Object.entries(services)) {
     });
 
     await t.test("`unavailableMessage` is the body of a 503, and of no other error", async (t) => {
-      const answer = async (options) => get(await start(t, { onFailure: "closed", onError() {}, ...options }), PATH);
-      const { status, headers, body } = await answer({ url: DEAD, unavailableMessage: async () => ({ a: 1 }) });
+      const fetchWith = async (options) => get(await start(t, { onFailure: "closed", onError() {}, ...options }), PATH);
+      const { status, headers, body } = await fetchWith({ url: DEAD, unavailableMessage: async () => ({ a: 1 }) });
       assert.deepEqual([status, headers["retry-after"], body], [503, "1", '{"a":1}']);
-      assert.match((await answer({ ...node, cost: -1, unavailableMessage: "a" })).body, /Internal Server Error/);
+      assert.match((await fetchWith({ ...node, cost: -1, unavailableMessage: "a" })).body, /Internal Server Error/);
     });
 
-    await t.test("`errorHandler` answers a refused reservation, and no other error", async (t) => {
+    await t.test("`errorHandler` handles only denied reservations", async (t) => {
       const client = new Client(node);
       const attributes = { route: PATH, method: "GET", api_key: "reserves" };
       const reserve = () => client.reserve({ attributes }, () => "ok");
@@ -97,20 +97,20 @@ for (const [name, start] of Object.entries(services)) {
     });
 
     await t.test("follows the options of express-rate-limit", async (t) => {
-      const answer = async (options) => get(await start(t, { ...node, cost: async () => 2, ...options }), PATH);
-      const custom = await answer({ statusCode: 403, message: () => ({ a: 1 }), legacyHeaders: false });
+      const fetchWith = async (options) => get(await start(t, { ...node, cost: async () => 2, ...options }), PATH);
+      const custom = await fetchWith({ statusCode: 403, message: () => ({ a: 1 }), legacyHeaders: false });
       assert.deepEqual([custom.status, custom.body, custom.headers["x-ratelimit-limit"]], [403, '{"a":1}', undefined]);
-      assert.equal((await answer({ standardHeaders: false })).headers.ratelimit, undefined);
-      assert.equal((await answer({ skip: async () => true })).status, 200);
-      assert.equal((await answer({ handler: (_request, _response, next) => next() })).status, 200);
-      assert.equal((await answer({ keyGenerator: () => ({ route: "/other" }) })).status, 500);
-      assert.equal((await answer({ keyGenerator: () => Promise.reject() })).status, 500);
-      assert.equal((await answer({ url: DEAD, passOnStoreError: false, onError() {} })).status, 503);
+      assert.equal((await fetchWith({ standardHeaders: false })).headers.ratelimit, undefined);
+      assert.equal((await fetchWith({ skip: async () => true })).status, 200);
+      assert.equal((await fetchWith({ handler: (_request, _response, next) => next() })).status, 200);
+      assert.equal((await fetchWith({ keyGenerator: () => ({ route: "/other" }) })).status, 500);
+      assert.equal((await fetchWith({ keyGenerator: () => Promise.reject() })).status, 500);
+      assert.equal((await fetchWith({ url: DEAD, passOnStoreError: false, onError() {} })).status, 503);
     });
   });
 }
 
-test("Fastify's router settings decide which spellings are alike", async (t) => {
+test("normalization follows Fastify's router settings", async (t) => {
   const routerOptions = { caseSensitive: false, useSemicolonDelimiter: true };
   const service = await services.fastify(t, { ...(await realNode(t)), hook: "preHandler" }, undefined, {
     routerOptions,
@@ -142,7 +142,7 @@ test("a method that another middleware has set is sent in upper case", async (t)
   assert.equal(checks[0].attributes.method, "POST");
 });
 
-test("options that cannot work are refused by name", () => {
+test("unsupported options are rejected by name", () => {
   const wrong = {
     limit: 5,
     windowMs: 1,

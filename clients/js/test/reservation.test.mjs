@@ -4,7 +4,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { ADMITTED, connect, fakeNode, times, until } from "./support/http.mjs";
 import { run } from "./support/node.mjs";
 
-/** Reserves at a node that answers settlements with these statuses, and then with 200. Its texts are "1", "2", … */
+/** Reserves at a node whose settlements return these statuses, then 200. Its tokens are "1", "2", … */
 async function reserve(t, statuses, ttlMs) {
   const node = await fakeNode(t, (response) => {
     const count = node.requests.length;
@@ -21,7 +21,7 @@ async function reserve(t, statuses, ttlMs) {
   };
 }
 
-test("the final settlement is repeated until a node answers, and never throws", async (t) => {
+test("the final settlement is retried and never throws", async (t) => {
   for (const [statuses, tries, expected] of [
     [[503, 503], 3, []],
     [times(4, 503), 4, ["unsettled"]],
@@ -37,7 +37,7 @@ test("the final settlement is repeated until a node answers, and never throws", 
   }
 });
 
-test("the end waits for a partial settlement, and uses its text", async (t) => {
+test("the final settlement waits for a partial one and uses its token", async (t) => {
   const { reservation, sent } = await reserve(t, []);
   await sleep(1050);
   await Promise.all([reservation.use({ cost: 1 }), reservation.use({ costs: { tokens: 2 } }), reservation.settle()]);
@@ -47,7 +47,7 @@ test("the end waits for a partial settlement, and uses its text", async (t) => {
   ]);
 });
 
-test("neither a wrong amount nor a failed partial settlement spoils the end", async (t) => {
+test("the final settlement survives invalid amounts and failed partial settlements", async (t) => {
   const { reservation, sent } = await reserve(t, [503]);
   await sleep(1050);
   for (const tokens of [-1, 0.5, "1", undefined])

@@ -168,7 +168,7 @@ test("TidegateStore", async (t) => {
     }
   });
 
-  await t.test("`passOnStoreError` decides while no node answers", async (t) => {
+  await t.test("`passOnStoreError` applies when no node responds", async (t) => {
     t.mock.method(console, "error", () => {});
     const closed = await get((await start("k", {}, { url: DEAD })).service);
     assert.deepEqual([closed.status, closed.headers["retry-after"]], [503, "1"]);

@@ -11,7 +11,7 @@ settings.configure(
 )
 django.setup()
 
-# A sliding log has no end of a window that a test could cross.
+# A sliding log has no window boundary for a test to cross.
 POLICIES = "".join(
     f"""
     [[policy]]

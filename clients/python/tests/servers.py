@@ -1,4 +1,4 @@
-"""A real node, and a server that plays one."""
+"""Real and fake nodes for tests."""
 
 import json
 import os
@@ -113,7 +113,7 @@ class FakeNode:
     def __init__(self, script):
         self.script = script
         self.connections, self.requests, self.checks = [], [], []
-        self.before_answer = lambda: None
+        self.before_response = lambda: None
         self.probes = 0
 
     def serve(self, sock):
@@ -130,7 +130,7 @@ class FakeNode:
                 checks = [json.loads(line) for line in body.splitlines()] or [None]
                 self.checks.extend(checks)
                 self.requests.append(Received(path, headers, checks))
-                self.before_answer()
+                self.before_response()
                 script = self.script
                 scripts = [script(path, one) if callable(script) else script for one in checks]
                 time.sleep(scripts[0].get("after_ms", 0) / 1000)
@@ -150,7 +150,7 @@ def problem(status):
     return {"status": status, "headers": headers, "body": {"status": status, "detail": "wrong"}}
 
 
-def answer(allowed=True, **fields):
+def reply(allowed=True, **fields):
     body = {"allowed": allowed, "limits": [], **fields}
     return {"status": 200 if allowed else 429, "headers": {}, "body": body}
 

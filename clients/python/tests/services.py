@@ -1,4 +1,4 @@
-"""A service for each middleware. Each answers one request, and calls `handler` in its view."""
+"""One test service per middleware. Each serves one request and calls `handler` in its view."""
 
 import asyncio
 from functools import partial

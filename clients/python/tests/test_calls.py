@@ -112,6 +112,6 @@ def test_calls(case, prefix, node, fake):
         assert ({key: found[key] for key in expect} if expect else found) == expect, step
 
 
-def test_a_reset_that_fits_no_limit_is_a_mistake(node):
+def test_reset_of_unknown_limit_is_invalid(node):
     with pytest.raises(InvalidCheckError):
         Client(node, timeout=PATIENCE, token=TOKEN).reset({"route": "/chat", "user": "z"}, "none")

@@ -48,8 +48,8 @@ def test_response(case, service, mode, fake):
     node = fake(case["node"])
     options = {"url": node.url, "on_failure": mode, "timeout": 0.1 if is_silent(case) else PATIENCE}
     key, cost = attributes_of(case), case["request"]["cost"]
-    answered, handled = [], []
-    node.before_answer = lambda: answered.append(monotonic())
+    responded, handled = [], []
+    node.before_response = lambda: responded.append(monotonic())
 
     response = SERVICES[service](options, key, cost, lambda: handled.append(monotonic()))
 
@@ -61,7 +61,7 @@ def test_response(case, service, mode, fake):
     assert received == case.get(mode, case["open"])
     assert len(handled) == (response.status_code == 200)
     if "delay_ms" in case:
-        assert handled[0] - answered[0] >= case["delay_ms"] / 1000
+        assert handled[0] - responded[0] >= case["delay_ms"] / 1000
     if case["node"].get("failure") != "dead":
         wait_until(lambda: node.checks)
         [check] = node.checks

@@ -62,7 +62,7 @@ def ask():
 
         @contextmanager
         def ask(chat, key, max_tokens):
-            """Yields the first response that is not a passing denial."""
+            """Yields the first response that is not a transient denial."""
             body, deadline = {"prompt": "hi", "max_tokens": max_tokens}, time.monotonic() + PATIENCE
             while time.monotonic() < deadline:
                 with http.stream("POST", chat, json=body, headers={"x-api-key": key}) as response:
@@ -93,7 +93,7 @@ def test_three_regions_stream_one_budget(regions, ask):
     with ThreadPoolExecutor() as threads:
         streamed = sum(threads.map(lambda chat: stream(chat, 1000), [*regions] * 3))
     assert 0 < streamed <= BUDGET
-    # Regions that all want the last units are in each other's way for seconds, so they take turns.
+    # Regions would contend for the last units for seconds, so they take turns.
     chats = cycle(regions)
     while streamed < BUDGET:
         wait_until(lambda total=streamed: counted(regions, "spender") == {total})

@@ -76,7 +76,7 @@ def test_a_node_that_fails_its_probes_is_avoided(fake, outcome):
 
 
 @pytest.mark.parametrize("status", [400, 401, 403, 409, 422])
-def test_a_mistake_never_fails_open(fake, outcome, status, caplog):
+def test_invalid_request_never_fails_open(fake, outcome, status, caplog):
     node = fake(problem(status))
     client = Client(node.url, timeout=PATIENCE, token="secret\n")
     assert {outcome(client) for _ in range(8)} == {"invalid"}
@@ -86,12 +86,12 @@ def test_a_mistake_never_fails_open(fake, outcome, status, caplog):
     assert "secret" not in caplog.text
 
 
-def test_the_refusal_of_a_proxy_is_no_mistake(fake, outcome):
+def test_proxy_rejection_is_not_an_invalid_request(fake, outcome):
     node = fake({**problem(401), "headers": {"content-type": "application/json"}})
     assert outcome(Client(node.url, timeout=PATIENCE)) == "unavailable"
 
 
-def test_an_idempotency_key_adds_no_header(fake):
+def test_idempotency_key_cannot_inject_headers(fake):
     client = Client(fake().url, timeout=PATIENCE)
     assert client.check({}, idempotency_key="k\r\norigin: x").outcome == "invalid"
 
@@ -112,14 +112,14 @@ def test_a_full_batch_fits(url):
     assert all(Client(url, timeout=PATIENCE).batch(checks))
 
 
-def test_nodes_take_turns_and_only_an_unsent_check_moves_on(fake, outcome):
+def test_round_robin_fails_over_only_unsent_checks(fake, outcome):
     nodes = [fake({"failure": "closes"}), fake({"failure": "dead"}), fake()]
     client = Client([node.url for node in nodes], timeout=PATIENCE)
     assert [outcome(client) for _ in nodes] == ["unavailable", "admitted", "admitted"]
     assert [len(node.checks) for node in nodes] == [1, 0, 2]
 
 
-def test_the_deadline_covers_an_answer_that_trickles(outcome):
+def test_timeout_covers_a_trickling_response(outcome):
     def trickle(sock):
         sock.recv(4096)
         for byte in encode(**ADMIT):

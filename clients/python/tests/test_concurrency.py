@@ -11,14 +11,14 @@ from django.http import HttpResponse, StreamingHttpResponse
 from django.test import RequestFactory, override_settings
 from django.urls import path
 from fastapi import Depends, FastAPI
-from servers import PATIENCE, answer, problem, wait_until
+from servers import PATIENCE, problem, reply, wait_until
 from services import SERVICES, throttled_view
 from starlette.responses import StreamingResponse
 
 from tidegate import Client, django
 from tidegate.fastapi import RateLimit, RateLimitMiddleware
 
-HOLDS_SLOT = answer(reservation="slot")
+HOLDS_SLOT = reply(reservation="slot")
 
 
 @pytest.fixture
@@ -101,7 +101,7 @@ def test_released_after_a_disconnect_from_an_asgi_stream(integration, node):
 
 @pytest.mark.parametrize("after_ms", [300, 0], ids=["during the check", "during a shaper's delay"])
 def test_released_after_a_cancellation(after_ms, node):
-    node.script = {**answer(reservation="slot", delay_ms=PATIENCE * 1000), "after_ms": after_ms}
+    node.script = {**reply(reservation="slot", delay_ms=PATIENCE * 1000), "after_ms": after_ms}
     app = RateLimitMiddleware(None, Client(node.url, timeout=PATIENCE))
 
     async def main():
@@ -123,7 +123,7 @@ def check_together(client, count):
 
 @pytest.mark.parametrize("call", ["check", "lines", "batch", "reserve"])
 def test_released_at_the_granting_node_without_taking_a_turn(fake, call):
-    nodes = [fake(answer(reservation="slot", results=[HOLDS_SLOT["body"]])) for _ in range(2)]
+    nodes = [fake(reply(reservation="slot", results=[HOLDS_SLOT["body"]])) for _ in range(2)]
     client = Client([node.url for node in nodes], timeout=PATIENCE)
     for node in nodes:
         if call == "check":
@@ -140,7 +140,7 @@ def test_released_at_the_granting_node_without_taking_a_turn(fake, call):
 @pytest.mark.parametrize("count", [1, 3])
 def test_slots_granted_after_a_timeout_are_released(node, count):
     resume = Event()
-    node.before_answer = resume.wait
+    node.before_response = resume.wait
     decisions = check_together(Client(node.url, timeout=0.05), count)
     assert {one.outcome for one in decisions} == {"unavailable"}
     resume.set()
@@ -149,7 +149,7 @@ def test_slots_granted_after_a_timeout_are_released(node, count):
 
 def test_a_late_reservation_keeps_its_estimate(node):
     resume = Event()
-    node.before_answer = resume.wait
+    node.before_response = resume.wait
     Client(node.url).reserve({})
     resume.set()
     wait_until(lambda: node.requests[-1].path == "/v1/settle")

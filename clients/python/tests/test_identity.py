@@ -11,7 +11,7 @@ import pytest
 from django.http import HttpResponse
 from django.test import RequestFactory, override_settings
 from rest_framework.authentication import TokenAuthentication
-from servers import answer, problem
+from servers import problem, reply
 from services import throttled_view
 from starlette.responses import Response
 
@@ -106,8 +106,8 @@ def test_the_throttle_identifies_token_users(fake):
 @pytest.mark.parametrize(
     ("script", "status", "retry_after"),
     [
-        ({**answer(False), "headers": {"retry-after": "7"}}, 429, "7"),
-        (answer(False, reason="store_recovering"), 503, "1"),
+        ({**reply(False), "headers": {"retry-after": "7"}}, 429, "7"),
+        (reply(False, reason="store_recovering"), 503, "1"),
         (problem(400), 500, None),
     ],
 )

@@ -203,7 +203,7 @@ def test_a_dead_node(fake, url):
     assert limiter_for(f"{dead},{url.removeprefix('http://')}", on_failure="closed").hit(rate)
 
 
-def test_a_refusal_because_of_the_store(fake):
+def test_store_failure_denial(fake):
     body = {"allowed": False, "limits": [], "reason": "store_recovering"}
     url = fake({"status": 429, "headers": {"retry-after": "7"}, "body": body}).url
     with pytest.raises(tidegate.UnavailableError):

@@ -7,7 +7,7 @@ from uuid import UUID
 import pytest
 from django.http import HttpResponse
 from fastapi import Depends, FastAPI
-from servers import PATIENCE, answer
+from servers import PATIENCE, reply
 from services import SERVICES, asgi_get, fastapi_service
 from starlette.responses import Response
 
@@ -39,7 +39,7 @@ def test_addresses_of_one_customer_count_together(url, path, addresses):
     assert statuses == [200, 200, 429, 200]
 
 
-def test_a_final_line_break_escapes_no_policy(url):
+def test_trailing_newline_cannot_bypass_a_policy(url):
     app = RateLimitMiddleware(Response(), Client(url, timeout=PATIENCE))
     statuses = [asgi_get(app, "/api%0A", client=("198.51.100.9", 1)).status_code for _ in range(3)]
     assert statuses == [200, 200, 429]
@@ -57,7 +57,7 @@ def test_websockets_are_limited_but_not_lifespans_or_skipped_requests(url):
     send.assert_awaited_once_with({"type": "websocket.close"})
 
 
-def test_a_refused_websocket_receives_a_429_if_the_server_can_send_it(url):
+def test_denied_websocket_gets_429_if_supported(url):
     send = AsyncMock()
     app = RateLimitMiddleware(None, Client(url, timeout=PATIENCE), key=lambda _: "websocket")
     scope = {
@@ -100,7 +100,7 @@ def test_the_method_is_sent_in_upper_case(fake):
 
 
 @pytest.mark.parametrize("service", ["django", "django-async", "decorator", "decorator-async"])
-def test_a_handler_writes_the_refusal_in_django(service, url):
+def test_custom_denial_handler_in_django(service, url):
     def handler(request, decision):
         return HttpResponse(decision.outcome, status=decision.status)
 
@@ -111,23 +111,23 @@ def test_a_handler_writes_the_refusal_in_django(service, url):
 
 
 @pytest.mark.parametrize("service", ["django", "django-async"])
-def test_django_answers_a_refusal_that_a_view_raises(service, fake):
+def test_django_handles_denial_raised_by_view(service, fake):
     def view():
-        Client(fake(answer(False, limit="tokens")).url, timeout=PATIENCE).reserve({})
+        Client(fake(reply(False, limit="tokens")).url, timeout=PATIENCE).reserve({})
 
     response = SERVICES[service]({"url": fake().url, "timeout": PATIENCE}, "k", handler=view)
     assert (response.status_code, response.json()["violated-policies"]) == (429, ["tokens"])
 
 
-def test_an_exception_handler_writes_the_refusal_of_the_dependency(fake):
-    limit = RateLimit(Client(fake(answer(False)).url, timeout=PATIENCE))
+def test_custom_exception_handler_for_dependency(fake):
+    limit = RateLimit(Client(fake(reply(False)).url, timeout=PATIENCE))
     handlers = {NotAllowedError: lambda _, error: Response(error.decision.outcome, 429)}
     app = FastAPI(dependencies=[Depends(limit)], exception_handlers=handlers)
     app.get("/")(lambda: None)
     assert asgi_get(app, "/").text == "denied"
 
 
-def test_a_handler_writes_the_refusal_in_asgi(fake):
+def test_custom_denial_handler_in_asgi(fake):
     async def handler(request, decision):
         return Response(decision.outcome, decision.status)
 

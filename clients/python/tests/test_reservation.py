@@ -5,40 +5,38 @@ import time
 
 import anyio
 import pytest
-from servers import PATIENCE, answer, problem, wait_until
+from servers import PATIENCE, problem, reply, wait_until
 
 from tidegate import Client, NotAllowedError, _reservation, _settlement
 
-RESERVED = answer(reservation="first")
+RESERVED = reply(reservation="first")
 FINAL = {"reservation": "first", "costs": {"tokens": 7}}
 
 
 @pytest.fixture
 def play(fake, monkeypatch):
-    """Returns a client, and a node that gives these answers, and then repeats the last."""
+    """Returns a client and a node that sends these responses, then repeats the last."""
     monkeypatch.setattr(_settlement, "RETRY_DELAYS_SECONDS", (0.01, 0.01, 0.01))
     monkeypatch.setattr(_reservation, "MAX_PARTIAL_SECONDS", PATIENCE)
 
-    def start(*answers):
-        remaining = iter(answers)
-        node = fake(lambda *_: next(remaining, answers[-1]))
+    def start(*replies):
+        remaining = iter(replies)
+        node = fake(lambda *_: next(remaining, replies[-1]))
         return Client(node.url, timeout=PATIENCE), node
 
     return start
 
 
 @pytest.mark.parametrize(
-    ("answers", "tries", "logged"),
+    ("replies", "tries", "logged"),
     [
-        ([{"failure": "closes"}, problem(503), answer()], 3, False),
+        ([{"failure": "closes"}, problem(503), reply()], 3, False),
         ([problem(503)], 4, True),
         ([problem(404)], 1, True),
     ],
 )
-def test_the_final_settlement_is_repeated_until_a_node_answers(
-    play, caplog, answers, tries, logged
-):
-    client, node = play(RESERVED, *answers)
+def test_final_settlement_is_retried(play, caplog, replies, tries, logged):
+    client, node = play(RESERVED, *replies)
     with client.reserve({}, costs={"tokens": 9}) as reservation:
         reservation.use(costs={"tokens": 7})
     reservation.cancel()
@@ -46,9 +44,9 @@ def test_the_final_settlement_is_repeated_until_a_node_answers(
     assert ("not counted" in caplog.text) == logged
 
 
-def test_partial_settlements_have_all_use_and_the_newest_text(play, monkeypatch):
-    full = {**answer(False, reservation="second"), "status": 200}
-    degraded = {**answer(False, reservation=None, degraded=True), "status": 200}
+def test_partial_settlements_send_total_usage_and_latest_token(play, monkeypatch):
+    full = {**reply(False, reservation="second"), "status": 200}
+    degraded = {**reply(False, reservation=None, degraded=True), "status": 200}
     client, node = play(RESERVED, full, problem(503), degraded)
     monkeypatch.setattr(_reservation, "MAX_PARTIAL_SECONDS", 0)
     with client.reserve({}, 9) as reservation:
@@ -62,7 +60,7 @@ def test_partial_settlements_have_all_use_and_the_newest_text(play, monkeypatch)
 
 
 @pytest.mark.parametrize("amount", [-1, 1.5, True, None, 2**53])
-def test_a_wrong_amount_spoils_no_settlement(play, amount):
+def test_invalid_amount_does_not_break_settlement(play, amount):
     client, node = play(RESERVED)
     with (
         pytest.raises(ValueError, match="amount"),
@@ -75,7 +73,7 @@ def test_a_wrong_amount_spoils_no_settlement(play, amount):
 
 @pytest.mark.parametrize(("wait_ms", "tries"), [(10, 3), (1001, 1)])
 def test_a_reservation_waits_for_units_from_another_region(play, wait_ms, tries):
-    client, node = play(answer(False, reason="quota_elsewhere", retry_after_ms=wait_ms))
+    client, node = play(reply(False, reason="quota_elsewhere", retry_after_ms=wait_ms))
     with pytest.raises(NotAllowedError, match="no capacity at the moment"):
         client.reserve({})
     assert len(node.checks) == tries
@@ -83,7 +81,7 @@ def test_a_reservation_waits_for_units_from_another_region(play, wait_ms, tries)
 
 @pytest.mark.parametrize("loop_ends", [False, True])
 def test_the_final_settlement_survives_a_cancelled_scope_of_anyio(play, loop_ends):
-    client, node = play(RESERVED, problem(503), answer())
+    client, node = play(RESERVED, problem(503), reply())
 
     async def main():
         with anyio.CancelScope() as scope:
@@ -99,8 +97,8 @@ def test_the_final_settlement_survives_a_cancelled_scope_of_anyio(play, loop_end
     assert node.checks[2] == FINAL
 
 
-def test_the_final_settlement_survives_a_task_that_is_cancelled_again_and_again(play):
-    client, node = play(RESERVED, problem(503), answer())
+def test_final_settlement_survives_repeated_cancellation(play):
+    client, node = play(RESERVED, problem(503), reply())
 
     async def main():
         began = asyncio.Event()
@@ -122,14 +120,14 @@ def test_the_final_settlement_survives_a_task_that_is_cancelled_again_and_again(
     assert node.checks[1:] == [FINAL] * 2
 
 
-def test_a_unit_that_is_not_reserved_is_refused(play):
+def test_unreserved_unit_is_rejected(play):
     with play(RESERVED)[0].reserve({}) as reservation, pytest.raises(ValueError, match="'token'"):
         reservation.use(costs={"token": 1})
 
 
 @pytest.mark.parametrize("requests_before", [0, 1])
 def test_a_reservation_that_is_cancelled_before_its_scope_is_refunded(play, requests_before):
-    client, node = play(answer(reservation="first", delay_ms=PATIENCE * 1000))
+    client, node = play(reply(reservation="first", delay_ms=PATIENCE * 1000))
 
     async def main():
         task = asyncio.create_task(client.areserve({}))
@@ -144,7 +142,7 @@ def test_a_reservation_that_is_cancelled_before_its_scope_is_refunded(play, requ
 
 
 def test_renewals_continue_in_a_blocked_loop_and_commit_nothing(play):
-    client, node = play(RESERVED, answer(reservation="second"))
+    client, node = play(RESERVED, reply(reservation="second"))
 
     async def main():
         async with await client.areserve({}, 5, costs={"tokens": 9}, ttl=0.3):
@@ -158,7 +156,7 @@ def test_renewals_continue_in_a_blocked_loop_and_commit_nothing(play):
 
 
 def test_the_final_settlement_waits_for_a_renewal_in_flight(play):
-    client, node = play(RESERVED, {**answer(reservation="second"), "after_ms": 200})
+    client, node = play(RESERVED, {**reply(reservation="second"), "after_ms": 200})
     with client.reserve({}, ttl=0.3):
         wait_until(lambda: len(node.checks) >= 2)
     assert node.checks[-1] == {"reservation": "second", "costs": {}}
@@ -179,7 +177,7 @@ def test_renewal_stops_at_the_maximum_age(play, monkeypatch, caplog):
         assert len(node.checks) == 1
 
 
-def test_an_expired_reservation_has_no_room(play, monkeypatch):
+def test_expired_reservation_allows_no_more_usage(play, monkeypatch):
     client, _ = play(RESERVED, problem(404))
     monkeypatch.setattr(_reservation, "MAX_PARTIAL_SECONDS", 0)
     with client.reserve({}) as reservation:
@@ -187,7 +185,7 @@ def test_an_expired_reservation_has_no_room(play, monkeypatch):
 
 
 def test_renewed_at_the_granting_node_within_a_concurrency_window(fake):
-    granted = answer(reservation="first", limits=[{"algorithm": "concurrency", "window_ms": 300}])
+    granted = reply(reservation="first", limits=[{"algorithm": "concurrency", "window_ms": 300}])
     granting, other = fake(granted), fake(granted)
     with Client([granting.url, other.url], timeout=PATIENCE).reserve({}, ttl=3600):
         wait_until(lambda: len(granting.checks) >= 3)

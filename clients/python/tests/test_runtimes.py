@@ -12,7 +12,7 @@ import trustme
 import uvloop
 from asgiref.sync import async_to_sync
 from freezegun import freeze_time
-from servers import ADMIT, HANGS, PATIENCE, answer, real_node, wait_until
+from servers import ADMIT, HANGS, PATIENCE, real_node, reply, wait_until
 from starlette.responses import Response
 from starlette.testclient import TestClient
 
@@ -46,7 +46,7 @@ def test_green_threads(runtime, tmp_path):
 
 
 def test_one_client_serves_many_kinds_of_event_loop(fake):
-    node = fake({**answer(False), "after_ms": 5})
+    node = fake({**reply(False), "after_ms": 5})
     client = Client(node.url, timeout=PATIENCE, max_connections=1)
     http = TestClient(RateLimitMiddleware(Response(), client))
 
@@ -68,14 +68,14 @@ def test_freezegun_neither_stops_nor_expires_timeouts(fake):
         node.script = {**ADMIT, "after_ms": 20}
         wait_until(lambda: client.check({}).outcome == "admitted")
 
-        node.before_answer = lambda: clock.tick(3600)
+        node.before_response = lambda: clock.tick(3600)
         assert client.check({}).outcome == "admitted"
         assert asyncio.run(client.acheck({})).outcome == "admitted"
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_a_forked_process_renews_its_own_reservations(fake):
-    node = fake(answer(reservation="token"))
+    node = fake(reply(reservation="token"))
     client = Client(node.url, timeout=PATIENCE)
     fork = multiprocessing.get_context("fork")
     renewed = fork.Event()

@@ -4,7 +4,7 @@ import asyncio
 from threading import Event
 
 import pytest
-from servers import ADMIT, PATIENCE, answer, encode, problem, tcp_server, wait_until
+from servers import ADMIT, PATIENCE, encode, problem, reply, tcp_server, wait_until
 
 from tidegate import Client
 
@@ -19,7 +19,7 @@ def together(url, checks, timeout=PATIENCE):
 
 
 def echo(path, check):
-    return answer(cost=check["cost"])
+    return reply(cost=check["cost"])
 
 
 def sizes(node):
@@ -40,21 +40,21 @@ def test_a_request_has_16_kib_at_most(fake):
     assert sizes(node) == [("/v1/check", 1), ("/v1/check/lines", 2)]
 
 
-def test_64_checks_at_most_are_under_way(fake):
+def test_at_most_64_checks_are_in_flight(fake):
     node, go_on = fake(), Event()
-    node.before_answer = go_on.wait
+    node.before_response = go_on.wait
     client = Client(node.url, timeout=PATIENCE)
 
     async def main():
         checks = asyncio.gather(*(client.acheck({}) for _ in range(200)))
         await asyncio.to_thread(wait_until, lambda: len(node.checks) > 32)
         await asyncio.sleep(0.2)
-        under_way = len(node.checks)
+        in_flight = len(node.checks)
         go_on.set()
-        return under_way, {one.outcome for one in await checks}
+        return in_flight, {one.outcome for one in await checks}
 
-    under_way, outcomes = asyncio.run(main())
-    assert under_way <= 64 and outcomes == {"admitted"}
+    in_flight, outcomes = asyncio.run(main())
+    assert in_flight <= 64 and outcomes == {"admitted"}
 
 
 def test_each_line_has_its_own_outcome_and_a_425_is_sent_again(fake):
@@ -78,9 +78,9 @@ def test_the_checks_of_a_failed_request_each_fail_their_own_way(response, status
     assert all(one.error for one in decisions)
 
 
-def test_a_cancelled_caller_disturbs_no_other(fake):
+def test_cancellation_does_not_affect_other_callers(fake):
     node, go_on = fake(echo), Event()
-    node.before_answer = go_on.wait
+    node.before_response = go_on.wait
     client = Client(node.url, timeout=PATIENCE)
 
     async def main():

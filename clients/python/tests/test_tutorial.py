@@ -33,7 +33,7 @@ def matches(shown, printed):
 
 
 def test_the_commands_print_what_the_page_shows(tmp_path):
-    # The page's limits start anew at midnight.
+    # The tutorial's limits reset at midnight.
     if (left := DAY - time.time() % DAY) < PATIENCE:
         time.sleep(left)
     (tmp_path / "tidegate").symlink_to(Path(PROGRAM).resolve())

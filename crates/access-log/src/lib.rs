@@ -169,7 +169,7 @@ mod tests {
     const TIME: u64 = 1_806_228_000_000_000;
 
     #[test]
-    fn the_default_formats_of_nginx_and_envoy_are_known() {
+    fn parses_default_nginx_and_envoy_formats() {
         let nginx = r#"203.0.113.7 - - [28/Mar/2027:12:00:00 +0200] "GET /a b HTTP/1.1" 200 12 "-" "curl/8 (x)" "more""#;
         assert_eq!(read("nginx", nginx, "remote_addr"), Ok((TIME, "203.0.113.7".into())));
         assert_eq!(read("nginx", nginx, "http_user_agent"), Ok((TIME, "curl/8 (x)".into())));
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_format_of_ones_own_names_the_columns() {
+    fn parses_custom_formats() {
         let format = "${msec}s $time_local|$http_x_key";
         assert_eq!(read(format, "1806228000.5s x|k 1", "http_x_key").unwrap().0, TIME + 500_000);
         let line = r#"{"time": 1806228000123, "user": {"id": 7}, "key": null}"#;
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_say_what_was_expected() {
+    fn errors_say_what_was_expected() {
         for (format, line, expected) in [
             ("apache", "", "has no column"),
             ("$a$b", "", "nothing separates"),

@@ -154,7 +154,7 @@ impl Leases {
     }
 
     /// Handles the result of a check that was sent to a node at `sent`.
-    pub(crate) fn handle_answer(
+    pub(crate) fn handle_response(
         &self,
         caller: &CallerLeases,
         sent: Instant,
@@ -162,7 +162,7 @@ impl Leases {
     ) {
         let headroom =
             response.and_then(|response| self.headroom(sent - self.origin, &response.decision));
-        lock(caller).handle_answer(headroom);
+        lock(caller).handle_response(headroom);
     }
 
     /// Starts settling all leases and stops acquiring new ones.

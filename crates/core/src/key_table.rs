@@ -169,7 +169,7 @@ mod tests {
     use crate::ids::{Caller, LimitId};
 
     #[test]
-    fn values_keep_their_slots_while_the_table_grows_to_its_bound() {
+    fn slots_are_stable_as_the_table_grows() {
         let key = |n: u32| Key { caller: Caller([n.into(), 0]), limit: LimitId(1) };
         let mut table = KeyTable::new(1_000);
         for n in 0..100 {

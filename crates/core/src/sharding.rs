@@ -62,7 +62,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_bucket_is_within_its_shards(caller: [u64; 2], store_shards in 0_u32..=10, shards in 0_u32..=10) {
+        fn store_shard_covers_its_callers_engine_shards(caller: [u64; 2], store_shards in 0_u32..=10, shards in 0_u32..=10) {
             let caller = Caller(caller);
             let store_shards = 1 << store_shards;
             let shards = 1 << shards;
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn one_bucket_is_everywhere_and_one_of_many_in_few_shards() {
+    fn maps_store_shards_to_engine_shards() {
         assert!(StoreShard::ALL.shards(1, 64).eq(0..64));
         assert!(StoreShard(1).shards(STORE_SHARDS, 64).eq([1, 17, 33, 49]));
     }

@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_request_is_one_whole_message_without_compression() {
+    async fn requires_exactly_one_uncompressed_message() {
         let response = respond(Ok("text".to_owned()));
         let body = body::read(response.into_body(), MAX_MESSAGE_BYTES).await.unwrap();
         assert_eq!(read(&body).await.as_deref(), Ok("text"));

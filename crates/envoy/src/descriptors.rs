@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn headers_show_the_last_refusal_or_the_first_of_the_tightest_limits() {
+    fn headers_report_last_denial_or_tightest_limit() {
         // Each limit has a different quota.
         let limit = |quota, remaining, is_over, is_quota| {
             DescriptorStatus::Limited(DescriptorUsage {

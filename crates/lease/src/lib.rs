@@ -95,7 +95,7 @@ impl<T> LeaseHolder<T> {
     }
 
     /// Handles a node's response to a check. Pass `None` if it allows no lease, as with a denial.
-    pub fn handle_answer(&mut self, headroom: Option<Headroom>) {
+    pub fn handle_response(&mut self, headroom: Option<Headroom>) {
         self.headroom = headroom;
     }
 

@@ -16,7 +16,7 @@ fn minute(remaining: u64, has_bound: bool) -> Option<Headroom> {
 
 fn after_requests(requests: u64, cost: u64, headroom: Option<Headroom>) -> LeaseHolder<()> {
     let mut holder = LeaseHolder::new(DURATION_DEFAULT);
-    holder.handle_answer(headroom);
+    holder.handle_response(headroom);
     (0..requests).for_each(|_| assert!(holder.spend(ms(0), cost).is_none()));
     holder
 }
@@ -42,7 +42,7 @@ fn a_lease_follows_demand_and_takes_a_small_share() {
 }
 
 #[test]
-fn the_next_lease_is_requested_once_before_the_first_is_used_up() {
+fn prefetches_the_next_lease_once() {
     let mut holder = after_requests(80, 1, minute(64_000, false));
     let first = holder.poll_request(ms(0)).expect("there is demand");
     holder.handle_lease(first, minute(63_960, false), ());
@@ -57,7 +57,7 @@ fn the_next_lease_is_requested_once_before_the_first_is_used_up() {
 }
 
 #[test]
-fn a_lease_is_not_spent_if_its_limit_has_become_strict_or_nearly_used_up() {
+fn discards_a_lease_if_its_limit_turned_strict_or_low() {
     for headroom in [minute(63_960, true), minute(9_999, false)] {
         let mut holder = after_requests(80, 1, minute(64_000, false));
         let request = holder.poll_request(ms(0)).expect("there is demand");

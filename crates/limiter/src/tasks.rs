@@ -81,7 +81,8 @@ impl LimiterTasks {
         let served = queries.clone();
         let stop = store.stop.clone();
         store.tasks.spawn(async move {
-            stop.run_until_cancelled(Box::pin(upkeep(&shared, &served, late_measurement))).await;
+            stop.run_until_cancelled(Box::pin(run_maintenance(&shared, &served, late_measurement)))
+                .await;
             Ok(())
         });
         let limiter = control.limiter().clone();
@@ -155,7 +156,7 @@ impl LimiterTasks {
 }
 
 /// Runs the loops that may be cancelled at any time. Never returns.
-async fn upkeep(
+async fn run_maintenance(
     control: &LimiterControl,
     queries: &ClusterQueries,
     late_measurement: Option<LateMeasurement>,

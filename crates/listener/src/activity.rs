@@ -77,7 +77,7 @@ impl Progress {
 
     /// Whether to send an HTTP/2 GOAWAY. Requests already in flight are still served. A new connection gets one request
     /// first, because the client would otherwise just reconnect.
-    pub(super) fn needs_goodbye(&self) -> bool {
+    pub(super) fn needs_goaway(&self) -> bool {
         self.draining.load(Relaxed) && self.multiplexed.load(Relaxed)
     }
 
@@ -220,7 +220,7 @@ impl Future for ResponseFuture {
         if is_grpc_error {
             response.body_mut().end_with_head();
         }
-        // HTTP/2 has no such header, see `needs_goodbye`.
+        // HTTP/2 has no such header, see `needs_goaway`.
         if self.version < Version::HTTP_2 && self.progress.draining.load(Relaxed) {
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
@@ -303,7 +303,7 @@ mod tests {
     };
 
     #[test]
-    fn a_client_must_read_something_of_its_answers_now_and_then() {
+    fn client_that_stops_reading_is_stalled() {
         let connected = PendingResponses::new(u64::MAX).connect();
         let progress = Progress::new(connected.outbox(), Arc::default(), Waker::noop().clone());
         let mut watched = ActivityTracker::default();
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn a_head_that_does_not_end_differs_from_silence_and_from_work() {
+    fn distinguishes_stalled_idle_and_busy() {
         let connected = PendingResponses::new(0).connect();
         let progress = Progress::new(connected.outbox(), Arc::default(), Waker::noop().clone());
         let looks = |watched: &mut ActivityTracker, n: u32| {

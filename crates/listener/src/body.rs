@@ -248,7 +248,7 @@ async fn read_within(
     // Nearly every body has arrived with its head.
     let mut held = match poll_fn(|cx| Poll::Ready(reading.as_mut().poll(cx))).await {
         Poll::Ready(read) => read?,
-        Poll::Pending => in_time(bodies, limit, reading).await?,
+        Poll::Pending => read_with_timeout(bodies, limit, reading).await?,
     };
     if held.permit.of_batches.is_some() {
         held.permit._turn = Some(bodies.turn().await.ok_or_else(|| bodies.reject())?);
@@ -257,7 +257,7 @@ async fn read_within(
 }
 
 /// Waits for a body that has not arrived with its head.
-async fn in_time<'b>(
+async fn read_with_timeout<'b>(
     bodies: &'b BodyBudget,
     limit: Duration,
     reading: impl Future<Output = Result<RequestBody<'b>, HttpProblem>>,
@@ -338,7 +338,7 @@ mod tests {
     /// Longer than anything here takes.
     const TIMEOUT: Duration = Duration::from_secs(20);
 
-    fn begun_and_never_ended() -> Body {
+    fn incomplete_body() -> Body {
         let begun = stream::once(async { Ok::<_, std::io::Error>("a") });
         Body::from_stream(begun.chain(stream::pending()))
     }
@@ -356,9 +356,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_body_that_does_not_end_is_given_up() {
+    async fn incomplete_body_times_out() {
         let bodies = BodyBudget::new(4, 0, 4, 0);
-        let read = read_within(&bodies, Duration::from_millis(1), begun_and_never_ended(), 4).await;
+        let read = read_within(&bodies, Duration::from_millis(1), incomplete_body(), 4).await;
         assert_eq!(status(read), StatusCode::REQUEST_TIMEOUT);
         assert_eq!(bodies.all.taken.load(Relaxed), 0);
     }
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_there_is_no_room_for_is_refused_and_finds_room_afterwards() {
+    async fn rejects_bodies_until_budget_is_freed() {
         let bodies = BodyBudget::new(100, 60, 0, 2);
         let check =
             |bytes| read_within(&bodies, TIMEOUT, Body::from(vec![b'x'; bytes]), MAX_BODY_BYTES);
@@ -414,10 +414,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn where_many_bodies_are_awaited_each_has_less_time() {
+    async fn body_timeout_shrinks_under_pressure() {
         let bodies = BodyBudget { awaited: Capacity::new(4), ..BodyBudget::new(100, 0, 100, 0) };
         let limit = Duration::from_millis(100);
-        let read = || read_within(&bodies, limit, begun_and_never_ended(), 100);
+        let read = || read_within(&bodies, limit, incomplete_body(), 100);
         let [a, b, c, d] = [read(), read(), read(), read()];
         let one_more = async {
             read_within(&bodies, limit, Body::from("a"), 100).await.expect("it has come");
@@ -434,14 +434,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_bytes_that_have_come_take_room() {
+    async fn only_received_bytes_count_against_budget() {
         let bodies = BodyBudget::new(MAX_BODY_BYTES, 0, 2, 0);
         let read = |body| read_within(&bodies, TIMEOUT, body, MAX_BODY_BYTES);
         let taken = || [&bodies.all, &bodies.unfinished].map(|room| room.taken.load(Relaxed));
         let mut announced =
             Box::pin(read(Body::from_stream(stream::pending::<Result<Bytes, std::io::Error>>())));
-        let mut begun =
-            [begun_and_never_ended(), begun_and_never_ended()].map(|b| Box::pin(read(b)));
+        let mut begun = [incomplete_body(), incomplete_body()].map(|b| Box::pin(read(b)));
         assert!(announced.as_mut().now_or_never().is_none());
         assert!(begun.iter_mut().all(|begun| begun.as_mut().now_or_never().is_none()));
         assert_eq!(taken(), [2, 2]);

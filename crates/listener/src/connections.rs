@@ -307,7 +307,7 @@ pub async fn serve(
             connection.await;
             drop(permit);
         });
-        outbox.belongs_to(task.abort_handle());
+        outbox.set_task(task.abort_handle());
     }
     drop(listener);
     stopping.send_replace(true);
@@ -403,14 +403,14 @@ async fn serve_connection(
     }
     let served = direct::serve(&mut stream, &direct, front.peer(), &progress);
     match served.await {
-        Some(unanswered) => serve_by_hyper(stream, unanswered, front, &progress).await,
+        Some(unanswered) => serve_with_hyper(stream, unanswered, front, &progress).await,
         // Errors are ignored: the client may have left.
         None => drop(stream.shutdown().await),
     }
 }
 
 /// Hands the connection to hyper, replaying the bytes in `unanswered` first.
-async fn serve_by_hyper(
+async fn serve_with_hyper(
     stream: Box<dyn ByteStream>,
     unanswered: Vec<u8>,
     front: HttpService,
@@ -428,7 +428,7 @@ async fn serve_by_hyper(
             if connection.as_mut().poll(cx).is_ready() {
                 return Poll::Ready(());
             }
-            if is_shut_down || !(progress.is_ending() || progress.needs_goodbye()) {
+            if is_shut_down || !(progress.is_ending() || progress.needs_goaway()) {
                 return Poll::Pending;
             }
             is_shut_down = true;

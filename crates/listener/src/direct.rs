@@ -224,7 +224,7 @@ mod tests {
     use super::{super::outgoing::PendingResponses, *};
 
     #[tokio::test]
-    async fn an_answer_that_its_client_does_not_read_counts_as_waiting() {
+    async fn unread_response_counts_as_pending() {
         // As TLS does, the second stream takes all bytes at once, and sends them when it is flushed.
         for buffered in [0, 200] {
             let connected = PendingResponses::new(u64::MAX).connect();
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_has_arrived_is_read_although_the_connection_is_to_end() {
+    async fn reads_buffered_request_while_closing() {
         let (ours, mut client) = duplex(64);
         let mut ours: Box<dyn ByteStream> = Box::new(ours);
         let mut buffer = Vec::new();

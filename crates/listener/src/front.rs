@@ -39,7 +39,7 @@ pub struct HttpService {
     /// Whether all endpoints need the peer's address.
     shows_peer: bool,
     /// Whether to reject `POST` requests from browsers.
-    rejects_pages: bool,
+    rejects_browser_posts: bool,
 }
 
 impl HttpService {
@@ -49,7 +49,7 @@ impl HttpService {
             router,
             peer: RemoteIp(Ipv4Addr::UNSPECIFIED.into()),
             shows_peer: false,
-            rejects_pages: false,
+            rejects_browser_posts: false,
         }
     }
 
@@ -59,8 +59,8 @@ impl HttpService {
     }
 
     /// Rejects `POST` requests from browsers. Any web page opened inside the network could otherwise send one (CSRF).
-    pub fn without_pages(self) -> Self {
-        Self { rejects_pages: true, ..self }
+    pub fn reject_browser_posts(self) -> Self {
+        Self { rejects_browser_posts: true, ..self }
     }
 
     /// The service for a connection from `peer`.
@@ -86,7 +86,7 @@ impl Service<Request> for HttpService {
 
     fn call(&mut self, mut request: Request) -> WithRequestId {
         let id = request.headers().get(REQUEST_ID).filter(|id| is_plain_id(id.as_bytes())).cloned();
-        if let Some(problem) = reject_early(&request, self.rejects_pages) {
+        if let Some(problem) = reject_early(&request, self.rejects_browser_posts) {
             return WithRequestId {
                 inner: Either::Right(at_once(Ok(problem.into_response()))),
                 id,
@@ -122,7 +122,7 @@ impl Future for WithRequestId {
 }
 
 /// Returns an error if the request should be rejected before routing.
-fn reject_early(request: &Request, rejects_pages: bool) -> Option<HttpProblem> {
+fn reject_early(request: &Request, rejects_browser_posts: bool) -> Option<HttpProblem> {
     if request.headers().len() > MAX_FIELDS {
         let detail = format!("the request has more than {MAX_FIELDS} header fields");
         return Some(HttpProblem::new(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, detail));
@@ -134,7 +134,7 @@ fn reject_early(request: &Request, rejects_pages: bool) -> Option<HttpProblem> {
     }
     // Browsers send `Origin` with every `POST`. `/v1/authorize` is exempt because gateways forward their clients'
     // headers to it.
-    if rejects_pages
+    if rejects_browser_posts
         && request.method() == Method::POST
         && request.headers().contains_key(ORIGIN)
         && !request.uri().path().starts_with("/v1/authorize")

@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_worker_groups_its_answers_after_the_first_ones() {
+    fn busy_worker_groups_responses() {
         let runtime = runtime_builder().worker_threads(1).build().unwrap();
         for _ in 0..2 {
             let after_a_pause = runtime.spawn(async {

@@ -8,11 +8,11 @@ pub use config::{ListenAddress, ListenTls, UNIX_PEER};
 pub use connections::{ConnectionStats, Connections};
 pub use front::HttpService;
 pub use grouping::runtime_builder;
-pub use socket::{Listener, is_left_behind};
+pub use socket::{Listener, is_stale_socket};
 pub use tls::{ServerTls, ServerTlsError};
 
 pub use body::rejected as bodies_rejected;
-pub use reject::MAX_TURNED_AWAY;
+pub use reject::MAX_LINGERING;
 
 use problem::HttpProblem;
 

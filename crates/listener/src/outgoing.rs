@@ -103,7 +103,7 @@ impl Outbox {
     }
 
     /// Sets the task to abort when closing the connection.
-    pub(super) fn belongs_to(&self, task: AbortHandle) {
+    pub(super) fn set_task(&self, task: AbortHandle) {
         let _ = self.task.set(task);
     }
 
@@ -287,7 +287,7 @@ mod tests {
     fn open(outgoing: &Arc<PendingResponses>) -> (OutboxHandle, JoinHandle<()>) {
         let connected = outgoing.connect();
         let task = tokio::spawn(pending());
-        connected.outbox().belongs_to(task.abort_handle());
+        connected.outbox().set_task(task.abort_handle());
         (connected, task)
     }
 
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn connections_whose_answers_wait_longest_make_room() {
+    async fn closes_connections_with_oldest_pending_responses() {
         // Capacity for eight responses.
         let outgoing = PendingResponses::new(80_000);
         let (honest, honest_task) = open(&outgoing);
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_gateway_that_reads_is_kept_though_answers_always_wait_for_it() {
+    async fn keeps_busy_gateway_that_reads_responses() {
         // Capacity for eight responses.
         let outgoing = PendingResponses::new(80_000);
         let (gateway, gateway_task) = open(&outgoing);
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_answer_without_a_body_is_counted_in_http_2() {
+    async fn counts_bodiless_http2_responses() {
         let connected = PendingResponses::new(u64::MAX).connect();
         let response = |version| ResponseBody::new(Body::empty(), connected.outbox(), version);
         let mut head = response(Version::HTTP_2);

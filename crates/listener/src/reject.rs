@@ -19,9 +19,9 @@ use super::socket::{AcceptedStream, ByteStream};
 
 /// The maximum number of rejected connections lingering per listener. Any more are closed immediately, and may see a
 /// reset instead of the response.
-pub const MAX_TURNED_AWAY: usize = 64;
+pub const MAX_LINGERING: usize = 64;
 /// How long a rejected connection may linger.
-const MAX_LISTEN: Duration = Duration::from_secs(2);
+const MAX_LINGER: Duration = Duration::from_secs(2);
 /// How much to drain: enough for a head and the largest check body.
 const MAX_BYTES: usize = 64 << 10;
 
@@ -45,11 +45,11 @@ pub(super) struct OverflowResponder {
 
 impl OverflowResponder {
     pub(super) fn new() -> Self {
-        Self::listening_for(MAX_LISTEN)
+        Self::with_linger(MAX_LINGER)
     }
 
-    fn listening_for(max_linger: Duration) -> Self {
-        Self { permits: Arc::new(Semaphore::new(MAX_TURNED_AWAY)), max_linger }
+    fn with_linger(max_linger: Duration) -> Self {
+        Self { permits: Arc::new(Semaphore::new(MAX_LINGERING)), max_linger }
     }
 
     /// Sends a 503 and closes the connection, without blocking.
@@ -59,7 +59,7 @@ impl OverflowResponder {
             let _ = stream.write_at_once(RESPONSE.as_bytes());
             return;
         };
-        let parting = time::timeout(self.max_linger, part(stream.into_bytes()));
+        let parting = time::timeout(self.max_linger, linger_close(stream.into_bytes()));
         tokio::spawn(async move {
             // Client connection errors are not actionable here.
             let _ = parting.await;
@@ -69,7 +69,7 @@ impl OverflowResponder {
 }
 
 /// Sends the response, then drains the stream until EOF or the byte limit.
-async fn part(mut stream: Box<dyn ByteStream>) -> io::Result<()> {
+async fn linger_close(mut stream: Box<dyn ByteStream>) -> io::Result<()> {
     stream.write_all(RESPONSE.as_bytes()).await?;
     stream.shutdown().await?;
     copy(&mut stream.take(MAX_BYTES as u64), &mut sink()).await.map(drop)
@@ -95,7 +95,7 @@ mod tests {
 
     async fn until_all_left(rejections: &OverflowResponder) {
         let left = async {
-            while rejections.permits.available_permits() < MAX_TURNED_AWAY {
+            while rejections.permits.available_permits() < MAX_LINGERING {
                 yield_now().await;
             }
         };
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_that_has_asked_reads_the_answer_and_an_orderly_end() {
+    async fn rejected_client_gets_503_and_clean_close() {
         let rejections = OverflowResponder::new();
         let (mut client, ours) = pair().await;
         // This request arrives before the response and is never parsed.
@@ -118,8 +118,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_that_stays_is_left_after_a_while() {
-        let rejections = OverflowResponder::listening_for(Duration::from_millis(50));
+    async fn lingering_close_times_out() {
+        let rejections = OverflowResponder::with_linger(Duration::from_millis(50));
         let (mut client, ours) = pair().await;
         rejections.reject(AcceptedStream::Tcp(ours));
         let mut response = String::new();
@@ -129,9 +129,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_that_does_not_stop_is_cut_off() {
+    async fn lingering_close_stops_at_byte_limit() {
         // Longer than the test timeout, so only the byte limit can close the connection.
-        let rejections = OverflowResponder::listening_for(10 * TIMEOUT);
+        let rejections = OverflowResponder::with_linger(10 * TIMEOUT);
         let (mut client, ours) = pair().await;
         rejections.reject(AcceptedStream::Tcp(ours));
         let talk = async { while client.write_all(&[b'x'; 4_096]).await.is_ok() {} };
@@ -140,10 +140,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn beyond_the_bound_they_are_answered_and_not_listened_to() {
-        let rejections = OverflowResponder::listening_for(10 * TIMEOUT);
+    async fn responds_without_lingering_when_at_capacity() {
+        let rejections = OverflowResponder::with_linger(10 * TIMEOUT);
         let mut stay = Vec::new();
-        for _ in 0..MAX_TURNED_AWAY {
+        for _ in 0..MAX_LINGERING {
             let (client, ours) = pair().await;
             rejections.reject(AcceptedStream::Tcp(ours));
             stay.push(client);

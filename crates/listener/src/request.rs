@@ -82,7 +82,7 @@ impl<'a> RawRequest<'a> {
             && target.starts_with('/')
             // The URI parser would silently drop a fragment.
             && uri.as_str().len() == target.len()
-            && !head.headers.iter().any(ends_otherwise);
+            && !head.headers.iter().any(affects_framing);
         if !is_usual {
             return None;
         }
@@ -103,7 +103,7 @@ impl<'a> RawRequest<'a> {
 }
 
 /// Whether a header changes the request's framing or the connection's lifetime.
-fn ends_otherwise(field: &Header<'_>) -> bool {
+fn affects_framing(field: &Header<'_>) -> bool {
     FRAMING.iter().any(|framing| field.name.eq_ignore_ascii_case(framing))
         || field.name.eq_ignore_ascii_case("connection")
             && !field.value.eq_ignore_ascii_case(b"keep-alive")
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_usual_request_is_read_as_it_was_written() {
+    fn parses_ordinary_request() {
         let request = parse(
             "POST /v1/check?a=b HTTP/1.1\r\nHost: t\r\nX-Twice: 1\r\nx-twice:2 \r\nX-Empty:\r\n\
              Connection: Keep-Alive\r\ncontent-length: 4\r\n\r\n{\r\n}",
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_unusual_is_left_to_hyper() {
+    fn leaves_unusual_requests_to_hyper() {
         for fields in ["", "Host: t\r\n", "Content-Length: 0\r\n"] {
             assert!(parse(&format!("GET / HTTP/1.1\r\n{fields}\r\n")).is_some(), "{fields:?}");
         }
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gateway_may_pass_on_any_path_that_hyper_accepts() {
+    fn accepts_same_paths_as_hyper() {
         for target in ["/", "/a|b/\u{fc}/{c}", "/a%2Fb~*?x=[1]&y={}|^`?/", "/?", "/a\"b"] {
             let uri: axum::http::Uri = target.parse().unwrap();
             let text = format!("HEAD {target} HTTP/1.1\r\n\r\n");

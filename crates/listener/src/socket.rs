@@ -61,7 +61,7 @@ impl Listener {
 
     /// Listens on a Unix socket. A file that a dead process has left behind is replaced.
     pub async fn unix(path: &Path) -> io::Result<Self> {
-        if is_left_behind(path).await? {
+        if is_stale_socket(path).await? {
             fs::remove_file(path)?;
         }
         let listener = UnixListener::bind(path)?;
@@ -97,7 +97,7 @@ impl Listener {
 }
 
 /// Whether `path` is a stale Unix socket file. Fails if a process is listening on it, or if it is not a socket.
-pub async fn is_left_behind(path: &Path) -> io::Result<bool> {
+pub async fn is_stale_socket(path: &Path) -> io::Result<bool> {
     match UnixStream::connect(path).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {

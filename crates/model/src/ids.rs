@@ -348,7 +348,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_checked() {
+    fn validates_names() {
         assert!(RegionName::new("eu-west.1").is_ok());
         for bad in ["", "-eu", "e u", "eu/1", &"x".repeat(64)] {
             assert!(RegionName::new(bad).is_err(), "{bad:?}");
@@ -356,13 +356,13 @@ mod tests {
     }
 
     #[test]
-    fn a_caller_survives_its_bytes() {
+    fn caller_round_trips_through_bytes() {
         let caller = CallerHasher::new(&Secret([7; 16])).part("a").part("b").finish();
         assert_eq!(Caller::from_bytes(caller.to_bytes()), caller);
     }
 
     #[test]
-    fn parts_do_not_run_into_each_other() {
+    fn part_boundaries_affect_hash() {
         let secret = Secret([7; 16]);
         let ab_c = CallerHasher::new(&secret).part("ab").part("c").finish();
         let a_bc = CallerHasher::new(&secret).part("a").part("bc").finish();
@@ -370,14 +370,14 @@ mod tests {
     }
 
     #[test]
-    fn another_secret_is_another_caller() {
+    fn secret_affects_hash() {
         let one = CallerHasher::new(&Secret([1; 16])).part("a").finish();
         let two = CallerHasher::new(&Secret([2; 16])).part("a").finish();
         assert_ne!(one, two);
     }
 
     #[test]
-    fn a_secret_does_not_show_itself() {
+    fn debug_redacts_secret() {
         assert_eq!(format!("{:?}", Secret([9; 16])), "Secret(..)");
     }
 }

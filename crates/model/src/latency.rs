@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn distances_do_not_depend_on_direction() {
+    fn round_trips_are_symmetric() {
         for &(one, other, ms) in TYPICAL {
             assert_eq!(typical_round_trip(one, other), Micros::from_millis(ms));
             assert_eq!(typical_round_trip(other, one), Micros::from_millis(ms));

@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_corpus_is_read_without_a_panic() {
+    fn corpora_replay_without_panics() {
         let corpora = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fuzz/corpus");
         for (name, run) in TARGETS {
             let files = fs::read_dir(corpora.join(name)).unwrap();
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn every_target_has_a_program() {
+    fn every_target_has_a_binary() {
         let fuzz = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fuzz");
         let manifest = fs::read_to_string(fuzz.join("Cargo.toml")).unwrap();
         for (name, _) in TARGETS {

@@ -231,7 +231,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_name_is_that_of_the_program_or_its_first_argument() {
+    fn detects_ratelimit_in_argv0_or_argv1() {
         for (line, expected) in [
             ("/bin/ratelimit", Some(0)),
             ("ratelimit --old=1 serve", Some(2)),

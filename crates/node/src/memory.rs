@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_lives_is_counted() {
+    fn reports_live_heap_bytes() {
         const BYTES: u64 = 64 << 20;
         let before = ProcessMemory::now().expect("jemalloc has statistics");
         let held = black_box(vec![1_u8; BYTES as usize]);

@@ -25,7 +25,7 @@ fn stderr(output: &Output) -> String {
 }
 
 #[test]
-fn help_is_a_result_and_a_mistake_is_not() {
+fn help_goes_to_stdout_and_usage_errors_to_stderr() {
     let help = run(&["--help"]);
     assert_eq!(code(&help), Some(0));
     assert!(String::from_utf8_lossy(&help.stdout).contains("bench"));
@@ -91,7 +91,7 @@ fn policies_are_explained_for_a_request() {
 }
 
 #[test]
-fn a_node_does_not_start_with_settings_of_traces_that_it_cannot_follow() {
+fn serve_rejects_unsupported_trace_settings() {
     let serve = tidegate()
         .arg("serve")
         .env("OTEL_EXPORTER_OTLP_ENDPOINT", "http://127.0.0.1:4317")
@@ -104,7 +104,7 @@ fn a_node_does_not_start_with_settings_of_traces_that_it_cannot_follow() {
 }
 
 #[test]
-fn a_node_that_is_not_there_is_exit_3() {
+fn unreachable_node_exits_with_3() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = listener.local_addr().expect("bound").to_string();
     drop(listener);
@@ -119,7 +119,7 @@ fn a_node_that_is_not_there_is_exit_3() {
 }
 
 #[test]
-fn certificates_are_written_where_they_are_asked_for() {
+fn certs_writes_ca_and_node_files() {
     let home = tempfile::tempdir().expect("a directory");
     let path = |name: &str| home.path().join(name).display().to_string();
     let ca = path("ca");
@@ -150,7 +150,7 @@ fn certificates_are_written_where_they_are_asked_for() {
 }
 
 #[test]
-fn a_node_and_all_its_files_are_checked_without_a_start() {
+fn serve_check_validates_all_files() {
     let home = tempfile::tempdir().expect("a directory");
     let path = |name: &str| home.path().join(name).display().to_string();
     let write = |name: &str, text: &str| fs::write(home.path().join(name), text).expect("writes");
@@ -192,7 +192,7 @@ fn a_node_and_all_its_files_are_checked_without_a_start() {
 }
 
 #[test]
-fn a_policy_file_is_checked_line_by_line() {
+fn policy_check_prints_one_error_per_line() {
     let home = tempfile::tempdir().expect("a directory");
     let file = home.path().join("policies.toml");
     let check = |text: &str| {
@@ -220,7 +220,7 @@ fn a_policy_file_is_checked_line_by_line() {
 }
 
 #[test]
-fn a_folder_with_nothing_to_check_does_not_pass() {
+fn policy_check_rejects_directory_without_policies() {
     let home = tempfile::tempdir().expect("a directory");
     let check = || run(&["policy", "check", &home.path().display().to_string()]);
     fs::write(home.path().join("shop.txt"), "domain: shop\n").expect("writes");
@@ -250,14 +250,14 @@ fn dev_names_the_port_that_is_in_use() {
 }
 
 #[test]
-fn dev_refuses_missing_policies() {
+fn dev_rejects_missing_policy_file() {
     let output = run(&["dev", "--regions", "eu", "--policies", "/no/such/file"]);
     assert_eq!(code(&output), Some(2));
     assert!(stderr(&output).contains("/no/such/file"));
 }
 
 #[test]
-fn dev_refuses_a_redis_url_that_is_none_before_it_starts_anything() {
+fn dev_rejects_invalid_redis_url_before_starting() {
     let home = tempfile::tempdir().expect("a directory");
     let policies = home.path().join("policies.toml");
     fs::write(&policies, "").expect("writes");
@@ -310,7 +310,7 @@ fn wait_accepted(log: &mut impl Iterator<Item = io::Result<String>>) -> (String,
 }
 
 #[test]
-fn fewer_open_files_than_connections_lower_their_number_and_are_reported() {
+fn open_file_limit_lowers_max_connections() {
     let home = tempfile::tempdir().expect("a directory");
     let config = home.path().join("node.toml");
     let text = "[listen]\nhttp = \"127.0.0.1:0\"\nadmin = \"127.0.0.1:0\"\nmax_connections = 100\n";
@@ -382,7 +382,7 @@ fn traces_follow_the_variables_that_only_the_sdk_reads() {
 }
 
 #[test]
-fn a_child_becomes_its_program() {
+fn exec_child_runs_program() {
     let parent = std::process::id().to_string();
     let output =
         run(&["exec-child", "--parent", &parent, "--", "sh", "-c", "echo $0 $1", "a", "b"]);
@@ -392,7 +392,7 @@ fn a_child_becomes_its_program() {
 }
 
 #[test]
-fn a_child_without_a_parent_does_not_start() {
+fn exec_child_fails_if_parent_is_gone() {
     // Process 1 is not the parent of this test's children.
     let output = run(&["exec-child", "--parent", "1", "--", "sh", "-c", "echo started"]);
     assert_eq!(code(&output), Some(1));
@@ -400,7 +400,7 @@ fn a_child_without_a_parent_does_not_start() {
 }
 
 #[test]
-fn a_child_dies_with_its_parent_even_by_sigkill() {
+fn exec_child_dies_when_parent_is_killed() {
     let script = format!(
         "{} exec-child --parent $$ -- sh -c 'echo up; exec sleep 1000' & wait",
         env!("CARGO_BIN_EXE_tidegate")
@@ -442,7 +442,7 @@ fn setup_adds_the_policy_and_token_for_adapters() {
 }
 
 #[test]
-fn setup_keeps_what_exists_and_refuses_what_would_split_a_cluster() {
+fn setup_preserves_files_and_rejects_conflicts() {
     let home = tempfile::tempdir().expect("a folder");
     let out = home.path().join("cluster");
     let setup = |more: &str| {

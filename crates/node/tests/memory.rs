@@ -96,7 +96,7 @@ fn restart_without_caches() {
 }
 
 #[test]
-fn all_tables_count_what_the_allocator_counts() {
+fn reported_memory_matches_allocator() {
     restart_without_caches();
     strict_records_and_keys_in_demand_count_what_the_allocator_counts();
     tables_count_what_the_allocator_counts();

@@ -193,7 +193,7 @@ impl Policy {
     fn names_callers(&self, conditions: &[Condition]) -> bool {
         let is_name = |pattern: &ValuePattern| match pattern {
             ValuePattern::Glob(glob) => glob.literal().is_some(),
-            ValuePattern::Network(network) => network.is_of_one_site(),
+            ValuePattern::Network(network) => network.is_single_site(),
         };
         conditions.iter().any(|condition| {
             let name = &*condition.attribute;
@@ -238,7 +238,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_caller_has_all_old_or_all_new_policies(
+        fn caller_gets_all_old_or_all_new_policies(
             user in "[a-z]{1,6}", ip in "[0-9]{1,3}", share in 0..=SHARE_ALL, more in 0..=SHARE_ALL,
         ) {
             let old = set(&[("same", "user", 1), ("rekeyed", "user", 2), ("removed", "user", 3)]);
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_names_the_callers_that_it_singles_out() {
+    fn detects_targeted_callers() {
         let policy = |name: &str, more: &str| {
             format!(
                 "[[policy]]\nname = '{name}'\nkey = ['user']\nlimit = [{{ name = 'l', quota = 9, window = '1h' }}]\n{more}\n"
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn the_share_is_met_and_each_release_has_other_callers() {
+    fn share_is_accurate_and_varies_with_salt() {
         let old = set(&[("api", "user", 100)]);
         let in_share = |salt| {
             let both = old.with_canary(&set(&[("api", "user", 10)]), 50_000, salt);

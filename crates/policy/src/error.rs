@@ -107,13 +107,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_from_the_file_stays_on_one_short_line() {
+    fn quoted_text_is_escaped_and_truncated() {
         assert_eq!(QuotedText("a\n\"b\"").to_string(), r#""a\n\"b\"""#);
         assert_eq!(QuotedText(&"x".repeat(1_000)).to_string().chars().count(), 83);
     }
 
     #[test]
-    fn a_mistake_names_source_line_and_place() {
+    fn error_shows_source_line_and_location() {
         let text = |line, location: &str| {
             PolicyError { line, location: location.into(), message: "wrong".into() }.in_source("p")
         };
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_mistakes_is_counted_only() {
+    fn excess_errors_are_only_counted() {
         let mut list = ErrorList::default();
         for _ in 0..MAX_ERRORS + 7 {
             list.push(PolicyError::at(1, "wrong".into()));

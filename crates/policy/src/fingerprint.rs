@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fingerprint_is_that_of_its_parts_under_any_secret() {
+    fn cached_prefix_does_not_change_fingerprints() {
         let mut policy = Policy::new("p", Vec::new());
         let key = [&["user", "ip"][..], &["api_key"]];
         policy.key = key.map(|names| names.iter().map(|name| (*name).into()).collect()).into();

@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_contract_requires() {
+    fn matches_documented_examples() {
         for (pattern, fits, fails) in [
             (
                 "/api/**",
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn patterns_are_bounded_and_complete() {
+    fn rejects_long_patterns_and_dangling_escapes() {
         assert!(Glob::parse(&"x".repeat(MAX_GLOB_BYTES)).is_ok());
         assert_eq!(Glob::parse(&"x".repeat(513)), Err(GlobError::TooLong(513)));
         assert_eq!(Glob::parse("a\\"), Err(GlobError::OpenEscape));
@@ -315,7 +315,7 @@ mod tests {
 
     /// Patterns on which a backtracking matcher would run for years.
     #[test]
-    fn hostile_pairs_take_no_time() {
+    fn pathological_inputs_finish_quickly() {
         for unit in ["*a", "**a", "?**", "**a*a", "*a*?"] {
             let pattern = unit.repeat(MAX_GLOB_BYTES / unit.len() - 1) + "b";
             assert!(!matches(&pattern, &"a".repeat(512)), "{unit}");
@@ -356,14 +356,14 @@ mod tests {
         }
 
         #[test]
-        fn a_value_with_escapes_fits_itself(value in ".{0,60}") {
+        fn escaped_value_matches_itself(value in ".{0,60}") {
             let escaped: String = value.chars().flat_map(|c| ['\\', c]).collect();
             prop_assert!(matches(&escaped, &value));
             prop_assert!(matches("**", &value));
         }
 
         #[test]
-        fn anything_may_be_asked(pattern in any::<String>(), value in any::<String>()) {
+        fn never_panics(pattern in any::<String>(), value in any::<String>()) {
             if let Ok(glob) = Glob::parse(&pattern) {
                 glob.matches(&value);
             }

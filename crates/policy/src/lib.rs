@@ -41,7 +41,7 @@ pub use overrides::{Override, Overrides};
 pub use quotas::{Adjustment, Adjustments, QuotaError, Tier};
 pub use request::{RequestLimit, RequestLimitError};
 pub use row_table::{ClientRow, RowChange, RowTable};
-pub use rows::{QuotaReader, RowError, WrongRows};
+pub use rows::{InvalidRows, QuotaReader, RowError};
 pub use spec::{Counting, LimitSpec};
 pub use syntax::{
     MAX_ATTRIBUTE_BYTES, MAX_ATTRIBUTES, MAX_FILE_BYTES, MAX_LIMITS, MAX_NAME_CHARS, MAX_POLICIES,

@@ -151,7 +151,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_index_finds_the_same_as_trying_all(
+        fn index_agrees_with_linear_scan(
             tables in vec(match_table(), 1..40),
             requests in vec(vec(("[ab]", "[xé/*]{0,3}"), 0..3), 20),
         ) {

@@ -31,7 +31,7 @@ pub struct IpNetwork(IpNet);
 
 impl IpNetwork {
     /// Whether one customer may have the whole network: at most a /24, or a /48 of IPv6.
-    pub(super) fn is_of_one_site(self) -> bool {
+    pub(super) fn is_single_site(self) -> bool {
         self.0.prefix_len() >= if self.0.addr().is_ipv4() { 24 } else { 48 }
     }
 
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_network_holds_what_begins_like_it() {
+    fn contains_addresses_with_its_prefix() {
         for (network, inside, outside) in [
             (
                 "10.0.0.0/8",
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_a_network_of_its_own() {
+    fn address_converts_to_host_network() {
         for (address, network) in [("10.1.2.3", "10.1.2.3/32"), ("2001:db8::1", "2001:db8::1/128")]
         {
             let address: IpAddr = address.parse().expect(address);
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_network_is_refused() {
+    fn rejects_invalid_networks() {
         for bad in
             ["", "10.0.0.0", "10.0.0.0/", "10.0.0.0/33", "::/129", "x/8", "10.0.0.0/+8", "10.0/8"]
         {

@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_copies_one_shard_and_the_hash_depends_only_on_the_rows() {
+    fn updates_copy_one_shard_and_hash_ignores_history() {
         let mut old = RowTable::default();
         (0..10_000).for_each(|n| old.apply(("p", &n.to_string(), row("a"))));
         let changes = [("p", "1", row("b")), ("p", "2", None), ("q", "1", row("a"))];

@@ -63,14 +63,14 @@ pub(super) struct PolicyRows {
 
 /// The invalid rows of a table. Their clients get the same quotas as clients without a row.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct WrongRows {
+pub struct InvalidRows {
     /// How many there are.
     pub count: u64,
     /// A sample, each as policy name, client and error.
     pub listed: Vec<[String; 3]>,
 }
 
-impl WrongRows {
+impl InvalidRows {
     fn list(&mut self, table: &RowTable, row: &StoredRow, error: &str) {
         if self.listed.len() < MAX_LISTED {
             self.listed.push([&*table.terms_of(row).policy, &*row.client, error].map(Into::into));
@@ -81,12 +81,12 @@ impl WrongRows {
 impl PolicySet {
     /// Attaches the rows of `table` to a set that has none yet. The hash is unaffected, because rows change too often
     /// for nodes to compare them.
-    pub fn with_rows(&self, table: &Arc<RowTable>, read: QuotaReader) -> (Self, WrongRows) {
+    pub fn with_rows(&self, table: &Arc<RowTable>, read: QuotaReader) -> (Self, InvalidRows) {
         let mut by_policy = HashMap::<&str, Vec<(u64, &RowTerms)>>::new();
         for (hash, (terms, _)) in &table.terms {
             by_policy.entry(&terms.policy).or_default().push((*hash, terms));
         }
-        let mut wrong = WrongRows::default();
+        let mut wrong = InvalidRows::default();
         let mut errors = HashMap::new();
         let mut policies = self.policies.clone();
         for policy in &mut policies {

@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_near_is_suggested() {
+    fn suggests_only_close_matches() {
         let known = ["window", "quota", "scope"];
         assert_eq!(nearest("windows", &known), Some("window"));
         assert_eq!(nearest("quata", &known), Some("quota"));

@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tier_is_unknown_if_no_policy_names_it_or_only_its_case_differs() {
+    fn detects_unknown_and_miscased_tiers() {
         let text = "
             [[policy]]
             name = 'plan'

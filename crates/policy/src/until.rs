@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn after_its_end_the_next_override_or_the_tier_applies() {
+    fn expired_override_falls_through() {
         let set = policies("'1970-01-01T01:00:10+01:00'").unwrap();
         let policy = &set.policies[0];
         for (micros, quota) in [(9_999_999, 4), (10_000_000, 3), (20_000_000, 2)] {
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn an_end_needs_quotes_and_an_offset() {
+    fn until_requires_quotes_and_an_offset() {
         for wrong in ["'2027-03-01'", "'2027-03-01T00:00:00'", "2027-03-01T00:00:00Z"] {
             assert!(policies(wrong).unwrap_err().contains("such as \"2027-03-01T00:00:00Z\""));
         }

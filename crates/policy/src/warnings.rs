@@ -125,7 +125,7 @@ fn attribute_warnings(policy: &Policy) -> Vec<String> {
     let names = policy.key.iter().flatten();
     let in_key = names.filter_map(|name| Some(format!("field \"key\": {}", unusual(name)?)));
     let odd =
-        |condition: &Condition| unusual(&condition.attribute).or_else(|| never_fits(condition));
+        |condition: &Condition| unusual(&condition.attribute).or_else(|| never_matches(condition));
     let in_match =
         policy.matches.iter().filter_map(odd).map(|text| format!("field \"match\": {text}"));
     let mut warnings: Vec<_> = in_key.chain(in_match).collect();
@@ -150,7 +150,7 @@ fn unusual(name: &str) -> Option<String> {
 }
 
 /// Warns if a condition is unlikely to match the values that gateways send.
-fn never_fits(condition: &Condition) -> Option<String> {
+fn never_matches(condition: &Condition) -> Option<String> {
     let literal = |pattern: &ValuePattern| match pattern {
         ValuePattern::Glob(glob) => Some(glob.to_string()),
         ValuePattern::Network(_) => None,

@@ -15,7 +15,7 @@ use crate::{
 
 /// One key's usage, tracked in a fixed window or a meter.
 #[derive(Debug, Clone, Default)]
-struct CentralUse {
+struct CentralUsage {
     window_id: WindowId,
     used: u64,
     meter: IdealMeter,
@@ -27,7 +27,7 @@ struct CentralUse {
     was_denied: bool,
 }
 
-impl CentralUse {
+impl CentralUsage {
     fn has_capacity(&mut self, metadata: &CountedKey, now: ClusterTime, cost: u64) -> bool {
         let window_id = metadata.window.id_at(now);
         if self.window_id != window_id {
@@ -55,12 +55,12 @@ impl CentralUse {
 
 /// The central limiter and its counts.
 #[derive(Debug)]
-pub(crate) struct CentralLimiter(Vec<CentralUse>);
+pub(crate) struct CentralLimiter(Vec<CentralUsage>);
 
 impl CentralLimiter {
     /// Creates a limiter with no usage.
     pub(crate) fn new(subjects: &Subjects) -> Self {
-        Self(vec![CentralUse::default(); subjects.keys.len()])
+        Self(vec![CentralUsage::default(); subjects.keys.len()])
     }
 
     /// Decides a request at true cluster time. Nothing is charged unless all enforced limits have capacity.
@@ -135,7 +135,7 @@ mod tests {
     const START: ClusterTime = ClusterTime(100_000_000);
 
     #[test]
-    fn admits_a_quota_per_window_whatever_the_region() {
+    fn shares_quota_across_regions() {
         let subjects = subjects();
         let mut central = CentralLimiter::new(&subjects);
         let mut offer = |region, now| {
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn all_limits_have_room_or_nothing_is_charged() {
+    fn charges_limits_atomically() {
         let subjects = subjects();
         let mut central = CentralLimiter::new(&subjects);
         // Subject 1 has a limit of 10 for all regions and one of 4 in each.

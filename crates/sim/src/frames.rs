@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_frame_cut_short_is_none() {
+    fn rejects_truncated_frame() {
         // Number 7, stamp 300 and no echo; an unknown section; a section with changes.
         let whole = [VERSION, 7, 251, 44, 1, 0, 99, 2, 0xff, 0xff, 1, 1, 0];
         assert_eq!(outline(&whole), Some(FrameOutline { sent: 300, has_changes: true }));

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_calls_that_are_let_through_are_numbered() {
+    fn numbers_only_admitted_calls() {
         let settings = StoreSettings { max_calls: 1, ..StoreSettings::default() };
         let mut guard = SimStoreGuard::new(&settings, RandomStream::new(1, "breaker", 0));
         let number = |admitted: Result<SimCallPermit, _>| admitted.map(|permit| permit.number);

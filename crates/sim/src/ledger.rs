@@ -213,7 +213,12 @@ impl AdmissionLedger {
     }
 
     /// Records a refund under any algorithm, at true time.
-    pub(crate) fn take_back(&mut self, metadata: &CountedKey, now: ClusterTime, refund: &Charge) {
+    pub(crate) fn record_refund(
+        &mut self,
+        metadata: &CountedKey,
+        now: ClusterTime,
+        refund: &Charge,
+    ) {
         let window_id = refund.window_id;
         if let Some(cell) = self.cell(refund.key, window_id) {
             cell.admitted = cell.admitted.saturating_sub(refund.cost);
@@ -429,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn over_and_under_are_shares_of_quota_and_of_the_central_limiter() {
+    fn computes_over_and_under_admission() {
         let (subjects, mut ledger) = ledger();
         for (window_id, admitted, central) in [(101, 12, 10), (102, 6, 8)] {
             ledger.record_admission(0, WindowId(window_id), admitted);
@@ -446,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn warm_up_and_the_unfinished_window_are_left_out() {
+    fn excludes_warm_up_and_unfinished_window() {
         let (subjects, mut ledger) = ledger();
         for window_id in [99, 100, 103, 104] {
             ledger.record_admission(0, WindowId(window_id), 1_000);
@@ -458,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_window_that_is_cut_off_its_part_is_measured() {
+    fn measures_partial_windows() {
         let subjects = subjects();
         let second = |s: u64| SimTime(s * 1_000_000);
         // The run is shorter than the one-second window and straddles a boundary.
@@ -479,13 +484,13 @@ mod tests {
     }
 
     #[test]
-    fn nothing_measured_is_no_deviation() {
+    fn empty_selection_has_no_deviation() {
         let (subjects, ledger) = ledger();
         assert_eq!(ledger.accuracy(&subjects, |_| false), Accuracy::default());
     }
 
     #[test]
-    fn admissions_so_far_are_known_of_measured_windows_only() {
+    fn tracks_admissions_only_in_measured_windows() {
         let (_, mut ledger) = ledger();
         ledger.record_admission(0, WindowId(101), 7);
         assert_eq!(ledger.admitted_so_far(0, WindowId(101)), Some(7));
@@ -493,7 +498,7 @@ mod tests {
     }
 
     #[test]
-    fn fairness_is_the_distance_of_the_regions_that_were_asked() {
+    fn fairness_ignores_idle_regions() {
         let (_, mut ledger) = ledger();
         assert_eq!(ledger.spread(), 0.0);
         let mut ask = |region, at, n: u64, passed: u64| {

@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_order_is_fine_however_often() {
+    fn allows_consistent_lock_order() {
         let (a, b) = (OrderCheckedCell::new(1_u8), OrderCheckedCell::new(2_u16));
         for _ in 0..2 {
             assert_eq!(a.with(|a| b.with(|b| u16::from(*a) + *b)), 3);
@@ -85,7 +85,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "the other way round")]
-    fn the_other_order_is_a_panic_although_no_thread_waits() {
+    fn panics_on_inverted_lock_order() {
         let (a, b) = (OrderCheckedCell::new(1_u8), OrderCheckedCell::new(2_u16));
         a.with(|_| b.with(|_| ()));
         b.with(|_| a.with(|_| ()));
@@ -93,7 +93,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "the other way round")]
-    fn of_several_parts_of_a_type_one_is_entered_at_a_time() {
+    fn panics_on_nested_locks_of_same_type() {
         let (a, b) = (OrderCheckedCell::new(1_u8), OrderCheckedCell::new(2_u8));
         a.with(|_| b.with(|_| ()));
     }

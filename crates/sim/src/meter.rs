@@ -23,7 +23,7 @@ pub enum MeterKind {
     /// Expires one window length after the request.
     SlidingLog,
     /// Expires when the request ends, as in a concurrency limit.
-    Places,
+    Concurrency,
 }
 
 /// A limit with a meter.
@@ -47,7 +47,7 @@ impl MeterSpec {
             Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => MeterKind::Bucket,
             Algorithm::SlidingWindow => MeterKind::SlidingWindow,
             Algorithm::SlidingLog => MeterKind::SlidingLog,
-            Algorithm::Concurrency => MeterKind::Places,
+            Algorithm::Concurrency => MeterKind::Concurrency,
         };
         Some(Self { kind, window: limit.window, quota: limit.quota, capacity: limit.capacity() })
     }
@@ -91,7 +91,7 @@ impl IdealMeter {
                 let left = spec.window.end(window_id).since(now).0 as f64;
                 return self.current + self.previous * left / spec.window.nominal_length().0 as f64;
             }
-            MeterKind::SlidingLog | MeterKind::Places => {
+            MeterKind::SlidingLog | MeterKind::Concurrency => {
                 while let Some((_, cost)) =
                     self.ends.front().copied().filter(|(ends, _)| *ends <= now)
                 {
@@ -124,8 +124,8 @@ impl IdealMeter {
         if let Some(count) = self.count_of(spec, spec.window.id_at(at)) {
             *count += cost;
         }
-        if matches!(spec.kind, MeterKind::SlidingLog | MeterKind::Places) {
-            let held = held.filter(|_| spec.kind == MeterKind::Places);
+        if matches!(spec.kind, MeterKind::SlidingLog | MeterKind::Concurrency) {
+            let held = held.filter(|_| spec.kind == MeterKind::Concurrency);
             let ends = at + held.map_or(length, |held| held.min(length));
             self.ends.insert(self.ends.partition_point(|(other, _)| *other <= ends), (ends, cost));
         }
@@ -135,7 +135,8 @@ impl IdealMeter {
     /// Refunds usage charged in `window_id`. Concurrency slots are unaffected, since they expire on their own.
     pub fn refund(&mut self, spec: &MeterSpec, now: ClusterTime, window_id: WindowId, amount: f64) {
         self.level(spec, now);
-        let Some(count) = self.count_of(spec, window_id).filter(|_| spec.kind != MeterKind::Places)
+        let Some(count) =
+            self.count_of(spec, window_id).filter(|_| spec.kind != MeterKind::Concurrency)
         else {
             return;
         };
@@ -147,7 +148,7 @@ impl IdealMeter {
     pub fn forgive(&mut self, spec: &MeterSpec, amount: f64) {
         if spec.kind == MeterKind::SlidingWindow {
             self.current -= amount;
-        } else if spec.kind != MeterKind::Places {
+        } else if spec.kind != MeterKind::Concurrency {
             self.current = (self.current - amount).max(0.0);
             // Removing the oldest entries instead would soon put the log over by the same units again.
             take_from(self.ends.iter_mut().rev(), amount);
@@ -178,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn use_stops_counting_by_its_algorithm() {
+    fn usage_expires_according_to_algorithm() {
         let levels = |kind| {
             let window = Window::new(Micros::from_secs(1)).unwrap();
             let spec = MeterSpec { kind, window, quota: 8, capacity: 10 };
@@ -191,6 +192,6 @@ mod tests {
         assert_eq!(levels(MeterKind::Bucket), [10.0, 6.0, 4.0, 0.0]);
         assert_eq!(levels(MeterKind::SlidingWindow), [12.0, 9.0, 6.0, 0.0]);
         assert_eq!(levels(MeterKind::SlidingLog), [12.0, 12.0, 0.0, 0.0]);
-        assert_eq!(levels(MeterKind::Places), [12.0, 0.0, 0.0, 0.0]);
+        assert_eq!(levels(MeterKind::Concurrency), [12.0, 0.0, 0.0, 0.0]);
     }
 }

@@ -120,7 +120,7 @@ impl SimNetwork {
     }
 
     /// Whether a link is free of partitions in both directions.
-    pub(crate) fn is_whole(&self, at: usize, now: SimTime) -> bool {
+    pub(crate) fn is_unpartitioned(&self, at: usize, now: SimTime) -> bool {
         let [x, y] = self.ends(at);
         !self.topology.is_partitioned(x, y, now) && !self.topology.is_partitioned(y, x, now)
     }
@@ -149,7 +149,7 @@ impl SimNetwork {
         if x != y {
             self.bytes_between_regions += udp_payload(bytes as u64);
         }
-        let weather = self.topology.weather;
+        let quality = self.topology.quality;
         let half = self.topology.round_trips[x][y].0 as f64 / 2.0;
         let at = self.between(from, to);
         let side = usize::from(from > to);
@@ -157,11 +157,11 @@ impl SimNetwork {
         let random = &mut random[side];
         let faulty = &mut faulty[side];
         // Every frame draws the same number of random values, so that one more loss changes nothing after it.
-        let mut lost = random.fraction() < weather.loss;
-        let mut twice = random.fraction() < weather.duplication;
+        let mut lost = random.fraction() < quality.loss;
+        let mut twice = random.fraction() < quality.duplication;
         let mut delay = || {
-            let jitter = half * weather.jitter * random.fraction();
-            Micros((half + jitter + random.exponential(weather.jitter_tail.0 as f64)) as u64)
+            let jitter = half * quality.jitter * random.fraction();
+            Micros((half + jitter + random.exponential(quality.jitter_tail.0 as f64)) as u64)
         };
         let (mut first, mut second) = (now + delay(), now + delay());
         let mut corrupt = false;
@@ -215,10 +215,10 @@ mod tests {
             nodes: 2,
             weight: 1,
         };
-        let weather =
+        let quality =
             LinkQuality { jitter: 0.2, jitter_tail: Micros::from_millis(3), loss, duplication };
         let mut topology =
-            Topology::usual(vec![region("us-east"), region("us-west"), region("eu-west")], weather);
+            Topology::usual(vec![region("us-east"), region("us-west"), region("eu-west")], quality);
         let (from, to) = (NodeSelector::Region(0), NodeSelector::Region(1));
         topology.partitions.push(LinkPartition {
             from,
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn every_pair_has_its_link() {
+    fn every_node_pair_has_link() {
         let mut network = network(0.0, 0.0);
         assert_eq!(network.len(), 15);
         for b in 0..6 {
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_take_half_a_round_trip_and_some_jitter() {
+    fn delay_is_half_round_trip_plus_jitter() {
         let mut network = network(0.0, 0.0);
         let mut sum = 0;
         for _ in 0..10_000 {
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_leaves_a_region_is_counted_and_a_long_frame_takes_several_packets() {
+    fn counts_cross_region_bytes_with_packet_overhead() {
         let mut network = network(0.0, 0.0);
         network.send(0, 1, 500, SimTime(0));
         assert_eq!(network.bytes_between_regions, 0);
@@ -281,17 +281,17 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_takes_all_of_one_direction() {
+    fn one_way_partition_drops_all_frames() {
         let mut network = network(0.0, 0.0);
         assert_eq!(network.send(0, 2, 1, SimTime(1_500)).arrivals, [None, None]);
         assert!(network.send(2, 0, 1, SimTime(1_500)).arrivals[0].is_some());
-        assert!(!network.is_whole(network.between(0, 2), SimTime(1_500)));
-        assert!(network.is_whole(network.between(0, 4), SimTime(1_500)));
+        assert!(!network.is_unpartitioned(network.between(0, 2), SimTime(1_500)));
+        assert!(network.is_unpartitioned(network.between(0, 4), SimTime(1_500)));
         assert!(network.send(0, 2, 1, SimTime(2_000)).arrivals[0].is_some());
     }
 
     #[test]
-    fn shares_are_lost_and_doubled() {
+    fn drops_and_duplicates_at_configured_rates() {
         let mut network = network(0.25, 0.1);
         let sent: Vec<_> =
             (0..10_000).map(|_| network.send(0, 2, 1, SimTime(0)).arrivals).collect();
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn loss_does_not_shift_the_delays_of_what_arrives() {
+    fn loss_does_not_affect_other_delays() {
         let mut calm = network(0.0, 0.0);
         let mut stormy = network(0.5, 0.0);
         for _ in 0..100 {
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fault_of_links_hits_its_shares_its_direction_and_its_time() {
+    fn link_fault_respects_rates_direction_and_period() {
         let mut network = network(0.0, 0.0);
         let during = SimTime(5_500);
         let fates: Vec<_> = (0..10_000).map(|_| network.send(0, 4, 1, during)).collect();
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn mangled_bytes_are_other_bytes() {
+    fn mangle_changes_bytes() {
         let mut network = network(0.0, 0.0);
         let bytes: Vec<u8> = (0..100).collect();
         let same = (0..1_000).filter(|_| network.mangle(0, 2, &bytes) == bytes).count();

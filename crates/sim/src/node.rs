@@ -26,7 +26,7 @@ const MAX_SHARDS: u64 = 64;
 /// How often a node checks whether an unreachable store is back.
 const POLL_INTERVAL: Micros = Micros::from_millis(100);
 /// The minimum interval between wake-ups, matching a real timer's resolution.
-const TIMER_GRAIN: Micros = Micros::from_millis(1);
+const TIMER_RESOLUTION: Micros = Micros::from_millis(1);
 /// Keeps incarnations' monotonic clocks far enough apart that mixing them up is obvious.
 const MONO_CLOCK_SPACING: u64 = 1_000_000_000_000;
 
@@ -165,7 +165,7 @@ impl NodeIncarnation {
         let true_age = age.0.saturating_add_signed(-drifted(age, self.drift_ppm));
         let late = Micros(u64::from(self.drift_ppm != 0));
         let deadline = self.started + Micros(true_age) + late;
-        deadline.min(self.read_clock_at).max(now + TIMER_GRAIN)
+        deadline.min(self.read_clock_at).max(now + TIMER_RESOLUTION)
     }
 
     /// Plans one request of a subject.

@@ -17,7 +17,7 @@ const MAX_RESULTS: usize = 64;
 pub fn for_each<T: Send>(
     numbers: Range<u64>,
     threads: usize,
-    op_kind: impl Fn(u64) -> T + Sync,
+    job: impl Fn(u64) -> T + Sync,
     mut collect: impl FnMut(u64, T),
 ) {
     let next = AtomicU64::new(numbers.start);
@@ -27,10 +27,10 @@ pub fn for_each<T: Send>(
         for _ in 0..threads.max(1) {
             let sender = sender.clone();
             let take = &take;
-            let op_kind = &op_kind;
+            let job = &job;
             scope.spawn(move || {
                 while let Some(number) = take() {
-                    if sender.send((number, op_kind(number))).is_err() {
+                    if sender.send((number, job(number))).is_err() {
                         return;
                     }
                 }

@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_come_by_time_and_ties_in_the_order_of_asking() {
+    fn orders_by_time_then_insertion() {
         let mut queue = EventQueue::new();
         for (at, event) in [(5, "c"), (1, "a"), (5, "d"), (3, "b")] {
             queue.push(SimTime(at), event);
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_asked_for_in_the_past_comes_now() {
+    fn past_event_fires_immediately() {
         let mut queue = EventQueue::new();
         queue.push(SimTime(10), 1);
         queue.pop_before(SimTime(20));
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_at_or_after_the_end_comes() {
+    fn end_is_exclusive() {
         let mut queue = EventQueue::new();
         queue.push(SimTime(10), ());
         assert_eq!(queue.pop_before(SimTime(10)), None);

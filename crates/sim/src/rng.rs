@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_seed_is_one_stream_and_each_purpose_another() {
+    fn streams_are_deterministic_and_distinct() {
         let draws = |seed, purpose, index| {
             let mut stream = RandomStream::new(seed, purpose, index);
             [stream.below(u64::MAX), stream.below(u64::MAX)]
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_numbers_are_the_same_on_every_machine() {
+    fn output_is_stable_across_platforms() {
         let mut stream = RandomStream::new(1, "links", 0);
         let seen = [stream.below(1_000_000), stream.below(1_000_000), stream.below(1_000_000)];
         assert_eq!(seen, FIRST);
@@ -83,21 +83,21 @@ mod tests {
     const FIRST: [u64; 3] = [131_786, 678_154, 58_675];
 
     #[test]
-    fn names_are_numbers_by_fnv_1a() {
+    fn fnv_matches_test_vectors() {
         assert_eq!(fnv(""), 0xcbf2_9ce4_8422_2325);
         assert_eq!(fnv("a"), 0xaf63_dc4c_8601_ec8c);
         assert_eq!(fnv("foobar"), 0x8594_4171_f739_67e8);
     }
 
     #[test]
-    fn exponential_gaps_have_their_mean() {
+    fn exponential_has_requested_mean() {
         let mut stream = RandomStream::new(7, "arrivals", 0);
         let mean = (0..100_000).map(|_| stream.exponential(3.0)).sum::<f64>() / 100_000.0;
         assert!((2.95..3.05).contains(&mean), "{mean}");
     }
 
     #[test]
-    fn below_reaches_every_number_and_nothing_else() {
+    fn below_is_uniform_and_in_range() {
         let mut stream = RandomStream::new(7, "callers", 0);
         let mut seen = [0_u32; 5];
         (0..5_000).for_each(|_| seen[stream.below(5) as usize] += 1);

@@ -161,7 +161,7 @@ impl SimStore {
     /// Rolls back to the snapshot for `loss`, or wipes the store, and begins a new epoch.
     ///
     /// The old server keeps running until `lingers`, if given. Any server still lingering from an earlier loss stops.
-    pub(crate) fn lose_memory(
+    pub(crate) fn lose_data(
         &mut self,
         loss: Option<usize>,
         now: StoreTime,
@@ -209,14 +209,14 @@ mod tests {
     };
 
     #[test]
-    fn outside_a_fault_all_is_well() {
+    fn calls_succeed_outside_fault_period() {
         let mut store = store(StoreFault { never: 1.0, ..FAULT });
         assert_eq!(store.draw_timing(SimTime(99)), GOOD);
         assert_eq!(store.draw_timing(SimTime(200)), GOOD);
     }
 
     #[test]
-    fn each_fault_does_what_it_states() {
+    fn faults_produce_expected_timing() {
         let fate = |fault| store(fault).draw_timing(SimTime(100));
         let late = fate(StoreFault { late: 1.0, ..FAULT });
         assert_eq!(late, CallTiming { responses: [Some(Micros::from_millis(52)), None], ..GOOD });
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_that_carries_out_one_call_after_the_other_has_a_queue() {
+    fn limited_throughput_queues_calls() {
         let mut store = store(StoreFault { never: 1.0, ..FAULT });
         store.settings.per_second = Some(1_000);
         let waits = |store: &mut SimStore, now| {
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_was_replaced_goes_on_beside_the_new_one_for_a_while() {
+    fn replaced_server_lingers() {
         let mut store = store(FAULT);
         let epoch = |store: &mut SimStore, server| match store
             .table(server)
@@ -266,25 +266,25 @@ mod tests {
             other => panic!("{other:?}"),
         };
         assert_eq!(store.server(SimTime(0), || true), ServerChoice::Current);
-        store.lose_memory(None, StoreTime(7), Some(SimTime(1_000)));
+        store.lose_data(None, StoreTime(7), Some(SimTime(1_000)));
         assert_eq!(store.server(SimTime(999), || true), ServerChoice::Replaced);
         assert_eq!(store.server(SimTime(999), || false), ServerChoice::Current);
         assert_eq!(store.server(SimTime(1_000), || true), ServerChoice::Current);
         assert_eq!(epoch(&mut store, ServerChoice::Replaced), StoreEpoch(1));
         assert_eq!(epoch(&mut store, ServerChoice::Current), StoreEpoch(1).next_at(StoreTime(7)));
-        store.lose_memory(None, StoreTime(9), None);
+        store.lose_data(None, StoreTime(9), None);
         assert_eq!(store.server(SimTime(999), || true), ServerChoice::Current);
     }
 
     #[test]
-    fn there_is_no_connection_while_nothing_can_be_sent() {
+    fn unreachable_only_when_all_sends_fail() {
         let reachable = |gone, at| store(StoreFault { gone, ..FAULT }).is_reachable(SimTime(at));
         assert_eq!([99, 100, 199, 200].map(|at| reachable(1.0, at)), [true, false, false, true]);
         assert!(reachable(0.9, 100), "some calls pass");
     }
 
     #[test]
-    fn faults_hit_their_shares() {
+    fn faults_occur_at_configured_rates() {
         let mut store = store(StoreFault { late: 0.2, twice: 0.3, never: 0.1, ..FAULT });
         let fates: Vec<_> = (0..10_000).map(|_| store.draw_timing(SimTime(150))).collect();
         let share = |test: fn(&CallTiming) -> bool| fates.iter().filter(|f| test(f)).count();

@@ -65,7 +65,7 @@ impl CountedKey {
 
     /// Whether the key has counters, which concurrency limits do not.
     pub(crate) fn has_counts(&self) -> bool {
-        self.meters.first().is_none_or(|meter| meter.kind != MeterKind::Places)
+        self.meters.first().is_none_or(|meter| meter.kind != MeterKind::Concurrency)
     }
 
     /// Returns the meter in effect at `now`.
@@ -397,7 +397,7 @@ mod tests {
     use super::testing::subjects;
 
     #[test]
-    fn callers_share_keys_and_regions_share_global_ones_only() {
+    fn keys_are_shared_across_loads_and_split_by_scope() {
         let subjects = subjects();
         let limits: Vec<_> = subjects.keys.iter().map(|key| (&*key.limit, key.region)).collect();
         let expected = [
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_on_the_wire_is_found_again() {
+    fn key_index_round_trips() {
         let subjects = subjects();
         for (at, metadata) in subjects.keys.iter().enumerate() {
             assert_eq!(subjects.key_index(&metadata.key, metadata.region.unwrap_or(1)), Some(at));

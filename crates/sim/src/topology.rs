@@ -126,7 +126,7 @@ pub struct Topology {
     /// A symmetric matrix of round-trip times by region index. The diagonal holds intra-region times.
     pub round_trips: Vec<Vec<Micros>>,
     /// The baseline quality of every link.
-    pub weather: LinkQuality,
+    pub quality: LinkQuality,
     /// One-way partitions.
     pub partitions: Vec<LinkPartition>,
     /// Links with faults.
@@ -163,14 +163,14 @@ impl Topology {
     }
 
     /// Creates a topology with the default round-trip times.
-    pub fn usual(regions: Vec<RegionSpec>, weather: LinkQuality) -> Self {
+    pub fn usual(regions: Vec<RegionSpec>, quality: LinkQuality) -> Self {
         let row = |a: &RegionSpec| {
             regions.iter().map(|b| default_round_trip(a.name.as_str(), b.name.as_str())).collect()
         };
         let round_trips = regions.iter().map(row).collect();
         let partitions = Vec::new();
         let link_faults = Vec::new();
-        Self { regions, round_trips, weather, partitions, link_faults }
+        Self { regions, round_trips, quality, partitions, link_faults }
     }
 
     /// The names of the regions, in order.
@@ -228,17 +228,17 @@ mod tests {
             nodes: 2,
             weight: 1,
         };
-        let weather = LinkQuality {
+        let quality = LinkQuality {
             jitter: 0.2,
             jitter_tail: Micros::from_millis(3),
             loss: 0.0,
             duplication: 0.0,
         };
-        Topology::usual(vec![region("us-east"), region("us-west"), region("eu-west")], weather)
+        Topology::usual(vec![region("us-east"), region("us-west"), region("eu-west")], quality)
     }
 
     #[test]
-    fn distances_are_symmetric_and_known_for_known_places() {
+    fn default_round_trips_are_symmetric() {
         let topology = three();
         assert_eq!(topology.round_trips[0][1], Micros::from_millis(65));
         assert_eq!(topology.round_trips[1][0], Micros::from_millis(65));
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_has_a_direction_a_start_and_an_end() {
+    fn partition_respects_direction_and_period() {
         let mut topology = three();
         let (from, to) = (NodeSelector::Region(0), NodeSelector::Node(3));
         topology.partitions.push(LinkPartition { from, to, start: SimTime(10), end: SimTime(20) });

@@ -55,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn the_hash_is_the_same_on_every_machine() {
+    fn hash_is_stable_across_platforms() {
         let mut trace = TraceHash::new();
         trace.number(1);
         trace.bytes(b"tidegate-sim");
@@ -64,7 +64,7 @@ mod tests {
     const SEEN: u64 = 0x20fd_e17f_76d7_f2ba;
 
     #[test]
-    fn bytes_are_numbers_the_last_one_filled_up() {
+    fn bytes_hash_as_zero_padded_words() {
         let mut trace = TraceHash::new();
         trace.bytes(&[1, 0, 0, 0, 0, 0, 0, 0, 2, 1]);
         assert_eq!(trace.value(), of(&[1, 0x102]));
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn no_two_of_many_small_differences_are_alike() {
+    fn similar_inputs_do_not_collide() {
         let mut seen = BTreeSet::new();
         for a in 0..300 {
             for b in 0..300 {
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn one_bit_moves_half_of_all() {
+    fn single_bit_flip_avalanches() {
         let changed: u32 =
             (0..64).map(|bit| (of(&[5, 1 << bit, 9]) ^ of(&[5, 0, 9])).count_ones()).sum();
         assert!((26 * 64..38 * 64).contains(&changed), "{changed} of {}", 64 * 64);

@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_permit_is_given_back_when_it_is_dropped() {
+    fn permit_is_released_on_drop() {
         let guard = guard(2);
         assert_eq!(
             failure_of(guard.admit_after(None, FailsClosed, false)),
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_after_another_has_its_place() {
+    fn follow_up_call_reuses_the_slot() {
         let one = guard(1);
         let other = guard(1);
         let mut first = one.admit_after(None, FailsClosed, true).expect("let through");
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn checks_of_batches_wait_for_room_in_turn() {
+    async fn batched_checks_wait_in_fifo_order() {
         let guard = guard(2);
         let wait = |millis| {
             let access =
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_noted_of_a_permit_is_what_the_breaker_gets() {
+    fn breaker_sees_the_last_recorded_outcome() {
         let guard = guard(2);
         let mut permit = guard.admit_after(None, FailsClosed, true).expect("it is closed");
         permit.record(Micros::from_millis(1), Some(&StoreFailure::Timeout.into()));

@@ -396,7 +396,7 @@ mod tests {
     static WALL: AtomicU64 = AtomicU64::new(100 * DAY + 20 * HOUR);
 
     #[test]
-    fn a_day_ends_when_the_corrected_clock_shows() {
+    fn day_window_follows_wall_clock_correction() {
         let clock = SystemClock::start_with(|| Duration::from_secs(WALL.load(Relaxed)));
         let store = MemoryStore::new(64, clock);
         let incarnation = Incarnation { id: NodeId::new("eu", "eu-0").unwrap(), boot: Boot(1) };

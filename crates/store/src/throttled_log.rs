@@ -11,7 +11,7 @@ use tracing::warn;
 use super::StoreError;
 
 /// How long to keep a rejection as the explanation for an open circuit breaker, which lets few calls through.
-const REJECTION_KEPT: Micros = Micros::from_secs(60);
+const REJECTION_RETENTION: Micros = Micros::from_secs(60);
 
 /// Rate limits of the log, one for each kind of failure.
 #[derive(Debug, Default)]
@@ -50,7 +50,7 @@ impl ThrottledLog {
     /// The store's most recent rejection, if it is still relevant.
     pub fn recent_rejection(&self, now: MonoTime) -> Option<StoreError> {
         let (at, rejection) = self.rejection.lock().clone()?;
-        (now.since(at) < REJECTION_KEPT).then_some(rejection)
+        (now.since(at) < REJECTION_RETENTION).then_some(rejection)
     }
 
     /// Logs why usage could not be reported, whatever the kind of failure: the client does not receive the reason.

@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_made_and_name_the_node() {
+    fn writes_node_certificate_with_identity() {
         let dir = tempfile::tempdir().unwrap();
         let ca = dir.path().join("ca");
         let out = dir.path().join("eu-0");
@@ -403,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn an_authority_is_never_overwritten() {
+    fn never_overwrites_ca() {
         let dir = tempfile::tempdir().unwrap();
         make_ca(dir.path(), None).unwrap();
         let before = fs::read(dir.path().join(CA_KEY_FILE)).unwrap();
@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_lives_as_long_as_wanted_and_no_longer_than_its_authority() {
+    fn validity_is_capped_by_ca_expiry() {
         let days = |days| Duration::from_secs(days * DAY);
         let dir = tempfile::tempdir().unwrap();
         let id = NodeId::new("eu", "eu-0").unwrap();
@@ -439,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_or_broken_authority_is_named() {
+    fn reports_missing_or_invalid_ca() {
         let dir = tempfile::tempdir().unwrap();
         let id = NodeId::new("eu", "eu-0").unwrap();
         let error = make_node(dir.path(), &id, dir.path(), None).unwrap_err().to_string();

@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pinned_certificate_needs_its_dates_and_the_name() {
+    fn checks_validity_and_name_of_pinned_certificate() {
         let named = self_signed(&["a"]);
         let plain = self_signed(&[]);
         let other = self_signed(&["a"]);

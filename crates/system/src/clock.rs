@@ -53,9 +53,9 @@ impl SystemClock {
 
     /// Returns a number identifying this run: Unix milliseconds plus ten random bits, in case the clock was set back.
     /// The result is below 2^53, so JSON represents it exactly.
-    pub fn boot_number(luck: u16) -> u64 {
+    pub fn boot_number(random: u16) -> u64 {
         let millis = unix_millis();
-        millis.min((1 << 43) - 1) << 10 | u64::from(luck & 0x3ff)
+        millis.min((1 << 43) - 1) << 10 | u64::from(random & 0x3ff)
     }
 
     /// Converts a monotonic time to a Tokio instant.

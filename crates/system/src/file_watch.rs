@@ -71,7 +71,7 @@ impl FileWatch {
     pub async fn changed(&mut self) {
         let mut ticks = crate::clock::ticks(POLL_INTERVAL);
         let mut before = None;
-        let mut looks_alike = 0;
+        let mut stable_polls = 0;
         loop {
             if before.is_none() || before == self.reported {
                 ticks.tick().await;
@@ -80,9 +80,9 @@ impl FileWatch {
                 time::sleep(POLL_INTERVAL).await;
             }
             let now = stamps(Arc::clone(&self.list)).await;
-            looks_alike = if before.as_ref() == Some(&now) { looks_alike + 1 } else { 1 };
+            stable_polls = if before.as_ref() == Some(&now) { stable_polls + 1 } else { 1 };
             let needed = if now.is_some() { 2 } else { POLLS_UNTIL_MISSING };
-            if looks_alike >= needed && self.reported.as_ref() != Some(&now) {
+            if stable_polls >= needed && self.reported.as_ref() != Some(&now) {
                 self.reported = Some(now);
                 return;
             }
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_file_that_can_be_read_at_last_has_changed() {
+    async fn detects_permission_change() {
         let home = tempfile::tempdir().unwrap();
         let path = home.path().join("policies.toml");
         fs::write(&path, "policy = []").await.unwrap();
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_file_that_is_gone_has_changed_and_has_again_when_it_is_back() {
+    async fn detects_deletion_and_recreation() {
         let home = tempfile::tempdir().unwrap();
         let path = home.path().join("policies.toml");
         fs::write(&path, "policy = []").await.unwrap();

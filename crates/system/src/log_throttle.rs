@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_event_is_logged_once_in_ten_seconds_with_how_often_it_happened() {
+    fn logs_once_per_interval_with_count() {
         let throttle = LogThrottle::default();
         let at = |ms: u64| throttle.take_count(MonoTime(ms * 1_000));
         assert_eq!([at(5), at(6), at(10_004)], [Some(1), None, None]);

@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_mistake_is_reported_until_a_reload_is_good() {
+    fn reports_first_error_until_reload_succeeds() {
         let state = ReloadState::new("policies");
         assert!(state.is_ok() && state.reason().is_none());
         state.reject("p.toml:3: one");

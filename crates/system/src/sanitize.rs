@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_from_outside_stays_on_its_line() {
+    fn escapes_control_characters() {
         let forged = "no\r\n2026-01-01T00:00:00Z ERROR forged\u{1b}[2K\u{202e}";
         let clean = sanitize(forged);
         assert_eq!(clean, "no\\r\\n2026-01-01T00:00:00Z ERROR forged\\u{1b}[2K\\u{202e}");
@@ -40,7 +40,7 @@ mod tests {
     }
 
     #[test]
-    fn long_text_is_cut_off() {
+    fn truncates_long_text() {
         let clean = sanitize(&"ä\n".repeat(1 << 20));
         assert_eq!(clean.chars().filter(|c| *c == 'ä').count(), MAX_SANITIZED_CHARS / 2);
         assert!(clean.ends_with("\\n…"), "{clean}");

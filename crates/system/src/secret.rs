@@ -191,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_is_long_enough() {
+    fn validates_secret_length() {
         for good in
             [&[b'a'; 32][..], &[b'0'; 128], b"sixteen bytes...", &[0xff; 16], &[b'z'; 4_096]]
         {
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_around_it_and_the_case_of_digits_do_not_count() {
+    fn ignores_whitespace_and_hex_case() {
         let secret = from_bytes(&[b'a'; 32]);
         assert_eq!(from_bytes(format!("{}\n", "A".repeat(32)).as_bytes()), secret);
         assert_ne!(from_bytes(&[b'b'; 32]), secret);
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_compared_whole_and_never_shown() {
+    fn token_requires_exact_match_and_is_redacted() {
         let token = BearerToken::from_bytes(b"correct-horse-battery\n").expect("long enough");
         assert!(token.is(b"correct-horse-battery"));
         for wrong in

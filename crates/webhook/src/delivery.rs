@@ -29,7 +29,7 @@ const MAX_LIMITED: Duration = Duration::from_secs(5);
 /// The maximum number of concurrent attempts per sender on one node.
 const MAX_WORKERS: usize = 16;
 /// The maximum time that a worker pauses after a failed attempt.
-const MAX_REST: Duration = Duration::from_secs(1);
+const MAX_WORKER_PAUSE: Duration = Duration::from_secs(1);
 /// How much of a response to drain so that the connection can be reused.
 pub(super) const MAX_RESPONSE_BYTES: usize = 64 << 10;
 
@@ -59,7 +59,7 @@ impl Webhooks {
                 sender.arrived.notify_one();
                 // Pause so that a long queue does not flood a receiver that is down. A rejection shows that it is up.
                 if end.result != AttemptResult::Rejected {
-                    time::sleep(self.config.backoff.min(MAX_REST)).await;
+                    time::sleep(self.config.backoff.min(MAX_WORKER_PAUSE)).await;
                 }
             }
         }

@@ -119,7 +119,7 @@ impl Notifier {
 
     async fn deliver_all(&self, limiter: &Limiter) {
         let mut in_flight = FuturesUnordered::new();
-        let mut next_look = Instant::now();
+        let mut next_poll = Instant::now();
         let mut is_failing = false;
         loop {
             let has_capacity = in_flight.len() < MAX_DELIVERIES;
@@ -132,14 +132,14 @@ impl Notifier {
                     // it.
                     is_failing = !is_delivered;
                     if is_delivered && self.waiting.load(Relaxed) > MAX_DELIVERIES as u64 {
-                        next_look = Instant::now();
+                        next_poll = Instant::now();
                     }
                     continue;
                 }
                 () = limiter.events_queued(), if has_capacity && !is_failing => {}
-                () = time::sleep_until(next_look), if has_capacity => {}
+                () = time::sleep_until(next_poll), if has_capacity => {}
             }
-            next_look = Instant::now() + POLL;
+            next_poll = Instant::now() + POLL;
             let room = MAX_DELIVERIES - in_flight.len();
             match limiter.store().directory().lease_events(room, LEASE).await {
                 Ok((events, waiting)) => {

@@ -308,7 +308,7 @@ mod tests {
     ];
 
     #[test]
-    fn a_signature_holds_for_its_body_its_secret_and_five_minutes() {
+    fn verifies_body_secret_and_timestamp() {
         for Example { scheme, secret, headers, body, id } in EXAMPLES {
             let parse = |text: &str| SenderKeys::parse(scheme, text).unwrap();
             let own = parse(secret);
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn the_headers_of_svix_are_verified_and_signed_anew() {
+    fn verifies_and_re_signs_svix_headers() {
         let Example { scheme, secret, headers, body, id } = EXAMPLES[0];
         let keys = SenderKeys::parse(scheme, secret).unwrap();
         let body = body.as_bytes();
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn an_id_with_dots_cannot_shift_what_was_signed() {
+    fn rejects_id_with_dots() {
         let keys = SenderKeys::parse(SignatureScheme::Standard, "b3RoZXI=").unwrap();
         let mut original = HeaderMap::new();
         keys.sign(&mut original, "m1", b"start.9000.rest", 5);
@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_id_from_the_store_is_no_panic() {
+    fn corrupt_stored_id_does_not_panic() {
         let keys = SenderKeys::parse(SignatureScheme::Standard, "b3RoZXI=").unwrap();
         let mut headers = HeaderMap::new();
         keys.sign(&mut headers, "evt_\0", b"{}", TIME);
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_secret_is_refused() {
+    fn rejects_empty_secret() {
         for text in ["", "\n", "whsec_", "whsec_!"] {
             assert!(SenderKeys::parse(SignatureScheme::Standard, text).is_err(), "{text}");
         }

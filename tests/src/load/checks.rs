@@ -103,7 +103,7 @@ pub struct ClientStats {
 }
 
 impl ClientStats {
-    fn note(&mut self, response: &Result<Response, Error>) {
+    fn record(&mut self, response: &Result<Response, Error>) {
         match response {
             Ok(response) => {
                 self.responses += 1;
@@ -159,10 +159,10 @@ pub struct WindowAccuracy {
 }
 
 impl LoadResults {
-    fn note(&mut self, request: SentCheck, response: Result<Response, Error>) {
+    fn record(&mut self, request: SentCheck, response: Result<Response, Error>) {
         let SentCheck { client, node, sent, late } = request;
         let stats = &mut self.clients[client];
-        stats.note(&response);
+        stats.record(&response);
         match response {
             Ok(response) => {
                 let answered = wall_time();
@@ -342,7 +342,7 @@ impl CheckLoad {
                     SentCheck { client, node: index, sent: wall_time(), late: tick.due.elapsed() };
                 let response =
                     http.send_check(&[("route", &*caller[0]), ("api_key", &*caller[1])]).await;
-                results.lock().note(request, response);
+                results.lock().record(request, response);
             }
         });
     }
@@ -418,7 +418,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn windows_that_were_not_filled_are_left_out() {
+    fn accuracy_excludes_partial_windows() {
         let mut results = LoadResults::default();
         let sums = [(9, 9), (200, 100), (200, 110), (80, 76), (200, 100), (1, 1)];
         for (window_id, (offered, admitted)) in (0..).zip(sums) {

@@ -132,7 +132,7 @@ async fn run(client: &Client, step: &Value) -> Result<Value, Error> {
 }
 
 #[tokio::test]
-async fn every_shared_call_has_its_answer() {
+async fn passes_shared_conformance_cases() {
     let mut cluster = ClusterBuilder::new(&["eu"], include_str!("../../../clients/cases.toml"))
         .redis(1)
         .prepare()

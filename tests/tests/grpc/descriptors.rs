@@ -59,7 +59,7 @@ async fn negative_hits_need_the_token_and_are_audited() {
 }
 
 #[tokio::test]
-async fn every_store_counts_refused_costs_refunds_and_256_limits() {
+async fn every_store_counts_denied_costs_refunds_and_256_limits() {
     let redis = RedisServer::start().await.unwrap();
     let cluster = RedisCluster::start(3, 0).await;
     let long_key = "k".repeat(500);
@@ -135,7 +135,7 @@ async fn every_store_counts_refused_costs_refunds_and_256_limits() {
 }
 
 #[tokio::test]
-async fn settings_choose_what_is_counted_refused_and_shown() {
+async fn honors_count_denied_shadow_and_headers() {
     let site = site_with(SHOP);
     let settings = "count_denied = false\nshadow = true\nheaders = { limit = 'L', remaining = 'R', reset = 'T' }";
     let (node, port) = serve(&site, "", &format!("{MEMORY}\n{ENVOY}{settings}")).await;
@@ -182,7 +182,7 @@ async fn a_cost_during_an_outage_is_counted_afterwards() {
 }
 
 #[tokio::test]
-async fn a_cost_that_does_not_fit_is_counted_although_its_call_is_cancelled() {
+async fn over_limit_cost_is_counted_despite_cancellation() {
     let site = site_with(SHOP);
     let redis = RedisServer::start().await.unwrap();
     let store = format!("{}\n{ENVOY}", store_with_long_timeout(&redis.url()));
@@ -204,7 +204,7 @@ async fn a_cost_that_does_not_fit_is_counted_although_its_call_is_cancelled() {
 }
 
 #[tokio::test]
-async fn a_config_map_is_reloaded_whole_or_not_at_all_and_counts_stay() {
+async fn config_map_reloads_atomically_and_keeps_counters() {
     let site = Site::new(POLICIES);
     let dir = site.home().join("descriptors");
     // As Kubernetes does: each version is a folder, and one link is swapped.
@@ -312,7 +312,7 @@ async fn regions_share_the_limits_of_a_global_domain() {
 }
 
 #[tokio::test]
-async fn mistakes_stop_the_start_and_the_command_line_finds_them() {
+async fn invalid_config_fails_startup_and_policy_check() {
     let site = site_with(SHOP);
     let spec = site.spec("eu", "eu-0");
     let config = format!("{}{ENVOY}[envoy.domain.shop]\n", site.config(&spec, &[]));

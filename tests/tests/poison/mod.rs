@@ -206,7 +206,7 @@ fn assert_accepted(all: &Tally, min: u64, kinds: &[&str]) {
 }
 
 #[tokio::test]
-async fn policies_and_descriptors_end_no_node() {
+async fn survives_random_policies_and_descriptors() {
     let mut all = Tally::new();
     for seed in seeds() {
         let mut fixture = Fixture::start(seed).await;
@@ -235,7 +235,7 @@ async fn policies_and_descriptors_end_no_node() {
 }
 
 #[tokio::test]
-async fn rows_end_no_node() {
+async fn survives_random_policy_rows() {
     let mut all = Tally::new();
     for seed in seeds() {
         let mut fixture = Fixture::prepare(seed).await;
@@ -272,7 +272,7 @@ async fn rows_end_no_node() {
 }
 
 #[tokio::test]
-async fn messages_of_peers_end_no_node() {
+async fn survives_random_peer_messages() {
     let mut all = Tally::new();
     for seed in seeds() {
         let mut fixture = Fixture::start(seed).await;

@@ -87,8 +87,8 @@ impl Fixture {
                 let response = self.post(node, "/v1/check", &body).await;
                 if self.rng.one_in(3) {
                     let cost = self.rng.around(body["cost"].as_u64().expect("a number"));
-                    let label = &response["limits"][0]["window_id"];
-                    let refund = json!({ "attributes": body["attributes"], "cost": cost, "window_id": label });
+                    let window_id = &response["limits"][0]["window_id"];
+                    let refund = json!({ "attributes": body["attributes"], "cost": cost, "window_id": window_id });
                     self.post(node, "/v1/refund", &refund).await;
                 }
             }

@@ -2,7 +2,7 @@
 
 use super::*;
 
-const SEEN: Duration = Duration::from_secs(10);
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// The permissions that `docs/reference/redis.md` lists as necessary.
 pub(super) const PERMISSIONS: &str = "~test:* +eval +evalsha +get +set +del +exists +expire +pttl +hget \
                                       +hgetall +hlen +hscan +hset +hdel +zadd +zrangebyscore +zrem";
@@ -29,7 +29,7 @@ async fn set_user(connection: &mut redis::aio::MultiplexedConnection, rules: &st
 
 /// Waits for Redis to reject the store's calls and returns the error.
 async fn rejection(s: &StoreFixture) -> String {
-    eventually(SEEN, "the store refuses", async || {
+    eventually(DETECTION_TIMEOUT, "the store refuses", async || {
         let charge = s.charge(1, 5, 1, 10);
         match s.store.apply(&StoreCommand::new(vec![charge])).await {
             Err(error) if error.kind == StoreFailure::Rejected => Ok(error.to_string()),
@@ -45,13 +45,13 @@ async fn the_documented_permissions_are_enough() {
     s.until_reachable().await;
     assert!(admitted(&s.outcome(vec![Operation { quota: 10, ..s.charge(1, 5, 7, 10) }]).await));
     assert!(admitted(&s.outcome(vec![s.used_elsewhere(1, 3)]).await));
-    assert_eq!((s.used(1, 5).await, s.swept().await.0.len()), (10, 1));
+    assert_eq!((s.used(1, 5).await, s.scan_all().await.0.len()), (10, 1));
     let secret = tidegate_core::ids::Secret([1; 16]);
     assert!(s.store.agree_on_secret(secret).await.expect("agreed") == secret);
 }
 
 #[tokio::test]
-async fn another_database_must_exist_and_needs_the_permission_to_select_it() {
+async fn non_default_database_must_exist_and_be_selectable() {
     let s = as_user_with_database(3, &format!("{PERMISSIONS} +select")).await;
     s.until_reachable().await;
     assert!(admitted(&s.outcome(vec![s.charge(1, 5, 7, 10)]).await));
@@ -95,7 +95,7 @@ async fn a_permission_that_is_revoked_while_connected_is_named() {
     let error = rejection(&s).await;
     assert!(error.contains("lacks a permission") || error.contains("+hset"), "{error}");
     set_user(&mut connection, "-hget").await;
-    eventually(SEEN, "the missing permissions are named", async || {
+    eventually(DETECTION_TIMEOUT, "the missing permissions are named", async || {
         let error = rejection(&s).await;
         ensure(error.contains("+hget, +hset"), || error)
     })
@@ -131,7 +131,7 @@ async fn risky_settings_only_cause_warnings() {
     ] {
         epochs::run::<()>(&s, &["CONFIG", "SET", name, value]).await;
     }
-    eventually(SEEN, "a probe reads the settings", async || {
+    eventually(DETECTION_TIMEOUT, "a probe reads the settings", async || {
         let warnings = s.store.warnings();
         ensure(warnings == [Eviction, ReadOnlyAfterFailover], || format!("{warnings:?}"))
     })
@@ -143,7 +143,7 @@ async fn risky_settings_only_cause_warnings() {
 }
 
 #[tokio::test]
-async fn a_full_server_refuses_writes_and_keeps_its_records() {
+async fn full_server_rejects_writes_and_keeps_records() {
     let s = StoreFixture::redis().await;
     assert!(admitted(&s.outcome(vec![s.charge(1, 5, 7, 10)]).await));
     let mut connection = s.connection().await;

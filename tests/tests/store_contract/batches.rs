@@ -78,7 +78,7 @@ async fn script_calls(redis: &RedisServer) -> u64 {
 
 /// Replies reflect records as the script read them, so each round verifies the previous round's writes.
 #[tokio::test]
-async fn concurrent_usual_commands_share_calls_and_are_answered_as_in_memory() {
+async fn fast_path_commands_are_batched_and_match_memory_store() {
     const ROUNDS: u64 = 300;
     let s = StoreFixture::redis().await;
     let epoch = s.epoch().await;
@@ -122,7 +122,7 @@ async fn concurrent_usual_commands_share_calls_and_are_answered_as_in_memory() {
 }
 
 #[tokio::test]
-async fn a_foreign_record_fails_no_other_command_of_its_call() {
+async fn foreign_record_does_not_fail_rest_of_batch() {
     let s = StoreFixture::redis().await;
     assert!(admitted(&s.outcome(vec![s.charge(1, 5, 1, 10)]).await));
     let redis = s.redis.as_ref().expect("a server");
@@ -139,7 +139,7 @@ async fn a_foreign_record_fails_no_other_command_of_its_call() {
 }
 
 #[tokio::test]
-async fn a_full_server_still_refuses_in_a_call_that_it_cannot_write_for() {
+async fn full_server_still_denies_in_batch_with_failed_write() {
     let s = StoreFixture::redis().await;
     assert!(admitted(&s.outcome(vec![s.charge(1, 5, 10, 10)]).await));
     let spent = Operation { expires: StoreTime(0), ..s.charge(1, 5, 1, 10) };

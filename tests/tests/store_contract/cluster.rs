@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::*;
 
 /// How soon a change must be noticed.
-const SEEN: Duration = Duration::from_secs(20);
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl StoreFixture {
     pub(super) fn servers(&self) -> &redis_cluster::RedisCluster {
@@ -25,13 +25,13 @@ impl StoreFixture {
 
     /// Returns the shard's slot and the index of the server that owns it.
     pub(super) async fn index(&self) -> (u16, usize) {
-        let slot = self.servers().slot_of_shard(self.bucket).await;
+        let slot = self.servers().slot_of_shard(self.shard).await;
         (slot, self.servers().owner(slot).await)
     }
 
     /// The key of the hash that has a caller's record.
     fn hash_of(&self, caller: u64) -> String {
-        let number = u64::from(self.key(caller).limit.0) << 15 | u64::from(self.bucket);
+        let number = u64::from(self.key(caller).limit.0) << 15 | u64::from(self.shard);
         self.marker().replace("epoch", &format!("{number:012x}"))
     }
 
@@ -52,8 +52,8 @@ fn is_unserved(outcome: &Result<CommandOutcome, StoreError>) -> bool {
 async fn spread() -> (StoreFixture, impl Fn(&StoreFixture, u64) -> Vec<Operation>) {
     let s = StoreFixture::cluster().await;
     let charges = |s: &StoreFixture, cost: u64| {
-        let charge = |bucket: u64| {
-            let key = Key { caller: Caller([7 | bucket << 32, 9]), limit: LimitId(1) };
+        let charge = |shard: u64| {
+            let key = Key { caller: Caller([7 | shard << 32, 9]), limit: LimitId(1) };
             Operation { key, ..s.charge(1, 5, cost, 40) }
         };
         ON_THREE_SERVERS.map(u64::from).map(charge).into()
@@ -68,12 +68,12 @@ async fn used_of(s: &StoreFixture, operations: &[Operation]) -> Vec<u64> {
         CommandOutcome::Done { operations, .. } => {
             operations.iter().map(|(_, counts)| counts.net()).collect()
         }
-        CommandOutcome::Relabel(_) => panic!("relabel"),
+        CommandOutcome::WrongWindow(_) => panic!("relabel"),
     }
 }
 
 #[tokio::test]
-async fn a_command_over_several_servers_is_all_or_nothing() {
+async fn multi_server_command_is_atomic() {
     let (s, charges) = spread().await;
     assert!(admitted(&s.outcome(charges(&s, 30)).await));
     assert_eq!(used_of(&s, &charges(&s, 1)).await, [30, 30, 30]);
@@ -157,7 +157,7 @@ async fn a_denied_command_creates_no_record_under_its_other_limits() {
 }
 
 #[tokio::test]
-async fn a_repeated_command_over_several_servers_gets_the_first_answer() {
+async fn repeated_multi_server_command_returns_first_reply() {
     let (s, charges) = spread().await;
     let named = |key, fingerprint, nonce, operations| {
         let id = RequestId([8, key]);
@@ -194,7 +194,7 @@ async fn a_repeated_command_over_several_servers_gets_the_first_answer() {
 }
 
 #[tokio::test]
-async fn commands_over_several_servers_meet_and_none_is_over() {
+async fn concurrent_multi_server_commands_never_exceed_limit() {
     let (s, charges) = spread().await;
     let calls = (0..64).map(|_| {
         let store = Arc::clone(&s.store);
@@ -246,10 +246,10 @@ async fn holds_of_an_incomplete_command_are_rolled_back() {
 }
 
 #[tokio::test]
-async fn records_are_on_all_servers_and_each_bucket_has_a_marker_of_its_own() {
+async fn records_spread_across_servers_with_one_marker_per_shard() {
     let mut s = StoreFixture::cluster().await;
-    for bucket in 0..STORE_SHARDS as u16 {
-        s = s.in_shard(bucket);
+    for shard in 0..STORE_SHARDS as u16 {
+        s = s.in_shard(shard);
         assert!(admitted(&s.outcome(vec![s.charge(1, 5, 7, 10)]).await));
     }
     let mut records = 0;
@@ -264,25 +264,25 @@ async fn records_are_on_all_servers_and_each_bucket_has_a_marker_of_its_own() {
 }
 
 #[tokio::test]
-async fn a_wiped_server_begins_new_epochs_of_its_own_buckets_without_any_check() {
+async fn wiped_server_starts_epochs_only_for_its_shards() {
     let s = StoreFixture::cluster().await;
     let (_, at) = s.index().await;
     let before = s.store.epochs();
     s.servers().command::<()>(at, &["FLUSHALL"]).await;
     let mut lost = 0;
-    for bucket in 0..STORE_SHARDS as u16 {
-        let owner = s.servers().slot_of_shard(bucket).await / 5_462;
+    for shard in 0..STORE_SHARDS as u16 {
+        let owner = s.servers().slot_of_shard(shard).await / 5_462;
         lost += usize::from(usize::from(owner) == at);
     }
     let newer = || {
         let both = before.iter().zip(s.store.epochs());
-        both.filter(|((bucket, old), (same, new))| {
-            assert_eq!(bucket, same);
+        both.filter(|((shard, old), (same, new))| {
+            assert_eq!(shard, same);
             new > old
         })
         .count()
     };
-    eventually(SEEN, "all its buckets are in a new epoch", async || {
+    eventually(DETECTION_TIMEOUT, "all its buckets are in a new epoch", async || {
         let newer = newer();
         ensure(newer == lost, || format!("{newer} of {lost}"))
     })
@@ -295,7 +295,7 @@ async fn a_wiped_server_begins_new_epochs_of_its_own_buckets_without_any_check()
         calls.expect("a number")
     };
     let first = evals(looks().await);
-    eventually(SEEN, "further looks at another server", async || {
+    eventually(DETECTION_TIMEOUT, "further looks at another server", async || {
         let now = evals(looks().await);
         ensure(now >= first + 4, || format!("{now} after {first}"))
     })
@@ -304,7 +304,7 @@ async fn a_wiped_server_begins_new_epochs_of_its_own_buckets_without_any_check()
 }
 
 #[tokio::test]
-async fn a_server_that_lacks_the_script_gets_it_again() {
+async fn reloads_flushed_script() {
     let s = StoreFixture::cluster().await;
     assert!(admitted(&s.outcome(vec![s.charge(1, 5, 7, 10)]).await));
     for at in 0..3 {
@@ -316,7 +316,7 @@ async fn a_server_that_lacks_the_script_gets_it_again() {
 
 /// At every stage of a slot migration, a command either runs on all of its keys or doesn't run.
 #[tokio::test]
-async fn while_a_slot_moves_a_command_sees_all_its_keys_or_is_not_carried_out() {
+async fn commands_stay_atomic_during_slot_migration() {
     let s = StoreFixture::cluster().await;
     let (slot, from) = s.index().await;
     let to = (from + 1) % 3;
@@ -353,7 +353,7 @@ async fn while_a_slot_moves_a_command_sees_all_its_keys_or_is_not_carried_out() 
     while servers.move_some(slot, from, to).await {}
     assert!(admitted(&s.outcome(vec![s.charge(2, 5, 1, 10)]).await));
     servers.end_move(slot, from, to).await;
-    eventually(SEEN, "the slot has moved", async || {
+    eventually(DETECTION_TIMEOUT, "the slot has moved", async || {
         let moved = s.try_outcome(vec![s.charge(3, 5, 1, 10)]).await;
         moved.map(|moved| assert!(admitted(&moved))).map_err(|error| error.to_string())
     })
@@ -362,7 +362,7 @@ async fn while_a_slot_moves_a_command_sees_all_its_keys_or_is_not_carried_out() 
     assert!(!admitted(&s.outcome(vec![s.charge(1, 5, 3, 10)]).await));
     assert_eq!(s.apply(vec![]).await.epoch(), after, "it begins once");
     // The slot map is updated: redirections end.
-    eventually(SEEN, "no more redirections", async || {
+    eventually(DETECTION_TIMEOUT, "no more redirections", async || {
         let redirected = async || {
             let info: String = servers.try_command(from, &["INFO", "errorstats"]).await?;
             Ok::<_, String>(info.lines().find(|l| l.contains("MOVED")).unwrap_or("none").to_owned())
@@ -376,14 +376,14 @@ async fn while_a_slot_moves_a_command_sees_all_its_keys_or_is_not_carried_out() 
 }
 
 #[tokio::test]
-async fn a_dead_server_holds_up_no_other_and_is_named() {
+async fn dead_server_is_reported_and_does_not_block_others() {
     let mut s = StoreFixture::cluster().await;
     let (_, at) = s.index().await;
     assert!(s.access().is_ok_and(|access| access.reachable));
     let mut cluster = s.cluster.take().expect("a cluster");
     cluster.server_mut(at).kill().expect("killed");
     s.cluster = Some(cluster);
-    eventually(SEEN, "its calls fail", async || {
+    eventually(DETECTION_TIMEOUT, "its calls fail", async || {
         let response = s.try_outcome(vec![s.charge(1, 5, 1, 10)]).await;
         ensure(response == Err(StoreFailure::Unreachable.into()), || format!("{response:?}"))
     })
@@ -393,18 +393,18 @@ async fn a_dead_server_holds_up_no_other_and_is_named() {
     let port = s.servers().server(at).port().to_string();
     let unavailable = s.store.unavailable();
     assert!(unavailable.len() == 1 && unavailable[0].contains(&port), "{unavailable:?}");
-    for bucket in ON_THREE_SERVERS {
-        s = s.in_shard(bucket);
+    for shard in ON_THREE_SERVERS {
+        s = s.in_shard(shard);
         let response = s.try_outcome(vec![s.charge(1, 5, 1, 10)]).await;
-        let is_there = s.servers().slot_of_shard(bucket).await / 5_462 != at as u16;
-        assert_eq!(response.is_ok(), is_there, "{bucket}: {response:?}");
+        let is_there = s.servers().slot_of_shard(shard).await / 5_462 != at as u16;
+        assert_eq!(response.is_ok(), is_there, "{shard}: {response:?}");
     }
     // The server comes back empty, which starts new epochs.
     let before = s.store.epochs();
     let mut cluster = s.cluster.take().expect("a cluster");
     cluster.server_mut(at).restart().await.expect("restarted");
     s.cluster = Some(cluster);
-    eventually(SEEN, "it is found again, in other epochs", async || {
+    eventually(DETECTION_TIMEOUT, "it is found again, in other epochs", async || {
         let unavailable = s.store.unavailable();
         let epochs = s.store.epochs();
         let newer = before.iter().zip(epochs).filter(|((_, old), (_, new))| new > old).count();
@@ -416,7 +416,7 @@ async fn a_dead_server_holds_up_no_other_and_is_named() {
 }
 
 #[tokio::test]
-async fn a_url_of_the_wrong_kind_of_server_is_reported() {
+async fn reports_wrong_url_scheme_for_server() {
     let redis = RedisServer::start().await.expect("redis-server");
     let cluster = redis_cluster::RedisCluster::start(1, 0).await;
     let no_cluster = format!("redis-cluster://127.0.0.1:{}", redis.port());
@@ -425,7 +425,7 @@ async fn a_url_of_the_wrong_kind_of_server_is_reported() {
         [(no_cluster, "cluster support disabled"), (one_of_many, "redis-cluster://")]
     {
         let s = StoreFixture::at(&url);
-        eventually(SEEN, reason, async || {
+        eventually(DETECTION_TIMEOUT, reason, async || {
             let response = s.try_outcome(vec![s.charge(1, 5, 1, 10)]).await;
             let error = response.map(|_| String::new()).unwrap_or_else(|error| error.to_string());
             ensure(error.contains(reason) && !s.store.is_reachable(), || error.clone())
@@ -445,14 +445,14 @@ async fn a_cluster_names_the_permissions_that_a_user_lacks() {
     };
     set(&sufficient.replace(" +cluster|info", "").replace(" +get", "")).await;
     let s = StoreFixture::at(&cluster.url().replace("://", "://gate:word@"));
-    eventually(SEEN, "the missing permissions are named", async || {
+    eventually(DETECTION_TIMEOUT, "the missing permissions are named", async || {
         let response = s.try_outcome(vec![s.charge(1, 5, 1, 10)]).await;
         let error = response.map(|_| String::new()).unwrap_or_else(|error| error.to_string());
         ensure(error.contains("+cluster|info, +get:"), || error.clone())
     })
     .await;
     set(&sufficient).await;
-    s.until_whole().await;
+    s.until_fully_available().await;
     assert!(admitted(&s.outcome(vec![s.charge(1, 5, 7, 10)]).await));
     let secret = tidegate_core::ids::Secret([1; 16]);
     assert!(s.store.agree_on_secret(secret).await.expect("agreed") == secret);
@@ -505,7 +505,7 @@ impl ConnectionBreaker {
 }
 
 #[tokio::test]
-async fn a_command_that_may_have_been_carried_out_is_not_sent_again() {
+async fn never_resends_possibly_executed_command() {
     let free = || async { TcpListener::bind("127.0.0.1:0").await.expect("a port") };
     let listener = free().await;
     let port = listener.local_addr().expect("one").port();
@@ -528,7 +528,7 @@ async fn a_command_that_may_have_been_carried_out_is_not_sent_again() {
         }
     });
     let s = StoreFixture::at(&format!("redis-cluster://127.0.0.1:{port}"));
-    s.until_whole().await;
+    s.until_fully_available().await;
     assert!(admitted(&s.outcome(vec![s.charge(1, 5, 1, 100)]).await));
     *breaker.word.lock() = s.hash_of(1).into_bytes();
     for broken in 1..=5 {
@@ -536,7 +536,7 @@ async fn a_command_that_may_have_been_carried_out_is_not_sent_again() {
         let response = s.try_outcome(vec![s.charge(1, 5, 1, 100)]).await;
         let error = response.expect_err("its answer is lost");
         assert!(error.kind == StoreFailure::Broken, "{error:?}");
-        s.until_whole().await;
+        s.until_fully_available().await;
         assert_eq!(s.used(1, 5).await, 1 + broken, "it was carried out once");
     }
     passing.abort();

@@ -17,7 +17,7 @@ fn caller(number: u64) -> Caller {
     Caller([number.wrapping_mul(0x9e37_79b9_7f4a_7c15), number])
 }
 
-fn note(number: u64, ttl: Micros, text: &str) -> Annotation {
+fn annotation(number: u64, ttl: Micros, text: &str) -> Annotation {
     let key = Key { caller: caller(number), limit: NAMES };
     Annotation { key, ttl, bytes: text.as_bytes().into(), replaces: Vec::new() }
 }
@@ -50,7 +50,7 @@ async fn every_store_has_the_same_directory() {
 
 pub(super) async fn contract(subject: &StoreFixture) {
     let directory = subject.store.directory();
-    notes_are_found_and_expire(directory).await;
+    annotations_are_found_and_expire(directory).await;
     rankings_keep_the_highest(directory).await;
     events_are_queued_once_and_leased(directory).await;
     slices_have_each_record(subject).await;
@@ -74,19 +74,20 @@ async fn nodes_are_listed_until_they_expire(directory: Directory<'_>) {
     .await;
 }
 
-async fn notes_are_found_and_expire(directory: Directory<'_>) {
-    let notes: Vec<_> = (0..300).map(|n| note(n, HOUR, &format!("Customer-{n}"))).collect();
-    directory.write_annotations(&notes).await.expect("the store answers");
+async fn annotations_are_found_and_expire(directory: Directory<'_>) {
+    let annotations: Vec<_> =
+        (0..300).map(|n| annotation(n, HOUR, &format!("Customer-{n}"))).collect();
+    directory.write_annotations(&annotations).await.expect("the store answers");
     // Replacing an annotation never shortens its TTL.
     let writes = [
-        Annotation { replaces: b"Customer-7".into(), ..note(7, Micros(1), "renamed") },
-        note(300, Micros(1), "brief"),
-        Annotation { replaces: b"missing".into(), ..note(301, HOUR, "conflict") },
-        note(8, HOUR, "conflict"),
+        Annotation { replaces: b"Customer-7".into(), ..annotation(7, Micros(1), "renamed") },
+        annotation(300, Micros(1), "brief"),
+        Annotation { replaces: b"missing".into(), ..annotation(301, HOUR, "conflict") },
+        annotation(8, HOUR, "conflict"),
     ];
     let conflicts = directory.write_annotations(&writes).await.expect("the store responds");
     assert_eq!(conflicts, [None, None, Some(Vec::new()), Some(b"Customer-8".into())]);
-    let keys = [7, 300, 301, 8].map(|n| note(n, HOUR, "").key);
+    let keys = [7, 300, 301, 8].map(|n| annotation(n, HOUR, "").key);
     eventually(Duration::from_secs(10), "the brief note expires", async || {
         let found = directory.annotations(&keys).await.expect("the store answers");
         let expected = [Some(b"renamed".to_vec()), None, None, Some(b"Customer-8".to_vec())];

@@ -6,7 +6,7 @@ use tokio::io::AsyncWriteExt as _;
 use super::*;
 
 /// The timeout for a probe to notice a change. Probes run every 250 ms.
-const SEEN: Duration = Duration::from_secs(10);
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) async fn run<T: redis::FromRedisValue>(s: &StoreFixture, words: &[&str]) -> T {
     let mut connection = s.connection().await;
@@ -20,7 +20,7 @@ pub(super) async fn restart(s: &mut StoreFixture) {
     redis.kill().expect("killed");
     redis.restart().await.expect("restarted");
     s.redis = Some(redis);
-    eventually(SEEN, "the store answers", async || {
+    eventually(DETECTION_TIMEOUT, "the store answers", async || {
         let response = s.store.apply(&StoreCommand::default()).await;
         response.map(drop).map_err(|error| error.to_string())
     })
@@ -59,7 +59,7 @@ async fn backups_replicas_and_an_expired_backlog_start_no_epoch() {
         info.lines().find(|line| line.starts_with("master_replid:")).expect("an ID").to_owned()
     };
     let assert_same_epoch = async || {
-        assert_eq!(StoreFixture::at(&s.server().url()).epoch_of_a_peek().await, epoch);
+        assert_eq!(StoreFixture::at(&s.server().url()).peek_epoch().await, epoch);
         assert_eq!(s.epoch().await, epoch);
     };
 
@@ -95,7 +95,7 @@ async fn the_first_call_after_a_reconnect_starts_the_epoch() {
         let written = s.apply(vec![s.charge(1, 5, 1, 10)]).await;
         run::<()>(&s, &["SAVE"]).await;
         s.redis.as_mut().expect("a server").kill_and_restart().await;
-        assert!(s.epoch_of_a_peek().await > written.epoch());
+        assert!(s.peek_epoch().await > written.epoch());
 
         let state = s.change(ShardChange::Read).await.state;
         assert_eq!(state.regions, before.state.regions);
@@ -121,9 +121,9 @@ async fn an_old_dump_starts_one_epoch_even_if_all_nodes_are_new() {
 
         // The dump's heartbeat is still fresh, but nobody is left to confirm it.
         let [new, sibling] = [(); 2].map(|()| StoreFixture::at(&old.server().url()));
-        let after = new.epoch_of_a_peek().await;
+        let after = new.peek_epoch().await;
         assert!(after > before);
-        assert_eq!(sibling.epoch_of_a_peek().await, after);
+        assert_eq!(sibling.peek_epoch().await, after);
 
         new.reply(new.charge(1, 5, 2, 99)).await;
         let recovered = Entry::new(RegionNumber::LOCAL, lost.epoch, WindowId(5), lost.counts);
@@ -135,7 +135,7 @@ async fn an_old_dump_starts_one_epoch_even_if_all_nodes_are_new() {
 async fn without_info_a_heartbeat_detects_a_demotion() {
     let s = StoreFixture::restricted().await;
     run::<()>(&s, &["REPLICAOF", "127.0.0.1", "1"]).await;
-    eventually(SEEN, "the replica is rejected", async || {
+    eventually(DETECTION_TIMEOUT, "the replica is rejected", async || {
         let error = s.store.last_error().map(|error| error.to_string()).unwrap_or_default();
         ensure(error.contains("read-only replica"), || error)
     })
@@ -148,8 +148,8 @@ async fn a_node_follows_sentinel_away_from_a_hanging_primary() {
     let replica = start_replica(&primary).await;
     let sentinel = Sentinel::of(primary.port());
     let s = StoreFixture::at(&sentinel.url());
-    let before = s.epoch_of_a_peek().await;
-    eventually(SEEN, "the sentinel knows the replica", async || {
+    let before = s.peek_epoch().await;
+    eventually(DETECTION_TIMEOUT, "the sentinel knows the replica", async || {
         let replicas: Vec<redis::Value> = sentinel.command(&["replicas", "main"]).await?;
         ensure(!replicas.is_empty(), || "not yet".into())
     })
@@ -158,7 +158,7 @@ async fn a_node_follows_sentinel_away_from_a_hanging_primary() {
     primary.pause().expect("paused");
     replica.wait_for_replication_info("role:master").await;
     let promoted = tokio::time::Instant::now();
-    eventually(SEEN, "the node uses the new primary", async || {
+    eventually(DETECTION_TIMEOUT, "the node uses the new primary", async || {
         ensure(s.seen_epoch() > Some(before), || format!("{:?}", s.store.last_error()))
     })
     .await;
@@ -166,11 +166,11 @@ async fn a_node_follows_sentinel_away_from_a_hanging_primary() {
 }
 
 #[tokio::test]
-async fn a_wiped_redis_begins_a_new_epoch_without_any_check() {
+async fn probe_starts_new_epoch_after_wipe() {
     let s = StoreFixture::redis().await;
     let before = s.epoch().await;
     run::<()>(&s, &["FLUSHALL"]).await;
-    eventually(SEEN, "a probe finds the new epoch", async || {
+    eventually(DETECTION_TIMEOUT, "a probe finds the new epoch", async || {
         ensure(s.seen_epoch() > Some(before), || format!("{:?}", s.seen_epoch()))
     })
     .await;
@@ -180,7 +180,7 @@ async fn a_wiped_redis_begins_a_new_epoch_without_any_check() {
 }
 
 #[tokio::test]
-async fn a_lost_marker_begins_a_new_epoch_and_lost_records_alone_do_not() {
+async fn lost_marker_starts_new_epoch_and_keeps_records() {
     let s = StoreFixture::redis().await;
     let before = s.epoch().await;
     assert!(admitted(&s.outcome(vec![s.charge(1, 5, 7, 10)]).await));
@@ -191,7 +191,7 @@ async fn a_lost_marker_begins_a_new_epoch_and_lost_records_alone_do_not() {
 }
 
 #[tokio::test]
-async fn a_restarted_redis_is_in_a_new_epoch_also_where_it_kept_its_records() {
+async fn restart_starts_new_epoch_even_with_saved_records() {
     let mut s = StoreFixture::redis().await;
     let before = s.epoch().await;
     assert!(admitted(&s.outcome(vec![s.charge(1, 5, 7, 10)]).await));
@@ -206,7 +206,7 @@ async fn a_restarted_redis_is_in_a_new_epoch_also_where_it_kept_its_records() {
 }
 
 #[tokio::test]
-async fn a_replica_is_refused_and_is_in_a_new_epoch_once_it_is_promoted() {
+async fn rejects_replica_until_promoted_into_new_epoch() {
     let primary = RedisServer::start().await.expect("redis-server");
     let s = StoreFixture::redis().await;
     let port = primary.port().to_string();
@@ -215,7 +215,7 @@ async fn a_replica_is_refused_and_is_in_a_new_epoch_once_it_is_promoted() {
     let theirs = StoreFixture::redis_at(primary).await;
     let before = theirs.epoch().await;
     assert!(admitted(&theirs.outcome(vec![theirs.charge(1, 5, 7, 10)]).await));
-    eventually(SEEN, "the replica has all records", async || {
+    eventually(DETECTION_TIMEOUT, "the replica has all records", async || {
         let records = s.redis.as_ref().expect("a server").records().await.len();
         ensure(records == 2, || format!("{records} records"))?;
         // It takes over its primary's replication ID last.
@@ -223,14 +223,14 @@ async fn a_replica_is_refused_and_is_in_a_new_epoch_once_it_is_promoted() {
         ensure(info.contains("master_link_status:up"), || info)
     })
     .await;
-    eventually(SEEN, "the replica is refused", async || {
+    eventually(DETECTION_TIMEOUT, "the replica is refused", async || {
         let error = s.store.last_error().map(|error| error.to_string()).unwrap_or_default();
         ensure(error.contains("read-only replica"), || error)
     })
     .await;
 
     run::<()>(&s, &["REPLICAOF", "NO", "ONE"]).await;
-    eventually(SEEN, "a probe sees the promotion", async || {
+    eventually(DETECTION_TIMEOUT, "a probe sees the promotion", async || {
         ensure(s.seen_epoch() > Some(before) && s.store.is_reachable(), || {
             format!("{:?}", s.seen_epoch())
         })
@@ -242,7 +242,7 @@ async fn a_replica_is_refused_and_is_in_a_new_epoch_once_it_is_promoted() {
 }
 
 #[tokio::test]
-async fn two_stores_that_see_a_promotion_one_after_the_other_agree_on_one_epoch() {
+async fn nodes_agree_on_one_epoch_after_promotion() {
     let s = StoreFixture::redis().await;
     let before = s.epoch().await;
     run::<()>(&s, &["REPLICAOF", "NO", "ONE"]).await;
@@ -250,12 +250,12 @@ async fn two_stores_that_see_a_promotion_one_after_the_other_agree_on_one_epoch(
     let port = s.redis.as_ref().expect("a server").port().to_string();
     let other = StoreFixture::redis().await;
     run::<()>(&other, &["REPLICAOF", "127.0.0.1", &port]).await;
-    eventually(SEEN, "the replica is in step", async || {
+    eventually(DETECTION_TIMEOUT, "the replica is in step", async || {
         let info = run::<String>(&other, &["INFO", "replication"]).await;
         ensure(info.contains("master_link_status:up"), || info)
     })
     .await;
-    eventually(SEEN, "a probe finds the replica", async || {
+    eventually(DETECTION_TIMEOUT, "a probe finds the replica", async || {
         ensure(!other.store.is_reachable(), || "it is still used".into())
     })
     .await;
@@ -264,15 +264,15 @@ async fn two_stores_that_see_a_promotion_one_after_the_other_agree_on_one_epoch(
     let mut epochs = Vec::new();
     for _ in 0..3 {
         let node = StoreFixture::at(&format!("redis://127.0.0.1:{port}/0"));
-        let epoch = eventually(SEEN, "a node is connected", async || {
+        let epoch = eventually(DETECTION_TIMEOUT, "a node is connected", async || {
             let response = node.store.apply(&StoreCommand::default()).await;
             response.map(|reply| reply.epoch()).map_err(|error| error.to_string())
         })
         .await;
         epochs.push(epoch);
     }
-    eventually(SEEN, "all agree", async || {
-        let epoch = other.epoch_of_a_peek().await;
+    eventually(DETECTION_TIMEOUT, "all agree", async || {
+        let epoch = other.peek_epoch().await;
         ensure(epochs.iter().all(|one| *one == epoch), || format!("{epoch}, {epochs:?}"))
     })
     .await;
@@ -280,7 +280,7 @@ async fn two_stores_that_see_a_promotion_one_after_the_other_agree_on_one_epoch(
 }
 
 #[tokio::test]
-async fn a_marker_that_is_not_one_is_refused_by_its_name_and_nothing_is_done() {
+async fn rejects_invalid_marker_without_applying_commands() {
     for foreign in
         [&["LPUSH", MARKER, "x"][..], &["HSET", MARKER, "marker", "2 abc 5"], &["SET", MARKER, ""]]
     {
@@ -289,7 +289,7 @@ async fn a_marker_that_is_not_one_is_refused_by_its_name_and_nothing_is_done() {
         run::<()>(&s, &["DEL", MARKER]).await;
         run::<()>(&s, foreign).await;
         // Commands must fail both before and after a probe notices.
-        eventually(SEEN, "it is found by a probe", async || {
+        eventually(DETECTION_TIMEOUT, "it is found by a probe", async || {
             let charge = StoreCommand::new(vec![s.charge(1, 5, 1, 10)]);
             let error = s.store.apply(&charge).await.expect_err("the marker is not one");
             assert_eq!(error.kind, StoreFailure::Rejected, "{error}");
@@ -310,10 +310,10 @@ async fn a_marker_that_is_not_one_is_refused_by_its_name_and_nothing_is_done() {
 const MARKER: &str = "test:{0}epoch";
 
 #[tokio::test]
-async fn a_memory_store_is_of_one_epoch_and_a_later_one_of_a_later() {
+async fn memory_store_epoch_is_stable_and_increases_per_instance() {
     let one = StoreFixture::memory();
     let epoch = one.epoch().await;
-    eventually(SEEN, "the clock moves on", async || {
+    eventually(DETECTION_TIMEOUT, "the clock moves on", async || {
         ensure(one.clock.store_time().0 > epoch.0, || "not yet".into())
     })
     .await;
@@ -323,9 +323,9 @@ async fn a_memory_store_is_of_one_epoch_and_a_later_one_of_a_later() {
 
 impl StoreFixture {
     /// Reads the epoch with a peek, which writes no record.
-    pub(super) async fn epoch_of_a_peek(&self) -> StoreEpoch {
+    pub(super) async fn peek_epoch(&self) -> StoreEpoch {
         let peek = Operation { op_kind: OpKind::Peek, ..self.charge(1, 5, 1, 0) };
-        eventually(SEEN, "the store answers a peek", async || {
+        eventually(DETECTION_TIMEOUT, "the store answers a peek", async || {
             let response = self.store.apply(&StoreCommand::new(vec![peek.clone()])).await;
             response.map(|reply| reply.epoch()).map_err(|error| error.to_string())
         })
@@ -336,7 +336,7 @@ impl StoreFixture {
 /// Waits until both nodes report the same store identity, different from `before`, and returns it.
 async fn identity(nodes: [&StoreFixture; 2], before: Option<&str>) -> String {
     let incarnation = Incarnation { id: NodeId::new("eu", "eu-0").expect("names"), boot: Boot(1) };
-    eventually(SEEN, "both nodes recognise their store", async || {
+    eventually(DETECTION_TIMEOUT, "both nodes recognise their store", async || {
         let found = nodes.map(|node| node.store.identity(&incarnation));
         match &found {
             [Some(one), Some(other)] if one == other && before != Some(one) => Ok(one.clone()),
@@ -347,7 +347,7 @@ async fn identity(nodes: [&StoreFixture; 2], before: Option<&str>) -> String {
 }
 
 #[tokio::test]
-async fn all_nodes_recognise_their_store_also_after_a_wipe() {
+async fn nodes_agree_on_store_identity_after_wipe() {
     let one = StoreFixture::redis().await;
     let other = StoreFixture::at(&one.redis.as_ref().expect("a server").url());
     let before = identity([&one, &other], None).await;
@@ -360,7 +360,7 @@ async fn all_nodes_recognise_their_store_also_after_a_wipe() {
 }
 
 #[tokio::test]
-async fn all_nodes_recognise_their_cluster_also_after_a_failover() {
+async fn nodes_agree_on_cluster_identity_after_failover() {
     let mut cluster = redis_cluster::RedisCluster::start(3, 1).await;
     let nodes = [StoreFixture::at(&cluster.url()), StoreFixture::at(&cluster.url())];
     let before = identity([&nodes[0], &nodes[1]], None).await;
@@ -371,7 +371,7 @@ async fn all_nodes_recognise_their_cluster_also_after_a_failover() {
 }
 
 #[tokio::test]
-async fn the_secret_outlives_the_server_of_the_first_bucket() {
+async fn secret_survives_loss_of_first_shard() {
     let first = StoreFixture::cluster().await;
     let (ours, theirs) = (Secret([1; 16]), Secret([2; 16]));
     assert_eq!(first.store.agree_on_secret(ours).await, Ok(ours));
@@ -380,6 +380,6 @@ async fn the_secret_outlives_the_server_of_the_first_bucket() {
     servers.server(owner).wipe().await;
 
     let second = StoreFixture::at(&servers.url());
-    second.until_whole().await;
+    second.until_fully_available().await;
     assert_eq!(second.store.agree_on_secret(theirs).await, Ok(ours));
 }

@@ -45,7 +45,7 @@ impl StoreFixture {
 
     /// Applies a change in the current epoch.
     pub(super) async fn change(&self, change: ShardChange) -> ShardReply {
-        self.change_in(self.epoch_of_a_peek().await, change).await
+        self.change_in(self.peek_epoch().await, change).await
     }
 
     fn strict(&self, caller: u64, request: AllocationRequest, op_kind: OpKind) -> Operation {
@@ -175,8 +175,8 @@ async fn recovery_times_out_without_any_node_finishing_it() {
 #[tokio::test]
 async fn a_full_record_keeps_its_local_entries_and_credits() {
     let s = StoreFixture::redis().await;
-    let (mut twins, _) = StorePair::new(&s).await;
-    twins.change(ShardChange::FinishRecovery).await;
+    let (mut stores, _) = StorePair::new(&s).await;
+    stores.change(ShardChange::FinishRecovery).await;
 
     // Two full windows have more entries than fit on Lua's stack.
     for window_id in [WindowId(4), WINDOW] {
@@ -188,7 +188,7 @@ async fn a_full_record_keeps_its_local_entries_and_credits() {
         entries.push(local(2));
         let credit = Counts { used: 50, refunded: 50 };
         entries.push(Entry::new(RegionNumber::NONE, EpochTag(1), window_id, credit));
-        twins.apply(&StoreCommand::new(vec![s.merge(1, &entries)])).await;
+        stores.apply(&StoreCommand::new(vec![s.merge(1, &entries)])).await;
     }
 
     assert_eq!(s.reply(s.strict(1, request(5), OpKind::Peek)).await.entries.credit(WINDOW), 50);
@@ -201,23 +201,23 @@ async fn a_full_record_keeps_its_local_entries_and_credits() {
 #[tokio::test]
 async fn a_settlement_repeated_after_a_restore_refunds_once() {
     let s = StoreFixture::redis().await;
-    let (mut twins, mut random) = StorePair::new(&s).await;
+    let (mut stores, mut random) = StorePair::new(&s).await;
     let ttl = Micros::from_secs(3_600);
     let terms = |id| HoldTerms { id: HoldId(id), ttl, on_expiry: OnExpiry::Refund };
     let callers = 0..40;
 
-    twins.change(ShardChange::FinishRecovery).await;
+    stores.change(ShardChange::FinishRecovery).await;
     for caller in callers.clone() {
         let reserve =
             |cost| s.strict(caller, request(5), OpKind::Charge { cost, hold: Some(terms(cost)) });
-        twins.apply(&StoreCommand::new(vec![reserve(6), reserve(2)])).await;
+        stores.apply(&StoreCommand::new(vec![reserve(6), reserve(2)])).await;
     }
 
     // The 5 refunded units were spent again before the loss.
     let counts = Counts { used: 13, refunded: 5 };
-    let lost = Entry::new(LOCAL, EpochTag::of(twins.epoch()), WINDOW, counts);
-    twins.begin_epoch(s.redis.as_ref().expect("a server")).await;
-    twins.change(ShardChange::FinishRecovery).await;
+    let lost = Entry::new(LOCAL, EpochTag::of(stores.epoch()), WINDOW, counts);
+    stores.begin_epoch(s.redis.as_ref().expect("a server")).await;
+    stores.change(ShardChange::FinishRecovery).await;
 
     for caller in callers.clone() {
         let settle = |id| s.strict(caller, request(5), OpKind::Settle { hold: terms(id), keep: 1 });
@@ -226,8 +226,8 @@ async fn a_settlement_repeated_after_a_restore_refunds_once() {
         let mut steps = vec![merge(), merge(), settle(6), settle(2), next_window];
         while !steps.is_empty() {
             let step = steps.swap_remove(random.random_range(0..steps.len()));
-            twins.apply(&StoreCommand::new(vec![Operation { quota: 1_000, ..step }])).await;
-            twins.compare_pages().await;
+            stores.apply(&StoreCommand::new(vec![Operation { quota: 1_000, ..step }])).await;
+            stores.compare_pages().await;
         }
     }
     for caller in callers {

@@ -130,7 +130,7 @@ async fn resets(s: &StoreFixture) {
     assert!(!admitted(&s.outcome(vec![s.slot_operation(61, 9, LONG)]).await));
 }
 
-async fn places(s: &StoreFixture) {
+async fn concurrency_slots(s: &StoreFixture) {
     for id in 1..=4 {
         assert!(admitted(&s.outcome(vec![s.slot_operation(80, id, LONG)]).await));
     }
@@ -258,18 +258,18 @@ async fn idempotency_keys(s: &StoreFixture) {
 /// The contract of holds and idempotency keys.
 pub(super) async fn contract(s: &StoreFixture) {
     reservations(s).await;
-    places(s).await;
+    concurrency_slots(s).await;
     resets(s).await;
     many_holds(s).await;
     idempotency_keys(s).await;
 }
 
 #[tokio::test]
-async fn every_store_holds() {
+async fn every_store_satisfies_hold_contract() {
     for (kind, mut subject) in StoreFixture::all().await {
-        let buckets: &[u16] = if kind == "cluster" { &ON_THREE_SERVERS } else { &[0] };
-        for bucket in buckets {
-            subject = subject.in_shard(*bucket);
+        let shards: &[u16] = if kind == "cluster" { &ON_THREE_SERVERS } else { &[0] };
+        for shard in shards {
+            subject = subject.in_shard(*shard);
             contract(&subject).await;
         }
     }

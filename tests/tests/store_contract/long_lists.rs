@@ -91,13 +91,13 @@ async fn pages(server: &RedisServer) -> Vec<StoredRecord> {
 }
 
 #[tokio::test]
-async fn long_lists_are_as_in_memory() {
+async fn long_lists_match_memory_store() {
     let server = SkewedRedis::start().await.expect("redis-server");
     let redis = StoreFixture::at(&server.url());
     redis.until_reachable().await;
-    let (mut twins, random) = StorePair::new(&redis).await;
-    twins.change(ShardChange::FinishRecovery).await;
-    let (epoch, mut clock, mut max_pages) = (twins.epoch(), server.clock().await, [0; 2]);
+    let (mut stores, random) = StorePair::new(&redis).await;
+    stores.change(ShardChange::FinishRecovery).await;
+    let (epoch, mut clock, mut max_pages) = (stores.epoch(), server.clock().await, [0; 2]);
     let mut traffic = Traffic { random, now: StoreTime(epoch.0), is_filling: true };
     for round in 0..random_rounds(1_000) {
         traffic.is_filling = round % 1_000 < 600;
@@ -108,13 +108,13 @@ async fn long_lists_are_as_in_memory() {
         if traffic.random.random_bool(0.05) {
             let operation = traffic.operation(2);
             let window_id = operation.window_id;
-            let merge = twins.merging(&mut traffic.random, operation);
+            let merge = stores.merging(&mut traffic.random, operation);
             // Merging a later window would cause all other operations to be rejected for a long time.
             operations = vec![Operation { window_id: merge.window_id.min(window_id), ..merge }];
         }
-        twins.apply(&StoreCommand::new(operations)).await;
+        stores.apply(&StoreCommand::new(operations)).await;
         if round % 100 == 99 {
-            twins.compare_pages().await;
+            stores.compare_pages().await;
             let pages = pages(server.server()).await;
             for (max, letter) in max_pages.iter_mut().zip(*b"hl") {
                 *max = pages.iter().filter(|page| page.field[16] == letter).count().max(*max);
@@ -131,19 +131,19 @@ async fn long_lists_are_as_in_memory() {
     let reports = (0..4).map(report).map(|operation| Operation { enforce: false, ..operation });
     let reports = StoreCommand::new(reports.collect());
     for _ in 0..MAX_HOLDS.div_ceil(MAX_ENDED_HOLDS) {
-        twins.apply(&reports).await;
+        stores.apply(&reports).await;
     }
     assert_eq!(pages(server.server()).await, []);
 }
 
 /// Script cost grows with the bytes read and written, so a call must touch only a few short fields.
 #[tokio::test]
-async fn a_call_touches_little_of_full_lists() {
+async fn calls_on_full_lists_touch_few_pages() {
     let server = SkewedRedis::start().await.expect("redis-server");
     let s = StoreFixture::at(&server.url());
     s.until_reachable().await;
-    let (mut twins, _) = StorePair::new(&s).await;
-    let (mut clock, start) = (server.clock().await, StoreTime(twins.epoch().0));
+    let (mut stores, _) = StorePair::new(&s).await;
+    let (mut clock, start) = (server.clock().await, StoreTime(stores.epoch().0));
     let log = LimitKind::Meter(Rule::SlidingLog(WindowBounds { starts: start, length: WINDOW }));
     let hold = |id| HoldTerms { id: HoldId(id), ttl: WINDOW, on_expiry: OnExpiry::Refund };
     let with = |op_kind| Operation {
@@ -155,7 +155,7 @@ async fn a_call_touches_little_of_full_lists() {
     let reserve = |id, cost| with(OpKind::Charge { cost, hold: Some(hold(id)) });
     for id in 1..=MAX_HOLDS as u64 {
         clock.set_at(start.0 + id).await;
-        twins.apply(&StoreCommand::new(vec![reserve(id, 1)])).await;
+        stores.apply(&StoreCommand::new(vec![reserve(id, 1)])).await;
     }
     let longest = server.server().records().await.iter().map(|record| record.value.len()).max();
     // No field is longer than one page: 64 holds of 43 bytes.
@@ -180,7 +180,7 @@ async fn a_call_touches_little_of_full_lists() {
         clock.set_at(start.0 + micros).await;
         let op_kind = operation.op_kind;
         let before = (calls("hget").await, calls("hset").await);
-        let reply = twins.apply(&StoreCommand::new(vec![operation])).await;
+        let reply = stores.apply(&StoreCommand::new(vec![operation])).await;
         assert_eq!(admitted(&CommandOutcome::of(reply)), passes, "{op_kind:?}");
         let reads = calls("hget").await - before.0;
         let writes = calls("hset").await - before.1;

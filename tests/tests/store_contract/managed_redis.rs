@@ -9,7 +9,7 @@ const ROUNDS: u64 = 1_200;
 async fn behind(program: ProxyProgram) {
     let mut s = StoreFixture::proxy(program).await.in_shard(9);
     escrow::contract(&s).await;
-    s = merges::contract_of_pages(s).await;
+    s = merges::paging_contract(s).await;
     for server in &s.proxy.as_ref().expect("a proxy").servers {
         let markers: Vec<String> = server.command(&["KEYS", "*epoch"]).await.expect("answered");
         assert!(markers.len() >= 5, "the buckets are not spread evenly: {markers:?}");
@@ -33,28 +33,28 @@ async fn matches_memory_store_behind(program: ProxyProgram) {
 }
 
 #[tokio::test]
-async fn twemproxy_keeps_the_contract() {
+async fn twemproxy_satisfies_contract() {
     behind(ProxyProgram::Twemproxy).await;
     matches_memory_store_behind(ProxyProgram::Twemproxy).await;
     directory::contract(&StoreFixture::proxy(ProxyProgram::Twemproxy).await).await;
 }
 
 #[tokio::test]
-async fn envoy_keeps_the_contract() {
+async fn envoy_satisfies_contract() {
     behind(ProxyProgram::Envoy).await;
     matches_memory_store_behind(ProxyProgram::Envoy).await;
 }
 
 /// The other contracts cover this server through [`StoreFixture::all`].
 #[tokio::test]
-async fn a_restricted_server_answers_as_memory_does() {
+async fn restricted_server_matches_memory_store() {
     let s = StoreFixture::restricted().await;
     model::matches_memory_store(&s, s.redis.as_ref().expect("a server"), ROUNDS).await;
 }
 
 /// The server rolls back to an earlier state with no `run_id` change or dropped connection to reveal it.
 #[tokio::test]
-async fn lost_calls_begin_a_new_epoch_without_any_check() {
+async fn probe_starts_new_epoch_after_lost_calls() {
     let s = StoreFixture::restricted().await;
     let server = s.redis.as_ref().expect("a server");
     let marker = s.marker();
@@ -78,16 +78,16 @@ async fn without_a_run_id_only_replacing_all_nodes_at_once_starts_an_epoch() {
     let proxy = RedisProxy::start(ProxyProgram::Twemproxy).await;
     for url in [managed.url(), proxy.url()] {
         let mut running = StoreFixture::at(&url);
-        let epoch = running.epoch_of_a_peek().await;
+        let epoch = running.peek_epoch().await;
         for _ in 0..2 {
             let successor = StoreFixture::at(&url);
-            assert_eq!(successor.epoch_of_a_peek().await, epoch, "{url}");
+            assert_eq!(successor.peek_epoch().await, epoch, "{url}");
             running = successor;
         }
 
         running.stop_probes().await;
         // Let a probe that was already sent arrive.
-        running.epoch_of_a_peek().await;
-        assert!(StoreFixture::at(&url).epoch_of_a_peek().await > epoch, "{url}");
+        running.peek_epoch().await;
+        assert!(StoreFixture::at(&url).peek_epoch().await > epoch, "{url}");
     }
 }

@@ -29,7 +29,7 @@ impl StoreFixture {
     }
 
     /// Scans all pages and returns the records and the number of duplicates.
-    pub(super) async fn swept(&self) -> (BTreeMap<Key, Record>, usize) {
+    pub(super) async fn scan_all(&self) -> (BTreeMap<Key, Record>, usize) {
         self.scan(None).await
     }
 
@@ -165,7 +165,7 @@ async fn every_store_merges() {
 }
 
 /// The contract of pages, on an empty store.
-pub(super) async fn contract_of_pages(mut s: StoreFixture) -> StoreFixture {
+pub(super) async fn paging_contract(mut s: StoreFixture) -> StoreFixture {
     let mut expected = BTreeMap::new();
     for bucket in ON_THREE_SERVERS.into_iter().chain([STORE_SHARDS as u16 - 1]) {
         s = s.in_shard(bucket);
@@ -184,7 +184,7 @@ pub(super) async fn contract_of_pages(mut s: StoreFixture) -> StoreFixture {
         expected.insert(global.key, (20, 3));
         s.apply(vec![global, s.charge(502, 5, 3, 20)]).await;
     }
-    let (records, repeated) = s.swept().await;
+    let (records, repeated) = s.scan_all().await;
     let found =
         records.iter().map(|(key, record)| (*key, (record.quota, record.total(WindowId(5)))));
     assert!(found.eq(expected), "{} records", records.len());
@@ -209,7 +209,7 @@ pub(super) async fn contract_of_pages(mut s: StoreFixture) -> StoreFixture {
 async fn pages_have_every_record_of_a_global_limit() {
     for (kind, subject) in StoreFixture::all().await {
         eprintln!("{kind}");
-        contract_of_pages(subject).await;
+        paging_contract(subject).await;
     }
 }
 
@@ -241,7 +241,7 @@ async fn neither_long_records_nor_other_keys_stop_a_scan() {
     commands.cmd("HSET").arg(&hash).arg("a word, 16 bytes").arg(b"\x0e\xa1x");
     commands.cmd("HSET").arg(&hash).arg("no caller").arg(lives_long);
     commands.query_async::<()>(&mut connection).await.expect("written");
-    let (records, _) = s.swept().await;
+    let (records, _) = s.scan_all().await;
     let holds = records[&s.key(1)].holds.as_ref().expect("holds").all();
     assert_eq!((records.len(), holds.len(), holds[0].id), (1, 16, HoldId(1)), "the first to end");
 }
@@ -266,7 +266,7 @@ async fn a_record_lives_as_long_as_its_newest_window_needs() {
 }
 
 #[tokio::test]
-async fn after_an_old_dump_the_sum_is_exact_and_no_refund_frees_new_use() {
+async fn old_dump_keeps_total_exact_and_never_refunds_new_usage() {
     let mut s = StoreFixture::redis().await;
     let hold = HoldTerms { id: HoldId(1), ttl: HOUR, on_expiry: OnExpiry::Refund };
     let with =
@@ -295,7 +295,7 @@ async fn after_an_old_dump_the_sum_is_exact_and_no_refund_frees_new_use() {
 }
 
 #[tokio::test]
-async fn callers_of_other_regions_leave_room_in_a_memory_store() {
+async fn memory_store_reserves_capacity_for_local_callers() {
     let mut s = StoreFixture::memory();
     s.store = Arc::new(Store::Memory(MemoryStore::new(64 * 8, s.clock)));
     let fits = async |operation| match s
@@ -323,7 +323,7 @@ async fn callers_of_other_regions_leave_room_in_a_memory_store() {
 }
 
 #[tokio::test]
-async fn the_sweep_of_another_region_restores_an_evicted_list() {
+async fn remote_anti_entropy_restores_evicted_list() {
     let s = StoreFixture::redis().await;
     let redis = s.redis.as_ref().expect("a server");
     let window = WindowBounds { starts: s.clock.store_time(), length: HOUR };
@@ -339,8 +339,8 @@ async fn the_sweep_of_another_region_restores_an_evicted_list() {
         }
         s.apply(vec![copy.clone()]).await;
         redis.command::<()>(&["DEL", "test:{0}parts"]).await.expect("deleted");
-        assert!(!s.swept().await.0.contains_key(&copy.key));
+        assert!(!s.scan_all().await.0.contains_key(&copy.key));
         s.apply(vec![copy.clone()]).await;
-        assert!(s.swept().await.0.contains_key(&copy.key), "{copy:?}");
+        assert!(s.scan_all().await.0.contains_key(&copy.key), "{copy:?}");
     }
 }

@@ -51,7 +51,7 @@ const CASES: [Case; 3] = [
     ("bucket", |window_id| Rule::Bucket(window_id, bucket(10, 10)), 359, 360),
 ];
 
-async fn of_every_rule(s: &StoreFixture) {
+async fn check_every_rule(s: &StoreFixture) {
     for (n, (name, rule, min, max)) in CASES.into_iter().enumerate() {
         let caller = 40 + n as u64;
         let key = s.charge(caller, 5, 1, 10).key;
@@ -86,7 +86,7 @@ async fn of_every_rule(s: &StoreFixture) {
 
         // Only a sliding window rejects a charge in an earlier window. Buckets and logs don't depend on windows.
         let before = Operation { window_id: WindowId(4), ..with(1) };
-        let relabels = matches!(s.outcome(vec![before]).await, CommandOutcome::Relabel(_));
+        let relabels = matches!(s.outcome(vec![before]).await, CommandOutcome::WrongWindow(_));
         assert_eq!(relabels, name == "sliding window", "{name}");
     }
 }
@@ -117,19 +117,19 @@ async fn mixed_limits(s: &StoreFixture) {
 
 /// The contract of meters.
 pub(super) async fn contract(s: &StoreFixture) {
-    of_every_rule(s).await;
+    check_every_rule(s).await;
     mixed_limits(s).await;
 }
 
 #[tokio::test]
-async fn every_store_counts_by_every_rule() {
+async fn every_store_satisfies_meter_contract() {
     for (_, subject) in StoreFixture::all().await {
         contract(&subject).await;
     }
 }
 
 /// After an empty bucket's refill rate is lowered, a denial must extend its record past the old expiry.
-async fn of_a_slowed_bucket(name: &str, s: &StoreFixture) {
+async fn check_slowed_bucket(name: &str, s: &StoreFixture) {
     let expires = s.clock.store_time() + Micros::from_secs(3);
     let charge = |rule, cost| Operation { expires, ..s.metered(rule, cost) };
     // The fast bucket refills in 3 s and the slow one in ten hours.
@@ -150,7 +150,7 @@ async fn a_slowed_bucket_gives_no_second_burst() {
     for (name, subject) in
         [("memory", StoreFixture::memory()), ("Redis", StoreFixture::redis().await)]
     {
-        of_a_slowed_bucket(name, &subject).await;
+        check_slowed_bucket(name, &subject).await;
     }
 }
 
@@ -301,14 +301,14 @@ impl RandomCommands {
 }
 
 #[tokio::test]
-async fn redis_measures_as_memory_does() {
+async fn redis_meters_match_memory_store() {
     let server = SkewedRedis::start().await.expect("redis-server");
     let redis = StoreFixture::at(&server.url());
     redis.until_reachable().await;
-    let (mut twins, random) = StorePair::new(&redis).await;
+    let (mut stores, random) = StorePair::new(&redis).await;
     // Holds from before the epoch are not refunded automatically.
     let mut traffic =
-        RandomCommands { random, now: StoreTime(twins.epoch().0) - Micros::from_secs(100) };
+        RandomCommands { random, now: StoreTime(stores.epoch().0) - Micros::from_secs(100) };
     let mut clock = server.clock().await;
     let mut admitted = 0;
     let mut denied = 0;
@@ -318,20 +318,20 @@ async fn redis_measures_as_memory_does() {
         traffic.pass();
         clock.set_at(traffic.now.0).await;
         match traffic.random.random_range(0..200) {
-            0 => twins.begin_epoch(server.server()).await,
-            1..5 => twins.compare_pages().await,
+            0 => stores.begin_epoch(server.server()).await,
+            1..5 => stores.compare_pages().await,
             _ => {}
         }
         let operations = traffic.random.random_range(1..=3);
         let mut operations: Vec<_> = (0..operations).map(|_| traffic.operation()).collect();
         if traffic.random.random_bool(0.15) {
             operations =
-                operations.into_iter().map(|o| twins.merging(&mut traffic.random, o)).collect();
+                operations.into_iter().map(|o| stores.merging(&mut traffic.random, o)).collect();
         }
         let idempotency = traffic.idempotency();
         let response = traffic.stored_response();
         let progress = traffic.progress().filter(|_| idempotency.is_some() && response.is_none());
-        match twins.apply(&StoreCommand { idempotency, response, progress, operations }).await {
+        match stores.apply(&StoreCommand { idempotency, response, progress, operations }).await {
             StoreReply::Done { admitted: true, .. } => admitted += 1,
             StoreReply::Done { .. } | StoreReply::WrongWindow { .. } => denied += 1,
             StoreReply::Repeated { .. } => repeated += 1,

@@ -24,8 +24,8 @@ impl<'a> StorePair<'a> {
         let mut table = RecordTable::new(10_000, epoch);
         table.set_shard_state(state);
         let seed = from_environment("RANDOM_SEED", rand::random());
-        let twins = Self { redis, table, epochs: vec![epoch], seed };
-        (twins, Xoshiro256PlusPlus::seed_from_u64(seed))
+        let stores = Self { redis, table, epochs: vec![epoch], seed };
+        (stores, Xoshiro256PlusPlus::seed_from_u64(seed))
     }
 
     pub(super) fn epoch(&self) -> StoreEpoch {
@@ -81,7 +81,7 @@ impl<'a> StorePair<'a> {
 
     /// Compares the records that an anti-entropy scan reads.
     pub(super) async fn compare_pages(&self) {
-        let (found, _) = self.redis.swept().await;
+        let (found, _) = self.redis.scan_all().await;
         let expected = self.table.read_page(PageRequest::default(), StoreTime(0));
         assert_eq!(
             (found.len(), expected.next),
@@ -166,13 +166,13 @@ impl<'a> StorePair<'a> {
     }
 }
 
-fn from_environment(name: &str, usual: u64) -> u64 {
-    std::env::var(name).ok().and_then(|number| number.parse().ok()).unwrap_or(usual)
+fn from_environment(name: &str, default: u64) -> u64 {
+    std::env::var(name).ok().and_then(|number| number.parse().ok()).unwrap_or(default)
 }
 
 /// Returns the number of random commands to run. `RANDOM_OPERATIONS` overrides the default.
-pub(super) fn random_rounds(usual: u64) -> u64 {
-    from_environment("RANDOM_OPERATIONS", usual)
+pub(super) fn random_rounds(default: u64) -> u64 {
+    from_environment("RANDOM_OPERATIONS", default)
 }
 
 /// Random commands over few keys and windows, so that they collide.
@@ -231,30 +231,30 @@ fn random_command(s: &StoreFixture, random: &mut Xoshiro256PlusPlus, base: u64) 
 }
 
 #[tokio::test]
-async fn redis_answers_as_memory_does() {
+async fn redis_matches_memory_store() {
     let s = StoreFixture::redis().await;
     matches_memory_store(&s, s.redis.as_ref().expect("a server"), 5_000).await;
 }
 
 #[tokio::test]
-async fn a_cluster_answers_as_memory_does() {
+async fn redis_cluster_matches_memory_store() {
     let s = StoreFixture::cluster().await.in_shard(10);
     matches_memory_store(&s, s.servers().server(s.index().await.1), 5_000).await;
 }
 
 /// Compares the replies to `rounds` random commands. `server` is the one that holds the records.
 pub(super) async fn matches_memory_store(redis: &StoreFixture, server: &RedisServer, rounds: u64) {
-    let (mut twins, mut random) = StorePair::new(redis).await;
+    let (mut stores, mut random) = StorePair::new(redis).await;
     for round in 0..random_rounds(rounds) {
         let base = 100 + round / 40;
         match round % 1_000 {
-            100 => twins.change(ShardChange::FinishRecovery).await,
-            999 => twins.begin_epoch(server).await,
+            100 => stores.change(ShardChange::FinishRecovery).await,
+            999 => stores.begin_epoch(server).await,
             _ if random.random_bool(0.02) => {
                 let changes = (round / 400).min(4) as u32;
-                twins.change(escrow::store_weights(changes, base + 3)).await;
+                stores.change(escrow::store_weights(changes, base + 3)).await;
             }
-            _ if random.random_bool(0.02) => twins.compare_pages().await,
+            _ if random.random_bool(0.02) => stores.compare_pages().await,
             _ => {}
         }
         let mut operations = random_command(redis, &mut random, base);
@@ -262,7 +262,7 @@ pub(super) async fn matches_memory_store(redis: &StoreFixture, server: &RedisSer
             as_fast_path_charges(&mut operations, &mut random);
         }
         if random.random_bool(0.2) {
-            operations = operations.into_iter().map(|o| twins.merging(&mut random, o)).collect();
+            operations = operations.into_iter().map(|o| stores.merging(&mut random, o)).collect();
         }
         let idempotency = random.random_bool(0.05).then(|| Idempotency {
             id: RequestId([1, random.random_range(0..9)]),
@@ -271,7 +271,7 @@ pub(super) async fn matches_memory_store(redis: &StoreFixture, server: &RedisSer
             ttl: Micros::from_secs(3_600),
             denials: true,
         });
-        twins.apply(&StoreCommand { idempotency, ..StoreCommand::new(operations) }).await;
+        stores.apply(&StoreCommand { idempotency, ..StoreCommand::new(operations) }).await;
     }
 }
 

@@ -12,7 +12,7 @@ fn charge_for(s: &StoreFixture, caller: u64, seconds: u64) -> Vec<Operation> {
 }
 
 #[tokio::test]
-async fn writes_delete_expired_records_although_one_record_lives_long() {
+async fn writes_purge_expired_records_from_long_lived_hash() {
     let server = SkewedRedis::start().await.expect("redis-server");
     let s = StoreFixture::at(&server.url());
     let redis = server.server();
@@ -41,7 +41,7 @@ async fn writes_delete_expired_records_although_one_record_lives_long() {
 
     // Without writes, the anti-entropy scan purges them.
     server.set_ahead(1_000).await;
-    s.swept().await;
+    s.scan_all().await;
     assert_eq!(redis.records().await.len(), 1);
 }
 
@@ -52,13 +52,13 @@ async fn an_export_deletes_expired_names() {
     let redis = server.server();
     s.until_reachable().await;
     let (directory, Key { caller, limit }) = (s.store.directory(), s.key(0));
-    let note = |(caller, seconds)| Annotation {
+    let annotation = |(caller, seconds)| Annotation {
         key: s.key(caller),
         ttl: Micros::from_secs(seconds),
         bytes: [b'n'].into(),
         replaces: Vec::new(),
     };
-    directory.write_annotations(&[(0, 3_000), (3, 60)].map(note)).await.expect("written");
+    directory.write_annotations(&[(0, 3_000), (3, 60)].map(annotation)).await.expect("written");
     let fields = async || redis.command::<u64>(&["HLEN", "test:{0}000000000000"]).await;
     assert_eq!(fields().await.expect("a hash"), 3, "two notes and the header");
     server.set_ahead(100).await;
@@ -68,7 +68,7 @@ async fn an_export_deletes_expired_names() {
 }
 
 #[tokio::test]
-async fn a_sweep_removes_hashes_that_are_gone_from_their_list() {
+async fn scan_unlists_deleted_hashes() {
     let s = StoreFixture::redis().await;
     let redis = s.redis.as_ref().expect("a server");
     let listed = async || redis.command::<u64>(&["ZCARD", "test:{0}parts"]).await.expect("a list");
@@ -76,16 +76,16 @@ async fn a_sweep_removes_hashes_that_are_gone_from_their_list() {
     assert_eq!(listed().await, 2);
     let hash = redis.records().await.remove(0).hash;
     redis.command::<()>(&["DEL", &hash]).await.expect("deleted");
-    s.swept().await;
+    s.scan_all().await;
     assert_eq!(listed().await, 1);
 }
 
 #[tokio::test]
-async fn a_new_caller_is_swept_after_the_list_was_evicted() {
+async fn scan_finds_new_caller_after_list_eviction() {
     let s = StoreFixture::redis().await;
     let redis = s.redis.as_ref().expect("a server");
     s.apply(charge_for(&s, 1, 86_400)).await;
     redis.command::<()>(&["DEL", "test:{0}parts"]).await.expect("deleted");
     s.apply(charge_for(&s, 2, 3_600)).await;
-    assert_eq!(s.swept().await.0.len(), 2);
+    assert_eq!(s.scan_all().await.0.len(), 2);
 }

@@ -5,7 +5,7 @@ import { text } from "node:stream/consumers";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Client } from "tidegate";
 
-/** A deadline for tests whose subject is not the deadline. */
+/** A generous timeout for tests that are not about timeouts. */
 export const timeoutMs = 30_000;
 /** The system never assigns port 1, so no other test can begin to listen there. */
 export const DEAD = "http://127.0.0.1:1";
@@ -41,20 +41,20 @@ export async function get(url, path = "/", headers = {}) {
 
 export const ADMITTED = { allowed: true, limits: [] };
 
-/** Answers a request of `fakeNode`, and admits all its checks. */
+/** A `fakeNode` handler that allows every check. */
 export function admit(response) {
   const { url, bodies } = response.req;
   const body = JSON.stringify(ADMITTED);
   return response.end(url === "/v1/check/lines" ? `200\t${body}\n`.repeat(bodies.length) : body);
 }
 
-/** Starts a server that plays a node. It records its connections, its requests, and the checks in them. */
-export async function fakeNode(t, answer = admit) {
+/** Starts a fake node that records connections, requests and checks. */
+export async function fakeNode(t, respond = admit) {
   const node = {
     checks: [],
     requests: [],
     sockets: [],
-    answer,
+    respond,
     probes: 0,
     health: (response) => response.writeHead(404).end(),
   };
@@ -66,19 +66,19 @@ export async function fakeNode(t, answer = admit) {
     request.bodies = (await text(request)).split("\n").map((line) => JSON.parse(line));
     node.requests.push(request);
     node.checks.push(...request.bodies);
-    node.answer(response);
+    node.respond(response);
   });
   server.on("connection", (socket) => node.sockets.push(socket));
   node.url = await listen(t, server);
   return node;
 }
 
-/** Starts a TCP proxy that delays the start of each connection, or each piece of an answer. */
-export function proxy(t, url, { connectMs = 0, answerMs = 0 }) {
+/** Starts a TCP proxy that delays new connections or response chunks. */
+export function proxy(t, url, { connectMs = 0, responseMs = 0 }) {
   const server = net.createServer({ noDelay: true }, (near) => {
     const far = net.connect(Number(new URL(url).port), "127.0.0.1");
     setTimeout(() => near.pipe(far), connectMs);
-    far.on("data", (data) => setTimeout(() => near.write(data), answerMs));
+    far.on("data", (data) => setTimeout(() => near.write(data), responseMs));
     far.on("error", () => near.destroy());
     near.on("error", () => {}).on("close", () => far.destroy());
   });

@@ -1,4 +1,4 @@
-"""The client of the Tidegate rate limiter."""
+"""Python client for the Tidegate rate limiter."""
 
 from ._client import Client
 from ._decision import Decision

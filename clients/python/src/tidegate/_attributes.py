@@ -11,7 +11,7 @@ Key = Value | Mapping[str, Value]
 
 def request_attributes(route: str, method: str, ip: str | None, key: Key) -> dict[str, str]:
     """Combines a request's own attributes with the result of the option `key`."""
-    # Policies have routes as they are in a URL, so that they match in gateways and all clients.
+    # Policies use percent-encoded routes, so that gateways and all clients match alike.
     route = quote(route, safe="/!$&'()*+,;=:@", errors="replace")
     route = re.sub("//+", "/", route).rstrip("/") or "/"
     attributes = {"route": route, "method": method.upper()}

@@ -1,4 +1,4 @@
-"""The pauses between the checks of `acquire`."""
+"""Retry delays for `acquire`."""
 
 import random
 

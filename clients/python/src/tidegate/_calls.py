@@ -7,14 +7,14 @@ from typing import Any, TypedDict
 from urllib.parse import urlencode
 
 from ._connection import Request, Response
-from ._decision import MISTAKES, Decision, decision_of, headers_of, mistake_in
+from ._decision import INVALID_STATUSES, Decision, decision_of, headers_of, validation_error
 from ._errors import InvalidCheckError
 from ._steps import T
 
 Attributes = Mapping[str, str]
 Limits = Sequence[Mapping[str, Any]] | None
 Call = tuple[Request, Callable[[Response], T]]
-"""A request and its reader, which raises `ValueError` if the response is not a node's answer."""
+"""A request and its response parser, which raises `ValueError` on unexpected input."""
 
 
 class Fields(TypedDict, total=False):
@@ -55,12 +55,12 @@ def reserve(
 
 def report(attributes: Attributes, cost: int, **fields: Any) -> Call[Decision]:
     def read(response: Response) -> Decision:
-        match answer := _answer(response):
+        match payload := _parse_body(response):
             case {"allowed": True, "limits": list()}:
-                return Decision("admitted", 200, headers_of(response), body=answer)
+                return Decision("admitted", 200, headers_of(response), body=payload)
             case {"allowed": False, "limits": list()}:
-                return Decision("denied", 429, headers_of(response), body=answer)
-        raise ValueError("the answer has no decision")
+                return Decision("denied", 429, headers_of(response), body=payload)
+        raise ValueError("the response has no decision")
 
     return _charge("/v1/report", {"attributes": attributes, "cost": cost}, **fields), read
 
@@ -69,10 +69,10 @@ def batch(checks: Iterable[Mapping[str, Any]]) -> Call[list[Decision]]:
     checks = list(checks)
 
     def read(response: Response) -> list[Decision]:
-        match _answer(response):
+        match _parse_body(response):
             case {"results": list(results)} if len(results) == len(checks):
                 return [decision_of(result, {}, response.node) for result in results]
-        raise ValueError("the answer lacks a result for each check")
+        raise ValueError("the response lacks a result for each check")
 
     return post("/v1/check/batch", {"checks": checks}), read
 
@@ -82,20 +82,20 @@ def usage(attributes: Attributes) -> Call[list[Mapping[str, Any]]]:
         try:
             return [
                 {**limit, "policy": policy["policy"]}
-                for policy in _answer(response)["policies"]
+                for policy in _parse_body(response)["policies"]
                 for limit in policy["limits"]
             ]
         except (KeyError, TypeError):
-            raise ValueError("the answer has no usage") from None
+            raise ValueError("the response has no usage") from None
 
     return Request("GET", f"/v1/usage?{urlencode(attributes, errors='replace')}"), read
 
 
 def reset(attributes: Attributes, limit: str, policy: str | None, limits: Limits) -> Call[None]:
     def read(response: Response) -> None:
-        # A 404 means that no limit fits.
-        if not isinstance(_answer(response, (*MISTAKES, 404)), dict):
-            raise ValueError("the answer is not JSON")
+        # A 404 means that no limit matches.
+        if not isinstance(_parse_body(response, (*INVALID_STATUSES, 404)), dict):
+            raise ValueError("the response is not JSON")
 
     body = {"attributes": attributes, "limit": limit}
     return post("/v1/reset", body, policy=policy, limits=limits), read
@@ -112,9 +112,9 @@ def _charge(
     return post(path, body, idempotency_key, costs=costs, limits=limits)
 
 
-def _answer(response: Response, mistakes: Sequence[int] = MISTAKES) -> Any:
+def _parse_body(response: Response, invalid_statuses: Sequence[int] = INVALID_STATUSES) -> Any:
     if response.status == 200:
         return response.json()
-    if mistake := mistake_in(response, mistakes):
-        raise InvalidCheckError(mistake)
-    raise ValueError(f"the answer has the status {response.status}")
+    if detail := validation_error(response, invalid_statuses):
+        raise InvalidCheckError(detail)
+    raise ValueError(f"unexpected response with status {response.status}")

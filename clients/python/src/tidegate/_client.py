@@ -46,7 +46,7 @@ class Client:
     `timeout` is the wait for a response once the request is written, and `connect_timeout` covers
     DNS, TCP and TLS. Both are in seconds, and exclude queueing and other delays in this process.
     `max_connections` bounds the checks in flight to each node, per event loop.
-    Each call blocks. Its twin with the prefix `a` is for asyncio.
+    Methods block. Each has an asyncio variant prefixed with `a`.
     """
 
     def __init__(
@@ -87,7 +87,7 @@ class Client:
         on_failure: OnFailure | None = None,
         **fields: Unpack[Fields],
     ) -> Decision:
-        """Checks a request, and charges it if it is admitted. A failing node raises nothing.
+        """Checks a request, and charges it if it is admitted. Node failures do not raise.
 
         `on_failure` replaces the client's option for this check.
         """
@@ -218,7 +218,7 @@ class Client:
         return await run_async(self._region.call(*_calls.usage(attributes)))
 
     def report(self, attributes: Attributes, cost: int = 1, **fields: Unpack[Fields]) -> Decision:
-        """Counts use that has happened, also beyond the limit. `allowed` means room for more."""
+        """Records usage, even beyond the limit. `allowed` indicates whether quota remains."""
         return run(self._region.call(*_calls.report(attributes, cost, **fields)))
 
     async def areport(

@@ -12,9 +12,9 @@ from ._address import Address
 from ._deadline import Deadline
 from ._steps import Steps, monotonic
 
-# A node closes an idle connection after 75 s. A check must not cross that on its way.
+# Stay below the node's 75 s idle timeout, so that a check never races with the close.
 MAX_IDLE_SECONDS = 60.0
-# The answer to a full batch has several MiB.
+# A full batch response can be several MiB.
 MAX_RESPONSE_BYTES = 16 << 20
 
 
@@ -30,7 +30,7 @@ class Request(NamedTuple):
 
     def encode(self, address: Address) -> bytes:
         key = f"idempotency-key: {self.idempotency_key}\r\n" if self.idempotency_key else ""
-        # A node answers faster if the head and the body arrive in one piece.
+        # The node responds faster if the headers and body arrive in a single write.
         return (
             f"{self.method} {address.prefix}{self.path} HTTP/1.1\r\n"
             f"{address.headers}{key}content-length: {len(self.body)}\r\n\r\n"
@@ -106,13 +106,13 @@ class Connection:
             data = yield from deadline.perform(self._socket, partial(self._socket.recv, 65536))
             size += len(data)
             if not data:
-                raise ConnectionError("the connection was closed before the end of the answer")
+                raise ConnectionError("the connection was closed before the end of the response")
             if size > MAX_RESPONSE_BYTES:
-                raise ConnectionError("the answer is too long")
+                raise ConnectionError("the response is too long")
             try:
                 parser.feed_data(data)
             except (httptools.HttpParserError, httptools.HttpParserUpgrade) as error:
-                raise ConnectionError(f"the answer is not HTTP/1.1: {error}") from error
+                raise ConnectionError(f"the response is not HTTP/1.1: {error}") from error
         response.status = parser.get_status_code()
         closes = "close" in response.headers.get("connection", "").lower()
         self.reusable = response.status >= 200 and parser.get_http_version() == "1.1" and not closes

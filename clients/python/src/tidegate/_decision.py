@@ -1,4 +1,4 @@
-"""What a node's answer means for the service's customer."""
+"""Translates a node's decision into a response for the customer."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -19,7 +19,7 @@ HEADERS = (
     "retry-after",
 )
 STORE_REASONS = ("store_unavailable", "store_recovering", "overload")
-MISTAKES = (400, 401, 403, 409, 413, 422)
+INVALID_STATUSES = (400, 401, 403, 409, 413, 422)
 PROBLEM_TYPE = "application/problem+json"
 
 
@@ -29,13 +29,13 @@ class Decision:
 
     outcome: Literal["admitted", "denied", "unavailable", "invalid"]
     status: int
-    """The HTTP status for the customer. It is 200 if the request may go on."""
+    """The HTTP status to respond with, or 200 if the request may proceed."""
     headers: Mapping[str, str] = field(default_factory=dict)
-    """The headers for the customer, with names in lower case."""
+    """The headers to add to your response, with lowercase names."""
     delay: float = 0.0
     """The seconds that a shaper makes the request wait."""
     body: Mapping[str, Any] = field(default_factory=dict)
-    """The node's JSON answer, if it has decided the check."""
+    """The node's JSON response, if it made a decision."""
     error: str | None = None
     """Why the check is unavailable or invalid. It is not meant for the customer."""
     _may_fail_open: bool = field(default=False, repr=False, compare=False)
@@ -54,23 +54,23 @@ class Decision:
 
     @property
     def allowed(self) -> bool:
-        """Whether the request may go on, since it is admitted or the client fails open."""
+        """Whether the request may proceed, because it was admitted or failed open."""
         return self.status == 200
 
     @property
     def problem(self) -> dict[str, Any]:
-        """The customer's body of the type `application/problem+json`, if it is not allowed."""
+        """The `application/problem+json` response body, if the request is not allowed."""
         return problem_of(self.status, self.body, self.retry_after)
 
     @property
     def message(self) -> str:
-        """The text for the customer, which says what limit is used up, and when it frees."""
+        """A customer-facing message that says which limit was exceeded and when to retry."""
         problem = self.problem
         return str(problem.get("detail", problem["title"]))
 
     @property
     def retry_after(self) -> int | None:
-        """The seconds in the header `Retry-After`, or `None` if there is no such header."""
+        """The `Retry-After` value in seconds, or `None` if absent."""
         seconds = self.headers.get("retry-after", "")
         return int(seconds) if seconds.isdecimal() else None
 
@@ -80,30 +80,30 @@ class Decision:
 
 
 def read_decision(response: Response) -> Decision:
-    """Reads the answer to a check. Raises `ValueError` for any other response."""
-    answer = response.json()
-    match response.status, answer:
+    """Parses a check response. Raises `ValueError` for anything else."""
+    payload = response.json()
+    match response.status, payload:
         case (200, {"allowed": True}) | (429, {"allowed": False}):
-            return decision_of(answer, headers_of(response), response.node)
-    if mistake := mistake_in(response):
-        return Decision("invalid", 500, error=mistake)
-    raise ValueError(f"the answer has the status {response.status}, and no decision")
+            return decision_of(payload, headers_of(response), response.node)
+    if detail := validation_error(response):
+        return Decision("invalid", 500, error=detail)
+    raise ValueError(f"unexpected response with status {response.status}")
 
 
-def decision_of(answer: Any, headers: Mapping[str, str], node: int) -> Decision:
-    """Reads the JSON of a check's answer. Raises `ValueError` for any other value."""
-    match answer:
+def decision_of(payload: Any, headers: Mapping[str, str], node: int) -> Decision:
+    """Parses the JSON body of a check response. Raises `ValueError` for anything else."""
+    match payload:
         case {"allowed": True, "limits": list(), "delay_ms": int(delay) | float(delay)}:
-            return Decision("admitted", 200, headers, max(0, delay) / 1000, answer, _node=node)
+            return Decision("admitted", 200, headers, max(0, delay) / 1000, payload, _node=node)
         case {"allowed": True, "limits": list()}:
-            return Decision("admitted", 200, headers, body=answer, _node=node)
+            return Decision("admitted", 200, headers, body=payload, _node=node)
         case {"allowed": False, "limits": list(), "reason": reason} if reason in STORE_REASONS:
             headers = {"retry-after": headers.get("retry-after", "1")}
-            error = f"the node refused because of its store: {reason}"
-            return Decision("unavailable", 503, headers, body=answer, error=error)
+            error = f"the node reported a store failure: {reason}"
+            return Decision("unavailable", 503, headers, body=payload, error=error)
         case {"allowed": False, "limits": list()}:
-            return Decision("denied", 429, headers, body=answer)
-    raise ValueError("the answer has no decision")
+            return Decision("denied", 429, headers, body=payload)
+    raise ValueError("the response has no decision")
 
 
 def headers_of(response: Response) -> dict[str, str]:
@@ -111,8 +111,8 @@ def headers_of(response: Response) -> dict[str, str]:
     return {name: response.headers[name] for name in HEADERS if name in response.headers}
 
 
-def mistake_in(response: Response, statuses: Sequence[int] = MISTAKES) -> str | None:
-    """Returns the mistake that a node has found. The rejection by a proxy is none."""
+def validation_error(response: Response, statuses: Sequence[int] = INVALID_STATUSES) -> str | None:
+    """Returns the node's validation error, if any. Rejections by a proxy are ignored."""
     if response.status in statuses and PROBLEM_TYPE in response.headers.get("content-type", ""):
         match problem := response.json():
             case {"status": response.status, "errors": [{"field": name, "message": message}]}:

@@ -8,7 +8,7 @@ class TidegateError(Exception):
 
 
 class NotAllowedError(TidegateError):
-    """`acquire` or `reserve` may not go on. `decision` says why, and has the customer's answer."""
+    """Raised when a request is not allowed. `decision` has the reason and the response to send."""
 
     def __init__(self, decision: Decision) -> None:
         super().__init__(decision)
@@ -19,7 +19,7 @@ class NotAllowedError(TidegateError):
 
 
 class UnavailableError(TidegateError):
-    """No node has answered within the deadline, or a node has refused because of its store."""
+    """No node responded in time, or the request was denied because of a store failure."""
 
 
 class NotSentError(UnavailableError):
@@ -31,7 +31,7 @@ class OverloadedError(UnavailableError):
 
 
 class InvalidCheckError(TidegateError):
-    """The node has found a mistake in the request."""
+    """The node rejected the request as invalid."""
 
 
 class PolicyError(TidegateError):

@@ -66,7 +66,7 @@ class Node:
         timeout: float,
         even_if_frozen: bool,
     ) -> Steps[T]:
-        """Returns what `read` makes of the response, or raises `UnavailableError`."""
+        """Returns the response as parsed by `read`, or raises `UnavailableError`."""
         pool = self._check_pool if request.path in CHECK_PATHS else self._other_pool
         loop = current_loop()
         if not even_if_frozen:

@@ -16,44 +16,44 @@ SENTENCES = {
 }
 
 
-def problem_of(status: int, answer: Mapping[str, Any], retry_after: int | None) -> dict[str, Any]:
+def problem_of(status: int, payload: Mapping[str, Any], retry_after: int | None) -> dict[str, Any]:
     problem = {"type": "about:blank", "title": HTTPStatus(status).phrase, "status": status}
     if status == 503:
         problem["detail"] = "The rate limiter failed, please try again later."
     if status == 429:
-        names = [answer["limit"]] if answer.get("limit") else []
+        names = [payload["limit"]] if payload.get("limit") else []
         limit = f'limit "{names[0]}"' if names else "limit"
-        left = answer.get("remaining")
-        usual = f"The {{}} has only {left} left." if left else "The {} is used up."
-        detail = SENTENCES.get(answer.get("reason", ""), usual).format(limit)
+        left = payload.get("remaining")
+        fallback = f"The {{}} has only {left} left." if left else "The {} is used up."
+        detail = SENTENCES.get(payload.get("reason", ""), fallback).format(limit)
         problem |= {"type": QUOTA_EXCEEDED, "detail": detail, "violated-policies": names}
         if retry_after is not None:
             problem |= {
-                "detail": f"{detail} {_advice(answer, retry_after)}",
+                "detail": f"{detail} {_advice(payload, retry_after)}",
                 "retry_after": retry_after,
             }
     return problem
 
 
-def _advice(answer: Mapping[str, Any], retry_after: int) -> str:
-    """When to come back. Refunds of reservations may make room before a fixed window ends."""
+def _advice(payload: Mapping[str, Any], retry_after: int) -> str:
+    """Says when to retry. Refunded reservations may free quota before a fixed window ends."""
     fixed = [
         (one["policy"], one["name"])
-        for one in answer["limits"]
+        for one in payload["limits"]
         if one["algorithm"] == "fixed-window"
     ]
-    end_ms, retry_ms = answer.get("reset_after_ms") or 0, answer.get("retry_after_ms") or 0
+    end_ms, retry_ms = payload.get("reset_after_ms") or 0, payload.get("retry_after_ms") or 0
     if (
-        answer["reason"] == "limit"
-        and (answer["policy"], answer["limit"]) in fixed
+        payload["reason"] == "limit"
+        and (payload["policy"], payload["limit"]) in fixed
         and end_ms > retry_ms + 1000
     ):
-        end = _in_words(math.ceil(end_ms / 1000))
+        end = _format_duration(math.ceil(end_ms / 1000))
         return f"It resets in {end}, but quota may free up sooner as in-flight requests finish."
-    return f"Try again in {_in_words(retry_after)}."
+    return f"Try again in {_format_duration(retry_after)}."
 
 
-def _in_words(seconds: int) -> str:
+def _format_duration(seconds: int) -> str:
     for unit, length, max_count in (("second", 1, 120), ("minute", 60, 120), ("hour", 3600, 48)):
         if seconds < max_count * length:
             return "1 second" if seconds == 1 else f"{math.ceil(seconds / length)} {unit}s"

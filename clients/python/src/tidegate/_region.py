@@ -1,4 +1,4 @@
-"""The choice of a node for each request."""
+"""Node selection and failover."""
 
 import itertools
 import os
@@ -27,7 +27,7 @@ MIN_TIMEOUT_SECONDS = {
 
 
 class Region:
-    """The nodes of one region, which take turns. Only a request that was not sent moves on."""
+    """Balances requests round-robin across a region's nodes. Only unsent requests fail over."""
 
     def __init__(
         self,
@@ -55,7 +55,7 @@ class Region:
         except InvalidCheckError as error:
             return Decision("invalid", 500, error=str(error))
         except UnavailableError as error:
-            return unanswered(error)
+            return unavailable_decision(error)
 
     def call(
         self,
@@ -94,7 +94,7 @@ class Region:
         return nodes[first:] + nodes[:first]
 
 
-def unanswered(error: Exception) -> Decision:
+def unavailable_decision(error: Exception) -> Decision:
     """Returns the decision for a check that no node decided, before `on_failure` is applied."""
     node_failed = not isinstance(error, OverloadedError)
     headers = {"retry-after": "1"}

@@ -22,7 +22,7 @@ IN_FLIGHT_WAIT_SECONDS = 2.0
 
 
 class _Ledger:
-    """The use under one reservation, and the requests that settle it."""
+    """Tracks a reservation's usage and builds its settlement requests."""
 
     def __init__(
         self, region: Region, decision: Decision, estimates: Mapping[str, int], ttl: float
@@ -33,7 +33,7 @@ class _Ledger:
         self._lock = Lock()
         self._token: str | None = decision.body.get("reservation")
         self._open = self._token is not None
-        self._room = True
+        self._has_quota = True
 
         self._estimates = dict(estimates)
         self._cost: int | None = None
@@ -59,7 +59,7 @@ class _Ledger:
     def _use(self, cost: int | None, costs: Mapping[str, int] | None) -> Steps[bool]:
         costs = costs or {}
         for amount in (*costs.values(), 0 if cost is None else cost):
-            # It would spoil all later settlements.
+            # An invalid amount would make every later settlement fail.
             if type(amount) is not int or not 0 <= amount <= MAX_AMOUNT:
                 raise ValueError(f"an amount must be an int from 0 to 2^53 - 1, not {amount!r}")
         if unknown := costs.keys() - self._estimates.keys():
@@ -71,7 +71,7 @@ class _Ledger:
                 self._costs[unit] = min(self._costs.get(unit, 0) + amount, MAX_AMOUNT)
         if monotonic() >= self._due:
             yield from self._settle_partially()
-        return self._room
+        return self._has_quota
 
     def _renew(self) -> None:
         if monotonic() < self._renew_until:
@@ -109,14 +109,14 @@ class _Ledger:
         if reason := rejection_of(response):
             self._region.settlement_log.warn(f"a reservation was not renewed: {reason}")
             if reason == EXPIRED:
-                self._room = False
+                self._has_quota = False
                 renewer.discard(self)
             return
-        match answer := response.json():
+        match payload := response.json():
             case {"allowed": bool(allowed)}:
                 with self._lock:
-                    self._room = self._open and (allowed or bool(answer.get("degraded")))
-                    self._token = answer.get("reservation") or self._token
+                    self._has_quota = self._open and (allowed or bool(payload.get("degraded")))
+                    self._token = payload.get("reservation") or self._token
 
     def _partial_settlement(self) -> Request:
         # Settled usage never shrinks, so anything uncounted is sent as 0. The node would take an
@@ -137,7 +137,7 @@ class _Ledger:
             if not self._open:
                 return False
             self._open = False
-            self._room = False
+            self._has_quota = False
         renewer.discard(self)
         return True
 
@@ -153,10 +153,10 @@ class _Ledger:
 
 
 class Reservation(_Ledger):
-    """A charged estimate. It settles when its `with` block ends, also after an exception."""
+    """A charged estimate that is settled when its `with` block exits, even on an exception."""
 
     def use(self, *, cost: int | None = None, costs: Mapping[str, int] | None = None) -> bool:
-        """Adds to the use, which it settles once a second. Returns whether there is room."""
+        """Records usage, which is sent once a second. Returns whether more may be consumed."""
         return run(self._use(cost, costs))
 
     def settle(self) -> None:
@@ -164,7 +164,7 @@ class Reservation(_Ledger):
         self._end(refund=False)
 
     def cancel(self) -> None:
-        """Refunds all that was not settled."""
+        """Refunds everything not yet settled."""
         self._end(refund=True)
 
     def _end(self, refund: bool) -> None:
@@ -182,7 +182,7 @@ class AsyncReservation(_Ledger):
     """A charged estimate. It settles when its `async with` block ends or is cancelled."""
 
     async def use(self, *, cost: int | None = None, costs: Mapping[str, int] | None = None) -> bool:
-        """Adds to the use, which it settles once a second. Returns whether there is room."""
+        """Records usage, which is sent once a second. Returns whether more may be consumed."""
         return await run_async(self._use(cost, costs))
 
     async def settle(self) -> None:
@@ -190,7 +190,7 @@ class AsyncReservation(_Ledger):
         await self._end(refund=False)
 
     async def cancel(self) -> None:
-        """Refunds all that was not settled."""
+        """Refunds everything not yet settled."""
         await self._end(refund=True)
 
     async def _end(self, refund: bool) -> None:

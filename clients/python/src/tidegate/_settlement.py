@@ -6,7 +6,7 @@ from collections.abc import Callable
 from ._background import BackgroundQueue
 from ._calls import post
 from ._connection import Request, Response
-from ._decision import mistake_in
+from ._decision import validation_error
 from ._errors import UnavailableError
 from ._region import Region
 from ._steps import Steps, run, run_async, sleep, spawn
@@ -29,7 +29,7 @@ def rejection_of(response: Response) -> str | None:
         return None
     if response.status == 404:
         return EXPIRED
-    return mistake_in(response) or f"the node responded with status {response.status}"
+    return validation_error(response) or f"the node responded with status {response.status}"
 
 
 def deliver(region: Region, request: Request, granting_node: int) -> Steps[str | None]:

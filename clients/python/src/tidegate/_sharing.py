@@ -1,4 +1,4 @@
-"""Request coalescing: the checks of one turn of an event loop share a request."""
+"""Coalesces checks made in the same event loop iteration into one request."""
 
 import asyncio
 from collections.abc import Iterator
@@ -6,9 +6,9 @@ from functools import partial
 from typing import NamedTuple
 
 from ._connection import Request, Response
-from ._decision import PROBLEM_TYPE, Decision, mistake_in, read_decision
+from ._decision import PROBLEM_TYPE, Decision, read_decision, validation_error
 from ._errors import UnavailableError
-from ._region import MAX_CHECK_BYTES, Region, unanswered
+from ._region import MAX_CHECK_BYTES, Region, unavailable_decision
 from ._settlement import Slot
 from ._steps import run_async, spawn
 
@@ -85,7 +85,7 @@ class SharedRequests:
         try:
             return await run_async(self._region.call(request, partial(_read_lines, len(checks))))
         except UnavailableError as error:
-            return [unanswered(error) for _ in checks]
+            return [unavailable_decision(error) for _ in checks]
 
 
 def _split(lines: list[Line], max_lines: int) -> Iterator[list[Line]]:
@@ -104,11 +104,11 @@ def _split(lines: list[Line], max_lines: int) -> Iterator[list[Line]]:
 
 def _read_lines(count: int, response: Response) -> list[Decision | None]:
     """Reads a decision for each check, or `None` for a check that must be sent again."""
-    if mistake_in(response):
+    if validation_error(response):
         return [read_decision(response) for _ in range(count)]
     lines = response.body.removesuffix(b"\n").split(b"\n")
     if response.status != 200 or len(lines) != count:
-        raise ValueError(f"the answer has the status {response.status}, and not {count} lines")
+        raise ValueError(f"expected a 200 with {count} lines, got status {response.status}")
     return [_read_line(line, response.node) for line in lines]
 
 
@@ -125,4 +125,4 @@ def _read_line(line: bytes, node: int) -> Decision | None:
     try:
         return read_decision(response)
     except ValueError as error:  # The other lines are decided and charged.
-        return unanswered(error)
+        return unavailable_decision(error)

@@ -24,7 +24,7 @@ _Handler = Callable[[HTTPConnection, Decision], Response | Awaitable[Response]]
 
 
 async def denial_handler(request: HTTPConnection, error: Exception) -> Response:
-    """The exception handler for `NotAllowedError`. It answers with the problem and its headers."""
+    """Renders `NotAllowedError` as a problem details response with rate limit headers."""
     if not isinstance(error, NotAllowedError):
         raise error
     return _problem_response(request, error.decision)

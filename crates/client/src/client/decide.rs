@@ -119,7 +119,7 @@ impl Client {
         let decide = pin!(async { self.0.shared.decide(Call::check(charge)?).await });
         let admission = observed(decide, sent, on_failure).await;
         if let Some((leases, caller)) = &caller {
-            leases.handle_answer(caller, sent, admission.response());
+            leases.handle_response(caller, sent, admission.response());
         }
         admission
     }

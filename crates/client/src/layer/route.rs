@@ -41,7 +41,7 @@ fn is_plain(byte: u8) -> bool {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn each_path_has_one_spelling() {
+    fn normalizes_paths() {
         for (path, route) in [
             ("/a/b/", Some("/a/b")),
             ("/", Some("/")),

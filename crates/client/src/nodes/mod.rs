@@ -75,18 +75,18 @@ struct Rotation {
     nodes: Arc<[Arc<Node>]>,
     turn: usize,
     /// The time of the next DNS lookup. `None` during a lookup, or if no URL has a hostname.
-    look_up_at: Option<Instant>,
+    next_lookup: Option<Instant>,
 }
 
 impl Nodes {
     /// `urls` must not be empty.
     pub(crate) fn new(urls: Vec<Arc<NodeUrl>>, settings: NodeSettings) -> Arc<Self> {
         let nodes = urls.iter().map(|url| Node::new(url, None, &settings)).collect();
-        let look_up_at = urls.iter().any(|url| url.has_name()).then(Instant::now);
+        let next_lookup = urls.iter().any(|url| url.has_name()).then(Instant::now);
         Arc::new(Self {
             urls,
             settings,
-            rotation: Mutex::new(Rotation { nodes, turn: 0, look_up_at }),
+            rotation: Mutex::new(Rotation { nodes, turn: 0, next_lookup }),
             work: OpenWork::new(),
         })
     }
@@ -110,7 +110,8 @@ impl Nodes {
         self: &Arc<Self>,
         call: &Call,
     ) -> Result<(T, Arc<Node>), Error> {
-        self.send_with_failover(call, Lane::Decision, self.in_turn(Instant::now()).collect()).await
+        self.send_with_failover(call, Lane::Decision, self.round_robin(Instant::now()).collect())
+            .await
     }
 
     /// Sends any other call. Available nodes come first, and among them those that `prefers` selects.
@@ -119,7 +120,7 @@ impl Nodes {
         call: &Call,
         prefers: impl Fn(&Arc<Node>) -> bool,
     ) -> Result<(T, Arc<Node>), Error> {
-        let mut nodes: Vec<_> = self.in_turn(Instant::now()).collect();
+        let mut nodes: Vec<_> = self.round_robin(Instant::now()).collect();
         nodes.sort_by_key(|node| !prefers(node));
         self.send_with_failover(call, Lane::Other, nodes).await
     }
@@ -227,9 +228,9 @@ impl Nodes {
     }
 
     /// Returns all nodes in round-robin order.
-    fn in_turn(self: &Arc<Self>, now: Instant) -> impl Iterator<Item = Arc<Node>> + use<> {
+    fn round_robin(self: &Arc<Self>, now: Instant) -> impl Iterator<Item = Arc<Node>> + use<> {
         let mut rotation = lock(&self.rotation);
-        if rotation.look_up_at.take_if(|at| *at <= now).is_some() {
+        if rotation.next_lookup.take_if(|at| *at <= now).is_some() {
             tokio::spawn(Arc::clone(self).look_up());
         }
         rotation.turn = (rotation.turn + 1) % rotation.nodes.len();
@@ -245,7 +246,7 @@ impl Nodes {
                 self.set_addresses(url, &addresses);
             }
         }
-        lock(&self.rotation).look_up_at = Some(Instant::now() + DNS_REFRESH_INTERVAL);
+        lock(&self.rotation).next_lookup = Some(Instant::now() + DNS_REFRESH_INTERVAL);
     }
 
     /// Replaces the nodes of a URL. Those that stay keep their connections and breakers.

@@ -46,7 +46,7 @@ async fn server(status: u16, body: &'static str) -> (Client, mpsc::Receiver<Stri
 }
 
 #[tokio::test]
-async fn an_admission_and_a_refusal_are_both_answers() {
+async fn parses_allowed_and_denied_responses() {
     let (client, mut bodies) = server(429, DENIAL).await;
     let response = client
         .send_check(Charge::new(&[("api_key", "a \"b\""), ("route", "/x")]).cost(2))
@@ -66,7 +66,7 @@ async fn an_admission_and_a_refusal_are_both_answers() {
 }
 
 #[tokio::test]
-async fn every_mistake_in_a_rejected_request_is_shown() {
+async fn rejection_lists_every_field_error() {
     let problem = concat!(
         r#"{"type":"about:blank","title":"Bad Request","status":400,"detail":"2 mistakes","#,
         r#""errors":[{"field":"cost","message":"too small"},{"field":"x","message":"unknown"}]}"#
@@ -80,7 +80,7 @@ async fn every_mistake_in_a_rejected_request_is_shown() {
 }
 
 #[tokio::test]
-async fn an_answer_in_another_format_is_an_error() {
+async fn unrecognized_response_is_an_error() {
     for (status, body) in
         [(200, "<html>hello</html>"), (404, "nothing here"), (429, "{}"), (200, r#"{"ok":1}"#)]
     {
@@ -105,7 +105,7 @@ async fn a_port_without_a_server_is_unreachable() {
 }
 
 #[tokio::test]
-async fn a_server_that_does_not_answer_is_a_timeout() {
+async fn unresponsive_server_times_out() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let received = Arc::new(Notify::new());
@@ -125,7 +125,7 @@ async fn a_server_that_does_not_answer_is_a_timeout() {
 }
 
 #[tokio::test]
-async fn a_request_is_not_repeated_when_its_connection_breaks() {
+async fn does_not_retry_on_broken_connection() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let (sender, mut accepted) = mpsc::channel(8);
@@ -144,7 +144,7 @@ async fn a_request_is_not_repeated_when_its_connection_breaks() {
 }
 
 #[tokio::test]
-async fn connections_are_kept() {
+async fn reuses_connections() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let (sender, mut peers) = mpsc::channel(8);
@@ -163,7 +163,7 @@ async fn connections_are_kept() {
 }
 
 #[test]
-fn urls_are_checked() {
+fn validates_urls() {
     for good in
         ["http://127.0.0.1:8080", "http://[::1]:8080/", "http://node/prefix", "unix:/run/node.sock"]
     {

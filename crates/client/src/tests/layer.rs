@@ -65,7 +65,7 @@ async fn run_case(case: &Value, on_failure: OnFailure, expected: &Value) {
 
 #[cfg(feature = "axum")]
 #[tokio::test]
-async fn every_shared_case_has_its_answer() {
+async fn shared_middleware_cases() {
     for case in cases("middleware") {
         run_case(&case, OnFailure::Open, &case["open"]).await;
         run_case(&case, OnFailure::Closed, case.get("closed").unwrap_or(&case["open"])).await;
@@ -74,7 +74,7 @@ async fn every_shared_case_has_its_answer() {
 
 #[cfg(feature = "axum")]
 #[tokio::test]
-async fn a_check_has_the_peer_and_the_whole_decoded_route() {
+async fn sends_peer_ip_and_full_normalized_route() {
     let node = MockNode::start("admitted");
     let router = Router::new()
         .nest("/api", service(RateLimitLayer::new(patient(&node.url).build().unwrap())));
@@ -88,7 +88,7 @@ async fn a_check_has_the_peer_and_the_whole_decoded_route() {
 }
 
 #[tokio::test]
-async fn a_layer_chooses_by_request_how_it_fails() {
+async fn failure_mode_is_chosen_per_request() {
     let client = patient(&MockNode::start("the node is dead").url).build().unwrap();
     let layer = RateLimitLayer::new(client).key(GlobalKeyExtractor).on_failure(|request| {
         if request.uri.path() == "/login" { OnFailure::Closed } else { OnFailure::Open }

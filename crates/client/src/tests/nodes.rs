@@ -8,7 +8,7 @@ use crate::{
 };
 
 #[tokio::test]
-async fn nodes_take_turns_and_a_dead_one_costs_no_check() {
+async fn round_robin_skips_dead_node() {
     let nodes = ["admitted", "the node is dead", "admitted"].map(MockNode::start);
     let client = patient(&nodes[0].url).node(&nodes[1].url).node(&nodes[2].url).build().unwrap();
     for _ in 0..30 {
@@ -19,7 +19,7 @@ async fn nodes_take_turns_and_a_dead_one_costs_no_check() {
 }
 
 #[tokio::test]
-async fn a_reservation_that_comes_too_late_is_cancelled() {
+async fn late_reservation_is_cancelled() {
     let node = MockNode::start("admitted");
     lock(&node.behaviour)["after_ms"] = 200.into();
     lock(&node.behaviour)["body"]["reservation"] = "token".into();
@@ -34,7 +34,7 @@ async fn a_reservation_that_comes_too_late_is_cancelled() {
 }
 
 #[tokio::test]
-async fn a_dropped_reservation_repeats_its_settlement() {
+async fn dropped_reservation_retries_settlement() {
     let node = MockNode::start("admitted");
     lock(&node.behaviour)["body"]["reservation"] = "token".into();
     let client = patient(&node.url).build().unwrap();
@@ -66,7 +66,7 @@ async fn an_abandoned_partial_settlement_leaves_its_reservation_open() {
 }
 
 #[tokio::test]
-async fn acquire_pauses_longer_after_each_refusal() {
+async fn acquire_backs_off_after_denials() {
     let node = MockNode::start("denied");
     lock(&node.behaviour)["body"]["retry_after_ms"] = 0.into();
     let client = patient(&node.url).build().unwrap();
@@ -76,7 +76,7 @@ async fn acquire_pauses_longer_after_each_refusal() {
 }
 
 #[tokio::test]
-async fn mistakes_open_no_breaker() {
+async fn invalid_requests_do_not_open_breaker() {
     let client = patient(&MockNode::start("the check has a mistake").url).build().unwrap();
     for _ in 0..10 {
         assert!(matches!(
@@ -87,7 +87,7 @@ async fn mistakes_open_no_breaker() {
 }
 
 #[tokio::test]
-async fn calls_under_way_are_bounded() {
+async fn in_flight_calls_are_bounded() {
     let node = MockNode::start("the node hangs");
     let client = patient(&node.url).timeout(SHORT).max_connections(2).build().unwrap();
     let check = async || assert!(client.send_check(&[]).await.is_err());
@@ -96,7 +96,7 @@ async fn calls_under_way_are_bounded() {
 }
 
 #[tokio::test]
-async fn each_address_of_a_name_is_a_node_and_keeps_its_breaker() {
+async fn each_resolved_address_keeps_its_breaker() {
     let [dead, first, second] = ["the node is dead", "admitted", "admitted"].map(MockNode::start);
     // No lookup replaces the addresses of this URL.
     let url = Arc::new(NodeUrl::parse(&dead.url, &Certificates::default(), false, None).unwrap());
@@ -122,7 +122,7 @@ async fn each_address_of_a_name_is_a_node_and_keeps_its_breaker() {
 }
 
 #[tokio::test]
-async fn a_node_may_have_a_name_or_a_unix_socket() {
+async fn connects_by_hostname_or_unix_socket() {
     let node = MockNode::start("admitted");
     let home = tempfile::tempdir().unwrap();
     let path = home.path().join("node.sock");

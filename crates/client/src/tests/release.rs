@@ -136,7 +136,7 @@ async fn a_late_reservation_is_charged_only_if_the_work_went_ahead() {
 }
 
 #[tokio::test]
-async fn a_reservation_renews_within_its_slots_window_and_has_no_room_once_expired() {
+async fn reservation_renews_within_slot_window_until_expired() {
     let (node, client) = node_with_tokens();
     lock(&node.behaviour)["body"]["limits"] = json!([{
         "policy": "jobs", "name": "slots", "algorithm": "concurrency", "window_ms": 90,

@@ -41,7 +41,7 @@ fn line_of(case: &str) -> String {
 }
 
 #[tokio::test]
-async fn checks_share_requests_within_their_bounds() {
+async fn batches_respect_size_limits() {
     let splits =
         [(keys(1, 1), vec![1]), (keys(40, 1), vec![8, 16, 16]), (keys(5, 6_000), vec![1, 2, 2])];
     for (keys, expected) in splits {
@@ -54,20 +54,20 @@ async fn checks_share_requests_within_their_bounds() {
 }
 
 #[tokio::test]
-async fn a_shared_check_has_its_delay() {
+async fn batched_check_keeps_its_delay() {
     let (admissions, _) = check_together(keys(2, 1), line_of("a shaper delays the request")).await;
     assert_eq!(admissions[1].delay(), Some(Duration::from_millis(120)));
 }
 
 #[tokio::test]
-async fn a_check_that_has_to_wait_is_sent_again_alone() {
+async fn too_early_check_is_resent_alone() {
     let (admissions, sizes) = check_together(keys(2, 1), "425\t{}\n".into()).await;
     assert_eq!(sizes, [1, 1, 2]);
     assert!(admissions.iter().all(|one| one.outcome() == Outcome::Admitted));
 }
 
 #[tokio::test]
-async fn other_lines_than_a_nodes_decide_nothing() {
+async fn malformed_lines_yield_unavailable() {
     for line in
         [String::new(), "<html>\n".into(), "200\t{}\n".into(), line_of("admitted").repeat(2)]
     {

@@ -129,7 +129,7 @@ impl FaultInjector {
     /// Chooses the action for a datagram sent to `to`, and counts drops.
     fn action_for(&self, to: SocketAddr) -> DatagramAction {
         let mut table = self.table.lock();
-        let Some((rule, baseline)) = self.holding(&table, to) else { return DatagramAction::Send };
+        let Some((rule, baseline)) = self.rule_for(&table, to) else { return DatagramAction::Send };
         if rule.partition {
             table.dropped.partition += 1;
             return DatagramAction::Drop;
@@ -150,7 +150,7 @@ impl FaultInjector {
     /// Whether a delayed datagram may still be sent; counts it if not.
     fn may_leave(&self, to: SocketAddr) -> bool {
         let mut table = self.table.lock();
-        let partition = self.holding(&table, to).is_some_and(|(rule, _)| rule.partition);
+        let partition = self.rule_for(&table, to).is_some_and(|(rule, _)| rule.partition);
         table.dropped.partition += u64::from(partition);
         !partition
     }
@@ -160,7 +160,7 @@ impl FaultInjector {
     }
 
     /// The rule and baseline that apply to an address; none for this node's own region.
-    fn holding(&self, table: &FaultState, to: SocketAddr) -> Option<(FaultRule, Baseline)> {
+    fn rule_for(&self, table: &FaultState, to: SocketAddr) -> Option<(FaultRule, Baseline)> {
         match table.addresses.get(&canonical(to)) {
             Some(region) if *region == self.own => None,
             Some(region) => Some(table.rule(region)),

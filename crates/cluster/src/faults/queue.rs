@@ -12,7 +12,7 @@ use tokio::time::Instant;
 const MAX_DATAGRAMS: usize = 16 * 1024;
 const MAX_BYTES: usize = 16 * 1024 * 1024;
 /// Number of tracked destinations at which idle ones are pruned.
-const DESTINATIONS_SWEEP: usize = 1024;
+const PRUNE_THRESHOLD: usize = 1024;
 
 /// A datagram as it will be handed to the socket.
 #[derive(Debug)]
@@ -43,7 +43,7 @@ impl DelayQueue {
         if self.waiting.len() >= MAX_DATAGRAMS || bytes > MAX_BYTES {
             return false;
         }
-        if self.last.len() >= DESTINATIONS_SWEEP {
+        if self.last.len() >= PRUNE_THRESHOLD {
             self.last.retain(|_, due| *due > now);
         }
         let last = self.last.entry(datagram.to).or_insert(now);

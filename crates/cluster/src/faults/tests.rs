@@ -47,7 +47,7 @@ fn the_baseline_holds_without_rules() {
 }
 
 #[test]
-fn what_a_request_leaves_out_returns_to_the_baseline() {
+fn omitted_fields_reset_to_baseline() {
     let faults = faults();
     faults.set(&request(r#"{"to":"us","delay_ms":7.5,"jitter_ms":0,"loss":0.25}"#)).unwrap();
     let table = faults.set(&request(r#"{"to":"us","jitter_ms":0}"#)).unwrap();
@@ -58,7 +58,7 @@ fn what_a_request_leaves_out_returns_to_the_baseline() {
 }
 
 #[test]
-fn a_cut_drops_and_counts_every_datagram() {
+fn partition_drops_and_counts_every_datagram() {
     let faults = faults();
     faults.set(&request(r#"{"to":"ap","partition":true}"#)).unwrap();
     assert_eq!(faults.action_for(address(AP)), DatagramAction::Drop);
@@ -70,7 +70,7 @@ fn a_cut_drops_and_counts_every_datagram() {
 }
 
 #[test]
-fn a_cut_from_everyone_spares_the_own_region_only() {
+fn wildcard_partition_spares_only_the_local_region() {
     let faults = faults();
     faults.set(&request(r#"{"to":"us","delay_ms":1}"#)).unwrap();
     faults.set(&request(r#"{"to":"*","partition":true}"#)).unwrap();
@@ -95,7 +95,7 @@ fn mapped_addresses_are_the_same_addresses() {
 }
 
 #[test]
-fn loss_loses_its_share() {
+fn drops_the_configured_fraction() {
     let faults = faults();
     faults.set(&request(r#"{"to":"ap","loss":0.25}"#)).unwrap();
     let lost =

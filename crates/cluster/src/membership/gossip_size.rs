@@ -26,7 +26,7 @@ pub(super) struct GossipSize {
     runs: usize,
     bytes: usize,
     /// Set if any single incarnation is oversized.
-    swollen: Option<GossipOverflow>,
+    oversized: Option<GossipOverflow>,
 }
 
 /// The gossip size limit that was exceeded.
@@ -70,7 +70,7 @@ impl GossipSize {
         text += id.node_id.len();
         if keys > MAX_KEYS || text > MAX_TEXT {
             let name = id.node_id.chars().take(MAX_NAME_CHARS).collect();
-            self.swollen = Some(GossipOverflow::Run { name, keys, text });
+            self.oversized = Some(GossipOverflow::Run { name, keys, text });
         }
     }
 
@@ -80,13 +80,13 @@ impl GossipSize {
     }
 
     /// Returns the limit that was exceeded, if any.
-    pub(super) fn too_much(self) -> Option<GossipOverflow> {
+    pub(super) fn exceeded_limit(self) -> Option<GossipOverflow> {
         if self.runs > MAX_RUNS {
             Some(GossipOverflow::Runs(self.runs))
         } else if self.bytes > MAX_BYTES {
             Some(GossipOverflow::Bytes(self.bytes))
         } else {
-            self.swollen
+            self.oversized
         }
     }
 }
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn as_many_runs_of_ours_as_there_may_be_are_kept() {
+    fn max_incarnations_fit_within_limits() {
         let name = "n".repeat(MAX_NAME_BYTES);
         let metadata = [
             (KEY_REGION_ADDRESS, name.repeat(4)),
@@ -132,9 +132,9 @@ mod tests {
         let name = format!("{name}/{name}");
         let all = held(&name, &metadata, MAX_RUNS);
         assert!(all.bytes() * 5 / 4 < MAX_BYTES as u64, "{all:?}");
-        assert_eq!(all.too_much(), None);
+        assert_eq!(all.exceeded_limit(), None);
         let more = held(&name, &metadata, MAX_RUNS + 1);
-        assert_eq!(more.too_much(), Some(GossipOverflow::Runs(MAX_RUNS + 1)));
+        assert_eq!(more.exceeded_limit(), Some(GossipOverflow::Runs(MAX_RUNS + 1)));
         // A message with all members takes at most three quarters of the bound: a key adds 14 bytes, a run 50.
         let of_run =
             metadata.iter().map(|(key, value)| key.len() + value.len() + 14).sum::<usize>();
@@ -143,9 +143,10 @@ mod tests {
     }
 
     #[test]
-    fn a_run_that_reports_too_much_is_found() {
-        assert_eq!(held("eu/eu-0", &contains(MAX_KEYS, 100), 1).too_much(), None);
-        let found = |name: &str, contains: &[(String, String)]| held(name, contains, 1).too_much();
+    fn detects_an_oversized_incarnation() {
+        assert_eq!(held("eu/eu-0", &contains(MAX_KEYS, 100), 1).exceeded_limit(), None);
+        let found =
+            |name: &str, contains: &[(String, String)]| held(name, contains, 1).exceeded_limit();
         let keys = found("eu/eu-0", &contains(MAX_KEYS + 1, 0)).unwrap();
         assert!(keys.to_string().contains("33 keys with 139 bytes for node \"eu/eu-0\""), "{keys}");
         assert!(found("eu/eu-0", &contains(1, MAX_TEXT)).is_some());
@@ -158,16 +159,16 @@ mod tests {
     }
 
     #[test]
-    fn runs_that_say_too_much_together_are_found() {
+    fn detects_oversized_total_state() {
         let contains = contains(MAX_KEYS, 100);
         let one = held("eu/eu-0", &contains, 1).bytes;
         assert!(one > 2 * MAX_KEYS * 100, "{one}");
         let fit = MAX_BYTES / one;
         assert!(fit < MAX_RUNS);
-        assert_eq!(held("eu/eu-0", &contains, fit).too_much(), None);
+        assert_eq!(held("eu/eu-0", &contains, fit).exceeded_limit(), None);
         let bytes = one * (fit + 1);
         assert_eq!(
-            held("eu/eu-0", &contains, fit + 1).too_much(),
+            held("eu/eu-0", &contains, fit + 1).exceeded_limit(),
             Some(GossipOverflow::Bytes(bytes))
         );
     }

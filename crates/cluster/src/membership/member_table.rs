@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_region_that_is_silent_for_a_day_was_removed() {
+    fn removes_a_region_after_a_day_of_silence() {
         let (mut roster, since) = with_us(None);
         for silence in [MINUTE, HOUR, 24 * HOUR - MINUTE] {
             assert_eq!(after(&mut roster, since, silence), ["eu/a", "us/a", "us/b"], "{silence:?}");
@@ -169,13 +169,13 @@ mod tests {
     }
 
     #[test]
-    fn a_region_that_is_configured_is_dialled_however_long_it_is_cut_off() {
+    fn keeps_a_configured_region_indefinitely() {
         let (mut roster, since) = with_us(Some(regions(&["eu", "us"])));
         assert_eq!(after(&mut roster, since, 1_000 * HOUR), ["eu/a", "us/a", "us/b"]);
     }
 
     #[test]
-    fn a_region_that_is_not_configured_any_more_is_gone_within_a_minute() {
+    fn removes_an_unconfigured_region_within_a_minute() {
         let (mut roster, since) = with_us(Some(regions(&["eu", "ap"])));
         assert_eq!(after(&mut roster, since, REMOVED_AFTER / 2), ["eu/a", "us/a", "us/b"]);
         // Gossip still has it for a while.
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_left_its_region_is_forgotten_as_gossip_forgets_it() {
+    fn departed_node_expires_with_gossip() {
         let (mut roster, left) = with_us(Some(regions(&["eu", "us"])));
         let rest = || vec![member("eu", "a", true), member("us", "a", true)];
         let is_connected = |member: &Member| member.id.node.as_str() == "a";
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_region_that_is_connected_is_not_silent_although_gossip_has_forgotten_it() {
+    fn keeps_a_connected_region_absent_from_gossip() {
         let (mut roster, since) = with_us(None);
         let own = || vec![member("eu", "a", true)];
         assert_eq!(roster.update(since + 30 * HOUR, own(), |_| true).len(), 3);
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_that_were_never_met_are_forgotten_with_gossip() {
+    fn never_connected_nodes_expire_with_gossip() {
         let mut roster = MemberTable::new(None);
         let now = Instant::now();
         let invented = vec![member("eu", "a", true), member("xx", "a", true)];
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_members_are_remembered_than_may_be() {
+    fn retained_members_are_bounded() {
         let mut roster = MemberTable::new(None);
         let now = Instant::now();
         for round in 0..3 {

@@ -185,7 +185,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn what_nodes_send_is_read_whether_it_is_packed_or_not() {
+    fn decodes_compressed_and_uncompressed_blocks() {
         let reported = reported();
         let packed = zstd::bulk::compress(&reported, 0).unwrap();
         let (begin, end) = reported.split_at(20);
@@ -212,7 +212,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn what_unpacks_to_too_much_is_not_read() {
+    fn rejects_decompression_bombs() {
         let full = MAX_UNPACKED / MAX_BLOCK;
         let mut blocks = vec![zeros(MAX_BLOCK); full];
         blocks.push(zeros(MAX_UNPACKED - full * MAX_BLOCK));
@@ -230,7 +230,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_is_found_here_as_chitchat_finds_it() {
+    fn rejects_the_same_malformed_input_as_chitchat() {
         let reported = reported();
         let packed = zstd::bulk::compress(&reported, 0).unwrap();
         let message = ack(&[(PLAIN, reported), (PACKED, packed), zeros(MAX_BLOCK)]);

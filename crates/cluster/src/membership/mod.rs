@@ -196,7 +196,7 @@ impl Membership {
         }
         let seeds = GossipSeeds::new(&config.seeds)?;
         let (members_sender, members) = watch::channel(Vec::new());
-        let (facts_sender, metadata) = watch::channel(config.metadata.clone());
+        let (metadata_sender, metadata) = watch::channel(config.metadata.clone());
         let bytes = Arc::<AtomicU64>::default();
         let hints = Arc::<Mutex<Hints>>::default();
         let gossip = Gossip {
@@ -211,7 +211,7 @@ impl Membership {
             bytes: Arc::clone(&bytes),
         };
         let task = AbortOnDropHandle::new(tokio::spawn(gossip.supervise()));
-        Ok(Self { members, metadata: facts_sender, hints, bytes, task })
+        Ok(Self { members, metadata: metadata_sender, hints, bytes, task })
     }
 
     /// Returns the members, including this node, sorted by name. Briefly empty at startup.
@@ -296,7 +296,7 @@ impl Gossip {
                     self.bytes.store(0, Ordering::Relaxed);
                     let reason = sanitize(&ended.to_string());
                     tracing::warn!("gossip stopped; restarting: {reason}");
-                    let whose = self.network.in_hand.take();
+                    let whose = self.network.current_sender.take();
                     if let (GossipEnd::Died(_), Some(peer)) = (ended, whose) {
                         tracing::warn!(%peer, "gossip crashed on a message from this peer");
                         self.network.transport.report_unreadable(peer).await;
@@ -358,7 +358,7 @@ impl Gossip {
                         let held = GossipSize::of(chitchat);
                         self.bytes.store(held.bytes(), Ordering::Relaxed);
                         // Don't publish members from oversized state.
-                        held.too_much().map_or(Ok(()), Err)?;
+                        held.exceeded_limit().map_or(Ok(()), Err)?;
                         self.network.witness.update(Instant::now(), chitchat);
                         Ok(read_members(chitchat))
                     };

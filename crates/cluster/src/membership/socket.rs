@@ -70,7 +70,7 @@ impl UnpackedBudget {
 #[derive(Clone)]
 pub(super) struct GossipTransport {
     pub(super) transport: Transport,
-    pub(super) in_hand: CurrentSender,
+    pub(super) current_sender: CurrentSender,
     pub(super) taken: UnpackedBudget,
     pub(super) witness: Witness,
     pub(super) aliases: Aliases,
@@ -84,8 +84,8 @@ struct Socket {
 
 impl GossipTransport {
     pub(super) fn new(transport: Transport) -> Self {
-        let (in_hand, taken, witness, aliases) = Default::default();
-        Self { transport, in_hand, taken, witness, aliases }
+        let (current_sender, taken, witness, aliases) = Default::default();
+        Self { transport, current_sender, taken, witness, aliases }
     }
 }
 
@@ -105,7 +105,7 @@ impl chitchat::transport::Socket for Socket {
     /// Only queues. A peer that is not connected does not get the message; gossip repeats itself.
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
         // chitchat is responding, so the last message did not crash it.
-        self.network.in_hand.set(None);
+        self.network.current_sender.set(None);
         let Some(to) = self.network.aliases.node(to) else { return Ok(()) };
         let bytes = message.serialize_to_vec();
         let bytes = self.network.witness.mark(Instant::now(), &bytes).unwrap_or(bytes);
@@ -121,7 +121,7 @@ impl chitchat::transport::Socket for Socket {
     /// Cancel safe: nothing is awaited after a valid message is dequeued.
     async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
         // chitchat has survived the last message.
-        self.network.in_hand.set(None);
+        self.network.current_sender.set(None);
         loop {
             self.network.taken.wait_for_capacity().await;
             let Some(GossipMessage { from, bytes }) = self.messages.recv().await else {
@@ -134,7 +134,7 @@ impl chitchat::transport::Socket for Socket {
                 Ok((message, unpacked)) => {
                     self.network.taken.add(bytes.len() + unpacked);
                     let alias = self.network.aliases.add(&from.id);
-                    self.network.in_hand.set(Some(from));
+                    self.network.current_sender.set(Some(from));
                     return Ok((alias, message));
                 }
                 Err(error) => {

@@ -55,7 +55,7 @@ fn live(members: &[Member]) -> Vec<(&str, u64)> {
 }
 
 #[tokio::test]
-async fn three_regions_find_each_other_from_a_seed_that_starts_last() {
+async fn three_regions_join_via_a_late_seed() {
     let ca = CertificateAuthority::generate().unwrap();
     let seed = config(&ca, "eu", 1);
     let seeds = [seed.advertise];
@@ -86,7 +86,7 @@ async fn three_regions_find_each_other_from_a_seed_that_starts_last() {
 }
 
 #[tokio::test]
-async fn regions_with_the_same_private_addresses_meet_at_their_announced_ones() {
+async fn overlapping_private_addresses_connect_via_region_address() {
     let ca = CertificateAuthority::generate().unwrap();
     let private = UdpSocket::bind("127.0.0.1:0").unwrap();
     let start = |region, seeds: &[SocketAddr]| {
@@ -108,12 +108,12 @@ async fn regions_with_the_same_private_addresses_meet_at_their_announced_ones() 
 }
 
 #[tokio::test]
-async fn a_member_that_leaves_is_dead_and_its_next_run_is_seen() {
+async fn detects_departure_and_restart() {
     leave_and_return(1, 2).await;
 }
 
 #[tokio::test]
-async fn a_next_run_is_seen_also_if_a_clock_that_was_set_back_numbered_it() {
+async fn detects_restart_with_a_lower_boot_number() {
     leave_and_return(7, 2).await;
 }
 
@@ -143,7 +143,7 @@ async fn leave_and_return(first_boot: u64, second_boot: u64) {
 }
 
 #[tokio::test]
-async fn a_node_passes_on_only_the_ended_sessions_that_it_has_seen_alive() {
+async fn relays_only_dead_incarnations_it_saw_alive() {
     let ca = CertificateAuthority::generate().unwrap();
     let join =
         |region, seed: &Gossiper| Gossiper::start(config(&ca, region, 1), &[seed.node.address()]);
@@ -168,7 +168,7 @@ async fn a_node_passes_on_only_the_ended_sessions_that_it_has_seen_alive() {
 }
 
 #[tokio::test]
-async fn gossip_that_dies_is_started_again() {
+async fn restarts_gossip_after_a_crash() {
     let ca = CertificateAuthority::generate().unwrap();
     let eu = Gossiper::start(config(&ca, "eu", 1), &[]);
     let us = Gossiper::start(config(&ca, "us", 1), &[eu.node.address()]);
@@ -186,7 +186,7 @@ async fn gossip_that_dies_is_started_again() {
 }
 
 #[tokio::test]
-async fn bad_settings_are_named() {
+async fn rejects_invalid_settings() {
     let ca = CertificateAuthority::generate().unwrap();
     let transport_config = config(&ca, "eu", 1);
     let good = gossip_config(&transport_config, &[]);
@@ -202,7 +202,7 @@ async fn bad_settings_are_named() {
 }
 
 #[tokio::test]
-async fn seeds_may_be_names() {
+async fn resolves_seed_hostnames() {
     let ca = CertificateAuthority::generate().unwrap();
     let eu = Gossiper::start(config(&ca, "eu", 1), &[]);
     let transport_config = config(&ca, "us", 1);
@@ -214,7 +214,7 @@ async fn seeds_may_be_names() {
 }
 
 #[tokio::test]
-async fn a_region_that_was_cut_off_until_it_counted_as_dead_is_back_at_once() {
+async fn dead_region_reconnects_promptly_after_partition() {
     let ca = CertificateAuthority::generate().unwrap();
     let regions = ["ap", "eu", "us"];
     let faults = regions.map(no_faults);
@@ -267,7 +267,7 @@ async fn a_region_that_was_cut_off_until_it_counted_as_dead_is_back_at_once() {
 }
 
 #[test]
-fn gossip_that_dies_again_and_again_is_started_ever_more_seldom_but_never_given_up() {
+fn restart_backoff_grows_and_never_gives_up() {
     let mut restarts = Restarts::default();
     let mut waited = Duration::ZERO;
     for number in 1..1 << RESTART_BITS {
@@ -282,7 +282,7 @@ fn gossip_that_dies_again_and_again_is_started_ever_more_seldom_but_never_given_
 }
 
 #[test]
-fn names_without_a_sign_of_life_push_no_living_member_out() {
+fn dead_members_do_not_evict_live_ones() {
     let member = |region: &str, live| Member {
         id: id(region),
         boot: Boot(1),
@@ -302,20 +302,23 @@ fn names_without_a_sign_of_life_push_no_living_member_out() {
     assert_eq!(kept(2), ["b", "d"]);
 }
 
-fn over(node: &TransportNode, in_hand: &CurrentSender) -> GossipTransport {
-    GossipTransport { in_hand: in_hand.clone(), ..GossipTransport::new(node.transport.clone()) }
+fn over(node: &TransportNode, current_sender: &CurrentSender) -> GossipTransport {
+    GossipTransport {
+        current_sender: current_sender.clone(),
+        ..GossipTransport::new(node.transport.clone())
+    }
 }
 
 #[tokio::test]
-async fn a_node_that_sends_what_cannot_be_parsed_or_kills_gossip_is_known() {
-    a_node_that_sends_this_is_known(vec![9, 9]).await;
+async fn reports_sender_of_malformed_gossip() {
+    assert_sender_is_reported(vec![9, 9]).await;
 }
 
 #[tokio::test]
-async fn a_node_that_sends_what_unpacks_to_too_much_is_known() {
+async fn reports_sender_of_a_decompression_bomb() {
     let block = message::tests::zeros(65_535);
     let blocks = message::MAX_UNPACKED / 65_535 + 1;
-    a_node_that_sends_this_is_known(message::tests::ack(&vec![block; blocks])).await;
+    assert_sender_is_reported(message::tests::ack(&vec![block; blocks])).await;
 }
 
 async fn two_connected() -> (TransportNode, TransportNode) {
@@ -329,11 +332,11 @@ async fn two_connected() -> (TransportNode, TransportNode) {
 }
 
 /// Checks that this message is rejected and its sender reported, and that others are accepted.
-async fn a_node_that_sends_this_is_known(bad: Vec<u8>) {
+async fn assert_sender_is_reported(bad: Vec<u8>) {
     use chitchat::{ChitchatMessage, Serializable as _, transport::Transport as _};
     let (mut eu, us) = two_connected().await;
-    let in_hand = CurrentSender::default();
-    let network = over(&eu, &in_hand);
+    let current_sender = CurrentSender::default();
+    let network = over(&eu, &current_sender);
     let mut socket = network.open(eu.address()).await.unwrap();
 
     us.transport.send_membership(&id("eu"), bad.into()).unwrap();
@@ -352,14 +355,14 @@ async fn a_node_that_sends_this_is_known(bad: Vec<u8>) {
     let (from, _) = tokio::time::timeout(TIMEOUT, taken).await.unwrap();
     assert_eq!(from, alias_of(&id("us")));
     // Until the next `recv`, a crash would be attributed to this sender.
-    assert_eq!(in_hand.take(), Some(us.incarnation()));
+    assert_eq!(current_sender.take(), Some(us.incarnation()));
     assert_eq!(eu.next().await, TransportEvent::Unreadable(us.incarnation()));
     // A request for the next message shows that chitchat has survived the one before.
     us.transport.send_membership(&id("eu"), message.into()).unwrap();
     let taken = tokio::time::timeout(TIMEOUT, socket.recv()).await;
     assert!(taken.is_ok());
     let next = tokio::time::timeout(Duration::ZERO, socket.recv()).await;
-    assert!(next.is_err() && in_hand.take().is_none());
+    assert!(next.is_err() && current_sender.take().is_none());
 }
 
 /// The gossip task of a node that is not started yet, and the members that it will publish.
@@ -384,7 +387,7 @@ fn gossip_of(
 }
 
 #[tokio::test]
-async fn regions_that_gossip_has_forgotten_gossip_again_after_a_long_cut() {
+async fn forgotten_regions_resume_gossip_after_a_long_partition() {
     let ca = CertificateAuthority::generate().unwrap();
     let eu = Gossiper::start(config(&ca, "eu", 1), &[]);
     eu.until(|members| live(members) == [("eu", 1)]).await;
@@ -403,7 +406,7 @@ async fn regions_that_gossip_has_forgotten_gossip_again_after_a_long_cut() {
 }
 
 #[tokio::test]
-async fn what_a_run_reports_too_much_is_not_kept() {
+async fn discards_oversized_node_state() {
     let ca = CertificateAuthority::generate().unwrap();
     let eu = Gossiper::start(config(&ca, "eu", 1), &[]);
     eu.until(|members| live(members) == [("eu", 1)]).await;
@@ -441,7 +444,7 @@ fn id_of(gossiper: &Gossiper) -> String {
 }
 
 #[tokio::test]
-async fn no_more_is_taken_than_is_looked_at() {
+async fn recv_blocks_until_the_budget_is_reset() {
     use chitchat::{ChitchatMessage, Serializable as _, transport::Transport as _};
     let (eu, us) = two_connected().await;
     let network = over(&eu, &CurrentSender::default());

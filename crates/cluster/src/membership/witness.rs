@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn unconfirmed_sessions_are_marked_and_pass_in_neither_direction() {
+    fn unconfirmed_incarnations_are_marked_and_filtered() {
         let start = Instant::now();
         let now = start + TRUSTED_FOR;
         let witness = Witness::default();

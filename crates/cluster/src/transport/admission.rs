@@ -12,12 +12,12 @@ use std::{
 use parking_lot::Mutex;
 
 /// Maximum number of concurrent handshakes.
-pub(super) const MAX_MEETINGS: usize = 256;
+pub(super) const MAX_HANDSHAKES: usize = 256;
 /// Number of concurrent handshakes at which address validation becomes mandatory.
-const MAX_MEETINGS_UNPROVEN: usize = 64;
+const MAX_UNVALIDATED_HANDSHAKES: usize = 64;
 /// Maximum concurrent handshakes per address. Allows for nodes behind a NAT making overlapping attempts after a
 /// partition.
-const MAX_MEETINGS_PER_ADDRESS: usize = 64;
+const MAX_HANDSHAKES_PER_ADDRESS: usize = 64;
 
 /// Limits concurrent handshakes, and ignores those beyond the limit (load shedding).
 #[derive(Clone, Default)]
@@ -33,9 +33,9 @@ struct HandshakeCounts {
 /// How to handle an incoming connection.
 pub(super) enum HandshakeVerdict {
     /// Accept it. The handshake counts until the permit is dropped.
-    Answer(HandshakePermit),
+    Accept(HandshakePermit),
     /// Send a stateless QUIC Retry to validate the address.
-    Prove,
+    Retry,
     /// Ignore it; it will try again.
     Ignore,
 }
@@ -53,15 +53,15 @@ impl HandshakeLimiter {
         let source = proven.then(|| source(address));
         let mut permits = self.0.lock();
         let taken = permits.taken;
-        if taken >= MAX_MEETINGS {
+        if taken >= MAX_HANDSHAKES {
             return HandshakeVerdict::Ignore;
         }
         match source {
-            None if taken >= MAX_MEETINGS_UNPROVEN => return HandshakeVerdict::Prove,
+            None if taken >= MAX_UNVALIDATED_HANDSHAKES => return HandshakeVerdict::Retry,
             None => {}
             Some(source) => {
                 let from_there = permits.by_source.entry(source).or_default();
-                if *from_there >= MAX_MEETINGS_PER_ADDRESS {
+                if *from_there >= MAX_HANDSHAKES_PER_ADDRESS {
                     return HandshakeVerdict::Ignore;
                 }
                 *from_there += 1;
@@ -69,7 +69,7 @@ impl HandshakeLimiter {
         }
         permits.taken += 1;
         drop(permits);
-        HandshakeVerdict::Answer(HandshakePermit { gate: self.clone(), source })
+        HandshakeVerdict::Accept(HandshakePermit { gate: self.clone(), source })
     }
 }
 
@@ -108,57 +108,58 @@ mod tests {
     }
 
     #[test]
-    fn the_gate_asks_for_proof_when_it_is_busy_and_closes_when_it_is_full() {
+    fn validates_addresses_when_busy_and_sheds_when_full() {
         let gate = HandshakeLimiter::default();
         let mut permits = Vec::new();
-        for n in 0..MAX_MEETINGS {
-            if n >= MAX_MEETINGS_UNPROVEN {
-                assert!(matches!(gate.admit(from(n), false), HandshakeVerdict::Prove));
+        for n in 0..MAX_HANDSHAKES {
+            if n >= MAX_UNVALIDATED_HANDSHAKES {
+                assert!(matches!(gate.admit(from(n), false), HandshakeVerdict::Retry));
             }
-            let HandshakeVerdict::Answer(permit) = gate.admit(from(n), n >= MAX_MEETINGS_UNPROVEN)
+            let HandshakeVerdict::Accept(permit) =
+                gate.admit(from(n), n >= MAX_UNVALIDATED_HANDSHAKES)
             else {
                 panic!("no place for the {n}th")
             };
             permits.push(permit);
         }
         for proven in [true, false] {
-            assert!(matches!(gate.admit(from(MAX_MEETINGS), proven), HandshakeVerdict::Ignore));
+            assert!(matches!(gate.admit(from(MAX_HANDSHAKES), proven), HandshakeVerdict::Ignore));
         }
         permits.pop();
-        assert!(matches!(gate.admit(from(MAX_MEETINGS), true), HandshakeVerdict::Answer(_)));
+        assert!(matches!(gate.admit(from(MAX_HANDSHAKES), true), HandshakeVerdict::Accept(_)));
     }
 
     #[test]
-    fn one_address_takes_a_share_and_leaves_the_others_theirs() {
+    fn limits_handshakes_per_address() {
         let gate = HandshakeLimiter::default();
         let mut permits = Vec::new();
         for _ in 0..1_000 {
-            if let HandshakeVerdict::Answer(permit) = gate.admit(from(1), true) {
+            if let HandshakeVerdict::Accept(permit) = gate.admit(from(1), true) {
                 permits.push(permit);
             }
         }
-        assert_eq!(permits.len(), MAX_MEETINGS_PER_ADDRESS);
+        assert_eq!(permits.len(), MAX_HANDSHAKES_PER_ADDRESS);
         // An IPv4-mapped IPv6 address is the same one; a neighbour is another.
         let dressed = "::ffff:10.0.0.1".parse().unwrap();
         assert!(matches!(gate.admit(dressed, true), HandshakeVerdict::Ignore));
-        assert!(matches!(gate.admit(from(2), true), HandshakeVerdict::Answer(_)));
+        assert!(matches!(gate.admit(from(2), true), HandshakeVerdict::Accept(_)));
         drop(permits);
-        assert!(matches!(gate.admit(from(1), true), HandshakeVerdict::Answer(_)));
+        assert!(matches!(gate.admit(from(1), true), HandshakeVerdict::Accept(_)));
         assert!(gate.0.lock().by_source.is_empty(), "nothing is kept of who has left");
     }
 
     #[test]
-    fn what_is_sent_in_somebodys_name_does_not_cost_him_his_share() {
+    fn spoofed_handshakes_do_not_count_against_the_address() {
         let gate = HandshakeLimiter::default();
         let permits: Vec<_> =
-            (0..MAX_MEETINGS_UNPROVEN).map(|_| gate.admit(from(1), false)).collect();
-        assert!(permits.iter().all(|permit| matches!(permit, HandshakeVerdict::Answer(_))));
-        assert!(matches!(gate.admit(from(1), false), HandshakeVerdict::Prove));
-        assert!(matches!(gate.admit(from(1), true), HandshakeVerdict::Answer(_)));
+            (0..MAX_UNVALIDATED_HANDSHAKES).map(|_| gate.admit(from(1), false)).collect();
+        assert!(permits.iter().all(|permit| matches!(permit, HandshakeVerdict::Accept(_))));
+        assert!(matches!(gate.admit(from(1), false), HandshakeVerdict::Retry));
+        assert!(matches!(gate.admit(from(1), true), HandshakeVerdict::Accept(_)));
     }
 
     #[test]
-    fn a_network_of_ipv6_is_one_address() {
+    fn groups_ipv6_addresses_by_prefix() {
         let [one, same, other] = ["2001:db8:1:2::1", "2001:db8:1:2:ffff::", "2001:db8:1:3::1"]
             .map(|a| source(a.parse().unwrap()));
         assert_eq!(one, same);

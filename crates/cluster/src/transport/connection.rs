@@ -30,7 +30,7 @@ const MAX_QUEUE_BYTES: usize = 8 * 1024 * 1024;
 /// A message that does not arrive whole in this time is dropped.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of consecutive read timeouts after which the connection is closed.
-const MAX_GIVEN_UP: usize = 256;
+const MAX_CONSECUTIVE_TIMEOUTS: usize = 256;
 /// How long to wait for the peer to accept our confirmation.
 const ACCEPTED_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often a connection is checked for silence.
@@ -233,7 +233,7 @@ async fn finish_hello(
         Ok(inner.registry.accepted(link))
     };
     let reason = match tokio::time::timeout(ACCEPTED_TIMEOUT, steps).await {
-        Ok(Ok(stands)) => return stands,
+        Ok(Ok(established)) => return established,
         Ok(Err(failure)) => failure.to_string(),
         Err(_) => "the hello was not finished in time".into(),
     };
@@ -316,7 +316,7 @@ async fn watch_silence(inner: Arc<TransportInner>, link: Arc<PeerConnection>) {
 async fn receive(inner: &Arc<TransportInner>, link: &Arc<PeerConnection>) {
     let mut streams = JoinSet::new();
     let mut requests = JoinSet::new();
-    let mut given_up = 0;
+    let mut timeouts = 0;
     loop {
         tokio::select! {
             stream = link.connection.accept_uni(), if streams.len() < MAX_STREAMS as usize => match stream {
@@ -338,12 +338,12 @@ async fn receive(inner: &Arc<TransportInner>, link: &Arc<PeerConnection>) {
                 Err(_) => break,
             },
             Some(read) = streams.join_next() => match read {
-                Ok(StreamEnd::Whole) => given_up = 0,
-                Ok(StreamEnd::GivenUp) => given_up += 1,
+                Ok(StreamEnd::Whole) => timeouts = 0,
+                Ok(StreamEnd::TimedOut) => timeouts += 1,
                 Err(_) => {}
             },
         }
-        if given_up >= MAX_GIVEN_UP {
+        if timeouts >= MAX_CONSECUTIVE_TIMEOUTS {
             link.close(CODE_PROTOCOL, "too many unfinished messages");
             break;
         }
@@ -357,7 +357,7 @@ enum StreamEnd {
     /// It reached its end: complete, too long, or reset by its sender.
     Whole,
     /// It timed out.
-    GivenUp,
+    TimedOut,
 }
 
 async fn read_stream(
@@ -382,7 +382,7 @@ async fn read_stream(
         Ok(Err(_)) => inner.counters.dropped_malformed.add(1),
         Err(_) => {
             inner.counters.dropped_malformed.add(1);
-            return StreamEnd::GivenUp;
+            return StreamEnd::TimedOut;
         }
     }
     StreamEnd::Whole

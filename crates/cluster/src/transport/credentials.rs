@@ -17,7 +17,7 @@ use tidegate_system::{certs, clock};
 
 use super::{
     TransportError, TransportInner,
-    admission::MAX_MEETINGS,
+    admission::MAX_HANDSHAKES,
     connection::PeerConnection,
     rejection::{ConnectError, Rejection},
     tls::{self, Trust},
@@ -51,7 +51,10 @@ impl Credentials {
         let transport = Arc::new(transport_config());
         let mut server = ServerConfig::with_crypto(Arc::new(tls.server));
         // Leave room for a backlog beyond the in-flight handshakes.
-        server.transport_config(transport.clone()).migration(false).max_incoming(2 * MAX_MEETINGS);
+        server
+            .transport_config(transport.clone())
+            .migration(false)
+            .max_incoming(2 * MAX_HANDSHAKES);
         let mut client = ClientConfig::new(Arc::new(tls.client));
         client.transport_config(transport);
         let fingerprint = FINGERPRINTS.hash_one((ca_pem, cert_pem, key_pem));
@@ -60,7 +63,7 @@ impl Credentials {
 }
 
 /// Returns the peer's certificate chain, leaf first.
-pub(super) fn shown(connection: &Connection) -> Vec<CertificateDer<'static>> {
+pub(super) fn peer_chain(connection: &Connection) -> Vec<CertificateDer<'static>> {
     let identity = connection.peer_identity();
     let chain = identity.and_then(|identity| identity.downcast().ok());
     chain.map(|chain| *chain).unwrap_or_default()
@@ -68,10 +71,10 @@ pub(super) fn shown(connection: &Connection) -> Vec<CertificateDer<'static>> {
 
 /// Closes the connection once the peer's certificate is no longer trusted.
 pub(super) async fn watch(inner: Arc<TransportInner>, link: Arc<PeerConnection>) {
-    let chain = shown(&link.connection);
+    let chain = peer_chain(&link.connection);
     let mut credentials = inner.credentials.subscribe();
     loop {
-        let verdict = credentials.borrow_and_update().trust.judge(&chain, clock::unix_time());
+        let verdict = credentials.borrow_and_update().trust.verify(&chain, clock::unix_time());
         if let Err(reason) = verdict {
             let detail = format!(
                 "the certificate of {} is no longer accepted: {reason}",
@@ -85,13 +88,13 @@ pub(super) async fn watch(inner: Arc<TransportInner>, link: Arc<PeerConnection>)
         tokio::select! {
             // The sender lives as long as `inner`.
             _ = credentials.changed() => {}
-            () = tokio::time::sleep(next_look(&chain)) => {}
+            () = tokio::time::sleep(next_check(&chain)) => {}
         }
     }
 }
 
 /// Returns the time until the earliest expiry in the chain, capped at one minute.
-fn next_look(chain: &[CertificateDer<'_>]) -> Duration {
+fn next_check(chain: &[CertificateDer<'_>]) -> Duration {
     let now = clock::unix_time();
     let ends = chain.iter().filter_map(|certificate| certs::validity(certificate).ok());
     let ahead = ends.map(|validity| validity.not_after).filter(|end| *end >= now);

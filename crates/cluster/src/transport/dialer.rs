@@ -151,7 +151,7 @@ async fn dial_until_reachable(
                     inner.record_failure(address, &failure);
                     match failure {
                         ConnectError::Rejected { reason: Rejection::Own, .. } => return DialOutcome::Own,
-                        failure if failure.needs_operator() && !may_pass(&failure, tried) => {
+                        failure if failure.needs_operator() && !may_be_transient(&failure, tried) => {
                             until.set(tokio::time::sleep(with_jitter(PAUSE_REJECTED)));
                         }
                         _ => {}
@@ -163,7 +163,7 @@ async fn dial_until_reachable(
 }
 
 /// Whether the rejection may still be transient after `tried` attempts.
-fn may_pass(failure: &ConnectError, tried: u64) -> bool {
+fn may_be_transient(failure: &ConnectError, tried: u64) -> bool {
     let taken =
         matches!(failure, ConnectError::RejectedByPeer { reason: Rejection::DuplicateName, .. });
     taken && tried <= ATTEMPTS_BEFORE_BACKOFF

@@ -33,7 +33,7 @@ pub(super) async fn accept(inner: Arc<TransportInner>) {
     while let Some(incoming) = inner.endpoint.accept().await {
         let peer = incoming.remote_address();
         match gate.admit(peer.ip(), incoming.remote_address_validated()) {
-            HandshakeVerdict::Answer(permit) => {
+            HandshakeVerdict::Accept(permit) => {
                 let inner = inner.clone();
                 tokio::spawn(async move {
                     if let Err(failure) = accept_handshake(&inner, incoming).await {
@@ -43,7 +43,7 @@ pub(super) async fn accept(inner: Arc<TransportInner>) {
                 });
             }
             // Only fails for an already validated address, which never gets this verdict.
-            HandshakeVerdict::Prove => drop(incoming.retry()),
+            HandshakeVerdict::Retry => drop(incoming.retry()),
             HandshakeVerdict::Ignore => {
                 let detail = "too many peers are connecting at the same time";
                 inner.record_failure(peer, &ConnectError::rejected(Rejection::Limit, detail));
@@ -115,7 +115,7 @@ fn conclude(
     let result = met.and_then(|(theirs, streams)| {
         let (link, ends) =
             PeerConnection::new(theirs, connection.clone(), dialled.is_some(), streams);
-        let_in(inner, link, ends, dialled)
+        register_and_serve(inner, link, ends, dialled)
     });
     match &result {
         Err(ConnectError::Rejected { reason, detail }) => {
@@ -132,7 +132,7 @@ fn conclude(
     result
 }
 
-fn let_in(
+fn register_and_serve(
     inner: &Arc<TransportInner>,
     link: Arc<PeerConnection>,
     ends: ConnectionParts,
@@ -157,7 +157,7 @@ fn proven_identity(
     connection: &Connection,
     dialled: &[SocketAddr],
 ) -> Result<Subject, ConnectError> {
-    let chain = credentials::shown(connection);
+    let chain = credentials::peer_chain(connection);
     let Some(certificate) = chain.first() else {
         return Err(ConnectError::rejected(
             Rejection::NoCertificate,

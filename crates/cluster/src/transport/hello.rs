@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hello_survives_its_bytes_and_the_longest_fits() {
+    fn hello_round_trips_up_to_max_size() {
         let name = "x".repeat(63);
         for hello in [hello("eu", "eu-0"), hello(&name, &name)] {
             let bytes = packed(&hello);
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn another_protocol_is_reported_as_such_whatever_its_body() {
+    fn reports_protocol_version_mismatch() {
         let mut bytes = packed(&hello("eu", "eu-0"))[2..].to_vec();
         bytes[0] = 9;
         let error = unpacked(&bytes).unwrap_err();
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_behind_the_body_are_refused() {
+    fn rejects_trailing_bytes() {
         let mut bytes = packed(&hello("eu", "eu-0"))[2..].to_vec();
         bytes.push(0);
         assert!(unpacked(&bytes).is_err());
@@ -144,7 +144,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_decoded_or_refused(
+        fn decoding_arbitrary_bytes_never_panics(
             tail in proptest::collection::vec(any::<u8>(), 0..MAX_HELLO),
         ) {
             let mut bytes = PROTOCOL.to_le_bytes().to_vec();

@@ -452,7 +452,7 @@ impl TransportInner {
         if let ConnectError::Rejected { reason, .. } = failure {
             self.counters.reject(*reason);
         }
-        self.rejections.note(canonical(peer), failure, Instant::now());
+        self.rejections.record(canonical(peer), failure, Instant::now());
         self.failures.log(canonical(peer), failure);
     }
 

@@ -167,7 +167,11 @@ mod tests {
         }
     }
 
-    fn come(received: &ReceiveBudget, own: &PeerReserve, bytes: usize) -> Option<ReceivePermit> {
+    fn try_receive(
+        received: &ReceiveBudget,
+        own: &PeerReserve,
+        bytes: usize,
+    ) -> Option<ReceivePermit> {
         let mut held = received.room(own).now_or_never()?;
         held.add(bytes);
         held.settle();
@@ -175,7 +179,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_waits_is_counted_until_it_is_taken() {
+    async fn counts_bytes_until_consumed() {
         let received = ReceiveBudget::default();
         let own = PeerReserve::default();
         let (sender, mut inbox) = inbox(4);
@@ -186,7 +190,7 @@ mod tests {
         reading.settle();
         assert!(sender.send("a", Some(reading)).await);
         assert!(sender.send("b", None).await);
-        assert!(sender.send("c", come(&received, &own, 7)).await);
+        assert!(sender.send("c", try_receive(&received, &own, 7)).await);
         assert!(sender.try_send("d", received.membership(1_000)));
         assert!(!sender.try_send("e", received.membership(1_000)), "it is full");
         assert_eq!(received.bytes(), 1_127);
@@ -202,15 +206,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn without_room_reading_waits_but_each_peer_has_room_for_one_message() {
+    async fn each_peer_has_a_reserve_when_the_budget_is_exhausted() {
         let received = ReceiveBudget::with_capacity(2 * MAX_MESSAGE_BYTES);
         let greedy = PeerReserve::default();
         let other = PeerReserve::default();
-        let long = |own| come(&received, own, MAX_MESSAGE_BYTES);
+        let long = |own| try_receive(&received, own, MAX_MESSAGE_BYTES);
         let held: Vec<_> = std::iter::from_fn(|| long(&greedy)).collect();
         assert_eq!(held.len(), 3, "two, and its own");
         // Other peers can still send.
-        let observed = come(&received, &other, 10).expect("its own room");
+        let observed = try_receive(&received, &other, 10).expect("its own room");
         assert!(long(&other).is_none(), "the longest may not fit beside it");
         drop(observed);
         assert!(long(&other).is_some());
@@ -222,21 +226,21 @@ mod tests {
     }
 
     #[test]
-    fn short_messages_keep_only_what_they_need() {
+    fn short_messages_release_unused_capacity() {
         let received = ReceiveBudget::with_capacity(2 * MAX_MESSAGE_BYTES);
         let own = PeerReserve::default();
-        let held: Vec<_> = (0..1_000).filter_map(|_| come(&received, &own, 10)).collect();
+        let held: Vec<_> = (0..1_000).filter_map(|_| try_receive(&received, &own, 10)).collect();
         assert_eq!((held.len(), received.bytes()), (1_000, 10_000));
     }
 
     #[test]
-    fn gossip_has_room_of_its_own() {
+    fn gossip_has_a_separate_budget() {
         let received = ReceiveBudget::with_capacity(MAX_MESSAGE_BYTES);
         let full: Vec<_> =
             std::iter::from_fn(|| received.membership(MAX_MEMBERSHIP_BYTES / 4)).collect();
         assert_eq!(full.len(), 4);
         assert!(received.membership(1).is_none());
-        assert!(come(&received, &PeerReserve::default(), 10).is_some());
+        assert!(try_receive(&received, &PeerReserve::default(), 10).is_some());
         drop(full);
         assert!(received.membership(1).is_some());
         assert_eq!(received.bytes(), 0);

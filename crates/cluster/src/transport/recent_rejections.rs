@@ -25,7 +25,7 @@ pub(super) struct LastRejection(Mutex<Option<(SocketAddr, Instant)>>);
 
 impl RecentRejections {
     /// Records how an attempt to connect with a peer failed.
-    pub(super) fn note(&self, peer: SocketAddr, failure: &ConnectError, now: Instant) {
+    pub(super) fn record(&self, peer: SocketAddr, failure: &ConnectError, now: Instant) {
         let last = match failure {
             ConnectError::RejectedByPeer { reason: Rejection::DuplicateName, .. } => {
                 &self.duplicate_name
@@ -51,16 +51,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_duplicate_name_counts_only_if_a_peer_reports_it_and_only_for_a_while() {
+    fn duplicate_name_needs_a_recent_peer_rejection() {
         let rejections = RecentRejections::default();
         let now = Instant::now();
         let peer = SocketAddr::from(([127, 0, 0, 1], 1));
         let rejected = |reason| ConnectError::RejectedByPeer { reason, detail: String::new() };
-        rejections.note(peer, &rejected(Rejection::Quarantined), now);
+        rejections.record(peer, &rejected(Rejection::Quarantined), now);
         // Rejecting a duplicate ourselves doesn't make us the duplicate.
-        rejections.note(peer, &ConnectError::rejected(Rejection::DuplicateName, ""), now);
+        rejections.record(peer, &ConnectError::rejected(Rejection::DuplicateName, ""), now);
         assert_eq!(rejections.duplicate_name.peer(now), None);
-        rejections.note(peer, &rejected(Rejection::DuplicateName), now);
+        rejections.record(peer, &rejected(Rejection::DuplicateName), now);
         assert_eq!(rejections.duplicate_name.peer(now), Some(peer));
         assert_eq!(rejections.duplicate_name.peer(now + REJECTION_TTL), None);
     }

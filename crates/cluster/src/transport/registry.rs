@@ -41,7 +41,7 @@ struct PeerEntry {
     link: Arc<PeerConnection>,
     addresses: BTreeSet<SocketAddr>,
     /// Whether the handshake is complete: immediately for the acceptor, and after `ACCEPTED` for the dialer.
-    stands: bool,
+    established: bool,
     /// Nothing has been received for a while; another connection may replace this one.
     silent: bool,
     events_sent: watch::Receiver<bool>,
@@ -107,7 +107,7 @@ impl Registry {
             None => {}
             Some(old) => {
                 check_incarnation(old, &link.incarnation, link.remote)?;
-                if !self.gives_way(old, link) {
+                if !self.is_superseded(old, link) {
                     // Keep the duplicate's addresses, since they reach the same peer.
                     let room = MAX_ADDRESSES_PER_PEER.saturating_sub(old.addresses.len());
                     for address in addresses.into_iter().take(room) {
@@ -143,7 +143,7 @@ impl Registry {
         let peer = PeerEntry {
             link: link.clone(),
             addresses,
-            stands: !link.ours,
+            established: !link.ours,
             silent: false,
             events_sent: all_sent,
         };
@@ -167,7 +167,7 @@ impl Registry {
     }
 
     /// Whether the new connection should replace the old one.
-    fn gives_way(&self, old: &PeerEntry, new: &PeerConnection) -> bool {
+    fn is_superseded(&self, old: &PeerEntry, new: &PeerConnection) -> bool {
         match (new.ours, old.link.ours) {
             _ if new.incarnation.boot != old.link.incarnation.boot => true,
             // This node dials a connected peer only to replace a silent connection.
@@ -175,13 +175,13 @@ impl Registry {
             // The peer dialled again, so it has given up the old one.
             (false, false) => true,
             // On a simultaneous dial, keep the connection opened by the node with the smaller name.
-            (false, true) => old.stands || old.silent || new.incarnation.id < self.own,
+            (false, true) => old.established || old.silent || new.incarnation.id < self.own,
         }
     }
 
     /// Records that the acceptor uses this connection too. False if another has replaced it meanwhile.
     pub(super) fn accepted(&self, link: &PeerConnection) -> bool {
-        self.with_current(link, |peer| peer.stands = true)
+        self.with_current(link, |peer| peer.established = true)
     }
 
     /// Records whether a connection has been silent for a while.
@@ -211,7 +211,7 @@ impl Registry {
     pub(super) fn for_incarnation(&self, incarnation: &Incarnation) -> Option<Arc<PeerConnection>> {
         let peers = self.peers.lock();
         let peer = peers.by_id.get(&incarnation.id)?;
-        (peer.stands && peer.link.incarnation == *incarnation).then(|| peer.link.clone())
+        (peer.established && peer.link.incarnation == *incarnation).then(|| peer.link.clone())
     }
 
     /// Returns the connection to a node, even if its handshake is incomplete.
@@ -229,7 +229,7 @@ impl Registry {
     /// Returns a random established, responsive connection to a region.
     pub(super) fn of_region(&self, region: &RegionName) -> Option<Arc<PeerConnection>> {
         let peers = self.peers.lock();
-        let working = peers.by_id.values().filter(|peer| peer.stands && !peer.silent);
+        let working = peers.by_id.values().filter(|peer| peer.established && !peer.silent);
         let links =
             working.map(|peer| &peer.link).filter(|link| link.incarnation.id.region == *region);
         links.choose(&mut rand::rng()).cloned()
@@ -245,7 +245,7 @@ impl Registry {
     /// Returns all established connections, and whether each is silent.
     pub(super) fn all(&self) -> Vec<(Arc<PeerConnection>, bool)> {
         let peers = self.peers.lock();
-        let standing = peers.by_id.values().filter(|peer| peer.stands);
+        let standing = peers.by_id.values().filter(|peer| peer.established);
         standing.map(|peer| (peer.link.clone(), peer.silent)).collect()
     }
 }

@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn the_log_states_a_thing_once_in_a_while_and_is_bounded() {
+    fn failure_log_is_rate_limited_and_bounded() {
         let log = FailureLog::default();
         let peer = |n: u32| SocketAddr::from((n.to_be_bytes(), 1));
         assert!(log.is_due(peer(1), Rejection::Version));
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outsider_is_logged_once_whatever_its_ports() {
+    fn failure_log_ignores_source_port() {
         let log = FailureLog::default();
         let peers = (1..1_000).map(|port| SocketAddr::from(([192, 0, 2, 1], port)));
         let lines = peers.filter(|peer| log.is_due(*peer, Rejection::NoCertificate)).count();

@@ -73,7 +73,7 @@ pub(super) struct Trust {
 
 impl Trust {
     /// Verifies a certificate chain (leaf first) at Unix time `now`.
-    pub(super) fn judge(
+    pub(super) fn verify(
         &self,
         chain: &[CertificateDer<'_>],
         now: Duration,
@@ -113,7 +113,7 @@ pub(super) fn build(
         .map_err(|e| TransportError::Ca(e.to_string()))?;
     let own = certs::validity(&chain[0]).map_err(|e| TransportError::Cert(e.to_string()))?;
     let trust = Trust { verifier: verifier.clone(), own };
-    trust.judge(&chain, clock::unix_time()).map_err(TransportError::NotSigned)?;
+    trust.verify(&chain, clock::unix_time()).map_err(TransportError::NotSigned)?;
 
     let mut server = rustls::ServerConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&[&rustls::version::TLS13])
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn each_wrong_file_is_named() {
+    fn errors_name_the_invalid_file() {
         let ours = CertificateAuthority::generate().unwrap();
         let theirs = CertificateAuthority::generate().unwrap();
         let id = NodeId::new("eu", "eu-0").unwrap();

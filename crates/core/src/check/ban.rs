@@ -32,8 +32,8 @@ pub(super) fn apply(limits: &mut [LimitVerdict], hidden: &[LimitVerdict]) {
         let Some(verdict) = limits.iter_mut().find(|verdict| ban.is_ban_of(verdict)) else {
             continue;
         };
-        let local = if verdict.allowed { Some(Micros::ZERO) } else { verdict.retry_after };
-        verdict.retry_after = local.map(|local| local.max(ban.reset_after));
+        let limit_wait = if verdict.allowed { Some(Micros::ZERO) } else { verdict.retry_after };
+        verdict.retry_after = limit_wait.map(|limit_wait| limit_wait.max(ban.reset_after));
         verdict.reset_after = verdict.reset_after.max(ban.reset_after);
         (verdict.allowed, verdict.remaining, verdict.elsewhere, verdict.delay) =
             (false, 0, None, None);

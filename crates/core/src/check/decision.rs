@@ -278,11 +278,11 @@ impl Decision {
     #[doc(hidden)]
     pub fn binding_of(&self, subject: usize) -> Option<&LimitVerdict> {
         let applies = |subjects: &[usize]| subjects.is_empty() || subjects.contains(&subject);
-        let local =
+        let applicable =
             self.limits.iter().enumerate().filter(|(_, verdict)| applies(&verdict.subjects));
         let has_capacity =
-            local.clone().all(|(_, verdict)| verdict.allowed || verdict.policy.shadow);
-        self.limits.get(binding(local, has_capacity)?)
+            applicable.clone().all(|(_, verdict)| verdict.allowed || verdict.policy.shadow);
+        self.limits.get(binding(applicable, has_capacity)?)
     }
 
     /// The retry delay of a limit that denied the request during a store failure or recovery.
@@ -312,8 +312,8 @@ pub(super) fn binding<'a>(
     admitted: bool,
 ) -> Option<usize> {
     let some_enforced = limits.clone().any(|(_, verdict)| !verdict.policy.shadow);
-    let speaks = |verdict: &LimitVerdict| !(some_enforced && verdict.policy.shadow);
-    let candidates = limits.filter(|(_, verdict)| speaks(verdict));
+    let is_candidate = |verdict: &LimitVerdict| !(some_enforced && verdict.policy.shadow);
+    let candidates = limits.filter(|(_, verdict)| is_candidate(verdict));
     if admitted {
         // remaining_a / quota_a < remaining_b / quota_b, without division.
         let scale = |v: &LimitVerdict, by: &LimitVerdict| {

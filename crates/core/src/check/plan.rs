@@ -200,7 +200,7 @@ pub enum PlanError {
     #[error(
         "the concurrency limit \"{limit}\" applies, and cannot count past usage: move it to a policy whose `match` excludes reports"
     )]
-    ReportOfPlaces {
+    ReportOnConcurrencyLimit {
         /// The limit's name.
         limit: Box<str>,
     },
@@ -253,10 +253,11 @@ impl CheckLimits {
             return Ok(Self { planned, has_matched: true });
         }
         let mut of_subject = |subject: &CheckSubject<'_>| {
-            let mut local = Self::of_subject(policies, secret, *subject, options.limits, budget)?;
-            drop_shadow_beyond(&mut local.planned, MAX_LIMITS);
-            match local.planned.len() {
-                ..=MAX_LIMITS => Ok(local),
+            let mut applicable =
+                Self::of_subject(policies, secret, *subject, options.limits, budget)?;
+            drop_shadow_beyond(&mut applicable.planned, MAX_LIMITS);
+            match applicable.planned.len() {
+                ..=MAX_LIMITS => Ok(applicable),
                 found => Err(PlanError::TooManyLimits { found }),
             }
         };
@@ -266,9 +267,9 @@ impl CheckLimits {
         let mut planned = Vec::new();
         let mut has_matched = false;
         for (position, subject) in subjects.iter().enumerate() {
-            let local = of_subject(subject)?;
-            has_matched |= local.has_matched;
-            local.planned.into_iter().for_each(|plan| plan.merge_into(&mut planned, position));
+            let applicable = of_subject(subject)?;
+            has_matched |= applicable.has_matched;
+            applicable.planned.into_iter().for_each(|plan| plan.merge_into(&mut planned, position));
             drop_shadow_beyond(&mut planned, MAX_CALL_LIMITS);
             if planned.len() > MAX_CALL_LIMITS {
                 return Err(PlanError::TooManyInCall);

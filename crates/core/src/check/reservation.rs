@@ -75,11 +75,12 @@ const FALLBACK_TTL: Micros = Micros::from_secs(60);
 type TokenPrefix = ([u64; 1 + MAX_UNITS], u64, Vec<RequestLimit>, Vec<String>, Vec<usize>);
 
 /// Sizes in bytes of the header, each limit, and the trailing MAC.
-const HEAD: usize = 1 + 8 + 8;
-const EACH: usize = 16 + 4 + 8 + 8 + 8;
-const PROOF: usize = 16;
+const HEADER_BYTES: usize = 1 + 8 + 8;
+const LIMIT_BYTES: usize = 16 + 4 + 8 + 8 + 8;
+const MAC_BYTES: usize = 16;
 /// The longest token, in characters.
-pub const MAX_TOKEN_CHARS: usize = 2 * (HEAD + MAX_PREFIX + MAX_LIMITS * EACH + PROOF);
+pub const MAX_TOKEN_CHARS: usize =
+    2 * (HEADER_BYTES + MAX_PREFIX + MAX_LIMITS * LIMIT_BYTES + MAC_BYTES);
 
 impl Reservation {
     /// Creates a reservation that starts at `made` and is refunded on expiry.
@@ -104,7 +105,8 @@ impl Reservation {
     /// The layout is little-endian: version, optional prefix, ID and expiry, then the caller, limit ID, window, cost
     /// and quota of each limit. It ends with a 128-bit SipHash-2-4 of all preceding bytes.
     pub fn to_token(&self, secret: &Secret) -> String {
-        let mut bytes = Vec::with_capacity(HEAD + self.charged.len() * EACH + PROOF);
+        let mut bytes =
+            Vec::with_capacity(HEADER_BYTES + self.charged.len() * LIMIT_BYTES + MAC_BYTES);
         let slots = self.charged.iter().map(|charge| charge.slot);
         let slots = if self.units.is_empty() { Vec::new() } else { slots.collect() };
         let prefix: TokenPrefix =
@@ -131,7 +133,7 @@ impl Reservation {
                 terms >>= u64::BITS - AMOUNT_BITS;
             }
         }
-        bytes.extend(proof(secret, &bytes));
+        bytes.extend(mac(secret, &bytes));
         bytes.iter().fold(String::with_capacity(2 * bytes.len()), |mut text, byte| {
             // Writing to a string does not fail.
             let _ = write!(text, "{byte:02x}");
@@ -152,8 +154,8 @@ impl Reservation {
             u8::from_str_radix(text, 16).ok()
         };
         let bytes: Vec<u8> = digits.map(byte).collect::<Option<_>>()?;
-        let (message, shown) = bytes.split_last_chunk::<PROOF>()?;
-        if *shown != proof(secret, message) {
+        let (message, shown) = bytes.split_last_chunk::<MAC_BYTES>()?;
+        if *shown != mac(secret, message) {
             return None;
         }
         let (&version, mut rest) = message.split_first()?;
@@ -236,7 +238,7 @@ fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
     bytes.split_off(..N)?.try_into().ok()
 }
 
-fn proof(secret: &Secret, bytes: &[u8]) -> [u8; PROOF] {
+fn mac(secret: &Secret, bytes: &[u8]) -> [u8; MAC_BYTES] {
     let mut hasher = SipHasher24::new_with_key(&secret.0);
     // Domain separation: no caller fingerprint uses this prefix.
     hasher.write_u64(u64::MAX);
@@ -271,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_token_keeps_everything() {
+    fn longest_token_round_trips() {
         let text = |bytes| Some("x".repeat(bytes));
         let mut limit = RequestLimit::new("x".repeat(64), MAX_COUNT);
         limit.policy = text(64);
@@ -305,14 +307,14 @@ mod tests {
     }
 
     #[test]
-    fn a_token_states_what_was_reserved_to_a_caller_who_has_the_secret() {
+    fn token_decodes_only_with_its_secret() {
         let token = reservation().to_token(&Secret([1; 16]));
         assert_eq!(Reservation::from_token(&token, &Secret([1; 16])), Some(reservation()));
         assert_eq!(Reservation::from_token(&token, &Secret([2; 16])), None);
     }
 
     #[test]
-    fn no_digit_of_a_token_can_be_changed() {
+    fn rejects_a_tampered_token() {
         let secret = Secret([1; 16]);
         let token = reservation().to_token(&secret);
         for at in 0..token.len() {
@@ -325,7 +327,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_text_is_read_or_refused(text in "\\PC{0,200}", digits in "[0-9a-f]{0,400}") {
+        fn rejects_arbitrary_text(text in "\\PC{0,200}", digits in "[0-9a-f]{0,400}") {
             for text in [text, digits] {
                 prop_assert_eq!(Reservation::from_token(&text, &Secret([1; 16])), None);
             }

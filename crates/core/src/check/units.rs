@@ -86,8 +86,8 @@ impl Reservation {
         costs: &Costs<'_>,
         is_final: bool,
     ) -> Result<Amounts, PlanError> {
-        let is_local = |name: &str| self.units.iter().any(|unit| unit == name);
-        let mut foreign = costs.iter().filter(|(unit, _)| !is_local(unit));
+        let is_reserved = |name: &str| self.units.iter().any(|unit| unit == name);
+        let mut foreign = costs.iter().filter(|(unit, _)| !is_reserved(unit));
         foreign.try_for_each(|(unit, _)| check_unit(policies, unit))?;
         let keeps_rest = is_final && !(actual == Some(0) && costs.is_empty());
         let reserved = self.reserved();

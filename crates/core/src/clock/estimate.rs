@@ -5,7 +5,7 @@ use crate::time::{Micros, MonoTime};
 /// Maximum drift between healthy clocks: one part in this many (500 ppm), twice that of a poor crystal.
 const DRIFT_PER: u64 = 2_000;
 /// An estimate is ignored after this long without a reading. Its error has grown to ±1.8 s by then.
-pub(crate) const OLD: Micros = Micros::from_secs(3_600);
+pub(crate) const MAX_AGE: Micros = Micros::from_secs(3_600);
 /// Upper bound on timestamps (the year 2255). Lua in Redis cannot represent larger integers exactly.
 pub(crate) const MAX_TIME: u64 = 1 << 53;
 
@@ -53,7 +53,7 @@ impl Estimate {
 
     /// Whether it is too old to count.
     pub(crate) fn is_old(&self, now: MonoTime) -> bool {
-        now.since(self.at) >= OLD
+        now.since(self.at) >= MAX_AGE
     }
 
     /// Returns how much the interval has widened since `at`, in whole µs.
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn readings_narrow_it_and_time_widens_it() {
+    fn error_shrinks_with_readings_and_grows_with_time() {
         let mut known = estimate(1_000, 51_000, 53_000);
         assert_eq!((known.offset(), known.error(MonoTime(1_000))), (51_000, Micros(1_000)));
         assert_eq!(known.error(MonoTime(2_001_000)), Micros(2_000));
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_was_set_is_believed_at_once_and_a_late_reading_of_before_is_not() {
+    fn follows_a_step_and_ignores_stale_readings() {
         let reading = |sent_at: u64, now: u64, shows: u64| {
             Estimate::new(MonoTime(sent_at), MonoTime(now), shows, shows + now - sent_at)
                 .expect("a time")
@@ -115,17 +115,17 @@ mod tests {
     }
 
     #[test]
-    fn impossible_times_are_no_readings_and_old_ones_have_no_weight() {
+    fn rejects_invalid_readings_and_expires_old_ones() {
         assert_eq!(Estimate::new(MonoTime(0), MonoTime(0), 0, u64::MAX), None);
         assert_eq!(Estimate::new(MonoTime(0), MonoTime(0), 2, 1), None);
         let known = estimate(0, 5, 5);
-        assert!(!known.is_old(MonoTime(OLD.0 - 1)) && known.is_old(MonoTime(OLD.0)));
+        assert!(!known.is_old(MonoTime(MAX_AGE.0 - 1)) && known.is_old(MonoTime(MAX_AGE.0)));
     }
 
     proptest! {
         /// With healthy clocks, the true offset stays within the error bound for any network delays.
         #[test]
-        fn the_truth_is_within_the_stated_error(
+        fn true_offset_is_within_the_error_bound(
             start in 400_000_000_u64..1 << 52,
             ppm in -400_i64..=400,
             readings in prop::collection::vec((0_u64..5_000_000, 0_u64..200_000, 0_u64..200_000), 1..40),

@@ -112,10 +112,10 @@ pub(crate) struct HybridClock {
 impl HybridClock {
     /// Creates a clock that provisionally reads `guess` at `now`. Local store skew above `max_error` raises an alarm.
     pub(crate) fn new(now: MonoTime, guess: ClusterTime, max_error: Micros) -> Self {
-        let hand = SlewedClock::new(now, ClusterTime(guess.0.min(MAX_TIME)));
+        let clock = SlewedClock::new(now, ClusterTime(guess.0.min(MAX_TIME)));
         Self {
-            shown: hand,
-            alone: hand,
+            shown: clock,
+            alone: clock,
             local: None,
             aimed: 0,
             others: Vec::new(),
@@ -220,8 +220,8 @@ impl HybridClock {
 
     /// Whether `error` warrants an alarm. An active alarm persists until the error falls below three quarters of the
     /// threshold.
-    fn is_alarm(&self, error: Option<i64>, ttl: bool) -> bool {
-        let bound = if ttl { self.max_error.0 / 4 * 3 } else { self.max_error.0 };
+    fn is_alarm(&self, error: Option<i64>, is_active: bool) -> bool {
+        let bound = if is_active { self.max_error.0 / 4 * 3 } else { self.max_error.0 };
         error.is_some_and(|error| error.unsigned_abs() > bound)
     }
 

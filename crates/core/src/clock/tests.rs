@@ -36,12 +36,12 @@ fn clock() -> HybridClock {
 }
 
 #[test]
-fn it_runs_with_monotonic_time() {
+fn advances_with_monotonic_time() {
     assert_eq!(shows(&clock(), 2_000), 2_000);
 }
 
 #[test]
-fn until_it_is_in_use_it_is_a_guess_that_may_be_set_back() {
+fn unsettled_clock_can_be_set_back() {
     let mut clock = HybridClock::new(mono(0), ClusterTime(BASE), MAX_ERROR);
     read(&mut clock, 1_000, -60_000);
     assert_eq!(shows(&clock, 1_000), -60_000);
@@ -50,7 +50,7 @@ fn until_it_is_in_use_it_is_a_guess_that_may_be_set_back() {
 }
 
 #[test]
-fn what_was_counted_in_vain_puts_it_in_use_after_three_seconds() {
+fn unconfirmed_usage_settles_the_clock_after_three_seconds() {
     let new = || HybridClock::new(mono(500), ClusterTime(BASE + 500_000), MAX_ERROR);
     // Without usage, the clock stays unsettled indefinitely.
     let mut idle = new();
@@ -78,7 +78,7 @@ fn what_was_counted_in_vain_puts_it_in_use_after_three_seconds() {
 }
 
 #[test]
-fn a_node_that_starts_forgets_nothing_until_it_is_in_use_or_three_seconds_have_passed() {
+fn retains_windows_until_settled_or_timed_out() {
     let mut clock = HybridClock::new(mono(500), ClusterTime(BASE + 500_000), MAX_ERROR);
     read(&mut clock, 1_000, 600_000);
     assert!(!clock.may_forget(mono(1_000)), "what it was told may be of a label that is not over");
@@ -88,7 +88,7 @@ fn a_node_that_starts_forgets_nothing_until_it_is_in_use_or_three_seconds_have_p
 }
 
 #[test]
-fn a_large_lag_is_made_up_for_at_once_and_a_small_one_is_approached() {
+fn steps_over_large_lag_and_slews_small_lag() {
     let mut clock = clock();
     read(&mut clock, 1_000, 1_090);
     assert_eq!(
@@ -100,7 +100,7 @@ fn a_large_lag_is_made_up_for_at_once_and_a_small_one_is_approached() {
 }
 
 #[test]
-fn a_clock_that_is_ahead_slows_down_and_never_runs_back() {
+fn slows_down_when_ahead() {
     let mut clock = clock();
     read(&mut clock, 10_000, 4_000);
     assert_eq!(
@@ -110,7 +110,7 @@ fn a_clock_that_is_ahead_slows_down_and_never_runs_back() {
 }
 
 #[test]
-fn the_own_stores_step_moves_cluster_time_only_as_far_as_the_median() {
+fn local_store_step_is_bounded_by_the_median() {
     let mut clock = clock();
     receive(&mut clock, 0, &[-20, 30]);
     for (at, step) in [(1_000, 300_000), (2_000, -300_000)] {
@@ -142,7 +142,7 @@ fn two_regions_meet_in_the_middle() {
 }
 
 #[test]
-fn a_clock_that_was_not_read_for_an_hour_has_no_weight() {
+fn ignores_a_clock_unread_for_an_hour() {
     let mut clock = clock();
     receive(&mut clock, 0, &[1_000, 1_000]);
     assert!(clock.status(mono(0)).alarm);
@@ -154,7 +154,7 @@ fn a_clock_that_was_not_read_for_an_hour_has_no_weight() {
 }
 
 #[test]
-fn a_sibling_in_use_is_joined_and_then_never_left_behind() {
+fn adopts_and_keeps_up_with_a_settled_sibling() {
     let mut clock = HybridClock::new(mono(0), ClusterTime(BASE), MAX_ERROR);
     let time = |ms: u64| ClusterTime(BASE + ms * 1_000);
     clock.handle_sibling(mono(1_000), ClusterTime(BASE - 5_000_000));
@@ -167,7 +167,7 @@ fn a_sibling_in_use_is_joined_and_then_never_left_behind() {
 }
 
 #[test]
-fn a_sibling_that_lies_moves_it_no_further_than_an_hour_however_often_it_speaks() {
+fn lying_sibling_shifts_time_by_at_most_an_hour() {
     let hour = 3_600_000_i64;
     let lie = |clock: &mut HybridClock, at_ms: u64| {
         let shown = clock.cluster_time(mono(at_ms));
@@ -195,7 +195,7 @@ fn a_sibling_that_lies_moves_it_no_further_than_an_hour_however_often_it_speaks(
 }
 
 #[test]
-fn a_node_that_knows_no_store_joins_a_sibling_however_far_away_it_is() {
+fn adopts_any_sibling_time_without_a_store_reading() {
     for away in [-7_200_000_i64, 7_200_000] {
         let mut clock = HybridClock::new(mono(0), ClusterTime(BASE), MAX_ERROR);
         clock.handle_sibling(mono(0), ClusterTime(BASE.saturating_add_signed(away * 1_000)));
@@ -204,7 +204,7 @@ fn a_node_that_knows_no_store_joins_a_sibling_however_far_away_it_is() {
 }
 
 #[test]
-fn siblings_that_are_all_ahead_of_a_store_that_was_set_back_stay_together() {
+fn siblings_stay_in_sync_after_store_is_set_back() {
     let mut clock = clock();
     let hours_back = -3 * 3_600_000;
     read(&mut clock, 1_000, hours_back);
@@ -238,7 +238,7 @@ proptest! {
     /// INV-9, INV-10: for any input, the clock runs forward at no less than half speed and never lags an in-range
     /// sibling.
     #[test]
-    fn it_never_runs_back(events in prop::collection::vec(event(), 1..60)) {
+    fn never_runs_backwards(events in prop::collection::vec(event(), 1..60)) {
         let mut clock = clock();
         let mut now = MonoTime(0);
         let mut last = ClusterTime(BASE);
@@ -274,7 +274,7 @@ proptest! {
 
     /// A dishonest minority of regions cannot stop the clock from converging within the honest range.
     #[test]
-    fn liars_do_not_move_it_beyond_the_honest(
+    fn lying_minority_cannot_leave_the_honest_range(
         honest in prop::collection::vec(-400_i64..400, 1..5),
         lies in prop::collection::vec(-9_000_000_i64..9_000_000, 0..4),
     ) {
@@ -307,14 +307,14 @@ proptest! {
 }
 
 #[test]
-fn there_is_no_median_of_nothing() {
+fn median_of_empty_odd_and_even_input() {
     assert_eq!(median(&mut []), None);
     assert_eq!(median(&mut [9, 1, 5]), Some(5));
     assert_eq!(median(&mut [9, 1]), Some(5));
 }
 
 #[test]
-fn nothing_is_forgotten_just_after_the_clock_has_stepped_far_forward() {
+fn retains_windows_after_a_large_forward_step() {
     let mut clock = clock();
     assert!(clock.may_forget(mono(100)));
     // The midpoint of two clocks that are 300 s apart.
@@ -329,7 +329,7 @@ fn nothing_is_forgotten_just_after_the_clock_has_stepped_far_forward() {
 }
 
 #[test]
-fn a_region_without_others_compares_its_store_with_the_machine() {
+fn single_region_compares_store_with_host_clock() {
     let mut clock = clock();
     let mut status = |at_ms: u64, store_ms: i64| {
         read(&mut clock, at_ms, store_ms);

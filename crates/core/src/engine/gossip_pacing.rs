@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_are_quick_for_one_period_after_a_hot_key_has_neared_its_limit() {
+    fn urgency_speeds_up_frames_for_one_interval() {
         let pacing = GossipPacing::default();
         let gossip_interval = Micros::from_millis(50);
         pacing.track_urgency(MonoTime(0), gossip_interval);

@@ -175,8 +175,9 @@ impl<G: GuardFamily> NodeState<G> {
     }
 
     /// The deadline of a command that is built now, by the store's clock. There is none if that clock is unknown.
-    pub(crate) fn command_deadline(&self, shows: Option<StoreTime>) -> StoreTime {
-        let until = shows.zip(self.settings.max_call_time).map(|(shows, max)| shows + max);
+    pub(crate) fn command_deadline(&self, store_time: Option<StoreTime>) -> StoreTime {
+        let until =
+            store_time.zip(self.settings.max_call_time).map(|(store_time, max)| store_time + max);
         until.unwrap_or(StoreTime(u64::MAX))
     }
 

@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// A change reaches the furthest region's store within this time plus two gossip intervals.
-const CROSSING: Micros = Micros::from_millis(400);
+const PROPAGATION_DELAY: Micros = Micros::from_millis(400);
 
 /// The replication state that the request path needs, such as the freshness of other regions' counts.
 pub(crate) struct ReplicationView {
@@ -137,7 +137,7 @@ impl<G: GuardFamily> Peers<G> {
     pub(crate) fn shares_last(&self, limit: &Limit) -> Micros {
         let has_shares = limit.is_eventual() && self.has_any() && self.stalest.has_regions();
         if has_shares {
-            CROSSING + self.node.settings.gossip_interval.times(2)
+            PROPAGATION_DELAY + self.node.settings.gossip_interval.times(2)
         } else {
             Micros::ZERO
         }

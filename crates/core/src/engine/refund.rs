@@ -85,8 +85,8 @@ impl<G: GuardFamily> Engine<G> {
             operations.push(self.refunds.operation(now, limit, plan.key, window_id, cost));
             records.push(RecordWindow { key: plan.key, spec, window_id });
         }
-        retain_meant(&mut operations, &kinds);
-        retain_meant(&mut records, &kinds);
+        retain_intended(&mut operations, &kinds);
+        retain_intended(&mut records, &kinds);
         let first = records.first()?.key.caller;
         let idempotency = options.idempotency_key.map(|(name, kept)| {
             let hasher = CallerHasher::new(secret).part("what is given back");
@@ -179,7 +179,7 @@ impl<G: GuardFamily> Engine<G> {
 
 /// Drops refunds for an ended window if the same ID is current under a limit of the other kind (anchored or not). A
 /// caller's anchored month can share its ID with the previous calendar month for weeks.
-fn retain_meant<T>(refunds: &mut Vec<T>, kinds: &[(bool, bool)]) {
+fn retain_intended<T>(refunds: &mut Vec<T>, kinds: &[(bool, bool)]) {
     let mut is_meant = kinds
         .iter()
         .map(|(is_anchored, is_running)| *is_running || !kinds.contains(&(!is_anchored, true)));

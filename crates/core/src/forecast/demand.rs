@@ -19,7 +19,7 @@ const MIN_REQUESTS: f64 = 8.0;
 #[derive(Debug, Clone, Copy, PartialEq)]
 struct EwmaRate {
     /// The time constant.
-    memory: Micros,
+    time_constant: Micros,
     /// Units per second, before bias correction.
     sum: f64,
     /// Total weight of the observed time, from 0 to 1, for bias correction.
@@ -27,19 +27,19 @@ struct EwmaRate {
 }
 
 impl EwmaRate {
-    const fn new(memory: Micros) -> Self {
-        Self { memory, sum: 0.0, watched: 0.0 }
+    const fn new(time_constant: Micros) -> Self {
+        Self { time_constant, sum: 0.0, watched: 0.0 }
     }
 
     /// Returns the decay factor over `after`.
-    fn fading(&self, after: Micros) -> f64 {
-        libm::exp(-seconds(after) / seconds(self.memory))
+    fn decay(&self, after: Micros) -> f64 {
+        libm::exp(-seconds(after) / seconds(self.time_constant))
     }
 
     fn observe(&mut self, units: f64, over: Micros) {
-        let news = 1.0 - self.fading(over);
-        self.sum += (units / seconds(over) - self.sum) * news;
-        self.watched += (1.0 - self.watched) * news;
+        let weight = 1.0 - self.decay(over);
+        self.sum += (units / seconds(over) - self.sum) * weight;
+        self.watched += (1.0 - self.watched) * weight;
     }
 
     fn per_second(&self) -> f64 {
@@ -92,8 +92,8 @@ impl Demand {
     /// request. After a surge or sudden drop, the short-term rate is used if it has enough samples.
     pub(super) fn present(&self, now: ClusterTime, unit: f64) -> f64 {
         let silent = now.since(self.at);
-        let usual = self.usual.per_second() * self.usual.fading(silent);
-        let fast = self.fast.per_second() * self.fast.fading(silent);
+        let usual = self.usual.per_second() * self.usual.decay(silent);
+        let fast = self.fast.per_second() * self.fast.decay(silent);
         let has_enough = usual.max(fast) * seconds(FAST) >= MIN_REQUESTS * unit;
         let has_changed = fast > SURGE_FACTOR * usual || fast < usual / FALL_FACTOR;
         if has_enough && has_changed { fast } else { usual }
@@ -109,7 +109,7 @@ impl Demand {
 
     /// Returns the exponentially decayed sum of recently requested units.
     pub(super) fn recent(&self, now: ClusterTime) -> f64 {
-        self.slow.sum * seconds(self.slow.memory) * self.slow.fading(now.since(self.at))
+        self.slow.sum * seconds(self.slow.time_constant) * self.slow.decay(now.since(self.at))
     }
 
     /// Returns the long-term rate in units per second, as of the last observation.

@@ -46,10 +46,10 @@ const HISTORY: Micros = Micros::from_millis(400);
 const MIN_FIRST_INTERVAL: Micros = Micros::from_millis(50);
 /// Maximum fraction of a token bucket kept for other regions. A full bucket must always admit, or its refill is wasted.
 const MAX_BUCKET_KEPT: f64 = 0.5;
-/// A caller is steady after this many requests without a pause, each `STEADY_APART` after the one before. By then the
+/// A caller is steady after this many requests without a pause, each `STEADY_INTERVAL` after the one before. By then the
 /// forecast has every region's demand.
 const STEADY_REQUESTS: u8 = 4;
-const STEADY_APART: Micros = Micros::from_millis(100);
+const STEADY_INTERVAL: Micros = Micros::from_millis(100);
 /// The longest time between a steady caller's requests. In short windows it is three quarters of a window.
 const MAX_PAUSE: Micros = Micros::from_secs(1);
 /// Minimum rate of a limit, in units per second, for its caller to count as busy.
@@ -164,7 +164,7 @@ impl Forecast {
         let (requests, last) = self.streak;
         if now.since(last) > MAX_PAUSE.min(self.length.times(3).divided_by(4)) {
             self.streak = (1, now);
-        } else if now.since(last) >= STEADY_APART {
+        } else if now.since(last) >= STEADY_INTERVAL {
             self.streak = (requests.saturating_add(1), now);
         }
     }
@@ -315,7 +315,7 @@ impl Forecast {
                 // The last known demand is only meaningful if it was measured shortly before the link failed.
                 let idle = link.map_or(age, |link| age.saturating_sub(now.since(link.as_of)));
                 if age < query.reclaim_after && idle < Micros::from_secs(2) {
-                    cut_off += self.left_to_cut_off(sample, age.min(max_span), query);
+                    cut_off += self.kept_for_unreachable(sample, age.min(max_span), query);
                 }
                 continue;
             };
@@ -365,7 +365,7 @@ impl Forecast {
     }
 
     /// Estimates an unreachable region's usage within `span`, capped at its share.
-    fn left_to_cut_off(
+    fn kept_for_unreachable(
         &self,
         sample: &RegionSample,
         span: Micros,

@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// Minimum interval between write-backs of a record, since the store may be full.
-const RESTORE_APART: Micros = Micros::from_millis(500);
+const MIN_RESTORE_INTERVAL: Micros = Micros::from_millis(500);
 /// Delay before measuring an ended window's over-admission, to let its last changes arrive.
 const MEASURE_AFTER: Micros = Micros::from_secs(2);
 /// How long after its end a `strict` window is still copied.
@@ -147,7 +147,7 @@ impl CachedRecord {
 
     /// Whether a write-back is allowed now. If so, records it.
     pub(super) fn may_restore(&mut self, now: MonoTime) -> bool {
-        let may = self.restored_at.is_none_or(|at| now.since(at) >= RESTORE_APART);
+        let may = self.restored_at.is_none_or(|at| now.since(at) >= MIN_RESTORE_INTERVAL);
         self.restored_at = if may { Some(now) } else { self.restored_at };
         may
     }

@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_takes_its_share_of_what_was_left_and_no_more() {
+    fn admits_only_its_share_of_the_remaining_quota() {
         let mut degraded = FallbackShares::new(8);
         assert!(take(&mut degraded, 0, 2, 3, 2));
         assert!(take(&mut degraded, 0, 5, 1, 2));
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn a_share_ends_when_the_store_answers_and_the_others_have_reported() {
+    fn share_ends_after_a_store_reply_and_the_settle_time() {
         let mut degraded = FallbackShares::new(8);
         assert!(take(&mut degraded, 0, 2, 4, 2));
         for at in [0, 1] {
@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_below_the_number_of_nodes_leaves_each_a_unit() {
+    fn rounds_shares_up_to_one_unit() {
         let mut degraded = FallbackShares::new(8);
         assert!(take(&mut degraded, 0, 0, 1, 12) && !take(&mut degraded, 0, 1, 1, 12));
 
@@ -397,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bucket_is_shared_as_a_bucket() {
+    fn bucket_share_drains_continuously() {
         let window = crate::time::Window::new(Micros::from_secs(1)).expect("in range");
         let bucket = Bucket::new(10, window, 10).expect("it fits");
         let mut degraded = FallbackShares::new(8);
@@ -421,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn a_share_of_a_bucket_counts_what_the_store_has_admitted_for_a_sibling() {
+    fn bucket_share_includes_sibling_usage() {
         let window = crate::time::Window::new(Micros::from_secs(1)).expect("in range");
         let bucket = Bucket::new(10, window, 10).expect("it fits");
         let mut degraded = FallbackShares::new(8);
@@ -435,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn a_share_of_a_bucket_states_what_is_used_and_when_there_is_room() {
+    fn bucket_share_reports_usage_and_wait() {
         let window = crate::time::Window::new(Micros::from_secs(1)).expect("in range");
         let bucket = Bucket::new(10, window, 10).expect("it fits");
         let mut degraded = FallbackShares::new(8);
@@ -456,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_given_back_can_be_taken_again() {
+    fn released_units_can_be_taken_again() {
         let mut degraded = FallbackShares::new(8);
         assert!(take(&mut degraded, 0, 0, 5, 2));
         assert!(!take(&mut degraded, 0, 0, 1, 2));
@@ -465,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_that_another_limit_refuses_leaves_no_share() {
+    fn releasing_the_only_charge_removes_the_share() {
         let mut degraded = FallbackShares::new(2);
         for caller in 0..10 {
             assert!(degraded.take(MonoTime(0), ClusterTime(0), &wanted(caller, 1, 1), 0));
@@ -475,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn a_share_is_freed_a_minute_after_its_window_has_ended_and_its_bucket_has_drained() {
+    fn frees_shares_a_minute_after_expiry() {
         let window = crate::time::Window::new(Micros::from_secs(100)).expect("in range");
         let bucket = Some((Bucket::new(1, window, 10).expect("it fits"), 0));
         let mut degraded = FallbackShares::new(8);
@@ -492,7 +492,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_table_refuses_no_caller_and_drops_shares_whose_window_is_over() {
+    fn full_table_admits_callers_and_drops_expired_shares() {
         let mut degraded = FallbackShares::new(2);
         for (caller, now, shares) in [(1, 0, 1), (2, 0, 2), (3, 99, 2), (3, 100, 1)] {
             assert!(degraded.take(

@@ -242,7 +242,7 @@ mod tests {
     };
 
     #[test]
-    fn its_memory_is_freed_when_the_last_sum_is_written() {
+    fn frees_memory_after_the_last_write() {
         let window = Window::new(Micros::from_secs(60)).expect("in range");
         let limit = LimitId(1);
         let counting = Counting::FixedWindow;

@@ -459,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    fn merge_takes_the_higher_number_all_gone_regions_and_the_earliest_agreement() {
+    fn merge_keeps_highest_epoch_gone_regions_and_earliest_agreement() {
         let first = three();
         let second = first.next(split(&[0]), ClusterTime(0));
         assert_eq!(first.merged(&second), Some(second.clone()));

@@ -20,7 +20,7 @@ pub enum RegionWeightsError {
     },
     /// Two regions have the same number.
     #[error("two regions have the same number: rename one of them")]
-    Twice,
+    Duplicate,
     /// A weight exceeds [`MAX_WEIGHT`], or all weights are 0.
     #[error("the weight {weight} is not between 0 and {MAX_WEIGHT}, or all weights are 0")]
     Weight {
@@ -46,7 +46,7 @@ impl RegionWeights {
         let mut weights = regions.to_vec();
         weights.sort_unstable();
         if weights.windows(2).any(|pair| pair[0].0 == pair[1].0) {
-            return Err(RegionWeightsError::Twice);
+            return Err(RegionWeightsError::Duplicate);
         }
         let heaviest = weights.iter().map(|(_, weight)| *weight).max().unwrap_or_default();
         if heaviest == 0 || heaviest > MAX_WEIGHT {
@@ -122,10 +122,10 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn a_split_must_be_one() {
+    fn rejects_invalid_weights() {
         assert_eq!(RegionWeights::new(&[]), Err(RegionWeightsError::Regions { found: 0 }));
         let same = [(RegionNumber(1), 1), (RegionNumber(1), 2)];
-        assert_eq!(RegionWeights::new(&same), Err(RegionWeightsError::Twice));
+        assert_eq!(RegionWeights::new(&same), Err(RegionWeightsError::Duplicate));
         assert_eq!(
             RegionWeights::new(&[(RegionNumber(1), 0)]),
             Err(RegionWeightsError::Weight { weight: 0 })
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_divided_goes_to_the_first() {
+    fn remainder_goes_to_the_lowest_region_numbers() {
         let split = RegionWeights::even(&[RegionNumber(3), RegionNumber(1), RegionNumber(2)])
             .expect("fine");
         let bases = [1, 2, 3].map(|n| split.base(8, RegionNumber(n)));

@@ -49,7 +49,7 @@ impl AntiEntropyRequests {
     }
 
     /// Records that the store rejected a merge.
-    pub(super) fn handle_denial(&mut self, now: MonoTime) {
+    pub(super) fn handle_rejection(&mut self, now: MonoTime) {
         if self.rejected_at.replace(now).is_none() {
             // Back off if the store is still full, or each rejected pass would trigger another.
             let is_same = self.requested_at.is_some_and(|at| now.since(at) <= REJECTS_WITHIN);
@@ -276,12 +276,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_store_that_refuses_the_sweep_too_waits_longer_for_the_next() {
+    fn backs_off_only_while_the_store_rejects_passes() {
         let mut requests = AntiEntropyRequests::default();
         let mut now = MonoTime(0);
         let pauses = [0, 1, 1, 60, 60, 1].map(|seconds_later| {
             let rejected_at = now + Micros::from_secs(seconds_later);
-            requests.handle_denial(rejected_at);
+            requests.handle_rejection(rejected_at);
             let after = |seconds| rejected_at + Micros::from_secs(seconds);
             let pause = (0..=320).find(|seconds| requests.poll(after(*seconds))).expect("one");
             now = after(pause);
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fast_pass_reaches_its_end_although_losses_go_on() {
+    fn fast_pass_finishes_despite_continuous_losses() {
         const PAGES: u64 = 1_000;
         let mut anti_entropy = AntiEntropy::default();
         let us = RegionNumber(1);

@@ -12,7 +12,7 @@ use crate::{
 /// Stamps and hold times are rounded to 100 µs, so a round trip may be this much longer.
 const ROUNDING: Micros = Micros::new(200);
 /// Interval between updates when there are no new readings, so that old estimates expire.
-const REVIEW: Micros = Micros::from_secs(10);
+const REVIEW_INTERVAL: Micros = Micros::from_secs(10);
 
 /// An update about the other nodes' clocks.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -82,7 +82,7 @@ impl RegionClocks {
         if now < self.due {
             return None;
         }
-        self.due = now + REVIEW;
+        self.due = now + REVIEW_INTERVAL;
         self.regions.retain(|_, estimate| !estimate.is_old(now));
         let others = self.regions.values().map(Estimate::offset).collect();
         Some(ClockUpdate { others, sibling: self.sibling.take(), furthest: self.furthest })
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn the_nodes_of_a_region_narrow_one_estimate() {
+    fn readings_from_one_region_narrow_one_estimate() {
         let mut clocks = RegionClocks::default();
         let now = MonoTime(10_000_000);
         clocks.handle_reading(now, US, &reading(50_000_000), Some(Micros::from_millis(80)));
@@ -111,13 +111,16 @@ mod tests {
         assert_eq!(clocks.poll(now), None, "told once");
         clocks.handle_reading(now, US, &reading(50_042_000), Some(Micros::from_millis(2)));
         assert_eq!(clocks.poll(now).map(|news| news.others), Some(vec![40_043_100]));
-        assert_eq!(clocks.poll(now + REVIEW).map(|news| news.others), Some(vec![40_043_100]));
+        assert_eq!(
+            clocks.poll(now + REVIEW_INTERVAL).map(|news| news.others),
+            Some(vec![40_043_100])
+        );
         let later = now + Micros::from_secs(3_601);
         assert_eq!(clocks.poll(later).map(|news| news.others), Some(vec![]), "old");
     }
 
     #[test]
-    fn what_cannot_be_measured_or_be_a_time_is_passed_over() {
+    fn ignores_invalid_or_unmeasurable_readings() {
         let mut clocks = RegionClocks::default();
         let now = MonoTime(10_000_000);
         clocks.handle_reading(now, US, &reading(50_000_000), None);
@@ -133,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn the_furthest_windows_that_others_use_are_remembered() {
+    fn tracks_the_latest_settled_remote_time() {
         let mut clocks = RegionClocks::default();
         let at = |cluster: u64, settled| ClockSnapshot {
             cluster: ClusterTime(cluster),
@@ -149,11 +152,11 @@ mod tests {
         assert_eq!(furthest(&mut clocks, MonoTime(100)), Some(4_900));
         // A clock that is slewing back, or a delayed reading, does not change the maximum.
         clocks.handle_reading(MonoTime(1_000), Some(RegionNumber(2)), &at(5_500, true), None);
-        assert_eq!(furthest(&mut clocks, MonoTime(1_000) + REVIEW), Some(4_900));
+        assert_eq!(furthest(&mut clocks, MonoTime(1_000) + REVIEW_INTERVAL), Some(4_900));
     }
 
     #[test]
-    fn a_sibling_is_followed_once_its_windows_are_in_use() {
+    fn follows_only_settled_siblings() {
         let mut clocks = RegionClocks::default();
         let guess = ClockSnapshot { settled: false, cluster: ClusterTime(9), ..reading(5) };
         clocks.handle_reading(MonoTime(0), None, &guess, None);

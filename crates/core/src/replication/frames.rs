@@ -117,8 +117,8 @@ impl Replication {
         }
 
         // Siblings share a store, so changes must be either for this region or from it, but not both (INV-6).
-        let is_of_sibling = region == self.local_number;
-        if changes.as_ref().is_some_and(|(to, _)| (*to == self.local_number) == is_of_sibling) {
+        let is_from_sibling = region == self.local_number;
+        if changes.as_ref().is_some_and(|(to, _)| (*to == self.local_number) == is_from_sibling) {
             return Err(FrameError::Misdirected);
         }
         Ok(Payload { changes, requests })
@@ -145,7 +145,7 @@ impl Replication {
                 Section::Node(report) => self.handle_report(now, from, report),
                 Section::Clock(reading) => {
                     if let Some(peer) = self.peers.get_mut(from) {
-                        peer.distance.handle_clock(reading.cluster.0, clock.cluster.0);
+                        peer.timing.handle_clock(reading.cluster.0, clock.cluster.0);
                     }
                     let other = (region != self.local_number).then_some(region);
                     self.clocks.handle_reading(now, other, &reading, trip);

@@ -213,10 +213,10 @@ impl Replication {
         let status = |peer: &ReplicationPeer| PeerStatus {
             incarnation: peer.incarnation.clone(),
             connected: peer.connected,
-            answered: peer.distance.clock_offset().is_some(),
+            answered: peer.timing.clock_offset().is_some(),
             staleness: peer.as_of().map(|as_of| now.since(as_of)),
-            round_trip: peer.distance.round_trip(),
-            clock_offset: peer.distance.clock_offset(),
+            round_trip: peer.timing.round_trip(),
+            clock_offset: peer.timing.clock_offset(),
             sent: peer.sent,
             received: peer.received,
         };

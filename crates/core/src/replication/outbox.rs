@@ -259,7 +259,7 @@ impl Outbox {
                 self.overdue.truncate(MAX_OVERDUE - 1);
                 self.overdue.push_front((frame.number, frame.sent));
             }
-            self.take_back(frame);
+            self.requeue(frame);
             is_lost = true;
         }
         if is_lost {
@@ -273,7 +273,7 @@ impl Outbox {
         let (lost, others): (VecDeque<_>, _) =
             self.frames.drain(..).partition(|frame| frame.to == *node);
         self.frames = others;
-        lost.into_iter().for_each(|frame| self.take_back(frame));
+        lost.into_iter().for_each(|frame| self.requeue(frame));
     }
 
     /// Clears past failures if the outbox is empty, since no acknowledgement will arrive to do so.
@@ -283,7 +283,7 @@ impl Outbox {
         }
     }
 
-    fn take_back(&mut self, frame: SentFrame) {
+    fn requeue(&mut self, frame: SentFrame) {
         self.in_flight -= frame.changes.len();
         for change in frame.changes {
             if frame.tracked.contains(&(change.key(), change.window_id)) {
@@ -306,7 +306,7 @@ mod tests {
     };
 
     #[test]
-    fn a_receiver_that_needs_seconds_for_a_frame_still_empties_the_outbox() {
+    fn drains_despite_a_slow_receiver() {
         let window = Window::new(Micros::from_secs(60)).unwrap();
         let counting = Counting::FixedWindow;
         let spec =

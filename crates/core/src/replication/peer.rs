@@ -15,7 +15,7 @@ const SILENCE: Micros = Micros::from_millis(1_500);
 /// Time that a peer needs to retransmit what was lost while it was silent.
 const CATCH_UP: Micros = Micros::from_secs(1);
 /// Upper bound on frame reordering.
-const MAX_OVERTAKEN: Micros = Micros::from_secs(60);
+const MAX_REORDERING: Micros = Micros::from_secs(60);
 
 /// Round-trip time and clock offset of a peer.
 #[derive(Debug, Default)]
@@ -94,7 +94,7 @@ pub(super) struct ReplicationPeer {
     pub(super) gone_since: Option<MonoTime>,
     /// Timestamp and arrival time of the peer's newest frame.
     newest: Option<(u32, MonoTime)>,
-    pub(super) distance: PeerTiming,
+    pub(super) timing: PeerTiming,
     /// Send time of our newest frame that the peer is known to have received.
     pub(super) echoed: Option<MonoTime>,
     /// When it last connected.
@@ -133,7 +133,7 @@ impl ReplicationPeer {
             connected: false,
             gone_since: None,
             newest: None,
-            distance: PeerTiming::default(),
+            timing: PeerTiming::default(),
             echoed: None,
             met_at: MonoTime::default(),
             resumed_at: None,
@@ -155,7 +155,7 @@ impl ReplicationPeer {
     /// Returns the heap usage in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
         memory::of_names(&self.incarnation)
-            + memory::of_queue(&self.distance.offsets)
+            + memory::of_queue(&self.timing.offsets)
             + memory::of_vec(&self.requests)
             + memory::of_vec(&self.acknowledgements)
             + self.report.as_ref().map_or(0, |report| memory::of_vec(&report.links))
@@ -174,14 +174,14 @@ impl ReplicationPeer {
         self.received.add(bytes, 0);
         // Frames can be reordered, but only briefly. Timestamps wrap, so compare them with serial number arithmetic.
         let is_newer = self.newest.is_none_or(|(last, at)| {
-            header.sent.wrapping_sub(last) < u32::MAX / 2 || now.since(at) > MAX_OVERTAKEN
+            header.sent.wrapping_sub(last) < u32::MAX / 2 || now.since(at) > MAX_REORDERING
         });
         if is_newer {
             self.newest = Some((header.sent, now));
         }
         let echo = header.echo?;
         let trip = echo.round_trip(now)?;
-        self.distance.handle_echo(trip);
+        self.timing.handle_echo(trip);
         self.echoed = self.echoed.max(Some(now - (trip + echo.held())));
         Some(trip)
     }
@@ -216,7 +216,7 @@ impl ReplicationPeer {
 
     /// When its newest frame was sent.
     pub(super) fn as_of(&self) -> Option<MonoTime> {
-        self.newest_at().map(|at| at - self.distance.delay())
+        self.newest_at().map(|at| at - self.timing.delay())
     }
 
     /// Whether the peer has missed its heartbeat.

@@ -18,9 +18,9 @@ const MAX_OFFENCES: u32 = 5;
 /// The time within which offences are counted together.
 const WITHIN: Micros = Micros::from_secs(60);
 /// Duration of the first quarantine.
-const FIRST: Micros = Micros::from_secs(30);
+const MIN_PENALTY: Micros = Micros::from_secs(30);
 /// Maximum duration of a quarantine.
-const LONGEST: Micros = Micros::from_secs(600);
+const MAX_PENALTY: Micros = Micros::from_secs(600);
 /// The backoff resets after this long without an offence.
 const FORGOTTEN_AFTER: Micros = Micros::from_secs(3_600);
 /// Maximum number of tracked nodes. Only authenticated nodes get this far.
@@ -69,7 +69,7 @@ impl NodeQuarantine {
             return None;
         }
         record.offences = 0;
-        record.penalty = record.penalty.times(2).max(FIRST).min(LONGEST);
+        record.penalty = record.penalty.times(2).max(MIN_PENALTY).min(MAX_PENALTY);
         record.until = now + record.penalty;
         Some(record.penalty)
     }
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_few_mistakes_in_a_minute_are_forgiven() {
+    fn tolerates_occasional_offences() {
         let mut quarantine = NodeQuarantine::default();
         for minute in 0..1_000 {
             let now = MonoTime(0) + WITHIN.times(minute);
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn the_time_outside_doubles_up_to_a_bound_ends_and_is_forgotten() {
+    fn penalty_doubles_to_a_cap_and_resets() {
         let mut quarantine = NodeQuarantine::default();
         let mut now = MonoTime(1);
         let mut sentences = Vec::new();
@@ -151,11 +151,11 @@ mod tests {
         }
         assert_eq!(sentences, [30, 60, 120, 240, 480, 600, 600]);
         now += FORGOTTEN_AFTER;
-        assert_eq!(offend(&mut quarantine, now), FIRST);
+        assert_eq!(offend(&mut quarantine, now), MIN_PENALTY);
     }
 
     #[test]
-    fn what_is_remembered_is_bounded() {
+    fn offence_records_are_bounded() {
         let mut quarantine = NodeQuarantine::default();
         let penalty = offend(&mut quarantine, MonoTime(1));
         for n in 1..=MAX_RECORDS {

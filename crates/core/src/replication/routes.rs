@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// How often routes are re-evaluated, since a link can go silent without any event.
-const REVIEW: Micros = Micros::from_millis(100);
+const REVIEW_INTERVAL: Micros = Micros::from_millis(100);
 /// Time allowed for the last frames with a lost store's counts to arrive.
 const SECOND_PASS_DELAY: Micros = Micros::from_secs(4);
 
@@ -192,7 +192,7 @@ impl Replication {
             return;
         }
 
-        self.review_at = now + REVIEW;
+        self.review_at = now + REVIEW_INTERVAL;
         for region in self.other_regions() {
             self.choose_route(now, region);
         }
@@ -216,7 +216,7 @@ impl Replication {
             if is_flowing && core::mem::take(&mut destination.may_hold_lost) {
                 // The outbox may have held the last copy of a count, and delivered it after that region's anti-entropy
                 // pass.
-                self.anti_entropy_requests.handle_denial(now);
+                self.anti_entropy_requests.handle_rejection(now);
             }
             if is_flowing && outbox.has_dropped {
                 // The scanner may be a sibling, which learns of the loss from this node's report.
@@ -267,7 +267,7 @@ impl Replication {
             LinkReport {
                 region: region.0,
                 name: destination.name.as_str().into(),
-                delay: linked.map(|peer| peer.distance.delay().0).min(),
+                delay: linked.map(|peer| peer.timing.delay().0).min(),
                 losses: destination.losses,
                 needs_anti_entropy: self.anti_entropy.is_needed(*region),
             }
@@ -423,7 +423,7 @@ impl Replication {
 
     /// Records that a change was acknowledged but not merged, because the local store was full or had no server for it.
     pub(crate) fn handle_rejected_merge(&mut self, now: MonoTime) {
-        self.anti_entropy_requests.handle_denial(now);
+        self.anti_entropy_requests.handle_rejection(now);
     }
 
     /// Handles the loss of another region's node together with its store. Its last changes may have reached only some
@@ -508,7 +508,7 @@ impl Replication {
         let unanswered = self.destinations.get(&region)?.outbox.unanswered();
         let direct = self.peers_in(region).filter_map(|peer| {
             let as_of = peer.as_of()?;
-            let delay = peer.distance.delay();
+            let delay = peer.timing.delay();
             let echoed = peer.echoed;
             Some(RegionLink {
                 region,
@@ -579,6 +579,6 @@ pub(super) fn round_of(
     peers: &BTreeMap<NodeId, ReplicationPeer>,
     gossip_interval: Micros,
 ) -> Micros {
-    let trip = to.route.as_ref().and_then(|node| peers.get(node)?.distance.round_trip());
+    let trip = to.route.as_ref().and_then(|node| peers.get(node)?.timing.round_trip());
     trip.unwrap_or(Micros::from_millis(500)) + gossip_interval
 }

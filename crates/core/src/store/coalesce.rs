@@ -153,7 +153,7 @@ impl<T> CoalescedCommands<T> {
             }
         }
         self.waiting = left;
-        let fitting = self.put_first_what_fits(operations);
+        let fitting = self.move_fitting_to_front(operations);
         // Binary-search for the size of the share.
         let may_grow = *admitted && !self.has_met_share;
         self.size = if may_grow { fitting } else { fitting.min(self.size / 2) };
@@ -206,14 +206,14 @@ impl<T> CoalescedCommands<T> {
     }
 
     /// Moves the commands that appear to fit together, according to `replies`, to the front. Returns their number.
-    fn put_first_what_fits(&mut self, replies: &[OperationReply]) -> usize {
+    fn move_fitting_to_front(&mut self, replies: &[OperationReply]) -> usize {
         let Some((first, _)) = self.waiting.front() else { return 0 };
         let limits = first.operations.iter().zip(replies);
         // The usage and the lowest ceiling so far, per limit.
-        let mut stands: Vec<(u64, u64)> =
+        let mut snapshot: Vec<(u64, u64)> =
             limits.map(|(operation, reply)| (used(operation, reply), u64::MAX)).collect();
         let mut fits = |command: &StoreCommand| {
-            let each = command.operations.iter().zip(replies).zip(&stands);
+            let each = command.operations.iter().zip(replies).zip(&snapshot);
             let after = each.map(|((operation, reply), (used, lowest))| {
                 let used = used.saturating_add(cost_of(operation));
                 (used, max(operation, reply).min(*lowest))
@@ -221,7 +221,7 @@ impl<T> CoalescedCommands<T> {
             let after: Vec<_> = after.collect();
             let has_capacity = after.iter().all(|(used, lowest)| used <= lowest);
             if has_capacity {
-                stands = after;
+                snapshot = after;
             }
             has_capacity
         };
@@ -313,8 +313,8 @@ fn is_by_counts(command: &StoreCommand) -> bool {
 }
 
 /// Derives a denial from an earlier reply, if the command does not fit. Only valid for limits decided by counts alone.
-fn denied_by_counts(command: &StoreCommand, stands: &StoreReply) -> Option<StoreReply> {
-    let mut reply = stands.clone();
+fn denied_by_counts(command: &StoreCommand, snapshot: &StoreReply) -> Option<StoreReply> {
+    let mut reply = snapshot.clone();
     let StoreReply::Done { admitted, operations, .. } = &mut reply else { return None };
     for (operation, reply) in command.operations.iter().zip(operations.iter_mut()) {
         let after = reply.total().saturating_add(cost_of(operation));

@@ -96,7 +96,7 @@ proptest! {
     /// For any costs, coalescing yields the same decisions and records as sequential execution. A denied command may be
     /// ordered ahead of one that arrived before it.
     #[test]
-    fn together_is_as_one_after_the_other(
+    fn coalescing_matches_sequential_execution(
         kinds in prop::sample::subsequence(vec![0_u8, 1, 2, 3], 1..=3),
         costs in prop::collection::vec(1..4_u64, 1..40),
         same in any::<bool>(),
@@ -139,14 +139,14 @@ proptest! {
         for kind in kinds {
             let peek = Operation { op_kind: OpKind::Peek, ..charge(kind, 1, 20) };
             let peek = StoreCommand::new(vec![peek]);
-            let stands = |table: &mut RecordTable| table.apply(&peek, NOW).expect("room");
-            prop_assert_eq!(stands(&mut alone), stands(&mut together));
+            let snapshot = |table: &mut RecordTable| table.apply(&peek, NOW).expect("room");
+            prop_assert_eq!(snapshot(&mut alone), snapshot(&mut together));
         }
     }
 }
 
 #[test]
-fn equal_ones_need_few_calls() {
+fn identical_commands_need_few_calls() {
     let commands = |count| vec![StoreCommand::new(vec![charge(0, 1, 100)]); count];
     let calls = |used, count, cautious| {
         let mut table = table(&[0], used);
@@ -164,7 +164,7 @@ fn equal_ones_need_few_calls() {
 }
 
 #[test]
-fn what_differs_is_not_asked_together() {
+fn incompatible_commands_are_not_coalesced() {
     let one = StoreCommand::new(vec![charge(0, 1, 100)]);
     let with = |change: fn(&mut Operation)| {
         let mut command = one.clone();
@@ -212,7 +212,7 @@ fn a_wrong_window_is_reported_to_all_coalesced_checks() {
 
 /// On an exhausted bucket, each distinct cost has its own retry delay and needs its own call.
 #[test]
-fn calls_for_one_group_have_a_bound() {
+fn calls_per_group_are_bounded() {
     let mut table = table(&[3], 20);
     let commands: Vec<_> =
         (0..100).map(|n| StoreCommand::new(vec![charge(3, 1 + n % 50, 20)])).collect();

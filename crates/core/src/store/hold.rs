@@ -169,10 +169,10 @@ impl Holds {
     }
 
     /// Removes the first hold with this ID, optionally considering only rollback holds.
-    pub(super) fn take(&mut self, id: HoldId, undone: bool) -> Option<Hold> {
-        let is_it =
-            |hold: &Hold| hold.id == id && (!undone || hold.on_expiry == OnExpiry::Rollback);
-        let at = self.list.iter().position(is_it)?;
+    pub(super) fn take(&mut self, id: HoldId, rollback_only: bool) -> Option<Hold> {
+        let is_match =
+            |hold: &Hold| hold.id == id && (!rollback_only || hold.on_expiry == OnExpiry::Rollback);
+        let at = self.list.iter().position(is_match)?;
         Some(self.list.remove(at))
     }
 

@@ -61,7 +61,7 @@ proptest! {
     /// Within a window, usage equals charges minus refunds from settlement and expiry. A charge passes if and only if
     /// it fits.
     #[test]
-    fn what_is_held_is_charged_until_it_is_settled_or_over(
+    fn holds_count_until_settled_or_expired(
         events in events(),
         on_expiry in prop::sample::select(&[OnExpiry::Refund, OnExpiry::Rollback, OnExpiry::Charge][..]),
     ) {
@@ -107,7 +107,7 @@ proptest! {
     /// In any period a bucket admits no more than its burst and what drains meanwhile, if refunds count as negative
     /// usage.
     #[test]
-    fn a_bucket_gives_back_no_more_than_it_was_charged(events in events()) {
+    fn bucket_never_refunds_more_than_was_charged(events in events()) {
         let window = Window::new(Micros::from_secs(10)).expect("in range");
         let bucket = Bucket::new(QUOTA, window, QUOTA).expect("it fits");
         let window_id = WindowBounds { starts: START, length: Micros::from_secs(10) };
@@ -161,7 +161,7 @@ proptest! {
 }
 
 #[test]
-fn a_table_has_room_for_so_many_answers_and_records() {
+fn stored_responses_count_towards_table_capacity() {
     let mut table = RecordTable::new(3, StoreEpoch(1));
     let command = |id| {
         let idempotency = Idempotency {
@@ -190,7 +190,7 @@ fn a_table_has_room_for_so_many_answers_and_records() {
 
 /// At the maximum number of holds, a reservation waits for the first to expire, not for the window to end.
 #[test]
-fn a_fixed_window_without_a_place_states_when_there_is_one() {
+fn full_hold_list_waits_for_the_first_expiry() {
     let mut table = RecordTable::new(10, StoreEpoch(1));
     let terms = |id: u64, ttl| HoldTerms { id: HoldId(id), ttl, on_expiry: OnExpiry::Refund };
     let charge = |id, ttl| Operation {

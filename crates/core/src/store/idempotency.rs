@@ -129,7 +129,7 @@ pub(super) struct IdempotencyTable {
     by_id: HashMap<IdempotencySlot, (StoreTime, IdempotencyRecord)>,
     by_end: BTreeSet<(StoreTime, IdempotencySlot)>,
     /// Heap bytes owned by the responses.
-    beside: usize,
+    heap_bytes: usize,
 }
 
 impl IdempotencyTable {
@@ -138,7 +138,7 @@ impl IdempotencyTable {
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
-        self.by_id.allocation_size() + memory::of_set(&self.by_end) + self.beside
+        self.by_id.allocation_size() + memory::of_set(&self.by_end) + self.heap_bytes
     }
 
     pub(super) fn get(&self, id: &IdempotencySlot, now: StoreTime) -> Option<&IdempotencyRecord> {
@@ -152,7 +152,7 @@ impl IdempotencyTable {
         remembered: IdempotencyRecord,
     ) {
         self.forget(&id);
-        self.beside += remembered.memory_bytes();
+        self.heap_bytes += remembered.memory_bytes();
         self.by_end.insert((until, id));
         self.by_id.insert(id, (until, remembered));
     }
@@ -169,7 +169,7 @@ impl IdempotencyTable {
 
     fn forget(&mut self, id: &IdempotencySlot) {
         if let Some((until, remembered)) = self.by_id.remove(id) {
-            self.beside -= remembered.memory_bytes();
+            self.heap_bytes -= remembered.memory_bytes();
             self.by_end.remove(&(until, *id));
         }
     }

@@ -71,7 +71,7 @@ const CLOCKS: [(&str, ClockFunction); 4] = [
 ];
 
 #[test]
-fn a_caller_who_keeps_the_limit_passes_whatever_the_clock_does() {
+fn compliant_caller_passes_despite_clock_jumps() {
     // Five single requests per second, and one request for all ten units per second.
     for (cost, pause) in [(1, SECOND / 5), (QUOTA, SECOND)] {
         for (clock, shows) in CLOCKS {
@@ -90,7 +90,7 @@ fn a_caller_who_keeps_the_limit_passes_whatever_the_clock_does() {
 
 /// A full bucket that takes a minute to drain, and a clock that goes back by less.
 #[test]
-fn a_refused_caller_waits_no_longer_than_advised_after_the_clock_was_set_back() {
+fn retry_delay_is_accurate_after_clock_is_set_back() {
     let window = Window::new(Micros::from_secs(60)).expect("in range");
     let bucket = Bucket::new(60, window, 60).expect("it fits");
     let charge = |cost, now: StoreTime| {
@@ -118,7 +118,7 @@ fn a_refused_caller_waits_no_longer_than_advised_after_the_clock_was_set_back() 
 proptest! {
     /// A jumping clock admits no more than if every jump, forward or backward, were elapsed time.
     #[test]
-    fn a_clock_gives_away_no_more_than_its_way(
+    fn admissions_are_bounded_by_total_clock_travel(
         steps in prop::collection::vec((-3_000_000..3_000_000_i64, 1..4_u64), 1..100),
         kind in prop::sample::select(&KINDS[..]),
     ) {
@@ -142,7 +142,7 @@ proptest! {
 proptest! {
     /// A single charge is applied in place. Adding an operation forces staged writes, which must give the same result.
     #[test]
-    fn a_charge_alone_has_the_result_of_one_beside_others(
+    fn in_place_charge_matches_staged_charge(
         kind in prop::sample::select(&["bucket", "shaper", "log", "sliding", "count"][..]),
         steps in prop::collection::vec(
             (0..700_000_u64, -100_000..100_000_i64, 1..6_u64, 0..12_u64, any::<bool>()), 1..100
@@ -174,7 +174,7 @@ proptest! {
 }
 
 #[test]
-fn places_and_reservations_last_no_longer_than_twice_their_time() {
+fn holds_last_at_most_twice_their_ttl() {
     let ttl = Micros::from_secs(30);
     let terms = |id| Some(HoldTerms { id: HoldId(id), ttl, on_expiry: OnExpiry::Refund });
     for limit_kind in [LimitKind::Concurrency, LimitKind::Count] {
@@ -197,7 +197,7 @@ fn places_and_reservations_last_no_longer_than_twice_their_time() {
 }
 
 #[test]
-fn a_refund_states_how_much_it_was_and_frees_it() {
+fn refund_reports_and_frees_its_amount() {
     for kind in KINDS {
         let mut table = RecordTable::new(10, StoreEpoch(1));
         // In the second half of a window.

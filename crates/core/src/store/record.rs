@@ -284,7 +284,7 @@ impl Record {
     ) -> bool {
         let Some(holds) = self.holds.as_mut() else { return false };
         let over = holds.take_expired(now);
-        self.forget_no_holds();
+        self.drop_holds_if_empty();
         for hold in over.iter().filter(|hold| hold.on_expiry != OnExpiry::Charge) {
             if hold.made.0 >= epoch.0 {
                 self.refund_hold(rule, hold, hold.amount, now, epoch);
@@ -310,7 +310,7 @@ impl Record {
             return false;
         };
         self.refund_hold(rule, &hold, hold.amount.saturating_sub(keep), now, epoch);
-        self.forget_no_holds();
+        self.drop_holds_if_empty();
         self.prune_recovered_refunds(epoch);
         true
     }
@@ -324,7 +324,7 @@ impl Record {
         holds.add(Hold { ends, amount: hold.amount.saturating_sub(keep), ..hold })
     }
 
-    pub(super) fn forget_no_holds(&mut self) {
+    pub(super) fn drop_holds_if_empty(&mut self) {
         self.holds.take_if(|holds| holds.is_empty());
     }
 

@@ -60,7 +60,7 @@ pub(super) struct StagedWrite {
     /// The original record, if any.
     found: Option<Record>,
     /// Written if the command is denied: the record with its window, epoch and metadata updated.
-    pub(super) lifted: Record,
+    pub(super) uncharged: Record,
     /// Written if the command is admitted: the same, plus the charges.
     pub(super) charged: Record,
     /// Whether the meter changed other than through elapsed time.
@@ -282,7 +282,7 @@ impl Record {
     }
 
     /// Returns the status of the reservations that are blocking a denied charge.
-    fn holds_in_the_way(
+    fn blocking_holds(
         &mut self,
         operation: &Operation,
         cost: u64,
@@ -322,7 +322,7 @@ impl StagedWrite {
         now: StoreTime,
     ) -> bool {
         let fits = self.charged.hold(terms, window_id, amount, now);
-        self.lifted.expires = self.lifted.expires.max(self.charged.expires);
+        self.uncharged.expires = self.uncharged.expires.max(self.charged.expires);
         fits
     }
 
@@ -335,7 +335,7 @@ impl StagedWrite {
             holds.add(Hold { ends, on_expiry: terms.on_expiry, ..hold });
             self.charged.expires = self.charged.expires.max(ends);
         }
-        self.charged.forget_no_holds();
+        self.charged.drop_holds_if_empty();
         true
     }
 
@@ -373,15 +373,17 @@ impl StagedWrite {
     ) {
         let OperationReply { passes, refund, allocation, status, .. } = *reply;
         let holds = reply.holds.take();
-        let counted = self.lifted.reply(operation.window_id, passes);
+        let counted = self.uncharged.reply(operation.window_id, passes);
         *reply = OperationReply { refund, allocation, status, holds, ..counted };
         let Some(status) = &mut reply.status else { return };
-        (status.used, status.reset) = self.lifted.weigh(&operation.limit_kind, now);
+        (status.used, status.reset) = self.uncharged.weigh(&operation.limit_kind, now);
     }
 
     /// Whether a write is needed, which excludes unchanged records and empty new ones.
     fn is_worth_writing(&self) -> bool {
-        self.found.as_ref().map_or_else(|| !self.lifted.is_empty(), |found| self.lifted != *found)
+        self.found
+            .as_ref()
+            .map_or_else(|| !self.uncharged.is_empty(), |found| self.uncharged != *found)
     }
 }
 
@@ -416,7 +418,7 @@ pub fn step<R: Records>(
     // Capacity for all records is reserved before the first write, so that a full table charges nothing.
     let stores_response = transaction.reserve_capacity(records, now)?;
     for staged in transaction.writes() {
-        records.put(&staged.key, staged.lifted.clone());
+        records.put(&staged.key, staged.uncharged.clone());
     }
 
     transaction.complete_replies(now);
@@ -472,9 +474,9 @@ impl<'a> Transaction<'a> {
         for staged in &mut self.staged_writes {
             if !staged.moved {
                 // Elapsed time alone does not justify a write.
-                staged.charged.meter.clone_from(&staged.lifted.meter);
+                staged.charged.meter.clone_from(&staged.uncharged.meter);
             }
-            mem::swap(&mut staged.lifted, &mut staged.charged);
+            mem::swap(&mut staged.uncharged, &mut staged.charged);
         }
     }
 
@@ -607,9 +609,9 @@ fn execute<R: Records>(
     now: StoreTime,
 ) -> OperationReply {
     let epoch = records.epoch();
-    staged.lifted.update_metadata(operation);
+    staged.uncharged.update_metadata(operation);
     staged.charged.update_metadata(operation);
-    staged.charged.expires = staged.lifted.expires;
+    staged.charged.expires = staged.uncharged.expires;
     let access =
         operation.limit_kind.allocation().map(|request| records.shard_state().access(request, now));
     let outcome = match (operation.op_kind, &operation.limit_kind) {
@@ -635,15 +637,15 @@ fn execute<R: Records>(
     let Outcome { passes, moved, wait, refund } = outcome;
     staged.moved |= moved;
     // The expiry and the demand share deadline must persist even after a denial.
-    staged.lifted.expires = staged.charged.expires;
-    staged.lifted.shares_end = staged.charged.shares_end;
+    staged.uncharged.expires = staged.charged.expires;
+    staged.uncharged.shares_end = staged.charged.shares_end;
     let mut reply = OperationReply::new(passes, Counts::default());
     match operation.op_kind {
         OpKind::Charge { cost, hold: Some(terms) } if passes => {
             staged.hold(&terms, operation.window_id, cost, now);
         }
         OpKind::Charge { cost, .. } if !passes => {
-            reply.holds = staged.charged.holds_in_the_way(operation, cost, now).map(Box::new);
+            reply.holds = staged.charged.blocking_holds(operation, cost, now).map(Box::new);
         }
         OpKind::Peek if operation.limit_kind != LimitKind::Concurrency => {
             let holds = staged.charged.holds.as_ref();
@@ -717,18 +719,18 @@ fn staged_write_for<'a, R: Records>(
             let mut start = found.clone().unwrap_or(fresh);
             start.follow_clock(rule, now);
             let key = operation.key;
-            let lifted = start.clone();
-            staged_writes.push(StagedWrite { key, found, lifted, charged: start, moved: false });
+            let uncharged = start.clone();
+            staged_writes.push(StagedWrite { key, found, uncharged, charged: start, moved: false });
             staged_writes.len() - 1
         }
     };
     let staged = &mut staged_writes[at];
     // Each epoch starts a new entry, so that recovered usage adds to new usage.
     let tag = EpochTag::of(records.epoch());
-    staged.lifted.enter_epoch(tag);
+    staged.uncharged.enter_epoch(tag);
     staged.charged.enter_epoch(tag);
     let fits = changes_hold
-        || staged.lifted.enter_window(operation.window_id)
+        || staged.uncharged.enter_window(operation.window_id)
             && staged.charged.enter_window(operation.window_id);
     // These need the newest window: holds are only created there, and the previous window's own predecessor is gone.
     let newest_only = match operation.op_kind {
@@ -742,7 +744,7 @@ fn staged_write_for<'a, R: Records>(
         return None;
     }
     let epoch = records.epoch();
-    staged.lifted.expire_holds(rule, now, epoch);
+    staged.uncharged.expire_holds(rule, now, epoch);
     staged.moved |= staged.charged.expire_holds(rule, now, epoch);
     Some(staged)
 }

@@ -97,7 +97,7 @@ impl Region {
 }
 
 #[test]
-fn transfers_are_idempotent_across_epochs_and_give_only_unspent_units() {
+fn transfers_are_idempotent_and_capped_at_unspent_units() {
     let mut region = Region::new(1);
     assert!(region.charge(3));
     assert_eq!([4, 4, 2].map(|total| region.transfer(2, total)), [4; 3]);
@@ -153,7 +153,7 @@ fn the_previous_window_keeps_its_transfers() {
 }
 
 #[test]
-fn a_hold_that_a_replica_resurrects_frees_nothing_when_it_expires() {
+fn expired_resurrected_hold_refunds_nothing() {
     let ttl = Micros::from_secs(10);
     let hold = HoldTerms { id: HoldId(9), ttl, on_expiry: OnExpiry::Rollback };
     let mut primary = Region::new(1);
@@ -231,7 +231,7 @@ proptest! {
 }
 
 #[test]
-fn recovered_refunds_offset_only_the_holds_that_were_open_at_the_loss() {
+fn recovered_refunds_offset_only_older_holds() {
     let ttl = Micros::from_secs(60);
     let terms = |id| HoldTerms { id: HoldId(id), ttl, on_expiry: OnExpiry::Refund };
     let reserve = |id, cost| operation(OpKind::Charge { cost, hold: Some(terms(id)) });

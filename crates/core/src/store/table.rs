@@ -28,18 +28,18 @@ const SLOTS_PER_RECORD: usize = 8;
 pub struct RecordTable {
     records: KeyTable<Record>,
     /// Stored responses to idempotent commands.
-    memories: IdempotencyTable,
+    responses: IdempotencyTable,
     max_records: usize,
     /// How many records belong to ad hoc limits.
     ad_hoc: usize,
     /// Heap bytes that the records own.
-    beside: usize,
+    heap_bytes: usize,
     epoch: StoreEpoch,
     shard_state: ShardState,
     /// When the last command or shard call ran. The table has every write up to then.
     last_write: Option<StoreTime>,
     /// Where the next sweep begins.
-    hand: u32,
+    sweep_cursor: u32,
     /// New records since the last lazy sweep.
     inserted: usize,
 }
@@ -50,14 +50,14 @@ impl RecordTable {
     pub fn new(max_records: usize, epoch: StoreEpoch) -> Self {
         Self {
             records: KeyTable::new(max_records),
-            memories: IdempotencyTable::default(),
+            responses: IdempotencyTable::default(),
             max_records,
             ad_hoc: 0,
-            beside: 0,
+            heap_bytes: 0,
             epoch,
             shard_state: ShardState::default(),
             last_write: None,
-            hand: 0,
+            sweep_cursor: 0,
             inserted: 0,
         }
     }
@@ -110,7 +110,7 @@ impl RecordTable {
 
     /// Returns the memory usage in bytes.
     pub fn memory_bytes(&self) -> usize {
-        self.records.allocation_size() + self.memories.memory_bytes() + self.beside
+        self.records.allocation_size() + self.responses.memory_bytes() + self.heap_bytes
     }
 
     /// Applies a command; see [`step`].
@@ -135,15 +135,15 @@ impl RecordTable {
 
     /// Drops expired records from the next `budget` slots, and returns how many.
     pub fn sweep(&mut self, now: StoreTime, budget: usize) -> usize {
-        self.memories.sweep(now, budget);
+        self.responses.sweep(now, budget);
         let slots = self.records.slots();
         let mut forgotten = 0;
         for _ in 0..budget.min(slots as usize) {
-            let at = self.hand;
-            self.hand = if at + 1 < slots { at + 1 } else { 0 };
+            let at = self.sweep_cursor;
+            self.sweep_cursor = if at + 1 < slots { at + 1 } else { 0 };
             let expired = self.records.at(at).is_some_and(|(_, record)| record.expires <= now);
             if expired && let Some((key, record)) = self.records.remove_at(at) {
-                self.beside -= record.memory_bytes();
+                self.heap_bytes -= record.memory_bytes();
                 self.ad_hoc -= usize::from(key.limit.is_ad_hoc());
                 forgotten += 1;
             }
@@ -155,10 +155,10 @@ impl RecordTable {
     /// expired. Visiting live records wastes time and pollutes the CPU caches.
     pub fn sweep_lazily(&mut self, now: StoreTime, budget: usize) -> usize {
         let for_new_records = mem::take(&mut self.inserted).saturating_mul(SLOTS_PER_RECORD);
-        if self.records.len() + self.memories.len() > self.max_records / 2 {
+        if self.records.len() + self.responses.len() > self.max_records / 2 {
             return self.sweep(now, budget);
         }
-        self.memories.sweep(now, budget);
+        self.responses.sweep(now, budget);
         let part = (self.records.sweep_length() as usize).max(for_new_records).min(budget);
         let mut dropped = 0;
         for _ in 0..budget.checked_div(part).unwrap_or(0) {
@@ -188,7 +188,7 @@ impl Records for RecordTable {
 
     fn ensure_capacity(&mut self, more: usize, now: StoreTime) -> bool {
         let fits =
-            |table: &Self| table.records.len() + table.memories.len() + more <= table.max_records;
+            |table: &Self| table.records.len() + table.responses.len() + more <= table.max_records;
         if !fits(self) {
             self.sweep(now, EVICTION_SWEEP_SLOTS);
         }
@@ -196,10 +196,10 @@ impl Records for RecordTable {
     }
 
     fn put(&mut self, key: &Key, record: Record) {
-        self.beside += record.memory_bytes();
+        self.heap_bytes += record.memory_bytes();
         match self.records.get_mut(key) {
             Some(known) => {
-                self.beside -= known.memory_bytes();
+                self.heap_bytes -= known.memory_bytes();
                 *known = record;
             }
             None => {
@@ -219,12 +219,12 @@ impl Records for RecordTable {
         let record = self.records.get_mut(key).filter(|record| record.expires > now)?;
         let before = record.memory_bytes();
         let result = change(record);
-        self.beside = self.beside - before + record.memory_bytes();
+        self.heap_bytes = self.heap_bytes - before + record.memory_bytes();
         Some(result)
     }
 
     fn recall(&self, key: &Key, id: &RequestId, now: StoreTime) -> Option<IdempotencyRecord> {
-        self.memories.get(&(key.caller, *id), now).cloned()
+        self.responses.get(&(key.caller, *id), now).cloned()
     }
 
     fn remember(
@@ -234,6 +234,6 @@ impl Records for RecordTable {
         until: StoreTime,
         remembered: IdempotencyRecord,
     ) {
-        self.memories.put((key.caller, id), until, remembered);
+        self.responses.put((key.caller, id), until, remembered);
     }
 }

@@ -50,7 +50,7 @@ fn charges_up_to_the_ceiling_and_no_further() {
 }
 
 #[test]
-fn a_new_window_starts_at_nothing_and_the_one_before_is_kept() {
+fn new_window_starts_at_zero_and_keeps_the_previous() {
     let mut table = RecordTable::new(10, StoreEpoch(1));
     ask(&mut table, vec![charge(1, 5, 7, 10)]);
     ask(&mut table, vec![charge(1, 6, 2, 10)]);
@@ -65,7 +65,7 @@ fn a_new_window_starts_at_nothing_and_the_one_before_is_kept() {
 }
 
 #[test]
-fn a_window_older_than_the_previous_one_is_a_wrong_window_and_nothing_is_done() {
+fn rejects_a_window_older_than_the_previous() {
     let mut table = RecordTable::new(10, StoreEpoch(1));
     ask(&mut table, vec![charge(1, 8, 1, 10)]);
     let command = StoreCommand::new(vec![charge(2, 8, 1, 10), charge(1, 6, 1, 10)]);
@@ -77,7 +77,7 @@ fn a_window_older_than_the_previous_one_is_a_wrong_window_and_nothing_is_done() 
 }
 
 #[test]
-fn a_window_outside_its_bounds_is_a_wrong_window() {
+fn rejects_a_window_outside_its_bounds() {
     let mut table = RecordTable::new(10, StoreEpoch(1));
     for (not_before, not_after) in [(NOW.0 + 1, u64::MAX), (0, NOW.0)] {
         let operation = Operation {
@@ -97,7 +97,7 @@ fn a_window_outside_its_bounds_is_a_wrong_window() {
 }
 
 #[test]
-fn a_shadow_limit_without_room_is_reported_but_refuses_nothing() {
+fn exceeded_shadow_limit_is_reported_but_not_enforced() {
     let mut table = RecordTable::new(10, StoreEpoch(1));
     let shadow = Operation { enforce: false, ..charge(1, 5, 3, 2) };
     let (admitted, replies) = ask(&mut table, vec![shadow, charge(2, 5, 3, 10)]);
@@ -116,7 +116,7 @@ fn two_operations_on_one_key_see_each_other() {
 }
 
 #[test]
-fn a_full_table_takes_no_new_key_and_keeps_what_it_has() {
+fn full_table_rejects_new_keys() {
     let mut table = RecordTable::new(1, StoreEpoch(1));
     ask(&mut table, vec![charge(1, 5, 1, 10)]);
     let both = StoreCommand::new(vec![charge(1, 5, 1, 10), charge(2, 5, 1, 10)]);
@@ -128,7 +128,7 @@ fn a_full_table_takes_no_new_key_and_keeps_what_it_has() {
 }
 
 #[test]
-fn a_full_table_makes_room_by_what_has_expired() {
+fn full_table_drops_expired_records() {
     let mut table = RecordTable::new(1, StoreEpoch(1));
     let mortal = Operation { expires: StoreTime(NOW.0 + 1), ..charge(1, 5, 1, 10) };
     ask(&mut table, vec![mortal]);
@@ -149,7 +149,7 @@ fn table_with_capacity(max_records: usize) -> RecordTable {
 }
 
 #[test]
-fn lazy_sweeps_keep_up_with_new_callers_among_records_that_live_long() {
+fn lazy_sweep_keeps_up_with_short_lived_records() {
     let mut table = table_with_capacity(100_000);
     for tick in 1..=500 {
         let now = StoreTime(NOW.0 + tick);
@@ -164,14 +164,14 @@ fn lazy_sweeps_keep_up_with_new_callers_among_records_that_live_long() {
 }
 
 #[test]
-fn a_lazy_sweep_uses_its_whole_budget_while_records_have_expired() {
+fn lazy_sweep_spends_its_budget_on_expired_records() {
     let mut table = table_with_capacity(100_000);
     assert_eq!(table.sweep_lazily(NOW, 2_048), 0);
     assert_eq!(table.sweep_lazily(StoreTime(20_000_000), 2_048), 2_048);
 }
 
 #[test]
-fn a_lazy_sweep_takes_a_hundred_calls_for_a_round_unless_room_is_scarce() {
+fn lazy_sweep_speeds_up_when_half_full() {
     for (max_records, calls) in [(100_000, 100), (10_000, 1)] {
         let mut table = table_with_capacity(max_records);
         ask(&mut table, vec![Operation { expires: StoreTime(NOW.0 + 1), ..charge(1, 5, 1, 10) }]);
@@ -200,7 +200,7 @@ fn refunds_in_ended_windows_are_skipped() {
 }
 
 #[test]
-fn every_answer_states_in_which_epoch_it_was_given() {
+fn every_reply_has_the_epoch() {
     let mut table = RecordTable::new(10, StoreEpoch(7));
     for not_after in [u64::MAX, NOW.0] {
         let operation = Operation { not_after: StoreTime(not_after), ..charge(1, 5, 1, 10) };
@@ -210,7 +210,7 @@ fn every_answer_states_in_which_epoch_it_was_given() {
 }
 
 #[test]
-fn a_table_that_begins_an_epoch_keeps_its_records() {
+fn new_epoch_keeps_records() {
     let mut table = RecordTable::new(10, StoreEpoch(1));
     ask(&mut table, vec![charge(1, 5, 7, 10)]);
     table.begin_epoch(StoreEpoch(2), NOW);
@@ -219,7 +219,7 @@ fn a_table_that_begins_an_epoch_keeps_its_records() {
 }
 
 #[test]
-fn a_scan_over_the_table_sees_every_record_that_stays() {
+fn scan_returns_every_record() {
     let mut table = RecordTable::new(1_000, StoreEpoch(1));
     for n in 0..300 {
         ask(&mut table, vec![charge(n, 5, 1, 10)]);
@@ -290,7 +290,7 @@ fn merge(table: &mut RecordTable, entries: &[Entry]) {
 proptest! {
     /// The entries include the store's current one, as after an eviction.
     #[test]
-    fn a_store_has_the_same_totals_whatever_the_order_and_the_repeats_of_merges(
+    fn merges_converge_despite_reordering_and_duplicates(
         (entries, shuffled) in prop::collection::vec(entry(), 1..20)
             .prop_flat_map(|entries| (Just(entries.clone()), Just(entries.repeat(2)).prop_shuffle())),
     ) {
@@ -310,7 +310,7 @@ proptest! {
 }
 
 #[test]
-fn one_step_decides_by_all_entries_and_a_merge_moves_no_window() {
+fn merged_entries_count_without_advancing_the_window() {
     let mut table = RecordTable::new(10, StoreEpoch(1));
     let other = |window_id, used| {
         Entry::new(RegionNumber(1), EpochTag(1), WindowId(window_id), Counts { used, refunded: 1 })
@@ -337,7 +337,7 @@ fn a_full_window_still_accepts_local_entries_and_credits() {
 }
 
 #[test]
-fn merges_in_one_command_leave_the_record_that_they_leave_one_by_one() {
+fn batched_merges_match_individual_merges() {
     let merge = |window_id, used, denied| {
         let epoch = EpochTag::of(StoreEpoch(1));
         let counts = Counts { used, refunded: 0 };

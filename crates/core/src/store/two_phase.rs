@@ -222,7 +222,7 @@ impl TwoPhaseCommit {
                 for (at, window_id) in part.operations.iter().zip(newest.into_iter().skip(before)) {
                     all[*at] = window_id;
                 }
-                let epoch = self.epoch_beside(index, epoch);
+                let epoch = self.home_epoch(index, epoch);
                 let reply = StoreReply::WrongWindow { now, epoch, newest: all };
                 Some(TwoPhaseStep::Done(reply, self.rollback()))
             }
@@ -244,7 +244,7 @@ impl TwoPhaseCommit {
                 None
             }
             StoreReply::IdempotencyMismatch { now, epoch } => {
-                let epoch = self.epoch_beside(index, epoch);
+                let epoch = self.home_epoch(index, epoch);
                 let reply = StoreReply::IdempotencyMismatch { now, epoch };
                 Some(TwoPhaseStep::Done(reply, self.rollback()))
             }
@@ -301,7 +301,7 @@ impl TwoPhaseCommit {
 
     /// Makes all servers confirm their holds.
     fn commit(&mut self, reply: StoreReply, undo: Vec<(Key, StoreCommand)>) -> TwoPhaseStep {
-        let idempotency = self.elsewhere(false);
+        let idempotency = self.participant_key(false);
         let confirms = |(at, part): (usize, &TwoPhasePart)| {
             let operations = self.ends(part, true);
             let command = |operations| self.command(part, idempotency, operations);
@@ -360,7 +360,7 @@ impl TwoPhaseCommit {
         if lost.is_empty() {
             return TwoPhaseStep::Done(ending.reply, ending.undo);
         }
-        let idempotency = self.elsewhere(true);
+        let idempotency = self.participant_key(true);
         let charge = |at: &usize| {
             let part = &self.parts[*at];
             let key = self.key(part);
@@ -404,7 +404,7 @@ impl TwoPhaseCommit {
     }
 
     /// The key under which servers other than the home store a decided command.
-    fn elsewhere(&self, denials: bool) -> Option<Idempotency> {
+    fn participant_key(&self, denials: bool) -> Option<Idempotency> {
         self.idempotency
             .map(|idempotency| Idempotency { denials, ..idempotency.for_participants(self.id.0) })
     }
@@ -416,7 +416,7 @@ impl TwoPhaseCommit {
 
     /// Returns the home's epoch, or 0 if unknown, given the `epoch` of part `index`. The combined reply must never
     /// carry another server's epoch.
-    fn epoch_beside(&self, index: usize, epoch: StoreEpoch) -> StoreEpoch {
+    fn home_epoch(&self, index: usize, epoch: StoreEpoch) -> StoreEpoch {
         let known = self.first.map_or(StoreEpoch(0), |(_, epoch)| epoch);
         if self.parts[index].is_home() { epoch } else { known }
     }

@@ -83,7 +83,7 @@ struct TestCheck {
     name: Option<u64>,
 }
 
-struct World {
+struct Scenario {
     tables: Vec<RecordTable>,
     now: StoreTime,
     /// The network delay of a command.
@@ -102,7 +102,7 @@ struct World {
     names: BTreeMap<u64, (TestCheck, Option<bool>)>,
 }
 
-impl World {
+impl Scenario {
     fn new() -> Self {
         let tables = (0..SERVERS).map(|_| RecordTable::new(100, StoreEpoch(1))).collect();
         Self {
@@ -168,9 +168,9 @@ impl World {
         });
         let command = StoreCommand { idempotency, ..StoreCommand::new(operations) };
         match TwoPhaseCommit::new(&command, server_of, HoldId(self.commands)) {
-            Some(mut spread) => {
-                let next = self.read(&mut spread);
-                self.advance(spread, next, asked);
+            Some(mut commit) => {
+                let next = self.read(&mut commit);
+                self.advance(commit, next, asked);
             }
             // A single server needs no two-phase commit.
             None => {
@@ -189,8 +189,8 @@ impl World {
             StoreReply::WrongWindow { .. } => return,
             other @ StoreReply::IdempotencyMismatch { .. } => panic!("{other:?}"),
         };
-        if let Some((_, message)) = asked.name.and_then(|name| self.names.get_mut(&name)) {
-            let was_admitted = message.replace(admitted) == Some(true);
+        if let Some((_, was_allowed)) = asked.name.and_then(|name| self.names.get_mut(&name)) {
+            let was_admitted = was_allowed.replace(admitted) == Some(true);
             assert!(admitted || !was_admitted, "{asked:?}");
             if was_admitted {
                 return;
@@ -211,19 +211,19 @@ impl World {
         if self.begun.is_empty() {
             return;
         }
-        let (mut spread, (key, command), asked) = self.begun.remove(which % self.begun.len());
+        let (mut commit, (key, command), asked) = self.begun.remove(which % self.begun.len());
         let reply = self.ask(&key, &command);
-        let next = spread.handle(reply);
-        self.advance(spread, next, asked);
+        let next = commit.handle(reply);
+        self.advance(commit, next, asked);
     }
 
     /// Runs a check up to its next sequential call, or to its end.
-    fn advance(&mut self, mut spread: TwoPhaseCommit, mut next: TwoPhaseStep, asked: TestCheck) {
+    fn advance(&mut self, mut commit: TwoPhaseCommit, mut next: TwoPhaseStep, asked: TestCheck) {
         loop {
             next = match next {
                 TwoPhaseStep::Read(_) => panic!("a commit reads only once"),
                 TwoPhaseStep::Send(key, command) => {
-                    self.begun.push((spread, (key, command), asked));
+                    self.begun.push((commit, (key, command), asked));
                     return;
                 }
                 // Commands or their replies may be lost.
@@ -233,7 +233,7 @@ impl World {
                         response.filter(|_| self.responses)
                     });
                     let responses = responses.collect();
-                    spread.handle_all(responses)
+                    commit.handle_all(responses)
                 }
                 TwoPhaseStep::Done(reply, undo) => {
                     self.ends.extend(undo);
@@ -260,17 +260,17 @@ impl World {
 
     /// Runs a command until it has a reply, and then its rollbacks.
     fn run(&mut self, command: &StoreCommand) -> StoreReply {
-        let mut spread =
+        let mut commit =
             TwoPhaseCommit::new(command, server_of, HoldId(9)).expect("several places");
-        let mut next = self.read(&mut spread);
+        let mut next = self.read(&mut commit);
         loop {
             next = match next {
                 TwoPhaseStep::Read(_) => panic!("a commit reads only once"),
-                TwoPhaseStep::Send(key, command) => spread.handle(self.ask(&key, &command)),
+                TwoPhaseStep::Send(key, command) => commit.handle(self.ask(&key, &command)),
                 TwoPhaseStep::SendAll(commands) => {
                     let responses = commands.into_iter().map(|(key, c)| Some(self.ask(&key, &c)));
                     let responses = responses.collect();
-                    spread.handle_all(responses)
+                    commit.handle_all(responses)
                 }
                 TwoPhaseStep::Done(reply, undo) => {
                     for (key, command) in &undo {
@@ -296,61 +296,61 @@ proptest! {
     /// Under any interleaving, crashes and message loss, no caller exceeds its limit and an idempotency key keeps its
     /// first decision. Usage eventually matches what was admitted.
     #[test]
-    fn nothing_is_admitted_for_which_there_is_no_room_and_nothing_stays_of_what_was_not(
+    fn never_over_admits_or_leaks_holds(
         events in events(),
     ) {
-        let mut world = World::new();
+        let mut scenario = Scenario::new();
         for event in events {
             match event {
-                CommandEvent::Begin(asked) => world.begin(asked),
-                CommandEvent::Step(which) => world.step(which),
-                CommandEvent::GiveUp { which, arrives } if !world.begun.is_empty() => {
-                    let at = which % world.begun.len();
-                    let (_, (key, command), _) = world.begun.remove(at);
+                CommandEvent::Begin(asked) => scenario.begin(asked),
+                CommandEvent::Step(which) => scenario.step(which),
+                CommandEvent::GiveUp { which, arrives } if !scenario.begun.is_empty() => {
+                    let at = which % scenario.begun.len();
+                    let (_, (key, command), _) = scenario.begun.remove(at);
                     if arrives {
-                        world.ask(&key, &command);
+                        scenario.ask(&key, &command);
                     }
                 }
-                CommandEvent::End { which, arrives } if !world.ends.is_empty() => {
-                    let at = which % world.ends.len();
-                    let (key, command) = world.ends.remove(at);
+                CommandEvent::End { which, arrives } if !scenario.ends.is_empty() => {
+                    let at = which % scenario.ends.len();
+                    let (key, command) = scenario.ends.remove(at);
                     if arrives {
-                        world.ask(&key, &command);
+                        scenario.ask(&key, &command);
                     }
                 }
                 CommandEvent::GiveUp { .. } | CommandEvent::End { .. } => {}
                 CommandEvent::Network { arrives, responses } => {
-                    (world.arrives, world.responses) = (arrives, responses);
+                    (scenario.arrives, scenario.responses) = (arrives, responses);
                 }
-                CommandEvent::Pass(micros) => world.now += Micros(micros),
-                CommandEvent::Lag(micros) => world.lag = Micros(micros),
+                CommandEvent::Pass(micros) => scenario.now += Micros(micros),
+                CommandEvent::Lag(micros) => scenario.lag = Micros(micros),
             }
-            let max = world.admitted.values().max().copied().unwrap_or(0);
-            prop_assert!(max <= QUOTA, "{:?}", world.admitted);
+            let max = scenario.admitted.values().max().copied().unwrap_or(0);
+            prop_assert!(max <= QUOTA, "{:?}", scenario.admitted);
         }
-        world.now += TwoPhaseCommit::HOLDS_FOR;
+        scenario.now += TwoPhaseCommit::HOLDS_FOR;
         // Clients without a reply retry.
-        (world.arrives, world.responses, world.lag) = (true, true, Micros::ZERO);
-        world.begun.clear();
-        for (asked, _) in world.names.clone().into_values() {
-            world.begin(asked);
-            while !world.begun.is_empty() {
-                world.step(0);
+        (scenario.arrives, scenario.responses, scenario.lag) = (true, true, Micros::ZERO);
+        scenario.begun.clear();
+        for (asked, _) in scenario.names.clone().into_values() {
+            scenario.begin(asked);
+            while !scenario.begun.is_empty() {
+                scenario.step(0);
             }
         }
-        world.now += TwoPhaseCommit::HOLDS_FOR;
+        scenario.now += TwoPhaseCommit::HOLDS_FOR;
         for caller in 0..6 {
-            let admitted = world.admitted.get(&caller).copied().unwrap_or(0);
-            let unknown = world.unknown.get(&caller).copied().unwrap_or(0);
+            let admitted = scenario.admitted.get(&caller).copied().unwrap_or(0);
+            let unknown = scenario.unknown.get(&caller).copied().unwrap_or(0);
             // Requests that were charged at their home, then denied by another server.
-            let denied = world.names.values().filter(|(asked, message)| {
-                *message == Some(false) && asked.callers.contains(&caller)
+            let denied = scenario.names.values().filter(|(asked, was_allowed)| {
+                *was_allowed == Some(false) && asked.callers.contains(&caller)
             });
             let denied = denied.map(|(asked, _)| asked.cost).sum::<u64>();
-            let used = world.used(caller);
+            let used = scenario.used(caller);
             let max = admitted + unknown + denied;
             prop_assert!((admitted..=max).contains(&used), "{} of {}", used, caller);
-            prop_assert!(admitted <= QUOTA, "{:?}", world.admitted);
+            prop_assert!(admitted <= QUOTA, "{:?}", scenario.admitted);
         }
     }
 }
@@ -362,43 +362,44 @@ fn an_exhausted_limit_leaves_no_record_on_other_servers() {
     let keyed = Idempotency::new(RequestId([1, 2]), Micros::from_secs(60));
 
     for exhausted in 0..SERVERS {
-        let mut world = World::new();
-        world.begin(TestCheck { callers: [exhausted].into(), cost: QUOTA, name: None });
-        let before = [0, 1, 2].map(|caller| world.record(caller));
+        let mut scenario = Scenario::new();
+        scenario.begin(TestCheck { callers: [exhausted].into(), cost: QUOTA, name: None });
+        let before = [0, 1, 2].map(|caller| scenario.record(caller));
 
         for (hold, idempotency) in [(None, None), (Some(terms), None), (None, Some(keyed))] {
-            let charges = [0, 1, 2].map(|caller| world.charge(caller, 1, hold));
+            let charges = [0, 1, 2].map(|caller| scenario.charge(caller, 1, hold));
             let command = StoreCommand { idempotency, ..StoreCommand::new(charges.into()) };
-            let reply = world.run(&command);
+            let reply = scenario.run(&command);
 
             assert!(matches!(reply, StoreReply::Done { admitted: false, .. }), "{reply:?}");
-            assert_eq!([0, 1, 2].map(|caller| world.record(caller)), before);
+            assert_eq!([0, 1, 2].map(|caller| scenario.record(caller)), before);
         }
     }
 }
 
 #[test]
-fn an_exhausted_shadow_limit_denies_nothing_and_counts_its_denials_once() {
-    let mut world = World::new();
-    world.begin(TestCheck { callers: [1].into(), cost: QUOTA, name: None });
-    let shadow = Operation { enforce: false, denied: 3, ..world.charge(1, 1, None) };
+fn shadow_limit_passes_and_counts_denials_once() {
+    let mut scenario = Scenario::new();
+    scenario.begin(TestCheck { callers: [1].into(), cost: QUOTA, name: None });
+    let shadow = Operation { enforce: false, denied: 3, ..scenario.charge(1, 1, None) };
 
-    world.run(&StoreCommand::new([world.charge(0, 1, None), shadow].into()));
+    scenario.run(&StoreCommand::new([scenario.charge(0, 1, None), shadow].into()));
 
-    assert_eq!((world.used(0), world.used(1)), (1, QUOTA));
-    assert_eq!(world.record(1).expect("a record").local_entries()[0].denied, 3);
+    assert_eq!((scenario.used(0), scenario.used(1)), (1, QUOTA));
+    assert_eq!(scenario.record(1).expect("a record").local_entries()[0].denied, 3);
 }
 
 #[test]
 fn a_lost_race_is_refunded_and_takes_no_further_holds() {
-    let mut world = World::new();
-    let command = StoreCommand::new([0, 1, 2].map(|caller| world.charge(caller, 4, None)).into());
-    let mut spread = TwoPhaseCommit::new(&command, server_of, HoldId(9)).expect("three places");
-    let mut next = world.read(&mut spread);
-    world.begin(TestCheck { callers: [1].into(), cost: 10, name: None });
+    let mut scenario = Scenario::new();
+    let command =
+        StoreCommand::new([0, 1, 2].map(|caller| scenario.charge(caller, 4, None)).into());
+    let mut commit = TwoPhaseCommit::new(&command, server_of, HoldId(9)).expect("three places");
+    let mut next = scenario.read(&mut commit);
+    scenario.begin(TestCheck { callers: [1].into(), cost: 10, name: None });
     let (reply, undo) = loop {
         next = match next {
-            TwoPhaseStep::Send(key, command) => spread.handle(world.ask(&key, &command)),
+            TwoPhaseStep::Send(key, command) => commit.handle(scenario.ask(&key, &command)),
             TwoPhaseStep::Done(reply, undo) => break (reply, undo),
             other => panic!("there is no room: {other:?}"),
         };
@@ -406,41 +407,41 @@ fn a_lost_race_is_refunded_and_takes_no_further_holds() {
     let StoreReply::Done { admitted: false, operations, .. } = reply else { panic!("{reply:?}") };
     let reported: Vec<_> = operations.iter().map(|o| (o.passes, o.counts.used)).collect();
     assert_eq!(reported, [(true, 0), (false, 10), (true, 0)]);
-    assert_eq!(world.record(2), None);
+    assert_eq!(scenario.record(2), None);
     assert_eq!(undo.len(), 1, "one place holds something");
     let (key, command) = &undo[0];
-    world.ask(key, command);
-    assert_eq!((world.used(0), world.used(1)), (0, 10));
+    scenario.ask(key, command);
+    assert_eq!((scenario.used(0), scenario.used(1)), (0, 10));
     // A sibling may have sent the charge already, so the rollback must be a refund.
-    let record = world.tables[0].get(key, world.now).expect("a record");
+    let record = scenario.tables[0].get(key, scenario.now).expect("a record");
     assert_eq!(record.current, Counts { used: 4, refunded: 4 });
 }
 
 #[test]
-fn a_reservation_over_several_places_is_one_at_each() {
-    let mut world = World::new();
+fn reservation_is_held_on_every_server() {
+    let mut scenario = Scenario::new();
     let terms =
         HoldTerms { id: HoldId(77), ttl: Micros::from_secs(60), on_expiry: OnExpiry::Refund };
-    let charges = [0, 1].map(|caller| world.charge(caller, 5, Some(terms)));
+    let charges = [0, 1].map(|caller| scenario.charge(caller, 5, Some(terms)));
     let command = StoreCommand::new(charges.into());
-    world.run(&command);
-    world.now += Micros::from_secs(30);
-    assert_eq!((world.used(0), world.used(1)), (5, 5), "confirmed");
+    scenario.run(&command);
+    scenario.now += Micros::from_secs(30);
+    assert_eq!((scenario.used(0), scenario.used(1)), (5, 5), "confirmed");
     for caller in [0, 1] {
-        let settle = world.operation(caller, OpKind::Settle { hold: terms, keep: 2 });
-        world.ask(&key(caller), &StoreCommand::new([settle].into()));
+        let settle = scenario.operation(caller, OpKind::Settle { hold: terms, keep: 2 });
+        scenario.ask(&key(caller), &StoreCommand::new([settle].into()));
     }
-    assert_eq!((world.used(0), world.used(1)), (2, 2));
+    assert_eq!((scenario.used(0), scenario.used(1)), (2, 2));
 }
 
 #[test]
-fn what_charges_nothing_is_carried_out_everywhere_and_once() {
-    let mut world = World::new();
+fn settlement_applies_once_on_every_server() {
+    let mut scenario = Scenario::new();
     let terms =
         HoldTerms { id: HoldId(77), ttl: Micros::from_secs(60), on_expiry: OnExpiry::Refund };
     for caller in [0, 1] {
-        let command = StoreCommand::new([world.charge(caller, 5, Some(terms))].into());
-        world.ask(&key(caller), &command);
+        let command = StoreCommand::new([scenario.charge(caller, 5, Some(terms))].into());
+        scenario.ask(&key(caller), &command);
     }
     let idempotency = |nonce| Idempotency {
         id: RequestId([1, 2]),
@@ -451,21 +452,21 @@ fn what_charges_nothing_is_carried_out_everywhere_and_once() {
     };
     let mut run = |keep, lost: bool| {
         let operations =
-            [1, 0].map(|caller| world.operation(caller, OpKind::Settle { hold: terms, keep }));
+            [1, 0].map(|caller| scenario.operation(caller, OpKind::Settle { hold: terms, keep }));
         let command = StoreCommand {
             idempotency: Some(idempotency(keep)),
             ..StoreCommand::new(operations.into())
         };
         if lost {
-            let spread = TwoPhaseCommit::new(&command, server_of, HoldId(9));
-            let TwoPhaseStep::Send(key, command) = spread.expect("two places").begin() else {
+            let commit = TwoPhaseCommit::new(&command, server_of, HoldId(9));
+            let TwoPhaseStep::Send(key, command) = commit.expect("two places").begin() else {
                 panic!("nothing to ask")
             };
-            world.ask(&key, &command);
-            return (None, world.used(0), world.used(1));
+            scenario.ask(&key, &command);
+            return (None, scenario.used(0), scenario.used(1));
         }
-        let reply = world.run(&command);
-        (Some(reply), world.used(0), world.used(1))
+        let reply = scenario.run(&command);
+        (Some(reply), scenario.used(0), scenario.used(1))
     };
     assert_eq!(run(2, true), (None, 2, 5), "after one place nobody asks on");
     let (reply, ..) = run(2, false);
@@ -478,42 +479,42 @@ fn what_charges_nothing_is_carried_out_everywhere_and_once() {
 
 /// The combined reply never carries another server's epoch.
 #[test]
-fn an_answer_has_the_epoch_of_the_first_operations_place_or_none() {
-    let mut world = World::new();
-    world.tables =
+fn reply_has_the_home_epoch_or_zero() {
+    let mut scenario = Scenario::new();
+    scenario.tables =
         (0..SERVERS).map(|server| RecordTable::new(100, StoreEpoch(10 + server))).collect();
-    let run = |world: &mut World, order: [u64; 2], late: u64| {
+    let run = |scenario: &mut Scenario, order: [u64; 2], late: u64| {
         let operations = order.map(|caller| {
-            let charge = world.charge(caller, 1, None);
+            let charge = scenario.charge(caller, 1, None);
             let not_after = if caller == late { StoreTime(0) } else { charge.not_after };
             Operation { not_after, ..charge }
         });
         let command = StoreCommand::new(operations.into());
-        world.run(&command).epoch()
+        scenario.run(&command).epoch()
     };
     let unknown = 99;
-    assert_eq!(run(&mut world, [0, 1], unknown), StoreEpoch(10));
-    assert_eq!(run(&mut world, [1, 0], unknown), StoreEpoch(11));
+    assert_eq!(run(&mut scenario, [0, 1], unknown), StoreEpoch(10));
+    assert_eq!(run(&mut scenario, [1, 0], unknown), StoreEpoch(11));
     // The lower-numbered server is called first.
-    assert_eq!(run(&mut world, [0, 1], 0), StoreEpoch(10));
-    assert_eq!(run(&mut world, [1, 0], 0), StoreEpoch(0), "what 1 has is not known");
-    assert_eq!(run(&mut world, [0, 1], 1), StoreEpoch(10));
-    assert_eq!(run(&mut world, [1, 0], 1), StoreEpoch(11));
+    assert_eq!(run(&mut scenario, [0, 1], 0), StoreEpoch(10));
+    assert_eq!(run(&mut scenario, [1, 0], 0), StoreEpoch(0), "what 1 has is not known");
+    assert_eq!(run(&mut scenario, [0, 1], 1), StoreEpoch(10));
+    assert_eq!(run(&mut scenario, [1, 0], 1), StoreEpoch(11));
 }
 
 /// Of two settlements with different amounts, the one that reaches a server first applies on all of them.
 #[test]
-fn a_client_that_settles_first_anywhere_settles_everywhere() {
-    let mut world = World::new();
+fn first_settlement_wins_on_every_server() {
+    let mut scenario = Scenario::new();
     let terms =
         HoldTerms { id: HoldId(77), ttl: Micros::from_secs(60), on_expiry: OnExpiry::Refund };
     for caller in [0, 1] {
-        let command = StoreCommand::new([world.charge(caller, 5, Some(terms))].into());
-        world.ask(&key(caller), &command);
+        let command = StoreCommand::new([scenario.charge(caller, 5, Some(terms))].into());
+        scenario.ask(&key(caller), &command);
     }
-    let settling = |world: &World, keep| {
+    let settling = |scenario: &Scenario, keep| {
         let operations =
-            [0, 1].map(|caller| world.operation(caller, OpKind::Settle { hold: terms, keep }));
+            [0, 1].map(|caller| scenario.operation(caller, OpKind::Settle { hold: terms, keep }));
         let id = RequestId([1, 2]);
         let idempotency = Idempotency {
             id,
@@ -525,33 +526,33 @@ fn a_client_that_settles_first_anywhere_settles_everywhere() {
         StoreCommand { idempotency: Some(idempotency), ..StoreCommand::new(operations.into()) }
     };
     let mut first =
-        TwoPhaseCommit::new(&settling(&world, 2), server_of, HoldId(9)).expect("two places");
+        TwoPhaseCommit::new(&settling(&scenario, 2), server_of, HoldId(9)).expect("two places");
     let TwoPhaseStep::Send(server, command) = first.begin() else { panic!("nothing to ask") };
-    world.ask(&server, &command);
-    let second = settling(&world, 4);
-    let reply = world.run(&second);
+    scenario.ask(&server, &command);
+    let second = settling(&scenario, 4);
+    let reply = scenario.run(&second);
     assert!(
         matches!(reply, StoreReply::Repeated { ref first, .. } if first.nonce == 2),
         "{reply:?}"
     );
-    assert_eq!((world.used(0), world.used(1)), (2, 2));
+    assert_eq!((scenario.used(0), scenario.used(1)), (2, 2));
 }
 
 #[test]
-fn a_place_that_refused_has_charged_nothing() {
-    let mut world = World::new();
+fn denying_server_charges_nothing() {
+    let mut scenario = Scenario::new();
     // Callers 0 and 3 share a server. Caller 3 is exhausted, and caller 0 has used 6.
-    world.begin(TestCheck { callers: [3].into(), cost: 12, name: None });
-    world.begin(TestCheck { callers: [0].into(), cost: 6, name: None });
-    let charges = [0, 3, 1].map(|c| world.charge(c, 4, None));
-    let reply = world.run(&StoreCommand::new(charges.into()));
+    scenario.begin(TestCheck { callers: [3].into(), cost: 12, name: None });
+    scenario.begin(TestCheck { callers: [0].into(), cost: 6, name: None });
+    let charges = [0, 3, 1].map(|c| scenario.charge(c, 4, None));
+    let reply = scenario.run(&StoreCommand::new(charges.into()));
     let StoreReply::Done { admitted: false, operations, .. } = reply else { panic!("{reply:?}") };
-    assert_eq!((operations[0].total(), world.used(0), world.used(1)), (6, 6, 0));
+    assert_eq!((operations[0].total(), scenario.used(0), scenario.used(1)), (6, 6, 0));
 }
 
 /// Builds an idempotent check of callers 1 and 2, which are on different servers. The home is called second.
-fn named(world: &World, nonce: u64, hold: Option<HoldTerms>) -> StoreCommand {
-    let charges = [2, 1].map(|caller| world.charge(caller, 5, hold));
+fn named(scenario: &Scenario, nonce: u64, hold: Option<HoldTerms>) -> StoreCommand {
+    let charges = [2, 1].map(|caller| scenario.charge(caller, 5, hold));
     let id = RequestId([1, 2]);
     let kept = Micros::from_secs(3_600);
     let idempotency = Idempotency { id, fingerprint: 0, nonce, ttl: kept, denials: false };
@@ -559,20 +560,20 @@ fn named(world: &World, nonce: u64, hold: Option<HoldTerms>) -> StoreCommand {
 }
 
 /// Runs a check with an idempotency key until its home has decided, and no further.
-fn decide_only(world: &mut World, command: &StoreCommand) {
-    let mut spread = TwoPhaseCommit::new(command, server_of, HoldId(9)).expect("two places");
-    let mut next = world.read(&mut spread);
+fn decide_only(scenario: &mut Scenario, command: &StoreCommand) {
+    let mut commit = TwoPhaseCommit::new(command, server_of, HoldId(9)).expect("two places");
+    let mut next = scenario.read(&mut commit);
     while let TwoPhaseStep::Send(key, command) = next {
-        next = spread.handle(world.ask(&key, &command));
+        next = commit.handle(scenario.ask(&key, &command));
     }
     assert!(matches!(next, TwoPhaseStep::SendAll(_)), "{next:?}");
 }
 
 /// A server applies its call but the reply is lost, so the command is resent.
 #[test]
-fn what_is_sent_again_is_not_in_its_own_way() {
-    let mut world = World::new();
-    let charges = [2, 1].map(|caller| world.charge(caller, 7, None));
+fn resend_is_not_blocked_by_its_own_holds() {
+    let mut scenario = Scenario::new();
+    let charges = [2, 1].map(|caller| scenario.charge(caller, 7, None));
     let idempotency = Idempotency {
         id: RequestId([1, 2]),
         fingerprint: 0,
@@ -583,39 +584,39 @@ fn what_is_sent_again_is_not_in_its_own_way() {
     let command =
         StoreCommand { idempotency: Some(idempotency), ..StoreCommand::new(charges.into()) };
     let mut lost = TwoPhaseCommit::new(&command, server_of, HoldId(9)).expect("two places");
-    let TwoPhaseStep::Send(key, first) = world.read(&mut lost) else { panic!("nothing to ask") };
-    world.ask(&key, &first);
+    let TwoPhaseStep::Send(key, first) = scenario.read(&mut lost) else { panic!("nothing to ask") };
+    scenario.ask(&key, &first);
     assert_eq!(lost.fail(true), (false, Vec::new()));
-    assert!(matches!(world.run(&command), StoreReply::Done { admitted: true, .. }));
-    world.now += TwoPhaseCommit::HOLDS_FOR;
-    assert_eq!((world.used(1), world.used(2)), (7, 7));
+    assert!(matches!(scenario.run(&command), StoreReply::Done { admitted: true, .. }));
+    scenario.now += TwoPhaseCommit::HOLDS_FOR;
+    assert_eq!((scenario.used(1), scenario.used(2)), (7, 7));
 }
 
 /// A client retries while the first attempt is in flight, and only one of the two would fit.
 #[test]
-fn a_repeat_is_not_refused_for_its_own_charge() {
-    let mut world = World::new();
+fn retry_is_not_denied_by_its_own_charge() {
+    let mut scenario = Scenario::new();
     for _ in 0..2 {
-        world.begin(TestCheck { callers: [1, 2].into(), cost: 7, name: Some(0) });
+        scenario.begin(TestCheck { callers: [1, 2].into(), cost: 7, name: Some(0) });
     }
     // Both call the home. The first is admitted, and then the retry gets its reply.
     for which in [0, 0, 0, 1, 0] {
-        world.step(which);
+        scenario.step(which);
     }
-    assert!(world.begun.is_empty());
-    assert_eq!(world.names[&0].1, Some(true));
-    for (key, command) in core::mem::take(&mut world.ends) {
-        world.ask(&key, &command);
+    assert!(scenario.begun.is_empty());
+    assert_eq!(scenario.names[&0].1, Some(true));
+    for (key, command) in core::mem::take(&mut scenario.ends) {
+        scenario.ask(&key, &command);
     }
-    assert_eq!((world.used(1), world.used(2)), (7, 7));
+    assert_eq!((scenario.used(1), scenario.used(2)), (7, 7));
 }
 
 /// The home has decided, but the other server has not confirmed. A retry confirms the existing hold instead of taking
 /// another.
 #[test]
-fn a_place_that_was_decided_on_is_confirmed_and_not_taken_twice() {
-    let mut world = World::new();
-    let named = |world: &World, nonce: u64| {
+fn retry_confirms_the_original_concurrency_slot() {
+    let mut scenario = Scenario::new();
+    let named = |scenario: &Scenario, nonce: u64| {
         let charges = [2, 1].into_iter().map(|caller| {
             let duration = Micros::from_secs(60);
             let hold = HoldTerms {
@@ -623,7 +624,7 @@ fn a_place_that_was_decided_on_is_confirmed_and_not_taken_twice() {
                 ttl: duration,
                 on_expiry: OnExpiry::Refund,
             };
-            let charge = world.charge(caller, 1, Some(hold));
+            let charge = scenario.charge(caller, 1, Some(hold));
             Operation { max_used: 1, limit_kind: LimitKind::Concurrency, ..charge }
         });
         let id = RequestId([1, 2]);
@@ -631,51 +632,51 @@ fn a_place_that_was_decided_on_is_confirmed_and_not_taken_twice() {
         let idempotency = Idempotency { id, fingerprint: 0, nonce, ttl: kept, denials: false };
         StoreCommand { idempotency: Some(idempotency), ..StoreCommand::new(charges.collect()) }
     };
-    let command = named(&world, 1);
-    decide_only(&mut world, &command);
+    let command = named(&scenario, 1);
+    decide_only(&mut scenario, &command);
     for nonce in [2, 3] {
-        let command = named(&world, nonce);
-        assert_eq!(repeats(&world.run(&command)), (true, 1));
+        let command = named(&scenario, nonce);
+        assert_eq!(repeats(&scenario.run(&command)), (true, 1));
     }
 }
 
 /// Once the home drops an idempotency key, every server treats it as new.
 #[test]
-fn a_name_that_its_home_has_forgotten_is_decided_anew() {
-    let mut world = World::new();
-    let command = named(&world, 1, None);
-    decide_only(&mut world, &command);
+fn expired_idempotency_key_is_decided_again() {
+    let mut scenario = Scenario::new();
+    let command = named(&scenario, 1, None);
+    decide_only(&mut scenario, &command);
     // The other server confirms half an hour later, so its copy of the key outlives the home's.
-    world.now += Micros::from_secs(1_800);
-    let command = named(&world, 2, None);
-    assert_eq!(repeats(&world.run(&command)), (true, 1));
-    world.now += Micros::from_secs(1_900);
-    let command = named(&world, 3, None);
-    assert!(matches!(world.run(&command), StoreReply::Done { admitted: true, .. }));
-    assert_eq!((world.used(1), world.used(2)), (10, 10));
+    scenario.now += Micros::from_secs(1_800);
+    let command = named(&scenario, 2, None);
+    assert_eq!(repeats(&scenario.run(&command)), (true, 1));
+    scenario.now += Micros::from_secs(1_900);
+    let command = named(&scenario, 3, None);
+    assert!(matches!(scenario.run(&command), StoreReply::Done { admitted: true, .. }));
+    assert_eq!((scenario.used(1), scenario.used(2)), (10, 10));
 }
 
 #[test]
-fn a_decision_that_was_not_sent_is_undone() {
+fn unsent_decision_is_rolled_back() {
     for done in [true, false] {
-        let mut world = World::new();
-        let command = named(&world, 1, None);
-        let mut spread = TwoPhaseCommit::new(&command, server_of, HoldId(9)).expect("two places");
-        let TwoPhaseStep::Send(key, first) = world.read(&mut spread) else {
+        let mut scenario = Scenario::new();
+        let command = named(&scenario, 1, None);
+        let mut commit = TwoPhaseCommit::new(&command, server_of, HoldId(9)).expect("two places");
+        let TwoPhaseStep::Send(key, first) = scenario.read(&mut commit) else {
             panic!("nothing to ask")
         };
-        let TwoPhaseStep::Send(key, second) = spread.handle(world.ask(&key, &first)) else {
+        let TwoPhaseStep::Send(key, second) = commit.handle(scenario.ask(&key, &first)) else {
             panic!("{key:?}")
         };
-        let next = spread.handle(world.ask(&key, &second));
+        let next = commit.handle(scenario.ask(&key, &second));
         assert!(matches!(next, TwoPhaseStep::Send(..)), "{next:?}");
-        let (may_be, undo) = spread.fail(done);
+        let (may_be, undo) = commit.fail(done);
         assert_eq!((may_be, undo.len()), if done { (true, 0) } else { (false, 2) });
         for (key, command) in &undo {
-            world.ask(key, command);
+            scenario.ask(key, command);
         }
         let held = if done { 5 } else { 0 };
-        assert_eq!((world.used(1), world.used(2)), (held, held));
+        assert_eq!((scenario.used(1), scenario.used(2)), (held, held));
     }
 }
 
@@ -685,73 +686,73 @@ fn repeats(reply: &StoreReply) -> (bool, u64) {
 }
 
 #[test]
-fn a_name_is_charged_once_at_each_place_and_a_refusal_is_remembered() {
-    let mut world = World::new();
-    let command = named(&world, 1, None);
-    assert!(matches!(world.run(&command), StoreReply::Done { admitted: true, .. }));
+fn idempotency_key_charges_once_and_replays_denials() {
+    let mut scenario = Scenario::new();
+    let command = named(&scenario, 1, None);
+    assert!(matches!(scenario.run(&command), StoreReply::Done { admitted: true, .. }));
     for nonce in [2, 3] {
-        let command = named(&world, nonce, None);
-        let reply = world.run(&command);
+        let command = named(&scenario, nonce, None);
+        let reply = scenario.run(&command);
         assert_eq!(repeats(&reply), (true, 1));
-        assert_eq!((world.used(1), world.used(2)), (5, 5));
+        assert_eq!((scenario.used(1), scenario.used(2)), (5, 5));
     }
-    world.begin(TestCheck { callers: [4].into(), cost: 10, name: None });
-    let other = |world: &World, of: u64, nonce| {
-        let charges = [2, 4].map(|caller| world.charge(caller, 5, None));
+    scenario.begin(TestCheck { callers: [4].into(), cost: 10, name: None });
+    let other = |scenario: &Scenario, of: u64, nonce| {
+        let charges = [2, 4].map(|caller| scenario.charge(caller, 5, None));
         let id = RequestId([3, 4]);
         let kept = Micros::from_secs(60);
         let idempotency = Idempotency { id, fingerprint: of, nonce, ttl: kept, denials: true };
         StoreCommand { idempotency: Some(idempotency), ..StoreCommand::new(charges.into()) }
     };
-    let command = other(&world, 0, 4);
-    assert!(matches!(world.run(&command), StoreReply::Done { admitted: false, .. }));
-    world.now += Micros::from_secs(30);
-    let command = other(&world, 0, 5);
-    assert_eq!(repeats(&world.run(&command)), (false, 4));
-    let command = other(&world, 1, 6);
-    let reply = world.run(&command);
+    let command = other(&scenario, 0, 4);
+    assert!(matches!(scenario.run(&command), StoreReply::Done { admitted: false, .. }));
+    scenario.now += Micros::from_secs(30);
+    let command = other(&scenario, 0, 5);
+    assert_eq!(repeats(&scenario.run(&command)), (false, 4));
+    let command = other(&scenario, 1, 6);
+    let reply = scenario.run(&command);
     assert!(matches!(reply, StoreReply::IdempotencyMismatch { .. }), "{reply:?}");
-    assert_eq!((world.used(2), world.used(4)), (5, 10));
+    assert_eq!((scenario.used(2), scenario.used(4)), (5, 10));
 }
 
 #[test]
-fn a_client_that_repeats_has_what_was_decided_confirmed() {
-    let mut world = World::new();
+fn retry_confirms_the_original_reservation() {
+    let mut scenario = Scenario::new();
     let terms =
         |id| HoldTerms { id: HoldId(id), ttl: Micros::from_secs(60), on_expiry: OnExpiry::Refund };
-    let command = named(&world, 1, Some(terms(1)));
-    decide_only(&mut world, &command);
-    let command = named(&world, 2, Some(terms(2)));
-    let reply = world.run(&command);
+    let command = named(&scenario, 1, Some(terms(1)));
+    decide_only(&mut scenario, &command);
+    let command = named(&scenario, 2, Some(terms(2)));
+    let reply = scenario.run(&command);
     assert_eq!(repeats(&reply), (true, 1));
     // Both servers hold the original reservation.
-    world.now += Micros::from_secs(30);
-    assert_eq!((world.used(1), world.used(2)), (5, 5));
-    let settle = |caller| world.operation(caller, OpKind::Settle { hold: terms(1), keep: 2 });
-    let reply = world.run(&StoreCommand::new([1, 2].map(settle).into()));
+    scenario.now += Micros::from_secs(30);
+    assert_eq!((scenario.used(1), scenario.used(2)), (5, 5));
+    let settle = |caller| scenario.operation(caller, OpKind::Settle { hold: terms(1), keep: 2 });
+    let reply = scenario.run(&StoreCommand::new([1, 2].map(settle).into()));
     assert!(matches!(reply, StoreReply::Done { admitted: true, .. }), "{reply:?}");
-    assert_eq!((world.used(1), world.used(2)), (2, 2));
+    assert_eq!((scenario.used(1), scenario.used(2)), (2, 2));
 }
 
 #[test]
-fn what_ended_before_it_was_confirmed_is_charged_if_there_is_room() {
+fn expired_hold_is_charged_again_if_it_fits() {
     for headroom in [true, false] {
-        let mut world = World::new();
-        let command = named(&world, 1, None);
-        decide_only(&mut world, &command);
-        world.now += TwoPhaseCommit::HOLDS_FOR;
-        assert_eq!((world.used(1), world.used(2)), (0, 5));
+        let mut scenario = Scenario::new();
+        let command = named(&scenario, 1, None);
+        decide_only(&mut scenario, &command);
+        scenario.now += TwoPhaseCommit::HOLDS_FOR;
+        assert_eq!((scenario.used(1), scenario.used(2)), (0, 5));
         let cost = if headroom { 7 } else { 8 };
-        world.begin(TestCheck { callers: [1].into(), cost, name: None });
+        scenario.begin(TestCheck { callers: [1].into(), cost, name: None });
         for nonce in [2, 3] {
-            let command = named(&world, nonce, None);
-            assert_eq!(repeats(&world.run(&command)), (headroom, 1));
+            let command = named(&scenario, nonce, None);
+            assert_eq!(repeats(&scenario.run(&command)), (headroom, 1));
         }
         // The decision stands even after capacity is freed.
-        let back = world.operation(1, OpKind::Refund { amount: cost });
-        world.ask(&key(1), &StoreCommand::new([back].into()));
-        let command = named(&world, 4, None);
-        assert_eq!(repeats(&world.run(&command)), (headroom, 1));
-        assert_eq!(world.used(1), if headroom { 5 } else { 0 });
+        let back = scenario.operation(1, OpKind::Refund { amount: cost });
+        scenario.ask(&key(1), &StoreCommand::new([back].into()));
+        let command = named(&scenario, 4, None);
+        assert_eq!(repeats(&scenario.run(&command)), (headroom, 1));
+        assert_eq!(scenario.used(1), if headroom { 5 } else { 0 });
     }
 }

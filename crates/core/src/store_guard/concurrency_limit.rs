@@ -12,7 +12,7 @@ use crate::time::{Micros, MonoTime};
 
 /// The minimum limit, since a distant store needs some calls in flight. At 0.5 ms latency, it allows 128,000 calls per
 /// second.
-const LEAST: u32 = 64;
+const MIN_LIMIT: u32 = 64;
 
 /// The adaptive concurrency limit (AIMD) of one store's calls.
 #[derive(Debug, Clone)]
@@ -25,7 +25,7 @@ pub(super) struct ConcurrencyLimit {
     deadline: Micros,
     limit: u32,
     /// Whether the limit is still in slow start.
-    quick: bool,
+    in_slow_start: bool,
     /// Timely replies since the limit last changed.
     timely: u32,
     shrunk: Option<MonoTime>,
@@ -40,8 +40,8 @@ impl ConcurrencyLimit {
             max,
             late: Micros(deadline.0 - deadline.0 / 4),
             deadline,
-            limit: initial.max(LEAST).min(max),
-            quick: true,
+            limit: initial.max(MIN_LIMIT).min(max),
+            in_slow_start: true,
             timely: 0,
             shrunk: None,
             in_flight: 0,
@@ -68,15 +68,15 @@ impl ConcurrencyLimit {
             if seen {
                 self.shrunk = Some(now);
                 // An underused limit cannot grow back, so let a quiet node keep headroom for its next burst.
-                let least = if was_full { LEAST } else { self.initial.max(LEAST) };
+                let least = if was_full { MIN_LIMIT } else { self.initial.max(MIN_LIMIT) };
                 self.limit = (self.limit - self.limit / 4).max(least.min(self.limit));
             }
-            (self.timely, self.quick) = (0, false);
+            (self.timely, self.in_slow_start) = (0, false);
         } else if was_full {
             // An unused limit must not grow, or it would be too high when it is needed.
             self.timely += 1;
-            self.quick &= took <= self.late.divided_by(2);
-            if self.quick || self.timely >= self.limit {
+            self.in_slow_start &= took <= self.late.divided_by(2);
+            if self.in_slow_start || self.timely >= self.limit {
                 self.timely = 0;
                 self.limit = self.limit.saturating_add(1).min(self.max);
             }
@@ -107,8 +107,8 @@ mod tests {
     }
 
     #[test]
-    fn no_more_begin_than_may_wait() {
-        let mut concurrency = ConcurrencyLimit::new(LEAST, 3, DEADLINE);
+    fn caps_calls_in_flight() {
+        let mut concurrency = ConcurrencyLimit::new(MIN_LIMIT, 3, DEADLINE);
         assert_eq!([0; 5].map(|_| concurrency.try_acquire()), [true, true, true, false, false]);
         concurrency.release(MonoTime(1), None);
         assert_eq!((concurrency.try_acquire(), concurrency.try_acquire()), (true, false));
@@ -116,9 +116,9 @@ mod tests {
     }
 
     #[test]
-    fn late_answers_shrink_it_once_per_deadline_and_not_below_the_least() {
+    fn late_replies_shrink_once_per_deadline_to_the_minimum() {
         let mut concurrency =
-            ConcurrencyLimit { limit: 128, ..ConcurrencyLimit::new(LEAST, 1_000, DEADLINE) };
+            ConcurrencyLimit { limit: 128, ..ConcurrencyLimit::new(MIN_LIMIT, 1_000, DEADLINE) };
         let late = |concurrency: &mut ConcurrencyLimit, ms: u64| {
             assert!(concurrency.try_acquire());
             concurrency.release(MonoTime(ms * 1_000), Some(Micros::from_millis(23)));
@@ -130,11 +130,11 @@ mod tests {
         for round in 2..50 {
             late(&mut concurrency, round * 30);
         }
-        assert_eq!(concurrency.limit(), LEAST);
+        assert_eq!(concurrency.limit(), MIN_LIMIT);
     }
 
     #[test]
-    fn only_a_limit_that_is_used_shrinks_below_the_initial_one() {
+    fn shrinks_below_initial_only_under_load() {
         let mut concurrency = ConcurrencyLimit::new(256, 8_192, DEADLINE);
         assert!(concurrency.try_acquire());
         concurrency.release(MonoTime(0), Some(DEADLINE));
@@ -145,9 +145,11 @@ mod tests {
     }
 
     #[test]
-    fn it_grows_only_while_it_is_felt() {
-        let mut concurrency =
-            ConcurrencyLimit { quick: false, ..ConcurrencyLimit::new(LEAST, 64, DEADLINE) };
+    fn grows_only_under_load() {
+        let mut concurrency = ConcurrencyLimit {
+            in_slow_start: false,
+            ..ConcurrencyLimit::new(MIN_LIMIT, 64, DEADLINE)
+        };
         concurrency.max = 100;
         for _ in 0..1_000 {
             assert!(concurrency.try_acquire());
@@ -173,8 +175,8 @@ mod tests {
     }
 
     #[test]
-    fn it_begins_low_and_doubles_while_answers_are_quick() {
-        let mut concurrency = ConcurrencyLimit::new(LEAST, 8_192, DEADLINE);
+    fn doubles_during_slow_start() {
+        let mut concurrency = ConcurrencyLimit::new(MIN_LIMIT, 8_192, DEADLINE);
         assert_eq!(concurrency.limit(), 64);
         assert_eq!(answered(&mut concurrency, 64, Micros::from_millis(11)), 128);
         assert_eq!(answered(&mut concurrency, 128, Micros::from_millis(1)), 256);
@@ -183,15 +185,19 @@ mod tests {
         assert_eq!(answered(&mut concurrency, 255, Micros::from_millis(1)), 257);
         assert_eq!(answered(&mut concurrency, 257, Micros::from_millis(1)), 258);
         assert_eq!(
-            answered(&mut ConcurrencyLimit::new(LEAST, 200, DEADLINE), 500, Micros::from_millis(1)),
+            answered(
+                &mut ConcurrencyLimit::new(MIN_LIMIT, 200, DEADLINE),
+                500,
+                Micros::from_millis(1)
+            ),
             200
         );
     }
 
     #[test]
-    fn a_late_answer_ends_quick_growth() {
+    fn late_reply_ends_slow_start() {
         let mut concurrency =
-            ConcurrencyLimit { limit: 128, ..ConcurrencyLimit::new(LEAST, 8_192, DEADLINE) };
+            ConcurrencyLimit { limit: 128, ..ConcurrencyLimit::new(MIN_LIMIT, 8_192, DEADLINE) };
         assert_eq!(answered(&mut concurrency, 1, Micros::from_millis(23)), 96);
         concurrency.in_flight = 0;
         assert_eq!(answered(&mut concurrency, 95, Micros::from_millis(1)), 96);
@@ -222,38 +228,38 @@ mod tests {
     }
 
     #[test]
-    fn of_a_store_asked_three_times_too_much_no_check_waits_in_vain_from_the_first_call_on() {
+    fn avoids_timeouts_at_triple_overload() {
         for per_ms in [8, 20, 50] {
             let (found, limit) =
-                in_time(per_ms, MonoTime(0), ConcurrencyLimit::new(LEAST, 8_192, DEADLINE));
+                in_time(per_ms, MonoTime(0), ConcurrencyLimit::new(MIN_LIMIT, 8_192, DEADLINE));
             assert!(found > 0.999, "{per_ms} per ms: {found}");
             // The store stays busy too: the limit covers at least a third of a deadline's work.
             assert!(u64::from(limit) >= 10 * per_ms, "{per_ms} per ms: {limit}");
         }
         // An even slower store is overwhelmed by the initial limit, but only briefly.
         let (found, _) =
-            in_time(3, MonoTime(500_000), ConcurrencyLimit::new(LEAST, 8_192, DEADLINE));
+            in_time(3, MonoTime(500_000), ConcurrencyLimit::new(MIN_LIMIT, 8_192, DEADLINE));
         assert!(found > 0.999, "{found}");
     }
 
     #[test]
-    fn what_it_is_for() {
+    fn outperforms_fixed_and_high_initial_limits() {
         // With a fixed limit, nearly all calls time out.
         let fixed = ConcurrencyLimit {
             late: Micros::from_secs(1),
             limit: 8_192,
-            ..ConcurrencyLimit::new(LEAST, 8_192, DEADLINE)
+            ..ConcurrencyLimit::new(MIN_LIMIT, 8_192, DEADLINE)
         };
         let (blind, _) = in_time(20, MonoTime(2_000_000), fixed);
         assert!(blind < 0.01, "{blind}");
         // With a high initial limit, the first calls do.
         let high = ConcurrencyLimit {
             limit: 1_024,
-            quick: false,
-            ..ConcurrencyLimit::new(LEAST, 8_192, DEADLINE)
+            in_slow_start: false,
+            ..ConcurrencyLimit::new(MIN_LIMIT, 8_192, DEADLINE)
         };
         let (first, _) = in_time(8, MonoTime(0), high.clone());
-        let low = in_time(8, MonoTime(0), ConcurrencyLimit::new(LEAST, 8_192, DEADLINE)).0;
+        let low = in_time(8, MonoTime(0), ConcurrencyLimit::new(MIN_LIMIT, 8_192, DEADLINE)).0;
         assert!(first < low, "{first} {low}");
     }
 }

@@ -48,7 +48,7 @@ fn ask(
 }
 
 #[test]
-fn without_a_connection_nothing_passes_and_with_one_all_that_fits() {
+fn admits_only_while_connected_and_under_the_limit() {
     let mut calls = unreached(2);
     assert_eq!(calls.admit(ms(0), FailsClosed), Err(StoreFailure::Unreachable));
     assert_eq!(calls.state(ms(0)).state, Open);
@@ -87,7 +87,7 @@ fn responses() -> [(Result<(), StoreFailure>, bool, bool); 11] {
 }
 
 #[test]
-fn only_what_speaks_against_the_store_opens_it() {
+fn only_store_faults_open_the_breaker() {
     for (response, opens, ..) in responses() {
         let mut calls = calls(8);
         let asked = (0..5).map(|n| ask(&mut calls, ms(30 * n), Micros::from_millis(1), response));
@@ -102,7 +102,7 @@ fn only_what_speaks_against_the_store_opens_it() {
 }
 
 #[test]
-fn what_the_store_states_of_one_record_closes_it_again_unless_it_is_slow() {
+fn record_errors_close_the_breaker_unless_slow() {
     let half_open = || {
         let mut calls = calls(8);
         for n in 0..5 {
@@ -149,7 +149,7 @@ fn a_call_that_is_shed_does_not_count_as_a_probe() {
 }
 
 #[test]
-fn a_call_of_which_nothing_was_noted_was_not_made() {
+fn unrecorded_call_counts_as_not_sent() {
     let mut calls = calls(8);
     let call = calls.admit(ms(0), FailsClosed).expect("it is closed");
     assert_eq!(call.outcome(), breaker::CallOutcome::NotSent);
@@ -158,7 +158,7 @@ fn a_call_of_which_nothing_was_noted_was_not_made() {
 }
 
 #[test]
-fn of_a_call_that_is_made_twice_the_second_answer_counts() {
+fn last_recorded_result_wins() {
     let mut calls = calls(8);
     let mut call = calls.admit(ms(0), FailsClosed).expect("it is closed");
     call.record(Micros::from_millis(2), Ok(()));
@@ -168,7 +168,7 @@ fn of_a_call_that_is_made_twice_the_second_answer_counts() {
 }
 
 #[test]
-fn what_was_not_sent_is_certainly_not_done() {
+fn classifies_failures_that_were_not_applied() {
     for (response, _, may_be_done) in responses() {
         let Err(failure) = response else { continue };
         assert_eq!(failure.was_not_applied(), !may_be_done, "{failure:?}");

@@ -201,9 +201,9 @@ enum Item {
     /// Adds to the section's list of epochs.
     Epoch(u32),
     /// A compact change.
-    Own(LocalUsage),
+    Local(LocalUsage),
     /// A compact change to a bucket, with its drain time in ms after the section's timestamp.
-    OwnLevel(LocalUsage, u64),
+    LocalLevel(LocalUsage, u64),
     /// A general change.
     Entries(WireChange),
 }
@@ -267,7 +267,7 @@ impl ChangeWriter {
                 let epoch = index_in(&mut self.epochs, only.epoch, announce);
                 let used = only.counts.used;
                 let local = LocalUsage { limit, epoch, used, others: weight.saturating_sub(used) };
-                if drains == 0 { Item::Own(local) } else { Item::OwnLevel(local, drains) }
+                if drains == 0 { Item::Local(local) } else { Item::LocalLevel(local, drains) }
             }
             entries => {
                 let entries =
@@ -316,8 +316,8 @@ pub(crate) fn read_changes(
                 epochs.push(epoch);
                 continue;
             }
-            Item::Own(local) => of_local(local, 0).ok_or(FrameError::Malformed)?,
-            Item::OwnLevel(local, drains) => {
+            Item::Local(local) => of_local(local, 0).ok_or(FrameError::Malformed)?,
+            Item::LocalLevel(local, drains) => {
                 of_local(local, drains).ok_or(FrameError::Malformed)?
             }
             Item::Entries(change) => change,

@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proof_is_of_one_secret_and_one_session() {
+    fn proof_is_bound_to_secret_and_incarnation() {
         assert!(hello().proves(&SECRET) && !hello().proves(&Secret([2; 16])));
         let mut other_run = hello();
         let mut other_node = hello();
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hello_survives_its_bytes_and_is_short() {
+    fn hello_round_trips_within_256_bytes() {
         let bytes = hello().encode();
         assert_eq!(Hello::decode(&bytes), Ok(hello()));
         assert!(bytes.len() <= 256, "{}", bytes.len());
@@ -122,7 +122,7 @@ mod tests {
 
     /// Mixed-version clusters depend on these bytes. The proof also pins the caller hash.
     #[test]
-    fn a_hello_of_version_0_2_has_these_bytes() {
+    fn hello_encoding_matches_version_0_2() {
         let incarnation =
             Incarnation { id: NodeId::new("eu", "eu-0").expect("names"), boot: Boot(7) };
         let hello = Hello::new(incarnation, "10.0.0.1:7946".parse().expect("one"), &SECRET);
@@ -133,14 +133,14 @@ mod tests {
     }
 
     #[test]
-    fn what_follows_a_hello_is_not_passed_over() {
+    fn rejects_trailing_bytes() {
         let mut bytes = hello().encode();
         bytes.push(0);
         assert_eq!(Hello::decode(&bytes), Err(HelloError::Malformed));
     }
 
     #[test]
-    fn impossible_names_and_addresses_are_reported() {
+    fn rejects_invalid_names_and_addresses() {
         let mut bytes = vec![];
         let body = |region: &str, advertise: &str| Body {
             region: region.into(),

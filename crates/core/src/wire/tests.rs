@@ -166,7 +166,7 @@ fn frame() -> impl Strategy<Value = Frame> {
 
 proptest! {
     #[test]
-    fn changes_survive_their_bytes_and_each_region_calls_itself_its_own(changes in changes()) {
+    fn changes_round_trip_with_local_region_remapped(changes in changes()) {
         let rename = |region| match region {
             RegionNumber::LOCAL => SENDER,
             RECEIVER => RegionNumber::LOCAL,
@@ -181,7 +181,7 @@ proptest! {
 
     /// INV-3.
     #[test]
-    fn damaged_changes_give_an_error_or_sound_entries(
+    fn corrupt_changes_never_yield_unsound_entries(
         changes in changes(),
         damages in prop::collection::vec(any::<(prop::sample::Index, u8)>(), 1..4),
         cut in 0..3_usize,
@@ -194,7 +194,7 @@ proptest! {
     }
 
     #[test]
-    fn a_frame_survives_its_bytes(frame in frame()) {
+    fn frame_round_trips(frame in frame()) {
         prop_assert_eq!(Frame::decode(&frame.encode()), Ok(frame));
     }
 
@@ -250,7 +250,7 @@ fn usual(caller: u64, counting: Counting) -> Change {
 
 /// Mixed-version clusters depend on these bytes staying readable.
 #[test]
-fn a_frame_of_version_0_3_has_these_bytes() {
+fn frame_encoding_matches_version_0_3() {
     let link = LinkReport {
         region: 2,
         name: "us".into(),
@@ -316,7 +316,7 @@ fn a_check_takes_17_bytes_and_5_more_for_each_limit() {
 }
 
 #[test]
-fn changes_in_an_unknown_time_zone_are_skipped_and_the_others_are_read() {
+fn skips_changes_in_an_unknown_time_zone() {
     let mut bytes = write(&[usual(1, Counting::FixedWindow), usual(1, Counting::SlidingWindow)]);
     let name = bytes.windows(6).position(|part| part == b"Zurich").expect("it goes by its name");
     bytes[name] = b'X';
@@ -327,7 +327,7 @@ fn changes_in_an_unknown_time_zone_are_skipped_and_the_others_are_read() {
 }
 
 #[test]
-fn a_section_of_the_largest_changes_fits_into_a_frame_and_too_many_are_refused() {
+fn sections_are_bounded_in_size_and_count() {
     let max = MAX_COUNT;
     let counts = Counts { used: MAX_COUNT, refunded: MAX_COUNT };
     let entry = |n| {
@@ -352,21 +352,21 @@ fn a_section_of_the_largest_changes_fits_into_a_frame_and_too_many_are_refused()
 }
 
 #[test]
-fn a_length_that_claims_too_much_claims_no_memory() {
+fn oversized_length_does_not_allocate() {
     // The version, the header, and a section with 2^60 acknowledgements.
     let bytes = [5, 0, 0, 0, 2, 9, 253, 0, 0, 0, 0, 0, 0, 0, 16];
     assert_eq!(Frame::decode(&bytes), Err(FrameError::Malformed));
 }
 
 #[test]
-fn large_and_foreign_frames_are_refused() {
+fn rejects_oversized_empty_and_wrong_version_frames() {
     assert_eq!(Frame::decode(&vec![1; MAX_FRAME_BYTES + 1]), Err(FrameError::TooLarge));
     assert_eq!(Frame::decode(&[1, 0, 0, 0, 0, 0, 0]), Err(FrameError::Version));
     assert_eq!(Frame::decode(&[]), Err(FrameError::Malformed));
 }
 
 #[test]
-fn an_echo_measures_the_round_trip_without_the_time_it_was_held() {
+fn echo_round_trip_excludes_hold_time() {
     let sent = MonoTime(5_000_000);
     let echo = Echo::of(stamp_of(sent), Micros::from_millis(7));
     assert_eq!(echo.round_trip(MonoTime(5_090_000)), Some(Micros::from_millis(83)));

@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_spellings_are_read_and_unknown_fields_are_refused() {
+    fn accepts_both_casings_and_rejects_unknown_fields() {
         let read = |text: &str| request(text.as_bytes()).ok();
         let one = read(
             r#"{"hitsAddend":2,"descriptors":[{"hitsAddend":"0","limit":{"requestsPerUnit":5,"unit":"HOUR"}}]}"#,

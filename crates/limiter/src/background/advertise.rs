@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_name_has_an_address_that_fits() {
+    async fn resolves_to_the_listen_address_family() {
         let listen = "127.0.0.1:1".parse().expect("an address");
         let found = look_up("localhost:7", listen).await.expect("every machine has it");
         assert_eq!(found[0], "127.0.0.1:7".parse().expect("an address"));

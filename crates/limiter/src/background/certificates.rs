@@ -44,7 +44,7 @@ impl PeerCertificate {
         let this = Arc::clone(self);
         let remind = async {
             loop {
-                remind_of_end(&self.network);
+                warn_if_expiring(&self.network);
                 time::sleep(REMINDER_INTERVAL).await;
             }
         };
@@ -65,7 +65,7 @@ impl PeerCertificate {
         self.state.record(&replaced);
         self.metrics.certificates_reloaded(&replaced);
         if matches!(replaced, Ok(true)) {
-            remind_of_end(&self.network);
+            warn_if_expiring(&self.network);
         }
     }
 }
@@ -76,7 +76,7 @@ pub(crate) fn expiry_problem(network: &ClusterNetwork) -> Option<String> {
     has_expired.then(|| format!("{EXPIRED}: {REMEDY}"))
 }
 
-fn remind_of_end(network: &ClusterNetwork) {
+fn warn_if_expiring(network: &ClusterNetwork) {
     let Some(validity) = network.validity() else { return };
     match end(validity, clock::unix_time()) {
         CertificateExpiry::Far => {}
@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_tenth_of_a_certificates_life_is_near_its_end() {
+    fn expiry_is_near_in_the_last_tenth_of_lifetime() {
         let at = Duration::from_secs;
         let validity = Validity { not_before: at(1_000), not_after: at(2_000) };
         assert_eq!(end(validity, at(0)), CertificateExpiry::Far);

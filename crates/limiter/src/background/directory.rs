@@ -131,8 +131,8 @@ impl DirectoryWriter<'_> {
             tables.rankings_lost_at.store(limiter.cluster_time().0, Relaxed);
         }
         for round in 0.. {
-            let goes_on = self.wait_for(ticks.tick()).await;
-            tables.names.sweep(limiter.cluster_time(), CallerSlice::new(round));
+            let is_running = self.wait_for(ticks.tick()).await;
+            tables.names.evict_expired(limiter.cluster_time(), CallerSlice::new(round));
             let before = std::mem::replace(&mut epochs, limiter.store().epochs());
             if before.iter().any(|known| !epochs.contains(known)) {
                 // The store may have lost its directory. The next full scan rebuilds the rankings.
@@ -151,7 +151,7 @@ impl DirectoryWriter<'_> {
                     break;
                 }
             }
-            if !goes_on {
+            if !is_running {
                 return;
             }
         }

@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_that_fit_and_nodes_that_announce_nothing_are_not_reported() {
+    fn ignores_matching_and_unknown_stores() {
         let silent = Member { metadata: NodeMetadata::default(), ..member("ap", "ap-0", "") };
         let members = [member("eu", "eu-1", STORE), member("us", "us-0", OTHER_STORE), silent];
         let mut mismatches = Mismatches::default();
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn several_stores_in_one_region_are_reported_unless_it_is_a_failover() {
+    fn reports_store_mismatch_after_failover_grace() {
         let sibling = |store| [member("eu", "eu-1", store)];
         let expected = ["eu/eu-1"];
         let mut mismatches = Mismatches::default();

@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn siblings_and_others_that_differ_are_named() {
+    fn reports_drift_in_any_region() {
         let members = [
             member("eu", "eu-0", OURS),
             member("eu", "eu-1", THEIRS),
@@ -135,20 +135,20 @@ mod tests {
     }
 
     #[test]
-    fn the_dead_the_unknown_and_what_is_reported_of_this_node_do_not_count() {
+    fn ignores_self_and_dead_or_unknown_nodes() {
         let dead = Member { live: false, ..member("us", "us-0", THEIRS) };
         assert_eq!(reported(&[dead, member("us", "us-1", ""), member("eu", "eu-0", THEIRS)]), "");
     }
 
     #[test]
-    fn what_is_no_hash_is_not_repeated() {
+    fn sanitizes_invalid_hashes() {
         for wrong in ["x\ny", "0011", &"0".repeat(1_000), "00112233aabbccd\n"] {
             assert_eq!(reported(&[member("us", "us-0", wrong)]), "us/us-0 (unreadable)");
         }
     }
 
     #[test]
-    fn a_line_names_a_few() {
+    fn truncates_long_node_lists() {
         let members: Vec<_> = (0..10).map(|n| member("us", &format!("us-{n}"), THEIRS)).collect();
         let line = reported(&members);
         assert!(line.contains("us/us-7") && !line.contains("us/us-8"), "{line}");

@@ -51,7 +51,7 @@ pub(crate) async fn adapt_timeouts(
     let Some(round_trip) = measure(&settings, &claim).await else {
         return Ok(Some(LateMeasurement { settings, claim, timeouts }));
     };
-    config.follow_round_trip(round_trip);
+    config.scale_timeouts(round_trip);
     let fitted = config.timeouts().unwrap_or(timeouts);
     if fitted != timeouts {
         info!(

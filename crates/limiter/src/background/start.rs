@@ -65,8 +65,8 @@ pub(crate) async fn run(
             progress.has_secret.store(true, Ordering::Release);
         }
     };
-    let open_at_last = Instant::now() + MAX_START;
-    let agreed = time::timeout_at(open_at_last, secret()).await;
+    let deadline = Instant::now() + MAX_START;
+    let agreed = time::timeout_at(deadline, secret()).await;
     if agreed.is_err() {
         // The secret is in Redis, which is unreachable. Meanwhile `on_store_failure` applies, and `degrade` uses a
         // temporary local secret.
@@ -76,7 +76,7 @@ pub(crate) async fn run(
     wait_for_seeds(limiter, network, config).await;
     limiter.start();
     if agreed.is_ok() {
-        let _ = time::timeout_at(open_at_last, wait_until_available(store)).await;
+        let _ = time::timeout_at(deadline, wait_until_available(store)).await;
         let _ = time::timeout(MAX_STRICT_WAIT, wait_for_strict(limiter)).await;
         progress.due.cancel();
     }

@@ -76,13 +76,13 @@ impl StoreCaller<'_> {
     async fn run_until(&mut self, is_done: impl Fn() -> bool) {
         let limiter = self.limiter;
         let (engine, store, clock) = (limiter.engine(), limiter.store(), limiter.clock());
-        let mut look_at = clock.now();
+        let mut next_poll = clock.now();
         while !is_done() {
-            if look_at <= clock.now() {
-                for (bucket, epoch) in store.epochs() {
-                    engine.handle_epoch(clock.now(), bucket, epoch);
+            if next_poll <= clock.now() {
+                for (shard, epoch) in store.epochs() {
+                    engine.handle_epoch(clock.now(), shard, epoch);
                 }
-                look_at = clock.now().next_tick(POLL_INTERVAL);
+                next_poll = clock.now().next_tick(POLL_INTERVAL);
             }
             if !store.is_reachable() {
                 engine.drop_received();
@@ -93,18 +93,18 @@ impl StoreCaller<'_> {
                 && self.in_flight.len() < MAX_CALLS
                 && let Some(call) = engine.poll_store(&policies, clock.now())
             {
-                self.in_flight.push(carry_out(limiter, call, self.cancel).boxed());
+                self.in_flight.push(execute(limiter, call, self.cancel).boxed());
             }
-            send_news(limiter);
+            flush_urgent_frames(limiter);
             let now = clock.now();
-            let mut next = engine.defer_if_idle(look_at);
+            let mut next = engine.defer_if_idle(next_poll);
             if may_call {
                 next = next.min(engine.next_store(now).max(now + MIN_PAUSE));
             }
             tokio::select! {
                 Some((pending, response)) = self.in_flight.next() => {
                     engine.handle_store(&policies, clock.now(), pending, response);
-                    send_news(limiter);
+                    flush_urgent_frames(limiter);
                     // The memory store never awaits, so a backlog of merges would starve checks on this thread.
                     if matches!(**store, Store::Memory(_)) {
                         task::yield_now().await;
@@ -118,13 +118,13 @@ impl StoreCaller<'_> {
 }
 
 /// Flushes frames immediately if another region is waiting for a transfer or a status update.
-fn send_news(limiter: &Limiter) {
+fn flush_urgent_frames(limiter: &Limiter) {
     if limiter.engine().is_urgent() {
         limiter.wake_frames();
     }
 }
 
-async fn carry_out(limiter: &Limiter, call: StoreCall, cancel: &CancellationToken) -> CallResult {
+async fn execute(limiter: &Limiter, call: StoreCall, cancel: &CancellationToken) -> CallResult {
     let result = cancel.run_until_cancelled(send(limiter, &call)).await;
     (call.pending, result.unwrap_or(Err(StoreFailure::Timeout)))
 }
@@ -133,10 +133,10 @@ async fn send(limiter: &Limiter, call: &StoreCall) -> Result<StoreResponse, Stor
     let op = name(call.task());
     let response = match &call.request {
         StoreRequest::Command(command) => {
-            limiter.run_upkeep(op, command).await.map(StoreResponse::Command)
+            limiter.run_background(op, command).await.map(StoreResponse::Command)
         }
-        StoreRequest::Shard(bucket, call) => {
-            limiter.store().call_shard(*bucket, call).await.map(StoreResponse::Shard)
+        StoreRequest::Shard(shard, call) => {
+            limiter.store().call_shard(*shard, call).await.map(StoreResponse::Shard)
         }
         StoreRequest::Page(request) => {
             let (metrics, sent_at) = (limiter.metrics(), limiter.clock().now());

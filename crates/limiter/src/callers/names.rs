@@ -365,7 +365,7 @@ impl NameCache {
     }
 
     /// Evicts expired profiles from one shard. Must be called once a second.
-    pub(crate) fn sweep(&self, now: ClusterTime, slice: CallerSlice) {
+    pub(crate) fn evict_expired(&self, now: ClusterTime, slice: CallerSlice) {
         self.uncounted.store(0, Relaxed);
         let NameShard { by_caller, oldest, unwritten, bytes, .. } =
             &mut *self.shards[slice.index()].lock();

@@ -82,7 +82,7 @@ impl LimiterConfig {
 
     /// Scales any unset timeouts to the given Redis round-trip time.
     #[doc(hidden)]
-    pub fn follow_round_trip(&mut self, round_trip: Duration) {
+    pub fn scale_timeouts(&mut self, round_trip: Duration) {
         let StoreBackend::Redis(redis) = &mut self.store else { return };
         if round_trip < NEARBY_ROUND_TRIP {
             return;
@@ -115,7 +115,7 @@ mod tests {
         let text = format!("store.kind = 'redis'\nstore.url = 'redis://x'\n{settings}");
         let mut config = LimiterConfig::parse(&text, Path::new("")).expect("it is valid");
         let round_trip = Duration::from_millis(round_trip_ms);
-        config.follow_round_trip(round_trip);
+        config.scale_timeouts(round_trip);
         let timeouts = config.timeouts().expect("it has Redis");
         let millis = |all: Timeouts| {
             [all.timeout, all.p95.unwrap_or_default(), all.deadline].map(|one| one.as_millis())
@@ -124,14 +124,14 @@ mod tests {
     }
 
     #[test]
-    fn defaults_follow_the_round_trip_within_their_ranges() {
+    fn defaults_scale_with_round_trip() {
         assert_eq!(fitted("", 4), ([30, 50, 100], None));
         assert_eq!(fitted("", 25), ([105, 125, 250], None));
         assert_eq!(fitted("", 9_000), ([3_030, 3_050, 6_100], None));
     }
 
     #[test]
-    fn explicit_settings_stay_and_get_advice_if_they_are_too_short() {
+    fn keeps_explicit_timeouts_and_warns_if_too_short() {
         let advised = Some([105, 125, 250]);
         assert_eq!(fitted("store.timeout = '30ms'", 25), ([30, 125, 250], advised));
         assert_eq!(fitted("store.breaker.p95 = '40ms'", 25), ([105, 40, 250], advised));

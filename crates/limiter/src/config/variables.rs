@@ -155,8 +155,8 @@ impl<'a> Variables<'a> {
 }
 
 fn is_variable_name(name: &str) -> bool {
-    let begins_well = name.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_');
-    begins_well && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
+    let has_valid_start = name.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_');
+    has_valid_start && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
 }
 
 /// Returns the range of a URL's userinfo.
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_login_is_encoded_and_a_whole_url_is_not() {
+    fn percent_encodes_credentials_but_not_whole_urls() {
         let encoded = "a%2Fb%23c%3Fd%40e%3Af%25g%22%0A";
         for (written, expected) in [
             ("redis://:${PASSWORD}@h/0", format!("redis://:{encoded}@h/0")),
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_name_line_setting_and_variable_and_no_value() {
+    fn errors_give_location_without_leaking_values() {
         let text = "region = \"${REGION}\"\n[cluster]\nseeds = [\n\"${A}${B}\",\n\"${PASSWORD}${\"]\nca = \"${REGION:-x}\"\n";
         let (_, problems) = replaced(text);
         let expected = [

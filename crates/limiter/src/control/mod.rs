@@ -105,7 +105,7 @@ impl LimiterControl {
 
     /// Replaces the active policies with the result of `change`, and returns the new hash.
     pub fn change_policies(&self, change: impl FnOnce(&PolicySet) -> PolicySet) -> Box<str> {
-        let _alone = self.policy_change.lock();
+        let _guard = self.policy_change.lock();
         let policies = Arc::new(change(&self.limiter.policies()));
         // Apply before announcing, since a new hash triggers a comparison with the active policies.
         self.limiter.set_policies(Arc::clone(&policies));

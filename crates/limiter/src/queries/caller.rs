@@ -20,7 +20,7 @@ use super::{
 use crate::callers::{CallerId, Profile, RankBy, name_key};
 
 /// Timeout for one round of region queries. Listing top callers takes two rounds.
-pub(super) const MAX_ROUND: Duration = Duration::from_millis(950);
+pub(super) const ROUND_TIMEOUT: Duration = Duration::from_millis(950);
 /// Maximum number of callers per query.
 const MAX_CALLERS: usize = 2 * MAX_RANKED;
 /// Maximum concurrent reads, which share the store's concurrency limit with checks.
@@ -139,9 +139,9 @@ impl ClusterQueries {
             callers: callers.iter().map(|caller| caller.to_bytes()).collect(),
         };
         let responses: RegionResponses<Vec<CallerReading>> =
-            self.gather(regions, &query, MAX_ROUND).await.unless_empty()?;
+            self.gather(regions, &query, ROUND_TIMEOUT).await.unless_empty()?;
         let merge = |(index, caller): (usize, &Caller)| {
-            let readings = responses.answered.iter();
+            let readings = responses.responded.iter();
             let mut readings: Vec<_> =
                 readings.filter_map(|(region, all)| Some((&**region, all.get(index)?))).collect();
             // The region with the newest profile used the caller's current quota for its reading.
@@ -321,7 +321,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_region_counts_once_although_a_node_knows_only_its_number() {
+    fn placeholder_region_names_are_not_double_counted() {
         let text = r#"
             [[policy]]
             name = "plan"

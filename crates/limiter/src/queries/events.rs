@@ -302,7 +302,7 @@ impl ClusterQueries {
                 RegionQuery::SettledUsage(indices.iter().map(|i| queries[*i].clone()).collect());
             let responses =
                 self.gather::<Vec<Option<RegionUsage>>>(&[name], &query, REGION_TIMEOUT).await;
-            let mut usage = responses.answered.into_iter().flat_map(|(_, usage)| usage);
+            let mut usage = responses.responded.into_iter().flat_map(|(_, usage)| usage);
             Some((region, indices.into_iter().map(|i| (i, usage.next().flatten())).collect()))
         });
         join_all(requests).await.into_iter().flatten().collect()

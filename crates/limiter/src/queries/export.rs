@@ -38,7 +38,7 @@ use crate::callers::{CallerId, ProfileHistory, UtcTime, name_key};
 /// Number of slices fetched concurrently to hide latency.
 const PREFETCH_SLICES: usize = 4;
 /// Timeout for reading one slice from a region.
-const MAX_SLICE: Duration = Duration::from_secs(20);
+const SLICE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Attempts per region and slice. Together with the delay, enough to ride out a node restart.
 const ATTEMPTS: u32 = 3;
 const PAUSE: Duration = Duration::from_secs(1);
@@ -243,7 +243,7 @@ impl ClusterQueries {
         // A region with different policies may have counted under a different limit ID.
         let policies = self.limiter().policies();
         let limit = find_limit(&policies, query.limit)?;
-        let _turn = self.reading.lock().await;
+        let _guard = self.reading.lock().await;
         let directory = self.limiter().store().directory();
         let slice = CallerSlice::new(query.slice.into());
         let own = RegionNumber::of(&self.control.config().id.region);
@@ -459,14 +459,14 @@ impl ExportJob {
             if !responses.missing.is_empty() {
                 time::sleep(PAUSE).await;
                 let again = self.queries.gather(&responses.missing_regions(), query, timeout).await;
-                responses.answered.extend(again.answered);
+                responses.responded.extend(again.responded);
                 responses.missing = again.missing;
             }
         }
 
-        let RegionResponses { answered, missing } = responses.unless_empty()?;
+        let RegionResponses { responded, missing } = responses.unless_empty()?;
         self.skip(missing)?;
-        Ok(answered)
+        Ok(responded)
     }
 
     /// Runs the barrier, and records the nodes that have not passed it.
@@ -508,18 +508,18 @@ impl ExportJob {
             window_ids: self.window_ids(),
             slice,
         });
-        let answered = self.gather::<SliceResponse>(&query, MAX_SLICE).await?;
+        let responded = self.gather::<SliceResponse>(&query, SLICE_TIMEOUT).await?;
         // A record only keeps two windows, so continuing would silently omit the remaining callers.
         if self.has_expired() {
             return Err(QueryError::WindowExpired);
         }
-        self.skip(self.unmet_regions(&answered))?;
+        self.skip(self.unknown_regions(&responded))?;
 
         // Merging takes tens of milliseconds with a million callers, and must not block checks.
         let merge = task::spawn_blocking(move || {
-            let profiles = merge_profiles(&answered);
-            self.check_evictions(&answered, &profiles)?;
-            Ok((self.merge(answered, &profiles), self.missing))
+            let profiles = merge_profiles(&responded);
+            self.check_evictions(&responded, &profiles)?;
+            Ok((self.merge(responded, &profiles), self.missing))
         });
         merge.await.expect("merging does not panic")
     }
@@ -557,7 +557,7 @@ impl ExportJob {
 
     /// Returns regions that have usage but are unknown to gossip. With `cluster.regions` set, such regions were removed
     /// and are not reported.
-    fn unmet_regions(&self, responses: &[(String, SliceResponse)]) -> Vec<(String, String)> {
+    fn unknown_regions(&self, responses: &[(String, SliceResponse)]) -> Vec<(String, String)> {
         if !self.queries.control.present_regions().is_empty() {
             return Vec::new();
         }

@@ -140,11 +140,11 @@ fn choose_name<'a>(
 
 impl LimitChoice<'_> {
     fn policy_name(self, policies: &PolicySet) -> Result<&str, QueryError> {
-        let has_show = |name: &str| listed(policies).any(|policy| *policy.name == *name);
+        let has_labels = |name: &str| listed(policies).any(|policy| *policy.name == *name);
         let given =
             self.policy.map(|given| policies.named(given).map_or(given, |found| &found.name));
         let without_show = match given {
-            Some(name) if policies.named(name).is_some() && !has_show(name) => {
+            Some(name) if policies.named(name).is_some() && !has_labels(name) => {
                 format!("policy \"{name}\" has no `labels`")
             }
             _ if listed(policies).next().is_none() => "no policy has `labels`".to_owned(),

@@ -150,7 +150,7 @@ impl ClusterQueries {
             let query = RegionQuery::Profiles(ProfileQuery::Merge(batch));
             let regions = self.connected_regions();
             let responses = self.gather::<Batch>(&regions, &query, PUSH_TIMEOUT).await;
-            if responses.answered.is_empty() { Vec::new() } else { updates }
+            if responses.responded.is_empty() { Vec::new() } else { updates }
         };
         let requests: Vec<_> = pack(updates).into_iter().map(send).collect();
         stream::iter(requests).buffer_unordered(MAX_BATCHES_IN_FLIGHT).concat().await
@@ -162,7 +162,7 @@ impl ClusterQueries {
             let digest = digest(&self.read_profiles(policy, slice).await?);
             let query = RegionQuery::Profiles(ProfileQuery::Diff { policy, slice, digest });
             let mut responses = self.gather::<Batch>(regions, &query, DIFF_TIMEOUT).await;
-            for (_, batch) in &responses.answered {
+            for (_, batch) in &responses.responded {
                 self.merge_profiles(batch).await?;
             }
             if let Some((_, error)) = responses.missing.pop() {

@@ -153,7 +153,7 @@ fn split_of(weights: &Weights) -> Result<RegionWeights, ChangeError> {
 
 impl RegionResponses<ConfigProgress> {
     fn of(&self, region: &str) -> Option<&ConfigProgress> {
-        self.answered.iter().find(|(name, _)| name == region).map(|(_, progress)| progress)
+        self.responded.iter().find(|(name, _)| name == region).map(|(_, progress)| progress)
     }
 
     /// Why a region is not ready for the next change, if it is not.
@@ -235,7 +235,7 @@ impl ClusterQueries {
         if change.is_some() && !has_begun && waiting_for.is_empty() {
             waiting_for.push(self.propose(&regions, &weights).await);
         }
-        let agreed = progress.answered.iter().filter_map(|(_, progress)| progress.agreed).max();
+        let agreed = progress.responded.iter().filter_map(|(_, progress)| progress.agreed).max();
         let ahead = |agreed: u64| agreed.saturating_sub(limiter.cluster_time().0).div_ceil(1_000);
         Ok(RegionsReport {
             number: regions.epoch().0,
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_adds_weighs_and_removes_regions_or_is_refused_with_the_reason() {
+    fn applies_valid_changes_and_rejects_invalid_ones() {
         let one = |name: &str, weight| BTreeMap::from([(name.to_owned(), weight)]);
         let set = |names: &[&str]| names.iter().map(ToString::to_string).collect();
         let none = RegionChange::default;

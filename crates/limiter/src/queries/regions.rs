@@ -34,7 +34,7 @@ pub(super) enum RegionQuery {
     /// The usage of the given callers under limits of one policy.
     Callers { limits: Vec<u32>, callers: Vec<[u8; 16]> },
     /// The callers whose labels match `name`.
-    Search { name: String, is_whole: bool },
+    Search { name: String, is_exact: bool },
     /// The counts and names of a slice.
     Slice(SliceQuery),
     /// Request counts for all nodes in the region.
@@ -73,14 +73,14 @@ pub(super) enum RegionQuery {
 
 /// The responses of regions, by their names.
 pub(super) struct RegionResponses<T> {
-    pub(super) answered: Vec<(String, T)>,
+    pub(super) responded: Vec<(String, T)>,
     /// The regions that failed, each with the reason.
     pub(super) missing: Vec<(String, String)>,
 }
 
 impl<T> RegionResponses<T> {
     pub(super) fn responding(&self) -> Vec<String> {
-        self.answered.iter().map(|(region, _)| region.clone()).collect()
+        self.responded.iter().map(|(region, _)| region.clone()).collect()
     }
 
     pub(super) fn missing_regions(&self) -> Vec<String> {
@@ -89,7 +89,7 @@ impl<T> RegionResponses<T> {
 
     /// Fails if no region responded.
     pub(super) fn unless_empty(self) -> Result<Self, QueryError> {
-        if self.answered.is_empty() {
+        if self.responded.is_empty() {
             Err(QueryError::MissingRegions(self.missing))
         } else {
             Ok(self)
@@ -138,10 +138,10 @@ impl ClusterQueries {
             let response = timeout(within, self.route(region, query, true)).await;
             read(&response.map_err(|_| RegionError::TimedOut(within))??)
         };
-        let mut responses = RegionResponses { answered: Vec::new(), missing: Vec::new() };
+        let mut responses = RegionResponses { responded: Vec::new(), missing: Vec::new() };
         for (region, result) in regions.iter().zip(join_all(regions.iter().map(of_region)).await) {
             match result {
-                Ok(response) => responses.answered.push((region.clone(), response)),
+                Ok(response) => responses.responded.push((region.clone(), response)),
                 Err(error) => responses.missing.push((region.clone(), error.to_string())),
             }
         }
@@ -200,8 +200,8 @@ impl ClusterQueries {
             RegionQuery::Callers { limits, callers } => {
                 codec::encode(&self.local_callers(limits, callers).await?)
             }
-            RegionQuery::Search { name, is_whole } => {
-                codec::encode(&self.local_matches(name, *is_whole).await?)
+            RegionQuery::Search { name, is_exact } => {
+                codec::encode(&self.local_matches(name, *is_exact).await?)
             }
             RegionQuery::Slice(slice) => codec::encode(&self.local_slice(slice).await?),
             RegionQuery::Resets(resets) => {

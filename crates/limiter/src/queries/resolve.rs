@@ -6,7 +6,7 @@ use tidegate_core::{ids::Caller, policy::Policy};
 
 use super::{
     CallerUse, ClusterQueries, QueryError,
-    caller::{CallerReading, MAX_ROUND, merge_limit},
+    caller::{CallerReading, ROUND_TIMEOUT, merge_limit},
     regions::{RegionQuery, RegionResponses},
 };
 use crate::callers::{CallerId, ResolvedCaller};
@@ -25,9 +25,9 @@ impl ClusterQueries {
         let limits = policy.limits.iter().take(1).map(|limit| limit.id.0).collect();
         let query = RegionQuery::Callers { limits, callers: vec![id.to_bytes()] };
         let responses: RegionResponses<Vec<CallerReading>> =
-            self.gather(&self.regions(), &query, MAX_ROUND).await;
+            self.gather(&self.regions(), &query, ROUND_TIMEOUT).await;
 
-        let readings = responses.answered.into_iter().flat_map(|(_, readings)| readings);
+        let readings = responses.responded.into_iter().flat_map(|(_, readings)| readings);
         let newest =
             readings.filter_map(|reading| reading.profile).max_by_key(|profile| profile.version);
         if newest.is_none() && !responses.missing.is_empty() {

@@ -20,7 +20,7 @@ use crate::{
 /// Maximum number of results.
 const MAX_FOUND: usize = 20;
 /// Search time limit per region, enough for about a million callers.
-const MAX_SEARCH: Duration = Duration::from_secs(10);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The callers that match a name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -78,14 +78,14 @@ impl ClusterQueries {
         self.search_for(name, true).await
     }
 
-    async fn search_for(&self, name: &str, is_whole: bool) -> Result<SearchResult, QueryError> {
-        let query = RegionQuery::Search { name: name.to_owned(), is_whole };
+    async fn search_for(&self, name: &str, is_exact: bool) -> Result<SearchResult, QueryError> {
+        let query = RegionQuery::Search { name: name.to_owned(), is_exact };
         let responses: RegionResponses<NameMatches> = self
-            .gather(&self.regions(), &query, MAX_SEARCH + MAX_SEARCH / 2)
+            .gather(&self.regions(), &query, SEARCH_TIMEOUT + SEARCH_TIMEOUT / 2)
             .await
             .unless_empty()?;
         let policies = self.limiter().policies();
-        let all = responses.answered.iter().map(|(_, one)| one);
+        let all = responses.responded.iter().map(|(_, one)| one);
         let mut found: Vec<_> = all.clone().flat_map(|matches| &matches.found).collect();
         found.sort_by_key(|(policy, id, profile)| (policy, id, std::cmp::Reverse(profile.version)));
         found.dedup_by_key(|(policy, id, _)| (policy, id));
@@ -112,15 +112,15 @@ impl ClusterQueries {
     pub(super) async fn local_matches(
         &self,
         name: &str,
-        is_whole: bool,
+        is_exact: bool,
     ) -> Result<NameMatches, RegionError> {
         let policies = self.limiter().policies();
-        let until = Instant::now() + MAX_SEARCH;
+        let until = Instant::now() + SEARCH_TIMEOUT;
         let name = name.to_ascii_lowercase();
         // Including the length prefix from the profile encoding restricts the search to whole values.
-        let text = if is_whole { codec::encode(&name) } else { name.clone().into_bytes() };
-        let fits = |value: &String| {
-            if is_whole {
+        let text = if is_exact { codec::encode(&name) } else { name.clone().into_bytes() };
+        let is_match = |value: &String| {
+            if is_exact {
                 value.eq_ignore_ascii_case(&name)
             } else {
                 value.to_ascii_lowercase().contains(&name)
@@ -130,7 +130,7 @@ impl ClusterQueries {
         policies.dedup_by_key(|policy| &policy.id);
         let mut found = Vec::new();
         for slice in (0..CallerSlice::COUNT).map(CallerSlice::new) {
-            let _turn = self.reading.lock().await;
+            let _guard = self.reading.lock().await;
             for policy in &policies {
                 let annotations = self.limiter().store().directory().find_annotations(
                     names_of(&policy.id),
@@ -140,15 +140,15 @@ impl ClusterQueries {
                 let annotations = annotations.await?;
                 let profiles =
                     annotations.iter().filter_map(|(id, bytes)| Some((id, Profile::read(bytes)?)));
-                let fitting =
-                    profiles.filter(|(_, profile)| profile.shown_by(policy).values().any(fits));
-                let fitting =
-                    fitting.map(|(id, profile)| (policy.id.to_string(), id.to_bytes(), profile));
-                found.extend(fitting.take(MAX_FOUND + 1));
+                let matching =
+                    profiles.filter(|(_, profile)| profile.shown_by(policy).values().any(is_match));
+                let matching =
+                    matching.map(|(id, profile)| (policy.id.to_string(), id.to_bytes(), profile));
+                found.extend(matching.take(MAX_FOUND + 1));
                 let is_late = Instant::now() > until;
                 // An empty result would claim that there is no such caller.
                 if is_late && found.is_empty() {
-                    return Err(RegionError::SearchTimedOut(MAX_SEARCH));
+                    return Err(RegionError::SearchTimedOut(SEARCH_TIMEOUT));
                 }
                 if is_late || found.len() > MAX_FOUND {
                     return Ok(NameMatches { found, more: true });

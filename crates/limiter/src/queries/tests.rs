@@ -64,7 +64,7 @@ async fn names(limiter: &Limiter) -> usize {
 }
 
 #[tokio::test]
-async fn an_unlimited_caller_is_counted_and_its_answer_has_no_limit() {
+async fn unlimited_caller_is_counted_but_shows_no_limit() {
     let (limiter, tasks) = start().await;
     let decision = check(&limiter, "friend", "free", 1 << 40).await;
     assert!(decision.allowed && decision.limits.is_empty() && decision.binding.is_none());
@@ -100,7 +100,7 @@ async fn an_unlimited_caller_is_counted_and_its_answer_has_no_limit() {
 }
 
 #[tokio::test]
-async fn an_export_neither_drops_nor_dates_the_billing_month_of_a_caller_without_a_name() {
+async fn exports_unlabeled_caller_without_billing_dates() {
     let policies = POLICIES.replace(r#"window = "400d""#, r#"window = "month", anchor = "date""#);
     let builder = Limiter::builder().policies(PolicySet::parse(&policies).unwrap());
     let (limiter, tasks) = builder.start().await.unwrap();
@@ -130,7 +130,7 @@ async fn an_export_does_not_bill_expired_reservations() {
 }
 
 #[tokio::test]
-async fn a_heavy_caller_is_found_among_more_callers_than_any_table_holds() {
+async fn finds_heavy_caller_when_tables_overflow() {
     let (limiter, tasks) = start().await;
     check(&limiter, "early", "", 800).await;
     for number in 0..40 * MAX_RANKED as u64 {
@@ -148,7 +148,7 @@ async fn a_heavy_caller_is_found_among_more_callers_than_any_table_holds() {
 }
 
 #[tokio::test]
-async fn invented_callers_who_are_refused_get_few_names() {
+async fn rate_limits_profiles_of_denied_callers() {
     let (limiter, tasks) = start().await;
     let began = limiter.clock().now();
     for number in 0..5_000 {
@@ -161,7 +161,7 @@ async fn invented_callers_who_are_refused_get_few_names() {
 }
 
 #[tokio::test]
-async fn the_review_raises_an_event_that_no_check_has_raised() {
+async fn scan_raises_missed_events() {
     let (limiter, tasks) = start().await;
     let silent = PolicySet::parse(&POLICIES.replace(", notify = [\"50%\"]", "")).unwrap();
     tasks.control().change_policies(|_| silent);
@@ -186,7 +186,7 @@ async fn the_review_raises_an_event_that_no_check_has_raised() {
 }
 
 #[tokio::test]
-async fn a_bucket_raises_its_event_although_it_has_drained_since() {
+async fn drained_bucket_still_raises_its_event() {
     let policies = r#"
         [[policy]]
         name = "plan"
@@ -206,7 +206,7 @@ async fn a_bucket_raises_its_event_although_it_has_drained_since() {
 }
 
 #[test]
-fn an_id_is_read_as_it_is_written() {
+fn caller_id_round_trips() {
     let id = CallerId(Caller([0x12, u64::MAX - 7]));
     assert_eq!(id.to_string().parse(), Ok(id));
     assert!("12".parse::<CallerId>().is_err());

@@ -13,7 +13,7 @@ use tidegate_store::directory::Scoring;
 
 use super::{
     CallerLimit, ClusterQueries, LimitChoice, QueryError, RegionError,
-    caller::{MAX_ROUND, find_limit},
+    caller::{ROUND_TIMEOUT, find_limit},
     regions::{RegionQuery, RegionResponses},
 };
 use crate::callers::{CallerId, RankBy, Score};
@@ -99,11 +99,11 @@ impl ClusterQueries {
             count: (count + EXTRA_CANDIDATES) as u32,
         };
         let first: RegionResponses<Candidates> =
-            self.gather(&self.regions(), &query, MAX_ROUND).await.unless_empty()?;
+            self.gather(&self.regions(), &query, ROUND_TIMEOUT).await.unless_empty()?;
         let adds_up = by == RankBy::Denied || by == RankBy::Used && limit.scope == Scope::Region;
         let mut scores = HashMap::new();
         let mut unlisted = 0_u64;
-        for (_, candidates) in &first.answered {
+        for (_, candidates) in &first.responded {
             unlisted = unlisted.saturating_add(candidates.unlisted);
             for (caller, score) in &candidates.scores {
                 let known: &mut u64 = scores.entry(Caller::from_bytes(*caller)).or_default();

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 use super::{
     ClusterQueries,
-    caller::MAX_ROUND,
+    caller::ROUND_TIMEOUT,
     regions::{RegionQuery, RegionResponses, read},
 };
 use crate::telemetry::{LimitTraffic, RequestCounts};
@@ -18,7 +18,7 @@ use crate::telemetry::{LimitTraffic, RequestCounts};
 /// Maximum policies reported per node. The busiest are kept.
 const MAX_POLICIES: usize = 100;
 /// Timeout for each sibling's response.
-const MAX_SIBLING: Duration = Duration::from_millis(400);
+const SIBLING_TIMEOUT: Duration = Duration::from_millis(400);
 /// The endpoint is unauthenticated, so cache results to keep a flood of requests from fanning out to every node.
 const CACHE_TTL: Micros = Micros::from_millis(500);
 
@@ -78,9 +78,9 @@ impl ClusterQueries {
             return Arc::clone(traffic);
         }
         let responses: RegionResponses<RegionTraffic> =
-            self.gather(&self.regions(), &RegionQuery::Traffic, MAX_ROUND).await;
+            self.gather(&self.regions(), &RegionQuery::Traffic, ROUND_TIMEOUT).await;
         let missing_regions = responses.missing_regions();
-        let regions = responses.answered.into_iter().map(|(_, traffic)| traffic).collect();
+        let regions = responses.responded.into_iter().map(|(_, traffic)| traffic).collect();
         Arc::clone(
             &last.insert((clock.now(), Arc::new(ClusterTraffic { regions, missing_regions }))).1,
         )
@@ -92,7 +92,7 @@ impl ClusterQueries {
         let query = &RegionQuery::NodeTraffic;
         let siblings = self.peers_in(region);
         let responses =
-            siblings.iter().map(|peer| timeout(MAX_SIBLING, self.send(peer, region, query)));
+            siblings.iter().map(|peer| timeout(SIBLING_TIMEOUT, self.send(peer, region, query)));
         let responses = join_all(responses).await.into_iter().flatten().flatten();
         let mut nodes: Vec<NodeTraffic> = responses.filter_map(|bytes| read(&bytes).ok()).collect();
         nodes.push(self.node_traffic());
@@ -102,11 +102,11 @@ impl ClusterQueries {
 
     pub(super) fn node_traffic(&self) -> NodeTraffic {
         let limiter = self.limiter();
-        let in_force = self.limiter().policies();
+        let active = self.limiter().policies();
         let metrics = limiter.metrics();
         let incarnation = limiter.engine().incarnation();
         let mut policies: Vec<_> =
-            in_force.with_domains().map(|policy| (policy, metrics.requests_of(policy))).collect();
+            active.with_domains().map(|policy| (policy, metrics.requests_of(policy))).collect();
         // In a canary, the two versions of a policy follow each other, and share their counts.
         policies.dedup_by(|(new, _), (old, _)| new.is_in_canary() && new.id == old.id);
         policies.sort_by_key(|(_, requests)| Reverse(requests.allowed + requests.denied));

@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn checks_of_one_caller_run_one_after_the_other_and_others_concurrently() {
+    async fn serializes_only_checks_that_share_a_caller() {
         let store = Arc::new(SlowStore::default());
         let results = begin(&store, &["f", "a", "b", "a", "bu", "uc", "", ""]);
         assert_eq!(store.waiting().await, [1, 2, 6, 7]);

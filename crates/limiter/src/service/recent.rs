@@ -125,13 +125,13 @@ impl fmt::Debug for RecordedRequest {
 /// The recorded checks.
 #[derive(Debug)]
 pub(super) struct RecentChecks {
-    parts: [Mutex<VecDeque<RecentCheck>>; SHARDS],
+    shards: [Mutex<VecDeque<RecentCheck>>; SHARDS],
     admitted: AtomicU32,
 }
 
 impl Default for RecentChecks {
     fn default() -> Self {
-        Self { parts: std::array::from_fn(|_| Mutex::default()), admitted: AtomicU32::new(0) }
+        Self { shards: std::array::from_fn(|_| Mutex::default()), admitted: AtomicU32::new(0) }
     }
 }
 
@@ -164,7 +164,7 @@ impl RecentChecks {
             peak: None,
         };
         let record = || RecordedRequest::new(attributes?, decision).map(Arc::new);
-        let mut records = self.part(new.caller).lock();
+        let mut records = self.shard(new.caller).lock();
         let same = records.iter_mut().rev().take(LOOK_BACK).find(|known| {
             (known.caller, known.limit, known.allowed, known.shadow, known.reason)
                 == (new.caller, new.limit, new.allowed, new.shadow, new.reason)
@@ -186,18 +186,18 @@ impl RecentChecks {
 
     /// The bytes of all records.
     pub(super) fn memory_bytes(&self) -> usize {
-        let of_part = |part: &Mutex<VecDeque<RecentCheck>>| {
-            let records = part.lock();
+        let shard_bytes = |shard: &Mutex<VecDeque<RecentCheck>>| {
+            let records = shard.lock();
             let requests = records.iter().filter_map(|check| check.peak.as_deref());
             records.capacity() * size_of::<RecentCheck>()
                 + requests.map(RecordedRequest::memory_bytes).sum::<usize>()
         };
-        self.parts.iter().map(of_part).sum()
+        self.shards.iter().map(shard_bytes).sum()
     }
 
     /// The records of a caller, the newest first.
     pub(super) fn of(&self, caller: Caller) -> Vec<RecentCheck> {
-        let records = self.part(caller).lock();
+        let records = self.shard(caller).lock();
         let mut of_caller: Vec<_> =
             records.iter().filter(|check| check.caller == caller).cloned().collect();
         of_caller.sort_by_key(|check| std::cmp::Reverse(check.at));
@@ -206,12 +206,12 @@ impl RecentChecks {
 
     /// The records of all callers.
     pub(super) fn all(&self) -> Vec<RecentCheck> {
-        self.parts.iter().flat_map(|part| part.lock().clone()).collect()
+        self.shards.iter().flat_map(|shard| shard.lock().clone()).collect()
     }
 
-    fn part(&self, caller: Caller) -> &Mutex<VecDeque<RecentCheck>> {
+    fn shard(&self, caller: Caller) -> &Mutex<VecDeque<RecentCheck>> {
         // Callers are keyed hashes, so their bits are evenly spread.
-        &self.parts[caller.0[0] as usize % SHARDS]
+        &self.shards[caller.0[0] as usize % SHARDS]
     }
 }
 
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_of_a_caller_are_counted_and_found_again() {
+    fn folds_repeated_denials() {
         let recent = RecentChecks::default();
         for second in [1, 2, 30] {
             recent.note(&decision(7, false), None, || Duration::from_secs(second));
@@ -255,19 +255,19 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_takes_no_more_than_its_part() {
+    fn flood_is_confined_to_one_shard() {
         let recent = RecentChecks::default();
         recent.note(&decision(1, false), None, || Duration::ZERO);
         for caller in (0..10_000).map(|n| n * SHARDS as u64) {
             recent.note(&decision(caller, false), None, || Duration::from_secs(1));
         }
         assert_eq!(recent.of(Caller([1, 0])).len(), 1);
-        assert_eq!(recent.parts[0].lock().len(), MAX_RECORDS);
+        assert_eq!(recent.shards[0].lock().len(), MAX_RECORDS);
         assert_eq!(recent.memory_bytes() / (MAX_RECORDS * size_of::<RecentCheck>()), 1);
     }
 
     #[test]
-    fn few_of_the_admitted_are_recorded() {
+    fn samples_allowed_checks() {
         let recent = RecentChecks::default();
         for second in 0..ADMITTED_SAMPLE {
             recent.note(&decision(1, true), None, || Duration::from_secs(second.into()));

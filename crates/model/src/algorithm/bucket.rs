@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn its_numbers_are_small_and_exact() {
+    fn parameters_are_reduced_and_exact() {
         let of = |quota, micros, capacity| Bucket::new(quota, window(micros), capacity);
         let bucket = of(10, 1_000_000, 20).expect("it fits");
         assert_eq!((bucket.unit, bucket.drain, bucket.tick), (100_000, 1, 1));
@@ -254,7 +254,7 @@ mod tests {
     proptest! {
         /// As long as the level never reaches zero, no token is lost to rounding, however many requests there are.
         #[test]
-        fn it_admits_the_rate_and_the_capacity_exactly(
+        fn admits_exactly_rate_plus_capacity(
             quota in 1..5_000_u64,
             capacity in 16..100_u64,
             gaps in prop::collection::vec(0..3_000_u64, 1..300),
@@ -279,7 +279,7 @@ mod tests {
         }
 
         #[test]
-        fn a_client_that_waits_passes_and_no_sooner(
+        fn wait_is_exact(
             quota in 1..2_000_u64,
             micros in 1_000..100_000_000_u64,
             capacity in 1..2_000_u64,
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn a_smaller_burst_cuts_the_level() {
+    fn smaller_burst_clamps_level() {
         let [large, small] = [1_000, 50]
             .map(|quota| Bucket::new(quota, window(60_000_000), quota).expect("it fits"));
         let mut level = Level::empty(&large);
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refund_takes_what_a_full_bucket_could_still_hold() {
+    fn refund_is_capped_by_undrained_capacity() {
         let bucket = Bucket::new(10, window(1_000_000), 10).expect("it fits");
         let used_by = StoreTime(1_000_000);
         let left = |after: u64, refund: u64| {
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn another_quota_reads_the_level_in_its_own_units() {
+    fn quota_change_converts_level_units() {
         let slow = Bucket::new(10, window(1_000_000), 10).expect("it fits");
         let fast = Bucket::new(30, window(1_000_000), 30).expect("it fits");
         let mut level = Level::empty(&slow);

@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_a_window_old_counts_no_more() {
+    fn entries_expire_after_one_window() {
         let mut log = log(&[(10, 1), (20, 2), (20, 3), (30, 4)]);
         assert_eq!((log.entries().len(), log.sum()), (3, 10));
         log.forget(StoreTime(110), LENGTH);
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_that_waits_passes_when_enough_is_a_window_old() {
+    fn wait_ends_when_enough_entries_expire() {
         let log = log(&[(10, 1), (20, 5), (30, 4)]);
         let wait = |cost| log.wait(StoreTime(40), LENGTH, cost, 10);
         assert_eq!([1, 2, 6, 7, 10].map(wait), [70, 80, 80, 90, 90].map(Micros));
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_is_given_back_first() {
+    fn refunds_oldest_entries_first() {
         let mut log = log(&[(10, 1), (20, 5), (30, 4)]);
         log.refund(3);
         assert_eq!(log.entries(), [(StoreTime(20), 3), (StoreTime(30), 4)]);

@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn the_window_before_fades_evenly_and_is_rounded_up() {
+    fn previous_window_decays_linearly_and_rounds_up() {
         let of = |elapsed: u64| weight(10, window(1_000_000), StoreTime(1_000_000_000 + elapsed));
         assert_eq!([0, 1, 100_000, 500_000, 900_001, 999_999].map(of), [10, 10, 9, 5, 1, 1]);
         assert_eq!(of(1_000_000), 0);
@@ -109,7 +109,7 @@ mod tests {
     proptest! {
         /// The weight is exact up to rounding to whole units and to a millionth of the window.
         #[test]
-        fn it_is_the_exact_part_rounded_up(
+        fn weight_is_exact_up_to_rounding(
             previous in 0..=crate::amount::MAX_COUNT,
             length in 1_000_u64..=400 * 86_400 * 1_000_000,
             elapsed in 0.0..=1.0_f64,
@@ -125,7 +125,7 @@ mod tests {
 
         /// A request passes after its wait, and not sooner.
         #[test]
-        fn a_client_that_waits_passes_and_no_sooner(
+        fn wait_is_exact(
             (current, previous) in (0..2_000_u64, 0..2_000_u64),
             length in 1_000_u64..=100_000_000,
             elapsed in 0.0..1.0_f64,

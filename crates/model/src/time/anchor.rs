@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn only_dates_that_exist_are_anchors() {
+    fn parses_only_valid_dates() {
         for date in ["2024-02-29", "2024-02-29T23:00:00-08:00", "2024-02-29 10:00"] {
             assert_eq!(Anchor::parse(date), Some(Anchor { month: 2, day: 29 }), "{date}");
         }
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shorter_month_has_its_last_day_and_the_next_one_returns() {
+    fn anchor_is_clamped_only_in_short_months() {
         let months = [(2027, 12, 31), (2028, 1, 31), (2028, 2, 29), (2028, 3, 31), (2028, 4, 30)];
         let years = [(2026, 2, 28), (2027, 2, 28), (2028, 2, 29), (2029, 2, 28), (2030, 2, 28)];
         for (unit, date, starts) in

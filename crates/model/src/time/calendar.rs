@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dates_are_those_of_the_gregorian_calendar() {
+    fn dates_match_jiff() {
         let mut date = jiff::civil::date(1599, 12, 31);
         let first = day_of(1599, 12, 31);
         for day in first..day_of(2401, 1, 2) {
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn units_are_numbered_from_1970_on() {
+    fn units_are_numbered_from_1970() {
         for (unit, date, number) in [
             (CalendarUnit::Day, (1970, 1, 1), 0),
             (CalendarUnit::Day, (1970, 1, 2), 1),
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_unit_begins_where_the_one_before_it_ends() {
+    fn periods_are_contiguous() {
         for unit in CalendarUnit::ALL {
             for number in 1..5_000 {
                 let first = unit.first_day(number);
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_that_no_clock_comes_to_do_no_harm() {
+    fn extreme_values_do_not_overflow() {
         for unit in CalendarUnit::ALL {
             assert_eq!(unit.number_of(-1_000_000), 0);
             assert!(unit.first_day(u64::MAX) >= MAX_WINDOW_ID as i64);

@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_number_and_one_unit() {
+    fn parses_number_and_unit() {
         for (text, span) in [
             ("250ms", Micros::from_millis(250)),
             ("1s", Micros::from_secs(1)),
@@ -49,7 +49,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_else() {
+    fn rejects_malformed_durations() {
         let too_long = "9".repeat(15) + "d";
         for text in
             ["", "1", "s", "1 s", "-1s", "+1s", "1.5s", "1h30m", "1S", "1us", "٣s", &too_long]

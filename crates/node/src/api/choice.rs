@@ -181,7 +181,7 @@ limit = [{ name = "monthly", quota = 999, window = "month" }]
     }
 
     #[test]
-    fn counts_that_other_callers_share_are_reset_only_by_name() {
+    fn shared_counters_require_explicit_policy() {
         let key = [("api_key", "k")];
         let both = [("api_key", "k"), ("org", "acme")];
         assert_eq!(chosen(&key, None, None).unwrap(), "key/hourly key/monthly");

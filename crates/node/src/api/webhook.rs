@@ -17,7 +17,7 @@ use tidegate_listener::{
 use tidegate_webhook::{Admission, Sender, WebhookError, Webhooks};
 
 /// The `Retry-After` value, in seconds, for a delivery that could not be queued.
-const REPEAT_AFTER: &str = "60";
+const RETRY_AFTER_SECS: &str = "60";
 
 /// Accepts deliveries until `shutdown` completes and in-flight requests finish.
 pub async fn serve(
@@ -53,19 +53,19 @@ async fn receive(
     let body = body::read_webhook(body, webhooks.max_body_bytes())
         .await
         .inspect_err(|_| sender.count_unread())?;
-    let not_taken = |detail| {
+    let retry_later = |detail| {
         let problem = HttpProblem::new(StatusCode::SERVICE_UNAVAILABLE, detail);
-        ([(RETRY_AFTER, REPEAT_AFTER)], problem).into_response()
+        ([(RETRY_AFTER, RETRY_AFTER_SECS)], problem).into_response()
     };
     Ok(match webhooks.accept(sender, &head.headers, &body).await {
-        Ok(Admission::Full) => not_taken("the queue is full: send this delivery again later"),
+        Ok(Admission::Full) => retry_later("the queue is full: send this delivery again later"),
         Ok(taken) => {
             let status =
                 if taken == Admission::Queued { StatusCode::ACCEPTED } else { StatusCode::OK };
             response::json(status, &json!({ "result": taken.as_str() }))
         }
         Err(WebhookError::StoreUnavailable) => {
-            not_taken("the queue is unavailable: send this delivery again later")
+            retry_later("the queue is unavailable: send this delivery again later")
         }
         Err(WebhookError::Invalid(reason)) => {
             HttpProblem::new(StatusCode::FORBIDDEN, reason.to_string()).into_response()

@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_target_is_a_plain_base_url() {
+    fn target_must_be_a_base_url() {
         let address =
             |url| Target::parse(url, &TlsFiles::default()).map(|target| target.address).ok();
         assert_eq!(address("http://127.0.0.1:8080"), Some("127.0.0.1:8080".into()));

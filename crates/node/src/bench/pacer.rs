@@ -13,14 +13,14 @@ use std::{
 use tokio::sync::Notify;
 
 /// Waking more often would cost more than it gains.
-const SHORTEST: Duration = Duration::from_micros(100);
+const MIN_PERIOD: Duration = Duration::from_micros(100);
 /// Bounds how long the pacer takes to stop.
-const LONGEST: Duration = Duration::from_millis(100);
+const MAX_PERIOD: Duration = Duration::from_millis(100);
 
 /// Spawns a thread that notifies once per (clamped) `period` from `start`, until the returned handle is dropped.
 #[expect(clippy::disallowed_methods, reason = "the thread is its own and serves no task")]
 pub(super) fn start(start: Instant, period: Duration) -> io::Result<Arc<Notify>> {
-    let period = period.clamp(SHORTEST, LONGEST);
+    let period = period.clamp(MIN_PERIOD, MAX_PERIOD);
     let wake = Arc::new(Notify::new());
     let weak = Arc::downgrade(&wake);
     thread::Builder::new().name("pacer".into()).spawn(move || {

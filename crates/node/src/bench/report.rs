@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_summary_has_the_names_that_outsiders_parse() {
+    fn json_field_names_are_stable() {
         let mut report = Report { offered: 3, sent: 3, ..Report::default() };
         report.count(Ok(BenchResponse::Allowed), Duration::from_micros(100));
         report.count(Ok(BenchResponse::Denied), Duration::from_micros(300));
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_states_what_was_not_sent() {
+    fn table_reports_unsent_requests() {
         let report = Report { offered: 10, sent: 7, ..Report::default() };
         assert!(report.table().contains("3 could not be sent in time"));
     }

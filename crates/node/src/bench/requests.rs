@@ -57,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_vary_over_their_whole_range_and_no_further() {
+    fn keys_cover_exactly_their_range() {
         let requests = Requests::new(&[("route".into(), "/".into())], Some(4)).expect("sound");
         let key = |body: Bytes| {
             let body: Value = serde_json::from_slice(&body).expect("is JSON");
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn contradictions_are_refused() {
+    fn rejects_conflicting_attributes() {
         let twice = [("a".into(), "1".into()), ("a".into(), "2".into())];
         assert!(Requests::new(&twice, None).is_err());
         assert!(Requests::new(&[("api_key".into(), "k".into())], Some(2)).is_err());

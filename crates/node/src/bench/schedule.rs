@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_due_at_even_distances_from_the_start() {
+    fn requests_are_evenly_spaced() {
         let mut lane = Schedule::new(RequestRate::PerSecond(10.0), SECOND).lane(0, 1);
         assert_eq!(drained(&mut lane, Duration::ZERO), [0]);
         assert_eq!(drained(&mut lane, Duration::from_millis(250)), [100, 200]);
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_offered_is_what_can_be_taken() {
+    fn offered_equals_requests_taken() {
         for rate in [0.5, 1.0, 3.0, 7.7, 999.9, 12_345.6] {
             let schedule = Schedule::new(RequestRate::PerSecond(rate), SECOND * 3);
             let mut lane = schedule.lane(0, 1);
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_loop_is_due_always_until_the_end() {
+    fn closed_loop_is_always_due() {
         let mut lane = Schedule::new(RequestRate::Max, SECOND).lane(0, 1);
         assert_eq!(lane.take(Duration::from_millis(999)), Some(Duration::from_millis(999)));
         assert_eq!(lane.take(SECOND), None);

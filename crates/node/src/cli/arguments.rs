@@ -31,16 +31,16 @@ pub(crate) struct Serve {
 
 /// An unvalidated store URL whose `Debug` output omits credentials.
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) struct GivenUrl(pub(crate) String);
+pub(crate) struct RawUrl(pub(crate) String);
 
 /// Accepts any text. The node's configuration validates the URL.
-impl From<String> for GivenUrl {
+impl From<String> for RawUrl {
     fn from(text: String) -> Self {
         Self(text)
     }
 }
 
-impl fmt::Debug for GivenUrl {
+impl fmt::Debug for RawUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&without_credentials(&self.0))
     }
@@ -82,7 +82,7 @@ pub(crate) struct Dev {
     pub(crate) store: StoreChoice,
     /// Existing Redis servers, one per region in the order of `--regions`. Default: start one per region.
     #[arg(long, value_name = "URL", num_args = 1..)]
-    pub(crate) redis_url: Vec<GivenUrl>,
+    pub(crate) redis_url: Vec<RawUrl>,
     /// Nodes in each region; more than one needs `--store redis`.
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=100))]
     pub(crate) nodes_per_region: u16,
@@ -414,7 +414,7 @@ pub(crate) enum StoreCommand {
 pub(crate) struct StoreCheck {
     /// The server, as in `store.url`.
     #[arg(required_unless_present = "config")]
-    pub(crate) url: Option<GivenUrl>,
+    pub(crate) url: Option<RawUrl>,
     /// Take the URL and all other settings from a node's configuration file.
     #[arg(long, value_name = "FILE", exclusive = true)]
     pub(crate) config: Option<PathBuf>,
@@ -575,7 +575,7 @@ mod tests {
     use crate::{Arguments, Command};
 
     #[test]
-    fn the_tree_is_sound() {
+    fn clap_definition_is_valid() {
         Arguments::command().debug_assert();
     }
 
@@ -602,12 +602,12 @@ mod tests {
         let parsed = Arguments::try_parse_from(text.split(' ')).expect("fits the tree");
         let Command::Dev(dev) = parsed.command else { panic!("not dev: {parsed:?}") };
         assert_eq!(dev.regions, ["eu", "us"]);
-        assert_eq!(dev.redis_url, ["a", "b"].map(|url| GivenUrl(url.into())));
+        assert_eq!(dev.redis_url, ["a", "b"].map(|url| RawUrl(url.into())));
         assert_eq!(dev.base_port, 18000);
     }
 
     #[test]
-    fn a_password_on_the_command_line_is_not_shown() {
+    fn debug_output_redacts_password() {
         let words = "--regions eu --policies p --store redis --redis-url redis://me:word@host/0";
         let words = ["tidegate", "dev"].into_iter().chain(words.split(' '));
         let arguments = Arguments::try_parse_from(words).expect("right");

@@ -14,7 +14,7 @@ use super::{
 };
 
 /// The age at which another region's count is reported as stale.
-const OLD_COUNTS_MS: u64 = 5_000;
+const STALE_AFTER_MS: u64 = 5_000;
 /// Finding a name scans every profile, which the node allows 15 s for.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -213,7 +213,7 @@ pub(super) fn items(value: &Value) -> &[Value] {
 fn missing_units(limit: &Value) -> impl Iterator<Item = String> {
     let regions = limit["regions"].as_object().into_iter().flatten();
     let old = regions.filter_map(|(region, one)| {
-        let age = one["staleness_ms"].as_u64().filter(|age| *age >= OLD_COUNTS_MS)?;
+        let age = one["staleness_ms"].as_u64().filter(|age| *age >= STALE_AFTER_MS)?;
         Some(format!("the count of {region} is {} old: it may have used more", duration_text(age)))
     });
     let stranded = limit["allocation"]["stranded"].as_u64().filter(|units| *units > 0);
@@ -240,7 +240,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_policy_is_shown_with_its_limits_and_refusals() {
+    fn formats_limits_and_denials() {
         let policy = json!({
             "policy": "api",
             "key": { "api_key": "k" },
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_region_that_is_cut_off_is_named_with_its_units() {
+    fn reports_stale_counts_and_stranded_units() {
         let limit = json!({
             "regions": { "eu": { "staleness_ms": 0 }, "ap": { "staleness_ms": 209_000 } },
             "allocation": { "stranded": 332 },

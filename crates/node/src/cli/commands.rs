@@ -19,7 +19,7 @@ use super::{
 };
 
 /// How long shutdown waits for blocking file reads.
-const MAX_LAST_READS: Duration = Duration::from_secs(1);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) use tidegate_node::{config::without_credentials, telemetry::LogFormat};
 
@@ -106,7 +106,7 @@ pub(super) fn run_node(mut config: NodeConfig, options: Options) -> Result<(), C
         Box::pin(server.run(stop, reload)).await.map_err(stopped_by)
     });
     // A read from a hung disk must not block exit.
-    runtime.shutdown_timeout(MAX_LAST_READS);
+    runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     served
 }
 

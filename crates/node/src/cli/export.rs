@@ -25,7 +25,7 @@ use super::{
 };
 
 /// The idle timeout, long enough for the node to try a region three times.
-const MAX_SILENCE: Duration = Duration::from_secs(90);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 /// The columns that follow the usage in an exported CSV.
 pub(super) const EXPORT_COLUMNS: [&str; 9] = [
     "window_start",
@@ -93,7 +93,7 @@ pub(crate) async fn export(args: &Export) -> Result<Exit, CliError> {
 
     let path =
         format!("/v1/export?window={window}&allow_missing={allow_missing}{}", of.parameters());
-    let (head, body) = of.node().open(&path, MAX_SILENCE).await.map_err(with_hint)?.into_parts();
+    let (head, body) = of.node().open(&path, IDLE_TIMEOUT).await.map_err(with_hint)?.into_parts();
     let to: Box<dyn Write> = match &draft {
         Some(draft) => Box::new(draft.as_file()),
         None => Box::new(io::stdout()),
@@ -157,7 +157,7 @@ impl<W: Write> ExportWriter<W> {
     async fn copy(&mut self, mut body: Incoming) -> anyhow::Result<()> {
         let mut unread = Vec::new();
         let mut progress = Progress::new();
-        while let Some(frame) = timeout(MAX_SILENCE, body.frame())
+        while let Some(frame) = timeout(IDLE_TIMEOUT, body.frame())
             .await
             .map_err(|_| anyhow!("timed out waiting for the node"))?
         {

@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connections_get_what_the_rest_of_the_process_leaves() {
+    fn reserves_descriptors_for_other_files() {
         assert_eq!(within(None, 10_000), 10_000);
         for (files, fit) in [(0, 0), (64, 0), (65, 1), (10_063, 9_999), (10_064, 10_000)] {
             assert_eq!(within(Some(files), 10_000), fit, "{files}");

@@ -2,7 +2,7 @@
 
 use tidegate_node::{
     config::NodeConfig,
-    server::{MAX_CONNECTIONS_BESIDE_CALLERS, MAX_OPERATORS},
+    server::{MAX_ADMIN_CONNECTIONS, RESERVED_CONNECTIONS},
 };
 use tracing::warn;
 
@@ -22,7 +22,7 @@ pub(crate) fn ensure_capacity(
     // Like `listen.http`, each of these accepts up to `listen.max_connections` connections.
     let further = [config.listen.grpc.is_some(), config.webhook.is_some(), ratelimit.is_some()];
     let listeners = 1 + further.into_iter().map(u32::from).sum::<u32>();
-    let beside = MAX_CONNECTIONS_BESIDE_CALLERS + ratelimit.unwrap_or(0) * MAX_OPERATORS;
+    let beside = RESERVED_CONNECTIONS + ratelimit.unwrap_or(0) * MAX_ADMIN_CONNECTIONS;
     let beside = u32::try_from(beside).expect("it is a few hundred");
     let listen = &mut config.listen;
     let wanted = u32::try_from(listen.max_connections).unwrap_or(u32::MAX);
@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn callers_get_what_operators_leave_and_at_least_one() {
+    fn reserves_admin_connections_first() {
         let allowed = |connections| ConnectionLimit { connections, files: Some(500) };
         for (connections, callers) in [(401, 1), (1_000, 600), (10_400, 10_000)] {
             assert_eq!(lowered(10_000, 1, 400, allowed(connections)).ok(), Some(callers));

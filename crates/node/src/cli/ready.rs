@@ -14,7 +14,7 @@ use super::{
 };
 
 /// The pause between two attempts.
-const READY_PAUSE: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Prints whether a node is ready, and the problems that it reports. With `--wait`, tries again until it is ready.
 pub(crate) async fn ready(args: &Ready) -> Result<Exit, CliError> {
@@ -29,7 +29,7 @@ pub(crate) async fn ready(args: &Ready) -> Result<Exit, CliError> {
         if !may_become_ready || Instant::now() >= last_attempt {
             break reply?;
         }
-        sleep(READY_PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     };
     let (summary, exit) = match status {
         StatusCode::OK => ("ready", Exit::Done),

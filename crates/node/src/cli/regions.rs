@@ -23,7 +23,7 @@ const REPORT_AFTER: Duration = Duration::from_secs(3);
 #[derive(Debug, Args)]
 pub(crate) struct Regions {
     /// Add a region whose nodes are already running. The weight defaults to 1.
-    #[arg(long, value_name = "NAME[=WEIGHT]", value_parser = perhaps_weighted)]
+    #[arg(long, value_name = "NAME[=WEIGHT]", value_parser = optionally_weighted)]
     add: Vec<(String, Option<u32>)>,
     /// Change a region's weight. Its share of each limit is its weight divided by the total.
     #[arg(long, value_name = "NAME=WEIGHT", value_parser = weighted)]
@@ -47,7 +47,7 @@ fn weighted(text: &str) -> Result<(String, u32), &'static str> {
     parts.ok_or("expected a region and an integer weight, such as eu=2")
 }
 
-fn perhaps_weighted(text: &str) -> Result<(String, Option<u32>), &'static str> {
+fn optionally_weighted(text: &str) -> Result<(String, Option<u32>), &'static str> {
     if !text.contains('=') {
         return Ok((text.into(), None));
     }

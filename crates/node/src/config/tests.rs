@@ -68,7 +68,7 @@ fn address(text: &str) -> SocketAddr {
 }
 
 #[test]
-fn the_example_states_what_it_shows() {
+fn parses_example_config() {
     let directory = directory();
     let path = |name| directory.path().join(name);
     fs::write(path("node.toml"), EXAMPLE).expect("written");
@@ -145,7 +145,7 @@ fn the_example_states_what_it_shows() {
 
 /// A line of the example that sets a field to its default may be left out.
 #[test]
-fn the_example_names_the_defaults() {
+fn example_values_match_defaults() {
     // The example comments these out so that they keep adapting to the store's round-trip time.
     let example = ["deadline", "timeout", "p95"].iter().fold(EXAMPLE.to_owned(), |text, field| {
         text.replace(&format!("\n# {field} = "), &format!("\n{field} = "))
@@ -179,7 +179,7 @@ fn the_example_names_the_defaults() {
 }
 
 #[test]
-fn without_a_file_a_node_is_alone_on_its_machine() {
+fn defaults_to_standalone_loopback_node() {
     let config = NodeConfig::load(None).expect("the defaults are right");
     let expected = NodeConfig {
         limiter: {
@@ -215,7 +215,7 @@ fn without_a_file_a_node_is_alone_on_its_machine() {
 }
 
 #[test]
-fn a_region_names_its_node() {
+fn derives_node_name_from_region() {
     assert_eq!(parse("region = \"eu\"").expect("right").limiter.id.to_string(), "eu/eu-0");
     assert!(problem("region = \"e u\"").starts_with("1: field \"region\": `e u` is not a name"));
     assert!(problem("\nnode = \"\"").starts_with("2: field \"node\": `` is not a name"));
@@ -224,7 +224,7 @@ fn a_region_names_its_node() {
 }
 
 #[test]
-fn all_nodes_of_a_region_can_have_the_same_file() {
+fn nodes_in_a_region_can_share_a_config() {
     let text = cluster("listen", "listen = '0.0.0.0:7000'\nseeds = ['127.0.0.1:1']");
     let config = parse(&text.replace("node = \"eu-0\"\n", "")).expect("right").limiter;
     assert_eq!(config.id.to_string(), "eu/127.0.0.1-7000");
@@ -233,7 +233,7 @@ fn all_nodes_of_a_region_can_have_the_same_file() {
 }
 
 #[test]
-fn the_regions_name_the_own_one_and_have_a_weight() {
+fn regions_require_local_region_and_nonzero_weight() {
     for (line, wrong) in [
         ("regions = { us = 1 }", "cluster.regions\": does not name the node's own region"),
         ("regions = { eu = 0 }", "cluster.regions\": the weight"),
@@ -250,7 +250,7 @@ fn a_missing_file_is_reported() {
 }
 
 #[test]
-fn an_endless_file_is_refused() {
+fn rejects_oversized_file() {
     let directory = directory();
     let file = directory.path().join("long.toml");
     fs::write(&file, "#".repeat(MAX_FILE_BYTES as usize + 1)).expect("written");
@@ -274,7 +274,7 @@ fn problems_are_shown_with_file_and_line() {
 }
 
 #[test]
-fn what_is_no_configuration_is_reported_with_its_line() {
+fn syntax_errors_include_line_number() {
     assert!(problem("\nregion = \n").starts_with("2: "));
     let unknown = problem("[listen]\nhttps = \"x\"");
     assert!(unknown.starts_with("2: unknown field `https`, expected one of `http`"), "{unknown}");
@@ -286,7 +286,7 @@ fn what_is_no_configuration_is_reported_with_its_line() {
 }
 
 #[test]
-fn all_contradictions_are_reported_at_once() {
+fn reports_all_errors_at_once() {
     let text = r#"region = "e/u"
 policies = ""
 [listen]
@@ -329,7 +329,7 @@ trusted_proxies = ["10.0.0.1/8", "10.0.0.1"]
 }
 
 #[test]
-fn http_and_admin_need_an_address_each() {
+fn rejects_overlapping_http_and_admin() {
     for listen in [
         "http = \"127.0.0.1:9090\"",
         "admin = \"127.0.0.1:8080\"",
@@ -349,7 +349,7 @@ fn http_and_admin_need_an_address_each() {
 }
 
 #[test]
-fn a_store_may_not_take_longer_than_a_check() {
+fn store_timeout_cannot_exceed_deadline() {
     let with = |listen: &str, store: &str| {
         format!("[listen]\n{listen}\n[store]\nkind = \"redis\"\nurl = \"redis://x/0\"\n{store}")
     };
@@ -366,7 +366,7 @@ fn a_store_may_not_take_longer_than_a_check() {
 }
 
 #[test]
-fn checks_may_come_over_a_unix_socket() {
+fn accepts_unix_socket_listener() {
     let directory = directory();
     let text = "[listen]\nhttp = \"unix:http.sock\"\n[identity]\ntrusted_proxies = [\"unix:\"]";
     let config = NodeConfig::parse(text, directory.path()).expect("right");
@@ -377,7 +377,7 @@ fn checks_may_come_over_a_unix_socket() {
 }
 
 #[test]
-fn a_listener_has_a_certificate_and_its_key_or_neither() {
+fn tls_requires_both_cert_and_key() {
     let pair = "[listen]\ncert = \"c.pem\"\nkey = \"c.key\"";
     let tls = |text: &str| parse(text).expect("right").listen.tls.expect("there is TLS");
     assert!(tls(pair).client_ca.is_none());
@@ -392,7 +392,7 @@ fn a_listener_has_a_certificate_and_its_key_or_neither() {
 }
 
 #[test]
-fn operators_may_have_a_token() {
+fn reads_admin_and_service_tokens() {
     let with = |file: &str| format!("[listen]\nadmin_token_file = \"{file}\"");
     let token = parse(&with("secret")).expect("right").listen.admin_token.expect("a token");
     assert!(token.is(b"0123456789abcdef0123456789abcdef"));
@@ -402,7 +402,7 @@ fn operators_may_have_a_token() {
 }
 
 #[test]
-fn the_number_of_connections_is_bounded_both_ways() {
+fn validates_max_connections() {
     let listen = |max: &str| parse(&format!("[listen]\nmax_connections = {max}"));
     for max in [1, 1_000_000] {
         assert_eq!(listen(&max.to_string()).map(|c| c.listen.max_connections), Ok(max));
@@ -416,7 +416,7 @@ fn the_number_of_connections_is_bounded_both_ways() {
 }
 
 #[test]
-fn the_memory_store_may_have_a_snapshot() {
+fn validates_snapshot_settings() {
     let snapshot =
         |text: &str| match parse(&format!("[store]\n{text}")).expect("right").limiter.store {
             StoreBackend::Memory(memory) => memory.snapshot,
@@ -444,7 +444,7 @@ fn the_memory_store_may_have_a_snapshot() {
 }
 
 #[test]
-fn the_memory_store_has_no_settings() {
+fn memory_store_rejects_redis_settings() {
     for setting in ["url = \"redis://x\"", "timeout = \"1s\"", "namespace = \"x\""] {
         for kind in ["", "kind = \"memory\"\n"] {
             let problem = problem(&format!("[store]\n{kind}{setting}"));
@@ -455,7 +455,7 @@ fn the_memory_store_has_no_settings() {
 }
 
 #[test]
-fn each_store_has_bounds_of_its_own() {
+fn validates_store_specific_limits() {
     let redis = "[store]\nkind = \"redis\"\nurl = \"redis://x\"\n";
     for (text, wanted) in [
         ("[store]\nmax_calls = 5", "2: field \"store.max_calls\": the memory store has no such"),
@@ -481,7 +481,7 @@ fn each_store_has_bounds_of_its_own() {
 }
 
 #[test]
-fn a_breaker_is_set_within_ranges() {
+fn validates_breaker_settings() {
     let with = |line: &str| {
         format!("[store]\nkind = \"redis\"\nurl = \"redis://x\"\n[store.breaker]\n{line}")
     };
@@ -508,7 +508,7 @@ fn a_breaker_is_set_within_ranges() {
 }
 
 #[test]
-fn redis_is_spoken_to_by_certificates_if_its_url_reports_it() {
+fn validates_redis_tls_and_password_settings() {
     let with =
         |url: &str, more: &str| format!("[store]\nkind = \"redis\"\nurl = \"{url}\"\n{more}");
     let path = |name: &str| directory().path().join(name).file_name().map(ToOwned::to_owned);
@@ -546,7 +546,7 @@ fn redis_is_spoken_to_by_certificates_if_its_url_reports_it() {
 }
 
 #[test]
-fn redis_is_one_server() {
+fn validates_redis_url_namespace_and_timeout() {
     let with = |url: &str| format!("[store]\nkind = \"redis\"\nurl = \"{url}\"");
     for (url, wanted) in [
         ("rediss://:hunter2@x/#insecure", "contains a # or ?"),
@@ -585,7 +585,7 @@ fn redis_is_one_server() {
 }
 
 #[test]
-fn a_password_is_not_shown() {
+fn debug_output_redacts_redis_password() {
     let text = "[store]\nkind = \"redis\"\nurl = \"redis://me:hunter2@10.0.0.1:6379/0\"";
     let config = parse(text).expect("right");
     let StoreBackend::Redis(redis) = &config.limiter.store else { panic!("a Redis store") };
@@ -594,7 +594,7 @@ fn a_password_is_not_shown() {
 }
 
 #[test]
-fn a_url_may_be_in_a_file() {
+fn reads_redis_url_from_file() {
     let directory = directory();
     let write = |text: &str| fs::write(directory.path().join("url"), text).expect("written");
     let text = "[store]\nkind = \"redis\"\nurl_file = \"url\"";
@@ -656,7 +656,7 @@ fn a_cluster_needs_names_addresses_certificates_and_a_secret() {
 }
 
 #[test]
-fn peers_can_dial_what_a_node_advertises() {
+fn advertised_address_must_be_dialable() {
     let all = "listen = \"0.0.0.0:7946\"";
     let both = |advertise: &str| cluster("listen", &format!("{all}\nadvertise = \"{advertise}\""));
     let config = parse(&both("10.0.0.1:7946")).expect("right").limiter.cluster.expect("a cluster");
@@ -672,7 +672,7 @@ fn peers_can_dial_what_a_node_advertises() {
 }
 
 #[test]
-fn gossip_has_a_range() {
+fn validates_gossip_interval() {
     for (gossip_interval, good) in
         [("10ms", true), ("10s", true), ("9ms", false), ("11s", false), ("fast", false)]
     {
@@ -682,7 +682,7 @@ fn gossip_has_a_range() {
 }
 
 #[test]
-fn a_clock_error_has_a_range() {
+fn validates_max_clock_skew() {
     for (error, good) in
         [("10ms", true), ("1h", true), ("9ms", false), ("61m", false), ("500", false)]
     {
@@ -710,7 +710,7 @@ fn removed_settings_say_what_to_do() {
 }
 
 #[test]
-fn a_silent_node_is_taken_for_dead_after_a_second_at_least_and_an_hour_at_most() {
+fn validates_reclaim_after() {
     for (after, good) in [("1s", true), ("1h", true), ("999ms", false), ("61m", false)] {
         let text = cluster("reclaim_after", &format!("reclaim_after = \"{after}\""));
         assert_eq!(parse(&text).is_ok(), good, "{after}");
@@ -718,7 +718,7 @@ fn a_silent_node_is_taken_for_dead_after_a_second_at_least_and_an_hour_at_most()
 }
 
 #[test]
-fn a_secret_is_read_from_beside_the_configuration() {
+fn secret_path_is_relative_to_config() {
     for (file, wanted) in [("empty", "empty is empty"), ("absent", "absent cannot be read")] {
         let text = problem(&cluster("secret_file", &format!("secret_file = \"{file}\"")));
         assert!(
@@ -729,7 +729,7 @@ fn a_secret_is_read_from_beside_the_configuration() {
 }
 
 #[test]
-fn a_trusted_proxy_is_in_one_of_the_networks() {
+fn trusts_only_proxies_in_listed_networks() {
     let text = "[identity]\ntrusted_proxies = [\"10.0.0.0/8\", \"::1/128\"]";
     let identity = parse(text).expect("right").identity;
     for (proxy, trusted) in [("10.1.2.3", true), ("::1", true), ("::2", false), ("11.0.0.1", false)]
@@ -748,7 +748,7 @@ fn a_removed_setting_is_rejected_with_advice() {
 }
 
 #[test]
-fn an_identity_has_defaults_and_ranges() {
+fn identity_defaults_and_ranges() {
     let identity = parse("").expect("right").identity;
     assert_eq!(identity, IdentityConfig::default());
     assert_eq!((identity.ipv6_prefix, identity.deny_status.as_u16()), (64, 429));
@@ -818,7 +818,7 @@ fn attributes_come_from_one_header_each() {
 }
 
 #[test]
-fn what_a_token_supplies_comes_from_no_header() {
+fn headers_cannot_supply_jwt_attributes() {
     let identity = parse("[identity.jwt]\nkeys = \"/jwks.json\"").expect("right").identity;
     let user = AttributeClaim { attribute: "user".into(), claim: "sub".into() };
     let expected = JwtConfig {
@@ -873,7 +873,7 @@ fn what_a_token_supplies_comes_from_no_header() {
 }
 
 #[test]
-fn seeds_may_be_names() {
+fn seeds_accept_host_names() {
     let text = cluster("seeds", "seeds = [\"eu.example.com:7946\", \"[::1]:7946\"]");
     let config = parse(&text).expect("is right");
     let seeds = config.limiter.cluster.expect("a cluster").seeds;

@@ -119,11 +119,11 @@ fn node_toml(node: &NodeLayout, store: &DevStore, home: &Path, shared: &Shared<'
     put("\n[store]");
     match store {
         DevStore::Memory => put("kind = \"memory\""),
-        DevStore::OwnRedis(_) => {
+        DevStore::SpawnedRedis(_) => {
             put("kind = \"redis\"");
             put(&format!("url = \"{}\"", store.name()));
         }
-        DevStore::GivenRedis { url, namespace } => {
+        DevStore::ExternalRedis { url, namespace } => {
             put("kind = \"redis\"");
             put(&format!("url = {}", quoted(Path::new(url))));
             put(&format!("namespace = \"{namespace}\""));
@@ -204,8 +204,8 @@ mod tests {
     }
 
     #[test]
-    fn a_node_reads_what_was_written_for_it() {
-        let own = DevStore::OwnRedis(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 5));
+    fn generated_config_round_trips() {
+        let own = DevStore::SpawnedRedis(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 5));
         let config = parsed(&own);
         assert_eq!(config.limiter.id, node().id);
         assert_eq!(config.policies.unwrap().source.to_string(), "/etc/a \"b\" ${c}.toml");
@@ -225,10 +225,10 @@ mod tests {
     }
 
     #[test]
-    fn a_given_redis_keeps_regions_apart() {
+    fn external_redis_uses_region_namespace() {
         let url = "redis://host:1/1".to_owned();
         let namespace = "tidegate-3".to_owned();
-        let config = parsed(&DevStore::GivenRedis { url, namespace });
+        let config = parsed(&DevStore::ExternalRedis { url, namespace });
         let StoreBackend::Redis(redis) = &config.limiter.store else {
             panic!("{:?}", config.limiter.store)
         };
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn every_cluster_has_another_secret() {
+    fn secrets_are_random() {
         assert_ne!(fresh_secret(), fresh_secret());
     }
 }

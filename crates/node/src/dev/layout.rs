@@ -36,9 +36,9 @@ pub(super) enum DevStore {
     /// In the node.
     Memory,
     /// A Redis that `dev` starts on this port of the loopback address.
-    OwnRedis(SocketAddrV4),
+    SpawnedRedis(SocketAddrV4),
     /// An existing Redis server.
-    GivenRedis {
+    ExternalRedis {
         /// The server URL.
         url: String,
         /// The prefix of the region's keys: two regions may share one server.
@@ -51,8 +51,8 @@ impl DevStore {
     pub(super) fn name(&self) -> String {
         match self {
             Self::Memory => "memory".into(),
-            Self::OwnRedis(address) => format!("redis://{address}/0"),
-            Self::GivenRedis { url, .. } => without_credentials(url),
+            Self::SpawnedRedis(address) => format!("redis://{address}/0"),
+            Self::ExternalRedis { url, .. } => without_credentials(url),
         }
     }
 }
@@ -125,11 +125,11 @@ fn region(args: &Dev, index: usize) -> anyhow::Result<RegionLayout> {
     let own = loopback(args.base_port, 0, index, 4)?;
     let store = match (args.store, args.redis_url.get(index)) {
         (StoreChoice::Memory, _) => DevStore::Memory,
-        (StoreChoice::Redis, None) => DevStore::OwnRedis(own),
+        (StoreChoice::Redis, None) => DevStore::SpawnedRedis(own),
         (StoreChoice::Redis, Some(url)) => {
             // Each run has a new cluster secret, so it cannot use a namespace that an earlier run has claimed.
             let namespace = format!("tidegate-{index}-{:08x}", rand::random::<u32>());
-            DevStore::GivenRedis { url: url.0.clone(), namespace }
+            DevStore::ExternalRedis { url: url.0.clone(), namespace }
         }
     };
     let nodes = (0..args.nodes_per_region).map(|number| node_layout(args, index, number));
@@ -192,16 +192,16 @@ mod tests {
     }
 
     #[test]
-    fn the_password_of_a_given_store_is_not_shown() {
+    fn store_name_omits_password() {
         let args = parsed("--regions eu --store redis --redis-url redis://me:p@ss@redis.test:1/0");
         let store = &regions(&args).expect("fits")[0].store;
         assert_eq!(store.name(), "redis://redis.test:1/0");
-        let DevStore::GivenRedis { url, .. } = store else { panic!("{store:?}") };
+        let DevStore::ExternalRedis { url, .. } = store else { panic!("{store:?}") };
         assert_eq!(url, "redis://me:p@ss@redis.test:1/0", "the node is told it all");
     }
 
     #[test]
-    fn all_nodes_start_from_the_first_and_that_one_from_another_region() {
+    fn first_node_is_the_seed_for_all_others() {
         let laid = regions(&parsed("--regions eu,us,ap --store redis --nodes-per-region 2"))
             .expect("fits");
         let first = laid[0].nodes[0].cluster;
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lone_region_starts_from_its_own_second_node_or_alone() {
+    fn single_region_seeds_from_sibling_if_any() {
         let alone = regions(&parsed("--regions eu")).expect("fits");
         assert!(alone[0].nodes[0].seeds.is_empty());
         let pair =
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_is_refused_by_name() {
+    fn rejects_invalid_layouts() {
         let eleven: Vec<_> = (0..11).map(|i| format!("r{i}")).collect();
         assert!(rejection(&format!("--regions {}", eleven.join(","))).contains("at most 10"));
         assert!(rejection("--regions eu,us,eu").contains("`eu` twice"));

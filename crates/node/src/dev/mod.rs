@@ -79,7 +79,8 @@ impl LocalCluster {
         regions: Vec<RegionLayout>,
         needs_token: bool,
     ) -> Result<Self, CliError> {
-        let own_redis = regions.iter().any(|region| matches!(region.store, DevStore::OwnRedis(_)));
+        let own_redis =
+            regions.iter().any(|region| matches!(region.store, DevStore::SpawnedRedis(_)));
         if own_redis && !is_installed(REDIS) {
             return Err(CliError::usage(
                 "redis-server is not installed: run `apt-get install redis-server` (Debian, Ubuntu) or `brew \
@@ -136,7 +137,7 @@ impl LocalCluster {
         let mut supervisors = JoinSet::new();
         let mut files = self.files.iter();
         for region in &self.regions {
-            if let DevStore::OwnRedis(address) = region.store {
+            if let DevStore::SpawnedRedis(address) = region.store {
                 supervisors.spawn(self.redis(&region.name, address)?.run());
             }
             for (node, files) in region.nodes.iter().zip(&mut files) {
@@ -240,7 +241,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_ready_line_is_what_outsiders_parse() {
+    fn ready_line_format_is_stable() {
         let line = ReadyMessage {
             region: "eu".into(),
             node: "eu-0".into(),
@@ -262,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_is_looked_for_in_the_path() {
+    fn finds_programs_in_path() {
         assert!(is_installed("sh"));
         assert!(!is_installed("tidegate-no-such-program"));
     }

@@ -16,7 +16,7 @@ pub(super) fn check_ports_free(regions: &[RegionLayout]) -> Result<(), CliError>
     let mut tcp = Vec::new();
     let mut udp = Vec::new();
     for region in regions {
-        if let DevStore::OwnRedis(address) = region.store {
+        if let DevStore::SpawnedRedis(address) = region.store {
             tcp.push(hold("Redis", address, TcpListener::bind)?);
         }
         for node in &region.nodes {
@@ -75,12 +75,12 @@ mod tests {
             cluster,
             seeds: Vec::new(),
         };
-        let store = DevStore::OwnRedis(port(3));
+        let store = DevStore::SpawnedRedis(port(3));
         RegionLayout { name: "eu".into(), store, nodes: vec![node] }
     }
 
     #[test]
-    fn a_taken_port_is_named() {
+    fn error_names_port_in_use() {
         let region = region();
         let node = &region.nodes[0];
         let tcp = TcpListener::bind(node.admin).expect("was free");
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn one_port_for_two_uses_is_found() {
+    fn detects_duplicate_ports() {
         let mut region = region();
         region.nodes[0].grpc = region.nodes[0].http;
         assert!(check_ports_free(&[region]).is_err());

@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_death_ends_it_and_shows_the_last_words() {
+    async fn crash_reports_log_tail() {
         let home = tempfile::tempdir().expect("a directory");
         let failure = supervisor(home.path(), "echo last words; exit 7", false).run().await;
         let failure = failure.expect_err("it died");
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_wrong_configuration_is_reported_as_such_whether_or_not_it_would_be_started_again() {
+    async fn config_error_is_fatal_regardless_of_restart() {
         for restart in [false, true] {
             let home = tempfile::tempdir().expect("a directory");
             let failure = supervisor(home.path(), "exit 2", restart).run().await;
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn it_is_started_again_until_it_states_that_its_configuration_is_wrong() {
+    async fn restarts_until_config_error() {
         let home = tempfile::tempdir().expect("a directory");
         let script = "echo life; [ $(grep -c life \"$0\") -lt 3 ] && kill -9 $$; exit 2";
         let mut supervisor = supervisor(home.path(), script, true);
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn it_is_asked_to_stop_before_it_is_killed() {
+    async fn stops_child_with_sigterm() {
         let home = tempfile::tempdir().expect("a directory");
         let script = "trap 'echo told; exit 0' TERM; echo up; while :; do sleep 0.01; done";
         let supervisor = supervisor(home.path(), script, true);
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_keeps_dying_waits_longer_and_longer_up_to_a_bound() {
+    fn restart_backoff_doubles_up_to_cap() {
         let mut pause = RestartBackoff::default();
         let short = Duration::from_millis(5);
         assert_eq!(pause.after_uptime(short), Duration::ZERO);
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tail_is_the_last_lines_of_a_long_log() {
+    fn tail_returns_last_lines() {
         let home = tempfile::tempdir().expect("a directory");
         let log = home.path().join("log");
         let text: String = (0..5_000).map(|i| format!("line {i}\n")).collect();

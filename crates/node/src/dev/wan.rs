@@ -49,7 +49,7 @@ mod tests {
     }
 
     #[test]
-    fn the_file_names_every_other_region_with_all_its_nodes() {
+    fn lists_all_remote_regions_and_nodes() {
         let regions = [region("eu", &[13]), region("us", &[23, 123]), region("ap", &[33])];
         let text = file("eu", &regions, Wan::Typical);
         let table: toml::Table = text.parse().expect("is TOML");
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_wide_area_there_is_no_round_trip() {
+    fn wan_none_omits_round_trip() {
         let text = file("eu", &[region("eu", &[13]), region("us", &[23])], Wan::None);
         assert!(text.contains("\"us\"") && !text.contains("round_trip"));
     }

@@ -21,7 +21,7 @@ use cache::{CachedToken, TokenCache};
 use keys::{LEEWAY_SECONDS, VerificationKey};
 
 pub use keys::KeyError;
-pub(crate) use spelling::{is_respelled, token_in};
+pub(crate) use spelling::{is_noncanonical, token_in};
 
 mod cache;
 mod keys;
@@ -97,7 +97,7 @@ impl From<Error> for TokenError {
 /// Verifies tokens against a reloadable key file.
 pub struct TokenVerifier {
     settings: JwtConfig,
-    in_force: ArcSwap<KeySet>,
+    active: ArcSwap<KeySet>,
 }
 
 /// The keys from one version of the file.
@@ -114,8 +114,8 @@ impl TokenVerifier {
     pub fn new(settings: JwtConfig) -> Result<Self, KeyFileError> {
         signatures::install();
         let keys = read(&settings.keys)?;
-        let in_force = ArcSwap::from_pointee(KeySet::parse(keys, &settings)?);
-        Ok(Self { settings, in_force })
+        let active = ArcSwap::from_pointee(KeySet::parse(keys, &settings)?);
+        Ok(Self { settings, active })
     }
 
     /// Returns the path of the key file.
@@ -126,17 +126,17 @@ impl TokenVerifier {
     /// Reloads the keys and returns whether they changed. On error, the current keys stay in use.
     pub fn reload(&self) -> Result<bool, KeyFileError> {
         let content = read(&self.settings.keys)?;
-        if content == self.in_force.load().content {
+        if content == self.active.load().content {
             return Ok(false);
         }
-        self.in_force.store(Arc::new(KeySet::parse(content, &self.settings)?));
+        self.active.store(Arc::new(KeySet::parse(content, &self.settings)?));
         Ok(true)
     }
 
     /// Verifies a token and returns its attributes as name-value pairs.
     pub fn verify(&self, token: &str) -> Result<Vec<(&str, String)>, TokenError> {
         let now = clock::unix_time().as_secs();
-        let key_set = self.in_force.load();
+        let key_set = self.active.load();
         let fingerprint = key_set.cache.fingerprint(token);
         let values = match key_set.cache.get(fingerprint, now) {
             Some(values) => values,

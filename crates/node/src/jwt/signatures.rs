@@ -14,7 +14,7 @@ use ring::{
 };
 
 static RING: CryptoProvider = CryptoProvider {
-    signer_factory: reject_to_sign,
+    signer_factory: signing_unsupported,
     verifier_factory: verifier,
     key_utils: KeyUtils::new_unimplemented(),
 };
@@ -25,7 +25,7 @@ pub(super) fn install() {
     let _ = RING.install_default();
 }
 
-fn reject_to_sign(_: &Algorithm, _: &EncodingKey) -> Result<Box<dyn JwtSigner>, Error> {
+fn signing_unsupported(_: &Algorithm, _: &EncodingKey) -> Result<Box<dyn JwtSigner>, Error> {
     Err(ErrorKind::Provider("a node signs no tokens".into()).into())
 }
 

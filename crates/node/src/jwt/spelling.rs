@@ -30,7 +30,7 @@ pub(crate) fn token_in(value: &str) -> Option<&str> {
 }
 
 /// Whether a header value contains JWT claims but is not canonically encoded per RFC 7515.
-pub(crate) fn is_respelled(value: &str) -> bool {
+pub(crate) fn is_noncanonical(value: &str) -> bool {
     let Some((before_last_dot, _)) = value.rsplit_once('.') else { return false };
     let mut between_dots = before_last_dot.split('.').skip(1);
     !token_in(value).is_some_and(is_canonical)

@@ -65,7 +65,7 @@ fn jwks(keys: &[Value]) -> String {
 }
 
 #[test]
-fn a_token_of_each_algorithm_proves_its_user() {
+fn verifies_every_algorithm() {
     for algorithm in
         ["RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "EdDSA"]
     {
@@ -88,7 +88,7 @@ fn a_token_of_each_algorithm_proves_its_user() {
 
 /// Some issuers publish their keys as certificates.
 #[test]
-fn a_certificate_has_a_public_key() {
+fn accepts_certificate_and_rejects_private_key() {
     let pair = rcgen::KeyPair::generate().unwrap();
     let certificate = rcgen::CertificateParams::default().self_signed(&pair).unwrap();
     assert!(JwtTest::try_new(certificate.pem(), |_| {}).is_ok());
@@ -97,7 +97,7 @@ fn a_certificate_has_a_public_key() {
 }
 
 #[test]
-fn a_client_cannot_choose_how_his_token_is_verified() {
+fn rejects_algorithm_confusion() {
     let key = TestKey::new("RS256");
     for file in [key.public_pem(), jwks(&[key.public_jwk("k")])] {
         let test = JwtTest::new(&file, |_| {});
@@ -167,7 +167,7 @@ fn times_issuer_and_audience_are_checked() {
 }
 
 #[test]
-fn keys_are_found_by_their_names_and_replaced_while_the_node_runs() {
+fn selects_keys_by_kid_and_reloads_them() {
     let [first, second, third] = ["ES256", "ES256", "EdDSA"].map(TestKey::new);
     let old = jwks(&[first.public_jwk("1"), second.public_jwk("2")]);
     let test = JwtTest::new(old, |_| {});
@@ -197,7 +197,7 @@ fn keys_are_found_by_their_names_and_replaced_while_the_node_runs() {
 }
 
 #[test]
-fn claims_become_text() {
+fn converts_scalar_claims_to_strings() {
     let claims = [
         ("tenant", "org.id"),
         ("tier", "https://login.example/plan"),
@@ -225,7 +225,7 @@ fn claims_become_text() {
 }
 
 #[test]
-fn a_file_without_a_usable_key_is_refused() {
+fn rejects_unusable_key_files() {
     let [rsa, ec] = ["RS256", "ES256"].map(TestKey::new);
     let mut weak = rsa.public_jwk("1");
     weak["n"] = base64url([0xff; 128]).into();

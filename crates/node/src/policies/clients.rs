@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_gives_its_client_a_tier_and_quotas() {
+    fn row_sets_tier_and_quotas() {
         let (set, ignored) = validate(&[
             ["api", "a", "premium", "", ""],
             ["api", "b", "premium", r#"{"daily": 7, "hourly": 700}"#, ""],
@@ -166,7 +166,7 @@ plan,b,,"{""cap"": 6}""#;
     }
 
     #[test]
-    fn a_row_follows_an_override_and_ends_itself() {
+    fn row_applies_after_override_until_it_expires() {
         let (set, ignored) = validate(&[["api", "trial", "premium", "", "1970-01-01 00:00:20+00"]]);
         assert_eq!(ignored.count, 0, "{ignored}");
         for (seconds, hourly) in [(9, 99), (10, 50), (20, 10)] {
@@ -176,7 +176,7 @@ plan,b,,"{""cap"": 6}""#;
     }
 
     #[test]
-    fn an_override_leaves_the_other_limits_to_the_row() {
+    fn row_applies_to_limits_not_overridden() {
         let rows = ["trial", "blocked"].map(|client| ["api", client, "", r#"{"daily": 7}"#, ""]);
         let (set, ignored) = validate(&rows);
         assert_eq!(ignored.count, 0, "{ignored}");
@@ -187,7 +187,7 @@ plan,b,,"{""cap"": 6}""#;
     }
 
     #[test]
-    fn an_anchor_outlasts_the_end_of_its_row_and_an_override() {
+    fn anchor_survives_row_expiry_and_override() {
         let csv =
             "policy,client,tier,quotas,until,anchor\napi,blocked,,,1970-01-01T00:00:00Z,2026-01-31";
         let table = ClientTable::from_csv("t", csv.as_bytes()).unwrap();
@@ -197,7 +197,7 @@ plan,b,,"{""cap"": 6}""#;
     }
 
     #[test]
-    fn a_wrong_row_is_named_and_harms_no_other() {
+    fn invalid_row_is_reported_and_isolated() {
         for ([policy, client, tier, own], expected) in [
             (["shop", "a", "", ""], "policy \"shop\", client \"a\": there is no such policy"),
             (["api", "blocked", "", r#"{"hourly": 5}"#], "client \"blocked\": override 1 has"),
@@ -221,7 +221,7 @@ plan,b,,"{""cap"": 6}""#;
     }
 
     #[test]
-    fn any_number_of_wrong_rows_is_counted() {
+    fn counts_all_invalid_rows_but_lists_ten() {
         let names: Vec<_> = (0..300).map(|n| n.to_string()).collect();
         let rows: Vec<_> =
             names.iter().map(|name| ["api", name.as_str(), "", r#"{"x": 1}"#, ""]).collect();

@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_route_that_gateways_spell_otherwise_is_named() {
+    fn warns_about_uppercase_routes_with_ignore_case() {
         let file = "[[policy]]\nname = 'a'\nmatch = { route = { in = ['/Reset', '/login/', '/', '/a/**'] } }\n\
                     key = []\nlimit = [{ name = 'l', quota = 1, window = '1s' }]";
         let policies = PolicySet::parse(file).unwrap();

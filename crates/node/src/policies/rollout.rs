@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn callers_decide_and_not_their_requests() {
+    fn rollback_depends_on_callers_not_requests() {
         for (denied_new, callers_harmed, expected) in [(900, 1, Running), (10, 3, RolledBack)] {
             let mut rollout = node(&CONFIG);
             let counted =
@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn a_harmless_canary_goes_on_in_steps_and_can_still_be_rolled_back() {
+    fn healthy_canary_is_promoted_and_can_be_aborted() {
         let mut rollout = node(&CONFIG);
         for (second, share) in [(1, 50_000), (2, 250_000), (3, SHARE_ALL)] {
             rollout.handle_tick(second * 1_000 - 1, counts(1_000, 400, 450), &[], &CONFIG);
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn the_counts_of_all_nodes_cause_a_rollback_that_outranks_a_promotion() {
+    fn cluster_wide_rollback_outranks_promotion() {
         let mut eu = node(&CONFIG);
         let mut us = node(&CONFIG);
         let mut cut_off = node(&CONFIG);
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn a_return_to_the_stable_policies_needs_no_canary() {
+    fn reverting_skips_the_canary() {
         let mut promoted = node(&CONFIG);
         promoted.handle_command(CanaryCommand::Promote, 0).unwrap();
         let mut without_cache = Rollout::new(version(10));
@@ -427,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_to_one_node_reaches_the_others() {
+    fn commands_propagate_to_peers() {
         let config = CanaryConfig { is_manual: true, ..CONFIG };
         let (mut eu, mut us) = (node(&config), node(&config));
         us.handle_tick(9_000, CanaryCounts::default(), &[], &config);

@@ -83,7 +83,7 @@ impl PolicyTexts {
         }
         let set = PolicySet::new(policies).with_deprecations(deprecations);
         if errors.is_empty() {
-            errors.extend(same_numbers(&set, &locations));
+            errors.extend(id_collisions(&set, &locations));
         }
         if !errors.is_empty() {
             return Err(LoadError::Invalid(errors));
@@ -110,7 +110,7 @@ impl PolicyTexts {
 }
 
 /// Finds limit ID collisions across documents, which would make limits share counters.
-fn same_numbers(set: &PolicySet, locations: &HashMap<Box<str>, String>) -> Vec<String> {
+fn id_collisions(set: &PolicySet, locations: &HashMap<Box<str>, String>) -> Vec<String> {
     let mut owners = HashMap::new();
     let mut errors = Vec::new();
     for policy in &set.policies {
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn documents_are_one_set_and_a_conflict_names_both_places() {
+    fn merges_documents_and_reports_both_sides_of_a_conflict() {
         let one = document("a.toml", "api");
         let other = document("b.toml", "login");
         let whole = PolicySet::parse(&format!("{}{}", one.text, other.text)).unwrap();

@@ -25,7 +25,7 @@ pub(super) async fn drive(policies: &Arc<NodePolicies>) {
         ticks.tick().await;
         let policies = Arc::clone(policies);
         run_blocking("evaluating the canary", move || {
-            let reports = reports_of_others(&policies.control);
+            let reports = peer_reports(&policies.control);
             policies.update(|state| {
                 let counted = policies.control.limiter().take_canary_counts();
                 state.totals = state.totals + counted;
@@ -36,7 +36,7 @@ pub(super) async fn drive(policies: &Arc<NodePolicies>) {
     }
 }
 
-fn reports_of_others(control: &LimiterControl) -> Vec<CanaryReport> {
+fn peer_reports(control: &LimiterControl) -> Vec<CanaryReport> {
     let own = &control.config().id;
     let others =
         control.network().members().into_iter().filter(|member| member.live && member.id != *own);

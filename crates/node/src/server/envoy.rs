@@ -32,7 +32,7 @@ use crate::{
 
 /// How long to wait for the first descriptors even if they are optional, so that a new replica does not start out
 /// allowing everything.
-const MAX_FIRST_DESCRIPTORS: Duration = Duration::from_secs(2);
+const INITIAL_DESCRIPTORS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum connection age on these ports.
 const CONNECTION_AGE: Duration = Duration::from_secs(86_400);
 
@@ -140,7 +140,7 @@ impl RatelimitParts {
                 }
                 Ok(())
             });
-            if time::timeout(MAX_FIRST_DESCRIPTORS, until(loaded.clone())).await.is_err() {
+            if time::timeout(INITIAL_DESCRIPTORS_TIMEOUT, until(loaded.clone())).await.is_err() {
                 // A server that does not know the node keeps the stream open, and sends nothing.
                 tracing::warn!(
                     "no valid descriptors have arrived over xDS yet, so nothing is limited: check CONFIG_GRPC_XDS_SERVER_URL and CONFIG_GRPC_XDS_NODE_ID"

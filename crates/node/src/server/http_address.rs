@@ -2,7 +2,7 @@
 
 use std::{io, net::SocketAddr, path::PathBuf, sync::Arc};
 
-use tidegate_listener::{ListenAddress, Listener, ServerTls, is_left_behind};
+use tidegate_listener::{ListenAddress, Listener, ServerTls, is_stale_socket};
 
 use super::{ReservedAddress, ServerError};
 
@@ -25,7 +25,7 @@ impl HttpAddress {
                 Ok(Self::Tcp(ReservedAddress::new(FIELD, *address)?, tls))
             }
             ListenAddress::Unix(path) => {
-                is_left_behind(path).await.map_err(|source| cannot_listen(address, source))?;
+                is_stale_socket(path).await.map_err(|source| cannot_listen(address, source))?;
                 Ok(Self::Unix(path.clone()))
             }
         }

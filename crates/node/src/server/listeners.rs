@@ -6,15 +6,15 @@ use std::sync::{
 };
 
 use tidegate_limiter::LimiterControl;
-use tidegate_listener::{Connections, MAX_TURNED_AWAY};
+use tidegate_listener::{Connections, MAX_LINGERING};
 
 use crate::config::ListenConfig;
 
 /// The maximum number of concurrent connections on an admin listener.
-pub const MAX_OPERATORS: usize = 256;
+pub const MAX_ADMIN_CONNECTIONS: usize = 256;
 
 /// Connections needed beyond `listen.max_connections`, for admin clients and for clients being rejected.
-pub const MAX_CONNECTIONS_BESIDE_CALLERS: usize = MAX_OPERATORS + 2 * MAX_TURNED_AWAY;
+pub const RESERVED_CONNECTIONS: usize = MAX_ADMIN_CONNECTIONS + 2 * MAX_LINGERING;
 
 /// The connections of all listeners. Each has its own bound, so that the clients of one cannot fill another.
 #[derive(Clone)]
@@ -34,7 +34,7 @@ impl Listeners {
             #[cfg(feature = "webhooks")]
             webhook: http.beside(config.grpc_connection_age).allow_untrusted(),
             http,
-            admin: Connections::new(MAX_OPERATORS).allow_untrusted(),
+            admin: Connections::new(MAX_ADMIN_CONNECTIONS).allow_untrusted(),
         }
     }
 }

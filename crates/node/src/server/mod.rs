@@ -30,7 +30,7 @@ use descriptors::NodeDescriptors;
 use http_address::HttpAddress;
 use listeners::{CallerGate, Listeners};
 use parts::{faults, http_tls, listener_tls, token_verifier};
-use policies::{FirstPolicies, NodePolicies};
+use policies::{InitialPolicies, NodePolicies};
 use reload::{ListenerCertificate, TokenFile, TokenKeys};
 use status::NodeStatus;
 use supervise::{task_result, unexpected_end};
@@ -38,7 +38,7 @@ use supervise::{task_result, unexpected_end};
 pub use check::check_files;
 pub use descriptors::{DescriptorError, is_yaml, read_descriptors};
 pub use error::ServerError;
-pub use listeners::{MAX_CONNECTIONS_BESIDE_CALLERS, MAX_OPERATORS};
+pub use listeners::{MAX_ADMIN_CONNECTIONS, RESERVED_CONNECTIONS};
 pub use store_check::{StoreFinding, StoreReport, WorkingLimits, check_store};
 pub use wan::WanLinks;
 
@@ -93,7 +93,7 @@ impl Server {
         let mut source = None;
         let mut policies = None;
         if let Some(own) = config.policies.clone() {
-            let mut first = FirstPolicies::load(&own, &config).await?;
+            let mut first = InitialPolicies::load(&own, &config).await?;
             policies = Some(first.state.in_force(&own));
             source = Some((own, first));
         }

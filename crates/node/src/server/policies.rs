@@ -38,7 +38,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum time between reads, which coalesces a burst of changes into one reload.
 const PAUSE: Duration = Duration::from_millis(100);
 /// The time budget for reading recent callers' usage for a plan.
-const MAX_USAGE_READS: Duration = Duration::from_secs(5);
+const USAGE_READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The policies of a node that has a source.
 pub(super) struct NodePolicies {
@@ -56,7 +56,7 @@ pub(super) struct NodePolicies {
 }
 
 /// The policies that a node starts with.
-pub(super) struct FirstPolicies {
+pub(super) struct InitialPolicies {
     pub(super) state: PolicyState,
     source: Box<dyn PolicySource>,
     row_cache: Option<RowCache>,
@@ -86,7 +86,7 @@ enum ReadCause {
     Timer,
 }
 
-impl FirstPolicies {
+impl InitialPolicies {
     /// Reads the source, falling back to the cache if it is down or invalid.
     ///
     /// # Errors
@@ -95,7 +95,7 @@ impl FirstPolicies {
     pub(super) async fn load(config: &PolicyConfig, node: &NodeConfig) -> Result<Self, LoadError> {
         let validate = |texts| validate(texts, config, node);
         let mut source = source::open(&config.source);
-        let mut read = source::read_in_time(&mut *source).await;
+        let mut read = source::read_with_timeout(&mut *source).await;
         let mut table = read.as_mut().ok().and_then(|texts| texts.clients.take());
         let name = config.source.table();
         let mut row_cache = name.and(config.cache.as_deref()).map(RowCache::beside);
@@ -179,7 +179,7 @@ impl NodePolicies {
     pub(super) fn new(
         config: PolicyConfig,
         node: NodeConfig,
-        first: FirstPolicies,
+        first: InitialPolicies,
         control: Arc<LimiterControl>,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -424,7 +424,7 @@ async fn follow(
         if cause == ReadCause::Signal {
             source.start_over();
         }
-        let read = source::read_in_time(&mut *source).await;
+        let read = source::read_with_timeout(&mut *source).await;
         let is_down = matches!(read, Err(SourceError::Unreachable(_)));
         let policies = Arc::clone(policies);
         run_blocking("reloading policies", move || policies.handle_read(read, cause)).await;
@@ -448,7 +448,7 @@ async fn with_current_usage(limiter: &Limiter) -> Vec<RecentCheck> {
         }
     };
     // On timeout, the remaining checks keep their recorded usage.
-    let _late = time::timeout(MAX_USAGE_READS, update).await;
+    let _late = time::timeout(USAGE_READ_TIMEOUT, update).await;
     checks
 }
 
@@ -503,7 +503,7 @@ mod tests {
     const ONE: &str = "[[policy]]\nname = \"a\"\nkey = []\n[[policy.limit]]\nname = \"l\"\nquota = 1\nwindow = \"1h\"\n";
 
     #[test]
-    fn a_file_that_was_emptied_is_refused_unless_it_states_that_there_is_no_policy() {
+    fn rejects_emptied_file_unless_explicit() {
         let home = tempfile::tempdir().unwrap();
         let node = config(home.path(), "eu", None, "");
         let config = PolicyConfig::of_file("p.toml".into());

@@ -94,7 +94,7 @@ mod tests {
     };
 
     #[tokio::test]
-    async fn a_file_with_a_mistake_changes_nothing_and_readyz_names_it() {
+    async fn invalid_key_file_keeps_old_keys_and_shows_in_readyz() {
         let home = tempfile::tempdir().unwrap();
         let keys = home.path().join("keys");
         fs::write(&keys, SECRET).unwrap();

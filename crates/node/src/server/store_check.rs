@@ -24,13 +24,13 @@ use super::ServerError;
 use crate::config::NodeConfig;
 
 /// The overall timeout for all probes.
-const MAX_TRIALS: Duration = Duration::from_secs(7);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(7);
 /// The timeout for deleting the temporary keys.
-const MAX_REMOVAL: Duration = Duration::from_millis(2_500);
+const CLEANUP_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// How often to poll until all of a store's servers are connected.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long all servers may take to connect, after the first.
-const MAX_ALL_SERVERS: Duration = Duration::from_secs(2);
+const ALL_SERVERS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of callers to try in search of one whose server is up.
 const MAX_CALLERS: u32 = 256;
 const QUEUE_ADVICE: &str = "If you run `tidegate webhook`, give it another Redis";
@@ -54,12 +54,12 @@ pub enum WorkingLimits {
 
 #[derive(Debug, thiserror::Error)]
 #[cfg_attr(not(feature = "webhooks"), expect(dead_code, reason = "the queues are not tried"))]
-enum TrialError {
+enum ProbeError {
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error(transparent)]
     Check(#[from] CheckError),
-    #[error("they took more than {MAX_TRIALS:?}: the server is too slow, or too far away")]
+    #[error("they took more than {PROBE_TIMEOUT:?}: the server is too slow, or too far away")]
     TimedOut,
     #[error("they were interrupted")]
     Interrupted,
@@ -118,7 +118,7 @@ impl StoreReport {
         &mut self,
         subject: &'static str,
         if_failed: WorkingLimits,
-        result: Result<String, TrialError>,
+        result: Result<String, ProbeError>,
     ) {
         let passed = result.is_ok();
         let detail = result.unwrap_or_else(|error| error.to_string());
@@ -152,7 +152,7 @@ pub async fn check_store(
     let clock = SystemClock::start();
     let store = Arc::new(Store::on_redis(settings, config.limiter.store_claim(), clock));
     let Store::Redis(redis) = &*store else { return Err(no_redis().into()) };
-    let trials = Trials {
+    let probes = Probes {
         config,
         store: &store,
         redis,
@@ -165,10 +165,10 @@ pub async fn check_store(
 
     let mut report = StoreReport::default();
     let unfinished = tokio::select! {
-        () = Box::pin(trials.run(&mut report)) => None,
+        () = Box::pin(probes.run(&mut report)) => None,
         () = store.maintain() => None,
-        () = time::sleep(MAX_TRIALS) => Some(TrialError::TimedOut),
-        () = interrupt => Some(TrialError::Interrupted),
+        () = time::sleep(PROBE_TIMEOUT) => Some(ProbeError::TimedOut),
+        () = interrupt => Some(ProbeError::Interrupted),
     };
     if let Some(reason) = unfinished {
         let has_decided = report.findings.iter().any(|finding| finding.subject == "checks");
@@ -176,12 +176,12 @@ pub async fn check_store(
         report.add("other probes", working, Err(reason));
     }
     // Probes have stopped, so none writes a key again.
-    let removed = time::timeout(MAX_REMOVAL, redis.remove_keys()).await;
+    let removed = time::timeout(CLEANUP_TIMEOUT, redis.remove_keys()).await;
     let removed = removed.unwrap_or(Err(StoreFailure::Timeout.into()));
     if store.has_worked() {
         let result = match removed {
             Ok(()) => Ok(format!("removed its keys, `{namespace}:*`")),
-            Err(error) => Err(TrialError::Cleanup { error, namespace }),
+            Err(error) => Err(ProbeError::Cleanup { error, namespace }),
         };
         report.add("clean-up", WorkingLimits::All, result);
     }
@@ -190,7 +190,7 @@ pub async fn check_store(
 
 /// The probes for one store.
 #[cfg_attr(not(feature = "webhooks"), expect(dead_code, reason = "two fields are for their trial"))]
-struct Trials<'a> {
+struct Probes<'a> {
     config: NodeConfig,
     store: &'a Arc<Store>,
     redis: &'a RedisStore,
@@ -203,7 +203,7 @@ struct Trials<'a> {
     clock: SystemClock,
 }
 
-impl Trials<'_> {
+impl Probes<'_> {
     async fn run(&self, report: &mut StoreReport) {
         use WorkingLimits as Limits;
         let round_trip = match connect_and_measure(self.store).await {
@@ -229,22 +229,22 @@ impl Trials<'_> {
         report.add("global limits", Limits::Some, self.sweep().await);
     }
 
-    async fn connection(&self, round_trip: Duration) -> Result<String, TrialError> {
+    async fn connection(&self, round_trip: Duration) -> Result<String, ProbeError> {
         let all_connected = async {
             while !self.store.unavailable().is_empty() {
                 time::sleep(POLL_INTERVAL).await;
             }
         };
         let round_trip = format!("round trip {:.1} ms", round_trip.as_secs_f64() * 1e3);
-        if time::timeout(MAX_ALL_SERVERS, all_connected).await.is_err() {
-            return Err(TrialError::ServersDown { round_trip, servers: self.store.unavailable() });
+        if time::timeout(ALL_SERVERS_TIMEOUT, all_connected).await.is_err() {
+            return Err(ProbeError::ServersDown { round_trip, servers: self.store.unavailable() });
         }
         let version = self.redis.findings().version.map(|version| format!(", {version}"));
         Ok(round_trip + &version.unwrap_or_default())
     }
 
     /// Reports which region has claimed the namespace that nodes use.
-    async fn claim(&self) -> Result<String, TrialError> {
+    async fn claim(&self) -> Result<String, ProbeError> {
         let namespace = &self.node_namespace;
         let mut claims = Vec::new();
         for result in self.redis.read_claims(namespace).await {
@@ -268,7 +268,7 @@ impl Trials<'_> {
     }
 
     /// Exhausts a limit through the normal check path.
-    async fn checks(&self) -> Result<String, TrialError> {
+    async fn checks(&self) -> Result<String, ProbeError> {
         let limiter = self.limiter();
         limiter.start();
         let mut failure = None;
@@ -292,10 +292,10 @@ impl Trials<'_> {
                 [true, true, false] => {
                     Ok("a limit of 2 admitted two checks and denied the third".into())
                 }
-                _ => Err(TrialError::LostWrites(responses)),
+                _ => Err(ProbeError::LostWrites(responses)),
             };
         }
-        Err(TrialError::Store(failure.unwrap_or_else(|| StoreFailure::Timeout.into())))
+        Err(ProbeError::Store(failure.unwrap_or_else(|| StoreFailure::Timeout.into())))
     }
 
     fn limiter(&self) -> Limiter {
@@ -324,17 +324,17 @@ impl Trials<'_> {
         )
     }
 
-    fn timeouts(&self, round_trip: Duration) -> Result<String, TrialError> {
+    fn timeouts(&self, round_trip: Duration) -> Result<String, ProbeError> {
         let mut config = self.config.limiter.clone();
-        config.follow_round_trip(round_trip);
+        config.scale_timeouts(round_trip);
         let timeouts = config.timeouts().expect("trials run only on Redis");
         match timeouts.advice(round_trip) {
-            Some(advice) => Err(TrialError::ShortTimeouts { advice: advice.to_string() }),
+            Some(advice) => Err(ProbeError::ShortTimeouts { advice: advice.to_string() }),
             None => Ok(timeouts.to_string()),
         }
     }
 
-    async fn clock(&self) -> Result<String, TrialError> {
+    async fn clock(&self) -> Result<String, ProbeError> {
         let before = clock::unix_time();
         let theirs = Duration::from_micros(self.store.read_clock().await?.0);
         let ours = (before + clock::unix_time()) / 2;
@@ -355,20 +355,20 @@ impl Trials<'_> {
     }
 
     /// Scans pages as anti-entropy does, until it finds the record that the checks wrote.
-    async fn sweep(&self) -> Result<String, TrialError> {
+    async fn sweep(&self) -> Result<String, ProbeError> {
         let mut cursor = Some(0);
         while let Some(at) = cursor {
             let page = self.store.read_page(PageRequest { cursor: at, limit: None }).await;
-            let page = page.map_err(TrialError::Sweep)?;
+            let page = page.map_err(ProbeError::Sweep)?;
             if !page.records.is_empty() {
                 return Ok("anti-entropy can read the records".into());
             }
             cursor = page.next;
         }
-        Err(TrialError::MissingRecord)
+        Err(ProbeError::MissingRecord)
     }
 
-    async fn recovery_state(&self) -> Result<String, TrialError> {
+    async fn recovery_state(&self) -> Result<String, ProbeError> {
         if let Some((shard, epoch)) = self.store.epochs().first().copied() {
             let read = ShardCall { epoch, change: ShardChange::Read };
             self.store.call_shard(shard, &read).await?;
@@ -377,9 +377,9 @@ impl Trials<'_> {
     }
 
     #[cfg(feature = "webhooks")]
-    async fn webhooks(&self) -> Result<String, TrialError> {
+    async fn webhooks(&self) -> Result<String, ProbeError> {
         if self.is_spread {
-            return Err(TrialError::ShardedQueues);
+            return Err(ProbeError::ShardedQueues);
         }
         match tidegate_webhook::are_queues_durable(self.store, self.namespace).await {
             Ok(None) => Ok(
@@ -391,8 +391,8 @@ impl Trials<'_> {
                 Ok("their queues can be read. A restart loses the queues: set `appendonly yes`"
                     .into())
             }
-            Err(error) if error.detail.contains("permission") => Err(TrialError::QueuePermissions),
-            Err(error) => Err(TrialError::Queues(error)),
+            Err(error) if error.detail.contains("permission") => Err(ProbeError::QueuePermissions),
+            Err(error) => Err(ProbeError::Queues(error)),
         }
     }
 }

@@ -23,7 +23,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_end_a_panic_and_an_error_are_distinguished() {
+    async fn distinguishes_exit_error_and_panic() {
         let message = |ended| unexpected_end("the part", ended).to_string();
         assert_eq!(message(Ok(())), "the server stopped: the part ended");
         let failed = tokio::spawn(async { Err(io::Error::other("no more files")) });

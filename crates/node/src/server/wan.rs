@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_link_may_leave_out_its_round_trip() {
+    fn round_trip_is_optional() {
         let wan = WanLinks::parse(
             "[[link]]\nregion = \"us\"\naddresses = [\"127.0.0.1:1\"]\nround_trip = \"80ms\"\n\
              [[link]]\nregion = \"ap\"\naddresses = []\n",
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_reported() {
+    fn rejects_invalid_links() {
         let link = "[[link]]\nregion = \"u s\"\naddresses = []\n";
         assert!(WanLinks::parse(link).expect_err("a bad name").message().contains("u s"));
         let link = "[[link]]\nregion = \"us\"\naddresses = []\nround_trip = \"80\"\n";

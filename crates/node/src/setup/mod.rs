@@ -24,7 +24,7 @@ use tidegate_store::RedisUrl;
 use tidegate_system::{certs::CertificateAuthority, files::directory_of};
 
 use crate::cli::{
-    arguments::GivenUrl,
+    arguments::RawUrl,
     certs,
     exit::{CliError, Exit},
     output, print_error,
@@ -39,7 +39,7 @@ const REGIONS_FILE: &str = "regions.txt";
 const POLICIES_FILE: &str = "policies.toml";
 const SERVICE_TOKEN_FILE: &str = "service-token";
 /// Reserved file names that a region cannot use.
-const OWN_FILES: [&str; 6] =
+const RESERVED_NAMES: [&str; 6] =
     ["ca", "secret", "admin-token", SERVICE_TOKEN_FILE, POLICIES_FILE, REGIONS_FILE];
 /// The attributes of a typical check from an adapter.
 const ADAPTER_CHECK: [(&str, &str); 2] = [("adapter", "limits"), ("key", "ada")];
@@ -54,7 +54,7 @@ pub(crate) struct Setup {
     out: PathBuf,
     /// The Redis URL for each region. {region} is replaced with the region's name.
     #[arg(long, value_name = "URL")]
-    redis: GivenUrl,
+    redis: RawUrl,
     /// Policy file, to which the policy for adapters is added. Default: an example that allows 5 requests per minute
     /// per API key.
     #[arg(long, value_name = "FILE")]
@@ -67,7 +67,7 @@ pub(crate) struct Setup {
 fn region(text: &str) -> anyhow::Result<(RegionName, String)> {
     let (name, address) = text.split_once('=').context("write it as eu=eu.example.com")?;
     let name = RegionName::new(name)?;
-    if OWN_FILES.contains(&name.as_str()) {
+    if RESERVED_NAMES.contains(&name.as_str()) {
         bail!("{name} is a reserved name: choose another name, such as {name}-1");
     }
     let address = match address.parse::<IpAddr>() {

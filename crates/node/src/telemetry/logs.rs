@@ -13,7 +13,7 @@ use crate::audit;
 /// Names the environment variable that holds the filter.
 const FILTER_VARIABLE: &str = "RUST_LOG";
 /// The filter if `RUST_LOG` is not set.
-const FILTER_DEFAULT: &str = "info";
+const DEFAULT_FILTER: &str = "info";
 /// Quiets libraries that warn on every bad connection, which would let an attacker flood the log. Rejections are still
 /// counted in metrics, and `RUST_LOG=h2=warn` restores the warnings.
 const NOISY_DEPENDENCY_FILTER: &str = "h2=error,quinn_proto=error,rustls=error";
@@ -49,7 +49,7 @@ pub enum BadLogFilter {
 
 /// Starts logging for the whole process, in this format, with the filter in `RUST_LOG` (`info` if unset).
 pub fn init_logs(format: LogFormat) -> Result<(), BadLogFilter> {
-    init_logs_with(format, FILTER_DEFAULT, io::stderr)
+    init_logs_with(format, DEFAULT_FILTER, io::stderr)
 }
 
 /// Starts logging for the whole process, in this format, with the filter in `RUST_LOG` (`default` if unset). Events
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_is_one_line_for_people_or_for_programs() {
+    fn logs_one_line_per_event() {
         let text = logged(LogFormat::Text);
         assert_eq!(text.lines().count(), 1);
         assert!(text.ends_with("a peer is gone region=\"us\"\n"), "{text}");
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn strangers_cannot_fill_the_log_through_a_library() {
+    fn silences_noisy_dependencies_by_default() {
         let lines = |filter| {
             let log = log_of(filter, LogFormat::Text, || {
                 tracing::warn!(target: "h2::proto::streams::recv", "a stream was reset");
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn no_text_in_an_event_looks_like_another_event() {
+    fn prevents_log_injection() {
         let forged = "no\r\n2026-01-01T00:00:00.000000Z ERROR tidegate_node: forged";
         let events = || tracing::info!(reason = %forged, "{forged}");
         let text = log_of("info", LogFormat::Text, events);
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_filter_is_named() {
+    fn error_names_invalid_filter() {
         assert!(parse_filter("warn,tidegate=debug".into()).is_ok());
         let error = parse_filter("tidegate=loud".into()).unwrap_err().to_string();
         assert!(error.contains("tidegate=loud"), "{error}");

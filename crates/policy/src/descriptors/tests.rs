@@ -24,7 +24,7 @@ fn find<'a>(trees: &'a Descriptors, entries: &[(&'a str, &'a str)]) -> Option<De
 }
 
 #[test]
-fn all_mistakes_are_reported_with_file_line_and_remedy() {
+fn reports_all_errors_with_location_and_fix() {
     let file = "\
 domain: shop
 descriptors:
@@ -64,7 +64,7 @@ descriptors:
 }
 
 #[test]
-fn yaml_is_read_as_envoys_tools_read_it() {
+fn parses_yaml_like_envoy_ratelimit() {
     let trees = load(
         "\
 name: generated
@@ -103,7 +103,7 @@ fn metadata_is_ignored_with_a_warning() {
 }
 
 #[test]
-fn files_of_one_domain_are_merged_on_request() {
+fn merges_domains_when_enabled() {
     let file = |key: &str| {
         format!("domain: shop\ndescriptors: [{{key: {key}, rate_limit: {{unlimited: true}}}}]")
     };
@@ -115,7 +115,7 @@ fn files_of_one_domain_are_merged_on_request() {
 }
 
 #[test]
-fn metrics_show_a_clients_value_only_where_the_file_reports_it() {
+fn request_values_in_metrics_are_opt_in() {
     let trees = load(
         "\
 domain: shop
@@ -135,7 +135,7 @@ descriptors:
 }
 
 #[test]
-fn fifty_thousand_leaves_are_one_limit_of_the_engine() {
+fn leaves_share_one_engine_limit() {
     let leaf = |n: usize| {
         format!(
             "- {{key: k, value: 'v{n}{}', rate_limit: {{unit: hour, requests_per_unit: {n}}}}}\n",
@@ -154,7 +154,7 @@ fn fifty_thousand_leaves_are_one_limit_of_the_engine() {
 }
 
 #[test]
-fn the_hash_follows_what_decides() {
+fn hash_reflects_only_semantic_changes() {
     let file =
         "domain: shop\ndescriptors: [{key: k, rate_limit: {unit: hour, requests_per_unit: 5}}]";
     let hash =
@@ -168,7 +168,7 @@ fn the_hash_follows_what_decides() {
 }
 
 #[test]
-fn under_strict_a_descriptor_can_bring_only_a_window_of_the_files() {
+fn strict_override_requires_a_configured_window() {
     let strict = DomainSettings {
         scope: Scope::Global,
         consistency: Consistency::Strict,

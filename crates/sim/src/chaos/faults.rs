@@ -110,7 +110,7 @@ fn crash_node(scenario: &mut Scenario, region: usize, down: Range<SimTime>) {
         at: down.start,
         down: Some(down.end.since(down.start)),
         store: StoreFate::Kept,
-        is_orderly: false,
+        is_graceful: false,
         clock_back: Micros::ZERO,
     });
 }

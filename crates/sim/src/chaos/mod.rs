@@ -140,11 +140,11 @@ impl ChaosTest {
 
         let total = runs.len() as u64;
         let mut cases = BTreeMap::new();
-        let op_kind = |index| {
+        let run_one = |index| {
             let (variant, fault, seed) = runs[index as usize];
             self.run_case(variant, fault, seed, command)
         };
-        for_each(0..total, threads, op_kind, |index, case| {
+        for_each(0..total, threads, run_one, |index, case| {
             cases.insert(index, case);
             progress(cases.len() as u64, total);
         });

@@ -14,7 +14,7 @@ use super::{Charge, Checker, History, Observation, RunMetadata, Violations};
 use crate::queue::SimTime;
 
 /// How long requests may be wrongfully denied before it counts as a violation.
-const LONG: Micros = Micros::from_secs(5);
+const MAX_DENIAL_STREAK: Micros = Micros::from_secs(5);
 
 /// A longer gap between requests resets the denial streak.
 const MAX_REQUEST_GAP: Micros = Micros::from_millis(500);
@@ -49,7 +49,7 @@ fn is_fully_allocated(history: &History, at: SimTime, charge: &Charge) -> bool {
     let start = history.keys[charge.key].window.start(charge.window_id);
     let age = schedule.cluster_time(at).since(start);
 
-    let is_settled = start < schedule.epoch || history.healthy_for(at) > age + LONG;
+    let is_settled = start < schedule.epoch || history.healthy_for(at) > age + MAX_DENIAL_STREAK;
     let has_all_regions = (0..history.regions).all(|region| history.metadata.is_permanent(region));
     weights.len() == 1 || (is_settled && has_all_regions)
 }
@@ -65,8 +65,8 @@ impl Availability {
         streak.2 = at;
 
         let denied_for = at.since(streak.1);
-        if denied_for > LONG
-            && history.healthy_for(at) > LONG
+        if denied_for > MAX_DENIAL_STREAK
+            && history.healthy_for(at) > MAX_DENIAL_STREAK
             && is_fully_allocated(history, at, charge)
             && stores_have_capacity(history, charge)
         {
@@ -94,7 +94,7 @@ impl Checker for Availability {
                     self.denied.remove(&(region, charge.key, charge.cost));
                 }
             }
-            Observation::NeedlessDenial { incarnation, charges } => {
+            Observation::WrongfulDenial { incarnation, charges } => {
                 for charge in charges.iter().filter(|charge| charge.key < history.metadata.followed)
                 {
                     self.check_denial(
@@ -119,12 +119,12 @@ mod tests {
     use super::{super::testing::*, *};
 
     #[test]
-    fn a_client_that_is_refused_for_long_without_need_is_reported() {
+    fn detects_prolonged_wrongful_denial() {
         let deny = |bench: &mut CheckerBench<Availability>, ms| {
             let charges = [Charge { key: 0, window_id: WINDOW_ID, cost: 3 }];
             bench.observe_at(
                 AT + Micros::from_millis(ms),
-                Observation::NeedlessDenial { incarnation: 0, charges: &charges },
+                Observation::WrongfulDenial { incarnation: 0, charges: &charges },
             );
         };
         let mut bench = CheckerBench::new(history(), Availability::default());

@@ -19,13 +19,13 @@ use super::{Checker, History, Observation, Violations};
 use crate::queue::SimTime;
 
 /// The minimum duration of a failure streak that opens the breaker.
-const MIN_ROW: Micros = Micros::from_millis(100);
+const MIN_STREAK_DURATION: Micros = Micros::from_millis(100);
 /// The number of in-flight calls that is always allowed, however slow the store is.
-const MIN_WAIT: u32 = 64;
+const MIN_CALL_LIMIT: u32 = 64;
 /// Breaker clocks drift by at most one part in this many.
 const DRIFT: u64 = 100;
 /// Outcomes retained per incarnation, more than any scenario produces in one window.
-const MAX_NOTED: usize = 1 << 17;
+const MAX_OUTCOMES: usize = 1 << 17;
 
 /// The outcome of one call.
 #[derive(Debug, Clone, Copy)]
@@ -49,7 +49,7 @@ struct ObservedBreaker {
     waiting: u32,
     /// Calls admitted since the breaker last opened. The next field counts the successful ones.
     probes: u32,
-    well: u32,
+    successful_probes: u32,
     /// Outcomes of calls since it last opened or closed.
     recorded: VecDeque<ObservedCall>,
 }
@@ -64,7 +64,8 @@ impl ObservedBreaker {
 
     fn is_due_to_open(&self, settings: &BreakerSettings) -> bool {
         let (row, lasted) = self.failure_streak();
-        row >= settings.consecutive_failures as usize && lasted >= MIN_ROW + slack(lasted)
+        row >= settings.consecutive_failures as usize
+            && lasted >= MIN_STREAK_DURATION + slack(lasted)
     }
 
     /// Whether the recorded outcomes justify opening for `cause`.
@@ -153,9 +154,9 @@ impl BreakerChecker {
             CallOutcome::TimedOut => true,
             CallOutcome::Failed | CallOutcome::NotSent => false,
         });
-        known.well += u32::from(!failed && !slow);
+        known.successful_probes += u32::from(!failed && !slow);
         known.recorded.push_back(ObservedCall { at, failed, slow });
-        if known.recorded.len() > MAX_NOTED {
+        if known.recorded.len() > MAX_OUTCOMES {
             known.recorded.pop_front();
         }
     }
@@ -179,14 +180,14 @@ impl BreakerChecker {
             }
             BreakerTransition::Closed => {
                 let back = known.opened.is_none_or(|(_, wait)| wait.is_none()) && known.reachable;
-                if known.closed || !(back || known.well >= settings.probes) {
+                if known.closed || !(back || known.successful_probes >= settings.probes) {
                     wrong.push("its breaker closed without a reason".to_owned());
                 }
             }
         }
         known.closed = change == BreakerTransition::Closed;
         known.before = known.calls;
-        (known.probes, known.well) = (0, 0);
+        (known.probes, known.successful_probes) = (0, 0);
         known.recorded.clear();
         self.note(history, at, incarnation, &wrong);
     }
@@ -224,7 +225,7 @@ impl Checker for BreakerChecker {
             }
             Observation::Shed { incarnation } => {
                 let waiting = self.incarnations[incarnation].waiting;
-                if waiting < MIN_WAIT.min(history.metadata.store.max_calls) {
+                if waiting < MIN_CALL_LIMIT.min(history.metadata.store.max_calls) {
                     let what = format!("a call was shed while {waiting} waited");
                     self.note(history, at, incarnation, &[what]);
                 }
@@ -281,7 +282,7 @@ mod tests {
     const GOOD: CallOutcome = CallOutcome::Answered(Micros::from_millis(1));
 
     #[test]
-    fn a_store_that_fails_is_left_alone_probed_and_asked_again() {
+    fn accepts_open_probe_close_cycle() {
         let mut bench = bench();
         failures(&mut bench, 5);
         change(&mut bench, 120, OPENED);
@@ -292,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn a_breaker_that_does_not_open_is_found() {
+    fn detects_failure_to_open() {
         let mut bench = bench();
         failures(&mut bench, 5);
         call(&mut bench, 140, 6, GOOD);
@@ -300,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn asking_before_the_back_off_is_over_is_found() {
+    fn detects_call_during_backoff() {
         let mut bench = bench();
         failures(&mut bench, 5);
         change(&mut bench, 120, OPENED);
@@ -309,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn more_probes_than_there_may_be_are_found() {
+    fn detects_excess_probes() {
         let mut bench = bench();
         failures(&mut bench, 5);
         change(&mut bench, 120, OPENED);
@@ -319,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn opening_without_a_reason_is_found() {
+    fn detects_unjustified_open() {
         let opens = |outcome: CallOutcome, calls: u64, cause| {
             let mut bench = bench();
             (0..calls).for_each(|n| call(&mut bench, n, n + 1, outcome));
@@ -339,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn closing_without_a_reason_is_found() {
+    fn detects_unjustified_close() {
         let mut bench = bench();
         failures(&mut bench, 5);
         change(&mut bench, 120, OPENED);
@@ -352,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_that_is_lost_and_found_closes_what_was_open_already() {
+    fn reconnect_may_close_open_breaker() {
         let mut bench = bench();
         failures(&mut bench, 5);
         change(&mut bench, 120, OPENED);
@@ -364,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn too_many_that_wait_and_too_few_that_wait_are_found() {
+    fn detects_excess_calls_and_early_shedding() {
         let mut bench = bench();
         bench.history.metadata.store.max_calls = 2;
         bench.observe(Observation::CallStarted { incarnation: 0 });

@@ -37,7 +37,7 @@ impl BudgetChecker {
 impl Checker for BudgetChecker {
     fn observe(&mut self, history: &History, at: SimTime, seen: &Observation<'_>) {
         match *seen {
-            Observation::UseConfirmed { region, charge } => {
+            Observation::UsageConfirmed { region, charge } => {
                 self.of(history, charge.key, charge.window_id)[region].now += charge.cost;
             }
             Observation::StreamAdmitted { region, key, window_id } => {
@@ -78,7 +78,7 @@ mod tests {
     };
 
     #[test]
-    fn only_use_before_an_admission_counts_against_the_bound() {
+    fn bound_counts_only_usage_before_admission() {
         let mut history = history();
         let mut checker = BudgetChecker::default();
         history.keys[0].consistency = Consistency::Strict;
@@ -90,7 +90,7 @@ mod tests {
             checker.violations.count
         };
         for (region, expected) in [(0, 0), (1, 1)] {
-            assert_eq!(violations_after(Observation::UseConfirmed { region, charge }), 0);
+            assert_eq!(violations_after(Observation::UsageConfirmed { region, charge }), 0);
             assert_eq!(
                 violations_after(Observation::StreamAdmitted { region, key, window_id }),
                 expected,

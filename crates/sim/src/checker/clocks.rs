@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_was_apart_a_moment_ago_is_so_until_seen_otherwise() {
+    fn skew_persists_until_next_sample() {
         let window = Window::new(Micros::from_secs(60)).expect("in range");
         let since = |(clocks, _): (ObservedClocks, RunSchedule)| {
             let at = clocks.looked + Micros::from_millis(10);
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn clocks_that_step_together_were_apart_for_a_moment() {
+    fn simultaneous_steps_count_as_skew() {
         let (mut clocks, truth) = clocks(&[0, 0]);
         let at = SimTime(2 * SECOND);
         for incarnation in 0..2 {
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn windows_that_meet_a_time_apart_are_distinguished_from_others() {
+    fn skew_affects_only_overlapping_intervals() {
         let (clocks, _) = clocks(&[0, 0, 400, 400, 90_000, 0, 0]);
         let agree = |length, from: u64, to: u64| {
             let window = Window::new(length).expect("in range");
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn the_dead_have_no_clock_and_the_last_one_sets_the_time() {
+    fn clock_bounds_ignore_dead_nodes() {
         let (clocks, truth) = clocks(&[200]);
         let time = truth.cluster_time(SimTime(0));
         assert_eq!(clocks.earliest(&[true, true], &truth), Some(time));

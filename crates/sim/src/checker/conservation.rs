@@ -22,7 +22,7 @@ pub(crate) struct Conservation {
 }
 
 /// Whether every unit of `key` admitted without the store is written back to its original window.
-pub(super) fn has_exact_sums(history: &History, key: usize) -> bool {
+pub(super) fn has_exact_write_backs(history: &History, key: usize) -> bool {
     let metadata = &history.keys[key];
     !metadata.is_strict()
         && metadata.meters.first().is_none_or(|meter| meter.kind != MeterKind::Bucket)
@@ -33,7 +33,8 @@ impl Conservation {
         let of = || history.keys[window.key].show(window.window_id);
         for (incarnation, known) in window.incarnations.iter().enumerate() {
             let units = known.unwritten();
-            if units > 0 && history.alive[incarnation] && has_exact_sums(history, window.key) {
+            if units > 0 && history.alive[incarnation] && has_exact_write_backs(history, window.key)
+            {
                 let what = format_args!(
                     "{}: incarnation {incarnation} has not written {units} units that it admitted",
                     of()
@@ -91,8 +92,8 @@ impl Checker for Conservation {
                     }
                 }
             }
-            Observation::SumWritten { incarnation, charge, .. }
-                if has_exact_sums(history, charge.key) =>
+            Observation::WriteBackApplied { incarnation, charge, .. }
+                if has_exact_write_backs(history, charge.key) =>
             {
                 let Some(window) = history.window(charge.key, charge.window_id) else { return };
                 let known = window.incarnations[incarnation];
@@ -143,11 +144,11 @@ mod tests {
 
     fn write(bench: &mut CheckerBench<Conservation>, cost: u64, is_answered: bool) {
         let charge = Charge { key: 0, window_id: WINDOW_ID, cost };
-        bench.observe(Observation::SumWritten { incarnation: 0, charge, is_answered });
+        bench.observe(Observation::WriteBackApplied { incarnation: 0, charge, is_answered });
     }
 
     #[test]
-    fn a_count_that_no_store_has_charged_is_found() {
+    fn detects_count_that_was_never_charged() {
         for (used, violations) in [(3, 0), (4, 1)] {
             let mut bench = bench();
             bench.admit(0, 3);
@@ -157,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sum_that_is_written_in_part_or_twice_is_found() {
+    fn detects_partial_or_duplicate_write_back() {
         for (written, violations) in [(2, 1), (3, 0), (6, 1)] {
             let mut bench = bench();
             bench.admit_without_store(0, 3);
@@ -167,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn finds_a_late_charge_that_is_repeated_or_not_refunded() {
+    fn detects_repeated_or_unrefunded_late_charge() {
         for (allowed, written, violations) in [(true, 0, 0), (true, 3, 1), (false, 3, 1)] {
             let mut bench = bench();
             bench.admit_without_store(0, 3);
@@ -179,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sum_is_repeated_only_if_its_reply_and_the_store_were_lost() {
+    fn write_back_may_repeat_only_if_reply_and_store_were_lost() {
         for (is_answered, is_lost, violations) in
             [(false, true, 0), (true, true, 1), (false, false, 1)]
         {
@@ -195,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_store_gets_back_what_a_living_node_has() {
+    fn wiped_store_must_recover_cached_usage() {
         for (is_killed, restored, violations) in [(false, 3, 0), (false, 2, 1), (true, 0, 0)] {
             let mut bench = bench();
             bench.admit(0, 3);
@@ -209,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_against_the_store_and_a_corrupt_frame_are_found() {
+    fn detects_overruled_store_and_corrupt_frame() {
         let mut bench = bench();
         bench.observe(Observation::Answered {
             incarnation: 0,

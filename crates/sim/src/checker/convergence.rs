@@ -10,7 +10,7 @@ use tidegate_core::{
 };
 
 use super::{
-    Checker, History, Observation, Violations, WindowHistory, conservation::has_exact_sums,
+    Checker, History, Observation, Violations, WindowHistory, conservation::has_exact_write_backs,
 };
 use crate::queue::SimTime;
 
@@ -50,7 +50,7 @@ impl Convergence {
     }
 
     fn count_losses(&mut self, history: &History, at: SimTime, window: &WindowHistory) {
-        if has_exact_sums(history, window.key) {
+        if has_exact_write_backs(history, window.key) {
             self.losses.lost +=
                 window.incarnations.iter().map(|incarnation| incarnation.unwritten()).sum::<u64>();
         }
@@ -121,7 +121,7 @@ impl Checker for Convergence {
 
     fn close(&mut self, history: &History, at: SimTime, window: &WindowHistory) {
         let length = history.keys[window.key].window.nominal_length();
-        let is_calm = history.metadata.roomy
+        let is_calm = history.metadata.stores_fit_all_keys
             && !(history.metadata.may_overflow || window.has_lost || window.has_lies)
             && length >= MIN_LENGTH.min(history.metadata.schedule.converge_within())
             && history.undisturbed(window)
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn the_time_until_all_stores_are_equal_is_measured() {
+    fn measures_time_to_convergence() {
         let mut bench = bench();
         for (ms, used) in [(0, 2), (10, 4), (20, 4)] {
             let at = AT + Micros::from_millis(ms);
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_that_lacks_a_count_is_found_whatever_has_failed() {
+    fn detects_missing_count_despite_faults() {
         let mut bench = bench();
         bench.history.metadata.disturbed.push((SimTime(0), AT + Micros(1)));
         bench.store(AT, 0, [3, 3]);
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_busy_region_may_hold_back_and_only_up_to_the_threshold() {
+    fn only_busy_region_may_hold_back_up_to_threshold() {
         for (is_busy, usage, violations) in [(true, 2, 0), (true, 3, 1), (false, 1, 1)] {
             let mut bench = CheckerBench::new(history(), Convergence::default());
             if is_busy {
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_from_another_region_must_release_held_back_usage() {
+    fn remote_change_must_release_held_back_usage() {
         let mut bench = CheckerBench::new(history(), Convergence::default());
         bench.make_busy();
         bench.admit(0, 1);
@@ -209,14 +209,14 @@ mod tests {
     }
 
     #[test]
-    fn a_region_without_nodes_cannot_talk() {
+    fn ignores_region_without_nodes() {
         let mut bench = bench();
         bench.observe(Observation::Stopped { incarnation: 0 });
         assert_eq!(bench.finish(), 0);
     }
 
     #[test]
-    fn a_window_that_is_over_is_judged_unless_there_was_a_fault() {
+    fn checks_past_window_unless_faulted() {
         for (is_disturbed, violations) in [(false, 1), (true, 0)] {
             let mut bench = bench();
             bench

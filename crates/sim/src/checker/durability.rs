@@ -4,7 +4,7 @@
 //! only exception is data loss in the store itself, after which the convergence checker verifies that the other stores
 //! restore it.
 
-use super::{Checker, FallenEntry, History, Observation, Violations};
+use super::{Checker, History, Observation, RegressedEntry, Violations};
 use crate::{queue::SimTime, store::ServerChoice};
 
 /// Checks that stored entries never decrease.
@@ -18,7 +18,7 @@ impl Checker for Durability {
         let Observation::Stored { region, key, server: ServerChoice::Current, .. } = *seen else {
             return;
         };
-        for FallenEntry { entry, before } in &history.fallen {
+        for RegressedEntry { entry, before } in &history.regressed {
             let of = history.keys[key].show(entry.window_id);
             let origin = entry.id;
             let now = entry.counts;
@@ -49,7 +49,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_that_falls_or_vanishes_is_found() {
+    fn detects_decreased_or_missing_entry() {
         for (used, violations) in [(5, 0), (4, 1), (0, 1)] {
             let mut bench = bench();
             bench.store(AT, 1, [used, 2]);
@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_store_that_lost_its_memory_may_have_less() {
+    fn only_wiped_store_may_lose_counts() {
         let mut bench = bench();
         bench.observe(Observation::StoreLost { region: 0 });
         bench.store(AT, 0, [0, 0]);
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn a_window_that_is_over_may_be_dropped() {
+    fn expired_window_may_be_dropped() {
         let mut bench = bench();
         bench.store(AT + Micros::from_millis(500), 1, [0, 0]);
         assert_eq!(bench.finish(), 0);

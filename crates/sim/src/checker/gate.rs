@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn a_charge_beyond_what_the_store_has_of_others_is_found() {
+    fn detects_charge_that_ignores_replicated_usage() {
         for (received, violations) in [(5, 0), (6, 1)] {
             let mut bench = bench();
             bench.admit(0, 6);
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_without_the_store_is_held_to_its_policy() {
+    fn degraded_decision_must_follow_failure_mode() {
         let admitted = |on_store_failure, cost| {
             let mut bench = bench();
             bench.history.keys[0].on_store_failure = on_store_failure;

@@ -60,7 +60,7 @@ mod tests {
     };
 
     #[test]
-    fn both_regions_must_receive_and_a_new_connection_starts_the_time() {
+    fn measures_both_directions_from_reconnect() {
         let mut history = history();
         let mut heal = HealTime::default();
         history.metadata.faulty = true;

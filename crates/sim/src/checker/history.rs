@@ -26,7 +26,7 @@ use crate::{
 /// arrived.
 const MAX_OPEN: u64 = 3;
 /// The shortest window that anti-entropy covers.
-const MIN_SWEPT: Micros = Micros::from_secs(5);
+const MIN_ANTI_ENTROPY_WINDOW: Micros = Micros::from_secs(5);
 /// A hard limit on open windows per key, regardless of clocks.
 const MAX_WINDOWS: usize = 256;
 
@@ -53,7 +53,7 @@ pub(crate) struct RunMetadata {
     /// The time allowed for recovery after `healed`.
     pub recover_within: Micros,
     /// Whether stores can hold every key.
-    pub roomy: bool,
+    pub stores_fit_all_keys: bool,
     /// Whether node caches can hold every key.
     pub caches_all: bool,
     /// Whether caches or outboxes may drop changes, even without a fault.
@@ -124,7 +124,7 @@ impl IncarnationHistory {
 
 /// A stored entry that has decreased.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct FallenEntry {
+pub(crate) struct RegressedEntry {
     /// The entry, as the store has it now.
     pub entry: StoredEntry,
     /// The previous counts.
@@ -225,7 +225,7 @@ pub(crate) struct History {
     /// Windows first used before this time may also expire early.
     expires_until: SimTime,
     /// Live entries that had decreased in the most recently read record.
-    pub fallen: Vec<FallenEntry>,
+    pub regressed: Vec<RegressedEntry>,
     /// The clocks of the nodes.
     pub clocks: ObservedClocks,
     /// Open windows by key, oldest first.
@@ -308,7 +308,7 @@ impl History {
         let windows = self.keys[window.key].window;
         let latest = self.clocks.latest(&self.alive, &self.metadata.schedule, at);
         let first = window.used.map_or(at, |(first, _)| first);
-        self.metadata.roomy
+        self.metadata.stores_fit_all_keys
             && !window.may_expire
             && first >= self.expires_until
             && windows.id_at(latest) <= last
@@ -318,8 +318,11 @@ impl History {
     /// Whether a window's counts must reach all stores. Anti-entropy does not repair dropped changes in short windows,
     /// and forged counts reach only some stores.
     pub(crate) fn must_converge(&self, window: &WindowHistory, at: SimTime) -> bool {
-        let is_swept = self.keys[window.key].window.nominal_length() >= MIN_SWEPT;
-        (is_swept || !self.metadata.may_overflow) && !window.has_lies && self.is_live(window, at)
+        let has_anti_entropy =
+            self.keys[window.key].window.nominal_length() >= MIN_ANTI_ENTROPY_WINDOW;
+        (has_anti_entropy || !self.metadata.may_overflow)
+            && !window.has_lies
+            && self.is_live(window, at)
     }
 
     /// Whether a step of a store's clock may have expired a window's records early.
@@ -335,7 +338,7 @@ impl History {
     /// How long the cluster has been free of faults, with a running node in every region.
     pub(super) fn healthy_for(&self, at: SimTime) -> Micros {
         let has_node = |region| self.living_regions().any(|other| other == region);
-        if !(self.metadata.roomy && (0..self.regions).all(has_node)) {
+        if !(self.metadata.stores_fit_all_keys && (0..self.regions).all(has_node)) {
             return Micros::ZERO;
         }
         let started = self.metadata.fault_periods.iter().filter(|(start, _)| *start <= at);
@@ -448,7 +451,7 @@ impl History {
                     window.record_late_charge(at, incarnation, allowed, charge.cost);
                 }
             }
-            Observation::SumWritten { incarnation, charge, is_answered } => {
+            Observation::WriteBackApplied { incarnation, charge, is_answered } => {
                 if let Some(window) = self.window_mut(charge.key, charge.window_id, &mut closed) {
                     let known = get_or_grow(&mut window.incarnations, incarnation);
                     known.written += charge.cost;
@@ -509,7 +512,7 @@ impl History {
                 *stored = stored.max(entry.counts);
             }
         }
-        self.fallen.clear();
+        self.regressed.clear();
         // A record has the newest three windows at most.
         for index in (0..self.open[key].len()).rev().take(3) {
             let window_id = self.open[key][index].window_id;
@@ -522,8 +525,10 @@ impl History {
                     entries.iter().find(is_it).map_or_else(Counts::default, |entry| entry.counts);
                 let before = window.entries[n].stored[store];
                 if counts != before && self.outlasts(window, last, at) {
-                    self.fallen
-                        .push(FallenEntry { entry: StoredEntry { window_id, id, counts }, before });
+                    self.regressed.push(RegressedEntry {
+                        entry: StoredEntry { window_id, id, counts },
+                        before,
+                    });
                     self.open[key][index].entries[n].stored[store] = counts;
                 }
             }

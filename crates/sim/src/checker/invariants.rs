@@ -45,7 +45,7 @@ mod tests {
     use super::{super::testing::*, *};
 
     #[test]
-    fn every_broken_invariant_is_found() {
+    fn counts_every_broken_invariant() {
         let mut bench = CheckerBench::new(history(), Invariants::default());
         bench.observe(Observation::InvariantBroken {
             incarnation: 1,
@@ -56,14 +56,14 @@ mod tests {
     }
 
     #[test]
-    fn an_honest_peer_is_not_quarantined() {
+    fn detects_quarantine_of_honest_peer() {
         let mut bench = CheckerBench::new(history(), Invariants::default());
         bench.observe(Observation::Quarantined { incarnation: 1, peer: 0 });
         assert_eq!(bench.finish(), 1);
     }
 
     #[test]
-    fn none_is_none() {
+    fn clean_run_has_no_violations() {
         assert_eq!(CheckerBench::new(history(), Invariants::default()).finish(), 0);
     }
 }

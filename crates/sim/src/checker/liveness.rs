@@ -98,7 +98,7 @@ impl Checker for Liveness {
                 self.drop_delivered(history, at);
                 self.last_bad = None;
             }
-            Observation::Answered { store: None, .. } if history.metadata.roomy => {
+            Observation::Answered { store: None, .. } if history.metadata.stores_fit_all_keys => {
                 self.bad(history, at, "a request was decided without the store");
             }
             Observation::Unanswered { region } => {
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn the_time_to_normal_is_that_of_the_last_that_was_not() {
+    fn recovery_time_ends_at_last_anomaly() {
         let mut bench = bench();
         bench.admit(0, 3);
         respond(&mut bench, 0, None);
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_without_the_store_is_found_when_it_should_be_back() {
+    fn detects_degraded_decision_after_deadline() {
         let mut bench = bench();
         bench.observe(Observation::Healed);
         respond(&mut bench, 401, None);
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_answer_is_found() {
+    fn detects_missing_response() {
         let mut bench = bench();
         bench.observe(Observation::Healed);
         bench.observe_at(ms(500), Observation::Unanswered { region: 1 });
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_or_link_that_does_not_return_is_found() {
+    fn detects_node_or_link_that_stays_down() {
         let mut bench = bench();
         bench.observe(Observation::Healed);
         sample(&mut bench, 450, 2);
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn news_that_does_not_arrive_is_found() {
+    fn detects_undelivered_counts() {
         let mut bench = bench();
         bench.admit(0, 3);
         bench.store(AT, 1, [2, 0]);
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_of_a_region_without_nodes_need_not_arrive() {
+    fn ignores_counts_of_region_without_nodes() {
         let mut bench = bench();
         bench.admit(0, 3);
         bench.observe(Observation::Stopped { incarnation: 0 });
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_fault_there_is_no_time_to_normal() {
+    fn no_recovery_time_without_fault() {
         let mut bench = bench();
         bench.history.metadata.faulty = false;
         bench.observe(Observation::Healed);

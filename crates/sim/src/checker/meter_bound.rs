@@ -56,7 +56,8 @@ impl MeterBound {
         let metadata = &history.keys[charge.key];
         let audit = &mut self.keys[charge.key];
         let run = &history.metadata;
-        let is_calm = run.steady && run.roomy && !run.faulty && run.disturbed.is_empty();
+        let is_calm =
+            run.steady && run.stores_fit_all_keys && !run.faulty && run.disturbed.is_empty();
         let Some(spec) = metadata.steady_meter().filter(|_| is_calm) else {
             return;
         };

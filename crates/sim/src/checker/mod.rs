@@ -22,7 +22,7 @@ use convergence::Convergence;
 use durability::Durability;
 use gate::GateChecker;
 use heal_time::HealTime;
-use history::{FallenEntry, WindowHistory};
+use history::{RegressedEntry, WindowHistory};
 use invariants::Invariants;
 use liveness::Liveness;
 use meter_bound::MeterBound;
@@ -146,7 +146,7 @@ pub(crate) enum Observation<'a> {
     /// A node received the reply to an admission or a transfer: the local `entry`, and the net usage of all entries.
     Cached { incarnation: usize, key: usize, entry: StoredEntry, total: u64 },
     /// A store applied a node's write-back. The reply may have been lost.
-    SumWritten { incarnation: usize, charge: Charge, is_answered: bool },
+    WriteBackApplied { incarnation: usize, charge: Charge, is_answered: bool },
     /// A node sent false counts.
     Lied { key: usize, window_id: WindowId },
     /// An incarnation received a frame with changes from another.
@@ -171,13 +171,13 @@ pub(crate) enum Observation<'a> {
     ChargedLate { incarnation: usize, allowed: bool, charge: Charge },
     /// A request was denied although the global quota had headroom. `charges` lists what the denying `strict` limits
     /// would have charged.
-    NeedlessDenial { incarnation: usize, charges: &'a [Charge] },
+    WrongfulDenial { incarnation: usize, charges: &'a [Charge] },
     /// A client's refund was, or may have been, applied.
     Refunded { charges: &'a [Charge] },
     /// A region admitted a request whose cost is not known yet. This is observed for each of its keys.
     StreamAdmitted { region: usize, key: usize, window_id: WindowId },
     /// A node acknowledged a stream's additional usage to a gateway.
-    UseConfirmed { region: usize, charge: Charge },
+    UsageConfirmed { region: usize, charge: Charge },
     /// All streams of a key have ended, and no store or node has lost anything. `stored` is the sum of all stores.
     StreamsEnded { used: Charge, stored: u64 },
     /// A node's cluster time, which determines its windows.
@@ -304,7 +304,7 @@ impl Checkers {
                 return self.meter_bound.record_clock(history, at, *shows);
             }
             Observation::Cached { .. } | Observation::StoreExecuted { .. } => return,
-            Observation::StreamAdmitted { .. } | Observation::UseConfirmed { .. } => {
+            Observation::StreamAdmitted { .. } | Observation::UsageConfirmed { .. } => {
                 return self.budget.observe(history, at, seen);
             }
             Observation::Refunded { .. } => {
@@ -322,7 +322,7 @@ impl Checkers {
             Observation::CallStarted { .. } | Observation::CallEnded { .. } => {
                 return self.breaker.observe(history, at, seen);
             }
-            Observation::NeedlessDenial { .. } => {
+            Observation::WrongfulDenial { .. } => {
                 return self.availability.observe(history, at, seen);
             }
             Observation::Answered { .. } => {

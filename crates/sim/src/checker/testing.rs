@@ -57,7 +57,7 @@ pub(super) fn history() -> History {
         faulty: false,
         healed: schedule.load_start,
         recover_within: Micros::from_secs(8),
-        roomy: true,
+        stores_fit_all_keys: true,
         caches_all: true,
         may_overflow: false,
         store: StoreSettings::default(),

@@ -30,7 +30,7 @@ pub struct Restart {
     /// Whether the region's store survives.
     pub store: StoreFate,
     /// Whether the node shuts down gracefully, using part of its downtime to hand over its changes.
-    pub is_orderly: bool,
+    pub is_graceful: bool,
     /// How far the wall clock lags true time after the restart.
     pub clock_back: Micros,
 }
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_steps_and_drifts() {
+    fn store_clock_accumulates_steps_and_drift() {
         let clocks = vec![store(0, 0, 500, 100), store(0, 2_000_000, -1_500, 0)];
         let faults = ScenarioFaults { clocks, ..ScenarioFaults::default() };
         assert_eq!(faults.store_clock_error(0, SimTime(0)), 500);
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn drift_is_in_millionths_both_ways() {
+    fn drift_is_signed_ppm() {
         assert_eq!(drifted(Micros::from_secs(10), 200), 2_000);
         assert_eq!(drifted(Micros::from_secs(10), -200), -2_000);
     }

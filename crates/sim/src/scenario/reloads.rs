@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_read_them_one_after_the_other() {
+    fn nodes_reload_in_sequence() {
         let policies = policies("quota = 7\nwindow = \"1s\"");
         let reloads = [Reload { at: SimTime(100), over: Micros(40), policies }];
         let has = |node, now| Reload::of(&reloads, node, 3, SimTime(now)).is_some();

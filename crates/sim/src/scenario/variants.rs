@@ -86,7 +86,7 @@ impl Variants {
         }
         if let Some(first) = all.first() {
             let others =
-                all.iter().filter(|other| !sees_the_same(&first.scenario, &other.scenario));
+                all.iter().filter(|other| !has_same_traffic(&first.scenario, &other.scenario));
             errors.extend(others.map(|other| format!(
                 "{name}: variant \"{}\": its requests would differ from those in \"{}\", since `multiple` and `windows` depend on the limits; give the loads `per_second` and the run a `duration`, or keep quotas, windows and regions",
                 other.name, first.name
@@ -101,7 +101,7 @@ impl Variants {
 }
 
 /// Whether two scenarios have the same requests at the same instants, and measure the same part of them.
-fn sees_the_same(a: &Scenario, b: &Scenario) -> bool {
+fn has_same_traffic(a: &Scenario, b: &Scenario) -> bool {
     let times = |scenario: &Scenario| {
         let schedule = scenario.schedule;
         let instants = [schedule.load_start, schedule.measured_from, schedule.measured_to];

@@ -93,8 +93,8 @@ impl Simulation<'_> {
         let call = self.calls.vacant_key();
         let due = [
             fate.step.map(|after| (after, SimEvent::Step { call })),
-            first.map(|after| (after, SimEvent::ScriptResponse { call })),
-            fate.responses[1].map(|after| (after, SimEvent::ScriptResponse { call })),
+            first.map(|after| (after, SimEvent::StoreReply { call })),
+            fate.responses[1].map(|after| (after, SimEvent::StoreReply { call })),
             (!in_time).then_some((timeout, SimEvent::Deadline { call })),
         ];
         let events = due.iter().flatten().count() as u8;

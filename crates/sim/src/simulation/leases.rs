@@ -113,10 +113,8 @@ impl Simulation<'_> {
         let SimClients { all, newest, random, .. } = &mut self.clients;
         let index = (region, subject, random.below(clients.into()));
         if newest.get(&index).is_none_or(|client| all[*client].killed_at <= now) {
-            let incarnations =
-                lifetime.map(|mean| Micros(random.exponential(mean.0 as f64) as u64));
-            let killed_at =
-                incarnations.map_or(SimTime(u64::MAX), |incarnations| now + incarnations);
+            let lifespan = lifetime.map(|mean| Micros(random.exponential(mean.0 as f64) as u64));
+            let killed_at = lifespan.map_or(SimTime(u64::MAX), |lifespan| now + lifespan);
             newest.insert(index, all.len());
             let leases = LeaseHolder::new(DURATION_DEFAULT);
             all.push(SimClient { region, subject, killed_at, leases });
@@ -180,7 +178,7 @@ impl Simulation<'_> {
         match call {
             ClientCall::Check { client, sent } => {
                 let leases = &mut self.clients.all[client as usize].leases;
-                leases.handle_answer(headroom(client_time(sent), decision));
+                leases.handle_response(headroom(client_time(sent), decision));
             }
             ClientCall::Lease { client, request } => {
                 let Some(reservation) = decision.reservation.as_deref().cloned() else { return };

@@ -89,7 +89,7 @@ impl Simulation<'_> {
         self.trace_event(14, metadata.region as u64, loss as u64);
         let time = self.store_time(metadata.region, now);
         let lingers = (metadata.lingers > Micros::ZERO).then(|| now + metadata.lingers);
-        self.stores[metadata.region].lose_memory(kept, time, lingers);
+        self.stores[metadata.region].lose_data(kept, time, lingers);
         self.checkers.observe(now, &Observation::StoreLost { region: metadata.region });
         self.show_store(now, metadata.region);
     }
@@ -103,10 +103,10 @@ impl Simulation<'_> {
 
     /// Kills a node or starts its graceful shutdown.
     pub(super) fn stop(&mut self, now: SimTime, restart: usize) {
-        let Restart { node, down, store, is_orderly, .. } = self.scenario.faults.restarts[restart];
+        let Restart { node, down, store, is_graceful, .. } = self.scenario.faults.restarts[restart];
         let Some(incarnation) = &mut self.nodes[node].incarnation else { return };
         let number = incarnation.number;
-        if is_orderly {
+        if is_graceful {
             incarnation.stop =
                 Some(StopStage::Draining(now + self.scenario.store.timeout.times(2)));
             let deadline = now + down.map_or(MAX_STOP, |down| down.min(MAX_STOP));
@@ -117,7 +117,7 @@ impl Simulation<'_> {
         if store == StoreFate::Lost {
             let region = self.nodes[node].region;
             let time = self.store_time(region, now);
-            self.stores[region].lose_memory(None, time, None);
+            self.stores[region].lose_data(None, time, None);
             self.checkers.observe(now, &Observation::StoreLost { region });
         }
         if let Some(down) = down {
@@ -156,7 +156,7 @@ impl Simulation<'_> {
         };
         self.trace_event(11, node as u64, incarnation.number as u64);
         for at in self.network.of_node(node) {
-            let is_closed = incarnation.stop.is_some() && self.network.is_whole(at, now);
+            let is_closed = incarnation.stop.is_some() && self.network.is_unpartitioned(at, now);
             self.network.break_link(at);
             let link = self.network.link(at);
             let side = usize::from(link.ends[1] == node);
@@ -167,12 +167,12 @@ impl Simulation<'_> {
                 self.expect_silence(now, at);
             }
         }
-        self.examine(now, &incarnation);
+        self.collect_stats(now, &incarnation);
         self.checkers.observe(now, &Observation::Stopped { incarnation: incarnation.number });
     }
 
     /// Collects an ending incarnation's statistics and reports its broken invariants.
-    pub(super) fn examine(&mut self, now: SimTime, incarnation: &NodeIncarnation) {
+    pub(super) fn collect_stats(&mut self, now: SimTime, incarnation: &NodeIncarnation) {
         let opened = incarnation.guard.calls.state(incarnation.mono(now)).opened;
         for (sum, (_, times)) in self.opened.iter_mut().zip(opened) {
             *sum += times;

@@ -37,7 +37,7 @@ impl Simulation<'_> {
                 .as_ref()
                 .is_none_or(|incarnation| incarnation.paused_until <= now)
         };
-        ends.iter().all(awake) && self.network.is_whole(link, now)
+        ends.iter().all(awake) && self.network.is_unpartitioned(link, now)
     }
 
     pub(super) fn connect(&mut self, now: SimTime, at: usize, epoch: u64) {

@@ -64,7 +64,7 @@ const RECOVERY: Micros = Micros::from_secs(4);
 /// Store capacity set aside for idempotency keys when deciding whether all keys fit.
 const MAX_IDEMPOTENCY_KEYS: usize = 500_000;
 /// Store capacity set aside for write-back batches. A full store rejects a batch, losing its units.
-const MAX_SUM_BATCHES: usize = 10_000;
+const MAX_WRITE_BACK_BATCHES: usize = 10_000;
 
 /// Tracking a key through every transaction costs more than simulating it, so runs with more requests than this track
 /// only some keys. Accuracy and `strict` bounds are still measured for all keys.
@@ -77,7 +77,7 @@ enum SimEvent {
     Arrival { source: usize },
     Check { node: usize, incarnation: usize, spec: RequestSpec },
     Step { call: usize },
-    ScriptResponse { call: usize },
+    StoreReply { call: usize },
     Deadline { call: usize },
     Refund { refund: usize },
     Credit { credit: usize },
@@ -408,7 +408,7 @@ impl<'a> Simulation<'a> {
         (0..self.stores.len()).for_each(|region| self.show_store(end, region));
         for node in 0..self.nodes.len() {
             if let Some(incarnation) = self.nodes[node].incarnation.take() {
-                self.examine(end, &incarnation);
+                self.collect_stats(end, &incarnation);
             }
         }
         self.checkers.finish(end);
@@ -424,7 +424,7 @@ impl<'a> Simulation<'a> {
             SimEvent::Check { node, incarnation, spec } => self.check(now, node, incarnation, spec),
             SimEvent::Arrival { source } => self.arrive(now, source),
             SimEvent::Step { call } => self.step(now, call),
-            SimEvent::ScriptResponse { call } => self.respond(now, call),
+            SimEvent::StoreReply { call } => self.respond(now, call),
             SimEvent::Deadline { call } => self.time_out(now, call),
             SimEvent::Refund { refund } => self.refund(now, refund),
             SimEvent::Credit { credit } => self.add_credit(now, credit),
@@ -480,7 +480,7 @@ impl<'a> Simulation<'a> {
             SimEvent::Wake { node, incarnation } | SimEvent::Check { node, incarnation, .. } => {
                 (node, incarnation)
             }
-            SimEvent::ScriptResponse { call } | SimEvent::Deadline { call } => {
+            SimEvent::StoreReply { call } | SimEvent::Deadline { call } => {
                 let request = self.calls.get_mut(call)?.request;
                 (request.node, request.incarnation)
             }
@@ -519,7 +519,7 @@ fn unknown_incarnation() -> Incarnation {
 fn metadata(scenario: &Scenario, subjects: &Subjects) -> RunMetadata {
     let Scenario { schedule, faults, topology, .. } = scenario;
     // With random packet loss, timely replication is never guaranteed.
-    let mut disturbed: Vec<_> = if topology.weather.loss > 0.0 {
+    let mut disturbed: Vec<_> = if topology.quality.loss > 0.0 {
         vec![(SimTime(0), SimTime(u64::MAX))]
     } else {
         faults.delays(topology)
@@ -543,9 +543,9 @@ fn metadata(scenario: &Scenario, subjects: &Subjects) -> RunMetadata {
     // Stores also hold idempotency keys, from clients and for each write-back batch.
     let has_streams = scenario.loads.iter().any(|load| load.streams.is_some());
     let has_keys = has_streams || scenario.loads.iter().any(|load| load.retries > 0.0);
-    let reserved = if has_keys { MAX_IDEMPOTENCY_KEYS } else { MAX_SUM_BATCHES };
+    let reserved = if has_keys { MAX_IDEMPOTENCY_KEYS } else { MAX_WRITE_BACK_BATCHES };
     let room = scenario.store.records.saturating_sub(reserved);
-    let roomy = (0..topology.regions.len()).all(|region| held(region) <= room);
+    let stores_fit_all_keys = (0..topology.regions.len()).all(|region| held(region) <= room);
     let seconds = schedule.seconds_of_load(schedule.load_end);
     let requests: f64 = scenario.loads.iter().map(|load| load.per_second() * seconds).sum();
     RunMetadata {
@@ -567,7 +567,7 @@ fn metadata(scenario: &Scenario, subjects: &Subjects) -> RunMetadata {
             && faults.configs.is_empty()
             && faults.store_faults.is_empty()
             && faults.store_losses.iter().all(|loss| loss.lingers == Micros::ZERO),
-        roomy,
+        stores_fit_all_keys,
         // Shards do not fill evenly.
         caches_all: scenario.node.max_cached >= 2 * subjects.keys.len(),
         may_overflow: scenario.node.max_cached.min(scenario.node.max_outbox)

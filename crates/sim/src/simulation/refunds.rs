@@ -112,7 +112,7 @@ impl Simulation<'_> {
     pub(super) fn record_refunds(&mut self, now: SimTime, refunds: &[RefundedKey]) {
         let true_time = self.scenario.schedule.cluster_time(now);
         for RefundedKey { refund, .. } in refunds {
-            self.ledger.take_back(&self.subjects.keys[refund.key], true_time, refund);
+            self.ledger.record_refund(&self.subjects.keys[refund.key], true_time, refund);
             self.explain_refund(refund);
         }
         self.show_refunds(now, refunds);

@@ -27,7 +27,7 @@ const MAX_RETRY: Micros = Micros::from_secs(2);
 /// Mean time in microseconds until a request is sent again with the same idempotency key.
 const REPEATED_AFTER: f64 = 100_000.0;
 /// How long idempotency keys are retained, matching the server.
-pub(super) const KEYS_REMEMBERED: Micros = Micros::from_secs(3_600);
+pub(super) const IDEMPOTENCY_TTL: Micros = Micros::from_secs(3_600);
 
 impl Simulation<'_> {
     pub(super) fn next_arrival(&mut self, source: usize) {
@@ -187,7 +187,7 @@ impl Simulation<'_> {
             }),
             None => spec.client.and_then(|call| self.clients.lease_terms(call, new_id)),
         };
-        let idempotency_key = key.as_deref().map(|key| (key, KEYS_REMEMBERED));
+        let idempotency_key = key.as_deref().map(|key| (key, IDEMPOTENCY_TTL));
         let options = CheckOptions { idempotency_key, reserve, ..CheckOptions::default() };
         match incarnation.plan(
             policies,
@@ -384,6 +384,6 @@ impl Simulation<'_> {
             }
         }
         checkers
-            .observe(now, &Observation::NeedlessDenial { incarnation, charges: &strict_charges });
+            .observe(now, &Observation::WrongfulDenial { incarnation, charges: &strict_charges });
     }
 }

@@ -91,7 +91,7 @@ impl Simulation<'_> {
                 let is_answered = response.is_ok();
                 self.checkers.observe(
                     now,
-                    &Observation::SumWritten { incarnation: number, charge, is_answered },
+                    &Observation::WriteBackApplied { incarnation: number, charge, is_answered },
                 );
             }
             if response.is_ok() {

@@ -12,7 +12,7 @@ use tidegate_core::{
     time::Micros,
 };
 
-use super::{SimEvent, Simulation, requests::KEYS_REMEMBERED};
+use super::{SimEvent, Simulation, requests::IDEMPOTENCY_TTL};
 use crate::{
     checker::{Charge, Observation},
     queue::SimTime,
@@ -163,22 +163,22 @@ impl Simulation<'_> {
             _ => return None,
         };
         // The store itself denies suspended limits, even though the decision is marked degraded.
-        let mut has_store_rejected = false;
+        let mut store_denied = false;
         while let Completion::Retry(command, pending_check) = next {
             let result = self.run_command(now, node, &command);
-            has_store_rejected = matches!(result, Ok(StoreReply::Done { admitted: false, .. }));
+            store_denied = matches!(result, Ok(StoreReply::Done { admitted: false, .. }));
             let incarnation = self.nodes[node].incarnation.as_ref()?;
             next = incarnation.engine.complete(incarnation.mono(now), pending_check, result);
         }
         let Completion::Decided(decision) = next else { return None };
         let incarnation = self.nodes[node].incarnation.as_ref()?.number;
         let allowed = decision.allowed;
-        let store = (!decision.degraded || has_store_rejected).then_some(allowed);
+        let store = (!decision.degraded || store_denied).then_some(allowed);
         self.counts[self.nodes[node].region].without_store += u64::from(store.is_none());
         let seen =
             Observation::Answered { incarnation, store, allowed, is_named: false, charges: &[] };
         self.checkers.observe(now, &seen);
-        if has_store_rejected {
+        if store_denied {
             self.show_unavailability(now, self.nodes[node].region, &decision);
         }
         self.trace_event(27, node as u64, allowed.into());
@@ -241,7 +241,7 @@ impl Simulation<'_> {
                     limit.limit().id == key.limit && limit.window_id == charge.window_id
                 }) {
                     let charge = Charge { cost: used.saturating_sub(before), ..*charge };
-                    self.checkers.observe(now, &Observation::UseConfirmed { region, charge });
+                    self.checkers.observe(now, &Observation::UsageConfirmed { region, charge });
                 }
             }
             open.confirmed = used;
@@ -276,7 +276,7 @@ impl Simulation<'_> {
         let cost = if in_unit.is_some() { 0 } else { amount };
         let subject = CheckSubject { attributes: &borrowed(&caller.attributes), cost };
         let key = format!("stream-{}-{}-{used}", open.number, open.accepted);
-        let idempotency_key = Some((key.as_str(), KEYS_REMEMBERED));
+        let idempotency_key = Some((key.as_str(), IDEMPOTENCY_TTL));
         let options =
             CheckOptions { idempotency_key, costs: in_unit.as_slice(), ..CheckOptions::default() };
         incarnation.engine.report(policies, &SECRET, incarnation.mono(now), subject, &options).ok()
@@ -288,7 +288,10 @@ impl Simulation<'_> {
         let may_lose = !(faults.store_losses.is_empty()
             && faults.restarts.is_empty()
             && faults.clocks.is_empty());
-        if may_lose || !faults.configs.is_empty() || !self.checkers.history.metadata.roomy {
+        if may_lose
+            || !faults.configs.is_empty()
+            || !self.checkers.history.metadata.stores_fit_all_keys
+        {
             return;
         }
         for (key, used) in std::mem::take(&mut self.streams.totals).into_values() {

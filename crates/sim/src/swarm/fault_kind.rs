@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_kind_is_found_by_its_name_and_read_from_files() {
+    fn names_round_trip() {
         for &kind in FaultKind::value_variants() {
             assert_eq!(FaultKind::from_str(&kind.name(), false), Ok(kind));
             let table: toml::Table =

@@ -194,14 +194,14 @@ mod tests {
     }
 
     #[test]
-    fn one_seed_is_one_world() {
+    fn generation_is_deterministic() {
         let swarm = swarm("");
         assert_eq!(swarm.draw(7), swarm.draw(7));
         assert_ne!(swarm.draw(7), swarm.draw(8));
     }
 
     #[test]
-    fn whatever_is_drawn_is_a_good_scenario_that_heals_in_time() {
+    fn scenarios_are_valid_and_heal_in_time() {
         let swarm = swarm("");
         for seed in 0..300 {
             let drawn = swarm.draw(seed);
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn large_worlds_have_any_number_of_regions_and_often_the_most() {
+    fn large_scenarios_vary_and_favor_max_regions() {
         let swarm = swarm("regions = [5, 32]");
         let regions = |seed| {
             let scenario = Scenario::parse(&swarm.draw(seed), "drawn", Path::new("."));
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn seeds_differ_in_their_kinds_and_every_kind_comes() {
+    fn seeds_cover_every_fault_kind() {
         let swarm = swarm("");
         let drawn: Vec<_> = (0..300).map(|seed| swarm.draw_kinds(seed)).collect();
         let with = |n: usize| drawn.iter().filter(|kinds| kinds.len() == n).count();
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn leaving_a_kind_out_leaves_the_others_as_they_were() {
+    fn fault_kinds_are_independent() {
         let swarm = swarm("");
         let both = swarm.draw_with(3, &[FaultKind::Partition, FaultKind::StoreSlow]);
         let one = swarm.draw_with(3, &[FaultKind::StoreSlow]);
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn modes_are_drawn_and_change_nothing_else() {
+    fn modes_do_not_affect_other_settings() {
         let text = |settings: &str, seed| swarm(settings).draw(seed);
         let without = |text: &str| {
             let kept = |line: &&str| {
@@ -271,14 +271,14 @@ mod tests {
     }
 
     #[test]
-    fn kinds_may_be_named() {
+    fn fault_kinds_can_be_restricted() {
         let swarm = swarm("faults = [\"clock-step\"]");
         assert_eq!(swarm.ranges.faults, [FaultKind::ClockStep]);
         assert!((0..50).any(|seed| swarm.draw(seed).contains("[[clock]]")));
     }
 
     #[test]
-    fn mistakes_are_reported_at_once() {
+    fn reports_all_errors_at_once() {
         let parse = |text: &str| Swarm::parse(text).expect_err("bad").join("\n");
         let message = parse(
             "name = \"s\"\n[swarm]\nregions = [3, 2]\nnodes_per_region = [0, 1]\nsafety = \"1s\"",

@@ -76,7 +76,7 @@ impl AccessLog {
         if recording.requests.is_empty() {
             return Err(RecordingError::Empty);
         }
-        put_in_order(&mut recording.requests);
+        normalize_times(&mut recording.requests);
         Ok(recording)
     }
 
@@ -150,7 +150,7 @@ fn read_lines(
 ///
 /// If the log has one-second resolution, each region's requests are spread evenly over their second. Otherwise they
 /// would all arrive before any replication could happen.
-fn put_in_order(requests: &mut [RecordedRequest]) {
+fn normalize_times(requests: &mut [RecordedRequest]) {
     const SECOND: u64 = 1_000_000;
     if requests.iter().all(|request| request.at % SECOND == 0) {
         requests.sort_by_key(|request| (request.at, request.region));
@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_is_the_caller_that_a_node_counts() {
+    fn normalizes_addresses_like_node() {
         for (written, name) in [
             ("192.0.2.7:40001", "192.0.2.7"),
             ("10.0.0.1, 192.0.2.7", "192.0.2.7"),

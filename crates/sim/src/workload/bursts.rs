@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn states_last_as_long_as_they_should() {
+    fn dwell_times_match_configured_means() {
         let mut states = Burstiness::new(7, 1, 0.0);
         let mut time = 0.0;
         let mut busy = 0.0;

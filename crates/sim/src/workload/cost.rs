@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_drawn_has_the_mean_and_keeps_the_bounds() {
+    fn samples_match_mean_and_bounds() {
         for (cost, min, max) in all() {
             let mut random = RandomStream::new(7, "cost", 0);
             let drawn: Vec<u64> = (0..400_000).map(|_| cost.draw(&mut random)).collect();
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn listed_costs_come_in_their_shares() {
+    fn list_follows_weights() {
         let cost = Cost::list(&[(1, 6.0), (10, 3.0), (100, 1.0)]);
         let mut random = RandomStream::new(7, "cost", 0);
         let drawn: Vec<u64> = (0..100_000).map(|_| cost.draw(&mut random)).collect();
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_heavy_tail_is_heavy() {
+    fn pareto_has_heavy_tail() {
         let mut random = RandomStream::new(7, "cost", 0);
         let cost = Cost::Pareto { shape: 1.0, min: 1, max: 1_000 };
         let large = (0..100_000).filter(|_| cost.draw(&mut random) >= 100).count();

@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_stand_in_any_order_and_some_may_be_left_out() {
+    fn accepts_reordered_and_optional_columns() {
         let all =
             "cost,region,time,key\n# a note\n\n3,us,0.25,b\n1, eu ,1.000001,a\n2,eu,1.000001,b\n";
         let recording = parse(all).expect("good");
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_reported_with_their_lines() {
+    fn errors_include_line_numbers() {
         let bad = "time,region,caller,cost\n1,eu,a,1\n\n0.5,eu,a,1\n2,mars,a,1\nsoon,eu,a,1\n2,eu,a,0\n2,eu\n2,eu,,1\n";
         let message = parse(bad).expect_err("bad");
         let expected = ["line 4: time 0.5", "line 5: unknown region", "line 6: time `soon`"];
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_requests_than_the_bound_are_held() {
+    fn rejects_too_many_requests() {
         let text = format!("time,region\n{}", "0,eu\n".repeat(MAX_REQUESTS));
         assert_eq!(parse(&text).expect("just enough").requests.len(), MAX_REQUESTS);
         let message = parse(&(text + "0,eu\n")).expect_err("one too many").join("\n");

@@ -13,7 +13,7 @@ const STEPS: u64 = 200;
 #[derive(Debug, Clone, PartialEq)]
 pub enum TrafficShape {
     /// Each region has a constant share; they add up to 1.
-    Still(Vec<f64>),
+    Constant(Vec<f64>),
     /// A hot spot that moves to the next region after each period.
     Moving {
         /// How many regions there are.
@@ -53,7 +53,7 @@ impl TrafficShape {
     /// The number of regions.
     pub fn regions(&self) -> usize {
         match self {
-            Self::Still(shares) => shares.len(),
+            Self::Constant(shares) => shares.len(),
             Self::Moving { regions, .. }
             | Self::Sine { regions, .. }
             | Self::Flash { regions, .. } => *regions,
@@ -63,7 +63,7 @@ impl TrafficShape {
     /// A region's share, if it is constant.
     pub(super) fn still(&self, region: usize) -> Option<f64> {
         match self {
-            Self::Still(shares) => Some(shares[region]),
+            Self::Constant(shares) => Some(shares[region]),
             _ => None,
         }
     }
@@ -71,7 +71,7 @@ impl TrafficShape {
     /// Whether a region ever has a share.
     pub(super) fn reaches(&self, region: usize) -> bool {
         match self {
-            Self::Still(shares) => shares[region] > 0.0,
+            Self::Constant(shares) => shares[region] > 0.0,
             Self::Moving { .. } | Self::Sine { .. } => true,
             Self::Flash { base, more, region: hot, .. } => {
                 *base > 0.0 || (region == *hot && *more > 0.0)
@@ -84,7 +84,7 @@ impl TrafficShape {
     pub(super) fn share_at(&self, region: usize, time: f64) -> (f64, f64) {
         let now = time as u64;
         match *self {
-            Self::Still(ref shares) => (shares[region], f64::INFINITY),
+            Self::Constant(ref shares) => (shares[region], f64::INFINITY),
             Self::Moving { regions, period, share } => {
                 let turn = now / period.0;
                 let hot = (turn % regions as u64) as usize == region;
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn over_whole_periods_and_all_regions_the_shares_add_up_to_one() {
+    fn shares_average_to_one_over_full_periods() {
         let end = 21 * 999_983;
         for shape in moving_ones() {
             let sum: f64 = (0..3).map(|region| total(&shape, region, end)).sum();
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_moving_load_hops_hard_and_comes_round() {
+    fn moving_load_cycles_through_regions() {
         let shape = TrafficShape::Moving { regions: 3, period: Micros(100), share: 0.9 };
         let hot = |time| (0..3).find(|at| shape.share_at(*at, time).0 == 0.9);
         assert_eq!([0.0, 99.9, 100.0, 250.0, 300.0].map(hot), [0, 0, 1, 2, 0].map(Some));
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sine_has_its_noon_in_one_region_after_the_other() {
+    fn sine_peaks_in_each_region_in_turn() {
         let shape = TrafficShape::Sine { regions: 4, period: Micros(1_000), swing: 0.8 };
         for (region, noon) in [(0, 0.0), (1, 250.0), (2, 500.0), (3, 750.0)] {
             let high = shape.share_at(region, noon).0;
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flash_is_the_last_part_of_its_period_in_one_region() {
+    fn flash_occupies_end_of_period() {
         let every = Micros(700);
         let duration = Micros(200);
         let shape =

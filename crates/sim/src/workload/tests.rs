@@ -35,7 +35,7 @@ fn load(traffic: RandomTraffic, callers: u64) -> ScenarioLoad {
 
 /// An even load over three regions.
 fn even() -> TrafficShape {
-    TrafficShape::Still(vec![1.0 / 3.0; 3])
+    TrafficShape::Constant(vec![1.0 / 3.0; 3])
 }
 
 /// Times of all requests by region, from all sources of one load.
@@ -50,8 +50,8 @@ fn times(load: ScenarioLoad, seconds: u64) -> Vec<Vec<u64>> {
 }
 
 #[test]
-fn requests_come_at_their_rate() {
-    let shares = TrafficShape::Still(vec![0.8, 0.0, 0.2]);
+fn requests_arrive_at_configured_rate() {
+    let shares = TrafficShape::Constant(vec![0.8, 0.0, 0.2]);
     let times = times(load(traffic(1_250.0, shares), 1), 40);
     assert!(times[1].is_empty());
     for (times, rate) in [(&times[0], 1_000.0), (&times[2], 250.0)] {
@@ -74,7 +74,7 @@ fn dispersion(times: &[u64], piece: u64) -> f64 {
 }
 
 #[test]
-fn gaps_are_as_irregular_as_poisson_predicts() {
+fn arrivals_have_poisson_dispersion() {
     let times = times(load(traffic(3_000.0, even()), 1), 100);
     let dispersion = dispersion(&times[0], SECOND / 10);
     assert!((0.85..1.15).contains(&dispersion), "{dispersion}");
@@ -82,7 +82,7 @@ fn gaps_are_as_irregular_as_poisson_predicts() {
 
 /// Whatever the shape, the mean over whole periods and all regions is the requested one.
 #[test]
-fn every_shape_has_the_mean_that_was_asked_for_and_its_own_ups_and_downs() {
+fn shapes_have_expected_mean_and_variation() {
     let second = Micros::from_secs(1);
     let moving = TrafficShape::Moving { regions: 3, period: second.times(5), share: 0.9 };
     let sine = TrafficShape::Sine { regions: 3, period: second.times(30), swing: 0.9 };
@@ -93,7 +93,7 @@ fn every_shape_has_the_mean_that_was_asked_for_and_its_own_ups_and_downs() {
     let base = 0.5 / mean;
     let more = 10.0 / mean;
     let flash = TrafficShape::Flash { regions: 3, base, more, region: 1, every, duration };
-    let one = TrafficShape::Still(vec![0.0, 1.0, 0.0]);
+    let one = TrafficShape::Constant(vec![0.0, 1.0, 0.0]);
     // Each case has region 1's share of the traffic, and the fraction of that between seconds 5 and 7.
     for (shape, here, then) in [
         (one, 1.0, 2.0 / 210.0),
@@ -116,7 +116,7 @@ fn every_shape_has_the_mean_that_was_asked_for_and_its_own_ups_and_downs() {
 }
 
 #[test]
-fn bursts_keep_the_mean_and_are_far_from_poisson() {
+fn bursts_preserve_mean_and_increase_dispersion() {
     let bursty = RandomTraffic { bursty: true, ..traffic(300.0, even()) };
     let times = times(load(bursty, 1), 4_000);
     let all: usize = times.iter().map(Vec::len).sum();
@@ -126,9 +126,9 @@ fn bursts_keep_the_mean_and_are_far_from_poisson() {
 }
 
 #[test]
-fn a_surge_comes_and_goes() {
+fn surge_respects_start_and_end() {
     let (start, end) = (Micros::from_secs(2), Some(Micros::from_secs(3)));
-    let here = TrafficShape::Still(vec![1.0, 0.0, 0.0]);
+    let here = TrafficShape::Constant(vec![1.0, 0.0, 0.0]);
     let surge = ScenarioLoad { start, end, ..load(traffic(1_000.0, here), 1) };
     let mut source = ArrivalSource::all(&[surge], &[0], 7, Micros::from_secs(60)).remove(0);
     let times: Vec<_> = std::iter::from_fn(|| source.next(SimTime(500_000))).collect();
@@ -153,7 +153,7 @@ fn requests(source: &mut ArrivalSource) -> Vec<(SimTime, Arrival)> {
 }
 
 #[test]
-fn one_more_load_changes_none_before_it() {
+fn appending_load_leaves_others_unchanged() {
     let cost = Cost::Uniform { min: 1, max: 5 };
     let first = load(RandomTraffic { cost, bursty: true, ..traffic(100.0, even()) }, 5);
     let more = load(RandomTraffic { bursty: true, ..traffic(500.0, even()) }, 1);
@@ -168,13 +168,13 @@ fn one_more_load_changes_none_before_it() {
 }
 
 #[test]
-fn costs_shift_no_arrival() {
+fn costs_do_not_affect_arrival_times() {
     let times_of = |cost| times(load(RandomTraffic { cost, ..traffic(300.0, even()) }, 5), 10);
     assert_eq!(times_of(Cost::Constant(1)), times_of(Cost::Uniform { min: 1, max: 9 }));
 }
 
 #[test]
-fn a_recording_is_replayed_as_it_is_shifted_and_cut_off() {
+fn replay_is_shifted_and_truncated() {
     let text = "time,region,caller,cost\n0.5,us,b,3\n1,eu,a,1\n1.2,eu,b,2\n4,us,a,1\n";
     let recording = Arc::new(Recording::parse(text, &["eu", "us"]).expect("good"));
     let recorded = ScenarioLoad {

@@ -37,7 +37,7 @@ topology.regions = ["eu", "us", "ap"]
 }
 
 #[test]
-fn regional_limits_admit_what_their_textbook_forms_do() {
+fn regional_limits_match_reference_algorithms() {
     for algorithm in
         ["token-bucket", "leaky-bucket", "sliding-window", "sliding-log", "concurrency"]
     {
@@ -52,14 +52,14 @@ fn regional_limits_admit_what_their_textbook_forms_do() {
 }
 
 #[test]
-fn a_global_bucket_repays_what_regions_have_spent_twice() {
+fn global_bucket_repays_over_admission() {
     let load = "duration = '30s'\nload = [{ caller = 'user', multiple = 5.0 }]";
     let report = simulate("token-bucket", "eventual", load);
     assert!(report.admitted.abs_diff(31 * 300) < 150, "{report}");
 }
 
 #[test]
-fn an_eventual_bucket_leaves_a_region_that_is_cut_off_its_part_of_the_rate() {
+fn eventual_bucket_splits_rate_during_partition() {
     let partition = "duration = '30s'\nload = [{ caller = 'user', multiple = 3.0 }]\n\
                partition = [{ from = 'ap', to = '*', both_ways = true, start = '5s', end = '20s' }]";
     let eventual = simulate("token-bucket", "eventual", partition);
@@ -69,7 +69,7 @@ fn an_eventual_bucket_leaves_a_region_that_is_cut_off_its_part_of_the_rate() {
 }
 
 #[test]
-fn light_use_moves_no_shares_and_is_never_refused() {
+fn light_usage_causes_no_transfers_or_denials() {
     // If `ap` had transferred its share away, it would deny requests during the partition.
     let loads = "duration = '25s'\nload = [\
                  { caller = 'user', per_second = 30.0, weights = { eu = 1.0 } },\
@@ -80,14 +80,14 @@ fn light_use_moves_no_shares_and_is_never_refused() {
 }
 
 #[test]
-fn a_strict_limit_opens_again_after_its_store_is_lost() {
+fn strict_limit_recovers_from_store_loss() {
     let loss = "duration = '20s'\nload = [{ caller = 'user', multiple = 3.0 }]\nstore_loss = [{ region = 'eu', at = '5s' }]";
     let report = simulate("fixed-window", "strict", loss);
     assert!(report.under.mean_pct < 4.0 && report.over.worst_pct == 0.0, "{report}");
 }
 
 #[test]
-fn a_cost_beyond_a_share_passes_for_a_client_that_waits_as_advised() {
+fn cost_above_regional_share_passes_on_advised_retry() {
     let part_admitted = |retry: &str| {
         let load = "duration = '300s'\nload = [{ caller = 'user', per_second = 0.1, cost = 250 }]";
         let report =
@@ -100,7 +100,7 @@ fn a_cost_beyond_a_share_passes_for_a_client_that_waits_as_advised() {
 }
 
 #[test]
-fn batches_keep_the_rate_and_wait_for_the_store_once() {
+fn batches_preserve_rate_and_take_one_round_trip() {
     let load = "duration = '20s'\nstore.delay = '4ms'\nload = [{ caller = 'user', callers = 50, per_second = 500.0, batch = 10 }]";
     let report = simulate("token-bucket", "eventual", load);
     assert!(
@@ -111,7 +111,7 @@ fn batches_keep_the_rate_and_wait_for_the_store_once() {
 }
 
 #[test]
-fn with_zipf_the_first_callers_reach_their_limit() {
+fn zipf_pushes_top_callers_over_limit() {
     let denied = |zipf: f64| {
         let load = format!(
             "duration = '10s'\nload = [{{ caller = 'user', callers = 100, per_second = 1000.0, zipf = {zipf:?} }}]"

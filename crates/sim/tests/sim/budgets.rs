@@ -5,7 +5,7 @@ use std::path::Path;
 use tidegate_sim::{run, scenario::Scenario};
 
 #[test]
-fn reports_in_one_region_use_the_budget_of_all_and_little_more() {
+fn skewed_reports_stay_close_to_global_budget() {
     for (algorithm, consistency) in [
         ("fixed-window", "strict"),
         ("fixed-window", "eventual"),

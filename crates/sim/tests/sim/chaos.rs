@@ -45,7 +45,7 @@ fn missed(case: &Value) -> bool {
 }
 
 #[test]
-fn a_failure_prints_the_command_that_reproduces_and_explains_it() {
+fn failure_prints_reproduction_command() {
     let test = "chaos-replay";
     write(test, "our team's.toml", POLICIES);
     let command = r#"tidegate-sim chaos "our team's.toml" --regions eu,us --seed 40 --seeds 2 --expect over_admission=0%"#;
@@ -68,7 +68,7 @@ fn a_failure_prints_the_command_that_reproduces_and_explains_it() {
 }
 
 #[test]
-fn every_fault_hits_every_region_and_only_the_configured_variant_decides() {
+fn faults_hit_all_regions_and_configured_variant_decides() {
     let test = "chaos-verdict";
     let strict =
         POLICIES.replace("'open'", "'closed'").replace("unit", "consistency = 'strict', unit");
@@ -94,7 +94,7 @@ fn every_fault_hits_every_region_and_only_the_configured_variant_decides() {
 }
 
 #[test]
-fn a_slow_limit_has_honest_requests_during_the_outage_of_each_region() {
+fn low_rate_limit_has_honest_requests_in_every_outage() {
     let test = "chaos-slow";
     let login = "[[policy]]\nname = 'login'\nkey = ['user']\n\
         limit = [{ name = 'tries', quota = 3, window = '15m', consistency = 'strict' }]";
@@ -117,7 +117,7 @@ fn a_slow_limit_has_honest_requests_during_the_outage_of_each_region() {
 }
 
 #[test]
-fn an_unreached_quota_fails_unless_another_limit_denied_its_abuser() {
+fn unreached_quota_fails_unless_masked_by_another_limit() {
     let test = "chaos-unreached";
     let command = "tidegate-sim chaos p.toml --regions eu --fault none --expect over_admission=50%";
     let policies = |rate: u32, loose: &str| {

@@ -47,7 +47,7 @@ fn text(bytes: &[u8]) -> &str {
 }
 
 #[test]
-fn json_stands_alone_on_stdout_with_the_promised_fields() {
+fn json_output_has_documented_fields() {
     let path = scenario("json", QUICK);
     let output = simulate(&["run", &path.display().to_string(), "--seed", "9", "--json"]);
     assert_eq!(output.status.code(), Some(0));
@@ -67,7 +67,7 @@ fn json_stands_alone_on_stdout_with_the_promised_fields() {
 }
 
 #[test]
-fn a_table_is_for_people_and_files_get_what_is_asked_for() {
+fn prints_table_and_writes_report_files() {
     let path = scenario("table", QUICK);
     let report = dir("table").join("r.md");
     let json = dir("table").join("r.json");
@@ -90,7 +90,7 @@ fn a_table_is_for_people_and_files_get_what_is_asked_for() {
 }
 
 #[test]
-fn a_violated_checker_is_exit_one() {
+fn violation_exits_one() {
     // Counts cannot reach another continent in five milliseconds.
     let path =
         scenario("violated", &QUICK.replace("windows", "converge_within = \"5ms\"\nwindows"));
@@ -105,7 +105,7 @@ const HASTY: &str = "name = \"hasty\"\n[swarm]\nregions = [2, 2]\nnodes_per_regi
     safety = \"2s\"\nrecover_within = \"5s\"\nconverge_within = \"10ms\"\nfaults = [\"store-slow\", \"partition\"]";
 
 #[test]
-fn a_seed_that_fails_is_reported_with_the_command_that_runs_it_again() {
+fn failed_seed_includes_replay_command() {
     let path = scenario("hasty", HASTY).display().to_string();
     let explore = ["explore", &path, "--seeds", "100..106", "--jobs", "2"];
     let output = simulate(&[&explore[..], &["--json"]].concat());
@@ -142,7 +142,7 @@ fn a_seed_that_fails_is_reported_with_the_command_that_runs_it_again() {
 }
 
 #[test]
-fn what_a_swarm_draws_is_a_scenario_that_runs_alike() {
+fn saved_scenario_reproduces_swarm_run() {
     let path = scenario("drawn", HASTY).display().to_string();
     let drawn = dir("drawn").join("world.toml").display().to_string();
     let run = simulate(&["run", &path, "--seed", "5", "--json", "--save-scenario", &drawn]);
@@ -151,7 +151,7 @@ fn what_a_swarm_draws_is_a_scenario_that_runs_alike() {
 }
 
 #[test]
-fn a_scenario_is_explored_too() {
+fn explore_accepts_fixed_scenario() {
     let path = scenario("explored", QUICK).display().to_string();
     let output = simulate(&["explore", &path, "--seeds", "0..3"]);
     assert_eq!(output.status.code(), Some(0), "{}", text(&output.stdout));
@@ -159,7 +159,7 @@ fn a_scenario_is_explored_too() {
 }
 
 #[test]
-fn a_rare_state_that_never_occurs_is_a_failure_on_request() {
+fn require_rare_states_fails_when_one_is_missing() {
     let path = scenario("calm", QUICK).display().to_string();
     let output = simulate(&["explore", &path, "--seeds", "0..1", "--require-rare-states"]);
     assert_eq!(output.status.code(), Some(1));
@@ -168,7 +168,7 @@ fn a_rare_state_that_never_occurs_is_a_failure_on_request() {
 }
 
 #[test]
-fn mistakes_are_exit_two_and_reported_on_stderr() {
+fn invalid_input_exits_two() {
     let bad = scenario("mistakes", &QUICK.replace("windows = 3", "windows = 0"));
     let bad = bad.display().to_string();
     let quick = scenario("good", QUICK).display().to_string();

@@ -34,7 +34,7 @@ fn assert_holds(report: &RunReport) {
 }
 
 #[test]
-fn a_spent_quota_stays_spent_when_all_nodes_restart() {
+fn usage_survives_full_cluster_restart() {
     for (algorithm, consistency) in [
         ("fixed-window", "'strict'"),
         ("fixed-window", "'eventual'"),
@@ -58,24 +58,24 @@ fn a_spent_quota_stays_spent_when_all_nodes_restart() {
 }
 
 #[test]
-fn a_node_that_stops_in_order_hands_over_its_changes() {
+fn graceful_shutdown_hands_over_changes() {
     assert_holds(&simulate("rolling-restart.toml", &[]));
     let killed = simulate("rolling-restart.toml", &[(", orderly = true", "")]);
     assert!(killed.lost > 0, "{killed}");
 }
 
 #[test]
-fn a_region_gets_its_counts_back_from_the_other_stores() {
+fn lost_region_recovers_counts_from_peers() {
     assert_holds(&simulate("region-lost.toml", &[]));
 }
 
 #[test]
-fn a_sweep_brings_what_an_outbox_has_dropped() {
+fn anti_entropy_repairs_outbox_overflow() {
     assert_holds(&simulate("long-cut.toml", &[]));
 }
 
 #[test]
-fn use_without_the_store_is_counted_once() {
+fn degraded_usage_is_counted_once() {
     let report = simulate("store-down.toml", &[]);
     assert_holds(&report);
     assert!(report.regions["eu-west"].without_store > 1_000, "{report}");

@@ -74,14 +74,14 @@ fn explore_reports_a_missed_expectation_and_its_command() {
 }
 
 #[test]
-fn an_expectation_that_cannot_be_measured_is_missed() {
+fn unmeasurable_expectation_fails() {
     let text = format!("expect = {{ wrongful_denials = '50%' }}{}", SECOND.replace("0.2", "2.0"));
     let (code, message) = simulate("unmeasured", &text, "run s.toml");
     assert!(code == Some(1) && message.contains("no caller stays within its limit"), "{message}");
 }
 
 #[test]
-fn access_logs_of_several_regions_become_one_recording() {
+fn merges_access_logs_across_regions() {
     let home = dir("logs");
     let line = |ip, second| {
         format!(
@@ -117,7 +117,7 @@ fn access_logs_of_several_regions_become_one_recording() {
 }
 
 #[test]
-fn a_failed_seed_is_reduced_to_the_fault_that_causes_it() {
+fn shrinks_failed_seed_to_causal_fault() {
     let swarm = "name = 's'\n[swarm]\nsafety = '2s'\nrecover_within = '1ms'\n\
                  faults = ['duplicate', 'region-crash']";
     let (code, message) = simulate("reduced", swarm, "explore s.toml --seeds 1..2");

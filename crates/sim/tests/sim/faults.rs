@@ -51,7 +51,7 @@ fn line(name: &str, report: &RunReport) -> String {
 }
 
 #[test]
-fn every_fault_by_itself_holds_and_is_felt() {
+fn every_fault_by_itself_passes_and_has_effect() {
     // The effect that each scenario's report must show, to prove that the fault was injected.
     type FaultEffect = fn(&RunReport) -> bool;
     let without_store: FaultEffect = |r| r.regions["us-east"].without_store > 20;

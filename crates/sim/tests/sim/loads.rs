@@ -71,7 +71,7 @@ fn rates(load: &str) -> ([f64; 3], f64) {
 }
 
 #[test]
-fn the_mean_of_every_load_is_the_multiple_that_it_states() {
+fn mean_rate_matches_multiple() {
     let third = [200.0; 3];
     for (load, expected) in [
         ("split = \"uniform\"", third),
@@ -103,7 +103,7 @@ fn the_mean_of_every_load_is_the_multiple_that_it_states() {
 }
 
 #[test]
-fn a_flash_may_be_given_in_multiples_of_the_limit() {
+fn flash_accepts_multiple_of_limit() {
     let load = "split = { shape = \"flash\", add = 10.0 }";
     let (regions, units) = rates(load);
     let mean = 0.5 + 10.0 * 2.0 / 7.0;
@@ -115,7 +115,7 @@ fn a_flash_may_be_given_in_multiples_of_the_limit() {
 }
 
 #[test]
-fn a_multiple_counts_what_requests_cost() {
+fn multiple_accounts_for_cost() {
     for cost in [
         "cost = 4",
         "cost = { uniform = [1, 9] }",
@@ -139,7 +139,7 @@ fn result(load: &str) -> RunReport {
 }
 
 #[test]
-fn runs_with_every_load_hold() {
+fn all_load_shapes_pass_deterministically() {
     for load in [
         "multiple = 3.0\nsplit = \"moving\"",
         "multiple = 1.5\nsplit = \"sine\"\ncost = { uniform = [1, 5] }",
@@ -161,7 +161,7 @@ fn eventual_shares_an_overloaded_limit_fairly_between_uneven_regions() {
 }
 
 #[test]
-fn what_a_dead_store_refuses_is_lost_by_honest_callers() {
+fn store_outage_causes_wrongful_denials() {
     let text = TEXT
         .replace("key = [\"user\"]", "key = [\"user\"]\non_store_failure = \"closed\"")
         .replace("LOAD", "multiple = 0.5\n[[store_fault]]\nregion = \"us\"\nstart = \"3s\"\nend = \"9s\"\ngone = 1.0");
@@ -173,7 +173,7 @@ fn what_a_dead_store_refuses_is_lost_by_honest_callers() {
 }
 
 #[test]
-fn a_trace_is_what_comes() {
+fn replays_trace() {
     let mut text = String::from("time,region,key,cost\n");
     for n in 0..2_400 {
         let region = ["eu", "us", "us", "ap"][n % 4];
@@ -192,7 +192,7 @@ fn a_trace_is_what_comes() {
 }
 
 #[test]
-fn mistakes_in_a_trace_are_reported_with_file_and_line() {
+fn trace_errors_include_file_and_line() {
     let file = |name: &str, text: &str| {
         fs::write(dir("bad-trace").join(name), text).expect("a writable folder");
     };
@@ -230,7 +230,7 @@ fn mistakes_in_a_trace_are_reported_with_file_and_line() {
 }
 
 #[test]
-fn mistakes_in_loads_are_reported_all_at_once() {
+fn reports_all_load_errors() {
     for (load, parts) in [
         ("multiple = 3.0\nsplit = \"odd\"", &["\"odd\"", "\"moving\"", "`weights`"] as &[_]),
         (

@@ -37,7 +37,7 @@ fn assert_holds(report: &RunReport) {
 }
 
 #[test]
-fn one_seed_is_one_run_and_another_seed_another() {
+fn runs_are_deterministic_per_seed() {
     let faulty = shipped("store-faults.toml", &[("windows = 30", "windows = 17")]);
     let first = result(&faulty, 7);
     let again = result(&faulty, 7);
@@ -49,7 +49,7 @@ fn one_seed_is_one_run_and_another_seed_another() {
 }
 
 #[test]
-fn what_is_offered_is_admitted_refused_or_unanswered() {
+fn outcomes_sum_to_offered_requests() {
     let report = result(&shipped("restart.toml", &[]), 5);
     for region in report.regions.values() {
         let answered = region.admitted + region.denied;
@@ -60,7 +60,7 @@ fn what_is_offered_is_admitted_refused_or_unanswered() {
 }
 
 #[test]
-fn a_cut_is_paid_for_and_heals() {
+fn partition_over_admits_slightly_and_heals() {
     let report = result(&shipped("cut-and-heal.toml", &[]), 5);
     assert_holds(&report);
     // Each side keeps to its share. Spending the whole remainder would exceed the limit by a third.
@@ -70,7 +70,7 @@ fn a_cut_is_paid_for_and_heals() {
 }
 
 #[test]
-fn what_was_sent_into_a_cut_is_sent_again_after_it() {
+fn resends_changes_lost_in_partition() {
     // Callers are so infrequent that most counts lost in the partition never change again.
     let changes = [
         ("quota = 6000", "quota = 6"),
@@ -80,7 +80,7 @@ fn what_was_sent_into_a_cut_is_sent_again_after_it() {
 }
 
 #[test]
-fn restarts_and_faulty_stores_hold() {
+fn survives_restarts_and_store_faults() {
     for seed in [1, 2] {
         assert_holds(&result(&shipped("restart.toml", &[]), seed));
         let short = shipped("store-faults.toml", &[("windows = 30", "windows = 18")]);
@@ -89,7 +89,7 @@ fn restarts_and_faulty_stores_hold() {
 }
 
 #[test]
-fn several_nodes_share_a_region_with_regional_limits_and_many_callers() {
+fn multi_node_regions_enforce_regional_limits_exactly() {
     let text = r#"
 name = "two by two"
 windows = 6
@@ -144,7 +144,7 @@ fn lost_frames_are_sent_again() {
 }
 
 #[test]
-fn killed_clients_with_leases_exceed_only_limits_without_a_bound() {
+fn killed_lease_clients_exceed_only_eventual_limits() {
     let partition = "[[partition]]\nfrom = \"eu\"\nto = \"*\"\nboth_ways = true\nstart = \"15s\"\nend = \"27s\"\n[[load]]";
     let run = |changes: &[_]| {
         let report = result(&shipped("leases.toml", changes), 1);
@@ -162,7 +162,7 @@ fn killed_clients_with_leases_exceed_only_limits_without_a_bound() {
 }
 
 #[test]
-fn every_shipped_scenario_is_good() {
+fn bundled_scenarios_are_valid() {
     let mut names = Vec::new();
     for entry in fs::read_dir(dir()).expect("scenarios are shipped") {
         let path = entry.expect("a readable folder").path();
@@ -207,7 +207,7 @@ fn admitted(report: &RunReport) -> u64 {
 }
 
 #[test]
-fn days_of_a_time_zone_end_where_its_clocks_say() {
+fn daily_windows_follow_time_zone_transitions() {
     let at = |zone, date, begin| {
         [("Asia/Beirut", zone), ("date = \"2027-03-26\"", date), ("begin = \"86392s\"", begin)]
     };
@@ -239,7 +239,7 @@ fn days_of_a_time_zone_end_where_its_clocks_say() {
 }
 
 #[test]
-fn a_credit_raises_a_strict_limit_and_a_ban_outlasts_its_window() {
+fn credit_raises_strict_limit_and_ban_outlasts_window() {
     for seed in 1..=3 {
         let report = result(&shipped("credits-and-bans.toml", &[]), seed);
         assert_holds(&report);
@@ -249,7 +249,7 @@ fn a_credit_raises_a_strict_limit_and_a_ban_outlasts_its_window() {
 }
 
 #[test]
-fn a_billing_month_ends_on_its_callers_own_day() {
+fn billing_month_resets_on_callers_anchor_day() {
     let [on_the_day, before] = ["\"1382396s\"", "\"1382000s\""]
         .map(|begin| result(&shipped("billing-months.toml", &[("\"1382396s\"", begin)]), 1));
     assert_holds(&on_the_day);
@@ -260,7 +260,7 @@ fn a_billing_month_ends_on_its_callers_own_day() {
 }
 
 #[test]
-fn a_store_that_is_too_slow_is_left_alone_while_the_policies_answer() {
+fn slow_store_trips_breaker_and_policies_fall_back() {
     let slow =
         |changes: &[(&str, &str)]| result(&shipped("faults/store-too-slow.toml", changes), 1);
     let with = slow(&[]);
@@ -283,8 +283,9 @@ fn a_store_that_is_too_slow_is_left_alone_while_the_policies_answer() {
                 .to_vec();
         let changes: Vec<_> = changes.iter().map(|(a, b)| (a.as_str(), b.as_str())).collect();
         // With ample quota, only the failure mode can deny requests.
-        let roomy = [("quota = 110", "quota = 100000"), ("quota = 40", "quota = 40000")];
-        let report = slow(&[changes.as_slice(), &roomy].concat());
+        let stores_fit_all_keys =
+            [("quota = 110", "quota = 100000"), ("quota = 40", "quota = 40000")];
+        let report = slow(&[changes.as_slice(), &stores_fit_all_keys].concat());
         assert_holds(&report);
         let us_east = &report.regions["us-east"];
         let denied = if only == "closed" { us_east.without_store } else { 0 };
@@ -293,7 +294,7 @@ fn a_store_that_is_too_slow_is_left_alone_while_the_policies_answer() {
 }
 
 #[test]
-fn what_a_store_cannot_carry_out_is_shed_before_a_queue_grows() {
+fn sheds_load_before_store_queue_grows() {
     let surge = |max_calls: &str| {
         let changes = [("max_calls = 8192", max_calls)];
         result(&shipped("faults/store-overloaded.toml", &changes), 2)
@@ -313,7 +314,7 @@ fn what_a_store_cannot_carry_out_is_shed_before_a_queue_grows() {
 
 /// Two partitioned regions each admit a full monthly quota in a 10 s run.
 #[test]
-fn a_month_that_the_run_cuts_off_is_measured() {
+fn measures_partial_monthly_window() {
     let text = r#"
         name = "a month"
         seed = 1

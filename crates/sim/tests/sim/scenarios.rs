@@ -49,13 +49,13 @@ fn assert_error(from: &str, to: &str, parts: &[&str]) {
 }
 
 #[test]
-fn the_good_one_is_good() {
+fn parses_valid_scenario() {
     let scenario = parse(GOOD).expect("good");
     let RequestSource::Random(traffic) = &scenario.loads[0].requests else {
         panic!("nothing recorded")
     };
     assert_eq!(traffic.per_second, 200.0);
-    assert_eq!(traffic.shape, TrafficShape::Still(vec![0.5, 0.5]));
+    assert_eq!(traffic.shape, TrafficShape::Constant(vec![0.5, 0.5]));
     assert_eq!(scenario.seed, 1);
     let schedule = scenario.schedule;
     assert_eq!(schedule.measured_to.since(schedule.measured_from).as_millis(), 3_000);
@@ -64,14 +64,14 @@ fn the_good_one_is_good() {
 }
 
 #[test]
-fn unknown_fields_and_bad_spans_are_reported_with_their_line() {
+fn parse_errors_include_line_numbers() {
     assert_error("windows = 5", "windows = 5\nwindoes = 6", &["line 4", "windoes"]);
     assert_error("windows = 5", "windows = 5\ngossip_interval = \"fast\"", &["line 4", "250ms"]);
     assert_error("windows = 5", "", &["windows"]);
 }
 
 #[test]
-fn a_day_is_no_length_to_count_windows_by() {
+fn calendar_window_requires_duration_and_valid_date() {
     let day = "window = \"day\"\ntime_zone = \"Europe/Zurich\"";
     assert_error("window = \"1s\"", day, &["windows", "set `duration`"]);
     let text = GOOD.replace("window = \"1s\"", day).replace("windows = 5", "duration = \"5s\"");
@@ -99,13 +99,13 @@ fn a_day_is_no_length_to_count_windows_by() {
 }
 
 #[test]
-fn mistakes_in_policies_are_reported_with_their_line() {
+fn policy_errors_include_line_numbers() {
     assert_error("quota = 100", "quota = 0", &["policies:6", "quota"]);
     assert_error("scope = \"global\"", "scope = \"galactic\"", &["policies:9", "galactic"]);
 }
 
 #[test]
-fn a_policy_file_that_is_not_there_is_named() {
+fn error_names_missing_policy_file() {
     let text = GOOD.split("policies").next().expect("a beginning").to_owned()
         + "policies = \"no-such.toml\"\n[topology]\nregions = [\"eu\"]\n";
     let message = parse(&text).expect_err("no file").to_string();
@@ -113,7 +113,7 @@ fn a_policy_file_that_is_not_there_is_named() {
 }
 
 #[test]
-fn all_mistakes_are_reported_at_once() {
+fn reports_all_errors_at_once() {
     let text = GOOD.replace("multiple = 2.0", "multiple = 2.0\nper_second = 5.0\nsplit = \"odd\"")
         + "[[partition]]\nfrom = \"eu\"\nto = \"mars\"\nstart = \"3s\"\nend = \"2s\"\n"
         + "[[restart]]\nnode = \"eu-7\"\nat = \"1s\"\ndown = \"90s\"\nstore = \"kept\"\n"
@@ -135,7 +135,7 @@ fn all_mistakes_are_reported_at_once() {
 }
 
 #[test]
-fn what_stands_before_a_store_is_set_as_on_a_server() {
+fn validates_store_and_breaker_settings() {
     let store = |lines: &str| GOOD.replace("[[load]]", &format!("[store]\n{lines}\n[[load]]"));
     let good = "max_calls = 5\nper_second = 9000\n[store.breaker]\np95 = \"off\"\nwindow = \"2s\"";
     let scenario = parse(&store(good)).expect("good");
@@ -149,7 +149,7 @@ fn what_stands_before_a_store_is_set_as_on_a_server() {
 }
 
 #[test]
-fn what_cannot_be_simulated_is_refused() {
+fn rejects_unsupported_settings() {
     assert_error("windows = 5", "windows = 2", &["warm_up", "none to measure"]);
     assert_error(
         "window = \"1s\"",

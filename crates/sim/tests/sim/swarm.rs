@@ -21,7 +21,7 @@ fn assert_scenarios_pass(file: &str, seeds: Range<u64>) -> Exploration {
 }
 
 #[test]
-fn the_first_fifty_worlds_hold() {
+fn default_swarm_passes() {
     let result = assert_scenarios_pass("swarm.toml", 0..50);
     assert_eq!(result.seeds, 50);
     assert_eq!((result.wrong_admits, result.lost_though_known), (0, 0));
@@ -34,7 +34,7 @@ fn the_first_fifty_worlds_hold() {
 }
 
 #[test]
-fn worlds_that_once_failed_hold() {
+fn regression_seeds_pass() {
     for (file, seed) in [
         // A suspended shadow limit caused retried requests to be charged twice.
         ("swarm.toml", 17_985_942_540_746),
@@ -73,7 +73,7 @@ fn worlds_that_once_failed_hold() {
 
 /// `strict` limits stay within their bound and recover in time, whatever happens to stores and weights.
 #[test]
-fn fifty_strict_worlds_hold() {
+fn strict_swarm_passes() {
     let result = assert_scenarios_pass("strict.toml", 150..200);
     assert_eq!((result.wrong_admits, result.lost_though_known), (0, 0));
     assert_eq!(result.never_reached(), [], "{result}");
@@ -81,7 +81,7 @@ fn fifty_strict_worlds_hold() {
 }
 
 #[test]
-fn fifty_worlds_of_buckets_and_sliding_windows_hold() {
+fn meter_swarm_passes() {
     let result = assert_scenarios_pass("swarm-meters.toml", 50..100);
     let strict_only = [RareState::Wait, RareState::Recovery];
     assert_eq!(result.never_reached(), strict_only, "{result}");
@@ -89,7 +89,7 @@ fn fifty_worlds_of_buckets_and_sliding_windows_hold() {
 }
 
 #[test]
-fn forty_worlds_of_streams_hold() {
+fn stream_swarm_passes() {
     let result = assert_scenarios_pass("swarm-streams.toml", 0..40);
     assert_eq!(result.never_reached(), [RareState::Wait], "streams never wait: {result}");
     assert!(result.without_store > 50, "{result}");

@@ -92,7 +92,7 @@ fn all_variants_see_the_same_requests() {
 }
 
 #[test]
-fn a_variant_differs_in_what_it_names_and_repeats() {
+fn variants_apply_overrides_deterministically() {
     let reports = result(TWO);
     assert_eq!(reports, result(TWO));
     let [eventual, slow] = &reports[..] else { panic!("two") };
@@ -105,7 +105,7 @@ fn a_variant_differs_in_what_it_names_and_repeats() {
 }
 
 #[test]
-fn policies_may_differ_in_place_and_in_a_file() {
+fn variant_policies_may_be_inline_or_in_file() {
     let wider = "[[policy]]\nname = \"api\"\nkey = [\"user\"]\n[[policy.limit]]\nname = \"second\"\nquota = 200\n\
         window = \"1s\"\nalgorithm = \"fixed-window\"\nscope = \"global\"\nconsistency = \"eventual\"\n";
     fs::write(dir("variants").join("wider.toml"), wider).expect("a writable folder");
@@ -121,7 +121,7 @@ fn policies_may_differ_in_place_and_in_a_file() {
 }
 
 #[test]
-fn a_mode_is_set_on_global_limits_and_what_is_not_built_is_refused() {
+fn consistency_applies_to_global_limits_and_is_validated() {
     let reports = result("[[variant]]\nname = \"eventual\"\nconsistency = \"eventual\"\n");
     assert_eq!(reports[0].limits.len(), 2, "the regional one has no mode");
     let message =
@@ -132,7 +132,7 @@ fn a_mode_is_set_on_global_limits_and_what_is_not_built_is_refused() {
 }
 
 #[test]
-fn mistakes_are_reported_with_the_variant() {
+fn errors_name_their_variant() {
     let variant = |lines: &str| format!("[[variant]]\nname = \"v\"\n{lines}\n");
     for (variants, parts) in [
         (String::new(), &["nothing to compare", "[[variant]]"] as &[&str]),

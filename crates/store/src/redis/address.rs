@@ -17,7 +17,7 @@ use super::{
 /// The maximum length of a host name.
 const MAX_HOST_CHARS: usize = 253;
 /// The connect and response timeout for each sentinel.
-const MAX_QUERY: Duration = Duration::from_millis(500);
+const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How to find the server.
 pub(super) enum ServerLocator {
@@ -155,7 +155,7 @@ struct SentinelReply {
 
 /// Queries a sentinel for the address of a primary.
 async fn query(sentinel: &RedisEndpoint, name: &str) -> Result<SentinelReply, StoreError> {
-    let mut sentinel = sentinel.connect(0, MAX_QUERY).await?;
+    let mut sentinel = sentinel.connect(0, QUERY_TIMEOUT).await?;
     let mut question = redis::cmd("SENTINEL");
     let response = question.arg("master").arg(name).query_async(&mut sentinel).await;
     let fields: HashMap<String, String> =
@@ -181,7 +181,7 @@ async fn query(sentinel: &RedisEndpoint, name: &str) -> Result<SentinelReply, St
 
 /// Whether `text` is a plausible host name or address. These come from servers and end up in logs.
 pub(super) fn is_host(text: &str) -> bool {
-    let may_stand =
+    let is_valid =
         |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b':' | b'%');
-    (1..=MAX_HOST_CHARS).contains(&text.len()) && text.bytes().all(may_stand)
+    (1..=MAX_HOST_CHARS).contains(&text.len()) && text.bytes().all(is_valid)
 }

@@ -67,7 +67,7 @@ pub(super) struct RedisEndpoint {
     pub(super) login: RedisLogin,
     choice: AddressChoice,
     tls: Option<RedisTlsConnector>,
-    max_answer_bytes: usize,
+    max_response_bytes: usize,
 }
 
 /// Which address a connection goes to.
@@ -104,7 +104,7 @@ impl RedisEndpoint {
         tls: Option<RedisTlsConnector>,
     ) -> Self {
         let choice = AddressChoice::Any;
-        Self { host: host.into(), port, login, choice, tls, max_answer_bytes: MAX_RESPONSE_BYTES }
+        Self { host: host.into(), port, login, choice, tls, max_response_bytes: MAX_RESPONSE_BYTES }
     }
 
     /// The primary among the addresses of a host.
@@ -129,8 +129,8 @@ impl RedisEndpoint {
     }
 
     /// Sets another bound on the size of responses.
-    pub(super) fn with_response_limit(self, max_answer_bytes: usize) -> Self {
-        Self { max_answer_bytes, ..self }
+    pub(super) fn with_response_limit(self, max_response_bytes: usize) -> Self {
+        Self { max_response_bytes, ..self }
     }
 
     /// Connects, logs in, and selects a database. `within` bounds each step of that, and later each response.
@@ -239,7 +239,7 @@ impl RedisEndpoint {
         let ConnectOptions { credentials, database, within } = options;
         let greeted = time::timeout(within, greet(&mut stream)).await;
         if let Err(error) = greeted.map_err(|_| StoreFailure::Timeout)?
-            && is_turned_away(&error, credentials)
+            && is_client_rejected(&error, credentials)
         {
             return Err(Box::pin(self.no_greeting(&error, &address, within)).await);
         }
@@ -247,7 +247,7 @@ impl RedisEndpoint {
         let config = AsyncConnectionConfig::new().set_response_timeout(None);
         // The library sends nothing itself: it does not report why a login failed, and proxies lack `CLIENT SETINFO`.
         let silent = RedisConnectionInfo::default().set_skip_set_lib_name();
-        let budget = ReadBudget::new(self.max_answer_bytes);
+        let budget = ReadBudget::new(self.max_response_bytes);
         let stream = RedisStream::new(stream, Arc::clone(&budget));
         let made = MultiplexedConnection::new_with_config(&silent, stream, config).await;
         let (calls, driver) = made.map_err(|error| StoreError::from_redis(&error))?;
@@ -340,7 +340,7 @@ impl RedisEndpoint {
 }
 
 /// Whether the server rejects all commands of this node, given its response to the first.
-fn is_turned_away(error: &RedisError, credentials: &Credentials) -> bool {
+fn is_client_rejected(error: &RedisError, credentials: &Credentials) -> bool {
     match error.code() {
         Some("NOAUTH") => credentials.password.is_none(),
         // The server has too many clients or is in protected mode.
@@ -531,7 +531,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn many_long_answers_pass_and_an_endless_one_is_not_read() {
+    async fn response_size_limit_applies_per_response() {
         const MAX_BYTES: usize = 10_000;
         let server = RedisEndpoint::new("unused", 0, RedisLogin::default(), None);
         let server = server.with_response_limit(MAX_BYTES);
@@ -571,7 +571,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_server_that_hangs_up_is_quoted() {
+    async fn reports_the_error_sent_before_disconnect() {
         for response in [
             "-ERR max number of clients reached\r\n",
             "-DENIED Redis is running in protected mode\r\n",
@@ -591,13 +591,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_server_that_cannot_write_is_connected_to() {
+    async fn connects_to_a_server_that_cannot_write() {
         let response = "-MISCONF Redis is configured to save RDB snapshots\r\n";
         assert!(connect_to("PING", response, false).await.is_ok());
     }
 
     #[tokio::test]
-    async fn a_server_that_repeats_the_password_is_not_quoted() {
+    async fn echoed_password_is_not_leaked() {
         let response =
             "-ERR unknown command 'AUTH', with args beginning with: 'correct-horse' \r\n";
         let error = connect_to("AUTH", response, false).await.err().expect("refused");
@@ -637,7 +637,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_that_ended_while_it_was_idle_fails_no_call() {
+    async fn reconnects_after_idle_disconnect() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let server = endpoint(&listener, RedisLogin::default());
         let (end, mut ended) = tokio::sync::mpsc::channel::<()>(1);
@@ -675,7 +675,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_address_that_does_not_answer_delays_no_other() {
+    async fn unresponsive_address_does_not_delay_others() {
         let gone = TcpSocket::new_v4().unwrap();
         gone.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         // A pending connection takes the only place in the backlog: the system drops what others send.

@@ -8,7 +8,7 @@ use super::{StoreError, claim::WRONG_STORE, connection::login_error};
 
 /// Error fragments that indicate a corrupt or foreign record. Older servers use different prefixes, and the client
 /// library splits off the first word.
-const OF_ONE_RECORD: [&str; 5] = [
+const RECORD_ERRORS: [&str; 5] = [
     "WRONGTYPE",
     "TIDEGATE record",
     "\"TIDEGATE\": record",
@@ -34,7 +34,7 @@ const TRANSIENT: [&str; 10] = [
 ];
 
 /// Error fragments from Envoy and twemproxy when the upstream fails, possibly after running the command.
-const OF_A_PROXY: [&str; 7] = [
+const PROXY_ERRORS: [&str; 7] = [
     "upstream",
     "Connection ",
     "Broken pipe",
@@ -45,17 +45,17 @@ const OF_A_PROXY: [&str; 7] = [
 ];
 
 /// Whether a proxy is reporting an upstream failure. twemproxy says only `unknown` if the upstream disconnected.
-pub(super) fn is_of_a_proxy(message: &str) -> bool {
-    message.ends_with(" unknown") || OF_A_PROXY.iter().any(|words| message.contains(words))
+pub(super) fn is_proxy_error(message: &str) -> bool {
+    message.ends_with(" unknown") || PROXY_ERRORS.iter().any(|words| message.contains(words))
 }
 
 /// Error fragments for missing permissions. Redis 6 words them differently inside scripts.
-const OF_PERMISSIONS: [&str; 3] =
+const PERMISSION_ERRORS: [&str; 3] =
     ["NOPERM", "ACL failure in script", "The user executing the script can't"];
 
 /// Whether the user or script lacks a permission.
 pub(super) fn is_permission_denied(error: &RedisError) -> bool {
-    error.code() == Some("NOPERM") || has_any(&error.to_string(), &OF_PERMISSIONS)
+    error.code() == Some("NOPERM") || has_any(&error.to_string(), &PERMISSION_ERRORS)
 }
 
 fn has_any(message: &str, list: &[&str]) -> bool {
@@ -91,9 +91,9 @@ impl StoreError {
     /// connected.
     pub(super) fn of_message(message: &str) -> Self {
         let clean = sanitize(message);
-        if has_any(message, &OF_PERMISSIONS) {
+        if has_any(message, &PERMISSION_ERRORS) {
             Self::without_permission(message)
-        } else if has_any(message, &OF_ONE_RECORD) {
+        } else if has_any(message, &RECORD_ERRORS) {
             Self::new(StoreFailure::Record, clean)
         } else if message.contains("READONLY") {
             Self::of_replica()
@@ -101,7 +101,7 @@ impl StoreError {
             Self::new(StoreFailure::Full, clean)
         } else if message.contains("OOM") {
             Self::rejected(format!("{FULL}: {clean}"))
-        } else if is_of_a_proxy(message) {
+        } else if is_proxy_error(message) {
             let reason =
                 format!("the proxy of `store.url` got no response from its server: {clean}");
             Self::new(StoreFailure::Broken, reason)
@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_call_whose_server_fails_behind_a_proxy_may_have_been_carried_out() {
+    fn proxy_upstream_failure_is_ambiguous() {
         let kind = |line: &str| {
             let value = redis::parse_redis_value(format!("-{line}\r\n").as_bytes()).expect("RESP");
             StoreError::from_redis(&value.extract_error().expect_err("an error")).kind

@@ -11,7 +11,7 @@ use super::{
     StoreError,
     cluster::is_redirect,
     connection::{RedisConnection, RedisEndpoint},
-    error::{is_of_a_proxy, is_permission_denied},
+    error::{is_permission_denied, is_proxy_error},
     info::{field, run_id},
     link::ConnectionManager,
     names::KeyNames,
@@ -213,7 +213,7 @@ fn no_scripts(error: &RedisError, names: Option<&KeyNames>) -> StoreError {
 
 /// Whether an error says that a command does not exist here, or is not allowed.
 fn is_forbidden(message: &str) -> bool {
-    if is_of_a_proxy(message) {
+    if is_proxy_error(message) {
         return false;
     }
     let message = message.to_lowercase();
@@ -235,7 +235,7 @@ mod tests {
     use crate::redis::scripts::{STEP_SCRIPT, UPKEEP_SCRIPT};
 
     #[test]
-    fn whatever_the_scripts_call_is_tried() {
+    fn inspection_covers_all_script_commands() {
         let calls = [STEP_SCRIPT, UPKEEP_SCRIPT].map(|script| script.split("call('").skip(1));
         let mut called: Vec<_> =
             calls.into_iter().flatten().filter_map(|call| call.split('\'').next()).collect();

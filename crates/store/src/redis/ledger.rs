@@ -97,13 +97,13 @@ mod tests {
     }
 
     #[test]
-    fn replies_in_any_order_or_with_gaps_are_no_loss() {
+    fn reordering_and_gaps_are_not_loss() {
         let ledger = after(&[(7, 2), (7, 0), (7, 1), (7, 0), (7, 500), (7, 3), (7, 499)]);
         assert_eq!(ledger.progress(MonoTime(0)), [7, 500]);
     }
 
     #[test]
-    fn a_count_that_repeats_demands_a_new_epoch_once() {
+    fn repeated_count_forces_one_new_epoch() {
         let lost = [(7, 1), (7, 2), (7, 3), (7, 2), (7, 4)];
         assert_eq!(after(&lost).progress(MonoTime(0)), [7, MAX_COUNT]);
         let healed = [&lost[..], &[(8, 1), (7, 5), (7, 1)]].concat();

@@ -129,7 +129,7 @@ mod tests {
     use crate::redis::cluster::{SLOTS, slot_of};
 
     #[test]
-    fn the_keys_of_a_bucket_have_one_tag() {
+    fn shard_keys_share_a_hash_tag() {
         let key = Key { caller: Caller([0x1_8002 << 32, 2]), limit: LimitId(3) };
         let names = KeyNames::new("a", StoreShard::ALL);
         let part = PartNumber::of(&key);
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_with_equal_ranges_of_slots_get_equal_parts() {
+    fn shards_balance_across_equal_slot_ranges() {
         for servers in 2..=STORE_SHARDS {
             let mut shards = vec![0_usize; servers];
             for shard in 0..STORE_SHARDS {

@@ -31,13 +31,13 @@ pub(super) const PROBE_EVERY: Duration = Duration::from_millis(250);
 /// How long a connection or a probe may take.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long it may take to connect, to inspect the server and to probe it for the first time: about ten round trips.
-const MAX_CONNECT: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Probes between two readings of the server's memory and settings: about two seconds.
 const PROBES_PER_INSPECTION: u32 = 8;
 /// Probes between two queries of the sentinels: about a second.
 const PROBES_PER_QUERY: u32 = 4;
 /// Shards behind a proxy fail and recover together, so duplicate log lines are suppressed for this long.
-const ONE_LINE_FOR: Micros = Micros::from_secs(2);
+const LOG_DEDUP_INTERVAL: Micros = Micros::from_secs(2);
 
 /// State carried between probes of a server.
 #[derive(Default)]
@@ -68,8 +68,8 @@ impl RedisStore {
                 return;
             }
             // A probe of an open connection is up to four calls.
-            let fast_path = PROBE_TIMEOUT.max(4 * self.settings.timeout());
-            let max = if server.is_reachable() { fast_path } else { MAX_CONNECT };
+            let probe_timeout = PROBE_TIMEOUT.max(4 * self.settings.timeout());
+            let max = if server.is_reachable() { probe_timeout } else { CONNECT_TIMEOUT };
             let probe = time::timeout(max, Box::pin(self.probe(server, locator, &mut state)));
             let mut result = probe.await.unwrap_or(Err(StoreFailure::Timeout.into()));
             if let Ok(manager) = &result
@@ -206,7 +206,8 @@ impl RedisStore {
             let now = self.clock.now();
             let kind = error.as_ref().map(|error| error.kind);
             let mut last = self.last_logged.lock();
-            if last.is_some_and(|(at, logged)| logged == kind && now.since(at) < ONE_LINE_FOR) {
+            if last.is_some_and(|(at, logged)| logged == kind && now.since(at) < LOG_DEDUP_INTERVAL)
+            {
                 return;
             }
             *last = Some((now, kind));

@@ -340,7 +340,7 @@ mod tests {
 
     /// Nodes of two versions may share a Redis. Each sends its own script, but they must read the same records.
     #[test]
-    fn a_record_has_these_bytes() {
+    fn record_encoding_is_stable() {
         let record = read_record(RECORD).expect("a record");
         let used = |used| Counts { used, refunded: 0 };
         let entry = Entry::new(RegionNumber(8), EpochTag(1), WindowId(4), used(6));
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_is_whole_or_refused() {
+    fn rejects_malformed_replies() {
         let numbers = [1, 1, NO_DETAIL as u8];
         let reply = read(&numbers, RECORD);
         let Some(StoreReply::Done { operations, .. }) = reply else { panic!("{reply:?}") };

@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn any_server_but_a_replica_is_chosen_without_waiting_for_a_silent_one() {
+    async fn skips_replicas_and_unresponsive_servers() {
         let replica = server("$12\r\nrole:slave\r\n\r\n", DENIED).await;
         let without_info = server(DENIED, "*1\r\n$5\r\nslave\r\n").await;
         let error = choose(&[replica, without_info]).await.unwrap_err().to_string();

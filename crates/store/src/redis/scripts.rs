@@ -91,7 +91,7 @@ fn with_numbers(script: &str) -> String {
 }
 
 /// Defines each number as a constant of this module, and lists it in [`NUMBERS`].
-macro_rules! numbers_of_the_script {
+macro_rules! script_constants {
     ($($(#[$comment:meta])* $name:ident = $value:literal;)*) => {
         $($(#[$comment])* pub(super) const $name: u64 = $value;)*
 
@@ -100,7 +100,7 @@ macro_rules! numbers_of_the_script {
     };
 }
 
-numbers_of_the_script! {
+script_constants! {
     // Operation kinds.
     PEEK = 0;
     CHARGE = 1;

@@ -14,11 +14,11 @@ use super::{
 };
 
 /// The call timeout, which allows for reconnecting and for a disk write on the server.
-const MAX_CALL: Duration = Duration::from_secs(5);
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A dedicated connection that follows the store to its current server.
 pub struct SideConnection {
-    max_answer_bytes: usize,
+    max_response_bytes: usize,
     /// The connection, and the store's connection manager at the time it was opened.
     current: Mutex<Option<(Weak<ConnectionManager>, RedisConnection)>>,
 }
@@ -30,8 +30,8 @@ impl SideConnection {
     }
 
     /// Creates a lazily established connection with a response size limit.
-    pub fn new(max_answer_bytes: usize) -> Self {
-        Self { max_answer_bytes, current: Mutex::default() }
+    pub fn new(max_response_bytes: usize) -> Self {
+        Self { max_response_bytes, current: Mutex::default() }
     }
 
     /// Runs a [`script`](Self::script). After an error, it is unknown whether the script ran.
@@ -51,7 +51,7 @@ impl SideConnection {
             let response = response.and_then(|value| Ok(redis::from_redis_value(value)?));
             response.map_err(|error| StoreError::from_redis(&error))
         };
-        let response = time::timeout(MAX_CALL, Box::pin(call))
+        let response = time::timeout(CALL_TIMEOUT, Box::pin(call))
             .await
             .unwrap_or(Err(StoreFailure::Timeout.into()));
         // A silently dropped connection would never close on its own.
@@ -77,8 +77,8 @@ impl SideConnection {
         {
             return Ok(connection.clone());
         }
-        let server = manager.server.clone().with_response_limit(self.max_answer_bytes);
-        let connection = server.connect(server.database(), MAX_CALL).await?;
+        let server = manager.server.clone().with_response_limit(self.max_response_bytes);
+        let connection = server.connect(server.database(), CALL_TIMEOUT).await?;
         *current = Some((of_store, connection.clone()));
         Ok(connection)
     }

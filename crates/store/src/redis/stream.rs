@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn commands_of_concurrent_tasks_arrive_in_one_piece() {
+    async fn concurrent_commands_share_one_write() {
         let (ours, mut server) = duplex(4_096);
         let config =
             AsyncConnectionConfig::new().set_response_timeout(Some(Duration::from_secs(10)));

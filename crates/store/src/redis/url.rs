@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_url_names_a_server() {
+    fn parses_server_urls() {
         let server = |url| match RedisUrl::parse(url) {
             Ok(RedisUrl { servers: RedisServers::Server { host, port }, login }) => {
                 (host, port, login)
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_url_names_a_proxy_or_a_socket() {
+    fn parses_proxy_and_socket_urls() {
         let proxy = RedisUrl {
             servers: RedisServers::Proxy { host: "a".into(), port: 1 },
             login: login(0, true),
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_url_names_sentinels_and_the_primary() {
+    fn parses_sentinel_urls() {
         let url = RedisUrl::parse("rediss-sentinel://u:p@a:1,b,[::1]:7,[::1]/main/3");
         let servers = RedisServers::Sentinel {
             sentinels: hosts([("a", 1), ("b", SENTINEL_PORT), ("::1", 7), ("::1", SENTINEL_PORT)]),
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_url_names_servers_of_a_cluster() {
+    fn parses_cluster_urls() {
         let url = "rediss-cluster://u:p@a:1,b,[::1]:7/0";
         let seeds = hosts([("a", 1), ("b", PORT), ("::1", 7)]);
         assert_eq!(

@@ -96,7 +96,7 @@ fn operation(now: StoreTime, cost: u64, lives: Micros) -> Operation {
 }
 
 #[test]
-fn every_live_record_comes_back_in_a_later_epoch() {
+fn restores_live_records_in_a_new_epoch() {
     let directory = SnapshotDirectory::new();
     let store = directory.store(10_000);
     directory.charge(&store, 77_777, 5, Micros::ZERO);
@@ -111,7 +111,7 @@ fn every_live_record_comes_back_in_a_later_epoch() {
 }
 
 #[test]
-fn entries_and_what_the_sweep_needs_come_back() {
+fn restores_entries_and_replication_metadata() {
     let directory = SnapshotDirectory::new();
     let store = directory.store(1);
     let charge = operation(directory.clock.store_time(), 1, Micros::from_secs(60));
@@ -163,7 +163,7 @@ fn weights_survive_and_only_a_crash_starts_a_recovery() {
 }
 
 #[test]
-fn meters_come_back() {
+fn restores_meters() {
     let directory = SnapshotDirectory::new();
     let now = directory.clock.store_time();
     let length = Micros::from_secs(3_600);
@@ -193,7 +193,7 @@ fn meters_come_back() {
 }
 
 #[test]
-fn a_later_epoch_is_later_whatever_the_clock_shows() {
+fn epoch_advances_even_if_the_clock_is_behind() {
     let directory = SnapshotDirectory::new();
     let ahead = StoreEpoch(u64::MAX / 2);
     let store = MemoryStore::in_epoch(ahead, &ShardState::default(), MAX, directory.clock);
@@ -202,7 +202,7 @@ fn a_later_epoch_is_later_whatever_the_clock_shows() {
 }
 
 #[test]
-fn no_file_is_nothing() {
+fn missing_file_loads_nothing() {
     assert!(matches!(SnapshotDirectory::new().load(None), LoadedSnapshot::Nothing));
 }
 
@@ -215,7 +215,7 @@ fn a_file_that_cannot_be_read_is_an_error_and_stays() {
 }
 
 #[test]
-fn only_its_owner_may_read_it_and_nothing_is_left_beside_it() {
+fn file_is_private_and_leaves_no_temporary() {
     let directory = SnapshotDirectory::new();
     fs::write(beside(&directory.file(), "new"), "left by a killed node").unwrap();
     for _ in 0..2 {
@@ -266,7 +266,7 @@ fn a_foreign_snapshot_is_rejected_and_left_in_place() {
 }
 
 #[test]
-fn more_live_records_than_fit_are_counted_and_left_where_they_are() {
+fn oversized_snapshot_is_left_in_place() {
     let directory = SnapshotDirectory::new();
     let store = directory.store(1_000);
     directory.charge(&store, 77_777, 5, Micros::ZERO);
@@ -286,7 +286,7 @@ fn more_live_records_than_fit_are_counted_and_left_where_they_are() {
 }
 
 #[test]
-fn what_was_put_aside_last_and_before_is_kept() {
+fn keeps_the_last_two_unusable_files() {
     let directory = SnapshotDirectory::new();
     for text in ["first", "second", "third"] {
         fs::write(directory.file(), text).unwrap();
@@ -298,7 +298,7 @@ fn what_was_put_aside_last_and_before_is_kept() {
 }
 
 #[test]
-fn one_snapshot_belongs_to_one_holder_at_a_time() {
+fn lock_is_exclusive() {
     let directory = SnapshotDirectory::new();
     let held = Lock::take(&directory.file()).unwrap();
     // The lock stays when the snapshot is replaced.
@@ -311,7 +311,7 @@ fn one_snapshot_belongs_to_one_holder_at_a_time() {
 }
 
 #[test]
-fn what_is_not_a_snapshot_reports_it() {
+fn reports_why_a_file_is_unusable() {
     let directory = SnapshotDirectory::new();
     let whole = {
         save(&directory.file(), &claim(None), OURS, &directory.store(3)).unwrap();
@@ -339,7 +339,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
     /// One changed bit makes the whole snapshot unusable.
     #[test]
-    fn one_changed_bit_is_enough(bit_position in any::<prop::sample::Index>(), bit in 0_u8..8) {
+    fn detects_any_bit_flip(bit_position in any::<prop::sample::Index>(), bit in 0_u8..8) {
         let directory = SnapshotDirectory::new();
         save(&directory.file(), &claim(None), OURS, &directory.store(20)).unwrap();
         let mut bytes = fs::read(directory.file()).unwrap();

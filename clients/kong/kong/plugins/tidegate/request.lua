@@ -1,6 +1,6 @@
 -- Describes the client's request in the headers that /v1/authorize reads.
 
--- The most that kong.request.get_headers can return.
+-- The maximum that kong.request.get_headers supports.
 local MAX_HEADERS = 1000
 
 local TAG_HEADERS = { tenant = "X-Tenant-ID", tier = "X-Tier" }

@@ -135,7 +135,7 @@ def _user(request: HttpRequest) -> str:
 def _rate_function(rate: RateValue | RateFunction) -> RateFunction:
     if callable(rate) or (isinstance(rate, str) and "/" not in rate):
         return cast(RateFunction, load_function(rate))
-    _parse_rate(rate)  # A mistake stops the service at its start.
+    _parse_rate(rate)  # Fail at startup if it is invalid.
     return lambda _, request: rate
 
 

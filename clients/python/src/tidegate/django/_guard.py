@@ -21,7 +21,7 @@ View = Callable[..., Any]
 
 
 class Check(NamedTuple):
-    """What the node receives, the rate that it must apply, and what happens if it fails."""
+    """The arguments of a pending check."""
 
     attributes: dict[str, str]
     cost: int
@@ -63,7 +63,7 @@ def attributes_of(request: HttpRequest, key: Key) -> dict[str, str]:
 
 
 def denial(request: HttpRequest, decision: Decision) -> HttpResponseBase:
-    """Returns the response to a request that is not allowed, by the option `handler`."""
+    """Builds the response to a denied request using the `handler` option."""
     return with_headers(current_settings().handler(request, decision), decision)
 
 

@@ -15,7 +15,7 @@ _log = ThrottledLog()
 @sync_and_async_middleware
 def RateLimitMiddleware(get_response: View) -> View:
     """A middleware that checks each request, under WSGI and ASGI."""
-    current_settings()  # A mistake in the setting stops the service at its start.
+    current_settings()  # Fail at startup if the setting is invalid.
     middleware = guard(get_response, _plan)
     vars(middleware)["process_exception"] = _process_exception
     return middleware

@@ -1,4 +1,4 @@
-"""The setting `TIDEGATE`."""
+"""Parses the `TIDEGATE` setting."""
 
 import inspect
 from collections.abc import Callable
@@ -67,7 +67,9 @@ def load_function(option: object) -> Any:
     """Returns an option's function, which may be given by its dotted path."""
     function = import_string(option) if isinstance(option, str) and "." in option else option
     if not callable(function) or inspect.iscoroutinefunction(function):
-        raise ImproperlyConfigured(f"{option!r} is no known value, and no synchronous function")
+        raise ImproperlyConfigured(
+            f"{option!r} is neither a known value nor a synchronous function"
+        )
     return function
 
 

@@ -81,7 +81,7 @@ async fn heal_time(span: Duration, delay: Duration) -> Duration {
 const MAX_HEAL: Duration = Duration::from_secs(1);
 
 #[tokio::test]
-async fn a_short_cut_heals_at_once() {
+async fn recovers_quickly_from_a_short_partition() {
     // Shorter than the idle timeout, so the connections survive but have backed off.
     assert_fastest_below(MAX_HEAL, async || {
         heal_time(Duration::from_millis(2500), Duration::ZERO).await
@@ -90,7 +90,7 @@ async fn a_short_cut_heals_at_once() {
 }
 
 #[tokio::test]
-async fn a_long_cut_heals_at_once() {
+async fn recovers_quickly_from_a_long_partition() {
     assert_fastest_below(MAX_HEAL, async || {
         heal_time(Duration::from_secs(10), Duration::ZERO).await
     })
@@ -98,7 +98,7 @@ async fn a_long_cut_heals_at_once() {
 }
 
 #[tokio::test]
-async fn a_cut_across_the_world_heals_within_a_few_round_trips() {
+async fn high_latency_link_recovers_within_a_few_round_trips() {
     let delay = Duration::from_millis(90);
     assert_fastest_below(MAX_HEAL + 6 * delay, async || {
         heal_time(Duration::from_secs(5), delay).await
@@ -107,7 +107,7 @@ async fn a_cut_across_the_world_heals_within_a_few_round_trips() {
 }
 
 #[tokio::test]
-async fn a_cut_is_reported_to_both_and_so_is_its_end() {
+async fn both_sides_see_partition_and_recovery() {
     let ca = CertificateAuthority::generate().unwrap();
     let faults = no_faults("eu");
     let with_faults = TransportSettings { faults: Some(faults.clone()), ..config(&ca, "eu", 1) };
@@ -124,7 +124,7 @@ async fn a_cut_is_reported_to_both_and_so_is_its_end() {
 }
 
 #[tokio::test]
-async fn delay_is_felt() {
+async fn injects_one_way_delay() {
     let ca = CertificateAuthority::generate().unwrap();
     let faults = no_faults("eu");
     let with_faults = TransportSettings { faults: Some(faults.clone()), ..config(&ca, "eu", 1) };
@@ -157,7 +157,7 @@ async fn delay_is_felt() {
 }
 
 #[tokio::test]
-async fn nodes_connect_and_talk_over_a_wide_and_lossy_way() {
+async fn delivers_over_a_slow_lossy_link() {
     let ca = CertificateAuthority::generate().unwrap();
     let wide = FaultsRequest {
         to: "*".into(),

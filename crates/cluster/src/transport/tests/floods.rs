@@ -21,7 +21,7 @@ async fn begin_all_streams(connection: &Connection) -> Vec<SendStream> {
 }
 
 #[tokio::test]
-async fn streams_that_do_not_end_are_bounded_and_end_their_connection() {
+async fn unfinished_streams_are_bounded_and_close_the_connection() {
     let ca = CertificateAuthority::generate().unwrap();
     let mut eu = TransportNode::start(config(&ca, "eu", 1));
     let mut us = TransportNode::start(config(&ca, "us", 1));
@@ -42,7 +42,7 @@ async fn streams_that_do_not_end_are_bounded_and_end_their_connection() {
 }
 
 #[tokio::test]
-async fn whole_messages_that_are_not_taken_are_bounded_and_none_is_lost() {
+async fn unread_messages_apply_backpressure_without_loss() {
     const SENT: u64 = 5_000;
     let ca = CertificateAuthority::generate().unwrap();
     let mut eu = TransportNode::start(config(&ca, "eu", 1));
@@ -77,7 +77,7 @@ async fn whole_messages_that_are_not_taken_are_bounded_and_none_is_lost() {
 }
 
 #[tokio::test]
-async fn peers_that_take_all_room_for_what_is_received_keep_no_other_from_being_received() {
+async fn greedy_peers_do_not_starve_others() {
     let ca = CertificateAuthority::generate().unwrap();
     let mut eu = TransportNode::start(config(&ca, "eu", 1));
     let mut us = TransportNode::start(config(&ca, "us", 1));
@@ -105,7 +105,7 @@ async fn peers_that_take_all_room_for_what_is_received_keep_no_other_from_being_
 }
 
 #[tokio::test]
-async fn a_message_that_is_too_long_is_reported_as_unreadable() {
+async fn reports_oversized_messages_as_unreadable() {
     let ca = CertificateAuthority::generate().unwrap();
     let mut eu = TransportNode::start(config(&ca, "eu", 1));
     let (connection, _hello) =
@@ -129,7 +129,7 @@ async fn a_message_that_is_too_long_is_reported_as_unreadable() {
 }
 
 #[tokio::test]
-async fn a_peer_that_is_not_taken_is_closed_after_a_pause_and_connects_again() {
+async fn close_after_delays_then_reconnects() {
     let ca = CertificateAuthority::generate().unwrap();
     let mut eu = TransportNode::start(config(&ca, "eu", 1));
     let mut us = TransportNode::start(config(&ca, "us", 1));
@@ -142,7 +142,7 @@ async fn a_peer_that_is_not_taken_is_closed_after_a_pause_and_connects_again() {
 }
 
 #[tokio::test]
-async fn a_quarantined_node_is_closed_and_refused_until_its_time_is_over() {
+async fn rejects_a_node_until_quarantine_expires() {
     let ca = CertificateAuthority::generate().unwrap();
     let mut eu = TransportNode::start(config(&ca, "eu", 1));
     let mut us = TransportNode::start(config(&ca, "us", 1));

@@ -35,7 +35,7 @@ async fn two_nodes_send_each_other_frames() {
 }
 
 #[tokio::test]
-async fn a_peer_of_another_region_is_not_known_by_the_address_that_it_advertises() {
+async fn ignores_advertised_address_of_remote_region_peer() {
     let ca = CertificateAuthority::generate().unwrap();
     let mut eu = TransportNode::start(config(&ca, "eu", 1));
     // As behind a NAT: dialled at one address, advertised at another.
@@ -52,7 +52,7 @@ async fn a_peer_of_another_region_is_not_known_by_the_address_that_it_advertises
 }
 
 #[tokio::test]
-async fn gossip_for_an_unconnected_node_goes_to_another_node_of_its_region() {
+async fn routes_gossip_via_another_node_in_the_region() {
     let ca = CertificateAuthority::generate().unwrap();
     let mut eu = TransportNode::start(config(&ca, "eu", 1));
     let mut us = TransportNode::start(config(&ca, "us", 1));
@@ -67,7 +67,7 @@ async fn gossip_for_an_unconnected_node_goes_to_another_node_of_its_region() {
 }
 
 #[tokio::test]
-async fn nodes_that_dial_each_other_settle_on_one_connection_without_a_break() {
+async fn simultaneous_dials_converge_without_loss() {
     let ca = CertificateAuthority::generate().unwrap();
     for _ in 0..20 {
         let mut eu = TransportNode::start(config(&ca, "eu", 1));
@@ -88,7 +88,7 @@ async fn nodes_that_dial_each_other_settle_on_one_connection_without_a_break() {
 }
 
 #[tokio::test]
-async fn a_goodbye_is_seen_at_once() {
+async fn detects_clean_shutdown_immediately() {
     let ca = CertificateAuthority::generate().unwrap();
     let mut eu = TransportNode::start(config(&ca, "eu", 1));
     let mut us = TransportNode::start(config(&ca, "us", 1));
@@ -100,18 +100,18 @@ async fn a_goodbye_is_seen_at_once() {
 }
 
 #[test]
-fn a_killed_and_restarted_node_is_seen_as_another_session() {
+fn restarted_node_is_a_new_incarnation() {
     let rejected = kill_and_restart(1, 2, RestartAddress::Same);
     assert_eq!(rejected, 0, "its former run cannot have its address any more");
 }
 
 #[test]
-fn so_is_one_whose_clock_was_set_back_meanwhile() {
+fn accepts_restart_with_a_lower_boot_number() {
     assert_eq!(kill_and_restart(7, 2, RestartAddress::Same), 0);
 }
 
 #[test]
-fn one_that_has_moved_is_let_in_once_its_former_run_is_silent() {
+fn accepts_moved_node_once_old_incarnation_is_silent() {
     kill_and_restart(1, 2, RestartAddress::Other);
     kill_and_restart(7, 2, RestartAddress::Other);
 }
@@ -160,7 +160,7 @@ fn kill_and_restart(first_boot: u64, second_boot: u64, address: RestartAddress) 
 }
 
 #[tokio::test]
-async fn of_two_live_runs_the_one_that_is_there_stays_whichever_is_newer() {
+async fn connected_incarnation_wins_over_a_duplicate() {
     let ca = CertificateAuthority::generate().unwrap();
     for (first, second) in [(5, 6), (6, 5)] {
         let mut eu = TransportNode::start(config(&ca, "eu", 1));
@@ -217,7 +217,7 @@ async fn a_full_queue_drops_the_newest_and_counts() {
 }
 
 #[tokio::test]
-async fn a_connection_whose_task_panics_is_closed_reported_and_made_anew() {
+async fn reconnects_after_connection_task_panics() {
     let ca = CertificateAuthority::generate().unwrap();
     let mut eu = TransportNode::start(config(&ca, "eu", 1));
     let mut us = TransportNode::start(config(&ca, "us", 1));

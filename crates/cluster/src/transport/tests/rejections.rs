@@ -93,7 +93,7 @@ fn assert_rejected(end: &ConnectionError, reason: Rejection) {
 }
 
 #[tokio::test]
-async fn a_client_without_certificate_is_refused() {
+async fn rejects_client_without_certificate() {
     let ca = CertificateAuthority::generate().unwrap();
     let mut eu = TransportNode::start(config(&ca, "eu", 1));
     // It sees a good handshake at first, and is closed afterwards.
@@ -104,7 +104,7 @@ async fn a_client_without_certificate_is_refused() {
 }
 
 #[tokio::test]
-async fn nodes_of_two_authorities_refuse_each_other() {
+async fn rejects_certificate_from_another_ca() {
     let (ours, theirs) =
         (CertificateAuthority::generate().unwrap(), CertificateAuthority::generate().unwrap());
     let mut eu = TransportNode::start(config(&ours, "eu", 1));
@@ -140,7 +140,7 @@ async fn nodes_of_two_authorities_refuse_each_other() {
 }
 
 #[tokio::test]
-async fn a_node_with_another_secret_is_refused_whichever_dials_and_whatever_its_name() {
+async fn rejects_secret_mismatch_in_both_directions() {
     let ca = CertificateAuthority::generate().unwrap();
     for (region, is_dialled) in [("staging", true), ("staging", false), ("eu", true)] {
         let mut eu = TransportNode::start(config(&ca, "eu", 1));
@@ -162,7 +162,7 @@ async fn a_node_with_another_secret_is_refused_whichever_dials_and_whatever_its_
 }
 
 #[tokio::test]
-async fn a_name_that_is_not_the_certificates_is_refused() {
+async fn rejects_name_not_in_certificate() {
     let ca = CertificateAuthority::generate().unwrap();
     let mut eu = TransportNode::start(config(&ca, "eu", 1));
     let raw = RawQuicClient::with_certificate(&ca, "ap");
@@ -175,7 +175,7 @@ async fn a_name_that_is_not_the_certificates_is_refused() {
 }
 
 #[tokio::test]
-async fn our_own_name_is_refused() {
+async fn rejects_our_own_name() {
     let ca = CertificateAuthority::generate().unwrap();
     let eu = TransportNode::start(config(&ca, "eu", 1));
     let raw = RawQuicClient::with_certificate(&ca, "eu");
@@ -186,7 +186,7 @@ async fn our_own_name_is_refused() {
 }
 
 #[tokio::test]
-async fn a_live_name_at_another_address_is_refused() {
+async fn rejects_live_name_from_another_address() {
     let ca = CertificateAuthority::generate().unwrap();
     let mut eu = TransportNode::start(config(&ca, "eu", 1));
     let mut us = TransportNode::start(config(&ca, "us", 5));
@@ -206,7 +206,7 @@ async fn a_live_name_at_another_address_is_refused() {
 }
 
 #[tokio::test]
-async fn a_node_that_is_quarantined_while_introducing_itself_is_not_let_in() {
+async fn rejects_node_quarantined_mid_handshake() {
     let ca = CertificateAuthority::generate().unwrap();
     let mut eu = TransportNode::start(config(&ca, "eu", 1));
     let raw = RawQuicClient::with_certificate(&ca, "us");
@@ -224,7 +224,7 @@ async fn a_node_that_is_quarantined_while_introducing_itself_is_not_let_in() {
 }
 
 #[tokio::test]
-async fn another_protocol_is_refused() {
+async fn rejects_protocol_version_mismatch() {
     let ca = CertificateAuthority::generate().unwrap();
     let eu = TransportNode::start(config(&ca, "eu", 1));
     let mut bytes = hello::packed(&hello_of("us", 1));
@@ -235,7 +235,7 @@ async fn another_protocol_is_refused() {
 }
 
 #[tokio::test]
-async fn a_peer_that_is_silent_is_given_up() {
+async fn silent_handshake_times_out() {
     let ca = CertificateAuthority::generate().unwrap();
     let eu = TransportNode::start(config(&ca, "eu", 1));
     let end = RawQuicClient::with_certificate(&ca, "us").introduce(&eu, &[]).await;
@@ -244,7 +244,7 @@ async fn a_peer_that_is_silent_is_given_up() {
 }
 
 #[tokio::test]
-async fn a_peer_that_answers_too_slowly_gets_one_attempt_at_a_time() {
+async fn slow_peer_gets_one_attempt_at_a_time() {
     let ca = CertificateAuthority::generate().unwrap();
     let us = config(&ca, "us", 1);
     let credentials = Credentials::new(&us.identity, &us.ca_pem, &us.cert_pem, &us.key_pem);

@@ -38,7 +38,7 @@ async fn pair(ca: &CertificateAuthority) -> (TransportNode, TransportNode) {
 }
 
 #[tokio::test]
-async fn an_authority_is_rotated_step_by_step_without_a_restart() {
+async fn rotates_ca_without_restart() {
     let (old, new) =
         (CertificateAuthority::generate().unwrap(), CertificateAuthority::generate().unwrap());
     let (mut eu, mut us) = pair(&old).await;
@@ -64,7 +64,7 @@ async fn an_authority_is_rotated_step_by_step_without_a_restart() {
 }
 
 #[tokio::test]
-async fn whom_no_authority_vouches_for_any_more_is_closed_and_stays_out() {
+async fn disconnects_peer_when_its_ca_is_removed() {
     let (old, new) =
         (CertificateAuthority::generate().unwrap(), CertificateAuthority::generate().unwrap());
     let (mut eu, us) = pair(&old).await;
@@ -97,7 +97,7 @@ async fn an_expired_certificate_ends_its_connection() {
 }
 
 #[tokio::test]
-async fn files_that_are_wrong_change_nothing() {
+async fn invalid_files_keep_current_credentials() {
     let ours = CertificateAuthority::generate().unwrap();
     let foreign = CertificateAuthority::generate().unwrap();
     let (eu, mut us) = pair(&ours).await;

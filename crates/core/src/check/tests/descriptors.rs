@@ -253,7 +253,7 @@ impl CheckHarness {
 }
 
 #[test]
-fn random_trees_decide_as_the_reference_does() {
+fn random_trees_match_the_reference() {
     let trees: usize = std::env::var("RANDOM_TREES").map_or(300, |count| count.parse().unwrap());
     let mut denied = 0;
     let mut limited = 0;
@@ -291,7 +291,7 @@ fn outcome(response: (bool, Vec<VisibleStatus>)) -> (bool, Vec<(bool, u64)>) {
 }
 
 #[test]
-fn a_refused_cost_always_counts_on_the_limit_that_it_exceeds() {
+fn denied_cost_counts_against_the_exceeded_limit() {
     let mut harness = CheckHarness::with_tree(
         "[{key: tokens, rate_limit: &ten {unit: hour, requests_per_unit: 10}}, {key: user, rate_limit: *ten}]",
     );

@@ -53,14 +53,14 @@ fn a_path_of_200_bytes_fits_a_thousand_route_policies() {
 }
 
 #[test]
-fn more_patterns_get_no_more_steps() {
+fn budget_does_not_grow_with_pattern_count() {
     let route = format!("/api/{}/x", "a".repeat(2_000));
     let found = check(&policies(1_000, "/api/*/r#/**", 20, false), &route);
     assert_eq!(found, (Err(PlanError::TooLongToMatch), 150_000));
 }
 
 #[test]
-fn policies_in_shadow_mode_are_skipped_and_refuse_nothing() {
+fn shadow_policies_never_fail_a_check() {
     let file = policies(500, "/api/*/r#/**", 1, true) + &policies(500, "/api/*/r#/**", 1, false);
     let limits = |bytes| check(&file, &format!("/api/{}/r499/x", "a".repeat(bytes))).0;
     assert_eq!(limits(200), Ok(2));

@@ -94,7 +94,7 @@ fn used(decision: &Decision) -> Vec<u64> {
 }
 
 #[test]
-fn several_subjects_are_one_step_that_charges_all_or_nothing() {
+fn multiple_subjects_are_charged_atomically() {
     let mut bench = CheckHarness::new(&[policy("api", 10, "")]);
     assert!(bench.ask(&[("ann", &["api"], 6), ("ben", &["api"], 9)]).allowed);
     let denied = bench.ask(&[("ann", &["api"], 4), ("ben", &["api"], 2)]);
@@ -118,7 +118,7 @@ fn subjects_of_one_caller_are_charged_once_in_any_order() {
 }
 
 #[test]
-fn more_limits_than_one_check_may_weigh_are_an_error() {
+fn rejects_too_many_limits() {
     let policies: Vec<_> = (0..17).map(|n| policy(&format!("p{n}"), 10, "")).collect();
     let names: Vec<_> = (0..17).map(|n| format!("p{n}")).collect();
     let names: Vec<_> = names.iter().map(String::as_str).collect();
@@ -130,7 +130,7 @@ fn more_limits_than_one_check_may_weigh_are_an_error() {
 }
 
 #[test]
-fn values_that_are_too_long_for_the_patterns_are_an_error() {
+fn rejects_values_too_long_to_match() {
     let limit = "key = []\nlimit = [{ name = 'l', quota = 1, window = '1h' }]";
     let table = |n: usize| format!("match = {{ route = '/api/*/r{n}/**' }}");
     let as_policy = |n| format!("[[policy]]\nname = 'p{n}'\n{limit}\n{}\n", table(n));
@@ -153,7 +153,7 @@ fn values_that_are_too_long_for_the_patterns_are_an_error() {
 }
 
 #[test]
-fn a_cost_above_the_quota_never_passes_and_describes_the_answer() {
+fn cost_above_quota_is_binding_and_never_retryable() {
     let mut bench = CheckHarness::new(&[policy("full", 10, ""), policy("small", 5, "")]);
     assert!(bench.ask(&[("ann", &["full"], 10)]).allowed);
     let decision = bench.ask(&[("ann", &["full", "small"], 6)]);
@@ -165,14 +165,14 @@ fn a_cost_above_the_quota_never_passes_and_describes_the_answer() {
 }
 
 #[test]
-fn the_limit_with_the_smallest_part_left_describes_an_admission() {
+fn smallest_remaining_fraction_is_binding() {
     let mut bench = CheckHarness::new(&[policy("wide", 1_000, ""), policy("narrow", 10, "")]);
     let decision = bench.ask(&[("ann", &["wide", "narrow"], 5)]);
     assert_eq!(decision.binding, Some(1), "half is left of one, nearly all of the other");
 }
 
 #[test]
-fn a_shadow_policy_refuses_nothing_and_is_not_charged_where_it_has_no_room() {
+fn exceeded_shadow_limit_neither_denies_nor_charges() {
     let mut bench =
         CheckHarness::new(&[policy("watch", 5, "shadow = true"), policy("api", 10, "")]);
     let decision = bench.ask(&[("ann", &["watch", "api"], 6)]);
@@ -187,7 +187,7 @@ fn a_shadow_policy_refuses_nothing_and_is_not_charged_where_it_has_no_room() {
 }
 
 #[test]
-fn each_policy_states_what_a_failed_store_means() {
+fn on_store_failure_applies_per_policy() {
     let on = |failure: &str| policy(failure, 10, &format!("on_store_failure = \"{failure}\""));
     let mut bench = CheckHarness::new(&[on("degrade"), on("open"), on("closed")]);
     let fail =
@@ -212,7 +212,7 @@ fn each_policy_states_what_a_failed_store_means() {
 }
 
 #[test]
-fn degraded_nodes_share_what_is_left() {
+fn degraded_nodes_split_the_remaining_quota() {
     let bench = CheckHarness::new(&[policy("api", 10, "")]);
     let peer = Incarnation { id: NodeId::new("eu", "eu-1").expect("names"), boot: Boot(1) };
     bench.engine.handle_connected(MonoTime(0), &peer).expect("taken");
@@ -229,7 +229,7 @@ fn degraded_nodes_share_what_is_left() {
 }
 
 #[test]
-fn a_second_relabel_is_answered_like_a_failed_store() {
+fn second_wrong_window_counts_as_store_failure() {
     let bench = CheckHarness::new(&[policy("api", 10, "")]);
     let Ok(CheckPlan::Send(_, pending)) = bench.plan(&[("ann", &["api"], 4)]) else {
         panic!("not planned")

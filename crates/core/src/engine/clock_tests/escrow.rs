@@ -18,7 +18,7 @@ fn open(off: &[i64]) -> World {
 }
 
 #[test]
-fn a_region_whose_store_is_off_spends_nothing_until_it_is_set_right() {
+fn skewed_region_is_suspended_until_its_clock_is_fixed() {
     for step in [20 * SECOND as i64, -20 * SECOND as i64] {
         let mut world = open(&[0, 0, 0]);
         assert_eq!([0, 1, 2].map(|at| spend(&mut world, at)), [Ok(()); 3]);
@@ -34,7 +34,7 @@ fn a_region_whose_store_is_off_spends_nothing_until_it_is_set_right() {
 }
 
 #[test]
-fn of_two_regions_that_disagree_on_the_time_neither_spends() {
+fn two_regions_with_disagreeing_clocks_are_both_suspended() {
     let mut world = open(&[0, 0]);
     assert_eq!([0, 1].map(|at| spend(&mut world, at)), [Ok(()); 2]);
     world.stores[1].off = -20 * SECOND as i64;
@@ -44,7 +44,7 @@ fn of_two_regions_that_disagree_on_the_time_neither_spends() {
 }
 
 #[test]
-fn cluster_time_that_ran_ahead_of_a_clock_is_waited_for() {
+fn suspended_until_clocks_catch_up_with_cluster_time() {
     // Both clocks are set forward and back: no region can detect that the other's is off.
     let mut world = open(&[0, 0]);
     assert_eq!([0, 1].map(|at| spend(&mut world, at)), [Ok(()); 2]);
@@ -90,7 +90,7 @@ fn wiped_store_serves_again_after_recovery() {
 }
 
 #[test]
-fn a_region_without_others_spends_after_its_clock_was_set_back() {
+fn single_region_spends_after_clock_steps_back() {
     let mut world = open(&[0]);
     for off in [-20 * SECOND as i64, -600 * MINUTE] {
         world.stores[0].off = off;

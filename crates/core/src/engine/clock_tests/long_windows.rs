@@ -24,7 +24,7 @@ fn spend(world: &mut World, at: usize) -> u64 {
 }
 
 #[test]
-fn a_region_that_is_alone_spends_all_once_although_its_store_forgets() {
+fn single_region_spends_exact_quota_across_data_loss() {
     let mut world = open(1);
     assert_eq!((0..600).filter(|_| world.check(0, "/long").allowed).count(), 600);
     world.wipe(0);
@@ -32,7 +32,7 @@ fn a_region_that_is_alone_spends_all_once_although_its_store_forgets() {
 }
 
 #[test]
-fn what_is_asked_for_in_vain_costs_nothing_also_if_the_store_forgets() {
+fn denied_checks_cost_nothing_across_data_loss() {
     let mut world = open(2);
     for cost in [1, 1_001, 1_000_000, 1] {
         assert_eq!(world.check_cost(1, "/long", cost).allowed, cost == 1, "{cost}");
@@ -43,7 +43,7 @@ fn what_is_asked_for_in_vain_costs_nothing_also_if_the_store_forgets() {
 }
 
 #[test]
-fn a_request_for_more_than_the_region_holds_passes_after_a_round_trip() {
+fn cost_above_allocation_is_allowed_after_a_round_trip() {
     let mut world = open(2);
     let denied = world.check_cost(1, "/long", 700);
     assert!(!denied.allowed, "a region holds 500");

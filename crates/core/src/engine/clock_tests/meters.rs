@@ -13,7 +13,7 @@ fn policies(algorithm: &str) -> PolicySet {
 }
 
 #[test]
-fn a_caller_who_keeps_the_limit_is_admitted_while_the_stores_clock_is_set() {
+fn caller_within_limit_is_admitted_across_clock_steps() {
     for algorithm in ALGORITHMS {
         let mut world = World::new(&[0], &[0]);
         world.policies = policies(algorithm);

@@ -93,14 +93,14 @@ struct SkewedNode {
 }
 
 /// A frame in flight: arrival time, sender, receiver and payload.
-struct FrameUnderWay(u64, Incarnation, Incarnation, Vec<u8>);
+struct InFlightFrame(u64, Incarnation, Incarnation, Vec<u8>);
 
 /// Nodes, stores and true time, in µs since the start.
 struct World {
     now: u64,
     stores: Vec<SkewedStore>,
     nodes: Vec<SkewedNode>,
-    mail: Vec<FrameUnderWay>,
+    mail: Vec<InFlightFrame>,
     policies: PolicySet,
     /// Admitted requests by route, region (for the regional limit) and window.
     admitted: BTreeMap<(&'static str, usize, WindowId), u64>,
@@ -204,7 +204,7 @@ impl World {
             let now = self.now;
             let (due, later) = mem::take(&mut self.mail).into_iter().partition(|l| l.0 <= now);
             self.mail = later;
-            for FrameUnderWay(_, from, to, bytes) in due {
+            for InFlightFrame(_, from, to, bytes) in due {
                 let to = (0..self.nodes.len()).find(|n| *self.nodes[*n].engine.incarnation() == to);
                 if let Some(to) = to {
                     let _ = self.nodes[to].engine.handle_frame(self.mono(to), &from, &bytes);
@@ -224,7 +224,7 @@ impl World {
                     engine.handle_store(&self.policies, mono, call.pending, Ok(response));
                 }
                 while let Some((to, bytes)) = engine.poll_frame(mono) {
-                    self.mail.push(FrameUnderWay(
+                    self.mail.push(InFlightFrame(
                         now + DELAY,
                         engine.incarnation().clone(),
                         to,
@@ -278,7 +278,7 @@ impl World {
     }
 
     /// Runs a check whose store call fails.
-    fn ask_in_vain(&self, at: usize, route: &'static str) {
+    fn check_without_store(&self, at: usize, route: &'static str) {
         let mono = self.mono(at);
         let attributes: &Attributes<'_> = &[("route", route), ("api_key", "k")];
         let engine = &self.nodes[at].engine;
@@ -342,7 +342,7 @@ fn minute(time: u64) -> WindowId {
 }
 
 #[test]
-fn a_region_whose_store_is_minutes_off_cuts_the_same_windows() {
+fn windows_stay_aligned_under_minutes_of_skew() {
     for off in [5 * MINUTE, -5 * MINUTE] {
         let mut world = World::new(&[0, off, 3 * MS as i64], &[0, 1, 2]);
         world.settle();
@@ -357,7 +357,7 @@ fn a_region_whose_store_is_minutes_off_cuts_the_same_windows() {
 }
 
 #[test]
-fn a_store_clock_that_is_set_under_load_costs_one_relabel_and_one_admission() {
+fn clock_step_costs_at_most_one_retry_and_one_over_admission() {
     let mut world = World::new(&[0, 0, 0], &[0, 1, 2]);
     world.settle();
     for step in [5 * MINUTE, -10 * MINUTE, 10 * MINUTE, -5 * MINUTE] {
@@ -379,7 +379,7 @@ fn a_store_clock_that_is_set_under_load_costs_one_relabel_and_one_admission() {
 }
 
 #[test]
-fn the_only_store_is_followed_forward_at_once_and_backward_slowly() {
+fn follows_single_store_forward_immediately_and_backward_slowly() {
     // A single region with two nodes.
     let mut world = World::new(&[0], &[0, 0]);
     world.settle();
@@ -401,7 +401,7 @@ fn the_only_store_is_followed_forward_at_once_and_backward_slowly() {
 }
 
 #[test]
-fn a_node_that_is_alone_learns_from_the_records_how_far_its_region_is() {
+fn lone_node_learns_current_window_from_records() {
     let mut world = World::new(&[5 * MINUTE], &[0]);
     world.settle();
     assert!(world.ask(0, "/region"));
@@ -416,7 +416,7 @@ fn a_node_that_is_alone_learns_from_the_records_how_far_its_region_is() {
 }
 
 #[test]
-fn a_node_that_starts_joins_its_region_before_its_first_check() {
+fn starting_node_adopts_region_time_before_first_check() {
     for (off, guess) in [(-5 * MINUTE, 0), (0, 9 * MINUTE), (0, -9 * MINUTE)] {
         let mut world = World::new(&[0], &[0, 0]);
         world.settle();
@@ -434,7 +434,7 @@ fn a_node_that_starts_joins_its_region_before_its_first_check() {
 }
 
 #[test]
-fn clocks_that_drift_stay_together() {
+fn drifting_clocks_stay_in_sync() {
     let mut world = World::new(&[0, 0, 0], &[0, 0, 1, 2]);
     for (node, ppm) in world.nodes.iter_mut().zip([200, -200, 200, -200]) {
         node.ppm = ppm;
@@ -453,7 +453,7 @@ fn clocks_that_drift_stay_together() {
 }
 
 #[test]
-fn a_region_that_lies_about_its_clock_moves_no_other() {
+fn faulty_clock_does_not_affect_other_regions() {
     let mut world = World::new(&[0, 0, 0], &[0, 1, 2]);
     world.settle();
     world.load(5 * SECOND);
@@ -470,7 +470,7 @@ fn a_region_that_lies_about_its_clock_moves_no_other() {
 }
 
 #[test]
-fn a_restarted_node_whose_clock_numbers_it_lower_is_taken_as_its_latest_run() {
+fn accepts_restarted_node_with_lower_boot_number() {
     let world = World::new(&[0, 0], &[0, 1]);
     let us = &world.nodes[1].engine;
     let later = world.nodes[0].engine.incarnation().clone();
@@ -485,7 +485,7 @@ fn a_restarted_node_whose_clock_numbers_it_lower_is_taken_as_its_latest_run() {
 }
 
 #[test]
-fn what_a_starting_node_receives_before_it_knows_the_time_is_not_lost() {
+fn keeps_changes_received_before_clock_sync() {
     for guess in [9 * MINUTE, 100 * SECOND as i64, 60 * MINUTE, -9 * MINUTE] {
         let mut world = World::new(&[0, 0, 0], &[0, 1, 2]);
         world.settle();
@@ -504,10 +504,10 @@ fn what_a_starting_node_receives_before_it_knows_the_time_is_not_lost() {
 }
 
 #[test]
-fn a_node_that_counts_without_a_store_takes_its_clock_for_what_it_is_after_three_seconds() {
+fn clock_settles_after_three_seconds_without_a_store() {
     let mut world = World::new(&[0], &[0]);
     world.report_time(5 * MINUTE);
-    world.ask_in_vain(0, "/region");
+    world.check_without_store(0, "/region");
     world.run(3 * SECOND);
     let shown = world.cluster_time(0);
     world.report_time(0);

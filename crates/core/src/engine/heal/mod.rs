@@ -34,7 +34,7 @@ const MAX_RECORDS: usize = 128;
 const MAX_IN_FLIGHT: usize = 4;
 /// The minimum interval between healing commands. It caps healing at 64,000 records per second, leaving capacity for
 /// checks.
-const EVERY: Micros = Micros::from_millis(2);
+const COMMAND_INTERVAL: Micros = Micros::from_millis(2);
 /// Table entries that one call of [`Healing::poll`] examines.
 const MAX_SLOTS: u32 = 4_096;
 
@@ -156,7 +156,7 @@ impl<G: GuardFamily> Healing<G> {
                 let store_shard = heal.next_turn()?;
                 let found = self.scan_store_shard(heal, store_shard, cluster, now, &mut slots);
                 if found.is_some() || slots < MAX_SLOTS {
-                    heal.not_before = now + EVERY;
+                    heal.not_before = now + COMMAND_INTERVAL;
                 }
                 if found.is_some() || slots == 0 {
                     return found;
@@ -232,7 +232,7 @@ impl<G: GuardFamily> Healing<G> {
         self.progress.with(|heal| {
             let first = heal.scans.values().map(|scan| scan.not_before).min()?;
             // Responses to commands in flight trigger another poll anyway.
-            let rest = if heal.in_flight > 0 { now + EVERY } else { now };
+            let rest = if heal.in_flight > 0 { now + COMMAND_INTERVAL } else { now };
             Some(first.max(heal.not_before).max(rest))
         })
     }

@@ -34,7 +34,7 @@ const REFUND_SLOTS: usize = 4_096;
 
 /// The store's most recent denial of a check.
 #[derive(Debug, Clone)]
-pub(crate) struct RememberedDenial {
+pub(crate) struct CachedDenial {
     /// The number of store denials since the last long pause.
     count: u8,
     sent_at: MonoTime,
@@ -47,7 +47,7 @@ pub(crate) struct RememberedDenial {
     decision: Option<Box<Decision>>,
 }
 
-impl RememberedDenial {
+impl CachedDenial {
     /// Heap usage in bytes.
     fn memory_bytes(&self) -> usize {
         let bytes = |decision: &Decision| size_of::<Decision>() + size_of_val(&*decision.limits);
@@ -61,7 +61,7 @@ pub(crate) struct Denials<G: GuardFamily> {
     peers: Arc<Peers<G>>,
     records: Arc<StoreSync<G>>,
     /// Keyed by a hash of the check's callers.
-    pub(crate) tables: Box<[G::GuardOf<KeyTable<RememberedDenial>>]>,
+    pub(crate) tables: Box<[G::GuardOf<KeyTable<CachedDenial>>]>,
     /// When the last cached denial expires. After that, checks skip the lookup and its lock.
     until: AtomicU64,
     /// When this node last refunded a key, indexed by key hash. Empty if the denial cache is disabled.
@@ -151,8 +151,7 @@ impl<G: GuardFamily> Denials<G> {
         let CallTime { sent_at, now, .. } = time;
         let until = sent_at + ttl;
         let ends = now + MAX_PAUSE;
-        let new =
-            RememberedDenial { count: 0, sent_at, answered_at: now, until, ends, decision: None };
+        let new = CachedDenial { count: 0, sent_at, answered_at: now, until, ends, decision: None };
         let is_remembered = self.with_table(key, |table| {
             let count = match table.get(&key).filter(|last| now < last.ends) {
                 // Concurrent checks count as one.
@@ -165,7 +164,7 @@ impl<G: GuardFamily> Denials<G> {
             }
             let decision = (count >= MIN_DENIALS).then(|| Box::new(decision.clone()));
             if let Some(entry) = table.entry(&key, || new.clone()) {
-                *entry = RememberedDenial { count, decision, ..new };
+                *entry = CachedDenial { count, decision, ..new };
             }
             count >= MIN_DENIALS
         });
@@ -182,11 +181,11 @@ impl<G: GuardFamily> Denials<G> {
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {
-        let bytes = |table: &mut KeyTable<_>| table.memory_bytes(RememberedDenial::memory_bytes);
+        let bytes = |table: &mut KeyTable<_>| table.memory_bytes(CachedDenial::memory_bytes);
         self.tables.iter().map(|table| table.with(bytes)).sum()
     }
 
-    fn with_table<R>(&self, key: Key, f: impl FnOnce(&mut KeyTable<RememberedDenial>) -> R) -> R {
+    fn with_table<R>(&self, key: Key, f: impl FnOnce(&mut KeyTable<CachedDenial>) -> R) -> R {
         self.tables[shard_of(key.caller, self.tables.len())].with(f)
     }
 

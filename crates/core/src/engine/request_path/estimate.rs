@@ -16,7 +16,7 @@ use crate::{
 
 /// In windows this long, a trickle of requests must not disable demand-based shares, since it could mask a burst
 /// sprayed across regions.
-const LONG: Micros = Micros::from_secs(60);
+const LONG_WINDOW: Micros = Micros::from_secs(60);
 
 impl<G: GuardFamily> Engine<G> {
     /// For a hot key, records the request and lowers the ceiling by other regions' expected usage. `is_new` is false on
@@ -37,7 +37,7 @@ impl<G: GuardFamily> Engine<G> {
         if is_new && plan.cost <= capacity {
             plan.denied = forecast.handle_request(now, spec, plan.cost);
         }
-        if forecast.is_busy() || forecast.is_steady() && plan.limit().refill_time() < LONG {
+        if forecast.is_busy() || forecast.is_steady() && plan.limit().refill_time() < LONG_WINDOW {
             // The forecast tracks shifting demand, which the previous window's shares would throttle.
             plan.shares_last = Micros::ZERO;
         }

@@ -19,7 +19,7 @@ use crate::{
 /// The maximum number of cached fallback decisions. The oldest is evicted first.
 const MAX_LOCAL_DECISIONS: usize = 8_192;
 /// The number of lock shards. Each lock is held while a request is decided.
-const PARTS: usize = 64;
+const SHARDS: usize = 64;
 
 /// One shard of cached decisions, keyed by request ID.
 #[derive(Debug, Default)]
@@ -38,7 +38,7 @@ struct LocalDecision {
 
 impl DecisionTable {
     fn remember(&mut self, id: RequestId, answered: LocalDecision) {
-        while self.answered.len() >= MAX_LOCAL_DECISIONS / PARTS
+        while self.answered.len() >= MAX_LOCAL_DECISIONS / SHARDS
             && let Some((_, oldest)) = self.oldest.pop_first()
         {
             self.answered.remove(&oldest);
@@ -82,7 +82,7 @@ pub(crate) struct LocalDecisions<G: GuardFamily> {
 
 impl<G: GuardFamily> LocalDecisions<G> {
     pub(crate) fn new() -> Self {
-        Self { parts: (0..PARTS).map(|_| Guard::new(DecisionTable::default())).collect() }
+        Self { parts: (0..SHARDS).map(|_| Guard::new(DecisionTable::default())).collect() }
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {
@@ -91,7 +91,7 @@ impl<G: GuardFamily> LocalDecisions<G> {
 
     /// The shard for a request. IDs are keyed hashes, so they are uniformly distributed.
     fn part_of(&self, id: &RequestId) -> &G::GuardOf<DecisionTable> {
-        &self.parts[id.0[0] as usize % PARTS]
+        &self.parts[id.0[0] as usize % SHARDS]
     }
 
     /// Decides a check by calling `respond`, or replays the earlier decision for its idempotency key. Denials charge

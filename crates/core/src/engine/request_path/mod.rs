@@ -129,7 +129,7 @@ impl<G: GuardFamily> Engine<G> {
         now: MonoTime,
         reading: Option<StoreTime>,
     ) -> StoreCommand {
-        let (cluster, clock, shows) = self.node.clock.with(|clock| {
+        let (cluster, clock, store_time) = self.node.clock.with(|clock| {
             let cluster = clock.cluster_time(now);
             (cluster, clock.store_offset_at(now, cluster), clock.store_time(now))
         });
@@ -151,7 +151,7 @@ impl<G: GuardFamily> Engine<G> {
             self.lower_ceiling(plan, attempt);
         }
 
-        let until = self.node.command_deadline(shows.max(reading));
+        let until = self.node.command_deadline(store_time.max(reading));
         let operations =
             pending.planned.iter().map(|plan| plan.operation(pending.purpose, clock, until));
         StoreCommand { idempotency: pending.idempotency, ..StoreCommand::new(operations.collect()) }

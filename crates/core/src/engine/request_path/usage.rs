@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// A region sends every second, so it is unreachable if its newest frame is older than this.
-const OUT_OF_TOUCH: Micros = Micros::from_millis(2_500);
+const UNREACHABLE_AFTER: Micros = Micros::from_millis(2_500);
 /// The shortest time over which a rate is computed.
 const MIN_RATE_SPAN: Micros = Micros::from_millis(100);
 
@@ -120,7 +120,9 @@ fn exposure(
     let window_id = window.id_at(cluster);
     let headroom =
         limit.max_per_window().saturating_sub(counts_of(entries, region, window_id).net());
-    let Some(age) = view.staleness(now).filter(|age| *age < OUT_OF_TOUCH) else { return headroom };
+    let Some(age) = view.staleness(now).filter(|age| *age < UNREACHABLE_AFTER) else {
+        return headroom;
+    };
     let in_age = |window_id, over: Micros| {
         let of_region = entries.of(window_id).filter(|entry| entry.region == region);
         let offered: u128 =

@@ -31,10 +31,10 @@ pub const MAX_RESERVATIONS: usize = 65_536;
 /// The delay between a reservation's expiry and its refresh, to allow for clock skew.
 pub(crate) const RECHECK_DELAY: Micros = Micros::from_millis(500);
 /// How long a store remembers a settlement after the reservation's expiry.
-pub(crate) const SETTLING_KEPT: Micros = Micros::from_secs(900);
+pub(crate) const SETTLEMENT_RETENTION: Micros = Micros::from_secs(900);
 /// Settlements of reservations with at most this TTL are retained only this long. Clients that use leases settle so
 /// often that the records would otherwise fill the store.
-pub(crate) const BRIEF: Micros = Micros::from_secs(60);
+pub(crate) const SHORT_TTL: Micros = Micros::from_secs(60);
 /// The delay between retries.
 const RETRY_AFTER: Micros = Micros::from_secs(1);
 /// How often to look for expired reservations and lost slots.
@@ -61,7 +61,7 @@ pub(crate) struct OpenReservations {
     next_poll: MonoTime,
     /// The count of store epochs at the last scan for lost slots, and that scan's cursor.
     looked: u64,
-    looking_at: Option<HoldId>,
+    scan_cursor: Option<HoldId>,
     /// When the next scan may begin, if one is due.
     another: Option<MonoTime>,
 }

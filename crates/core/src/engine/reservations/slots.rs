@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// The maximum number of reservations examined per poll.
-const LOOKED_AT_ONCE: usize = 4_096;
+const MAX_SCANNED_PER_POLL: usize = 4_096;
 
 /// A slot restore in flight.
 #[derive(Debug)]
@@ -34,24 +34,24 @@ impl<G: GuardFamily> Reservations<G> {
         now: MonoTime,
     ) -> DueCommand<PendingSlotRestore> {
         let begun = self.healing.status().epochs;
-        let (clock, shows) = self.node.store_clock(now);
-        let shows = shows?;
+        let (clock, store_time) = self.node.store_clock(now);
+        let store_time = store_time?;
         let cluster = self.node.cluster_time(now);
         self.open.with(|reserved| {
             if reserved.looked != begun {
                 (reserved.looked, reserved.another) = (begun, Some(now));
             }
-            if reserved.looking_at.is_none() && reserved.another.is_some_and(|from| from <= now) {
-                (reserved.looking_at, reserved.another) = (Some(HoldId(0)), None);
+            if reserved.scan_cursor.is_none() && reserved.another.is_some_and(|from| from <= now) {
+                (reserved.scan_cursor, reserved.another) = (Some(HoldId(0)), None);
             }
-            for _ in 0..LOOKED_AT_ONCE {
-                let from = Bound::Excluded(reserved.looking_at?);
+            for _ in 0..MAX_SCANNED_PER_POLL {
+                let from = Bound::Excluded(reserved.scan_cursor?);
                 let next = reserved.by_id.range_mut((from, Bound::Unbounded)).next();
                 let Some((id, open)) = next else {
-                    reserved.looking_at = None;
+                    reserved.scan_cursor = None;
                     return None;
                 };
-                reserved.looking_at = Some(*id);
+                reserved.scan_cursor = Some(*id);
                 let id = *id;
                 let in_force = self.epochs_of(&open.reservation);
                 let before = open.epochs.clone();
@@ -60,7 +60,7 @@ impl<G: GuardFamily> Reservations<G> {
                     // Only slots are restored here. Counts come back as entries and can no longer be settled.
                     if open.epochs[at] < epoch
                         && let Some(operation) =
-                            restore_operation(policies, open, at, clock, shows, cluster)
+                            restore_operation(policies, open, at, clock, store_time, cluster)
                     {
                         operations.push(operation);
                         open.epochs[at] = epoch;
@@ -110,7 +110,7 @@ fn restore_operation(
     open: &OpenReservation,
     at: usize,
     clock: StoreClockOffset,
-    shows: StoreTime,
+    store_time: StoreTime,
     cluster: ClusterTime,
 ) -> Option<Operation> {
     let charged = open.reservation.charged.get(at)?;
@@ -119,13 +119,13 @@ fn restore_operation(
     let id = open.reservation.id;
     // A slot cannot outlive its limit's window length.
     let ends = open.reservation.ends.min(open.reservation.made() + limit.window.nominal_length());
-    if limit.algorithm != Algorithm::Concurrency || ends <= shows {
+    if limit.algorithm != Algorithm::Concurrency || ends <= store_time {
         return None;
     }
     // The record's newest window is the current one.
     let window_id = limit.window.id_at(cluster);
     let bounds = WindowValidity::of(limit.window, window_id, clock);
-    let hold = HoldTerms { id, ttl: ends.since(shows), on_expiry: OnExpiry::Refund };
+    let hold = HoldTerms { id, ttl: ends.since(store_time), on_expiry: OnExpiry::Refund };
     let op_kind = OpKind::Restore { hold, amount: charged.cost };
     Some(bounds.operation(charged.key, LimitKind::Concurrency, op_kind))
 }

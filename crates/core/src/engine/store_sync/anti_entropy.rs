@@ -60,9 +60,9 @@ impl<G: GuardFamily> StoreSync<G> {
                 if policy.is_ban() {
                     self.renew_tombstones(key, spec, &record.entries, cluster);
                 }
-                let shows = clock.store_time_of(cluster);
+                let store_time = clock.store_time_of(cluster);
                 let entries = all_entries(&record);
-                let copies = self.repair_record(key, &spec, record, now, cluster, shows);
+                let copies = self.repair_record(key, &spec, record, now, cluster, store_time);
                 let is_held = QuietRule::applies_to(policy, &limit)
                     && copies.iter().all(|copy| rule.skips(copy, &entries, cluster));
                 if !is_held {
@@ -94,21 +94,26 @@ impl<G: GuardFamily> StoreSync<G> {
         mut record: Record,
         now: MonoTime,
         cluster: ClusterTime,
-        shows: StoreTime,
+        store_time: StoreTime,
     ) -> Vec<Change> {
         let in_window = |window_id| RecordWindow { key, spec: *spec, window_id };
         // An idle caller triggers no transaction to expire its holds, and the node that made them may be gone.
         let holds = record.holds.iter().flat_map(|holds| holds.all());
-        for hold in holds.filter(|hold| hold.ends <= shows || hold.on_expiry != OnExpiry::Charge) {
-            let at =
-                if hold.ends <= shows { now } else { now + hold.ends.since(shows) + RECHECK_DELAY };
+        for hold in
+            holds.filter(|hold| hold.ends <= store_time || hold.on_expiry != OnExpiry::Charge)
+        {
+            let at = if hold.ends <= store_time {
+                now
+            } else {
+                now + hold.ends.since(store_time) + RECHECK_DELAY
+            };
             self.refresh_at(at, in_window(hold.window_id));
         }
         // Entries of all regions are sent, so that counts survive a region that is gone for good.
         let entries = all_entries(&record);
         let rule = spec.meter_rule(StoreTime(0)).filter(|_| record.meter.is_some());
         let empty_at = rule.map_or(ClusterTime(0), |rule| {
-            let at = record.meter.as_ref().map_or(shows, |meter| shows.max(meter.at));
+            let at = record.meter.as_ref().map_or(store_time, |meter| store_time.max(meter.at));
             cluster + MeterReading::new(&rule, at, record.meter.as_deref_mut(), [0; 2]).reset()
         });
         // The region's clock may have been ahead. Other regions accept the next window, but none after it. The copies

@@ -670,7 +670,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slow_server_keeps_its_backpressure_longer_than_a_dead_one() {
+    fn slow_server_keeps_backpressure_longer_than_dead_server() {
         let seconds_until_given_up = |is_slow| {
             let mut queue = MergeQueue::default();
             (0..60).find(|seconds| {

@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_backlog_of_costly_merges_stays_far_from_the_timeout() {
+    fn costly_backlog_stays_well_below_timeout() {
         let mut window = MergeWindow::default();
         for distance in [200, 1_000, 7_000].map(Micros) {
             run(&mut window, distance, Micros(5));

@@ -26,7 +26,7 @@ pub(super) mod handoff;
 const MAX_OPERATIONS: usize = 64;
 const MAX_CALLS: usize = 8;
 /// The maximum number of checks queued under their own idempotency keys. Further ones count as uncertain.
-const MAX_NAMED: usize = 4_096;
+const MAX_KEYED_BATCHES: usize = 4_096;
 /// How long the store remembers a batch.
 pub(super) const BATCH_RETENTION: Micros = Micros::from_secs(600);
 /// The pause after a call that failed.
@@ -189,8 +189,9 @@ impl<G: GuardFamily> SumWriter<G> {
         // A client that retries a reservation expects a hold, which a batch does not make.
         let is_repeated = may_be_charged && is_one_step && pending.reserve.is_none();
         self.queue.with(|queue| {
-            let idempotency =
-                pending.idempotency.filter(|_| is_repeated && queue.batches.len() < MAX_NAMED);
+            let idempotency = pending
+                .idempotency
+                .filter(|_| is_repeated && queue.batches.len() < MAX_KEYED_BATCHES);
             if may_be_charged && idempotency.is_none() {
                 return false;
             }

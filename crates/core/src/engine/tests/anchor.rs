@@ -46,7 +46,7 @@ impl World {
 }
 
 #[test]
-fn a_period_that_began_last_month_outlasts_outages_losses_and_restarts() {
+fn anchored_period_survives_outage_data_loss_and_restart() {
     let mut world = monthly();
     assert_eq!(world.charge_since(0, LATE, 30).window_id, OCTOBER);
     world.down = Some(EU);
@@ -71,7 +71,7 @@ fn a_period_that_began_last_month_outlasts_outages_losses_and_restarts() {
 }
 
 #[test]
-fn a_changed_anchor_opens_one_more_period_at_most() {
+fn changing_anchor_opens_at_most_one_extra_period() {
     let mut world = monthly();
     let dates = (1..=31).rev().chain(1..=31).map(|day| format!("2020-01-{day:02}"));
     let dates: Vec<_> = dates.chain(["no date".into()]).collect();
@@ -82,7 +82,7 @@ fn a_changed_anchor_opens_one_more_period_at_most() {
 }
 
 #[test]
-fn a_later_anchor_gets_no_second_share_without_the_store() {
+fn later_anchor_gets_no_second_fallback_share() {
     let limit = global(100, "eventual", "window = 'month'\nanchor = 'since'");
     let mut world = World::of(&limit, &[EU, EU]);
     world.run(4_000);
@@ -96,7 +96,7 @@ fn a_later_anchor_gets_no_second_share_without_the_store() {
 }
 
 #[test]
-fn settlements_refunds_and_resets_find_the_callers_own_period() {
+fn settlements_refunds_and_resets_use_the_anchored_period() {
     let mut world = monthly();
     let reservation = world.check_since(0, LATE, 10, &world.reserving(0)).reservation;
     let token = reservation.expect("there is room").to_token(&SECRET);
@@ -114,7 +114,7 @@ fn settlements_refunds_and_resets_find_the_callers_own_period() {
 }
 
 #[test]
-fn a_reservation_follows_a_record_that_another_anchor_has_moved_on() {
+fn reservation_follows_window_advanced_by_another_anchor() {
     let mut world = monthly();
     assert_eq!(world.charge_since(0, "no date", 1).window_id, NOVEMBER);
     let decision = world.check_since(0, LATE, 10, &world.reserving(0));

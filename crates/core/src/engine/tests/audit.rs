@@ -6,7 +6,7 @@ fn each_second() -> String {
 }
 
 #[test]
-fn what_regions_admit_together_above_the_limit_is_measured_once() {
+fn over_admission_is_measured_once() {
     let mut world = World::of(&each_second(), &[EU, US]);
     for _ in 0..20 {
         // Reports, because `eventual` would deny such checks from the second window on.
@@ -26,7 +26,7 @@ fn what_regions_admit_together_above_the_limit_is_measured_once() {
 }
 
 #[test]
-fn usage_shows_how_much_may_be_admitted_above_the_limit() {
+fn usage_reports_worst_case_over_admission() {
     let mut world = World::of(&each_second(), &[EU, US]);
     world.run(1_000);
     let possible = |world: &mut World| world.usage(0, "k").limits[0].worst_over_admission;
@@ -40,7 +40,7 @@ fn usage_shows_how_much_may_be_admitted_above_the_limit() {
 }
 
 #[test]
-fn regions_that_a_new_node_has_not_met_may_admit_anything() {
+fn unmet_regions_count_as_full_over_admission() {
     let possible = |world: &mut World| {
         world.run(200);
         let verdict = world.usage(0, "k").limits.remove(0);

@@ -25,7 +25,7 @@ impl World {
 }
 
 #[test]
-fn a_ban_holds_in_all_regions_for_its_time_and_requests_do_not_prolong_it() {
+fn ban_is_global_and_not_extended_by_requests() {
     for algorithm in ["fixed-window", "sliding-window", "token-bucket"] {
         let mut world = world("eventual", &format!("algorithm = '{algorithm}'"));
         world.exceed(0);
@@ -62,7 +62,7 @@ fn strict_bans_only_when_the_quota_is_spent_in_all_regions() {
 }
 
 #[test]
-fn regions_that_ban_at_the_same_time_do_not_add_their_bans_up() {
+fn concurrent_bans_do_not_add_up() {
     let mut world = world("eventual", "");
     (0..3).for_each(|at| world.exceed(at));
     world.run(60_100);
@@ -70,7 +70,7 @@ fn regions_that_ban_at_the_same_time_do_not_add_their_bans_up() {
 }
 
 #[test]
-fn a_request_that_is_too_large_or_meets_a_reservation_causes_no_ban() {
+fn oversized_request_or_reserved_quota_does_not_trigger_ban() {
     let mut world = world("eventual", "");
     assert_eq!(world.check(0, 6).reason, Some(Reason::CostExceedsLimit));
     let reservation = world.reserve(0, 5);
@@ -85,7 +85,7 @@ fn a_request_that_is_too_large_or_meets_a_reservation_causes_no_ban() {
 }
 
 #[test]
-fn a_ban_outlives_a_cut_a_lost_store_and_an_outage() {
+fn ban_survives_partition_data_loss_and_outage() {
     let mut world = world("eventual", "");
     (0..4).for_each(|at| world.disconnect(2, at));
     world.exceed(0);
@@ -105,7 +105,7 @@ fn a_ban_outlives_a_cut_a_lost_store_and_an_outage() {
 }
 
 #[test]
-fn a_shadow_ban_refuses_nothing() {
+fn shadow_ban_denies_nothing() {
     let mut world =
         World::of(&policy("shadow = true", "quota = 1\nwindow = '1s'\nban = '1m'"), &[EU]);
     assert!(!world.check(0, 1).shadow && world.check(0, 1).shadow);
@@ -115,7 +115,7 @@ fn a_shadow_ban_refuses_nothing() {
 }
 
 #[test]
-fn a_reset_lifts_a_ban_everywhere_but_not_the_next_one() {
+fn reset_lifts_only_the_current_ban_everywhere() {
     let mut world = world("eventual", "algorithm = 'sliding-window'");
     world.exceed(1);
     world.run(11_000);
@@ -131,7 +131,7 @@ fn a_reset_lifts_a_ban_everywhere_but_not_the_next_one() {
 }
 
 #[test]
-fn a_region_that_missed_a_reset_does_not_bring_the_ban_back() {
+fn region_that_missed_reset_does_not_resurrect_ban() {
     for partition_secs in [5, 3 * 3_600] {
         let mut world = World::of(&banning(5, "1d"), &[EU, US, AP]);
         assert!(world.ask(2, "k", 5) && !world.ask(2, "k", 1));
@@ -151,7 +151,7 @@ fn a_region_that_missed_a_reset_does_not_bring_the_ban_back() {
 }
 
 #[test]
-fn a_wrong_ban_is_refused_at_load() {
+fn invalid_ban_is_rejected_at_load() {
     for (lines, message) in [
         ("ban = '10ms'", "not within"),
         ("ban = 'long'", "long"),
@@ -167,7 +167,7 @@ fn banning(quota: u64, ban: &str) -> String {
 }
 
 #[test]
-fn a_ban_keeps_its_end_when_the_quota_or_its_length_changes() {
+fn ban_expiry_is_unaffected_by_policy_changes() {
     for (quota, ban) in [(3, "1m"), (50, "1s"), (5, "400d")] {
         let mut world = world("eventual", "");
         world.exceed(0);
@@ -180,7 +180,7 @@ fn a_ban_keeps_its_end_when_the_quota_or_its_length_changes() {
 }
 
 #[test]
-fn a_long_ban_outlives_its_marker_and_a_lost_store() {
+fn long_ban_survives_marker_expiry_and_data_loss() {
     let mut world = World::of(&banning(5, "1d"), &[EU]);
     assert!(world.ask(0, "k", 5) && !world.ask(0, "k", 1));
     world.run(100);
@@ -250,7 +250,7 @@ fn a_request_limit_validates_its_ban() {
 }
 
 #[test]
-fn a_request_limits_ban_outlasts_its_window_in_all_regions() {
+fn request_limit_ban_outlasts_its_window_in_all_regions() {
     let mut world = World::of(&request_limit_policy(), &[EU, US]);
     let denial = |world: &mut World, node, name, cost| {
         let limits = [request_limit(name, "30s")];

@@ -2,7 +2,7 @@
 use super::*;
 
 #[test]
-fn what_is_used_of_a_day_counts_in_all_regions_until_its_midnight() {
+fn daily_usage_is_global_until_local_midnight() {
     // It is 22:30 in UTC, so 23:30 in Zurich.
     let mut world = World::of(
         &global(100, "eventual", "window = 'day'\ntime_zone = 'Europe/Zurich'"),

@@ -2,7 +2,7 @@
 use super::*;
 
 #[test]
-fn without_the_store_a_policy_states_what_becomes_of_a_check() {
+fn on_store_failure_decides_during_outage() {
     for (word, allowed) in [("open", true), ("closed", false), ("degrade", true)] {
         let mut world = World::of(
             &POLICIES.replace("key =", &format!("on_store_failure = '{word}'\nkey =")),
@@ -19,7 +19,7 @@ fn without_the_store_a_policy_states_what_becomes_of_a_check() {
 }
 
 #[test]
-fn unwritten_units_that_have_drained_do_not_fill_a_bucket_in_the_next_window() {
+fn drained_unwritten_units_do_not_fill_next_windows_bucket() {
     let limit = "quota = 10\nwindow = '10m'\nalgorithm = 'token-bucket'";
     let mut world = World::of(&policy("on_store_failure = 'degrade'", limit), &[EU]);
     world.run(4_000);
@@ -33,7 +33,7 @@ fn unwritten_units_that_have_drained_do_not_fill_a_bucket_in_the_next_window() {
 }
 
 #[test]
-fn without_the_store_a_node_limits_by_its_cache_and_writes_its_sums_once() {
+fn fallback_limits_from_cache_and_writes_usage_once() {
     let mut world = three_regions();
     assert!(world.ask(0, "k", 30));
     world.down = Some(EU);
@@ -56,7 +56,7 @@ fn without_the_store_a_node_limits_by_its_cache_and_writes_its_sums_once() {
 }
 
 #[test]
-fn a_sum_whose_reply_was_lost_outlasts_a_failover_after_its_repeat() {
+fn retried_sum_survives_failover() {
     for (is_replicated, outage) in [(false, 0), (true, 0), (true, 700)] {
         let mut world = three_regions();
         world.down = Some(EU);
@@ -81,7 +81,7 @@ fn a_sum_whose_reply_was_lost_outlasts_a_failover_after_its_repeat() {
 }
 
 #[test]
-fn without_the_store_each_node_admits_its_part_of_what_was_left() {
+fn fallback_splits_remaining_quota_between_nodes() {
     let mut world = World::of(&global(100, "eventual", "window = '1h'"), &[EU, EU, US]);
     assert!(world.ask(2, "k", 58));
     world.run(200);
@@ -95,7 +95,7 @@ fn without_the_store_each_node_admits_its_part_of_what_was_left() {
 }
 
 #[test]
-fn the_sum_of_a_long_outage_locks_no_caller_out() {
+fn long_outage_does_not_lock_out_caller() {
     for algorithm in ["fixed-window", "sliding-window", "sliding-log", "token-bucket"] {
         let limit =
             format!("quota = 10\nwindow = '1s'\nscope = 'region'\nalgorithm = '{algorithm}'");
@@ -117,7 +117,7 @@ fn the_sum_of_a_long_outage_locks_no_caller_out() {
 }
 
 #[test]
-fn a_record_that_the_store_refuses_keeps_no_other_sum_out() {
+fn rejected_record_does_not_block_other_sums() {
     let mut world = World::new(&[EU]);
     world.down = Some(EU);
     names(10).iter().for_each(|name| assert!(world.ask(0, name, 3)));
@@ -135,7 +135,7 @@ pub(super) fn rejecting(bad: Key, call: &StoreCall) -> Fate {
 }
 
 #[test]
-fn a_call_without_a_reply_is_written_again_only_under_an_idempotency_key() {
+fn unanswered_check_is_rewritten_only_with_idempotency_key() {
     for (options, is_carried_out, used) in [
         (CheckOptions::default(), true, 4),
         (CheckOptions::default(), false, 0),
@@ -152,7 +152,7 @@ fn a_call_without_a_reply_is_written_again_only_under_an_idempotency_key() {
 }
 
 #[test]
-fn a_full_cache_evicts_invented_keys_and_refuses_no_caller() {
+fn full_cache_evicts_one_off_keys_without_denying() {
     let tune = |settings: &mut EngineSettings| (settings.shards, settings.max_cached) = (1, 16);
     let mut world = World::tuned(&global(100, "eventual", "window = '1h'"), &[EU, US], tune);
     assert!(world.ask(0, "k", 1));
@@ -171,7 +171,7 @@ fn a_full_cache_evicts_invented_keys_and_refuses_no_caller() {
 }
 
 #[test]
-fn refused_requests_of_invented_keys_take_no_room() {
+fn denied_requests_create_no_records() {
     for algorithm in ["fixed-window", "sliding-window", "token-bucket"] {
         let each = global(100, "eventual", &format!("window = '1h'\nalgorithm = '{algorithm}'"));
         let all = "[[policy]]\nname = 'all'\nkey = []\nlimit = [{ name = 'l', quota = 1, window = '1h', scope = 'region' }]";
@@ -186,7 +186,7 @@ fn refused_requests_of_invented_keys_take_no_room() {
 }
 
 #[test]
-fn records_leave_the_cache_when_the_next_window_is_over() {
+fn cached_records_expire_after_the_next_window() {
     let mut world = three_regions();
     names(3).iter().for_each(|name| assert!(world.ask(0, name, 1)));
     world.run(500);
@@ -197,7 +197,7 @@ fn records_leave_the_cache_when_the_next_window_is_over() {
 }
 
 #[test]
-fn a_node_whose_clock_is_off_at_the_start_asks_once_more_by_the_stores_clock() {
+fn skewed_node_retries_with_store_clock() {
     for hours in [-2, 2] {
         let mut world = three_regions();
         let shows = ClusterTime(START.0.saturating_add_signed(hours * 3_600_000_000));
@@ -220,7 +220,7 @@ fn a_node_whose_clock_is_off_at_the_start_asks_once_more_by_the_stores_clock() {
 }
 
 #[test]
-fn a_call_that_was_given_up_is_not_carried_out_any_more() {
+fn store_skips_command_past_its_deadline() {
     let mut world = World::tuned(POLICIES, &[EU], |settings| {
         settings.max_call_time = Some(Micros::from_millis(30))
     });

@@ -43,7 +43,7 @@ impl World {
 }
 
 #[test]
-fn a_credit_holds_in_all_regions_until_the_window_ends() {
+fn credit_is_global_until_window_ends() {
     let mut world = World::of(&global(100, "eventual", "window = '1h'"), &[EU, US, AP, US]);
     assert_eq!(world.spend(3), 100);
     assert_eq!(world.credit(0, 1, 30), Ok(130));
@@ -74,7 +74,7 @@ fn strict_admits_exactly_the_quota_and_the_credit() {
 }
 
 #[test]
-fn a_repeated_credit_adds_nothing_in_any_region() {
+fn credit_is_idempotent_across_regions() {
     let mut world = three_regions();
     assert_eq!([0, 0, 1].map(|at| world.credit(at, 7, 10)), [Ok(110); 3]);
     assert_eq!(world.credit(0, 7, 11), Err(CreditError::IdempotencyMismatch));
@@ -87,7 +87,7 @@ fn a_repeated_credit_adds_nothing_in_any_region() {
 }
 
 #[test]
-fn a_credit_outlives_a_lost_store_and_counts_without_one() {
+fn credit_survives_data_loss_and_applies_during_outage() {
     let mut world = World::of(&global(100, "eventual", "window = '1h'"), &[EU, US]);
     assert_eq!(world.credit(0, 1, 30), Ok(130));
     world.run(1_000);
@@ -100,7 +100,7 @@ fn a_credit_outlives_a_lost_store_and_counts_without_one() {
 }
 
 #[test]
-fn a_node_without_a_cache_applies_a_credit_to_checks_and_reservations() {
+fn credit_applies_without_a_cache() {
     let mut world = World::tuned(&policy("", "quota = 10\nwindow = '1h'"), &[EU], |settings| {
         settings.max_cached = 0;
     });
@@ -112,7 +112,7 @@ fn a_node_without_a_cache_applies_a_credit_to_checks_and_reservations() {
 }
 
 #[test]
-fn only_a_fixed_window_takes_a_credit() {
+fn credit_requires_fixed_window() {
     let mut world =
         World::of(&global(9, "eventual", "window = '1h'\nalgorithm = 'sliding-window'"), &[EU]);
     assert_eq!(world.credit(0, 1, 1), Err(CreditError::Algorithm));

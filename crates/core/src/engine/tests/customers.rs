@@ -14,7 +14,7 @@ fn sharing_sixty(lines: &str) -> World {
 }
 
 #[test]
-fn a_check_may_wait_only_for_units_that_are_left_and_reachable() {
+fn check_waits_only_for_reachable_units() {
     let mut world = sharing_sixty("");
     let denial = world.check(0, 40);
     assert!(denial.may_wait() && denial.limits[0].remaining == 60, "{denial:?}");
@@ -42,7 +42,7 @@ fn a_check_may_wait_only_for_units_that_are_left_and_reachable() {
 }
 
 #[test]
-fn a_limit_that_is_used_up_explains_a_refusal_and_nothing_waits() {
+fn exhausted_limit_is_binding_and_prevents_waiting() {
     let second = "[[policy.limit]]\nname = 'second'\nquota = 50\nwindow = '1h'\nscope = 'region'";
     let mut world = sharing_sixty(second);
     assert!(world.ask(0, "k", 25));
@@ -67,26 +67,23 @@ fn all_limits_of_a_burst_request_their_units_together() {
 }
 
 #[test]
-fn waiting_is_bounded_in_time_in_units_and_in_places() {
+fn waiting_is_bounded_by_time_units_and_slots() {
     let mut world = sharing_sixty("");
     let now = world.now;
-    let mut headroom = WaitQueue::default();
+    let mut queue = WaitQueue::default();
     let mut denial = world.check(0, 31);
-    assert!(
-        headroom.enter(&denial, now, Micros::from_millis(1)).is_none(),
-        "too short to be of use"
-    );
-    let (waiter, pause) = headroom.enter(&denial, now, MAX_WAIT).expect("a place");
+    assert!(queue.enter(&denial, now, Micros::from_millis(1)).is_none(), "too short to be of use");
+    let (waiter, pause) = queue.enter(&denial, now, MAX_WAIT).expect("a place");
     assert_eq!(Some(pause), denial.limits[0].retry_after);
-    assert!(headroom.enter(&denial, now, MAX_WAIT).is_none(), "only one of them can pass");
+    assert!(queue.enter(&denial, now, MAX_WAIT).is_none(), "only one of them can pass");
     assert_eq!(waiter.pause(&denial, now + Micros::from_millis(499)), Some(Micros::from_millis(1)));
     assert_eq!(waiter.pause(&denial, now + Micros::from_millis(500)), None);
-    headroom.leave(waiter);
+    queue.leave(waiter);
 
     denial.limits[0].remaining = u64::MAX;
     let mut flood = |caller| {
         denial.limits[0].caller.0[0] = caller;
-        core::iter::from_fn(|| headroom.enter(&denial, now, MAX_WAIT)).count()
+        core::iter::from_fn(|| queue.enter(&denial, now, MAX_WAIT)).count()
     };
     let indices: Vec<_> = (0..100).map(&mut flood).collect();
     assert_eq!((indices[0], indices.iter().sum::<usize>()), (1_639, 8_192));
@@ -104,7 +101,7 @@ fn sprayed_after(before: [u64; 3]) -> [usize; 3] {
 }
 
 #[test]
-fn only_a_caller_who_requested_too_much_keeps_to_shares() {
+fn shares_apply_only_after_demand_exceeds_quota() {
     assert_eq!(sprayed_after([60, 60, 60]), [20, 20, 20]);
     assert_eq!(sprayed_after([90, 30, 0]), [45, 15, 0]);
     assert_eq!(sprayed_after([61, 0, 0]), [60, 0, 0]);
@@ -127,7 +124,7 @@ fn a_trickle_before_a_spray_does_not_end_the_shares() {
 }
 
 #[test]
-fn shares_end_soon_after_their_first_refusal() {
+fn shares_end_soon_after_first_denial() {
     let mut world = World::of(&global(60, "eventual", "window = '1m'"), &[EU, US]);
     world.run(5_000);
     assert!(world.ask(0, "k", 60) && !world.ask(0, "k", 1));

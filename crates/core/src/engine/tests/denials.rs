@@ -37,7 +37,7 @@ fn reserving() -> CheckOptions<'static> {
 }
 
 #[test]
-fn a_refusal_counts_down_and_lasts_half_a_second() {
+fn cached_denial_counts_down_and_expires() {
     let mut world = flooded();
     let first = world.check(0, 2);
     world.refund(1, 5);
@@ -53,7 +53,7 @@ fn a_refusal_counts_down_and_lasts_half_a_second() {
 }
 
 #[test]
-fn one_call_renews_a_refusal_until_the_flood_ends() {
+fn one_store_call_renews_cached_denial_during_flood() {
     let mut world = flooded();
     world.run(1_000);
     assert!(!world.ask(0, "k", 2) && world.remembers(2, &CheckOptions::default()));
@@ -62,7 +62,7 @@ fn one_call_renews_a_refusal_until_the_flood_ends() {
 }
 
 #[test]
-fn a_refusal_ends_with_its_wait() {
+fn cached_denial_expires_at_retry_after() {
     let bucket = policy("", "quota = 10\nwindow = '1s'\nalgorithm = 'token-bucket'");
     let mut world = world(&bucket, &[EU]);
     assert!(world.ask(0, "k", 10) && world.flood(1));
@@ -83,7 +83,7 @@ fn other_checks_reach_the_store() {
 }
 
 #[test]
-fn a_refund_through_the_node_ends_a_refusal_also_one_that_is_on_its_way() {
+fn local_refund_invalidates_cached_and_in_flight_denials() {
     let mut world = flooded();
     world.refund(0, 1);
     assert!(world.ask(0, "k", 2));
@@ -100,7 +100,7 @@ fn a_refund_through_the_node_ends_a_refusal_also_one_that_is_on_its_way() {
 }
 
 #[test]
-fn none_is_remembered_while_units_may_return() {
+fn denial_is_not_cached_while_units_may_be_freed() {
     let mut reserved = world(&global(10, "eventual", HOURLY), &[EU]);
     assert!(reserved.check_with(0, 10, &reserving()).allowed && !reserved.flood(1));
 
@@ -120,7 +120,7 @@ fn none_is_remembered_while_units_may_return() {
 }
 
 #[test]
-fn refusals_from_memory_reach_the_store_as_demand() {
+fn cached_denials_are_reported_as_demand() {
     let mut world = world(&global(10_000, "eventual", HOURLY), &[EU, US]);
     assert!(world.ask(1, "k", 1));
     world.run(5_000);
@@ -139,7 +139,7 @@ fn refusals_from_memory_reach_the_store_as_demand() {
 }
 
 #[test]
-fn invented_keys_neither_grow_the_table_nor_evict_a_flood() {
+fn one_off_keys_neither_grow_the_table_nor_evict_a_flood() {
     let mut world = flooded();
     names(1_000).iter().for_each(|key| assert!(!world.ask(0, key, 11)));
     let tables = world.nodes[0].denials.tables.iter();

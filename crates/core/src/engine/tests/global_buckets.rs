@@ -41,7 +41,7 @@ impl World {
 }
 
 #[test]
-fn fresh_use_raises_the_level_in_all_regions() {
+fn fresh_usage_raises_level_in_all_regions() {
     let mut world = two_regions("100s");
     assert!(world.ask(0, "k", 30) && world.ask(1, "k", 40));
     world.run(10_000);
@@ -56,7 +56,7 @@ fn fresh_use_raises_the_level_in_all_regions() {
 }
 
 #[test]
-fn use_that_returns_after_a_loss_raises_the_level_only_by_what_has_not_drained() {
+fn restored_usage_adds_only_undrained_tokens() {
     for loses_node in [false, true] {
         let mut world = two_regions("100s");
         assert!(world.ask(0, "k", 50) && world.ask(1, "k", 50));
@@ -71,7 +71,7 @@ fn use_that_returns_after_a_loss_raises_the_level_only_by_what_has_not_drained()
 }
 
 #[test]
-fn a_fresh_change_of_an_entry_that_was_evicted_raises_the_level_no_higher_than_the_senders() {
+fn level_after_eviction_is_capped_at_senders_level() {
     let mut world = two_regions("100s");
     assert!(world.ask(1, "k", 100));
     world.run(70_000);
@@ -82,7 +82,7 @@ fn a_fresh_change_of_an_entry_that_was_evicted_raises_the_level_no_higher_than_t
 }
 
 #[test]
-fn after_a_cut_the_higher_level_holds() {
+fn higher_level_wins_after_partition() {
     let mut world = two_regions("100s");
     assert!(world.ask(0, "k", 100) && world.ask(1, "k", 60));
     world.run_partitioned(30_000, |_, _| false);
@@ -91,7 +91,7 @@ fn after_a_cut_the_higher_level_holds() {
 }
 
 #[test]
-fn a_sweep_does_not_refill_a_bucket_whose_quota_has_changed() {
+fn anti_entropy_does_not_refill_bucket_after_quota_change() {
     // During a partition, `us` keeps the first quota.
     for is_partitioned in [false, true] {
         let mut world = two_regions("10h");
@@ -140,7 +140,7 @@ fn a_settlement_refunds_only_tokens_that_have_not_drained() {
 }
 
 #[test]
-fn a_healed_store_keeps_the_debt_of_a_bucket() {
+fn healing_preserves_bucket_debt() {
     let mut world = one_region();
     world.run_update(0, world.report(0, 10_000, &CheckOptions::default())).expect("accepted");
     world.run(100);

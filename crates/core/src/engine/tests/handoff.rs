@@ -61,7 +61,7 @@ fn writes_count_once_after_lost_replies_and_duplicate_handoffs() {
 }
 
 #[test]
-fn a_timely_settlement_counts_even_if_it_is_adopted_long_after_its_reservation_expired() {
+fn timely_settlement_counts_when_adopted_after_expiry() {
     let mut world = world();
     let reservation = world.reserve(0, 10);
     enqueue(&world, world.nodes[0].settle(&world.policies, world.now, reservation, 4, true));

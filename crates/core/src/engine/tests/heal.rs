@@ -10,7 +10,7 @@ fn alone(names: &[String]) -> World {
 }
 
 #[test]
-fn the_first_epoch_begins_no_healing_and_every_newer_one_does() {
+fn healing_starts_on_every_epoch_after_the_first() {
     let mut world = alone(&names(1));
     let status = |world: &World| world.nodes[0].healing.status();
     assert_eq!((status(&world).epoch, status(&world).running), (Some(StoreEpoch(1)), false));
@@ -53,15 +53,12 @@ fn write_back_restores_the_previous_window() {
 }
 
 #[test]
-fn a_spent_window_stays_spent_before_the_write_back_but_not_after_a_refund() {
+fn spent_window_stays_spent_across_data_loss_until_refunded() {
     let mut world = World::of(&global(10, "eventual", "window = '1h'"), &[EU, EU]);
     assert!(world.ask(0, "k", 10));
     world.wipe(EU);
-    let rejection = world.check(0, 1);
-    assert_eq!(
-        (rejection.allowed, rejection.degraded, rejection.limits[0].used),
-        (false, false, 10)
-    );
+    let denial = world.check(0, 1);
+    assert_eq!((denial.allowed, denial.degraded, denial.limits[0].used), (false, false, 10));
     world.run(500);
     world.refund(1, 1);
     assert!(world.ask(0, "k", 1) && !world.ask(0, "k", 1));
@@ -69,7 +66,7 @@ fn a_spent_window_stays_spent_before_the_write_back_but_not_after_a_refund() {
 }
 
 #[test]
-fn a_region_that_loses_its_store_and_its_nodes_gets_its_counts_back() {
+fn region_recovers_counts_after_losing_store_and_nodes() {
     let mut world = World::new(&[EU, US]);
     let names = names(1_000);
     names.iter().for_each(|name| assert!(world.ask(0, name, 3) && world.ask(1, name, 4)));
@@ -83,7 +80,7 @@ fn a_region_that_loses_its_store_and_its_nodes_gets_its_counts_back() {
 }
 
 #[test]
-fn a_replica_that_is_behind_counts_on_in_a_new_entry() {
+fn stale_replica_counts_in_a_new_entry() {
     let mut world = World::new(&[EU, US]);
     assert!(world.ask(0, "k", 10));
     let replica = world.stores[EU].clone();
@@ -97,7 +94,7 @@ fn a_replica_that_is_behind_counts_on_in_a_new_entry() {
 }
 
 #[test]
-fn a_node_writes_back_a_record_that_its_store_has_evicted() {
+fn writes_back_evicted_record() {
     let mut world = alone(&names(1));
     world.run(10);
     world.stores[EU] = RecordTable::new(100, StoreEpoch(1));
@@ -107,7 +104,7 @@ fn a_node_writes_back_a_record_that_its_store_has_evicted() {
 }
 
 #[test]
-fn a_late_reply_of_the_epoch_before_is_counted() {
+fn counts_late_reply_from_previous_epoch() {
     let mut world = World::new(&[EU, US]);
     world.run(100);
     let (command, pending) = world.plan(0, 10, &CheckOptions::default());
@@ -124,7 +121,7 @@ fn a_late_reply_of_the_epoch_before_is_counted() {
 }
 
 #[test]
-fn the_last_change_of_an_epoch_is_sent_although_a_refusal_begins_the_next() {
+fn replicates_last_change_when_denial_reveals_new_epoch() {
     let mut world = World::of(&global(10, "eventual", "window = '1h'"), &[EU, US]);
     world.run(5_000);
     assert!(world.ask(0, "k", 10));
@@ -163,7 +160,7 @@ fn healing_commands_are_bounded_and_paced() {
 }
 
 #[test]
-fn one_bad_record_keeps_no_other_out() {
+fn bad_record_does_not_block_healing() {
     let names = names(100);
     let mut world = alone(&names);
     world.wipe(EU);
@@ -179,7 +176,7 @@ fn one_bad_record_keeps_no_other_out() {
 }
 
 #[test]
-fn a_record_is_given_up_only_if_it_was_sent_often() {
+fn skips_record_only_after_repeated_attempts() {
     for (failure, ms, healed) in [
         (StoreFailure::Timeout, 7_000, 3),
         (StoreFailure::Timeout, 20_000, 0),
@@ -198,7 +195,7 @@ fn a_record_is_given_up_only_if_it_was_sent_often() {
 }
 
 #[test]
-fn a_sliding_window_is_healed_with_the_window_before() {
+fn heals_previous_sliding_window() {
     let mut world =
         World::of(&global(100, "eventual", "window = '10s'\nalgorithm = 'sliding-window'"), &[EU]);
     assert!(world.ask(0, "k", 80));
@@ -225,7 +222,7 @@ fn strict(strict_invariants: bool) -> World {
 }
 
 #[test]
-fn a_strict_repeat_on_two_servers_gets_the_first_answer() {
+fn repeated_two_phase_strict_check_replays_decision() {
     let all = "[[policy]]\nname = 'all'\nkey = []\n\
         limit = [{ name = 'all', quota = 90, window = '1h', consistency = 'strict' }]";
     let policies = format!("{}\n{all}", global(90, "strict", "window = '1h'"));
@@ -259,7 +256,7 @@ fn strict_usage_adds_up_over_epochs() {
 }
 
 #[test]
-fn a_region_that_loses_its_store_and_nodes_does_not_spend_twice() {
+fn no_double_spend_after_losing_store_and_nodes() {
     let mut world = World::tuned(&global(90, "strict", "window = '1h'"), &[EU, US], |settings| {
         settings.regions = sharing(2);
     });
@@ -309,9 +306,9 @@ proptest! {
 
     /// INV-11: healing restores everything in the cache, despite any failures and repeated data loss.
     #[test]
-    fn healing_brings_everything_back(
+    fn healing_restores_all_cached_usage(
         steps in prop::collection::vec((0_usize..40, 1_u64..4, 0_u8..10), 1..60),
-        mut luck in any::<u32>(),
+        mut rng in any::<u32>(),
     ) {
         let names = names(40);
         let mut admitted = [3; 40];
@@ -319,7 +316,7 @@ proptest! {
         for (caller, cost, what) in steps {
             match what {
                 0 => world.wipe(EU),
-                1 | 2 => world.run_with(300, |_| FATES[draw(&mut luck)]),
+                1 | 2 => world.run_with(300, |_| FATES[draw(&mut rng)]),
                 _ => admitted[caller] += cost * u64::from(world.ask(0, &names[caller], cost)),
             }
         }

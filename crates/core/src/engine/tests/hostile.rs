@@ -44,7 +44,7 @@ fn world() -> World {
 }
 
 #[test]
-fn a_peer_that_reports_impossible_values_again_and_again_is_quarantined() {
+fn repeated_impossible_values_quarantine_peer() {
     use FrameError::{Misdirected, Quarantined, Unsound};
     let mut world = world();
     assert_eq!(
@@ -86,7 +86,7 @@ fn a_peer_that_reports_impossible_values_again_and_again_is_quarantined() {
 }
 
 #[test]
-fn nonsense_is_an_offence_and_a_wrong_clock_is_none() {
+fn malformed_frames_are_offences_but_clock_skew_is_not() {
     let mut world = world();
     let in_window = |window_id| Change { window_id, ..world.claim(0, 1, 0) };
     for _ in 0..100 {
@@ -100,13 +100,13 @@ fn nonsense_is_an_offence_and_a_wrong_clock_is_none() {
 }
 
 #[test]
-fn a_frame_of_a_session_that_is_not_connected_is_rejected() {
+fn rejects_frame_from_unconnected_peer() {
     let world = World::unconnected(POLICIES, &[EU, US], |_| {});
     assert_eq!(world.send(1, EU, &world.claim(0, 1, 0)), Err(FrameError::UnknownSender));
 }
 
 #[test]
-fn a_peer_cannot_change_a_regional_limit_or_a_limit_of_another_shape() {
+fn peer_cannot_change_regional_or_mismatched_limit() {
     let mut world = world();
     assert!(world.ask(0, "k", 10));
     let mut short = world.claim(0, 5, 0);
@@ -125,7 +125,7 @@ fn a_peer_cannot_change_a_regional_limit_or_a_limit_of_another_shape() {
 }
 
 #[test]
-fn a_peers_refund_of_its_own_use_frees_no_other_use() {
+fn peer_refund_frees_only_its_own_usage() {
     let mut world = world();
     assert!(world.ask(0, "k", 50));
     assert_eq!(world.send(1, EU, &world.claim(0, MAX_COUNT, MAX_COUNT)), Ok(()));
@@ -134,7 +134,7 @@ fn a_peers_refund_of_its_own_use_frees_no_other_use() {
 }
 
 #[test]
-fn a_peer_cannot_refund_more_of_the_receivers_use_than_it_claims() {
+fn peer_cannot_refund_more_than_it_claims_was_used() {
     for (used, refunded, result, left) in
         [(20, 20, Ok(()), 30), (1_000, 1_000, Ok(()), 0), (20, 50, Err(FrameError::Unsound), 50)]
     {

@@ -30,7 +30,7 @@ fn an_idle_node_wakes_four_times_a_second_and_keeps_its_heartbeat() {
 }
 
 #[test]
-fn a_change_of_an_idle_node_is_replicated_within_a_gossip_period() {
+fn idle_node_replicates_within_one_gossip_interval() {
     for after_tick in [0, 60, 170, 248] {
         let mut world = idle();
         world.count_wakes(after_tick);

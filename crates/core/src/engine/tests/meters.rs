@@ -17,8 +17,8 @@ fn each(test: impl Fn(&str, World)) {
 
 impl World {
     /// Returns how many of `asked` requests pass, with the store either up or down.
-    fn passing(&mut self, asked: u64, responses: bool) -> u64 {
-        self.down = (!responses).then_some(EU);
+    fn passing(&mut self, asked: u64, is_store_up: bool) -> u64 {
+        self.down = (!is_store_up).then_some(EU);
         (0..asked).filter(|_| self.ask(0, "k", 1)).count() as u64
     }
 
@@ -29,7 +29,7 @@ impl World {
 }
 
 #[test]
-fn a_store_that_lost_a_meter_is_healed() {
+fn heals_lost_meter() {
     each(|algorithm, mut world| {
         assert_eq!(world.passing(8, true), 8, "{algorithm}");
         world.wipe(EU);
@@ -39,7 +39,7 @@ fn a_store_that_lost_a_meter_is_healed() {
 }
 
 #[test]
-fn what_was_admitted_without_the_store_weighs_when_it_is_back() {
+fn outage_usage_counts_once_store_is_back() {
     each(|algorithm, mut world| {
         assert_eq!(world.passing(3, true), 3, "{algorithm}");
         assert_eq!(world.passing(20, false), 7, "{algorithm}");
@@ -50,7 +50,7 @@ fn what_was_admitted_without_the_store_weighs_when_it_is_back() {
 }
 
 #[test]
-fn a_store_that_fails_answers_and_fails_again_adds_no_units() {
+fn flapping_store_grants_no_extra_units() {
     each(|algorithm, mut world| {
         let admitted = [world.passing(1, false), world.passing(6, true), world.passing(20, false)];
         assert_eq!(admitted, [1, 6, 3], "{algorithm}");
@@ -58,7 +58,7 @@ fn a_store_that_fails_answers_and_fails_again_adds_no_units() {
 }
 
 #[test]
-fn what_was_admitted_without_the_store_weighs_in_the_next_window_too() {
+fn outage_usage_carries_into_next_window() {
     each(|algorithm, mut world| {
         let wait = world.until_next_window() - 1_000;
         world.run(wait);
@@ -77,7 +77,7 @@ fn what_was_admitted_without_the_store_weighs_in_the_next_window_too() {
 }
 
 #[test]
-fn a_bucket_goes_on_at_its_rate_without_the_store() {
+fn bucket_keeps_its_rate_during_outage() {
     let mut world = world("algorithm = \"token-bucket\"\nburst = 3");
     assert_eq!(world.passing(5, false), 3);
     // One token a second, across windows.
@@ -89,7 +89,7 @@ fn a_bucket_goes_on_at_its_rate_without_the_store() {
 }
 
 #[test]
-fn a_bucket_drains_without_the_store_through_windows_without_a_request() {
+fn bucket_drains_through_idle_windows_during_outage() {
     let mut world = world("algorithm = \"token-bucket\"\nburst = 100");
     assert_eq!(world.passing(60, false), 60);
     world.now += Micros::from_secs(30);
@@ -97,7 +97,7 @@ fn a_bucket_drains_without_the_store_through_windows_without_a_request() {
 }
 
 #[test]
-fn a_bucket_that_is_full_when_the_store_fails_drains_all_the_same() {
+fn full_bucket_drains_during_outage() {
     let mut world = world("algorithm = \"token-bucket\"");
     assert_eq!(world.passing(10, true), 10);
     for _ in 0..15 {
@@ -121,7 +121,7 @@ fn a_cost_above_a_nodes_share_waits_for_the_store() {
 }
 
 #[test]
-fn a_bucket_states_without_the_store_when_the_next_request_passes() {
+fn bucket_reports_retry_after_during_outage() {
     let mut world = world("algorithm = \"token-bucket\"");
     world.down = Some(EU);
     let ask = |world: &mut World| world.check(0, 1).limits.remove(0);
@@ -141,11 +141,11 @@ fn a_bucket_states_without_the_store_when_the_next_request_passes() {
 }
 
 #[test]
-fn a_smaller_quota_after_a_reload_makes_no_caller_wait_for_the_larger_one_to_drain() {
+fn lowered_quota_does_not_wait_for_old_level_to_drain() {
     // Each algorithm's worst-case wait for one unit after 995 were used and the quota drops from 1,000 to 50.
-    let store_shards = Micros::from_millis(1_200);
+    let bucket_wait = Micros::from_millis(1_200);
     let waits =
-        [Micros::from_secs(120), Micros::from_secs(60), store_shards, store_shards, store_shards];
+        [Micros::from_secs(120), Micros::from_secs(60), bucket_wait, bucket_wait, bucket_wait];
     let shaper = "leaky-bucket\"\nshaper = true #";
     for (algorithm, longest) in ALGORITHMS.into_iter().chain([shaper]).zip(waits) {
         let lines = format!("algorithm = \"{algorithm}\"");
@@ -164,7 +164,7 @@ fn a_smaller_quota_after_a_reload_makes_no_caller_wait_for_the_larger_one_to_dra
 }
 
 #[test]
-fn what_callers_refund_late_in_a_window_comes_back() {
+fn late_refund_frees_capacity() {
     each(|algorithm, mut world| {
         let late = world.until_next_window() - 2_000;
         world.run(late);

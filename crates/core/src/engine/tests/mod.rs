@@ -84,7 +84,7 @@ const AP: usize = 2;
 
 /// The lifetimes of reservations and idempotency keys.
 const TTL: Micros = Micros::from_secs(5);
-const KEPT: Micros = Micros::from_secs(60);
+const IDEMPOTENCY_TTL: Micros = Micros::from_secs(60);
 
 fn parse(policies: &str) -> PolicySet {
     PolicySet::parse(policies).expect("the policies are right")
@@ -137,13 +137,13 @@ fn names(count: usize) -> Vec<String> {
 }
 
 fn named(name: &str) -> CheckOptions<'_> {
-    CheckOptions { idempotency_key: Some((name, KEPT)), ..CheckOptions::default() }
+    CheckOptions { idempotency_key: Some((name, IDEMPOTENCY_TTL)), ..CheckOptions::default() }
 }
 
 /// Advances a linear congruential generator and returns its top two bits.
-fn draw(luck: &mut u32) -> usize {
-    *luck = luck.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
-    *luck as usize >> 30
+fn draw(rng: &mut u32) -> usize {
+    *rng = rng.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
+    *rng as usize >> 30
 }
 
 /// The simulated outcome of a store call.
@@ -560,7 +560,7 @@ impl World {
         name: Option<&str>,
     ) -> Option<CallerRefundResult> {
         let subject = CheckSubject { attributes: &[("api_key", "k")], cost };
-        let name = name.map(|name| (name, KEPT));
+        let name = name.map(|name| (name, IDEMPOTENCY_TTL));
         let (command, pending) = self.nodes[at].plan_caller_refund(
             &self.policies,
             &SECRET,

@@ -189,7 +189,7 @@ fn recovery_is_complete_despite_frame_loss_and_a_second_fault() {
         |world| world.wipe(EU),
         |world| world.wipe(US),
     ];
-    for (mut luck, fault) in (1..).zip(faults) {
+    for (mut rng, fault) in (1..).zip(faults) {
         let (mut world, callers) = lost_with_many_callers();
         let mut is_resyncing = false;
         let has_started = (0..300).any(|_| {
@@ -205,7 +205,7 @@ fn recovery_is_complete_despite_frame_loss_and_a_second_fault() {
         assert!(has_started);
 
         fault(&mut world);
-        await_recovery(&mut world, 15_000, |_, _| draw(&mut luck) > 0);
+        await_recovery(&mut world, 15_000, |_, _| draw(&mut rng) > 0);
         assert!(callers.iter().all(|caller| world.stored(EU, caller) == 2));
     }
 }

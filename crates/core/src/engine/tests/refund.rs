@@ -24,7 +24,7 @@ fn plan_refund(world: &World, cost: u64) -> (StoreCommand, PendingCallerRefund) 
 }
 
 #[test]
-fn a_refund_may_be_spent_again_in_all_regions() {
+fn refunded_units_can_be_spent_in_any_region() {
     let mut world = world();
     assert!(world.ask(0, "k", 100));
     world.run(200);
@@ -49,7 +49,7 @@ fn a_region_refunds_no_more_than_it_admitted() {
 }
 
 #[test]
-fn use_from_before_a_loss_of_the_store_can_be_refunded() {
+fn refunds_usage_from_before_data_loss() {
     let mut world = world();
     assert!(world.ask(0, "k", 40));
     world.wipe(EU);
@@ -61,7 +61,7 @@ fn use_from_before_a_loss_of_the_store_can_be_refunded() {
 }
 
 #[test]
-fn a_window_takes_refunds_until_the_next_one_ends() {
+fn window_accepts_refunds_until_next_one_ends() {
     let mut world = three_regions();
     let minute = world.check(0, 10).limits[1].window_id;
     world.run(70_000);
@@ -71,7 +71,7 @@ fn a_window_takes_refunds_until_the_next_one_ends() {
 }
 
 #[test]
-fn a_refund_with_an_idempotency_key_is_made_once() {
+fn keyed_refund_is_applied_once() {
     let mut world = world();
     assert!(world.ask(0, "k", 40));
     assert_eq!([0, 2].map(|at| world.refund_in(at, 15, HOUR, Some("a"))), [Some(Charged(0)); 2]);
@@ -79,7 +79,7 @@ fn a_refund_with_an_idempotency_key_is_made_once() {
 }
 
 #[test]
-fn a_refund_without_a_reply_reaches_other_regions_if_the_store_has_made_it() {
+fn unanswered_refund_is_replicated_if_applied() {
     for (fate, used) in [(Fate::ReplyLost, 40), (Fate::Failed(StoreFailure::Timeout), 50)] {
         let mut world = world();
         assert!(world.ask(0, "k", 50));
@@ -93,7 +93,7 @@ fn a_refund_without_a_reply_reaches_other_regions_if_the_store_has_made_it() {
 }
 
 #[test]
-fn a_refund_that_reaches_the_store_too_late_can_be_retried() {
+fn late_refund_can_be_retried() {
     let timeout = Micros::from_millis(30);
     let policies = global(100, "eventual", "window = '1h'");
     let mut world =
@@ -107,7 +107,7 @@ fn a_refund_that_reaches_the_store_too_late_can_be_retried() {
 }
 
 #[test]
-fn a_refund_that_only_one_server_has_made_in_time_can_be_retried() {
+fn partially_applied_refund_can_be_retried() {
     let all = "[[policy]]\nname = 'all'\nkey = []\nlimit = [{ name = 'all', quota = 100, window = '1h' }]";
     let policies = format!("{}\n{all}", global(100, "eventual", "window = '1h'"));
     let timeout = Micros::from_millis(30);
@@ -125,7 +125,7 @@ fn a_refund_that_only_one_server_has_made_in_time_can_be_retried() {
 }
 
 #[test]
-fn an_eventual_limit_that_was_used_up_admits_what_is_refunded() {
+fn exhausted_eventual_limit_admits_refunded_units() {
     let mut world = World::of(&global(1_000, "eventual", "window = '10s'"), &[EU, US]);
     let spend = |world: &mut World, rounds, each| {
         for _ in 0..rounds {

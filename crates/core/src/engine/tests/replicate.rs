@@ -21,7 +21,7 @@ impl World {
 }
 
 #[test]
-fn a_global_limit_is_spent_in_all_regions_and_a_regional_one_in_its_own() {
+fn only_global_limits_are_replicated() {
     let mut world = three_regions();
     assert!(world.ask(0, "k", 50) && world.ask(1, "k", 50));
     world.run(200);
@@ -31,7 +31,7 @@ fn a_global_limit_is_spent_in_all_regions_and_a_regional_one_in_its_own() {
 }
 
 #[test]
-fn a_sliding_window_weighs_what_all_regions_used_in_the_window_before() {
+fn sliding_window_includes_remote_usage_from_previous_window() {
     let mut world = World::of(
         &global(100, "eventual", "window = '10s'\nalgorithm = 'sliding-window'"),
         &[EU, US],
@@ -42,7 +42,7 @@ fn a_sliding_window_weighs_what_all_regions_used_in_the_window_before() {
 }
 
 #[test]
-fn a_change_crosses_to_each_region_once_however_many_nodes_they_have() {
+fn change_is_sent_once_per_region() {
     let mut world = swept(&[EU, EU, EU, US, US, US, AP], |_| {});
     let names = names(3_000);
     let bytes = |world: &World| {
@@ -57,7 +57,7 @@ fn a_change_crosses_to_each_region_once_however_many_nodes_they_have() {
 }
 
 #[test]
-fn restarts_of_nodes_lose_no_count_and_add_no_entry() {
+fn restarts_lose_no_counts_and_add_no_entries() {
     let mut world = swept(&[EU, US], |_| {});
     for round in 1..=20 {
         assert!(world.ask(0, "k", 1) && world.ask(1, "k", 2));
@@ -70,7 +70,7 @@ fn restarts_of_nodes_lose_no_count_and_add_no_entry() {
 }
 
 #[test]
-fn use_on_both_sides_of_a_cut_adds_up_afterwards() {
+fn usage_adds_up_after_partition_heals() {
     let mut world = swept(&[EU, US, AP], |_| {});
     assert!(world.ask(0, "k", 10) && world.ask(1, "k", 20));
     world.run_partitioned(5_000, |from, to| from != 0 && to != 0);
@@ -82,7 +82,7 @@ fn use_on_both_sides_of_a_cut_adds_up_afterwards() {
 
 /// INV-8.
 #[test]
-fn a_region_without_its_store_acknowledges_nothing() {
+fn region_acknowledges_nothing_during_store_outage() {
     let mut world = swept(&[EU, US], |_| {});
     world.down = Some(US);
     assert!(world.ask(0, "k", 10));
@@ -94,7 +94,7 @@ fn a_region_without_its_store_acknowledges_nothing() {
 }
 
 #[test]
-fn a_record_that_the_store_refuses_keeps_no_other_change_out() {
+fn rejected_record_does_not_block_other_changes() {
     let mut world = swept(&[EU, US], |_| {});
     let names = names(100);
     names.iter().for_each(|name| assert!(world.ask(0, name, 2)));
@@ -110,7 +110,7 @@ fn a_record_that_the_store_refuses_keeps_no_other_change_out() {
 }
 
 #[test]
-fn a_store_that_was_full_requests_a_sweep_ever_less_often_until_it_has_room() {
+fn full_store_requests_anti_entropy_with_backoff() {
     // Only the second node of `eu` has a link, and the first one runs anti-entropy.
     let mut world =
         World::unconnected(&global(100, "eventual", "window = '1h'"), &[EU, EU, US], |_| {});
@@ -128,7 +128,7 @@ fn a_store_that_was_full_requests_a_sweep_ever_less_often_until_it_has_room() {
 }
 
 #[test]
-fn a_region_that_starts_during_a_cut_keeps_to_its_part_of_an_eventual_limit_for_a_while() {
+fn region_starting_in_partition_initially_keeps_to_its_share() {
     let admitted = |world: &mut World| (0..100).filter(|_| world.ask(0, "k", 1)).count();
     for (consistency, lines, part) in [
         ("eventual", "window = '1s'", 30),
@@ -152,7 +152,7 @@ fn a_region_that_starts_during_a_cut_keeps_to_its_part_of_an_eventual_limit_for_
 }
 
 #[test]
-fn the_known_use_of_a_region_that_a_new_node_has_not_met_counts_once() {
+fn known_usage_of_unmet_region_counts_once() {
     let policies = global(50, "eventual", "window = '30s'");
     let mut world = World::tuned(&policies, &[EU, US], |settings| settings.regions = sharing(2));
     assert!(world.ask(1, "k", 25));
@@ -163,7 +163,7 @@ fn the_known_use_of_a_region_that_a_new_node_has_not_met_counts_once() {
 }
 
 #[test]
-fn the_sweep_brings_what_an_outbox_had_no_room_for() {
+fn anti_entropy_repairs_outbox_overflow() {
     // The second node has the traffic, and the first one runs anti-entropy. The callers use too much to be held back.
     let mut world = swept(&[EU, EU, US], |settings| settings.max_outbox = 64);
     let names = names(2_000);
@@ -179,7 +179,7 @@ fn the_sweep_brings_what_an_outbox_had_no_room_for() {
 }
 
 #[test]
-fn the_sweep_brings_what_the_cache_evicted_before_it_was_sent() {
+fn anti_entropy_repairs_evicted_unsent_changes() {
     let mut world = swept(&[EU, US], |settings| settings.max_cached = 16);
     let names = names(200);
     names.iter().for_each(|name| assert!(world.ask(0, name, 2)));
@@ -188,7 +188,7 @@ fn the_sweep_brings_what_the_cache_evicted_before_it_was_sent() {
 }
 
 #[test]
-fn a_cache_that_is_full_of_busy_callers_evicts_none_whose_change_is_unsent() {
+fn full_cache_keeps_records_with_unsent_changes() {
     let mut world = swept(&[EU, US], |settings| (settings.max_cached, settings.shards) = (16, 1));
     for round in 0..20 {
         // Each caller checks twice, so that all count as recently used.
@@ -201,7 +201,7 @@ fn a_cache_that_is_full_of_busy_callers_evicts_none_whose_change_is_unsent() {
 }
 
 #[test]
-fn a_quick_deploy_needs_no_fast_sweep_and_the_slow_one_goes_on() {
+fn rolling_restart_resumes_slow_pass_without_a_fast_one() {
     let mut world = swept(&[EU, EU, US], |settings| settings.max_outbox = 2_000);
     let names = names(3_000);
     // Give the nodes a history of losses and anti-entropy requests.
@@ -250,7 +250,7 @@ fn a_reservation_expires_in_all_regions_after_its_node_has_left() {
 }
 
 #[test]
-fn a_server_that_is_down_keeps_no_change_from_the_others_and_gets_a_sweep_afterwards() {
+fn down_shard_does_not_block_others_and_is_repaired_later() {
     let mut world = swept(&[EU, US], |settings| settings.store_shards = 4);
     let names = names(4_000);
     let is_down = |key: Key| StoreShard::of(key.caller, 4) == StoreShard(1);
@@ -270,7 +270,7 @@ fn a_server_that_is_down_keeps_no_change_from_the_others_and_gets_a_sweep_afterw
 }
 
 #[test]
-fn a_sibling_sweeps_after_a_node_was_killed() {
+fn sibling_runs_anti_entropy_after_node_crash() {
     // A node that takes over anti-entropy also makes a slow pass.
     for (killed, survivor, passes) in [(0, 1, 2), (1, 0, 1)] {
         let mut world = swept(&[EU, EU, US], |_| {});
@@ -285,7 +285,7 @@ fn a_sibling_sweeps_after_a_node_was_killed() {
 }
 
 #[test]
-fn a_node_that_leaves_hands_its_changes_over_and_needs_no_sweep() {
+fn graceful_shutdown_needs_no_anti_entropy() {
     let mut world = swept(&[EU, EU, US], |_| {});
     assert!(world.ask(1, "k", 10));
     world.nodes[1].leave();
@@ -299,7 +299,7 @@ fn a_node_that_leaves_hands_its_changes_over_and_needs_no_sweep() {
 }
 
 #[test]
-fn the_slow_sweep_passes_on_what_one_region_has_of_a_dead_one() {
+fn slow_pass_forwards_usage_of_dead_region() {
     let mut world = swept(&[EU, US, AP], |_| {});
     assert!(world.ask(2, "k", 7));
     world.run_partitioned(200, |from, to| (from, to) != (2, 1));
@@ -328,7 +328,7 @@ fn a_sibling_relays_changes_to_a_region_without_a_link() {
 }
 
 #[test]
-fn the_rollback_of_a_commit_that_broke_off_reaches_other_regions_without_a_sweep() {
+fn aborted_commit_rollback_replicates_without_anti_entropy() {
     let all = "[[policy]]\nname = 'all'\nkey = []\non_store_failure = 'closed'\n\
         limit = [{ name = 'all', quota = 100, window = '1h' }]";
     let policies = format!("{}\n{all}", global(100, "eventual", "window = '1h'"));
@@ -357,7 +357,7 @@ fn the_rollback_of_a_commit_that_broke_off_reaches_other_regions_without_a_sweep
 
 /// Eviction does not start an epoch, so the store cannot tell that it lost the record.
 #[test]
-fn read_repair_returns_a_record_that_a_store_has_evicted() {
+fn read_repair_restores_evicted_record() {
     let mut world = swept(&[EU, EU, US], |_| {});
     assert!(world.ask(0, "k", 40) && world.ask(2, "k", 30));
     world.run(4_000);
@@ -373,7 +373,7 @@ fn read_repair_returns_a_record_that_a_store_has_evicted() {
 }
 
 #[test]
-fn an_evicted_record_returns_with_the_window_before() {
+fn evicted_record_is_restored_with_previous_window() {
     for algorithm in ["sliding-window", "token-bucket"] {
         // The second node never has the caller cached. The first does if it served the original request.
         for (used_at, returns_at) in [(0, 1), (2, 1), (0, 0)] {
@@ -431,7 +431,7 @@ fn a_driver_that_sleeps_until_the_deadline_never_spins() {
 }
 
 #[test]
-fn a_region_that_left_is_forgotten_and_its_counts_stay() {
+fn departed_region_is_forgotten_but_its_counts_remain() {
     let mut world = three_regions();
     assert!(world.ask(1, "k", 30));
     world.run(500);
@@ -459,7 +459,7 @@ fn a_region_that_left_is_forgotten_and_its_counts_stay() {
 }
 
 #[test]
-fn a_region_that_left_is_not_waited_for_once_all_have_agreed() {
+fn removed_region_is_not_awaited_after_agreement() {
     let split = |count| {
         RegionWeights::even(&(0..count).map(region_number).collect::<Vec<_>>()).expect("a split")
     };
@@ -487,7 +487,7 @@ proptest! {
     /// INV-1, INV-2 and INV-8: all stores converge on the exact net usage despite failures, provided that stores lose
     /// only replicated data and nodes are killed only after writing their sums.
     #[test]
-    fn stores_converge_to_what_was_admitted(
+    fn stores_converge_to_admitted_usage(
         steps in prop::collection::vec((0_usize..4, 0_u8..16, 1_u64..5, any::<u32>()), 1..40),
         max_cached in prop::sample::select(&[4, 1_000][..]),
     ) {
@@ -499,9 +499,9 @@ proptest! {
         world.run(100);
         let mut admitted = [0; 3];
         let mut replicas = world.stores.clone();
-        for (at, what, cost, mut luck) in steps {
+        for (at, what, cost, mut rng) in steps {
             let home = homes[at];
-            let caller = luck as usize % 3;
+            let caller = rng as usize % 3;
             match what {
                 0..=6 => {
                     world.down = (what == 0).then_some(home);
@@ -519,8 +519,8 @@ proptest! {
                     world.connect(at, (at + 1) % 4);
                 }
                 11 if !world.nodes[at].status(world.now).has_unwritten => world.restart(at),
-                12 => world.run_with(300, |_| FATES[draw(&mut luck)]),
-                _ => world.run_partitioned(300, |_, _| draw(&mut luck) < 2),
+                12 => world.run_with(300, |_| FATES[draw(&mut rng)]),
+                _ => world.run_partitioned(300, |_, _| draw(&mut rng) < 2),
             }
         }
         world.run(8_000);

@@ -9,7 +9,7 @@ fn world() -> World {
 }
 
 #[test]
-fn what_is_not_used_of_a_reservation_can_be_spent_everywhere() {
+fn settlement_refunds_unused_units_everywhere() {
     for settler in [0, 1] {
         let mut world = world();
         let reservation = world.reserve(0, 40);
@@ -31,7 +31,7 @@ fn what_is_not_used_of_a_reservation_can_be_spent_everywhere() {
 }
 
 #[test]
-fn a_reservation_that_expires_is_refunded_everywhere() {
+fn expired_reservation_is_refunded_everywhere() {
     for is_settled_late in [false, true] {
         let mut world = world();
         let reservation = world.reserve(0, 40);
@@ -46,7 +46,7 @@ fn a_reservation_that_expires_is_refunded_everywhere() {
 }
 
 #[test]
-fn the_sweep_ends_the_reservation_of_a_quiet_caller_whose_node_is_gone() {
+fn anti_entropy_expires_orphaned_reservation() {
     let mut world = world();
     world.reserve(1, 40);
     world.kill(1);
@@ -55,7 +55,7 @@ fn the_sweep_ends_the_reservation_of_a_quiet_caller_whose_node_is_gone() {
 }
 
 #[test]
-fn a_reservation_that_charges_on_expiry_is_refunded_only_by_a_settlement() {
+fn charge_on_expiry_is_refunded_only_by_settlement() {
     let mut world = world();
     let [settled, abandoned] = [20, 25].map(|cost| {
         let reserve = world
@@ -78,7 +78,7 @@ fn a_reservation_that_charges_on_expiry_is_refunded_only_by_a_settlement() {
 }
 
 #[test]
-fn a_short_reservation_is_remembered_briefly_unless_its_settlement_charges_more() {
+fn short_settlement_is_retained_briefly_unless_it_charges_more() {
     let mut world = world();
     let reservation = world.reserve(0, 1);
     let minutes = [1, 2].map(|actual| {
@@ -91,7 +91,7 @@ fn a_short_reservation_is_remembered_briefly_unless_its_settlement_charges_more(
 }
 
 #[test]
-fn a_store_that_lost_a_hold_or_its_settlement_leaves_it_charged() {
+fn lost_hold_or_settlement_stays_charged() {
     for has_hold in [false, true] {
         let mut world = world();
         let reservation = world.reserve(0, 40);
@@ -109,7 +109,7 @@ fn a_store_that_lost_a_hold_or_its_settlement_leaves_it_charged() {
 
 /// A stale replica still has a hold that was already settled.
 #[test]
-fn a_settlement_that_is_repeated_after_a_failover_frees_no_later_use() {
+fn settlement_repeated_after_failover_keeps_later_usage() {
     let mut world = world();
     let reservation = world.reserve(0, 40);
     let replica = world.stores[EU].clone();
@@ -123,7 +123,7 @@ fn a_settlement_that_is_repeated_after_a_failover_frees_no_later_use() {
 }
 
 #[test]
-fn a_reservation_without_a_reply_that_is_admitted_stays_charged_once() {
+fn unanswered_admitted_reservation_is_charged_once() {
     let mut world = world();
     let (command, pending) = world.plan(0, 20, &world.reserving(0));
     world.apply(0, &command).expect("carried out");
@@ -155,7 +155,7 @@ fn an_idempotency_key_is_charged_once_at_any_node() {
 
 /// A client that honors `Retry-After` and retries with the same key must be admitted.
 #[test]
-fn a_refused_check_is_decided_anew_under_its_idempotency_key() {
+fn denied_check_is_reevaluated_under_same_idempotency_key() {
     let mut world = world();
     let reservation = world.reserve(0, 40);
     assert!(!world.check_with(0, 30, &named("a")).allowed);
@@ -165,7 +165,7 @@ fn a_refused_check_is_decided_anew_under_its_idempotency_key() {
 }
 
 #[test]
-fn what_was_answered_without_the_store_is_answered_again_and_counts_once() {
+fn fallback_decision_is_replayed_and_counted_once() {
     let mut world = world();
     let pending_checks = [(); 2].map(|()| world.plan(0, 3, &named("a")).1);
     let [first, second] =
@@ -179,7 +179,7 @@ fn what_was_answered_without_the_store_is_answered_again_and_counts_once() {
 
 /// A command with an idempotency key is resent if no reply arrives. No node has replicated the first attempt's change.
 #[test]
-fn checks_that_are_sent_again_count_once_in_all_regions() {
+fn resent_checks_count_once_in_all_regions() {
     let mut world = world();
     for (command, mut pending) in [(); 2].map(|()| world.plan(0, 4, &named("a"))) {
         world.apply(0, &command).expect("carried out");
@@ -192,7 +192,7 @@ fn checks_that_are_sent_again_count_once_in_all_regions() {
 
 /// The retry gets only the stored response, and the client sees no failure.
 #[test]
-fn a_charge_whose_reply_was_lost_survives_the_store_once_a_node_has_read_it() {
+fn unanswered_charge_survives_data_loss_once_cached() {
     for (ms_until_loss, is_settled_before, used) in [(0, false, 0), (0, true, 1), (250, false, 11)]
     {
         let mut world = world();
@@ -214,7 +214,7 @@ fn a_charge_whose_reply_was_lost_survives_the_store_once_a_node_has_read_it() {
 }
 
 #[test]
-fn a_check_counts_once_if_its_reply_is_lost_and_it_cannot_be_sent_again() {
+fn check_counts_once_if_reply_is_lost_and_resend_fails() {
     let mut world = world();
     let (command, mut pending) = world.plan(0, 4, &named("a"));
     world.apply(0, &command).expect("carried out");
@@ -225,7 +225,7 @@ fn a_check_counts_once_if_its_reply_is_lost_and_it_cannot_be_sent_again() {
 }
 
 #[test]
-fn an_idempotency_key_may_be_used_again_while_its_first_reservation_goes_on() {
+fn expired_idempotency_key_is_reusable_while_reservation_is_open() {
     let mut world = world();
     let [_, second] = [(); 2].map(|()| {
         let options = CheckOptions {
@@ -245,7 +245,7 @@ fn slots() -> World {
 }
 
 #[test]
-fn places_are_taken_and_released() {
+fn slots_are_acquired_and_released() {
     let mut world = slots();
     let taken = [(); 4].map(|()| world.reserve(0, 1));
     let denied = world.check(0, 1).limits.remove(0);
@@ -291,7 +291,7 @@ fn a_retried_check_can_release_the_slot_of_the_original() {
 }
 
 #[test]
-fn places_are_restored_after_a_loss_and_one_that_fails_holds_up_no_other() {
+fn slots_are_restored_independently_after_data_loss() {
     let mut world = slots();
     let taken = [(); 2].map(|()| world.reserve(0, 1));
     assert!(world.ask(0, "k", 1));
@@ -313,7 +313,7 @@ fn places_are_restored_after_a_loss_and_one_that_fails_holds_up_no_other() {
 
 /// A migrated Redis Cluster hash slot starts a new epoch without losing data.
 #[test]
-fn a_place_that_another_node_has_released_is_not_restored() {
+fn slot_released_by_another_node_is_not_restored() {
     let mut world = slots();
     let taken = world.reserve(0, 3);
     assert_eq!(world.settle(1, &taken, 0), Ok(0));
@@ -323,7 +323,7 @@ fn a_place_that_another_node_has_released_is_not_restored() {
 }
 
 #[test]
-fn a_reservation_outlives_its_place() {
+fn reservation_outlives_its_slot() {
     let place =
         "[[policy.limit]]\nname = 'places'\nquota = 50\nwindow = '2s'\nalgorithm = 'concurrency'";
     let mut world = World::of(&(policy("", "quota = 100\nwindow = '1h'") + place), &[EU]);
@@ -338,7 +338,7 @@ fn a_reservation_outlives_its_place() {
 }
 
 #[test]
-fn a_place_that_shadow_refused_is_not_tracked() {
+fn slot_denied_in_shadow_mode_is_not_tracked() {
     let mut world = World::of(
         &policy("shadow = true", "quota = 1\nwindow = '60s'\nalgorithm = 'concurrency'"),
         &[EU],
@@ -348,7 +348,7 @@ fn a_place_that_shadow_refused_is_not_tracked() {
 }
 
 #[test]
-fn more_expired_reservations_than_one_step_ends_are_refunded_in_all_regions() {
+fn mass_expiry_is_refunded_over_several_transactions() {
     let mut world = World::of(&global(1_000, "eventual", "window = '1h'"), &[EU, US]);
     let count = 3 * crate::store::MAX_ENDED_HOLDS as u64 + 1;
     (0..count).for_each(|_| drop(world.reserve(0, 1)));

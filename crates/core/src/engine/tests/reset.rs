@@ -82,7 +82,7 @@ fn a_late_message_spares_the_next_window_and_then_expires() {
 }
 
 #[test]
-fn a_region_that_misses_a_reset_takes_it_from_its_own_entry_and_keeps_its_later_use() {
+fn missed_reset_applies_after_partition_and_keeps_later_usage() {
     let mut world = World::new(&[EU, US]);
     assert!(world.ask(1, "k", 30));
     world.run(5_000);
@@ -95,7 +95,7 @@ fn a_region_that_misses_a_reset_takes_it_from_its_own_entry_and_keeps_its_later_
 }
 
 #[test]
-fn a_reset_frees_every_algorithm_and_the_use_of_a_dead_region() {
+fn reset_clears_every_algorithm_including_dead_regions() {
     for algorithm in ["fixed-window", "sliding-window", "token-bucket"] {
         let mut world = World::of(
             &global(100, "eventual", &format!("window = '1m'\nalgorithm = '{algorithm}'")),
@@ -113,7 +113,7 @@ fn a_reset_frees_every_algorithm_and_the_use_of_a_dead_region() {
 }
 
 #[test]
-fn a_reset_fails_without_its_store_and_outlives_a_loss_of_it() {
+fn reset_needs_the_store_and_survives_data_loss() {
     let mut world = three_regions();
     assert!(world.ask(0, "k", 40));
     let reset = world.reset(0);
@@ -127,7 +127,7 @@ fn a_reset_fails_without_its_store_and_outlives_a_loss_of_it() {
 }
 
 #[test]
-fn a_reservation_from_before_a_reset_refunds_no_later_use() {
+fn reservation_from_before_reset_refunds_no_later_usage() {
     let mut world = three_regions();
     let reservation = world.reserve(0, 20);
     world.reset(0);

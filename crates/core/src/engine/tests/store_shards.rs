@@ -123,71 +123,71 @@ impl ClusterStore {
 }
 
 #[test]
-fn only_buckets_that_begin_a_new_epoch_are_healed() {
+fn heals_only_shards_with_a_new_epoch() {
     for store_shards in [4, 64, STORE_SHARDS] {
-        let mut spread = ClusterStore::new(store_shards);
+        let mut cluster = ClusterStore::new(store_shards);
         let names = names(200);
-        (0..SERVERS).for_each(|at| spread.look(at));
+        (0..SERVERS).for_each(|at| cluster.look(at));
         for name in &names {
-            assert!(spread.ask(name, 3).0.allowed);
+            assert!(cluster.ask(name, 3).0.allowed);
         }
-        assert_eq!(spread.engine.healing.status().epochs, 0, "the first epochs begin no walk");
-        spread.wipe(1);
-        let lost = names.iter().filter(|name| spread.is_at(name, 1)).count();
+        assert_eq!(cluster.engine.healing.status().epochs, 0, "the first epochs begin no walk");
+        cluster.wipe(1);
+        let lost = names.iter().filter(|name| cluster.is_at(name, 1)).count();
         assert!((20..90).contains(&lost), "{lost}");
-        let status = spread.engine.healing.status();
+        let status = cluster.engine.healing.status();
         assert_eq!((status.epochs as usize, status.scans), (store_shards / 4, store_shards / 4));
         let mut commands = [0; SERVERS];
-        spread.heal(600, |at| {
+        cluster.heal(600, |at| {
             commands[at] += 1;
             Fate::Done
         });
-        let status = spread.engine.healing.status();
+        let status = cluster.engine.healing.status();
         assert!(!status.running, "{store_shards}: {status:?}");
         assert_eq!(status.healed as usize, 2 * lost, "two limits");
         assert!(commands[1] > 0 && commands.iter().sum::<u32>() == commands[1], "{commands:?}");
-        assert!(names.iter().all(|name| spread.stored(name) == 3));
+        assert!(names.iter().all(|name| cluster.stored(name) == 3));
     }
 }
 
 #[test]
-fn buckets_that_cannot_be_healed_hold_up_no_others() {
-    let mut spread = ClusterStore::new(64);
+fn failing_shards_do_not_block_healing_of_others() {
+    let mut cluster = ClusterStore::new(64);
     let names = names(300);
-    (0..SERVERS).for_each(|at| spread.look(at));
+    (0..SERVERS).for_each(|at| cluster.look(at));
     for name in &names {
-        assert!(spread.ask(name, 3).0.allowed);
+        assert!(cluster.ask(name, 3).0.allowed);
     }
-    spread.wipe(0);
-    spread.wipe(1);
-    spread.heal(500, |at| if at == 0 { Fate::Failed(StoreFailure::Rejected) } else { Fate::Done });
-    let status = spread.engine.healing.status();
-    let left = spread.store_shards_of(0).filter(|store_shard| {
+    cluster.wipe(0);
+    cluster.wipe(1);
+    cluster.heal(500, |at| if at == 0 { Fate::Failed(StoreFailure::Rejected) } else { Fate::Done });
+    let status = cluster.engine.healing.status();
+    let left = cluster.store_shards_of(0).filter(|store_shard| {
         names.iter().any(|name| {
-            spread.engine.node.store_shard_of(spread.key(name, 0).caller) == *store_shard
+            cluster.engine.node.store_shard_of(cluster.key(name, 0).caller) == *store_shard
         })
     });
     assert_eq!((status.scans, status.left_out), (left.count(), 0), "{status:?}");
     for name in &names {
-        assert_eq!(spread.stored(name), if spread.is_at(name, 0) { 0 } else { 3 });
+        assert_eq!(cluster.stored(name), if cluster.is_at(name, 0) { 0 } else { 3 });
     }
-    spread.heal(600, |_| Fate::Done);
-    assert!(!spread.engine.healing.status().running);
-    assert!(names.iter().all(|name| spread.stored(name) == 3));
+    cluster.heal(600, |_| Fate::Done);
+    assert!(!cluster.engine.healing.status().running);
+    assert!(names.iter().all(|name| cluster.stored(name) == 3));
 }
 
 /// A server whose clock is ahead by more than the timeout considers the command late. It returns its clock reading, and
 /// the command is retried once.
 #[test]
-fn servers_whose_clocks_differ_are_asked_twice_at_most_and_decide_all_checks() {
+fn server_clock_skew_costs_at_most_one_retry() {
     for ahead in [0, 20, 45, 200, 400] {
-        let mut spread = ClusterStore::new(64);
-        spread.servers[2].1 = Micros::from_millis(ahead);
+        let mut cluster = ClusterStore::new(64);
+        cluster.servers[2].1 = Micros::from_millis(ahead);
         let mut max = 0;
         let mut again = 0;
         for round in 0..400_u64 {
-            spread.now += Micros::from_millis(7);
-            let (decision, asked) = spread.ask(&format!("key-{}", round % 40), 1);
+            cluster.now += Micros::from_millis(7);
+            let (decision, asked) = cluster.ask(&format!("key-{}", round % 40), 1);
             assert!(decision.allowed && !decision.degraded, "{ahead} ms: {decision:?}");
             max = max.max(asked);
             again += u64::from(asked > 1);
@@ -195,7 +195,7 @@ fn servers_whose_clocks_differ_are_asked_twice_at_most_and_decide_all_checks() {
         assert!(max <= 2, "{ahead} ms: {max}");
         assert_eq!(again > 0, ahead > 30, "{ahead} ms: {again} asked again");
         for name in names(40) {
-            assert_eq!(spread.stored(&name), 10, "{ahead} ms");
+            assert_eq!(cluster.stored(&name), 10, "{ahead} ms");
         }
     }
 }
@@ -204,67 +204,67 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
     /// INV-11 for shards: every server ends up with the node's counts, despite any failures and data loss.
     #[test]
-    fn whichever_servers_forget_all_is_brought(
+    fn healing_restores_every_wiped_server(
         steps in prop::collection::vec((0_usize..60, 1_u64..3, 0_u8..12), 1..60),
         store_shards in 0_u32..=10,
-        mut luck in any::<u32>(),
+        mut rng in any::<u32>(),
     ) {
-        let mut spread = ClusterStore::new(1 << store_shards);
+        let mut cluster = ClusterStore::new(1 << store_shards);
         let names = names(60);
         let mut admitted = [0; 60];
-        (0..SERVERS).for_each(|at| spread.look(at));
+        (0..SERVERS).for_each(|at| cluster.look(at));
         for (key, cost, what) in steps {
             match what {
-                0 => spread.wipe(key % SERVERS),
-                1..4 => spread.heal(5, |_| FATES[draw(&mut luck)]),
-                _ => admitted[key] += cost * u64::from(spread.ask(&names[key], cost).0.allowed),
+                0 => cluster.wipe(key % SERVERS),
+                1..4 => cluster.heal(5, |_| FATES[draw(&mut rng)]),
+                _ => admitted[key] += cost * u64::from(cluster.ask(&names[key], cost).0.allowed),
             }
         }
         for at in 0..SERVERS {
-            spread.wipe(at);
+            cluster.wipe(at);
         }
-        spread.heal(1_500, |_| Fate::Done);
-        prop_assert!(!spread.engine.healing.status().running);
-        prop_assert_eq!(names.iter().map(|name| spread.stored(name)).collect::<Vec<_>>(), admitted);
+        cluster.heal(1_500, |_| Fate::Done);
+        prop_assert!(!cluster.engine.healing.status().running);
+        prop_assert_eq!(names.iter().map(|name| cluster.stored(name)).collect::<Vec<_>>(), admitted);
     }
 }
 
 /// A `strict` limit, and a store on several servers of which one starts a new epoch.
 #[test]
 fn only_the_shard_with_a_new_epoch_recovers() {
-    let mut spread = ClusterStore::new(STORE_SHARDS);
-    let settings = EngineSettings { regions: sharing(1), ..spread.engine.node.settings.clone() };
-    spread.engine = engine(settings, MonoTime(0));
-    spread.policies = parse(&global(1_000, "strict", "window = '10m'"));
+    let mut cluster = ClusterStore::new(STORE_SHARDS);
+    let settings = EngineSettings { regions: sharing(1), ..cluster.engine.node.settings.clone() };
+    cluster.engine = engine(settings, MonoTime(0));
+    cluster.policies = parse(&global(1_000, "strict", "window = '10m'"));
     // Returns the shards that were called, and the most that were recovering at a time.
-    let run = |spread: &mut ClusterStore, tables: &mut Vec<RecordTable>| {
-        spread.now += Micros::from_millis(300);
+    let run = |cluster: &mut ClusterStore, tables: &mut Vec<RecordTable>| {
+        cluster.now += Micros::from_millis(300);
         let mut called = BTreeSet::new();
         let mut closed = 0;
-        while let Some(call) = spread.engine.poll_store(&spread.policies, spread.now) {
+        while let Some(call) = cluster.engine.poll_store(&cluster.policies, cluster.now) {
             let StoreRequest::Shard(store_shard, request) = call.request else {
                 panic!("there are no records")
             };
             let response = Ok(StoreResponse::Shard(
-                tables[store_shard.index()].call_shard(&request, wall(spread.now)),
+                tables[store_shard.index()].call_shard(&request, wall(cluster.now)),
             ));
-            spread.engine.handle_store(&spread.policies, spread.now, call.pending, response);
+            cluster.engine.handle_store(&cluster.policies, cluster.now, call.pending, response);
             called.insert(store_shard);
-            closed = closed.max(spread.engine.recovery.status().recovering);
+            closed = closed.max(cluster.engine.recovery.status().recovering);
         }
         (called, closed)
     };
     let mut tables = vec![RecordTable::new(10, StoreEpoch(1)); STORE_SHARDS];
-    spread.engine.handle_store_clock(MonoTime(0), MonoTime(0), wall(MonoTime(0)));
+    cluster.engine.handle_store_clock(MonoTime(0), MonoTime(0), wall(MonoTime(0)));
     for _ in 0..20 {
-        run(&mut spread, &mut tables);
+        run(&mut cluster, &mut tables);
     }
-    assert!(spread.engine.recovery.status().is_serving());
-    tables[7].begin_epoch(StoreEpoch(2), wall(spread.now));
-    spread.engine.handle_epoch(spread.now, StoreShard(7), StoreEpoch(2));
-    assert_eq!(run(&mut spread, &mut tables), ([StoreShard(7)].into(), 1));
+    assert!(cluster.engine.recovery.status().is_serving());
+    tables[7].begin_epoch(StoreEpoch(2), wall(cluster.now));
+    cluster.engine.handle_epoch(cluster.now, StoreShard(7), StoreEpoch(2));
+    assert_eq!(run(&mut cluster, &mut tables), ([StoreShard(7)].into(), 1));
     for _ in 0..3 {
-        run(&mut spread, &mut tables);
+        run(&mut cluster, &mut tables);
     }
-    assert!(spread.engine.recovery.status().is_serving());
+    assert!(cluster.engine.recovery.status().is_serving());
 }

@@ -202,7 +202,7 @@ fn usage_includes_a_credit_from_another_region_in_the_allocation() {
 }
 
 #[test]
-fn our_own_failures_ask_for_a_retry_within_seconds() {
+fn store_failures_suggest_retry_within_seconds() {
     let assert_retries_soon = |decision: Decision, reason| {
         assert_eq!((decision.allowed, decision.reason), (false, Some(reason)));
         let wait = decision.limits[0].retry_after.expect("a Retry-After");

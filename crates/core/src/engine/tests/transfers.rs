@@ -186,7 +186,7 @@ fn a_region_that_overspent_after_a_loss_requests_the_debt_without_another_check(
 type Network = Vec<(MonoTime, usize, usize, Vec<u8>)>;
 
 /// Advances by 2 ms. Frames take 40 to 46 ms between regions.
-fn step_with_latency(world: &mut World, network: &mut Network, luck: &mut u32) {
+fn step_with_latency(world: &mut World, network: &mut Network, rng: &mut u32) {
     world.now += Micros::from_millis(2);
     let now = world.now;
     for (_, from, to, bytes) in network.extract_if(.., |(arrival, ..)| *arrival <= now) {
@@ -201,7 +201,7 @@ fn step_with_latency(world: &mut World, network: &mut Network, luck: &mut u32) {
         while let Some((to, bytes)) = world.nodes[from].poll_frame(now) {
             let to = world.nodes.iter().position(|node| *node.incarnation() == to).expect("a peer");
             let is_local = world.homes[from] == world.homes[to];
-            let delay = if is_local { 0 } else { 40 + 2 * draw(luck) as u64 };
+            let delay = if is_local { 0 } else { 40 + 2 * draw(rng) as u64 };
             network.push((now + Micros::from_millis(delay), from, to, bytes));
         }
     }
@@ -243,14 +243,14 @@ fn exactly_one_of_three_competing_reservations_wins() {
         let homes = [EU, US, AP].repeat(nodes_per_region);
         let mut world = cluster(&homes, "window = '1h'\nwait = '350ms'");
         let mut network = Network::new();
-        let mut luck = 1;
-        (0..10_000).for_each(|_| step_with_latency(&mut world, &mut network, &mut luck));
+        let mut rng = 1;
+        (0..10_000).for_each(|_| step_with_latency(&mut world, &mut network, &mut rng));
 
         for key in names(200) {
-            let stagger = Micros::from_millis([0, 4, 14, 40][draw(&mut luck)]);
+            let stagger = Micros::from_millis([0, 4, 14, 40][draw(&mut rng)]);
             let mut contenders = [EU, US, AP].map(|region| Contender {
-                node: region + 3 * (draw(&mut luck) % nodes_per_region),
-                next_attempt: Some(world.now + stagger.times(draw(&mut luck) as u64)),
+                node: region + 3 * (draw(&mut rng) % nodes_per_region),
+                next_attempt: Some(world.now + stagger.times(draw(&mut rng) as u64)),
                 waiter: None,
             });
 
@@ -259,7 +259,7 @@ fn exactly_one_of_three_competing_reservations_wins() {
                 for contender in &mut contenders {
                     winners += usize::from(contender.poll(&mut world, &key));
                 }
-                step_with_latency(&mut world, &mut network, &mut luck);
+                step_with_latency(&mut world, &mut network, &mut rng);
             }
             assert_eq!(winners, 1, "{key} with {nodes_per_region} nodes per region");
         }

@@ -65,7 +65,7 @@ impl World {
 }
 
 #[test]
-fn a_check_charges_each_limit_in_its_unit_or_none() {
+fn check_charges_each_limit_in_its_unit_atomically() {
     let mut world = gateway();
     assert!(world.check_with(0, 1, &costing(&[("tokens", 800)])).allowed);
     assert!(!world.check_with(0, 1, &costing(&[("tokens", 800), ("cents", 5)])).allowed);
@@ -75,7 +75,7 @@ fn a_check_charges_each_limit_in_its_unit_or_none() {
 }
 
 #[test]
-fn only_a_unit_that_no_limit_has_is_refused() {
+fn rejects_only_units_that_no_limit_uses() {
     let (old, new) = (parse(POLICIES), parse(GATEWAY));
     let tokens = &[("tokens", 800)];
     assert_eq!(planned(&new, "own", tokens), Ok(vec![1, 0, 1, 800]), "the hidden count is last");
@@ -86,7 +86,7 @@ fn only_a_unit_that_no_limit_has_is_refused() {
 }
 
 #[test]
-fn a_fifth_unit_is_refused_unless_it_is_in_shadow_mode() {
+fn rejects_fifth_unit_unless_in_shadow_mode() {
     let limits = |units: &str| -> String {
         let limit =
             |unit| format!("{{ name = '{unit}', unit = '{unit}', quota = 1, window = '1h' }},");
@@ -130,7 +130,7 @@ fn settlements_count_each_unit_once_and_keep_the_request() {
 }
 
 #[test]
-fn updates_that_wait_for_the_store_keep_their_units() {
+fn queued_updates_keep_their_units() {
     let mut world = gateway();
     let reservation = world.reserve_costs(&[("tokens", 300), ("cents", 20)]);
     world.down = Some(EU);

@@ -58,7 +58,7 @@ impl World {
     }
 
     fn try_reserve(&mut self, cost: u64, key: Option<&str>) -> Decision {
-        let idempotency_key = key.map(|key| (key, KEPT));
+        let idempotency_key = key.map(|key| (key, IDEMPOTENCY_TTL));
         self.check_with(0, cost, &CheckOptions { idempotency_key, ..self.reserving(0) })
     }
 }
@@ -89,7 +89,7 @@ proptest! {
 }
 
 #[test]
-fn a_stream_outlives_its_time_to_live_and_keeps_what_it_settled_when_it_dies() {
+fn stream_renews_ttl_and_keeps_settled_usage_on_expiry() {
     let mut world = world("");
     let reservation = world.reserve(0, 100);
     for used in [10, 10, 30] {
@@ -104,7 +104,7 @@ fn a_stream_outlives_its_time_to_live_and_keeps_what_it_settled_when_it_dies() {
 }
 
 #[test]
-fn a_stream_may_go_on_with_what_it_holds() {
+fn stream_may_continue_within_its_hold() {
     let mut world = world("");
     let reservation = world.reserve(0, 1_000);
     assert!(world.written(0, &reservation, 999, false).decision.allowed);
@@ -151,7 +151,7 @@ fn queued_reports_use_up_the_share_of_their_node() {
 }
 
 #[test]
-fn a_full_queue_refuses_reports() {
+fn full_queue_rejects_reports() {
     let mut world = world("");
     let accepted = (0..=MAX_UPDATES)
         .filter(|_| world.time_out(0, world.report(0, 1, &CheckOptions::default()), false).is_ok())
@@ -160,7 +160,7 @@ fn a_full_queue_refuses_reports() {
 }
 
 #[test]
-fn a_settlement_that_waits_beyond_its_time_to_live_is_counted() {
+fn settlement_queued_past_ttl_is_counted() {
     let mut world = world("");
     let reservation = world.reserve(0, 100);
     world.written(1, &reservation, 20, false);
@@ -172,7 +172,7 @@ fn a_settlement_that_waits_beyond_its_time_to_live_is_counted() {
 }
 
 #[test]
-fn a_settlement_that_reaches_the_store_too_late_shows_what_stays_charged() {
+fn late_settlement_reports_remaining_charge() {
     let mut world = world("");
     let mut options = world.reserving(0);
     options.reserve.as_mut().expect("terms").charge_on_expiry = true;
@@ -185,7 +185,7 @@ fn a_settlement_that_reaches_the_store_too_late_shows_what_stays_charged() {
 }
 
 #[test]
-fn a_stream_goes_on_after_the_store_has_lost_it() {
+fn stream_continues_after_data_loss() {
     let mut world = world("");
     let [small, first] = [50, 100].map(|cost| world.reserve(0, cost));
     let newest = world.written(0, &first, 130, false).decision.reservation.unwrap();
@@ -198,7 +198,7 @@ fn a_stream_goes_on_after_the_store_has_lost_it() {
 }
 
 #[test]
-fn small_settlements_do_not_shrink_later_holds_and_a_repeated_request_holds_the_same() {
+fn hold_size_is_unaffected_by_settlements_and_retries() {
     let mut world = world("");
     let first = world.try_reserve(200, Some("a")).reservation.unwrap();
     for _ in 0..30 {
@@ -210,7 +210,7 @@ fn small_settlements_do_not_shrink_later_holds_and_a_repeated_request_holds_the_
 }
 
 #[test]
-fn a_refusal_states_when_enough_holds_end() {
+fn retry_after_reflects_hold_expiry() {
     let mut world = world("max_reserve = '50%'");
     for _ in 0..2 {
         world.reserve(0, 200);
@@ -229,7 +229,7 @@ fn a_refusal_states_when_enough_holds_end() {
 }
 
 #[test]
-fn a_cancellation_does_not_overtake_use_that_waits() {
+fn cancellation_does_not_overtake_queued_usage() {
     for is_applied in [false, true] {
         let mut world = world("");
         let reservation = world.reserve(0, 100);

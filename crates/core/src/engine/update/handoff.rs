@@ -143,8 +143,8 @@ impl HandoffUpdate {
 impl<G: GuardFamily> Engine<G> {
     pub(crate) fn take_updates(&self, secret: &Secret, now: MonoTime) -> Vec<HandoffUpdate> {
         let cluster = self.node.cluster_time(now);
-        let pending_checks = self.updates.with(UpdateQueue::take_all);
-        pending_checks
+        let pending_updates = self.updates.with(UpdateQueue::take_all);
+        pending_updates
             .map(|pending| HandoffUpdate::new(&pending, secret, cluster - pending.age(now)))
             .collect()
     }

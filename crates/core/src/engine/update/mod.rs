@@ -11,7 +11,7 @@ use alloc::{boxed::Box, string::String, vec::Vec};
 use super::{
     Engine, PendingUsage,
     request_path::idempotency::idempotency_of,
-    reservations::{BRIEF, SETTLING_KEPT},
+    reservations::{SETTLEMENT_RETENTION, SHORT_TTL},
 };
 use crate::{
     algorithm::Rule,
@@ -41,7 +41,7 @@ pub(crate) mod queue;
 mod reply;
 
 /// How long the store remembers a report without an idempotency key, so that its node can send it again.
-const UNNAMED_KEPT: Micros = Micros::from_secs(60);
+const UNKEYED_REPORT_TTL: Micros = Micros::from_secs(60);
 
 /// The next step of a report or settlement.
 #[derive(Debug)]
@@ -318,7 +318,7 @@ impl<G: GuardFamily> Engine<G> {
         if let Some(plan) =
             planned.iter().find(|plan| plan.limit().algorithm == Algorithm::Concurrency)
         {
-            return Err(PlanError::ReportOfPlaces { limit: plan.limit().name.clone() });
+            return Err(PlanError::ReportOnConcurrencyLimit { limit: plan.limit().name.clone() });
         }
         let units = units_of(&planned);
         let used = Amounts::from_fn(|slot| match slot.checked_sub(1) {
@@ -332,7 +332,7 @@ impl<G: GuardFamily> Engine<G> {
             }
             // A store without a timeout loses no reply.
             None => self.node.random_idempotency(
-                self.node.settings.max_call_time.map_or(Micros::ZERO, |_| UNNAMED_KEPT),
+                self.node.settings.max_call_time.map_or(Micros::ZERO, |_| UNKEYED_REPORT_TTL),
             ),
         };
         let mut pending = self.pending_update(now, idempotency, check.planned, &units, None);
@@ -407,11 +407,15 @@ impl<G: GuardFamily> Engine<G> {
     ) -> UpdateStep {
         let is_held = |charge: &LimitCharge| actual.get(charge.slot) <= charge.cost;
         let is_simple = is_final && reservation.charged.iter().all(is_held);
-        let kept = if is_simple && reservation.ttl <= BRIEF { BRIEF } else { SETTLING_KEPT };
+        let kept = if is_simple && reservation.ttl <= SHORT_TTL {
+            SHORT_TTL
+        } else {
+            SETTLEMENT_RETENTION
+        };
         // Middleware releases a slot for every request, so these records must not pile up. Only another node would
         // need one for longer, to learn that it should not restore the slot.
         let is_local_release = is_simple && self.reservations.tracks_slots(&reservation);
-        let ttl = if is_local_release { BRIEF } else { reservation.renews_for() + kept };
+        let ttl = if is_local_release { SHORT_TTL } else { reservation.renews_for() + kept };
         let idempotency = reservation.idempotency(ttl);
         let pending = self.pending_update(now, idempotency, planned, &[], Some(reservation));
         self.begin_update(now, pending, actual, is_final)

@@ -7,7 +7,7 @@ use crate::{
     check::Reason,
     engine::{
         Engine, LossCause, StepTime, StoreResult, request_path::idempotency::aged_to,
-        reservations::BRIEF,
+        reservations::SHORT_TTL,
     },
     guard::{Guard, GuardFamily},
     node_tables::RecordWindow,
@@ -302,7 +302,7 @@ impl PendingUpdate {
             _ => self.ends,
         };
         // Renewals may wait in the queue of another node.
-        let grace = if self.queued.is_some() { BRIEF } else { Micros::ZERO };
+        let grace = if self.queued.is_some() { SHORT_TTL } else { Micros::ZERO };
         if self.written == 0 && step.at - age >= ends + grace {
             return NextMove::Fail(UpdateError::Expired);
         }

@@ -39,7 +39,7 @@ mod tests;
 mod window;
 
 /// Minimum duration of a failure streak. Shorter ones are transient, such as a fork of the store or a lost packet.
-const MIN_ROW: Micros = Micros::from_millis(100);
+const MIN_STREAK_DURATION: Micros = Micros::from_millis(100);
 
 /// Thresholds and backoff for a circuit breaker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -153,7 +153,7 @@ pub enum BreakerTransition {
 #[must_use = "a call that is never completed keeps a half-open breaker from deciding"]
 pub struct BreakerPermit {
     /// The generation of the state that admitted the call. Outcomes from earlier generations are ignored.
-    turn: u64,
+    generation: u64,
 }
 
 #[expect(clippy::large_enum_variant, reason = "there is one of it, and it is nearly always closed")]
@@ -162,8 +162,8 @@ enum Phase {
         since: MonoTime,
         window: CallWindow,
         /// The length and start of the current failure streak.
-        row: u32,
-        row_since: MonoTime,
+        streak: u32,
+        streak_since: MonoTime,
     },
     /// If `until` is `None`, the breaker stays open until there is a connection.
     Open {
@@ -179,7 +179,7 @@ enum Phase {
 pub struct Breaker {
     settings: BreakerSettings,
     phase: Phase,
-    turn: u64,
+    generation: u64,
     /// Number of trips since the breaker last stayed closed for a full window.
     relapses: u32,
     /// Trip counts, in the order of [`TripReason::ALL`].
@@ -192,7 +192,14 @@ impl Breaker {
     /// [`set_reachable`](Self::set_reachable).
     pub fn new(settings: BreakerSettings, random: Box<dyn Rng + Send>) -> Self {
         let phase = Phase::Open { until: None };
-        Self { settings, phase, turn: 0, relapses: 0, opened: [0; TripReason::ALL.len()], random }
+        Self {
+            settings,
+            phase,
+            generation: 0,
+            relapses: 0,
+            opened: [0; TripReason::ALL.len()],
+            random,
+        }
     }
 
     /// Admits a call, or returns `None`.
@@ -201,7 +208,7 @@ impl Breaker {
             if until.is_none_or(|until| now < until) {
                 return None;
             }
-            self.turn_to(Phase::HalfOpen { in_flight: 0, answered: 0 });
+            self.transition_to(Phase::HalfOpen { in_flight: 0, answered: 0 });
         }
         if let Phase::HalfOpen { in_flight, answered } = &mut self.phase {
             if *in_flight + *answered >= self.settings.probes {
@@ -209,7 +216,7 @@ impl Breaker {
             }
             *in_flight += 1;
         }
-        Some(BreakerPermit { turn: self.turn })
+        Some(BreakerPermit { generation: self.generation })
     }
 
     /// Records the outcome of a call.
@@ -219,7 +226,7 @@ impl Breaker {
         call: BreakerPermit,
         outcome: CallOutcome,
     ) -> Option<BreakerTransition> {
-        if call.turn != self.turn {
+        if call.generation != self.generation {
             return None;
         }
         let slow = match outcome {
@@ -230,16 +237,16 @@ impl Breaker {
         let failed = matches!(outcome, CallOutcome::TimedOut | CallOutcome::Failed);
         let was_sent = outcome != CallOutcome::NotSent;
         match &mut self.phase {
-            Phase::Closed { window, row, row_since, .. } if was_sent => {
+            Phase::Closed { window, streak, streak_since, .. } if was_sent => {
                 if !failed {
-                    *row = 0;
-                } else if *row == 0 {
-                    (*row, *row_since) = (1, now);
+                    *streak = 0;
+                } else if *streak == 0 {
+                    (*streak, *streak_since) = (1, now);
                 } else {
-                    *row = row.saturating_add(1);
+                    *streak = streak.saturating_add(1);
                 }
-                let cause = if *row >= self.settings.consecutive_failures
-                    && now.since(*row_since) >= MIN_ROW
+                let cause = if *streak >= self.settings.consecutive_failures
+                    && now.since(*streak_since) >= MIN_STREAK_DURATION
                 {
                     Some(TripReason::ConsecutiveFailures)
                 } else {
@@ -299,18 +306,18 @@ impl Breaker {
         }
         let wait = (cause != TripReason::Unreachable).then(|| self.next_wait());
         self.opened[cause as usize] += 1;
-        self.turn_to(Phase::Open { until: wait.map(|wait| now + wait) });
+        self.transition_to(Phase::Open { until: wait.map(|wait| now + wait) });
         BreakerTransition::Opened { cause, wait }
     }
 
     fn close(&mut self, now: MonoTime) -> BreakerTransition {
         let window = CallWindow::new(now);
-        self.turn_to(Phase::Closed { since: now, window, row: 0, row_since: now });
+        self.transition_to(Phase::Closed { since: now, window, streak: 0, streak_since: now });
         BreakerTransition::Closed
     }
 
-    fn turn_to(&mut self, phase: Phase) {
-        self.turn += 1;
+    fn transition_to(&mut self, phase: Phase) {
+        self.generation += 1;
         self.phase = phase;
     }
 
@@ -331,6 +338,6 @@ impl fmt::Debug for Breaker {
             Phase::Open { .. } => "open",
             Phase::HalfOpen { .. } => "half open",
         };
-        f.debug_struct("Breaker").field("phase", &phase).field("turn", &self.turn).finish()
+        f.debug_struct("Breaker").field("phase", &phase).field("turn", &self.generation).finish()
     }
 }

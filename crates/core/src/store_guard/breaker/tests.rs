@@ -39,7 +39,7 @@ fn opened(settings: BreakerSettings) -> (Breaker, MonoTime) {
 }
 
 #[test]
-fn before_there_is_a_connection_nothing_passes_and_nothing_is_reported() {
+fn starts_open_without_counting_a_trip() {
     let mut breaker =
         Breaker::new(BreakerSettings::default(), Box::new(Xoshiro256PlusPlus::seed_from_u64(7)));
     assert_eq!(breaker.set_reachable(ms(1), false), None);
@@ -48,7 +48,7 @@ fn before_there_is_a_connection_nothing_passes_and_nothing_is_reported() {
 }
 
 #[test]
-fn failures_in_a_row_open_it_unless_they_are_a_hiccup() {
+fn opens_on_sustained_consecutive_failures() {
     let mut breaker = breaker(BreakerSettings::default());
     for _ in 0..1_000 {
         assert_eq!(ask(&mut breaker, ms(10), CallOutcome::TimedOut), None);
@@ -82,7 +82,7 @@ fn opens_after(breaker: &mut Breaker, n: u64, outcome: CallOutcome) -> Option<(u
 }
 
 #[test]
-fn a_share_of_failures_opens_it_once_there_are_enough_calls() {
+fn opens_on_failure_rate_after_enough_calls() {
     // Of the 99 calls before the first second is over, 49 fail.
     let nearly = BreakerSettings { failures_percent: 49, ..BreakerSettings::default() };
     let nearly = opens_after(&mut breaker(nearly), 2, CallOutcome::Failed);
@@ -102,7 +102,7 @@ fn a_share_of_failures_opens_it_once_there_are_enough_calls() {
 }
 
 #[test]
-fn a_95th_percentile_above_the_bound_opens_it() {
+fn opens_on_high_p95_latency() {
     let fate = |n, outcome| opens_after(&mut breaker(BreakerSettings::default()), n, outcome);
     assert_eq!(fate(19, SLOW), Some((1_000, TripReason::Slow)));
     assert_eq!(fate(20, SLOW), None, "exactly a twentieth is slow: the percentile is not");
@@ -139,7 +139,7 @@ fn old_calls_fall_out_of_the_window() {
 }
 
 #[test]
-fn after_a_silence_what_is_older_than_the_window_does_not_count() {
+fn ignores_old_calls_after_an_idle_period() {
     let mut breaker = breaker(BreakerSettings::default());
     for n in 0..45 {
         assert_eq!(ask(&mut breaker, ms(n * 10), if n < 10 { SLOW } else { FAST }), None);
@@ -151,7 +151,7 @@ fn after_a_silence_what_is_older_than_the_window_does_not_count() {
 }
 
 #[test]
-fn after_the_back_off_a_few_calls_decide() {
+fn successful_probes_close_the_breaker() {
     let (mut breaker, due) = opened(BreakerSettings::default());
     assert_eq!(breaker.state(MonoTime(due.0 - 1)), BreakerState::Open);
     assert_eq!(breaker.admit(MonoTime(due.0 - 1)), None);
@@ -169,7 +169,7 @@ fn after_the_back_off_a_few_calls_decide() {
 }
 
 #[test]
-fn a_probe_that_fails_or_is_slow_opens_it_for_twice_as_long() {
+fn failed_or_slow_probe_doubles_the_backoff() {
     let (mut breaker, mut due) = opened(BreakerSettings::default());
     let mut longest = Vec::new();
     for outcome in [CallOutcome::Failed, SLOW, CallOutcome::TimedOut, SLOW, SLOW, SLOW, SLOW] {
@@ -188,7 +188,7 @@ fn a_probe_that_fails_or_is_slow_opens_it_for_twice_as_long() {
 }
 
 #[test]
-fn the_back_off_is_forgotten_when_it_was_closed_for_a_whole_window() {
+fn backoff_resets_after_a_full_window_closed() {
     for (closed_for, whole) in [(9_900, 500), (10_000, 250)] {
         let (mut breaker, due) =
             opened(BreakerSettings { probes: 1, ..BreakerSettings::default() });
@@ -203,7 +203,7 @@ fn the_back_off_is_forgotten_when_it_was_closed_for_a_whole_window() {
 }
 
 #[test]
-fn calls_from_before_it_opened_say_nothing_afterwards() {
+fn ignores_outcomes_from_before_a_trip() {
     let mut breaker = breaker(BreakerSettings {
         consecutive_failures: 1,
         probes: 1,
@@ -223,7 +223,7 @@ fn calls_from_before_it_opened_say_nothing_afterwards() {
 }
 
 #[test]
-fn a_lost_connection_opens_it_at_once_until_it_is_back() {
+fn stays_open_while_disconnected() {
     let mut breaker = breaker(BreakerSettings::default());
     let lost = Some(BreakerTransition::Opened { cause: TripReason::Unreachable, wait: None });
     assert_eq!(breaker.set_reachable(ms(5), false), lost);
@@ -241,7 +241,7 @@ proptest! {
     /// For any sequence of events, in-flight probes stay within the limit, and the breaker eventually closes once the
     /// store is healthy.
     #[test]
-    fn it_always_finds_back(events in prop::collection::vec((0..6_u8, 0..400_u64), 0..300)) {
+    fn always_recovers(events in prop::collection::vec((0..6_u8, 0..400_u64), 0..300)) {
         let settings = BreakerSettings { consecutive_failures: 3, calls_min: 10, ..BreakerSettings::default() };
         let mut breaker = breaker(settings);
         let mut now = ms(0);
@@ -271,7 +271,7 @@ proptest! {
                 breaker.complete(now, call, outcome);
             }
             if breaker.state(now) == BreakerState::HalfOpen {
-                let current = calls.iter().filter(|call| call.turn == breaker.turn).count();
+                let current = calls.iter().filter(|call| call.generation == breaker.generation).count();
                 prop_assert!(current <= 3);
             }
         }

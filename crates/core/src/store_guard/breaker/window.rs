@@ -43,7 +43,7 @@ impl CallWindow {
         if over > 0 {
             // After a pause, calls older than the window do not count.
             self.turn((over - 1).min(PARTS as u64));
-            cause = self.judge(settings);
+            cause = self.evaluate(settings);
             self.turn(1);
         }
         self.began += length.times(over);
@@ -62,7 +62,7 @@ impl CallWindow {
         }
     }
 
-    fn judge(&self, settings: &BreakerSettings) -> Option<TripReason> {
+    fn evaluate(&self, settings: &BreakerSettings) -> Option<TripReason> {
         let sum = |count: fn(&CallInterval) -> u64| self.parts.iter().map(count).sum::<u64>();
         let calls = sum(|p| p.calls);
         let failed = sum(|p| p.failed);

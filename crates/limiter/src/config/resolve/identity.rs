@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn the_own_address_is_on_the_route_to_a_seed() {
+    fn local_address_follows_the_route_to_a_seed() {
         let seeds = ["a.example:1", "127.0.0.1:1"].map(address);
         let found = local_address(([0, 0, 0, 0], 7000).into(), seeds.iter());
         assert_eq!(found, Some(([127, 0, 0, 1], 7000).into()));

@@ -35,7 +35,7 @@ impl Resolver<'_> {
 
     /// Resolves the memory store, rejecting Redis-only settings.
     fn memory(&mut self, raw: &raw::StoreTable) -> Option<StoreBackend> {
-        let of_redis = [
+        let redis_only = [
             ("store.url", location(&raw.url)),
             ("store.url_file", location(&raw.url_file)),
             ("store.password_file", location(&raw.password_file)),
@@ -50,7 +50,7 @@ impl Resolver<'_> {
             ("store.breaker", location(&raw.breaker)),
         ];
         let wrong = "the memory store has no such setting: leave it out, or write kind = \"redis\"";
-        for (field, location) in of_redis.into_iter().filter(|(_, location)| location.is_some()) {
+        for (field, location) in redis_only.into_iter().filter(|(_, location)| location.is_some()) {
             self.problems.push(ConfigProblem::at(self.text, location, field, wrong));
         }
         let records = raw.max_records.as_ref();
@@ -116,9 +116,9 @@ impl Resolver<'_> {
     }
 
     fn breaker(&mut self, raw: &raw::BreakerTable) -> Option<BreakerSettings> {
-        let usual = BreakerSettings::default();
+        let defaults = BreakerSettings::default();
         let p95 = match raw.p95.as_ref() {
-            None => Some(usual.p95),
+            None => Some(defaults.p95),
             Some(text) if text.get_ref() == "off" => Some(None),
             written => self
                 .span("store.breaker.p95", written, Micros::ZERO, millis(1)..=secs(5))
@@ -128,10 +128,10 @@ impl Resolver<'_> {
         let consecutive_failures = self.number(
             "store.breaker.consecutive_failures",
             written,
-            usual.consecutive_failures,
+            defaults.consecutive_failures,
             1..=1_000_000,
         );
-        Some(BreakerSettings { p95: p95?, consecutive_failures: consecutive_failures?, ..usual })
+        Some(BreakerSettings { p95: p95?, consecutive_failures: consecutive_failures?, ..defaults })
     }
 
     /// Resolves the TLS settings. If the URL is invalid, they are validated as though it used TLS.

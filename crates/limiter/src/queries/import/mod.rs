@@ -204,7 +204,7 @@ impl ClusterQueries {
         if !responses.missing.is_empty() {
             return Err(QueryError::MissingRegions(responses.missing));
         }
-        responses.answered.iter().try_for_each(|(_, outcomes)| barrier::require_all(outcomes))
+        responses.responded.iter().try_for_each(|(_, outcomes)| barrier::require_all(outcomes))
     }
 
     /// Returns each region's readings, in the order of `targets`.
@@ -218,13 +218,13 @@ impl ClusterQueries {
         let query = RegionQuery::ImportRead(ReadQuery { limit: limit.id.0, records });
         let mut responses = self.gather::<Vec<Reading>>(regions, &query, REGION_TIMEOUT).await;
 
-        for (region, readings) in &responses.answered {
+        for (region, readings) in &responses.responded {
             if readings.len() != targets.len() {
                 responses.missing.push((region.clone(), "its response is incomplete".into()));
             }
         }
         if responses.missing.is_empty() {
-            Ok(responses.answered)
+            Ok(responses.responded)
         } else {
             Err(QueryError::MissingRegions(responses.missing))
         }

@@ -72,7 +72,7 @@ fn rehashes_only_labels_that_determine_the_key() {
 }
 
 #[test]
-fn rejects_rows_that_would_be_charged_to_the_wrong_place() {
+fn rejects_rows_that_would_be_misattributed() {
     for (limit, row, expected) in [
         ("daily", exported(&Value::Null, "03-01", Some("04-01")), "not a window of"),
         ("daily", exported(&Value::Null, "03-11", Some("03-12")), "has not started"),

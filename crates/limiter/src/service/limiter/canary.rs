@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_caller_counts_once_and_is_harmed_only_by_additional_refusals() {
+    fn counts_callers_once_and_harm_by_net_denials() {
         let mut tally = CanaryTally::default();
         for _ in 0..100 {
             count(&mut tally, 0, true, false);

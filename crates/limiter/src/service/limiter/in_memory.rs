@@ -83,13 +83,13 @@ impl Limiter {
         loop {
             let response = store.apply(&command);
             // The measured time includes planning, which saves one reading of the clock.
-            let answered_at = inner.clock.now();
-            let took = clock::duration(answered_at.since(check.now));
+            let replied_at = inner.clock.now();
+            let took = clock::duration(replied_at.since(check.now));
             inner.metrics.record_store_latency(op_of(check.purpose), took);
             if let Err(failure) = &response {
                 inner.record_failure(failure);
             }
-            match inner.conclude(answered_at, pending, response) {
+            match inner.conclude(replied_at, pending, response) {
                 (Completion::Decided(decision), failure) => return Ok((decision, failure)),
                 (Completion::Retry(again, same), _) => (command, pending) = (again, same),
                 (Completion::IdempotencyMismatch, _) => {

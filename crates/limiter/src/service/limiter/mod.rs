@@ -265,7 +265,7 @@ impl Limiter {
     }
 
     /// Runs a background command, under the same guard as checks.
-    pub(crate) async fn run_upkeep(
+    pub(crate) async fn run_background(
         &self,
         op: &'static str,
         command: &StoreCommand,
@@ -412,15 +412,15 @@ impl LimiterInner {
     ) -> (CallStatus, MonoTime) {
         let sent_at = self.clock.now();
         let status = self.store.call(command).await;
-        let answered_at = self.clock.now();
-        let took = answered_at.since(sent_at);
+        let replied_at = self.clock.now();
+        let took = replied_at.since(sent_at);
         self.metrics.record_store_latency(op, clock::duration(took));
 
         let error = status.error().inspect(|error| self.record_failure(error));
         if let Some(permit) = permit {
             permit.record(took, error.as_ref());
         }
-        (status, answered_at)
+        (status, replied_at)
     }
 
     fn record_failure(&self, failure: &StoreError) {

@@ -51,10 +51,10 @@ pub(super) fn describe(
 fn status(decision: &Decision) -> &'static str {
     let has_failed = matches!(decision.reason, Some(Reason::StoreUnavailable | Reason::Overload));
     // Only `degrade` decides from cached usage. The other modes count as errors.
-    let is_weighed = |binding: usize| {
+    let uses_cached_usage = |binding: usize| {
         decision.limits[binding].policy.on_store_failure == OnStoreFailure::Degrade
     };
-    if has_failed && !decision.binding.is_some_and(is_weighed) {
+    if has_failed && !decision.binding.is_some_and(uses_cached_usage) {
         return "error";
     }
     match (decision.allowed, decision.shadow) {

@@ -60,7 +60,7 @@ async fn used(limiter: &Limiter, user: &str) -> u64 {
 }
 
 #[tokio::test]
-async fn a_batch_is_decided_in_order_and_charges_nothing_if_one_check_cannot_be_planned() {
+async fn batch_runs_in_order_and_charges_nothing_on_plan_error() {
     let limiter = limiter();
     let a = [("route", "/plain"), ("user", "a")];
     let b = [("route", "/plain"), ("user", "b")];
@@ -98,7 +98,7 @@ async fn a_long_batch_decides_each_check_for_its_own_caller() {
 }
 
 #[tokio::test]
-async fn an_idempotency_key_charges_once_and_a_reservation_is_settled() {
+async fn idempotent_reservation_charges_once_and_settles() {
     let limiter = limiter();
     let attributes = [("route", "/plain"), ("user", "a")];
     let check = CheckRequest {

@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_dropped_future_runs_to_its_end() {
+    async fn dropped_future_runs_to_completion() {
         for was_polled in [false, true] {
             let ((reply, replied), (count, counted)) = (oneshot::channel(), oneshot::channel());
             let mut call = Uncancellable::new(async { count.send(replied.await.unwrap()) });
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_panic_does_not_end_the_task_that_waits() {
+    async fn panic_does_not_propagate() {
         assert_eq!(Uncancellable::new(async { panic!("for the test") }).await, None::<()>);
         assert_eq!(Uncancellable::new(async { 7 }).await, Some(7));
     }

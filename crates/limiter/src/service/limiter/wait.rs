@@ -15,14 +15,14 @@ const MIN_STORE_TIME: Duration = Duration::from_millis(10);
 
 /// A slot in the wait queue, released on drop.
 struct WaitPermit<'a> {
-    room: &'a Mutex<WaitQueue>,
+    queue: &'a Mutex<WaitQueue>,
     waiter: Option<Waiter>,
 }
 
 impl Drop for WaitPermit<'_> {
     fn drop(&mut self) {
         if let Some(waiter) = self.waiter.take() {
-            self.room.lock().leave(waiter);
+            self.queue.lock().leave(waiter);
         }
     }
 }
@@ -49,7 +49,7 @@ impl Limiter {
             inner.metrics.events.waited[usize::from(false)].inc();
             return Ok(denial);
         };
-        let permit = WaitPermit { room: &inner.waiting, waiter: Some(waiter) };
+        let permit = WaitPermit { queue: &inner.waiting, waiter: Some(waiter) };
         loop {
             sleep(clock::duration(pause)).await;
             check.now = inner.clock.now();

@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_are_spelled_as_by_envoyproxy_ratelimit() {
+    fn labels_match_envoyproxy_ratelimit() {
         let metrics = EnvoyMetrics::default();
         let mut name = Vec::new();
         metrics.turn_on(0);
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn values_of_clients_neither_forge_lines_nor_fill_the_memory() {
+    fn client_labels_are_sanitized_and_bounded() {
         let metrics = EnvoyMetrics::default();
         let mut name = Vec::new();
         metrics.turn_on(0);

@@ -319,21 +319,21 @@ impl LimitCounters {
     fn count(&self, verdict: &LimitVerdict, failed: bool) {
         // Only `degrade` decides from cached usage. The other modes count as errors.
         let has_counts = verdict.limit().algorithm != Algorithm::Concurrency;
-        let unweighed =
+        let is_error =
             failed && !(has_counts && verdict.policy.on_store_failure == OnStoreFailure::Degrade);
         let (policy, index) = verdict.policy.without_credit(verdict.index);
         let tier = policy.tier_of(index);
         let of_tier = self.by_tier[1..].iter().find(|(name, _)| **name == *tier);
         // A tier removed by a reload is counted under the default.
         let (_, [allowed, denied, shadow_denied, error]) = of_tier.unwrap_or(&self.by_tier[0]);
-        let result = match (unweighed, verdict.allowed, verdict.policy.shadow) {
+        let result = match (is_error, verdict.allowed, verdict.policy.shadow) {
             (true, ..) => error,
             (false, true, _) => allowed,
             (false, false, true) => shadow_denied,
             (false, false, false) => denied,
         };
         result.inc();
-        if !unweighed && !verdict.allowed {
+        if !is_error && !verdict.allowed {
             self.exceeded.inc();
         }
     }

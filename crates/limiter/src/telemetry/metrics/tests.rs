@@ -109,7 +109,7 @@ fn verdicts_are_counted_by_policy_and_limit() {
 }
 
 #[test]
-fn admitted_checks_are_near_the_limit_from_four_fifths_on() {
+fn near_limit_starts_at_80_percent() {
     let metrics = Metrics::new();
     let set = policies(&[("api", false)]);
     metrics.set_active_policies(&set);
@@ -128,7 +128,7 @@ fn admitted_checks_are_near_the_limit_from_four_fifths_on() {
 }
 
 #[test]
-fn series_of_limits_that_are_gone_end_and_others_go_on() {
+fn reload_drops_only_series_of_removed_limits() {
     let metrics = Metrics::new();
     let before = policies(&[("old", false), ("kept", false)]);
     metrics.set_active_policies(&before);
@@ -160,7 +160,7 @@ fn the_store_and_reloads_are_counted() {
 }
 
 #[test]
-fn what_gateways_send_wrong_is_counted() {
+fn counts_gateway_request_errors() {
     let metrics = Metrics::new();
     metrics.ambiguous_request(HeaderMeaning::Route);
     metrics.untrusted_forwarded();
@@ -176,7 +176,7 @@ fn what_gateways_send_wrong_is_counted() {
 }
 
 #[test]
-fn what_others_count_is_written_as_declared() {
+fn renders_sampled_metrics() {
     let mut sample = MetricsSample::default();
     sample.gauge("tidegate_cached_records", "Records in the cache", 9_usize);
     sample.gauge("tidegate_clock_skew_seconds", "How far the clock is ahead", -0.75);
@@ -196,7 +196,7 @@ fn what_others_count_is_written_as_declared() {
 }
 
 #[test]
-fn the_text_is_what_parsers_expect() {
+fn renders_valid_prometheus_text() {
     let metrics = Metrics::new();
     metrics.set_active_policies(&policies(&[("api", false)]));
     let mut sample = MetricsSample::default();
@@ -230,7 +230,7 @@ fn the_text_is_what_parsers_expect() {
 }
 
 #[test]
-fn a_policy_counts_only_its_own_refusals_and_keeps_them_over_a_reload() {
+fn denials_are_per_policy_and_survive_reload() {
     let metrics = Metrics::new();
     let set = policies(&[("a", false), ("b", false)]);
     metrics.set_active_policies(&set);

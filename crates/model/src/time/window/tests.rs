@@ -12,7 +12,7 @@ use proptest::prelude::*;
 use super::*;
 
 /// Zones with unusual clock changes.
-const PECULIAR: [&str; 26] = [
+const UNUSUAL_ZONES: [&str; 26] = [
     "Africa/Cairo",        // no midnight where summer begins
     "Africa/Casablanca",   // set back for Ramadan
     "Africa/Monrovia",     // 44 min 30 s behind, until 1972
@@ -101,7 +101,7 @@ fn windows_cover_time_without_gap_or_overlap() {
 }
 
 #[test]
-fn a_window_has_bounds() {
+fn rejects_out_of_range_length() {
     assert!(Window::new(Micros::ZERO).is_none());
     assert!(Window::new(Micros::from_secs(401 * 86_400)).is_none());
 }
@@ -135,22 +135,22 @@ fn check(unit: CalendarUnit, zone: &str) {
 }
 
 #[test]
-fn days_are_those_of_another_calendar_in_peculiar_zones() {
-    PECULIAR.iter().for_each(|zone| check(CalendarUnit::Day, zone));
+fn days_match_jiff_in_unusual_zones() {
+    UNUSUAL_ZONES.iter().for_each(|zone| check(CalendarUnit::Day, zone));
 }
 
 #[test]
-fn weeks_are_those_of_another_calendar_in_peculiar_zones() {
-    PECULIAR.iter().for_each(|zone| check(CalendarUnit::Week, zone));
+fn weeks_match_jiff_in_unusual_zones() {
+    UNUSUAL_ZONES.iter().for_each(|zone| check(CalendarUnit::Week, zone));
 }
 
 #[test]
-fn months_are_those_of_another_calendar_in_all_zones() {
+fn months_match_jiff_in_all_zones() {
     Zone::names().iter().for_each(|zone| check(CalendarUnit::Month, zone));
 }
 
 #[test]
-fn days_have_the_hours_that_clocks_give_them() {
+fn day_length_follows_dst() {
     for (zone, noon, length) in [
         ("Europe/Zurich", "2027-03-27T12:00:00Z", 24),
         ("Europe/Zurich", "2027-03-28T12:00:00Z", 23),
@@ -178,7 +178,7 @@ fn days_have_the_hours_that_clocks_give_them() {
 }
 
 #[test]
-fn a_day_begins_with_the_first_instant_where_there_is_no_midnight() {
+fn day_without_midnight_starts_at_transition() {
     let window = in_zone(CalendarUnit::Day, "America/Sao_Paulo");
     let window_id = window.id_at(at("2018-11-04T15:00:00Z"));
     // 0:00 by the old clock, 1:00 by the new one.
@@ -187,7 +187,7 @@ fn a_day_begins_with_the_first_instant_where_there_is_no_midnight() {
 }
 
 #[test]
-fn a_day_that_has_begun_goes_on_where_its_eve_comes_back() {
+fn day_continues_when_clocks_fall_back_across_midnight() {
     let window = in_zone(CalendarUnit::Day, "America/St_Johns");
     // At 0:01 of the 7th it is 23:01 of the 6th again.
     let midnight = at("2010-11-07T02:30:00Z");
@@ -200,7 +200,7 @@ fn a_day_that_has_begun_goes_on_where_its_eve_comes_back() {
 }
 
 #[test]
-fn a_date_that_a_zone_has_left_out_is_an_empty_window() {
+fn skipped_date_is_an_empty_window() {
     let window = in_zone(CalendarUnit::Day, "Pacific/Apia");
     let change = at("2011-12-30T10:00:00Z");
     let before = window.id_at(change - Micros::new(1));
@@ -217,7 +217,7 @@ fn a_date_that_a_zone_has_left_out_is_an_empty_window() {
 }
 
 #[test]
-fn months_have_the_lengths_of_the_calendar() {
+fn month_lengths_match_calendar() {
     let window = in_zone(CalendarUnit::Month, "UTC");
     let days = |from: &str| {
         let window_id = window.id_at(at(from));
@@ -240,7 +240,7 @@ fn months_have_the_lengths_of_the_calendar() {
 }
 
 #[test]
-fn what_no_clock_comes_to_does_no_harm() {
+fn extreme_window_ids_do_not_overflow() {
     for unit in CalendarUnit::ALL {
         let window = in_zone(unit, "Europe/Zurich");
         for window_id in [u64::MAX, u64::MAX - 1, MAX_WINDOW_ID, MAX_WINDOW_ID + 1] {
@@ -254,7 +254,7 @@ fn what_no_clock_comes_to_does_no_harm() {
 }
 
 #[test]
-fn shapes_of_windows_are_distinguished() {
+fn distinct_windows_have_distinct_specs() {
     let day = in_zone(CalendarUnit::Day, "Europe/Zurich");
     assert_eq!(day.spec(), "day Europe/Zurich");
     assert_eq!(Window::new(hours(24)).expect("in range").spec(), "86400000000");
@@ -266,7 +266,7 @@ fn shapes_of_windows_are_distinguished() {
 proptest! {
     /// In any zone until 2100, a window contains its instant, its bounds match jiff's, and window IDs are monotonic.
     #[test]
-    fn an_instant_is_in_the_window_that_jiff_puts_it_in(
+    fn window_bounds_match_jiff(
         zone in any::<prop::sample::Index>(),
         unit in prop::sample::select(Vec::from(CalendarUnit::ALL)),
         micros in 0..4_102_444_800_000_000_u64,

@@ -14,12 +14,13 @@ const PROXY_HEADERS: [&str; 6] =
     ["forwarded", "via", "x-forwarded-", "x-real-ip", "x-envoy-", "l5d-"];
 
 /// Prefixes of the paths whose responses identify callers.
-const NAMING_PATHS: [&str; 4] = ["/v1/top", "/v1/export", "/v1/callers", "/v1/policies/in-force"];
+const CALLER_DATA_PATHS: [&str; 4] =
+    ["/v1/top", "/v1/export", "/v1/callers", "/v1/policies/in-force"];
 
 /// Whether a request is read-only and exposes no callers.
 pub(super) fn is_public(request: &Parts) -> bool {
     request.method.is_safe()
-        && !NAMING_PATHS.iter().any(|start| request.uri.path().starts_with(start))
+        && !CALLER_DATA_PATHS.iter().any(|start| request.uri.path().starts_with(start))
 }
 
 /// Identifies the operator who sent a request, and rejects anybody else.
@@ -66,8 +67,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_that_a_local_proxy_has_forwarded_needs_the_token() {
-        let is_taken = |peer: &str, header: &str, token: Option<&BearerToken>| {
+    fn proxied_local_request_requires_token() {
+        let is_accepted = |peer: &str, header: &str, token: Option<&BearerToken>| {
             let request = Request::post("/v1/reset")
                 .header(header, "x")
                 .header(AUTHORIZATION, "Bearer correct-horse-battery")
@@ -77,13 +78,13 @@ mod tests {
         };
         let token = BearerToken::from_bytes(b"correct-horse-battery").ok();
         for peer in ["127.0.0.1", "::1", "10.1.2.3"] {
-            assert!(is_taken(peer, "User-Agent", None), "{peer}");
+            assert!(is_accepted(peer, "User-Agent", None), "{peer}");
             for header in ["X-Forwarded-For", "X-Forwarded-Proto", "Forwarded", "Via", "X-Real-IP"]
             {
-                assert!(!is_taken(peer, header, None), "{peer}, {header}");
-                assert!(is_taken(peer, header, token.as_ref()), "{peer}, {header}");
+                assert!(!is_accepted(peer, header, None), "{peer}, {header}");
+                assert!(is_accepted(peer, header, token.as_ref()), "{peer}, {header}");
             }
         }
-        assert!(!is_taken("127.0.0.6", "User-Agent", None));
+        assert!(!is_accepted("127.0.0.6", "User-Agent", None));
     }
 }

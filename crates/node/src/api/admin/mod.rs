@@ -158,7 +158,7 @@ pub(super) fn document() -> utoipa::openapi::OpenApi {
 
 /// Builds the admin API for a listener bound to `address`.
 pub fn service(admin: Arc<dyn Admin>, address: IpAddr) -> HttpService {
-    let guard = from_fn_with_state((Arc::clone(&admin), address), reject_strangers);
+    let guard = from_fn_with_state((Arc::clone(&admin), address), require_admin);
     let router = admin.queries().map_or_else(Router::new, callers::routes);
     #[cfg(feature = "webhooks")]
     let router = router.merge(webhooks::routes());
@@ -195,7 +195,7 @@ pub async fn serve(
 }
 
 /// Requires admin access for requests that mutate state or expose callers. `address` is the listener's address.
-async fn reject_strangers(
+async fn require_admin(
     State((node, address)): State<(Arc<dyn Admin>, IpAddr)>,
     request: Request,
     next: Next,

@@ -61,7 +61,7 @@ mod tests {
 
     use super::*;
 
-    fn is_taken(is_loopback: bool, method: &str, headers: &[(&str, &str)]) -> bool {
+    fn is_accepted(is_loopback: bool, method: &str, headers: &[(&str, &str)]) -> bool {
         let mut request = Request::builder().method(method).uri("/v1/faults");
         for (name, value) in headers {
             request = request.header(*name, *value);
@@ -70,9 +70,9 @@ mod tests {
     }
 
     #[test]
-    fn a_page_of_another_site_changes_nothing() {
+    fn rejects_cross_site_requests() {
         for is_loopback in [true, false] {
-            let put = |headers: &[(&str, &str)]| is_taken(is_loopback, "PUT", headers);
+            let put = |headers: &[(&str, &str)]| is_accepted(is_loopback, "PUT", headers);
             for host in
                 ["127.0.0.1:9090", "[::1]:9090", "10.0.0.5", "localhost.:9090", "a.localhost"]
             {
@@ -97,9 +97,9 @@ mod tests {
     }
 
     #[test]
-    fn a_name_without_a_browser_is_taken_where_other_machines_reach_the_node() {
+    fn accepts_hostname_from_non_browser_unless_loopback() {
         let headers = [("host", "eu-0.internal:9090")];
-        assert!(is_taken(false, "PUT", &headers));
-        assert!(!is_taken(true, "PUT", &headers));
+        assert!(is_accepted(false, "PUT", &headers));
+        assert!(!is_accepted(true, "PUT", &headers));
     }
 }

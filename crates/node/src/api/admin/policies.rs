@@ -146,7 +146,7 @@ async fn command(
             return Err(HttpProblem::new(StatusCode::NOT_FOUND, detail));
         }
     };
-    respond_slowly(node, move |control| {
+    respond_blocking(node, move |control| {
         control
             .command(command)
             .map_err(|reason| HttpProblem::new(StatusCode::CONFLICT, reason.to_string()))?;
@@ -165,7 +165,7 @@ async fn command(
 async fn plan(State(node): AdminState, body: Body) -> Result<Response, HttpProblem> {
     let body = body::read(body, MAX_BATCH_BYTES).await?;
     let PlanRequest { files } = parse_body(&body)?;
-    respond_slowly(node, |control| {
+    respond_blocking(node, |control| {
         control
             .forecast(files)
             .map_err(|reason| HttpProblem::new(StatusCode::BAD_REQUEST, reason.to_string()))
@@ -174,7 +174,7 @@ async fn plan(State(node): AdminState, body: Body) -> Result<Response, HttpProbl
 }
 
 /// Runs `work` on a blocking thread, so that large policy sets do not delay checks.
-async fn respond_slowly<T: Serialize + Send + 'static>(
+async fn respond_blocking<T: Serialize + Send + 'static>(
     node: Arc<dyn Admin>,
     work: impl FnOnce(&dyn PolicyControl) -> Result<T, HttpProblem> + Send + 'static,
 ) -> Result<Response, HttpProblem> {

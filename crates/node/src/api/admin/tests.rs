@@ -186,7 +186,7 @@ async fn a_reset_lists_its_limits_and_a_dry_run_resets_none() {
 }
 
 #[tokio::test]
-async fn health_and_readiness_are_two_questions() {
+async fn health_is_independent_of_readiness() {
     let unready = front(FakeAdmin { unready: true, ..FakeAdmin::default() });
     assert_eq!(get(&unready, "/healthz").await.status, 200);
     assert_eq!(get(&unready, "/readyz").await.status, 503);
@@ -200,7 +200,7 @@ async fn health_and_readiness_are_two_questions() {
 }
 
 #[tokio::test]
-async fn the_cluster_is_shown() {
+async fn returns_cluster_view() {
     let expected = concat!(
         r#"{"region":"eu","node":"eu-0","boot":1700000000000,"version":"0.1.0","#,
         r#""policy_hash":"00112233aabbccdd","agree":true,"nodes":[],"regions":[{"region":"us","#,
@@ -239,7 +239,7 @@ async fn faults_are_set_read_and_cleared() {
 }
 
 #[tokio::test]
-async fn bad_faults_are_refused() {
+async fn rejects_invalid_faults() {
     let front = front(FakeAdmin { faults: Some(injector()), ..FakeAdmin::default() });
     assert_eq!(put(&front, r#"{"to":"mars","partition":true}"#).await.problem(), (404, vec![]));
     for body in
@@ -254,7 +254,7 @@ async fn bad_faults_are_refused() {
 }
 
 #[tokio::test]
-async fn a_web_page_changes_no_faults() {
+async fn rejects_cross_site_fault_changes() {
     let front = front(FakeAdmin { faults: Some(injector()), ..FakeAdmin::default() });
     for (header, value) in [("host", "evil.example"), ("origin", "http://evil.example")] {
         let body = Body::from(r#"{"to":"us","partition":true}"#);
@@ -268,7 +268,7 @@ async fn a_web_page_changes_no_faults() {
 }
 
 #[tokio::test]
-async fn only_this_machine_changes_something_unless_there_is_a_token() {
+async fn mutations_require_token_or_local_client() {
     let faults = || Some(injector());
     let of_other_machine =
         |node| service(Arc::new(node), UNIX_PEER).for_peer("192.0.2.1".parse().unwrap());
@@ -313,7 +313,7 @@ async fn only_this_machine_changes_something_unless_there_is_a_token() {
 }
 
 #[tokio::test]
-async fn faults_are_not_there_unless_enabled() {
+async fn faults_return_404_unless_enabled() {
     let front = front(FakeAdmin::default());
     assert_eq!(get(&front, "/v1/faults").await.problem(), (404, vec![]));
     assert_eq!(put(&front, r#"{"to":"us","partition":true}"#).await.problem(), (404, vec![]));
@@ -322,14 +322,14 @@ async fn faults_are_not_there_unless_enabled() {
 }
 
 #[tokio::test]
-async fn unknown_paths_and_methods_are_problems_here_too() {
+async fn unknown_paths_and_methods_return_problems() {
     let front = front(FakeAdmin::default());
     assert_eq!(get(&front, "/v1/check").await.problem(), (404, vec![]));
     assert_eq!(post(&front, "/metrics", "").await.problem(), (405, vec![]));
 }
 
 #[tokio::test]
-async fn the_console_is_served_with_a_strict_policy() {
+async fn console_has_strict_csp() {
     let front = front(FakeAdmin::default());
     for (path, media_type) in [("/", "text/html"), ("/console/main.js", "text/javascript")] {
         let reply = get(&front, path).await;
@@ -342,7 +342,7 @@ async fn the_console_is_served_with_a_strict_policy() {
 }
 
 #[tokio::test]
-async fn the_status_has_names_of_attributes_and_no_values() {
+async fn status_lists_attribute_names_without_values() {
     let reply = get(&front(FakeAdmin::default()), "/v1/status").await;
     let status = reply.json();
     assert_eq!(status["attributes"], json!(["ip", "api_key", "route", "tenant", "tier"]));
@@ -370,7 +370,7 @@ async fn a_caller_is_explained_with_tier_and_override() {
 }
 
 #[tokio::test]
-async fn bad_look_ups_are_refused() {
+async fn rejects_invalid_lookups() {
     let front = front(FakeAdmin::default());
     let many: serde_json::Map<_, _> = (0..33).map(|n| (n.to_string(), json!("v"))).collect();
     for (body, field) in [

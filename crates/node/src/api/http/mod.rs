@@ -139,18 +139,18 @@ pub fn service<L: RateLimiter>(api: impl Into<Arc<Api<L>>>) -> HttpService {
         .route("/v1/settle", post(reserve::settle::<L>))
         .route("/v1/refund", post(reserve::refund::<L>))
         .route("/v1/reset", post(reset::post::<L>))
-        .route("/", any(signpost))
+        .route("/", any(root_hint))
         .route("/openapi.json", get(openapi::get))
         .with_state(api)
         .merge(health)
         .fallback(not_found)
         .method_not_allowed_fallback(method_not_allowed);
-    HttpService::new(router).without_pages()
+    HttpService::new(router).reject_browser_posts()
 }
 
 /// Responds to `/` with a usage hint. The status is 404, so that a gateway with a misconfigured path does not allow
 /// everything.
-async fn signpost() -> HttpProblem {
+async fn root_hint() -> HttpProblem {
     let detail = r#"this is Tidegate's port for checks: POST {"attributes":{"api_key":"ada"}} to /v1/check. /openapi.json describes the API, and the console is on `listen.admin`"#;
     HttpProblem::new(StatusCode::NOT_FOUND, detail)
 }

@@ -93,7 +93,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_fits_is_read_as_it_was_written(
+        fn valid_queries_round_trip(
             values in btree_map("x\\PC{0,15}", "\\PC{0,100}", 0..=32),
         ) {
             let encode = |text| utf8_percent_encode(text, NON_ALPHANUMERIC).to_string();

@@ -51,7 +51,7 @@ const ON_EXPIRY: ExtraField = ExtraField {
 };
 const ON_EXPIRY_WORDS: [&str; 2] = ["refund", "charge"];
 /// The window ID from a check's response.
-const LABEL: ExtraField = ExtraField {
+const WINDOW_ID: ExtraField = ExtraField {
     name: "window_id",
     values: ExtraValues::Numbers(0..=(1 << 53) - 1),
     expected: "expected the `window_id` of one of the limits in the response to a check",
@@ -227,7 +227,7 @@ pub(crate) async fn refund<L: RateLimiter>(
 
     // A reservation proves its own charge. Attributes prove nothing, so they need a token.
     let actor = access?;
-    let (body, [window_id]) = json::check_with(&body, [&LABEL])?;
+    let (body, [window_id]) = json::check_with(&body, [&WINDOW_ID])?;
     let CheckBody { pairs, cost, costs, limits } = body.if_allowed(|| limits_access)?;
     if !costs.is_empty() {
         let message = "is not supported in a refund: reserve and settle instead";

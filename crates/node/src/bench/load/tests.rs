@@ -67,7 +67,7 @@ fn run(
 }
 
 #[test]
-fn an_open_loop_sends_what_is_due_and_counts_the_answers() {
+fn open_loop_sends_on_schedule_and_counts_responses() {
     let server = Arc::new(BenchTestServer { deny_every: 4, ..BenchTestServer::default() });
     let target = serve(Arc::clone(&server));
     let report = run(vec![target], RequestRate::PerSecond(400.0), 500, 4096).expect("reachable");
@@ -77,7 +77,7 @@ fn an_open_loop_sends_what_is_due_and_counts_the_answers() {
 }
 
 #[test]
-fn several_targets_are_asked_in_turn() {
+fn round_robins_across_targets() {
     let servers = [Arc::new(BenchTestServer::default()), Arc::new(BenchTestServer::default())];
     let targets = servers.iter().map(|server| serve(Arc::clone(server))).collect();
     let report = run(targets, RequestRate::PerSecond(200.0), 500, 4096).expect("reachable");
@@ -86,7 +86,7 @@ fn several_targets_are_asked_in_turn() {
 }
 
 #[test]
-fn a_stall_is_in_the_latency_of_all_that_was_due_meanwhile() {
+fn latency_avoids_coordinated_omission() {
     let stall = Duration::from_millis(300);
     let server =
         Arc::new(BenchTestServer { stall: Some((100, stall)), ..BenchTestServer::default() });
@@ -101,7 +101,7 @@ fn a_stall_is_in_the_latency_of_all_that_was_due_meanwhile() {
 }
 
 #[test]
-fn what_cannot_be_sent_in_time_is_offered_but_not_sent() {
+fn unsent_requests_count_as_offered() {
     let stall = Duration::from_millis(400);
     let server =
         Arc::new(BenchTestServer { stall: Some((10, stall)), ..BenchTestServer::default() });
@@ -125,7 +125,7 @@ fn a_closed_loop_offers_what_it_sends() {
 }
 
 #[test]
-fn a_target_that_is_not_there_is_named() {
+fn error_names_unreachable_target() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = listener.local_addr().expect("bound");
     drop(listener);

@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn each_format_gives_the_attributes_that_a_gateway_would_send() {
+    fn parses_attributes_from_each_format() {
         let csv = "time,user,cost\n9,\"a,b\",2\n7,,\n";
         assert_eq!(read(csv, None, &[]).unwrap(), ["7 1 ", "9 2 user=a,b"]);
         let nginx = r#"192.0.2.1 - ann [01/Jan/1970:00:00:05 +0000] "GET //a/../b?x=1 HTTP/1.1" 200 12 "-" "curl""#;
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_of_a_log_that_cannot_be_read_are_skipped_and_counted() {
+    fn skips_and_counts_malformed_log_lines() {
         let request = r#"{"time": 5, "remote_addr": "192.0.2.1"}"#;
         let log = [r#"{"message": "started"}"#, request, &request[..20], "", request].join("\n");
         let mut file = tempfile::NamedTempFile::new().unwrap();
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn a_json_line_may_lack_a_column_that_another_line_has() {
+    fn json_columns_are_optional_per_line() {
         let log = [r#"{"time": 1, "a": "x"}"#, r#"{"time": 2, "a": "y", "b": "k"}"#].join("\n");
         let found = read(&log, Some("json"), &[("user", "a"), ("api_key", "b")]).unwrap();
         assert!(found[0] == "1 1 user=x" && found[1].contains("api_key=k"), "{found:?}");
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_read_as_a_node_reads_it() {
+    fn normalizes_ip_addresses() {
         for (written, address) in [
             ("192.0.2.7:40001", "192.0.2.7"),
             ("10.0.0.1, ::ffff:192.0.2.7", "192.0.2.7"),
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_names_its_line() {
+    fn errors_include_line_number() {
         assert!(
             read("time,cost\n1,1\n2,x\n", None, &[])
                 .unwrap_err()

@@ -17,7 +17,7 @@ use super::{VariableNames, environment::Environment};
 use crate::config::{NodeConfig, parse_flag, raw::ConfigFile, resolve};
 
 /// Tidegate's native endpoints bind to loopback unless the file gives them addresses.
-const THIS_MACHINE: &str = "127.0.0.1:0";
+const LOOPBACK: &str = "127.0.0.1:0";
 /// The characters to percent-encode in a URL path.
 const IN_PATH: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/');
 const DAY: Duration = Duration::from_secs(86_400);
@@ -101,8 +101,8 @@ impl Overlay<'_> {
                 written(host.unwrap_or_else(|| format!("ratelimit-{:08x}", rand::random::<u32>())));
         }
         let listen = &mut raw.listen;
-        listen.http = listen.http.take().or(written(THIS_MACHINE));
-        listen.admin = listen.admin.take().or(written(THIS_MACHINE));
+        listen.http = listen.http.take().or(written(LOOPBACK));
+        listen.admin = listen.admin.take().or(written(LOOPBACK));
         let is_set = |name: &&str| self.environment.text(name).is_some();
         if listen.grpc.is_none() || ["GRPC_HOST", "GRPC_PORT"].iter().any(is_set) {
             let address = self.environment.address("GRPC_HOST", "GRPC_PORT", 8081);

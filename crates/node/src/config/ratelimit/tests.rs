@@ -23,7 +23,7 @@ fn redis(variables: &str) -> RedisConfig {
 }
 
 #[test]
-fn the_defaults_open_only_the_ports_of_ratelimit_to_the_network() {
+fn defaults_expose_only_ratelimit_ports() {
     let RatelimitSettings { node, process, log_filter, .. } = read("REDIS_URL=r:1").unwrap();
     let addresses = [process.http, node.listen.grpc.unwrap(), process.debug, node.listen.admin];
     assert_eq!(
@@ -42,7 +42,7 @@ fn the_defaults_open_only_the_ports_of_ratelimit_to_the_network() {
 }
 
 #[test]
-fn the_variables_for_redis_become_a_url() {
+fn builds_redis_url_from_variables() {
     for (variables, url) in [
         ("REDIS_URL=r:1 REDIS_AUTH=p/@#", "redis://:p%2F%40%23@r:1"),
         ("REDIS_URL=redis://r:1/2 REDIS_AUTH=u:p:q REDIS_TLS=1", "rediss://u:p%3Aq@r:1/2"),
@@ -72,7 +72,7 @@ fn the_variables_for_redis_become_a_url() {
 }
 
 #[test]
-fn a_variable_wins_over_the_file_and_the_file_over_a_default() {
+fn variables_override_file_and_file_overrides_defaults() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("node.toml");
     let text = "[listen]\ngrpc = '127.0.0.1:1'\n[store]\nkind = 'redis'\nurl = 'redis://file:1'\ntimeout = '7ms'\n\
@@ -95,7 +95,7 @@ fn a_variable_wins_over_the_file_and_the_file_over_a_default() {
 }
 
 #[test]
-fn a_mistake_names_its_variable_and_no_password() {
+fn errors_name_variable_and_omit_password() {
     for (variables, name) in [
         ("REDIS_URL=", "REDIS_URL"),
         ("REDIS_URL=/run/redis.sock REDIS_TLS=true", "REDIS_URL"),
@@ -119,7 +119,7 @@ fn a_mistake_names_its_variable_and_no_password() {
 }
 
 #[test]
-fn a_variable_without_effect_is_named_unless_it_is_off() {
+fn warns_about_enabled_unsupported_variables() {
     let variables = "REDIS_URL=r:1 USE_STATSD=false REDIS_POOL_SIZE=9 REDIS_PERSECOND_AUTH=hidden \
                      LOCAL_CACHE_SIZE_IN_BYTES=0 REDIS_PORT=tcp://10.0.0.1:6379";
     let warnings = read(variables).unwrap().warnings;
@@ -129,7 +129,7 @@ fn a_variable_without_effect_is_named_unless_it_is_off() {
 }
 
 #[test]
-fn values_are_read_in_the_spellings_of_go() {
+fn parses_go_value_syntax() {
     let variables = "REDIS_URL=r:1 PORT=0x1F90 DEBUG_PORT=+6_071 DEBUG_HOST=[::1] GRPC_PORT=017 \
                      GRPC_MAX_CONNECTION_AGE=+1m RUNTIME_ROOT=/data RUNTIME_APPDIRECTORY=";
     let RatelimitSettings { node, process, .. } = read(variables).unwrap();
@@ -156,7 +156,7 @@ fn values_are_read_in_the_spellings_of_go() {
 }
 
 #[test]
-fn a_wrong_value_that_envoyproxy_ratelimit_starts_with_is_a_warning() {
+fn only_warns_about_values_upstream_tolerates() {
     for variable in [
         "LOG_FORMAT=console",
         "REDIS_SOCKET_TYPE=inet",

@@ -17,8 +17,9 @@ use crate::config::{
 
 /// 5 %, in millionths.
 const FIVE_PERCENT: u32 = 50_000;
-const WATCH: Micros = Micros::from_secs(600);
-const WATCH_RANGE: RangeInclusive<Micros> = Micros::from_secs(1)..=Micros::from_secs(86_400);
+const STEP_DURATION: Micros = Micros::from_secs(600);
+const STEP_DURATION_RANGE: RangeInclusive<Micros> =
+    Micros::from_secs(1)..=Micros::from_secs(86_400);
 
 pub(super) fn read_policies(
     resolver: &mut Resolver<'_>,
@@ -129,8 +130,8 @@ fn read_canary(resolver: &mut Resolver<'_>, table: &CanaryTable) -> Option<Canar
     let step_duration = resolver.span(
         "policies.canary.step_duration",
         table.step_duration.as_ref(),
-        WATCH,
-        WATCH_RANGE,
+        STEP_DURATION,
+        STEP_DURATION_RANGE,
     );
     let choices = [("automatic", false), ("manual", true)];
     let is_manual = table
@@ -181,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn sources_are_shown_without_their_passwords() {
+    fn display_omits_passwords() {
         for (source, shown) in [
             ("file:p.toml", "/etc/p.toml"),
             ("dir:p.d", "dir:/etc/p.d"),
@@ -200,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_name_their_setting() {
+    fn errors_name_the_setting() {
         for (settings, expected) in [
             ("source = 'p.toml'", "2: field \"policies.source\": must be \"file:PATH\""),
             ("source = 'etcd://u:secret@a:1/t'", "must end with a prefix"),

@@ -138,7 +138,7 @@ mod tests {
     const EXAMPLE: &str = include_str!("../../../../../config/webhook.example.toml");
 
     #[test]
-    fn the_example_is_valid_and_mistakes_name_their_setting() {
+    fn example_is_valid_and_errors_name_the_setting() {
         let read =
             |text: &str| NodeConfig::parse(text, Path::new("")).map_err(|error| error.to_string());
         assert_eq!(read(EXAMPLE).unwrap().webhook.unwrap().senders.len(), 1);

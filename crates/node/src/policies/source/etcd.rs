@@ -16,7 +16,7 @@ use tonic::{
 };
 use tonic_prost::ProstCodec;
 
-use super::{MAX_READ, PolicySource, SourceError};
+use super::{PolicySource, READ_TIMEOUT, SourceError};
 use crate::{
     config::EtcdAddress,
     policies::{PolicyDocument, PolicyTexts, texts::MAX_SOURCE_BYTES},
@@ -78,7 +78,7 @@ impl EtcdSource {
     /// Tries each server once, splitting the timeout so that a hung server cannot starve the others.
     async fn read_any_server(&mut self) -> Result<RangeResponse, SourceError> {
         let servers = self.address.servers.len();
-        let max_time = MAX_READ / servers as u32 * 9 / 10;
+        let max_time = READ_TIMEOUT / servers as u32 * 9 / 10;
         let mut reasons = Vec::new();
         for _ in 0..servers {
             match time::timeout(max_time, self.read_server()).await {

@@ -18,7 +18,7 @@ mod files;
 mod postgres;
 
 /// The default read timeout.
-const MAX_READ: Duration = Duration::from_secs(10);
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An error reading a policy source.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -44,7 +44,7 @@ pub(crate) trait PolicySource: Send + Sync {
 
     /// How long a read may take.
     fn max_read_time(&self) -> Duration {
-        MAX_READ
+        READ_TIMEOUT
     }
 }
 
@@ -65,7 +65,7 @@ pub(crate) fn open(address: &SourceAddress) -> Box<dyn PolicySource> {
 }
 
 /// Reads a source, and gives up after its [`max_read_time`](PolicySource::max_read_time).
-pub(crate) async fn read_in_time(
+pub(crate) async fn read_with_timeout(
     source: &mut dyn PolicySource,
 ) -> Result<PolicyTexts, SourceError> {
     within(source.max_read_time(), source.read()).await

@@ -14,7 +14,7 @@ use tokio_postgres::{Client, SimpleQueryMessage, SimpleQueryRow};
 use tokio_postgres_rustls::MakeRustlsConnect;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{MAX_READ, PolicySource, SourceError, files::FileSource, within};
+use super::{PolicySource, READ_TIMEOUT, SourceError, files::FileSource, within};
 use crate::{
     config::PostgresAddress,
     policies::{ClientTable, PolicyTexts},
@@ -28,7 +28,7 @@ const MAX_CHANGES: usize = 50_000;
 /// How often a node looks for changes.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long all queries of one read may take together.
-const MAX_WHOLE_READ: Duration = Duration::from_secs(300);
+const FULL_READ_TIMEOUT: Duration = Duration::from_secs(300);
 /// A query that waits for a lock would outlive its connection. Stale statistics must not cause a scan of all rows.
 const SETTINGS: &str =
     "SET LOCAL statement_timeout = '9s'; SET LOCAL enable_seqscan = off; SET LOCAL jit = off";
@@ -87,7 +87,7 @@ impl PostgresSource {
             Some((session, unseen)) if !session.client.is_closed() => {
                 (session, Some((Arc::clone(&self.rows), unseen)))
             }
-            _ => (within(MAX_READ, self.connect()).await?, None),
+            _ => (within(READ_TIMEOUT, self.connect()).await?, None),
         };
         loop {
             // Each snapshot precedes its query, so a change between both is read twice, and none is missed.
@@ -117,7 +117,7 @@ impl PostgresSession {
         let response =
             async { self.client.simple_query(&query).await.map_err(|error| unreachable(&error)) };
         let rows =
-            within(MAX_READ, response).await?.into_iter().filter_map(|message| match message {
+            within(READ_TIMEOUT, response).await?.into_iter().filter_map(|message| match message {
                 SimpleQueryMessage::Row(row) => Some(row),
                 _ => None,
             });
@@ -229,7 +229,7 @@ impl PolicySource for PostgresSource {
     }
 
     fn max_read_time(&self) -> Duration {
-        MAX_WHOLE_READ
+        FULL_READ_TIMEOUT
     }
 }
 

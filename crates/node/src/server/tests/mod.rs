@@ -75,7 +75,7 @@ scope = "global"
 "#;
 
 #[tokio::test]
-async fn a_reserved_address_refuses_connections_and_belongs_to_one_process() {
+async fn reserved_address_refuses_connections_until_listening() {
     let field = "listen.http";
     let first = ReservedAddress::new(field, "127.0.0.1:0".parse().unwrap()).unwrap();
     let address = first.socket.local_addr().unwrap();
@@ -91,7 +91,7 @@ async fn a_reserved_address_refuses_connections_and_belongs_to_one_process() {
 }
 
 #[tokio::test]
-async fn certificates_that_cannot_be_read_at_once_hold_nothing_up() {
+async fn blocked_certificate_read_does_not_stall_checks() {
     let home = tempfile::tempdir().unwrap();
     // The runtime is single-threaded, so blocking on disk I/O would stall everything.
     let server = node(home.path()).await;

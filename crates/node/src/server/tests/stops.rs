@@ -32,7 +32,7 @@ async fn until(what: &str, holds: impl Fn() -> bool) {
 }
 
 #[tokio::test]
-async fn a_node_that_can_accept_no_more_peers_stops_and_reports_it() {
+async fn transport_failure_stops_node_with_error() {
     let home = tempfile::tempdir().unwrap();
     let server = node(home.path()).await;
     let control = Arc::clone(&server.status.control);
@@ -45,7 +45,7 @@ async fn a_node_that_can_accept_no_more_peers_stops_and_reports_it() {
 }
 
 #[tokio::test]
-async fn a_node_that_is_stopped_while_its_transport_breaks_ends_with_an_error_too() {
+async fn transport_failure_during_shutdown_is_reported() {
     let home = tempfile::tempdir().unwrap();
     let server = node(home.path()).await;
     let control = Arc::clone(&server.status.control);
@@ -58,7 +58,7 @@ async fn a_node_that_is_stopped_while_its_transport_breaks_ends_with_an_error_to
 }
 
 #[tokio::test]
-async fn a_node_whose_transport_breaks_answers_what_it_was_asked_and_keeps_its_counts() {
+async fn transport_failure_drains_requests_and_writes_snapshot() {
     let home = tempfile::tempdir().unwrap();
     let store = "[store]\nkind = \"memory\"\nsnapshot = \"counts\"\nsnapshot_interval = \"1h\"\n";
     let config = config(home.path(), "eu", None, store);
@@ -102,7 +102,7 @@ async fn a_node_whose_transport_breaks_answers_what_it_was_asked_and_keeps_its_c
 }
 
 #[tokio::test]
-async fn a_copy_of_a_running_node_is_refused_and_reports_it() {
+async fn duplicate_node_is_rejected() {
     let home = tempfile::tempdir().unwrap();
     let eu_config = config(home.path(), "eu", None, "");
     let us_config = || config(home.path(), "us", Some(&eu_config), "");
@@ -133,7 +133,7 @@ async fn a_copy_of_a_running_node_is_refused_and_reports_it() {
 }
 
 #[tokio::test]
-async fn a_node_that_stops_hands_its_last_change_to_the_other_region() {
+async fn shutdown_flushes_changes_to_other_regions() {
     let home = tempfile::tempdir().unwrap();
     // A long gossip interval leaves the change unsent until shutdown.
     let us_config = config(home.path(), "us", None, "");
@@ -168,7 +168,7 @@ async fn a_node_that_stops_hands_its_last_change_to_the_other_region() {
 }
 
 #[tokio::test]
-async fn a_region_without_its_store_is_reported_and_does_not_hold_up_a_stop() {
+async fn remote_store_outage_does_not_block_shutdown() {
     let home = tempfile::tempdir().unwrap();
     let no_store = "[store]\nkind = \"redis\"\nurl = \"redis://127.0.0.1:1/0\"\n";
     let us_config = config(home.path(), "us", None, no_store);

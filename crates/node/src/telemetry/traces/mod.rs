@@ -32,7 +32,7 @@ mod settings;
 mod tests;
 
 /// How long shutdown waits to flush the remaining spans.
-const MAX_LAST_EXPORT: Duration = Duration::from_secs(2);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// The longest `tracestate` that is passed on. W3C asks for at least 512 bytes.
 const MAX_STATE_BYTES: usize = 512;
 
@@ -100,7 +100,7 @@ impl Tracer {
 
     /// Flushes the remaining spans, with a short timeout.
     pub async fn stop(self) {
-        let stop = move || self.provider.shutdown_with_timeout(MAX_LAST_EXPORT);
+        let stop = move || self.provider.shutdown_with_timeout(FLUSH_TIMEOUT);
         if !matches!(task::spawn_blocking(stop).await, Ok(Ok(()))) {
             warn!("the last spans were dropped because the trace collector is not responding");
         }

@@ -110,7 +110,7 @@ async fn send(
 }
 
 #[tokio::test]
-async fn a_sampled_request_has_spans_in_its_callers_trace_and_no_name_of_a_tenant() {
+async fn spans_join_parent_trace_and_hide_tenant_name() {
     let (url, mut exports) = collector(ExportTraceServiceResponse::default()).await;
     let home = tempfile::tempdir().unwrap();
     fs::write(home.path().join("policies.toml"), POLICIES).unwrap();
@@ -213,7 +213,7 @@ fn tracer_with(spans: usize, variables: &[(&str, &str)], metrics: &Metrics) -> T
 }
 
 #[tokio::test]
-async fn spans_that_the_collector_does_not_take_are_dropped_and_counted() {
+async fn counts_rejected_spans_as_dropped() {
     let partial_success =
         Some(ExportTracePartialSuccess { rejected_spans: 2, error_message: "too old".into() });
     let (url, _exports) = collector(ExportTraceServiceResponse { partial_success }).await;
@@ -231,7 +231,7 @@ async fn spans_that_the_collector_does_not_take_are_dropped_and_counted() {
 }
 
 #[tokio::test]
-async fn a_collector_that_does_not_answer_fills_neither_memory_nor_delays_the_stop() {
+async fn hung_collector_does_not_grow_queue_or_block_shutdown() {
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", silent.local_addr().unwrap());
     let variables = [("OTEL_EXPORTER_OTLP_ENDPOINT", &*url), ("OTEL_BSP_MAX_QUEUE_SIZE", "7")];
@@ -244,7 +244,7 @@ async fn a_collector_that_does_not_answer_fills_neither_memory_nor_delays_the_st
 }
 
 #[test]
-fn traces_are_on_if_a_collector_is_named_and_they_are_not_turned_off() {
+fn endpoint_enables_tracing_unless_disabled() {
     let endpoint = ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://collector:4318/base/");
     let is_on = |variables: &[(&str, &str)]| read(variables).unwrap().is_some();
     assert!(is_on(&[endpoint]));
@@ -261,7 +261,7 @@ fn traces_are_on_if_a_collector_is_named_and_they_are_not_turned_off() {
 }
 
 #[test]
-fn what_a_node_cannot_do_is_an_error_and_other_variables_are_named() {
+fn rejects_unsupported_values_and_lists_unused_variables() {
     let endpoint = ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://collector:4318");
     for (variable, wrong) in [
         ("OTEL_TRACES_EXPORTER", "zipkin"),

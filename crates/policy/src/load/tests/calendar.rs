@@ -13,7 +13,7 @@ fn window(unit: CalendarUnit, zone: &str) -> Window {
 }
 
 #[test]
-fn a_unit_of_the_calendar_is_a_window() {
+fn parses_calendar_windows() {
     let zurich = "time_zone = \"Europe/Zurich\"";
     for (word, unit) in
         [("day", CalendarUnit::Day), ("week", CalendarUnit::Week), ("month", CalendarUnit::Month)]
@@ -30,7 +30,7 @@ fn a_unit_of_the_calendar_is_a_window() {
 }
 
 #[test]
-fn the_example_states_what_it_shows() {
+fn parses_the_quotas_example() {
     let text = include_str!("../../../../../config/quotas.example.toml");
     let set = PolicySet::parse(text).expect("the example is right");
     let limits: Vec<_> = set.policies.iter().flat_map(|policy| &policy.limits).collect();
@@ -45,7 +45,7 @@ fn the_example_states_what_it_shows() {
 }
 
 #[test]
-fn a_calendar_without_a_zone_is_that_of_utc() {
+fn time_zone_defaults_to_utc() {
     let message = limit("window = \"day\"\ntime_zone = \"UTC\"");
     let left_out = limit("window = \"day\"");
     assert_eq!(left_out.window, window(CalendarUnit::Day, "UTC"));
@@ -53,7 +53,7 @@ fn a_calendar_without_a_zone_is_that_of_utc() {
 }
 
 #[test]
-fn unit_and_zone_are_part_of_a_limits_number_and_a_length_is_another() {
+fn limit_id_includes_calendar_unit_and_zone() {
     let of = |lines: &str| limit(lines).id;
     let day = of("window = \"day\"\ntime_zone = \"Europe/Zurich\"");
     assert_eq!(day, LimitId::of(&["p", "l", "fixed-window", "day Europe/Zurich", "global"]));
@@ -63,7 +63,7 @@ fn unit_and_zone_are_part_of_a_limits_number_and_a_length_is_another() {
 }
 
 #[test]
-fn nodes_that_decide_by_another_calendar_have_another_hash() {
+fn hash_includes_calendar_unit_and_zone() {
     let hash = |lines: &str| PolicySet::parse(&file("key = []", lines)).expect("right").hash;
     let day = hash("window = \"day\"\ntime_zone = \"Europe/Zurich\"");
     assert_eq!(day, hash("time_zone = \"Europe/Zurich\"\nwindow = \"day\""));
@@ -72,7 +72,7 @@ fn nodes_that_decide_by_another_calendar_have_another_hash() {
 }
 
 #[test]
-fn a_zone_that_is_not_known_is_refused_and_a_near_one_named() {
+fn unknown_zone_is_rejected_with_a_suggestion() {
     for (zone, meant) in [
         ("Europe/Zürich", "did you mean \"Europe/Zurich\"?"),
         ("europe/zurich", "did you mean \"Europe/Zurich\"?"),
@@ -93,7 +93,7 @@ fn a_zone_that_is_not_known_is_refused_and_a_near_one_named() {
 }
 
 #[test]
-fn a_length_has_no_zone() {
+fn fixed_length_window_rejects_time_zone() {
     let error = of_limit("window = \"1d\"\ntime_zone = \"UTC\"");
     assert!(error.starts_with(
         "8: policy \"p\", limit \"l\", field \"time_zone\": only applies to windows of"
@@ -113,7 +113,7 @@ fn a_mistyped_unit_is_reported() {
 }
 
 #[test]
-fn only_fixed_windows_go_by_the_calendar() {
+fn calendar_windows_require_fixed_window() {
     for algorithm in ["sliding-window", "sliding-log", "token-bucket", "leaky-bucket"] {
         let error = of_limit(&format!("window = \"week\"\nalgorithm = \"{algorithm}\""));
         let location = "8: policy \"p\", limit \"l\", field \"algorithm\": ";

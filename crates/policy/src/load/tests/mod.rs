@@ -52,7 +52,7 @@ fn of_limit(lines: &str) -> String {
 }
 
 #[test]
-fn the_example_states_what_it_shows() {
+fn parses_the_policies_example() {
     let set = PolicySet::parse(EXAMPLE).expect("the example is right");
     let [policy, companion] = &set.policies[..] else { panic!("two policies") };
     assert_eq!((&*companion.name, &companion.key), ("per-address", &vec![vec![Box::from("ip")]]));
@@ -94,7 +94,7 @@ fn consistency_is_part_of_the_limit_id() {
 }
 
 #[test]
-fn what_is_left_out_has_its_default() {
+fn omitted_fields_use_defaults() {
     let set = PolicySet::parse(&file("key = []", "window = \"250ms\"")).expect("right");
     let policy = &set.policies[0];
     assert_eq!(policy.on_store_failure, OnStoreFailure::Degrade);
@@ -113,7 +113,7 @@ fn keys_are_alternatives_of_one_or_more_attributes() {
 }
 
 #[test]
-fn no_policies_are_fine() {
+fn accepts_an_empty_file() {
     let set = PolicySet::parse("# nothing yet\n").expect("right");
     assert_eq!(set, PolicySet::default());
     assert_eq!(set.hash.len(), 16);
@@ -213,7 +213,7 @@ fn the_schema_has_required_fields_and_defaults() {
 }
 
 #[test]
-fn names_are_fit_for_metrics_and_headers() {
+fn names_are_safe_for_metrics_and_headers() {
     for bad in ["", "a b", "a\\nb", "ä", &"x".repeat(65)] {
         let text = file("key = []", "window = \"1s\"").replace("\"l\"", &format!("\"{bad}\""));
         assert!(errors(&text)[0].contains("is not a name"), "{bad}");
@@ -224,7 +224,7 @@ fn names_are_fit_for_metrics_and_headers() {
 }
 
 #[test]
-fn a_limit_name_stands_once_in_its_policy() {
+fn limit_names_are_unique_per_policy() {
     let limit = "[[policy.limit]]\nname = \"l\"\nquota = 1\nwindow = \"2s\"\n";
     let text = file("key = []", "window = \"1s\"") + limit;
     assert_eq!(
@@ -238,7 +238,7 @@ fn a_limit_name_stands_once_in_its_policy() {
 }
 
 #[test]
-fn a_policy_without_a_name_is_known_by_its_number() {
+fn unnamed_policy_is_reported_by_position() {
     assert_eq!(
         errors("[[policy]]\nkey = []\nlimit = []\n"),
         [r#"1: policy 1, field "name": is missing: write name = "my-name""#,]
@@ -246,7 +246,7 @@ fn a_policy_without_a_name_is_known_by_its_number() {
 }
 
 #[test]
-fn a_policy_states_whom_it_counts_and_limits() {
+fn policy_requires_key_and_limit() {
     assert!(of_policy("").starts_with("1: policy \"p\", field \"key\": is missing: write key = ["));
     let empty = errors("[[policy]]\nname = 'p'\nkey = []\nlimit = []");
     assert!(empty[0].starts_with(r#"4: policy "p", field "limit": is empty"#), "{empty:?}");
@@ -343,7 +343,7 @@ fn quotas_and_windows_have_ranges() {
 }
 
 #[test]
-fn what_cannot_be_global_gives_the_reason_and_what_to_take_instead() {
+fn regional_only_algorithms_suggest_an_alternative() {
     for (lines, reason, instead) in [
         ("algorithm = 'sliding-log'", "every request", "sliding-window"),
         ("algorithm = 'concurrency'", "requests end before", "divide the quota"),
@@ -449,7 +449,7 @@ fn limits_and_policies_are_bounded() {
 }
 
 #[test]
-fn two_limits_with_one_number_are_reported() {
+fn reports_limit_id_collisions() {
     let mut names: BTreeMap<LimitId, u32> = BTreeMap::new();
     let (first, second) = (0..)
         .find_map(|n: u32| {
@@ -466,7 +466,7 @@ fn two_limits_with_one_number_are_reported() {
 }
 
 #[test]
-fn the_hash_is_of_what_decides() {
+fn hash_reflects_only_semantic_changes() {
     let hash = |text: &str| PolicySet::parse(text).expect(text).hash;
     let base = hash(EXAMPLE);
     assert!(base.len() == 16 && base.chars().all(|c| c.is_ascii_hexdigit()), "{base}");
@@ -500,7 +500,7 @@ fn the_hash_is_of_what_decides() {
 }
 
 #[test]
-fn nesting_is_no_way_to_overflow_the_stack() {
+fn deep_nesting_does_not_overflow_the_stack() {
     for text in [
         "a = ".to_string() + &"[".repeat(100_000),
         "a = ".to_string() + &"{a=".repeat(100_000),
@@ -528,12 +528,12 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 1024, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn arbitrary_text_is_read_or_refused(text in any::<String>()) {
+    fn arbitrary_text_never_panics(text in any::<String>()) {
         let _ = PolicySet::parse(&text);
     }
 
     #[test]
-    fn nearly_right_text_is_refused_with_lines_in_it(text in nearly()) {
+    fn errors_have_valid_line_numbers(text in nearly()) {
         if let Err(errors) = PolicySet::parse(&text) {
             prop_assert!(!errors.is_empty());
             prop_assert!(errors.is_sorted_by_key(|error| error.line));

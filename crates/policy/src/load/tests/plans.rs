@@ -50,7 +50,7 @@ fn quotas(attributes: &Attributes<'_>) -> Vec<(String, u64)> {
 }
 
 #[test]
-fn an_override_counts_before_a_tier_and_a_tier_before_the_limit() {
+fn overrides_take_precedence_over_tiers() {
     let both = |burst, hourly| vec![("burst".to_string(), burst), ("hourly".to_string(), hourly)];
     assert_eq!(quotas(&[]), both(10, 100));
     assert_eq!(quotas(&[("tier", "unknown")]), both(10, 100));
@@ -65,7 +65,7 @@ fn an_override_counts_before_a_tier_and_a_tier_before_the_limit() {
 }
 
 #[test]
-fn the_same_limit_has_one_number_with_every_quota() {
+fn limit_id_is_independent_of_quota() {
     let policies = PolicySet::parse(PLANS).expect("right");
     let [burst, hourly] = [0, 1].map(|index| policies.policies[0].limits[index].id);
     let quota = |found: Option<(&Policy, &Limit)>| found.map(|(_, limit)| limit.quota);
@@ -78,7 +78,7 @@ fn the_same_limit_has_one_number_with_every_quota() {
 }
 
 #[test]
-fn a_request_without_the_attribute_fits_a_negated_condition() {
+fn missing_attribute_satisfies_negated_condition() {
     let policies = PolicySet::parse(PLANS).expect("right");
     let applies = |method: Option<&str>| {
         let mut attributes = vec![("route", "/api/x")];
@@ -116,7 +116,7 @@ fn callers_by_address_are_counted_by_network() {
 }
 
 #[test]
-fn mistakes_in_plans_are_named_with_their_place() {
+fn tier_and_override_errors_have_locations() {
     let found = |old: &str, new: &str| {
         let text = PLANS.replacen(old, new, 1);
         assert_ne!(text, PLANS, "{old}");
@@ -156,7 +156,7 @@ fn mistakes_in_plans_are_named_with_their_place() {
 }
 
 #[test]
-fn what_probably_never_fits_is_warned_about() {
+fn warns_about_conditions_unlikely_to_match() {
     let text = PLANS.replace("key = [\"tenant\"", "key = [\"apikey\", \"tenant\"").replace(
         "{ route = \"/api/**\", method = { not = \"OPTIONS\" } }",
         "{ rout = \"/x\", route = \"/api/\", method = \"get\" }",
@@ -180,7 +180,7 @@ fn with_limit(lines: &str) -> Result<PolicySet, Vec<PolicyError>> {
 }
 
 #[test]
-fn limits_that_serve_a_burst_or_a_spray_badly_are_warned_about() {
+fn warns_about_unsuitable_consistency() {
     for (lines, expected) in [
         ("quota = 5, window = '15m'", Some("gets 5 in each")),
         ("quota = 60, window = '1m', consistency = 'strict'", Some("write wait")),

@@ -261,7 +261,7 @@ impl Attack<'_> {
 
         let traffic = RandomTraffic {
             per_second,
-            shape: TrafficShape::Still(shares),
+            shape: TrafficShape::Constant(shares),
             bursty: false,
             cost: Cost::Constant(cost_in(None)),
             zipf: None,

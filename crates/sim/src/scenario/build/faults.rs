@@ -262,8 +262,8 @@ impl FaultBuilder<'_> {
             );
         }
         let store = restart.store;
-        let is_orderly = restart.orderly;
-        let restart = Restart { node, at, down, store, is_orderly, clock_back };
+        let is_graceful = restart.orderly;
+        let restart = Restart { node, at, down, store, is_graceful, clock_back };
         let end = |restart: &Restart| restart.down.map_or(SimTime(u64::MAX), |d| restart.at + d);
         let overlaps =
             |other: &Restart| other.node == node && at <= end(other) && other.at <= end(&restart);

@@ -248,13 +248,13 @@ fn build_topology(errors: &mut ScenarioErrors, file: &file::TopologyTable) -> To
     errors.share("topology.jitter", file.jitter);
     errors.share("topology.loss", file.loss);
     errors.share("topology.duplication", file.duplication);
-    let weather = LinkQuality {
+    let quality = LinkQuality {
         jitter: file.jitter,
         jitter_tail: file.jitter_tail.0,
         loss: file.loss,
         duplication: file.duplication,
     };
-    let mut topology = Topology::usual(regions, weather);
+    let mut topology = Topology::usual(regions, quality);
     for name in file.weights.keys().filter(|name| topology.region(name).is_none()) {
         errors.add("topology.weights", format_args!("`{name}` is not one of the regions"));
     }

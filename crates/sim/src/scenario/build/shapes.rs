@@ -53,7 +53,7 @@ pub(super) fn build(
             None
         }
     };
-    let even = || TrafficShape::Still(vec![1.0 / regions as f64; regions]);
+    let even = || TrafficShape::Constant(vec![1.0 / regions as f64; regions]);
     let Some(split) = split else { return even() };
     reject_inapplicable_settings(errors, location, split);
     let region =
@@ -64,12 +64,14 @@ pub(super) fn build(
         // 80 % in the first region, the rest evenly in the others.
         "80/20" if regions > 1 => {
             let rest = 0.2 / (regions - 1) as f64;
-            TrafficShape::Still((0..regions).map(|at| if at == 0 { 0.8 } else { rest }).collect())
+            TrafficShape::Constant(
+                (0..regions).map(|at| if at == 0 { 0.8 } else { rest }).collect(),
+            )
         }
         "80/20" => even(),
-        "one" => {
-            TrafficShape::Still((0..regions).map(|at| f64::from(u8::from(at == region))).collect())
-        }
+        "one" => TrafficShape::Constant(
+            (0..regions).map(|at| f64::from(u8::from(at == region))).collect(),
+        ),
         "moving" => {
             let share = split.share.unwrap_or(HOP_SHARE);
             errors.share(&format!("{location}: split.share"), share);
@@ -156,12 +158,12 @@ fn flash(
             location,
             "split.every must be longer than split.duration (at least 1ms), and at most 400d",
         );
-        return TrafficShape::Still(vec![1.0; regions]);
+        return TrafficShape::Constant(vec![1.0; regions]);
     }
     if !(base >= 0.0 && base <= multiple) {
         errors.add(location, format_args!(
             "split.base is {base} times the limit; must be 0 or more, and not more than the whole load, {multiple}"));
-        return TrafficShape::Still(vec![1.0; regions]);
+        return TrafficShape::Constant(vec![1.0; regions]);
     }
     let base = base / multiple;
     let more = (1.0 - base) * every.0 as f64 / duration.0 as f64;
@@ -186,9 +188,9 @@ fn weights(
     let sum: f64 = weights.iter().sum();
     if !(sum.is_finite() && sum > 0.0) {
         errors.add(location, "`weights` must add up to more than 0");
-        return TrafficShape::Still(weights);
+        return TrafficShape::Constant(weights);
     }
-    TrafficShape::Still(weights.iter().map(|weight| weight / sum).collect())
+    TrafficShape::Constant(weights.iter().map(|weight| weight / sum).collect())
 }
 
 /// Reports settings that do not apply to a recorded load.

@@ -30,10 +30,10 @@ mod slot_map;
 
 /// The maximum number of attempts per command. Two redirections are normal during a slot migration; later attempts back
 /// off.
-const MAX_SENT: u32 = 16;
+const MAX_ATTEMPTS: u32 = 16;
 /// The initial backoff while a slot is migrating. It doubles on each retry.
-const REST: Duration = Duration::from_millis(1);
-const MAX_REST: Duration = Duration::from_millis(16);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(1);
+const MAX_BACKOFF: Duration = Duration::from_millis(16);
 
 /// The servers of a Redis Cluster, and which has which slot.
 pub(super) struct ClusterRouter {
@@ -117,9 +117,9 @@ impl ClusterRouter {
     ) -> Result<Value, StoreError> {
         let mut named = None::<Address>;
         let mut asking = false;
-        let mut rest = REST;
+        let mut backoff = INITIAL_BACKOFF;
         let mut reason = "it is being moved from one server to another";
-        for sent in 0..MAX_SENT {
+        for sent in 0..MAX_ATTEMPTS {
             let routes = self.routes.load_full();
             let found = named.take().and_then(|address| routes.map.at(&address));
             // An unknown server is used once the slot map has it.
@@ -163,8 +163,8 @@ impl ClusterRouter {
             }
             // Redirection loops are transient, so back off and retry.
             if named.is_none() || sent >= 2 {
-                time::sleep_until(until.min(Instant::now() + rest)).await;
-                rest = MAX_REST.min(2 * rest);
+                time::sleep_until(until.min(Instant::now() + backoff)).await;
+                backoff = MAX_BACKOFF.min(2 * backoff);
             }
         }
         Err(StoreError::new(StoreFailure::Unserved, format!("slot {slot}: {reason}")))

@@ -23,7 +23,7 @@ const QUERY_INTERVAL: Duration = Duration::from_millis(20);
 /// The number of servers to query at once. A partitioned server reports a stale map, which the others correct.
 const MAX_QUERIED: usize = 3;
 /// The connect and response timeout for each server.
-const MAX_QUERY: Duration = Duration::from_millis(500);
+const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A primary that needs probes.
 type NewPrimary = (Address, Arc<Server>);
@@ -116,7 +116,7 @@ impl ClusterRouter {
     /// Queries a server that the URL names, over a connection of its own.
     async fn query_seed(&self, host: &str, port: u16) -> Result<(Address, String), StoreError> {
         let query = async {
-            let connection = self.seeds.server(host, port).connect(0, MAX_QUERY).await?;
+            let connection = self.seeds.server(host, port).connect(0, QUERY_TIMEOUT).await?;
             nodes(Address::new(host, port), connection).await
         };
         query.await.map_err(|mut error| {
@@ -138,12 +138,12 @@ impl ClusterRouter {
         }
         let addresses = before.map.primaries.iter().map(|primary| &primary.address);
         let mut known: BTreeMap<_, _> = addresses.zip(&before.primaries).collect();
-        let mut come = Vec::new();
+        let mut added = Vec::new();
         let primaries = map.primaries.iter().map(|primary| {
             known.remove(&primary.address).cloned().unwrap_or_else(|| {
                 let guard = store.settings.new_guard(store.clock);
                 let server = Arc::new(Server::new(guard.of_server(primary.address.to_string())));
-                come.push((primary.address.clone(), Arc::clone(&server)));
+                added.push((primary.address.clone(), Arc::clone(&server)));
                 server
             })
         });
@@ -152,7 +152,7 @@ impl ClusterRouter {
         for gone in known.into_values() {
             gone.retire();
         }
-        for primary in come {
+        for primary in added {
             // The receiver lives as long as this sender.
             let _ = begin.send(primary).await;
         }
@@ -165,7 +165,8 @@ async fn nodes(
     mut connection: RedisConnection,
 ) -> Result<(Address, String), StoreError> {
     let mut query = redis::cmd("CLUSTER");
-    let response = time::timeout(MAX_QUERY, query.arg("NODES").query_async(&mut connection)).await;
+    let response =
+        time::timeout(QUERY_TIMEOUT, query.arg("NODES").query_async(&mut connection)).await;
     let response = response.map_err(|_| StoreFailure::Timeout)?;
     Ok((address, response.map_err(|error| StoreError::from_redis(&error))?))
 }

@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn slots_are_those_of_the_specification() {
+    fn slots_match_the_specification() {
         assert_eq!(crc16(b"123456789"), 0x31c3);
         assert_eq!(slot_of("foo"), 12_182);
         assert_eq!(slot_of("test:{foo}bar"), 12_182);
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_claims_a_slot_with_the_highest_epoch_has_it() {
+    fn highest_epoch_wins_a_slot() {
         let old = [A, &B.replace(" 7", ""), REPLICA].join("\n");
         let new = [A, B, "", "noise", "x y master - 0 0 z"].join("\r\n");
         let mut first = None;
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_is_known_by_its_address_its_name_or_who_speaks_of_itself() {
+    fn resolves_addresses_host_names_and_empty_hosts() {
         for (named, address) in [(false, "10.0.0.1:7001"), (true, "a.test:7001")] {
             let map = merged(&[("x:1", A.to_owned())], named);
             assert_eq!(map.primaries[0].address, at(address));
@@ -253,7 +253,7 @@ mod tests {
     proptest! {
         /// Every report is parsed or skipped, and every slot has a known primary or none.
         #[test]
-        fn whatever_servers_say_is_read(
+        fn arbitrary_reports_yield_a_consistent_map(
             words in prop::collection::vec("([a-c] (:|x:|::)[0-9]{1,6}@1(,h)? (master|slave)(,noaddr)? - 0 0 [0-9]{1,2} c( [0-9]{1,5}(-[0-9]{1,5})?)*\\PC{0,4}\n){0,4}", 0..3),
             named in any::<bool>(),
         ) {

@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_request_is_fetched_from_an_idle_region() {
+    fn prefetches_next_request_from_idle_region() {
         assert_eq!(corrected(EMPTY, 0, 20, true), [(NEAR, 1)]);
         assert_eq!(corrected(EMPTY, 0, 20, false), []);
         assert_eq!(corrected(CallerNeed { left: 1, ..EMPTY }, 0, 20, true), []);
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_burst_fetches_for_the_siblings_too() {
+    fn denied_burst_also_fetches_for_siblings() {
         assert_eq!(
             corrected(CallerNeed { denied: 8, ..EMPTY }, 0, 20, true),
             [(NEAR, 20), (FAR, 12)]
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_long_window_only_the_next_minutes_are_borrowed() {
+    fn long_window_borrows_only_up_to_horizon() {
         let steady =
             CallerNeed { recent: 25.0, capacity: 1_000_000, is_long: true, left: 1, ..EMPTY };
         let borrowed = |need| corrected(need, 333_333, 333_333, true);

@@ -171,14 +171,14 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_requested_while_enough_is_left() {
+    fn requests_nothing_while_enough_is_left() {
         let others = [stock(B, 300.0, 0.0), stock(C, 300.0, 0.0)];
         assert!(units_to_request(stock(A, 300.0, 5.0), &others, &need(0, 1)).is_empty());
         assert!(units_to_request(stock(A, 0.0, 0.0), &others, &need(0, 1)).is_empty(), "no demand");
     }
 
     #[test]
-    fn a_refused_request_asks_for_what_it_lacks_of_the_richest() {
+    fn denial_requests_shortfall_from_richest_region() {
         let others = [stock(B, 100.0, 0.0), stock(C, 300.0, 0.0)];
         assert_eq!(units_to_request(stock(A, 50.0, 0.0), &others, &need(200, 200)), [(C, 150)]);
         assert_eq!(
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn small_requests_are_requested_ahead_and_in_proportion() {
+    fn prefetches_proportionally_for_small_requests() {
         let others = [stock(B, 100.0, 0.0), stock(C, 300.0, 0.0)];
         // At this rate all 400 units are spent within 4 s.
         let amounts = units_to_request(stock(A, 0.0, 100.0), &others, &need(1, 1));
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_region_gives_what_it_does_not_need_itself() {
+    fn region_gives_only_its_surplus() {
         let others = [stock(B, 0.0, 100.0)];
         let time = Micros::from_secs(60);
         assert_eq!(units_to_transfer(stock(A, 300.0, 0.0), &others, time, 200, 1, false), 200);

@@ -26,7 +26,7 @@ pub(super) fn client_address(
 }
 
 /// Formats an address. IPv4 takes 370 instructions here, compared with 1,470 through `Display`.
-pub(super) fn text_of(address: IpAddr) -> String {
+pub(super) fn format_address(address: IpAddr) -> String {
     let IpAddr::V4(address) = address else { return address.to_string() };
     let [a, b, c, d] = address.octets();
     let mut text = String::with_capacity("255.255.255.255".len());
@@ -58,14 +58,14 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_written_as_usual() {
+    fn formats_addresses() {
         for text in ["0.0.0.0", "198.51.100.7", "255.255.255.255", "2001:db8::1"] {
-            assert_eq!(text_of(text.parse().unwrap()), text);
+            assert_eq!(format_address(text.parse().unwrap()), text);
         }
     }
 
     #[test]
-    fn the_rightmost_address_that_is_no_trusted_proxy_is_the_client() {
+    fn client_is_rightmost_untrusted_address() {
         assert_eq!(client("192.0.2.1", &["198.51.100.7"]), "192.0.2.1", "an untrusted peer");
         assert_eq!(client("127.0.0.1", &[]), "127.0.0.1");
         assert_eq!(client("127.0.0.1", &["198.51.100.7"]), "198.51.100.7");

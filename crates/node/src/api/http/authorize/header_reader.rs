@@ -6,7 +6,7 @@ use tidegate_core::policy::parse_address;
 use tidegate_limiter::telemetry::HeaderMeaning;
 use tidegate_listener::{problem::FieldErrors, request::HeaderList};
 
-use crate::jwt::{is_respelled, token_in};
+use crate::jwt::{is_noncanonical, token_in};
 
 /// The error for repeated headers that a gateway has joined with a comma.
 const JOINED: &str = "has a comma, as if it was given twice, so its value is ambiguous";
@@ -97,7 +97,7 @@ impl<'a> HeaderReader<'a> {
 
     /// Records an error if the token has a non-canonical encoding that only some services accept.
     pub(super) fn check_token_spelling(&mut self, header: &str) {
-        if self.value(header, HeaderMeaning::Identity).is_some_and(is_respelled) {
+        if self.value(header, HeaderMeaning::Identity).is_some_and(is_noncanonical) {
             let message = "has a token with padding, unused bits or other text, so it is ambiguous: \
                            send `Bearer`, a space, and the token encoded as in RFC 7515";
             self.add_ambiguous(header, HeaderMeaning::Identity, message);

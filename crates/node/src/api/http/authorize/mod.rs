@@ -158,7 +158,7 @@ fn read_attributes<'a, L: RateLimiter>(
         method.to_mut().make_ascii_uppercase();
     }
     pairs.push(("method".into(), method));
-    pairs.extend(original.ip.map(|ip| ("ip".into(), client_address::text_of(ip).into())));
+    pairs.extend(original.ip.map(|ip| ("ip".into(), client_address::format_address(ip).into())));
     for (name, value) in &pairs {
         if let Some(message) = value_error(value) {
             headers.errors.add(&**name, message);

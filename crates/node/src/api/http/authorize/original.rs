@@ -14,13 +14,13 @@ struct HeaderPair {
 }
 
 /// The headers that gateways usually write.
-const USUAL: [HeaderPair; 3] = [
+const WELL_KNOWN_HEADERS: [HeaderPair; 3] = [
     HeaderPair { route: "X-Original-URI", method: "X-Original-Method" },
     HeaderPair { route: "X-Forwarded-Uri", method: "X-Forwarded-Method" },
     HeaderPair { route: "X-Original-URL", method: "X-Original-Method" },
 ];
 
-/// All headers for methods in [`USUAL`].
+/// All headers for methods in [`WELL_KNOWN_HEADERS`].
 const COMMON_METHODS: [&str; 2] = ["X-Original-Method", "X-Forwarded-Method"];
 
 /// The protocol-specific attributes of the original request.
@@ -87,5 +87,5 @@ fn route_headers(
         Some(header) => pair.route.eq_ignore_ascii_case(header),
         None => headers.is_present(pair.route),
     };
-    USUAL.iter().filter(is_used).collect()
+    WELL_KNOWN_HEADERS.iter().filter(is_used).collect()
 }

@@ -55,7 +55,7 @@ pub(crate) fn normalized(path: &str) -> Cow<'_, str> {
     if is_plainly_normal(path) {
         return Cow::Borrowed(path);
     }
-    let path = with_one_spelling(path);
+    let path = canonical_encoding(path);
     let mut normal = String::with_capacity(path.len() + 1);
     for segment in path.split('/') {
         match segment {
@@ -80,7 +80,7 @@ fn is_plainly_normal(path: &str) -> bool {
 
 /// Like [`normalized`], but `.` and `..` stay segments, as they do for a router.
 pub(super) fn unresolved(path: &str) -> Cow<'_, str> {
-    let path = with_one_spelling(path);
+    let path = canonical_encoding(path);
     let segments = path.split('/').filter(|segment| !segment.is_empty());
     let mut route: String = segments.flat_map(|segment| ["/", segment]).collect();
     if route.is_empty() || path.ends_with('/') {
@@ -91,7 +91,7 @@ pub(super) fn unresolved(path: &str) -> Cow<'_, str> {
 
 /// Like [`normalized`], but an empty segment counts while `..` is resolved, as in the URL Standard of the WHATWG.
 pub(super) fn resolved_before_merging(path: &str) -> Cow<'_, str> {
-    let path = with_one_spelling(path);
+    let path = canonical_encoding(path);
     let mut kept = Vec::new();
     for segment in path.split('/') {
         match segment {
@@ -108,7 +108,7 @@ pub(super) fn resolved_before_merging(path: &str) -> Cow<'_, str> {
 
 /// Canonicalizes percent-encoding: characters allowed in a path are decoded, except for `%2F`, and all others are
 /// encoded. RFC 3986 distinguishes `%3A` from `:`, but services do not.
-fn with_one_spelling(path: &str) -> String {
+fn canonical_encoding(path: &str) -> String {
     let mut text = String::with_capacity(path.len());
     let mut rest = path.as_bytes();
     while let [first, others @ ..] = rest {
@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_spellings_of_a_path_are_one_route() {
+    fn normalizes_equivalent_paths() {
         for (written, route) in [
             ("/login", "/login"),
             ("//login", "/login"),
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn an_encoded_slash_is_a_slash_only_by_a_setting() {
+    fn decodes_slashes_only_if_configured() {
         let usual = IdentityConfig::default();
         assert_eq!(route_of("/%2Flogin", &usual), "/%2Flogin");
         let decoding = IdentityConfig { decode_slashes: true, ..usual };
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_is_cut_out_of_a_uri() {
+    fn extracts_path_from_uri() {
         assert_eq!(path_of("/orders?x=1#y"), "/orders");
         assert_eq!(path_of("https://shop.example/orders?x=1"), "/orders");
         assert_eq!(path_of("http://shop.example"), "/");
@@ -219,7 +219,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_normal_path_stays_as_it_is_and_has_no_detours(
+        fn normalization_is_idempotent_and_removes_dot_segments(
             path in prop_oneof![
                 r"(/|//|\.|\.\.|%|%2[eEfF5]|%61|[a-c2eéE; ]){0,12}",
                 any::<String>(),

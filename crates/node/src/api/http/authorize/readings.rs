@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn no_reading_of_a_path_escapes_a_policy() {
+    fn no_interpretation_escapes_a_policy() {
         for (pattern, uri, counted) in [
             ("/api/**", "/api/files/a/../../../x", "/api/files/a/../../../x"),
             ("/api/**", "/api/%2e%2e/x", "/api/../x"),
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_whose_readings_have_different_limits_is_ambiguous() {
+    fn conflicting_limits_make_path_ambiguous() {
         let uri = "/api/../login";
         assert_eq!(
             route(&["/api/**", "/login"], ONE_CALLER, uri),
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_is_refused_if_its_readings_take_too_long_to_compare() {
+    fn rejects_ambiguous_path_that_is_too_long() {
         const DETOURS: &str = "/a/b/c/d//../e\\f\\..\\g%2Fh%2F..%2F./i";
         let patterns: Vec<_> = (0..1_000).map(|n| format!("/api/*/r{n}/**")).collect();
         let patterns: Vec<_> = patterns.iter().map(String::as_str).collect();
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn no_reading_gets_the_override_of_another_route() {
+    fn ambiguous_path_cannot_borrow_an_override() {
         let uri = "/api/search/x%2F..%2F..%2Fhealth";
         let with = |quota| {
             let lines = format!(

@@ -136,7 +136,7 @@ pub(crate) fn check_with<'a, const N: usize>(
     let values = std::array::from_fn(|at| {
         let (extra, found) = reader.extras[at];
         if read.is_ok() && found.is_none() && matches!(extra.values, ExtraValues::Numbers(_)) {
-            reader.wrong(extra.name, format!("missing; {}", extra.expected));
+            reader.add_error(extra.name, format!("missing; {}", extra.expected));
         }
         found.unwrap_or_default()
     });
@@ -193,7 +193,7 @@ struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     /// Records an error in a field of the current check.
-    fn wrong(&mut self, member: &str, message: impl Into<String>) {
+    fn add_error(&mut self, member: &str, message: impl Into<String>) {
         if !self.errors.is_full() {
             let field = match self.index {
                 Some(index) => format!("checks[{index}].{member}"),
@@ -204,9 +204,9 @@ impl<'a> Reader<'a> {
     }
 
     /// Records an error in an attribute of the current check.
-    fn wrong_attribute(&mut self, name: &str, message: impl Into<String>) {
+    fn add_attribute_error(&mut self, name: &str, message: impl Into<String>) {
         if !self.errors.is_full() {
-            self.wrong(&format!("attributes.{}", excerpt(name)), message);
+            self.add_error(&format!("attributes.{}", excerpt(name)), message);
         }
     }
 
@@ -222,27 +222,27 @@ impl<'a> Reader<'a> {
             };
             let message =
                 format!("no such field; a check has `attributes`, `cost` and `costs`{more}");
-            return self.wrong(excerpt(name), message);
+            return self.add_error(excerpt(name), message);
         };
         let read = extra.values.read(found);
         let expected = extra.expected;
         if value.replace(read.unwrap_or_default()).is_some() {
-            self.wrong(name, "given twice");
+            self.add_error(name, "given twice");
         }
         if read.is_none() {
-            self.wrong(name, format!("{expected}, found {found}"));
+            self.add_error(name, format!("{expected}, found {found}"));
         }
     }
 
     /// Takes the limits of the check being read.
     fn set_limits(&mut self, limits: Vec<LimitObject>) {
         if self.index.is_some() {
-            self.wrong("limits", "is not supported in batches: send such checks one by one");
+            self.add_error("limits", "is not supported in batches: send such checks one by one");
         } else if limits.len() > MAX_LIMITS {
             let message = format!("{} limits, at most {MAX_LIMITS} are allowed", limits.len());
-            self.wrong("limits", message);
+            self.add_error("limits", message);
         } else if self.limits.replace(limits.into_iter().map(Into::into).collect()).is_some() {
-            self.wrong("limits", "given twice");
+            self.add_error("limits", "given twice");
         }
     }
 
@@ -262,7 +262,7 @@ impl<'a> Reader<'a> {
             Err(error) => {
                 let misplaced = error.classify() == Category::Data;
                 match (self.index, self.member) {
-                    (_, Some(member)) if misplaced => self.wrong(member, error.to_string()),
+                    (_, Some(member)) if misplaced => self.add_error(member, error.to_string()),
                     (Some(index), None) if misplaced => {
                         self.errors.add(format!("checks[{index}]"), error.to_string());
                     }
@@ -295,7 +295,7 @@ impl<'de> Visitor<'de> for CheckVisitor<'_, 'de> {
             match &*key {
                 "attributes" => {
                     if std::mem::replace(&mut attributes_seen, true) {
-                        reader.wrong("attributes", "given twice");
+                        reader.add_error("attributes", "given twice");
                     }
                     reader.member = Some("attributes");
                     map.next_value_seed(Object(AttributesVisitor(reader)))?;
@@ -303,12 +303,12 @@ impl<'de> Visitor<'de> for CheckVisitor<'_, 'de> {
                 }
                 "cost" => {
                     if cost.is_some() {
-                        reader.wrong("cost", "given twice");
+                        reader.add_error("cost", "given twice");
                     }
                     cost = Some(match map.next_value()? {
                         Leaf::Whole(cost) if is_cost(cost) => cost,
                         other => {
-                            reader.wrong("cost", format!("{COST_EXPECTED}, found {other}"));
+                            reader.add_error("cost", format!("{COST_EXPECTED}, found {other}"));
                             1
                         }
                     });
@@ -316,7 +316,7 @@ impl<'de> Visitor<'de> for CheckVisitor<'_, 'de> {
                 "costs" => {
                     reader.member = Some("costs");
                     if costs.replace(map.next_value()?).is_some() {
-                        reader.wrong("costs", "given twice");
+                        reader.add_error("costs", "given twice");
                     }
                     reader.member = None;
                 }
@@ -329,7 +329,7 @@ impl<'de> Visitor<'de> for CheckVisitor<'_, 'de> {
             }
         }
         if !attributes_seen {
-            reader.wrong("attributes", "missing; an object of strings is expected");
+            reader.add_error("attributes", "missing; an object of strings is expected");
         }
         Ok(ParsedCheck {
             attributes: start..reader.pairs.len(),
@@ -361,24 +361,26 @@ impl<'de> Visitor<'de> for AttributesVisitor<'_, 'de> {
                 continue;
             }
             if let Some(message) = name_error(&name) {
-                reader.wrong_attribute(&name, message);
+                reader.add_attribute_error(&name, message);
             }
             if reader.pairs[start..].iter().any(|(known, _)| *known == name) {
-                reader.wrong_attribute(&name, "given twice");
+                reader.add_attribute_error(&name, "given twice");
             }
             match map.next_value()? {
                 Leaf::Text(value) => {
                     if let Some(message) = value_error(&value) {
-                        reader.wrong_attribute(&name, message);
+                        reader.add_attribute_error(&name, message);
                     }
                     reader.pairs.push((name, value));
                 }
-                other => reader.wrong_attribute(&name, format!("expected a string, found {other}")),
+                other => {
+                    reader.add_attribute_error(&name, format!("expected a string, found {other}"))
+                }
             }
         }
         if seen > MAX_ATTRIBUTES {
             let message = format!("{seen} attributes, at most {MAX_ATTRIBUTES} are allowed");
-            reader.wrong("attributes", message);
+            reader.add_error("attributes", message);
         }
         Ok(())
     }
@@ -406,7 +408,7 @@ impl<'de> Visitor<'de> for BatchVisitor<'_, 'de> {
                 checks = Some(map.next_value_seed(ChecksVisitor(reader))?);
                 reader.member = None;
             } else {
-                reader.wrong(excerpt(&key), "no such field; a batch has `checks`");
+                reader.add_error(excerpt(&key), "no such field; a batch has `checks`");
                 map.next_value::<IgnoredAny>()?;
             }
         }
@@ -488,14 +490,14 @@ mod tests {
         assert_eq!(batch.pairs[2], ("a".into(), "3".into()));
     }
 
-    fn fitting_attributes() -> impl Strategy<Value = BTreeMap<String, String>> {
+    fn valid_attributes() -> impl Strategy<Value = BTreeMap<String, String>> {
         btree_map("\\PC{1,16}", any::<String>(), 0..=32)
     }
 
     proptest! {
         #[test]
-        fn what_fits_is_read_as_it_was_written(
-            attributes in fitting_attributes(),
+        fn valid_checks_round_trip(
+            attributes in valid_attributes(),
             cost in 1_u64..=1_000_000,
         ) {
             let body = serde_json::json!({"attributes": attributes, "cost": cost}).to_string();

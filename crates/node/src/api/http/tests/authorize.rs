@@ -147,7 +147,7 @@ async fn attributes_come_from_headers_and_path() {
 }
 
 #[tokio::test]
-async fn without_a_path_the_gateways_headers_have_the_original_request() {
+async fn falls_back_to_original_request_headers() {
     let node = GatewayTest::new(admitted(), "");
     let ip = ("ip", PEER);
     let asked = node.attributes(PEER, ask("/v1/authorize")).await;
@@ -183,7 +183,7 @@ async fn every_method_is_accepted() {
 
 /// The gateway's `X-Forwarded-Uri: /login`, and the client's own `X-Original-URI: /free`.
 #[tokio::test]
-async fn a_client_cannot_choose_the_route_by_a_header_of_his_own() {
+async fn client_cannot_spoof_route() {
     let request = |free: &str| {
         ask("/v1/authorize").header("X-Forwarded-Uri", "/login").header("X-Original-URI", free)
     };
@@ -202,7 +202,7 @@ async fn a_client_cannot_choose_the_route_by_a_header_of_his_own() {
 }
 
 #[tokio::test]
-async fn a_client_cannot_choose_the_method_by_a_header_of_his_own() {
+async fn client_cannot_spoof_method() {
     let request = || {
         ask("/v1/authorize")
             .header("X-Forwarded-Uri", "/login")
@@ -224,7 +224,7 @@ async fn a_client_cannot_choose_the_method_by_a_header_of_his_own() {
 }
 
 #[tokio::test]
-async fn all_spellings_of_a_path_are_one_route() {
+async fn normalizes_route() {
     let node = GatewayTest::new(admitted(), "");
     let lax = GatewayTest::new(admitted(), "ignore_case = true");
     for path in
@@ -246,7 +246,7 @@ async fn all_spellings_of_a_path_are_one_route() {
 
 /// `/login?deny_status=418`, where the gateway appends the client's query.
 #[tokio::test]
-async fn a_client_cannot_choose_the_status_of_his_refusal() {
+async fn client_cannot_choose_deny_status() {
     let log = CapturedLog::start();
     let node = GatewayTest::new(denied(), "");
     let request = || ask("/v1/authorize/login?a=b&deny_status=418");
@@ -263,7 +263,7 @@ async fn a_client_cannot_choose_the_status_of_his_refusal() {
 
 /// As ingress-nginx and Authelia send it.
 #[tokio::test]
-async fn a_full_url_has_a_route() {
+async fn extracts_route_from_full_url() {
     for header in ["X-Original-URL", "X-Original-URI", "X-Forwarded-Uri", "X-Path"] {
         let setting = if header == "X-Path" { "route_header = \"X-Path\"" } else { "" };
         let node = GatewayTest::new(admitted(), setting);
@@ -273,7 +273,7 @@ async fn a_full_url_has_a_route() {
 }
 
 #[tokio::test]
-async fn a_tier_comes_only_from_the_header_that_a_setting_names() {
+async fn tier_comes_only_from_configured_header() {
     let request = || {
         ask("/v1/authorize/x")
             .header("tier", "premium")
@@ -296,7 +296,7 @@ async fn a_tier_comes_only_from_the_header_that_a_setting_names() {
 
 /// Sends `X-API-Key` twice, with a forged value first.
 #[tokio::test]
-async fn a_header_that_identifies_is_given_once() {
+async fn rejects_repeated_identity_headers() {
     let log = CapturedLog::start();
     let settings = "headers = { device = \"X-Device-ID\" }\nroute_header = \"X-Path\"\nmethod_header = \"X-Verb\"";
     let node = GatewayTest::new(admitted(), settings);
@@ -347,7 +347,7 @@ async fn long_paths_and_tokens_are_checked_like_others() {
 
 /// `trusted_proxies` is left out, and all clients come through one gateway.
 #[tokio::test]
-async fn a_forwarded_address_from_a_peer_that_is_not_trusted_is_reported() {
+async fn reports_forwarded_for_from_untrusted_peer() {
     let log = CapturedLog::start();
     let node = GatewayTest::new(admitted(), "");
     let request = || ask("/v1/authorize/x").header("X-Forwarded-For", "203.0.113.9");
@@ -366,7 +366,7 @@ async fn a_forwarded_address_from_a_peer_that_is_not_trusted_is_reported() {
 }
 
 #[tokio::test]
-async fn the_address_may_come_from_the_header_of_a_cdn() {
+async fn reads_address_from_cdn_header() {
     let setting = "headers = { ip = \"CF-Connecting-IP\" }";
     let request = |address: &str| {
         ask("/v1/authorize/x")
@@ -392,7 +392,7 @@ async fn the_address_may_come_from_the_header_of_a_cdn() {
 }
 
 #[tokio::test]
-async fn an_admission_has_headers_and_no_body_and_a_refusal_gives_the_reason() {
+async fn only_denials_have_body_and_reason() {
     let reply = GatewayTest::new(admitted(), "").send(PEER, ask("/v1/authorize/x")).await;
     assert_eq!((reply.status.as_u16(), &*reply.body), (200, ""));
     assert_eq!(reply.header("x-ratelimit-remaining"), Some("4187"));
@@ -406,7 +406,7 @@ async fn an_admission_has_headers_and_no_body_and_a_refusal_gives_the_reason() {
 }
 
 #[tokio::test]
-async fn what_is_not_text_is_named() {
+async fn reports_each_invalid_header() {
     let node = GatewayTest::new(admitted(), "");
     let request = ask("/v1/authorize/x")
         .header("X-User-ID", HeaderValue::from_bytes(b"\xff").unwrap())
@@ -415,7 +415,7 @@ async fn what_is_not_text_is_named() {
 }
 
 #[tokio::test]
-async fn a_method_counts_in_upper_case() {
+async fn uppercases_method() {
     let gateway = GatewayTest::new(admitted(), "");
     let request = Request::builder().method("post").uri("/v1/authorize/login");
     assert_eq!(gateway.attribute("method", request).await.as_deref(), Some("POST"));
@@ -463,7 +463,7 @@ impl TokenTest {
 }
 
 #[tokio::test]
-async fn only_a_valid_token_states_who_the_client_is() {
+async fn only_valid_token_identifies_client() {
     let log = CapturedLog::start();
     let test = TokenTest::new("");
     let token = hs256(r#"{"sub":"ann","org":"acme","exp":9999999999}"#);
@@ -494,7 +494,7 @@ async fn only_a_valid_token_states_who_the_client_is() {
 }
 
 #[tokio::test]
-async fn each_spelling_of_a_token_is_its_user_or_refused() {
+async fn rejects_non_canonical_tokens() {
     let test = TokenTest::new("");
     let request = |value: &str| TokenTest::request("Authorization", value);
     let token = hs256(r#"{"sub":"ann","exp":9999999999}"#);
@@ -525,7 +525,7 @@ async fn each_spelling_of_a_token_is_its_user_or_refused() {
 }
 
 #[tokio::test]
-async fn a_token_is_given_once() {
+async fn rejects_repeated_token() {
     let test = TokenTest::new("");
     for (first, second) in
         [("Bearer a", "Bearer b"), ("Basic a", "Bearer b"), ("Bearer a", "Basic b"), ("a", "b")]
@@ -541,7 +541,7 @@ async fn a_token_is_given_once() {
 }
 
 #[tokio::test]
-async fn a_token_may_come_in_a_header_of_its_own() {
+async fn reads_token_from_custom_header() {
     let test = TokenTest::new("header = \"X-Access-Token\"");
     let token = hs256(r#"{"sub":"ann","exp":9999999999}"#);
     let request = TokenTest::request("X-Access-Token", &token).header("Authorization", "Bearer x");

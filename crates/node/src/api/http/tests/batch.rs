@@ -9,7 +9,7 @@ async fn results_come_in_order() {
         Some("bad") => Ok(denied()),
         _ => Ok(unmatched()),
     };
-    let (limiter, front) = FakeLimiter::new(decide).into_front();
+    let (limiter, front) = FakeLimiter::new(decide).into_service();
     let body = r#"{"checks":[{"attributes":{"api_key":"good"},"cost":2},
         {"attributes":{"api_key":"bad"}},{"attributes":{}},{"attributes":{"api_key":"good"}}]}"#;
     let reply = post(&front, "/v1/check/batch", body).await;
@@ -29,8 +29,8 @@ async fn results_come_in_order() {
 }
 
 #[tokio::test]
-async fn a_thousand_checks_are_taken() {
-    let (limiter, front) = FakeLimiter::deciding(unmatched()).into_front();
+async fn accepts_1000_checks() {
+    let (limiter, front) = FakeLimiter::deciding(unmatched()).into_service();
     let body = format!(r#"{{"checks":[{}]}}"#, vec![r#"{"attributes":{}}"#; 1000].join(","));
     let reply = post(&front, "/v1/check/batch", body).await;
     assert_eq!(reply.json()["results"].as_array().unwrap().len(), 1000);

@@ -7,8 +7,8 @@ use super::*;
 const ASK: &str = r#"{"attributes":{"api_key":"k","route":"/orders"},"cost":1}"#;
 
 #[tokio::test]
-async fn an_answer_has_exactly_the_fields_of_the_contract_in_their_order() {
-    let (limiter, front) = FakeLimiter::deciding(admitted()).into_front();
+async fn response_has_documented_fields_in_order() {
+    let (limiter, front) = FakeLimiter::deciding(admitted()).into_service();
     let reply = post(&front, "/v1/check", ASK).await;
     assert_eq!(reply.status, 200);
     assert_eq!(reply.header("content-type"), Some("application/json"));
@@ -30,8 +30,8 @@ async fn an_answer_has_exactly_the_fields_of_the_contract_in_their_order() {
 }
 
 #[tokio::test]
-async fn an_admission_has_the_rate_limit_headers() {
-    let (_, front) = FakeLimiter::deciding(admitted()).into_front();
+async fn allowed_response_has_rate_limit_headers() {
+    let (_, front) = FakeLimiter::deciding(admitted()).into_service();
     let reply = post(&front, "/v1/check", ASK).await;
     let policy = r#""burst";q=10;w=1, "hourly";q=5000;w=3600"#;
     assert_eq!(reply.header("ratelimit-policy"), Some(policy));
@@ -51,7 +51,7 @@ async fn reset_is_the_second_at_which_the_window_ends() {
         let mut decision = admitted();
         decision.binding = Some(0);
         decision.limits = vec![verdict];
-        let (_, front) = FakeLimiter::deciding(decision).into_front();
+        let (_, front) = FakeLimiter::deciding(decision).into_service();
         let reply = get(&front, "/check").await;
         reply.header("x-ratelimit-reset").unwrap().parse::<u64>().unwrap()
     };
@@ -69,8 +69,8 @@ async fn reset_is_the_second_at_which_the_window_ends() {
 }
 
 #[tokio::test]
-async fn a_refusal_gives_the_reason_and_when_to_come_back() {
-    let (_, front) = FakeLimiter::deciding(denied()).into_front();
+async fn denial_has_reason_and_retry_after() {
+    let (_, front) = FakeLimiter::deciding(denied()).into_service();
     let reply = post(&front, "/v1/check", ASK).await;
     assert_eq!(reply.status, 429);
     assert_eq!(reply.header("retry-after"), Some("123"), "122.3 s, rounded up");
@@ -91,10 +91,10 @@ async fn a_refusal_gives_the_reason_and_when_to_come_back() {
 }
 
 #[tokio::test]
-async fn retry_after_is_at_least_a_second_and_absent_where_waiting_does_not_help() {
+async fn retry_after_is_rounded_up_or_omitted() {
     let mut soon = denied();
     soon.limits[1].retry_after = Some(Micros::new(1));
-    let (_, front) = FakeLimiter::deciding(soon).into_front();
+    let (_, front) = FakeLimiter::deciding(soon).into_service();
     let reply = post(&front, "/v1/check", ASK).await;
     assert_eq!(reply.header("retry-after"), Some("1"));
     assert_eq!(reply.json()["retry_after_ms"], 1, "never told too early");
@@ -102,7 +102,7 @@ async fn retry_after_is_at_least_a_second_and_absent_where_waiting_does_not_help
     let mut never = denied();
     never.reason = Some(Reason::CostExceedsLimit);
     never.limits[1].retry_after = None;
-    let (_, front) = FakeLimiter::deciding(never).into_front();
+    let (_, front) = FakeLimiter::deciding(never).into_service();
     let reply = post(&front, "/v1/check", ASK).await;
     assert_eq!(reply.status, 429);
     assert_eq!(reply.header("retry-after"), None);
@@ -119,7 +119,7 @@ async fn other_reasons_are_named() {
     {
         let mut decision = unmatched();
         (decision.allowed, decision.reason) = (false, Some(reason));
-        let (_, front) = FakeLimiter::deciding(decision).into_front();
+        let (_, front) = FakeLimiter::deciding(decision).into_service();
         let reply = post(&front, "/v1/check", ASK).await;
         assert_eq!(reply.status, 429);
         assert_eq!(reply.json()["reason"], word);
@@ -134,7 +134,7 @@ async fn other_reasons_are_named() {
 async fn shadow_and_degraded_are_reported() {
     let mut decision = denied();
     (decision.allowed, decision.shadow, decision.degraded) = (true, true, true);
-    let (_, front) = FakeLimiter::deciding(decision).into_front();
+    let (_, front) = FakeLimiter::deciding(decision).into_service();
     let reply = post(&front, "/v1/check", ASK).await;
     assert_eq!(reply.status, 200);
     assert_eq!(reply.header("retry-after"), None);
@@ -144,8 +144,8 @@ async fn shadow_and_degraded_are_reported() {
 }
 
 #[tokio::test]
-async fn without_a_policy_the_answer_is_yes_and_has_no_rate_limit_headers() {
-    let (_, front) = FakeLimiter::deciding(unmatched()).into_front();
+async fn unmatched_request_is_allowed_without_headers() {
+    let (_, front) = FakeLimiter::deciding(unmatched()).into_service();
     let reply = post(&front, "/v1/check", r#"{"attributes":{},"cost":3}"#).await;
     assert_eq!(reply.status, 200);
     let expected = concat!(
@@ -159,7 +159,7 @@ async fn without_a_policy_the_answer_is_yes_and_has_no_rate_limit_headers() {
 }
 
 #[tokio::test]
-async fn header_values_are_structured_fields_whatever_the_names_and_sizes() {
+async fn headers_escape_names_and_clamp_numbers() {
     let odd = limit("so \"odd\" \\ ü", 1 << 53, Micros::from_millis(250), Scope::Global);
     let long = limit("long", 5, Micros::from_millis(1500), Scope::Region);
     let policy = policy("p", vec![odd, long]);
@@ -167,7 +167,7 @@ async fn header_values_are_structured_fields_whatever_the_names_and_sizes() {
     let mut decision = admitted();
     decision.binding = Some(0);
     decision.limits = limits;
-    let (_, front) = FakeLimiter::deciding(decision).into_front();
+    let (_, front) = FakeLimiter::deciding(decision).into_service();
     let reply = get(&front, "/check").await;
     assert_eq!(
         reply.header("ratelimit-policy"),
@@ -185,8 +185,8 @@ async fn header_values_are_structured_fields_whatever_the_names_and_sizes() {
 }
 
 #[tokio::test]
-async fn a_cost_that_is_not_given_is_one() {
-    let (limiter, front) = FakeLimiter::deciding(unmatched()).into_front();
+async fn cost_defaults_to_one() {
+    let (limiter, front) = FakeLimiter::deciding(unmatched()).into_service();
     post(&front, "/v1/check", r#"{"attributes":{"api_key":"k"}}"#).await;
     get(&front, "/check?api_key=k").await;
     post(&front, "/v1/check", r#"{"cost":1000000,"attributes":{"api_key":"k"}}"#).await;
@@ -195,8 +195,8 @@ async fn a_cost_that_is_not_given_is_one() {
 }
 
 #[tokio::test]
-async fn a_query_names_attributes() {
-    let (limiter, front) = FakeLimiter::deciding(admitted()).into_front();
+async fn parses_attributes_from_query() {
+    let (limiter, front) = FakeLimiter::deciding(admitted()).into_service();
     let uri = "/check?api_key=a%2Bb+c&user_id=u&tenant_id=t&cost=7&ro%75te=/x%C3%BC&empty&=&";
     let reply = get(&front, &uri.replace("&=&", "")).await;
     assert_eq!(reply.status, 200);
@@ -209,8 +209,8 @@ async fn a_query_names_attributes() {
 }
 
 #[tokio::test]
-async fn a_request_id_is_taken_if_it_is_plain_and_made_otherwise() {
-    let (_, front) = FakeLimiter::deciding(unmatched()).into_front();
+async fn echoes_valid_request_id_or_generates_one() {
+    let (_, front) = FakeLimiter::deciding(unmatched()).into_service();
     let ask = |id: Option<&'static [u8]>, uri| {
         let mut request = Request::get(uri).body(Body::empty()).unwrap();
         if let Some(id) = id {
@@ -234,14 +234,14 @@ async fn a_request_id_is_taken_if_it_is_plain_and_made_otherwise() {
 #[tokio::test]
 async fn too_many_limits_are_a_400() {
     let (_, front) =
-        FakeLimiter::new(|_, _| Err(PlanError::TooManyLimits { found: 17 })).into_front();
+        FakeLimiter::new(|_, _| Err(PlanError::TooManyLimits { found: 17 })).into_service();
     let reply = post(&front, "/v1/check", ASK).await;
     assert_eq!(reply.problem(), (400, vec!["attributes".into()]));
     assert!(reply.body.contains("17 limits"), "{}", reply.body);
 }
 
 #[tokio::test]
-async fn a_minimal_answer_has_a_body_only_if_the_client_needs_it() {
+async fn minimal_response_omits_unneeded_body() {
     let mut delayed = admitted();
     delayed.limits[0].delay = Some(Micros::from_millis(5));
     for (decision, preference, has_body) in [
@@ -250,7 +250,7 @@ async fn a_minimal_answer_has_a_body_only_if_the_client_needs_it() {
         (denied(), "return=minimal", true),
         (delayed, "return=minimal", true),
     ] {
-        let (_, front) = FakeLimiter::deciding(decision).into_front();
+        let (_, front) = FakeLimiter::deciding(decision).into_service();
         let request = Request::post("/v1/check").header("Prefer", preference);
         let reply = send(front, request.body(r#"{"attributes":{}}"#.into()).unwrap()).await;
         assert_eq!(!reply.body.is_empty(), has_body, "{preference}");

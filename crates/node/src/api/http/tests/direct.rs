@@ -30,7 +30,7 @@ async fn response_lines(node: SocketAddr, request: &str) -> BTreeSet<String> {
 }
 
 #[tokio::test]
-async fn an_answer_is_the_same_with_and_without_hyper() {
+async fn fast_path_matches_hyper() {
     let limiter = FakeLimiter::new(|attributes, _| {
         Ok(match attribute(attributes, "api_key") {
             Some("refused") => denied(),
@@ -74,7 +74,7 @@ async fn an_answer_is_the_same_with_and_without_hyper() {
 }
 
 #[tokio::test]
-async fn checks_of_clients_and_gateways_need_no_hyper() {
+async fn checks_use_fast_path() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let node = listener.local_addr().unwrap();
     let limiter = Arc::new(FakeLimiter::deciding(admitted()));
@@ -97,7 +97,7 @@ async fn checks_of_clients_and_gateways_need_no_hyper() {
 }
 
 #[tokio::test]
-async fn a_connection_may_send_any_requests_in_any_pieces() {
+async fn handles_fragmented_and_pipelined_requests() {
     let server = start().await;
     let (head, body) = CHECK.split_at(CHECK.len() - 17);
     for pieces in
@@ -129,7 +129,7 @@ async fn a_connection_may_send_any_requests_in_any_pieces() {
 }
 
 #[tokio::test]
-async fn a_draining_node_ends_connections_with_their_next_answer() {
+async fn draining_closes_connection_after_next_response() {
     let connections = Connections::new(100);
     let server = start_within(connections.clone()).await;
     let mut client = TcpStream::connect(server.address).await.unwrap();

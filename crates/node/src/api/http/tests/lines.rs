@@ -5,13 +5,13 @@ use super::*;
 const PATH: &str = "/v1/check/lines";
 
 #[tokio::test]
-async fn each_line_is_answered_as_if_it_came_alone() {
+async fn each_line_matches_standalone_response() {
     let decide = |attributes: &Attributes<'_>, _| match attribute(attributes, "api_key") {
         Some("good") => Ok(admitted()),
         Some("bad") => Ok(denied()),
         _ => Ok(unmatched()),
     };
-    let (_, front) = FakeLimiter::new(decide).into_front();
+    let (_, front) = FakeLimiter::new(decide).into_service();
     let checks = [
         r#"{"attributes":{"api_key":"good"},"cost":2}"#,
         r#"{"attributes":{"a\tb\n":7}}"#,
@@ -36,7 +36,7 @@ async fn each_line_is_answered_as_if_it_came_alone() {
 
 #[tokio::test]
 async fn more_than_64_lines_charge_nothing() {
-    let (limiter, front) = FakeLimiter::deciding(unmatched()).into_front();
+    let (limiter, front) = FakeLimiter::deciding(unmatched()).into_service();
     for (lines, status) in [(0, 400), (65, 400), (64, 200)] {
         assert_eq!(post(&front, PATH, "{\"attributes\":{}}\n".repeat(lines)).await.status, status);
     }

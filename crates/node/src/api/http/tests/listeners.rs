@@ -81,7 +81,7 @@ fn builder<'a>(url: &str) -> ClientBuilder<'a> {
 }
 
 #[tokio::test]
-async fn our_client_speaks_https_also_after_the_certificate_was_replaced() {
+async fn serves_https_across_certificate_reload() {
     let server = tls_server(Connections::new(10), None).await;
     let old = server.certificate;
     assert!(client(&server.url, &old).send_check(&[]).await.unwrap().allowed);
@@ -101,7 +101,7 @@ async fn our_client_speaks_https_also_after_the_certificate_was_replaced() {
 }
 
 #[tokio::test]
-async fn clients_may_have_to_show_a_certificate() {
+async fn requires_client_certificate_if_configured() {
     let clients = tempfile::tempdir().unwrap();
     let certificate = new_certificate(clients.path(), "client");
     let key = fs::read(clients.path().join("client.key")).unwrap();
@@ -118,7 +118,7 @@ async fn clients_may_have_to_show_a_certificate() {
 }
 
 #[tokio::test]
-async fn a_handshake_that_never_ends_delays_no_other_and_loses_its_permit() {
+async fn stalled_handshake_times_out_without_blocking_others() {
     let connections = Connections::with(QUICK, u64::MAX, 2);
     let server = tls_server(connections.clone(), None).await;
     let mut silent = TcpStream::connect(server.address).await.unwrap();
@@ -151,7 +151,7 @@ async fn read_nothing(mut client: impl AsyncWrite + Unpin, connections: &Connect
 }
 
 #[tokio::test]
-async fn a_client_that_reads_no_answer_loses_its_place() {
+async fn disconnects_client_that_does_not_read() {
     let connections = Connections::with(QUICK, u64::MAX, 1);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -181,7 +181,7 @@ async fn a_client_that_reads_no_answer_loses_its_place() {
 }
 
 #[tokio::test]
-async fn a_unix_socket_serves_clients_of_the_same_machine() {
+async fn serves_unix_socket() {
     let home = tempfile::tempdir().unwrap();
     let path = home.path().join("http.sock");
     // A process that dies leaves its file behind.
@@ -207,7 +207,7 @@ async fn a_unix_socket_serves_clients_of_the_same_machine() {
 }
 
 #[tokio::test]
-async fn load_balancers_may_ask_the_address_for_checks() {
+async fn serves_health_checks_if_enabled() {
     let limiter = || Arc::new(FakeLimiter::deciding(admitted()));
     let without = service(api(limiter()));
     assert_eq!(get(&without, "/healthz").await.problem(), (404, vec![]));

@@ -6,14 +6,14 @@ use super::*;
 
 /// Posts a body that must be rejected, and returns the status and invalid fields.
 async fn rejected_post(uri: &str, body: impl Into<Body>) -> (u16, Vec<String>) {
-    let (limiter, front) = FakeLimiter::deciding(admitted()).into_front();
+    let (limiter, front) = FakeLimiter::deciding(admitted()).into_service();
     let problem = post(&front, uri, body).await.problem();
     assert_eq!(*limiter.asked.lock(), [], "nothing is charged");
     problem
 }
 
 async fn rejected_get(uri: &str) -> (u16, Vec<String>) {
-    let (limiter, front) = FakeLimiter::deciding(admitted()).into_front();
+    let (limiter, front) = FakeLimiter::deciding(admitted()).into_service();
     let problem = get(&front, uri).await.problem();
     assert_eq!(*limiter.asked.lock(), [], "nothing is charged");
     problem
@@ -21,7 +21,7 @@ async fn rejected_get(uri: &str) -> (u16, Vec<String>) {
 
 /// The status of a HEAD request that must charge nothing.
 async fn head_of(uri: &str) -> u16 {
-    let (limiter, front) = FakeLimiter::deciding(admitted()).into_front();
+    let (limiter, front) = FakeLimiter::deciding(admitted()).into_service();
     let reply = send(front, Request::head(uri).body(Body::empty()).unwrap()).await;
     assert_eq!(*limiter.asked.lock(), [], "nothing is charged");
     reply.status.as_u16()
@@ -38,7 +38,7 @@ fn attributes(count: usize) -> String {
 }
 
 #[tokio::test]
-async fn what_is_no_json_or_no_check_is_refused() {
+async fn rejects_invalid_json_and_shapes() {
     for (body, field) in [
         ("", "body"),
         ("{", "body"),
@@ -72,7 +72,7 @@ async fn what_is_no_json_or_no_check_is_refused() {
 }
 
 #[tokio::test]
-async fn a_cost_is_a_whole_number_that_is_counted_exactly() {
+async fn cost_must_be_a_safe_integer() {
     for cost in
         ["-1", "9007199254740992", "1.0", "1.5", "1e3", r#""1""#, "null", "true", "[1]", "{}"]
     {
@@ -90,7 +90,7 @@ async fn a_cost_is_a_whole_number_that_is_counted_exactly() {
 
 #[tokio::test]
 async fn attributes_have_bounds() {
-    let (limiter, front) = FakeLimiter::deciding(admitted()).into_front();
+    let (limiter, front) = FakeLimiter::deciding(admitted()).into_service();
     let max = format!(r#"{{"attributes":{}}}"#, attributes(32));
     assert_eq!(post(&front, "/v1/check", max).await.status, 200);
     let (name, value) = ("n".repeat(64), "v".repeat(16_000));
@@ -117,11 +117,11 @@ async fn attributes_have_bounds() {
 }
 
 #[tokio::test]
-async fn several_mistakes_are_reported_at_once() {
+async fn reports_multiple_errors() {
     let body = r#"{"attributes":{"":"x","a":5,"b":"1","b":"2","c":null},"cost":-1,"foo":1}"#;
     let all = ["attributes.", "attributes.a", "attributes.b", "attributes.c", "cost", "foo"];
     assert_eq!(rejected_post("/v1/check", body).await, (400, fields(&all)));
-    let (_, front) = FakeLimiter::deciding(admitted()).into_front();
+    let (_, front) = FakeLimiter::deciding(admitted()).into_service();
     let problem = post(&front, "/v1/check", body).await.json();
     assert_eq!(problem["errors"][1]["message"], "expected a string, found 5");
     assert_eq!(problem["title"], "Bad Request");
@@ -133,7 +133,7 @@ async fn several_mistakes_are_reported_at_once() {
 }
 
 #[tokio::test]
-async fn an_attribute_stands_once() {
+async fn rejects_duplicate_attributes() {
     let escaped = r#"{"attributes":{"api_key":"a","api\u005fkey":"b"}}"#;
     assert_eq!(rejected_post("/v1/check", escaped).await, (400, fields(&["attributes.api_key"])));
     assert_eq!(rejected_get("/check?api_key=a&api_key=a").await, (400, fields(&["api_key"])));
@@ -142,7 +142,7 @@ async fn an_attribute_stands_once() {
 }
 
 #[tokio::test]
-async fn a_query_is_text() {
+async fn rejects_malformed_query() {
     assert_eq!(rejected_get("/check?api_key=%ff").await, (400, fields(&["api_key"])));
     assert_eq!(rejected_get("/check?%c3=1").await, (400, fields(&["%c3"])));
     assert_eq!(rejected_get("/check?=v").await, (400, fields(&[""])));
@@ -154,7 +154,7 @@ async fn bodies_have_bounds() {
         let body = r#"{"attributes":{}}"#;
         format!("{body}{}", " ".repeat(bytes - body.len()))
     };
-    let (_, front) = FakeLimiter::deciding(admitted()).into_front();
+    let (_, front) = FakeLimiter::deciding(admitted()).into_service();
     assert_eq!(post(&front, "/v1/check", padded(16 << 10)).await.status, 200);
     assert_eq!(rejected_post("/v1/check", padded((16 << 10) + 1)).await, (413, vec![]));
     let huge = vec![b' '; 20 << 20];
@@ -169,7 +169,7 @@ async fn bodies_have_bounds() {
 }
 
 #[tokio::test]
-async fn one_malformed_check_spoils_its_batch_and_is_named() {
+async fn one_malformed_check_rejects_batch() {
     let good = r#"{"attributes":{"api_key":"k"},"cost":1}"#;
     for (bad, field) in [
         (r#"{"attributes":{},"cost":-1}"#, "checks[3].cost"),
@@ -208,7 +208,7 @@ async fn unknown_paths_and_methods_are_problems() {
     assert_eq!(rejected_post("/check", "{}").await, (405, vec![]));
     assert_eq!(head_of("/check?api_key=k").await, 405, "a HEAD would charge and tell nothing");
     assert_eq!(rejected_get("/v1/check/batch").await, (405, vec![]));
-    let (_, front) = FakeLimiter::deciding(admitted()).into_front();
+    let (_, front) = FakeLimiter::deciding(admitted()).into_service();
     assert_eq!(get(&front, "/v1/check").await.header("allow"), Some("POST"));
 }
 
@@ -235,14 +235,14 @@ fn nearly_json() -> impl Strategy<Value = Vec<u8>> {
 
 proptest! {
     #[test]
-    fn no_bytes_are_the_servers_fault(
+    fn arbitrary_input_never_causes_5xx(
         body in prop_oneof![proptest::collection::vec(any::<u8>(), 0..512), nearly_json()],
         query in "[!-~]{0,64}",
         batch in any::<bool>(),
     ) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         runtime.block_on(async {
-            let (_, front) = FakeLimiter::deciding(admitted()).into_front();
+            let (_, front) = FakeLimiter::deciding(admitted()).into_service();
             let uri = if batch { "/v1/check/batch" } else { "/v1/check" };
             let reply = post(&front, uri, body).await;
             assert!(reply.status == 200 || reply.problem().0 == 400, "{}", reply.body);

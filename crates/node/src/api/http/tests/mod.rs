@@ -85,7 +85,7 @@ impl FakeLimiter {
         self.asked.lock().push((owned, cost));
     }
 
-    fn into_front(self) -> (Arc<Self>, HttpService) {
+    fn into_service(self) -> (Arc<Self>, HttpService) {
         let limiter = Arc::new(self);
         (limiter.clone(), service(api(limiter)))
     }

@@ -10,11 +10,11 @@ async fn named(front: &HttpService, uri: &str, name: &str, body: &'static str) -
 }
 
 #[tokio::test]
-async fn a_reservation_is_answered_as_a_check_and_with_its_token() {
+async fn reserve_returns_decision_and_token() {
     let reservation = Reservation::new(HoldId(7), StoreTime(1), Micros::ZERO, Vec::new());
     let mut decision = admitted();
     decision.reservation = Some(Box::new(reservation));
-    let (limiter, front) = FakeLimiter::deciding(decision).into_front();
+    let (limiter, front) = FakeLimiter::deciding(decision).into_service();
     let body = r#"{"attributes":{"api_key":"k"},"cost":3,"ttl_ms":2500}"#;
     let reply = named(&front, "/v1/reserve", "again", body).await;
     assert_eq!(reply.status, 200);
@@ -28,16 +28,16 @@ async fn a_reservation_is_answered_as_a_check_and_with_its_token() {
 }
 
 #[tokio::test]
-async fn what_is_refused_is_not_reserved() {
-    let (_, front) = FakeLimiter::deciding(denied()).into_front();
+async fn denied_reservation_has_no_token() {
+    let (_, front) = FakeLimiter::deciding(denied()).into_service();
     let reply = post(&front, "/v1/reserve", r#"{"attributes":{},"ttl_ms":1}"#).await;
     assert_eq!((reply.status.as_u16(), reply.json()["reservation"].is_null()), (429, true));
     assert!(reply.json().as_object().unwrap().contains_key("reservation"));
 }
 
 #[tokio::test]
-async fn a_reservation_states_how_long() {
-    let (limiter, front) = FakeLimiter::deciding(admitted()).into_front();
+async fn validates_reservation_options() {
+    let (limiter, front) = FakeLimiter::deciding(admitted()).into_service();
     for (body, field) in [
         (r#"{"attributes":{}}"#, "ttl_ms"),
         (r#"{"attributes":{},"ttl_ms":0}"#, "ttl_ms"),
@@ -55,9 +55,9 @@ async fn a_reservation_states_how_long() {
 }
 
 #[tokio::test]
-async fn settling_states_how_much_stays_charged() {
+async fn settle_returns_charged_amount() {
     let fake = FakeLimiter { settles: Ok(2), ..FakeLimiter::deciding(admitted()) };
-    let (limiter, front) = fake.into_front();
+    let (limiter, front) = fake.into_service();
     let reply = post(&front, "/v1/settle", r#"{"reservation":"t","actual":2}"#).await;
     assert!(
         reply.body.ends_with(r#"],"settled":true,"charged":2,"reservation":null}"#),
@@ -74,7 +74,7 @@ async fn settling_states_how_much_stays_charged() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_settled_is_reported_why() {
+async fn settle_errors_explain_cause() {
     for (error, status, detail) in [
         (
             SettleError::NotFound,
@@ -100,12 +100,12 @@ async fn what_cannot_be_settled_is_reported_why() {
         ),
     ] {
         let fake = FakeLimiter { settles: Err(error), ..FakeLimiter::deciding(admitted()) };
-        let (_, front) = fake.into_front();
+        let (_, front) = fake.into_service();
         let reply = post(&front, "/v1/settle", r#"{"reservation":"t","actual":2}"#).await;
         assert_eq!(reply.problem().0, status);
         assert_eq!(reply.json()["detail"], detail);
     }
-    let (limiter, front) = FakeLimiter::deciding(admitted()).into_front();
+    let (limiter, front) = FakeLimiter::deciding(admitted()).into_service();
     for (uri, body, field) in [
         ("/v1/settle", r#"{"reservation":"t","actual":-1}"#, "actual"),
         ("/v1/settle", r#"{"reservation":"t","actual":"2"}"#, "actual"),
@@ -127,8 +127,8 @@ async fn what_cannot_be_settled_is_reported_why() {
 }
 
 #[tokio::test]
-async fn a_check_may_have_a_name_and_a_batch_may_not() {
-    let (limiter, front) = FakeLimiter::deciding(admitted()).into_front();
+async fn idempotency_key_is_accepted_except_in_batches() {
+    let (limiter, front) = FakeLimiter::deciding(admitted()).into_service();
     let body = r#"{"attributes":{}}"#;
     assert_eq!(named(&front, "/v1/check", "a", body).await.status, 200);
     let request = Request::get("/check?api_key=k").header("Idempotency-Key", "b");
@@ -150,8 +150,8 @@ async fn a_check_may_have_a_name_and_a_batch_may_not() {
 }
 
 #[tokio::test]
-async fn a_node_without_a_token_takes_no_reports_and_no_limits() {
-    let (limiter, front) = FakeLimiter::deciding(admitted()).into_front();
+async fn reports_and_request_limits_require_token() {
+    let (limiter, front) = FakeLimiter::deciding(admitted()).into_service();
     for (uri, body) in [
         ("/v1/report", r#"{"attributes":{}}"#),
         ("/v1/check", r#"{"attributes":{},"limits":[{"name":"l","quota":9}]}"#),

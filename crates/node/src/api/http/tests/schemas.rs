@@ -33,7 +33,7 @@ fn with_every_optional_field(mut decision: Decision) -> Decision {
 async fn the_fast_writer_matches_serde_byte_for_byte() {
     let full = [admitted(), denied()].map(with_every_optional_field);
     for decision in [admitted(), denied(), unmatched()].into_iter().chain(full) {
-        let (_, front) = FakeLimiter::deciding(decision.clone()).into_front();
+        let (_, front) = FakeLimiter::deciding(decision.clone()).into_service();
         let mut expected = CheckResponse::new(&decision, 3);
         expected.reservation = decision.reservation.is_some().then_some(Some("token-7"));
 
@@ -49,7 +49,7 @@ async fn the_fast_writer_matches_serde_byte_for_byte() {
 
 #[tokio::test]
 async fn the_parser_has_the_documented_fields_and_bounds() {
-    let (_, front) = FakeLimiter::deciding(admitted()).into_front();
+    let (_, front) = FakeLimiter::deciding(admitted()).into_service();
     let document = get(&front, "/openapi.json").await.json();
     let schemas = &document["components"]["schemas"];
 

@@ -58,7 +58,7 @@ pub(super) async fn send_and_read(server: &HttpTestServer, head: &str, body: &[u
 }
 
 #[tokio::test]
-async fn the_peer_is_the_other_end_of_the_connection() {
+async fn uses_socket_peer_address() {
     let server = start().await;
     let reply = send_and_read(&server, "GET /v1/authorize/x HTTP/1.1", b"").await;
     assert!(reply.starts_with("HTTP/1.1 200 OK\r\n"), "{reply}");
@@ -81,7 +81,7 @@ async fn an_oversized_body_gets_a_413_with_its_reason() {
 }
 
 #[tokio::test]
-async fn what_fits_into_a_head_is_checked_and_can_be_looked_up() {
+async fn accepts_attributes_up_to_head_limit() {
     let server = start().await;
     let token = "k".repeat(60_000);
     for head in [
@@ -101,7 +101,7 @@ async fn what_fits_into_a_head_is_checked_and_can_be_looked_up() {
 }
 
 #[tokio::test]
-async fn what_a_connection_in_http_2_may_hold_is_reported_to_its_client() {
+async fn advertises_http2_limits() {
     const MAX_CONCURRENT_STREAMS: u16 = 3;
     const INITIAL_WINDOW_SIZE: u16 = 4;
     const MAX_HEADER_LIST_SIZE: u16 = 6;
@@ -128,7 +128,7 @@ async fn what_a_connection_in_http_2_may_hold_is_reported_to_its_client() {
 }
 
 #[tokio::test]
-async fn serving_ends_on_request_although_a_connection_is_open() {
+async fn shutdown_closes_idle_connections() {
     for request in [QUERY, CHECK] {
         let server = start().await;
         let mut idle = TcpStream::connect(server.address).await.unwrap();
@@ -142,7 +142,7 @@ async fn serving_ends_on_request_although_a_connection_is_open() {
 }
 
 #[tokio::test]
-async fn a_check_that_arrives_with_the_stop_is_answered() {
+async fn serves_check_that_races_with_shutdown() {
     let server = start().await;
     let mut client = TcpStream::connect(server.address).await.unwrap();
     client.write_all(CHECK.as_bytes()).await.unwrap();
@@ -159,7 +159,7 @@ async fn a_check_that_arrives_with_the_stop_is_answered() {
 pub(super) const QUICK: Duration = Duration::from_millis(200);
 
 #[tokio::test]
-async fn a_head_that_never_ends_loses_its_place() {
+async fn incomplete_head_times_out() {
     let connections = Connections::with(QUICK, u64::MAX, 1);
     let server = start_within(connections.clone()).await;
     let mut slow = TcpStream::connect(server.address).await.unwrap();
@@ -192,7 +192,7 @@ pub(super) async fn read_one_response(stream: &mut TcpStream) -> String {
 }
 
 #[tokio::test]
-async fn a_client_that_is_silent_or_trickles_after_an_answer_loses_its_permit_too() {
+async fn closes_idle_or_trickling_keep_alive_connection() {
     for (request, trickle) in [(QUERY, false), (QUERY, true), (CHECK, false), (CHECK, true)] {
         let connections = Connections::with(QUICK, u64::MAX, 1);
         let server = start_within(connections.clone()).await;
@@ -215,7 +215,7 @@ async fn a_client_that_is_silent_or_trickles_after_an_answer_loses_its_permit_to
 }
 
 #[tokio::test]
-async fn beyond_the_bound_a_connection_is_refused_with_the_reason() {
+async fn responds_503_over_connection_limit() {
     let connections = Connections::new(2);
     let server = start_within(connections.clone()).await;
     let mut held = Vec::new();
@@ -269,7 +269,7 @@ async fn used_connection(server: &HttpTestServer) -> TcpStream {
 }
 
 #[tokio::test]
-async fn among_strangers_the_oldest_connection_without_a_request_makes_room() {
+async fn untrusted_listener_evicts_oldest_idle_connection() {
     let connections = Connections::with(Duration::from_secs(3_600), u64::MAX, 3).allow_untrusted();
     let server = start_within(connections.clone()).await;
     // Once the node sends 100 Continue, this request is in flight.
@@ -292,7 +292,7 @@ async fn among_strangers_the_oldest_connection_without_a_request_makes_room() {
 }
 
 #[tokio::test]
-async fn a_connection_of_a_caller_makes_room_once_it_has_been_idle_for_a_while() {
+async fn trusted_listener_evicts_only_after_idle_period() {
     let connections = Connections::with(QUICK, u64::MAX, 1);
     let server = start_within(connections.clone()).await;
     let _idle = used_connection(&server).await;
@@ -304,7 +304,7 @@ async fn a_connection_of_a_caller_makes_room_once_it_has_been_idle_for_a_while()
 }
 
 #[tokio::test]
-async fn our_client_reads_what_we_answer() {
+async fn rust_client_parses_responses() {
     let server = start().await;
     let client = tidegate_client::Client::builder()
         .node(format!("http://{}", server.address))

@@ -82,19 +82,19 @@ async fn honest_requests_pass(server: &HttpTestServer) {
 }
 
 #[tokio::test]
-async fn bodies_that_are_announced_and_never_come_take_no_room() {
+async fn unsent_bodies_consume_no_budget() {
     let server = start().await;
-    let mut strangers = Vec::new();
+    let mut attackers = Vec::new();
     for _ in 0..11 {
         let mut outsider = RawHttp2Client::connect(&server).await;
         for n in 0..100 {
             let path = if n % 2 == 0 { "/v1/check" } else { "/v1/check/batch" };
             outsider.post(path, None).await.unwrap();
         }
-        strangers.push(outsider);
+        attackers.push(outsider);
     }
     // A ping ACK proves that the node has read the earlier frames.
-    for outsider in &mut strangers {
+    for outsider in &mut attackers {
         outsider.stream.write_all(&frame(6, 0, 0, b"finished")).await.unwrap();
         let mut seen = Vec::new();
         while !seen.ends_with(b"finished") {
@@ -105,7 +105,7 @@ async fn bodies_that_are_announced_and_never_come_take_no_room() {
 }
 
 #[tokio::test]
-async fn a_client_that_reads_no_answer_is_closed() {
+async fn closes_http2_client_that_does_not_read() {
     let connections = Connections::with(QUICK, u64::MAX, 100);
     let server = start_within(connections.clone()).await;
     let mut outsider = RawHttp2Client::connect(&server).await;
@@ -115,11 +115,11 @@ async fn a_client_that_reads_no_answer_is_closed() {
 }
 
 #[tokio::test]
-async fn unread_answers_make_room_for_others() {
+async fn sheds_connections_with_unread_responses() {
     // Inspections never run here, so only the pending response limit closes connections.
     let connections = Connections::with(Duration::from_secs(3_600), 4 << 20, 1_000);
     let server = start_within(connections.clone()).await;
-    let mut strangers = Vec::new();
+    let mut attackers = Vec::new();
     let batch = batch(1_000);
     while connections.stats().stalled < 20 {
         let mut outsider = RawHttp2Client::connect(&server).await;
@@ -128,16 +128,16 @@ async fn unread_answers_make_room_for_others() {
             // It may be closed already.
             let _ = outsider.post("/v1/check/batch", Some(&batch)).await;
         }
-        strangers.push(outsider);
+        attackers.push(outsider);
         honest_requests_pass(&server).await;
     }
-    strangers.remove(0).closed().await;
+    attackers.remove(0).closed().await;
     let open = connections.stats().open;
     assert!(open <= 8, "{open} connections hold answers");
 }
 
 #[tokio::test]
-async fn a_head_has_a_hundred_fields_at_most() {
+async fn rejects_more_than_100_header_fields() {
     let server = start().await;
     let stream = TokioIo::new(TcpStream::connect(server.address).await.unwrap());
     let (mut client, connection) =
@@ -154,7 +154,7 @@ async fn a_head_has_a_hundred_fields_at_most() {
 }
 
 #[tokio::test]
-async fn a_web_page_cannot_post_but_a_gateway_can_ask_about_its_request() {
+async fn rejects_browser_posts_except_to_authorize() {
     let server = start().await;
     let status = async |path: &str| {
         // An ordinary request that would otherwise qualify for the fast path.
@@ -178,7 +178,7 @@ async fn a_web_page_cannot_post_but_a_gateway_can_ask_about_its_request() {
 }
 
 #[tokio::test]
-async fn connect_is_not_taken_for_a_request() {
+async fn rejects_connect_method() {
     let server = start().await;
     let reply = send_and_read(&server, "CONNECT /v1/authorize/ HTTP/1.1", b"").await;
     assert!(reply.starts_with("HTTP/1.1 405 Method Not Allowed\r\n"), "{reply}");

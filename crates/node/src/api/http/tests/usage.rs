@@ -15,7 +15,7 @@ fn region_usage(
 }
 
 #[tokio::test]
-async fn use_is_reported_by_policy_limit_and_region() {
+async fn reports_usage_by_policy_limit_and_region() {
     let mut decision = admitted();
     decision.limits[0].regions = vec![region_usage("eu", 1, 0, Some(Micros::ZERO))];
     decision.limits[1].regions = vec![
@@ -28,7 +28,7 @@ async fn use_is_reported_by_policy_limit_and_region() {
     decision.limits.push(verdict(&other, 0, 7, Micros::from_secs(1)));
     let mut fake = FakeLimiter::deciding(unmatched());
     fake.usage = Ok(decision);
-    let (limiter, front) = fake.into_front();
+    let (limiter, front) = fake.into_service();
     let reply = get(&front, "/v1/usage?route=/x&api_key=k").await;
     assert_eq!(reply.status, 200);
     assert_eq!(reply.header("content-type"), Some("application/json"));
@@ -52,19 +52,19 @@ async fn use_is_reported_by_policy_limit_and_region() {
 }
 
 #[tokio::test]
-async fn without_a_policy_there_is_nothing_to_report() {
+async fn usage_is_empty_without_matching_policy() {
     let mut fake = FakeLimiter::deciding(unmatched());
     fake.usage = Ok(unmatched());
-    let (_, front) = fake.into_front();
+    let (_, front) = fake.into_service();
     assert_eq!(get(&front, "/v1/usage").await.body, r#"{"region":"eu","policies":[]}"#);
 }
 
 #[tokio::test]
-async fn what_cannot_be_reported_is_a_problem() {
+async fn usage_errors_return_problems() {
     let mut fake = FakeLimiter::deciding(unmatched());
     fake.usage =
         Err(UsageError::StoreUnavailable { store: "redis", reason: "did not respond in time" });
-    let (_, front) = fake.into_front();
+    let (_, front) = fake.into_service();
     let reply = get(&front, "/v1/usage?api_key=k").await;
     assert_eq!(reply.problem(), (503, vec![]));
     let detail = "usage is not available now, because the redis store of this region did not respond in time. Try \
@@ -76,6 +76,6 @@ async fn what_cannot_be_reported_is_a_problem() {
 
     let mut fake = FakeLimiter::deciding(unmatched());
     fake.usage = Err(PlanError::TooManyLimits { found: 20 }.into());
-    let (_, front) = fake.into_front();
+    let (_, front) = fake.into_service();
     assert_eq!(get(&front, "/v1/usage").await.problem(), (400, vec!["attributes".into()]));
 }
