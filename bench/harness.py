@@ -92,7 +92,7 @@ class Server:
             env={**os.environ, "RUST_LOG": "warn"},
         )
         deadline = time.monotonic() + 10
-        while not self.answers():
+        while not self.is_responding():
             if self.process.poll() is not None or time.monotonic() > deadline:
                 raise SystemExit(f"{command[0]} does not listen on port {port}")
             time.sleep(0.02)
@@ -105,7 +105,7 @@ class Server:
     def url(self):
         return f"http://127.0.0.1:{self.port}"
 
-    def answers(self):
+    def is_responding(self):
         try:
             socket.create_connection(("127.0.0.1", self.port), timeout=1).close()
             return True
@@ -146,7 +146,7 @@ class RedisStore:
         return [subprocess.check_output(["redis-cli", "-p", str(one.port), *command], text=True) for one in self.servers]
 
     def memory(self):
-        used = [line for answer in self.query("info", "memory") for line in answer.splitlines()]
+        used = [line for reply in self.query("info", "memory") for line in reply.splitlines()]
         return sum(int(line.split(":")[1]) for line in used if line.startswith("used_memory:"))
 
 
@@ -178,7 +178,7 @@ class RedisCluster(RedisStore):
         subprocess.run(create, check=True, stdout=subprocess.DEVNULL)
         self.url = f"redis-cluster://{addresses[0]}"
         deadline = time.monotonic() + 30
-        while not all("cluster_state:ok" in answer for answer in self.query("cluster", "info")):
+        while not all("cluster_state:ok" in reply for reply in self.query("cluster", "info")):
             if time.monotonic() > deadline:
                 raise SystemExit("the Redis Cluster did not become ready")
             time.sleep(0.1)
@@ -212,8 +212,8 @@ class Node(Server):
 
     def get(self, path):
         try:
-            with urlopen(f"http://127.0.0.1:{self.admin}{path}", timeout=5) as answer:
-                return answer.read().decode()
+            with urlopen(f"http://127.0.0.1:{self.admin}{path}", timeout=5) as reply:
+                return reply.read().decode()
         except OSError:
             return None
 
@@ -228,7 +228,7 @@ class Node(Server):
         """The sum of all series that begin with `name` and contain `label`."""
         samples = self.get("/metrics")
         if samples is None:
-            raise SystemExit("the node does not answer /metrics")
+            raise SystemExit("the node does not respond to /metrics")
         return sum(float(one.split()[-1]) for one in samples.splitlines() if one.startswith(name) and label in one)
 
     def store_errors(self):
@@ -325,7 +325,7 @@ def send_callers(port, first, last, per_second=None, name="caller-{:09}"):
     head = "POST /v1/check/batch HTTP/1.1\r\nHost: node\r\nContent-Type: application/json\r\nContent-Length: "
     started, admitted = time.monotonic(), 0
     with socket.create_connection(("127.0.0.1", port), timeout=60) as connection:
-        answers = connection.makefile("rb")
+        replies = connection.makefile("rb")
         for begin in range(first, last, BATCH):
             if per_second:
                 time.sleep(max(0, started + (begin - first) / per_second - time.monotonic()))
@@ -335,12 +335,12 @@ def send_callers(port, first, last, per_second=None, name="caller-{:09}"):
             )
             body = f'{{"checks":[{checks}]}}'
             connection.sendall(f"{head}{len(body)}\r\n\r\n{body}".encode())
-            status, length = answers.readline(), 0
-            while (line := answers.readline()) not in (b"\r\n", b""):
+            status, length = replies.readline(), 0
+            while (line := replies.readline()) not in (b"\r\n", b""):
                 if line.lower().startswith(b"content-length:"):
                     length = int(line.split(b":")[1])
-            answer = answers.read(length)
+            reply = replies.read(length)
             if b" 200 " not in status:
-                raise SystemExit(f"a batch failed: {status} {answer[:200]}")
-            admitted += answer.count(b'{"allowed":true')
+                raise SystemExit(f"a batch failed: {status} {reply[:200]}")
+            admitted += reply.count(b'{"allowed":true')
     return time.monotonic() - started, admitted

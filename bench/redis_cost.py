@@ -1,4 +1,4 @@
-"""Measures what checks cost with Redis. `scripts/bench redis` builds everything and calls it.
+"""Measures the cost of checks with Redis. `scripts/bench redis` builds everything and calls it.
 
 Each figure is the median of some rounds. With `--before`, another build is measured in turn.
 Nodes have one core. Redis and the load generator share the other.
@@ -42,8 +42,8 @@ def cpu_of(*servers):
 
 
 def script_calls(redis):
-    answers = redis.query("info", "commandstats")
-    return sum(int(answer.split("cmdstat_evalsha:calls=")[1].split(",")[0]) for answer in answers)
+    replies = redis.query("info", "commandstats")
+    return sum(int(reply.split("cmdstat_evalsha:calls=")[1].split(",")[0]) for reply in replies)
 
 
 def policy(limits, key="api_key", scope="global"):
@@ -82,7 +82,7 @@ class Trial(ExitStack):
         return self.enter_context(closing(HTTPConnection("127.0.0.1", node.port, timeout=30)))
 
     def cost(self, node, groups, request=CHECK, callers=MANY):
-        """Loads a node. Returns its requests, and the microseconds of CPU that each group of servers took for one."""
+        """Runs load against a node. Returns the request count and each server group's CPU microseconds per request."""
         before = [cpu_of(*group) for group in groups]
         requests = self.load.run(node, request, callers, self.arguments.seconds)["requests"]
         return requests, *((cpu_of(*group) - at) / requests * 1e6 for group, at in zip(groups, before))
@@ -279,14 +279,14 @@ def batches(trial):
     """One service floods a node with batches, while another checks a `strict` limit. The timeouts are the defaults."""
     budget = policy([f'quota = {PLENTY}, window = "400d", consistency = "strict"'], "customer")
     node = trial.node(policy([HOURLY]) + budget, trial.own(Redis(trial.directory)), timeout=None)
-    connection, refused = trial.connect(node), []
+    connection, denied = trial.connect(node), []
     time.sleep(2)
     with ThreadPoolExecutor() as threads:
         floods = [threads.submit(send_callers, node.port, at * MANY, (at + 1) * MANY) for at in range(4)]
         while not all(flood.done() for flood in floods):
-            refused.append(not post(connection, "/v1/check", {"attributes": {"customer": f"{len(refused)}"}})["allowed"])
+            denied.append(not post(connection, "/v1/check", {"attributes": {"customer": f"{len(denied)}"}})["allowed"])
             time.sleep(0.005)
-    yield "% of the other service's checks denied", statistics.mean(refused) * 100
+    yield "% of the other service's checks denied", statistics.mean(denied) * 100
 
 
 def named(policies):

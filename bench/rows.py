@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures a node with a million rows in PostgreSQL: its start, its memory, and the delay of one change.
+"""Measures a node with a million rows in PostgreSQL: startup time, memory and update latency.
 
 It needs the programs of PostgreSQL. The node has one core, and PostgreSQL the other.
 """
@@ -86,8 +86,8 @@ class RowNode:
     def quota(self, client):
         body = json.dumps({"attributes": {"api_key": client}}).encode()
         try:
-            with urlopen(Request(f"http://127.0.0.1:{self.port}/v1/check", body, JSON), timeout=5) as answer:
-                return json.load(answer)["limits"][0]["quota"]
+            with urlopen(Request(f"http://127.0.0.1:{self.port}/v1/check", body, JSON), timeout=5) as reply:
+                return json.load(reply)["limits"][0]["quota"]
         except OSError:
             return None
 

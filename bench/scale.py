@@ -17,7 +17,7 @@ from harness import GENERATOR_CORE, ONE, REQUESTS, Load, Node
 
 
 def policies(directory, number):
-    """A policy file in which the last of `number` policies matches the load. All have plenty of room."""
+    """A policy file in which the last of `number` policies matches the load. No limit is ever reached."""
     path = directory / f"policies-{number}.toml"
     routes = [f"/other/{at}/**" for at in range(number - 1)] + ["/api/**"]
     path.write_text(

@@ -32,7 +32,7 @@ def cpu_per_request(node, directory, request, callers):
 
 
 def ratios(programs, directory, request, callers, store):
-    """The first program's processor time as a part of the second one's, in each round."""
+    """The ratio of the first program's CPU time to the second's, for each round."""
     with ExitStack() as servers, ThreadPoolExecutor() as threads:
         redis, nodes = None, []
         if store == "Redis":

@@ -41,7 +41,7 @@ func (p proxySet) contains(address netip.Addr) bool {
 	return slices.ContainsFunc(p.networks, func(network netip.Prefix) bool { return network.Contains(address) })
 }
 
-// clientAddress returns the customer's address, which is zero if the transport has none,
+// clientAddress returns the client IP, which is zero if the transport has none,
 // and whether an X-Forwarded-For header was ignored.
 func (p proxySet) clientAddress(r *http.Request) (address netip.Addr, ignoredHeader bool, err error) {
 	var trusted bool
@@ -61,7 +61,7 @@ func (p proxySet) clientAddress(r *http.Request) (address netip.Addr, ignoredHea
 		return address, len(lines) > 0, nil
 	}
 
-	// Each proxy appends its peer. Everything left of the first untrusted hop is under the customer's control.
+	// Each proxy appends its peer. Everything left of the first untrusted hop is under the client's control.
 	for rest := strings.Join(lines, ","); ; {
 		comma := strings.LastIndexByte(rest, ',')
 		address, err = parseAddress(rest[comma+1:])

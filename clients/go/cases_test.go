@@ -16,7 +16,7 @@ import (
 	"time"
 )
 
-// readCases reads one list of cases.json. An unknown field is an error.
+// readCases reads one list from cases.json. An unknown field is an error.
 func readCases[T any](list string) (cases []T) {
 	var lists map[string]json.RawMessage
 	must(0, json.Unmarshal(must(os.ReadFile("../cases.json")), &lists))

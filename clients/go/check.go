@@ -38,7 +38,7 @@ type Result struct {
 	release     func() // nil unless a check holds concurrency slots
 }
 
-// customerHeaders are the headers to forward to the customer, in canonical form.
+// customerHeaders are the headers to forward to the end user, in canonical form.
 var customerHeaders = [...]string{
 	"Ratelimit", "Ratelimit-Policy", "X-Ratelimit-Limit", "X-Ratelimit-Remaining", "X-Ratelimit-Reset", "Retry-After",
 }
@@ -52,7 +52,7 @@ func (c *Client) Check(ctx context.Context, request Request) (Result, error) {
 	call, err := newCall("/v1/check", request.IdempotencyKey, request.encodable(), maxBodyBytes)
 	result := Result{Err: err}
 	if err == nil && call.key == "" {
-		// With an idempotency key, the slots of an abandoned check belong to its retry instead.
+		// With an idempotency key, an abandoned check keeps its slots, because a retry receives the same grant.
 		call.abandoned = c.releaseAbandoned
 		result = c.coalesce(ctx, call)
 	} else if err == nil {

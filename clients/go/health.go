@@ -78,7 +78,7 @@ func (c *Client) probeUntilHealthy(n *node) {
 		case err == nil, h.responses.Load() != responsesBefore:
 			h.markUp()
 		case cause != nil || !errors.Is(err, ErrOverloaded):
-			// A local error never takes a node out. If the node is already down, the error becomes the cause,
+			// A local error never marks a node as down. If the node is already down, the error becomes the cause,
 			// so that checks stop failing open while we cannot tell whether it has recovered.
 			c.markDown(n, err)
 		}

@@ -99,7 +99,7 @@ func newNode(address string, config *tls.Config, connectTimeout time.Duration) (
 	return n, nil
 }
 
-// exchange sends a call to one node, and waits for the response, the timeout or the end of ctx.
+// exchange sends a call to one node, and waits for the response, the timeout or cancellation.
 func (c *Client) exchange(ctx context.Context, n *node, call call) (rawResponse, error) {
 	down, cause := n.health.status()
 	if cause != nil && call.checks > 0 {
@@ -116,7 +116,7 @@ func (c *Client) exchange(ctx context.Context, n *node, call call) (rawResponse,
 		return rawResponse{}, err
 	}
 
-	// The request outlives a caller who leaves: it may still take a slot, or reveal a frozen node.
+	// The request continues after its caller cancels, because it may still acquire a slot or reveal a frozen node.
 	responses := make(chan rawResponse)
 	failures := make(chan error, 2) // a timeout, then the aborted request's error
 	callerLeft := make(chan struct{})
@@ -171,7 +171,7 @@ func (c *Client) attempt(n *node, call call, failures chan<- error, release func
 	response, err := c.roundTrip(ctx, n, call, timer)
 	switch {
 	case ctx.Err() != nil, errors.Is(err, ErrOverloaded):
-	// Neither says anything about the node's health.
+	// Neither error says anything about the node's health.
 	case errors.Is(err, errNoConnection) && isSilent():
 		c.markDown(n, err)
 	case err != nil, response.status >= http.StatusInternalServerError:

@@ -42,7 +42,7 @@ func RefundOnExpiry() ReserveOption { return func(b *reserveBody) { b.OnExpiry =
 
 // A Reservation holds an estimated cost until the real one is known. It is safe for concurrent use.
 // It renews itself in the background until it ends or is garbage collected, for at most 24 hours.
-// If the request has failed open, or no policy applies, it holds nothing and always has room.
+// If the request has failed open, or no policy applies, it holds nothing and never runs out of quota.
 type Reservation struct {
 	// Result is the decision that has allowed the request.
 	Result Result

@@ -31,7 +31,7 @@ func (c *Client) coalesce(ctx context.Context, check call) Result {
 	if g == nil || len(g.lines) == maxLines || g.size+len(check.body)+1 > maxBodyBytes {
 		g = &group{done: make(chan struct{})}
 		c.gathering = g
-		// The group has its own goroutine, so that each caller can leave without disturbing the others.
+		// The group has its own goroutine, so that each caller can cancel without disturbing the others.
 		go c.sendGroup(g, check)
 	}
 	line := len(g.lines)
@@ -58,7 +58,7 @@ func (c *Client) coalesce(ctx context.Context, check call) Result {
 	return Result{Err: a.failure()}
 }
 
-// abandonLine frees any slots that the group's request takes for a caller who has left.
+// abandonLine frees any slots that the group's request takes for a caller that has stopped waiting.
 func (c *Client) abandonLine(g *group, line int) {
 	<-g.done
 	if g.responses == nil {

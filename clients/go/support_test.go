@@ -24,7 +24,7 @@ import (
 
 const (
 	token = "0123456789abcdef0123456789abcdef"
-	// dead is a port that the system never hands out, so no other test can listen there.
+	// dead is a port that the system never assigns, so no other test can listen there.
 	dead     = "http://127.0.0.1:1"
 	admitted = `{"allowed":true,"limits":[]}`
 	reserved = `{"allowed":true,"limits":[],"reservation":"first"}`

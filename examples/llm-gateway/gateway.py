@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""An AI gateway that keeps each customer's budget with Tidegate. docs/recipes/token-budget.md explains it.
+"""An AI gateway that enforces each customer's budget with Tidegate. docs/recipes/token-budget.md explains it.
 
     POST /  {"customer": "acme", "prompt": "the tide comes in", "max_tokens": 4000}
 
@@ -37,24 +37,24 @@ class Tidegate:
                 with closing(HTTPConnection(node, timeout=3)) as connection:
                     connection.request("POST", path, json.dumps(body).encode(), headers)
                     response = connection.getresponse()
-                    answer = json.load(response)
+                    decision = json.load(response)
             except (OSError, HTTPException):
                 continue
             if response.status in (200, 429):
-                return answer
+                return decision
             if response.status != 503:
-                raise (LookupError if response.status == 404 else ValueError)(answer["detail"])
+                raise (LookupError if response.status == 404 else ValueError)(decision["detail"])
         raise ConnectionError("no Tidegate node is reachable")
 
     def admit(self, path, body):
         """Like `call`, and waits for units from other regions."""
         for _ in range(3):
-            answer = self.call(path, body)
-            wait = answer["retry_after_ms"]
-            if answer["allowed"] or wait is None or wait > SHORT_WAIT_MS:
+            decision = self.call(path, body)
+            wait = decision["retry_after_ms"]
+            if decision["allowed"] or wait is None or wait > SHORT_WAIT_MS:
                 break
             time.sleep(wait / 1000)
-        return answer
+        return decision
 
 
 class Reserving:
@@ -65,8 +65,8 @@ class Reserving:
         self.used = 0
         self.has_quota = True
         terms = {"cost": estimate, "ttl_ms": TTL_MS, "on_expiry": "charge"}
-        self.answer = tidegate.admit("/v1/reserve", caller | terms)
-        self.reservation = self.answer["reservation"]
+        self.decision = tidegate.admit("/v1/reserve", caller | terms)
+        self.reservation = self.decision["reservation"]
         self.finished = threading.Event()
         self.renewer = threading.Thread(target=self.renew, daemon=True)
         self.renewer.start()
@@ -79,14 +79,14 @@ class Reserving:
     def settle(self, final):
         body = {"reservation": self.reservation, "actual": self.used, "final": final}
         try:
-            answer = self.tidegate.call("/v1/settle", body)
+            decision = self.tidegate.call("/v1/settle", body)
         except LookupError:
             # The reservation expired during an outage, and its estimate stays charged.
             self.reservation = None
             self.has_quota = False
             return
-        self.reservation = answer["reservation"]
-        self.has_quota = answer["allowed"] or answer["degraded"]
+        self.reservation = decision["reservation"]
+        self.has_quota = decision["allowed"] or decision["degraded"]
 
     def finish(self):
         self.finished.set()
@@ -103,7 +103,7 @@ class Reporting:
         self.caller = caller
         self.used = 0
         self.has_quota = True
-        self.answer = tidegate.admit("/v1/check", caller | {"cost": 0})
+        self.decision = tidegate.admit("/v1/check", caller | {"cost": 0})
 
     def finish(self):
         if self.used:
@@ -130,12 +130,12 @@ class Handler(BaseHTTPRequestHandler):
             budget.finish()
 
     def respond(self, request, budget):
-        self.send_response(200 if budget.answer["allowed"] else 429)
-        self.send_header("X-Tokens-Remaining", budget.answer["remaining"])
-        if not budget.answer["allowed"]:
-            self.send_header("Retry-After", (budget.answer["retry_after_ms"] or 0) // 1000 + 1)
+        self.send_response(200 if budget.decision["allowed"] else 429)
+        self.send_header("X-Tokens-Remaining", budget.decision["remaining"])
+        if not budget.decision["allowed"]:
+            self.send_header("Retry-After", (budget.decision["retry_after_ms"] or 0) // 1000 + 1)
         self.end_headers()
-        if budget.answer["allowed"]:
+        if budget.decision["allowed"]:
             self.stream(request, budget)
 
     def open_budget(self, request, contract):

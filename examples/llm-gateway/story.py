@@ -30,7 +30,7 @@ REGIONS = ["eu", "us", "ap"]
 MAX_TOKENS = 4_000
 # Streams at a time in each region. A customer has at most one of them.
 STREAMS = 15
-# Streams at a time of the one customer whose gateways only report.
+# Concurrent streams for the customer whose gateways only report usage.
 METERED_STREAMS = 50
 # The most tokens that a customer may receive beyond the budget, by plan.
 BOUNDS = {
@@ -40,7 +40,7 @@ BOUNDS = {
 
 
 class World:
-    """Three regions, each with a Redis, two Tidegate nodes and a gateway; and what each customer has received."""
+    """Three regions, each with a Redis, two Tidegate nodes and a gateway. Tracks the tokens each customer receives."""
 
     def __init__(self, stack, arguments, contracts):
         self.stack, self.contracts = stack, contracts
@@ -110,7 +110,7 @@ class World:
         return time.monotonic() - self.last_piece > TTL_MS / 1000 + 2
 
     def spend(self, region, turns):
-        """Sends requests of the customers in a queue, until none is admitted any more."""
+        """Sends requests for the queued customers until no more are admitted."""
         while not self.is_quiet():
             customer = turns.get()
             if not self.ask(region, customer):

@@ -18,7 +18,7 @@ die() {
     exit 2
 }
 
-# An inherited list of failures would let a nested script go on, and end as if it had passed.
+# An inherited list of failures would let a nested script continue and exit as if it had passed.
 unset failed_steps
 
 # The number of tests that have passed in this script's steps.

@@ -1,4 +1,4 @@
-# The names of a release, which all follow from Cargo.toml. scripts/release and scripts/internal/publish source this file.
+# Release artifact names, derived from Cargo.toml. scripts/release and scripts/internal/publish source this file.
 # shellcheck shell=bash disable=SC2034
 
 version="$(sed -n 's/^version = "\(.*\)"$/\1/p' Cargo.toml)"

@@ -197,5 +197,5 @@ def compact(value):
 
 
 def anchor(heading):
-    """The anchor that GitHub and mdBook make of a heading."""
+    """The anchor that GitHub and mdBook generate for a heading."""
     return re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")

@@ -9,10 +9,10 @@ export PIP_CACHE_DIR="$tools/cache/pip" npm_config_cache="$tools/cache/npm" XDG_
 export GOPATH="$tools/cache/go" GOTOOLCHAIN=local
 export PIP_DISABLE_PIP_VERSION_CHECK=1 npm_config_update_notifier=false PYTHONDONTWRITEBYTECODE=1
 
-# have TOOL…: succeeds if all tools are there or could be unpacked. Otherwise $missing says what to install.
+# have TOOL…: succeeds if all tools are installed or could be unpacked. Otherwise $missing says what to install.
 have() {
     local tool
-    # Unpacked programs have absolute paths, so they are unpacked again after a move of the checkout.
+    # Unpacked programs have absolute paths, so they are unpacked again if the checkout moves.
     if [[ "$(cat "$tools/home" 2>/dev/null)" != "$tools" ]]; then
         rm -rf "${tools:?}/bin" "$tools"/*/installed
         { mkdir -p "$tools/bin" && echo "$tools" >"$tools/home"; } 2>/dev/null || die "cannot write to $tools"
@@ -157,7 +157,7 @@ END
     apt-get --config-file "$tools/apt/config" --quiet=2 "$@"
 }
 
-# from_debian FOLDER "PACKAGE…" PROGRAM…: unpacks packages, and those of their dependencies that the system lacks.
+# from_debian FOLDER "PACKAGE…" PROGRAM…: unpacks packages and any missing dependencies.
 # Each program gets a script in $tools/bin, which starts it with the unpacked libraries.
 from_debian() {
     local folder="$tools/$1" packages="$2" archive program path libraries=""

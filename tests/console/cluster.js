@@ -9,12 +9,12 @@ import { join } from "node:path";
 import { createInterface } from "node:readline";
 import { fileURLToPath } from "node:url";
 
-/** The node's program. The simulator is in the same folder. */
+/** The node binary. The simulator is in the same directory. */
 export const program = process.env.TIDEGATE ?? fileURLToPath(new URL("../../target/debug/tidegate", import.meta.url));
 
 export const TOKEN = "the-token-of-the-operators";
 
-/** Starts one node in each region, with this value of the setting `policies`. Returns them by region, and `stop`. */
+/** Starts one node in each region, with the given `policies` setting. Returns them by region, and `stop`. */
 export async function startCluster(regions, policies, source = '"policies.toml"') {
   const cwd = mkdtempSync(join(tmpdir(), "tidegate-"));
   const write = (name, text) => writeFileSync(join(cwd, name), text, { mode: 0o600 });

@@ -43,7 +43,7 @@ const SEED: u64 = 1;
 /// Measures accuracy.
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// The quota of each limit, per window of one second.
+    /// The quota of each limit, per one-second window.
     #[arg(long, default_value_t = 1_000)]
     quota: u64,
     /// How many windows are measured for each mode and load.

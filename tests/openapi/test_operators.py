@@ -72,7 +72,7 @@ def home(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def eu(home, start_node):
-    """The URLs of one of two regions."""
+    """The URLs for one region in a two-region cluster."""
 
     def certs(arguments):
         subprocess.run([os.environ["TIDEGATE"], "certs", *arguments.split()], cwd=home, check=True, capture_output=True)

@@ -42,7 +42,7 @@ class Finding(NamedTuple):
 
 
 def check(history):
-    """All findings of a history."""
+    """Returns all findings for a history."""
     names = dict.fromkeys([*history.operations, *history.readings])
     found = [finding for name in names for finding in Account(history, name).findings()]
     return found + check_incidents(history)

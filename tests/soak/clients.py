@@ -31,7 +31,7 @@ def result_of_denial(reason):
 
 
 class Client:
-    """Sends one request after the other to the nodes of a region, during one round."""
+    """Sends sequential requests to a region's nodes for one round."""
 
     def __init__(self, cluster, history, round, region, random):
         self.cluster, self.history, self.round, self.region, self.random = cluster, history, round, region, random
@@ -224,7 +224,7 @@ class LibraryClient(Client):
                 self.finish(settlement)
 
     def use_leases(self):
-        """Many checks in a row, most of which the client admits by itself."""
+        """Many checks in a row, most of which the client admits locally."""
         operation = self.operation(f"leased-{self.round}-0", "leased", 0, client="Rust")
         answer = self.driver.call(call="leased", attributes=attributes(operation.account), count=60)
         operation.amount, operation.result = answer["admitted"], DONE

@@ -1,6 +1,6 @@
 """The history of a soak test: every action and observation. It is the checker's only input.
 
-Times are seconds of one monotonic clock. The file has one JSON object a line.
+Times are in seconds on a single monotonic clock. The file has one JSON object per line.
 """
 
 import dataclasses

@@ -1,6 +1,6 @@
 """Computes an account's possible usage in one region from the responses that its clients received.
 
-Each request leaves one of a few amounts charged. An account may have any sum of one amount for each request.
+Each request has a few possible final charges. An account's usage is valid if it is a sum of one charge per request.
 Every amount beyond the obvious one is an exception that docs/how-it-works/proofs.md lists.
 """
 
@@ -32,7 +32,7 @@ class Risks:
         self.ends_node = bool(self.node_exits)
         self.evicts = any(fault.effect == EVICTS for fault in faults)
         self.new_epochs = [fault for fault in faults if fault.effect in (RESTARTS_STORE, LOSES_STORE, EVICTS)]
-        # Nodes write back what a store has lost, so counts are gone only if a node is gone too.
+        # Nodes restore counts that a store has lost, so the loss is permanent only if a node also fails.
         self.loses_counts = self.evicts or (self.ends_node and bool(self.losses))
         # Requests that start after `safe_from` cannot be lost. After an eviction, merging by
         # maximum can hide later usage too.
@@ -78,7 +78,7 @@ def by_request(operations):
 
 
 def stored_settlements(calls):
-    """The settlements among these calls that the store has answered."""
+    """The settlements among these calls that received a response from the store."""
     return [call for call in calls if call.call == "settle" and call.result == DONE and not call.degraded]
 
 

@@ -1,6 +1,6 @@
 """The network of a soak. Each host is a network namespace, and the soak's own namespace is the router between them.
 
-Hosts of one region reach each other at once. Packets between regions pass through a delay line, which needs no netem.
+Traffic within a region is not delayed. Packets between regions pass through a delay line, which needs no netem.
 """
 
 import contextlib

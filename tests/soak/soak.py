@@ -127,7 +127,7 @@ class Soak:
             yield LibraryClient(driver, *common, driver.region, self.fork()).use_leases, 0.2
 
     def play(self, deck, random):
-        """Injects faults of a deck, one after the other, for a round."""
+        """Injects faults from `deck` sequentially for one round."""
         cards, end = self.cards[deck], time.monotonic() + ROUND
         names = [name for name in DECKS[deck] if not self.arguments.faults or name in self.arguments.faults]
         while True:

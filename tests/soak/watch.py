@@ -22,7 +22,7 @@ UNCERTAIN = "tidegate_uncertain_units_total"
 MAX_GROWTH = {"MiB allocated besides tables": 2, "MiB of tables": 8, "MiB resident": 16, "open files": 8}
 # Allowed growth when accounts do expire.
 MAX_LEVEL_GROWTH = {"MiB allocated besides tables": 0.5, "MiB of tables": 0.5, "MiB resident": 4, "open files": 8}
-# `MAX_UPDATES` of the core, and more than the recent checks that a node records.
+# The core's `MAX_UPDATES`, and more than the recent checks that a node records.
 REMEMBERED_REPORTS, RECORDED_CHECKS = 65_536, 25_000
 MEMORY = ("tidegate_allocated_bytes", "tidegate_resident_bytes", "tidegate_table_bytes")
 MIB = 1 << 20
@@ -48,7 +48,7 @@ class Watch:
         # The node whose memory is sampled. It must not restart from then on.
         self.spared = None
         self._samples = []
-        # The last counters of each run of a node.
+        # The latest counter values for each node incarnation.
         self._counters = {}
         self._sampler = threading.Thread(target=self._run, daemon=True)
         self._sampler.start()

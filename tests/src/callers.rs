@@ -22,7 +22,7 @@ impl Callers {
         Self { route, numbers: numbers.step_by(1) }
     }
 
-    /// About `size` of the callers with these numbers, evenly spread.
+    /// An evenly spaced sample of about `size` callers from this range.
     pub fn sample(route: &'static str, numbers: Range<usize>, size: usize) -> Self {
         let step = numbers.len().div_ceil(size).max(1);
         Self { route, numbers: numbers.step_by(step) }

@@ -152,7 +152,7 @@ impl ClusterBuilder {
     }
 }
 
-/// A node of a cluster, running or not.
+/// A cluster node, which may be stopped.
 #[derive(Debug)]
 struct Member {
     spec: TestNodeSpec,
@@ -189,22 +189,22 @@ impl Cluster {
         self.members.values().filter_map(|member| Some(&member.running.as_ref()?.node))
     }
 
-    /// The running nodes of one region, in the order of their names.
+    /// A region's running nodes, sorted by name.
     pub fn nodes_in(&self, region: &str) -> Vec<&NodeClient> {
         self.nodes().filter(|node| node.region == region).collect()
     }
 
-    /// The Redis server of a region.
+    /// A region's Redis server.
     pub fn redis(&self, region: &str) -> &RedisServer {
         self.redis.get(region).unwrap_or_else(|| panic!("{region} has no Redis of its own"))
     }
 
-    /// The Redis server of a region, to kill or to restart it.
+    /// Mutable access to a region's Redis server, for killing or restarting it.
     pub fn redis_mut(&mut self, region: &str) -> &mut RedisServer {
         self.redis.get_mut(region).unwrap_or_else(|| panic!("{region} has no Redis of its own"))
     }
 
-    /// The files and ports of the cluster.
+    /// The cluster's files and ports.
     pub const fn site(&self) -> &Site {
         &self.site
     }
@@ -291,7 +291,7 @@ impl Cluster {
         self.take(name).process.kill().await;
     }
 
-    /// Kills all running nodes of a region by SIGKILL.
+    /// Sends SIGKILL to every running node in a region.
     pub async fn kill_region(&mut self, region: &str) {
         let names: Vec<_> = self.nodes_in(region).iter().map(|node| node.name.clone()).collect();
         for name in names {

@@ -28,14 +28,14 @@ const MAX_CHUNKS: usize = 4_096;
 #[derive(Debug)]
 pub struct Forwarder {
     address: SocketAddr,
-    /// The port of the server.
+    /// The server port.
     to: watch::Sender<u16>,
     delay_ms: Arc<AtomicU64>,
     task: JoinHandle<()>,
 }
 
 impl Forwarder {
-    /// Starts a proxy to this port of the loopback address.
+    /// Starts a proxy to this loopback port.
     pub async fn start(port: u16) -> io::Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?;

@@ -107,7 +107,7 @@ impl Gateway {
     }
 }
 
-/// The folder of nginx's modules: the unpacked one, or else Debian's.
+/// Returns the nginx module directory, preferring the copy in `target/tools` over the system's.
 fn nginx_modules() -> PathBuf {
     const MODULES: &str = "usr/lib/nginx/modules";
     let unpacked = programs::unpacked().join("nginx").join(MODULES);
@@ -165,7 +165,7 @@ impl ClientResponse {
 /// An upstream service and a node behind a gateway.
 #[derive(Debug)]
 pub struct GatewaySetup {
-    /// The process of the gateway.
+    /// The gateway process.
     pub process: Process,
     /// The node, while it runs.
     pub node: Option<TestNode>,
@@ -429,9 +429,9 @@ pub fn with_ports(text: &str, ports: &[u16; 6]) -> String {
     replace_ports(text, &PORTS, ports)
 }
 
-/// Replaces each port of an example by the real one with the same index.
+/// Replaces each example port with the real port at the same index.
 pub(crate) fn replace_ports(text: &str, examples: &[&str], ports: &[u16]) -> String {
-    // In two steps, since a real port may contain one of the others.
+    // Replace in two passes, since a real port number may contain an example port as a substring.
     let marked = examples
         .iter()
         .enumerate()

@@ -83,7 +83,7 @@ pub async fn post_until_decided(
     unreachable!("the cycle has no end")
 }
 
-/// Attributes of a request.
+/// Request attributes.
 pub type Attributes<'a> = [(&'a str, &'a str)];
 
 impl NodeClient {

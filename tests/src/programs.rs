@@ -6,7 +6,7 @@ use std::{env, ffi::OsString, path::PathBuf};
 
 use crate::binary;
 
-/// The folder into which `scripts/internal/tools.sh` unpacks programs: `target/tools`.
+/// The directory into which `scripts/internal/tools.sh` unpacks programs: `target/tools`.
 pub fn unpacked() -> PathBuf {
     let target = binary::tidegate().ancestors().nth(2).expect("it is in target/<profile>");
     target.join("tools")

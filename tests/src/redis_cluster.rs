@@ -115,7 +115,7 @@ impl RedisCluster {
         }
     }
 
-    /// The URL of the cluster, for a store.
+    /// The cluster's store URL.
     pub fn url(&self) -> String {
         let addresses = self.servers.iter().take(self.primaries);
         let addresses: Vec<_> =
@@ -166,7 +166,7 @@ impl RedisCluster {
         response.unwrap_or_else(|error| panic!("{words:?}: {error}"))
     }
 
-    /// The slot of a key, as a server computes it.
+    /// A key's hash slot, as computed by a server.
     pub async fn slot_of(&self, key: &str) -> u16 {
         self.command(0, &["CLUSTER", "KEYSLOT", key]).await
     }
@@ -204,7 +204,7 @@ impl RedisCluster {
         panic!("no server has slot {slot}")
     }
 
-    /// Begins to move a slot. From now on the old server redirects commands for keys that it lacks to the new one.
+    /// Starts a slot migration. The source server then redirects commands for missing keys to the target.
     pub async fn begin_to_move(&self, slot: u16, from: usize, to: usize) {
         let slot = slot.to_string();
         let [source, target] = [from, to].map(|at| self.ids[at].as_str());
@@ -212,7 +212,7 @@ impl RedisCluster {
         self.command::<()>(from, &["CLUSTER", "SETSLOT", &slot, "MIGRATING", target]).await;
     }
 
-    /// Moves some keys of a slot that is being moved. Returns whether there may be more.
+    /// Migrates a batch of the slot's keys. Returns whether more may remain.
     pub async fn move_some(&self, slot: u16, from: usize, to: usize) -> bool {
         let words = ["CLUSTER", "GETKEYSINSLOT", &slot.to_string(), KEYS_PER_MOVE];
         let keys = self.command::<Vec<String>>(from, &words).await;
@@ -232,7 +232,7 @@ impl RedisCluster {
         self.command::<String>(from, &words).await;
     }
 
-    /// Ends the move of a slot, and notifies all servers.
+    /// Completes a slot migration and notifies all servers.
     pub async fn end_move(&self, slot: u16, from: usize, to: usize) {
         let words = ["CLUSTER", "SETSLOT", &slot.to_string(), "NODE", &self.ids[to]];
         self.command::<()>(to, &words).await;

@@ -54,7 +54,7 @@ impl Sentinel {
         self.port.number
     }
 
-    /// The URL of the store that it monitors.
+    /// The URL of the monitored store.
     pub fn url(&self) -> String {
         format!("redis-sentinel://127.0.0.1:{}/main/0", self.port())
     }

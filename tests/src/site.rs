@@ -253,7 +253,7 @@ secret_file = "secret"
         }
     }
 
-    /// The log file of a node. Each run appends to it.
+    /// The node's log file. Each run appends to it.
     pub fn log_of(&self, spec: &TestNodeSpec) -> PathBuf {
         self.home().join(format!("{}-{}.log", spec.region, spec.node))
     }

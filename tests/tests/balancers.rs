@@ -129,7 +129,7 @@ struct BalancedCluster {
 }
 
 impl BalancedCluster {
-    /// The balancers of the regions in `closed` drop everything, so these can only dial out.
+    /// The load balancers for regions in `closed` drop all traffic, so those regions can only dial out.
     async fn start(closed: &[&str]) -> Self {
         let mut cluster = ClusterBuilder::new(&REGIONS, POLICIES).redis(2).prepare().await;
         let mut sockets: BTreeMap<String, Vec<SocketAddr>> = BTreeMap::new();

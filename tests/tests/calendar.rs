@@ -235,7 +235,7 @@ async fn day_rolls_over_when_dst_skips_midnight() {
     let cluster = builder.store("eu", 1, &store(0)).store("us", 1, &store(1)).start().await;
     let of = |at: usize| cluster.node(["eu-0", "us-0"][at]);
 
-    // The last seconds of a day of 24 hours.
+    // The last seconds of a 24-hour day.
     assert_eq!(of(0).spend(&ABOUT, 5).await, 5);
     cluster.wait_for_usage(&ABOUT, &[("eu", 5), ("us", 0)]).await;
     assert_eq!(of(1).spend(&ABOUT, 5).await, 5);

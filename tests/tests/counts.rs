@@ -185,7 +185,7 @@ async fn rolling_restarts_do_not_grow_records() {
             assert_eq!(callers.charge(cluster.node(name), 1).await, 200);
             used += 1;
         }
-        // This reads every record into the cache of the node.
+        // This reads every record into the node's cache.
         wait_for_stores(&cluster, &callers, used).await;
         let in_redis = cluster.redis("eu").key_bytes().await.unwrap() as f64;
         let in_node = cluster.node("eu-0").metric(r#"tidegate_table_bytes{table="counts"}"#).await;

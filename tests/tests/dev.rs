@@ -135,7 +135,7 @@ async fn shares_limit_across_regions_and_restarts_dead_processes() {
 #[tokio::test]
 async fn starts_nothing_if_port_is_in_use() {
     let ports = Ports::claim();
-    // The Redis of the second region.
+    // The second region's Redis.
     let port = ports.base() + 14;
     let _other = TcpListener::bind(("127.0.0.1", port)).unwrap();
     let mut dev = Dev::spawn(ports, "--store redis");

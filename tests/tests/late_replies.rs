@@ -91,7 +91,7 @@ async fn late_replies_are_reconciled() {
         spend("/strict", "denied", 1),
         spend("/closed", "denied", 1),
         spend("/open", "single", 1),
-        // These are coalesced, and Redis has room for only one of them.
+        // These checks are coalesced, and the remaining quota covers only one of them.
         spend("/open", "hot", 10),
         spend("/closed", "hot", 10),
     ]);

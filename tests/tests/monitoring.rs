@@ -131,7 +131,7 @@ struct RegionToLose {
     spec: TestNodeSpec,
 }
 
-/// The configuration of a node of the cluster.
+/// A cluster node's configuration.
 fn config(site: &Site, spec: &TestNodeSpec, seeds: &[&TestNodeSpec], store: &str) -> String {
     let regions = "regions = { eu = 1, us = 1, ap = 1, sa = 1 }\n";
     site.config_with(spec, seeds, store) + regions
@@ -246,7 +246,7 @@ impl Fixture {
         .await;
     }
 
-    /// Every query of the dashboard has a result without an error.
+    /// Asserts that every dashboard query returns a result without an error.
     async fn dashboard_has_data(&self) {
         let dashboard: Value =
             serde_json::from_str(&project_file("deploy/helm/tidegate/dashboard.json"))

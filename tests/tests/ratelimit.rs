@@ -60,7 +60,7 @@ const ENVOY_GATEWAY: &str = "RUNTIME_ROOT=/data RUNTIME_SUBDIRECTORY=ratelimit R
     TRACING_SERVICE_NAME=envoy-ratelimit TRACING_SERVICE_NAMESPACE=envoy-gateway-system
     TRACING_SERVICE_INSTANCE_ID=pod-0 TRACING_SAMPLING_RATE=1.0 OTEL_EXPORTER_OTLP_ENDPOINT=http://127.0.0.1:1";
 
-/// Redis, certificates, a folder of descriptors, and the port of a management server.
+/// Redis, certificates, a descriptor directory and the management server's port.
 struct Fixture {
     site: Site,
     redis: RedisServer,

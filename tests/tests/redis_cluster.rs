@@ -183,7 +183,7 @@ async fn replicates_exactly_and_repairs_in_both_directions() {
     cluster.stop().await;
 }
 
-/// One dead server of three: the node stays ready, reports which it is, and serves the callers of the others.
+/// With one of three servers down, the node stays ready, reports the failed server and serves callers on the other two.
 #[tokio::test]
 async fn reports_dead_server_and_serves_other_callers() {
     let mut cluster = RedisCluster::start(3, 0).await;

@@ -290,7 +290,7 @@ async fn a_cluster_over_tls_requires_certificates_too() {
     let (redis, tls) = server_with(&dir, &cluster_args).await;
     let port = tls.number;
     redis.command::<()>(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]).await.expect("it takes slots");
-    // A new primary refuses writes for its first two seconds.
+    // A new primary rejects writes for its first two seconds.
     eventually(SOON, "the cluster is up", async || {
         let info: String =
             redis.command(&["CLUSTER", "INFO"]).await.map_err(|error| error.to_string())?;

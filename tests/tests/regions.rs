@@ -41,7 +41,7 @@ fn on_redis(policies: &str) -> ClusterBuilder {
     ClusterBuilder::new(&REGIONS, policies).redis(2)
 }
 
-/// Waits until every running node admits a request of a caller. Returns the number of admissions.
+/// Waits until every running node admits a request from a caller. Returns the number of admissions.
 async fn all_admit(cluster: &Cluster, caller: &str) -> u64 {
     for node in cluster.nodes() {
         node.admits(&[("api_key", caller)], SOON).await;

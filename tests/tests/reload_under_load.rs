@@ -20,7 +20,7 @@ const RATE: u32 = if cfg!(debug_assertions) { 400 } else { 10_000 };
 const REPLACEMENTS: usize = 20;
 /// How long a replaced file may take to be noticed.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(20);
-/// The connections that the load uses: a stall of a second must not exhaust them.
+/// The load generator's connection count, large enough to absorb a one-second stall.
 const CONNECTIONS: &str = "512";
 
 const LOAD: [(&str, &str); 2] = [("api_key", "load"), ("route", "/load")];
@@ -61,7 +61,7 @@ enum UpdateMethod {
     Swapped,
 }
 
-/// The policies of a cluster, behind the links of a ConfigMap.
+/// A cluster's policy files, symlinked as in a ConfigMap volume.
 struct MountedPolicies<'a> {
     cluster: &'a Cluster,
     home: &'a Path,

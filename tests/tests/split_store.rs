@@ -1,5 +1,5 @@
-//! Split brain: one node of a region goes on using a Redis that was replaced, while its sibling uses the new one.
-//! Both servers can spend the region's units of a `strict` limit. Once the nodes share a server, it is exact again.
+//! Split brain: one node in a region keeps using a Redis that was replaced, while its sibling uses the new one.
+//! Both servers can spend the region's `strict` allocation. The limit is exact again once the nodes share a server.
 
 use tidegate_tests::{
     SOON,

@@ -154,7 +154,7 @@ async fn a_store_that_is_minutes_ahead_does_not_move_cluster_time() {
     fixture.spend(0, 5, window_id).await;
     fixture.agree([5, 5, 0]).await;
 
-    // A node of another region restarts, and has not received the clocks yet.
+    // A node in another region restarts and has not yet received its peers' clock readings.
     fixture.cluster.restart("ap-0").await;
     fixture.cluster.wait_connected().await;
     fixture.spend(2, 5, window_id).await;

@@ -25,7 +25,7 @@ async fn far_away(redis: &RedisServer) -> Forwarder {
     forwarder
 }
 
-/// Starts a node with the default deadline, and these lines of `[store]`.
+/// Starts a node with the default deadline, adding `settings` to its `[store]` table.
 fn serve(site: &Site, name: &str, forwarder: &Forwarder, settings: &str) -> TestNode {
     let spec = site.spec("eu", name);
     let config = site.config_alone(&spec, &redis_store(&forwarder.url(), settings));

@@ -82,7 +82,7 @@ impl LoadedRegion {
             }
         }
         cluster.wait_for_siblings("eu").await;
-        // Most checks write, so that a Redis which refuses writes opens the breaker.
+        // Most checks write, so that a Redis that rejects writes opens the breaker.
         let clients = callers
             .iter()
             .flat_map(|caller| ["/wide", "/wide", "/spent"].map(|route| (route, *caller)));
@@ -113,7 +113,7 @@ impl LoadedRegion {
         }
     }
 
-    /// Waits until `/readyz` has this status and this state of the store.
+    /// Waits until `/readyz` reports this status and store state.
     async fn wait_for_report(&self, status: u16, store: &str) {
         eventually(SOON, &format!("the node reports its store as {store}"), async || {
             let (found, body) = self.node().readyz().await?;

@@ -54,7 +54,7 @@ impl Fixture {
         admitted
     }
 
-    /// Checks that all regions together admit exactly this many more requests of the caller `k`.
+    /// Checks that all regions together admit exactly this many more requests from caller `k`.
     async fn assert_left(&self, left: u64) {
         assert_eq!(self.0.spend_all(&[("api_key", "k")], left).await, left);
     }

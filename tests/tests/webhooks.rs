@@ -379,7 +379,7 @@ async fn deliveries_are_limited_only_by_webhook_policies() {
     fixture.wait_for_deliveries(&[0, 1, 2, 3, 4]).await;
     assert_eq!(post(5).await, 202);
 
-    // A new secret works beside the old one, without a restart.
+    // A new secret works alongside the old one, without a restart.
     fixture.site.write("secrets", &format!("{SECRET}\nbmV3IG9uZQ==\n"));
     eventually(SOON, "the new secret works", async || {
         let status = fixture.post(node.spec.cluster, "standard", 0, "bmV3IG9uZQ==").await;

@@ -152,7 +152,7 @@ fn time_round(
         for i in (first + thread..first + decisions).step_by(threads) {
             // This stride visits every key, but never adjacent keys in a row.
             if !black_box(limiters[thread].decide(&names[i * 7_919 % names.len()])?) {
-                return Err("refused".into());
+                return Err("denied".into());
             }
         }
         Ok(thread_cpu_nanos()? - before)

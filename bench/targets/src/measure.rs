@@ -1,4 +1,4 @@
-//! The measurements of a run, and their aggregates over the runs of a cell.
+//! Per-run measurements and their per-cell aggregates.
 
 use tidegate_sim::{
     ledger::WindowDeviation, report::CheckerReport, scenario::Scenario, simulation::Simulation,

@@ -40,7 +40,7 @@ pub(crate) struct ScenarioRanges {
     quota: [u64; 2],
     /// The gossip interval.
     gossip_interval: [DurationText; 2],
-    /// The load of all regions together, in multiples of the limit.
+    /// The combined load across regions, as a multiple of the limit.
     multiple: [f64; 2],
     /// Maximum fraction of frames lost.
     loss: f64,

@@ -80,7 +80,7 @@ impl MissedTarget {
 /// The results of all targets.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub(crate) struct TargetResults {
-    /// Requirements, in the order of the files.
+    /// Requirements, in file order.
     pub(crate) lines: Vec<TargetLine>,
     /// How many targets there are.
     pub(crate) targets: usize,

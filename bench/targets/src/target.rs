@@ -11,7 +11,7 @@ use crate::{cells::GridCell, file, measure::Measure};
 pub(crate) struct Requirement {
     /// The metric to check.
     pub(crate) measure: Measure,
-    /// The largest value that meets it. Without one, the measure is only reported.
+    /// The largest passing value. If absent, the measure is only reported.
     pub(crate) at_most: Option<f64>,
 }
 

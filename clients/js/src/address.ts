@@ -3,7 +3,7 @@ import { BlockList, isIP, type Socket } from "node:net";
 import { TidegateError } from "./error.js";
 import { requireOption } from "./options.js";
 
-/** The address is malformed, or was lost with the connection. Checking without it would escape limits by address. */
+/** The address is malformed, or was lost with the connection. Checking without it would bypass per-IP limits. */
 export const INVALID_ADDRESS = Symbol("invalid address");
 type Address = string | typeof INVALID_ADDRESS;
 
@@ -20,7 +20,7 @@ export function parseAddress(text: string): Address {
   return isIP(bare) ? bare : INVALID_ADDRESS;
 }
 
-/** Determines the customer's address, from `trustedProxies` if that is set, and otherwise as the framework does. */
+/** Determines the client IP using `trustedProxies` if set, or the framework's own logic otherwise. */
 export class AddressResolver {
   private readonly networks?: BlockList;
   private readonly trustsUnixPeer: boolean = false;

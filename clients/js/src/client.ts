@@ -28,7 +28,7 @@ export interface ClientOptions {
 }
 
 export interface CheckOptions extends api.CheckRequest {
-  /** Replaces the client's `onFailure` for this request. */
+  /** Overrides the client's `onFailure` for this request. */
   onFailure?: OnFailure;
 }
 
@@ -120,7 +120,7 @@ export class Client {
         const body = call.read(late);
         if (!body?.reservation) return;
         const unclaimed = open(resultOfResponse({ ...late, body }), late.node);
-        // After failing open the work went ahead, so it keeps its estimate.
+        // The request failed open and its work went ahead, so the estimate stays charged.
         void (onFailure === "open" ? unclaimed.settle() : unclaimed.cancel());
       };
       const response = await this.region.call(call);
@@ -173,7 +173,7 @@ export class Client {
     return this.call(() => this.region.call({ ...api.report(request), checks: 1 }));
   }
 
-  /** @internal Refunds one hit of an adapter. */
+  /** Refunds one hit on behalf of an adapter. */
   async refund(request: api.CheckRequest, windowId: number): Promise<void> {
     await this.call(() => this.region.call(api.refund({ ...request, cost: 1, window_id: windowId })));
   }
@@ -203,7 +203,7 @@ export class Client {
     }
   }
 
-  /** Sends a call. It logs a failure, and throws it. */
+  /** Sends a call. Failures are logged and thrown. */
   private async call<Body>(send: () => Promise<api.NodeResponse<Body>>): Promise<Body> {
     try {
       return (await send()).body;
@@ -212,7 +212,7 @@ export class Client {
     }
   }
 
-  /** Sends a check. It logs a failure, and turns it into a result. */
+  /** Sends a check. Failures are logged and returned as a result. */
   private async decide(
     send: () => Promise<api.NodeResponse<api.Decision>>,
     onFailure = this.onFailure,
@@ -239,7 +239,7 @@ export function requireOnFailure(value: unknown): void {
   requireOption(value === "open" || value === "closed", '`onFailure` must be "open" or "closed"');
 }
 
-/** The options of a new client, or a client that several limiters share. */
+/** Options for a new client, or a client that several limiters share. */
 export type ClientSource<Options = ClientOptions> = (Options & { client?: undefined }) | { client: Client };
 
 export function clientFrom({ client, ...options }: Partial<ClientOptions> & { client?: Client }): Client {

@@ -3,7 +3,7 @@ import type { Region } from "./region.js";
 import { afterPoll } from "./timers.js";
 
 const MAX_LINES = 32;
-/** The status of a line that has to wait for units. It was not charged. */
+/** The status of a coalesced check that must wait for quota and has not been charged. */
 const TOO_EARLY = 425;
 
 interface Waiter {
@@ -26,7 +26,7 @@ export class Coalescer {
   }
 
   check(call: api.Call<api.Decision>): Promise<api.NodeResponse<api.Decision>> {
-    // The key is a header, so it would apply to all lines.
+    // The idempotency key is a header, so it would apply to every coalesced check.
     if (call.idempotencyKey) return this.region.call(call);
     const bytes = Buffer.byteLength(call.body!) + 1;
     if (this.waiters.length === this.maxLines || this.bytes + bytes > api.MAX_BODY_BYTES) this.flush();

@@ -27,7 +27,7 @@ export class TidegateError extends Error {
   override readonly name = "TidegateError";
   /** An `unavailable` call may succeed if retried, but an `invalid` one will not. */
   readonly outcome: "invalid" | "unavailable";
-  /** The status for the customer, unless the client fails open. */
+  /** The HTTP status to respond with, unless the client fails open. */
   readonly status: number;
   readonly headers: Record<string, string>;
 
@@ -46,12 +46,12 @@ export class TidegateError extends Error {
 /** A failure before anything was written, so the call can safely go to another node. */
 export class UnsentError extends TidegateError {}
 
-/** Only an outage of the nodes may fail open: not an invalid check, local overload, or a denial by the node. */
+/** Only a node outage may fail open. Invalid checks, local overload and denials never do. */
 export function mayFailOpen({ outcome, code }: TidegateError): boolean {
   return outcome === "unavailable" && code !== "busy" && code !== "store";
 }
 
-/** Makes the default `onError`. It limits its warnings for each code, so that an outage cannot flood the log. */
+/** Creates the default `onError`, which throttles warnings per error code so that an outage cannot flood the log. */
 export function throttledWarning(): (error: TidegateError) => void {
   const quietUntil = new Map<ErrorCode, number>();
   return ({ code, message }) => {

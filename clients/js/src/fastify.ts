@@ -4,7 +4,7 @@ import { requireOption } from "./options.js";
 import { routeOf } from "./route.js";
 
 export type FastifyRateLimitOptions = LimiterOptions<FastifyRequest, FastifyReply> & {
-  /** The hook that checks. Use `preHandler` if `key` or `cost` needs the body. Default: `onRequest`. */
+  /** The hook that runs the check. Use `preHandler` if `key` or `cost` needs the body. Default: `onRequest`. */
   hook?: "onRequest" | "preHandler";
 };
 
@@ -46,7 +46,7 @@ export const rateLimit: FastifyPluginAsync<FastifyRateLimitOptions> = async (
     unwrap: (request, reply) => ({ incoming: request.raw, outgoing: reply.raw }),
     ...replies,
   });
-  // Both hooks have the same signature, but the overloads of `addHook` take no union.
+  // Both hooks have the same signature, but the overloads of `addHook` do not accept a union.
   app.addHook(hook as "onRequest", (request, reply, done) => middleware(request, reply, done as Next));
   if (!options.client) app.addHook("onClose", async () => client.close());
 };

@@ -34,11 +34,11 @@ export type LimiterOptions<Req, Res> = ClientSource<Omit<ClientOptions, "onFailu
   skip?: RouteCallback<Req, Res, boolean>;
   /** Whether to allow (`open`) or deny (`closed`) when no node is available. Default: from `client`, or `open`. */
   onFailure?: OnFailure | RouteCallback<Req, Res, OnFailure>;
-  /** The status of a denial. Default: 429. */
+  /** The status code for denied requests. Default: 429. */
   statusCode?: number;
-  /** The body of a denial. An object is sent as JSON. Default: the problem. */
+  /** The response body for denied requests. An object is sent as JSON. Default: RFC 9457 problem details. */
   message?: Message | Callback<Req, Res, Message>;
-  /** The body of the 503, if the node's store fails or the client fails closed. An object is sent as JSON. */
+  /** The 503 response body if the node's store fails or the client fails closed. An object is sent as JSON. */
   unavailableMessage?: Message | Callback<Req, Res, Message>;
   /** Sends the response to a denied request. */
   handler?: (request: Req, response: Res, next: Next, options: { statusCode: number; message: Message }) => unknown;
@@ -46,13 +46,13 @@ export type LimiterOptions<Req, Res> = ClientSource<Omit<ClientOptions, "onFailu
   standardHeaders?: boolean | "draft-8";
   /** Sends `X-RateLimit-*`. Default: true. */
   legacyHeaders?: boolean;
-  /** The property of the request that receives a `RateLimitInfo`. Default: `rateLimit`. */
+  /** The request property that receives a `RateLimitInfo`. Default: `rateLimit`. */
   requestPropertyName?: string;
   /** The express-rate-limit equivalent of `onFailure`: `true` fails open, and `false` fails closed. */
   passOnStoreError?: boolean;
 };
 
-/** The result of a request's check. It has the fields of express-rate-limit if a limit applies. */
+/** The result of a request's check. It includes the express-rate-limit fields if a limit applies. */
 export type RateLimitInfo = CheckResult & { limit?: number; used?: number; remaining?: number; resetTime?: Date };
 
 /** The adapter that reads a framework's requests and writes its responses. */

@@ -18,7 +18,7 @@ export class Node {
   private frozenUntil = 0;
   private probing = false;
   private responses = 0;
-  /** Slow calls must not take the permits of checks. */
+  /** Separate permits keep slow calls from starving checks. */
   private readonly inFlight: Record<"checks" | "others", Semaphore>;
 
   constructor(
@@ -46,7 +46,7 @@ export class Node {
 
   private async send(call: Call<unknown>, timeoutMs: number): Promise<NodeResponse> {
     const responsesBefore = this.responses;
-    // A retry with the same idempotency key receives the same grant, so that must stay valid.
+    // A retry with the same idempotency key receives the same grant, so the grant must stay valid.
     const onLate = call.idempotencyKey ? undefined : call.onLate;
     try {
       const response = await this.transport.send(

@@ -20,7 +20,7 @@ export class Region {
 
   /**
    * Sends a call to the next node that accepts a connection. It throws a `TidegateError`.
-   * A release or settlement starts at its `grantor`, which may be the only node that knows it, and takes no turn.
+   * Releases and settlements skip the rotation and try `grantor` first, since other nodes may not know the grant.
    */
   async call<Body>(call: Call<Body>, grantor?: Node): Promise<NodeResponse<Body>> {
     const first = grantor ? this.nodes.indexOf(grantor) : this.turn;

@@ -117,7 +117,7 @@ export class Reservation {
         this.renewal.abort();
       }
     }
-    // A failure counts too. Otherwise each `use` would wait for a node that hangs.
+    // A failure also restarts the interval. Otherwise every `use` would wait for a frozen node.
     this.settledAt = now();
   }
 

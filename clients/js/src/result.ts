@@ -37,7 +37,7 @@ export class NotAllowedError extends Error {
   readonly headers: Record<string, string>;
 
   constructor(readonly result: CheckResult & { allowed: false }) {
-    // Frameworks show the message to customers, so only the cause names a node.
+    // Frameworks show the message to end users, so the node's address appears only in `cause`.
     super(result.problem.detail ?? result.problem.title, result.error && { cause: result.error });
     this.outcome = result.outcome;
     this.status = result.problem.status;

@@ -8,7 +8,7 @@ const PLAIN = /^(?:\/[a-z\d_-]+)+$/;
  * Normalizes a request's path, so that an alternative encoding cannot bypass a policy.
  *
  * Returns `undefined` for an ambiguous path. A router takes `/a/../b` for a path below `/a`, and a file server for `/b`.
- * Either choice would escape the policy of the other. Parsers also disagree about backslashes.
+ * Either interpretation would bypass the other path's policy. Parsers also disagree about backslashes.
  */
 export function routeOf(url: string, ignoreCase: boolean): string | undefined {
   if (url === "*" || PLAIN.test(url)) return url;

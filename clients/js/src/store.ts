@@ -115,7 +115,7 @@ export class TidegateStore {
     if (!this.options.skipFailedRequests && !this.options.skipSuccessfulRequests) return;
     const id = digest(key);
     if (this.unchargedHits.size < MAX_UNCHARGED_KEYS) this.unchargedHits.set(id, (this.unchargedHits.get(id) ?? 0) + 1);
-    // Without space to remember the hit, charge it, so that its decrement frees nothing.
+    // There is no capacity left to track the hit as uncharged. Charge it, so that a later decrement cancels out.
     else await this.adapter.report(key, this.limit);
   }
 

@@ -18,7 +18,7 @@ export class Transport {
   /** Headers sent with every request. A `#` field keeps the token out of `console.log`. */
   readonly #headers: Record<string, string>;
   private readonly endpoint: Endpoint;
-  /** A node serves checks faster on a connection that has carried nothing else. */
+  /** A node serves checks faster on a connection that has carried only checks. */
   private readonly idle = { checks: [] as Connection[], others: [] as Connection[] };
 
   constructor(url: string, connectTimeoutMs: number, token?: string, tls?: TlsOptions) {

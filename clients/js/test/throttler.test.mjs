@@ -10,7 +10,7 @@ import { assertParity, startAdapterNode, startRedis } from "./support/adapters.m
 import { DEAD, fakeNode, get, listen, timeoutMs, until } from "./support/http.mjs";
 import { WINDOW_MS } from "./support/node.mjs";
 
-/** The argument of `@Throttle` for each route. */
+/** The `@Throttle` argument for each route. */
 const ROUTES = {
   plain: {},
   named: { other: { limit: 1 } },

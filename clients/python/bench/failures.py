@@ -1,4 +1,4 @@
-"""Prints what a check costs while its node is healthy, dead, hanging or slow.
+"""Prints check latency while the node is healthy, dead, hanging or slow.
 
 Run ./check once, then: TIDEGATE=path/to/tidegate .venv/bin/python bench/failures.py
 """

@@ -51,7 +51,7 @@ def base_port():
 
 @contextmanager
 def real_node(folder, policies="", http="127.0.0.1:0", listen=""):
-    """Yields the address and the process of a node."""
+    """Yields a node's address and process."""
     (folder / "policies.toml").write_text(policies)
     (folder / "node.toml").write_text(
         f'policies = "policies.toml"\n[listen]\nhttp = "{http}"\n'
@@ -105,7 +105,7 @@ def tcp_server(serve):
 
 
 class FakeNode:
-    """Plays the field `node` of a case, and records the requests.
+    """Replays the responses in a test case's `node` field and records the requests.
 
     The script may also be a function of a request's path and of one check in it.
     """

@@ -1,4 +1,4 @@
-"""The pauses of `acquire`, on a clock that only they advance."""
+"""Backoff in `acquire`, tested with a fake clock that advances only on sleep."""
 
 from types import SimpleNamespace
 

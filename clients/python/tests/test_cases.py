@@ -1,4 +1,4 @@
-"""The cases for middlewares that all clients share."""
+"""Middleware test cases shared by all clients."""
 
 import json
 from pathlib import Path

@@ -27,7 +27,7 @@ pytestmark = pytest.mark.skipif(not shutil.which("redis-server"), reason="instal
 
 @pytest.fixture(scope="module")
 def regions():
-    """Yields the URL of the chat and a client of the node, for each region."""
+    """Yields the chat URL and a Tidegate client for each region."""
     with ExitStack() as stack:
 
         def start(*command, **options):
@@ -76,7 +76,7 @@ def ask():
 
 
 def counted(regions, key):
-    """Returns the different numbers of tokens that the regions have counted."""
+    """Returns the distinct token counts reported by the regions."""
     limits = (limit for node in regions.values() for limit in node.usage({"api_key": key}))
     return {limit["used"] for limit in limits if limit["name"] == "tokens"}
 

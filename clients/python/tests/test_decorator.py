@@ -1,4 +1,4 @@
-"""The arguments of django-ratelimit against a real node."""
+"""Tests django-ratelimit's decorator arguments against a real node."""
 
 import asyncio
 from types import SimpleNamespace

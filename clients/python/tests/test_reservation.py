@@ -1,4 +1,4 @@
-"""The requests of a reservation, when nodes fail and tasks are cancelled."""
+"""Reservation behavior under node failures and task cancellation."""
 
 import asyncio
 import time

@@ -26,7 +26,7 @@ mod tally;
 const NGINX: &str = r#"$remote_addr - $remote_user [$time_local] "$request" $status $body_bytes_sent "$http_referer" "$http_user_agent""#;
 /// The default format of Envoy.
 const ENVOY: &str = r#"[%START_TIME%] "%REQ(:METHOD)% %REQ(X-ENVOY-ORIGINAL-PATH?:PATH)% %PROTOCOL%" %RESPONSE_CODE% %RESPONSE_FLAGS% %BYTES_RECEIVED% %BYTES_SENT% %DURATION% %RESP(X-ENVOY-UPSTREAM-SERVICE-TIME)% "%REQ(X-FORWARDED-FOR)%" "%REQ(USER-AGENT)%" "%REQ(X-REQUEST-ID)%" "%REQ(:AUTHORITY)%" "%UPSTREAM_HOST%""#;
-/// The timestamp columns of nginx and Envoy, most precise first.
+/// The nginx and Envoy timestamp columns, most precise first.
 const TIME_COLUMNS: [&str; 4] = ["msec", "START_TIME", "time_iso8601", "time_local"];
 
 /// A log format is invalid, or a log does not match it. Messages do not name the file.
@@ -63,7 +63,7 @@ pub enum LogError {
 #[derive(Debug, Clone)]
 pub struct LogFormat(Option<LinePattern>);
 
-/// One line of a log, split into columns.
+/// A log line, split into columns.
 #[derive(Debug)]
 pub struct LogLine<'a>(LineColumns<'a>);
 

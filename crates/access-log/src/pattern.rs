@@ -12,7 +12,7 @@ pub(crate) struct LinePattern {
 }
 
 impl LinePattern {
-    /// Parses a format with the columns `$name` and `${name}` of nginx, or `%NAME%` of Envoy.
+    /// Parses a format string with nginx (`$name`, `${name}`) or Envoy (`%NAME%`) placeholders.
     pub(crate) fn parse(format: &str) -> Result<Self, LogError> {
         let sign = if format.contains('$') { '$' } else { '%' };
         let (prefix, mut rest) = text_before(format, sign);
@@ -45,7 +45,7 @@ impl LinePattern {
         self.columns.iter().any(|(name, _)| name == column)
     }
 
-    /// The name and the value of each column of a line.
+    /// Splits a line into column names and values.
     pub(crate) fn split<'a>(&'a self, line: &'a str) -> Result<Vec<(&'a str, &'a str)>, LogError> {
         let mut rest = line
             .strip_prefix(&self.prefix)

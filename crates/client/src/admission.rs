@@ -22,7 +22,7 @@ use crate::{
     slot::{Slot, SlotGuard},
 };
 
-/// The largest integer of a structured field (RFC 9651).
+/// The largest integer that a structured field can hold (RFC 9651).
 const MAX_INTEGER: u64 = 999_999_999_999_999;
 
 /// How to handle a request when no node returns a decision.

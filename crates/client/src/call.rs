@@ -63,7 +63,7 @@ pub(crate) struct CumulativeUsage {
     pub(crate) costs: BTreeMap<String, u64>,
 }
 
-/// An endpoint of a node.
+/// A node endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Endpoint {
     Check,

@@ -47,7 +47,7 @@ pub struct CustomLimit<'a> {
     /// How long a caller who exceeds a new limit is denied, from `1ms` to `400d`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ban: Option<&'a str>,
-    /// The size of a bucket, in units.
+    /// The bucket size, in units.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub burst: Option<u64>,
     /// The name of the policy. Required if it would otherwise be ambiguous.

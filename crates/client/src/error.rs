@@ -160,7 +160,7 @@ pub struct Problem {
 pub struct FieldError {
     /// The path of the field, such as `attributes.api_key`.
     pub field: String,
-    /// What is wrong, and what was expected.
+    /// A description of the error, including the expected value.
     pub message: String,
 }
 

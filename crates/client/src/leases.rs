@@ -72,7 +72,7 @@ impl Default for LeaseSettings {
     }
 }
 
-/// The leases of a client.
+/// A client's leases.
 pub(crate) struct Leases {
     settings: LeaseSettings,
     nodes: Arc<Nodes>,
@@ -183,7 +183,7 @@ impl Leases {
     ) {
         let (mut response, node) =
             match self.nodes.send_with_long_timeout::<Response>(&call, |_| true).await {
-                Ok(answered) => answered,
+                Ok(reply) => reply,
                 Err(error) => return debug!(%error, "a lease could not be reserved"),
             };
         let Some(token) = response.decision.reservation.take() else { return };

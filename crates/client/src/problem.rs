@@ -7,7 +7,7 @@ use crate::response::{Decision, LimitStatus, Response};
 
 pub(crate) const PROBLEM_JSON: &str = "application/problem+json";
 const LIMITER_FAILED: &str = "The rate limiter failed, please try again later.";
-/// The type of a denial, from the IETF's draft "`RateLimit` header fields for HTTP".
+/// The problem type for denials, from the IETF draft "`RateLimit` header fields for HTTP".
 const QUOTA_EXCEEDED: &str = "https://iana.org/assignments/http-problem-types#quota-exceeded";
 
 /// Builds a generic problem for `status`.

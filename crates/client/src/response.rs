@@ -48,7 +48,7 @@ impl Response {
     }
 }
 
-/// The body of a response to a check or a reservation.
+/// The response body for a check or reservation.
 ///
 /// `policy`, `limit`, `quota`, `remaining`, `reset_after_ms`, `retry_after_ms`, `consistency` and `staleness_ms`
 /// describe a single limit: the exceeded limit with the longest wait if the request was denied, or the limit with the

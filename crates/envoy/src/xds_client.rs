@@ -153,7 +153,7 @@ enum ResourceError {
     Decode(#[from] prost::DecodeError),
 }
 
-/// The name of a resource, and its content in the shape of a descriptor file.
+/// A resource's name, and its content in descriptor file format.
 fn document(resource: &prost_types::Any) -> Result<(String, DescriptorDocument), ResourceError> {
     if resource.type_url != RATE_LIMIT_CONFIG {
         return Err(ResourceError::UnexpectedType(sanitize(&resource.type_url)));

@@ -1,4 +1,4 @@
-//! Runs a limiter's background tasks, notices when one fails, and stops them in order.
+//! Runs a limiter's background tasks, detects task failures, and stops the tasks in order.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,7 +19,7 @@ use crate::{
 /// How long a stopping node has to get its pending usage to the store or to a peer.
 const HANDOFF_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The background tasks of a limiter. If this is dropped, they run until the runtime ends.
+/// A limiter's background tasks. If this handle is dropped, they run until the runtime shuts down.
 #[must_use = "without `stop`, other regions may miss the last counts"]
 pub struct LimiterTasks {
     control: Arc<LimiterControl>,

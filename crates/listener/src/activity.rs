@@ -45,11 +45,11 @@ pub(super) struct Progress {
     /// The number of completed reads.
     reads: AtomicU32,
     /// The value of `reads` when the latest response became ready.
-    reads_answered: AtomicU32,
+    reads_at_last_response: AtomicU32,
     /// Requests whose head has arrived.
     requests: AtomicU32,
-    /// Requests that were answered or cancelled.
-    answered: AtomicU32,
+    /// Requests that were completed or cancelled.
+    responses: AtomicU32,
     /// Whether the client uses HTTP/2, where frames also arrive between requests. Set by its first request.
     multiplexed: AtomicBool,
     /// Whether the listener is draining. Shared by all its connections.
@@ -65,9 +65,9 @@ impl Progress {
         Self {
             outbox,
             reads: AtomicU32::new(0),
-            reads_answered: AtomicU32::new(0),
+            reads_at_last_response: AtomicU32::new(0),
             requests: AtomicU32::new(0),
-            answered: AtomicU32::new(0),
+            responses: AtomicU32::new(0),
             multiplexed: AtomicBool::new(false),
             draining,
             ending: AtomicBool::new(false),
@@ -98,7 +98,7 @@ impl Progress {
 
     /// Whether a response has been written for every request received.
     pub(super) fn is_between_requests(&self) -> bool {
-        self.requests.load(Relaxed) == self.answered.load(Relaxed) && !self.outbox.is_waiting()
+        self.requests.load(Relaxed) == self.responses.load(Relaxed) && !self.outbox.is_waiting()
     }
 
     /// Counts a request that has arrived completely.
@@ -108,11 +108,11 @@ impl Progress {
 
     /// Counts a completed request.
     pub(super) fn end_request(&self) {
-        self.answered.fetch_add(1, Relaxed);
+        self.responses.fetch_add(1, Relaxed);
     }
 }
 
-/// The result of one inspection of a connection.
+/// The result of inspecting a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ConnectionHealth {
     Alive,
@@ -126,7 +126,7 @@ pub(super) enum ConnectionHealth {
 #[derive(Debug, Default)]
 pub(super) struct ActivityTracker {
     requests: u32,
-    answered: u32,
+    responses: u32,
     writes: u32,
     idle: u32,
     stalled: u32,
@@ -155,15 +155,15 @@ impl ActivityTracker {
             return ConnectionHealth::Stalled;
         }
         let requests = load(&progress.requests);
-        let answered = load(&progress.answered);
-        if (requests, answered) != (self.requests, self.answered) {
-            (self.requests, self.answered) = (requests, answered);
+        let responses = load(&progress.responses);
+        if (requests, responses) != (self.requests, self.responses) {
+            (self.requests, self.responses) = (requests, responses);
             (self.idle, self.stalled) = (0, 0);
             return ConnectionHealth::Alive;
         }
         self.idle += 1;
-        let waits_for_us = requests != answered;
-        let came = load(&progress.reads) != load(&progress.reads_answered);
+        let waits_for_us = requests != responses;
+        let came = load(&progress.reads) != load(&progress.reads_at_last_response);
         let begun = came && !progress.multiplexed.load(Relaxed);
         if !waits_for_us && (requests == 0 || begun) {
             self.stalled += 1;
@@ -230,15 +230,15 @@ impl Future for ResponseFuture {
 
 impl Drop for ResponseFuture {
     fn drop(&mut self) {
-        self.progress.reads_answered.store(self.progress.reads.load(Relaxed), Relaxed);
-        self.progress.answered.fetch_add(1, Relaxed);
+        self.progress.reads_at_last_response.store(self.progress.reads.load(Relaxed), Relaxed);
+        self.progress.responses.fetch_add(1, Relaxed);
     }
 }
 
 /// A stream that counts its reads.
 pub(super) struct CountingStream {
     /// Bytes that were already read, replayed before reading from `io`.
-    pub(super) unanswered: Bytes,
+    pub(super) buffered: Bytes,
     pub(super) io: TokioIo<Box<dyn ByteStream>>,
     pub(super) progress: Arc<Progress>,
 }
@@ -249,11 +249,11 @@ impl Read for CountingStream {
         cx: &mut Context<'_>,
         mut buffer: ReadBufCursor<'_>,
     ) -> Poll<io::Result<()>> {
-        let read = if self.unanswered.is_empty() {
+        let read = if self.buffered.is_empty() {
             Pin::new(&mut self.io).poll_read(cx, buffer)
         } else {
-            let length = self.unanswered.len().min(buffer.remaining());
-            buffer.put_slice(&self.unanswered.split_to(length));
+            let length = self.buffered.len().min(buffer.remaining());
+            buffer.put_slice(&self.buffered.split_to(length));
             Poll::Ready(Ok(()))
         };
         if read.is_ready() {
@@ -311,7 +311,7 @@ mod tests {
         for _ in 0..50 {
             // It also sends requests all the time.
             progress.requests.fetch_add(1, Relaxed);
-            progress.answered.fetch_add(1, Relaxed);
+            progress.responses.fetch_add(1, Relaxed);
             response.advance(1);
             for _ in 0..UNREAD_TICKS {
                 assert_eq!(watched.look(&progress), ConnectionHealth::Alive);
@@ -344,7 +344,7 @@ mod tests {
         let mut watched = ActivityTracker::default();
         progress.requests.store(1, Relaxed);
         assert_eq!(looks(&mut watched, IDLE_TICKS), None, "we owe an answer");
-        progress.answered.store(1, Relaxed);
+        progress.responses.store(1, Relaxed);
         assert_eq!(looks(&mut watched, IDLE_TICKS), None);
         assert_eq!(looks(&mut watched, 1), Some(ConnectionHealth::Idle));
 
@@ -352,7 +352,7 @@ mod tests {
         assert_eq!(looks(&mut watched, HEAD_TICKS), Some(ConnectionHealth::Stalled));
         progress.multiplexed.store(true, Relaxed);
         let mut watched =
-            ActivityTracker { requests: 1, answered: 1, ..ActivityTracker::default() };
+            ActivityTracker { requests: 1, responses: 1, ..ActivityTracker::default() };
         assert_eq!(looks(&mut watched, HEAD_TICKS), None, "HTTP/2 speaks between requests");
     }
 }

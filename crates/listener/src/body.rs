@@ -207,7 +207,7 @@ impl Capacity {
     }
 }
 
-/// A part of a capacity, released on drop.
+/// Reserved capacity, released on drop.
 #[derive(Debug)]
 struct CapacityShare<'b> {
     room: &'b Capacity,
@@ -352,7 +352,7 @@ mod tests {
     }
 
     fn status(rejected: Result<RequestBody<'_>, HttpProblem>) -> StatusCode {
-        rejected.expect_err("refused").into_response().status()
+        rejected.expect_err("rejected").into_response().status()
     }
 
     #[tokio::test]

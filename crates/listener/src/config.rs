@@ -16,7 +16,7 @@ pub const UNIX_PEER: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 pub enum ListenAddress {
     /// A TCP address. Port 0 selects an ephemeral port.
     Tcp(SocketAddr),
-    /// The path of a Unix socket, for clients on the same machine.
+    /// A Unix socket path, for clients on the same machine.
     Unix(PathBuf),
 }
 

@@ -403,21 +403,21 @@ async fn serve_connection(
     }
     let served = direct::serve(&mut stream, &direct, front.peer(), &progress);
     match served.await {
-        Some(unanswered) => serve_with_hyper(stream, unanswered, front, &progress).await,
+        Some(buffered) => serve_with_hyper(stream, buffered, front, &progress).await,
         // Errors are ignored: the client may have left.
         None => drop(stream.shutdown().await),
     }
 }
 
-/// Hands the connection to hyper, replaying the bytes in `unanswered` first.
+/// Hands the connection to hyper, replaying the bytes in `buffered` first.
 async fn serve_with_hyper(
     stream: Box<dyn ByteStream>,
-    unanswered: Vec<u8>,
+    buffered: Vec<u8>,
     front: HttpService,
     progress: &Arc<Progress>,
 ) {
-    let unanswered = Bytes::from(unanswered);
-    let io = CountingStream { unanswered, io: TokioIo::new(stream), progress: progress.clone() };
+    let buffered = Bytes::from(buffered);
+    let io = CountingStream { buffered, io: TokioIo::new(stream), progress: progress.clone() };
     let service = CountingService { front, progress: progress.clone() };
     let builder = builder();
     let mut connection = pin!(builder.serve_connection(io, service));

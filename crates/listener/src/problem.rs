@@ -82,7 +82,7 @@ pub struct ProblemJson<'a> {
     r#type: &'static str,
     /// The name of the status.
     title: &'a str,
-    /// 400 for an invalid request, 401 or 403 for missing access, 408 for a slow body, 413 or 431 for an oversized
+    /// 400 for an invalid request, 401 or 403 if unauthorized, 408 for a slow body, 413 or 431 for an oversized
     /// request. 503 means that the node is overloaded or its store is unavailable.
     status: u16,
     /// A human-readable explanation.

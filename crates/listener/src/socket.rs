@@ -31,7 +31,7 @@ enum ListenSocket {
     Unix(SocketFile, UnixListener),
 }
 
-/// The file of a Unix socket, which is removed with its listener.
+/// A Unix socket file, which is removed along with its listener.
 #[derive(Debug)]
 struct SocketFile(PathBuf);
 

@@ -109,7 +109,7 @@ pub fn hello(bytes: &[u8]) {
     }
 }
 
-/// A membership message of a peer.
+/// A membership message from a peer.
 pub fn gossip(bytes: &[u8]) {
     membership::fuzz_message(bytes);
 }

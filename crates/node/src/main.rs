@@ -47,7 +47,7 @@ enum Command {
     Check(Check),
     /// Check whether a node is ready, and print the reasons if it is not.
     Ready(Ready),
-    /// Show the health of every region and node. Exits 0 if all is well, and 1 otherwise.
+    /// Show the health of every region and node. Exits 0 if healthy, and 1 otherwise.
     Status(Status),
     /// Show a caller's usage and recent denials.
     Usage(Usage),

@@ -315,7 +315,7 @@ fn open_file_limit_lowers_max_connections() {
     let config = home.path().join("node.toml");
     let text = "[listen]\nhttp = \"127.0.0.1:0\"\nadmin = \"127.0.0.1:0\"\nmax_connections = 100\n";
     fs::write(&config, text).expect("writes");
-    // 64 for the process, 256 for operators, 2 × 64 for connections that are refused.
+    // 64 for the process, 256 for admin connections, and 2 × 64 for rejected connections.
     let output = serve_with_files(448, &config).output().expect("a shell starts");
     assert_eq!(code(&output), Some(2));
     let message = stderr(&output);

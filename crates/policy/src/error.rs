@@ -13,7 +13,7 @@ pub struct PolicyError {
     pub line: usize,
     /// Where: `policy "public-api", limit "hourly", field "window"`; empty for the file as a whole.
     pub location: String,
-    /// What is wrong, what was expected, and how to fix it.
+    /// A description of the problem, the expected input, and the fix.
     pub message: String,
 }
 

@@ -33,7 +33,7 @@ fn policy(hash: CallerHasher, policy: &Arc<Policy>) -> CallerHasher {
         limits,
         tiers,
         overrides,
-        // Nodes read each change of a row at different instants, so a busy table would look like drift.
+        // Nodes read each row update at different times, so a busy table would look like drift.
         rows: _,
         // Tiers and overrides refer to these.
         adjusted: _,

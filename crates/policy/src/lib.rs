@@ -186,7 +186,7 @@ pub struct Limit {
     pub algorithm: Algorithm,
     /// Whether usage is counted per region or globally.
     pub scope: Scope,
-    /// The guarantee of a global limit. Regional limits are exact, and leave this at `Eventual`.
+    /// The consistency mode of a global limit. Regional limits are exact, and leave this at `Eventual`.
     pub consistency: Consistency,
     /// How long a check may wait for units that another region holds, up to [`MAX_WAIT`].
     pub wait: Micros,
@@ -383,7 +383,7 @@ impl Policy {
 
     /// Like [`applies_to`](Self::applies_to), but it stops when the budget is spent.
     pub fn applies_within(&self, attributes: &Attributes<'_>, budget: &mut MatchBudget) -> bool {
-        // Each policy of a canary hashes the caller, about 8 bytes in the time of a step.
+        // Each canary policy hashes the caller. Hashing about 8 bytes costs one step.
         let hashing = || attributes.iter().map(|(_, value)| value.len() / 8).sum::<usize>();
         self.fits(attributes, budget)
             && (self.cohort.is_none() || budget.spend(hashing()))

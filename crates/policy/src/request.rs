@@ -55,7 +55,7 @@ pub struct RequestLimitError {
     pub index: usize,
     /// The name of its field.
     pub field: &'static str,
-    /// What is wrong, and what to write instead.
+    /// A description of the problem and how to fix it.
     pub message: String,
 }
 
@@ -95,7 +95,7 @@ impl PolicySet {
         Ok(resolved)
     }
 
-    /// Resolves a limit of an earlier request again. `None` if its policy no longer accepts it.
+    /// Re-resolves a limit from an earlier request. Returns `None` if its policy no longer accepts it.
     pub fn resolve_again(&self, limit: &RequestLimit) -> Option<Arc<Policy>> {
         self.by_id(limit.policy.as_deref()?)?.with_only(limit).ok()
     }

@@ -14,17 +14,17 @@ pub const MAX_POLICIES: usize = 1_000;
 pub const MAX_LIMITS: usize = 16;
 /// The maximum number of attributes in a `match`, a `key` or a request.
 pub const MAX_ATTRIBUTES: usize = 32;
-/// The longest name of an attribute, in bytes.
+/// The maximum length of an attribute name, in bytes.
 pub const MAX_ATTRIBUTE_BYTES: usize = 64;
 /// The longest `wait` of a limit.
 pub const MAX_WAIT: Micros = Micros::from_secs(5);
-/// The longest name of a policy or a limit.
+/// The maximum length of a policy or limit name.
 pub const MAX_NAME_CHARS: usize = 64;
 
 /// Text that is not a valid name or percentage.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SyntaxError {
-    /// An invalid name of a policy, limit or unit.
+    /// An invalid policy, limit or unit name.
     #[error("{} is not a name: use 1 to {MAX_NAME_CHARS} letters, digits, \"-\", \"_\" or \".\"", QuotedText(.0))]
     Name(String),
     /// An invalid percentage.

@@ -1,4 +1,4 @@
-//! Warnings about policies that are valid, and probably do not do what was meant.
+//! Warnings about policies that are valid but probably do not behave as intended.
 
 use alloc::{
     format,

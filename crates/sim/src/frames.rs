@@ -149,7 +149,7 @@ mod tests {
 
     #[test]
     fn rejects_truncated_frame() {
-        // Number 7, stamp 300 and no echo; an unknown section; a section with changes.
+        // Number 7, timestamp 300 and no echo; an unknown section; a section with changes.
         let whole = [VERSION, 7, 251, 44, 1, 0, 99, 2, 0xff, 0xff, 1, 1, 0];
         assert_eq!(outline(&whole), Some(FrameOutline { sent: 300, has_changes: true }));
         for length in 0..whole.len() {

@@ -95,11 +95,13 @@ pub struct LimitReport {
     pub most_denied: Option<String>,
     /// The worst window of any caller, in percent of the quota. `None` if nothing was charged.
     pub over_admission_pct: Option<f64>,
-    /// Requests of [honest](crate::outcomes) callers that it was enforced on.
+    /// Requests of [honest](crate::outcomes) callers that this limit was enforced on.
     pub honest_requests: u64,
-    /// How many of those it denied, or no node answered, although the ideal limiter admitted them.
+    /// The number of honest requests that the ideal limiter admitted, but that this limit denied or that got no
+    /// response.
     pub wrongful_denials: u64,
-    /// The same in percent. `None` if there were no such requests, or none was charged or denied.
+    /// Wrongful denials as a percentage of honest requests. `None` if there were no honest requests, or none was
+    /// charged or denied.
     pub wrongful_denials_pct: Option<f64>,
     /// Deviations by window.
     #[serde(skip)]
@@ -137,16 +139,16 @@ pub struct RunReport {
     pub latency: ResponseLatency,
     /// Request outcomes by region name.
     pub regions: BTreeMap<String, RegionReport>,
-    /// How often circuit breakers of stores opened, by cause.
+    /// How often store circuit breakers opened, by cause.
     pub breaker_opened: BTreeMap<&'static str, u64>,
     /// How often each rare state occurred; those that did not are left out.
     pub rare_states: BTreeMap<RareState, u64>,
-    /// From the end of the load until all stores had equal totals; null if they never did.
+    /// The time from the end of the load until all stores had equal totals. Null if they never converged.
     pub convergence_ms: Option<f64>,
     /// The time from the end of the last fault to full recovery. Null if there was no transient fault or the cluster
     /// never recovered.
     pub normal_ms: Option<f64>,
-    /// Units admitted beyond what the limit's mode allows, whatever fails.
+    /// Units admitted beyond the bound that the limit's mode guarantees under any failure.
     pub wrong_admits: u64,
     /// Units admitted and later refunded.
     pub refunded: u64,
@@ -187,7 +189,7 @@ pub struct RunReport {
 }
 
 impl RunReport {
-    /// The requests of all regions together.
+    /// Request outcomes summed over all regions.
     pub fn total(&self) -> RegionReport {
         let sum = |field: fn(&RegionReport) -> u64| self.regions.values().map(field).sum();
         RegionReport {

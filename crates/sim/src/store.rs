@@ -77,7 +77,7 @@ impl SimStore {
         self.fault(now).is_none_or(|fault| fault.gone < 1.0)
     }
 
-    /// Draws the times of a call that is made now.
+    /// Samples the timing for a call made now.
     pub(crate) fn draw_timing(&mut self, now: SimTime) -> CallTiming {
         let fate = self.draw(now);
         let (Some(step), Some(per_second)) = (fate.step, self.settings.per_second) else {
@@ -225,8 +225,8 @@ mod tests {
         let none = CallTiming { step: None, responses: [None, None], rejected: None };
         let gone = fate(StoreFault { gone: 1.0, ..FAULT });
         assert_eq!(gone, CallTiming { rejected: Some(Micros::ZERO), ..none });
-        let refuse = fate(StoreFault { reject: 1.0, ..FAULT });
-        assert_eq!(refuse, CallTiming { rejected: Some(Micros::from_millis(2)), ..none });
+        let rejecting = fate(StoreFault { reject: 1.0, ..FAULT });
+        assert_eq!(rejecting, CallTiming { rejected: Some(Micros::from_millis(2)), ..none });
 
         let mut never = store(StoreFault { never: 1.0, ..FAULT });
         let fates: Vec<_> = (0..1_000).map(|_| never.draw_timing(SimTime(100))).collect();

@@ -173,12 +173,12 @@ impl Topology {
         Self { regions, round_trips, quality, partitions, link_faults }
     }
 
-    /// The names of the regions, in order.
+    /// The region names, in order.
     pub fn region_names(&self) -> Vec<String> {
         self.regions.iter().map(|region| region.name.to_string()).collect()
     }
 
-    /// The index of the region of this name.
+    /// Returns the index of the region with this name.
     pub fn region(&self, name: &str) -> Option<usize> {
         self.regions.iter().position(|region| region.name.as_str() == name)
     }

@@ -33,7 +33,7 @@ impl Store {
 }
 
 impl Directory<'_> {
-    /// The live records of a limit's callers in a slice. A caller may appear twice. Checks go on meanwhile.
+    /// Returns a limit's live records in one slice, without pausing checks. A caller may appear twice.
     pub async fn records(
         self,
         limit: LimitId,

@@ -3,11 +3,11 @@
 /// How full a store is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StoreFill {
-    /// The memory of Redis; in a Redis Cluster, of its fullest server.
+    /// Redis memory usage. In a Redis Cluster, this describes the fullest server.
     Bytes {
         /// In use.
         used: u64,
-        /// `maxmemory`, or without one the memory of its machine.
+        /// `maxmemory`, or the host's total memory if that is unset.
         max: u64,
     },
     /// The records of the memory store.
@@ -30,7 +30,7 @@ impl StoreFill {
         Some(Self::Bytes { used: bytes("used_memory:")?, max })
     }
 
-    /// The part that is used, from 0 to 1.
+    /// The fraction in use, from 0 to 1.
     pub(super) fn ratio(self) -> f64 {
         let (Self::Bytes { used, max } | Self::Records { used, max }) = self;
         used as f64 / max as f64

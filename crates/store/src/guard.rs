@@ -110,7 +110,7 @@ impl StoreAccess {
 }
 
 impl StoreGuard {
-    /// A guard of a store that has not been reached yet.
+    /// Creates a guard for a store that has not been reached yet.
     pub(super) fn new(
         settings: CallAdmissionSettings,
         clock: SystemClock,
@@ -127,7 +127,7 @@ impl StoreGuard {
         }
     }
 
-    /// The guard of one of several servers, named in the log.
+    /// Creates a guard for one of several servers, with a name to use in logs.
     pub(super) fn of_server(self, server: String) -> Self {
         Self { server: Some(server), ..self }
     }
@@ -235,7 +235,7 @@ impl StoreGuard {
     }
 }
 
-/// The state of two guards together: the worse state, and the sums of their counts.
+/// Combines two guards' states by taking the worse one and summing their counts.
 pub(super) fn combined(
     one: CallAdmissionStatus,
     other: CallAdmissionStatus,
@@ -355,7 +355,7 @@ mod tests {
         permit.record(Micros::from_millis(2), Some(&StoreFailure::Full.into()));
         assert_eq!(
             permit.call.expect("not over").outcome(),
-            breaker::CallOutcome::Answered(Micros::from_millis(2))
+            breaker::CallOutcome::Responded(Micros::from_millis(2))
         );
         assert!(permit.failure.as_deref().is_some_and(|message| message.contains("full")));
     }

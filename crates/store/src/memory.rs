@@ -24,7 +24,7 @@ use super::{
 
 /// Locks, one for each slice of the callers.
 const SHARDS: usize = CallerSlice::COUNT;
-/// How often expired records are removed, while records come or go.
+/// How often expired records are removed, while records are being created or expiring.
 const SWEEP_INTERVAL: Micros = Micros::from_millis(100);
 /// The maximum number of table entries that one sweep visits, per shard.
 const SWEEP_SLOTS: usize = 2_048;
@@ -229,8 +229,8 @@ impl MemoryStore {
         records
     }
 
-    /// Passes every live record to `show`, in batches, so that checks go on meanwhile. Each record is as it was at some
-    /// instant of the copy. A key that expired and was created again may appear twice.
+    /// Passes every live record to `show`, in batches so that checks can run concurrently. Each record reflects its
+    /// state at some point during the copy. A key that expired and was recreated may appear twice.
     pub(super) fn copy<E>(
         &self,
         mut show: impl FnMut(&Key, &Record) -> Result<(), E>,
@@ -249,7 +249,7 @@ impl MemoryStore {
         Ok(())
     }
 
-    /// Restores a record from a snapshot, unless it has expired or the store has a newer one of its key. Returns
+    /// Restores a record from a snapshot, unless it has expired or the store has a newer one for its key. Returns
     /// whether there was room for it.
     pub(super) fn restore(&self, key: &Key, record: Record) -> bool {
         let now = self.clock.store_time();
@@ -327,7 +327,7 @@ impl Records for LockedShards<'_> {
         self.tables[0].1.shard_state()
     }
 
-    /// Whether every shard concerned has room for all new records. Almost full, this is stricter than necessary.
+    /// Whether every affected shard has capacity for all new records. This is conservative when a shard is almost full.
     fn ensure_capacity(&mut self, more: usize, now: StoreTime) -> bool {
         self.tables.iter_mut().all(|(_, table)| table.ensure_capacity(more, now))
     }
@@ -392,7 +392,7 @@ mod tests {
     const POLICY: &str = "[[policy]]\nname = \"p\"\nkey = [\"api_key\"]\n\
         [[policy.limit]]\nname = \"daily\"\nquota = 9\nwindow = \"day\"\n";
 
-    /// What the machine's clock shows, in seconds since 1970.
+    /// The system time as a Unix timestamp, in seconds.
     static WALL: AtomicU64 = AtomicU64::new(100 * DAY + 20 * HOUR);
 
     #[test]
@@ -424,7 +424,7 @@ mod tests {
             }
         };
         assert_eq!((check().window_id, check().used), (WindowId(100), 2));
-        // The machine's clock was 10 h late, and is corrected.
+        // The machine's clock was 10 h behind and is now corrected.
         WALL.fetch_add(10 * HOUR, Relaxed);
         let next = check();
         assert_eq!((next.window_id, next.used), (WindowId(101), 1));

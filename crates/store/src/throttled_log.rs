@@ -13,7 +13,7 @@ use super::StoreError;
 /// How long to keep a rejection as the explanation for an open circuit breaker, which lets few calls through.
 const REJECTION_RETENTION: Micros = Micros::from_secs(60);
 
-/// Rate limits of the log, one for each kind of failure.
+/// Log rate limits, one for each kind of failure.
 #[derive(Debug, Default)]
 pub struct ThrottledLog {
     full: LogThrottle,
@@ -26,7 +26,7 @@ pub struct ThrottledLog {
 }
 
 impl ThrottledLog {
-    /// Logs a failure, unless another part logs its kind, or it was logged just before.
+    /// Logs a failure, unless its kind was logged recently or is logged by another component.
     pub fn record(&self, now: MonoTime, failure: &StoreError) {
         let throttle = match failure.kind {
             StoreFailure::Full => &self.full,

@@ -8,7 +8,7 @@ use tracing::{error, info};
 
 use crate::file_watch::FileWatch;
 
-/// The result of the last reload of policies, or of certificates.
+/// The result of the last policy or certificate reload.
 #[derive(Debug)]
 pub struct ReloadState {
     what: &'static str,

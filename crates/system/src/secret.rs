@@ -84,7 +84,7 @@ impl BearerToken {
         Ok(has_changed)
     }
 
-    /// The token in the value of an `Authorization` header, if it has one.
+    /// Extracts the token, if any, from an `Authorization` header value.
     pub fn in_header(value: &[u8]) -> Option<&[u8]> {
         let (scheme, token) = value.split_at_checked("Bearer ".len())?;
         scheme.eq_ignore_ascii_case(b"Bearer ").then(|| token.trim_ascii())

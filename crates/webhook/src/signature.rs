@@ -17,7 +17,7 @@ use crate::{SignatureScheme, WebhookSetupError};
 const MAX_CLOCK_DIFFERENCE: u64 = 300;
 /// The maximum number of secrets per sender.
 const MAX_SECRETS: usize = 8;
-/// The longest id of a delivery, in bytes.
+/// The maximum delivery ID length, in bytes.
 const MAX_ID_BYTES: usize = 255;
 /// The headers of Standard Webhooks with the id, the time and the signatures.
 const STANDARD_HEADERS: [&str; 3] = ["webhook-id", "webhook-timestamp", "webhook-signature"];

@@ -13,7 +13,7 @@ use super::{
     queue::{AttemptResult, QueueStatus},
 };
 
-/// How often the status of a queue is read.
+/// The queue status poll interval.
 const READ_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a Redis error stays visible.
 const ERROR_SHOWN: Micros = Micros::from_secs(5);
@@ -141,7 +141,7 @@ impl Webhooks {
         );
         out.counters(
             "tidegate_webhook_removed",
-            "Deliveries that have left a queue without an attempt",
+            "Deliveries removed from a queue without an attempt",
             counts(&["expired", "dropped"]),
         );
         let all = self.status();

@@ -1,4 +1,4 @@
-//! The policy file of the demo's cluster. It is generated, because the quotas depend on the machine's speed.
+//! The demo cluster's policy file. It is generated, because the quotas depend on the machine's speed.
 
 /// How a limit is shared between regions. The demo compares all three under the same traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

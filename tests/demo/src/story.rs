@@ -99,7 +99,7 @@ impl Story {
     /// Sends the same overload under each mode at once, and compares the results.
     async fn overload(&mut self, cluster: &Cluster) -> Result<(), String> {
         let Self { quota, window_secs, .. } = *self;
-        // The load starts somewhere inside a window, so it needs an extra one.
+        // The load starts mid-window, so it needs one extra window.
         let duration_secs = (self.windows + 1) * window_secs + 1;
         let rate = (quota * REGIONS.len() as u64) as f64 / window_secs as f64;
         let requests = (rate * duration_secs as f64) as u64;

@@ -5,7 +5,7 @@
 //! is a run without `Replicate` and `Resync`. The escrow model covers what a store admits after the timeout.
 //!
 //! Liveness is checked as two invariants. Every recovery event advances a node or the store to the current epoch, so a
-//! recovery that can always take a step finishes. And if no node ever takes one, the store reopens by itself.
+//! recovery that can always take a step finishes. And if no node ever takes a step, the store still reopens.
 
 use stateright::{Model, Property};
 use tidegate_core::{

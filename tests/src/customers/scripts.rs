@@ -64,7 +64,7 @@ const SPRAY_MULTIPLE: u64 = 3;
 /// The number of windows to spray, for windows of up to a minute.
 const SPRAYS: u64 = 10;
 const MAX_SPRAYED_WINDOW: Micros = Micros::from_secs(60);
-/// The time between the requests of a steady customer: five a second.
+/// A steady customer's request interval: five requests per second.
 const STEADY: Micros = Micros::from_millis(200);
 /// How long a customer's traffic takes to move to another region.
 const FAILOVER: Micros = Micros::from_secs(3);
@@ -75,7 +75,7 @@ const FORGOTTEN_AFTER: Micros = Micros::from_secs(40);
 /// The maximum number of requests sent during an outage.
 const OUTAGE_REQUESTS: u64 = 10;
 
-/// The requests and the fault of one customer. Times count from the start of a window.
+/// One customer's requests and fault. Times are relative to the start of a window.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Script {
     /// The customer's behavior.
@@ -191,7 +191,7 @@ impl Script {
         at = at + FAILOVER;
         let mut rest = capacity - used;
         if at.times(2) > window {
-            // A short window is over by then, so the customer requests the whole of a later one.
+            // A short window is over by then, so the customer requests a later window's full quota.
             (at, rest) = (window.times(at.0 / window.0 + 2) + start, capacity);
         }
         (self.measured_from, self.due) = (at, (rest / cost).max(1));

@@ -41,9 +41,9 @@ pub struct Flow {
 /// One window of one caller's limit.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CallerWindow {
-    /// The `route` of the caller.
+    /// The caller's `route`.
     pub route: String,
-    /// The `api_key` of the caller.
+    /// The caller's `api_key`.
     pub api_key: String,
     /// The window ID.
     pub window_id: u64,
@@ -208,7 +208,7 @@ impl LoadResults {
         self.clients.iter().map(|client| client.admitted).sum()
     }
 
-    /// The number of admitted requests of one caller.
+    /// The number of requests admitted for one caller.
     pub fn admitted_of(&self, route: &str, api_key: &str) -> u64 {
         let own = self.clients.iter().filter(|one| one.route == route && one.api_key == api_key);
         own.map(|client| client.admitted).sum()

@@ -46,7 +46,7 @@ pub enum Arrivals {
     },
 }
 
-/// One request of a client.
+/// One client request.
 #[derive(Debug, Clone, Copy)]
 pub struct Tick {
     /// The zero-based sequence number.

@@ -207,7 +207,7 @@ async fn over_limit_cost_is_counted_despite_cancellation() {
 async fn config_map_reloads_atomically_and_keeps_counters() {
     let site = Site::new(POLICIES);
     let dir = site.home().join("descriptors");
-    // As Kubernetes does: each version is a folder, and one link is swapped.
+    // Mimic Kubernetes: write each version to its own directory and swap a symlink.
     let publish = |version: &str, files: &[(&str, &str)]| {
         fs::create_dir_all(dir.join(version)).unwrap();
         for (name, text) in files {

@@ -69,7 +69,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// Writes the files of the nodes, and does not start them.
+    /// Writes the nodes' files without starting them.
     async fn prepare(seed: u64) -> Self {
         println!("POISON_SEED={seed}");
         let memory = "kind = 'memory'\nsnapshot = 'snapshot'";
@@ -188,7 +188,7 @@ impl Fixture {
         *self.accepted.entry(kind.into()).or_default() += times;
     }
 
-    /// Checks the logs, kills the nodes, and adds what they have accepted to `all`.
+    /// Checks the logs, kills the nodes, and adds their accepted input counts to `all`.
     fn finish(self, all: &mut Tally) {
         self.assert_no_panic();
         for (kind, times) in self.accepted {

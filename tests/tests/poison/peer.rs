@@ -40,7 +40,7 @@ struct Forger<'a> {
     sets: [&'a PolicySet; 2],
     /// The receiver's cluster time, in µs.
     now: u64,
-    /// The epoch of the Redis.
+    /// The store epoch.
     epoch: u64,
     /// The destination region for changes.
     to: &'a str,
@@ -208,7 +208,7 @@ impl Forger<'_> {
     }
 }
 
-/// A message with a frame of one section. The header has the frame's number, its stamp and an echo.
+/// A message with a single-section frame. The header contains the frame number, a timestamp and an echo.
 fn frame(header: (u64, u32, Option<[u32; 2]>), kind: u8, payload: &[u8]) -> Vec<u8> {
     const FRAME: u8 = 1;
     const VERSION: u8 = 5;

@@ -12,7 +12,7 @@ async fn as_user(permissions: &str) -> StoreFixture {
     as_user_with_database(0, permissions).await
 }
 
-/// A server whose user `gate` has these permissions, and a store that uses this database of it.
+/// Like [`as_user`], but connects the store to `database`.
 async fn as_user_with_database(database: u32, permissions: &str) -> StoreFixture {
     let redis = RedisServer::start().await.expect("redis-server");
     let mut connection = redis.connection().await.expect("connected");

@@ -463,7 +463,7 @@ async fn a_cluster_names_the_permissions_that_a_user_lacks() {
 /// A proxy that can drop a connection between a command and its reply.
 #[derive(Default)]
 struct ConnectionBreaker {
-    /// The port of the server.
+    /// The server port.
     server: AtomicU16,
     /// Whether to break the connection after the next command that contains these bytes.
     armed: AtomicBool,

@@ -128,7 +128,7 @@ async fn recovered_entries_add_to_new_ones(s: &StoreFixture) {
     assert_eq!(s.give(24, 4).await, 4);
     s.spend_all(24, request(5), 1).await;
 
-    // An eviction starts no epoch, so a transfer of the current one can come back too.
+    // An eviction doesn't start a new epoch, so a transfer from the current epoch can also come back.
     let current = EpochTag::of(s.epoch().await);
     s.reply(s.merge(25, &[Entry::transfer(LOCAL, current, US, WINDOW, 8)])).await;
     s.spend_all(25, request(5), 2).await;

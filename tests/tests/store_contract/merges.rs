@@ -196,7 +196,7 @@ pub(super) async fn paging_contract(mut s: StoreFixture) -> StoreFixture {
         assert_eq!(repeated, 0);
     }
 
-    // The 3,000 records of another limit cost no pages.
+    // Another limit's 3,000 records don't add any pages.
     let request = PageRequest { cursor: 0, limit: Some(LimitId(2)) };
     let page = s.store.read_page(request).await.expect("a page");
     if matches!(*s.store, Store::Redis(_)) {

@@ -249,7 +249,7 @@ impl RandomCommands {
                 LimitKind::Meter(Rule::Bucket(at, bucket))
             }
             AlgorithmKind::Concurrency => LimitKind::Concurrency,
-            // Two tokens a second, in ticks of a millisecond.
+            // Two tokens per second, in millisecond ticks.
             AlgorithmKind::LeakyBucket => {
                 let capacity = burst;
                 let shapes = random.random_bool(0.5);

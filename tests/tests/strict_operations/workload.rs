@@ -260,7 +260,7 @@ impl Workload {
     pub(super) async fn drain(&self) {
         self.spend_up_to(|caller| (REGIONS[caller % REGIONS.len()], QUOTA)).await;
 
-        // Units in doubt that were never charged could hide an excess of the same size.
+        // Uncertain units that were never charged could mask the same amount of over-admission.
         let mut pending: Vec<_> = (0..self.callers).collect();
         pending.retain(|caller| self.ledger.lock().accounts[*caller].in_doubt > 0);
         eventually(SOON, "the last units are spent", async || {

@@ -58,7 +58,7 @@ export async function startNode(t, policies, listen = {}) {
 
 /** Starts three regions with a Redis each, which run until the test `t` ends. Returns the URLs of their nodes. */
 export async function startRegions(t, policyFile) {
-  // The system chooses only the first port. If one of the next is in use, the cluster does not start.
+  // The OS picks only the first port. If any of the following ports is in use, the cluster fails to start.
   for (let tries = 0; tries < 10; tries++) {
     const probe = createServer().listen(0, "127.0.0.1");
     await once(probe, "listening");

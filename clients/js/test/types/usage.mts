@@ -1,4 +1,4 @@
-// This file is only compiled. It shows that the package's types fit those of the frameworks.
+// This file is only compiled. It shows that the package's types are compatible with each framework.
 
 import { ThrottlerModule } from "@nestjs/throttler";
 import express, { type Request, type Response } from "express";

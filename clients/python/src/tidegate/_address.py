@@ -1,4 +1,4 @@
-"""The address of a node."""
+"""Node addresses."""
 
 import re
 import ssl
@@ -19,7 +19,7 @@ class Address:
             self.target = parts.path
         elif parts.scheme in ("http", "https") and parts.hostname:
             host, self.prefix = parts.netloc, parts.path.rstrip("/")
-            # This also loads the codec, which would take a part of the first check's deadline.
+            # This also loads the codec, which would count against the first check's deadline.
             name = parts.hostname.encode("idna").decode()
             self.target = (name, parts.port or (443 if parts.scheme == "https" else 80))
         else:

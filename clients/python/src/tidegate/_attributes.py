@@ -10,7 +10,7 @@ Key = Value | Mapping[str, Value]
 
 
 def request_attributes(route: str, method: str, ip: str | None, key: Key) -> dict[str, str]:
-    """Combines a request's own attributes with the result of the option `key`."""
+    """Combines a request's own attributes with the result of the `key` option."""
     # Policies use percent-encoded routes, so that gateways and all clients match alike.
     route = quote(route, safe="/!$&'()*+,;=:@", errors="replace")
     route = re.sub("//+", "/", route).rstrip("/") or "/"
@@ -42,7 +42,7 @@ def key_text(value: object) -> str | None:
 def bare_address(ip: str) -> str:
     """Removes the zone and the port. A port from a proxy would make each connection a new caller.
 
-    An IPv6 address stays whole for `match`. The node itself counts it by network.
+    IPv6 addresses are sent unmasked for `match`. The node groups them by prefix when counting.
     """
     with_port = r"(?i)^\[(.*)\](?::\d+)?$|^(?:::ffff:)?(\d+\.\d+\.\d+\.\d+):\d+$"
     return re.sub(with_port, r"\1\2", ip).partition("%")[0]

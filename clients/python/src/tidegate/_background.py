@@ -1,4 +1,4 @@
-"""Bounded background work, which delays neither a response nor the exit of the process."""
+"""Bounded background work, which delays neither a response nor process exit."""
 
 import errno
 import os

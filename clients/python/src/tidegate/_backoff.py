@@ -32,5 +32,5 @@ class Backoff:
             hopeless = decision.outcome == "invalid" or left <= 0
         if hopeless:
             raise NotAllowedError(decision)
-        # Without jitter, all callers of one limit would return at the same moment.
+        # Without jitter, all callers of one limit would retry at the same moment.
         return min(left, pause + random.uniform(0, min(pause / 4, MAX_JITTER_SECONDS)))

@@ -1,4 +1,4 @@
-"""The requests of the HTTP API, and the functions that read their responses."""
+"""HTTP API requests and their response parsers."""
 
 import json
 import math

@@ -1,4 +1,4 @@
-"""The client's calls, for threads and for asyncio."""
+"""The client, with blocking and asyncio methods."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ class Client:
     ) -> Decision:
         """Checks a request, and charges it if it is admitted. Node failures do not raise.
 
-        `on_failure` replaces the client's option for this check.
+        `on_failure` overrides the client's option for this check.
         """
         fails_open = self._fails_open(on_failure)
         request = _calls.check(attributes, cost, **fields)
@@ -192,14 +192,14 @@ class Client:
             if reservation.decision.delay:
                 await asyncio.sleep(reservation.decision.delay)
         except asyncio.CancelledError:
-            # No scope has begun that would settle it. Only a retry with its key could.
+            # No `with` block will settle this reservation. Only an idempotent retry could.
             if fields.get("idempotency_key") is None:
                 task.add_done_callback(refund)
             raise
         return reservation
 
     def batch(self, checks: Iterable[Mapping[str, Any]]) -> list[Decision]:
-        """Decides up to 1,000 checks, each with `attributes` and maybe `cost` and `costs`.
+        """Decides up to 1,000 checks, each with `attributes` and optional `cost` and `costs`.
 
         Like `usage`, `report` and `reset`, it raises `InvalidCheckError` or `UnavailableError`.
         """
@@ -230,7 +230,7 @@ class Client:
     def reset(
         self, attributes: Attributes, limit: str, policy: str | None = None, limits: Limits = None
     ) -> None:
-        """Clears one limit of one caller. Pass `limits` if checks define that limit."""
+        """Resets a caller's usage of one limit. Pass `limits` if it is a per-request limit."""
         run(self._region.call(*_calls.reset(attributes, limit, policy, limits)))
 
     async def areset(
@@ -253,7 +253,7 @@ class Client:
             wait_ms = decision.body.get("retry_after_ms") or 0
             if decision.body.get("reason") != "quota_elsewhere" or wait_ms > MAX_TRANSFER_WAIT_MS:
                 break
-            # The missing units are on their way from another region.
+            # Quota is being transferred from another region.
             yield from sleep(wait_ms / 1000)
             decision = yield from self._region.decide(request)
         decision = self._conclude(decision, self._fails_open(None))

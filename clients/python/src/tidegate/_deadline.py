@@ -12,7 +12,7 @@ SLICES = 8
 
 
 class Deadline:
-    """A time budget that is spent in slices, so that a stall of any length costs only one."""
+    """A time budget that is spent in slices, so a stall of any length costs only one slice."""
 
     def __init__(self, seconds: float, setting: str) -> None:
         self.remaining = seconds

@@ -1,4 +1,4 @@
-"""Translates a node's decision into a response for the customer."""
+"""Translates a node's decision into an HTTP response."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -37,7 +37,7 @@ class Decision:
     body: Mapping[str, Any] = field(default_factory=dict)
     """The node's JSON response, if it made a decision."""
     error: str | None = None
-    """Why the check is unavailable or invalid. It is not meant for the customer."""
+    """Why the check is unavailable or invalid. Do not show this to end users."""
     _may_fail_open: bool = field(default=False, repr=False, compare=False)
     _node: int = field(default=0, repr=False, compare=False)
     _slot: "Slot | None" = field(default=None, repr=False, compare=False)

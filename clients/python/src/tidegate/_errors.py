@@ -1,4 +1,4 @@
-"""The exceptions of this package."""
+"""Exception types."""
 
 from ._decision import Decision
 

@@ -1,4 +1,4 @@
-"""Frees what a node granted after the caller had stopped waiting."""
+"""Releases grants that arrive after the caller has stopped waiting."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""Logging at a limited rate."""
+"""Rate-limited logging."""
 
 import logging
 
@@ -8,7 +8,7 @@ INTERVAL_SECONDS = 10.0
 
 
 class ThrottledLog:
-    """Logs one warning in each interval. It has no lock, since a race costs only a line."""
+    """Logs one warning per interval. No lock is needed: a race only logs an extra line."""
 
     def __init__(self) -> None:
         self._next_line = 0.0

@@ -128,7 +128,7 @@ class Node:
     def _read_late(
         self, connection: Connection, until: float, on_late: Callable[[Response], None]
     ) -> Steps[None]:
-        """A node that resumes still grants slots, and only its response has their tokens."""
+        """Handles a late response, which has the only tokens for any slots the node granted."""
         with closing(connection):
             response = yield from connection.receive(until - monotonic())
         response.node = self._index

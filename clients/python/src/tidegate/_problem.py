@@ -1,4 +1,4 @@
-"""The body of a denial, as problem details (RFC 9457)."""
+"""Denial response bodies, as RFC 9457 problem details."""
 
 import math
 from collections.abc import Mapping

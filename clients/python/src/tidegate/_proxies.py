@@ -1,4 +1,4 @@
-"""Finds the customer's address behind trusted proxies."""
+"""Finds the client IP behind trusted proxies."""
 
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
@@ -16,7 +16,7 @@ _rejection_log = ThrottledLog()
 
 
 class AddressError(NotAllowedError):
-    """The customer's address is missing or malformed, so the request is rejected with 400."""
+    """The client IP is missing or malformed, so the request is rejected with 400."""
 
 
 def address_error(reason: str) -> AddressError:
@@ -43,7 +43,7 @@ def asgi_peer(scope: Mapping[str, Any]) -> str | None:
     if (client := scope.get("client")) and client[0]:
         return str(client[0])
     if (server := scope.get("server")) and server[1] is not None:
-        # A TCP socket has no peer once it is reset, which would escape a limit by address.
+        # A TCP socket has no peer once it is reset, which would bypass per-IP limits.
         raise address_error("the connection closed before its address could be read")
     return None
 
@@ -62,7 +62,7 @@ class TrustedProxies:
         self._log = ThrottledLog()
 
     def client_address(self, peer: str | None, forwarded_for: str) -> str | None:
-        """Returns the customer's address, or raises `AddressError`.
+        """Returns the client IP, or raises `AddressError`.
 
         `peer` is `None` on a Unix socket. `forwarded_for` is all header lines, joined by commas.
         """

@@ -47,7 +47,7 @@ class Region:
         self._nodes_by_process: dict[int, list[Node]] = {}
 
     def decide(self, request: Request) -> Steps[Decision]:
-        """Sends one check or reservation. It fails closed, and raises nothing."""
+        """Sends one check or reservation. Fails closed and never raises."""
         if len(request.body) > MAX_CHECK_BYTES:
             return Decision("invalid", 400, error="it is longer than 16 KiB")
         try:
@@ -95,14 +95,14 @@ class Region:
 
 
 def unavailable_decision(error: Exception) -> Decision:
-    """Returns the decision for a check that no node decided, before `on_failure` is applied."""
+    """Returns the decision for a failed check, before `on_failure` is applied."""
     node_failed = not isinstance(error, OverloadedError)
     headers = {"retry-after": "1"}
     return Decision("unavailable", 503, headers, error=str(error), _may_fail_open=node_failed)
 
 
 def _require_valid_key(request: Request) -> None:
-    # A customer may have chosen the key, and a line break in it would begin another header.
+    # The key may be untrusted input, and a line break in it would inject a header.
     key = request.idempotency_key
     if key is not None and not re.fullmatch(r"[ -~]{1,255}", key):
         raise InvalidCheckError("idempotency_key must have 1 to 255 printable ASCII characters")

@@ -132,7 +132,7 @@ class _Ledger:
         return post("/v1/settle", body, actual=self._cost)
 
     def _close(self) -> bool:
-        """Ends the scope. Returns whether the caller must send the final request."""
+        """Ends the reservation. Returns whether the caller must send the final request."""
         with self._lock:
             if not self._open:
                 return False

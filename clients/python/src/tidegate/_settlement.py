@@ -65,7 +65,7 @@ def _log_unreleased(region: Region, reason: str | None) -> None:
 
 
 def spawn_to_completion(steps: Callable[[], Steps[None]]) -> asyncio.Future[None]:
-    """Runs idempotent steps to their end, even if the caller is cancelled or its loop stops."""
+    """Runs idempotent steps to completion, even if the caller is cancelled or its loop stops."""
 
     def finish_in_thread(task: asyncio.Task[None]) -> None:
         # An event loop cancels all tasks when it ends, but then waits for its threads.

@@ -57,7 +57,7 @@ class RateLimit:
     ) -> AsyncIterator[Decision]:
         decision = await self._decide(request)
         if not decision.allowed:
-            # A dependency cannot return a response. A handler of the application has precedence.
+            # A dependency cannot return a response. The application's own handler takes precedence.
             handlers, _ = request.scope.get("starlette.exception_handlers", ({}, {}))
             handlers.setdefault(NotAllowedError, denial_handler)
             raise NotAllowedError(decision)
@@ -88,7 +88,7 @@ class RateLimit:
 
 
 class RateLimitMiddleware:
-    """An ASGI middleware that checks each HTTP request, and each handshake of a WebSocket."""
+    """An ASGI middleware that checks each HTTP request and WebSocket handshake."""
 
     def __init__(
         self,
@@ -140,7 +140,7 @@ class RateLimitMiddleware:
             await send({"type": "websocket.close"})
         else:
             denial = await _evaluate(self._handler, request, decision)
-            # Only newer versions of Starlette can send a response in the scope of a WebSocket.
+            # Only newer versions of Starlette can send a response in a WebSocket scope.
             await denial({**scope, "type": "http"}, receive, send_with_headers)
 
 
@@ -149,7 +149,7 @@ def _problem_response(request: HTTPConnection, decision: Decision) -> Response:
 
 
 def _merge(own: Iterable[tuple[bytes, bytes]], decision: Decision) -> list[tuple[bytes, bytes]]:
-    """Adds the rate-limit headers to those of a response. A route's own limit has precedence."""
+    """Adds rate limit headers to a response. Headers from a per-route limit take precedence."""
     headers = list(own)
     present = {name for name, _ in headers}
     for name, value in decision.headers.items():
@@ -159,8 +159,8 @@ def _merge(own: Iterable[tuple[bytes, bytes]], decision: Decision) -> list[tuple
 
 
 def _route(scope: Scope) -> str:
-    """Returns the path that the outermost router sees, which lacks the prefix of a proxy."""
-    # Starlette's routes also match with a final line break, which would escape a policy.
+    """Returns the path that the outermost router sees, without any proxy prefix."""
+    # Starlette's routes also match with a trailing newline, which would bypass a policy.
     path: str = scope["path"].removesuffix("\n")
     root = scope.get("app_root_path", scope.get("root_path", ""))
     return (path.removeprefix(root) or "/") if f"{path}/".startswith(f"{root}/") else path

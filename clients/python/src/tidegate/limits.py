@@ -35,7 +35,7 @@ class _Window(NamedTuple):
     reset_at: float
 
     def as_count(self) -> int:
-        # `limits` compares this with the quota, and must reach the node's decision.
+        # `limits` compares this with the quota, and must reach the same decision as the node.
         return self.used if self.allowed else self.rate.quota + 1
 
     def as_moving(self) -> tuple[float, int]:

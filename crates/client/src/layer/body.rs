@@ -13,7 +13,7 @@ use pin_project_lite::pin_project;
 
 use crate::{reservation::Reservation, slot::SlotGuard};
 
-/// The slots or the reservation of a request. Dropping it releases or settles them.
+/// A request's slots or reservation, released or settled on drop.
 #[derive(Debug, Default)]
 pub(super) struct RequestGuard {
     pub(super) _slot: SlotGuard,

@@ -59,7 +59,7 @@ pub(crate) struct NodeSettings {
     pub(crate) http2: bool,
 }
 
-/// All nodes of a client.
+/// All nodes known to a client.
 #[derive(Debug)]
 pub(crate) struct Nodes {
     urls: Vec<Arc<NodeUrl>>,
@@ -249,7 +249,7 @@ impl Nodes {
         lock(&self.rotation).next_lookup = Some(Instant::now() + DNS_REFRESH_INTERVAL);
     }
 
-    /// Replaces the nodes of a URL. Those that stay keep their connections and breakers.
+    /// Replaces the nodes that a URL resolves to. Unchanged nodes keep their connections and circuit breakers.
     pub(crate) fn set_addresses(&self, url: &Arc<NodeUrl>, addresses: &[Option<SocketAddr>]) {
         let mut rotation = lock(&self.rotation);
         let (before, others): (Vec<_>, Vec<_>) =

@@ -55,7 +55,7 @@ struct DropCounts {
     full: u64,
 }
 
-/// What happens to one datagram.
+/// The action to take on a datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DatagramAction {
     Send,
@@ -147,7 +147,7 @@ impl FaultInjector {
         }
     }
 
-    /// Whether a delayed datagram may still be sent; counts it if not.
+    /// Whether a delayed datagram may still be sent. If not, it is counted as dropped.
     fn may_leave(&self, to: SocketAddr) -> bool {
         let mut table = self.table.lock();
         let partition = self.rule_for(&table, to).is_some_and(|(rule, _)| rule.partition);

@@ -23,7 +23,7 @@ pub(super) struct Datagram {
     pub(super) src_ip: Option<IpAddr>,
 }
 
-/// A bounded queue ordered by the time of release.
+/// A bounded queue ordered by release time.
 ///
 /// Jitter does not reorder: a datagram never leaves before an earlier one to the same destination.
 #[derive(Debug, Default)]

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 pub(super) const EVERYONE: &str = "*";
 /// The longest delay and jitter that can be set, in milliseconds.
 const MAX_DELAY_MS: f64 = 60_000.0;
-/// Jitter of a baseline, as a share of its delay.
+/// Baseline jitter, as a fraction of the baseline delay.
 const BASELINE_JITTER: f64 = 0.2;
 
 /// The body of `PUT /v1/faults`.
@@ -31,10 +31,10 @@ pub struct FaultsRequest {
 /// An invalid request. The rules are left unchanged.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum FaultsError {
-    /// No such region; a client error 404.
+    /// The region is unknown (404).
     #[error("this node has no other region `{0}`; `\"*\"` means all other regions")]
     UnknownRegion(String),
-    /// A value out of its range; a client error 400.
+    /// A value is out of range (400).
     #[error("`{field}` is {value}, but must be from 0 to {max}")]
     OutOfRange {
         /// Which field.
@@ -84,7 +84,7 @@ pub struct Baseline {
 }
 
 impl Baseline {
-    /// The baseline of a link with this round trip: half of it each way, with 0 to 20 % jitter.
+    /// Derives a link's baseline from its round-trip time: half in each direction, with 0 to 20% jitter.
     pub fn of_round_trip(round_trip: Duration) -> Self {
         let delay = round_trip / 2;
         Self { delay, jitter: delay.mul_f64(BASELINE_JITTER) }

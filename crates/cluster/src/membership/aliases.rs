@@ -12,13 +12,13 @@ use std::{
 use parking_lot::Mutex;
 use tidegate_core::ids::{CallerHasher, NodeId, Secret};
 
-/// The alias of a node. It is the same on all nodes.
+/// Returns a node's alias. Every node derives the same value.
 pub(super) fn alias_of(id: &NodeId) -> SocketAddr {
     let hash = CallerHasher::new(&Secret([0; 16])).part(&id.to_string()).finish();
     SocketAddr::from((Ipv6Addr::from(hash.to_bytes()), 1))
 }
 
-/// The node of each alias that chitchat may send to. Clones share the table.
+/// Maps the aliases that chitchat may send to back to their nodes. Clones share the table.
 #[derive(Clone, Default)]
 pub(super) struct Aliases(Arc<Mutex<HashMap<SocketAddr, NodeId>>>);
 
@@ -30,7 +30,7 @@ impl Aliases {
         alias
     }
 
-    /// Replaces the table by these nodes.
+    /// Replaces the table's contents with these nodes.
     pub(super) fn replace<'a>(&self, nodes: impl Iterator<Item = &'a NodeId>) {
         *self.0.lock() = nodes.map(|id| (alias_of(id), id.clone())).collect();
     }

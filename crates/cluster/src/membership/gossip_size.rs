@@ -17,7 +17,7 @@ const MAX_TEXT: usize = 4 * 1024;
 const MAX_BYTES: usize = 40 * 1024 * 1024;
 /// Names come from peers, so they are truncated to this length for display.
 const MAX_NAME_CHARS: usize = 64;
-/// Entries per node of a B-tree map. How many are in use is not visible: on average two thirds.
+/// Entries per B-tree node. Occupancy cannot be observed, but averages two thirds.
 const NODE: usize = 11;
 
 /// The size of chitchat's state.
@@ -135,7 +135,7 @@ mod tests {
         assert_eq!(all.exceeded_limit(), None);
         let more = held(&name, &metadata, MAX_RUNS + 1);
         assert_eq!(more.exceeded_limit(), Some(GossipOverflow::Runs(MAX_RUNS + 1)));
-        // A message with all members takes at most three quarters of the bound: a key adds 14 bytes, a run 50.
+        // A message listing all members uses at most 75% of the limit. A key adds 14 bytes, an incarnation 50.
         let of_run =
             metadata.iter().map(|(key, value)| key.len() + value.len() + 14).sum::<usize>();
         let of_run = of_run + name.len() + 50;

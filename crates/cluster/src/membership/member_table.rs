@@ -31,7 +31,7 @@ struct MemberEntry {
     member: Member,
     /// When the node was last live or connected, or else when it first appeared in gossip.
     alive_at: Instant,
-    /// Whether this node was ever connected to it. A node that only gossip names may be made up.
+    /// Whether this node was ever connected to it. A node known only through gossip may be forged.
     was_connected: bool,
     in_gossip: bool,
 }

@@ -168,7 +168,7 @@ pub(super) mod tests {
         (PACKED, zstd::bulk::compress(&vec![0; many], 0).unwrap())
     }
 
-    /// The data of a run with one key.
+    /// Encodes the state of an incarnation that has one key.
     fn reported() -> Vec<u8> {
         let mut reported = vec![0];
         ChitchatId::new("eu/eu-0", 1 << 10, ([127, 0, 0, 1], 7946).into()).serialize(&mut reported);
@@ -200,7 +200,7 @@ pub(super) mod tests {
             );
             assert!(matches!(read(&message), Ok((ChitchatMessage::Ack { .. }, _))));
         }
-        // The same behind a digest of one run.
+        // The same data, preceded by a digest with one incarnation.
         let mut message = vec![0x53, 0xB0, 0, SYN_ACK, 1, 0];
         ChitchatId::new("us/us-0", 1, "[::1]:7946".parse().unwrap()).serialize(&mut message);
         message.extend([0; DIGEST_BYTES]);
@@ -224,7 +224,7 @@ pub(super) mod tests {
         // Concatenated zstd frames within one block must all be counted.
         let piece = zeros(MAX_BLOCK / 4).1;
         assert!(is_large(&ack(&vec![(PACKED, piece.repeat(4)); full + 2])));
-        // The message is too large before its missing end is noticed.
+        // The size limit is hit before the truncation is detected.
         let message = ack(&vec![zeros(MAX_BLOCK); full + 1]);
         assert!(is_large(&message[..message.len() - 1]));
     }
@@ -248,7 +248,7 @@ pub(super) mod tests {
                 fuzz(&other);
             }
         }
-        // A block that unpacks to more than chitchat has room for.
+        // A block that decompresses to more than chitchat's limit.
         assert!(matches!(
             read(&ack(&[zeros(MAX_BLOCK + 1)])),
             Err(GossipMessageError::Unreadable(_))

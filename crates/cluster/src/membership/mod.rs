@@ -52,7 +52,7 @@ pub use message::fuzz as fuzz_message;
 use seeds::{DNS_REFRESH_INTERVAL, GossipSeeds};
 use socket::GossipTransport;
 
-/// Gossip with peers of another cluster is ignored; certificates already keep them out.
+/// Gossip from other clusters is ignored, although certificate checks already reject their nodes.
 const CLUSTER: &str = "tidegate";
 /// How often a node gossips while nothing changes.
 const GOSSIP: Duration = Duration::from_secs(1);
@@ -74,7 +74,7 @@ const DETECTOR_WINDOW_SIZE: usize = 200;
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(1200);
 /// How long a deleted key is remembered; nodes delete none.
 const TOMBSTONE_TTL: Duration = Duration::from_secs(3600);
-/// How often a node gossips with nodes that chitchat does not gossip with by itself.
+/// How often to gossip with nodes that chitchat does not select itself.
 const EXTRA_GOSSIP_INTERVAL: Duration = Duration::from_secs(1);
 /// Initial backoff before restarting the gossip task. Doubles on repeated crashes.
 const RESTART_PAUSE: Duration = Duration::from_millis(200);
@@ -123,7 +123,7 @@ pub struct NodeMetadata {
     pub policy_hash: String,
     /// Store identity, equal on all nodes that share a store.
     pub store: String,
-    /// The progress and the counts of its canary.
+    /// The node's canary progress and counts.
     pub canary: String,
     /// `host:port` at which other regions reach any node of its region. Empty if they dial each node.
     pub region_address: String,
@@ -281,7 +281,7 @@ enum GossipEnd {
 }
 
 impl Gossip {
-    /// Runs chitchat, and restarts it when it dies: a malformed message of a peer can kill it.
+    /// Runs chitchat and restarts it after a crash, which a malformed peer message can cause.
     async fn supervise(mut self) {
         let mut restarts = Restarts::default();
         while let Some(generation) = generation(self.config.boot, restarts.number) {
@@ -315,7 +315,7 @@ impl Gossip {
             cluster_id: CLUSTER.into(),
             gossip_interval: GOSSIP,
             listen_addr: *advertise,
-            // The transport dials the seeds, and `follow` gossips with whichever node answers.
+            // The transport dials the seeds, and `follow` gossips with whichever node responds.
             seed_nodes: Vec::new(),
             failure_detector_config: FailureDetectorConfig::new(
                 SILENT_GAPS,
@@ -450,7 +450,7 @@ struct Restarts {
 }
 
 impl Restarts {
-    /// The pause before the next start, after a task that lived this long.
+    /// Returns the restart backoff, given the previous task's uptime.
     fn pause_after(&mut self, lived: Duration) -> Duration {
         self.number = (self.number + 1) % (1 << RESTART_BITS);
         let soon = lived < MAX_RESTART_PAUSE && !self.pause.is_zero();
@@ -459,7 +459,7 @@ impl Restarts {
     }
 }
 
-/// Ends chitchat's task when it is dropped, which its own handle does not.
+/// Stops chitchat's task on drop. chitchat's own handle would leave it running.
 struct ChitchatTask(ChitchatHandle);
 
 impl Drop for ChitchatTask {

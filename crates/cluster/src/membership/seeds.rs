@@ -17,17 +17,17 @@ pub(super) const DNS_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 /// How many addresses one name may have.
 const MAX_ADDRESSES_PER_NAME: usize = 64;
 
-/// How many addresses of regions are taken from gossip. A region has two while its address changes.
+/// Maximum number of region addresses learned from gossip. A region has two during an address change.
 const MAX_LEARNED: usize = 2 * MAX_REGIONS;
 
-/// The seeds of the configuration, and the addresses that other regions announce. Each is `host:port`.
+/// The configured seeds and the addresses that other regions announce, each as `host:port`.
 pub(super) struct GossipSeeds {
     configured: BTreeSet<String>,
     learned: BTreeSet<String>,
     found: Arc<Mutex<ResolvedSeeds>>,
 }
 
-/// The addresses of each name, as last found.
+/// The most recently resolved addresses for each hostname.
 type ResolvedSeeds = BTreeMap<String, BTreeSet<SocketAddr>>;
 
 impl GossipSeeds {

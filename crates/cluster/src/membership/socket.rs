@@ -102,7 +102,7 @@ impl chitchat::transport::Transport for GossipTransport {
 
 #[async_trait]
 impl chitchat::transport::Socket for Socket {
-    /// Only queues. A peer that is not connected does not get the message; gossip repeats itself.
+    /// Queues the message, or drops it if the peer is disconnected. Later gossip rounds resend its content.
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
         // chitchat is responding, so the last message did not crash it.
         self.network.current_sender.set(None);

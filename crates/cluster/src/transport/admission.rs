@@ -139,7 +139,7 @@ mod tests {
             }
         }
         assert_eq!(permits.len(), MAX_HANDSHAKES_PER_ADDRESS);
-        // An IPv4-mapped IPv6 address is the same one; a neighbour is another.
+        // An IPv4-mapped IPv6 address counts as its IPv4 address. A neighbouring address counts separately.
         let dressed = "::ffff:10.0.0.1".parse().unwrap();
         assert!(matches!(gate.admit(dressed, true), HandshakeVerdict::Ignore));
         assert!(matches!(gate.admit(from(2), true), HandshakeVerdict::Accept(_)));

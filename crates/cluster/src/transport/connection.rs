@@ -70,7 +70,7 @@ pub(super) struct PeerConnection {
     peer_reserve: PeerReserve,
 }
 
-/// Both directions of the stream of the handshake.
+/// Both halves of the handshake stream.
 pub(super) type HelloStream = (SendStream, RecvStream);
 
 /// State owned by the connection's task.

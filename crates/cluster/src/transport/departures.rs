@@ -7,7 +7,7 @@ use tidegate_core::ids::Incarnation;
 
 use super::{Transport, rejection::CODE_GOODBYE};
 
-/// The close reason of a clean shutdown. Its code is ambiguous, because QUIC also sends it for dropped connections.
+/// The close reason for a clean shutdown. The code alone is ambiguous: QUIC also sends it for dropped connections.
 pub(super) const GOODBYE: &[u8] = b"goodbye";
 const MAX_DEPARTURES: usize = 1024;
 

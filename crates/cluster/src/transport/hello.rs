@@ -1,4 +1,4 @@
-//! The handshake of two nodes, on the first bidirectional stream of a connection.
+//! The peer handshake, which runs on a connection's first bidirectional stream.
 //!
 //! ```text
 //! dialler                         acceptor
@@ -17,12 +17,12 @@ use tidegate_system::sanitize::sanitize;
 
 use super::rejection::{ConnectError, Rejection};
 
-/// The version of the protocol between nodes.
+/// The peer protocol version.
 pub(super) const PROTOCOL: u16 = 1;
-/// The longest hello in bytes: two names of 63, numbers, an address, and room to grow.
+/// Maximum hello size in bytes: two 63-byte names, numeric fields, an address and headroom.
 const MAX_HELLO: usize = 512;
 
-/// The last two steps, each of one byte.
+/// The last two handshake messages, one byte each.
 pub(super) const CONFIRM: u8 = 1;
 pub(super) const ACCEPTED: u8 = 2;
 

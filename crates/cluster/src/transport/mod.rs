@@ -85,9 +85,9 @@ const MAX_EVENTS: usize = 1024;
 /// Capacity of the membership message queue.
 const MAX_MEMBERSHIP: usize = 1024;
 
-/// How often an idle connection sends a keep-alive: once between two heartbeats of replication.
+/// Keep-alive interval for idle connections. One keep-alive falls between consecutive replication heartbeats.
 const KEEP_ALIVE: Duration = Duration::from_millis(500);
-/// A connection that receives nothing ends after this time. Until then others are tried beside it.
+/// Idle timeout for a silent connection. Replacement connections are attempted in the meantime.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(3000);
 /// Initial RTT estimate, which determines how soon a lost first datagram is retransmitted.
 const INITIAL_RTT: Duration = Duration::from_millis(150);
@@ -108,7 +108,7 @@ const DATAGRAM_BUFFER: usize = 256 * 1024;
 /// How long closing may take. The close messages leave at once, and are repeated to peers that still send in this time.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Settings of a transport.
+/// Transport settings.
 pub struct TransportSettings {
     /// The name of this node.
     pub identity: NodeId,
@@ -208,7 +208,7 @@ struct TransportInner {
     registry: Registry,
     kept: Mutex<Dialer>,
     departures: Mutex<Departures>,
-    /// The region of each address that a node of another region advertises.
+    /// Maps the addresses advertised by nodes in other regions to their region.
     regions: Mutex<HashMap<SocketAddr, RegionName>>,
     events: InboxSender<TransportEvent>,
     /// Delivers membership messages, to the latest caller of `membership_messages`.
@@ -314,7 +314,7 @@ impl Transport {
     pub fn close_after(&self, incarnation: &Incarnation, pause: Duration, reason: &'static str) {
         let Some(link) = self.inner.registry.for_incarnation(incarnation) else { return };
         tokio::spawn(async move {
-            // If it ends by itself, there is nothing to close.
+            // If the connection ends first, there is nothing to close.
             if tokio::time::timeout(pause, link.connection.closed()).await.is_err() {
                 link.close(Rejection::Limit.code(), reason);
             }
@@ -441,7 +441,7 @@ impl TransportInner {
         Hello::new(self.incarnation.clone(), self.advertise, &self.secret)
     }
 
-    /// A working connection with the region of an address, if a node of another region advertises the address.
+    /// Returns a working connection to the remote region in which this address is advertised, if any.
     fn link_to_region_of(&self, address: SocketAddr) -> Option<Arc<PeerConnection>> {
         let region = self.regions.lock().get(&address).cloned()?;
         self.registry.of_region(&region)

@@ -21,7 +21,7 @@ pub(super) const MAX_RECEIVED_BYTES: usize = 64 << 20;
 /// Receive budget for membership messages. Kept separate so that stalled gossip does not block frames.
 pub(super) const MAX_MEMBERSHIP_BYTES: usize = 8 << 20;
 
-/// The memory budget of received messages.
+/// The memory budget for received messages.
 pub(super) struct ReceiveBudget {
     bytes: Arc<AtomicUsize>,
     shared: Arc<Semaphore>,

@@ -47,7 +47,7 @@ struct PeerEntry {
     events_sent: watch::Receiver<bool>,
 }
 
-/// The entry of an admitted connection.
+/// The registry entry for an admitted connection.
 pub(super) struct PeerSlot {
     /// Set when all events of this connection are sent.
     pub(super) events_sent: watch::Sender<bool>,

@@ -22,7 +22,7 @@ pub(super) const CODE_PROTOCOL: u32 = 2;
 /// First close code in the range used for rejections.
 const CODE_REJECTIONS: u32 = 16;
 
-/// TLS alerts (RFC 8446) that tell the reasons apart.
+/// TLS alerts (RFC 8446) that distinguish the rejection reasons.
 const ALERT_CERTIFICATE_REQUIRED: u64 = 116;
 const ALERT_NO_APPLICATION_PROTOCOL: u64 = 120;
 
@@ -153,7 +153,7 @@ impl ConnectError {
         Self::Rejected { reason, detail: detail.into() }
     }
 
-    /// Whether only an operator can fix it, so that trying again soon is useless.
+    /// Whether the failure needs operator action, which makes a fast retry pointless.
     pub(super) fn needs_operator(&self) -> bool {
         let (Self::Rejected { reason, .. } | Self::RejectedByPeer { reason, .. }) = self else {
             return false;

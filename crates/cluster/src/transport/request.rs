@@ -45,7 +45,7 @@ pub enum RequestError {
     /// The request could not be sent.
     #[error(transparent)]
     Write(#[from] quinn::WriteError),
-    /// The response was cut off or exceeded 64 MiB.
+    /// The response was truncated or exceeded 64 MiB.
     #[error(transparent)]
     Read(#[from] quinn::ReadToEndError),
     /// The peer closed the stream without responding.
@@ -88,10 +88,10 @@ pub(super) async fn serve(
 ) {
     let steps = async {
         let bytes = recv.read_to_end(MAX_FRAME_BYTES).await.ok()?;
-        let (response, answered) = oneshot::channel();
+        let (response, response_rx) = oneshot::channel();
         inner.requests.lock().as_ref()?.try_send(PeerRequest { from, bytes, response }).ok()?;
         send.set_priority(REQUEST_PRIORITY).ok()?;
-        send.write_chunk(answered.await.ok()?.into()).await.ok()
+        send.write_chunk(response_rx.await.ok()?.into()).await.ok()
     };
     if timeout(REQUEST_TIMEOUT, steps).await.is_err() {
         // Dropping the stream would finish it, making a partial response look complete.

@@ -1,4 +1,4 @@
-//! Counters of the transport, for metrics.
+//! Transport counters, exported as metrics.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

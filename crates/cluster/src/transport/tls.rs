@@ -30,7 +30,7 @@ pub enum TransportError {
     /// Our private key is not usable.
     #[error("`cluster.key` holds no usable private key: {0}")]
     Key(String),
-    /// Certificate and key do not belong together.
+    /// The certificate does not match the key.
     #[error(
         "`cluster.key` is not the key of the certificate in `cluster.cert`: use `node.pem` and `node.key` from the same `tidegate certs` command"
     )]

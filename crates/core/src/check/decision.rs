@@ -60,7 +60,7 @@ impl Reason {
 pub enum UnitsElsewhere {
     /// This region has requested them.
     Requested,
-    /// No transfer is expected for now: those regions may need the units, or are unreachable.
+    /// No transfer is expected for now: those regions may need their unused quota, or are unreachable.
     Withheld,
 }
 

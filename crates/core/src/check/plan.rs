@@ -741,14 +741,14 @@ impl PendingCheck {
     }
 
     /// Whether the client already has a decision. The check must still be completed.
-    pub fn is_answered(&self) -> bool {
+    pub fn has_response(&self) -> bool {
         self.early.as_ref().is_some_and(TimeoutRace::is_given)
     }
 
     /// Marks a command that got no reply as resent, and returns whether resending is permitted: only once, with an
     /// idempotency key, and while the client is still waiting.
     pub fn try_resend(&mut self) -> bool {
-        let may = self.idempotency.is_some() && !self.unanswered && !self.is_answered();
+        let may = self.idempotency.is_some() && !self.unanswered && !self.has_response();
         self.unanswered |= may;
         may
     }

@@ -44,7 +44,7 @@ pub struct Reservation {
     pub ttl: Micros,
     /// Whether the full amount stays charged on expiry.
     pub charge_on_expiry: bool,
-    /// Units that partial settlements have written, as far as its client knows.
+    /// Units that the client knows to have been written by partial settlements.
     pub settled: Amounts,
     /// The expiry set by the last partial settlement, or zero if there was none.
     pub renewed_until: StoreTime,

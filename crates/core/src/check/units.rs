@@ -56,7 +56,7 @@ pub(crate) fn units_of(planned: &[PlannedLimit]) -> Vec<String> {
     units
 }
 
-/// The slot of a limit, among the units of its request.
+/// Returns the 1-based position of the limit's unit in `units`, or 0 if it is not listed.
 pub(crate) fn slot_of(units: &[String], limit: &Limit) -> usize {
     let position = units.iter().position(|unit| Some(unit.as_str()) == limit.unit.as_deref());
     position.map_or(0, |position| 1 + position)

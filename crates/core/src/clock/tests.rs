@@ -265,7 +265,7 @@ proptest! {
             let shows = clock.cluster_time(now);
             prop_assert!(shows.since(last).0 >= now.since(before).0 / 2, "{last:?} {shows:?}");
             last = shows;
-            // The bounds of a window lie around the estimated time of the store's clock.
+            // Window bounds are computed around the estimated store time.
             let relation = clock.store_offset(now);
             let store = clock.reading(now).store.map(|(shows, _)| shows);
             prop_assert!(store.is_none_or(|store| relation.store_time_of(shows) == store));

@@ -32,7 +32,7 @@ pub struct PendingUsage {
     pub key: Key,
     /// The window in which the units were used.
     pub window_id: WindowId,
-    /// The units. For a settlement, these are the units used since the last settlement that was written.
+    /// The amount used. For a settlement, this is the usage since the last settlement that was written.
     pub units: u64,
     /// Whether the store may count them anyway, because a write got no reply or a reservation holds them.
     pub in_doubt: bool,

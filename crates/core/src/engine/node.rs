@@ -79,7 +79,7 @@ impl<G: GuardFamily> NodeState<G> {
         self.clock.with(|clock| clock.cluster_time(now))
     }
 
-    /// The times of a call that began at `sent_at`, and whose reply arrives `now`.
+    /// Timing for a call that was sent at `sent_at` and whose reply arrives `now`.
     pub(crate) fn call_time(&self, sent_at: MonoTime, now: MonoTime) -> CallTime {
         CallTime { sent_at, now, cluster: self.cluster_time(now) }
     }
@@ -200,7 +200,7 @@ impl<G: GuardFamily> NodeState<G> {
         Idempotency::new(RequestId([self.next_random(), self.next_random()]), ttl)
     }
 
-    /// Counts units by which the store may differ from what clients were told.
+    /// Records the possible difference between stored usage and the usage acknowledged to clients.
     pub(crate) fn count_uncertain(&self, units: u64) {
         self.uncertain_units.fetch_add(units, Ordering::Relaxed);
     }

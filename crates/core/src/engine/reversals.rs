@@ -91,7 +91,8 @@ impl<G: GuardFamily> Reversals<G> {
                 return self.node.count_uncertain(plan.cost);
             }
             let reversal = queue.waiting.entry(slot).or_insert(Reversal { record, units: 0 });
-            // The largest amount would reset the caller.
+            // Stay below `MAX_COUNT`, because the store treats a refund of that amount as a reset of the caller's
+            // usage.
             reversal.units = reversal.units.saturating_add(plan.cost).min(MAX_COUNT - 1);
         });
     }
@@ -160,7 +161,8 @@ impl<G: GuardFamily> Reversals<G> {
     fn operation(&self, now: MonoTime, reversal: &Reversal) -> Operation {
         let op_kind = OpKind::Refund { amount: reversal.units };
         let mut operation = self.node.operation_on(reversal.record, op_kind, now);
-        // An ended window is still exported. But a log may have dropped the entry by then, and would refund another.
+        // Usage in an ended window is still exported, so it is worth refunding. A sliding log, however, may have
+        // dropped the entry by then and would refund a different one.
         match reversal.record.spec.counting {
             Counting::SlidingLog => {}
             Counting::FixedWindow

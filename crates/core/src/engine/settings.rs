@@ -1,4 +1,4 @@
-//! The settings of an engine.
+//! Engine settings.
 
 use crate::{
     ids::{Incarnation, RegionNumber},

@@ -30,9 +30,9 @@ pub struct EngineStatus {
     pub recovery: RecoveryStatus,
     /// Reservations that the node tracks.
     pub reservations: ReserveStats,
-    /// Reports and settlements that wait for the store.
+    /// Reports and settlements waiting for the store.
     pub updates: UpdateStats,
-    /// Changes that wait to be merged into the store.
+    /// Changes waiting to be merged into the store.
     pub merges: MergeStats,
     /// Changes that other regions have not acknowledged, summed over the regions.
     pub unacknowledged: usize,
@@ -40,7 +40,7 @@ pub struct EngineStatus {
     pub needs_anti_entropy: bool,
     /// Whether admissions without the store still wait to be written, or late replies to be reconciled.
     pub has_unwritten: bool,
-    /// Units that were admitted without the store, and that it will never count.
+    /// Units admitted in degraded mode that will never be written to the store.
     pub lost_units: u64,
     /// Units by which the store may be too high or too low, because a call could not be reconciled with the decision
     /// that its client got. A check counts once for each of its limits.

@@ -213,7 +213,7 @@ impl Forecast {
         let offered = sum(|e| e.counts.used + e.denied);
         let start = self.spec.window.start(window_id);
         let end = self.spec.window.latest().end(window_id);
-        // A region stamps its counts only once the key is hot there.
+        // A region timestamps its counts only once the key is hot there.
         let (stamp, unstamped) = if region == RegionNumber::LOCAL {
             (None, now)
         } else {

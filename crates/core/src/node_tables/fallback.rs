@@ -269,7 +269,7 @@ impl FallbackShares {
     }
 
     /// Ends a key's share after a store reply, unless it was used within the last `settle`.
-    pub(crate) fn handle_answer(
+    pub(crate) fn handle_reply(
         &mut self,
         now: MonoTime,
         key: Key,
@@ -347,7 +347,7 @@ mod tests {
 
     fn respond(degraded: &mut FallbackShares, at: u64) {
         let key = wanted(KEY, 1, 1).key;
-        degraded.handle_answer(
+        degraded.handle_reply(
             MonoTime(at * 1_000_000),
             key,
             WindowId(7),
@@ -376,7 +376,7 @@ mod tests {
             assert!(!take(&mut degraded, at, 6, 1, 2), "after {at} s");
         }
         respond(&mut degraded, 2);
-        assert!(take(&mut degraded, 2, 6, 2, 2), "what is left is shared anew");
+        assert!(take(&mut degraded, 2, 6, 2, 2), "the remainder is split again");
         assert!(!take(&mut degraded, 2, 8, 1, 2));
     }
 

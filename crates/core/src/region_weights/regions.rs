@@ -54,7 +54,7 @@ pub struct Regions {
     gone: BTreeSet<RegionNumber>,
     /// The regions of the last two splits, excluding `gone`, sorted.
     active: Vec<RegionNumber>,
-    /// The known names of the regions of the last two splits.
+    /// The known region names in the last two splits.
     names: BTreeSet<RegionName>,
     /// Whether the operator has configured any regions.
     is_named: bool,
@@ -213,7 +213,7 @@ impl Regions {
         self.history.iter().chain([&self.current])
     }
 
-    /// The names of the regions of this configuration and the previous one, sorted.
+    /// The region names in this configuration and the previous one, sorted.
     pub fn names(&self) -> impl Iterator<Item = &RegionName> {
         self.names.iter()
     }

@@ -9,7 +9,8 @@ use crate::{
     time::{ClusterTime, Micros, MonoTime},
 };
 
-/// Stamps and hold times are rounded to 100 µs, so a round trip may be this much longer.
+/// Frame timestamps and echo delays are rounded to 100 µs, so the true round trip may exceed the measured one by this
+/// much.
 const ROUNDING: Micros = Micros::new(200);
 /// Interval between updates when there are no new readings, so that old estimates expire.
 const REVIEW_INTERVAL: Micros = Micros::from_secs(10);
@@ -19,9 +20,9 @@ const REVIEW_INTERVAL: Micros = Micros::from_secs(10);
 pub(crate) struct ClockUpdate {
     /// Every other region's store clock minus monotonic time, in µs.
     pub(crate) others: Vec<i64>,
-    /// The latest settled cluster time reported by a sibling.
+    /// The latest cluster time reported by a sibling whose clock can no longer be set back.
     pub(crate) sibling: Option<ClusterTime>,
-    /// The latest settled cluster time reported by another region, minus monotonic time, in µs.
+    /// Like `sibling`, but reported by another region and expressed as an offset from monotonic time, in µs.
     pub(crate) furthest: Option<i64>,
 }
 

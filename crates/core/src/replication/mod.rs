@@ -67,7 +67,7 @@ pub struct PeerStatus {
     /// Whether it is connected.
     pub connected: bool,
     /// Whether its clock offset is known.
-    pub answered: bool,
+    pub responded: bool,
     /// Age of its newest frame plus one-way delay.
     pub staleness: Option<Micros>,
     /// Smoothed round trip.
@@ -102,7 +102,7 @@ pub struct ReplicationStats {
     pub resends: u64,
     /// Changes sent by this node's anti-entropy scans, summed over all regions.
     pub swept: u64,
-    /// Changes of quiet callers that this node did not send because it was busy.
+    /// Changes to quiet callers' counts that were not sent because this node was busy.
     pub held_back: u64,
 }
 
@@ -213,7 +213,7 @@ impl Replication {
         let status = |peer: &ReplicationPeer| PeerStatus {
             incarnation: peer.incarnation.clone(),
             connected: peer.connected,
-            answered: peer.timing.clock_offset().is_some(),
+            responded: peer.timing.clock_offset().is_some(),
             staleness: peer.as_of().map(|as_of| now.since(as_of)),
             round_trip: peer.timing.round_trip(),
             clock_offset: peer.timing.clock_offset(),

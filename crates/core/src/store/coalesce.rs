@@ -335,10 +335,10 @@ fn needs_as_much(first: &StoreCommand, other: &StoreCommand) -> bool {
 }
 
 /// Splits a reply into one per command, as if they had run sequentially. All share the final reset time.
-fn split_reply(answered: &[StoreCommand], all: &StoreReply) -> Vec<StoreReply> {
-    let mut replies: Vec<_> = answered.iter().map(|_| all.clone()).collect();
+fn split_reply(completed: &[StoreCommand], all: &StoreReply) -> Vec<StoreReply> {
+    let mut replies: Vec<_> = completed.iter().map(|_| all.clone()).collect();
     let mut later: Vec<u64> = Vec::new();
-    for (command, reply) in answered.iter().zip(&mut replies).rev() {
+    for (command, reply) in completed.iter().zip(&mut replies).rev() {
         let StoreReply::Done { operations, .. } = reply else { continue };
         later.resize(operations.len(), 0);
         for ((operation, reply), later) in command.operations.iter().zip(operations).zip(&mut later)

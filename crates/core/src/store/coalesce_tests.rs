@@ -221,16 +221,16 @@ fn calls_per_group_are_bounded() {
         coalesced.join(command.clone(), at).expect("they are alike");
     }
     let mut calls = 0;
-    let mut answered = 0;
+    let mut completed = 0;
     while let Some(command) = coalesced.next_command() {
         calls += 1;
-        answered += coalesced.handle(&table.apply(&command, NOW).expect("room")).len();
+        completed += coalesced.handle(&table.apply(&command, NOW).expect("room")).len();
     }
     assert_eq!(
-        (calls, answered),
+        (calls, completed),
         (CoalescedCommands::<usize>::MAX_CALLS, 2 * CoalescedCommands::<usize>::MAX_CALLS)
     );
-    assert_eq!(coalesced.rest().count(), 100 - answered);
+    assert_eq!(coalesced.rest().count(), 100 - completed);
 }
 
 #[test]

@@ -53,7 +53,7 @@ impl LimitKind {
     }
 }
 
-/// What an operation does to its record.
+/// The action that an operation performs on its record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OpKind {
     /// Charge the cost if it fits.

@@ -21,7 +21,7 @@ use crate::{
 /// rest count as open until a later operation.
 pub const MAX_ENDED_HOLDS: usize = 16;
 
-/// What happens to the held amount when a hold expires.
+/// The action taken on the held amount when a hold expires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum OnExpiry {
     /// The amount is refunded.
@@ -39,7 +39,7 @@ pub struct HoldTerms {
     pub id: HoldId,
     /// Time to live, measured from when the store applies the command.
     pub ttl: Micros,
-    /// What happens if the hold is not settled in time.
+    /// The action to take if the hold is not settled in time.
     pub on_expiry: OnExpiry,
 }
 
@@ -56,7 +56,7 @@ pub struct Hold {
     pub window_id: WindowId,
     /// The number of units held.
     pub amount: u64,
-    /// What happens on expiry.
+    /// The action to take on expiry.
     pub on_expiry: OnExpiry,
     /// The local `used` count just after its charge. A reset that saw this count has refunded the hold.
     pub position: u64,

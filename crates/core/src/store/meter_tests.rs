@@ -53,7 +53,7 @@ fn ask(table: &mut RecordTable, now: StoreTime, operation: Operation) -> Operati
     }
 }
 
-/// The time of the store's clock as a function of real time.
+/// Store time as a function of real time.
 type ClockFunction = fn(u64) -> u64;
 
 const CLOCKS: [(&str, ClockFunction); 4] = [

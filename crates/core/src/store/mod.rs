@@ -121,7 +121,7 @@ impl OperationReply {
     }
 }
 
-/// The reply of a store.
+/// A store's reply.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StoreReply {
     /// The command was applied.

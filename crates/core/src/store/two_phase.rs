@@ -42,7 +42,7 @@ pub enum TwoPhaseStep {
     Unknown(Vec<(Key, StoreCommand)>),
 }
 
-/// The coordinator's state of a two-phase commit.
+/// Coordinator state for a two-phase commit.
 #[derive(Debug)]
 pub struct TwoPhaseCommit {
     /// The participants in call order, each with its share of the operations.
@@ -445,13 +445,13 @@ impl TwoPhaseCommit {
         let (now, epoch) = self.first.unwrap_or((StoreTime(0), StoreEpoch(0)));
         if let Some(mut first) = self.remembered.take() {
             // One server's stored response says nothing about the others, which may have skipped their part.
-            first.response.operations = self.with_windows(&self.answered());
+            first.response.operations = self.with_windows(&self.received_replies());
             let reply = StoreReply::Repeated { now, epoch, first };
             return TwoPhaseStep::Done(reply, Vec::new());
         }
         let admitted = !self.denied;
         let charged = self.parts.iter().any(|part| self.charged(part).next().is_some());
-        let operations = self.answered();
+        let operations = self.received_replies();
         let response = SavedOutcome { admitted, operations: self.with_windows(&operations) };
         let done = StoreReply::Done { admitted, now, epoch, operations };
         if !self.charges() {
@@ -490,11 +490,11 @@ impl TwoPhaseCommit {
     }
 
     /// Returns the reply to each operation, once all servers have replied.
-    fn answered(&self) -> Vec<OperationReply> {
+    fn received_replies(&self) -> Vec<OperationReply> {
         let holding = self.parts.iter().filter(|part| part.holds);
         let holding: Vec<usize> = holding.flat_map(|part| part.operations.clone()).collect();
-        let answered = self.replies.iter().zip(&self.operations).enumerate();
-        let replies = answered.filter_map(|(at, (reply, operation))| {
+        let received_replies = self.replies.iter().zip(&self.operations).enumerate();
+        let replies = received_replies.filter_map(|(at, (reply, operation))| {
             let reply = reply.clone()?;
             let holds = holding.contains(&at);
             let OpKind::Charge { cost, .. } = operation.op_kind else { return Some(reply) };

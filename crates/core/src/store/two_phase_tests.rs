@@ -175,13 +175,13 @@ impl Scenario {
             // A single server needs no two-phase commit.
             None => {
                 let reply = self.ask(&key(asked.callers[0]), &command);
-                self.answered(&reply, &asked);
+                self.record_reply(&reply, &asked);
             }
         }
     }
 
     /// Records a reply, asserting that an admitted request stays admitted on retry. It is counted once.
-    fn answered(&mut self, reply: &StoreReply, asked: &TestCheck) {
+    fn record_reply(&mut self, reply: &StoreReply, asked: &TestCheck) {
         let admitted = match reply {
             StoreReply::Done { admitted, .. } => *admitted,
             StoreReply::Repeated { first, .. } => first.response.admitted,
@@ -237,7 +237,7 @@ impl Scenario {
                 }
                 TwoPhaseStep::Done(reply, undo) => {
                     self.ends.extend(undo);
-                    self.answered(&reply, &asked);
+                    self.record_reply(&reply, &asked);
                     return;
                 }
                 TwoPhaseStep::Unknown(undo) => {

@@ -165,7 +165,7 @@ mod tests {
     }
 
     /// Fills the limit, and completes this many calls after `took`, each followed by another.
-    fn answered(concurrency: &mut ConcurrencyLimit, calls: u32, took: Micros) -> u32 {
+    fn complete_calls(concurrency: &mut ConcurrencyLimit, calls: u32, took: Micros) -> u32 {
         while concurrency.try_acquire() {}
         for _ in 0..calls {
             concurrency.release(MonoTime(0), Some(took));
@@ -178,14 +178,14 @@ mod tests {
     fn doubles_during_slow_start() {
         let mut concurrency = ConcurrencyLimit::new(MIN_LIMIT, 8_192, DEADLINE);
         assert_eq!(concurrency.limit(), 64);
-        assert_eq!(answered(&mut concurrency, 64, Micros::from_millis(11)), 128);
-        assert_eq!(answered(&mut concurrency, 128, Micros::from_millis(1)), 256);
+        assert_eq!(complete_calls(&mut concurrency, 64, Micros::from_millis(11)), 128);
+        assert_eq!(complete_calls(&mut concurrency, 128, Micros::from_millis(1)), 256);
         // A reply above half of the late threshold ends slow start.
-        assert_eq!(answered(&mut concurrency, 1, Micros::from_millis(12)), 256);
-        assert_eq!(answered(&mut concurrency, 255, Micros::from_millis(1)), 257);
-        assert_eq!(answered(&mut concurrency, 257, Micros::from_millis(1)), 258);
+        assert_eq!(complete_calls(&mut concurrency, 1, Micros::from_millis(12)), 256);
+        assert_eq!(complete_calls(&mut concurrency, 255, Micros::from_millis(1)), 257);
+        assert_eq!(complete_calls(&mut concurrency, 257, Micros::from_millis(1)), 258);
         assert_eq!(
-            answered(
+            complete_calls(
                 &mut ConcurrencyLimit::new(MIN_LIMIT, 200, DEADLINE),
                 500,
                 Micros::from_millis(1)
@@ -198,10 +198,10 @@ mod tests {
     fn late_reply_ends_slow_start() {
         let mut concurrency =
             ConcurrencyLimit { limit: 128, ..ConcurrencyLimit::new(MIN_LIMIT, 8_192, DEADLINE) };
-        assert_eq!(answered(&mut concurrency, 1, Micros::from_millis(23)), 96);
+        assert_eq!(complete_calls(&mut concurrency, 1, Micros::from_millis(23)), 96);
         concurrency.in_flight = 0;
-        assert_eq!(answered(&mut concurrency, 95, Micros::from_millis(1)), 96);
-        assert_eq!(answered(&mut concurrency, 1, Micros::from_millis(1)), 97);
+        assert_eq!(complete_calls(&mut concurrency, 95, Micros::from_millis(1)), 96);
+        assert_eq!(complete_calls(&mut concurrency, 1, Micros::from_millis(1)), 97);
     }
 
     /// Simulates a sequential store at three times its capacity. Returns the fraction of timely replies among calls

@@ -83,7 +83,7 @@ impl StoreFailure {
     pub(super) const fn breaker_outcome(self, took: Micros) -> (CallOutcome, Option<Micros>) {
         match self {
             // The rejection of one record is a reply like any other.
-            Self::Record | Self::Full => (CallOutcome::Answered(took), Some(took)),
+            Self::Record | Self::Full => (CallOutcome::Responded(took), Some(took)),
             Self::Timeout => (CallOutcome::TimedOut, Some(took)),
             // A moved record says nothing about the server that was called.
             Self::Open | Self::Overload | Self::Unserved => (CallOutcome::NotSent, None),

@@ -91,7 +91,7 @@ impl CallPermit {
     /// result wins.
     pub const fn record(&mut self, took: Micros, response: Result<(), StoreFailure>) {
         (self.outcome, self.took) = match response {
-            Ok(()) => (breaker::CallOutcome::Answered(took), Some(took)),
+            Ok(()) => (breaker::CallOutcome::Responded(took), Some(took)),
             Err(failure) => failure.breaker_outcome(took),
         };
     }

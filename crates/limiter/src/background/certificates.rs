@@ -92,7 +92,7 @@ fn warn_if_expiring(network: &ClusterNetwork) {
 #[derive(Debug, PartialEq, Eq)]
 enum CertificateExpiry {
     Far,
-    /// In the last tenth of its life, with this much time left.
+    /// In the last tenth of its validity period, with this much time left.
     Near(Duration),
     Past,
 }

@@ -92,7 +92,7 @@ impl DirectoryWriter<'_> {
         }
     }
 
-    /// A retry goes slice by slice, so that one failed server of a Redis Cluster does not hold up the others.
+    /// Retries run one slice at a time, so that one failed Redis Cluster server does not block the others.
     async fn flush_names(&self, is_retry: bool) -> Result<(), StoreError> {
         let names = &self.limiter.callers().names;
         let directory = self.limiter.store().directory();

@@ -40,7 +40,7 @@ impl Mismatches {
         for sibling in siblings {
             let both_known = !store.is_empty() && !sibling.metadata.store.is_empty();
             let mismatch = match previous.get(&sibling.id).copied() {
-                // An outage neither confirms a suspicion nor ends a report.
+                // During an outage, suspected mismatches are not confirmed and reported ones are not cleared.
                 Some(Mismatch::Reported) if !both_known => Mismatch::Reported,
                 _ if !both_known || sibling.metadata.store == store => continue,
                 Some(Mismatch::SuspectedSince(since)) if now.since(since) >= SPLIT_GRACE => {

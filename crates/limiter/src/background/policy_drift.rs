@@ -77,7 +77,7 @@ pub(crate) async fn watch(
                 );
             }
         }
-        // A change of this node's own policies arrives through its own entry among the members.
+        // A local policy change is observed through this node's own membership entry.
         if members.changed().await.is_err() {
             return;
         }

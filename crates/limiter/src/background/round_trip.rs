@@ -122,7 +122,7 @@ pub async fn connect_and_measure(store: &Store) -> Result<Duration, StoreError> 
             Ok(_) => shortest = Some(sent.elapsed().min(shortest.unwrap_or(Duration::MAX))),
             Err(error) => {
                 last_error = error;
-                // Some servers of a Redis Cluster may be connected later than others.
+                // Some Redis Cluster servers may connect later than others.
                 time::sleep(MAX_SAMPLING / 10).await;
             }
         }

@@ -128,7 +128,7 @@ async fn keep_secret(limiter: &Limiter, store: &Store, config: &LimiterConfig) {
     }
 }
 
-/// Waits until the whole store is available, including every server of a Redis Cluster.
+/// Waits until the whole store is available, including every Redis Cluster server.
 async fn wait_until_available(store: &Store) {
     while !store.is_reachable() || !store.unavailable().is_empty() {
         time::sleep(POLL_INTERVAL).await;
@@ -151,7 +151,7 @@ async fn wait_for_seeds(limiter: &Limiter, network: &ClusterNetwork, config: &Li
     let (Some(cluster), Some(transport)) = (&config.cluster, network.transport()) else { return };
     let mut look = time::interval(POLL_INTERVAL);
     let mut silent: Vec<&NodeAddress> = cluster.seeds.iter().collect();
-    let answered = async {
+    let responded = async {
         let mut seeds = Vec::new();
         for seed in &cluster.seeds {
             seeds.push((seed, addresses_of(seed).await));
@@ -162,7 +162,7 @@ async fn wait_for_seeds(limiter: &Limiter, network: &ClusterNetwork, config: &Li
             let mut incarnations =
                 addresses.iter().filter_map(|address| transport.peer_at(*address));
             incarnations.any(|incarnation| {
-                peers.iter().any(|peer| peer.answered && peer.incarnation == incarnation)
+                peers.iter().any(|peer| peer.responded && peer.incarnation == incarnation)
             })
         };
         while !silent.is_empty() {
@@ -171,13 +171,13 @@ async fn wait_for_seeds(limiter: &Limiter, network: &ClusterNetwork, config: &Li
             silent = unanswered.map(|(seed, _)| *seed).collect();
         }
     };
-    if time::timeout(MAX_SEEDS, answered).await.is_err() {
+    if time::timeout(MAX_SEEDS, responded).await.is_err() {
         let seeds = silent.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
         info!(%seeds, "starting without these seeds, which have not responded yet");
     }
 }
 
-/// The addresses of a seed; none if its name cannot be resolved.
+/// Resolves a seed's addresses. Returns none if the lookup fails.
 async fn addresses_of(seed: &NodeAddress) -> Vec<SocketAddr> {
     match seed {
         NodeAddress::Address(address) => vec![*address],

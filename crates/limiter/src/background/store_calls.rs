@@ -148,7 +148,7 @@ async fn send(limiter: &Limiter, call: &StoreCall) -> Result<StoreResponse, Stor
     response.map_err(|error| error.kind)
 }
 
-/// The name of a call in metrics. Shard calls are not counted.
+/// Returns a call's metric label. Shard calls are not counted.
 const fn name(task: StoreTask) -> &'static str {
     match task {
         StoreTask::Heal => "heal",

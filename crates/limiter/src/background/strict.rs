@@ -17,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) enum StrictOutage {
     /// Ends without intervention.
     Recovering(String),
-    /// Lasts until a clock or the list of regions is corrected.
+    /// Persists until an operator corrects a clock or the region list.
     Suspended(String),
 }
 

@@ -46,13 +46,13 @@ struct StoredEntry {
     content: Option<Profile>,
 }
 
-/// The terms of a caller's usage in one window.
+/// The labels, quota and billing dates that apply to a caller's usage in one window.
 pub(crate) struct Bill<'a> {
     /// The labels and quota of the last admitted request.
     pub(crate) profile: &'a Profile,
-    /// Gives the dates on the bill. The window's first billing date pins them.
+    /// Determines the billing period, which is fixed by the first billing date seen in the window.
     pub(crate) dates: Window,
-    /// Tells whether the window is still being charged. It differs from `dates` if the billing date has changed.
+    /// Determines whether the window is still being charged. Differs from `dates` if the billing date has changed.
     pub(crate) schedule: Window,
 }
 
@@ -176,7 +176,7 @@ impl ProfileHistory {
         })
     }
 
-    /// The entries of a window that have a billing date. In an import, an empty one explicitly means the calendar.
+    /// A window's entries that have a billing date. In an import, an empty date explicitly selects calendar windows.
     fn dated(&self, limit: u32, id: u64) -> impl DoubleEndedIterator<Item = &Entry> {
         let in_window = self.entries.iter().filter(move |entry| entry.window == Some((limit, id)));
         in_window.filter(|entry| entry.anchor().is_some() || entry.profile.is_imported())
@@ -342,7 +342,7 @@ mod tests {
         assert_bill(&before, 8, "pro", [20, 20]);
         assert_eq!(before.latest().unwrap().anchor(&limit()), Anchor::new(1, 20));
 
-        // A caller that stops sending dates returns to the calendar.
+        // A caller that stops sending billing dates reverts to calendar windows.
         let after = history(&requests);
         assert_bill(&after, 8, "pro", [20, 20]);
         assert_bill(&after, 9, "pro", [0, 0]);

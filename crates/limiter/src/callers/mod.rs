@@ -77,7 +77,7 @@ impl<'de> Deserialize<'de> for CallerId {
     }
 }
 
-/// A Unix timestamp in microseconds. Serialized to JSON as RFC 3339, such as `2027-03-01T00:00:00Z`.
+/// A UTC timestamp with microsecond precision. In JSON, an RFC 3339 string such as `2027-03-01T00:00:00Z`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = String, format = DateTime))]
 pub struct UtcTime(pub u64);

@@ -105,7 +105,7 @@ fn is_billing_window(verdict: &LimitVerdict) -> bool {
     verdict.limit().window.nominal_length() >= MIN_BILLING_WINDOW
 }
 
-/// The window of a limit, or the length of a ban.
+/// The limit's window, or the ban duration.
 fn window_of(verdict: &LimitVerdict) -> Window {
     verdict.policy.ban_length(verdict.limit()).unwrap_or_else(|| verdict.window())
 }
@@ -266,14 +266,14 @@ impl NameCache {
         let caller = longest.caller;
         let shard = &mut *self.shard(caller).lock();
         match shard.by_caller.get(&caller) {
-            // Only an admission labels its windows, so one that follows a denial is written too.
+            // Only admitted requests label their windows, so an admission that follows a denial must also be written.
             Some(cached) => cached.last_request.is_none_or(|last| {
                 last.content != content
                     || now >= last.fresh_until
                     || is_admitted && !last.is_admitted
             }),
             None if !shard.is_crowded() || !has_stored_name(longest) => true,
-            // Most checks miss a crowded cache, and a write for each would cost the store a third more.
+            // Most checks miss an overfull cache, and writing on every miss would increase store load by a third.
             None => shard.sample(),
         }
     }

@@ -66,7 +66,7 @@ impl Profile {
         own.map_or(Some(limit.quota), |(_, quota)| *quota)
     }
 
-    /// The caller's anchor under a limit; `None` if it counts by the calendar.
+    /// The caller's billing anchor for a limit, or `None` if it uses calendar windows.
     pub(crate) fn anchor(&self, limit: &Limit) -> Option<Anchor> {
         self.anchors.iter().find(|(id, _)| *id == limit.id.0).map(|(_, anchor)| *anchor)
     }

@@ -1,4 +1,4 @@
-//! The subject of a support command.
+//! The caller that a support command acts on.
 
 use std::collections::BTreeMap;
 

@@ -177,7 +177,7 @@ impl Scoreboard {
 }
 
 impl WaitingScores {
-    /// Keeps the highest quarter by each score, so that a flood of callers displaces no heavy one.
+    /// Keeps the top quarter by each score, so that a flood of new callers cannot evict a heavy hitter.
     fn keep_highest(&mut self) {
         let quartile = |by: RankBy| {
             let mut all: Vec<_> = self.by_caller.values().map(|(_, score)| score.by(by)).collect();

@@ -79,7 +79,7 @@ impl ThresholdEvent {
     }
 }
 
-/// A caller at or above some thresholds of a limit.
+/// A caller that has reached one or more of a limit's thresholds.
 #[derive(Debug, Clone)]
 pub(crate) struct Crossing {
     pub(crate) policy: Arc<Policy>,

@@ -36,7 +36,7 @@ pub mod syntax;
 mod timeouts;
 mod variables;
 
-/// Maximum size of a configuration file, in bytes.
+/// Maximum configuration file size, in bytes.
 pub const MAX_FILE_BYTES: u64 = 64 << 10;
 
 /// Validated limiter settings. Defaults to a single region with an in-memory store.
@@ -79,7 +79,7 @@ pub struct MemoryStoreConfig {
     pub snapshot: Option<SnapshotConfig>,
 }
 
-/// The snapshots of the memory store.
+/// Snapshot settings for the memory store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotConfig {
     /// The file.
@@ -95,9 +95,9 @@ pub struct RedisConfig {
     pub url: RedisUrl,
     /// TLS settings, or `None` for plaintext.
     pub tls: Option<RedisTls>,
-    /// The timeout of a call: 1 ms to 5 s.
+    /// The call timeout: 1 ms to 5 s.
     pub timeout: Duration,
-    /// The prefix of all its keys: 1 to 32 of `A-Z`, `a-z`, `0-9`, `_`, `-`.
+    /// The key prefix: 1 to 32 characters from `A-Z`, `a-z`, `0-9`, `_` and `-`.
     pub namespace: String,
     /// Maximum concurrent calls: 1 to 65,536.
     pub max_calls: u32,
@@ -131,7 +131,7 @@ pub struct ClusterConfig {
     pub ca: PathBuf,
     /// The node's certificate, PEM.
     pub cert: PathBuf,
-    /// The key of that certificate, PEM.
+    /// The certificate's private key, as PEM.
     pub key: PathBuf,
     /// The secret that hashes callers. All nodes of all regions need the same one.
     pub secret: Secret,
@@ -181,7 +181,7 @@ impl FromStr for NodeAddress {
         }
         let is_name = |host: &str| {
             let plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-            // Without a letter it is a mistyped IP address.
+            // A host without any letters is a mistyped IP address.
             host.chars().all(plain) && host.chars().any(|c| c.is_ascii_alphabetic())
         };
         match text.rsplit_once(':') {
@@ -212,7 +212,7 @@ impl LimiterConfig {
         load_file(file.as_ref(), Self::parse)
     }
 
-    /// Like [`load`](Self::load), for the text of a file whose paths are relative to `directory`.
+    /// Like [`load`](Self::load), but parses a string. Relative paths are resolved against `directory`.
     ///
     /// # Errors
     ///

@@ -1,4 +1,4 @@
-//! Turns a configuration into the settings of the engine, the store and the transport.
+//! Converts a configuration into engine, store and transport settings.
 
 use std::{fs, net::SocketAddr};
 

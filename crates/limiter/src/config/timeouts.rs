@@ -94,7 +94,7 @@ impl LimiterConfig {
             *deadline = wanted.deadline;
         }
         if is_default.timeout {
-            // Two calls should fit into the deadline. If they cannot, one must.
+            // The deadline should allow two calls, and must allow at least one.
             let room = if *deadline >= 4 * round_trip { *deadline / 2 } else { *deadline };
             redis.timeout = redis.timeout.max(wanted.timeout.min(room));
         }

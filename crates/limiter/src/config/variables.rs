@@ -171,7 +171,7 @@ fn login_in(url: &str) -> Range<usize> {
 mod tests {
     use super::*;
 
-    /// All text values of a file, and the problems in it.
+    /// Returns a file's string values and errors.
     fn replaced(text: &str) -> (Vec<String>, Vec<String>) {
         let variable = |name: &str| match name {
             "REGION" => Ok("eu".to_owned()),
@@ -195,7 +195,7 @@ mod tests {
         }
     }
 
-    /// The only text value of a file without a problem.
+    /// Returns the only string value in a valid file.
     fn only(text: &str) -> String {
         let (mut texts, problems) = replaced(text);
         assert_eq!((texts.len(), &problems), (1, &vec![]), "{text}");

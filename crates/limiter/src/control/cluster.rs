@@ -11,7 +11,7 @@ use crate::background::policy_drift;
 /// Silence after which a connection counts as half-open. Peers send every second.
 const MAX_SILENCE: Micros = Micros::from_secs(3);
 
-/// One node of another region, from membership and replication together.
+/// The combined membership and replication state of a node in another region.
 struct RemoteNode {
     id: ids::NodeId,
     member: Option<Member>,

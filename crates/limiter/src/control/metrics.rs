@@ -40,7 +40,7 @@ impl LimiterControl {
         let regions = self.region_states();
         out.gauges(
             "tidegate_region_connected",
-            "Whether counts arrive from the region (1) or not (0)",
+            "Whether the region is replicating to this node (1) or not (0)",
             regions.iter().map(|(region, state)| {
                 ([("region", &**region)], *state == ConnectionState::Connected)
             }),
@@ -49,7 +49,7 @@ impl LimiterControl {
         if let Some(validity) = self.network.validity() {
             out.gauge(
                 "tidegate_certificate_expiry_timestamp_seconds",
-                "When this node's certificate expires, in seconds since 1970",
+                "Expiry of this node's certificate, as a Unix timestamp",
                 validity.not_after.as_secs(),
             );
         }
@@ -94,7 +94,7 @@ impl LimiterControl {
     /// Adds over-admission and allocation metrics for the active global limits.
     fn add_global_limits(&self, out: &mut MetricsSample, stats: &EngineStats) {
         let policies = self.limiter.policies();
-        // In a canary, a limit has two versions. The first one counts.
+        // During a canary, a limit has two versions. Only the first is reported.
         let mut limits = BTreeMap::new();
         for policy in policies.with_domains() {
             for limit in policy.limits.iter().filter(|limit| limit.scope == Scope::Global) {
@@ -121,7 +121,7 @@ impl LimiterControl {
         );
         out.gauges(
             "tidegate_allocation_remaining_units",
-            "Units of that allocation that this region has not used",
+            "Unused units in this region's allocation",
             allocations(|r| r.left),
         );
         out.gauges(
@@ -145,7 +145,7 @@ impl LimiterControl {
         );
         match self.limiter.store().fill() {
             Some(StoreFill::Bytes { used, max }) => {
-                out.gauge("tidegate_store_used_bytes", "Memory that Redis uses", used);
+                out.gauge("tidegate_store_used_bytes", "Redis memory usage", used);
                 out.gauge("tidegate_store_max_bytes", "Redis memory limit", max);
             }
             Some(StoreFill::Records { used, max }) => {
@@ -165,7 +165,7 @@ impl LimiterControl {
         );
         out.gauge(
             "tidegate_reports_queued",
-            "Reports and settlements that wait for the store",
+            "Reports and settlements waiting for the store",
             status.updates.queued,
         );
         out.counter(
@@ -210,13 +210,13 @@ impl LimiterControl {
         }
         out.gauges(
             "tidegate_table_bytes",
-            "Memory of each table",
+            "Memory usage by table",
             tables.iter().map(|(table, bytes)| ([("table", *table)], *bytes)),
         );
     }
 }
 
-/// The labels of a node.
+/// A node's metric labels.
 fn of_node(node: &NodeId) -> [LabelPair<'_>; 2] {
     [("region", node.region.as_str()), ("node", node.node.as_str())]
 }
@@ -306,7 +306,7 @@ fn add_status(out: &mut MetricsSample, status: &EngineStatus) {
     );
     out.gauge(
         "tidegate_config_epoch",
-        "Epoch of the configuration of regions that this node uses",
+        "Epoch of this node's active region configuration",
         status.config.regions.epoch().0,
     );
     out.gauge(
@@ -319,7 +319,7 @@ fn add_status(out: &mut MetricsSample, status: &EngineStatus) {
 fn add_checks(out: &mut MetricsSample, stats: &EngineStats, status: &EngineStatus) {
     out.counter(
         "tidegate_window_retries",
-        "Checks sent to the store again because their windows did not match its clock",
+        "Checks retried because their windows did not match the store's clock",
         stats.window_retries,
     );
     out.counter(
@@ -334,7 +334,7 @@ fn add_checks(out: &mut MetricsSample, stats: &EngineStats, status: &EngineStatu
     );
     out.counter(
         "tidegate_lost_units",
-        "Units that were admitted without the store, and that it will never count",
+        "Units admitted in degraded mode that will never be written to the store",
         status.lost_units,
     );
     out.counter(
@@ -375,7 +375,7 @@ fn add_replication(
     let merges = status.merges;
     out.gauge(
         "tidegate_merges_waiting",
-        "Changes that wait to be merged into the store",
+        "Changes waiting to be merged into the store",
         merges.waiting,
     );
     out.counters(
@@ -385,7 +385,7 @@ fn add_replication(
     );
     out.counter(
         "tidegate_read_repairs",
-        "Records that this node has sent to a region whose change showed that it lacked counts",
+        "Records sent by read repair to regions that were missing counts",
         merges.repairs,
     );
     out.gauge(
@@ -400,7 +400,7 @@ fn add_replication(
     );
     out.counter(
         "tidegate_held_back_changes",
-        "Changes of quiet callers that this node did not replicate because it was busy",
+        "Changes for low-traffic callers that were not replicated because of load",
         stats.replication.held_back,
     );
 }

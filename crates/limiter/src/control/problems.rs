@@ -14,7 +14,7 @@ use crate::background::{
 const MAX_UNANSWERED: Micros = Micros::from_secs(3);
 
 impl LimiterControl {
-    /// The state of the store, as `/readyz` names it.
+    /// The store state, as reported by `/readyz`.
     #[doc(hidden)]
     pub fn store_state(&self) -> &'static str {
         let store = self.limiter.store();

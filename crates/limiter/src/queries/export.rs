@@ -82,7 +82,7 @@ pub struct ExportRow {
     /// The regions that did not respond.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub missing_regions: Vec<String>,
-    /// Together with `id`, the stable key of a bill within one limit.
+    /// Together with `id`, a stable billing key within one limit.
     pub window_id: u64,
     /// The policy's `id`, which defaults to its name.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
@@ -138,7 +138,7 @@ fn merge_profiles(responses: &[(String, SliceResponse)]) -> Profiles {
     profiles
 }
 
-/// The rows of a slice, and the regions that it lacks.
+/// A slice's rows, and the regions missing from them.
 type SliceResult = Result<(VecDeque<ExportRow>, Vec<String>), QueryError>;
 
 /// Context shared by all slices of an export.
@@ -350,7 +350,7 @@ impl Export {
         &self.job.missing
     }
 
-    /// The nodes that were unreachable or skipped, as `region/name`. They may hold usage that the export lacks.
+    /// Nodes that were unreachable or skipped, as `region/name`. Their usage may be missing from the export.
     pub fn missing_nodes(&self) -> &[String] {
         &self.job.missing_nodes
     }
@@ -644,7 +644,7 @@ impl ExportJob {
                 });
             }
             let row = rows.back_mut().expect("it was just added");
-            // The counts of a region outlast its removal from the cluster.
+            // A region's counts remain after it is removed from the cluster.
             let name = names
                 .entry(region)
                 .or_insert_with(|| RegionNumber(region).placeholder_name().into());

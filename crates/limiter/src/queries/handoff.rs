@@ -19,7 +19,7 @@ use tracing::{info, warn};
 use super::{ClusterQueries, RegionError, regions::RegionQuery};
 use crate::{background::lost_usage, codec};
 
-/// The size of a hint, which has to fit into one request.
+/// The hint size. Each hint must fit in one request.
 const MAX_HINT_BYTES: usize = 48_000;
 /// The total size of the hints that a node holds for other regions.
 const MAX_HELD_BYTES: usize = 64 << 20;

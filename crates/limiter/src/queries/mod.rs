@@ -56,7 +56,7 @@ pub struct ClusterQueries {
     exports: Arc<Semaphore>,
     /// Serializes slice reads for exports and searches, to limit the load on the store.
     reading: Arc<Mutex<()>>,
-    /// Held while a batch of an import is written.
+    /// Held while an import batch is written.
     importing: Arc<Mutex<()>>,
     traffic: Arc<Mutex<LastTraffic>>,
     fleet: Arc<fleet::FleetState>,
@@ -88,7 +88,7 @@ pub enum QueryError {
         /// Why the region is not ready.
         reason: String,
     },
-    /// Nodes may hold usage that their stores lack. Each message names a node and the reason.
+    /// Nodes may hold usage not yet written to their stores. Each message gives a node and the reason.
     #[error("{}; check `tidegate status`, and try again", .0.join("; "))]
     NodesNotReady(Vec<String>),
     /// A region's store started a new epoch while it was being exported.

@@ -32,11 +32,11 @@ const PUSH_TIMEOUT: Duration = Duration::from_secs(1);
 const DIFF_TIMEOUT: Duration = Duration::from_secs(20);
 /// The number of hashes in a slice's digest. With ten million callers, each covers about 150.
 const DIGEST_GROUPS: u64 = 1024;
-/// The routine pause after a slice, as a multiple of the time that it took.
+/// The pause between non-urgent slice repairs, as a multiple of the last repair's duration.
 const PAUSE_FACTOR: u32 = 100;
 const TICK: Duration = Duration::from_secs(1);
 
-/// Encoded histories, each with its caller and [`names_of`] its policy.
+/// Encoded histories, each with its caller ID and its policy's ID from [`names_of`].
 type Batch = Vec<([u8; 16], u32, Arc<[u8]>)>;
 
 #[derive(Debug, Clone, Encode, Decode)]
@@ -78,7 +78,7 @@ impl ClusterQueries {
         }
     }
 
-    /// Pulls the profiles that the local store lacks, one slice at a time. Never returns.
+    /// Pulls profiles that are missing from the local store, one slice at a time. Never returns.
     pub(crate) async fn repair_profiles(&self) {
         let mut slice: u8 = rand::random();
         let mut last_state = None;

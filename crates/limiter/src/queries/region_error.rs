@@ -1,4 +1,4 @@
-//! The errors of a query to a single region or node.
+//! Errors from querying a single region or node.
 
 use std::time::Duration;
 
@@ -57,7 +57,7 @@ pub(super) enum RegionError {
     Reset(#[from] AdjustmentError),
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The message of an error that occurred on another node.
+    /// An error message from another node.
     #[error("{0}")]
     Remote(String),
 }

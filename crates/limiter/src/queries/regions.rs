@@ -51,7 +51,7 @@ pub(super) enum RegionQuery {
     Handoff(Hint),
     /// Whether the responding node reaches its store.
     StoreReachable,
-    /// The usage of the callers in one batch of an import.
+    /// Usage for the callers in one import batch.
     ImportRead(ReadQuery),
     /// The region's share of that batch.
     ImportWrite(WriteQuery),
@@ -117,7 +117,7 @@ impl ClusterQueries {
         regions
     }
 
-    /// The nodes of a region with a working connection, in random order.
+    /// Returns a region's connected nodes, in random order.
     pub(super) fn peers_in(&self, region: &str) -> Vec<Incarnation> {
         let connections =
             self.control.network().transport().into_iter().flat_map(Transport::connections);
@@ -148,7 +148,7 @@ impl ClusterQueries {
         responses
     }
 
-    /// The encoded response of a region. With `may_relay`, a sibling may pass the query on.
+    /// Returns a region's encoded response. With `may_relay`, a sibling may relay the query.
     async fn route(
         &self,
         region: &str,
@@ -160,7 +160,7 @@ impl ClusterQueries {
         }
         let mut peers = self.peers_in(region);
         if may_relay {
-            // Behind a load balancer, only some nodes of a region may have a connection with another one.
+            // Behind a load balancer, it may be that only some of a region's nodes are connected to the other region.
             peers.extend(self.peers_in(self.own_region()));
         }
         let mut first_failure = None;

@@ -83,7 +83,7 @@ impl ClusterQueries {
         let policies = self.limiter().policies();
         let count = count.min(MAX_TOP);
         let (policy, mut limit) = choice.resolve(&policies)?;
-        // A ban is a limit of its own, whose usage is positive while it lasts.
+        // A ban is stored as a separate limit, whose usage is positive while the ban is active.
         let (lists_bans, by) =
             if by == RankBy::Banned { (true, RankBy::Used) } else { (false, by) };
         if lists_bans {

@@ -107,7 +107,7 @@ impl ClusterQueries {
         let incarnation = limiter.engine().incarnation();
         let mut policies: Vec<_> =
             active.with_domains().map(|policy| (policy, metrics.requests_of(policy))).collect();
-        // In a canary, the two versions of a policy follow each other, and share their counts.
+        // During a canary, a policy's two versions are adjacent and share their counts.
         policies.dedup_by(|(new, _), (old, _)| new.is_in_canary() && new.id == old.id);
         policies.sort_by_key(|(_, requests)| Reverse(requests.allowed + requests.denied));
         let busiest = policies.iter().take(MAX_POLICIES).map(|(policy, requests)| PolicyTraffic {

@@ -156,9 +156,9 @@ mod tests {
         async fn check(&self, index: usize, is_fast: bool) -> usize {
             self.begun.lock().push(index);
             if !is_fast {
-                let answered = Arc::new(Notify::new());
-                self.waiting.lock().insert(index, Arc::clone(&answered));
-                answered.notified().await;
+                let completed = Arc::new(Notify::new());
+                self.waiting.lock().insert(index, Arc::clone(&completed));
+                completed.notified().await;
             }
             index
         }

@@ -6,7 +6,7 @@ use tidegate_core::store::MAX_COUNT;
 
 /// Maximum number of attributes per request.
 pub const MAX_ATTRIBUTES: usize = 32;
-/// Maximum length of an attribute name, in bytes.
+/// Maximum attribute name length, in bytes.
 pub const MAX_NAME_BYTES: usize = 64;
 /// Maximum length of an attribute value, in bytes. Matches the HTTP request head limit, so a gateway can forward any
 /// path or token and all endpoints accept the same callers.

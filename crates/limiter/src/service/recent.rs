@@ -195,7 +195,7 @@ impl RecentChecks {
         self.shards.iter().map(shard_bytes).sum()
     }
 
-    /// The records of a caller, the newest first.
+    /// Returns a caller's records, newest first.
     pub(super) fn of(&self, caller: Caller) -> Vec<RecentCheck> {
         let records = self.shard(caller).lock();
         let mut of_caller: Vec<_> =

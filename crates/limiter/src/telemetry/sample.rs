@@ -12,7 +12,7 @@ pub struct MetricsSample(pub(super) String);
 /// A label and its value.
 pub type LabelPair<'a> = (&'static str, &'a str);
 
-/// The value of a metric.
+/// A metric value.
 pub trait SampledValue {
     /// The value as Prometheus stores it.
     fn into_f64(self) -> f64;

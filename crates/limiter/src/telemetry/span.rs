@@ -1,4 +1,4 @@
-//! The spans of a check, for OpenTelemetry.
+//! OpenTelemetry spans for checks.
 
 use opentelemetry::{
     Context, KeyValue,

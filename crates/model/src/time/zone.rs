@@ -36,7 +36,7 @@ static NAMES: OnceBox<Vec<&'static str>> = OnceBox::new();
 /// The rules of the zones in use, in the order of their names.
 static RULES: [OnceBox<ZoneRules>; MAX_ZONES] = [const { OnceBox::new() }; MAX_ZONES];
 
-/// The period from one clock change of a zone to the next.
+/// The period between two consecutive time zone transitions.
 #[derive(Debug)]
 struct OffsetPeriod {
     /// The start in Unix seconds. The first period is unbounded.
@@ -47,7 +47,7 @@ struct OffsetPeriod {
     reached: i32,
 }
 
-/// The clock changes of a zone.
+/// A time zone's transitions.
 #[derive(Debug)]
 struct ZoneRules {
     /// The index into the sorted zone names.

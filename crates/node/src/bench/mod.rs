@@ -59,7 +59,7 @@ pub(crate) fn run(args: &Bench) -> Result<Exit, CliError> {
     } else {
         output::line(&report.table());
     }
-    if report.answered() == 0 {
+    if report.completed() == 0 {
         return Err(CliError::unreachable("no request succeeded"));
     }
     Ok(Exit::Done)

@@ -67,7 +67,7 @@ impl Report {
         self.latency_us.0.saturating_record(micros.max(1));
     }
 
-    pub(super) fn answered(&self) -> u64 {
+    pub(super) fn completed(&self) -> u64 {
         self.allowed + self.denied
     }
 
@@ -75,7 +75,7 @@ impl Report {
     pub(super) fn table(&self) -> String {
         let Self { offered, sent, allowed, denied, errors, duration_s, .. } = self;
         let [p50, p90, p99, p999, max] = self.latency_us.summary();
-        let rate = self.answered() as f64 / duration_s.max(1e-6);
+        let rate = self.completed() as f64 / duration_s.max(1e-6);
         let unsent = match offered - sent {
             0 => String::new(),
             unsent => format!(" ({unsent} could not be sent in time)"),

@@ -44,7 +44,7 @@ const RESUME_HINT: &str = "; --allow-missing exports what is available";
 #[derive(Deserialize, Default)]
 #[serde(default)]
 struct ExportLine {
-    /// Set in the last line of an export that has failed.
+    /// Set in the last line of a failed export.
     error: Option<String>,
     id: String,
     labels: Option<BTreeMap<String, String>>,

@@ -11,7 +11,7 @@ pub(crate) enum FileKind {
     Node,
 }
 
-/// Prints the schema of a kind of file.
+/// Prints the JSON Schema for the given file type.
 pub(crate) fn print(kind: FileKind) -> Exit {
     let schema = match kind {
         FileKind::Policies => tidegate_core::policy::json_schema(),

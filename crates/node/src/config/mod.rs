@@ -59,7 +59,7 @@ use std::convert::{Infallible as NotifyConfig, Infallible as WebhookConfig};
 /// Settings for the descriptors of Envoy's rate-limit service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EnvoyConfig {
-    /// The folder of YAML files, if there is one.
+    /// The directory of YAML files, if any.
     pub dir: Option<PathBuf>,
     /// Whether files whose name begins with a dot are skipped. Only `ratelimit` sets this.
     pub ignore_dot_files: bool,
@@ -90,7 +90,7 @@ pub struct ListenConfig {
     pub http: ListenAddress,
     /// The gRPC address, or `None` to disable gRPC.
     pub grpc: Option<SocketAddr>,
-    /// The maximum age of a gRPC connection: 1 s to 24 h.
+    /// The maximum gRPC connection age: 1 s to 24 h.
     pub grpc_connection_age: Duration,
     /// The private address for health, metrics and state. Port 0 picks an ephemeral port.
     pub admin: SocketAddr,
@@ -175,7 +175,7 @@ pub struct JwtConfig {
     pub claims: Vec<AttributeClaim>,
 }
 
-/// An attribute that comes from a claim of a token.
+/// An attribute read from a JWT claim.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AttributeClaim {
     /// The name of the attribute.
@@ -222,7 +222,7 @@ impl NodeConfig {
         }
     }
 
-    /// Reads the text of a configuration file whose paths are relative to `directory`.
+    /// Parses a configuration string. Relative paths are resolved against `directory`.
     pub fn parse(text: &str, directory: &Path) -> Result<Self, ConfigError> {
         Self::parse_with(text, directory, &|name| env::var(name))
     }

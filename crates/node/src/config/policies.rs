@@ -61,7 +61,7 @@ impl PolicyConfig {
 pub struct CanaryConfig {
     /// The share of callers in the first step, in millionths.
     pub share: u32,
-    /// How long each step lasts: 1 s to 24 h.
+    /// The duration of each step: 1 s to 24 h.
     pub step_duration: Duration,
     /// The share of callers that may be denied more often than under the old policies, in millionths.
     pub max_denied_increase: u32,
@@ -74,7 +74,7 @@ pub struct CanaryConfig {
 pub enum SourceAddress {
     /// A policy file.
     File(PathBuf),
-    /// A folder of policy files.
+    /// A directory of policy files.
     Folder(PathBuf),
     /// Keys in etcd.
     Etcd(Box<EtcdAddress>),

@@ -1,4 +1,4 @@
-//! The address of a table in PostgreSQL.
+//! Connection settings for a PostgreSQL table.
 
 use std::{fmt, path::PathBuf};
 
@@ -14,7 +14,7 @@ pub struct PostgresAddress {
     pub server: tokio_postgres::Config,
     /// The table name, optionally schema-qualified. Safe to use unquoted in SQL.
     pub table: String,
-    /// The file or the folder with the policies that the rows refer to.
+    /// The file or directory containing the policies that the rows refer to.
     pub base: PathBuf,
     /// The certificates, if `server` requires TLS.
     pub tls: ClientTls,

@@ -273,7 +273,7 @@ pub(super) struct EnvoyHeadersTable {
 #[schemars(extend("dependencies" = { "cert": ["key"], "key": ["cert"], "client_ca": ["cert"] }))]
 pub(super) struct ListenTable {
     /// Where clients send checks: an IP address and port, or `unix:` and a path. A Unix socket has no TLS, and the
-    /// `umask` decides who may use it.
+    /// `umask` controls access to it.
     #[schemars(with = "Option<syntax::ListenAddress>", extend("default" = "127.0.0.1:8080"))]
     pub(super) http: Option<SpannedText>,
     /// The gRPC address. gRPC is disabled by default.

@@ -85,6 +85,6 @@ Ctrl-C stops them.
         rows = rows.join("\n"),
         policies = policies.display(),
     );
-    // A closed standard error is no reason to stop the cluster.
+    // Keep the cluster running even if stderr is closed.
     let _ = io::stderr().write_all(text.as_bytes());
 }

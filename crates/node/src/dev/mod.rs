@@ -23,7 +23,7 @@ use crate::cli::{
     arguments::Dev,
     commands,
     exit::{CliError, Exit},
-    policy, runtime,
+    policy, print_error, runtime,
 };
 
 pub(crate) mod exec_child;
@@ -44,6 +44,10 @@ const REDIS: &str = "redis-server";
 pub(crate) fn run(args: &Dev) -> Result<Exit, CliError> {
     let regions = layout::regions(args).map_err(CliError::usage)?;
     let policies = args.policies.as_deref().map(policy::load).transpose()?;
+    for warning in policies.iter().flat_map(|set| set.warnings(regions.len() > 1)) {
+        print_error(&format_args!("warning: {warning}"));
+    }
+
     // A token also restricts refunds and resets, so there is none unless a policy needs it.
     let needs_token =
         policies.is_none_or(|set| set.policies.iter().any(|policy| policy.request_limits));

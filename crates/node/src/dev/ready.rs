@@ -14,7 +14,7 @@ use tokio::{
 use crate::cli::{output, request::fetch};
 
 const POLL: Duration = Duration::from_millis(25);
-/// The timeout of one request; after it the node is queried again.
+/// The per-request timeout, after which the node is queried again.
 const TIMEOUT: Duration = Duration::from_secs(1);
 /// How often to warn that a node is still not ready.
 const REMIND: Duration = Duration::from_secs(10);

@@ -175,7 +175,7 @@ impl RestartBackoff {
 mod tests {
     use super::*;
 
-    /// A supervisor of a shell that runs `script`, in a directory of its own.
+    /// Creates a supervisor that runs `script` in a shell, in its own directory.
     fn supervisor(home: &Path, script: &str, restart: bool) -> ChildSupervisor {
         let executable = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/exec-child");
         let command = ["sh", "-c", script].map(OsString::from).into();

@@ -19,7 +19,7 @@ use crate::config::JwtConfig;
 pub(super) const LEEWAY_SECONDS: u64 = 60;
 /// The maximum number of keys per file. Keys without a `kid` are tried in turn.
 const MAX_KEYS: usize = 32;
-/// The shortest modulus of an RSA key, in bytes: 2048 bits.
+/// The minimum RSA modulus size, in bytes (2048 bits).
 const MIN_MODULUS_BYTES: usize = 256;
 /// The shortest secret, in bytes.
 const MIN_SECRET_BYTES: usize = 32;

@@ -30,7 +30,7 @@ fn signing_unsupported(_: &Algorithm, _: &EncodingKey) -> Result<Box<dyn JwtSign
 }
 
 fn verifier(algorithm: &Algorithm, key: &DecodingKey) -> Result<Box<dyn JwtVerifier>, Error> {
-    // A public key must never be taken for the secret of an HMAC.
+    // A public key must never be accepted as an HMAC secret.
     if key.family() != algorithm.family() {
         return Err(ErrorKind::InvalidAlgorithm.into());
     }

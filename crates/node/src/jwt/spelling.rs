@@ -18,7 +18,7 @@ const LENIENT: GeneralPurpose =
 /// Shorter claims have no room for `exp`. Skipping them keeps a header full of dots cheap.
 const MIN_CLAIMS_DIGITS: usize = 20;
 
-/// The token in the value of a header: what follows `Bearer`, a JWT after another scheme, or a value without a scheme.
+/// Extracts the token from a header value: the text after `Bearer`, a JWT after another scheme, or a bare value.
 pub(crate) fn token_in(value: &str) -> Option<&str> {
     let value = value.trim();
     let Some((scheme, token)) = value.split_once(' ') else { return Some(value) };
@@ -45,7 +45,7 @@ fn is_canonical(token: &str) -> bool {
         && is_json_object(parts[0])
 }
 
-/// Whether a lenient decoder finds a JSON object in a part of a token.
+/// Whether a lenient decoder finds a JSON object in a token segment.
 fn is_json_object(part: &str) -> bool {
     let digit = |byte: u8| match byte {
         b'+' | b'-' => Some(b'-'),

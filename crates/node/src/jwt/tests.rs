@@ -103,7 +103,7 @@ fn rejects_algorithm_confusion() {
         let test = JwtTest::new(&file, |_| {});
         let unsigned = token(&json!({"alg": "none"}), ANN, |_| Vec::new());
         assert_eq!(test.user(&unsigned), Err(TokenError::Malformed));
-        // The public key as the secret of an HMAC.
+        // Uses the public key as an HMAC secret.
         for header in [json!({"alg": "HS256"}), json!({"alg": "HS256", "kid": "k"})] {
             for secret in [file.as_bytes(), file.trim().as_bytes()] {
                 let forged = token(&header, ANN, |message| hmac_of(secret, message));

@@ -23,7 +23,7 @@ pub enum CsvError {
     Until(u64, <Until as FromStr>::Err),
 }
 
-/// The rows of a table.
+/// Client rows from the PostgreSQL table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ClientTable {
     pub(crate) name: String,
@@ -65,7 +65,7 @@ impl ClientTable {
     }
 }
 
-/// A table's invalid rows. Their clients are treated as having no row.
+/// Invalid rows in the client table. The affected clients are treated as having no row.
 #[derive(Debug, Clone, Default)]
 pub struct IgnoredRows {
     /// The number of invalid rows.

@@ -59,7 +59,7 @@ pub enum CanaryError {
     AlreadyPromoted,
 }
 
-/// Valid policies and their source. A table's rows are not added yet.
+/// Validated policies and their source text. Excludes client rows from PostgreSQL, which are applied separately.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct PolicyVersion {
     pub(crate) texts: Arc<PolicyTexts>,
@@ -94,7 +94,7 @@ impl CanaryProgress {
     }
 }
 
-/// What a node gossips about its canary.
+/// The canary status that a node gossips.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CanaryReport {
     /// The id of the new policies.
@@ -185,7 +185,7 @@ impl Rollout {
         self.canary.as_mut().filter(|canary| canary.progress.state == CanaryState::Running)
     }
 
-    /// The policies of all callers outside a running canary.
+    /// The active policies for callers outside a running canary.
     pub(crate) fn current(&self) -> &PolicyVersion {
         match &self.canary {
             Some(canary) if canary.progress.state == CanaryState::Promoted => &canary.new,

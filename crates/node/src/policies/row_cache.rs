@@ -37,7 +37,7 @@ impl RowCache {
         let mut file = BufReader::new(File::open(&self.path)?);
         let mut line = Vec::new();
         let mut rows = RowTable::default();
-        // A crash may have cut the last line off.
+        // A crash may have truncated the last line.
         while file.read_until(b'\n', &mut line)? > 0 && line.ends_with(b"\n") {
             let (policy, client, row): JournalLine<String> = serde_json::from_slice(&line)?;
             let row = row.as_ref().map(|(tier, quotas, until, anchor)| ClientRow {

@@ -54,9 +54,13 @@ impl PolicyTexts {
         for document in &self.documents {
             match PolicyFile::parse(&document.text) {
                 Ok(file) => {
-                    deprecations.extend(
-                        file.deprecations.iter().map(|warning| warning.in_source(&document.name)),
-                    );
+                    // Warnings are printed after the source's name, which is enough to identify a single document.
+                    deprecations.extend(file.deprecations.iter().map(|warning| {
+                        match self.documents.len() {
+                            1 => format!("line {warning}"),
+                            _ => warning.in_source(&document.name),
+                        }
+                    }));
                     for (policy, line) in file.policies {
                         let location = format!("{}:{line}", document.name);
                         let name = &policy.name;

@@ -115,7 +115,7 @@ pub(super) fn log_change(before: &Rollout, now: &Rollout, config: &PolicyConfig)
     }
 }
 
-/// Adds the metrics of the source and of the canary.
+/// Adds the policy source and canary metrics.
 pub(super) fn add_metrics(policies: Option<&NodePolicies>, out: &mut MetricsSample) {
     let state = policies.map(NodePolicies::state);
     let counts = state.as_ref().map(|state| state.totals).unwrap_or_default();

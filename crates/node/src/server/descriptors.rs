@@ -193,7 +193,7 @@ impl NodeDescriptors {
         self.control.limiter().metrics().policies_reloaded(ReloadResult::Rejected);
     }
 
-    /// Reloads the folder whenever it changes or `requests` is signalled. Never returns.
+    /// Reloads the directory whenever it changes or `requests` is signalled. Never returns.
     pub(super) async fn keep_reloading(self: Arc<Self>, requests: watch::Receiver<()>) {
         let config = &self.config.envoy;
         let Some(dir) = config.dir.clone() else { return std::future::pending().await };

@@ -291,7 +291,7 @@ impl Server {
         status.gate.drain();
         stop_http.send_replace(true);
         // Keep peers and the store available until the last request completes.
-        let answered = if http.is_terminated() {
+        let http_result = if http.is_terminated() {
             Ok(())
         } else {
             tokio::time::timeout(MAX_DRAIN_TIME, &mut http).await.unwrap_or_else(|_| {
@@ -305,7 +305,7 @@ impl Server {
             tracer.stop().await;
         }
         stopped?;
-        answered?;
+        http_result?;
         handed_over?;
         info!("stopped");
         Ok(())

@@ -102,7 +102,7 @@ impl InitialPolicies {
         let row_cache_error = write_rows(row_cache.as_mut(), table.as_ref());
         let cached = config.cache.as_deref().and_then(|path| {
             let unusable = |reason: &String| {
-                warn!("{} (`policies.cache`) is ignored: {reason}", path.display())
+                warn!("{} (`policies.cache`) is ignored: {reason}", path.display());
             };
             let rollout = cache::read(path, validate)
                 .inspect_err(|error| unusable(&error.to_string()))

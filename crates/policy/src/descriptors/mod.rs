@@ -162,7 +162,7 @@ pub struct Domain {
     by_rate: hashbrown::HashMap<(Rate, bool), Arc<Policy>>,
 }
 
-/// The `rate_limit` of a node of the tree.
+/// A tree node's `rate_limit`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct DescriptorRule {
     /// The name by which other rules replace it; may be empty.
@@ -292,7 +292,7 @@ impl DomainSettings {
     }
 }
 
-/// The name of a domain in Tidegate's own metrics and traces. It has no character that these would have to escape.
+/// The domain name used in Tidegate's metrics and traces. It contains no characters that need escaping.
 fn policy_name(domain: &str) -> String {
     format!("envoy:{}", domain.replace(|c: char| c.is_control() || matches!(c, '"' | '\\'), "_"))
 }

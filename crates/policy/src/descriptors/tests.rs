@@ -1,4 +1,4 @@
-//! Files of descriptors, good and bad. `check/tests/descriptors.rs` compares the matching with a reference.
+//! Valid and invalid descriptor files. `check/tests/descriptors.rs` compares the matching with a reference.
 
 use alloc::string::ToString;
 

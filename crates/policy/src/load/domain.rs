@@ -20,7 +20,7 @@ pub struct DomainTable {
     /// `region` counts each region separately, and `global` counts all regions together.
     #[schemars(with = "schema::Scope", default, extend("default" = "region"))]
     scope: Option<Text>,
-    /// The guarantee of global limits, as in a policy. `strict` needs `cluster.regions` in a cluster.
+    /// The consistency mode of global limits, as in a policy. `strict` needs `cluster.regions` in a cluster.
     #[schemars(with = "schema::Consistency", default, extend("default" = "eventual"))]
     consistency: Option<Text>,
     /// How calls are decided while the store is unavailable, as in a policy.

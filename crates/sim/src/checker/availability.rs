@@ -88,7 +88,7 @@ impl Checker for Availability {
             return;
         }
         match *seen {
-            Observation::Answered { incarnation, allowed: true, charges, .. } => {
+            Observation::Responded { incarnation, allowed: true, charges, .. } => {
                 let region = history.incarnations[incarnation].region;
                 for charge in charges {
                     self.denied.remove(&(region, charge.key, charge.cost));

@@ -150,7 +150,7 @@ impl BreakerChecker {
         }
         let failed = matches!(outcome, CallOutcome::TimedOut | CallOutcome::Failed);
         let slow = history.metadata.store.breaker.p95.is_some_and(|p95| match outcome {
-            CallOutcome::Answered(took) => took > p95,
+            CallOutcome::Responded(took) => took > p95,
             CallOutcome::TimedOut => true,
             CallOutcome::Failed | CallOutcome::NotSent => false,
         });
@@ -218,10 +218,10 @@ impl Checker for BreakerChecker {
                 self.end(history, incarnation, at, call, outcome);
             }
             Observation::BreakerChanged { incarnation, change } => {
-                self.change(history, at, incarnation, change)
+                self.change(history, at, incarnation, change);
             }
             Observation::Connection { incarnation, reachable } => {
-                self.connection(at, incarnation, reachable)
+                self.connection(at, incarnation, reachable);
             }
             Observation::Shed { incarnation } => {
                 let waiting = self.incarnations[incarnation].waiting;
@@ -279,7 +279,7 @@ mod tests {
         (0..n).for_each(|k| call(bench, 30 * k, k + 1, CallOutcome::Failed));
     }
 
-    const GOOD: CallOutcome = CallOutcome::Answered(Micros::from_millis(1));
+    const GOOD: CallOutcome = CallOutcome::Responded(Micros::from_millis(1));
 
     #[test]
     fn accepts_open_probe_close_cycle() {
@@ -328,7 +328,7 @@ mod tests {
             bench.finish()
         };
         assert_eq!(opens(GOOD, 100, TripReason::Slow), 1);
-        assert_eq!(opens(CallOutcome::Answered(Micros::from_millis(51)), 3, TripReason::Slow), 0);
+        assert_eq!(opens(CallOutcome::Responded(Micros::from_millis(51)), 3, TripReason::Slow), 0);
         assert_eq!(opens(CallOutcome::Failed, 4, TripReason::ConsecutiveFailures), 1);
         assert_eq!(opens(CallOutcome::Failed, 24, TripReason::Failures), 1);
         assert_eq!(opens(CallOutcome::Failed, 25, TripReason::Failures), 0);

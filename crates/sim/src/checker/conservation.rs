@@ -111,7 +111,7 @@ impl Checker for Conservation {
                     self.violations.record(at, what);
                 }
             }
-            Observation::Answered { store: Some(decided), allowed, .. } if decided != allowed => {
+            Observation::Responded { store: Some(decided), allowed, .. } if decided != allowed => {
                 let what =
                     format_args!("the store decided {decided}, but the node returned {allowed}");
                 self.violations.record(at, what);
@@ -142,9 +142,9 @@ mod tests {
         CheckerBench::new(history(), Conservation::default())
     }
 
-    fn write(bench: &mut CheckerBench<Conservation>, cost: u64, is_answered: bool) {
+    fn write(bench: &mut CheckerBench<Conservation>, cost: u64, has_response: bool) {
         let charge = Charge { key: 0, window_id: WINDOW_ID, cost };
-        bench.observe(Observation::WriteBackApplied { incarnation: 0, charge, is_answered });
+        bench.observe(Observation::WriteBackApplied { incarnation: 0, charge, has_response });
     }
 
     #[test]
@@ -181,12 +181,12 @@ mod tests {
 
     #[test]
     fn write_back_may_repeat_only_if_reply_and_store_were_lost() {
-        for (is_answered, is_lost, violations) in
+        for (has_response, is_lost, violations) in
             [(false, true, 0), (true, true, 1), (false, false, 1)]
         {
             let mut bench = bench();
             bench.admit_without_store(0, 3);
-            write(&mut bench, 3, is_answered);
+            write(&mut bench, 3, has_response);
             if is_lost {
                 bench.observe(Observation::StoreLost { region: 0 });
             }
@@ -212,7 +212,7 @@ mod tests {
     #[test]
     fn detects_overruled_store_and_corrupt_frame() {
         let mut bench = bench();
-        bench.observe(Observation::Answered {
+        bench.observe(Observation::Responded {
             incarnation: 0,
             store: Some(false),
             allowed: true,

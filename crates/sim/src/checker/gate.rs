@@ -82,7 +82,7 @@ impl Checker for GateChecker {
                 let total = of_window.map(|entry| entry.counts.net()).sum();
                 self.judge(history, at, key, window_id, total, "store");
             }
-            Observation::Answered { incarnation, store: None, allowed: true, charges, .. } => {
+            Observation::Responded { incarnation, store: None, allowed: true, charges, .. } => {
                 charges
                     .iter()
                     .for_each(|charge| self.check_without_store(history, at, incarnation, charge));

@@ -391,7 +391,8 @@ impl History {
     /// Records an observation. Returns the windows that it closes.
     pub(super) fn record(&mut self, at: SimTime, seen: &Observation<'_>) -> Vec<WindowHistory> {
         losses::track(&mut self.losses, &self.incarnations, &self.metadata, at, seen);
-        if let Observation::BreakerChanged { .. } | Observation::Answered { store: None, .. } = seen
+        if let Observation::BreakerChanged { .. } | Observation::Responded { store: None, .. } =
+            seen
         {
             self.last_store_failure = at;
         }
@@ -430,7 +431,7 @@ impl History {
                     known.total = known.total.max(total);
                 }
             }
-            Observation::Answered { incarnation, store, allowed: true, is_named, charges } => {
+            Observation::Responded { incarnation, store, allowed: true, is_named, charges } => {
                 for charge in charges {
                     self.busy.record_charge(at, incarnation, self.incarnations[incarnation].region);
                     let Some(window) = self.window_mut(charge.key, charge.window_id, &mut closed)
@@ -451,11 +452,11 @@ impl History {
                     window.record_late_charge(at, incarnation, allowed, charge.cost);
                 }
             }
-            Observation::WriteBackApplied { incarnation, charge, is_answered } => {
+            Observation::WriteBackApplied { incarnation, charge, has_response } => {
                 if let Some(window) = self.window_mut(charge.key, charge.window_id, &mut closed) {
                     let known = get_or_grow(&mut window.incarnations, incarnation);
                     known.written += charge.cost;
-                    known.unanswered += if is_answered { 0 } else { charge.cost };
+                    known.unanswered += if has_response { 0 } else { charge.cost };
                 }
             }
             Observation::Refunded { charges } => {

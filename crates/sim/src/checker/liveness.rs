@@ -98,7 +98,7 @@ impl Checker for Liveness {
                 self.drop_delivered(history, at);
                 self.last_bad = None;
             }
-            Observation::Answered { store: None, .. } if history.metadata.stores_fit_all_keys => {
+            Observation::Responded { store: None, .. } if history.metadata.stores_fit_all_keys => {
                 self.bad(history, at, "a request was decided without the store");
             }
             Observation::Unanswered { region } => {
@@ -155,7 +155,7 @@ mod tests {
     }
 
     fn respond(bench: &mut CheckerBench<Liveness>, after: u64, store: Option<bool>) {
-        let seen = Observation::Answered {
+        let seen = Observation::Responded {
             incarnation: 0,
             store,
             is_named: false,

@@ -123,7 +123,7 @@ impl Checker for MeterBound {
     fn observe(&mut self, history: &History, at: SimTime, seen: &Observation<'_>) {
         self.keys.resize_with(history.keys.len(), KeyAudit::default);
         match *seen {
-            Observation::Answered { incarnation, store: Some(true), charges, .. } => {
+            Observation::Responded { incarnation, store: Some(true), charges, .. } => {
                 charges
                     .iter()
                     .for_each(|charge| self.check_admission(history, at, incarnation, charge));
@@ -164,7 +164,7 @@ mod tests {
 
             bench.admit(0, first_cost);
             let charges = &[Charge { key: 0, window_id: WINDOW_ID.next(), cost: 1 }];
-            let admission = Observation::Answered {
+            let admission = Observation::Responded {
                 incarnation: 1,
                 store: Some(true),
                 allowed: true,

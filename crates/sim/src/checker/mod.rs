@@ -146,7 +146,7 @@ pub(crate) enum Observation<'a> {
     /// A node received the reply to an admission or a transfer: the local `entry`, and the net usage of all entries.
     Cached { incarnation: usize, key: usize, entry: StoredEntry, total: u64 },
     /// A store applied a node's write-back. The reply may have been lost.
-    WriteBackApplied { incarnation: usize, charge: Charge, is_answered: bool },
+    WriteBackApplied { incarnation: usize, charge: Charge, has_response: bool },
     /// A node sent false counts.
     Lied { key: usize, window_id: WindowId },
     /// An incarnation received a frame with changes from another.
@@ -158,7 +158,7 @@ pub(crate) enum Observation<'a> {
     /// A store executed a node's command, making these charges.
     StoreExecuted { incarnation: usize, server: ServerChoice, steps: &'a [StepOperation] },
     /// A client received a decision.
-    Answered {
+    Responded {
         incarnation: usize,
         /// The store's decision, if it was called and replied in time.
         store: Option<bool>,
@@ -325,7 +325,7 @@ impl Checkers {
             Observation::WrongfulDenial { .. } => {
                 return self.availability.observe(history, at, seen);
             }
-            Observation::Answered { .. } => {
+            Observation::Responded { .. } => {
                 self.availability.observe(history, at, seen);
                 self.conservation.observe(history, at, seen);
                 self.gate.observe(history, at, seen);

@@ -165,12 +165,12 @@ impl Checker for StrictBound {
                     self.track_spending(history, at, window, region, entries);
                 }
             }
-            Observation::Answered { store: Some(true), charges, .. } => {
+            Observation::Responded { store: Some(true), charges, .. } => {
                 for charge in charges {
                     self.check_admission(history, at, charge);
                 }
             }
-            Observation::Answered { store: None, allowed: true, charges, .. } => {
+            Observation::Responded { store: None, allowed: true, charges, .. } => {
                 for charge in charges {
                     self.check_admission_without_store(history, at, charge);
                 }

@@ -132,7 +132,7 @@ impl<C: Checker> CheckerBench<C> {
 
     fn respond(&mut self, incarnation: usize, store: Option<bool>, cost: u64) {
         let charges = &[Charge { key: 0, window_id: WINDOW_ID, cost }];
-        self.observe(Observation::Answered {
+        self.observe(Observation::Responded {
             incarnation,
             store,
             allowed: true,

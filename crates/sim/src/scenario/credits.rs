@@ -17,7 +17,7 @@ pub(super) struct CreditTable {
     pub(super) amount: u32,
 }
 
-/// A credit of a scenario.
+/// A credit granted during a scenario.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ScenarioCredit {
     /// When it is granted.

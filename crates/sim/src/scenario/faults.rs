@@ -8,7 +8,7 @@ use crate::{queue::SimTime, topology::Topology};
 /// A store clock error that never suspends `strict` limits, even if another store is off the other way.
 const MAX_CLOCK_SKEW: Micros = Micros::from_millis(200);
 
-/// What happens to a region's store when a node restarts.
+/// The effect of a node restart on its region's store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum StoreFate {
@@ -105,7 +105,7 @@ pub struct StoreLoss {
     pub at: SimTime,
     /// How far the store rolls back, as in a failover to a lagging replica. `None` wipes it.
     pub back: Option<Micros>,
-    /// How long the region's first node goes on using the server that was replaced (split brain). Neither server gets
+    /// How long the region's first node keeps using the server that was replaced (split brain). Neither server gets
     /// the other's changes.
     pub lingers: Micros,
 }
@@ -164,7 +164,7 @@ pub struct ScenarioFaults {
     pub configs: Vec<RegionChange>,
 }
 
-/// An operator's change of the regions and their weights.
+/// An operator's update to the region list and weights.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RegionChange {
     /// When the rollout starts.

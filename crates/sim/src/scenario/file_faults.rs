@@ -43,7 +43,7 @@ pub(super) struct LinkFaultTable {
     pub(super) delay: Option<DurationText>,
 }
 
-/// An operator's change of the regions and their weights.
+/// An operator's update to the region list and weights.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RegionChangeTable {

@@ -56,7 +56,7 @@ pub(super) struct StreamsTable {
     pub(super) update_every: Option<DurationText>,
 }
 
-/// The settings of a shape; a name alone takes the defaults.
+/// Load shape settings. A shape given only by name uses the defaults.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct SplitTable {

@@ -442,7 +442,7 @@ impl<'a> Simulation<'a> {
                 self.time_out_link(now, link, epoch, since);
             }
             SimEvent::PeerLost { node, incarnation, peer } => {
-                self.lose_peer(now, node, incarnation, peer)
+                self.lose_peer(now, node, incarnation, peer);
             }
             SimEvent::Stop { restart } => self.stop(now, restart),
             SimEvent::End { node, incarnation } => self.end(now, node, incarnation),

@@ -1,4 +1,4 @@
-//! Executes calls on a store's shard state, and notifies the checkers when one completes a recovery.
+//! Executes calls on a store's shard state, and notifies the checkers when a call completes a recovery.
 
 use tidegate_core::{
     engine::StoreResponse,

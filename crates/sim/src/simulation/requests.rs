@@ -298,7 +298,7 @@ impl Simulation<'_> {
             self.show_unavailability(now, region, decision);
         }
         let seen =
-            Observation::Answered { incarnation, store, allowed, is_named, charges: &charges };
+            Observation::Responded { incarnation, store, allowed, is_named, charges: &charges };
         self.checkers.observe(now, &seen);
         if spec.refunded > 0 {
             let refund =
@@ -349,7 +349,7 @@ impl Simulation<'_> {
             RetryTiming::RetryAfter => Micros::from_secs(wait?.as_secs_ceil().max(1)),
             RetryTiming::AtOnce => Micros::ZERO,
         };
-        // Counts cannot converge while requests go on.
+        // Counts cannot converge while requests are still arriving.
         Some(now + wait + Micros::from_millis(1)).filter(|at| *at < self.scenario.schedule.load_end)
     }
 
@@ -371,7 +371,7 @@ impl Simulation<'_> {
         }
         // Without retries, the last units may keep moving between the regions that denied a request for them.
         let requests = if scenario.retries > 0 { 1 } else { checkers.history.regions as u64 };
-        // Leases may hold the units that are left.
+        // The remaining quota may be held by leases.
         let has_leases = scenario.loads.iter().any(|load| load.leases.is_some());
         let mut strict_charges = Vec::new();
         for (key, verdict) in enforced.filter(|(_, verdict)| !verdict.allowed) {

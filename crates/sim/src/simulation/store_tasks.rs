@@ -88,10 +88,10 @@ impl Simulation<'_> {
             };
             for step in self.steps.iter().filter(|_| task == StoreTask::Sums) {
                 let charge = Charge { key: step.key, window_id: step.window_id, cost: step.cost };
-                let is_answered = response.is_ok();
+                let has_response = response.is_ok();
                 self.checkers.observe(
                     now,
-                    &Observation::WriteBackApplied { incarnation: number, charge, is_answered },
+                    &Observation::WriteBackApplied { incarnation: number, charge, has_response },
                 );
             }
             if response.is_ok() {

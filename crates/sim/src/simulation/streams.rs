@@ -176,7 +176,7 @@ impl Simulation<'_> {
         let store = (!decision.degraded || store_denied).then_some(allowed);
         self.counts[self.nodes[node].region].without_store += u64::from(store.is_none());
         let seen =
-            Observation::Answered { incarnation, store, allowed, is_named: false, charges: &[] };
+            Observation::Responded { incarnation, store, allowed, is_named: false, charges: &[] };
         self.checkers.observe(now, &seen);
         if store_denied {
             self.show_unavailability(now, self.nodes[node].region, &decision);

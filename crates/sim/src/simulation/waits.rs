@@ -33,7 +33,7 @@ impl Simulation<'_> {
                 }
             };
         let Some((waiter, pause)) = next else { return false };
-        // Counts cannot converge while requests go on.
+        // Don't retry after the load ends, because counts cannot converge while requests are still arriving.
         let at = now + pause.max(Micros(1));
         if at >= self.scenario.schedule.load_end {
             incarnation.waiting.leave(waiter);

@@ -25,7 +25,7 @@ mod fault_kind;
 mod faults;
 mod generate;
 
-/// How long the load goes on after the recovery time, so that the recovery can be observed.
+/// How long the load continues after the recovery time, so that the recovery can be observed.
 const OBSERVATION_TIME: Micros = Micros::from_secs(1);
 /// The minimum duration of a fault that is not instantaneous.
 const MIN_FAULT: Micros = Micros::from_millis(300);

@@ -18,7 +18,7 @@ const MAX_REQUESTS: usize = 1_000_000;
 const MAX_CALLER_BYTES: usize = 512;
 /// Parsing stops after this many errors.
 const MAX_ERRORS_SHOWN: usize = 5;
-/// The latest time of a request, in microseconds: 400 days.
+/// The maximum request timestamp, in microseconds: 400 days.
 const MAX_TIME: u64 = 400 * 86_400 * 1_000_000;
 const HEADER_HINT: &str = "the first line names the columns, such as time,region,caller,cost";
 

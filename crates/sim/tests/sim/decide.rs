@@ -34,7 +34,7 @@ attributes = { user = "scraper" }
 multiple = 3.0
 "#;
 
-/// Runs the executable in the folder of a test, with this text as `s.toml`. Returns the exit code and all output.
+/// Runs the executable in the test's directory, with this text as `s.toml`. Returns the exit code and all output.
 fn simulate(test: &str, text: &str, arguments: &str) -> (Option<i32>, String) {
     fs::write(dir(test).join("s.toml"), text).expect("a writable folder");
     let mut command = Command::new(env!("CARGO_BIN_EXE_tidegate-sim"));

@@ -33,7 +33,7 @@ pub(crate) fn assert_documented(document: &str, marks: [&str; 2], printed: &str)
     if env::var_os("WRITE_DOCUMENTS").is_some() {
         return fs::write(path, [before, printed, after].concat()).expect("a writable document");
     }
-    // Every change of the engine changes the trace hash.
+    // Ignore the line with the trace hash, which changes whenever the engine does.
     let is_stable = |line: &&str| !line.starts_with("Seed ");
     let is_equal = shown.lines().filter(is_stable).eq(printed.lines().filter(is_stable));
     assert!(is_equal, "{document} should say this, and WRITE_DOCUMENTS=1 writes it:\n{printed}");

@@ -52,8 +52,8 @@ fn runs_are_deterministic_per_seed() {
 fn outcomes_sum_to_offered_requests() {
     let report = result(&shipped("restart.toml", &[]), 5);
     for region in report.regions.values() {
-        let answered = region.admitted + region.denied;
-        assert_eq!(region.offered, answered + region.unanswered);
+        let completed = region.admitted + region.denied;
+        assert_eq!(region.offered, completed + region.unanswered);
     }
     assert!(report.regions["eu-west"].unanswered > 0, "{report}");
     assert_eq!(report.regions["us-east"].unanswered, 0, "{report}");

@@ -175,7 +175,7 @@ impl MemoryDirectory {
         &self,
         mut write: impl FnMut(&Key, StoreTime, &[u8]) -> Result<(), E>,
     ) -> Result<(), E> {
-        // Marks come first. An event that is raised meanwhile is then sent twice at worst, and not lost.
+        // Copy the deduplication marks first, so that an event raised concurrently may be sent twice but is never lost.
         for slice in &self.annotations {
             let table = slice.lock().clone();
             table.iter().try_for_each(|(key, (expires, bytes))| write(key, *expires, bytes))?;
@@ -185,7 +185,7 @@ impl MemoryDirectory {
         queue.iter().try_for_each(|event| write(&key, StoreTime(0), &event.bytes))
     }
 
-    /// Restores what [`copy`](Self::copy) has passed on.
+    /// Restores data exported by [`copy`](Self::copy).
     pub(crate) fn restore(&self, key: Key, expires: StoreTime, bytes: Vec<u8>) {
         if key.limit == QUEUE {
             self.events.lock().insert(LeasedEvent { until: expires, bytes });

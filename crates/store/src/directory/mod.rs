@@ -29,7 +29,7 @@ pub(crate) const MARKS: LimitId = LimitId(1);
 pub struct CallerSlice(pub(crate) usize);
 
 impl CallerSlice {
-    /// How many there are. With ten million callers, a slice has 156,000.
+    /// The number of slices. With ten million callers, each holds about 156,000.
     pub const COUNT: usize = 64;
 
     /// The slice with this index, modulo [`COUNT`](Self::COUNT).

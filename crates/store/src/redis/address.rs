@@ -22,7 +22,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 /// How to find the server.
 pub(super) enum ServerLocator {
     At(RedisEndpoint),
-    /// The primary of this name, as the sentinel with the latest failover reports it.
+    /// The named primary, as reported by the sentinel that saw the latest failover.
     Primary(Sentinels),
 }
 
@@ -31,7 +31,7 @@ pub(super) struct Sentinels {
     /// Their name for the primary.
     name: String,
     endpoints: Vec<RedisEndpoint>,
-    /// How to log in at the primary.
+    /// The primary's credentials.
     login: RedisLogin,
     tls: Option<RedisTlsConnector>,
 }

@@ -34,11 +34,11 @@ struct QueueState {
     waiting: VecDeque<WaitingCommand>,
     /// The tasks that send batches.
     senders: usize,
-    /// How many of them may run if the round trip is negligible.
+    /// The maximum number of sender tasks when the round-trip time is negligible.
     base_senders: usize,
-    /// Whether one of them has not taken its first batch yet.
+    /// Whether a sender task has yet to take its first batch.
     is_sender_starting: bool,
-    /// The time of a call to the server while it is idle; `None` before the first probe.
+    /// The call latency when the server is idle; `None` before the first probe.
     round_trip: Option<Duration>,
 }
 
@@ -99,17 +99,17 @@ impl RedisStore {
         command: &StoreCommand,
         within: Duration,
     ) -> CallStatus {
-        let (response, answered) = oneshot::channel();
+        let (response, response_rx) = oneshot::channel();
         let waiting =
             WaitingCommand { command: command.clone(), until: Instant::now() + within, response };
         if self.shards[shard.index()].queue.push(waiting) {
             tokio::spawn(Arc::clone(self).send_batches(shard));
         }
         // The sender is dropped when the runtime shuts down.
-        answered.await.unwrap_or(CallStatus::Finished(Err(StoreFailure::Broken.into())))
+        response_rx.await.unwrap_or(CallStatus::Finished(Err(StoreFailure::Broken.into())))
     }
 
-    /// Sends batches until no command waits.
+    /// Sends batches until the queue is empty.
     async fn send_batches(self: Arc<Self>, shard: StoreShard) {
         for turn in 0_u64.. {
             // The tasks that are ready run first, since they may add commands.
@@ -122,7 +122,7 @@ impl RedisStore {
         }
     }
 
-    /// Sends a batch, and waits until its timeout. After that, the call lives on in its commands' late replies.
+    /// Sends a batch and waits up to its timeout. Results that arrive after that are delivered as late replies.
     async fn send_batch(self: &Arc<Self>, shard: StoreShard, mut batch: Vec<WaitingCommand>) {
         let now = Instant::now();
         for expired in batch.extract_if(.., |waiting| waiting.until <= now) {

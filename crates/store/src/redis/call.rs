@@ -23,7 +23,7 @@ use crate::StoreClaim;
 /// The buffer space to reserve per operation. Few need more.
 const OPERATION_BYTES: usize = 96;
 
-/// The result of each command of a call.
+/// The per-command results of a call.
 pub(super) type StepResults = Vec<Result<StoreReply, StoreError>>;
 
 /// The script's execution paths, in the order of its keys and results.
@@ -36,7 +36,7 @@ enum Path {
 
 /// Commands whose records are in one shard.
 pub(super) struct StepCall<'a> {
-    /// Each with its index among the commands that were given, ordered by path.
+    /// The commands and their original indices, ordered by execution path.
     commands: Vec<(Path, usize, &'a StoreCommand)>,
 }
 
@@ -210,7 +210,7 @@ impl ResultReader<'_, '_> {
         Some(failure.map_or(Ok(StoreReply::Done { admitted: true, now, epoch, operations }), Err))
     }
 
-    /// Reads a command's records as the script has found them, and runs the core's step on these.
+    /// Reads the original records that the script returned, and replays the core's `step` on them.
     fn replay(&mut self, command: &StoreCommand) -> Option<Result<StoreReply, StoreError>> {
         let mut found = Vec::with_capacity(command.operations.len());
         let mut is_sound = true;

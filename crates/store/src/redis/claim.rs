@@ -12,7 +12,7 @@ use tracing::error;
 use super::{RedisStore, StoreError, names::KeyNames};
 use crate::StoreClaim;
 
-/// The code of the scripts' error.
+/// The error code that the scripts return.
 pub(super) const WRONG_STORE: &str = "WRONGSTORE";
 
 const REMEDY: &str = "Check `store.url`, and which backup Redis has loaded. To clear a wrong or obsolete claim, restart \
@@ -65,7 +65,7 @@ impl RedisStore {
         has_used_shard || self.rejections.lock().is_empty()
     }
 
-    /// Converts the error of a probe, and records it if the shard has a foreign claim.
+    /// Converts a probe error, and records it if the shard has a foreign claim.
     pub(super) fn handle_probe_error(&self, shard: StoreShard, error: &RedisError) -> StoreError {
         let reason = StoreError::from_redis(error);
         if error.code() == Some(WRONG_STORE) {

@@ -26,11 +26,11 @@ use super::{
     tls::{RedisTlsConnector, speaks_tls},
 };
 
-/// The size limit of a response, in bytes. The largest has a batch of records with transfers between all regions.
+/// The maximum response size, in bytes. The largest response is a batch of records with transfers between all regions.
 const MAX_RESPONSE_BYTES: usize = 8 << 20;
 /// The size limit for the first response, which is a single word or an error.
 const MAX_GREETING_BYTES: u64 = 16 << 10;
-/// Addresses of one host that are tried at a time.
+/// The number of addresses to try concurrently per host.
 const MAX_ADDRESSES: usize = 16;
 
 /// The error if a server requires a password that a node does not have.
@@ -40,7 +40,7 @@ pub(super) const WANTS_PASSWORD: &str = "the server requires a password, and `st
 
 /// Explains an authentication error. Returns `None` for other errors.
 pub(super) fn login_error(error: &RedisError) -> Option<&'static str> {
-    // Proxies use the words of Redis 5.
+    // Proxies use Redis 5's error messages.
     let contains = |words: &str| error.to_string().contains(words);
     if error.code() == Some("NOAUTH") {
         Some(WANTS_PASSWORD)
@@ -58,7 +58,7 @@ pub(super) fn login_error(error: &RedisError) -> Option<&'static str> {
     }
 }
 
-/// The address of a server, and how to log in there.
+/// A server's address and credentials.
 #[derive(Clone)]
 pub(super) struct RedisEndpoint {
     /// Its name or address, or the path of its Unix socket.
@@ -128,14 +128,14 @@ impl RedisEndpoint {
         self.login.database
     }
 
-    /// Sets another bound on the size of responses.
+    /// Overrides the response size limit.
     pub(super) fn with_response_limit(self, max_response_bytes: usize) -> Self {
         Self { max_response_bytes, ..self }
     }
 
     /// Connects, logs in, and selects a database. `within` bounds each step of that, and later each response.
     ///
-    /// If the login is in a file, the connection logs in again whenever that changes.
+    /// If the credentials come from a file, the connection reauthenticates whenever the file changes.
     pub(super) async fn connect(
         &self,
         database: i64,
@@ -151,7 +151,7 @@ impl RedisEndpoint {
                 self.login.mark_accepted(&credentials);
                 connection
             }
-            // The file may be half written, or ahead of the server.
+            // The file may be partially written, or contain a password that the server does not accept yet.
             Err(error) if error.kind == StoreFailure::Rejected && credentials != last_good => {
                 let fallback =
                     self.connect_as(ConnectOptions { credentials: &last_good, ..options });
@@ -421,7 +421,7 @@ pub(super) struct RedisConnection {
     /// The task that writes calls and reads responses.
     driver: Arc<AbortOnDropHandle<()>>,
     budget: Arc<ReadBudget>,
-    /// The task that logs in again. It ends with the last clone, and its own clone lacks this field.
+    /// The reauthentication task, which ends when the last clone is dropped. The task's own clone leaves this unset.
     renewal: Option<Arc<AbortOnDropHandle<()>>>,
     pub(super) address: Arc<SocketAddress>,
     /// How long a call through [`ConnectionLike`] waits for its response.
@@ -429,7 +429,7 @@ pub(super) struct RedisConnection {
 }
 
 impl RedisConnection {
-    /// Whether the connection has ended: what is sent now does not reach the server.
+    /// Whether the connection has closed, so that further commands cannot reach the server.
     pub(super) fn has_ended(&self) -> bool {
         self.driver.is_finished()
     }
@@ -576,7 +576,7 @@ mod tests {
             "-ERR max number of clients reached\r\n",
             "-DENIED Redis is running in protected mode\r\n",
         ] {
-            let error = connect_to("PING", response, true).await.err().expect("refused");
+            let error = connect_to("PING", response, true).await.err().expect("rejected");
             let words = response.trim_end().split_once(' ').unwrap().1;
             assert!(error.to_string().contains(words), "{error}");
         }
@@ -585,7 +585,7 @@ mod tests {
     #[tokio::test]
     async fn a_closed_connection_is_not_blamed_on_tls() {
         for command in ["PING", "AUTH"] {
-            let error = connect_to(command, "", true).await.err().expect("refused").to_string();
+            let error = connect_to(command, "", true).await.err().expect("rejected").to_string();
             assert!(error.contains("proxy") && !error.contains("TLS"), "{error}");
         }
     }
@@ -600,7 +600,7 @@ mod tests {
     async fn echoed_password_is_not_leaked() {
         let response =
             "-ERR unknown command 'AUTH', with args beginning with: 'correct-horse' \r\n";
-        let error = connect_to("AUTH", response, false).await.err().expect("refused");
+        let error = connect_to("AUTH", response, false).await.err().expect("rejected");
         assert!(error.kind == StoreFailure::Rejected, "{error:?}");
         assert!(!error.to_string().contains(PASSWORD), "{error}");
     }
@@ -610,7 +610,7 @@ mod tests {
         let server = RedisEndpoint::new("unused", 0, RedisLogin::default(), None);
         let (stream, far_end) = tokio::io::duplex(1_024);
         let (read, mut write) = tokio::io::split(far_end);
-        let answer_all_but_get = async {
+        let reply_except_to_get = async {
             let mut commands = FramedRead::new(read, ValueCodec::default());
             while let Some(Ok(command)) = commands.next().await {
                 let words: Vec<String> = redis::from_redis_value(command).unwrap();
@@ -631,7 +631,7 @@ mod tests {
             [alone, together].map(|response| StoreError::from_redis(&response.unwrap_err()).kind)
         };
         tokio::select! {
-            () = answer_all_but_get => panic!("the connection has ended"),
+            () = reply_except_to_get => panic!("the connection has ended"),
             failures = time::timeout(SOON, calls) => assert_eq!(failures, Ok([StoreFailure::Timeout; 2])),
         }
     }
@@ -678,7 +678,7 @@ mod tests {
     async fn unresponsive_address_does_not_delay_others() {
         let gone = TcpSocket::new_v4().unwrap();
         gone.bind("127.0.0.1:0".parse().unwrap()).unwrap();
-        // A pending connection takes the only place in the backlog: the system drops what others send.
+        // A pending connection fills the listen backlog, so the OS drops further connection attempts.
         let gone = gone.listen(0).unwrap();
         let gone = gone.local_addr().map(|address| (gone, address)).unwrap();
         let mut waiting = Vec::new();

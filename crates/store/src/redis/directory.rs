@@ -24,7 +24,7 @@ const MAX_NODES: usize = 256;
 /// The pause after a large page of a slice. Redis takes about half a millisecond for such a page.
 const PAGE_PAUSE: Duration = Duration::from_millis(2);
 
-/// A field of a hash of annotations, and its bytes.
+/// A field in an annotation hash, and its value.
 type AnnotationField = (Vec<u8>, Vec<u8>);
 
 /// Reads the caller in a field or a member, unless Tidegate did not write it.

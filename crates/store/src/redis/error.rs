@@ -18,7 +18,7 @@ const RECORD_ERRORS: [&str; 5] = [
 
 const FULL: &str = "the server's memory is full, so raise its `maxmemory`";
 
-/// Messages of a server that rejects all clients for a while.
+/// Error messages from a server that is temporarily rejecting all clients.
 const TRANSIENT: [&str; 10] = [
     FULL,
     "loading the dataset",

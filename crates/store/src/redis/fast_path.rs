@@ -127,7 +127,7 @@ pub(super) fn replay(
     store::step(&mut FoundRecords { found, epoch, state }, command, now).ok()
 }
 
-/// Copies of some records. What a step writes is dropped.
+/// Scratch copies of records. Writes to them are discarded.
 struct FoundRecords {
     found: Vec<(Key, Record)>,
     epoch: StoreEpoch,

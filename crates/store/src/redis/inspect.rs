@@ -45,7 +45,7 @@ const NEEDED: [&str; 15] = [
 pub struct ServerFindings {
     /// Whether scripts may call `TIME`. Otherwise they read the clock in whole milliseconds.
     pub has_time: bool,
-    /// Whether it answers `INFO`.
+    /// Whether the server supports `INFO`.
     pub has_info: bool,
     /// Whether `INFO` has a `run_id`, which reveals a restart or failover before the first check.
     pub has_run_id: bool,
@@ -168,7 +168,7 @@ async fn try_commands(
                 "the server of `store.url` does not know `SET … PXAT`: use Redis 6.2 or later";
             return Err(StoreError::rejected(reason.into()));
         } else if is_forbidden(error) {
-            // Other errors, such as that of a full server, are not about permissions.
+            // Other errors, such as running out of memory, are unrelated to permissions.
             missing
                 .extend(command.split(' ').next().map(|name| format!("+{}", name.to_lowercase())));
         }
@@ -176,7 +176,7 @@ async fn try_commands(
     if missing.is_empty() { Ok(time.is_empty()) } else { Err(lacks(&missing)) }
 }
 
-/// Returns the error of `TIME`, and with `names` those of all needed commands. No error is an empty text.
+/// Returns the error from `TIME` and, if `names` is given, from every required command. An empty string means success.
 async fn run_inspection(
     connection: &RedisConnection,
     names: Option<&KeyNames>,
@@ -186,7 +186,7 @@ async fn run_inspection(
         Some(names) => call.arg(&names.marker).arg(names.absent()).arg("TIME").arg(&NEEDED),
         None => call.arg("TIME"),
     };
-    // The server may have this script from another user. The text is sent all the same, to try `EVAL`.
+    // Another user may have loaded this script already. Send the source anyway, to test `EVAL`.
     INSPECT.send_text(connection, &call, false).await?;
     Ok(redis::from_redis_value(INSPECT.send(connection, &call, false).await?)?)
 }

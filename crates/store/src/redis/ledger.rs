@@ -13,7 +13,7 @@ use tidegate_core::{
 
 use super::scripts::CALL_RETENTION;
 
-/// A node forgets its count well before the marker may.
+/// A node expires its write count well before the marker can expire its copy.
 const REMEMBERED: Micros = Micros(CALL_RETENTION / 2);
 
 /// The replies that one node has received from one shard.

@@ -26,7 +26,7 @@ impl RedisLink {
     ///
     /// # Errors
     ///
-    /// Also if the server is a replica. Its address may lead to the primary on the next connection.
+    /// Also fails if the server is a replica. Its address may resolve to the primary on the next connection.
     pub(super) async fn read_info(&self) -> Result<String, StoreError> {
         let response = redis::cmd("INFO").query_async(&mut self.connection.clone()).await;
         let info: String = response.map_err(|error| StoreError::from_redis(&error))?;
@@ -53,7 +53,7 @@ pub(super) struct ConnectionManager {
 }
 
 impl ConnectionManager {
-    /// Begins with a connection to the server. `within` bounds later connecting.
+    /// Wraps an established connection. `within` is the timeout for reconnecting.
     pub(super) fn new(
         server: RedisEndpoint,
         findings: ServerFindings,

@@ -66,14 +66,14 @@ pub enum LoginFileError {
     Url(#[from] UrlError),
 }
 
-/// How to log in at a server. `Debug` shows neither user nor password.
+/// Server credentials. `Debug` omits the user and password.
 #[derive(Clone, Default)]
 pub(super) struct RedisLogin {
-    /// User and password at the node's start.
+    /// The credentials at node startup.
     pub(super) credentials: Credentials,
     pub(super) database: i64,
     pub(super) has_tls: bool,
-    /// The file of the URL, and that URL without user and password.
+    /// The file that contains the URL, and the URL without its credentials.
     url_file: Option<(PathBuf, Box<RedisUrl>)>,
     password_file: Option<PasswordFile>,
     history: Arc<LoginHistory>,
@@ -98,11 +98,11 @@ struct PasswordFile {
 /// State shared by all connections with the same login, so that each event is logged once.
 #[derive(Default)]
 struct LoginHistory {
-    /// The last content of the files that a server has accepted.
+    /// The most recent file contents that a server accepted.
     accepted: ArcSwapOption<Credentials>,
-    /// The last content of the files that has failed.
+    /// The most recent file contents that failed authentication.
     failed: ArcSwapOption<Credentials>,
-    /// Why the files could not be used at the last reading.
+    /// The error from the last attempt to load the files.
     read_error: ArcSwapOption<String>,
 }
 
@@ -134,7 +134,7 @@ impl RedisUrl {
         Ok(self)
     }
 
-    /// Takes `password` or `user:password` from the file of `REDIS_AUTH_FILE`.
+    /// Takes `password` or `user:password` from the file named by `REDIS_AUTH_FILE`.
     pub fn follow_auth_file(&mut self, file: &Path) -> Result<(), LoginError> {
         self.login.follow(file, "REDIS_AUTH_FILE", true)
     }
@@ -148,7 +148,7 @@ impl RedisUrl {
         Ok(self)
     }
 
-    /// Sets the login at the sentinels, if there are some, from `password` or `user:password`.
+    /// Sets the Sentinel credentials from `password` or `user:password`, if the URL lists sentinels.
     pub fn set_sentinel_auth(&mut self, text: &str) {
         if let RedisServers::Sentinel { sentinel_login, .. } = &mut self.servers {
             let credentials = Credentials::split(text);
@@ -213,7 +213,7 @@ impl RedisLogin {
         })
     }
 
-    /// The last user and password that a server has accepted, or else those of the node's start.
+    /// The most recent credentials that a server accepted, falling back to those loaded at startup.
     pub(super) fn last_good(&self) -> Credentials {
         self.history.accepted.load().as_deref().unwrap_or(&self.credentials).clone()
     }
@@ -263,7 +263,7 @@ fn read_url(file: &Path) -> Result<RedisUrl, LoginError> {
         .map_err(|error| LoginError::UrlFile(file.into(), error))
 }
 
-/// The text in a file, without the white space around it.
+/// Reads a file and trims surrounding whitespace.
 fn read_text(file: &Path) -> Result<String, LoginFileError> {
     let mut bytes = Vec::new();
     File::open(file)
@@ -279,7 +279,7 @@ fn read_text(file: &Path) -> Result<String, LoginFileError> {
     }
 }
 
-/// Compares the login at the node's start, wherever it was read from.
+/// Compares the startup credentials, regardless of their source.
 impl PartialEq for RedisLogin {
     fn eq(&self, other: &Self) -> bool {
         (&self.credentials, self.database, self.has_tls)

@@ -1,13 +1,13 @@
 //! The marker: a hash with a shard's epoch and [`ShardState`]. `step/epoch.lua` lists all its fields.
 //!
-//! Every call reads the field `marker`, so that has only the numbers that decide a check:
+//! Every call reads the `marker` field, so it holds only the values needed to decide a check:
 //!
 //! ```text
 //! 3 RUN_ID EPOCH RECOVERY_STARTED LAST_WRITE CONFIG PROPOSED_FROM
 //! ```
 //!
-//! The first word is the format version, and `0` stands for an absent value. The last two numbers repeat what the
-//! script needs of the region weights, whose full history is in the field `regions`.
+//! The first word is the format version, and `0` stands for an absent value. The last two numbers are copied from the
+//! `regions` field, which holds the full history of region weights, because the script needs them.
 
 use redis::{FromRedisValue, ParsingError, Value};
 use tidegate_core::{
@@ -26,7 +26,7 @@ pub(super) struct Marker {
 }
 
 impl Marker {
-    /// The start of the field `marker`. An empty `run_id` is an unknown one.
+    /// The prefix of the `marker` field. An empty `run_id` means that it is unknown.
     pub(super) fn prefix(run_id: &str, epoch: StoreEpoch) -> String {
         format!("3 {} {epoch} ", if run_id.is_empty() { "0" } else { run_id })
     }

@@ -174,7 +174,7 @@ pub struct RedisStore {
     rejections: Mutex<BTreeMap<StoreShard, StoreError>>,
     topology: Topology,
     shards: Box<[RedisShard]>,
-    /// Names this run of the node in markers.
+    /// Identifies this node incarnation in markers.
     node: [u8; NODE_BYTES as usize],
     has_worked: AtomicBool,
     /// Whether it only measures latency, and so neither sends heartbeats nor waits for them.
@@ -184,7 +184,7 @@ pub struct RedisStore {
     clock: SystemClock,
 }
 
-/// Which server has which shard.
+/// The mapping from shards to servers.
 enum Topology {
     /// One address, and a connection to it for each shard.
     At(Box<ServerLocator>, Vec<Arc<Server>>),
@@ -200,7 +200,7 @@ struct RedisShard {
     queue: CommandQueue,
 }
 
-/// A call of a script. It is built for the connection that it is sent over.
+/// A script call, built for the connection that it is sent over.
 struct ScriptCall<'a> {
     script: &'a LuaScript,
     build: &'a (dyn Fn(&RedisLink) -> Cmd + Sync),
@@ -219,7 +219,7 @@ impl ScriptCall<'_> {
         let manager = server.manager()?;
         let link = time::timeout_at(until, manager.link()).await;
         let link = link.unwrap_or(Err(StoreFailure::Timeout.into()));
-        // However connecting failed, the call itself was not sent.
+        // Whatever the connection error, the call itself was not sent.
         let link = link.map_err(|error| error.into_unapplied(StoreFailure::Unreachable))?;
 
         match self.script.send(&link.connection, &(self.build)(&link), asking).await {
@@ -288,7 +288,7 @@ impl RedisStore {
         }
     }
 
-    /// The clock of the first server that answers its probes.
+    /// The clock of the first server that responds to probes.
     pub async fn read_clock(&self) -> Result<StoreTime, StoreError> {
         let is_up = |shard: &_| self.server_of(*shard).is_ok_and(|server| server.is_reachable());
         let shard = self.all_shards().find(is_up).unwrap_or_default();
@@ -464,7 +464,7 @@ impl RedisStore {
         Ok(self.server_of(StoreShard::of(caller, self.shards.len()))?.access())
     }
 
-    /// The state of all guards together: open if one is, and the sums of their counts.
+    /// The aggregate state of all guards. It is open if any guard is open, and the counts are summed.
     pub(super) fn guard_state(&self) -> CallAdmissionStatus {
         let each =
             self.servers().into_iter().map(|server| server.guard.state(server.is_reachable()));
@@ -472,12 +472,12 @@ impl RedisStore {
             .unwrap_or_else(|| Arc::new(self.settings.new_guard(self.clock)).state(false))
     }
 
-    /// Whether any server has answered its last probe.
+    /// Whether any server responded to its latest probe.
     pub fn is_reachable(&self) -> bool {
         self.servers().iter().any(|server| server.is_reachable())
     }
 
-    /// Whether any server has ever answered a probe.
+    /// Whether any server has ever responded to a probe.
     pub fn has_worked(&self) -> bool {
         self.has_worked.load(Ordering::Relaxed)
     }
@@ -521,7 +521,7 @@ impl RedisStore {
         manager.map(|manager| manager.findings.clone()).unwrap_or_default()
     }
 
-    /// The newest epochs of its shards, as far as servers have answered.
+    /// The newest shard epochs that the servers have reported so far.
     pub fn epochs(&self) -> impl Iterator<Item = (StoreShard, StoreEpoch)> {
         let shards = self.all_shards().zip(&self.shards);
         shards.filter_map(|(number, shard)| Some((number, shard.ledger.epoch()?)))
@@ -535,7 +535,7 @@ impl RedisStore {
         Some(identity_of(&[&self.settings.namespace, &epoch.0.to_string()]))
     }
 
-    /// How full its fullest server is, as of the last two seconds.
+    /// Memory utilization on the fullest server, sampled within the last two seconds.
     pub fn fill(&self) -> Option<StoreFill> {
         let each = self.servers().into_iter().filter_map(|server| server.status.lock().fill);
         each.max_by(|a, b| a.ratio().total_cmp(&b.ratio()))

@@ -15,7 +15,8 @@ use crate::directory::CallerSlice;
 /// stores its hash compactly (`hash-max-listpack-entries` is 512).
 const PART_BITS: u32 = 15;
 
-/// The number of a hash of records: a limit, and a part of its callers. Its lowest bits are those of their shard.
+/// Identifies the Redis hash that holds one limit's records for a subset of callers. The lowest bits match those
+/// callers' shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct PartNumber(pub(super) u64);
 

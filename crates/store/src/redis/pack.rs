@@ -1,4 +1,4 @@
-//! The part of MessagePack that the scripts use: whole numbers, strings, and lists of these.
+//! The MessagePack subset that the scripts use: integers, strings and lists.
 
 use rmp::{
     Marker, decode,
@@ -25,7 +25,7 @@ impl Packer {
         self.0.as_mut_vec().extend_from_slice(bytes);
     }
 
-    /// Writes numbers, each at most [`MAX_COUNT`]: Lua has no larger whole numbers.
+    /// Writes numbers, each at most [`MAX_COUNT`]: Lua cannot represent larger integers exactly.
     pub(super) fn numbers(&mut self, numbers: &[u64]) {
         for number in numbers {
             let Ok(_) = encode::write_uint(&mut self.0, MAX_COUNT.min(*number));
@@ -62,7 +62,7 @@ impl<'a> Unpacker<'a> {
     /// Reads the start of a list, and returns how many values it has.
     pub(super) fn list(&mut self) -> Option<usize> {
         let items = decode::read_array_len(&mut self.0).ok()? as usize;
-        // Each value has a byte at least.
+        // Each value takes at least one byte.
         (items <= self.0.len()).then_some(items)
     }
 

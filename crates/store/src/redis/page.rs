@@ -21,12 +21,12 @@ const WITHIN_BITS: u32 = u64::BITS - PartNumber::BITS;
 /// The interval between page reads that prune the list of hashes.
 const TIDY_EVERY: Duration = Duration::from_secs(10);
 
-/// The records of some hashes, and where the reading has stopped.
+/// Records read from a set of hashes, and the position to resume from.
 pub(super) struct PartRecords {
     pub(super) records: Vec<(Key, Record)>,
-    /// How many of the hashes are read to their end.
+    /// The number of hashes that were read completely.
     pub(super) finished: usize,
-    /// The cursor of `HSCAN` in the next one.
+    /// The `HSCAN` cursor within the next hash.
     pub(super) within: u64,
 }
 
@@ -180,7 +180,7 @@ impl RedisStore {
     ///
     /// # Errors
     ///
-    /// The first failure. The keys of other shards are deleted all the same.
+    /// Returns the first failure. Keys in other shards are still deleted.
     pub async fn remove_keys(&self) -> Result<(), StoreError> {
         let remove = async |shard: StoreShard| {
             let mut first = PartNumber(0);

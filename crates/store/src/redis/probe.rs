@@ -1,4 +1,4 @@
-//! Connects to a server, and probes it: whether it answers, its settings, and the epochs of its shards.
+//! Connects to a server and probes its health, settings and shard epochs.
 
 use std::{
     collections::BTreeMap,
@@ -34,7 +34,7 @@ pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Probes between two readings of the server's memory and settings: about two seconds.
 const PROBES_PER_INSPECTION: u32 = 8;
-/// Probes between two queries of the sentinels: about a second.
+/// The number of probes between Sentinel queries (about one second).
 const PROBES_PER_QUERY: u32 = 4;
 /// Shards behind a proxy fail and recover together, so duplicate log lines are suppressed for this long.
 const LOG_DEDUP_INTERVAL: Micros = Micros::from_secs(2);
@@ -187,7 +187,7 @@ impl RedisStore {
         state.read_under.extend(read.into_iter().flatten());
     }
 
-    /// Runs an empty step, which begins an epoch if the shard has lost anything.
+    /// Runs an empty transaction, which starts a new epoch if the shard has lost data.
     async fn read_epoch(&self, shard: StoreShard, link: &RedisLink) -> Result<(), StoreError> {
         let command = StoreCommand::default();
         let sent_at = time::Instant::now();

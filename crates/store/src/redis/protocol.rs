@@ -181,7 +181,7 @@ fn outcome_numbers(response: &SavedOutcome) -> Vec<u64> {
     numbers
 }
 
-/// Encodes a progress. Units without amounts are left out at its end, so equal amounts have equal numbers.
+/// Encodes progress, omitting trailing units without amounts so that equal amounts encode identically.
 fn progress_numbers(Progress { used, kept, is_final, writer }: Progress) -> Vec<u64> {
     let last = used.max(kept).0.iter().rposition(|amount| *amount > 0).unwrap_or(0);
     let of_units = (1..=last).flat_map(|slot| [used.get(slot), kept.get(slot)]);
@@ -256,7 +256,7 @@ fn read_first(numbers: &[u64]) -> Option<IdempotencyRecord> {
         operations.push((WindowId(window_id), OperationReply { others, refund, ..reply }));
     }
     let response = SavedOutcome { admitted: admitted == 1, operations };
-    // The reply does not repeat the fingerprint: it is that of the command.
+    // The reply omits the fingerprint, since it equals the command's.
     Some(IdempotencyRecord { fingerprint: 0, nonce, at: StoreTime(at), response, progress })
 }
 

@@ -22,7 +22,7 @@ const ENTRY_NUMBERS: usize = 9;
 /// The index of the last number, which only transfers have.
 const RECIPIENT: usize = ENTRY_NUMBERS - 1;
 
-/// The numbers of an entry in the script's order, and how many remain without the zeros at the end.
+/// Returns an entry's fields in the script's order, and their count excluding trailing zeros.
 pub(super) fn entry_numbers(entry: &Entry) -> ([u64; ENTRY_NUMBERS], usize) {
     let Entry { region, epoch, recipient, window_id, counts, denied, at, given } = *entry;
     let Counts { used, refunded } = counts;
@@ -37,7 +37,7 @@ pub(super) fn entry_numbers(entry: &Entry) -> ([u64; ENTRY_NUMBERS], usize) {
     (numbers, RECIPIENT - zeros)
 }
 
-/// The sizes of the fields of a compact record's entry, in bytes: window ID, region, epoch tag and used.
+/// The field sizes in a compact record's entry, in bytes: window ID, region, epoch tag and used.
 const COMPACT_ENTRY: [usize; COMPACT_FIELDS] = [5, 4, 4, 3];
 const COMPACT_FIELDS: usize = 4;
 
@@ -120,7 +120,7 @@ pub(super) fn read_record(bytes: &[u8]) -> Option<Record> {
     record.local_entries().iter().all(Entry::is_sound).then_some(record)
 }
 
-/// The next number of a record. Zeros at its end are left out.
+/// Reads a record's next number. The encoding omits trailing zeros.
 fn field(values: &mut Unpacker<'_>) -> Option<u64> {
     if values.is_at_end() { Some(0) } else { values.number().filter(|number| *number <= MAX_COUNT) }
 }

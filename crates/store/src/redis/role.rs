@@ -11,7 +11,7 @@ use super::{
     connection::{ConnectOptions, RedisConnection, RedisEndpoint, SocketAddress},
 };
 
-/// Connects to all addresses at once. Returns the first connection whose server does not report to be a replica.
+/// Connects to all addresses at once. Returns the first connection whose server does not identify as a replica.
 pub(super) async fn connect_to_primary(
     server: &RedisEndpoint,
     addresses: &[SocketAddr],
@@ -23,7 +23,7 @@ pub(super) async fn connect_to_primary(
         match is_replica(&mut connection).await {
             Ok(is_replica) => Ok((!is_replica).then_some(connection)),
             Err(error) if error.is_timeout() => Err(StoreError::from_redis(&error)),
-            // twemproxy closes the connection at a command that it does not know.
+            // twemproxy closes the connection on an unknown command.
             Err(error) if error.is_io_error() => server.open(&address, options).await.map(Some),
             // The server does not report its role.
             Err(_) => Ok(Some(connection)),
@@ -77,7 +77,7 @@ mod tests {
 
     const DENIED: &str = "-NOPERM no\r\n";
 
-    /// Starts a server with these responses to `INFO` and `ROLE`. It hangs up instead of an empty one.
+    /// Starts a server with these responses to `INFO` and `ROLE`. An empty response makes it disconnect.
     async fn server(info: &'static str, role: &'static str) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();

@@ -1,4 +1,4 @@
-//! Calls of Lua scripts. They need no `SCRIPT` command, which proxies lack.
+//! Lua script invocation. It avoids the `SCRIPT` command, which proxies do not support.
 
 use std::sync::LazyLock;
 
@@ -28,8 +28,8 @@ impl LuaScript {
         call
     }
 
-    /// Sends a [`call`](Self::call) of this script, with its text if the server lacks that. The caller must set a
-    /// deadline. With `asking`, an `ASKING` precedes it, for a cluster's server that a slot is moving to.
+    /// Sends a [`call`](Self::call), including the script source if the server has not cached it. The caller must set a
+    /// deadline. If `asking` is set, sends `ASKING` first, as required by the target of a slot migration.
     pub(super) async fn send(
         &self,
         connection: &RedisConnection,

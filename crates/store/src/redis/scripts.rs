@@ -122,7 +122,7 @@ script_constants! {
     CONCURRENCY = 4;
     STRICT = 5;
 
-    // What happens when an unsettled hold expires. Also stored in records.
+    // The action taken when an unsettled hold expires. Also stored in records.
     EXPIRY_REFUND = 0;
     EXPIRY_ROLLBACK = 1;
     EXPIRY_CHARGE = 2;
@@ -153,14 +153,14 @@ script_constants! {
     LEVEL_BYTES = 21;
     ENTRY_BYTES = 16;
     NAME_BYTES = 13;
-    /// The periods by which the life of a hash is extended.
+    /// The periods by which a hash's TTL is extended.
     PERIOD_SECONDS = 30;
 
     /// The length of a record's field. Longer fields have the pages of its holds and its log.
     CALLER_BYTES = 16;
     /// The index of the first hash in the step's keys.
     FIRST_HASH = 3;
-    /// How long a marker keeps the count of a node that does not write: two hours, in microseconds.
+    /// How long a marker keeps an idle node's write count: two hours, in microseconds.
     CALL_RETENTION = 7_200_000_000;
     // The sizes of a node's field in the marker: of its name, and of its call count and time.
     NODE_BYTES = 8;

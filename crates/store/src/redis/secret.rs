@@ -13,7 +13,7 @@ impl RedisStore {
     ///
     /// Fails if no reachable shard has a secret and some shards are unreachable.
     pub async fn agree_on_secret(&self, ours: Secret) -> Result<Secret, StoreError> {
-        // A running node asks every second, and nearly always finds its own.
+        // A running node polls every second, and the stored secret nearly always matches its own.
         let any = StoreShard(rand::random_range(0..self.shards.len() as u16));
         if self.secret_of(any, None).await == Ok(Some(ours)) {
             return Ok(ours);

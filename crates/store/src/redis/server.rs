@@ -29,9 +29,9 @@ pub(super) struct Server {
     manager: ArcSwapOption<ConnectionManager>,
     /// Why the last probe failed.
     last_error: ArcSwapOption<StoreError>,
-    /// What `INFO` has reported; empty before the first probe.
+    /// The metadata reported by `INFO`. Empty before the first probe.
     pub(super) status: Mutex<ServerStatus>,
-    /// Wakes its probes when it is retired.
+    /// Wakes the probe task when the server is retired.
     pub(super) wake: Notify,
     retired: AtomicBool,
 }

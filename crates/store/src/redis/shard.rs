@@ -6,7 +6,7 @@ use tidegate_core::store::{ShardCall, ShardReply, StoreCommand, StoreReply, Stor
 
 use super::{RedisStore, StoreError, marker::StoredMarker};
 
-/// How often a change is attempted while other nodes are changing the marker too.
+/// The maximum number of attempts when other nodes are updating the marker concurrently.
 const MAX_ATTEMPTS: usize = 16;
 
 impl RedisStore {

@@ -12,7 +12,7 @@ use tidegate_system::{
 use tokio::{net::TcpStream, task};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
-/// The TLS settings of connections to the server.
+/// TLS settings for Redis connections.
 #[derive(Clone)]
 pub struct RedisTlsConnector {
     files: Arc<CertificateFiles>,
@@ -22,7 +22,7 @@ pub struct RedisTlsConnector {
     name: Option<ServerName<'static>>,
 }
 
-/// The files of `store.ca`, `store.cert` and `store.key`.
+/// The files named by `store.ca`, `store.cert` and `store.key`.
 struct CertificateFiles {
     paths: ClientTls,
     last_valid: Mutex<Certificates>,

@@ -7,9 +7,9 @@ use redis::{ConnectionAddr, IntoConnectionInfo as _};
 
 use super::login::{Credentials, RedisLogin};
 
-/// The default port of sentinels.
+/// The default Sentinel port.
 const SENTINEL_PORT: u16 = 26_379;
-/// The default port of servers.
+/// The default Redis port.
 const PORT: u16 = 6_379;
 
 /// A parsed `store.url`: which servers to use, and how to log in there.
@@ -85,7 +85,7 @@ impl RedisUrl {
         if rest.contains(['#', '?']) {
             return Err(UrlError::Options);
         }
-        // The user's part ends with the last `@`, but a URL's host ends at the first slash.
+        // The credentials end at the last `@`, but a URL's host ends at the first slash.
         let (user, servers) = rest.split_at(rest.rfind('@').map_or(0, |at| at + 1));
         if user.contains('/') {
             return Err(UrlError::UnescapedSlash);
@@ -179,11 +179,11 @@ fn parse_server(text: &str, has_tls: bool) -> Option<(String, u16, RedisLogin)> 
 
 /// Parses a login without a server. `user` ends with an `@`, or is empty.
 fn parse_login(user: &str, database: &str, has_tls: bool) -> Option<RedisLogin> {
-    // The client library needs some server.
+    // The client library requires a host, so use a placeholder.
     parse_server(&format!("{user}127.0.0.1:1/{database}"), has_tls).map(|(_, _, login)| login)
 }
 
-/// Parses `host:port,host,[host]:port`; `port` is the default. An IPv6 address stands in brackets.
+/// Parses `host:port,host,[host]:port`; `port` is the default. An IPv6 address is enclosed in brackets.
 fn parse_hosts(hosts: &str, port: u16) -> Option<Vec<(String, u16)>> {
     let parse_host = |host: &str| {
         let (host, port) = match host.rsplit_once(':') {
@@ -276,7 +276,7 @@ mod tests {
             ("u:p#@a:1", "a # or ?"),
             ("", "is not redis-cluster://"),
         ] {
-            let wrong = RedisUrl::parse(&format!("redis-cluster://{bad}")).expect_err("refused");
+            let wrong = RedisUrl::parse(&format!("redis-cluster://{bad}")).expect_err("rejected");
             assert!(wrong.to_string().contains(expected), "{bad}: {wrong}");
         }
     }

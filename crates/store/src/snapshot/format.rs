@@ -1,4 +1,4 @@
-//! The bytes of a snapshot: a header, records, and a checksum of all before it.
+//! The snapshot file format: a header, the records, and a checksum of all preceding bytes.
 //!
 //! Version 9, all numbers little-endian:
 //!
@@ -271,7 +271,7 @@ impl<R: Read> SnapshotReader<R> {
         Ok(bytes)
     }
 
-    /// The key of the next record or annotation, if there is one more.
+    /// The key of the next record or annotation, if any.
     fn key(&mut self) -> Result<Option<Key>, SnapshotError> {
         match self.read()? {
             [0] => return Ok(None),
@@ -292,7 +292,7 @@ impl<R: Read> SnapshotReader<R> {
         Ok(())
     }
 
-    /// The next record, if there is one more.
+    /// The next record, if any.
     pub(super) fn record(&mut self) -> Result<Option<(Key, Record)>, SnapshotError> {
         let Some(key) = self.key()? else { return Ok(None) };
         let window_id = WindowId(self.number()?);

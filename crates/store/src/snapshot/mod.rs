@@ -1,7 +1,7 @@
 //! Snapshots of the memory store, from which a single node restores its records when it starts.
 //!
-//! A snapshot is one file, replaced as a whole. Checks go on while it is written; each record in it is as
-//! it was at some instant of the writing.
+//! A snapshot is a single file that is replaced atomically. Checks continue while it is written, so each record
+//! reflects its state at some point during the write.
 //!
 //! A clean shutdown writes a last snapshot, and a second file that marks it as complete. The next start removes that
 //! file and keeps the store's epoch, so a deploy needs no recovery and adds no entry to any record. Every other start
@@ -26,7 +26,7 @@ use format::{SnapshotError, SnapshotHeader, SnapshotReader, SnapshotWriter};
 
 pub use lock::{Lock, LockError};
 
-/// The extension of the file beside a complete snapshot.
+/// The extension of the marker file that indicates a complete snapshot.
 const COMPLETE: &str = "complete";
 
 mod format;
@@ -69,7 +69,7 @@ pub enum LoadedSnapshot {
 ///
 /// # Errors
 ///
-/// If the file is there and cannot be read, or the file beside a complete one cannot be removed.
+/// Fails if the snapshot exists but cannot be read, or if its completion marker cannot be removed.
 pub fn load(
     path: &Path,
     claim: &StoreClaim,
@@ -105,7 +105,7 @@ fn put_aside(path: &Path) -> Option<PathBuf> {
     fs::rename(path, &aside).is_ok().then_some(aside)
 }
 
-/// Reads into a store that is not in use yet: if anything is wrong, it is dropped as a whole.
+/// Reads into a store that is not yet in use, so that the whole store can be discarded on error.
 fn read(
     file: &File,
     claim: &StoreClaim,
@@ -169,7 +169,7 @@ pub fn save(
         Ok(records)
     });
     if written.is_err() {
-        // The error of the write is returned instead.
+        // The write error is returned instead.
         let _ = fs::remove_file(&temporary);
     }
     written
@@ -198,7 +198,7 @@ fn write(file: File, claim: &StoreClaim, secret: Secret, store: &MemoryStore) ->
 ///
 /// # Errors
 ///
-/// If the file cannot be written. Then the next start begins an epoch and a recovery.
+/// Fails if the marker cannot be written. The next start then begins a new epoch and a recovery.
 pub fn complete(path: &Path, store: &MemoryStore) -> io::Result<()> {
     let mut file = File::create(beside(path, COMPLETE))?;
     write!(file, "{}", store.epoch().0)?;

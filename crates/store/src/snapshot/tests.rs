@@ -38,7 +38,7 @@ impl SnapshotDirectory {
         self.directory.path().join("counts")
     }
 
-    /// A store with this number of callers, of whom number `n` has used `n + 1`.
+    /// Creates a store with this many callers, where caller `n` has used `n + 1` units.
     fn store(&self, callers: u64) -> MemoryStore {
         let store = MemoryStore::new(MAX, self.clock);
         for caller in 0..callers {
@@ -75,7 +75,7 @@ impl SnapshotDirectory {
         }
     }
 
-    /// What a caller has used.
+    /// Returns a caller's usage.
     fn used(&self, store: &MemoryStore, caller: u64) -> u64 {
         match self.charge(store, caller, 1, Micros::from_secs(60)) {
             StoreReply::Done { operations, .. } => operations[0].total() - 1,
@@ -138,7 +138,7 @@ fn only_the_first_start_after_an_orderly_stop_keeps_the_epoch() {
     save(&directory.file(), &claim(None), OURS, &store).unwrap();
     complete(&directory.file(), &store).unwrap();
     assert_eq!(directory.restored(None).0.epoch(), store.epoch());
-    // That run was killed, and other regions may have what it has counted.
+    // That process was killed, and other regions may already have received its counts.
     assert!(directory.restored(None).0.epoch() > store.epoch());
 }
 

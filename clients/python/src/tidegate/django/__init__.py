@@ -1,4 +1,4 @@
-"""A middleware and a decorator for Django. Both read the setting `TIDEGATE`."""
+"""A middleware and a decorator for Django. Both read the `TIDEGATE` setting."""
 
 from ._decorator import ALL, UNSAFE, ratelimit
 from ._guard import denial

@@ -1,4 +1,4 @@
-"""The settings of django-ratelimit. Each one is either honored or rejected by name."""
+"""Support for django-ratelimit settings. Each one is either honored or rejected by name."""
 
 from ipaddress import IPv6Address, IPv6Network, ip_address, ip_network
 
@@ -39,7 +39,7 @@ def on_failure(request: HttpRequest) -> OnFailure:
 
 
 def client_network(request: HttpRequest) -> str:
-    """Returns the masked address. One IPv6 customer usually controls a whole /64."""
+    """Returns the masked address. One IPv6 client usually controls a whole /64."""
     text = client_address(request)
     if text is None:
         raise ImproperlyConfigured(

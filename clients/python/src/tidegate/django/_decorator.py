@@ -1,4 +1,4 @@
-"""A decorator with the arguments of django-ratelimit."""
+"""A decorator compatible with django-ratelimit."""
 
 import inspect
 import re

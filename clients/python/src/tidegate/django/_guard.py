@@ -1,4 +1,4 @@
-"""Puts a check before a synchronous or asynchronous view."""
+"""Wraps a sync or async view in a rate limit check."""
 
 import asyncio
 import time
@@ -42,11 +42,11 @@ class Check(NamedTuple):
 
 
 Plan = Check | Decision | None
-"""A check to send, a decision that needs no node, or `None` to skip the request."""
+"""A check to send, a decision already made locally, or `None` to skip the request."""
 
 
 def client_address(request: HttpRequest) -> str | None:
-    """Returns the customer's address, or raises `AddressError`."""
+    """Returns the client IP, or raises `AddressError`."""
     options = current_settings()
     if options.read_address:
         address = parse_address(str(options.read_address(request)))
@@ -117,7 +117,7 @@ def guard(
             return with_headers(response, decision)
         except asyncio.CancelledError:
             if decision._slot:
-                # A disconnect cannot stop a sync view. This queues behind it on its thread.
+                # A disconnect cannot stop a sync view. Queue a no-op on its thread to wait for it.
                 await sync_to_async(lambda: None)()
             raise
         finally:
@@ -128,7 +128,7 @@ def guard(
 
 
 def _is_async(view: View) -> bool:
-    """Whether a view returns a coroutine. `dispatch` of an asynchronous class does, too."""
+    """Whether a view is a coroutine function or a method of an async class-based view."""
     # `method_decorator` wraps the bound method in a `partial`.
     instance = getattr(getattr(view, "func", view), "__self__", None)
     return iscoroutinefunction(view) or bool(getattr(instance, "view_is_async", False))

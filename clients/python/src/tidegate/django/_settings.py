@@ -19,7 +19,7 @@ from .._rate import environment_options
 
 
 class Settings:
-    """The options of the middleware, and the client that it shares with all decorators."""
+    """The middleware options, and the client shared by the middleware and all decorators."""
 
     def __init__(
         self,
@@ -57,7 +57,7 @@ def _default_handler(request: HttpRequest, decision: Decision) -> JsonResponse:
 
 
 def load_on_failure(option: Any) -> Callable[[HttpRequest], OnFailure]:
-    """Returns the option `on_failure` as a function of the request."""
+    """Returns the `on_failure` option as a function of the request."""
     if option in ("open", "closed"):
         return lambda _: cast(OnFailure, option)
     return cast(Callable[[HttpRequest], OnFailure], load_function(option))

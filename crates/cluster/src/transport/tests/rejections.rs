@@ -30,7 +30,7 @@ impl RawQuicClient {
         Self { endpoint }
     }
 
-    /// With the certificate of a node.
+    /// Uses a node certificate.
     pub(super) fn with_certificate(ca: &CertificateAuthority, region: &str) -> Self {
         let config = config(ca, region, 1);
         let built = tls::build(&id(region), &config.ca_pem, &config.cert_pem, &config.key_pem);
@@ -253,7 +253,7 @@ async fn slow_peer_gets_one_attempt_at_a_time() {
     let eu = TransportNode::start(config(&ca, "eu", 1));
     eu.transport.keep_dialled([slow.local_addr().unwrap()]);
 
-    // It finishes QUIC's handshake, and sends no hello. An attempt then lasts 3 s.
+    // The peer completes the QUIC handshake but sends no hello, so each attempt takes 3 s.
     let mut connections = vec![slow.accept().await.unwrap().await];
     while let Ok(incoming) = tokio::time::timeout(Duration::from_secs(2), slow.accept()).await {
         connections.push(incoming.unwrap().await);

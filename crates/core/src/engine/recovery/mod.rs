@@ -6,7 +6,7 @@
 //! 2. Unless the caches cover the loss, one node asks each other region for a [`resync`] of its `strict` records.
 //! 3. A node that sees both steps complete, and the weights stored, finishes the recovery.
 //!
-//! The store serves again after [`RECOVERY_TIMEOUT`](crate::store::RECOVERY_TIMEOUT) regardless, and the steps go on
+//! The store serves again after [`RECOVERY_TIMEOUT`](crate::store::RECOVERY_TIMEOUT) regardless, and the steps continue
 //! in the background. Any node can repeat them, so none is indispensable. A new cluster is simply a wiped one.
 
 use alloc::{boxed::Box, collections::BTreeSet, sync::Arc, vec::Vec};
@@ -325,7 +325,8 @@ impl<G: GuardFamily> StoreRecovery<G> {
         self.weights.update(now, |replication| {
             let regions = replication.configuration();
             let previous = replication.store_report();
-            // Only once every shard rejects the old weights do the unused windows stay unused under them.
+            // Until every shard rejects the previous region weights, an unused window could still be charged under
+            // them.
             let unused_from = if regions.agreed_from().is_none() && config == Some(regions.epoch())
             {
                 let reported = previous.unused_from.filter(|_| previous.config == config);
@@ -374,7 +375,7 @@ impl<G: GuardFamily> StoreRecovery<G> {
 
     /// The earliest time from which a shard may have lost writes, if that is recent.
     fn loss_began(&self, shard: &ShardTracker) -> Option<MonoTime> {
-        // The last write was stamped by the clock of the previous primary.
+        // The previous primary's clock set the last write's timestamp.
         Some(shard.recent_last_write()? - self.node.settings.max_clock_skew)
     }
 

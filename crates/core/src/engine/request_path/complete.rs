@@ -129,7 +129,7 @@ impl<G: GuardFamily> Engine<G> {
 
         let passed = operations.iter().map(|op| op.passes);
         let reservation =
-            self.reservations.from_pending(&pending, step.at, passed).filter(|_| admitted);
+            self.reservations.reservation_for(&pending, step.at, passed).filter(|_| admitted);
         if let Some(reservation) = &reservation
             && pending.purpose == Purpose::Charge
         {
@@ -400,7 +400,7 @@ impl<G: GuardFamily> Engine<G> {
             // The store is back, so the share that this node used without it can be retired.
             let settle = self.settling_time();
             self.node.with_shard(key, |shard| {
-                shard.degraded.handle_answer(now, key, window_id, limit.bucket().is_some(), settle);
+                shard.degraded.handle_reply(now, key, window_id, limit.bucket().is_some(), settle);
             });
         }
 
@@ -474,7 +474,7 @@ impl<G: GuardFamily> Engine<G> {
         }
         let replies = || first.response.operations.iter().map(|(_, reply)| reply);
         let reservation =
-            self.reservations.from_pending(&pending, first.at, replies().map(|op| op.passes));
+            self.reservations.reservation_for(&pending, first.at, replies().map(|op| op.passes));
         let reservation = reservation.filter(|_| first.response.admitted).map(Box::new);
         // The node that received the original reply has replicated the charge, unless that reply was meant for this
         // check and was lost.
@@ -501,7 +501,7 @@ impl<G: GuardFamily> Engine<G> {
         Decision { reservation, ..plan::decision(first.response.admitted, limits, None) }
     }
 
-    /// How long until the nodes of a region have written what they admitted without the store.
+    /// The time until a region's nodes have written the usage that they admitted without the store.
     fn settling_time(&self) -> Micros {
         SETTLE.max(self.node.settings.gossip_interval.times(SETTLE_PERIODS))
     }

@@ -38,7 +38,7 @@ pub(crate) struct CachedDenial {
     /// The number of store denials since the last long pause.
     count: u8,
     sent_at: MonoTime,
-    answered_at: MonoTime,
+    replied_at: MonoTime,
     /// When the cached decision expires.
     until: MonoTime,
     /// When the count expires.
@@ -103,9 +103,9 @@ impl<G: GuardFamily> Denials<G> {
             return None;
         }
         let key = memory_key(pending)?;
-        let (mut decision, sent_at, answered_at) = self.with_table(key, |table| {
+        let (mut decision, sent_at, replied_at) = self.with_table(key, |table| {
             let known = table.get(&key).filter(|known| now < known.until)?;
-            Some((known.decision.clone()?, known.sent_at, known.answered_at))
+            Some((known.decision.clone()?, known.sent_at, known.replied_at))
         })?;
         let is_valid = |(plan, verdict): (&PlannedLimit, &LimitVerdict)| {
             is_verdict_of(plan, verdict)
@@ -120,7 +120,7 @@ impl<G: GuardFamily> Denials<G> {
         {
             return None;
         }
-        let age = now.since(answered_at);
+        let age = now.since(replied_at);
         let count_down = |time: Micros| Micros(time.0.saturating_sub(age.0));
         for (plan, verdict) in pending.planned.iter().zip(&mut decision.limits) {
             // The policies may have been reloaded with the same limit.
@@ -151,11 +151,11 @@ impl<G: GuardFamily> Denials<G> {
         let CallTime { sent_at, now, .. } = time;
         let until = sent_at + ttl;
         let ends = now + MAX_PAUSE;
-        let new = CachedDenial { count: 0, sent_at, answered_at: now, until, ends, decision: None };
+        let new = CachedDenial { count: 0, sent_at, replied_at: now, until, ends, decision: None };
         let is_remembered = self.with_table(key, |table| {
             let count = match table.get(&key).filter(|last| now < last.ends) {
                 // Concurrent checks count as one.
-                Some(last) if sent_at < last.answered_at => return false,
+                Some(last) if sent_at < last.replied_at => return false,
                 Some(last) => last.count.saturating_add(1),
                 None => 1,
             };

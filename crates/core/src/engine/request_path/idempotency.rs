@@ -24,7 +24,7 @@ const SHARDS: usize = 64;
 /// One shard of cached decisions, keyed by request ID.
 #[derive(Debug, Default)]
 pub(super) struct DecisionTable {
-    answered: BTreeMap<RequestId, LocalDecision>,
+    decided: BTreeMap<RequestId, LocalDecision>,
     /// Eviction order.
     oldest: BTreeSet<(MonoTime, RequestId)>,
 }
@@ -37,17 +37,17 @@ struct LocalDecision {
 }
 
 impl DecisionTable {
-    fn remember(&mut self, id: RequestId, answered: LocalDecision) {
-        while self.answered.len() >= MAX_LOCAL_DECISIONS / SHARDS
+    fn remember(&mut self, id: RequestId, decided: LocalDecision) {
+        while self.decided.len() >= MAX_LOCAL_DECISIONS / SHARDS
             && let Some((_, oldest)) = self.oldest.pop_first()
         {
-            self.answered.remove(&oldest);
+            self.decided.remove(&oldest);
         }
-        if let Some(before) = self.answered.remove(&id) {
+        if let Some(before) = self.decided.remove(&id) {
             self.oldest.remove(&(before.until, id));
         }
-        self.oldest.insert((answered.until, id));
-        self.answered.insert(id, answered);
+        self.oldest.insert((decided.until, id));
+        self.decided.insert(id, decided);
     }
 
     fn recall(&mut self, now: MonoTime, id: &RequestId) -> Option<&LocalDecision> {
@@ -55,15 +55,14 @@ impl DecisionTable {
             self.oldest.first().copied().filter(|(until, _)| *until <= now)
         {
             self.oldest.pop_first();
-            self.answered.remove(&oldest);
+            self.decided.remove(&oldest);
         }
-        self.answered.get(id)
+        self.decided.get(id)
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
-        let limits =
-            self.answered.values().map(|answered| memory::of_vec(&answered.decision.limits));
-        memory::of_tree(&self.answered) + memory::of_set(&self.oldest) + limits.sum::<usize>()
+        let limits = self.decided.values().map(|decided| memory::of_vec(&decided.decision.limits));
+        memory::of_tree(&self.decided) + memory::of_set(&self.oldest) + limits.sum::<usize>()
     }
 }
 

@@ -158,7 +158,7 @@ impl<G: GuardFamily> Engine<G> {
         replies: &[OperationReply],
     ) {
         let passes = replies.iter().map(|reply| reply.passes);
-        let reservation = self.reservations.from_pending(pending, step.at, passes);
+        let reservation = self.reservations.reservation_for(pending, step.at, passes);
         if let Some(reservation) = &reservation {
             self.reservations.track(now, step, pending, reservation);
         }

@@ -195,7 +195,7 @@ impl<G: GuardFamily> Reservations<G> {
 
     /// The reservation that the store made for a pending check, if any. For a plain check, it covers only the
     /// concurrency slots.
-    pub(crate) fn from_pending(
+    pub(crate) fn reservation_for(
         &self,
         pending: &PendingCheck,
         at: StoreTime,

@@ -427,7 +427,7 @@ const fn is_received(reason: MergeReason) -> bool {
 }
 
 impl<G: GuardFamily> StoreSync<G> {
-    /// Queues the changes of a frame.
+    /// Queues the changes received in a frame.
     pub(crate) fn queue_merges(&self, received: ReceivedChanges) {
         let ReceivedChanges { from, number, is_backlog, mut changes } = received;
         if let (Some(number), true) = (number, changes.is_empty()) {
@@ -544,7 +544,7 @@ impl<G: GuardFamily> StoreSync<G> {
         is_current
     }
 
-    /// Handles the result of a command of merges.
+    /// Handles the result of a merge command.
     pub(crate) fn handle_merged(
         &self,
         time: CallTime,

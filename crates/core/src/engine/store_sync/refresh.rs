@@ -151,7 +151,7 @@ impl<G: GuardFamily> StoreSync<G> {
         Some((StoreCommand::new(operations.collect()), PendingRefresh(records)))
     }
 
-    /// Handles the result of a command of refreshes.
+    /// Handles the result of a refresh command.
     pub(crate) fn handle_refreshed(
         &self,
         time: CallTime,

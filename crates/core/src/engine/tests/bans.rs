@@ -14,7 +14,7 @@ impl World {
     /// Runs a check and returns the reason and retry delay if it is denied.
     fn denial(&mut self, at: usize) -> Option<(Reason, Micros)> {
         let decision = self.check(at, 1);
-        assert_eq!(decision.limits.len(), 1, "a ban is in no answer");
+        assert_eq!(decision.limits.len(), 1, "bans are not listed in the response");
         decision.reason.zip(decision.limits[0].retry_after)
     }
 
@@ -32,7 +32,7 @@ fn ban_is_global_and_not_extended_by_requests() {
         for second in 1..60 {
             world.run(1_000);
             for at in 0..4 {
-                let (reason, wait) = world.denial(at).expect("refused");
+                let (reason, wait) = world.denial(at).expect("denied");
                 let error = wait.0.abs_diff(Micros::from_secs(60 - second).0);
                 assert!(
                     reason == Reason::Banned && error < 20_000,
@@ -97,7 +97,7 @@ fn ban_survives_partition_data_loss_and_outage() {
     world.run(3_000);
     assert!(!world.ask(3, "k", 1));
     world.down = Some(EU);
-    let (reason, wait) = world.denial(3).expect("refused");
+    let (reason, wait) = world.denial(3).expect("denied");
     assert!(
         reason == Reason::StoreUnavailable && wait.as_secs_ceil().abs_diff(40) <= 1,
         "{wait:?}"

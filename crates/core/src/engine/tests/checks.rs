@@ -222,7 +222,7 @@ fn skewed_node_retries_with_store_clock() {
 #[test]
 fn store_skips_command_past_its_deadline() {
     let mut world = World::tuned(POLICIES, &[EU], |settings| {
-        settings.max_call_time = Some(Micros::from_millis(30))
+        settings.max_call_time = Some(Micros::from_millis(30));
     });
     let late = |world: &mut World, command: &StoreCommand, ms| {
         world.stores[EU].apply(command, wall(world.now) + Micros::from_millis(ms)).expect("room")

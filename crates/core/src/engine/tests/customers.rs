@@ -51,7 +51,7 @@ fn exhausted_limit_is_binding_and_prevents_waiting() {
         (denial.reason, denial.binding, denial.may_wait()),
         (Some(Reason::Limit), Some(1), false)
     );
-    assert_eq!(denial.limits[0].remaining, 0, "only `quota_elsewhere` refuses with enough left");
+    assert_eq!(denial.limits[0].remaining, 0, "only `quota_elsewhere` denies with enough left");
 }
 
 #[test]

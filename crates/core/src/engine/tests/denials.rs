@@ -11,7 +11,7 @@ fn world(policies: &str, homes: &[usize]) -> World {
 fn flooded() -> World {
     let mut world = world(&global(10, "eventual", HOURLY), &[EU, EU]);
     assert!(world.ask(0, "k", 9));
-    assert!(world.flood(2), "the third refusal is remembered");
+    assert!(world.flood(2), "the third denial is remembered");
     world
 }
 
@@ -91,7 +91,7 @@ fn local_refund_invalidates_cached_and_in_flight_denials() {
     let CheckPlan::Send(command, pending) =
         world.try_plan(0, "k", 2, Purpose::Charge, &CheckOptions::default())
     else {
-        panic!("the old refusal has ended")
+        panic!("the old denial has ended")
     };
     let denial = world.apply(0, &command);
     world.refund(0, 2);
@@ -132,7 +132,7 @@ fn cached_denials_are_reported_as_demand() {
     let CheckPlan::Send(command, _) =
         world.try_plan(0, "k", 1, Purpose::Charge, &CheckOptions::default())
     else {
-        panic!("the refusal has ended")
+        panic!("the denial has ended")
     };
     // This includes the store's last denial and the final check in `flood`.
     assert_eq!(command.operations[0].denied, 52);

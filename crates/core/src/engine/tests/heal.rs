@@ -146,7 +146,7 @@ fn healing_commands_are_bounded_and_paced() {
         assert!(world.nodes[0].poll_store(&world.policies, world.now).is_none(), "paced");
         world.now += Micros::from_millis(2);
     }
-    assert_eq!(waiting.len(), 4, "under way");
+    assert_eq!(waiting.len(), 4, "in flight");
     for call in waiting {
         world.nodes[0].handle_store(
             &world.policies,

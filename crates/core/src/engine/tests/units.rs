@@ -31,7 +31,7 @@ fn costing<'a>(costs: &'a Costs<'a>) -> CheckOptions<'a> {
     CheckOptions { costs, ..CheckOptions::default() }
 }
 
-/// The cost for each limit of a check of cost 1.
+/// The per-limit costs for a check that costs 1.
 fn planned(policies: &PolicySet, tier: &str, costs: &Costs<'_>) -> Result<Vec<u64>, PlanError> {
     let subject = CheckSubject { attributes: &[("api_key", "k"), ("tier", tier)], cost: 1 };
     let limits = CheckLimits::find(policies, &SECRET, &[subject], &costing(costs))?;

@@ -34,11 +34,11 @@ use crate::{
 pub use import::{ImportFailure, WindowUsage};
 pub use queue::{MAX_UPDATES, UpdateStats};
 
-mod answer;
 pub(super) mod handoff;
 mod import;
 pub(crate) mod queue;
 mod reply;
+mod response;
 
 /// How long the store remembers a report without an idempotency key, so that its node can send it again.
 const UNKEYED_REPORT_TTL: Micros = Micros::from_secs(60);
@@ -121,7 +121,7 @@ pub struct PendingUpdate {
 struct UpdatePart {
     store_shard: StoreShard,
     check: PendingCheck,
-    /// The slot of each limit of the check.
+    /// The slot for each limit in the check.
     slots: Vec<usize>,
     /// The reservation's charges, including those of limits that no longer exist.
     holds: Vec<LimitCharge>,
@@ -286,7 +286,7 @@ impl PendingUpdate {
             return true;
         }
 
-        // A reservation of nothing but slots lasts as long as its longest one.
+        // A reservation that holds only concurrency slots expires when its last slot does.
         let window =
             |part: &UpdatePart, key| Some(part.plan_of(key)?.limit().window.nominal_length());
         let own_window = window(part, key);

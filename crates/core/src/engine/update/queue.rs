@@ -188,9 +188,9 @@ impl UpdateQueue {
         first.queued = Some(first.goal);
     }
 
-    pub(super) fn end_call(&mut self, now: MonoTime, is_answered: bool) {
+    pub(super) fn end_call(&mut self, now: MonoTime, has_response: bool) {
         self.calls = self.calls.saturating_sub(1);
-        if !is_answered {
+        if !has_response {
             self.not_before = now + PAUSE;
         }
     }

@@ -179,7 +179,7 @@ impl<G: GuardFamily> Engine<G> {
         NextMove::Queue(Reason::StoreUnavailable)
     }
 
-    /// Counts the units by which the part just written may differ from what its client was told.
+    /// Records the possible difference between the usage just written and the usage acknowledged to the client.
     fn count_uncertain_update(&self, pending: &PendingUpdate) {
         let part = &pending.parts[pending.written];
         self.node.count_uncertain(part.uncertain_units);

@@ -125,7 +125,7 @@ impl TripReason {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CallOutcome {
     /// The store replied with this latency. Includes denials and rejected requests.
-    Answered(Micros),
+    Responded(Micros),
     /// The store did not reply in time: this counts as failed and as slow.
     TimedOut,
     /// The store reported that it is unavailable, or the connection broke.
@@ -171,7 +171,7 @@ enum Phase {
     },
     HalfOpen {
         in_flight: u32,
-        answered: u32,
+        completed: u32,
     },
 }
 
@@ -208,10 +208,10 @@ impl Breaker {
             if until.is_none_or(|until| now < until) {
                 return None;
             }
-            self.transition_to(Phase::HalfOpen { in_flight: 0, answered: 0 });
+            self.transition_to(Phase::HalfOpen { in_flight: 0, completed: 0 });
         }
-        if let Phase::HalfOpen { in_flight, answered } = &mut self.phase {
-            if *in_flight + *answered >= self.settings.probes {
+        if let Phase::HalfOpen { in_flight, completed } = &mut self.phase {
+            if *in_flight + *completed >= self.settings.probes {
                 return None;
             }
             *in_flight += 1;
@@ -230,7 +230,7 @@ impl Breaker {
             return None;
         }
         let slow = match outcome {
-            CallOutcome::Answered(took) => self.settings.p95.is_some_and(|bound| took > bound),
+            CallOutcome::Responded(took) => self.settings.p95.is_some_and(|bound| took > bound),
             CallOutcome::TimedOut => self.settings.p95.is_some(),
             CallOutcome::Failed | CallOutcome::NotSent => false,
         };
@@ -254,13 +254,13 @@ impl Breaker {
                 };
                 cause.map(|cause| self.open(now, cause))
             }
-            Phase::HalfOpen { in_flight, answered } => {
+            Phase::HalfOpen { in_flight, completed } => {
                 *in_flight -= 1;
                 if was_sent && (failed || slow) {
                     return Some(self.open(now, TripReason::Probe));
                 }
-                *answered += u32::from(was_sent);
-                (*answered >= self.settings.probes).then(|| self.close(now))
+                *completed += u32::from(was_sent);
+                (*completed >= self.settings.probes).then(|| self.close(now))
             }
             // An open breaker has no calls of its own, and outcomes from earlier states are ignored.
             Phase::Closed { .. } | Phase::Open { .. } => None,

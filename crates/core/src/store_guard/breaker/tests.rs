@@ -5,8 +5,8 @@ use rand::{SeedableRng, rngs::Xoshiro256PlusPlus};
 
 use super::*;
 
-const FAST: CallOutcome = CallOutcome::Answered(Micros::from_millis(1));
-const SLOW: CallOutcome = CallOutcome::Answered(Micros::from_millis(51));
+const FAST: CallOutcome = CallOutcome::Responded(Micros::from_millis(1));
+const SLOW: CallOutcome = CallOutcome::Responded(Micros::from_millis(51));
 
 fn ms(n: u64) -> MonoTime {
     MonoTime(n * 1_000)
@@ -83,7 +83,7 @@ fn opens_after(breaker: &mut Breaker, n: u64, outcome: CallOutcome) -> Option<(u
 
 #[test]
 fn opens_on_failure_rate_after_enough_calls() {
-    // Of the 99 calls before the first second is over, 49 fail.
+    // Of the 99 calls in the first second, 49 fail.
     let nearly = BreakerSettings { failures_percent: 49, ..BreakerSettings::default() };
     let nearly = opens_after(&mut breaker(nearly), 2, CallOutcome::Failed);
     assert_eq!(nearly, Some((1_000, TripReason::Failures)), "judged when a part is over");
@@ -107,7 +107,7 @@ fn opens_on_high_p95_latency() {
     assert_eq!(fate(19, SLOW), Some((1_000, TripReason::Slow)));
     assert_eq!(fate(20, SLOW), None, "exactly a twentieth is slow: the percentile is not");
     assert_eq!(
-        fate(1, CallOutcome::Answered(Micros::from_millis(50))),
+        fate(1, CallOutcome::Responded(Micros::from_millis(50))),
         None,
         "at the bound is not above it"
     );

@@ -69,7 +69,7 @@ impl Resolver<'_> {
         None
     }
 
-    /// The settings of a limiter.
+    /// Resolves the limiter settings.
     pub fn limiter(&mut self, raw: &LimiterTables<'_>) -> Option<LimiterConfig> {
         let region = self.region(raw);
         let written = raw.deadline.as_ref();
@@ -115,7 +115,7 @@ impl Resolver<'_> {
         self.reject::<()>("store.timeout", written, message);
     }
 
-    /// The node's region. A node without peers needs none.
+    /// The node's region, which is optional for a node without peers.
     fn region(&mut self, raw: &LimiterTables<'_>) -> Option<RegionName> {
         match (raw.region, raw.cluster) {
             (Some(text), _) => self.taken("region", text, RegionName::new(text.get_ref())),

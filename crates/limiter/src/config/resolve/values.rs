@@ -77,7 +77,7 @@ impl Resolver<'_> {
         self.reject(field, text, format_args!("must be {}", words.join(" or ")))
     }
 
-    /// The path of a file.
+    /// Resolves a file path.
     pub fn path(&mut self, field: &str, text: &SpannedText) -> Option<PathBuf> {
         if text.get_ref().is_empty() {
             return self.reject(field, text, "is empty: write the path of a file");

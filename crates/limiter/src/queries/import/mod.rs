@@ -1,4 +1,4 @@
-//! Imports usage by reporting each caller's shortfall against a row of an export.
+//! Imports usage by reporting the difference between each exported row and the caller's current usage.
 //!
 //! An import keeps no state. Each round reads a batch of callers in every region and charges what is missing, and the
 //! client repeats it until a round finds nothing left to do. That also makes it safe to retry after any failure.

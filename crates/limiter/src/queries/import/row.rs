@@ -240,7 +240,7 @@ impl Resolver<'_> {
         })
     }
 
-    /// Rejects the export of another limit that still exists. One that is gone may have been renamed to this one.
+    /// Rejects an export from a different limit that still exists. A missing limit may have been renamed to this one.
     fn check_origin(&self, row: &ImportRow) -> Result<(), RowError> {
         let (Some(policy), Some(limit)) = (&row.policy, &row.limit) else { return Ok(()) };
         let mut limits = self.policies.named(policy).into_iter().flat_map(|policy| &policy.limits);

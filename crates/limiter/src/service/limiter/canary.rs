@@ -181,7 +181,7 @@ fn denies(verdict: &LimitVerdict) -> bool {
 
 /// Whether a decision is fair evidence for or against the canary.
 fn is_comparable(policies: &PolicySet, subjects: &[CheckSubject<'_>], decision: &Decision) -> bool {
-    // A copy of the old limit would lack the credit.
+    // A copy of the old limit would not include the credit.
     let has_credit = decision.limits.iter().any(|verdict| verdict.policy.credit() > 0);
     if has_credit || decision.degraded {
         return false;

@@ -238,7 +238,7 @@ impl CallSlot {
         }
         while !commands.is_empty() {
             // Checks that got a fallback decision are already counted, and must not be charged again.
-            for member in commands.remove_if(|member| member.pending.is_answered()) {
+            for member in commands.remove_if(|member| member.pending.has_response()) {
                 self.conclude(&policies, member, Err(NOT_CHARGED.into()));
             }
             let Some(command) = commands.next_command() else { break };

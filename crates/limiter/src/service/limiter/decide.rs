@@ -214,7 +214,7 @@ impl Limiter {
         // A thread has few fast `ArcSwap` guards, so a check that waits must not hold one.
         drop(policies);
         // If the request is cancelled, a charge that Redis admits must still be counted.
-        let answered = match role {
+        let completed = match role {
             CoalesceRole::Follower(response) => response.await.ok(),
             CoalesceRole::Alone(command, pending) => {
                 let inner = Arc::clone(inner);
@@ -230,7 +230,7 @@ impl Limiter {
                 }
             }
         };
-        if let Some(outcome) = answered {
+        if let Some(outcome) = completed {
             return Ok(outcome);
         }
 

@@ -62,7 +62,7 @@ mod updates;
 mod wait;
 mod webhook;
 
-/// Settings of a limiter.
+/// Limiter settings.
 #[derive(Debug, Clone, Copy)]
 pub struct LimiterSettings {
     /// The initial secret for hashing callers.

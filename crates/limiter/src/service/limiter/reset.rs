@@ -104,7 +104,7 @@ impl Limiter {
         let limiter = self.clone();
         // The task finishes the reset even if the client disconnects.
         let task = tokio::spawn(async move {
-            // A call that crosses the end of a window can fail on a healthy store.
+            // A call that crosses a window boundary can fail on a healthy store.
             if limiter.try_reset(reset, is_origin).await.is_ok() {
                 return Ok(());
             }

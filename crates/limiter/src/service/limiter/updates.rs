@@ -163,7 +163,7 @@ impl Limiter {
         task.await.unwrap_or(CallerRefundResult::NoReply)
     }
 
-    /// Runs a read or a report of an import.
+    /// Runs a read or report on behalf of an import.
     pub(crate) async fn run_import(
         &self,
         purpose: Purpose,

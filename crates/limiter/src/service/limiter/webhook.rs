@@ -9,7 +9,7 @@ use tidegate_core::{
 
 use super::Limiter;
 
-/// The only attribute of a delivery. Its value is the name of the sender.
+/// A delivery's only attribute, whose value is the sender name.
 const ATTRIBUTE: &str = "webhook";
 
 impl Limiter {

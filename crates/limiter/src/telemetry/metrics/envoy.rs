@@ -226,7 +226,7 @@ fn write_name(name: &mut Vec<u8>, domain: &str, labels: [DescriptorEntry<'_>; 2]
             name.push(b'_');
             append(name, value);
         }
-        // These separate the parts of a name in statsd, so the dashboards of envoyproxy/ratelimit expect `_`.
+        // statsd treats these characters as name separators, so envoyproxy/ratelimit dashboards expect `_`.
         name[start..].iter_mut().filter(|byte| b".:|".contains(byte)).for_each(|byte| *byte = b'_');
     }
 }

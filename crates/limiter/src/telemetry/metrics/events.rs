@@ -8,7 +8,7 @@ use tidegate_core::store_guard::StoreFailure;
 use super::Metrics;
 use crate::telemetry::{LabelPair, MetricsSample};
 
-/// The result of a reload of the policies or the certificates.
+/// The result of a policy or certificate reload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReloadResult {
     /// The new version is active.
@@ -144,7 +144,7 @@ impl EventCounters {
         );
         out.counters(
             "tidegate_ambiguous_requests",
-            "Requests from gateways rejected because a header was given twice, or two headers differed",
+            "Gateway requests rejected because of duplicate or conflicting headers",
             series("header", ["route", "method", "identity"], &self.ambiguous),
         );
         out.counter(
@@ -176,7 +176,7 @@ impl EventCounters {
     }
 }
 
-/// Pairs each value of a label with its counter.
+/// Pairs each label value with its counter.
 fn series<const N: usize>(
     label: &'static str,
     values: [&'static str; N],

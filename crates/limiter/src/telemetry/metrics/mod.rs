@@ -130,7 +130,7 @@ impl Metrics {
         let mut registry = Registry::default();
         let all = &mut registry;
         let check_seconds = histogram();
-        let help = "Time to decide a check, including the store's time";
+        let help = "Check latency, including store calls";
         all.register("rate_limit_check_seconds", help, check_seconds.clone());
         let by_op = Family::new_with_constructor(histogram as fn() -> Histogram);
         let store_seconds = STORE_OPS.map(|op| (op, by_op.get_or_create_owned(&[("op", op)])));
@@ -154,7 +154,7 @@ impl Metrics {
             anonymous: declare(
                 all,
                 "tidegate_anonymous_requests",
-                "Checks without any of the attributes that a policy counts callers by",
+                "Checks that have none of a policy's key attributes",
             ),
             unknown_tiers: declare(
                 all,
@@ -210,14 +210,14 @@ impl Metrics {
         }
     }
 
-    /// Counts a request whose tier is unknown to the policy of a limit.
+    /// Counts a request whose tier is not defined in the limit's policy.
     pub(crate) fn unknown_tier(&self, limit: LimitId) {
         if let Some(counters) = self.limits.load().get(&limit) {
             counters.unknown_tiers.inc();
         }
     }
 
-    /// Counts a request without a valid date for the anchor of a limit.
+    /// Counts a request that has no valid anchor date for a limit.
     pub(crate) fn missing_anchor(&self, limit: LimitId) {
         if let Some(counters) = self.limits.load().get(&limit) {
             counters.missing_anchors.inc();
@@ -275,7 +275,7 @@ impl Metrics {
         plain_text(&text) + &sample.0
     }
 
-    /// The counters of a limit, created if need be.
+    /// Returns a limit's counters, creating them if necessary.
     fn counters(&self, policy: &Policy, limit: &str) -> LimitCounters {
         let labels = LimitLabels { policy: (*policy.name).into(), limit: limit.into() };
         let of_tier = |tier: &str| {

@@ -271,7 +271,7 @@ async fn export(
     Ok((headers, Body::from_stream(chunks.flatten())).into_response())
 }
 
-/// Chunks of a body.
+/// Body chunks.
 type Chunks = stream::BoxStream<'static, io::Result<Vec<u8>>>;
 
 /// Returns the next lines, along with the export unless it failed. Returns `None` when it is complete.

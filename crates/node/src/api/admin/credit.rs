@@ -62,7 +62,7 @@ struct CreditResponse<'a> {
     warning: Option<String>,
 }
 
-/// Give a caller extra units until its window ends.
+/// Grant a caller extra units for the current window.
 ///
 /// A credit cannot be revoked. Under a regional limit, it applies only in this region.
 #[utoipa::path(

@@ -88,17 +88,17 @@ pub trait Admin: Send + Sync + 'static {
     /// The source of the policies and their canary; `None` if the node has no source.
     fn policy_control(&self) -> Option<&dyn PolicyControl>;
 
-    /// The queues of webhooks; `None` unless the process is `tidegate webhook`.
+    /// The webhook queues, or `None` unless the process is `tidegate webhook`.
     #[cfg(feature = "webhooks")]
     fn webhooks(&self) -> Option<&Webhooks>;
 
-    /// Reads from the store how much the caller of a request has used, and charges nothing.
+    /// Reads the caller's usage from the store without charging anything.
     fn usage<'a>(
         &'a self,
         attributes: &'a Attributes<'a>,
     ) -> BoxFuture<'a, Result<Decision, UsageError>>;
 
-    /// The recent checks of a caller that this node remembers, the newest first.
+    /// Returns the caller's recent checks on this node, newest first.
     fn recent_checks(&self, caller: Caller) -> Vec<RecentCheck>;
 
     /// Returns the node's metrics.

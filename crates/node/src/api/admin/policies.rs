@@ -50,7 +50,7 @@ pub struct PolicyStatus {
     /// Why the last read failed or was rejected.
     #[schema(required)]
     pub error: Option<String>,
-    /// The policies of all callers outside a running canary.
+    /// The active policies for callers outside a running canary.
     pub current: VersionView,
     /// The hash of the rows, if the source is a table. The hash of the policies does not cover them.
     #[serde(default, skip_serializing_if = "Option::is_none")]

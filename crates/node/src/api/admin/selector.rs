@@ -297,7 +297,7 @@ pub(super) fn as_attributes(labels: &Labels) -> Vec<(&str, &str)> {
     labels.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect()
 }
 
-/// The labels that can name a customer. A tier names a plan.
+/// The labels that can identify a customer. The tier is excluded because it identifies a plan.
 fn identifying(labels: &Labels) -> impl Iterator<Item = (&String, &String)> {
     labels.iter().filter(|(name, _)| *name != "tier")
 }

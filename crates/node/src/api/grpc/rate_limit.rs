@@ -246,7 +246,7 @@ fn status_of(decision: &Decision, subject: usize) -> DescriptorStatus {
             name: limit.name.to_string(),
             requests_per_unit: capped(limit.quota),
             unit: unit_of(limit.window).into(),
-            // An Envoy that lacks this field would show a wrong window.
+            // Envoy versions without this field would report the wrong window.
             unit_multiplier: None,
         }),
         limit_remaining: capped(verdict.remaining),

@@ -20,7 +20,7 @@ impl<L> Api<L> {
         self.require_service_token(headers.values("authorization").next())
     }
 
-    /// Authorizes a refund without a reservation. It needs a token as soon as the node has either one.
+    /// Authorizes a refund without a reservation. A token is required if a service or admin token is configured.
     pub(crate) fn authorize_refund(
         &self,
         headers: &HeaderMap,

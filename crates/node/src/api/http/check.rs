@@ -122,7 +122,7 @@ impl ResponseDetail {
 
 const IDEMPOTENCY_KEY: &str = "idempotency-key";
 
-/// The idempotency key of a request, if it has one, and its whole body.
+/// Reads a request's optional idempotency key and its whole body.
 pub(in crate::api) async fn key_and_body(
     request: Request,
 ) -> Result<(Option<String>, RequestBody<'static>), HttpProblem> {
@@ -179,7 +179,7 @@ impl<L: RateLimiter> Api<L> {
         length: ResponseDetail,
     ) -> Result<RawResponse, HttpProblem> {
         let decision = self.limiter.check(request).await.map_err(to_problem)?;
-        // Only the body has the token of a concurrency slot, and the delay of a shaper.
+        // The concurrency slot token and the shaper delay are only available in the body.
         let needs_body = || {
             decision.reservation.is_some()
                 || decision.limits.iter().any(|verdict| verdict.delay.is_some())

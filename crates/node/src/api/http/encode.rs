@@ -121,7 +121,7 @@ impl JsonWriter<'_> {
         };
     }
 
-    /// Appends a constant word, which needs no escapes.
+    /// Appends a constant string that needs no escaping.
     #[inline]
     fn word(&mut self, value: Option<&'static str>) {
         match value {
@@ -176,7 +176,7 @@ pub(crate) fn check_body(decision: &Decision, cost: u64, limiter: &impl RateLimi
     buffer
 }
 
-/// The name of a consistency in JSON; a regional limit has none.
+/// The JSON name for a consistency level. Regional limits have no consistency level.
 pub(crate) fn consistency(limit: &Limit) -> Option<&'static str> {
     (limit.scope == Scope::Global).then(|| limit.consistency.as_str())
 }

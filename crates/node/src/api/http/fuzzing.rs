@@ -31,7 +31,7 @@ pub(crate) fn fuzz_check(body: &[u8]) {
     assert_eq!((pairs, cost), (again, same_cost));
 }
 
-/// The body of a batch.
+/// A batch request body.
 pub(crate) fn fuzz_batch(body: &[u8]) {
     let Ok(batch) = json::batch(body) else { return };
     assert!((1..=MAX_CHECKS).contains(&batch.checks.len()));
@@ -40,7 +40,7 @@ pub(crate) fn fuzz_batch(body: &[u8]) {
     }
 }
 
-/// The query of a check, and the path of a request that a gateway passes on.
+/// A check's query string, and a request path forwarded by a gateway.
 pub(crate) fn fuzz_query(text: &str) {
     let path = normalized(text);
     assert_eq!(normalized(&path), path);

@@ -1,4 +1,4 @@
-//! Reads attributes from the query of a URL.
+//! Reads attributes from a URL query string.
 
 use std::borrow::Cow;
 

@@ -248,7 +248,7 @@ impl<L: RateLimiter> Api<L> {
         let policies = self.limiter.policies();
         let secret = self.limiter.secret();
 
-        // The bounds of a check also bound the matching below, and the number of lines.
+        // A check's size limits also bound the matching work below and the number of audit lines.
         let subject = CheckSubject { attributes, cost };
         CheckLimits::find(&policies, &secret, &[subject], &CheckOptions::default())?;
 

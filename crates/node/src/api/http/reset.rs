@@ -31,7 +31,7 @@ struct ResetBody {
     policy: Option<String>,
     /// The name of the limit.
     limit: String,
-    /// The request limits of the caller's checks.
+    /// The per-request limits sent with the caller's checks.
     #[serde(default)]
     #[schema(max_items = 16)]
     limits: Vec<LimitObject>,

@@ -34,7 +34,7 @@ pub(super) struct Check {
     cost: u64,
     #[schema(required = false)]
     costs: UnitCosts,
-    /// [Limits that come with the request](http-behaviour.md#per-request-limits).
+    /// [Per-request limits](http-behaviour.md#per-request-limits).
     #[schema(required = false, max_items = 16)]
     limits: Vec<LimitObject>,
 }
@@ -78,7 +78,7 @@ pub(super) struct Reserve {
     on_expiry: OnExpiry,
     #[schema(required = false)]
     costs: UnitCosts,
-    /// [Limits that come with the request](http-behaviour.md#per-request-limits).
+    /// [Per-request limits](http-behaviour.md#per-request-limits).
     #[schema(required = false, max_items = 16)]
     limits: Vec<LimitObject>,
 }
@@ -99,7 +99,7 @@ pub(super) struct CheckRefund {
     /// The amount to refund.
     #[schema(required = false, default = 1, maximum = 9007199254740991_u64)]
     cost: u64,
-    /// [Limits that come with the request](http-behaviour.md#per-request-limits).
+    /// [Per-request limits](http-behaviour.md#per-request-limits).
     #[schema(required = false, max_items = 16)]
     limits: Vec<LimitObject>,
     /// The `window_id` of a limit in the check's response.
@@ -145,7 +145,7 @@ pub(in crate::api) enum Scope {
     Global,
 }
 
-/// The guarantee of a global limit. Regional limits have none.
+/// The consistency mode of a global limit. Regional limits have none.
 #[derive(ToSchema)]
 #[schema(rename_all = "snake_case")]
 pub(super) enum Consistency {
@@ -175,7 +175,7 @@ impl PartialSchema for Algorithm {
     fn schema() -> RefOr<Schema> {
         ObjectBuilder::new()
             .schema_type(Type::String)
-            .description(Some("How a limit counts."))
+            .description(Some("The rate limiting algorithm."))
             .enum_values(Some(policy::Algorithm::NAMES))
             .into()
     }

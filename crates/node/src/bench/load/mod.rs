@@ -25,7 +25,7 @@ use super::{
 /// How long to wait for outstanding responses at the end. Exceeds the request timeouts.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// The parameters of a load.
+/// Load parameters.
 pub(super) struct Load {
     pub(super) targets: Vec<Target>,
     pub(super) requests: Arc<Requests>,

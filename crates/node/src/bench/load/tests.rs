@@ -110,7 +110,7 @@ fn unsent_requests_count_as_offered() {
         run(vec![serve(server)], RequestRate::PerSecond(100.0), 300, 1).expect("reachable");
     assert_eq!(report.offered, 30);
     assert_eq!(report.sent, 11);
-    assert_eq!(report.answered(), 11);
+    assert_eq!(report.completed(), 11);
 }
 
 #[test]
@@ -120,7 +120,7 @@ fn a_closed_loop_offers_what_it_sends() {
         run(vec![serve(Arc::clone(&server))], RequestRate::Max, 200, 3).expect("reachable");
     assert!(report.sent > 10, "{report:?}");
     assert_eq!(report.offered, report.sent);
-    assert_eq!(report.answered(), report.sent);
+    assert_eq!(report.completed(), report.sent);
     assert_eq!(server.asked.load(Ordering::Relaxed), report.sent);
 }
 

@@ -29,7 +29,7 @@ pub(super) struct ImportFile {
     pub(super) origin: Option<(String, String)>,
     /// Regions that were unreachable during the export.
     pub(super) missing_regions: BTreeSet<String>,
-    /// Whether a CSV lacks its final newline, the only sign that its last value may be cut off.
+    /// Whether a CSV is missing its final newline, the only sign that its last value may be truncated.
     pub(super) is_unterminated: bool,
 }
 

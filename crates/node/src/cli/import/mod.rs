@@ -19,7 +19,7 @@ use file::{ImportFile, Line, LineErrors};
 mod file;
 
 const PATH: &str = "/v1/import";
-/// The maximum size of a batch. Its labels must also fit in one peer message.
+/// The maximum batch size. A batch's labels must also fit in one peer message.
 const MAX_BATCH_BYTES: usize = 60 << 10;
 const MAX_REPORTED_ERRORS: usize = 20;
 /// The import gives up after this long without progress.
@@ -67,7 +67,7 @@ struct Summary {
     complete: u64,
     ended: u64,
     added: u128,
-    /// A failed request may have written units that `added` lacks.
+    /// A failed request may have written usage that is not counted in `added`.
     has_retried: bool,
 }
 

@@ -36,7 +36,7 @@ pub(super) struct Trace {
     /// The names of the attributes, and whether any request has a value for each.
     names: Vec<(String, bool)>,
     pub(super) requests: Vec<TraceRequest>,
-    /// How many lines of an access log could not be read.
+    /// The number of access log lines that could not be parsed.
     pub(super) skipped_lines: usize,
     /// The warning about these lines.
     pub(super) warning: Option<String>,
@@ -239,7 +239,7 @@ fn value_of<'a>(
     text: &'a str,
     identity: &IdentityConfig,
 ) -> Cow<'a, str> {
-    // The request line of nginx: `GET /orders?page=2 HTTP/1.1`.
+    // An nginx request line: `GET /orders?page=2 HTTP/1.1`.
     let word = |index| text.split(' ').nth(index).unwrap_or_default();
     match (attribute, column) {
         _ if matches!(text, "" | "-") => "".into(),

@@ -107,7 +107,7 @@ impl Environment {
         self.parsed(name, "a path", |text| path::absolute(text).ok())
     }
 
-    /// The files of a certificate and its key: both, or neither.
+    /// Reads a certificate path and a key path, which must be set together.
     pub(super) fn key_pair(&mut self, cert: &str, key: &str) -> Option<(PathBuf, PathBuf)> {
         match (self.path(cert), self.path(key)) {
             (Some(_), None) => self.reject(key, format_args!("is missing: {cert} needs it")),

@@ -1,4 +1,4 @@
-//! Tests of the environment of `ratelimit`.
+//! Tests for the `ratelimit` environment variables.
 
 use std::{path::Path, time::Duration};
 

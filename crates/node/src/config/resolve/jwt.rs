@@ -33,7 +33,7 @@ pub(super) fn read_claims(
     claims.into_iter().collect()
 }
 
-/// The settings of tokens, with the attributes in `claims`.
+/// Resolves the JWT settings, with the attributes in `claims`.
 pub(super) fn read_jwt(
     resolver: &mut Resolver<'_>,
     raw: &Spanned<JwtTable>,

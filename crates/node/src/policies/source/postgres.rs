@@ -126,7 +126,7 @@ impl PostgresSession {
 
     /// Takes a snapshot, which is `xmin:xmax:running,running,…`.
     async fn snapshot(&self) -> Result<UnseenChanges, SourceError> {
-        // The snapshot of a standby does not list the transactions that are running.
+        // A snapshot taken on a standby does not list in-progress transactions.
         let rows = self.query("SELECT pg_current_snapshot() WHERE NOT pg_is_in_recovery()").await?;
         let parts = rows.first().and_then(|row| row.get(0)?.split_once(':')?.1.split_once(':'));
         let (next, running) = parts.ok_or_else(|| {

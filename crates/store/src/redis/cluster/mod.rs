@@ -35,7 +35,7 @@ const MAX_ATTEMPTS: u32 = 16;
 const INITIAL_BACKOFF: Duration = Duration::from_millis(1);
 const MAX_BACKOFF: Duration = Duration::from_millis(16);
 
-/// The servers of a Redis Cluster, and which has which slot.
+/// A Redis Cluster's servers and slot assignments.
 pub(super) struct ClusterRouter {
     seeds: ClusterSeeds,
     routes: ArcSwap<Routes>,
@@ -88,7 +88,7 @@ impl ClusterRouter {
         self.stale.notify_one();
     }
 
-    /// The servers that cannot be used, and the slots without a server, a sentence for each.
+    /// Describes the unavailable servers and unassigned slots, in one sentence each.
     pub(super) fn unavailable(&self) -> Vec<String> {
         let Routes { map, primaries } = &**self.routes.load();
         let mut sentences = Vec::new();
@@ -108,7 +108,7 @@ impl ClusterRouter {
         sentences
     }
 
-    /// Sends a call to the server that has a slot, or to those that it redirects to.
+    /// Sends a call to the server that owns a slot, following redirections.
     pub(super) async fn send(
         &self,
         slot: u16,

@@ -16,9 +16,9 @@ use super::{
     slot_map::MAX_PRIMARIES,
 };
 
-/// Probes between two queries of the slot map, while all is well: about a second.
+/// The number of probes between slot map refreshes in a healthy cluster (about one second).
 const POLLS_PER_QUERY: u32 = 4;
-/// The least time between two queries of the slot map.
+/// The minimum interval between slot map refreshes.
 const QUERY_INTERVAL: Duration = Duration::from_millis(20);
 /// The number of servers to query at once. A partitioned server reports a stale map, which the others correct.
 const MAX_QUERIED: usize = 3;
@@ -113,7 +113,7 @@ impl ClusterRouter {
         })
     }
 
-    /// Queries a server that the URL names, over a connection of its own.
+    /// Queries a seed server from the URL over a dedicated connection.
     async fn query_seed(&self, host: &str, port: u16) -> Result<(Address, String), StoreError> {
         let query = async {
             let connection = self.seeds.server(host, port).connect(0, QUERY_TIMEOUT).await?;
@@ -159,7 +159,7 @@ impl ClusterRouter {
     }
 }
 
-/// Queries `CLUSTER NODES`, and returns it with the address of the server that has reported it.
+/// Runs `CLUSTER NODES` and returns the server's address with the output.
 async fn nodes(
     address: Address,
     mut connection: RedisConnection,

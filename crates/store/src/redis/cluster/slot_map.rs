@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt, ops::RangeInclusive, sync::Arc};
 
 use super::super::address::is_host;
 
-/// Slots of every Redis Cluster.
+/// The number of hash slots in a Redis Cluster.
 pub(in crate::redis) const SLOTS: usize = 16_384;
 /// The maximum number of primaries, which is the recommended size limit for a Redis Cluster. Any more are ignored.
 pub(super) const MAX_PRIMARIES: usize = 1_000;
@@ -50,7 +50,7 @@ pub(in crate::redis) fn slot_of(key: &str) -> u16 {
     crc16(hashed.as_bytes()) % SLOTS as u16
 }
 
-/// CRC16-CCITT (XMODEM), as the specification of Redis Cluster has it.
+/// CRC16-CCITT (XMODEM), as defined in the Redis Cluster specification.
 fn crc16(bytes: &[u8]) -> u16 {
     bytes.iter().fold(0, |crc, byte| {
         (0..8).fold(crc ^ (u16::from(*byte) << 8), |crc, _| {
@@ -86,8 +86,8 @@ struct NodeLine<'a> {
 }
 
 impl<'a> NodeLine<'a> {
-    /// Parses `id ip:port@bus,hostname flags primary ping pong epoch link slots…`, of a primary. `named`: its host's
-    /// name is preferred to its address.
+    /// Parses a primary's line: `id ip:port@bus,hostname flags primary ping pong epoch link slots…`. If `named` is set,
+    /// prefers the host name to the IP address.
     fn parse(line: &'a str, sent_by: &Address, named: bool) -> Option<Self> {
         let mut fields = line.split_ascii_whitespace();
         let id = fields.next()?;
@@ -133,7 +133,7 @@ impl SlotMap {
         let lines = reports.iter().flat_map(|(sent_by, text)| {
             text.lines().filter_map(move |line| NodeLine::parse(line, sent_by, named))
         });
-        // Each server reports the lines in another order.
+        // Each server reports the lines in a different order.
         let mut lines: Vec<_> = lines.collect();
         lines.sort_by(|a, b| (a.id, &a.server.address).cmp(&(b.id, &b.server.address)));
         for NodeLine { id, server, epoch, slots } in lines {
@@ -158,7 +158,7 @@ impl SlotMap {
         (!map.primaries.is_empty()).then_some(map)
     }
 
-    /// Which of the primaries has a slot.
+    /// Looks up the primary that owns a slot.
     pub(super) fn owner(&self, slot: u16) -> Option<usize> {
         let owner = *self.owners.get(usize::from(slot))?;
         usize::from(owner).checked_sub(1)

@@ -77,7 +77,7 @@ impl<G: GuardFamily> Transfers<G> {
             return None;
         }
         if denied > 0 && denied <= ledger.unspent(RegionNumber::LOCAL) {
-            // The units arrived after the store decided.
+            // The transfer arrived after the store had made its decision.
             return Some(HANDLING_TIME);
         }
 

@@ -46,7 +46,7 @@ const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; st
     connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
     require-trusted-types-for 'script'";
 
-/// The routes of the page and of its endpoints.
+/// Routes for the console page and its endpoints.
 pub(super) fn routes() -> Router<Arc<dyn Admin>> {
     let endpoints = Router::new()
         .route("/v1/status", get(status::status))

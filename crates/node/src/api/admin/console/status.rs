@@ -11,7 +11,7 @@ use crate::api::admin::{AdminState, ClusterView, NodeProblem, PolicyControl, Pol
 const MAX_PROBLEMS: usize = 100;
 /// The maximum number of attribute names in a response.
 const MAX_ATTRIBUTE_NAMES: usize = 8;
-/// How many overrides of a policy are searched for names of attributes.
+/// The maximum number of overrides per policy to scan for attribute names.
 const MAX_OVERRIDES_READ: usize = 100;
 
 #[derive(Serialize)]
@@ -43,7 +43,7 @@ pub(super) async fn status(State(node): AdminState) -> Response {
     let in_force = node.policies();
     let mut policies: Vec<_> =
         in_force.policies.iter().filter(|one| !one.labels.is_empty()).collect();
-    // In a canary, the two versions of a policy follow each other.
+    // During a canary, a policy's two versions are adjacent.
     policies.dedup_by_key(|policy| &policy.id);
     let listed = policies.iter().flat_map(|policy| {
         policy.limits.iter().map(|limit| ListedLimit {

@@ -58,7 +58,7 @@ impl Gateway {
         }
     }
 
-    /// The route of a path or a full URL.
+    /// Returns the route for a path or full URL.
     pub(crate) fn route_of<'a>(&self, uri: &'a str) -> Cow<'a, str> {
         path::route_of(uri, &self.settings)
     }

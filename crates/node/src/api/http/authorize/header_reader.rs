@@ -30,7 +30,7 @@ impl<'a> HeaderReader<'a> {
         self.headers.values(header).any(|value| !value.is_empty())
     }
 
-    /// The value of a header, which may be given once. An empty header counts as absent.
+    /// Reads a header that may appear at most once. An empty header counts as absent.
     pub(super) fn value(&mut self, header: &str, meaning: HeaderMeaning) -> Option<&'a str> {
         let mut values = self.headers.values(header);
         let value = values.next()?;
@@ -45,7 +45,7 @@ impl<'a> HeaderReader<'a> {
         text.filter(|text| !text.is_empty())
     }
 
-    /// The value of a header that `setting` names. The gateway must send it.
+    /// Reads the required header configured by `setting`.
     pub(super) fn required(
         &mut self,
         header: &str,

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use crate::config::IdentityConfig;
 
-/// The route of a path or a full URL, in the form that the settings choose.
+/// Returns the route for a path or full URL, normalized according to the settings.
 pub fn route_of<'a>(uri: &'a str, settings: &IdentityConfig) -> Cow<'a, str> {
     let path = path_of(uri);
     let path = if settings.decode_slashes && path.contains('%') {

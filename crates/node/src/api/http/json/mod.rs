@@ -93,7 +93,7 @@ pub(crate) fn check(body: &[u8]) -> Result<CheckBody<'_>, HttpProblem> {
     reader.finish_check(read)
 }
 
-/// An additional field in the body of a check.
+/// An additional field in a check's body.
 #[derive(Debug)]
 pub(crate) struct ExtraField {
     pub(crate) name: &'static str,
@@ -374,7 +374,7 @@ impl<'de> Visitor<'de> for AttributesVisitor<'_, 'de> {
                     reader.pairs.push((name, value));
                 }
                 other => {
-                    reader.add_attribute_error(&name, format!("expected a string, found {other}"))
+                    reader.add_attribute_error(&name, format!("expected a string, found {other}"));
                 }
             }
         }
@@ -423,7 +423,7 @@ impl<'de> Visitor<'de> for BatchVisitor<'_, 'de> {
     }
 }
 
-/// Reads the array of a batch.
+/// Reads a batch's array of checks.
 struct ChecksVisitor<'r, 'a>(&'r mut Reader<'a>);
 
 impl<'de> DeserializeSeed<'de> for ChecksVisitor<'_, 'de> {

@@ -24,7 +24,7 @@ pub(crate) struct LimitObject {
     window: Option<String>,
     #[schema(value_type = Option<Algorithm>)]
     algorithm: Option<String>,
-    /// The size of a bucket.
+    /// The bucket's capacity.
     burst: Option<u64>,
     /// How long a caller who exceeds the limit is denied, from `1ms` to `400d`.
     ban: Option<String>,

@@ -29,15 +29,15 @@ export function request(path, body, timeout = TIMEOUT_MS, extraHeaders = {}) {
 }
 
 async function send(path, options, timeout) {
-  let response, answer;
+  let response, data;
   try {
     response = await fetch(path, { cache: "no-store", signal: AbortSignal.timeout(timeout), ...options });
-    answer = await response.json();
+    data = await response.json();
   } catch {
     throw new Error(response ? `received a non-JSON response with status ${response.status}` : "the node is unreachable");
   }
-  if (!response.ok) throw Object.assign(new Error(answer.detail), { status: response.status });
-  return answer;
+  if (!response.ok) throw Object.assign(new Error(data.detail), { status: response.status });
+  return data;
 }
 
 /** Like `request`, but asks for the token until the node accepts it or the operator cancels. */

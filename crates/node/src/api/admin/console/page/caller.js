@@ -45,7 +45,7 @@ const REASONS = {
 
 /** The latest response from `/v1/status`. */
 let status;
-/** The caller in view: `attributes`, the node's `answer` or an `error`, and the result of a reset. */
+/** The caller in view: `attributes`, the node's `data` or an `error`, and the result of a reset. */
 let current;
 
 /** Reads the caller in view again. `main.js` calls it every second. */
@@ -54,13 +54,13 @@ export function refreshCaller(newStatus) {
   drawFields();
   draw();
   // Do not retry after a 4xx, which would only fail again.
-  if (current?.answer && !current.isReading && !(current.error?.status < 500)) read(current, request);
+  if (current?.data && !current.isReading && !(current.error?.status < 500)) read(current, request);
 }
 
 async function read(caller, send) {
   caller.isReading = true;
   try {
-    caller.answer = await send("v1/caller", { attributes: caller.attributes });
+    caller.data = await send("v1/caller", { attributes: caller.attributes });
     caller.error = undefined;
   } catch (error) {
     caller.error = error;
@@ -100,7 +100,7 @@ byId("cost").oninput = () => draw();
 
 byId("free").onclick = async () => {
   const caller = current;
-  const policies = policiesOf(caller.answer);
+  const policies = policiesOf(caller.data);
   const own = await ownPolicies(caller);
   const cut = status.cluster.regions.filter(isPartitioned).map((region) => region.region);
   show(byId("confirm-title"), `Reset ${nameOf(policies)}?`);
@@ -203,22 +203,22 @@ function whom({ key, anonymous }) {
 /** Estimates whether a limit has room for `cost`. `wait` is in ms, and infinite if waiting does not help. */
 function judge({ use, capacity }, cost) {
   const needed = Math.max(1, cost);
-  if (capacity === 0) return { why: "blocks this caller", wait: Infinity };
-  if (!use) return { hasRoom: true, why: "is unlimited" };
-  if (needed > capacity) return { why: `allows ${number(capacity)} at a time`, wait: Infinity };
+  if (capacity === 0) return { description: "blocks this caller", wait: Infinity };
+  if (!use) return { hasRoom: true, description: "is unlimited" };
+  if (needed > capacity) return { description: `allows ${number(capacity)} at a time`, wait: Infinity };
   const left = `has ${number(use.remaining)} left`;
-  if (use.banned_for_ms) return { why: "bans this caller", wait: use.banned_for_ms, when: "in" };
+  if (use.banned_for_ms) return { description: "bans this caller", wait: use.banned_for_ms, when: "in" };
   if (needed > use.remaining) {
-    const why = use.remaining ? `has only ${number(use.remaining)} left` : "is used up";
-    if (use.algorithm === "fixed-window") return { why, wait: use.reset_after_ms, when: "in" };
-    if (!use.algorithm.endsWith("bucket")) return { why, wait: use.reset_after_ms, when: "within" };
-    return { why, wait: ((use.used + needed - capacity) * use.window_ms) / use.quota, when: "in about" };
+    const description = use.remaining ? `has only ${number(use.remaining)} left` : "is used up";
+    if (use.algorithm === "fixed-window") return { description, wait: use.reset_after_ms, when: "in" };
+    if (!use.algorithm.endsWith("bucket")) return { description, wait: use.reset_after_ms, when: "within" };
+    return { description, wait: ((use.used + needed - capacity) * use.window_ms) / use.quota, when: "in about" };
   }
   if (use.allocation?.held === 0 && status.problems.some(({ kind }) => ["limits_closed", "recovering"].includes(kind)))
-    return { why: "denies all requests in this region as a precaution (see the overview)" };
+    return { description: "denies all requests in this region as a precaution (see the overview)" };
   if (use.allocation && needed > use.remaining - use.allocation.stranded)
-    return { why: `${left}, but in regions that cannot transfer them` };
-  return { hasRoom: true, why: left };
+    return { description: `${left}, but in regions that cannot transfer them` };
+  return { hasRoom: true, description: left };
 }
 
 /** Evaluates all limits. `denial` is the one with the longest wait. */
@@ -232,26 +232,26 @@ function judgeAll(policies, cost) {
 const limitName = (limit) => [html("b", limit.name), ` of ${limit.policy.policy}`];
 
 function draw() {
-  const { answer, error, reset } = current ?? {};
-  const policies = answer ? policiesOf(answer) : [];
+  const { data, error, reset } = current ?? {};
+  const policies = data ? policiesOf(data) : [];
   const lead = withAssumptions(verdict(policies), policies);
   const isNews = reset && performance.now() - reset.at < FREED_MS;
   showLead(byId("caller-verdict"), { ...lead, text: [isNews && [reset.text, " "], lead.text] });
   byId("free-offer").hidden = Boolean(error) || policies.every((policy) => policy.anonymous) || lead.isBlocked === true;
-  byId("caller-view").classList.toggle("unsure", Boolean(answer) && leftOut().length > 0);
-  byId("caller-data").hidden = !answer;
+  byId("caller-view").classList.toggle("unsure", Boolean(data) && leftOut().length > 0);
+  byId("caller-data").hidden = !data;
   byId("caller-data").classList.toggle("outdated", Boolean(error));
-  if (!answer) return;
-  const unmatched = unmatchedPolicies(answer.explanation);
+  if (!data) return;
+  const unmatched = unmatchedPolicies(data.explanation);
   show(byId("limits"), policies.length ? policies.map(policySection) : html("section", unmatched));
   show(byId("unmatched"), policies.length > 0 && unmatched);
-  show(byId("denials"), denials(policies, answer.now_ms));
+  show(byId("denials"), denials(policies, data.now_ms));
   drawTry(policies);
 }
 
 function verdict(policies) {
   if (current?.error) return { state: "warn", title: "Lookup failed", text: sentence(current.error.message) };
-  if (!current?.answer) {
+  if (!current?.data) {
     const text =
       "Enter the attributes of one of the caller's requests, including any that policies match on. Leave the others empty.";
     return { title: "Look up a caller", text };
@@ -266,7 +266,7 @@ function verdict(policies) {
   const name = nameOf(policies).replace(/^this caller$/, "This caller");
   const { all, denial } = judgeAll(policies, 1);
   if (denial) {
-    const { limit, why, wait, when } = denial;
+    const { limit, description, wait, when } = denial;
     const isBlocked = limit.capacity === 0;
     const next = isBlocked
       ? ` To admit it, change ${sourceOf(limit)}.`
@@ -276,17 +276,17 @@ function verdict(policies) {
       isBlocked,
       title: `${name} is ${isBlocked ? "blocked" : "denied"}`,
       unsureTitle: !sourceOf(limit) && `${name} may be denied`,
-      text: ["Limit ", limitName(limit), ` ${why}.`, next],
+      text: ["Limit ", limitName(limit), ` ${description}.`, next],
     };
   }
   const left = ({ limit }) => limit.use.remaining / limit.capacity;
   const [fullest] = all.filter(({ limit }) => limit.use && !limit.policy.shadow).sort((a, b) => left(a) - left(b));
   const text = fullest
-    ? ["Its most used limit, ", limitName(fullest.limit), `, ${fullest.why}.`]
+    ? ["Its most used limit, ", limitName(fullest.limit), `, ${fullest.description}.`]
     : "No limit can deny it.";
-  // A larger cost, or a forecast, may be denied although a unit is left.
+  // A larger cost or a forecast can cause a denial even when some quota remains.
   const denied = policies.flatMap((policy) => policy.recent).filter((check) => !check.allowed);
-  const age = current.answer.now_ms - Math.max(0, ...denied.map((check) => check.at_ms));
+  const age = current.data.now_ms - Math.max(0, ...denied.map((check) => check.at_ms));
   const lately = age < LATELY_MS && ` This node last denied it ${duration(age)} ago.`;
   return { state: "ok", title: `${name} is allowed`, unsureTitle: `${name} may be allowed`, text: [text, lately] };
 }
@@ -298,7 +298,7 @@ const leftOut = () => status.attributes.filter((name) => !Object.hasOwn(current.
 function withAssumptions(lead, policies) {
   if (!lead.unsureTitle || !leftOut().length) return lead;
   const assumption = `This assumes requests without ${list(leftOut())}.`;
-  const matched = current.answer.explanation.flatMap((policy) => policy.failed.map(({ attribute }) => attribute));
+  const matched = current.data.explanation.flatMap((policy) => policy.failed.map(({ attribute }) => attribute));
   // Most other attributes are keys of other policies. They would make every lookup a warning.
   if (!leftOut().some((name) => name === "tier" || matched.includes(name))) return { ...lead, text: [lead.text, " ", assumption] };
   const hasNames = policies.some(({ policy }) => status.listed.some((listed) => listed.policy === policy));
@@ -400,11 +400,11 @@ function drawTry(policies) {
     ? ` It will be allowed ${denial.when} ${duration(denial.wait)}.`
     : denial?.wait === Infinity && " Waiting does not help.";
   show(byId("try-verdict"), denial ? [html("b.bad", "Would be denied."), wait] : html("b.ok", "Would be allowed."));
-  const row = ({ limit, hasRoom, why }) =>
+  const row = ({ limit, hasRoom, description }) =>
     html(
       "li",
       sign(hasRoom ? "ok" : limit.policy.shadow ? "warn" : "bad"),
-      html("p", limitName(limit), ` ${why}`, limit.policy.shadow && ", in shadow mode"),
+      html("p", limitName(limit), ` ${description}`, limit.policy.shadow && ", in shadow mode"),
     );
   show(byId("try-limits"), all.map(row));
   show(byId("try-assumes"), leftOut().length > 0 && `It assumes a request without ${list(leftOut())}.`);

@@ -75,7 +75,7 @@ function setUpTheme() {
   try {
     if (localStorage.theme) root.dataset.theme = localStorage.theme;
   } catch {
-    // The browser forbids storage. A choice then lasts until the next reload.
+    // The browser blocks storage, so the choice only persists until the next reload.
   }
   system.onchange = label;
   byId("theme").onclick = () => {

@@ -28,7 +28,7 @@ const NEAR = 0.8;
 
 /** The latest response from `/v1/status`. */
 let status;
-/** The caller in view: its `path`, the node's `answer` or an `error`, and when the next read is due. */
+/** The caller in view: its `path`, the node's `data` or an `error`, and when the next read is due. */
 let current;
 
 export const callerUrl = (policy, id) => `#caller/${encodeURIComponent(policy)}/${id}`;
@@ -60,18 +60,18 @@ export async function refreshNamed(newStatus) {
   if (performance.now() < caller.dueAt) return;
   caller.dueAt = Infinity;
   try {
-    caller.answer = await (isNew ? operatorRequest : request)(`v1/callers/${caller.path}`);
+    caller.data = await (isNew ? operatorRequest : request)(`v1/callers/${caller.path}`);
     caller.error = undefined;
   } catch (error) {
     caller.error = error;
   }
   caller.dueAt = performance.now() + PAUSE_MS;
   draw();
-  if (!caller.error && caller.answer.labels && performance.now() >= caller.relatedDueAt) readRelated(caller);
+  if (!caller.error && caller.data.labels && performance.now() >= caller.relatedDueAt) readRelated(caller);
 }
 
 async function readRelated(caller) {
-  const { policy, id } = caller.answer;
+  const { policy, id } = caller.data;
   caller.relatedDueAt = performance.now() + RELATED_PAUSE_MS;
   try {
     const { callers, warnings } = await request("v1/callers/usage", { policy, id }, RELATED_TIMEOUT_MS);
@@ -84,13 +84,13 @@ async function readRelated(caller) {
 }
 
 /** The caller's usage under each policy, starting with the one in the URL. */
-const usages = () => (current.answer ? [current.answer, ...(current.related ?? [])] : []);
+const usages = () => (current.data ? [current.data, ...(current.related ?? [])] : []);
 const limitsOf = ({ limits, shadow }) => limits.map((limit) => ({ ...limit, shadow }));
 
 function creditTargets() {
   return usages().flatMap(({ policy, id, limits }, _, all) => {
     // A policy without `labels` stores no profile that an id could refer to.
-    const selector = status.listed.some((listed) => listed.policy === policy) ? { id } : { attributes: current.answer.labels };
+    const selector = status.listed.some((listed) => listed.policy === policy) ? { id } : { attributes: current.data.labels };
     const suffix = all.some((other) => other.policy === policy && other.id !== id) ? ` (${id.slice(0, 8)})` : "";
     return limits
       .filter(({ algorithm, quota }) => algorithm === "fixed-window" && quota > 0)
@@ -100,7 +100,7 @@ function creditTargets() {
 
 byId("grant").onclick = async () => {
   const caller = current;
-  const outcome = await offerCredit(shorten(nameOf(caller.answer)), creditTargets());
+  const outcome = await offerCredit(shorten(nameOf(caller.data)), creditTargets());
   if (!outcome) return;
 
   // Other regions need a moment to receive the credit.
@@ -109,21 +109,21 @@ byId("grant").onclick = async () => {
 };
 
 function draw() {
-  const { answer, error } = current;
+  const { data, error } = current;
   showLead(byId("named-verdict"), verdict(usages().flatMap(limitsOf)));
-  byId("grant").hidden = Boolean(error) || !answer?.labels || !creditTargets().length;
+  byId("grant").hidden = Boolean(error) || !data?.labels || !creditTargets().length;
   byId("named-data").classList.toggle("outdated", Boolean(error));
-  show(byId("named-data"), answer && [html("div.stack", usages().map(limitsSection)), identitySection(answer)]);
+  show(byId("named-data"), data && [html("div.stack", usages().map(limitsSection)), identitySection(data)]);
 }
 
 function verdict(limits) {
-  const { answer, error } = current;
+  const { data, error } = current;
   if (error) return { state: "warn", title: "Lookup failed", text: sentence(error.message) };
-  if (!answer) return { state: "wait", title: "Loading the caller…", text: "" };
+  if (!data) return { state: "wait", title: "Loading the caller…", text: "" };
   const { state, title, text } = judge(limits);
-  const missing = answer.missing_regions;
+  const missing = data.missing_regions;
   const lacks = missing.length > 0 && [" ", html("b.warn", `No response from ${list(missing)}.`), " Its usage and denials may be higher."];
-  const name = shorten(nameOf(answer));
+  const name = shorten(nameOf(data));
   return { state: lacks && state === "ok" ? "warn" : state, title: `${name} ${title}`, text: [text, lacks, current.warnings?.map((warning) => [" ", html("b.warn", sentence(warning))])] };
 }
 
@@ -139,7 +139,7 @@ function judge(limits) {
     return { state: "bad", title: "is denied", text: about(full, [" is used up.", full.denied > 0 && [" It has", denialsText(full)]]) };
   }
   if (denying) return { state: "warn", title: "was denied recently", text: about(denying, [" has", denialsText(denying)]) };
-  if (!current.answer.labels && limits.every(({ used }) => used === 0)) {
+  if (!current.data.labels && limits.every(({ used }) => used === 0)) {
     return { state: "warn", title: "has no usage", text: "Its labels have expired, so its quotas are unknown." };
   }
   if (!full) return { state: "ok", title: "is allowed", text: "None of these limits can deny it." };

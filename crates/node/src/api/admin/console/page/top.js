@@ -15,7 +15,7 @@ const SEARCH_TIMEOUT_MS = 32_000;
 
 /** The latest response from `/v1/status`. */
 let status;
-/** By path: the `answer` of `/v1/top` or an `error`, and the time `at` which it arrived. */
+/** By path: the `data` of `/v1/top` or an `error`, and the time `at` which it arrived. */
 const results = new Map();
 /** Set if the node shows no callers to this page: its `error`, and the `token` that was sent. */
 let denial;
@@ -68,7 +68,7 @@ export async function refreshTop(newStatus) {
 async function read(path) {
   const token = getToken();
   try {
-    results.set(path, { answer: await request(path), at: performance.now() });
+    results.set(path, { data: await request(path), at: performance.now() });
     denial = undefined;
   } catch (error) {
     denial = [401, 403].includes(error.status) ? { error, token } : undefined;
@@ -91,12 +91,12 @@ byId("top-sign-in").onsubmit = (event) => {
 /** Draws the lists, or the reason why there are none. */
 export function drawTop(newStatus) {
   status = newStatus;
-  const why = notice();
-  show(byId("top-notice"), why);
-  byId("top-notice").hidden = !why;
+  const description = notice();
+  show(byId("top-notice"), description);
+  byId("top-notice").hidden = !description;
   byId("top-sign-in").hidden = !status.listed.length || denial?.error.status !== 401;
-  byId("top-data").hidden = Boolean(why);
-  if (why) return;
+  byId("top-data").hidden = Boolean(description);
+  if (description) return;
   const limit = chosenLimit();
   show(byId("top-limit"), status.listed.map((one) => html("option", limitName(one))));
   if (byId("top-limit").value !== limitName(limit)) byId("top-limit").value = limitName(limit);
@@ -125,7 +125,7 @@ function notice() {
 function byDenials() {
   const all = status.listed.map((limit) => ({ limit, ...resultOf(limit, "denied") }));
   const read = all.filter(({ at }) => at);
-  const callers = read.flatMap(({ limit, answer }) => answer?.callers.map((caller, place) => ({ caller, limit, place })) ?? []);
+  const callers = read.flatMap(({ limit, data }) => data?.callers.map((caller, place) => ({ caller, limit, place })) ?? []);
   const byCount = (a, b) => b.caller.denied - a.caller.denied;
   // Interleave the limits, so that a flood under one cannot hide the others.
   const shown = callers.sort((a, b) => a.place - b.place || byCount(a, b)).slice(0, MAX_ROWS);
@@ -145,15 +145,15 @@ function byDenials() {
 
 function byBans() {
   const read = status.listed.map((limit) => ({ limit, ...resultOf(limit, "banned") })).filter(({ at }) => at);
-  const rows = read.flatMap(({ limit, answer }) =>
-    (answer?.callers ?? []).map((caller) =>
+  const rows = read.flatMap(({ limit, data }) =>
+    (data?.callers ?? []).map((caller) =>
       callerRow(limit.policy, caller, html("b", duration(caller.reset_after_ms)), html("span.small", limitName(limit), limit.shadow && ", shadow mode")),
     ),
   );
   return [
     html("header", html("h2", "Banned"), html("span.small", "time left")),
     callerList(read, rows, "No named caller is banned."),
-    read.some(({ answer }) => answer?.callers.length === MAX_ROWS) && html("p.small.note", "List more:", html("code.command", "tidegate top --by banned --count 100")),
+    read.some(({ data }) => data?.callers.length === MAX_ROWS) && html("p.small.note", "List more:", html("code.command", "tidegate top --by banned --count 100")),
   ];
 }
 
@@ -166,7 +166,7 @@ function byShare(limit) {
   };
   return [
     html("header", html("h2", "Nearest to the quota"), html("span.small", limit.limit)),
-    callerList(result ? [result] : [], result?.answer?.callers.map(row) ?? [], "No caller has used any of its quota."),
+    callerList(result ? [result] : [], result?.data?.callers.map(row) ?? [], "No caller has used any of its quota."),
   ];
 }
 
@@ -183,7 +183,7 @@ function byUse(limit) {
   const hint = html("code.command", command.map((part, place) => [place > 0 && " ", html("span", part)]));
   return [
     html("header", html("h2", "Most used"), html("span.small", limit.limit)),
-    callerList(result ? [result] : [], result?.answer?.callers.map(row) ?? [], "No caller has used this limit."),
+    callerList(result ? [result] : [], result?.data?.callers.map(row) ?? [], "No caller has used this limit."),
     limit.algorithm !== "concurrency" && html("p.small.note", "Export the usage of all callers:", hint),
   ];
 }
@@ -198,8 +198,8 @@ function callerRow(policy, caller, ...cells) {
 function callerList(from, rows, emptyText) {
   if (!from.length) return html("p.empty", "Loading…");
   const error = from.find((result) => result.error)?.error;
-  const missing = [...new Set(from.flatMap(({ answer }) => answer?.missing_regions ?? []))];
-  const isEstimate = !missing.length && from.some(({ answer }) => answer?.estimate);
+  const missing = [...new Set(from.flatMap(({ data }) => data?.missing_regions ?? []))];
+  const isEstimate = !missing.length && from.some(({ data }) => data?.estimate);
   return [
     rows.length ? html("ul.callers", rows) : !error && html("p.empty", emptyText),
     error && html("p.small.note", html("b.warn", "A query failed. "), sentence(error.message)),

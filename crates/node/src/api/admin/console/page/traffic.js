@@ -49,7 +49,7 @@ function record({ regions, missing_regions }) {
 
 const newestNodes = () => [...(history.at(-1)?.nodes.values() ?? [])];
 
-// Each of these selects counters of a node.
+// Each of these selects some of a node's counters.
 const ofCluster = (node) => node.requests;
 const ofRegion = (region) => (node) => (node.region === region ? node.requests : undefined);
 const ofPolicy = (policy) => (node) => node.policies.get(policy)?.requests;
