@@ -200,12 +200,15 @@ plan,b,,"{""cap"": 6}""#;
     fn invalid_row_is_reported_and_isolated() {
         for ([policy, client, tier, own], expected) in [
             (["shop", "a", "", ""], "policy \"shop\", client \"a\": there is no such policy"),
-            (["api", "blocked", "", r#"{"hourly": 5}"#], "client \"blocked\": override 1 has"),
+            (
+                ["api", "blocked", "", r#"{"hourly": 5}"#],
+                "client \"blocked\": override 1 already covers",
+            ),
             (["api", "sk_live_0123456789", "gold", ""], "client \"sk_l…6789\": the policy has no"),
             (["api", "a", "gold", r#"{"hourly": 1000}"#], "[policy.tier.gold]"),
             (["api", "a", "", "[1]"], "client \"a\": `quotas` must be an object"),
             (["api", "a", "", r#"{"hourly": -1}"#], "client \"a\": \"hourly\": "),
-            (["api", "a", "", r#"{"hourli": 1}"#], "client \"a\": \"hourli\": is no limit"),
+            (["api", "a", "", r#"{"hourli": 1}"#], "client \"a\": \"hourli\": is not a limit"),
         ] {
             let (set, ignored) =
                 validate(&[["api", "right", "premium", "", ""], [policy, client, tier, own, ""]]);
