@@ -98,6 +98,7 @@ func (a rawResponse) failure() error {
 }
 
 // send sends a call using round robin with failover. It returns ctx.Err() if ctx is done first.
+// A check that gets no decision is retried once on another node, because failing open would bypass its limits.
 func (c *Client) send(ctx context.Context, call call) error {
 	if err := ctx.Err(); err != nil {
 		return err
@@ -107,6 +108,7 @@ func (c *Client) send(ctx context.Context, call call) error {
 	}
 
 	var failure error
+	canRetry := call.checks > 0
 	for candidates := c.failoverOrder(call); len(candidates) > 0; {
 		// Choose afresh each time, because a node may have recovered while the call was queued for another.
 		next := max(0, slices.IndexFunc(candidates, (*node).isUp))
@@ -120,9 +122,15 @@ func (c *Client) send(ctx context.Context, call call) error {
 		if err != nil && ctx.Err() != nil {
 			return ctx.Err()
 		}
-		// A call that was sent may have been charged, so it is never repeated.
+		// A call that was sent may have been charged, so each retry risks a duplicate.
 		if !errors.Is(err, errNoConnection) && !errors.Is(err, errNodeDown) {
-			return err
+			nodeFailed := errors.Is(err, ErrUnavailable) && !errors.Is(err, ErrOverloaded)
+			if !canRetry || !nodeFailed || !slices.ContainsFunc(candidates, (*node).isUp) {
+				return err
+			}
+			canRetry = false
+			c.warn(ctx, "retrying on another node", err)
+			continue
 		}
 
 		// Another node's outage must not turn local overload into failing open.

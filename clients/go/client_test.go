@@ -65,7 +65,7 @@ func TestRoundRobinSkipsDeadNode(t *testing.T) {
 	equal(t, "checks", []int{len(a.received()), len(b.received())}, []int{10, 20})
 }
 
-func TestASentCheckIsNeverRepeated(t *testing.T) {
+func TestASentCheckIsNeverRepeatedOnTheSameNode(t *testing.T) {
 	for _, key := range []string{"", "k"} {
 		var count atomic.Int32
 		node := startFake(t, func(w http.ResponseWriter, r *http.Request, body string) {

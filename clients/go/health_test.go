@@ -65,8 +65,9 @@ func TestQueuedChecksLeaveFrozenNode(t *testing.T) {
 	frozen := startFake(t, admit)
 	frozen.frozen.Store(true)
 	c := connect(t, frozen.url+","+startFake(t, admit).url, WithTimeout(time.Second))
-	if failed := 300 - countAdmitted(checkAll(c, unshared(300))); failed > maxInFlight {
-		t.Errorf("%d checks failed open, more than can be in flight", failed)
+	equal(t, "admitted", countAdmitted(checkAll(c, unshared(300))), 300)
+	if sent := len(frozen.received()); sent > maxInFlight {
+		t.Errorf("the frozen node received %d checks, more than can be in flight", sent)
 	}
 }
 

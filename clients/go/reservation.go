@@ -9,6 +9,7 @@ import (
 	"runtime"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -84,7 +85,7 @@ func (c *Client) Reserve(ctx context.Context, request Request, options ...Reserv
 	call.minTimeout = minCallTimeout // Failing open would leave the whole operation uncounted.
 
 	// No caller can end an abandoned reservation, unless a retry with the same idempotency key receives it.
-	var failedOpen bool
+	var estimateIsDue atomic.Bool
 	returned := make(chan struct{})
 	defer close(returned)
 	call.abandoned = func(response rawResponse) {
@@ -93,8 +94,8 @@ func (c *Client) Reserve(ctx context.Context, request Request, options ...Reserv
 			return
 		}
 		<-returned
-		if reservation := c.openReservation(late, body); failedOpen {
-			reservation.Settle() // The work went ahead, so it keeps its estimate.
+		if reservation := c.openReservation(late, body); estimateIsDue.Swap(false) {
+			reservation.Settle() // The work went ahead, so one of its attempts keeps the estimate.
 		} else {
 			reservation.Cancel()
 		}
@@ -116,7 +117,7 @@ func (c *Client) Reserve(ctx context.Context, request Request, options ...Reserv
 	if !result.Allowed {
 		return nil, &DeniedError{result}
 	}
-	failedOpen = result.Outcome == Unavailable
+	estimateIsDue.Store(result.Outcome == Unavailable)
 
 	reservation := c.openReservation(result, body)
 	if err := sleep(ctx, result.Delay()); err != nil {

@@ -4,6 +4,7 @@ import (
 	"io"
 	"net/http"
 	"runtime"
+	"slices"
 	"testing"
 	"time"
 )
@@ -39,6 +40,19 @@ func TestLateReservationIsChargedOnlyIfWorkWentAhead(t *testing.T) {
 		node.frozen.Store(false)
 		node.await(t, want)
 	}
+}
+
+func TestRetriedReservationKeepsOnlyOneEstimate(t *testing.T) {
+	t.Parallel()
+	node := startFake(t, grant)
+	node.frozen.Store(true)
+	c := connect(t, node.url+","+node.url, WithTimeout(time.Second))
+	c.Reserve(background, Request{Costs: Costs{"tokens": 9}})
+	node.frozen.Store(false)
+	eventually(t, "both attempts to end", func() bool { return len(node.received()) == 4 })
+	endings := node.received()[2:]
+	slices.Sort(endings)
+	equal(t, "requests", endings, []string{refundRequest, `/v1/settle {"costs":{"tokens":9},"reservation":"first"}`})
 }
 
 func TestSlotGrantedAfterLongStallIsReleased(t *testing.T) {

@@ -77,7 +77,7 @@ export class Client {
     const nodes = [url]
       .flat()
       .map((each) => new Node(new Transport(each, connectTimeoutMs, token?.trim(), tls), maxChecks));
-    this.region = new Region(nodes, timeoutMs);
+    this.region = new Region(nodes, timeoutMs, (error) => this.log(error));
     this.coalescer = new Coalescer(this.region, maxChecks);
     this.onFailure = onFailure;
     this.onError = onError ?? throttledWarning();
@@ -114,20 +114,23 @@ export class Client {
     const open = (result: CheckResult, node?: Node) =>
       new Reservation(result, { ...request.costs }, ttlMs, this.region, node, (error) => this.log(error));
     let grantor: Node | undefined;
+    let estimateIsDue = false;
     const send = async () => {
       const call = api.reserve(request, ttlMs, onExpiry);
       call.onLate = (late) => {
         const body = call.read(late);
         if (!body?.reservation) return;
         const unclaimed = open(resultOfResponse({ ...late, body }), late.node);
-        // The request failed open and its work went ahead, so the estimate stays charged.
-        void (onFailure === "open" ? unclaimed.settle() : unclaimed.cancel());
+        // If the request failed open, its work went ahead, so one of its attempts keeps the estimate.
+        void (estimateIsDue ? unclaimed.settle() : unclaimed.cancel());
+        estimateIsDue = false;
       };
       const response = await this.region.call(call);
       grantor = response.node;
       return response;
     };
     const result = await afterTransfers(() => this.decide(send, onFailure));
+    estimateIsDue = result.outcome === "unavailable";
     const reservation = open(result, grantor);
     await shape(result);
     if (!block) return reservation;

@@ -21,6 +21,7 @@ const STATUS: Partial<Record<ErrorCode, number>> = {
   untrusted_proxy: 500,
 };
 const WARNING_INTERVAL_MS = 10_000;
+export const RETRY_PREFIX = "retrying on another node: ";
 
 /** A call failed without a decision. Express uses `status` and `headers` for its error response. */
 export class TidegateError extends Error {
@@ -53,10 +54,12 @@ export function mayFailOpen({ outcome, code }: TidegateError): boolean {
 
 /** Creates the default `onError`, which throttles warnings per error code so that an outage cannot flood the log. */
 export function throttledWarning(): (error: TidegateError) => void {
-  const quietUntil = new Map<ErrorCode, number>();
+  const quietUntil = new Map<string, number>();
   return ({ code, message }) => {
-    if (now() < (quietUntil.get(code) ?? 0)) return;
-    quietUntil.set(code, now() + WARNING_INTERVAL_MS);
+    // A warning about a retry must not hide that requests are failing open.
+    const kind = message.startsWith(RETRY_PREFIX) ? RETRY_PREFIX : code;
+    if (now() < (quietUntil.get(kind) ?? 0)) return;
+    quietUntil.set(kind, now() + WARNING_INTERVAL_MS);
     console.warn(`tidegate: ${message} (${code})`);
   };
 }

@@ -1,5 +1,5 @@
 import { CHECK_PATH, LINES_PATH, type NodeResponse, type Call } from "./api.js";
-import { TidegateError, UnsentError } from "./error.js";
+import { mayFailOpen, RETRY_PREFIX, TidegateError, UnsentError } from "./error.js";
 import type { Node } from "./node.js";
 import { delay } from "./timers.js";
 
@@ -16,24 +16,33 @@ export class Region {
   constructor(
     readonly nodes: Node[],
     private readonly timeoutMs: number,
+    private readonly log: (error: TidegateError) => void,
   ) {}
 
   /**
    * Sends a call to the next node that accepts a connection. It throws a `TidegateError`.
+   * A check that gets no decision is retried once on another node, because failing open would bypass its limits.
    * Releases and settlements skip the rotation and try `grantor` first, since other nodes may not know the grant.
    */
   async call<Body>(call: Call<Body>, grantor?: Node): Promise<NodeResponse<Body>> {
     const first = grantor ? this.nodes.indexOf(grantor) : this.turn;
     const untried = [...this.nodes.slice(first), ...this.nodes.slice(0, first)];
     let failure: TidegateError | undefined;
+    let isRetry = false;
     for (let node; (node = pick(untried, call));) {
       untried.splice(untried.indexOf(node), 1);
-      if (!grantor) this.turn = this.nodes.indexOf(node) + 1;
+      if (!grantor && !isRetry) this.turn = this.nodes.indexOf(node) + 1;
       try {
         return await node.call(call, this.timeoutFor(call));
       } catch (error) {
-        // A call that was sent may have been charged, so it is never repeated.
-        if (!(error instanceof UnsentError)) throw error;
+        if (!(error instanceof TidegateError)) throw error;
+        // A call that was sent may have been charged, so each retry risks a duplicate.
+        const wasSent: boolean = !(error instanceof UnsentError);
+        if (wasSent) {
+          if (isRetry || !call.checks || !mayFailOpen(error) || !pick(untried, call)) throw error;
+          isRetry = true;
+          this.log(new TidegateError(error.code, RETRY_PREFIX + error.message, { cause: error }));
+        }
         // Local overload must not fail open just because the next node is dead.
         if (failure?.code !== "busy") failure = error;
       }

@@ -47,7 +47,7 @@ test("one timeout bypasses a frozen node, and moves its queue to another node", 
   const healthy = await fakeNode(t);
   const thaw = freeze(frozen);
   const client = connect([frozen.url, healthy.url], { timeoutMs: 200, maxChecks: 1 });
-  assert.deepEqual(await atOnce(client, 10), ["timeout", ...times(9, "admitted")]);
+  assert.deepEqual(await atOnce(client, 10), times(10, "admitted"));
   assert.deepEqual(await inTurn(client, 4), times(4, "admitted"));
   assert.equal(frozen.checks.length, 1);
 
@@ -88,10 +88,14 @@ test("a 5xx or a reset takes a node out only if its probe fails too", async (t) 
   for (const fail of [(response) => response.writeHead(502).end(), (response) => response.destroy()]) {
     const node = await fakeNode(t, fail);
     const client = connect([node.url, (await fakeNode(t)).url]);
-    await inTurn(client, 20);
+    assert.deepEqual(await inTurn(client, 20), times(20, "admitted"));
     assert.equal(node.checks.length, 10);
     node.health = fail;
-    await until(async () => (await inTurn(client, 2)).every((outcome) => outcome === "admitted"));
+    await until(async () => {
+      const checksBefore = node.checks.length;
+      assert.deepEqual(await inTurn(client, 2), times(2, "admitted"));
+      return node.checks.length === checksBefore;
+    });
     client.close();
   }
 });
@@ -125,13 +129,20 @@ test("round robin skips a dead node without losing checks", async (t) => {
   assert.deepEqual([a.checks.length, b.checks.length, a.sockets.length], [10, 10, 1]);
 });
 
-test("a check that was sent is not repeated, on a new or a reused connection", async (t) => {
-  const [a, b] = [await fakeNode(t), await fakeNode(t)];
-  const client = connect([a.url, b.url]);
-  await inTurn(client, 2);
-  a.respond = (response) => response.destroy();
-  assert.deepEqual(await inTurn(client, 3), ["connection", "admitted", "connection"]);
-  assert.deepEqual([a.checks.length, b.checks.length], [3, 2]);
+test("a check that was sent is retried once on another node, and a report is not", async (t) => {
+  const node = await fakeNode(t, (response) => response.destroy());
+  const client = connect(times(3, node.url));
+  assert.equal(await check(client), "connection");
+  assert.equal(node.checks.length, 2);
+  await assert.rejects(client.report({ attributes: {} }), { code: "connection" });
+  assert.equal(node.checks.length, 3);
+});
+
+test("a warning about a retry does not hide one about failing open", async (t) => {
+  const warn = t.mock.method(console, "warn", () => {});
+  const node = await fakeNode(t, (response) => response.destroy());
+  await check(new Client({ url: times(2, node.url), timeoutMs }));
+  assert.match(warn.mock.calls.map((call) => call.arguments[0]).join(), /retrying.*failing open/);
 });
 
 test("a blocked event loop does not cause a timeout", async (t) => {

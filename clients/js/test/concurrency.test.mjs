@@ -132,6 +132,15 @@ test("whatever a late response grants is released", async (t) => {
   );
 });
 
+test("a late reservation is cancelled if its retry succeeded", async (t) => {
+  const slow = await fakeNode(t, (response) => reserved.then(() => grant(response)));
+  const healthy = await fakeNode(t);
+  const reserved = connect([slow.url, healthy.url], { timeoutMs: 1000 }).reserve({ attributes: {} });
+  const paths = () => [...slow.requests, ...healthy.requests].map(({ url }) => url).sort();
+  await until(() => paths().length === 3);
+  assert.deepEqual(paths(), ["/v1/refund", "/v1/reserve", "/v1/reserve"]);
+});
+
 test("a slot granted after a long stall is released", async (t) => {
   const recovered = new Promise((resolve) => setTimeout(resolve, 2500));
   const node = await fakeNode(t, (response) => recovered.then(() => grant(response)));

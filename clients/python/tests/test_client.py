@@ -39,8 +39,8 @@ def test_one_timeout_bypasses_a_node_and_moves_its_queue(fake):
     frozen = fake(HANGS)
     healthy = fake()
     client = Client([frozen.url, healthy.url], max_connections=1)
-    burst(client, 20)
-    assert (len(frozen.checks), len(healthy.checks)) == (1, 19)
+    assert burst(client, 20) == {"admitted"}
+    assert (len(frozen.checks), len(healthy.checks)) == (1, 20)
 
     wait_until(lambda: frozen.probes >= 2)
     assert burst(client, 20) == {"admitted"}
@@ -71,7 +71,8 @@ def test_provoked_failures_do_not_take_a_node_out(fake, outcome, failure):
 
 def test_a_node_that_fails_its_probes_is_avoided(fake, outcome):
     with tcp_server(lambda sock: (sock.recv(4096), sock.sendall(encode(502, {}, "")))) as url:
-        client = Client([url, fake().url], timeout=PATIENCE)
+        # With two failing nodes, a single retry is not enough to reach the healthy one.
+        client = Client([url, url, fake().url], timeout=PATIENCE)
         wait_until(lambda: {outcome(client) for _ in range(4)} == {"admitted"})
 
 
@@ -112,11 +113,17 @@ def test_a_full_batch_fits(url):
     assert all(Client(url, timeout=PATIENCE).batch(checks))
 
 
-def test_round_robin_fails_over_only_unsent_checks(fake, outcome):
+def test_a_dead_node_does_not_use_up_the_retry(fake, outcome):
     nodes = [fake({"failure": "closes"}), fake({"failure": "dead"}), fake()]
     client = Client([node.url for node in nodes], timeout=PATIENCE)
-    assert [outcome(client) for _ in nodes] == ["unavailable", "admitted", "admitted"]
-    assert [len(node.checks) for node in nodes] == [1, 0, 2]
+    assert [outcome(client) for _ in nodes] == ["admitted"] * 3
+    assert [len(node.checks) for node in nodes] == [1, 0, 3]
+
+
+def test_a_check_is_retried_only_once(fake, outcome):
+    node = fake({"failure": "closes"})
+    assert outcome(Client([node.url] * 3, timeout=PATIENCE)) == "unavailable"
+    assert len(node.checks) == 2
 
 
 def test_timeout_covers_a_trickling_response(outcome):

@@ -155,6 +155,14 @@ def test_a_late_reservation_keeps_its_estimate(node):
     wait_until(lambda: node.requests[-1].path == "/v1/settle")
 
 
+def test_a_late_reservation_is_cancelled_after_a_retry(node, fake):
+    resume = Event()
+    node.before_response = resume.wait
+    Client([node.url, fake().url]).reserve({})
+    resume.set()
+    wait_until(lambda: node.requests[-1].path == "/v1/refund")
+
+
 def test_a_release_is_retried_in_the_background(node):
     decision = Client(node.url, timeout=PATIENCE).check({})
     node.script = problem(503)

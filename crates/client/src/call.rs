@@ -1,6 +1,10 @@
 //! Requests to a node's HTTP API.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::AtomicBool},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use hyper::header::HeaderValue;
@@ -83,8 +87,9 @@ pub(crate) struct Call {
     pub(crate) endpoint: Endpoint,
     pub(crate) body: Bytes,
     pub(crate) idempotency_key: Option<HeaderValue>,
-    /// Set for a reservation whose work goes ahead if the call times out.
-    pub(crate) fails_open: bool,
+    /// Becomes true when a reservation fails open. Its work goes ahead, so the next late response
+    /// clears the flag and is settled at its estimate instead of being cancelled.
+    pub(crate) estimate_is_due: Option<Arc<AtomicBool>>,
 }
 
 /// A charge with further fields.
@@ -98,7 +103,7 @@ struct ChargeWith<'a> {
 
 impl Call {
     pub(crate) const fn new(endpoint: Endpoint, body: Bytes) -> Self {
-        Self { endpoint, body, idempotency_key: None, fails_open: false }
+        Self { endpoint, body, idempotency_key: None, estimate_is_due: None }
     }
 
     pub(crate) fn check(charge: Charge<'_>) -> Result<Self, Error> {

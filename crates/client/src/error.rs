@@ -125,6 +125,11 @@ impl Error {
         )
     }
 
+    /// Whether the node is at fault, so that another node might succeed.
+    pub(crate) const fn is_node_failure(&self) -> bool {
+        !self.is_invalid_request() && !matches!(self, Self::Overloaded { .. })
+    }
+
     /// For a settlement or a release, this means that the reservation has expired.
     pub(crate) const fn is_not_found(&self) -> bool {
         matches!(self, Self::Rejected(Problem { status: 404, .. }))

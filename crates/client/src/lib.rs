@@ -25,7 +25,8 @@
 //!
 //! # Errors and retries
 //!
-//! The client never retries a check once it has started sending it, because the node may have charged it.
+//! A check or reservation that gets no decision is retried once on another node. Unless it has an idempotency key,
+//! both nodes may charge it. The table describes a single attempt.
 //!
 //! | Error | Charged? | What to do |
 //! |---|---|---|

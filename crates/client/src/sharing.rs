@@ -151,7 +151,7 @@ async fn send(nodes: Arc<Nodes>, group: Vec<QueuedCheck>) {
         endpoint,
         body: bodies.join(&b'\n').into(),
         idempotency_key: None,
-        fails_open: false,
+        estimate_is_due: None,
     };
     let error = match nodes.decide(&call).await {
         Ok((ResponseLines(lines), node)) if lines.len() == group.len() => {

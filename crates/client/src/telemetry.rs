@@ -37,6 +37,13 @@ pub(crate) fn warn_undecided(error: &Error, is_allowed: bool) {
     }
 }
 
+pub(crate) fn warn_retrying(error: &Error) {
+    static THROTTLE: LogThrottle = LogThrottle::new();
+    if THROTTLE.is_due() {
+        warn!(%error, "retrying on another Tidegate node");
+    }
+}
+
 pub(crate) fn warn_not_renewed(error: &Error) {
     static THROTTLE: LogThrottle = LogThrottle::new();
     if THROTTLE.is_due() {

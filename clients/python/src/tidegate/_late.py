@@ -8,16 +8,19 @@ from ._region import Region
 from ._settlement import free_in_background
 
 
-def release_late_grants(region: Region, request: Request, response: Response) -> None:
+def release_late_grants(
+    region: Region, request: Request, response: Response, was_retried: bool
+) -> None:
     if response.status != 200:
         return
 
+    is_reservation = request.path == "/v1/reserve"
+    if request.idempotency_key is not None and (is_reservation or was_retried):
+        return  # A retry may be using the same grant.
+
     path = "/v1/refund"
-    if request.path == "/v1/reserve":
-        if request.idempotency_key is not None:
-            return  # A retry may be using the same reservation.
-        if json.loads(request.body)["on_expiry"] == "charge":
-            path = "/v1/settle"  # The work may have run, so it keeps its estimate.
+    if is_reservation and not was_retried and json.loads(request.body)["on_expiry"] == "charge":
+        path = "/v1/settle"  # The work may have run, so its last attempt keeps the estimate.
 
     if request.path == "/v1/check/lines":
         bodies = [line.rpartition(b"\t")[2] for line in response.body.splitlines()]

@@ -45,7 +45,7 @@ class Node:
         self, index: int, address: Address, connect_timeout: float, max_connections: int
     ) -> None:
         self.health = Health.UP
-        self._index = index
+        self.index = index
         self._address = address
         self._connector = Connector(address, connect_timeout)
         # A node reads a connection faster as long as it has carried only checks.
@@ -108,7 +108,7 @@ class Node:
         self._busy.add(connection)
         try:
             response = yield from connection.exchange(request.encode(self._address), timeout)
-            response.node = self._index
+            response.node = self.index
             if response.status < 500:
                 self._last_response = monotonic()
             return read(response)
@@ -131,7 +131,7 @@ class Node:
         """Handles a late response, which has the only tokens for any slots the node granted."""
         with closing(connection):
             response = yield from connection.receive(until - monotonic())
-        response.node = self._index
+        response.node = self.index
         if response.status < 500:
             self.health = Health.UP  # Otherwise the releases would prefer another node.
         on_late(response)

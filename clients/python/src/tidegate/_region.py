@@ -4,14 +4,13 @@ import itertools
 import os
 import re
 from collections.abc import Callable, Sequence
-from functools import partial
 
 from ._address import Address
 from ._connection import Request, Response
 from ._decision import Decision, read_decision
 from ._errors import InvalidCheckError, NotSentError, OverloadedError, UnavailableError
 from ._log import ThrottledLog
-from ._node import Node
+from ._node import DEADLINE_PATHS, Node
 from ._steps import Steps, T
 
 MAX_CHECK_BYTES = 16 * 1024
@@ -27,7 +26,7 @@ MIN_TIMEOUT_SECONDS = {
 
 
 class Region:
-    """Balances requests round-robin across a region's nodes. Only unsent requests fail over."""
+    """Balances requests round-robin across a region's nodes."""
 
     def __init__(
         self,
@@ -35,7 +34,7 @@ class Region:
         timeout: float,
         connect_timeout: float,
         max_connections: int,
-        on_late: Callable[["Region", Request, Response], None],
+        on_late: Callable[["Region", Request, Response, bool], None],
     ) -> None:
         self._turns = itertools.count()
         self.settlement_log = ThrottledLog()
@@ -65,16 +64,34 @@ class Region:
         *,
         even_if_frozen: bool = False,
     ) -> Steps[T]:
-        """Sends a request to the first node that accepts it, preferring healthy ones."""
+        """Sends a request to the first node that accepts it, preferring healthy ones.
+
+        A check that gets no decision is retried once on another node, because failing open would
+        bypass its limits.
+        """
         _require_valid_key(request)
         timeout = max(self._timeout, MIN_TIMEOUT_SECONDS.get(request.path, 0))
-        nodes = self._nodes(next(self._turns) if first_node is None else first_node)
-        on_late = partial(self._on_late, self, request)
-        for node in sorted(nodes, key=lambda node: node.health):
+        untried = self._nodes(next(self._turns) if first_node is None else first_node)
+        # A request that was sent may have been charged, so each retry risks a duplicate.
+        max_sends = 2 if request.path in DEADLINE_PATHS else 1
+        sent_to: list[int] = []
+
+        def on_late(response: Response) -> None:
+            was_retried = response.node != sent_to[-1]
+            self._on_late(self, request, response, was_retried)
+
+        while untried and len(sent_to) < max_sends:
+            node = min(untried, key=lambda node: node.health)
+            untried.remove(node)
+            sent_to.append(node.index)
             try:
                 return (yield from node.call(request, read, on_late, timeout, even_if_frozen))
-            except NotSentError as error:
+            except OverloadedError:
+                raise
+            except UnavailableError as error:
                 reason = str(error)
+                if isinstance(error, NotSentError):
+                    sent_to.pop()
         raise UnavailableError(reason)
 
     def close(self) -> None:

@@ -125,7 +125,8 @@ impl Nodes {
         self.send_with_failover(call, Lane::Other, nodes).await
     }
 
-    /// Tries nodes until the call has been sent to one. It is never sent twice, since it may be charged.
+    /// Tries nodes until the call has been sent to one. A check that gets no decision is retried once
+    /// on another node: that risks a duplicate charge, but failing open would bypass its limits.
     async fn send_with_failover<T: FromHttp>(
         self: &Arc<Self>,
         call: &Call,
@@ -133,6 +134,7 @@ impl Nodes {
         mut untried: Vec<Arc<Node>>,
     ) -> Result<(T, Arc<Node>), Error> {
         let mut failure = Error::CircuitOpen;
+        let mut is_retry = false;
         while !untried.is_empty() {
             // Nodes may have failed or recovered while the call was queued.
             let node = match untried.iter().position(|node| node.is_available()) {
@@ -146,11 +148,28 @@ impl Nodes {
                 }
             };
             let responses_before = node.health.responses();
-            match node.send(self, call, lane).await {
-                Ok(response) => return Ok((T::read_or_error(&node.name, response)?, node)),
+            let response = node.send(self, call, lane).await;
+            match response.and_then(|response| T::read_or_error(&node.name, response)) {
+                Ok(response) => return Ok((response, node)),
                 Err(Error::CircuitOpen) => {}
-                Err(error @ Error::Unreachable { .. }) => failure = error,
-                Err(error) => return Err(error),
+                Err(error @ Error::Unreachable { .. }) => {
+                    // `Unreachable` promises that nothing was charged, so it must not replace the
+                    // error of an attempt that was sent.
+                    if !is_retry {
+                        failure = error;
+                    }
+                }
+                Err(error) => {
+                    let can_retry = lane == Lane::Decision && !is_retry;
+                    let has_fallback = untried.iter().any(|node| node.is_available());
+                    if !(can_retry && has_fallback && error.is_node_failure()) {
+                        return Err(error);
+                    }
+                    telemetry::warn_retrying(&error);
+                    is_retry = true;
+                    failure = error;
+                    continue;
+                }
             }
             // A node that has recovered, or is responding on its other connections, gets another try.
             if node.is_available() && node.health.responses() != responses_before {

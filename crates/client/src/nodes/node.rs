@@ -1,6 +1,11 @@
 //! One node: its queues, and the life cycle of a call to it.
 
-use std::{mem, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    mem,
+    net::SocketAddr,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use tokio::{
@@ -64,8 +69,6 @@ struct Delivery {
     call: Call,
     response: hyper::Response<Bytes>,
     is_taken: bool,
-    /// The work went ahead without this reservation, so it is settled at its estimate instead.
-    failed_open: bool,
 }
 
 impl Node {
@@ -153,22 +156,15 @@ impl Node {
         self.health.record(&result, lane, responses_before);
         drop(permit);
 
-        let fails_open = call.fails_open;
-        let deliver = |response, failed_open| Delivery {
-            nodes,
-            node: Arc::clone(&self),
-            call,
-            response,
-            is_taken: false,
-            failed_open,
-        };
+        let deliver =
+            |response| Delivery { nodes, node: Arc::clone(&self), call, response, is_taken: false };
         match result {
             Err(error @ Error::TimedOut { .. }) => {
-                let failed_open = reply.send(Err(error)).is_ok() && fails_open;
+                drop(reply.send(Err(error)));
                 let Ok(_lingering) = self.lingering.try_acquire() else { return };
-                drop(pending.wait(LINGER).await.map(|response| deliver(response, failed_open)));
+                drop(pending.wait(LINGER).await.map(deliver));
             }
-            result => drop(reply.send(result.map(|response| deliver(response, false)))),
+            result => drop(reply.send(result.map(deliver))),
         }
     }
 }
@@ -199,7 +195,9 @@ impl Drop for Delivery {
         // With an idempotency key, a retry receives the same token and takes over.
         if !self.is_taken && self.call.idempotency_key.is_none() {
             for token in self.tokens() {
-                let call = if self.failed_open {
+                let estimate_is_due = self.call.estimate_is_due.as_ref();
+                let call = if estimate_is_due.is_some_and(|due| due.swap(false, Ordering::Relaxed))
+                {
                     Call::settle(&token, &CumulativeUsage::default(), true)
                 } else {
                     Call::cancel(&token)

@@ -44,9 +44,19 @@ async fn queued_checks_move_to_another_node() {
     let [frozen, healthy] = ["the node hangs", "denied"].map(MockNode::start);
     let builder = patient(&frozen.url).node(&healthy.url);
     let client = builder.timeout(SHORT).max_connections(1).build().unwrap();
-    burst(&client, 20).join_all().await;
+    assert_eq!(burst(&client, 20).join_all().await, [429; 20]);
     assert_eq!(frozen.received().len(), 1);
-    assert_eq!(healthy.received().len(), 19);
+    assert_eq!(healthy.received().len(), 20);
+}
+
+#[tokio::test]
+async fn a_check_is_retried_once_and_a_report_is_not() {
+    let node = MockNode::start("the node is overloaded");
+    let client = patient(&node.url).node(&node.url).node(&node.url).build().unwrap();
+    client.send_check(&[]).await.unwrap_err();
+    assert_eq!(node.received().len(), 2);
+    client.report(&[]).await.unwrap_err();
+    assert_eq!(node.received().len(), 3);
 }
 
 #[cfg(feature = "tls")]

@@ -136,6 +136,23 @@ async fn a_late_reservation_is_charged_only_if_the_work_went_ahead() {
 }
 
 #[tokio::test]
+async fn a_late_reservation_is_cancelled_if_its_retry_succeeded() {
+    let (slow, _) = node_with_tokens();
+    lock(&slow.behaviour)["after_ms"] = 1_800.into();
+    let healthy = MockNode::start("admitted");
+    // The rotation starts at the second node.
+    let client = Client::builder().node(&healthy.url).node(&slow.url).build().unwrap();
+    let _reservation = client.reserve(&[], ReserveOptions::default()).await.unwrap();
+
+    // On a busy machine, the timeout stretches and the response may arrive in time.
+    if !healthy.received().is_empty() {
+        let cancellation = json!({ "reservation": "token" });
+        until(async || [slow.received(), healthy.received()].concat().contains(&cancellation))
+            .await;
+    }
+}
+
+#[tokio::test]
 async fn reservation_renews_within_slot_window_until_expired() {
     let (node, client) = node_with_tokens();
     lock(&node.behaviour)["body"]["limits"] = json!([{

@@ -9,6 +9,7 @@ local PROBE_IDLE_SECONDS = 60
 local KEEPALIVE_MS = 60000
 local MAX_IDLE_CONNECTIONS = 32
 local MAX_RESPONSE_BYTES = 65536
+local LOG_INTERVAL_SECONDS = 10
 
 -- In a blocked worker, a timer can fire before I/O that has long been ready is handled.
 local GRACE_MS = 20
@@ -23,6 +24,7 @@ local M = {}
 
 local nodes_by_address = {}
 local next_index = 0
+local last_retry_logged = 0
 
 -- Also refreshes nginx's cached clock, from which socket timeouts are counted.
 local function now()
@@ -181,20 +183,40 @@ local function await_decision(node, conf, socket)
     return response
 end
 
+local function log_retry(cause)
+    if ngx.now() - last_retry_logged >= LOG_INTERVAL_SECONDS then
+        last_retry_logged = ngx.now()
+        kong.log.warn("retrying on another Tidegate node: ", cause)
+    end
+end
+
 -- Returns a node's response as `{ status, headers }`, or nil and `{ message, is_local }`.
 function M.authorize(conf, header_lines)
     local first = next_index
     next_index = next_index + 1
 
     local failure = { message = "all nodes are down" }
+    local retry_cause
     for index = first, first + #conf.nodes - 1 do
         local node = get_node(conf.nodes[index % #conf.nodes + 1])
         if not node.down then
             local responses_before = node.responses
             local socket, err = send(node, conf, "/v1/authorize", header_lines)
             if socket then
-                -- The check may now be charged, so it is never repeated.
-                return await_decision(node, conf, socket)
+                if retry_cause then
+                    log_retry(retry_cause)
+                end
+                local response, cause = await_decision(node, conf, socket)
+                if response then
+                    return response
+                end
+                failure = failure.is_local and failure or cause
+
+                -- The check may have been charged, so it is retried only once.
+                if retry_cause then
+                    break
+                end
+                retry_cause = cause.message
             elseif not is_remote(err) then
                 failure = { message = err, is_local = true }
             elseif node.responses == responses_before then
