@@ -118,6 +118,7 @@ impl SimNode {
             regions: Regions::first(topology.split()),
             max_cached: scenario.node.max_cached,
             max_outbox: scenario.node.max_outbox,
+            expects_peers: topology.regions.len() > 1,
             ..EngineSettings::new(identity.clone())
         };
         let random = Box::new(RandomStream::new(seed, "engine", number as u64).into_rng());

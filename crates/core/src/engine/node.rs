@@ -114,7 +114,9 @@ impl<G: GuardFamily> NodeState<G> {
         self.with_shard(sum.key, |shard| {
             let evicted = shard.unwritten.evict_if_full(sum.key, now);
             self.record_lost(LossCause::Expired, evicted.map(|sum| sum.usage(false)));
-            shard.unwritten.add(sum, is_sending, now)
+
+            let stored_empty_at = shard.cache.get(&sum.key).map_or(now, |record| record.empty_at);
+            shard.unwritten.add(sum, is_sending, stored_empty_at, now)
         })
     }
 

@@ -13,7 +13,7 @@ use crate::{
     ids::Key,
     policy::{Counting, LimitSpec},
     store::{Entry, EpochTag, OperationReply},
-    time::{ClusterTime, MonoTime, WindowId},
+    time::{ClusterTime, Micros, MonoTime, WindowId},
 };
 
 /// A shard tracks one hot key for this many cached records.
@@ -149,6 +149,21 @@ impl Observation<'_> {
         extent.or(unsent).map(|extent| extent.max(Extent::Region))
     }
 
+    /// Adds a new epoch's first usage to the cached level of a bucket that the store has lost. Neither level includes
+    /// the other, and the write-back would keep only the higher one. `record` must not include `current` yet.
+    fn add_to_lost_level(&self, record: &mut CachedRecord, current: &Entry) {
+        let spec = &self.record.spec;
+        let is_first = self.source != ReplySource::Peek && record.entries.find(current).is_none();
+        if is_first
+            && matches!(spec.counting, Counting::Bucket { .. })
+            && let Some(status) = self.reply.status
+        {
+            let windows = current.counts.net() as f64 / spec.quota.max(1) as f64;
+            let drain_time = Micros((windows * spec.window.nominal_length().0 as f64) as u64);
+            record.empty_at += drain_time.min(status.reset);
+        }
+    }
+
     /// Caches the time at which a bucket will have drained.
     fn update_level(&self, record: &mut CachedRecord, is_lost: bool) {
         let CallTime { sent_at, now, cluster } = self.time;
@@ -228,6 +243,9 @@ impl TableShard {
         // A late reply from the previous epoch has counts that the write-back may have passed already.
         let is_lost =
             seen.is_late(epoch) || has_lost_level || record.is_lost_in(reply, current, sent_at);
+        if is_lost && !seen.is_late(epoch) {
+            seen.add_to_lost_level(record, current);
+        }
 
         let extent = seen.merge_entries(record, local, is_hot);
         seen.update_level(record, is_lost);

@@ -135,17 +135,21 @@ impl UnwrittenSums {
     }
 
     /// Adds admitted units, which are already in flight if `is_sending` is set. Returns false if the table is full.
+    ///
+    /// For a bucket, `stored_empty_at` is when the level in the store reaches zero. The units start to drain only then,
+    /// or the bucket would refill at twice its rate.
     pub(crate) fn add(
         &mut self,
         sum: &mut UnwrittenSum,
         is_sending: bool,
+        stored_empty_at: ClusterTime,
         now: ClusterTime,
     ) -> bool {
         let is_in_table = |open: &OpenSum| open.waiting.window_id == sum.window_id;
         if self.is_full(sum.key) && !self.sums.get(&sum.slot()).is_some_and(is_in_table) {
             return false;
         }
-        self.insert(sum, is_sending, now);
+        self.insert(sum, is_sending, stored_empty_at.max(now), now);
         true
     }
 
@@ -153,10 +157,16 @@ impl UnwrittenSums {
         self.sums.len() >= key.limit.share_of(self.max_sums)
     }
 
-    fn insert(&mut self, sum: &mut UnwrittenSum, is_sending: bool, now: ClusterTime) {
+    fn insert(
+        &mut self,
+        sum: &mut UnwrittenSum,
+        is_sending: bool,
+        drains_from: ClusterTime,
+        now: ClusterTime,
+    ) {
         let drain_time = Micros(libm::ceil(sum.drain_time(sum.units as f64)) as u64);
         if sum.has_level() {
-            sum.empty_at = now + drain_time;
+            sum.empty_at = drains_from + drain_time;
         }
         let empty = UnwrittenSum { units: 0, empty_at: now, ..*sum };
         let open = self.sums.entry(sum.slot()).or_insert(OpenSum { waiting: empty, sending: 0 });
@@ -174,10 +184,12 @@ impl UnwrittenSums {
             if earlier.window_id == sum.window_id { None } else { earlier.split_drained(now) };
         open.waiting = UnwrittenSum { units: earlier.units.saturating_add(sum.units), ..*sum };
         if sum.has_level() {
-            open.waiting.empty_at = earlier.empty_at.max(now) + drain_time;
+            // Postponing a sum that is already draining would bring its drained units back.
+            let start = if earlier.units == 0 { drains_from } else { now };
+            open.waiting.empty_at = earlier.empty_at.max(start) + drain_time;
         }
         if let Some(mut drained) = drained {
-            self.insert(&mut drained, false, now);
+            self.insert(&mut drained, false, now, now);
         }
     }
 
@@ -212,7 +224,7 @@ impl UnwrittenSums {
             open.waiting.units = 0;
 
             if let Some(mut drained) = drained {
-                self.insert(&mut drained, false, now);
+                self.insert(&mut drained, false, now, now);
             }
             out.push(sum);
         }
@@ -254,7 +266,7 @@ mod tests {
         for caller in 0..100 {
             let key = Key { caller: Caller([caller, 0]), limit };
             let mut sum = UnwrittenSum { key, spec, window_id, units: 1, empty_at: now, nodes: 1 };
-            assert!(table.add(&mut sum, false, now));
+            assert!(table.add(&mut sum, false, now, now));
         }
         table.take(100, now, &mut batch);
         let last = batch.pop().expect("there are sums");

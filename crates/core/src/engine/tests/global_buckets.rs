@@ -71,6 +71,41 @@ fn restored_usage_adds_only_undrained_tokens() {
 }
 
 #[test]
+fn an_outage_does_not_speed_up_the_refill() {
+    for is_wiped in [false, true] {
+        for seconds in [10, 60] {
+            let mut world = World::of(&bucket("100s"), &[EU]);
+            world.run(5_000);
+            assert!(world.ask(0, "k", 50));
+
+            world.down = Some(EU);
+            assert!(world.ask(0, "k", 40));
+            world.run(seconds * 1_000);
+            if is_wiped {
+                world.wipe(EU);
+            }
+            world.down = None;
+            world.run(1_000);
+
+            world.assert_levels(89 - seconds);
+        }
+    }
+}
+
+#[test]
+fn write_back_adds_to_usage_that_reached_the_empty_store_first() {
+    let mut world = World::of(&bucket("100s"), &[EU]);
+    world.run(5_000);
+    assert!(world.ask(0, "k", 50));
+
+    world.wipe(EU);
+    assert!(world.ask(0, "k", 40));
+    world.run(1_000);
+
+    world.assert_levels(89);
+}
+
+#[test]
 fn level_after_eviction_is_capped_at_senders_level() {
     let mut world = two_regions("100s");
     assert!(world.ask(1, "k", 100));
