@@ -1,5 +1,6 @@
 //! After-the-fact usage on real nodes: reports, settlements and request-supplied limits.
 
+use futures_util::future::join_all;
 use hyper::Method;
 use serde_json::{Value, json};
 use tidegate_core::store::MAX_COUNT;
@@ -357,6 +358,7 @@ request_limits = true
 name = "configured"
 match = { user = "*" }
 key = ["user"]
+on_store_failure = "open"
 limit = [{ name = "quota", quota = 2, window = "400d" }]
 "#;
 
@@ -440,5 +442,43 @@ async fn a_flood_of_request_limits_leaves_configured_limits_enforced() {
                 assert_ne!(response.json()["degraded"], true, "{name}");
             }
         }
+        // Redis' memory usage fluctuates around the threshold, so move the threshold well below it.
+        redis.command::<()>(&["CONFIG", "SET", "maxmemory", "3700kb"]).await.unwrap();
+        assert_mixed_checks_enforce_both_limits(&served.node).await;
+    }
+}
+
+/// Combines the configured limit of 2, which fails open, with a request limit of 5 that the store has no space for.
+async fn assert_mixed_checks_enforce_both_limits(node: &NodeClient) {
+    for (key, path) in [("check", "/v1/check"), ("reserve", "/v1/reserve")] {
+        let send = async |user: &str| {
+            let limit = json!({ "name": "new", "quota": 5, "window": "400d" });
+            let attributes = json!({ "key": key, "user": format!("{key}-{user}") });
+            let mut body = json!({ "attributes": attributes, "limits": [limit], "cost": 1 });
+            if key == "reserve" {
+                body["ttl_ms"] = 60_000.into();
+            }
+            post(node, path, body).await
+        };
+
+        let first = send("a").await.json();
+        assert!(first["allowed"] == true && first["degraded"] == true, "{first}");
+        assert_eq!(send("a").await.status, 200);
+        let denial = send("a").await.json();
+        assert!(denial["reason"] == "limit" && denial["limit"] == "quota", "{denial}");
+
+        // Concurrent checks are coalesced.
+        let burst = join_all((0..8).map(|_| send("b"))).await;
+        assert_eq!(burst.iter().filter(|response| response.status == 200).count(), 2);
+
+        // The denials were free, so the request limit has one unit left.
+        assert_eq!(send("c").await.status, 200);
+
+        // After a pause, a denial from the store may have renewed the fallback share.
+        for user in ["d", "e", "f", "g"] {
+            send(user).await;
+        }
+        let denial = send("h").await.json();
+        assert!(denial["allowed"] == false && denial["limit"] == "new", "{denial}");
     }
 }

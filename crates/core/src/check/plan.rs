@@ -455,6 +455,8 @@ pub(crate) struct PlannedLimit {
     pub(crate) awaits_weights: bool,
     /// Whether the cache shows the fixed window as exhausted. If so, the store denies even if it has lost the record.
     pub(crate) is_spent: bool,
+    /// Whether the store has no space for this ad hoc limit, so that the operation only reads its record.
+    pub(crate) overflows: bool,
     /// The hold's terms, if the charge is held.
     pub(crate) hold: Option<HoldTerms>,
 }
@@ -484,6 +486,7 @@ impl PlannedLimit {
             suspended: false,
             awaits_weights: false,
             is_spent: false,
+            overflows: false,
             hold: None,
         }
     }
@@ -606,6 +609,7 @@ impl PlannedLimit {
         let allocation = self.allocation.filter(|_| !self.suspended);
         let limit_kind = allocation.map_or_else(|| bounds.limit_kind(limit), LimitKind::Strict);
         let op_kind = match purpose {
+            Purpose::Charge if self.overflows => OpKind::Charge { cost: 0, hold: None },
             Purpose::Charge => OpKind::Charge { cost: self.cost, hold: self.hold },
             Purpose::Report if limit_kind != LimitKind::Concurrency => {
                 OpKind::Report { cost: self.cost }

@@ -34,7 +34,8 @@ const SETTLE_PERIODS: u64 = 10;
 pub enum Completion {
     /// The check has been decided.
     Decided(Decision),
-    /// The command's windows did not match the store's clock, or a refund or a credit has made room. Send this command.
+    /// The command's windows did not match the store's clock, a refund or a credit has made room, or its ad hoc limits
+    /// did not fit. Send this command.
     Retry(StoreCommand, PendingCheck),
     /// The idempotency key was already used for a different request. Nothing was charged.
     IdempotencyMismatch,
@@ -45,7 +46,7 @@ impl<G: GuardFamily> Engine<G> {
     pub fn complete(
         &self,
         now: MonoTime,
-        pending: PendingCheck,
+        mut pending: PendingCheck,
         result: StoreResult,
     ) -> Completion {
         // Record the epoch first, so that a reply from a replaced server is recognized below.
@@ -63,6 +64,8 @@ impl<G: GuardFamily> Engine<G> {
         {
             self.records.refresh_after_rollback(now, &pending.planned);
         }
+
+        self.release_overflow_shares(now, &pending);
 
         // The client already has a decision, so the store must be brought in line with it.
         if let Some(was_admitted) = pending.early.as_ref().and_then(TimeoutRace::handle_reply) {
@@ -82,6 +85,9 @@ impl<G: GuardFamily> Engine<G> {
             Ok(StoreReply::IdempotencyMismatch { .. }) => Completion::IdempotencyMismatch,
             Ok(StoreReply::WrongWindow { now: reading, newest, .. }) => {
                 self.complete_wrong_window(now, pending, reading, &newest)
+            }
+            Err(StoreFailure::Full) if self.mark_overflow(now, &mut pending) => {
+                self.retry(now, pending, None)
             }
             Err(failure) => {
                 let is_overload = failure == StoreFailure::Overload;
@@ -124,7 +130,7 @@ impl<G: GuardFamily> Engine<G> {
         if has_new_credit || !self.confirm_spent(&pending, &mut operations) {
             // The store has recorded these denials, so the retry must not report them again.
             pending.planned.iter_mut().for_each(|plan| plan.denied = 0);
-            return self.retry(now, pending, step.at);
+            return self.retry(now, pending, Some(step.at));
         }
 
         let passed = operations.iter().map(|op| op.passes);
@@ -136,7 +142,10 @@ impl<G: GuardFamily> Engine<G> {
             self.reservations.track(now, step, &pending, reservation);
         }
 
-        let decision = self.decide(time, &pending, admitted, &operations);
+        let mut decision = self.decide(time, &pending, admitted, &operations);
+        if admitted {
+            self.charge_overflow(now, &pending, &mut decision);
+        }
         Completion::Decided(Decision { reservation: reservation.map(Box::new), ..decision })
     }
 
@@ -181,7 +190,7 @@ impl<G: GuardFamily> Engine<G> {
             }
         }
         self.window_retries.fetch_add(1, Ordering::Relaxed);
-        self.retry(now, pending, reading)
+        self.retry(now, pending, Some(reading))
     }
 
     /// Treats an unusable reply as a store failure.
@@ -306,13 +315,19 @@ impl<G: GuardFamily> Engine<G> {
         decision
     }
 
-    /// Builds the command for a check's only retry.
-    fn retry(&self, now: MonoTime, mut pending: PendingCheck, reading: StoreTime) -> Completion {
+    /// Builds the command for a check's retry.
+    fn retry(
+        &self,
+        now: MonoTime,
+        mut pending: PendingCheck,
+        reading: Option<StoreTime>,
+    ) -> Completion {
         pending.is_retry = true;
         if let Some(early) = &pending.early {
             early.wait_again();
         }
-        let command = self.build_command(&mut pending, now, Some(reading));
+        let command = self.build_command(&mut pending, now, reading);
+        self.take_overflow_shares(now, &pending);
         Completion::Retry(command, pending)
     }
 
@@ -368,7 +383,8 @@ impl<G: GuardFamily> Engine<G> {
         if !each().filter(|(plan, _)| plan.enforces_allocation()).all(observe) {
             return false;
         }
-        for limit in each().filter(|(plan, _)| !plan.enforces_allocation()) {
+        // Observing an overflowing limit would retire its fallback share.
+        for limit in each().filter(|(plan, _)| !plan.enforces_allocation() && !plan.overflows) {
             observe(limit);
         }
         true

@@ -141,7 +141,7 @@ impl<G: GuardFamily> Engine<G> {
     }
 
     /// Estimates a limit's status from the cache and this node's share.
-    fn fallback_verdict(
+    pub(super) fn fallback_verdict(
         &self,
         now: MonoTime,
         cluster: ClusterTime,
@@ -200,7 +200,12 @@ impl<G: GuardFamily> Engine<G> {
         }
     }
 
-    fn fallback_request(&self, now: MonoTime, plan: &PlannedLimit, nodes: u64) -> FallbackRequest {
+    pub(super) fn fallback_request(
+        &self,
+        now: MonoTime,
+        plan: &PlannedLimit,
+        nodes: u64,
+    ) -> FallbackRequest {
         let key = plan.key;
         let window_id = plan.window_id;
         let cluster = self.node.cluster_time(now);

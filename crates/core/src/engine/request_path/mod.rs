@@ -25,6 +25,7 @@ pub(crate) mod denials;
 mod estimate;
 mod fallback;
 pub(crate) mod idempotency;
+mod overflow;
 pub(crate) mod reconcile;
 mod usage;
 
@@ -173,6 +174,7 @@ impl<G: GuardFamily> Engine<G> {
     /// Leaves headroom for usage that the store cannot see: unwritten, lost, or in flight from other regions.
     fn lower_ceiling(&self, plan: &mut PlannedLimit, attempt: Attempt) {
         let Attempt { now, cluster, charges, is_retry, has_fallen_back } = attempt;
+        let charges = charges && !plan.overflows;
         let may_be_hot = charges && self.peers.has_any() && plan.limit().scope == Scope::Global;
         // A retry lets the store decide, because a refund may have outdated the cache.
         let may_be_spent = charges && !is_retry && self.can_cache_deny(plan);

@@ -174,9 +174,11 @@ impl<G: GuardFamily> Engine<G> {
         {
             self.count_uncertain(&pending.planned);
         }
-        if !was_admitted {
+        if was_admitted {
+            self.queue_overflow(now, pending);
+        } else {
             for (plan, reply) in pending.planned.iter().zip(replies) {
-                if reply.passes && plan.hold.is_none() {
+                if reply.passes && plan.hold.is_none() && !plan.overflows {
                     self.reversals.add(plan, reply.epoch);
                 }
             }

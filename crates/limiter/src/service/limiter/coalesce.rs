@@ -13,7 +13,7 @@ use tidegate_core::{
     engine::{Completion, StoreResult},
     ids::Key,
     policy::PolicySet,
-    store::{CoalescedCommands, StoreCommand, StoreReply},
+    store::{CoalescedCommands, StoreCommand, StoreReply, can_coalesce},
     store_guard::CallPriority,
 };
 use tidegate_store::{CallStatus, LateReply, Permit, StoreError};
@@ -143,6 +143,10 @@ impl KeyQueue {
         member: BatchedCheck,
     ) -> Result<(), Box<(StoreCommand, BatchedCheck)>> {
         let mut next = Box::new((command, member));
+        // A retry can differ from the command that joined the group.
+        if !can_coalesce(&next.0) {
+            return Err(next);
+        }
         for waiting in &mut self.waiting {
             if Arc::ptr_eq(&waiting.policies, policies) {
                 let (command, member) = *next;
