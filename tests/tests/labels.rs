@@ -76,6 +76,35 @@ async fn admitted_labels_survive_the_loss_of_a_region() {
     cluster.stop().await;
 }
 
+/// One round trip per policy and slice, with pauses of the same length, would take 100 s.
+#[tokio::test]
+async fn a_wiped_store_soon_regains_all_labels_from_a_distant_region() {
+    const CALLERS: usize = 25;
+    let policies = ["a", "b", "c", "d"].map(|name| {
+        format!(
+            "[[policy]]\nname = '{name}'\nkey = ['customer']\nlabels = ['customer']\n\
+             limit = [{{ name = 'quota', quota = 1_000, window = '400d' }}]\n"
+        )
+    });
+    let cluster = ClusterBuilder::new(&["eu", "us"], &policies.concat()).redis(1).start().await;
+    let eu_has_all_labels = async || {
+        let stored = content(cluster.redis("eu")).await.matches("tenant-").count();
+        ensure(stored == CALLERS * policies.len(), || format!("{stored} labels"))
+    };
+
+    let us = cluster.node("us-0");
+    for number in 0..CALLERS {
+        let customer = format!("tenant-{number}");
+        assert!(us.check(&[("customer", customer.as_str())], 1).await.allowed);
+    }
+    eventually(SOON, "the labels are replicated", &eu_has_all_labels).await;
+
+    us.put_fault(&json!({ "to": "eu", "delay_ms": 200 })).await;
+    cluster.redis("eu").wipe().await;
+    eventually(SOON, "the labels are restored", &eu_has_all_labels).await;
+    cluster.stop().await;
+}
+
 #[tokio::test]
 async fn callers_first_seen_during_an_outage_keep_their_labels_through_a_handoff() {
     let mut cluster = ClusterBuilder::new(&["eu"], POLICIES).redis(2).prepare().await;

@@ -55,7 +55,7 @@ impl Hint {
 #[derive(Debug, Default)]
 pub(super) struct HeldHints {
     by_id: BTreeMap<u128, Hint>,
-    is_stopping: bool,
+    pub(super) is_stopping: bool,
 }
 
 impl ClusterQueries {

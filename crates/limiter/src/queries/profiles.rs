@@ -28,6 +28,7 @@ use crate::{
 /// A batch must fit into one request to a peer.
 const MAX_BATCH_BYTES: usize = 3 * MAX_HISTORY_BYTES;
 const MAX_BATCHES_IN_FLIGHT: usize = 4;
+const MAX_DIFFS_IN_FLIGHT: usize = 4;
 const PUSH_TIMEOUT: Duration = Duration::from_secs(1);
 const DIFF_TIMEOUT: Duration = Duration::from_secs(20);
 /// The number of hashes in a slice's digest. With ten million callers, each covers about 150.
@@ -49,12 +50,27 @@ pub(super) enum ProfileQuery {
     Diff { policy: u32, slice: u8, digest: BTreeMap<u64, u64> },
 }
 
+/// The outcome of comparing profiles with the other regions.
+#[derive(Default)]
+struct Repair {
+    has_differences: bool,
+    /// Time spent on the local store, as opposed to waiting for other regions.
+    store_time: Duration,
+}
+
 impl ClusterQueries {
     pub(super) async fn handle_profiles(&self, query: &ProfileQuery) -> Result<Batch, RegionError> {
         let limiter = self.limiter();
         match query {
             ProfileQuery::Merge(batch) => self.merge_profiles(batch).await?,
             ProfileQuery::Adopt(batch) => {
+                // Siblings that stop together must not leave their profiles with each other. The lock
+                // keeps this node's handoff from starting until the batch is adopted.
+                let held = self.hints.lock();
+                if held.is_stopping {
+                    return Err(RegionError::Stopping);
+                }
+
                 for update in unpack(batch) {
                     limiter.callers().names.adopt(update);
                 }
@@ -105,11 +121,18 @@ impl ClusterQueries {
             due = Instant::now() + (pause * PAUSE_FACTOR).max(TICK);
             urgent_slices = urgent_slices.saturating_sub(1);
 
-            if let Err(error) = result {
-                // Other tasks report stores and regions that are down.
-                debug!("could not compare labels with other regions: {error}");
-                urgent_slices = CallerSlice::COUNT;
-                pause = pause * 10 + TICK;
+            match result {
+                // Until the pass ends, another region may hold the only copy. Pause just enough to protect the store.
+                Ok(repair) if repair.has_differences => {
+                    pause = pause.min(repair.store_time * nodes);
+                }
+                Ok(_) => {}
+                Err(error) => {
+                    // Other tasks report stores and regions that are down.
+                    debug!("could not compare labels with other regions: {error}");
+                    urgent_slices = CallerSlice::COUNT;
+                    pause = pause * 10 + TICK;
+                }
             }
             time::sleep(pause).await;
         }
@@ -156,20 +179,48 @@ impl ClusterQueries {
         stream::iter(requests).buffer_unordered(MAX_BATCHES_IN_FLIGHT).concat().await
     }
 
-    async fn repair_slice(&self, regions: &[String], slice: u8) -> Result<(), RegionError> {
-        let mut result = Ok(());
-        for policy in self.replicated_policies() {
-            let digest = digest(&self.read_profiles(policy, slice).await?);
-            let query = RegionQuery::Profiles(ProfileQuery::Diff { policy, slice, digest });
-            let mut responses = self.gather::<Batch>(regions, &query, DIFF_TIMEOUT).await;
-            for (_, batch) in &responses.responded {
-                self.merge_profiles(batch).await?;
-            }
-            if let Some((_, error)) = responses.missing.pop() {
-                result = Err(RegionError::Remote(error));
-            }
+    /// Compares several policies at a time, because each takes a round trip to the farthest region.
+    async fn repair_slice(&self, regions: &[String], slice: u8) -> Result<Repair, RegionError> {
+        let policies = self.replicated_policies().into_iter();
+        let repairs: Vec<_> =
+            policies.map(|policy| self.repair_policy(regions, policy, slice)).collect();
+        let results: Vec<_> =
+            stream::iter(repairs).buffer_unordered(MAX_DIFFS_IN_FLIGHT).collect().await;
+
+        let mut total = Repair::default();
+        for result in results {
+            let repair = result?;
+            total.has_differences |= repair.has_differences;
+            total.store_time += repair.store_time;
         }
-        result
+        Ok(total)
+    }
+
+    async fn repair_policy(
+        &self,
+        regions: &[String],
+        policy: u32,
+        slice: u8,
+    ) -> Result<Repair, RegionError> {
+        let read_started = Instant::now();
+        let digest = digest(&self.read_profiles(policy, slice).await?);
+        let read_time = read_started.elapsed();
+
+        let query = RegionQuery::Profiles(ProfileQuery::Diff { policy, slice, digest });
+        let mut responses = self.gather::<Batch>(regions, &query, DIFF_TIMEOUT).await;
+
+        let merge_started = Instant::now();
+        for (_, batch) in &responses.responded {
+            self.merge_profiles(batch).await?;
+        }
+        if let Some((_, error)) = responses.missing.pop() {
+            return Err(RegionError::Remote(error));
+        }
+
+        Ok(Repair {
+            has_differences: responses.responded.iter().any(|(_, batch)| !batch.is_empty()),
+            store_time: read_time + merge_started.elapsed(),
+        })
     }
 
     async fn read_profiles(&self, policy: u32, slice: u8) -> Result<Batch, RegionError> {
