@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 # Local stand-ins for the commands with which docs/operations.md reaches other machines.
-# Each host is a directory under hosts/, and tests/operations/check manages its process.
+# Each host is a directory under hosts/, and the test manages its process.
 
 # Sends a request to the test, and waits until it has been carried out.
 request() {
@@ -23,7 +23,7 @@ journalctl() { cat log; }
 rsync() { request copy "${@: -2}"; }
 
 # Expects `-h HOST` first. With -e, an error reply fails the procedure.
-redis-cli() { command redis-cli -e -p "$(<"hosts/$2/port")" "${@:3}"; }
+redis-cli() { command redis-cli -e -h "$(<"hosts/$2/address")" -p "$(<"hosts/$2/port")" "${@:3}"; }
 
 # The guide sleeps only between polls.
 sleep() { command sleep 0.5; }

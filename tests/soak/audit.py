@@ -103,7 +103,7 @@ class Auditor:
         return True
 
     def read_export(self, node, limit, accounts):
-        path = "/v1/export?" + urlencode({"policy": limit.policy, "limit": limit.name})
+        path = "/v1/export?" + urlencode({"policy": self.cluster.policy_name(limit.policy), "limit": limit.name})
         try:
             status, text = node.call("GET", path, port=ADMIN, timeout=120)
         except ConnectionError:
@@ -112,7 +112,7 @@ class Auditor:
             return False
         used, nameless = {}, []
         for row in map(json.loads, text.splitlines()):
-            account = row["labels"]["customer"] if row["labels"] else None
+            account = row["labels"]["caller"] if row["labels"] else None
             if account in used or row["used"] != sum(row["regions"].values()):
                 self.history.add(Incident(0, f"a row of the export is repeated, or has a wrong sum: {row}"))
             if account and account not in self.history.operations:

@@ -71,7 +71,10 @@ class Account:
         self.readings = history.readings[name]
         self.events = history.events[name]
         self.faults = history.faults[round_of(name)]
-        self.risks = {region: Risks(self.faults, region, history.uncertainties[region]) for region in REGIONS}
+        self.risks = {
+            region: Risks(self.faults, region, history.uncertainties[region], history.logged_uncertainties)
+            for region in REGIONS
+        }
         self.operations = [self.reconcile(call) for call in history.operations[name]]
         self.is_booked = kind_of(name) in BOOKED
         # The account's possible usage totals, by region.

@@ -23,7 +23,7 @@ REQUEST_NUMBERS = itertools.count()
 
 
 def attributes(account):
-    return {"kind": kind_of(account), "customer": account, "team": account}
+    return {"kind": kind_of(account), "caller": account, "team": account}
 
 
 def result_of_denial(reason):
@@ -72,7 +72,8 @@ class HttpClient(Client):
             operation.reason, operation.degraded = answer.get("reason"), answer.get("degraded", False)
             if status == 200 and operation.call == "refund" and answer["charged"]:
                 # The node says that it has not refunded everything.
-                operation.result = FAILED if answer["charged"] == operation.amount else UNKNOWN
+                operation.result = FAILED if answer["charged"] == operation.amount else DONE
+                operation.unrefunded = answer["charged"]
             elif status == 200:
                 operation.result = DONE
                 operation.window = (answer.get("limits") or [{}])[0].get("window_id")
@@ -165,16 +166,17 @@ class HttpClient(Client):
 class Driver:
     """A subprocess that wraps a client library and speaks JSON Lines over stdin and stdout."""
 
-    def __init__(self, language, cluster, region, programs):
+    def __init__(self, language, cluster, nodes, programs):
         commands = {
             "Rust": [programs.rust_driver],
             "Go": [programs.go_driver],
             "JavaScript": ["node", DRIVERS / "driver.mjs"],
             "Python": [sys.executable, DRIVERS / "driver.py"],
         }
-        self.language, self.region = language, region
-        urls = [f"http://{node.address}:{HTTP}" for node in cluster.nodes_in(region)]
-        with open(cluster.folder / f"{region}-{language}.log", "a") as log:
+        self.language = language
+        self.region = nodes[0].region
+        urls = [f"http://{node.address}:{HTTP}" for node in nodes]
+        with open(cluster.folder / f"{self.region}-{language}.log", "a") as log:
             pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": log}
             self.child = subprocess.Popen([*commands[language], *urls], text=True, bufsize=1, **pipes)
 
@@ -258,8 +260,9 @@ class EventHandler(http.server.BaseHTTPRequestHandler):
         if self.headers["webhook-signature"] != f"v1,{signature}":
             raise ValueError(f"a wrong signature on {body}")
         data = json.loads(body)["data"]
-        account = data["labels"]["customer"]
-        self.server.history.add(Event(round_of(account), account, data["threshold"]))
+        # Events for the long-lived customers have other labels.
+        if account := data["labels"].get("caller"):
+            self.server.history.add(Event(round_of(account), account, data["threshold"]))
         self.send_response(204)
         self.end_headers()
 

@@ -7,13 +7,17 @@ import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from cluster import require, wait_until
+from cluster import MAX_MEMORY, require, wait_until
 from history import ENDS_NODE, EVICTS, LOSES_STORE, REGIONS, RESTARTS_STORE, Fault, Incident
 from network import number_of, subnet
 from watch import OVERFLOWS
 
 # How long a flood may take, in seconds.
 MAX_FLOOD = 300
+# Small enough for Redis to respond within the default timeout on a busy machine.
+FLOOD_BATCH = 50
+# More than a fifth of the quota. A busy node would hold back smaller usage instead of queueing it.
+FLOOD_COST = 3
 # Fault names, by deck.
 DECKS = {"network": [], "nodes": [], "stores": []}
 
@@ -86,13 +90,20 @@ class Injection:
             return False
         with self.cluster.network.dropping(*self.isolation()):
             while self.node.child is child and time.monotonic() < self.record.begin + MAX_FLOOD:
-                for _ in range(10):
-                    names = (f"{self.random.getrandbits(48):x}" for _ in range(250))
-                    checks = [{"attributes": {"kind": "flood", "customer": name}} for name in names]
-                    self.node.call("POST", "/v1/check/batch", {"checks": checks}, timeout=20)
+                for _ in range(20):
+                    self.send_new_callers()
                 if self.node.metrics()[OVERFLOWS] > before:
                     return True
         return False
+
+    def send_new_callers(self):
+        names = (f"{self.random.getrandbits(48):x}" for _ in range(FLOOD_BATCH))
+        checks = [{"attributes": {"kind": "flood", "caller": name}, "cost": FLOOD_COST} for name in names]
+        _, response = self.node.call("POST", "/v1/check/batch", {"checks": checks}, timeout=20)
+
+        # Without its store, the node responds so fast that the flood would starve the whole machine.
+        if '"degraded":true' in response:
+            time.sleep(0.1)
 
     @fault("network")
     def node_cut_from_its_store(self):
@@ -233,7 +244,7 @@ class Injection:
         server = self.strike_primary(self.region)
         server.call("config", "set", "maxmemory", 1)
         self.last()
-        server.call("config", "set", "maxmemory", 0)
+        server.call("config", "set", "maxmemory", MAX_MEMORY)
 
     @fault("stores")
     def redis_wiped(self):
@@ -251,13 +262,14 @@ class Injection:
         else:
             raise RuntimeError(f"{server.name} evicts nothing")
         self.last()
-        server.call("config", "set", "maxmemory", 0)
+        server.call("config", "set", "maxmemory", MAX_MEMORY)
         server.call("config", "set", "maxmemory-policy", "noeviction")
 
     def demote(self, old):
         # Retry, because Redis rejects this while loading data, including when Sentinel demoted it
         # first.
         require(f"{old.name} is a replica", lambda: old.call("replicaof", self.store.primaries()[0].address, 6379))
+        old.call("config", "rewrite")
 
     @fault("stores")
     def failover_after_a_kill(self):

@@ -19,6 +19,9 @@ DONE, FAILED, UNKNOWN = "done", "failed", "unknown"
 STORE_REASONS = ("store_unavailable", "store_recovering", "overload")
 # Fault effects for which the documentation permits some data loss.
 ENDS_NODE, RESTARTS_STORE, LOSES_STORE, EVICTS = "ends a node", "restarts the store", "loses the store", "evicts"
+# The layers that check a customer's request.
+GATEWAY = "gateway"
+MIDDLEWARE = "middleware"
 
 
 @dataclass(slots=True)
@@ -60,6 +63,8 @@ class Operation:
     degraded: bool = False
     # The window ID in the response.
     window: int | None = None
+    # The part of a refund that its response reported as still charged.
+    unrefunded: int = 0
 
     def __post_init__(self):
         if self.result not in (DONE, FAILED, UNKNOWN) or self.region not in REGIONS or type(self.amount) is not int:
@@ -79,6 +84,8 @@ class Fault:
     begin: float = 0
     end: float = 0
     two_primaries: bool = False
+    # Whether this is a routine operation.
+    planned: bool = False
 
 
 @dataclass(slots=True)
@@ -122,7 +129,70 @@ class Incident:
     text: str
 
 
-TYPES = {entry.__name__: entry for entry in (Limit, Operation, Fault, Uncertainty, Reading, Event, Incident)}
+@dataclass(slots=True)
+class Customer:
+    """A customer who is active for the whole run."""
+
+    name: str
+    # The monthly quota, or `None` for traffic that is not billed and never reaches a limit.
+    quota: int | None
+    is_strict: bool = False
+    # When the next billing period starts, if that happens during the run.
+    renewal: float | None = None
+
+
+@dataclass(slots=True)
+class Request:
+    """A customer's request to a region's gateway. It costs one unit."""
+
+    customer: str
+    region: str
+    begin: float
+    end: float = 0
+    status: int = 200
+    # The layers that passed it on without a node's decision.
+    unchecked: list[str] = field(default_factory=list)
+    # The remaining fields describe the middleware's check.
+    reason: str | None = None
+    degraded: bool = False
+    retried: bool = False
+
+    @property
+    def is_served(self):
+        return self.status == 200
+
+
+@dataclass(slots=True)
+class Downtime:
+    """The time between two of a node's responses to probes, if it was unavailable in between."""
+
+    region: str
+    node: str
+    begin: float
+    end: float
+
+
+@dataclass(slots=True)
+class LoggedUncertainty:
+    """A `usage is uncertain` warning, and when it was observed."""
+
+    region: str
+    units: int
+    time: float
+
+
+@dataclass(slots=True)
+class Bill:
+    """An export of the customers' usage. A later one with the same name replaces it."""
+
+    name: str
+    # Each row has `customer`, `period`, `used`, `regions` and `final`.
+    rows: list[dict]
+
+
+ACCOUNT_ENTRIES = (Limit, Operation, Fault, Uncertainty, Reading, Event, Incident)
+CUSTOMER_ENTRIES = (Customer, Request, Downtime, LoggedUncertainty, Bill)
+TYPES = {entry.__name__: entry for entry in (*ACCOUNT_ENTRIES, *CUSTOMER_ENTRIES)}
 
 
 def kind_of(account):
@@ -145,6 +215,11 @@ class History:
         self.readings = defaultdict(dict)  # by account, and then by source and limit
         self.events = defaultdict(set)  # by account
         self.incidents = []
+        self.customers = {}  # by name
+        self.requests = defaultdict(list)  # by customer
+        self.downtimes = defaultdict(list)  # by region
+        self.logged_uncertainties = []
+        self.bills = {}  # by name
         self._file = file
         self._lock = threading.Lock()
 
@@ -177,6 +252,16 @@ class History:
                     self.events[entry.account].add(entry.threshold)
                 case Incident():
                     self.incidents.append(entry)
+                case Customer():
+                    self.customers[entry.name] = entry
+                case Request():
+                    self.requests[entry.customer].append(entry)
+                case Downtime():
+                    self.downtimes[entry.region].append(entry)
+                case LoggedUncertainty():
+                    self.logged_uncertainties.append(entry)
+                case Bill():
+                    self.bills[entry.name] = entry
             if self._file:
                 values = {each.name: getattr(entry, each.name) for each in dataclasses.fields(entry)}
                 self._file.write(json.dumps({"type": type(entry).__name__, **values}) + "\n")

@@ -24,11 +24,13 @@ MAX_UNCERTAINTY_DELAY = 45
 class Risks:
     """The data that one region may have lost to a round's faults."""
 
-    def __init__(self, faults, region, uncertainties=()):
+    def __init__(self, faults, region, uncertainties=(), logged_uncertainties=()):
         self.uncertainties = uncertainties
+        self.logged_uncertainties = [each for each in logged_uncertainties if each.region == region]
         faults = [fault for fault in faults if region in fault.regions]
         self.losses = [fault for fault in faults if fault.effect in (LOSES_STORE, EVICTS)]
         self.node_exits = [fault for fault in faults if fault.effect == ENDS_NODE]
+        # Even a clean restart discards the node's cache and the idempotency keys that only it knows.
         self.ends_node = bool(self.node_exits)
         self.evicts = any(fault.effect == EVICTS for fault in faults)
         self.new_epochs = [fault for fault in faults if fault.effect in (RESTARTS_STORE, LOSES_STORE, EVICTS)]
@@ -39,12 +41,12 @@ class Risks:
         ends = [fault.end for fault in faults if fault.effect in (ENDS_NODE, LOSES_STORE) and self.loses_counts]
         self.safe_from = math.inf if self.evicts else max(ends, default=-math.inf)
 
-    def may_exit_after(self, call):
-        """Whether a node may have exited while it still had work to do for this call."""
-        return any(call.begin < fault.end for fault in self.node_exits)
+    def may_crash_after(self, call):
+        """Whether a node may have lost its pending work for this call. A planned restart hands that work off."""
+        return any(call.begin < fault.end for fault in self.node_exits if not fault.planned)
 
     def may_be_unreconciled(self, call):
-        """Whether the call's node reported enough uncertain units to cover it, or exited before it could."""
+        """Whether the call's node reported enough uncertain units to cover it, or crashed before it could."""
         # Client libraries do not say which node they chose.
         is_any_node = not call.client.startswith(call.region)
         reported = sum(
@@ -52,7 +54,12 @@ class Risks:
             for each in self.uncertainties
             if (is_any_node or each.node == call.client) and call.begin < each.time < call.end + MAX_UNCERTAINTY_DELAY
         )
-        return reported >= call.amount or self.may_exit_after(call)
+        if any(call.begin < fault.end for fault in self.node_exits):
+            # A stopping node's last report appears only in its log.
+            deadline = call.end + MAX_UNCERTAINTY_DELAY
+            logged = sum(each.units for each in self.logged_uncertainties if call.begin < each.time < deadline)
+            reported = max(reported, logged)
+        return reported >= call.amount or self.may_crash_after(call)
 
     def may_forget(self, calls, faults=None):
         """Whether the store may have lost its data, or had one of these faults, between the first and the last of these calls."""
@@ -115,9 +122,9 @@ def times_counted(repeats, risks, settlements=()):
     # Without a response, the client cannot tell whether the node failed open.
     may_be_degraded = repeats[0].call == "check" and kind_of(repeats[0].account) in FAILS_OPEN
     if degraded := [call for call in repeats if (call.degraded if call.result == DONE else may_be_degraded)]:
-        # The node writes it later, unless it exits first. A check without a key also needs the store's reply.
+        # The node writes it later, unless it crashes first. A check without a key also needs the store's reply.
         needs_reply = repeats[0].call == "check" and not repeats[0].keyed
-        may_be_unwritten = risks.may_be_unreconciled if needs_reply else risks.may_exit_after
+        may_be_unwritten = risks.may_be_unreconciled if needs_reply else risks.may_crash_after
         if len(degraded) == len(repeats) and all(map(may_be_unwritten, degraded)):
             times |= {0}
         # Without its store, a node can only deduplicate requests that it admitted in degraded mode
@@ -145,9 +152,9 @@ def left_by_reservation(repeats, settlements, risks):
     may_expire = not is_settled(repeats + settlements)
     if may_expire:
         # A late settlement charges its usage but refunds nothing. A queued one is lost if its node
-        # exits.
+        # crashes.
         accepted = (call for call in settlements if call.result == DONE)
-        certain = (call for call in accepted if not (call.degraded and risks.may_exit_after(call)))
+        certain = (call for call in accepted if not (call.degraded and risks.may_crash_after(call)))
         amounts.add(max([reservation.at_expiry, *(call.amount for call in certain)]))
     # A reservation stays charged if the store loses it, or may have lost its settlement.
     if risks.may_forget(repeats + settlements, risks.new_epochs) or (risks.new_epochs and may_expire):
@@ -157,6 +164,13 @@ def left_by_reservation(repeats, settlements, risks):
         beyond = max(0, settlements[0].amount - reservation.amount)
         amounts |= {settlements[0].amount + beyond * repeats for repeats in range(len(settlements))}
     return amounts
+
+
+def refunded_units(refunds, risks):
+    """Returns the possible totals of a refund and its retries."""
+    # A refund falls short, and says by how much, if it arrives before a lost charge has been restored.
+    amounts = {call.amount - (call.unrefunded if risks.losses else 0) for call in refunds if call.result != FAILED}
+    return set().union(*(sums([amounts] * times) for times in times_counted(refunds, risks)))
 
 
 def left_by_request(calls, risks):
@@ -170,7 +184,7 @@ def left_by_request(calls, risks):
     if first.call == "reserve" and may_be_lost_uncached(repeats, risks, settlements):
         # A settlement still charges the excess over a lost reservation.
         charged |= {max(0, call.amount - first.amount) for call in settlements if call.result != FAILED}
-    return sums([charged, {-first.amount * times for times in times_counted(refunds, risks)}])
+    return sums([charged, {-units for units in refunded_units(refunds, risks)}])
 
 
 def charged_without_room(calls):

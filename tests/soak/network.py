@@ -47,7 +47,7 @@ class Network:
     def __init__(self, folder):
         self._addresses = {"localhost": "127.0.0.1"}
         self._numbers = itertools.count(1)
-        self._hosts_file = folder / "hosts"
+        self._hosts_file = folder / "etc-hosts"
         self._write_hosts()
         Path("/run/netns").mkdir(exist_ok=True)
         run("mount", "-t", "tmpfs", "none", "/run/netns")

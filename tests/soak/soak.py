@@ -2,9 +2,12 @@
 
 A soak has rounds. In each, clients use new accounts while faults strike. Then the cluster recovers, and the accounts are
 read back. At the end, those of all rounds are read again, since later faults must not have changed them.
+Some rounds have routine operations instead of faults.
 
 Those accounts never end, so a node's tables grow with them. With `--memory`, they end after a minute instead. Their sums
 are then not judged, but all of a node's memory must level off.
+
+Meanwhile, long-lived customers send requests through nginx and Express, and their billing month ends halfway through.
 """
 
 import argparse
@@ -20,21 +23,27 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import customer_checker
 from audit import Auditor, recover
 from checker import BOOKED, Account, check, check_incidents
 from clients import Driver, HttpClient, LibraryClient, Receiver
 from cluster import ADMIN, Cluster
+from customers import CUSTOMER_POLICIES, Calendar, Customers
 from faults import DECKS, Injection, Postponed
 from history import DONE, FAILED, REGIONS, UNKNOWN, History, Incident, Limit, kind_of, round_of
 from network import Network
+from operations import OPERATIONS, STANDALONE_REGION, Operator
 from watch import MAX_GROWTH, MAX_LEVEL_GROWTH, RARE_STATES, Watch, fill_tables
 
 POLICIES = (Path(__file__).parent / "policies.toml").read_text()
 LANGUAGES = ("Rust", "Go", "JavaScript", "Python")
 # How long each round keeps injecting faults, in seconds.
 ROUND = 15
-# Run lengths in seconds. A LONG run must reach every rare state, and a VERY_LONG one must also show
-# stable memory.
+# One in this many rounds has operations: until each has run once, and from then on.
+INITIAL_OPERATION_INTERVAL = 2
+OPERATION_INTERVAL = 4
+# Run lengths in seconds. A LONG run includes every operation and must reach every rare state.
+# A VERY_LONG one must also show stable memory.
 LONG, VERY_LONG = 600, 1_800
 
 
@@ -48,12 +57,23 @@ class Soak:
                 known = {name: value for name, value in limit.items() if name in Limit.__slots__}
                 history.add(Limit(policy["match"]["kind"], policy["name"], **known))
         network = Network(arguments.folder)
-        self.cluster = Cluster(arguments.tidegate, arguments.folder, network, policies, arguments.store_timeout)
+        calendar = Calendar(arguments.seconds)
+        policies += f"\n{CUSTOMER_POLICIES}"
+        self.cluster = Cluster(
+            arguments.tidegate, arguments.folder, network, policies, arguments.store_timeout, calendar.clock_offset
+        )
+        self.customers = Customers(self.cluster, history, calendar)
         self.receiver = Receiver(history, self.cluster.event_secret)
-        self.drivers = [Driver(each, self.cluster, region, arguments) for each in LANGUAGES for region in REGIONS]
-        self.lessees = [Driver("Rust", self.cluster, region, arguments) for region in REGIONS]
+        # With a second node, a library would retry checks without the ledger seeing both attempts.
+        self.drivers = [
+            Driver(language, self.cluster, [node], arguments)
+            for region in REGIONS
+            for language, node in zip(LANGUAGES, itertools.cycle(self.cluster.nodes_in(region)))
+        ]
+        self.lessees = [Driver("Rust", self.cluster, self.cluster.nodes_in(region), arguments) for region in REGIONS]
         self.watch = Watch(self.cluster, history)
         self.auditor = Auditor(self.cluster, history, self.fork(), arguments.convergence)
+        self.operator = Operator(self.cluster, history, self.fork(), self.selected(OPERATIONS))
         # The faults remaining in each deck, so that all of them occur before any repeats.
         self.cards = {deck: [] for deck in DECKS}
         self.round = 0
@@ -62,18 +82,28 @@ class Soak:
         """Random numbers for one thread."""
         return random.Random(self.random.getrandbits(64))
 
+    def selected(self, names):
+        return [name for name in names if not self.arguments.faults or name in self.arguments.faults]
+
     def run(self):
         recover(self.cluster, self.history, 0)
-        spared = self.cluster.nodes[self.arguments.seed % len(self.cluster.nodes)]
+        # Moving to a new Redis restarts every node in that region.
+        candidates = [node for node in self.cluster.nodes if node.region != STANDALONE_REGION]
+        spared = candidates[self.arguments.seed % len(candidates)]
         if self.arguments.memory:
             fill_tables(spared)
+        self.customers.start()
         begun = time.monotonic()
         for self.round in itertools.count(1):
             if self.arguments.memory or time.monotonic() - begun > self.arguments.seconds / 4:
                 self.watch.spared = spared
             self.play_round()
-            if time.monotonic() - begun > self.arguments.seconds:
+            self.customers.invoice()
+
+            awaits_operations = self.arguments.seconds >= LONG and self.operator.never_run
+            if time.monotonic() - begun > self.arguments.seconds and not awaits_operations:
                 break
+        self.customers.finish(self.arguments.convergence)
         # Regional limits are not replicated, so a later store loss may erase them.
         accounts = [name for name in self.judged_accounts() if kind_of(name) != "local"]
         # New readings must not replace those that have shown a finding.
@@ -82,14 +112,28 @@ class Soak:
     def judged_accounts(self):
         return [] if self.arguments.memory else list(self.history.operations)
 
-    def play_round(self):
+    def is_operations_round(self):
+        interval = INITIAL_OPERATION_INTERVAL if self.operator.never_run else OPERATION_INTERVAL
+        has_faults = any(map(self.selected, DECKS.values()))
+        return bool(self.operator.names) and (self.round % interval == 0 or not has_faults)
+
+    def disturb(self, pool):
+        """Runs this round's operations or faults."""
+        if self.is_operations_round():
+            with self.customers.routine_traffic():
+                self.operator.work(self.round, self.watch.spared)
+            return
+
         decks = [deck for deck in DECKS if self.random.random() < 0.7]
+        for faults in [pool.submit(self.play, deck, self.fork()) for deck in decks]:
+            faults.result()
+
+    def play_round(self):
         stop, end = threading.Event(), time.monotonic() + ROUND
         with ThreadPoolExecutor(100) as pool:
             load = [pool.submit(repeat, action, pause, stop) for action, pause in self.clients()]
             try:
-                for faults in [pool.submit(self.play, deck, self.fork()) for deck in decks]:
-                    faults.result()
+                self.disturb(pool)
                 time.sleep(max(3, end - time.monotonic()))
             finally:
                 stop.set()
@@ -129,7 +173,7 @@ class Soak:
     def play(self, deck, random):
         """Injects faults from `deck` sequentially for one round."""
         cards, end = self.cards[deck], time.monotonic() + ROUND
-        names = [name for name in DECKS[deck] if not self.arguments.faults or name in self.arguments.faults]
+        names = self.selected(DECKS[deck])
         while True:
             time.sleep(random.uniform(0.5, 3))
             if not names or time.monotonic() > end:
@@ -179,13 +223,19 @@ def report(soak, findings):
     possible = [len(sums) for account in accounts for sums in account.possible.values()]
     print(f"\n{len(accounts):,} accounts were read back.", end=" ")
     print(f"Of their {len(possible):,} sums by region, the record allows exactly one value for {possible.count(1):,}.")
-    faults = Counter(fault.name for faults in history.faults.values() for fault in faults)
-    for title, counts in (("faults", dict(sorted(faults.items()))), ("rare states", soak.rare_states())):
+    faults = sorted(itertools.chain(*history.faults.values()), key=lambda fault: fault.name)
+    tables = {
+        "faults": Counter(fault.name for fault in faults if not fault.planned),
+        "routine operations": Counter(fault.name for fault in faults if fault.planned),
+        "rare states": soak.rare_states(),
+    }
+    for title, counts in tables.items():
         print(f"\n{title}", *(f"{name:<40}{count:>10,}" for name, count in counts.items()), sep="\n")
     if memory := soak.watch.memory():
         print(f"\n{soak.watch.spared.name} after its last start: minimum in each third of the run")
         for name, values in memory.items():
             print(f"{name:<40}" + "".join(f"{value:>10.1f}" for value in values))
+    customer_checker.report(history)
     print(f"\n{len(findings)} findings{', by violated guarantee' if findings else ''}")
     for promise, group in itertools.groupby(sorted(findings), key=lambda finding: finding.promise):
         group = list(group)
@@ -197,7 +247,7 @@ def main():
     parser = argparse.ArgumentParser(prog="scripts/internal/soak", description=__doc__)
     parser.add_argument("seconds", type=int, nargs="?", default=LONG, help="how long to keep starting new rounds")
     parser.add_argument("seed", type=int, nargs="?", default=random.randrange(1_000_000), help="chooses the faults")
-    every_fault = [*itertools.chain(*DECKS.values()), "none"]
+    every_fault = [*itertools.chain(*DECKS.values()), *OPERATIONS, "none"]
     parser.add_argument("--faults", nargs="+", choices=every_fault, metavar="FAULT", help=f"only some of {every_fault}")
     parser.add_argument(
         "--store-timeout", type=int, metavar="MS", help="raise the store timeout, for debug builds"
@@ -226,6 +276,7 @@ def main():
             soak.history.add(Incident(soak.round, f"the soak has ended early: {error}"))
         soak.close()
         findings = check_incidents(soak.history) if arguments.memory else check(soak.history)
+        findings += customer_checker.check(soak.history)
         report(soak, findings)
     return bool(findings)
 

@@ -64,6 +64,17 @@ class CheckerTest(unittest.TestCase):
         self.assertEqual(Story().call("check", "a", 3).fault(LOSES_STORE).call("check", "a", 3).allowed(), [3, 6])
         self.assertEqual(Story().call("check", "a", 3).call("check", "a", 3).fault(LOSES_STORE).allowed(), [3])
 
+    def test_planned_restart_keeps_pending_usage(self):
+        for planned, expected in ((True, [3]), (False, [0, 3])):
+            story = Story("plan").call("check", "a", 3, degraded=True).fault(ENDS_NODE, planned=planned)
+            self.assertEqual(story.allowed(), expected)
+
+    def test_planned_restart_loses_only_units_logged_as_uncertain(self):
+        for region, units, expected in (("eu", 3, [0, 3]), ("eu", 2, [3]), ("us", 3, [3])):
+            story = Story("plan").call("check", "a", 3, degraded=True, keyed=False).fault(ENDS_NODE, planned=True)
+            story.history.add(history.LoggedUncertainty(region, units, 2))
+            self.assertEqual(story.allowed(), expected)
+
     def test_a_count_whose_reply_was_lost_is_lost_with_the_store(self):
         story = Story().call("check", "a", 3, UNKNOWN).call("check", "a", 3)
         self.assertEqual(story.allowed(), [3])
@@ -190,6 +201,11 @@ class CheckerTest(unittest.TestCase):
         story = Story().call("check", "a", 3).call("check", "b", 5).call("refund", "a", 3).call("refund", "a", 3)
         self.assertEqual(story.allowed(), [5])
         self.assertIn(checker.REFUNDED_ONCE, story.broken(2))
+
+    def test_a_partial_refund_needs_a_data_loss_and_counts_as_reported(self):
+        for effect, expected in ((LOSES_STORE, [1]), (None, [0])):
+            story = Story().call("check", "a", 5).fault(effect).call("refund", "a", 5, unrefunded=1)
+            self.assertEqual(story.allowed(), expected)
 
     def test_a_reservation_ends_with_its_settlement_or_its_expiry(self):
         self.assertEqual(Story().call("reserve", "a", 9).call("settle", "a", 4).call("settle", "a", 4).allowed(), [4])

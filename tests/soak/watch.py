@@ -35,10 +35,10 @@ def total(metrics, name):
 def fill_tables(node):
     """Fills the two tables that forget only when they are full. The soak's load would take hours for that."""
     for number in range(REMEMBERED_REPORTS):
-        node.call("POST", "/v1/report", {"attributes": {"kind": "flood", "customer": "one"}, "cost": 1}, str(number))
+        node.call("POST", "/v1/report", {"attributes": {"kind": "flood", "caller": "one"}, "cost": 1}, str(number))
     for number in range(RECORDED_CHECKS):
         # Denials are always recorded.
-        node.call("POST", "/v1/check", {"attributes": {"kind": "local", "customer": f"local-0-{number}"}, "cost": 99})
+        node.call("POST", "/v1/check", {"attributes": {"kind": "local", "caller": f"local-0-{number}"}, "cost": 99})
 
 
 class Watch:

@@ -1,0 +1,451 @@
+"""Verifies a soak test's history from the customers' side. Each tolerance cites the page that documents it.
+
+The exit code is 0 without findings, and 1 otherwise.
+"""
+
+import argparse
+import bisect
+import itertools
+import math
+import sys
+from collections import Counter
+from typing import NamedTuple
+
+from checker import Finding
+from history import ENDS_NODE, EVICTS, GATEWAY, LOSES_STORE, MIDDLEWARE, REGIONS, RESTARTS_STORE, History, Request
+from ledger import LONG_FAULT
+
+CHECKED = "no request passes unchecked while a node is healthy"
+AVAILABLE = "no caller with quota left is denied beyond the recovery time"
+BILLED = "the export matches what was served"
+ENFORCED = "an exhausted quota is enforced"
+
+NODES_PER_REGION = 2
+# All durations are in seconds.
+# Time to reuse a recovered node (recipes/gateways/README.md#several-nodes, clients/README.md#timeouts-and-failover).
+FAILBACK = {GATEWAY: 2, MIDDLEWARE: 1}
+# Time for `strict` to resume once Redis accepts writes (how-it-works/guarantees.md#strict).
+RECOVERY = 30
+# A node waits 30 s for a late reply (reference/bounds.md), logs every 5 s, and may be paused in between.
+RECONCILIATION = 45
+# How far nodes may disagree on when a period ends: the default `cluster.max_clock_skew`.
+CLOCK_SKEW = 0.5
+# Denials this close together form one episode, so that a working node cannot hide a sibling that keeps denying.
+EPISODE_GAP = 4
+# Time for a restarted node to respond, even if it first waits for an unavailable store.
+NODE_STARTUP = 15
+# A run that continues this long after a month ends has had several chances to invoice it.
+INVOICE_DEADLINE = 240
+
+DATA_LOSSES = (LOSES_STORE, EVICTS)
+# Faults that keep a region's nodes from using their store without restarting it.
+STORE_OUTAGES = ("redis paused", "redis full", "node cut from its store", "region isolated and flooded")
+# Faults that can keep a running node from responding.
+NODE_STALLS = ("node paused", "region isolated and flooded")
+# Faults that leave every region reachable.
+HARMLESS = ("receiver of events down", "policies changed", "policies broken", "clock shifted")
+# Faults that leave a region reachable through its other node.
+SINGLE_NODE = ("node killed", "node paused", "address changed", "node restarted cleanly", "node cut from its peers")
+
+
+class Charge(NamedTuple):
+    """The units that a request may have added to the export, and the documented exception that allows a range."""
+
+    request: Request
+    min: int
+    max: int
+    exception: str | None
+    # The billing periods that it may belong to: 0 before the renewal, and 1 after.
+    periods: set[int]
+
+
+class Episode(NamedTuple):
+    """A series of denials in one region, while the customer had quota left."""
+
+    denials: list[Request]
+    duration: float
+    # The longest time for which it continued without a fault that explains it.
+    recovery: float
+
+
+def overlaps(request, begin, end):
+    return request.begin < end and begin < request.end
+
+
+def all_faults(history):
+    return list(itertools.chain.from_iterable(history.faults.values()))
+
+
+def loss_intervals(history, region):
+    """Yields the times at which a region's stored usage can be lost (how-it-works/proofs.md#what-can-be-lost)."""
+    for faults in history.faults.values():
+        local = [fault for fault in faults if region in fault.regions]
+        losses = [fault for fault in local if fault.effect in DATA_LOSSES]
+        exits = [fault for fault in local if fault.effect == ENDS_NODE]
+
+        # Merging by maximum hides what is admitted until an evicted record is restored.
+        yield from ((loss.begin, max(fault.end for fault in faults)) for loss in losses if loss.effect == EVICTS)
+        if losses and exits:
+            # Store and cache are both gone, and any of the round's faults may have delayed replication.
+            yield min(fault.begin for fault in faults) - 1, max(fault.end for fault in losses + exits)
+
+
+class Statement:
+    """One customer's requests, and what each may have been charged."""
+
+    def __init__(self, history, customer):
+        self.history = history
+        self.customer = customer
+        self.faults = all_faults(history)
+        self.loss_intervals = {region: list(loss_intervals(history, region)) for region in REGIONS}
+        self.claimed_units = Counter()
+
+        self.requests = sorted(history.requests[customer.name], key=lambda request: request.begin)
+        self.charges = [self.charge(request) for request in self.requests]
+        self.periods = [0] if customer.renewal is None else [0, 1]
+
+    def charge(self, request):
+        low, high, exception = self.last_attempt(request)
+        if request.retried:
+            high += 1
+            exception = exception or "retried on another node"
+        return Charge(request, low, high, exception, self.periods_of(request))
+
+    def last_attempt(self, request):
+        """Applies the table in recipes/who-uses-what.md#when-an-export-can-differ."""
+        served = int(request.is_served)
+        if MIDDLEWARE in request.unchecked:
+            return 0, 1, "failed open"
+
+        if request.degraded:
+            faults = self.faults_while_pending(request)
+            if any(fault.effect in DATA_LOSSES for fault in faults):
+                return 0, served + 1, "pending when the store lost data"
+            if any(fault.effect == ENDS_NODE for fault in faults):
+                return 0, 1, "pending when a node crashed"
+            if self.claim_uncertain_unit(request):
+                return 0, 1, "reported as uncertain"
+
+        if served and any(overlaps(request, *interval) for interval in self.loss_intervals[request.region]):
+            return 0, 1, "evicted, or lost by store and cache"
+        return served, served, None
+
+    def faults_while_pending(self, request):
+        # Routine operations must keep usage exact, except for what nodes report as uncertain (operations.md).
+        local = (fault for fault in self.faults if request.region in fault.regions and not fault.planned)
+        return [fault for fault in local if overlaps(request, fault.begin - RECOVERY, fault.end)]
+
+    def claim_uncertain_unit(self, request):
+        """Each unit that a node logged as uncertain excuses at most one of this customer's requests."""
+        for index, logged in enumerate(self.history.logged_uncertainties):
+            matches = logged.region == request.region and overlaps(request, logged.time - RECONCILIATION, logged.time)
+            if matches and self.claimed_units[index] < logged.units:
+                self.claimed_units[index] += 1
+                return True
+        return False
+
+    def periods_of(self, request):
+        if self.customer.renewal is None:
+            return {0}
+
+        # A frozen node charges an abandoned check when it resumes.
+        end = request.end
+        if request.retried or MIDDLEWARE in request.unchecked:
+            end = max([end, *(downtime.end for downtime in downtimes_during(self.history, request))])
+        return {int(time >= self.customer.renewal) for time in (request.begin - CLOCK_SKEW, end + CLOCK_SKEW)}
+
+    def bounds(self, periods, regions=REGIONS):
+        """Returns the lowest and highest valid usage, summed over a set of periods."""
+        charges = [charge for charge in self.charges if charge.request.region in regions]
+        low = sum(charge.min for charge in charges if charge.periods <= periods)
+        high = sum(charge.max for charge in charges if charge.periods & periods)
+        return low, high
+
+    def served(self, period):
+        renewal = self.customer.renewal or math.inf
+        return [request for request in self.requests if request.is_served and (request.end >= renewal) == period]
+
+    def denials_below(self, share):
+        """Returns the requests that were denied while less than this share of the quota can have been used."""
+        reached = {period: self.earliest_time_at(share, period) for period in self.periods}
+        return [
+            charge.request
+            for charge in self.charges
+            if not charge.request.is_served and all(charge.request.end < reached[each] for each in charge.periods)
+        ]
+
+    def denials_with_quota_left(self):
+        # With `quota_elsewhere`, the node itself says that quota is left, however uncertain the usage is.
+        certain = [denial for denial in self.denials_below(1) if denial.reason != "quota_elsewhere"]
+        elsewhere = [request for request in self.requests if request.reason == "quota_elsewhere"]
+        return sorted(certain + elsewhere, key=lambda request: request.begin)
+
+    def earliest_time_at(self, share, period):
+        if self.customer.quota is None:
+            return math.inf
+        charges = [charge for charge in self.charges if period in charge.periods]
+        totals = list(itertools.accumulate(charge.max for charge in charges))
+        index = bisect.bisect_left(totals, share * self.customer.quota)
+        return charges[index].request.begin if index < len(charges) else math.inf
+
+    def episodes(self):
+        denials = self.denials_with_quota_left()
+        for region in REGIONS:
+            groups = []
+            for denial in (denial for denial in denials if denial.region == region):
+                if not groups or denial.begin - groups[-1][-1].end > EPISODE_GAP:
+                    groups.append([])
+                groups[-1].append(denial)
+
+            for group in groups:
+                begin = group[0].begin
+                recovery = max(denial.begin - max(begin, self.explained_until(denial)) for denial in group)
+                yield Episode(group, group[-1].end - begin, max(0, recovery))
+
+    def explained_until(self, denial):
+        """Returns the end of the latest fault that can have caused a denial."""
+        causes = (fault for fault in self.faults if fault.begin < denial.end and can_cause(fault, denial))
+        return max((fault.end for fault in causes), default=-math.inf)
+
+    def check_availability(self):
+        for episode in self.episodes():
+            if episode.recovery > RECOVERY:
+                first = episode.denials[0]
+                yield f"denied for {episode.recovery:.0f} s without a fault, in an episode that starts with {first}"
+
+        # `eventual` limits need no recovery time: without its store, each node still admits its share of what is
+        # left (how-it-works/algorithm.md#store-outages-and-timeouts).
+        if not self.customer.is_strict:
+            for denial in self.denials_below(1 / NODES_PER_REGION):
+                yield f"an eventual limit with most of its quota left denied {denial}"
+
+    def check_enforcement(self):
+        for period in self.periods if self.customer.quota else []:
+            admitted = [charge.request for charge in self.charges if charge.min and charge.periods == {period}]
+            excess = admitted[self.customer.quota :]
+            if self.customer.is_strict:
+                unexplained = self.beyond_lost_units(excess, period)
+            else:
+                unexplained = [request for request in excess if not self.may_exceed(request, admitted)]
+
+            if unexplained:
+                yield f"{len(unexplained)} requests were admitted beyond the quota, starting with {unexplained[0]}"
+
+    def beyond_lost_units(self, excess, period):
+        """Returns the requests over a `strict` quota that earlier data losses cannot account for."""
+        losses = [(each, self.max_lost_units(each, period)) for each in self.faults if each.effect in DATA_LOSSES]
+        return [
+            request
+            for count, request in enumerate(excess, 1)
+            if count > sum(units for loss, units in losses if loss.begin < request.end)
+        ]
+
+    def max_lost_units(self, loss, period):
+        """Applies the table in how-it-works/guarantees.md#strict to one data loss."""
+        charges = [each for each in self.charges if period in each.periods and each.request.begin < loss.end]
+        if not charges:
+            return 0
+
+        (region,) = loss.regions
+        local = [each for each in charges if each.request.region == region]
+        faults = self.history.faults[loss.round]
+        others = [fault for fault in faults if fault is not loss and disrupts_a_region(fault)]
+        may_miss_cache = any(region in fault.regions for fault in others)
+        may_miss_region = any(fault.end - fault.begin > LONG_FAULT for fault in others if fault.end > loss.begin)
+
+        units = 0
+        if loss.effect == EVICTS or (may_miss_cache and may_miss_region):
+            # Customers cannot see transfers, so assume that the region had given away its whole share.
+            units = sum(each.max for each in local) + math.ceil(self.customer.quota / len(REGIONS))
+        elif may_miss_cache:
+            # The other regions return everything from before this round.
+            replicated = min(fault.begin for fault in faults) - 1
+            units = sum(each.max for each in local if each.request.end > replicated)
+
+        if loss.two_primaries:
+            spent = sum(each.min for each in charges if each.periods == {period} and each.request.end < loss.begin)
+            units += max(0, self.customer.quota - spent)
+        return units
+
+    def may_exceed(self, request, admitted):
+        """Applies how-it-works/guarantees.md to a request that was admitted beyond an `eventual` quota."""
+        faults = [fault for fault in self.faults if fault.begin < request.end and fault.end > admitted[0].begin]
+        exhausted = admitted[self.customer.quota - 1].end
+        replicated = max([exhausted, *(fault.end for fault in faults if disrupts_a_region(fault))]) + RECOVERY
+        return request.degraded or request.begin < replicated
+
+    def check_rows(self, rows, periods):
+        """Compares this customer's rows of an export with the requests, in each period and region."""
+        for row in rows:
+            is_repeated = sum(other["period"] == row["period"] for other in rows) > 1
+            has_ended = row["period"] + 1 in self.periods
+            if is_repeated or row["period"] not in periods or row["used"] != sum(row["regions"].values()):
+                yield f"has a repeated, unexpected or inconsistent row: {row}"
+            elif row["final"] != has_ended:
+                yield f"has a row whose `final` should be {has_ended}: {row}"
+
+        # The sum over both periods catches a request at the boundary that was billed twice, or not at all.
+        selections = [{period} for period in periods] + ([set(periods)] if len(periods) > 1 else [])
+        for selection, region in itertools.product(selections, REGIONS):
+            used = sum(row["regions"].get(region, 0) for row in rows if row["period"] in selection)
+            low, high = self.bounds(selection, [region])
+            if not low <= used <= high:
+                yield f"shows {used} in {region} for periods {sorted(selection)}; expected {low} to {high}"
+
+
+def disrupts_a_region(fault):
+    return bool(fault.regions) and fault.name not in HARMLESS
+
+
+def can_cause(fault, denial):
+    if denial.reason == "quota_elsewhere":
+        # Customers cannot see which region holds the units.
+        return disrupts_a_region(fault) and fault.name not in SINGLE_NODE
+    is_store_outage = fault.effect in (RESTARTS_STORE, *DATA_LOSSES) or fault.name in STORE_OUTAGES
+    return is_store_outage and denial.region in fault.regions
+
+
+def statements(history):
+    return [Statement(history, customer) for customer in history.customers.values()]
+
+
+def has_denials_since(history, time):
+    return any(denial.end > time for each in statements(history) for denial in each.denials_with_quota_left())
+
+
+def downtimes_during(history, request, grace=0):
+    return [each for each in history.downtimes[request.region] if overlaps(request, each.begin, each.end + grace)]
+
+
+def unchecked_requests(history):
+    """Yields each unchecked request, the layer that passed it, and its excuse, if any."""
+    for request in itertools.chain.from_iterable(history.requests.values()):
+        for layer in request.unchecked:
+            yield request, layer, excuse_for_bypass(history, request, layer)
+
+
+def excuse_for_bypass(history, request, layer):
+    for grace, excuse in ((0, "all nodes down"), (FAILBACK[layer], "a node just back")):
+        downtimes = downtimes_during(history, request, grace)
+        if len({each.node for each in downtimes if is_injected(history, each, request)}) == NODES_PER_REGION:
+            return excuse
+    return None
+
+
+def is_injected(history, downtime, request):
+    """Whether a fault or operation explains why this node was down at the time of the request."""
+    return any(
+        overlaps(downtime, fault.begin, fault.end) and overlaps(request, fault.begin, fault.end + NODE_STARTUP)
+        for fault in all_faults(history)
+        if downtime.node in fault.detail.split() and (fault.effect == ENDS_NODE or fault.name in NODE_STALLS)
+    )
+
+
+def is_invoice_due(history):
+    return any(
+        request.end > customer.renewal + INVOICE_DEADLINE
+        for customer in history.customers.values()
+        if customer.renewal is not None
+        for request in history.requests[customer.name]
+    )
+
+
+def check_bill(history, name):
+    if name not in history.bills:
+        yield Finding(BILLED, "all customers", f"the {name} did not succeed")
+        return
+
+    rows = history.bills[name].rows
+    billed = {each.customer.name: each for each in statements(history) if each.customer.quota}
+    for row in (row for row in rows if row["customer"] not in billed):
+        yield Finding(BILLED, "unknown customer", f"the {name} has {row}")
+
+    for customer, statement in billed.items():
+        # An invoice covers only the period that has ended.
+        periods = statement.periods[:-1] if name == "invoice" else statement.periods
+        for text in statement.check_rows([row for row in rows if row["customer"] == customer], periods):
+            yield Finding(BILLED, customer, f"the {name} {text}")
+
+
+def check(history):
+    """Returns all customer-side findings."""
+    findings = [
+        Finding(CHECKED, request.customer, f"the {layer} passed {request}")
+        for request, layer, excuse in unchecked_requests(history)
+        if not excuse
+    ]
+
+    for statement in statements(history):
+        name = statement.customer.name
+        findings += [Finding(AVAILABLE, name, text) for text in statement.check_availability()]
+        findings += [Finding(ENFORCED, name, text) for text in statement.check_enforcement()]
+        if not any(request.is_served for request in statement.requests):
+            findings.append(Finding(AVAILABLE, name, "no request was served"))
+
+    findings += check_bill(history, "final export")
+    if "invoice" in history.bills or is_invoice_due(history):
+        findings += check_bill(history, "invoice")
+    return findings
+
+
+def print_counts(title, counts):
+    print(f"\n{title}: {counts.total():,}", *(f"{name:<40}{n:>10,}" for name, n in counts.most_common()), sep="\n")
+
+
+def print_bills(history, billed):
+    rows = history.bills["final export"].rows if "final export" in history.bills else []
+    exported = {(row["customer"], row["period"]): row["used"] for row in rows}
+
+    columns = ("quota", "served", "checked", "exported", "min", "max")
+    print(f"\n{'customer and period':<30}", *(f"{column:>9}" for column in columns))
+    for statement in billed:
+        customer = statement.customer
+        for period in statement.periods:
+            used = exported.get((customer.name, period), 0)
+            served = statement.served(period)
+            if not served and not used:
+                continue
+
+            checked = sum(MIDDLEWARE not in request.unchecked for request in served)
+            values = (customer.quota, len(served), checked, used, *statement.bounds({period}))
+            print(f"{f'{customer.name} {period}':<30}", *(f"{value:>9,}" for value in values))
+
+
+def report(history):
+    """Prints how much of each tolerance the run needed."""
+    everyone = statements(history)
+    statuses = Counter(f"status {request.status}" for each in everyone for request in each.requests)
+    print_counts("customer requests through nginx and Express", statuses)
+    excuses = Counter(f"{layer}, {excuse or 'unexplained'}" for _, layer, excuse in unchecked_requests(history))
+    print_counts("checks that failed open", excuses)
+
+    episodes = [episode for each in everyone for episode in each.episodes()]
+    reasons = Counter(denial.reason or f"status {denial.status}" for each in episodes for denial in each.denials)
+    print_counts("denials with quota left", reasons)
+    duration = max((episode.duration for episode in episodes), default=0)
+    recovery = max((episode.recovery for episode in episodes), default=0)
+    print(f"Longest episode: {duration:.1f} s. Longest without a fault: {recovery:.1f} s of {RECOVERY} s allowed.")
+
+    billed = [each for each in everyone if each.customer.quota]
+    print_bills(history, billed)
+    exceptions = Counter(charge.exception for each in billed for charge in each.charges if charge.exception)
+    print_counts("requests whose charge may differ", exceptions)
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("history", help="such as target/soak/run/history.jsonl")
+    path = parser.parse_args().history
+    try:
+        history = History.read(path)
+    except (OSError, ValueError) as error:
+        parser.error(f"cannot read {path}: {error}")
+
+    report(history)
+    findings = check(history)
+    print("", *findings or ["no findings"], sep="\n")
+    return bool(findings)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
