@@ -32,6 +32,8 @@ MAX_TOKENS = 4_000
 STREAMS = 15
 # Concurrent streams for the customer whose gateways only report usage.
 METERED_STREAMS = 50
+# After Redis loses data during a partition, `strict` limits resume within this time.
+RECOVERY_SECONDS = 30
 # The most tokens that a customer may receive beyond the budget, by plan.
 BOUNDS = {
     "prepaid": 0,
@@ -47,6 +49,8 @@ class World:
         self.received = dict.fromkeys(contracts, 0)
         self.lock, self.began = threading.Lock(), time.monotonic()
         self.last_piece = self.began
+        self.recovery_deadline = self.began
+        self.faults_ended = threading.Event()
         self.home = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         (self.home / "token").write_text(secrets.token_hex(32))
         (self.home / "contracts.json").write_text(json.dumps(contracts))
@@ -82,6 +86,7 @@ class World:
         url = urlparse(self.addresses(region, "store")[0])
         with socket.create_connection((url.hostname, url.port)) as redis:
             redis.sendall(b"SHUTDOWN NOSAVE\r\n")
+        self.recovery_deadline = time.monotonic() + RECOVERY_SECONDS
 
     def partition(self, region, is_partitioned):
         for node in self.nodes:
@@ -106,12 +111,13 @@ class World:
             return False
 
     def is_quiet(self):
-        """Whether all requests were denied for longer than a reservation lasts."""
-        return time.monotonic() - self.last_piece > TTL_MS / 1000 + 2
+        """Whether all requests were denied for longer than a reservation lasts, and no region is still recovering."""
+        now = time.monotonic()
+        return now > self.recovery_deadline and now - self.last_piece > TTL_MS / 1000 + 2
 
     def spend(self, region, turns):
-        """Sends requests for the queued customers until no more are admitted."""
-        while not self.is_quiet():
+        """Sends requests for the queued customers until the faults have ended and no more are admitted."""
+        while not (self.faults_ended.is_set() and self.is_quiet()):
             customer = turns.get()
             if not self.ask(region, customer):
                 time.sleep(random.uniform(0.1, 0.5))
@@ -157,11 +163,16 @@ def through_faults(world, customers):
             turns = queue_of(customers if region == "eu" else customers[len(customers) // 3 :])
             for _ in range(STREAMS):
                 pool.submit(world.spend, region, turns)
-        for part, text, fault in faults:
-            while sum(world.received.values()) < part * budgets and not world.is_quiet():
-                time.sleep(0.05)
-            world.say(f"{sum(world.received.values()) / budgets:.0%} of the budgets are spent, and {text}")
-            fault()
+        try:
+            for part, text, fault in faults:
+                while sum(world.received.values()) < part * budgets and not world.is_quiet():
+                    time.sleep(0.05)
+                world.say(f"{sum(world.received.values()) / budgets:.0%} of the budgets are spent, and {text}")
+                fault()
+        finally:
+            # Customers keep trying, since the units that ap held have only just become reachable.
+            world.last_piece = time.monotonic()
+            world.faults_ended.set()
 
 
 def only_reporting(world, customer):

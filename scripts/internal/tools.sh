@@ -3,6 +3,8 @@
 # shellcheck shell=bash
 
 tools="$target/tools"
+# Worktrees may share the tools through a symlink, which must not look like a moved checkout.
+[[ ! -L "$tools" ]] || tools="$(cd "$tools" && pwd -P)"
 export PATH="$tools/bin:$PATH:/usr/sbin"
 # These caches would be in the home directory.
 export PIP_CACHE_DIR="$tools/cache/pip" npm_config_cache="$tools/cache/npm" XDG_CACHE_HOME="$tools/cache"
