@@ -60,7 +60,7 @@ impl fmt::Display for StoreError {
             StoreFailure::Unserved => "the cluster does not serve this caller at the moment",
             StoreFailure::Record => "a record in the store was not written by Tidegate, remove it",
             StoreFailure::Full => {
-                "the store is full: it has as many live keys as `store.max_records` allows"
+                "the store is full (see `store.max_records`, or `maxmemory` for Redis)"
             }
             StoreFailure::Timeout => "the store did not respond in time",
             StoreFailure::Broken => "the connection to the store broke",

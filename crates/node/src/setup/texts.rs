@@ -122,7 +122,7 @@ pub(super) fn next_steps(
 ) -> String {
     let out = out.display();
     let Some(first) = new.first() else {
-        return format!("{out} has these regions already, so nothing was changed.");
+        return format!("{out} already has these regions, so their files were left unchanged.");
     };
     let names: Vec<_> = new.iter().map(|region| region.as_str()).collect();
     let start = if is_helm {
