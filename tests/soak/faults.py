@@ -12,8 +12,9 @@ from history import ENDS_NODE, EVICTS, LOSES_STORE, REGIONS, RESTARTS_STORE, Fau
 from network import number_of, subnet
 from watch import OVERFLOWS
 
-# How long a flood may take, in seconds.
+# How long a flood, and each attempt at it, may take in seconds.
 MAX_FLOOD = 300
+MAX_FLOOD_ATTEMPT = 60
 # Small enough for Redis to respond within the default timeout on a busy machine.
 FLOOD_BATCH = 50
 # More than a fifth of the quota. A busy node would hold back smaller usage instead of queueing it.
@@ -83,13 +84,15 @@ class Injection:
 
     def flood(self):
         """Sends new callers to an isolated node until its outbox overflows. Returns whether it has."""
-        # Another fault may restart the node, which then has no outbox until it reconnects to the
-        # other regions.
-        child, before = self.node.child, self.node.metrics()[OVERFLOWS]
+        # Another fault may restart the node, which has no outbox until it connects to another region. Readiness does
+        # not prove that, because it also counts a sibling's links. Ending the attempt lets the node reconnect.
+        deadline = time.monotonic() + MAX_FLOOD_ATTEMPT
+        child = self.node.child
+        before = self.node.metrics()[OVERFLOWS]
         if set(self.node.readiness()["peers"].values()) != {"connected"}:
             return False
         with self.cluster.network.dropping(*self.isolation()):
-            while self.node.child is child and time.monotonic() < self.record.begin + MAX_FLOOD:
+            while self.node.child is child and time.monotonic() < deadline:
                 for _ in range(20):
                     self.send_new_callers()
                 if self.node.metrics()[OVERFLOWS] > before:
