@@ -29,6 +29,8 @@ pub(crate) struct ObservedClocks {
     /// The largest step of any clock since the last comparison. For a moment that clock differed from others, even if
     /// all have made the same step by the next sample.
     stepped: Micros,
+    /// The lowest offset at the last comparison that found a live node.
+    slowest: Option<i64>,
     looked: SimTime,
 }
 
@@ -58,6 +60,14 @@ impl ObservedClocks {
     /// Compares the clocks of live nodes once all have been sampled.
     pub(super) fn compare(&mut self, alive: &[bool], at: SimTime) {
         let range = self.offsets(alive).min().zip(self.offsets(alive).max());
+        // Time also steps back if all nodes stop, and the next one starts with an older clock.
+        if let Some((min, max)) = range
+            && let Some(previous) = self.slowest.replace(min)
+            && max < previous
+        {
+            self.stepped = self.stepped.max(Micros(previous.abs_diff(max)));
+        }
+
         let by = Micros(range.map_or(0, |(min, max)| max.abs_diff(min)));
         let by = by.max(std::mem::take(&mut self.stepped));
         let from = std::mem::replace(&mut self.looked, at);
@@ -143,6 +153,23 @@ mod tests {
         let window = Window::new(Micros::from_secs(60)).expect("in range");
         assert!(clocks.agree(window, SimTime(0), SimTime(SECOND / 2)));
         assert!(!clocks.agree(window, SimTime(0), at));
+    }
+
+    #[test]
+    fn full_restart_counts_as_skew_only_with_an_older_clock() {
+        for (seconds_behind, agrees) in [(0, true), (28, false)] {
+            let (mut clocks, truth) = clocks(&[30_000, 30_000]);
+            clocks.compare(&[false, true], SimTime(2 * SECOND));
+            clocks.compare(&[false, false], SimTime(3 * SECOND));
+
+            let at = SimTime(4 * SECOND);
+            let shows = truth.cluster_time(at) + Micros::from_secs(30 - seconds_behind);
+            clocks.note(2, &truth, at, shows);
+            clocks.compare(&[false, false, true], at);
+
+            let window = Window::new(Micros::from_secs(3)).expect("in range");
+            assert_eq!(clocks.agree(window, SimTime(2 * SECOND), at), agrees);
+        }
     }
 
     #[test]

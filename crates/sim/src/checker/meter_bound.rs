@@ -2,6 +2,7 @@
 //! within capacity.
 //!
 //! The meter may exceed it by the admissions that are in flight or held back, and refunded units may be spent again.
+//! Where changes can be dropped, concurrent admissions need not leave a bucket in debt.
 //! Runs with faults and keys whose quota changes are skipped.
 
 use std::collections::VecDeque;
@@ -81,11 +82,19 @@ impl MeterBound {
         // The previous window decays on the node's clock, which jitter may put a few milliseconds ahead.
         let is_fading = spec.kind == MeterKind::SlidingWindow;
         let by_clocks = if is_fading { spec.units_in(self.clock_lead) } else { 0.0 };
-        let other_regions = (0..history.regions)
-            .filter(|region| *region != history.incarnations[incarnation].region);
+        let local = history.incarnations[incarnation].region;
+        let other_regions = (0..history.regions).filter(|region| *region != local);
         let held_back: u64 =
             other_regions.map(|region| history.max_held_back(charge.key, region)).sum();
         let beyond = audit.excuse(&spec, over - by_clocks - (audit.in_flight + held_back) as f64);
+
+        // Read repair and anti-entropy replace dropped changes, and keep the higher of two levels instead of their sum.
+        if run.may_overflow
+            && spec.kind == MeterKind::Bucket
+            && is_concurrent(history, local, charge)
+        {
+            audit.meter.forgive(&spec, charge.cost as f64);
+        }
         self.report(history, at, charge.key, charge.window_id, beyond);
     }
 
@@ -103,6 +112,14 @@ impl MeterBound {
             self.violations.record(at, format_args!("{of}: {beyond:.2} units beyond the bound"));
         }
     }
+}
+
+/// Whether `region` admitted a charge while its store lacked another region's usage in the same window.
+fn is_concurrent(history: &History, region: usize, charge: &Charge) -> bool {
+    history.window(charge.key, charge.window_id).is_some_and(|window| {
+        let mut remote = window.entries.iter().filter(|entry| entry.id.region != region);
+        remote.any(|entry| entry.stored[region].used < entry.charged)
+    })
 }
 
 impl KeyAudit {
@@ -146,6 +163,36 @@ impl Checker for MeterBound {
 mod tests {
     use super::*;
     use crate::checker::testing::{AT, CheckerBench, WINDOW_ID, history};
+
+    #[test]
+    fn waives_debt_only_for_concurrent_admissions_that_may_be_dropped() {
+        for (may_overflow, is_replicated, violations) in
+            [(true, false, 0), (true, true, 1), (false, false, 1)]
+        {
+            let mut history = history();
+            history.metadata.may_overflow = may_overflow;
+            let window = history.keys[0].window;
+            history.keys[0].meters =
+                vec![MeterSpec { kind: MeterKind::Bucket, window, quota: 10, capacity: 10 }];
+            let mut bench = CheckerBench::new(history, MeterBound::default());
+
+            bench.admit(0, 10);
+            if is_replicated {
+                bench.store(AT, 1, [10, 0]);
+            }
+            bench.admit(1, 10);
+
+            let admission = Observation::Responded {
+                incarnation: 1,
+                store: Some(true),
+                allowed: true,
+                is_named: false,
+                charges: &[Charge { key: 0, window_id: WINDOW_ID.next(), cost: 1 }],
+            };
+            bench.observe_at(AT + Micros::from_millis(500), admission);
+            assert_eq!(bench.finish(), violations);
+        }
+    }
 
     #[test]
     fn reports_a_bucket_that_ignores_replicated_usage() {

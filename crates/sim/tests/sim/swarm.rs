@@ -66,6 +66,10 @@ fn regression_seeds_pass() {
         ("swarm-meters.toml", 17_986_569_353_370),
         // A record was evicted with its pending change and then cached again, without triggering anti-entropy.
         ("swarm.toml", 17_987_236_432_417),
+        // The checker expected a bucket's debt for concurrent admissions whose changes were dropped and then repaired.
+        ("swarm-meters.toml", 17_988_228_173_262),
+        // The checker considered an expired window live, because the only running node had started with an older clock.
+        ("strict.toml", 17_988_228_174_836),
     ] {
         assert_scenarios_pass(file, seed..seed + 1);
     }
