@@ -177,7 +177,7 @@ impl Model for EscrowModel {
                 region.record_spending();
             }
             Event::Refund => {
-                region.store.apply(OpKind::Refund { amount: 1 });
+                region.store.apply(OpKind::refund(1));
                 region.usage -= 1;
                 region.publish();
             }

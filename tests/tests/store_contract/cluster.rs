@@ -183,7 +183,7 @@ async fn repeated_multi_server_command_returns_first_reply() {
     assert!(admitted(&s.outcome(vec![last]).await));
     let denied = apply(named(2, 0, 21, charges(&s, 8))).await;
     assert!(matches!(denied, StoreReply::Done { admitted: false, .. }), "{denied:?}");
-    let back = |o| Operation { op_kind: OpKind::Refund { amount: 5 }, ..o };
+    let back = |o| Operation { op_kind: OpKind::refund(5), ..o };
     s.outcome(vec![back(charges(&s, 5).remove(2))]).await;
     let again = apply(named(2, 0, 22, charges(&s, 8))).await;
     let StoreReply::Repeated { first, .. } = &again else { panic!("{again:?}") };

@@ -82,7 +82,7 @@ const fn charge(cost: u64) -> OpKind {
 async fn recovery_blocks_only_charges_and_transfers(s: &StoreFixture) {
     assert_eq!(s.access_for(request(5)).await, Access::Recovering);
     assert_eq!(s.give(20, 3).await, 0);
-    for op_kind in [OpKind::Report { cost: 5 }, OpKind::Refund { amount: 1 }] {
+    for op_kind in [OpKind::Report { cost: 5 }, OpKind::refund(1)] {
         assert!(s.reply(s.strict(20, request(5), op_kind)).await.passes);
     }
 
@@ -97,7 +97,7 @@ async fn a_region_spends_its_share(s: &StoreFixture) {
     s.spend_all(21, request(6), 10).await;
     s.spend_all(21, request(5), 10).await;
 
-    s.reply(s.strict(21, request(6), OpKind::Refund { amount: 4 })).await;
+    s.reply(s.strict(21, request(6), OpKind::refund(4))).await;
     s.spend_all(21, AllocationRequest { quota: 7, ..request(6) }, 1).await;
 }
 

@@ -55,8 +55,8 @@ impl Traffic {
         };
         let amount = random.random_range(0..8);
         match random.random_range(0..if self.is_filling { 30 } else { 9 }) {
-            0 if random.random_bool(0.005) => OpKind::Refund { amount: MAX_COUNT },
-            0 if random.random_bool(0.02) => OpKind::Refund { amount: 40 * amount + 1 },
+            0 if random.random_bool(0.005) => OpKind::refund(MAX_COUNT),
+            0 if random.random_bool(0.02) => OpKind::refund(40 * amount + 1),
             0 if random.random_bool(0.3) => OpKind::Refresh,
             0 => OpKind::Confirm { hold },
             1 => OpKind::Extend { hold, keep: amount },
@@ -174,7 +174,7 @@ async fn calls_on_full_lists_touch_few_pages() {
         (with(OpKind::Settle { hold: hold(990), keep: 0 }), true, 2 * 16),
         (reserve(2_000, 1), true, 16),
         (with(OpKind::Report { cost: 1 }), true, 16),
-        (with(OpKind::Refund { amount: 1 }), true, 16),
+        (with(OpKind::refund(1)), true, 16),
     ];
     for (micros, (operation, passes, max_reads)) in (2_000..).zip(cases) {
         clock.set_at(start.0 + micros).await;

@@ -72,7 +72,7 @@ async fn checks_decide_by_the_total(s: &StoreFixture) {
 
     // A refund only releases this region's usage.
     s.reply(s.merge(2, &[entry(US, 1, 4, 0)])).await;
-    let refund = Operation { op_kind: OpKind::Refund { amount: 9 }, ..s.charge(2, 5, 0, 0) };
+    let refund = Operation { op_kind: OpKind::refund(9), ..s.charge(2, 5, 0, 0) };
     let refunded = s.reply(refund).await;
     assert_eq!((refunded.refund, refunded.total()), (6, 4));
 }

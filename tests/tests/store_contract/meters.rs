@@ -78,7 +78,7 @@ async fn check_every_rule(s: &StoreFixture) {
         let peek = Operation { op_kind: OpKind::Peek, ..with(1) };
         let (_, net, status) = apply(peek).await;
         assert_eq!((net, status.used), (10, 10), "{name}");
-        let refund = Operation { op_kind: OpKind::Refund { amount: 3 }, ..with(1) };
+        let refund = Operation { op_kind: OpKind::refund(3), ..with(1) };
         assert_eq!(apply(refund).await.1, 7, "{name}");
         assert!(apply(with(2)).await.0, "{name}");
         assert!(apply(with(1)).await.0, "{name}");
@@ -267,8 +267,9 @@ impl RandomCommands {
         let op_kind = match random.random_range(0..15) {
             0 => OpKind::Peek,
             1 => OpKind::Refresh,
-            2 if random.random_bool(0.1) => OpKind::Refund { amount: MAX_COUNT },
-            2 => OpKind::Refund { amount },
+            2 if random.random_bool(0.1) => OpKind::refund(MAX_COUNT),
+            2 if random.random_bool(0.5) => OpKind::Refund { amount, intact_epoch: StoreEpoch(0) },
+            2 => OpKind::refund(amount),
             3 if random.random_bool(0.7) => {
                 OpKind::Settle { hold, keep: random.random_range(0..8) }
             }

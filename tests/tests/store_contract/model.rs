@@ -196,7 +196,10 @@ fn random_command(s: &StoreFixture, random: &mut Xoshiro256PlusPlus, base: u64) 
                         to: RegionNumber(random.random_range(0..4)),
                         total: random.random_range(0..12),
                     },
-                    5 => OpKind::Refund { amount: random.random_range(1..8) },
+                    5 => OpKind::Refund {
+                        amount: random.random_range(1..8),
+                        intact_epoch: StoreEpoch([0, u64::MAX][random.random_range(0..2)]),
+                    },
                     6 => OpKind::Settle { hold, keep: random.random_range(0..8) },
                     7 => OpKind::Confirm { hold },
                     8 => OpKind::Extend { hold, keep: random.random_range(0..8) },

@@ -14,7 +14,7 @@ use super::{
 use crate::{
     check::{CheckLimits, CheckOptions, CheckSubject, MatchedLimit, plan::WindowValidity},
     guard::GuardFamily,
-    ids::{CallerHasher, Key, RequestIdHasher, Secret},
+    ids::{CallerHasher, Key, RequestIdHasher, Secret, StoreEpoch},
     node_tables::{CallTime, Extent, Observation, RecordWindow, ReplySource},
     policy::{Algorithm, Limit, PolicySet, Scope},
     store::{Idempotency, OpKind, Operation, OperationReply, StoreCommand, StoreReply},
@@ -82,7 +82,12 @@ impl<G: GuardFamily> Engine<G> {
             // A concurrency limit has no spec, and no counts to refund.
             let Some(spec) = self.node.spec_of(limit).filter(|_| is_known) else { continue };
             kinds.push((limit.anchor.is_some(), current == window_id));
-            operations.push(self.refunds.operation(now, limit, plan.key, window_id, cost));
+            let intact_epoch = self.refunds.intact_epoch(plan.key);
+            operations.push(Operation {
+                op_kind: OpKind::Refund { amount: cost, intact_epoch },
+                enforce: !plan.policy.shadow,
+                ..self.refunds.operation(now, limit, plan.key, window_id, cost)
+            });
             records.push(RecordWindow { key: plan.key, spec, window_id });
         }
         retain_intended(&mut operations, &kinds);
@@ -150,22 +155,28 @@ impl<G: GuardFamily> Engine<G> {
         }
         let Ok(reply) = result else { return CallerRefundResult::NoReply };
         self.track_reply(now, pending.sent, reply.epoch(), Some(reply.now()));
-        let replies: Vec<_> = match reply {
-            StoreReply::Done { operations, .. } => {
+        let (admitted, replies): (_, Vec<_>) = match reply {
+            StoreReply::Done { admitted, operations, .. } => {
                 let time = self.node.call_time(pending.sent.sent_at, now);
                 for (record, reply) in pending.records.iter().zip(operations) {
                     self.refunds.observe(time, *record, reply);
                 }
-                operations.iter().collect()
+                (*admitted, operations.iter().collect())
             }
             StoreReply::Repeated { first, .. } => {
-                first.response.operations.iter().map(|(_, reply)| reply).collect()
+                let replies = first.response.operations.iter().map(|(_, reply)| reply);
+                (first.response.admitted, replies.collect())
             }
             StoreReply::WrongWindow { .. } => return CallerRefundResult::Unknown,
             StoreReply::IdempotencyMismatch { .. } => {
                 return CallerRefundResult::IdempotencyMismatch;
             }
         };
+        if !admitted {
+            // The charge may not have been restored yet, so the client must retry.
+            return CallerRefundResult::NoReply;
+        }
+
         // The store skips a late refund just as it skips one for an ended window. A command resent after a timeout is
         // always late, so the client must retry.
         let latest =
@@ -207,6 +218,14 @@ impl<G: GuardFamily> Refunds<G> {
         self.node.command_deadline(self.node.store_clock(now).1)
     }
 
+    /// The newest epoch in which a refund of `key` need not wait for lost usage, or 0 if there is none.
+    ///
+    /// The first epoch that a node sees counts as intact, so that a brand-new store accepts every refund.
+    fn intact_epoch(&self, key: Key) -> StoreEpoch {
+        let shard = self.node.store_shard_of(key.caller);
+        self.node.epoch_of(shard).filter(|_| !self.node.has_new_epoch(shard)).unwrap_or_default()
+    }
+
     /// The store's operation for a refund.
     pub(crate) fn operation(
         &self,
@@ -235,7 +254,7 @@ impl<G: GuardFamily> Refunds<G> {
         let limit_kind = bounds.limit_kind(limit);
         let bounds = bounds.until(self.deadline(now));
         let quota = if limit.scope == Scope::Global { limit.quota } else { 0 };
-        Operation { quota, ..bounds.operation(key, limit_kind, OpKind::Refund { amount }) }
+        Operation { quota, ..bounds.operation(key, limit_kind, OpKind::refund(amount)) }
     }
 
     /// Invalidates the cached denials of a key that is being refunded.
@@ -264,7 +283,7 @@ pub enum CallerRefundResult {
     Charged(u64),
     /// No limit retains the window any longer.
     Unknown,
-    /// The store did not respond in time.
+    /// The store did not respond in time, or may still be missing the charge after a data loss.
     NoReply,
     /// The idempotency key was already used for a different request.
     IdempotencyMismatch,

@@ -159,7 +159,7 @@ impl<G: GuardFamily> Reversals<G> {
     }
 
     fn operation(&self, now: MonoTime, reversal: &Reversal) -> Operation {
-        let op_kind = OpKind::Refund { amount: reversal.units };
+        let op_kind = OpKind::refund(reversal.units);
         let mut operation = self.node.operation_on(reversal.record, op_kind, now);
         // Usage in an ended window is still exported, so it is worth refunding. A sliding log, however, may have
         // dropped the entry by then and would refund a different one.

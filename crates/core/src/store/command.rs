@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     algorithm::Rule,
-    ids::{Key, RegionNumber},
+    ids::{Key, RegionNumber, StoreEpoch},
     time::{Micros, StoreTime, WindowId},
 };
 
@@ -81,6 +81,9 @@ pub enum OpKind {
     Refund {
         /// At least 1. [`MAX_COUNT`] resets the caller, including its reservations and concurrency slots.
         amount: u64,
+        /// Later epochs may have lost the charge. For their first [`RECOVERY_TIMEOUT`](super::RECOVERY_TIMEOUT), an
+        /// enforced refund fails rather than falling short.
+        intact_epoch: StoreEpoch,
     },
     /// Transfer unspent units of a `strict` limit to another region. Passes if access is open, even if no units are
     /// left.
@@ -123,6 +126,11 @@ pub enum OpKind {
 }
 
 impl OpKind {
+    /// A refund of up to `amount` that does not wait for lost usage to be restored.
+    pub const fn refund(amount: u64) -> Self {
+        Self::Refund { amount, intact_epoch: StoreEpoch(u64::MAX) }
+    }
+
     /// Returns the terms of the hold that this creates, changes or ends.
     pub const fn hold(&self) -> Option<HoldTerms> {
         match self {

@@ -207,9 +207,7 @@ fn refund_reports_and_frees_its_amount() {
         assert!(ask(&mut table, now, operation(kind, charged(5), now, real)).passes);
         let now = START + Micros(later);
         let refunds: Vec<_> = (0..3)
-            .map(|_| {
-                ask(&mut table, now, operation(kind, OpKind::Refund { amount: 3 }, now, later))
-            })
+            .map(|_| ask(&mut table, now, operation(kind, OpKind::refund(3), now, later)))
             .map(|reply| (reply.refund, reply.counts.net()))
             .collect();
         assert_eq!(refunds, [(3, 2), (2, 0), (0, 0)], "{kind}");

@@ -9,8 +9,8 @@ use core::mem;
 use super::{
     Access, AllocationRequest, AllocationState, Counts, EpochTag, Hold, HoldStatus, HoldTerms,
     Holds, Idempotency, IdempotencyRecord, LimitKind, MAX_COUNT, OnExpiry, OpKind, Operation,
-    OperationReply, Record, RequestId, SavedOutcome, ShardState, StoreCommand, StoreReply,
-    merge::merge_all,
+    OperationReply, RECOVERY_TIMEOUT, Record, RequestId, SavedOutcome, ShardState, StoreCommand,
+    StoreReply, merge::merge_all,
 };
 use crate::{
     algorithm::{LimitStatus, Rule},
@@ -146,7 +146,7 @@ impl Record {
                 self.counts_of(operation.window_id).charge(cost);
                 true
             }
-            OpKind::Refund { amount } => {
+            OpKind::Refund { amount, .. } => {
                 let refund = self.refund(operation.window_id, amount);
                 return Outcome { refund, ..Outcome::new(true) };
             }
@@ -216,7 +216,7 @@ impl Record {
                 reading.report(cost);
                 (true, cost, 0, Micros::ZERO)
             }
-            OpKind::Refund { amount } => {
+            OpKind::Refund { amount, .. } => {
                 if amount == MAX_COUNT {
                     // A reset also clears usage from earlier windows.
                     reading.clear();
@@ -260,7 +260,7 @@ impl Record {
                     Outcome::with_wait(false, holds.wait(now, cost.max(1), operation.max_used))
                 }
             }
-            OpKind::Peek | OpKind::Refund { amount: MAX_COUNT } => {
+            OpKind::Peek | OpKind::Refund { amount: MAX_COUNT, .. } => {
                 Outcome::with_wait(true, Micros::ZERO)
             }
             _ => Outcome::with_wait(false, Micros::ZERO),
@@ -356,7 +356,7 @@ impl StagedWrite {
     fn empty_holds_if_reset(&mut self, operation: &Operation) -> bool {
         let record = &mut self.charged;
         let window_id = operation.window_id;
-        operation.op_kind == OpKind::Refund { amount: MAX_COUNT }
+        operation.op_kind == OpKind::refund(MAX_COUNT)
             && record.counts_of(window_id).net() == 0
             && record
                 .holds
@@ -635,6 +635,7 @@ fn execute<R: Records>(
         }
     };
     let Outcome { passes, moved, wait, refund } = outcome;
+    let passes = passes && !is_early_refund(operation, refund, epoch, now);
     staged.moved |= moved;
     // The expiry and the demand share deadline must persist even after a denial.
     staged.uncharged.expires = staged.charged.expires;
@@ -657,13 +658,27 @@ fn execute<R: Records>(
         | OpKind::Restore { .. } => {
             staged.moved |= passes;
         }
-        OpKind::Refund { .. } => reply.refund = refund,
+        OpKind::Refund { .. } if passes => reply.refund = refund,
         _ => {}
     }
     // The rest of the status is known when the command is decided.
     reply.status = wait.map(|wait| LimitStatus { wait, ..LimitStatus::default() });
     reply.allocation = access.map(|access| AllocationState { epoch, access });
     reply
+}
+
+/// Whether a refund fell short while nodes may still be writing its charge back.
+///
+/// This uses the epoch's age, because recovery can finish as soon as the `strict` records are back.
+fn is_early_refund(
+    operation: &Operation,
+    refunded: u64,
+    epoch: StoreEpoch,
+    now: StoreTime,
+) -> bool {
+    let OpKind::Refund { amount, intact_epoch } = operation.op_kind else { return false };
+    let may_lack_usage = epoch > intact_epoch && now.0.abs_diff(epoch.0) < RECOVERY_TIMEOUT.0;
+    operation.enforce && refunded < amount && may_lack_usage
 }
 
 /// Fast path: applies a single simple charge to an existing record in place. Returns `None`, without side effects, if

@@ -115,7 +115,7 @@ fn recovery_blocks_only_charges_and_transfers() {
     assert!(!region.charge(1));
     assert_eq!(region.transfer(2, 1), 0);
     assert!(region.apply(operation(OpKind::Report { cost: 5 })).passes);
-    assert_eq!(region.apply(operation(OpKind::Refund { amount: 2 })).refund, 2);
+    assert_eq!(region.apply(operation(OpKind::refund(2))).refund, 2);
 
     region.finish_recovery();
     assert_eq!(region.drain(), BASE - 3);
@@ -206,7 +206,7 @@ proptest! {
             let region = &mut regions[at];
             match event {
                 Event::Charge(cost) => usage += cost * u64::from(region.charge(cost)),
-                Event::Refund(amount) => usage -= region.apply(operation(OpKind::Refund { amount })).refund,
+                Event::Refund(amount) => usage -= region.apply(operation(OpKind::refund(amount))).refund,
                 Event::Transfer { to, .. } if to == region.number.0 => {}
                 Event::Transfer { to, total } => _ = region.transfer(to, total),
                 Event::Deliver(index) => region.import(&[*index.get(&sent)]),
@@ -242,7 +242,7 @@ fn recovered_refunds_offset_only_older_holds() {
     let mut restored = region.clone();
     region.apply(settle(1));
     assert!(region.charge(8));
-    region.apply(operation(OpKind::Refund { amount: 2 }));
+    region.apply(operation(OpKind::refund(2)));
 
     restored.begin_epoch();
     restored.import(&region.export());

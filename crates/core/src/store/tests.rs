@@ -185,10 +185,7 @@ fn lazy_sweep_speeds_up_when_half_full() {
 
 #[test]
 fn refunds_in_ended_windows_are_skipped() {
-    let refund = |window_id| Operation {
-        op_kind: OpKind::Refund { amount: 1 },
-        ..charge(1, window_id, 1, 0)
-    };
+    let refund = |window_id| Operation { op_kind: OpKind::refund(1), ..charge(1, window_id, 1, 0) };
     let mut table = RecordTable::new(10, StoreEpoch(1));
     ask(&mut table, vec![charge(1, 8, 1, 10)]);
 

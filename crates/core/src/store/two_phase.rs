@@ -445,6 +445,7 @@ impl TwoPhaseCommit {
         let (now, epoch) = self.first.unwrap_or((StoreTime(0), StoreEpoch(0)));
         if let Some(mut first) = self.remembered.take() {
             // One server's stored response says nothing about the others, which may have skipped their part.
+            first.response.admitted &= !self.denied;
             first.response.operations = self.with_windows(&self.received_replies());
             let reply = StoreReply::Repeated { now, epoch, first };
             return TwoPhaseStep::Done(reply, Vec::new());

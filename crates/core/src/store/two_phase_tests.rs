@@ -749,7 +749,7 @@ fn expired_hold_is_charged_again_if_it_fits() {
             assert_eq!(repeats(&scenario.run(&command)), (headroom, 1));
         }
         // The decision stands even after capacity is freed.
-        let back = scenario.operation(1, OpKind::Refund { amount: cost });
+        let back = scenario.operation(1, OpKind::refund(cost));
         scenario.ask(&key(1), &StoreCommand::new([back].into()));
         let command = named(&scenario, 4, None);
         assert_eq!(repeats(&scenario.run(&command)), (headroom, 1));

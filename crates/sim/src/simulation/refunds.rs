@@ -92,7 +92,7 @@ impl Simulation<'_> {
         let after = self.stored_refunds(now, node, &records);
         // If the reply was lost, the store may have applied the full refund.
         let by_store = |at: usize| match &result {
-            Ok(StoreReply::Done { operations, .. }) => operations[at].refund,
+            Ok(StoreReply::Done { admitted: true, operations, .. }) => operations[at].refund,
             Err(failure) if !failure.was_not_applied() => cost,
             _ => 0,
         };

@@ -80,7 +80,7 @@ fn pack_operation(list: &mut Packer, index: u64, operation: &Operation) {
         OpKind::Report { cost } => (REPORT, cost),
         OpKind::Extend { keep, .. } => (EXTEND, keep),
         OpKind::Transfer { total, .. } => (TRANSFER, total),
-        OpKind::Refund { amount } => (REFUND, amount),
+        OpKind::Refund { amount, .. } => (REFUND, amount),
         OpKind::Settle { keep, .. } => (SETTLE, keep),
         OpKind::Restore { amount, .. } => (RESTORE, amount),
         OpKind::Confirm { .. } => (CONFIRM, 0),
@@ -89,6 +89,7 @@ fn pack_operation(list: &mut Packer, index: u64, operation: &Operation) {
     };
     let max_used = match operation.op_kind {
         OpKind::Transfer { to, .. } => u64::from(to.0),
+        OpKind::Refund { intact_epoch, .. } => intact_epoch.0,
         _ => operation.max_used,
     };
     let Operation { not_before, not_after, enforce, denied, shares_last, .. } = *operation;

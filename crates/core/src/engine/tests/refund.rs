@@ -2,7 +2,7 @@
 use super::*;
 use crate::{
     engine::CallerRefundResult::{Charged, NoReply},
-    store::{Idempotency, RequestId, TwoPhaseStep},
+    store::{Idempotency, RECOVERY_TIMEOUT, RequestId, TwoPhaseStep},
 };
 
 fn world() -> World {
@@ -58,6 +58,48 @@ fn refunds_usage_from_before_data_loss() {
     assert_eq!(world.refund(0, 15), Charged(0));
     world.run(200);
     assert_eq!(world.used_everywhere(), [30; 3]);
+}
+
+#[test]
+fn early_refund_can_be_retried_once_the_charge_is_restored() {
+    // Without new usage, the refund is the first call that reaches the wiped store.
+    for new_usage in [0, 5] {
+        let mut world = world();
+        assert!(world.ask(0, "k", 40));
+        world.wipe(EU);
+        assert!(new_usage == 0 || world.ask(0, "k", new_usage));
+        assert_eq!(world.refund_in(0, 15, HOUR, Some("a")), Some(NoReply));
+
+        world.run(5_000);
+        assert_eq!(world.refund_in(0, 15, HOUR, Some("a")), Some(Charged(0)));
+        world.run(5_000);
+        assert_eq!(world.used_everywhere(), [25 + new_usage; 3]);
+
+        world.run(RECOVERY_TIMEOUT.0 / 1_000);
+        assert_eq!(world.refund(0, 100), Charged(75 - new_usage));
+    }
+}
+
+#[test]
+fn early_refund_is_retried_until_every_server_has_applied_it() {
+    let all = "[[policy]]\nname = 'all'\nkey = []\nlimit = [{ name = 'all', quota = 100, window = '1h' }]";
+    let policies = format!("{}\n{all}", global(100, "eventual", "window = '1h'"));
+    let mut world = World::of(&policies, &[EU]);
+    assert!(world.ask(0, "k", 50));
+    world.wipe(EU);
+    // Only the shared limit has enough usage to refund.
+    assert!(world.ask(0, "other", 20));
+
+    let refund = |world: &mut World| {
+        let (mut command, pending) = plan_refund(world, 10);
+        command.idempotency = Some(Idempotency::new(RequestId([1, 2]), Micros::from_secs(60)));
+        let reply = world.apply_in_two_phases(&command);
+        world.nodes[0].handle_caller_refund(world.now, pending, &Ok(reply))
+    };
+    assert_eq!([refund(&mut world), refund(&mut world)], [NoReply; 2]);
+
+    world.run(5_000);
+    assert_eq!((refund(&mut world), world.used(0, "k")), (Charged(0), 40));
 }
 
 #[test]

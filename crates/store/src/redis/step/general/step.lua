@@ -11,7 +11,7 @@
 --            parameters, perhaps the sender's level
 --
 -- The amount is a cost, the part of a hold to keep, or a transfer's new total. A transfer has its region in the place of
--- max_used. The file of each kind describes its parameters.
+-- max_used, and a refund its intact epoch. The file of each kind describes its parameters.
 --
 -- The result is two lists. The first has numbers:
 --   {WRONG_WINDOW, the newest window ID of each operation's record or 0}
@@ -28,6 +28,11 @@
 local function decide(staged, operation)
   local record, op_kind, amount = staged.charged, operation.op_kind, operation.amount
   local passes, refunded, wait = execute(staged, operation)
+  if op_kind == REFUND and operation.enforce and refunded < amount then
+    -- `is_early_refund`: nodes may still be writing the charge back.
+    local may_lack_usage = epoch > operation.max_used and math.abs(now - epoch) < RECOVERY_TIMEOUT
+    passes = passes and not may_lack_usage
+  end
   local may_do_nothing = op_kind == REFUND or op_kind == CHARGE and amount == 0 and not operation.terms
   local has_changed = passes and (refunded > 0 or not may_do_nothing)
   if op_kind == CHARGE and passes and operation.terms then
