@@ -2,7 +2,7 @@
 //! within capacity.
 //!
 //! The meter may exceed it by the admissions that are in flight or held back, and refunded units may be spent again.
-//! Where changes can be dropped, concurrent admissions need not leave a bucket in debt.
+//! Around the time that a table overflows, concurrent admissions need not leave a bucket in debt.
 //! Runs with faults and keys whose quota changes are skipped.
 
 use std::collections::VecDeque;
@@ -35,6 +35,12 @@ pub(crate) struct MeterBound {
     keys: Vec<KeyAudit>,
     /// The largest lead of any node's clock over true time, capped at [`CLOCK_ERROR`].
     clock_lead: Micros,
+    /// The number of changes that outboxes had dropped at the last sample.
+    overflowed: u64,
+    /// When an outbox last overflowed or a cache was last full.
+    last_overflow: Option<SimTime>,
+    /// Recent concurrent admissions to buckets, whose changes may still be dropped.
+    concurrent: VecDeque<(SimTime, MeterSpec, Charge)>,
     /// Units admitted beyond the bound.
     pub(super) excess: u64,
     violations: Violations,
@@ -88,14 +94,27 @@ impl MeterBound {
             other_regions.map(|region| history.max_held_back(charge.key, region)).sum();
         let beyond = audit.excuse(&spec, over - by_clocks - (audit.in_flight + held_back) as f64);
 
-        // Read repair and anti-entropy replace dropped changes, and keep the higher of two levels instead of their sum.
-        if run.may_overflow
-            && spec.kind == MeterKind::Bucket
-            && is_concurrent(history, local, charge)
-        {
-            audit.meter.forgive(&spec, charge.cost as f64);
+        if spec.kind == MeterKind::Bucket && is_concurrent(history, local, charge) {
+            self.concurrent.push_back((at, spec, *charge));
+            self.waive_debt_near_overflow(history, at);
         }
         self.report(history, at, charge.key, charge.window_id, beyond);
+    }
+
+    /// Waives the concurrent admissions within the convergence time before or after an overflow.
+    ///
+    /// Read repair and anti-entropy replace dropped changes, and keep the higher of two levels instead of their sum.
+    fn waive_debt_near_overflow(&mut self, history: &History, at: SimTime) {
+        let is_recent = |then| at.since(then) <= history.metadata.schedule.converge_within();
+        while self.concurrent.front().is_some_and(|(then, ..)| !is_recent(*then)) {
+            self.concurrent.pop_front();
+        }
+
+        if self.last_overflow.is_some_and(is_recent) {
+            for (_, spec, charge) in self.concurrent.drain(..) {
+                self.keys[charge.key].meter.forgive(&spec, charge.cost as f64);
+            }
+        }
     }
 
     fn report(
@@ -150,6 +169,14 @@ impl Checker for MeterBound {
                     .iter()
                     .for_each(|charge| self.keys[charge.key].credit += charge.cost as f64);
             }
+            // A full cache evicts unsent changes, which the engine does not count.
+            Observation::TablesSampled { overflowed, has_full_cache }
+                if overflowed > self.overflowed || has_full_cache =>
+            {
+                self.overflowed = overflowed;
+                self.last_overflow = Some(at);
+                self.waive_debt_near_overflow(history, at);
+            }
             _ => {}
         }
     }
@@ -165,12 +192,17 @@ mod tests {
     use crate::checker::testing::{AT, CheckerBench, WINDOW_ID, history};
 
     #[test]
-    fn waives_debt_only_for_concurrent_admissions_that_may_be_dropped() {
-        for (may_overflow, is_replicated, violations) in
-            [(true, false, 0), (true, true, 1), (false, false, 1)]
-        {
+    fn waives_debt_only_for_concurrent_admissions_near_an_overflow() {
+        let much_later = AT + Micros::from_millis(499);
+        for (sampled_at, overflowed, has_full_cache, is_replicated, violations) in [
+            (AT, 1, false, false, 0),
+            (AT, 0, true, false, 0),
+            (AT, 0, false, false, 1),
+            (AT, 1, false, true, 1),
+            (much_later, 1, false, false, 1),
+        ] {
             let mut history = history();
-            history.metadata.may_overflow = may_overflow;
+            history.metadata.may_overflow = true;
             let window = history.keys[0].window;
             history.keys[0].meters =
                 vec![MeterSpec { kind: MeterKind::Bucket, window, quota: 10, capacity: 10 }];
@@ -181,6 +213,7 @@ mod tests {
                 bench.store(AT, 1, [10, 0]);
             }
             bench.admit(1, 10);
+            bench.observe_at(sampled_at, Observation::TablesSampled { overflowed, has_full_cache });
 
             let admission = Observation::Responded {
                 incarnation: 1,

@@ -198,6 +198,8 @@ pub(crate) enum Observation<'a> {
     Unanswered { region: usize },
     /// An engine's violation count for one invariant, read when its incarnation ends.
     InvariantBroken { incarnation: usize, invariant: Invariant, times: u64 },
+    /// The live nodes' tables were sampled. `overflowed` is the total number of changes that their outboxes have dropped.
+    TablesSampled { overflowed: u64, has_full_cache: bool },
     /// The last fault has ended.
     Healed,
     /// The load has ended, and no fault is active.
@@ -309,6 +311,9 @@ impl Checkers {
             }
             Observation::Refunded { .. } => {
                 self.strict_bound.observe(history, at, seen);
+                return self.meter_bound.observe(history, at, seen);
+            }
+            Observation::TablesSampled { .. } => {
                 return self.meter_bound.observe(history, at, seen);
             }
             Observation::Delivered { .. } => return self.heal_time.observe(history, at, seen),

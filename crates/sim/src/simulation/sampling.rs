@@ -14,6 +14,7 @@ impl Simulation<'_> {
     /// Samples all clocks, and the records of the next few keys.
     pub(super) fn sample(&mut self, now: SimTime) {
         self.sample_clocks(now);
+        self.sample_tables(now);
         let unfit = self.unfit(now);
         self.checkers.observe(now, &Observation::Sampled { unfit });
         let followed = self.checkers.history.followed();
@@ -48,6 +49,22 @@ impl Simulation<'_> {
             unfit += usize::from(missed);
         }
         unfit
+    }
+
+    /// Looks for signs of dropped changes, if the tables are small enough to drop any.
+    fn sample_tables(&mut self, now: SimTime) {
+        if !self.checkers.history.metadata.may_overflow {
+            return;
+        }
+
+        let mut overflowed = 0;
+        let mut has_full_cache = false;
+        for incarnation in self.nodes.iter().filter_map(|node| node.incarnation.as_ref()) {
+            let stats = incarnation.engine.stats();
+            overflowed += stats.replication.overflowed;
+            has_full_cache |= stats.cached >= self.scenario.node.max_cached;
+        }
+        self.checkers.observe(now, &Observation::TablesSampled { overflowed, has_full_cache });
     }
 
     /// Samples every node's clock.
