@@ -3,6 +3,7 @@ package tidegate
 import (
 	"context"
 	"errors"
+	"io"
 	"net"
 	"net/http"
 	"os"
@@ -46,6 +47,25 @@ func TestFrozenNodeIsBypassedAndRecoversWithoutTraffic(t *testing.T) {
 	node.frozen.Store(false)
 	eventually(t, "recovery", c.nodes[0].isUp)
 	equal(t, "after recovery", outcome(c, Request{}), Admitted)
+}
+
+func TestTimeoutHalfClosesConnection(t *testing.T) {
+	t.Parallel()
+	for name, send := range map[string]func(*Client){
+		"check":   func(c *Client) { c.Check(background, Request{}) },
+		"reserve": func(c *Client) { c.Reserve(background, Request{}) },
+	} {
+		frozen := must(net.Listen("tcp", "127.0.0.1:0"))
+		defer frozen.Close()
+		send(connect(t, "http://"+frozen.Addr().String(), WithTimeout(100*time.Millisecond)))
+
+		conn := must(frozen.Accept())
+		defer conn.Close()
+		conn.SetReadDeadline(time.Now().Add(10 * time.Second))
+		if _, err := io.ReadAll(conn); err != nil {
+			t.Errorf("%s left its connection open: %v", name, err)
+		}
+	}
 }
 
 func TestImpatientCallerStillRevealsFrozenNode(t *testing.T) {

@@ -155,8 +155,13 @@ func (c *Client) attempt(n *node, call call, failures chan<- error, release func
 	responsesBefore := n.health.responses.Load()
 	isSilent := func() bool { return n.health.responses.Load() == responsesBefore }
 
+	var conn activeConn
+	defer conn.closeIfAbandoned()
+	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{GotConn: conn.set})
+
 	timer := &ioTimer{timeout: max(c.timeout, call.minTimeout)}
 	timer.onExpiry = func() {
+		conn.abandon()
 		err := fmt.Errorf("%w: %s did not respond within %v (WithTimeout)", ErrUnavailable, n.name, timer.timeout)
 		// Other calls, such as a large batch, can be slow on a healthy node.
 		if call.checks > 0 && isSilent() {
@@ -182,6 +187,43 @@ func (c *Client) attempt(n *node, call call, failures chan<- error, release func
 		failures <- err
 	}
 	return response, err == nil
+}
+
+// An activeConn tracks the connection that carries a call.
+type activeConn struct {
+	mu        sync.Mutex
+	conn      net.Conn
+	abandoned bool
+}
+
+func (a *activeConn) set(info httptrace.GotConnInfo) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.conn = info.Conn
+	// A TLS shutdown could block behind a write to a frozen node.
+	if secure, ok := a.conn.(*tls.Conn); ok {
+		a.conn = secure.NetConn()
+	}
+}
+
+// abandon half-closes the connection, so that the node skips a check that it has not started, but can still respond
+// to one that it has.
+func (a *activeConn) abandon() {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if conn, ok := a.conn.(interface{ CloseWrite() error }); ok {
+		a.abandoned = true
+		_ = conn.CloseWrite() // It fails only if the connection is already gone.
+	}
+}
+
+// closeIfAbandoned evicts a half-closed connection from the transport's pool.
+func (a *activeConn) closeIfAbandoned() {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if a.abandoned {
+		a.conn.Close()
+	}
 }
 
 // cancelAfterLinger schedules the end of a timed-out call, or ends it now if too many are lingering.

@@ -84,6 +84,8 @@ type fake struct {
 
 func startFake(t *testing.T, play func(w http.ResponseWriter, r *http.Request, body string)) *fake {
 	f := &fake{}
+	// A half-close cancels the request's context, but a real node still responds.
+	running, stop := context.WithCancel(background)
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		body, _ := io.ReadAll(r.Body)
 		isProbe := r.URL.Path == "/healthz"
@@ -95,7 +97,7 @@ func startFake(t *testing.T, play func(w http.ResponseWriter, r *http.Request, b
 			f.mu.Unlock()
 		}
 		for f.frozen.Load() {
-			if sleep(r.Context(), 10*time.Millisecond) != nil {
+			if sleep(running, 10*time.Millisecond) != nil {
 				return
 			}
 		}
@@ -106,6 +108,7 @@ func startFake(t *testing.T, play func(w http.ResponseWriter, r *http.Request, b
 		}
 	}))
 	t.Cleanup(server.Close)
+	t.Cleanup(stop)
 	f.url = server.URL
 	return f
 }

@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use rustix::process::{Pid, Signal, kill_process, test_kill_process};
+use rustix::process::{Pid, Signal, WaitOptions, kill_process, test_kill_process, waitpid};
 use tokio::{
     process::{Child, ChildStdout, Command},
     time,
@@ -195,6 +195,16 @@ pub fn kill(pid: i32) {
 /// If there is no such process.
 pub fn pause(pid: i32) {
     signal(pid, Signal::STOP);
+}
+
+/// Pauses a child of this process, and blocks until all of its threads have stopped.
+///
+/// # Panics
+///
+/// If there is no such child.
+pub fn pause_and_wait(pid: i32) {
+    pause(pid);
+    waitpid(Pid::from_raw(pid), WaitOptions::UNTRACED).expect("the process is a child");
 }
 
 /// Resumes a paused process (SIGCONT).

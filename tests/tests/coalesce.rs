@@ -11,7 +11,11 @@ use tidegate_tests::{
     http::HttpClient,
     load::{CheckLoad, LoadResults},
 };
-use tokio::{io::AsyncWriteExt, net::TcpStream, task::JoinSet};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+    task::JoinSet,
+};
 
 const CLIENTS: usize = 64;
 const POLICIES: &str = r#"
@@ -111,9 +115,9 @@ async fn checks_that_move_to_a_new_window_are_coalesced_again() {
     assert!(admitted.values().filter(|sum| **sum > 0).count() >= 2, "{admitted:?}");
 }
 
-/// Queued checks are still counted if their clients disconnect.
+/// Checks that are waiting for the store still complete if their clients half-close the connection.
 #[tokio::test]
-async fn checks_of_clients_that_disconnect_are_counted() {
+async fn started_checks_complete_after_half_close() {
     let region = region(1, POLICIES).await;
     let node = region.node("eu-0").clone();
     let caller = [("api_key", "k")];
@@ -124,19 +128,35 @@ async fn checks_of_clients_that_disconnect_are_counted() {
         "POST /v1/check HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n{body}",
         body.len()
     );
+    let mut clients = Vec::new();
     for _ in 0..20 {
         let mut client = TcpStream::connect(&node.http).await.expect("connected");
         client.write_all(request.as_bytes()).await.expect("sent");
+        clients.push(client);
     }
     // This connection is accepted after the others, and its response doesn't need the store.
     let later = HttpClient::default();
     let url = format!("http://{}/nothing", node.http);
     assert_eq!(later.request(Method::GET, &url, &[], "").await.expect("answered").status, 404);
+    for client in &mut clients {
+        client.shutdown().await.expect("half-closed");
+    }
     region.redis("eu").resume().expect("resumed");
+
+    // A busy node may not have started all of them yet.
+    let mut started = 0;
+    for mut client in clients {
+        let mut response = String::new();
+        client.read_to_string(&mut response).await.expect("a response");
+        let is_allowed = response.starts_with("HTTP/1.1 200");
+        assert!(is_allowed || response.contains("not processed"), "{response}");
+        started += u64::from(is_allowed);
+    }
+    assert!(started > 0);
     eventually(SOON, "all are counted", async || {
         let usages = node.usages(&caller).await?;
         let used: Vec<_> = usages.iter().map(|usage| usage["used"].as_u64()).collect();
-        ensure(used == [Some(21); 2], || format!("{used:?}"))
+        ensure(used == [Some(1 + started); 2], || format!("{used:?}"))
     })
     .await;
 }

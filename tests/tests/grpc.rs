@@ -12,7 +12,7 @@ use tidegate_envoy::rate_limit::{
     rate_limit::Unit,
 };
 use tidegate_tests::{
-    SOON, ensure, eventually,
+    SOON, child, ensure, eventually,
     redis_server::RedisServer,
     site::{Site, TestNode},
 };
@@ -190,6 +190,31 @@ async fn descriptors_form_one_check_with_separate_statuses() {
         assert_eq!(node.node.used(&[("team", "blue")]).await, Ok(4));
         node.stop().await;
     }
+}
+
+#[tokio::test]
+async fn resumed_node_skips_abandoned_checks_but_not_reports() {
+    let site = Site::new(POLICIES);
+    let (node, port) = serve(&site, "", MEMORY).await;
+    let channel = Channel::to(port).await;
+    channel.check(&[descriptor("other", "x", None)]).await.unwrap();
+
+    child::pause_and_wait(node.process.pid());
+    // While the last call waits, the client sends the resets for the others.
+    for (team, cost) in [("check", None), ("report", Some(3)), ("last", None)] {
+        let mut request = request(&[descriptor("team", team, cost)], Some(SOON));
+        request.get_mut().hits_addend = 1;
+        let call = channel.call(SHOULD_RATE_LIMIT, request);
+        assert!(timeout(Duration::from_millis(200), call).await.is_err());
+    }
+    child::resume(node.process.pid());
+
+    let used = async |team: &str| node.node.used(&[("team", team)]).await;
+    eventually(SOON, "the report is counted", async || {
+        ensure(used("report").await? == 3, String::new)
+    })
+    .await;
+    assert_eq!(used("check").await, Ok(0));
 }
 
 #[tokio::test]

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use hyper::Method;
 use serde_json::json;
 use tidegate_tests::{
     SOON, child,
@@ -10,7 +11,11 @@ use tidegate_tests::{
     node::NodeClient,
     site::{Site, TestNodeSpec},
 };
-use tokio::time::interval;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+    time::interval,
+};
 
 /// The number and interval of link flaps, chosen so that only some connections survive.
 const FLAPS: usize = 12;
@@ -55,6 +60,73 @@ async fn a_paused_node_receives_the_counts_that_it_missed() {
     child::resume(stopped);
     assert_eq!(us.spend(&KEY, 4).await, 4);
     cluster.wait_for_usage(&KEY, &[("eu", 12), ("us", 7), ("ap", 6)]).await;
+    cluster.stop().await;
+}
+
+async fn send_post(stream: &mut TcpStream, path: &str, body: &str) {
+    let length = body.len();
+    let request = format!(
+        "POST {path} HTTP/1.1\r\nhost: x\r\nx-api-key: k\r\ncontent-length: {length}\r\n\r\n{body}"
+    );
+    stream.write_all(request.as_bytes()).await.expect("the request is sent");
+}
+
+/// Opens a connection on which the node has served a request to `path` without charging anything.
+async fn warm_connection(node: &NodeClient, path: &str) -> TcpStream {
+    let mut stream = TcpStream::connect(&node.http).await.expect("the node listens");
+    send_post(&mut stream, path, r#"{"attributes":{"other":"x"}}"#).await;
+    stream.read_u8().await.expect("the node responds");
+    stream
+}
+
+#[tokio::test]
+async fn resumed_node_skips_abandoned_checks_but_not_settlements() {
+    const CHECK: &str = r#"{"attributes":{"api_key":"k"}}"#;
+    const RESERVE: &str = r#"{"attributes":{"api_key":"k"},"cost":50,"ttl_ms":600000}"#;
+    const CHECKS: [(&str, &str); 5] = [
+        ("/v1/check", CHECK),
+        ("/v1/check/lines", CHECK),
+        ("/v1/check/batch", r#"{"checks":[{"attributes":{"api_key":"k"}}]}"#),
+        ("/v1/authorize", ""),
+        ("/v1/reserve", RESERVE),
+    ];
+    let cluster = ClusterBuilder::new(&["eu"], POLICIES).start().await;
+    let node = cluster.node("eu-0");
+    let pid = cluster.process("eu-0").pid();
+    let connect = async || TcpStream::connect(&node.http).await.unwrap();
+
+    // Each check waits on the fast path, in hyper, and in the accept queue.
+    let mut clients = Vec::new();
+    for check in CHECKS {
+        clients.push((warm_connection(node, "/v1/check").await, check));
+        clients.push((warm_connection(node, "/v1/usage").await, check));
+    }
+    let reserved = node.request(Method::POST, "/v1/reserve", &[], RESERVE).await.json();
+    child::pause_and_wait(pid);
+    for check in CHECKS {
+        clients.push((connect().await, check));
+    }
+    for (stream, (path, body)) in &mut clients {
+        send_post(stream, path, body).await;
+        stream.shutdown().await.unwrap();
+    }
+
+    // These two connections are closed completely.
+    let settlement = json!({ "reservation": reserved["reservation"], "actual": 7 });
+    send_post(&mut connect().await, "/v1/check", CHECK).await;
+    send_post(&mut connect().await, "/v1/settle", &settlement.to_string()).await;
+    child::resume(pid);
+
+    for (mut stream, (path, _)) in clients {
+        let mut responses = String::new();
+        stream.read_to_string(&mut responses).await.unwrap();
+        assert!(responses.contains("the request was not processed"), "{path}: {responses}");
+    }
+    eventually(SOON, "only the settled amount is charged", async || {
+        let used = node.used(&KEY).await?;
+        ensure(used == 7, || used.to_string())
+    })
+    .await;
     cluster.stop().await;
 }
 

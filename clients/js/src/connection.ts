@@ -75,7 +75,8 @@ export class Connection {
             if (!onLate || lingering.size >= MAX_LINGERING) return this.close();
             lingering.add(this);
             timedOut = true;
-            this.socket?.unref();
+            // After a half-close, the node skips a check that it has not started, but responds to one that it has.
+            this.socket?.end().unref();
             cancelTimeout = startTimeout(LINGER_MS, () => this.close());
           });
         },

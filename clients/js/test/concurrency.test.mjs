@@ -111,7 +111,7 @@ test("a reservation renews within the window of its concurrency limit", async (t
   await connect(node.url).reserve({ attributes: {} }, () => until(() => node.checks[2]?.final === false));
 });
 
-test("whatever a late response grants is released", async (t) => {
+test("a timeout half-closes the connection, and whatever a late response grants is released", async (t) => {
   const reserve = (onFailure) => (client) => client.reserve({ attributes: {}, onFailure }).catch(() => {});
   const cases = [
     [(client) => checkTogether(client, 1), ["/v1/refund"]],
@@ -121,8 +121,9 @@ test("whatever a late response grants is released", async (t) => {
   ];
   await Promise.all(
     cases.map(async ([call, expected]) => {
-      const node = await fakeNode(t, (response) => timedOut.then(() => grant(response)));
-      const timedOut = call(connect(node.url, { timeoutMs: 50 }));
+      const node = await fakeNode(t, (response) => abandoned().then(() => grant(response)));
+      const abandoned = () => until(() => node.sockets[0].readableEnded);
+      await call(connect(node.url, { timeoutMs: 50 }));
       await until(() => node.requests.length > expected.length && node.sockets[0].destroyed);
       assert.deepEqual(
         node.requests.slice(1).map(({ url }) => url),
@@ -149,9 +150,13 @@ test("a slot granted after a long stall is released", async (t) => {
 });
 
 test("closing the client stops waiting for late responses", async (t) => {
-  const node = await fakeNode(t, () => {});
+  const node = await fakeNode(t, (response) => response.flushHeaders());
   const client = connect(node.url, { timeoutMs: 50 });
   await checkTogether(client, 1);
   await client.close();
-  await until(() => node.sockets[0]?.destroyed);
+  await until(() => {
+    // Only a write can tell a closed connection from a half-closed one.
+    node.requests[0]?.socket.write("1\r\n \r\n");
+    return node.sockets[0]?.destroyed;
+  });
 });

@@ -1,6 +1,7 @@
 """A concurrency slot is held until the response ends, however it ends."""
 
 import asyncio
+import socket
 import time
 from contextlib import suppress
 from threading import Event
@@ -145,6 +146,22 @@ def test_slots_granted_after_a_timeout_are_released(node, count):
     assert {one.outcome for one in decisions} == {"unavailable"}
     resume.set()
     wait_until(lambda: releases(node) >= count)
+
+
+@pytest.mark.parametrize("call", ["check", "check/lines", "reserve"])
+def test_a_timeout_half_closes_the_connection(call):
+    with socket.create_server(("127.0.0.1", 0)) as frozen:
+        client = Client(f"http://127.0.0.1:{frozen.getsockname()[1]}", timeout=0.05)
+        if call == "check/lines":
+            check_together(client, 2)
+        else:
+            getattr(client, call)({})
+
+        connection, _ = frozen.accept()
+        connection.settimeout(10)
+        with connection, connection.makefile() as stream:
+            assert stream.read().startswith(f"POST /v1/{call} ")
+        client.close()
 
 
 def test_a_late_reservation_keeps_its_estimate(node):

@@ -81,6 +81,13 @@ pub(crate) enum Endpoint {
     Health,
 }
 
+impl Endpoint {
+    /// Whether it asks for admission, rather than recording or reading usage.
+    pub(crate) fn is_admission(&self) -> bool {
+        matches!(self, Self::Check | Self::Lines(_) | Self::Post("check/batch" | "reserve"))
+    }
+}
+
 /// A request that can be sent to any node.
 #[derive(Debug, Clone)]
 pub(crate) struct Call {

@@ -26,7 +26,7 @@
 //! # Errors and retries
 //!
 //! A check or reservation that gets no decision is retried once on another node. Unless it has an idempotency key,
-//! both nodes may charge it. The table describes a single attempt.
+//! both nodes charge it if the first had already started it. The table describes a single attempt.
 //!
 //! | Error | Charged? | What to do |
 //! |---|---|---|

@@ -2,7 +2,7 @@
 
 use std::{
     convert::Infallible,
-    io,
+    io, mem,
     pin::Pin,
     sync::{
         Arc,
@@ -56,6 +56,8 @@ pub(super) struct Progress {
     draining: Arc<AtomicBool>,
     /// Whether to close the connection once in-flight requests complete.
     ending: AtomicBool,
+    /// Whether the client had closed or half-closed the connection as of the latest read.
+    read_closed: AtomicBool,
     /// Wakes the connection's task.
     waker: Waker,
 }
@@ -71,6 +73,7 @@ impl Progress {
             multiplexed: AtomicBool::new(false),
             draining,
             ending: AtomicBool::new(false),
+            read_closed: AtomicBool::new(false),
             waker,
         }
     }
@@ -196,8 +199,16 @@ impl hyper::service::Service<Request<Incoming>> for CountingService {
         if version == Version::HTTP_2 {
             self.progress.multiplexed.store(true, Relaxed);
         }
-        let response = self.front.clone().call(request.map(Body::new));
-        ResponseFuture { response, version, progress: self.progress.clone() }
+
+        let request = request.map(Body::new);
+        let is_skippable = self.front.skips_if_abandoned(request.uri().path());
+        let response = if is_skippable && self.progress.read_closed.load(Relaxed) {
+            WithRequestId::abandoned(&request)
+        } else {
+            self.front.clone().call(request)
+        };
+        let must_yield = is_skippable && version == Version::HTTP_2;
+        ResponseFuture { response, version, must_yield, progress: self.progress.clone() }
     }
 }
 
@@ -205,6 +216,8 @@ impl hyper::service::Service<Request<Incoming>> for CountingService {
 pub(super) struct ResponseFuture {
     response: WithRequestId,
     version: Version,
+    /// Whether to yield before starting the handler, as in [`cancel_if_reset`](crate::cancel_if_reset).
+    must_yield: bool,
     progress: Arc<Progress>,
 }
 
@@ -212,6 +225,11 @@ impl Future for ResponseFuture {
     type Output = Result<Response<ResponseBody>, Infallible>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        if mem::take(&mut self.must_yield) {
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+
         let Ok(response) = ready!(Pin::new(&mut self.response).poll(cx));
         let is_grpc_error = response.headers().contains_key(Status::GRPC_STATUS);
         let counted =
@@ -258,6 +276,9 @@ impl Read for CountingStream {
         };
         if read.is_ready() {
             self.progress.reads.fetch_add(1, Relaxed);
+            if self.io.inner_mut().is_read_closed() {
+                self.progress.read_closed.store(true, Relaxed);
+            }
         }
         read
     }

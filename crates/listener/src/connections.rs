@@ -418,8 +418,9 @@ async fn serve_with_hyper(
 ) {
     let buffered = Bytes::from(buffered);
     let io = CountingStream { buffered, io: TokioIo::new(stream), progress: progress.clone() };
+    let mut builder = builder();
+    builder.http1().half_close(front.allows_half_close());
     let service = CountingService { front, progress: progress.clone() };
-    let builder = builder();
     let mut connection = pin!(builder.serve_connection(io, service));
     let mut is_shut_down = false;
     poll_fn(|cx| {

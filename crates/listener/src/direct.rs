@@ -95,6 +95,11 @@ pub(super) async fn serve(
         let is_accepted =
             |request: &RawRequest<'_>| request.missing == 0 && endpoints.accepts(request);
         let Some(request) = request.filter(is_accepted) else { return Some(buffer.clone()) };
+        if stream.is_read_closed() {
+            // The service decides which abandoned requests to skip.
+            return Some(buffer.clone());
+        }
+
         progress.begin_request();
         // Boxed to keep idle connections small.
         let reply = Box::pin(endpoints.respond(&request)).await;
@@ -219,9 +224,15 @@ impl HttpDate {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt as _;
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufWriter, duplex};
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufWriter, DuplexStream, duplex};
 
     use super::{super::outgoing::PendingResponses, *};
+
+    impl ByteStream for BufWriter<DuplexStream> {
+        fn is_read_closed(&mut self) -> bool {
+            false
+        }
+    }
 
     #[tokio::test]
     async fn unread_response_counts_as_pending() {
@@ -243,7 +254,7 @@ mod tests {
     #[tokio::test]
     async fn reads_buffered_request_while_closing() {
         let (ours, mut client) = duplex(64);
-        let mut ours: Box<dyn ByteStream> = Box::new(ours);
+        let mut ours: Box<dyn ByteStream> = Box::new(BufWriter::new(ours));
         let mut buffer = Vec::new();
         client.write_all(b"GET").await.unwrap();
         assert_eq!(read(&mut ours, &mut buffer, || true).await, Some(3));

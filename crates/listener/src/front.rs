@@ -40,6 +40,8 @@ pub struct HttpService {
     shows_peer: bool,
     /// Whether to reject `POST` requests from browsers.
     rejects_browser_posts: bool,
+    /// Selects the paths that are not served once the client has given up.
+    skips_abandoned: Option<fn(&str) -> bool>,
 }
 
 impl HttpService {
@@ -50,6 +52,7 @@ impl HttpService {
             peer: RemoteIp(Ipv4Addr::UNSPECIFIED.into()),
             shows_peer: false,
             rejects_browser_posts: false,
+            skips_abandoned: None,
         }
     }
 
@@ -61,6 +64,20 @@ impl HttpService {
     /// Rejects `POST` requests from browsers. Any web page opened inside the network could otherwise send one (CSRF).
     pub fn reject_browser_posts(self) -> Self {
         Self { rejects_browser_posts: true, ..self }
+    }
+
+    /// Never starts a request to a matching path if its client has closed or half-closed the connection, or reset the
+    /// stream. All other HTTP/1 requests, and those already started, then run to completion despite a disconnect.
+    pub fn skip_abandoned(self, matches_path: fn(&str) -> bool) -> Self {
+        Self { skips_abandoned: Some(matches_path), ..self }
+    }
+
+    pub(super) fn allows_half_close(&self) -> bool {
+        self.skips_abandoned.is_some()
+    }
+
+    pub(super) fn skips_if_abandoned(&self, path: &str) -> bool {
+        self.skips_abandoned.is_some_and(|matches_path| matches_path(path))
     }
 
     /// The service for a connection from `peer`.
@@ -85,13 +102,11 @@ impl Service<Request> for HttpService {
     }
 
     fn call(&mut self, mut request: Request) -> WithRequestId {
-        let id = request.headers().get(REQUEST_ID).filter(|id| is_plain_id(id.as_bytes())).cloned();
         if let Some(problem) = reject_early(&request, self.rejects_browser_posts) {
-            return WithRequestId {
-                inner: Either::Right(at_once(Ok(problem.into_response()))),
-                id,
-            };
+            return WithRequestId::rejection(&request, problem);
         }
+
+        let id = client_request_id(&request);
         // Checks do not need the address, and are spared the allocation.
         let path = request.uri().path();
         let is_audited = matches!(path, "/v1/refund" | "/v1/reset");
@@ -106,6 +121,21 @@ impl Service<Request> for HttpService {
 pub struct WithRequestId {
     inner: Either<<Router as Service<Request>>::Future, Ready<Result<Response, Infallible>>>,
     id: Option<HeaderValue>,
+}
+
+impl WithRequestId {
+    fn rejection(request: &Request, problem: HttpProblem) -> Self {
+        let inner = Either::Right(at_once(Ok(problem.into_response())));
+        Self { inner, id: client_request_id(request) }
+    }
+
+    /// Rejects an abandoned request. A client that has only half-closed the connection can still read the reason.
+    pub(super) fn abandoned(request: &Request) -> Self {
+        tracing::debug!("skipped a request because its client had closed the connection");
+        let detail = "the request was not processed because the client closed its side of the connection: \
+                      keep it open until the response arrives";
+        Self::rejection(request, HttpProblem::new(StatusCode::BAD_REQUEST, detail))
+    }
 }
 
 impl Future for WithRequestId {
@@ -143,6 +173,10 @@ fn reject_early(request: &Request, rejects_browser_posts: bool) -> Option<HttpPr
         return Some(HttpProblem::new(StatusCode::FORBIDDEN, detail));
     }
     None
+}
+
+fn client_request_id(request: &Request) -> Option<HeaderValue> {
+    request.headers().get(REQUEST_ID).filter(|id| is_plain_id(id.as_bytes())).cloned()
 }
 
 /// Whether an ID is safe to echo in responses and logs.

@@ -4,6 +4,7 @@
 
 use axum::http::StatusCode;
 
+pub use abandoned::cancel_if_reset;
 pub use config::{ListenAddress, ListenTls, UNIX_PEER};
 pub use connections::{ConnectionStats, Connections};
 pub use front::HttpService;
@@ -16,6 +17,7 @@ pub use reject::MAX_LINGERING;
 
 use problem::HttpProblem;
 
+mod abandoned;
 mod activity;
 pub mod bearer;
 pub mod body;

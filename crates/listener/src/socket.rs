@@ -43,9 +43,12 @@ pub(super) enum AcceptedStream {
 }
 
 /// A byte stream over any transport.
-pub(super) trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
+pub(super) trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {
+    /// Whether the client has closed or half-closed the connection, even if unread data remains.
+    ///
+    /// This uses the runtime's latest event for the socket, and makes no system call.
+    fn is_read_closed(&mut self) -> bool;
+}
 
 impl From<TcpListener> for Listener {
     fn from(listener: TcpListener) -> Self {
@@ -78,10 +81,14 @@ impl Listener {
     }
 
     /// Accepts the next connection, and returns its client's address. All clients of a Unix socket have [`UNIX_PEER`].
+    ///
+    /// Tokio assumes that an accepted socket is readable, which hides a close that happened in the accept queue from
+    /// [`ByteStream::is_read_closed`]. Registering the socket again makes the first read wait for a real event.
     pub(super) async fn accept(&self) -> io::Result<(AcceptedStream, IpAddr)> {
         match &self.socket {
             ListenSocket::Tcp(listener) => {
                 let (stream, peer) = listener.accept().await?;
+                let stream = TcpStream::from_std(stream.into_std()?)?;
                 // Nagle's algorithm would delay a response until the previous one is acknowledged.
                 if let Err(error) = stream.set_nodelay(true) {
                     tracing::debug!(%error, "cannot set TCP_NODELAY on a connection");
@@ -90,6 +97,7 @@ impl Listener {
             }
             ListenSocket::Unix(_, listener) => {
                 let (stream, _) = listener.accept().await?;
+                let stream = UnixStream::from_std(stream.into_std()?)?;
                 Ok((AcceptedStream::Unix(stream), UNIX_PEER))
             }
         }

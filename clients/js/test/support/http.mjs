@@ -68,6 +68,8 @@ export async function fakeNode(t, respond = admit) {
     node.checks.push(...request.bodies);
     node.respond(response);
   });
+  // Like a real node, it still responds after the client half-closes.
+  server.httpAllowHalfOpen = true;
   server.on("connection", (socket) => node.sockets.push(socket));
   node.url = await listen(t, server);
   return node;

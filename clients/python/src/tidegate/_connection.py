@@ -1,8 +1,10 @@
 """HTTP/1.1 on one non-blocking socket."""
 
+import _socket
 import json
 import socket
 import ssl
+from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -118,6 +120,17 @@ class Connection:
         self.reusable = response.status >= 200 and parser.get_http_version() == "1.1" and not closes
         self._last_use = monotonic()
         return response
+
+    def abandon(self) -> None:
+        """Half-closes, so that the node skips the check unless it has already started it."""
+        # `SSLSocket.shutdown` would discard the TLS state, which a late response still needs.
+        # `_socket` avoids gevent and eventlet, which track file descriptors.
+        with suppress(OSError):  # The connection is already gone.
+            plain = _socket.socket(fileno=self._socket.fileno())
+            try:
+                plain.shutdown(socket.SHUT_WR)
+            finally:
+                plain.detach()
 
     def close(self) -> None:
         self._socket.close()

@@ -117,6 +117,7 @@ class Node:
                 UnavailableError, error, started, request.path in DEADLINE_PATHS
             )
             if isinstance(error, TimeoutError) and request.path in GRANTING_PATHS:
+                connection.abandon()
                 until = monotonic() + LATE_RESPONSE_SECONDS
                 handed_off = _late_reads.submit(self._read_late(connection, until, on_late))
             raise failure from error

@@ -7,7 +7,8 @@ use std::{
     net::{IpAddr, SocketAddr},
     path::PathBuf,
     pin::Pin,
-    task::{Context, Poll},
+    sync::{Arc, Weak},
+    task::{Context, Poll, Waker},
     time::Duration,
 };
 
@@ -30,6 +31,7 @@ use tower_service::Service;
 
 use crate::{
     error::{CertificateError, os_error, root_cause},
+    sync::{Mutex, lock},
     timer::sleep_excluding_stalls,
 };
 use tls::ClientTls;
@@ -70,7 +72,13 @@ pub(crate) enum Destination {
 }
 
 /// A connection to a node.
-pub struct NodeStream(TokioIo<Box<dyn ByteStream>>);
+pub struct NodeStream(Arc<SharedStream>);
+
+/// Half-closes a connection that hyper owns. It is found in the connection's metadata.
+#[derive(Clone)]
+pub(crate) struct ShutdownHandle(Weak<SharedStream>);
+
+type SharedStream = Mutex<TokioIo<Box<dyn ByteStream>>>;
 
 /// A byte stream over any transport.
 trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -158,7 +166,17 @@ impl Connector {
         if let Some(tls) = &self.tls {
             stream = tls.handshake(host, stream).await?;
         }
-        Ok(NodeStream(TokioIo::new(stream)))
+        Ok(NodeStream(Arc::new(Mutex::new(TokioIo::new(stream)))))
+    }
+}
+
+impl ShutdownHandle {
+    /// Shuts down the write side without waiting, and returns whether that succeeded.
+    pub(crate) fn half_close(&self) -> bool {
+        let Some(stream) = self.0.upgrade() else { return false };
+        let mut context = Context::from_waker(Waker::noop());
+        let result = Pin::new(&mut *lock(&stream)).poll_shutdown(&mut context);
+        matches!(result, Poll::Ready(Ok(())))
     }
 }
 
@@ -194,46 +212,46 @@ impl fmt::Debug for NodeStream {
 
 impl Connection for NodeStream {
     fn connected(&self) -> Connected {
-        Connected::new()
+        Connected::new().extra(ShutdownHandle(Arc::downgrade(&self.0)))
     }
 }
 
 impl Read for NodeStream {
     fn poll_read(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buffer: ReadBufCursor<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_read(cx, buffer)
+        Pin::new(&mut *lock(&self.0)).poll_read(cx, buffer)
     }
 }
 
 impl Write for NodeStream {
     fn poll_write(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(cx, bytes)
+        Pin::new(&mut *lock(&self.0)).poll_write(cx, bytes)
     }
 
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(cx)
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut *lock(&self.0)).poll_flush(cx)
     }
 
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_shutdown(cx)
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut *lock(&self.0)).poll_shutdown(cx)
     }
 
     fn is_write_vectored(&self) -> bool {
-        self.0.is_write_vectored()
+        lock(&self.0).is_write_vectored()
     }
 
     fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write_vectored(cx, slices)
+        Pin::new(&mut *lock(&self.0)).poll_write_vectored(cx, slices)
     }
 }

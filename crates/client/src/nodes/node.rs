@@ -156,11 +156,16 @@ impl Node {
         self.health.record(&result, lane, responses_before);
         drop(permit);
 
+        let is_admission = call.endpoint.is_admission();
         let deliver =
             |response| Delivery { nodes, node: Arc::clone(&self), call, response, is_taken: false };
         match result {
             Err(error @ Error::TimedOut { .. }) => {
+                // This precedes the retry, so that a frozen node does not charge a duplicate.
+                let pending = if is_admission { pending.abandon() } else { Some(pending) };
                 drop(reply.send(Err(error)));
+
+                let Some(mut pending) = pending else { return };
                 let Ok(_lingering) = self.lingering.try_acquire() else { return };
                 drop(pending.wait(LINGER).await.map(deliver));
             }

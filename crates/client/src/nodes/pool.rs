@@ -4,7 +4,7 @@ use std::{collections::VecDeque, error::Error as _, pin::Pin, sync::Arc, time::D
 
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
-use hyper::{Request, Response};
+use hyper::{Request, Response, http::Extensions};
 use hyper_util::{
     client::legacy::{
         Client, Error as HttpError,
@@ -21,7 +21,7 @@ use tokio::{
 use super::{NodeSettings, NodeUrl};
 use crate::{
     call::Call,
-    connector::Connector,
+    connector::{Connector, ShutdownHandle},
     error::{Error, is_resource_exhaustion, root_cause},
     sync::{Mutex, lock},
     timer::sleep_excluding_stalls,
@@ -130,6 +130,22 @@ impl ConnectionPool {
 }
 
 impl PendingResponse {
+    /// Half-closes the connection, so that the node skips a check that it has not started, but can
+    /// still respond to one that it has. If that is impossible, it aborts the request and returns `None`.
+    pub(super) fn abandon(self) -> Option<Self> {
+        // Other requests share an HTTP/2 connection.
+        if self.pool.settings.http2 {
+            return None;
+        }
+
+        let mut extras = Extensions::new();
+        if let Some(connected) = &*self.connection.connection_metadata() {
+            connected.poison();
+            connected.get_extras(&mut extras);
+        }
+        extras.get::<ShutdownHandle>()?.half_close().then_some(self)
+    }
+
     /// Waits for the whole response. May be called again only after [`Error::TimedOut`].
     pub(super) async fn wait(&mut self, timeout: Duration) -> HttpResult {
         let expiry = async {

@@ -4,7 +4,11 @@ use std::convert::Infallible;
 
 use http_body_util::BodyExt as _;
 use hyper::{Request, Response};
-use tokio::{task::JoinSet, time::sleep};
+use tokio::{
+    net::TcpListener,
+    task::JoinSet,
+    time::{sleep, timeout},
+};
 use tower::{Layer as _, ServiceExt as _, service_fn};
 
 use super::*;
@@ -77,6 +81,26 @@ async fn shared_checks_keep_their_slots_until_released() {
     released.release().await;
     client.close().await;
     assert_eq!(releases(&node), 1);
+}
+
+#[tokio::test]
+async fn a_timeout_half_closes_the_connection() {
+    for path in ["check", "check/lines", "reserve"] {
+        let frozen = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", frozen.local_addr().unwrap());
+        let client = patient(&url).timeout(SHORT).build().unwrap();
+        match path {
+            "check" => drop(client.check(&[]).await),
+            "check/lines" => drop(tokio::join!(client.check(&[]), client.check(&[]))),
+            _ => drop(client.reserve(&[], ReserveOptions::default()).await),
+        }
+
+        let (mut stream, _) = frozen.accept().await.unwrap();
+        let mut request = String::new();
+        let closed = timeout(Duration::from_secs(10), stream.read_to_string(&mut request));
+        closed.await.expect("the connection is still open").unwrap();
+        assert!(request.starts_with(&format!("POST /v1/{path} ")), "{request}");
+    }
 }
 
 #[tokio::test]

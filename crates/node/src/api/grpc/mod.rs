@@ -67,7 +67,7 @@ pub async fn serve<L: RateLimiter>(
         .with_state(service);
     connections::serve(
         listener,
-        tidegate_envoy::service(router, is_ready).with_peer(),
+        tidegate_envoy::service(router, is_ready).with_peer().skip_abandoned(|path| path == CHECK),
         (),
         connections,
         shutdown,

@@ -23,7 +23,7 @@ use tidegate_limiter::{
     internal::DescriptorRequest,
     telemetry::TraceSpan,
 };
-use tidegate_listener::front::RemoteIp;
+use tidegate_listener::{cancel_if_reset, front::RemoteIp};
 use tidegate_system::clock;
 use tonic::Status;
 
@@ -46,10 +46,26 @@ pub(super) async fn should_rate_limit<L: RateLimiter>(
         return service.respond(Ok(service.reject(reason)));
     }
     let result = match call.message().await {
-        Ok(request) => service.decide(&request, call.deadline(), &call.metadata, peer).await,
+        Ok(request) => {
+            if !may_adjust_usage(&request) {
+                cancel_if_reset().await;
+            }
+            service.decide(&request, call.deadline(), &call.metadata, peer).await
+        }
         Err(status) => Err(status),
     };
     service.respond(result)
+}
+
+/// Whether a call may be a refund or a usage report, which must be applied even if Envoy has stopped waiting.
+///
+/// A report (`apply_on_stream_done`) looks like any other call with an explicit cost.
+fn may_adjust_usage(request: &RateLimitRequest) -> bool {
+    request.hits_addend > 1
+        || request
+            .descriptors
+            .iter()
+            .any(|descriptor| descriptor.is_negative_hits || descriptor.hits_addend.is_some())
 }
 
 impl<L: RateLimiter> RateLimitService<L> {

@@ -145,7 +145,14 @@ pub fn service<L: RateLimiter>(api: impl Into<Arc<Api<L>>>) -> HttpService {
         .merge(health)
         .fallback(not_found)
         .method_not_allowed_fallback(method_not_allowed);
-    HttpService::new(router).reject_browser_posts()
+    HttpService::new(router).reject_browser_posts().skip_abandoned(is_check)
+}
+
+/// Whether a path asks for a decision, which is useless once the client has given up. Reports, settlements and refunds
+/// record what has already happened, so they are applied regardless.
+fn is_check(path: &str) -> bool {
+    matches!(path, "/check" | "/v1/check" | "/v1/check/batch" | "/v1/check/lines" | "/v1/reserve")
+        || path.starts_with("/v1/authorize")
 }
 
 /// Responds to `/` with a usage hint. The status is 404, so that a gateway with a misconfigured path does not allow
