@@ -2,6 +2,7 @@
 
 import itertools
 import json
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from urllib.parse import urlencode
@@ -9,7 +10,7 @@ from urllib.parse import urlencode
 from checker import BOOKED, EXPORT, Account
 from clients import attributes
 from cluster import ADMIN, require, wait_until
-from history import REGIONS, Incident, Reading, kind_of, round_of
+from history import REGIONS, Incident, Note, Reading, kind_of, round_of
 
 # How long the cluster may take to recover, in seconds.
 RECOVERY = 90
@@ -81,7 +82,17 @@ class Auditor:
         return {name for name in accounts if kind_of(name) in failed}
 
     def read_usages(self, accounts):
-        return {name for name in accounts if not self.read_usage(name)}
+        return {name for name in accounts if not self.try_read_usage(name)}
+
+    def try_read_usage(self, account):
+        try:
+            return self.read_usage(account)
+        except ConnectionError as error:
+            # A node may close an idle connection just as it is reused.
+            print(f"could not read {account}: {error!r}", file=sys.stderr)
+        except TimeoutError:
+            self.history.add(Incident(round_of(account), f"reading {account} timed out"))
+        return False
 
     def read_usage(self, account):
         # If only the global total crosses a threshold, the event is sent on the caller's next
@@ -121,6 +132,7 @@ class Auditor:
                 used[account] = row["regions"]
             else:
                 nameless.append(row["regions"])
+                self.history.add(Note("unlabeled export row", row, time.monotonic()))
         for account in (name for name in accounts if kind_of(name) == limit.kind):
             self.history.add(Reading(round_of(account), account, "export", limit.name, used.get(account, {})))
             if nameless and account not in used:
@@ -136,6 +148,7 @@ class Auditor:
         for used in rows:
             if all(used.get(region, 0) in account.possible[region] for region in REGIONS):
                 for region in (region for region in used if account.risks[region].ends_node):
+                    self.history.add(Note("labels restored", {"account": name, "region": region}, time.monotonic()))
                     self.check_for_free(name, self.cluster.nodes_in(region))
 
     def check_for_free(self, account, nodes):

@@ -72,7 +72,7 @@ class HttpClient(Client):
             operation.reason, operation.degraded = answer.get("reason"), answer.get("degraded", False)
             if status == 200 and operation.call == "refund" and answer["charged"]:
                 # The node says that it has not refunded everything.
-                operation.result = FAILED if answer["charged"] == operation.amount else DONE
+                operation.result = DONE
                 operation.unrefunded = answer["charged"]
             elif status == 200:
                 operation.result = DONE

@@ -24,6 +24,10 @@ NODES_PER_REGION = 2
 # All durations are in seconds.
 # Time to reuse a recovered node (recipes/gateways/README.md#several-nodes, clients/README.md#timeouts-and-failover).
 FAILBACK = {GATEWAY: 2, MIDDLEWARE: 1}
+# A shorter request cannot have reached the client's timeout of 1 s, even if the timer fired early.
+MIN_TIMEOUT = 0.9
+# How far a signal's delivery may be from the time that its fault records.
+SIGNAL_DELAY = 0.25
 # Time for `strict` to resume once Redis accepts writes (how-it-works/guarantees.md#strict).
 RECOVERY = 30
 # A node waits 30 s for a late reply (reference/bounds.md), logs every 5 s, and may be paused in between.
@@ -72,6 +76,12 @@ def overlaps(request, begin, end):
     return request.begin < end and begin < request.end
 
 
+def is_frozen_throughout(fault, request):
+    """Whether a node froze before the check was sent, and resumed only after the client had given up."""
+    is_within = fault.begin + SIGNAL_DELAY < request.begin and request.end < fault.end - SIGNAL_DELAY
+    return fault.name == "node paused" and is_within
+
+
 def all_faults(history):
     return list(itertools.chain.from_iterable(history.faults.values()))
 
@@ -106,10 +116,20 @@ class Statement:
 
     def charge(self, request):
         low, high, exception = self.last_attempt(request)
-        if request.retried:
+        if request.retried and self.may_be_duplicated(request):
             high += 1
-            exception = exception or "retried on another node"
+            exception = exception or "retried after a node may have started it"
         return Charge(request, low, high, exception, self.periods_of(request))
+
+    def may_be_duplicated(self, request):
+        """Whether both nodes can have started a retried check (reference/http-behaviour.md#abandoned-checks)."""
+        local = (fault for fault in self.faults if request.region in fault.regions)
+        faults = [fault for fault in local if overlaps(request, fault.begin, fault.end)]
+        if any(is_frozen_throughout(fault, request) for fault in faults):
+            return False
+
+        # Any node can be slow, but routine operations never drop the connection of a started check.
+        return request.end - request.begin >= MIN_TIMEOUT or any(not fault.planned for fault in faults)
 
     def last_attempt(self, request):
         """Applies the table in recipes/who-uses-what.md#when-an-export-can-differ."""
@@ -148,7 +168,7 @@ class Statement:
         if self.customer.renewal is None:
             return {0}
 
-        # A frozen node charges an abandoned check when it resumes.
+        # A frozen node finishes the checks that it had started when it resumes.
         end = request.end
         if request.retried or MIDDLEWARE in request.unchecked:
             end = max([end, *(downtime.end for downtime in downtimes_during(self.history, request))])
@@ -367,6 +387,16 @@ def check_bill(history, name):
             yield Finding(BILLED, customer, f"the {name} {text}")
 
 
+def check_finality(history):
+    """Customers get no refunds, so a final row must never change, however uncertain its requests were."""
+    if "invoice" not in history.bills or "final export" not in history.bills:
+        return
+
+    for row in history.bills["invoice"].rows:
+        if row not in history.bills["final export"].rows:
+            yield Finding(BILLED, str(row["customer"]), f"the final export no longer has the invoiced row {row}")
+
+
 def check(history):
     """Returns all customer-side findings."""
     findings = [
@@ -385,6 +415,7 @@ def check(history):
     findings += check_bill(history, "final export")
     if "invoice" in history.bills or is_invoice_due(history):
         findings += check_bill(history, "invoice")
+    findings += check_finality(history)
     return findings
 
 

@@ -18,7 +18,7 @@ from typing import NamedTuple
 import customer_checker
 from cluster import wait_until
 from frontend import Frontend, recipe_block, substitute
-from history import GATEWAY, MIDDLEWARE, REGIONS, Bill, Customer, Downtime, Incident, LoggedUncertainty, Request
+from history import GATEWAY, MIDDLEWARE, REGIONS, Bill, Customer, Downtime, Incident, LoggedUncertainty, Note, Request
 from network import number_of
 
 PLANS = recipe_block("plans-and-quotas.md", "toml")
@@ -205,10 +205,14 @@ class Customers:
         if time.monotonic() < self.calendar.month_end or "invoice" in self.history.bills:
             return
         # A failed export is retried after the next round, and the final export has to succeed.
-        with contextlib.suppress(RuntimeError):
+        try:
             rows = self.export("previous")
-            if rows and all(row["final"] for row in rows):
-                self.history.add(Bill("invoice", rows))
+        except RuntimeError as error:
+            self.history.add(Note("invoice failed", {"error": str(error)}, time.monotonic()))
+            return
+
+        is_final = rows and all(row["final"] for row in rows)
+        self.history.add(Bill("invoice" if is_final else "draft invoice", rows))
 
     def finish(self, convergence):
         """Stops the traffic and takes the final export, allowing `convergence` seconds for pending writes."""

@@ -5,6 +5,7 @@ Network, node and store faults are drawn concurrently from three shuffled decks.
 
 import signal
 import time
+import traceback
 from concurrent.futures import ThreadPoolExecutor
 
 from cluster import MAX_MEMORY, require, wait_until
@@ -12,9 +13,10 @@ from history import ENDS_NODE, EVICTS, LOSES_STORE, REGIONS, RESTARTS_STORE, Fau
 from network import number_of, subnet
 from watch import OVERFLOWS
 
-# How long a flood, and each attempt at it, may take in seconds.
+# How long a flood, and each attempt at it, may take in seconds. The outbox drains between attempts, so a single one
+# must be long enough to fill it.
 MAX_FLOOD = 300
-MAX_FLOOD_ATTEMPT = 60
+MAX_FLOOD_ATTEMPT = 150
 # Small enough for Redis to respond within the default timeout on a busy machine.
 FLOOD_BATCH = 50
 # More than a fifth of the quota. A busy node would hold back smaller usage instead of queueing it.
@@ -35,6 +37,12 @@ def between(source, destination):
     return f"ip saddr {subnet(source)} ip daddr {subnet(destination)}"
 
 
+def is_connected(metrics, region):
+    """Whether a node's metrics show a direct link to a region."""
+    links = (series for series, value in metrics.items() if value and series.startswith("tidegate_peer_connected{"))
+    return any(f'region="{region}"' in series for series in links)
+
+
 class Injection:
     """One fault in one round. It strikes a random region, and a random node there."""
 
@@ -50,7 +58,13 @@ class Injection:
 
     def inject(self, name):
         self.record.name, self.record.begin = name.replace("_", " "), time.monotonic()
-        getattr(self, name)()
+        try:
+            getattr(self, name)()
+        except (OSError, RuntimeError) as error:
+            # The run has failed, but the remaining rounds can still be checked if the cluster recovers.
+            traceback.print_exc()
+            self.history.add(Incident(self.round, f"could not inject {name}: {error!r}"))
+
         self.record.end = time.monotonic()
         self.history.add(self.record)
 
@@ -85,12 +99,14 @@ class Injection:
     def flood(self):
         """Sends new callers to an isolated node until its outbox overflows. Returns whether it has."""
         # Another fault may restart the node, which has no outbox until it connects to another region. Readiness does
-        # not prove that, because it also counts a sibling's links. Ending the attempt lets the node reconnect.
-        deadline = time.monotonic() + MAX_FLOOD_ATTEMPT
+        # not prove that, because it also counts a sibling's links.
         child = self.node.child
-        before = self.node.metrics()[OVERFLOWS]
-        if set(self.node.readiness()["peers"].values()) != {"connected"}:
+        metrics = self.node.metrics()
+        if not child or not all(is_connected(metrics, region) for region in self.others):
             return False
+
+        before = metrics[OVERFLOWS]
+        deadline = time.monotonic() + MAX_FLOOD_ATTEMPT
         with self.cluster.network.dropping(*self.isolation()):
             while self.node.child is child and time.monotonic() < deadline:
                 for _ in range(20):

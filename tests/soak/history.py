@@ -190,9 +190,18 @@ class Bill:
     rows: list[dict]
 
 
+@dataclass(slots=True)
+class Note:
+    """Context for diagnosing a run afterwards. The checkers ignore it."""
+
+    subject: str
+    details: dict
+    time: float
+
+
 ACCOUNT_ENTRIES = (Limit, Operation, Fault, Uncertainty, Reading, Event, Incident)
 CUSTOMER_ENTRIES = (Customer, Request, Downtime, LoggedUncertainty, Bill)
-TYPES = {entry.__name__: entry for entry in (*ACCOUNT_ENTRIES, *CUSTOMER_ENTRIES)}
+TYPES = {entry.__name__: entry for entry in (*ACCOUNT_ENTRIES, *CUSTOMER_ENTRIES, Note)}
 
 
 def kind_of(account):

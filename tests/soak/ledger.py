@@ -15,6 +15,8 @@ FAILS_OPEN = ("plan",)
 STORE_TIMEOUT = 0.03
 # How long a node may take to read a record again, in seconds. Its breaker may be open.
 REREAD = 5
+# Seconds after a data loss during which the store rejects a refund that would fall short.
+RECOVERY_TIMEOUT = 25
 # A fault of this many seconds can make a recovery run into its 25 s timeout, given the time to reconnect.
 LONG_FAULT = 15
 # Seconds until a call without a reply shows up as uncertain: the node waits up to 30, and may be paused when sampled.
@@ -60,6 +62,15 @@ class Risks:
             logged = sum(each.units for each in self.logged_uncertainties if call.begin < each.time < deadline)
             reported = max(reported, logged)
         return reported >= call.amount or self.may_crash_after(call)
+
+    def may_fall_short(self, refund):
+        """Whether the store may have accepted a refund although its charge was missing."""
+        # An eviction starts no epoch, and a node that starts after a loss cannot detect it.
+        if self.loses_counts:
+            return True
+        # A replaced primary lacks the new one's charges, and the new one waits only so long for lost charges.
+        earlier = (loss for loss in self.losses if loss.begin < refund.end)
+        return any(loss.two_primaries or refund.end - loss.begin > RECOVERY_TIMEOUT for loss in earlier)
 
     def may_forget(self, calls, faults=None):
         """Whether the store may have lost its data, or had one of these faults, between the first and the last of these calls."""
@@ -168,8 +179,8 @@ def left_by_reservation(repeats, settlements, risks):
 
 def refunded_units(refunds, risks):
     """Returns the possible totals of a refund and its retries."""
-    # A refund falls short, and says by how much, if it arrives before a lost charge has been restored.
-    amounts = {call.amount - (call.unrefunded if risks.losses else 0) for call in refunds if call.result != FAILED}
+    sent = [call for call in refunds if call.result != FAILED]
+    amounts = {call.amount - (call.unrefunded if risks.may_fall_short(call) else 0) for call in sent}
     return set().union(*(sums([amounts] * times) for times in times_counted(refunds, risks)))
 
 

@@ -30,7 +30,7 @@ from clients import Driver, HttpClient, LibraryClient, Receiver
 from cluster import ADMIN, Cluster
 from customers import CUSTOMER_POLICIES, Calendar, Customers
 from faults import DECKS, Injection, Postponed
-from history import DONE, FAILED, REGIONS, UNKNOWN, History, Incident, Limit, kind_of, round_of
+from history import DONE, FAILED, REGIONS, UNKNOWN, History, Incident, Limit, Note, kind_of, round_of
 from network import Network
 from operations import OPERATIONS, STANDALONE_REGION, Operator
 from watch import MAX_GROWTH, MAX_LEVEL_GROWTH, RARE_STATES, Watch, fill_tables
@@ -103,6 +103,8 @@ class Soak:
             awaits_operations = self.arguments.seconds >= LONG and self.operator.never_run
             if time.monotonic() - begun > self.arguments.seconds and not awaits_operations:
                 break
+
+        self.history.add(Note("final audit", {"seed": self.arguments.seed, "spared": spared.name}, time.monotonic()))
         self.customers.finish(self.arguments.convergence)
         # Regional limits are not replicated, so a later store loss may erase them.
         accounts = [name for name in self.judged_accounts() if kind_of(name) != "local"]
@@ -198,6 +200,7 @@ class Soak:
     def close(self):
         """Records the incidents that can only be detected over the whole run."""
         self.watch.sample()
+        self.history.add(Note("rare states", self.rare_states(), time.monotonic()))
         texts = list(self.watch.incidents())
         if self.arguments.seconds >= VERY_LONG:
             texts += self.watch.leaks(MAX_LEVEL_GROWTH if self.arguments.memory else MAX_GROWTH)

@@ -202,9 +202,10 @@ class CheckerTest(unittest.TestCase):
         self.assertEqual(story.allowed(), [5])
         self.assertIn(checker.REFUNDED_ONCE, story.broken(2))
 
-    def test_a_partial_refund_needs_a_data_loss_and_counts_as_reported(self):
-        for effect, expected in ((LOSES_STORE, [1]), (None, [0])):
-            story = Story().call("check", "a", 5).fault(effect).call("refund", "a", 5, unrefunded=1)
+    def test_a_partial_refund_needs_a_stale_primary_or_a_late_restore(self):
+        for two_primaries, end, expected in ((False, 3, [0]), (True, 3, [1]), (False, 30, [1])):
+            story = Story().call("check", "a", 5).fault(LOSES_STORE, two_primaries=two_primaries)
+            story.call("refund", "a", 5, unrefunded=1, end=end)
             self.assertEqual(story.allowed(), expected)
 
     def test_a_reservation_ends_with_its_settlement_or_its_expiry(self):

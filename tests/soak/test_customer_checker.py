@@ -26,6 +26,10 @@ def request(time, **fields):
     return Request("acme", "eu", time, time + 0.01, **fields)
 
 
+def timed_out(time):
+    return Request("acme", "eu", time, time + 1.01, retried=True)
+
+
 def denials(times, reason="store_recovering"):
     return [request(time, status=503, reason=reason) for time in times]
 
@@ -102,7 +106,7 @@ class Denials(unittest.TestCase):
 
     def test_uncertain_usage_does_not_hide_stranded_units(self):
         stranded = denials(range(10, 50), "quota_elsewhere")
-        self.assertEqual(violations(request(1, retried=True), *stranded, quota=3), {AVAILABLE})
+        self.assertEqual(violations(timed_out(1), *stranded, quota=3), {AVAILABLE})
 
     def test_exhausted_customer_is_denied_only_until_renewal(self):
         self.assertFalse(violations(*denials(range(900, RENEWAL), "limit"), quota=1))
@@ -154,7 +158,22 @@ class Exports(unittest.TestCase):
         self.assertEqual(valid_totals(*pending, LoggedUncertainty("us", 9, 15), LoggedUncertainty("eu", 9, 99)), [4])
 
     def test_retry_adds_at_most_one_charge(self):
-        self.assertEqual(valid_totals(request(5, retried=True)), [2, 3])
+        self.assertEqual(valid_totals(timed_out(5)), [2, 3])
+
+    def test_frozen_node_must_skip_abandoned_checks(self):
+        pause = Fault(1, "node paused", ["eu"], begin=10, end=20)
+        self.assertEqual(valid_totals(pause, timed_out(11)), [2])
+        self.assertEqual(valid_totals(pause, timed_out(10)), [2, 3], "started before the pause")
+        self.assertEqual(valid_totals(pause, timed_out(19)), [2, 3], "resumed before the timeout")
+
+        elsewhere = Fault(1, "node paused", ["us"], begin=10, end=20)
+        self.assertEqual(valid_totals(elsewhere, timed_out(11)), [2, 3])
+
+    def test_retry_without_a_timeout_needs_a_fault_to_add_a_charge(self):
+        retried = request(10, retried=True)
+        self.assertEqual(valid_totals(retried), [2])
+        self.assertEqual(valid_totals(retried, fault(ENDS_NODE, 10, 20, planned=True)), [2])
+        self.assertEqual(valid_totals(retried, fault(ENDS_NODE, 10, 20)), [2, 3])
 
     def test_usage_belongs_to_its_period(self):
         self.assertFalse(violations(request(RENEWAL + 1), rows=[row(1), row(1, period=1)]))
@@ -170,6 +189,11 @@ class Exports(unittest.TestCase):
 
     def test_invoice_is_checked_too(self):
         self.assertEqual(violations(Bill("invoice", [row(2)])), {BILLED})
+
+    def test_invoiced_row_must_not_change(self):
+        uncertain = (fault(EVICTS, 10, 20), request(15))
+        self.assertEqual(valid_totals(*uncertain), [1, 2])
+        self.assertEqual(valid_totals(*uncertain, Bill("invoice", [row(2)])), [2])
 
     def test_long_run_requires_an_invoice(self):
         rows = [row(1), row(1, period=1)]

@@ -75,7 +75,8 @@ class Watch:
                     len(os.listdir(f"/proc/{child.pid}/fd")),
                 )
                 self._samples.append(values)
-                self._record({series: value for series, value in metrics.items() if series.startswith(MEMORY)})
+                memory = {series: value for series, value in metrics.items() if series.startswith(MEMORY)}
+                self._record(memory | {"open_files": values[-1]})
 
     def _update_counters(self, node, child, metrics):
         increase = int(metrics[UNCERTAIN] - self._counters.get(child, {}).get(UNCERTAIN, 0))
