@@ -157,7 +157,11 @@ func (c *Client) attempt(n *node, call call, failures chan<- error, release func
 
 	var conn activeConn
 	defer conn.closeIfAbandoned()
-	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{GotConn: conn.set})
+	// Only checks and reservations are abandoned. A proxy would drop a half-closed report, settlement or refund.
+	if call.checks > 0 {
+		trace := httptrace.ClientTrace{GotConn: conn.set, GotFirstResponseByte: conn.forget}
+		ctx = httptrace.WithClientTrace(ctx, &trace)
+	}
 
 	timer := &ioTimer{timeout: max(c.timeout, call.minTimeout)}
 	timer.onExpiry = func() {
@@ -203,6 +207,15 @@ func (a *activeConn) set(info httptrace.GotConnInfo) {
 	// A TLS shutdown could block behind a write to a frozen node.
 	if secure, ok := a.conn.(*tls.Conn); ok {
 		a.conn = secure.NetConn()
+	}
+}
+
+// forget prevents a later abandon, because the transport may soon give the connection to another call.
+func (a *activeConn) forget() {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if !a.abandoned {
+		a.conn = nil
 	}
 }
 
