@@ -18,6 +18,8 @@ use crate::{
 
 /// Maximum number of frames in flight.
 const MAX_FRAMES: usize = 256;
+/// The congestion window before any acknowledgement or timeout, in changes.
+const INITIAL_WINDOW: usize = 8 * MAX_CHANGES;
 /// A receiver that takes this much longer than a round trip to acknowledge has a backlog.
 const BACKLOG: Micros = Micros::from_millis(250);
 /// Maximum retransmission backoff, unless acknowledgements have been slower than this.
@@ -75,7 +77,7 @@ impl Outbox {
             max_changes,
             frames: VecDeque::new(),
             in_flight: 0,
-            window: 8 * MAX_CHANGES,
+            window: INITIAL_WINDOW,
             ack_delay: Micros::ZERO,
             overdue: VecDeque::new(),
             timeouts: 0,
@@ -281,6 +283,13 @@ impl Outbox {
         if self.len() == 0 {
             (self.timeouts, self.unanswered) = (0, None);
         }
+    }
+
+    /// Undoes the effect of past timeouts on the window and the retransmission delay. The outbox still counts as
+    /// [failing](Self::is_failing) until an acknowledgement arrives.
+    pub(super) fn reset_backoff(&mut self) {
+        self.timeouts = self.timeouts.min(1);
+        self.window = self.window.max(INITIAL_WINDOW);
     }
 
     fn requeue(&mut self, frame: SentFrame) {

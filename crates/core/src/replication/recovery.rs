@@ -182,6 +182,15 @@ impl Replication {
         peers.filter_map(request).collect()
     }
 
+    /// Prepares a region's outbox for a resync.
+    pub(crate) fn begin_resync(&mut self, region: RegionNumber) {
+        // While its store was down, the region acknowledged nothing, which looks like congestion. Its request shows
+        // that the store is back, and checks are denied for as long as the outbox keeps backing off.
+        if let Some(destination) = self.destinations.get_mut(&region) {
+            destination.outbox.reset_backoff();
+        }
+    }
+
     /// Whether a region's outbox can take another page.
     pub(crate) fn has_capacity_for(&self, region: RegionNumber) -> bool {
         self.destinations.get(&region).is_some_and(|to| to.outbox.has_spare_capacity())

@@ -71,6 +71,7 @@ impl Resyncs {
         // write-back depends on no other region, so regions that recover together cannot deadlock.
         if shards.iter().all(ShardTracker::can_serve_resync) {
             for request in requests {
+                replication.begin_resync(request.region);
                 self.last_pass += 1;
                 let pass = Pass { request, limits: None, cursor: 0, stage: Stage::Due(now) };
                 self.passes.insert(self.last_pass, pass);

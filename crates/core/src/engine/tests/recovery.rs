@@ -126,6 +126,25 @@ fn region_whose_store_is_down_is_awaited_until_the_timeout() {
 }
 
 #[test]
+fn resync_is_not_delayed_by_the_outage_before_it() {
+    let callers = names(3_000);
+    // The outages end at different points between two retransmissions.
+    for outage_ms in [6_000, 6_400, 6_800] {
+        let mut world = cluster();
+        world.down = Some(EU);
+        lose_eu(&mut world);
+        assert!(callers.iter().all(|caller| world.ask(US_NODE, caller, 2)));
+        world.run(outage_ms);
+
+        world.down = None;
+        while status(&world, 0).recovering == 0 {
+            world.run(10);
+        }
+        await_recovery(&mut world, 200, |_, _| true);
+    }
+}
+
+#[test]
 fn failover_needs_no_other_region_if_all_nodes_survive() {
     let mut world = cluster();
     assert!(world.ask(0, "k", 1));
