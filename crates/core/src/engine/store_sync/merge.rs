@@ -1,8 +1,10 @@
 //! Batches remote changes and lost entries into the store.
 //!
-//! A frame is acknowledged once the store has all its changes. If the store fails, they are dropped and the sender
-//! retransmits them. A change that a full store rejects, or whose shard alone is down, is acknowledged anyway to avoid
-//! head-of-line blocking. This node requests anti-entropy for it later.
+//! A frame is acknowledged once the store has all its changes. A command that times out is retried in halves. After
+//! any other failure, its changes are dropped and the sender retransmits them.
+//!
+//! A change that a full store rejects, or whose shard alone is down, is acknowledged anyway to avoid head-of-line
+//! blocking. This node requests anti-entropy for it later.
 //!
 //! **Read repair.** Each change carries the weight of the sender's record over the relevant windows. If the local
 //! record weighs more, it is sent back in full, since the sender cannot detect entries lost to eviction or a stale
@@ -101,6 +103,8 @@ enum MergeOutcome {
     Rejected { is_full: bool },
     /// One of several shards is down, or its circuit breaker is open (`is_slow`).
     ShardDown { is_slow: bool },
+    /// The store did not reply in time.
+    TimedOut,
     /// Any other failure, which may affect the whole store.
     Failed,
 }
@@ -117,6 +121,7 @@ impl MergeOutcome {
             {
                 Self::ShardDown { is_slow: false }
             }
+            Err(StoreFailure::Timeout) => Self::TimedOut,
             _ => Self::Failed,
         }
     }
@@ -154,7 +159,7 @@ struct WeightSample {
 pub(crate) struct MergeQueue {
     /// Grouped by store shard, since a command addresses only one.
     waiting: BTreeMap<StoreShard, VecDeque<(Change, MergeReason)>>,
-    /// Halves of batches that the store rejected because of a bad record.
+    /// Halves of batches that timed out, or that the store rejected because of a bad record.
     halves: Vec<PendingMerge>,
     /// This node's own merges for a server that is down, and when each is tried again.
     deferred: VecDeque<(MonoTime, PendingMerge)>,
@@ -312,7 +317,14 @@ impl MergeQueue {
                     self.retry(pending)
                 }
             }
-            MergeOutcome::Failed => {
+            // A frame takes many commands. If each timeout cost its acknowledgement, a slow store would merge the same
+            // frame over and over.
+            MergeOutcome::TimedOut if pending.merges.len() > 1 => {
+                self.not_before = now + RETRY_AFTER;
+                self.bisect(pending);
+                Resolution { acknowledged: Vec::new(), needs_anti_entropy: false }
+            }
+            MergeOutcome::TimedOut | MergeOutcome::Failed => {
                 self.not_before = now + RETRY_AFTER;
                 self.retry(pending)
             }

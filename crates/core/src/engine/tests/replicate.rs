@@ -270,6 +270,24 @@ fn down_shard_does_not_block_others_and_is_repaired_later() {
 }
 
 #[test]
+fn backlog_drains_despite_occasional_store_timeouts() {
+    let mut world = swept(&[EU, US], |_| {});
+    let callers = names(3_000);
+    assert!(callers.iter().all(|caller| world.ask(0, caller, 2)));
+
+    // A full frame takes at least eight commands, so none is merged without a timeout.
+    let mut commands = 0;
+    world.run_with(10_000, |call| {
+        let is_merge = call.task() == StoreTask::Merge;
+        commands += u32::from(is_merge);
+        if is_merge && commands % 8 == 0 { Fate::Failed(StoreFailure::Timeout) } else { Fate::Done }
+    });
+
+    assert_eq!(world.nodes[0].status(world.now).unacknowledged, 0);
+    assert!(world.has_all(US, &callers, 2));
+}
+
+#[test]
 fn sibling_runs_anti_entropy_after_node_crash() {
     // A node that takes over anti-entropy also makes a slow pass.
     for (killed, survivor, passes) in [(0, 1, 2), (1, 0, 1)] {
