@@ -79,11 +79,11 @@ func (c *Client) releaseSlots(result Result) {
 	}
 	err := c.finalize(result.node, "/v1/refund", map[string]any{"reservation": result.reservation})
 	if err != nil && !isExpired(err) {
-		c.warn(c.life, "could not release a concurrency slot, so it is held until it expires", err)
+		c.warn(c.life, "could not release a concurrency slot or reservation, so it is held until it expires", err)
 	}
 }
 
-// releaseAbandoned frees the slots of a check whose caller is no longer waiting.
+// releaseAbandoned frees the slots or cancels the reservation of a call whose caller is no longer waiting.
 func (c *Client) releaseAbandoned(response rawResponse) {
 	if result, ok := readResult(response); ok {
 		c.releaseSlots(result)

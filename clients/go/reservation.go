@@ -9,7 +9,6 @@ import (
 	"runtime"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"time"
 )
 
@@ -85,20 +84,8 @@ func (c *Client) Reserve(ctx context.Context, request Request, options ...Reserv
 	call.minTimeout = minCallTimeout // Failing open would leave the whole operation uncounted.
 
 	// No caller can end an abandoned reservation, unless a retry with the same idempotency key receives it.
-	var estimateIsDue atomic.Bool
-	returned := make(chan struct{})
-	defer close(returned)
-	call.abandoned = func(response rawResponse) {
-		late, ok := readResult(response)
-		if !ok || request.IdempotencyKey != "" {
-			return
-		}
-		<-returned
-		if reservation := c.openReservation(late, body); estimateIsDue.Swap(false) {
-			reservation.Settle() // The work went ahead, so one of its attempts keeps the estimate.
-		} else {
-			reservation.Cancel()
-		}
+	if request.IdempotencyKey == "" {
+		call.abandoned = c.releaseAbandoned
 	}
 
 	result := Result{Err: err}
@@ -117,7 +104,6 @@ func (c *Client) Reserve(ctx context.Context, request Request, options ...Reserv
 	if !result.Allowed {
 		return nil, &DeniedError{result}
 	}
-	estimateIsDue.Store(result.Outcome == Unavailable)
 
 	reservation := c.openReservation(result, body)
 	if err := sleep(ctx, result.Delay()); err != nil {

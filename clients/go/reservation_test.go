@@ -4,7 +4,6 @@ import (
 	"io"
 	"net/http"
 	"runtime"
-	"slices"
 	"testing"
 	"time"
 )
@@ -27,22 +26,19 @@ func TestLeakedReservationStopsRenewing(t *testing.T) {
 	}
 }
 
-func TestLateReservationIsChargedOnlyIfWorkWentAhead(t *testing.T) {
+func TestLateReservationIsCancelled(t *testing.T) {
 	t.Parallel()
-	for mode, want := range map[OnFailure]string{
-		FailOpen:   `/v1/settle {"costs":{"tokens":9},"reservation":"first"}`,
-		FailClosed: refundRequest,
-	} {
+	for _, mode := range []OnFailure{FailOpen, FailClosed} {
 		node := startFake(t, grant)
 		node.frozen.Store(true)
 		c := connect(t, node.url, WithTimeout(time.Second))
 		c.Reserve(background, Request{Costs: Costs{"tokens": 9}, OnFailure: mode})
 		node.frozen.Store(false)
-		node.await(t, want)
+		node.await(t, refundRequest)
 	}
 }
 
-func TestRetriedReservationKeepsOnlyOneEstimate(t *testing.T) {
+func TestRetriedReservationCancelsBothLateAttempts(t *testing.T) {
 	t.Parallel()
 	node := startFake(t, grant)
 	node.frozen.Store(true)
@@ -50,9 +46,7 @@ func TestRetriedReservationKeepsOnlyOneEstimate(t *testing.T) {
 	c.Reserve(background, Request{Costs: Costs{"tokens": 9}})
 	node.frozen.Store(false)
 	eventually(t, "both attempts to end", func() bool { return len(node.received()) == 4 })
-	endings := node.received()[2:]
-	slices.Sort(endings)
-	equal(t, "requests", endings, []string{refundRequest, `/v1/settle {"costs":{"tokens":9},"reservation":"first"}`})
+	equal(t, "requests", node.received()[2:], []string{refundRequest, refundRequest})
 }
 
 func TestSlotGrantedAfterLongStallIsReleased(t *testing.T) {

@@ -1,5 +1,6 @@
 //! End-to-end tests, built as one binary because that links much faster than one per topic.
 
+mod abandoned;
 mod access;
 mod algorithms;
 mod api;

@@ -122,6 +122,7 @@ async fn resumed_node_skips_abandoned_checks_but_not_settlements() {
         stream.read_to_string(&mut responses).await.unwrap();
         assert!(responses.contains("the request was not processed"), "{path}: {responses}");
     }
+    node.metric_reaches(r#"tidegate_http_requests_abandoned_total{result="skipped"}"#, 16.0).await;
     eventually(SOON, "only the settled amount is charged", async || {
         let used = node.used(&KEY).await?;
         ensure(used == 7, || used.to_string())

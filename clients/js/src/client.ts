@@ -111,27 +111,15 @@ export class Client {
   reserve(request: ReserveOptions): Promise<Reservation>;
   async reserve(options: ReserveOptions, block?: (reservation: Reservation) => unknown): Promise<unknown> {
     const { ttlMs = 300_000, onExpiry = "charge", onFailure = this.onFailure, ...request } = options;
-    const open = (result: CheckResult, node?: Node) =>
-      new Reservation(result, { ...request.costs }, ttlMs, this.region, node, (error) => this.log(error));
     let grantor: Node | undefined;
-    let estimateIsDue = false;
     const send = async () => {
-      const call = api.reserve(request, ttlMs, onExpiry);
-      call.onLate = (late) => {
-        const body = call.read(late);
-        if (!body?.reservation) return;
-        const unclaimed = open(resultOfResponse({ ...late, body }), late.node);
-        // If the request failed open, its work went ahead, so one of its attempts keeps the estimate.
-        void (estimateIsDue ? unclaimed.settle() : unclaimed.cancel());
-        estimateIsDue = false;
-      };
-      const response = await this.region.call(call);
+      const response = await this.region.call(this.releaseIfLate(api.reserve(request, ttlMs, onExpiry)));
       grantor = response.node;
       return response;
     };
     const result = await afterTransfers(() => this.decide(send, onFailure));
-    estimateIsDue = result.outcome === "unavailable";
-    const reservation = open(result, grantor);
+    const log = (error: TidegateError) => this.log(error);
+    const reservation = new Reservation(result, { ...request.costs }, ttlMs, this.region, grantor, log);
     await shape(result);
     if (!block) return reservation;
     try {
@@ -189,19 +177,23 @@ export class Client {
   }
 
   private sendCheck(request: api.CheckRequest): Promise<api.NodeResponse<api.Decision>> {
-    const call = api.check(request);
+    return this.coalescer.check(this.releaseIfLate(api.check(request)));
+  }
+
+  /** Makes a call release the slots or reservation of a response that arrives after its timeout. */
+  private releaseIfLate(call: api.Call<api.Decision>): api.Call<api.Decision> {
     call.onLate = (late) => {
       const token = call.read(late)?.reservation;
       if (token) void this.release(token, late.node);
     };
-    return this.coalescer.check(call);
+    return call;
   }
 
   private async release(token: string, grantor?: Node): Promise<void> {
     try {
       await this.region.callWithRetries(api.release(token), grantor);
     } catch (cause) {
-      const message = `a concurrency slot stays taken until it expires: ${(cause as Error).message}`;
+      const message = `a reservation or concurrency slot stays taken until it expires: ${(cause as Error).message}`;
       this.log(new TidegateError("unsettled", message, { cause }));
     }
   }

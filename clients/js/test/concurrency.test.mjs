@@ -116,7 +116,7 @@ test("a timeout half-closes the connection, and whatever a late response grants 
   const cases = [
     [(client) => checkTogether(client, 1), ["/v1/refund"]],
     [(client) => checkTogether(client, 2), times(2, "/v1/refund")],
-    [reserve("open"), ["/v1/settle"]],
+    [reserve("open"), ["/v1/refund"]],
     [reserve("closed"), ["/v1/refund"]],
   ];
   await Promise.all(

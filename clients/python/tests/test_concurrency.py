@@ -164,12 +164,12 @@ def test_a_timeout_half_closes_the_connection(call):
         client.close()
 
 
-def test_a_late_reservation_keeps_its_estimate(node):
+def test_a_late_reservation_is_cancelled_after_failing_open(node):
     resume = Event()
     node.before_response = resume.wait
     Client(node.url).reserve({})
     resume.set()
-    wait_until(lambda: node.requests[-1].path == "/v1/settle")
+    wait_until(lambda: node.requests[-1].path == "/v1/refund")
 
 
 def test_a_late_reservation_is_cancelled_after_a_retry(node, fake):

@@ -1,10 +1,6 @@
 //! Requests to a node's HTTP API.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, atomic::AtomicBool},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use hyper::header::HeaderValue;
@@ -94,9 +90,6 @@ pub(crate) struct Call {
     pub(crate) endpoint: Endpoint,
     pub(crate) body: Bytes,
     pub(crate) idempotency_key: Option<HeaderValue>,
-    /// Becomes true when a reservation fails open. Its work goes ahead, so the next late response
-    /// clears the flag and is settled at its estimate instead of being cancelled.
-    pub(crate) estimate_is_due: Option<Arc<AtomicBool>>,
 }
 
 /// A charge with further fields.
@@ -110,7 +103,7 @@ struct ChargeWith<'a> {
 
 impl Call {
     pub(crate) const fn new(endpoint: Endpoint, body: Bytes) -> Self {
-        Self { endpoint, body, idempotency_key: None, estimate_is_due: None }
+        Self { endpoint, body, idempotency_key: None }
     }
 
     pub(crate) fn check(charge: Charge<'_>) -> Result<Self, Error> {

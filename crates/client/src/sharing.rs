@@ -147,12 +147,7 @@ impl Drop for QueueSender {
 async fn send(nodes: Arc<Nodes>, group: Vec<QueuedCheck>) {
     let bodies: Vec<&[u8]> = group.iter().map(|check| &*check.body).collect();
     let endpoint = Endpoint::Lines(group.len() as u32);
-    let call = Call {
-        endpoint,
-        body: bodies.join(&b'\n').into(),
-        idempotency_key: None,
-        estimate_is_due: None,
-    };
+    let call = Call::new(endpoint, bodies.join(&b'\n').into());
     let error = match nodes.decide(&call).await {
         Ok((ResponseLines(lines), node)) if lines.len() == group.len() => {
             for (check, line) in group.into_iter().zip(lines) {

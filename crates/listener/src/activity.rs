@@ -9,11 +9,13 @@ use std::{
         atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
     },
     task::{Context, Poll, Waker, ready},
+    thread,
 };
 
 use axum::{
     body::Body,
     http::{HeaderValue, Request, Response, Version, header},
+    response::IntoResponse as _,
 };
 use bytes::Bytes;
 use hyper::{
@@ -25,8 +27,10 @@ use tonic::Status;
 use tower::Service as _;
 
 use super::{
-    front::{HttpService, WithRequestId},
+    abandoned,
+    front::{HttpService, REQUEST_ID, WithRequestId},
     outgoing::{Outbox, ResponseBody},
+    response::Rollback,
     socket::ByteStream,
 };
 
@@ -56,8 +60,10 @@ pub(super) struct Progress {
     draining: Arc<AtomicBool>,
     /// Whether to close the connection once in-flight requests complete.
     ending: AtomicBool,
-    /// Whether the client had closed or half-closed the connection as of the latest read.
+    /// Whether the client had closed or half-closed the connection as of the latest read or refresh.
     read_closed: AtomicBool,
+    /// Asks the stream to refresh `read_closed`. While a handler is pending, hyper flushes but does not read.
+    refresh_on_flush: AtomicBool,
     /// Wakes the connection's task.
     waker: Waker,
 }
@@ -74,6 +80,7 @@ impl Progress {
             draining,
             ending: AtomicBool::new(false),
             read_closed: AtomicBool::new(false),
+            refresh_on_flush: AtomicBool::new(false),
             waker,
         }
     }
@@ -202,35 +209,80 @@ impl hyper::service::Service<Request<Incoming>> for CountingService {
 
         let request = request.map(Body::new);
         let is_skippable = self.front.skips_if_abandoned(request.uri().path());
-        let response = if is_skippable && self.progress.read_closed.load(Relaxed) {
-            WithRequestId::abandoned(&request)
+        let can_roll_back = self.front.can_roll_back(request.uri().path());
+        let stage = if is_skippable && self.progress.read_closed.load(Relaxed) {
+            Stage::Running(WithRequestId::abandoned(&request))
+        } else if is_skippable && version == Version::HTTP_2 {
+            Stage::Queued { handler: self.front.clone().call(request), has_yielded: false }
         } else {
-            self.front.clone().call(request)
+            Stage::Running(self.front.clone().call(request))
         };
-        let must_yield = is_skippable && version == Version::HTTP_2;
-        ResponseFuture { response, version, must_yield, progress: self.progress.clone() }
+        ResponseFuture { stage, version, can_roll_back, progress: self.progress.clone() }
     }
 }
 
 /// An in-flight request.
 pub(super) struct ResponseFuture {
-    response: WithRequestId,
+    stage: Stage,
     version: Version,
-    /// Whether to yield before starting the handler, as in [`cancel_if_reset`](crate::cancel_if_reset).
-    must_yield: bool,
+    can_roll_back: bool,
     progress: Arc<Progress>,
+}
+
+enum Stage {
+    /// Yields before starting the handler, as in [`cancel_if_reset`](crate::cancel_if_reset).
+    Queued {
+        handler: WithRequestId,
+        has_yielded: bool,
+    },
+    Running(WithRequestId),
+    /// Yields before sending a response that grants something, to learn whether the client is still there.
+    Granted(Response<Body>, Vec<Rollback>),
+    Done,
+}
+
+impl ResponseFuture {
+    fn poll_response(&mut self, cx: &mut Context<'_>) -> Poll<Response<Body>> {
+        if let Stage::Running(handler) = &mut self.stage {
+            let Ok(mut response) = ready!(Pin::new(handler).poll(cx));
+            let Some(rollbacks) = abandoned::take_rollbacks(&mut response) else {
+                self.stage = Stage::Done;
+                return Poll::Ready(response);
+            };
+            self.progress.refresh_on_flush.store(true, Relaxed);
+            return self.yield_in(Stage::Granted(response, rollbacks), cx);
+        }
+
+        match mem::replace(&mut self.stage, Stage::Done) {
+            Stage::Queued { handler, has_yielded: false } => {
+                self.yield_in(Stage::Queued { handler, has_yielded: true }, cx)
+            }
+            Stage::Queued { handler, has_yielded: true } => {
+                self.stage = Stage::Running(handler);
+                self.poll_response(cx)
+            }
+            Stage::Granted(response, rollbacks) if self.progress.read_closed.load(Relaxed) => {
+                abandoned::roll_back(rollbacks);
+                let id = [(REQUEST_ID, response.headers()[REQUEST_ID].clone())];
+                Poll::Ready((id, abandoned::rolled_back_problem()).into_response())
+            }
+            Stage::Granted(response, _) => Poll::Ready(response),
+            Stage::Running(_) | Stage::Done => unreachable!("polled after completion"),
+        }
+    }
+
+    fn yield_in(&mut self, stage: Stage, cx: &Context<'_>) -> Poll<Response<Body>> {
+        self.stage = stage;
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    }
 }
 
 impl Future for ResponseFuture {
     type Output = Result<Response<ResponseBody>, Infallible>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        if mem::take(&mut self.must_yield) {
-            cx.waker().wake_by_ref();
-            return Poll::Pending;
-        }
-
-        let Ok(response) = ready!(Pin::new(&mut self.response).poll(cx));
+        let response = ready!(self.poll_response(cx));
         let is_grpc_error = response.headers().contains_key(Status::GRPC_STATUS);
         let counted =
             |body| ResponseBody::new(body, Arc::clone(&self.progress.outbox), self.version);
@@ -248,6 +300,15 @@ impl Future for ResponseFuture {
 
 impl Drop for ResponseFuture {
     fn drop(&mut self) {
+        match mem::replace(&mut self.stage, Stage::Done) {
+            Stage::Queued { .. } => abandoned::count_skipped(),
+            Stage::Running(handler) if self.can_roll_back && !thread::panicking() => {
+                abandoned::finish_and_roll_back(handler);
+            }
+            Stage::Granted(_, rollbacks) => abandoned::roll_back(rollbacks),
+            Stage::Running(_) | Stage::Done => {}
+        }
+
         self.progress.reads_at_last_response.store(self.progress.reads.load(Relaxed), Relaxed);
         self.progress.responses.fetch_add(1, Relaxed);
     }
@@ -259,6 +320,14 @@ pub(super) struct CountingStream {
     pub(super) buffered: Bytes,
     pub(super) io: TokioIo<Box<dyn ByteStream>>,
     pub(super) progress: Arc<Progress>,
+}
+
+impl CountingStream {
+    fn refresh_read_closed(&mut self) {
+        if self.io.inner_mut().is_read_closed() {
+            self.progress.read_closed.store(true, Relaxed);
+        }
+    }
 }
 
 impl Read for CountingStream {
@@ -276,9 +345,7 @@ impl Read for CountingStream {
         };
         if read.is_ready() {
             self.progress.reads.fetch_add(1, Relaxed);
-            if self.io.inner_mut().is_read_closed() {
-                self.progress.read_closed.store(true, Relaxed);
-            }
+            self.refresh_read_closed();
         }
         read
     }
@@ -294,6 +361,10 @@ impl Write for CountingStream {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.progress.refresh_on_flush.load(Relaxed) {
+            self.progress.refresh_on_flush.store(false, Relaxed);
+            self.refresh_read_closed();
+        }
         Pin::new(&mut self.io).poll_flush(cx)
     }
 

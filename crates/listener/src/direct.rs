@@ -24,6 +24,7 @@ use tokio::{
 };
 
 use super::{
+    abandoned::{roll_back, rolled_back_problem},
     activity::Progress,
     front::{REQUEST_ID, is_plain_id, new_id},
     grouping::wait_for_group,
@@ -102,8 +103,13 @@ pub(super) async fn serve(
 
         progress.begin_request();
         // Boxed to keep idle connections small.
-        let reply = Box::pin(endpoints.respond(&request)).await;
+        let mut reply = Box::pin(endpoints.respond(&request)).await;
         wait_for_group().await;
+        if !reply.rollbacks.is_empty() && stream.is_read_closed() {
+            roll_back(reply.rollbacks);
+            reply = rolled_back_problem().into();
+        }
+
         let is_last = progress.is_last_response();
         let id = request.headers.values(REQUEST_ID.as_str()).next().filter(|id| is_plain_id(id));
         let mut response = compose(&reply, id.unwrap_or(&new_id()), date.now(), is_last);

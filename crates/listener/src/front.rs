@@ -18,7 +18,7 @@ use axum::{
 use futures_util::future::{Either, Ready, ready as at_once};
 use tower::Service;
 
-use super::problem::HttpProblem;
+use super::{abandoned::count_skipped, problem::HttpProblem};
 
 pub(super) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 /// The longest request id that is accepted from a client, in bytes.
@@ -42,6 +42,8 @@ pub struct HttpService {
     rejects_browser_posts: bool,
     /// Selects the paths that are not served once the client has given up.
     skips_abandoned: Option<fn(&str) -> bool>,
+    /// Selects the paths whose responses can have rollbacks.
+    rolls_back: fn(&str) -> bool,
 }
 
 impl HttpService {
@@ -53,6 +55,7 @@ impl HttpService {
             shows_peer: false,
             rejects_browser_posts: false,
             skips_abandoned: None,
+            rolls_back: |_| false,
         }
     }
 
@@ -67,9 +70,19 @@ impl HttpService {
     }
 
     /// Never starts a request to a matching path if its client has closed or half-closed the connection, or reset the
-    /// stream. All other HTTP/1 requests, and those already started, then run to completion despite a disconnect.
+    /// stream. All other HTTP/1 requests, including those already started, then run to completion despite a disconnect.
     pub fn skip_abandoned(self, matches_path: fn(&str) -> bool) -> Self {
         Self { skips_abandoned: Some(matches_path), ..self }
+    }
+
+    /// Finishes a started request to a matching path even if its stream is reset, in order to run its rollbacks. It then
+    /// no longer counts against the stream limit, so match only paths whose responses can have rollbacks.
+    pub fn roll_back_abandoned(self, matches_path: fn(&str) -> bool) -> Self {
+        Self { rolls_back: matches_path, ..self }
+    }
+
+    pub(super) fn can_roll_back(&self, path: &str) -> bool {
+        (self.rolls_back)(path)
     }
 
     pub(super) fn allows_half_close(&self) -> bool {
@@ -131,7 +144,7 @@ impl WithRequestId {
 
     /// Rejects an abandoned request. A client that has only half-closed the connection can still read the reason.
     pub(super) fn abandoned(request: &Request) -> Self {
-        tracing::debug!("skipped a request because its client had closed the connection");
+        count_skipped();
         let detail = "the request was not processed because the client closed its side of the connection: \
                       keep it open until the response arrives";
         Self::rejection(request, HttpProblem::new(StatusCode::BAD_REQUEST, detail))

@@ -4,7 +4,7 @@
 
 use axum::http::StatusCode;
 
-pub use abandoned::cancel_if_reset;
+pub use abandoned::{abandoned_requests, cancel_if_reset, drain_abandoned};
 pub use config::{ListenAddress, ListenTls, UNIX_PEER};
 pub use connections::{ConnectionStats, Connections};
 pub use front::HttpService;

@@ -127,7 +127,7 @@ impl From<HttpProblem> for RawResponse {
         if problem.status == StatusCode::UNAUTHORIZED {
             headers.field("www-authenticate").raw("Bearer");
         }
-        Self { status: problem.status, headers, body }
+        Self { status: problem.status, headers, body, rollbacks: Vec::new() }
     }
 }
 

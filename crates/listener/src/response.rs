@@ -1,6 +1,6 @@
 //! In-memory responses that can be sent through axum or written directly as HTTP/1.
 
-use std::str;
+use std::{fmt, str, sync::Arc};
 
 use axum::{
     body::Body,
@@ -8,6 +8,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use bytes::Bytes;
+use futures_util::{FutureExt as _, future::BoxFuture};
 use serde::Serialize;
 
 /// The initial header capacity, including those that hyper and axum add.
@@ -22,11 +23,33 @@ pub struct RawResponse {
     pub headers: HeaderLines,
     /// The complete body.
     pub body: Vec<u8>,
+    /// The actions that release what this response grants, in case the client has gone.
+    pub rollbacks: Vec<Rollback>,
 }
 
 /// Header fields in HTTP/1 wire format, each preceded by CRLF.
 #[derive(Debug, Default)]
 pub struct HeaderLines(Vec<u8>);
+
+/// Releases something that a response grants. It runs only if the client has gone by the time the response is ready.
+#[derive(Clone)]
+pub struct Rollback(pub(super) Arc<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>);
+
+impl Rollback {
+    /// Wraps an action that returns whether it succeeded.
+    pub fn new<F>(action: impl Fn() -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = bool> + Send + 'static,
+    {
+        Self(Arc::new(move || action().boxed()))
+    }
+}
+
+impl fmt::Debug for Rollback {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Rollback").finish_non_exhaustive()
+    }
+}
 
 impl RawResponse {
     /// A response whose body is JSON already, or empty.
@@ -34,7 +57,7 @@ impl RawResponse {
         if !body.is_empty() {
             headers.field("content-type").raw("application/json");
         }
-        Self { status, headers, body }
+        Self { status, headers, body, rollbacks: Vec::new() }
     }
 }
 
@@ -42,6 +65,10 @@ impl IntoResponse for RawResponse {
     fn into_response(self) -> Response {
         let mut response = Response::new(Body::from(self.body));
         *response.status_mut() = self.status;
+        if !self.rollbacks.is_empty() {
+            response.extensions_mut().insert(self.rollbacks);
+        }
+
         let headers = response.headers_mut();
         headers.reserve(TYPICAL_HEADERS);
         // The header values borrow from this buffer without copying.

@@ -18,10 +18,6 @@ def release_late_grants(
     if request.idempotency_key is not None and (is_reservation or was_retried):
         return  # A retry may be using the same grant.
 
-    path = "/v1/refund"
-    if is_reservation and not was_retried and json.loads(request.body)["on_expiry"] == "charge":
-        path = "/v1/settle"  # The work may have run, so its last attempt keeps the estimate.
-
     if request.path == "/v1/check/lines":
         bodies = [line.rpartition(b"\t")[2] for line in response.body.splitlines()]
         results = [json.loads(body) for body in bodies if body.startswith(b"{")]
@@ -32,4 +28,5 @@ def release_late_grants(
 
     for result in results:
         if token := result.get("reservation"):
-            free_in_background(region, _calls.post(path, {"reservation": token}), response.node)
+            refund = _calls.post("/v1/refund", {"reservation": token})
+            free_in_background(region, refund, response.node)

@@ -51,7 +51,7 @@ def deliver(region: Region, request: Request, granting_node: int) -> Steps[str |
 
 
 def free_in_background(region: Region, request: Request, granting_node: int) -> None:
-    """Delivers a request that frees concurrency slots, without making the caller wait."""
+    """Delivers a request that frees slots or a reservation, without making the caller wait."""
 
     def free() -> Steps[None]:
         _log_unreleased(region, (yield from deliver(region, request, granting_node)))
@@ -61,7 +61,7 @@ def free_in_background(region: Region, request: Request, granting_node: int) -> 
 
 def _log_unreleased(region: Region, reason: str | None) -> None:
     if reason not in (None, EXPIRED):
-        region.settlement_log.warn(f"a concurrency slot was not released: {reason}")
+        region.settlement_log.warn(f"a reservation or concurrency slot was not released: {reason}")
 
 
 def spawn_to_completion(steps: Callable[[], Steps[None]]) -> asyncio.Future[None]:

@@ -3,10 +3,7 @@
 use std::{
     hash::{BuildHasher as _, RandomState},
     pin::pin,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::Arc,
     time::Duration,
 };
 
@@ -134,10 +131,8 @@ impl Client {
         on_failure: OnFailure,
     ) -> Result<Reservation, Admission> {
         let mut hold = None;
-        let estimate_is_due = Arc::new(AtomicBool::new(false));
         let decide = async {
-            let mut call = Call::reserve(charge, options)?;
-            call.estimate_is_due = Some(Arc::clone(&estimate_is_due));
+            let call = Call::reserve(charge, options)?;
             let mut tries = 0;
             loop {
                 let (response, node) = self.0.nodes.decide::<Response>(&call).await?;
@@ -162,7 +157,6 @@ impl Client {
         if !admission.is_allowed() {
             return Err(admission);
         }
-        estimate_is_due.store(admission.error().is_some(), Ordering::Relaxed);
 
         let reservation = Reservation::new(admission, hold, charge.costs, options.ttl);
         reservation.admission().wait_for_shaper().await;

@@ -211,20 +211,13 @@ impl Nodes {
         made_by: &Arc<Node>,
         token: &str,
     ) -> Option<JoinHandle<()>> {
-        self.settle_in_background(made_by, Call::cancel(token))
-    }
-
-    fn settle_in_background(
-        self: &Arc<Self>,
-        made_by: &Arc<Node>,
-        call: Result<Call, Error>,
-    ) -> Option<JoinHandle<()>> {
         let Ok(runtime) = Handle::try_current() else {
             telemetry::record_unsettled(&Error::runtime_shut_down());
             return None;
         };
         let nodes = Arc::clone(self);
         let made_by = Arc::clone(made_by);
+        let call = Call::cancel(token);
         let work = self.work.begin();
         Some(runtime.spawn(async move {
             if let Err(error) = nodes.settle(&made_by, call).await

@@ -1,11 +1,6 @@
 //! One node: its queues, and the life cycle of a call to it.
 
-use std::{
-    mem,
-    net::SocketAddr,
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+use std::{mem, net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use tokio::{
@@ -19,7 +14,7 @@ use super::{
     pool::{ConnectionPool, HttpResult},
 };
 use crate::{
-    call::{Call, CumulativeUsage, Endpoint},
+    call::{Call, Endpoint},
     connector::Destination,
     error::Error,
     lines::ResponseLines,
@@ -200,14 +195,7 @@ impl Drop for Delivery {
         // With an idempotency key, a retry receives the same token and takes over.
         if !self.is_taken && self.call.idempotency_key.is_none() {
             for token in self.tokens() {
-                let estimate_is_due = self.call.estimate_is_due.as_ref();
-                let call = if estimate_is_due.is_some_and(|due| due.swap(false, Ordering::Relaxed))
-                {
-                    Call::settle(&token, &CumulativeUsage::default(), true)
-                } else {
-                    Call::cancel(&token)
-                };
-                self.nodes.settle_in_background(&self.node, call);
+                self.nodes.release(&self.node, &token);
             }
         }
     }

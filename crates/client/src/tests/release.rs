@@ -143,7 +143,7 @@ async fn a_slot_granted_after_a_stall_of_several_seconds_is_released() {
 }
 
 #[tokio::test]
-async fn a_late_reservation_is_charged_only_if_the_work_went_ahead() {
+async fn a_late_reservation_is_cancelled_whether_it_failed_open_or_closed() {
     let scenario = async |on_failure| {
         let (node, _) = node_with_tokens();
         lock(&node.behaviour)["after_ms"] = 1_800.into();
@@ -151,10 +151,10 @@ async fn a_late_reservation_is_charged_only_if_the_work_went_ahead() {
         let result =
             client.reserve_or(Charge::new(&[]), ReserveOptions::default(), on_failure).await;
         // On a busy machine, the timeout stretches and the response may arrive in time.
-        let went_ahead = result.map(drop).is_ok();
+        let was_in_time = result.is_ok_and(|reservation| reservation.admission().error().is_none());
         until(async || releases(&node) > 0).await;
-        let settlement = json!({ "reservation": "token", "costs": {}, "final": true });
-        assert_eq!(node.received()[1] == settlement, went_ahead);
+        let cancellation = json!({ "reservation": "token" });
+        assert_eq!(node.received()[1] == cancellation, !was_in_time);
     };
     tokio::join!(scenario(OnFailure::Open), scenario(OnFailure::Closed));
 }

@@ -1,7 +1,7 @@
 //! Scrape-time metrics for components outside the limiter.
 
 use tidegate_limiter::telemetry::MetricsSample;
-use tidegate_listener::{ConnectionStats, bodies_rejected};
+use tidegate_listener::{ConnectionStats, abandoned_requests, bodies_rejected};
 
 use super::{canary, status::NodeStatus};
 use crate::memory::ProcessMemory;
@@ -79,6 +79,11 @@ impl NodeStatus {
             "tidegate_http_bodies_rejected",
             "Requests rejected because the memory budget for request bodies was exhausted",
             bodies_rejected(),
+        );
+        out.counters(
+            "tidegate_http_requests_abandoned",
+            "Checks whose client had gone: skipped before they started, their slots or reservation released, or that cleanup failed",
+            abandoned_requests().map(|(result, count)| ([("result", result)], count)),
         );
     }
 

@@ -8,7 +8,7 @@ use tidegate_limiter::{
     Limiter, LimiterControl, LimiterTasks,
     telemetry::{Metrics, ReloadResult},
 };
-use tidegate_listener::Listener;
+use tidegate_listener::{Listener, drain_abandoned};
 use tidegate_system::clock;
 #[cfg(feature = "webhooks")]
 use tidegate_webhook::Webhooks;
@@ -291,14 +291,18 @@ impl Server {
         status.gate.drain();
         stop_http.send_replace(true);
         // Keep peers and the store available until the last request completes.
+        let deadline = tokio::time::Instant::now() + MAX_DRAIN_TIME;
         let http_result = if http.is_terminated() {
             Ok(())
         } else {
-            tokio::time::timeout(MAX_DRAIN_TIME, &mut http).await.unwrap_or_else(|_| {
+            tokio::time::timeout_at(deadline, &mut http).await.unwrap_or_else(|_| {
                 warn!("some requests were not finished after {MAX_DRAIN_TIME:?}; they are dropped");
                 Ok(())
             })
         };
+        if tokio::time::timeout_at(deadline, drain_abandoned()).await.is_err() {
+            warn!("some abandoned checks were not released in time; their grants will expire");
+        }
         let handed_over = tasks.stop().await;
         stop_admin.send_replace(true);
         if let Some(tracer) = tracer {

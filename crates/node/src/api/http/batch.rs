@@ -55,7 +55,12 @@ pub(super) async fn post_json<L: RateLimiter>(
     let batch = BorrowedBatch::new(&batch);
     let requests: Vec<_> = batch.requests(trace.as_ref()).collect();
     let decisions = api.limiter.check_batch(&requests).await.map_err(to_problem)?;
-    Ok(json_response(&decisions, &requests, &*api.limiter))
+
+    let mut response = json_response(&decisions, &requests, &*api.limiter);
+    for (request, decision) in requests.iter().zip(&decisions) {
+        response.rollbacks.extend(api.rollback(request, decision));
+    }
+    Ok(response)
 }
 
 /// Check up to 64 independent requests.
@@ -174,13 +179,16 @@ fn json_response(
 
 fn lines_response(results: Vec<Result<RawResponse, HttpProblem>>) -> RawResponse {
     let mut body = Vec::with_capacity(1_024 * results.len());
+    let mut rollbacks = Vec::new();
     for result in results {
-        write_line(&mut body, &result.unwrap_or_else(RawResponse::from));
+        let mut line = result.unwrap_or_else(RawResponse::from);
+        write_line(&mut body, &line);
+        rollbacks.append(&mut line.rollbacks);
     }
 
     let mut headers = HeaderLines::default();
     headers.field("content-type").raw("text/plain; charset=utf-8");
-    RawResponse { status: StatusCode::OK, headers, body }
+    RawResponse { status: StatusCode::OK, headers, body, rollbacks }
 }
 
 /// Appends the status, each header and the body, separated by tabs. None of them contains a tab or a line break.

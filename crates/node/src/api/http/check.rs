@@ -188,7 +188,9 @@ impl<L: RateLimiter> Api<L> {
             ResponseDetail::Minimal if decision.allowed && !needs_body() => Vec::new(),
             _ => encode::check_body(&decision, request.cost, &*self.limiter),
         };
-        Ok(self.respond(&decision, StatusCode::TOO_MANY_REQUESTS, body))
+        let mut response = self.respond(&decision, StatusCode::TOO_MANY_REQUESTS, body);
+        response.rollbacks.extend(self.rollback(&request, &decision));
+        Ok(response)
     }
 
     /// The response to a check: its status, its headers, and this body.

@@ -45,6 +45,7 @@ mod query;
 mod reserve;
 mod reset;
 mod response;
+mod rollback;
 pub(super) mod schemas;
 #[cfg(test)]
 mod tests;
@@ -145,14 +146,21 @@ pub fn service<L: RateLimiter>(api: impl Into<Arc<Api<L>>>) -> HttpService {
         .merge(health)
         .fallback(not_found)
         .method_not_allowed_fallback(method_not_allowed);
-    HttpService::new(router).reject_browser_posts().skip_abandoned(is_check)
+    HttpService::new(router)
+        .reject_browser_posts()
+        .skip_abandoned(is_check)
+        .roll_back_abandoned(can_grant_token)
 }
 
 /// Whether a path asks for a decision, which is useless once the client has given up. Reports, settlements and refunds
 /// record what has already happened, so they are applied regardless.
 fn is_check(path: &str) -> bool {
+    can_grant_token(path) || path.starts_with("/v1/authorize")
+}
+
+/// Whether a path's response can carry a token for slots or a reservation.
+fn can_grant_token(path: &str) -> bool {
     matches!(path, "/check" | "/v1/check" | "/v1/check/batch" | "/v1/check/lines" | "/v1/reserve")
-        || path.starts_with("/v1/authorize")
 }
 
 /// Responds to `/` with a usage hint. The status is 404, so that a gateway with a misconfigured path does not allow

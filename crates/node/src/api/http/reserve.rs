@@ -133,7 +133,9 @@ pub(crate) async fn reserve<L: RateLimiter>(
     body.reserved = Some(reservation.map(Reservation::cost));
     body.costs = &held;
     body.reservation = Some(token.as_deref());
-    Ok(api.respond(&decision, StatusCode::TOO_MANY_REQUESTS, body.to_json()))
+    let mut response = api.respond(&decision, StatusCode::TOO_MANY_REQUESTS, body.to_json());
+    response.rollbacks.extend(api.rollback(&check, &decision));
+    Ok(response)
 }
 
 /// Record usage after the fact.
