@@ -71,6 +71,22 @@ impl<G: GuardFamily> Engine<G> {
         sums.chain(updates).map(PendingWrite).collect()
     }
 
+    /// Gives up on writes that no node has adopted, and returns the usage that is lost. Reserved units that now stay
+    /// charged although they were not used count as [uncertain](super::EngineStatus::uncertain_units).
+    pub fn discard_pending(
+        &self,
+        policies: &PolicySet,
+        secret: &Secret,
+        writes: &[PendingWrite],
+    ) -> Vec<PendingUsage> {
+        for write in writes {
+            if let Write::Update(update) = &write.0 {
+                self.node.count_uncertain(update.pending_refund(policies, secret));
+            }
+        }
+        writes.iter().flat_map(PendingWrite::usage).collect()
+    }
+
     /// Queues the writes of another node of this region. Returns the usage that this node cannot write, because it
     /// does not know the limit or the write is invalid.
     ///

@@ -38,8 +38,14 @@ fn log_engine_losses(limiter: &Limiter) {
 /// Removes the writes that wait for the store, and reports them as lost.
 pub(crate) fn discard_pending(limiter: &Limiter, reason: &str) {
     let writes = limiter.engine().take_pending(&limiter.secret(), limiter.clock().now());
-    report(limiter, writes.iter().flat_map(PendingWrite::usage), reason);
+    discard(limiter, &writes, reason);
     log_engine_losses(limiter);
+}
+
+/// Counts and logs writes that will never reach the store.
+pub(crate) fn discard(limiter: &Limiter, writes: &[PendingWrite], reason: &str) {
+    let lost = limiter.engine().discard_pending(&limiter.policies(), &limiter.secret(), writes);
+    report(limiter, lost, reason);
 }
 
 /// Counts and logs usage that was dropped outside the engine.

@@ -41,9 +41,12 @@ pub(super) struct Hint {
 }
 
 impl Hint {
+    fn pending_writes(&self) -> Vec<PendingWrite> {
+        codec::decode(&self.writes).unwrap_or_default()
+    }
+
     fn usage(&self) -> Vec<PendingUsage> {
-        let writes: Vec<PendingWrite> = codec::decode(&self.writes).unwrap_or_default();
-        writes.iter().flat_map(PendingWrite::usage).collect()
+        self.pending_writes().iter().flat_map(PendingWrite::usage).collect()
     }
 
     fn size(&self) -> usize {
@@ -203,7 +206,8 @@ impl ClusterQueries {
             hints
                 .retain(|hint| is_lost(hint) && self.hints.lock().by_id.remove(&hint.id).is_some());
             let reason = format!("it belongs to region {region}, but {reason}");
-            lost_usage::report(self.limiter(), hints.iter().flat_map(Hint::usage), &reason);
+            let writes: Vec<_> = hints.iter().flat_map(Hint::pending_writes).collect();
+            lost_usage::discard(self.limiter(), &writes, &reason);
         }
     }
 }

@@ -75,6 +75,24 @@ fn timely_settlement_counts_when_adopted_after_expiry() {
 }
 
 #[test]
+fn discarded_settlement_counts_its_refund_as_uncertain() {
+    // Both limits hold the 10 reserved units.
+    for (charge_on_expiry, used, uncertain) in [(true, 0, 20), (true, 4, 12), (false, 0, 0)] {
+        let mut world = world();
+        let mut options = world.reserving(0);
+        options.reserve.as_mut().expect("terms").charge_on_expiry = charge_on_expiry;
+        let reservation = *world.check_with(0, 10, &options).reservation.expect("admitted");
+        let node = &world.nodes[0];
+        enqueue(&world, node.settle(&world.policies, world.now, reservation, used, true));
+
+        let writes = node.take_pending(&SECRET, world.now);
+        node.discard_pending(&world.policies, &SECRET, &writes);
+
+        assert_eq!(node.take_uncertain_units(), uncertain);
+    }
+}
+
+#[test]
 fn a_report_for_an_unknown_limit_is_returned_as_lost() {
     let mut world = world();
     enqueue(&world, world.report(0, 2, &CheckOptions::default()));

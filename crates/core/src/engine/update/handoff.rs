@@ -13,7 +13,7 @@ use crate::{
     engine::{Engine, PendingUsage, sums::BATCH_RETENTION},
     guard::{Guard, GuardFamily},
     ids::{Caller, Key, Secret},
-    policy::{PolicySet, RequestLimit},
+    policy::{Algorithm, PolicySet, RequestLimit},
     store::{Amounts, Idempotency, MAX_COUNT, Progress},
     time::{Anchor, ClusterTime, MonoTime, StoreTime, WindowId},
 };
@@ -127,6 +127,22 @@ impl HandoffUpdate {
             in_doubt,
         };
         self.limits.iter().map(usage).collect()
+    }
+
+    /// The reserved units that only this settlement would refund, summed over its limits.
+    pub(crate) fn pending_refund(&self, policies: &PolicySet, secret: &Secret) -> u64 {
+        let token = self.reservation_token.as_deref().filter(|_| self.goal.is_final);
+        let reservation = token.and_then(|token| Reservation::from_token(token, secret));
+        let Some(reservation) = reservation.filter(|open| open.charge_on_expiry) else { return 0 };
+
+        let is_slot = |key: Key| {
+            let limit = policies.limit(key.limit);
+            limit.is_some_and(|(_, limit)| limit.algorithm == Algorithm::Concurrency)
+        };
+        let holds = reservation.charged.iter().filter(|hold| !is_slot(hold.key));
+        holds
+            .map(|hold| hold.cost.saturating_sub(self.goal.used.get(hold.slot)))
+            .fold(0, u64::saturating_add)
     }
 
     fn is_within_bounds(&self) -> bool {
