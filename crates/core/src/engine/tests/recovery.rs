@@ -137,9 +137,11 @@ fn resync_is_not_delayed_by_the_outage_before_it() {
         world.run(outage_ms);
 
         world.down = None;
-        while status(&world, 0).recovering == 0 {
+        let has_reached_store = (0..100).any(|_| {
             world.run(10);
-        }
+            status(&world, 0).recovering > 0
+        });
+        assert!(has_reached_store);
         await_recovery(&mut world, 200, |_, _| true);
     }
 }
