@@ -62,7 +62,7 @@ impl fmt::Display for StoreError {
             StoreFailure::Full => {
                 "the store is full (see `store.max_records`, or `maxmemory` for Redis)"
             }
-            StoreFailure::Timeout => "the store did not respond in time",
+            StoreFailure::Stalled | StoreFailure::Timeout => "the store did not respond in time",
             StoreFailure::Broken => "the connection to the store broke",
             StoreFailure::Unreadable => "the store's response cannot be parsed",
         })?;

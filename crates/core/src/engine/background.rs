@@ -22,7 +22,7 @@ use crate::{
     node_tables::Observation,
     policy::PolicySet,
     store::{PageRequest, RecordPage, ShardCall, ShardReply, StoreCommand, StoreReply, StoreShard},
-    store_guard::StoreFailure,
+    store_guard::{Flow, StoreFailure},
     time::{IDLE_TICK, MonoTime, StoreTime},
 };
 
@@ -118,6 +118,22 @@ impl StoreCall {
     const fn page(now: MonoTime, request: PageRequest, state: TaskState) -> Self {
         let sent = SentCall { sent_at: now, store_shard: StoreShard::ALL };
         Self { request: StoreRequest::Page(request), pending: PendingCall { sent, state } }
+    }
+
+    /// The scheduler queue that this call waits in.
+    pub const fn flow(&self) -> Flow {
+        match self.pending.state {
+            TaskState::Recovery
+            | TaskState::Resync(_)
+            | TaskState::Heal(_)
+            | TaskState::Slots(_)
+            | TaskState::Transfer(_) => Flow::Recovery,
+            TaskState::Merge(_)
+            | TaskState::Refresh(_)
+            | TaskState::Reversal
+            | TaskState::Update(_) => Flow::Replication,
+            TaskState::Sums(_) | TaskState::AntiEntropy(_) => Flow::Backlog,
+        }
     }
 
     /// Returns the task that issued this call.

@@ -19,6 +19,7 @@ pub use crate::{
 };
 pub use coalesce::{CoalescedCommands, can_coalesce};
 pub use command::{LimitKind, OpKind, Operation, StoreCommand};
+pub use cost::MAX_CALL_COST;
 pub use escrow::{Access, AllocationRequest, AllocationState};
 pub use hold::{Hold, HoldStatus, HoldTerms, Holds, MAX_ENDED_HOLDS, OnExpiry};
 pub use idempotency::{Idempotency, IdempotencyRecord, Progress, ProgressChange, SavedOutcome};
@@ -33,6 +34,7 @@ mod coalesce;
 #[cfg(test)]
 mod coalesce_tests;
 mod command;
+mod cost;
 mod demand_shares;
 mod entry;
 mod escrow;

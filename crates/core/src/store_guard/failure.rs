@@ -9,8 +9,10 @@ pub enum StoreFailure {
     Unreachable,
     /// The circuit breaker is open; nothing was sent.
     Open,
-    /// Too many calls are in flight already, so this one was not sent (load shedding).
+    /// The store was too busy to take the call in time, so it was not sent (load shedding).
     Overload,
+    /// The store has stopped replying to earlier calls, so this one was not sent.
+    Stalled,
     /// The store is rejecting all commands; nothing was applied.
     Rejected,
     /// The record is migrating between servers, or no server owns it; nothing was applied.
@@ -29,10 +31,11 @@ pub enum StoreFailure {
 
 impl StoreFailure {
     /// All variants.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::Unreachable,
         Self::Open,
         Self::Overload,
+        Self::Stalled,
         Self::Rejected,
         Self::Unserved,
         Self::Record,
@@ -53,6 +56,7 @@ impl StoreFailure {
             Self::Unreachable => "unreachable",
             Self::Open => "open",
             Self::Overload => "overload",
+            Self::Stalled => "stalled",
             Self::Rejected => "rejected",
             Self::Unserved => "unserved",
             Self::Record => "record",
@@ -73,7 +77,7 @@ impl StoreFailure {
             Self::Unserved => "does not serve this caller at the moment",
             Self::Record => "has a record that Tidegate did not write",
             Self::Full => "is full",
-            Self::Timeout => "did not respond in time",
+            Self::Stalled | Self::Timeout => "did not respond in time",
             Self::Broken => "dropped the connection",
             Self::Unreadable => "sent an unreadable reply",
         }
@@ -84,7 +88,7 @@ impl StoreFailure {
         match self {
             // The rejection of one record is a reply like any other.
             Self::Record | Self::Full => (CallOutcome::Responded(took), Some(took)),
-            Self::Timeout => (CallOutcome::TimedOut, Some(took)),
+            Self::Stalled | Self::Timeout => (CallOutcome::TimedOut, Some(took)),
             // A moved record says nothing about the server that was called.
             Self::Open | Self::Overload | Self::Unserved => (CallOutcome::NotSent, None),
             Self::Unreachable | Self::Rejected | Self::Broken | Self::Unreadable => {

@@ -31,14 +31,26 @@ use breaker::{Breaker, BreakerTransition, TripReason};
 use concurrency_limit::ConcurrencyLimit;
 
 pub use failure::StoreFailure;
+pub use flow::{Flow, LimitSet};
+pub use job::{CallTerms, Deadline, Job};
+pub use known_callers::KnownCallers;
 pub use priority::CallPriority;
+pub use scheduler::{
+    ScheduledCall, Scheduler, SchedulerAction, SchedulerSettings, SchedulerStatus,
+};
 
 pub mod breaker;
 mod concurrency_limit;
 mod failure;
+mod fair_queue;
+mod flow;
+mod job;
+mod known_callers;
 mod priority;
+mod scheduler;
 #[cfg(test)]
 mod tests;
+mod window;
 
 /// Settings for admission control.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

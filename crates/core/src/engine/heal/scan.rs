@@ -34,6 +34,7 @@ impl From<StoreFailure> for HealFailure {
             StoreFailure::Unreachable
             | StoreFailure::Open
             | StoreFailure::Overload
+            | StoreFailure::Stalled
             | StoreFailure::Unserved
             | StoreFailure::Rejected => Self::NotSent,
             StoreFailure::Timeout | StoreFailure::Broken | StoreFailure::Unreadable => {

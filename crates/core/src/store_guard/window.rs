@@ -1,0 +1,113 @@
+//! Bounds the work that a node keeps in one store server.
+//!
+//! Redis serves calls in arrival order, so work that has been sent can no longer be prioritized or shed. A node sends
+//! just enough to keep the server busy, and less if replies show that other nodes are doing that already.
+
+use alloc::vec::Vec;
+
+use crate::{
+    store::{MAX_CALL_COST, StoreShard},
+    time::{Micros, MonoTime},
+};
+
+/// The smallest window, in units of cost. Those of twenty nodes together take Redis less than 10 ms.
+const MIN_SIZE: u32 = 16;
+/// Each multiple of this in the round-trip time allows a shard one more call in flight.
+const ROUND_TRIP_PER_CALL: Micros = Micros(250);
+
+#[derive(Debug)]
+struct SentCall {
+    id: u64,
+    shard: StoreShard,
+    cost: u32,
+}
+
+/// A delay-based congestion window, and the calls that occupy it.
+#[derive(Debug)]
+pub(super) struct SendWindow {
+    calls: Vec<SentCall>,
+    last_id: u64,
+    /// No call is sent while this much cost is in flight.
+    size: u32,
+    /// The calls per shard if the round trip is negligible. Holding back further ones lets batches fill.
+    base_calls: u64,
+    /// The time in the server above which the window shrinks.
+    target_delay: Micros,
+    /// The latency of an idle server; `None` before the first probe.
+    round_trip: Option<Micros>,
+    /// The last reply, or the first call after an idle period.
+    last_progress: MonoTime,
+}
+
+impl SendWindow {
+    pub(super) const fn new(shards: usize, target_delay: Micros) -> Self {
+        Self {
+            calls: Vec::new(),
+            last_id: 0,
+            size: MAX_CALL_COST,
+            // A second call keeps the server busy while a reply is in transit. With several shards, the other shards'
+            // calls do that, and a second call would only split the batch.
+            base_calls: if shards == 1 { 2 } else { 1 },
+            target_delay,
+            round_trip: None,
+            last_progress: MonoTime(0),
+        }
+    }
+
+    pub(super) const fn size(&self) -> u32 {
+        self.size
+    }
+
+    fn cost_in_flight(&self) -> u32 {
+        self.calls.iter().map(|call| call.cost).sum()
+    }
+
+    /// Whether a call to this shard may be sent now.
+    pub(super) fn is_open(&self, shard: StoreShard) -> bool {
+        let in_transit = self.round_trip.unwrap_or_default().0 / ROUND_TRIP_PER_CALL.0;
+        let calls = self.calls.iter().filter(|call| call.shard == shard).count() as u64;
+        calls < self.base_calls + in_transit && self.cost_in_flight() < self.size
+    }
+
+    /// Since when the server has owed a reply without sending any.
+    pub(super) fn silent_since(&self) -> Option<MonoTime> {
+        (!self.calls.is_empty()).then_some(self.last_progress)
+    }
+
+    /// Records a probe's latency. Load inflates it, so the estimate rises only slowly.
+    pub(super) fn handle_probe(&mut self, latency: Micros) {
+        let ceiling = self.round_trip.map(|known| known + Micros(known.0.div_ceil(256)));
+        self.round_trip = Some(ceiling.map_or(latency, |ceiling| latency.min(ceiling)));
+    }
+
+    /// Records a call and returns its ID.
+    pub(super) fn send(&mut self, now: MonoTime, shard: StoreShard, cost: u32) -> u64 {
+        if self.calls.is_empty() {
+            self.last_progress = now;
+        }
+        self.last_id += 1;
+        self.calls.push(SentCall { id: self.last_id, shard, cost });
+        self.last_id
+    }
+
+    /// Frees a call's capacity. A full window of slow replies shrinks the window by a quarter, and one of timely replies
+    /// grows it by as much.
+    pub(super) fn complete(&mut self, now: MonoTime, id: u64, latency: Micros) {
+        let Some(at) = self.calls.iter().position(|call| call.id == id) else { return };
+        let was_needed = 2 * self.cost_in_flight() >= self.size;
+        let step = self.calls.swap_remove(at).cost.min(self.size).div_ceil(4);
+        self.last_progress = now;
+
+        if latency > self.round_trip.unwrap_or_default() + self.target_delay {
+            self.size = (self.size - step).max(MIN_SIZE);
+        } else if was_needed || self.size < MAX_CALL_COST {
+            self.size += step;
+        }
+    }
+
+    /// Forgets the calls and the round trip of a lost connection, since the next one may lead to another server.
+    pub(super) fn reset(&mut self) {
+        self.calls.clear();
+        self.round_trip = None;
+    }
+}
