@@ -10,7 +10,7 @@ use tidegate_core::{
     engine::{Engine, EngineSettings},
     ids::{Boot, Incarnation, NodeId, Secret},
     policy::PolicySet,
-    store_guard::CallAdmissionSettings,
+    store_guard::SchedulerSettings,
     time::Micros,
 };
 use tidegate_limiter::{
@@ -41,10 +41,7 @@ async fn wait_for_frozen_redis(
         url: RedisUrl::parse(&redis.url()).expect("a URL"),
         tls: None,
         namespace: "tidegate".into(),
-        calls: CallAdmissionSettings {
-            timeout: Micros::from_millis(timeout_ms),
-            ..Default::default()
-        },
+        calls: SchedulerSettings { timeout: Micros::from_millis(timeout_ms), ..Default::default() },
     };
     let store = Arc::new(Store::on_redis(settings, LimiterConfig::default().store_claim(), clock));
     let connecting = tokio::spawn({

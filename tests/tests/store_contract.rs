@@ -11,7 +11,7 @@ use tidegate_core::{
         StoreCommand, StoreReply, StoreShard,
     },
     store_guard::breaker::BreakerSettings,
-    store_guard::{CallAdmissionSettings, StoreFailure},
+    store_guard::{SchedulerSettings, StoreFailure},
     time::{Micros, StoreTime, WindowId},
 };
 use tidegate_store::{
@@ -200,11 +200,11 @@ impl StoreFixture {
             url: RedisUrl::parse(url).expect("a URL"),
             tls: None,
             namespace: "test".into(),
-            calls: CallAdmissionSettings {
+            calls: SchedulerSettings {
                 timeout: Micros::from_secs(2),
                 // Slow calls on a busy machine must not open the breaker.
                 breaker: BreakerSettings { p95: None, ..BreakerSettings::default() },
-                ..CallAdmissionSettings::default()
+                ..SchedulerSettings::default()
             },
         };
         let clock = SystemClock::start();

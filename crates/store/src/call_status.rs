@@ -5,15 +5,15 @@ use tidegate_core::{store::StoreReply, store_guard::StoreFailure};
 
 use super::StoreError;
 
-/// The eventual result of a call that timed out. It has no deadline, and keeps the call's connection open until it is
-/// dropped, even if new calls use another one.
+/// The eventual result of a call that timed out. The call's connection stays open for up to 30 s, even if new calls
+/// use another one.
 pub type LateReply = BoxFuture<'static, Result<StoreReply, StoreError>>;
 
-/// The state of a call after at most `store.timeout`.
+/// The state of a call at its deadline, or before.
 pub enum CallStatus {
     /// The store replied, or the call failed.
     Finished(Result<StoreReply, StoreError>),
-    /// The timeout passed first.
+    /// The deadline passed first.
     TimedOut(LateReply),
 }
 

@@ -3,13 +3,13 @@
 //! A store applies each of the core's commands atomically. `tests/tests/store_contract.rs` runs the same suite against
 //! every implementation, and compares Redis with the memory store on random commands.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{fmt, sync::Arc};
 
 use tidegate_core::{
-    ids::{Caller, CallerHasher, Incarnation, Secret, StoreEpoch},
+    ids::{CallerHasher, Incarnation, Secret, StoreEpoch},
     store::{PageRequest, RecordPage, ShardCall, ShardReply, StoreCommand, StoreReply, StoreShard},
-    store_guard::{CallAdmissionStatus, CallPriority},
-    time::StoreTime,
+    store_guard::{CallTerms, Flow, SchedulerStatus, StoreFailure},
+    time::{Micros, StoreTime},
 };
 
 pub use any_directory::Directory;
@@ -17,7 +17,6 @@ pub use call_status::{CallStatus, LateReply};
 pub use claim::StoreClaim;
 pub use error::StoreError;
 pub use fill::StoreFill;
-pub use guard::{Permit, StoreAccess};
 pub use memory::MemoryStore;
 #[cfg(any(test, feature = "fuzzing"))]
 pub use redis::fuzz_reply;
@@ -34,7 +33,6 @@ mod claim;
 pub mod directory;
 mod error;
 mod fill;
-mod guard;
 mod memory;
 mod redis;
 pub mod snapshot;
@@ -66,71 +64,38 @@ impl Store {
         }
     }
 
-    /// Returns access to the server that holds all of a command's records. Returns `None` for the memory store and for
-    /// multi-shard commands, whose parts are admitted individually.
-    ///
-    /// # Errors
-    ///
-    /// Fails if no server can take the command.
-    pub fn access(&self, command: &StoreCommand) -> Result<Option<StoreAccess>, StoreError> {
-        self.redis().map_or(Ok(None), |redis| redis.access(command))
+    /// Whether all of a command's records are in one shard, so that it needs no two-phase commit.
+    pub fn is_single_shard(&self, command: &StoreCommand) -> bool {
+        self.redis().is_none_or(|redis| redis.store_shard_of(command).is_some())
     }
 
-    /// Acquires a permit for a command, or returns `None` if it needs none. The new call reuses the slot of `before`,
-    /// which must be unused or finished.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the call is not admitted.
-    pub fn admit(
-        &self,
-        command: &StoreCommand,
-        priority: CallPriority,
-        before: Option<Permit>,
-    ) -> Result<Option<Permit>, StoreError> {
-        let access = self.access(command)?;
-        access.map(|access| access.admit(priority, before)).transpose()
-    }
-
-    /// Waits for a permit for a batched check on `caller`'s server. Returns `None` if it needs none.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the check is not admitted, for example because `within` elapsed.
-    pub async fn admit_in_turn(
-        &self,
-        caller: Option<Caller>,
-        within: Duration,
-    ) -> Result<Option<Permit>, StoreError> {
-        let (Self::Redis(redis), Some(caller)) = (self, caller) else { return Ok(None) };
-        redis.access_of(caller)?.admit_in_turn(within).await.map(Some)
+    /// The time that the store is allowed for a call: `store.timeout`, or zero for the memory store.
+    pub fn timeout(&self) -> Micros {
+        self.redis().map_or(Micros::ZERO, RedisStore::timeout)
     }
 
     /// Returns the error to report for a command while there is no connection.
     pub fn unreachable_error(&self, command: &StoreCommand) -> StoreError {
-        let last_error = match self.access(command) {
-            Ok(access) => access.and_then(|access| access.last_error),
-            Err(error) => Some(error),
-        };
-        StoreError::without_connection(last_error)
+        self.redis()
+            .map_or(StoreFailure::Unreachable.into(), |redis| redis.unreachable_error(command))
     }
 
-    /// The combined circuit breaker and concurrency limit state of all servers, or `None` for the memory store.
-    pub fn guard_state(&self) -> Option<CallAdmissionStatus> {
+    /// The combined status of all servers' schedulers, or `None` for the memory store.
+    pub fn guard_state(&self) -> Option<SchedulerStatus> {
         self.redis().map(RedisStore::guard_state)
     }
 
-    /// Applies a command atomically.
+    /// Applies a command atomically, as background work.
     pub async fn apply(&self, command: &StoreCommand) -> Result<StoreReply, StoreError> {
-        self.call(command).await.into_result()
+        self.call(command, CallTerms::background(Flow::Backlog)).await.into_result()
     }
 
-    /// Like [`apply`](Self::apply), but the reply can still be awaited after a timeout. Merges and commands that span
-    /// several shards fail at the timeout instead.
-    pub async fn call(&self, command: &StoreCommand) -> CallStatus {
+    /// Applies a command atomically when its turn comes. Its reply can still be awaited after the deadline, unless it
+    /// spans several shards.
+    pub async fn call(&self, command: &StoreCommand, terms: CallTerms) -> CallStatus {
         match self {
             Self::Memory(memory) => CallStatus::Finished(memory.apply(command)),
-            Self::Redis(redis) => redis.call(command).await,
+            Self::Redis(redis) => redis.call(command, terms).await,
         }
     }
 

@@ -21,7 +21,7 @@ use crate::{
         AllocationRequest, HoldId, HoldTerms, Idempotency, LimitKind, MAX_COUNT, MAX_UNITS, OpKind,
         Operation, OperationReply,
     },
-    store_guard::{CallPriority, StoreFailure},
+    store_guard::StoreFailure,
     time::{Anchor, ClusterTime, Micros, MonoTime, StoreTime, Window, WindowId},
 };
 
@@ -765,19 +765,6 @@ impl PendingCheck {
     /// Marks the reply as derived from the admission of other checks, so that a denial is not cached.
     pub const fn track_derived_reply(&mut self) {
         self.is_derived = true;
-    }
-
-    /// Returns the store call's priority, which is high if the request fails closed.
-    pub fn priority(&self) -> CallPriority {
-        let fails_closed = |plan: &PlannedLimit| {
-            !plan.policy.shadow
-                && (plan.is_strict() || plan.policy.on_store_failure == OnStoreFailure::Closed)
-        };
-        if self.purpose == Purpose::Charge && self.planned.iter().any(fails_closed) {
-            CallPriority::FailsClosed
-        } else {
-            CallPriority::FailsOpen
-        }
     }
 }
 

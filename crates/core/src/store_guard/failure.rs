@@ -1,8 +1,8 @@
-//! Failures of store calls, and what they mean to the circuit breaker, the concurrency limit and the engine.
+//! Failures of store calls, and what they mean to the circuit breaker and the engine.
 
 use crate::{store_guard::breaker::CallOutcome, time::Micros};
 
-/// Why a store call failed. Shared by admission control, the engine and metrics.
+/// Why a store call failed. Shared by the scheduler, the engine and metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum StoreFailure {
     /// There is no connection; nothing was sent.
@@ -50,6 +50,11 @@ impl StoreFailure {
         !matches!(self, Self::Timeout | Self::Broken | Self::Unreadable)
     }
 
+    /// Whether the call left the node.
+    pub const fn was_sent(self) -> bool {
+        !matches!(self, Self::Unreachable | Self::Open | Self::Overload | Self::Stalled)
+    }
+
     /// A short name, for metrics.
     pub const fn name(self) -> &'static str {
         match self {
@@ -83,16 +88,16 @@ impl StoreFailure {
         }
     }
 
-    /// Returns the breaker outcome for a failure after `took`, and a latency sample if it reflects the store's speed.
-    pub(super) const fn breaker_outcome(self, took: Micros) -> (CallOutcome, Option<Micros>) {
+    /// Returns the breaker outcome for a failure after `latency`.
+    pub(super) const fn breaker_outcome(self, latency: Micros) -> CallOutcome {
         match self {
             // The rejection of one record is a reply like any other.
-            Self::Record | Self::Full => (CallOutcome::Responded(took), Some(took)),
-            Self::Stalled | Self::Timeout => (CallOutcome::TimedOut, Some(took)),
+            Self::Record | Self::Full => CallOutcome::Responded(latency),
+            Self::Stalled | Self::Timeout => CallOutcome::TimedOut,
             // A moved record says nothing about the server that was called.
-            Self::Open | Self::Overload | Self::Unserved => (CallOutcome::NotSent, None),
+            Self::Open | Self::Overload | Self::Unserved => CallOutcome::NotSent,
             Self::Unreachable | Self::Rejected | Self::Broken | Self::Unreadable => {
-                (CallOutcome::Failed, None)
+                CallOutcome::Failed
             }
         }
     }

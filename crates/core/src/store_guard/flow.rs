@@ -18,9 +18,9 @@ pub enum Flow {
     Recovery,
     /// Merges and refreshes, which keep the regions' counts current.
     Replication,
-    /// Reads and writes of callers' labels.
-    Labels,
-    /// Bulk work: usage admitted without the store, anti-entropy, exports and imports.
+    /// Callers' labels, rankings and events, and the scans of exports.
+    Directory,
+    /// Bulk work: usage admitted without the store, and anti-entropy.
     Backlog,
 }
 
@@ -33,7 +33,7 @@ impl Flow {
                 1
             }
             Self::Replication => 8,
-            Self::Labels | Self::Backlog => 16,
+            Self::Directory | Self::Backlog => 16,
         }
     }
 }

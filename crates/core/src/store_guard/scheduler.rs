@@ -49,6 +49,21 @@ pub struct SchedulerStatus {
     pub window: u32,
 }
 
+impl SchedulerStatus {
+    /// Combines the status of two servers by taking the worse state and summing the counts.
+    #[must_use]
+    pub fn combine(self, other: Self) -> Self {
+        Self {
+            state: self.state.max(other.state),
+            opened: core::array::from_fn(|at| {
+                (self.opened[at].0, self.opened[at].1 + other.opened[at].1)
+            }),
+            calls: self.calls + other.calls,
+            window: self.window + other.window,
+        }
+    }
+}
+
 /// Something that the driver of a [`Scheduler`] must do.
 #[derive(Debug)]
 pub enum SchedulerAction<T> {
@@ -175,10 +190,15 @@ impl<T> Scheduler<T> {
             let outcome = match results.next().unwrap_or(Err(StoreFailure::Broken)) {
                 Ok(()) if is_late => CallOutcome::TimedOut,
                 Ok(()) => CallOutcome::Responded(latency),
-                Err(failure) => failure.breaker_outcome(latency).0,
+                Err(failure) => failure.breaker_outcome(latency),
             };
             self.finish(now, permit, outcome);
         }
+    }
+
+    /// Whether any job is queued, or any action is due.
+    pub fn has_work(&self) -> bool {
+        !self.actions.is_empty() || self.queue.heads().next().is_some()
     }
 
     /// When the next queued job must be shed, unless it is sent first.
@@ -242,7 +262,7 @@ impl<T> Scheduler<T> {
             };
             self.actions.push_back(SchedulerAction::Shed(job.payload, failure));
             if let Some(permit) = permit {
-                self.finish(now, permit, failure.breaker_outcome(Micros::ZERO).0);
+                self.finish(now, permit, failure.breaker_outcome(Micros::ZERO));
             }
         }
     }

@@ -1,220 +1,225 @@
-use std::vec::Vec;
+use alloc::{boxed::Box, collections::VecDeque, vec::Vec};
 
 use rand::{SeedableRng, rngs::Xoshiro256PlusPlus};
 
-use super::{
-    CallPriority::{Background, Batch, FailsClosed, FailsOpen},
-    *,
-};
-use crate::store_guard::breaker::BreakerState::{Closed, Open};
-
-const PICKY: breaker::BreakerSettings = breaker::BreakerSettings {
-    failures_percent: 50,
-    p95: Some(Micros::from_millis(50)),
-    calls_min: 50,
-    consecutive_failures: 5,
-    window: Micros::from_secs(10),
-    backoff: Micros::from_millis(250),
-    max_backoff: Micros::from_secs(5),
-    probes: 1,
+use super::{breaker::BreakerState, *};
+use crate::{
+    ids::{Caller, Key, LimitId},
+    sharding::mix,
+    store::{LimitKind, MAX_CALL_COST, OpKind, Operation, StoreCommand, StoreShard},
+    time::{Micros, MonoTime, WindowId},
 };
 
-fn unreached(max_calls: u32) -> CallAdmission {
-    let settings =
-        CallAdmissionSettings { breaker: PICKY, max_calls, ..CallAdmissionSettings::default() };
-    CallAdmission::new(settings, Box::new(Xoshiro256PlusPlus::seed_from_u64(1)))
+const TICK: Micros = Micros(100);
+/// The server runs two charges per tick, or 20,000 per second.
+const TIME_PER_COST: Micros = Micros(50);
+
+fn charge(caller: u64, limits: &[u32]) -> StoreCommand {
+    let operation = |limit: &u32| {
+        let key = Key { caller: Caller([caller, mix(caller)]), limit: LimitId(*limit) };
+        Operation::new(key, WindowId(1), LimitKind::Count, OpKind::Charge { cost: 1, hold: None })
+    };
+    StoreCommand::new(limits.iter().map(operation).collect())
 }
 
-fn calls(max_calls: u32) -> CallAdmission {
-    let mut calls = unreached(max_calls);
-    assert_eq!(calls.set_reachable(ms(0), true), Some(BreakerTransition::Closed));
-    calls
+fn policy(limit: u32) -> Flow {
+    Flow::NewCallers(LimitSet::of(&charge(0, &[limit])))
 }
 
-const fn ms(ms: u64) -> MonoTime {
-    MonoTime(ms * 1_000)
+#[derive(Debug, Clone, Copy)]
+struct Request {
+    flow: Flow,
+    cost: u32,
+    arrival: MonoTime,
 }
 
-/// Makes one call with this outcome.
-fn ask(
-    calls: &mut CallAdmission,
+/// Nodes that share a server, which runs one call at a time.
+#[derive(Default)]
+struct Region {
+    nodes: Vec<Scheduler<Request>>,
+    shards: usize,
     now: MonoTime,
-    took: Micros,
-    response: Result<(), StoreFailure>,
-) -> Option<BreakerTransition> {
-    let mut call = calls.admit(now, FailsClosed).expect("it is let through");
-    call.record(took, response);
-    calls.end(now, call)
+    round_trip: Micros,
+    busy_until: MonoTime,
+    in_flight: VecDeque<(MonoTime, usize, Vec<Request>, ScheduledCall)>,
+    submitted: usize,
+    served: Vec<(Request, Micros)>,
+    failed: Vec<(Flow, StoreFailure)>,
 }
 
-#[test]
-fn admits_only_while_connected_and_under_the_limit() {
-    let mut calls = unreached(2);
-    assert_eq!(calls.admit(ms(0), FailsClosed), Err(StoreFailure::Unreachable));
-    assert_eq!(calls.state(ms(0)).state, Open);
-    assert_eq!(calls.set_reachable(ms(0), true), Some(BreakerTransition::Closed));
-    let held = [calls.admit(ms(0), FailsClosed), calls.admit(ms(0), FailsClosed)];
-    assert_eq!(calls.admit(ms(0), FailsClosed), Err(StoreFailure::Overload));
-    let state = calls.state(ms(0));
-    assert_eq!((state.state, state.calls, state.calls_limit), (Closed, 2, 2));
-    for call in held {
-        assert_eq!(calls.end(ms(1), call.expect("there is room")), None);
+impl Region {
+    fn new(nodes: usize, shards: usize, round_trip: Micros) -> Self {
+        let node = |_| {
+            let random = Box::new(Xoshiro256PlusPlus::seed_from_u64(1));
+            let mut scheduler = Scheduler::new(SchedulerSettings::default(), shards, random);
+            scheduler.set_reachable(MonoTime(0), true);
+            scheduler.handle_probe(round_trip);
+            scheduler
+        };
+        Self { nodes: (0..nodes).map(node).collect(), shards, round_trip, ..Self::default() }
     }
-    assert_eq!(calls.state(ms(1)).calls, 0);
-    let opened = BreakerTransition::Opened { cause: TripReason::Unreachable, wait: None };
-    assert_eq!(calls.set_reachable(ms(2), false), Some(opened));
-    assert_eq!(calls.set_reachable(ms(3), false), None, "that is no news");
-    assert_eq!(calls.admit(ms(3), FailsClosed), Err(StoreFailure::Unreachable));
-    let opened = calls.state(ms(3)).opened;
-    assert_eq!(opened[TripReason::Unreachable as usize], (TripReason::Unreachable, 1));
-}
 
-/// Every call result, with whether it trips the breaker and whether the command may have been applied.
-fn responses() -> [(Result<(), StoreFailure>, bool, bool); 11] {
-    [
-        (Ok(()), false, true),
-        (Err(StoreFailure::Record), false, false),
-        (Err(StoreFailure::Full), false, false),
-        (Err(StoreFailure::Rejected), true, false),
-        (Err(StoreFailure::Unserved), false, false),
-        (Err(StoreFailure::Timeout), true, true),
-        (Err(StoreFailure::Broken), true, true),
-        (Err(StoreFailure::Unreadable), true, true),
-        (Err(StoreFailure::Unreachable), true, false),
-        (Err(StoreFailure::Open), false, false),
-        (Err(StoreFailure::Overload), false, false),
-    ]
+    /// Spreads jobs over the nodes and shards.
+    fn submit(&mut self, flow: Flow, count: usize) {
+        for _ in 0..count {
+            self.submitted += 1;
+            let random = (mix(self.submitted as u64) >> 32) as usize;
+            let shard = StoreShard((random / self.nodes.len() % self.shards) as u16);
+            let deadline =
+                Deadline::new(self.now, Micros::from_millis(100), Micros::from_millis(30));
+            let job = match flow {
+                Flow::Backlog => Job::script(shard, flow, MAX_CALL_COST),
+                _ => Job::command(
+                    shard,
+                    &charge(0, &[0]),
+                    CallTerms { flow, deadline: Some(deadline) },
+                ),
+            };
+
+            let request = Request { flow, cost: job.cost, arrival: self.now };
+            let node = random % self.nodes.len();
+            if let Err((_, failure)) = self.nodes[node].submit(self.now, job.with(request)) {
+                self.failed.push((flow, failure));
+            }
+        }
+    }
+
+    /// Runs for `millis`, with this many new jobs per millisecond.
+    fn run(&mut self, millis: u64, load: &[(Flow, usize)]) {
+        for _ in 0..millis {
+            load.iter().for_each(|(flow, count)| self.submit(*flow, *count));
+            (0..10).for_each(|_| self.tick());
+        }
+    }
+
+    fn tick(&mut self) {
+        let now = self.now;
+        while self.in_flight.front().is_some_and(|(due, ..)| *due <= now) {
+            let (_, node, requests, call) = self.in_flight.pop_front().unwrap();
+            self.nodes[node].complete(now, call, requests.iter().map(|_| Ok(())));
+            self.served
+                .extend(requests.iter().map(|request| (*request, now.since(request.arrival))));
+        }
+        for (node, scheduler) in self.nodes.iter_mut().enumerate() {
+            while let Some(action) = scheduler.poll(now) {
+                match action {
+                    SchedulerAction::Send(requests, call) => {
+                        let cost: u32 = requests.iter().map(|request| request.cost).sum();
+                        self.busy_until =
+                            self.busy_until.max(now) + TIME_PER_COST.times(cost.into());
+                        self.in_flight.push_back((
+                            self.busy_until + self.round_trip,
+                            node,
+                            requests,
+                            call,
+                        ));
+                    }
+                    SchedulerAction::Shed(request, failure) => {
+                        self.failed.push((request.flow, failure))
+                    }
+                    SchedulerAction::Report(_) => {}
+                }
+            }
+        }
+        self.now += TICK;
+    }
+
+    fn latencies(&self, flow: Flow) -> impl Iterator<Item = u64> {
+        let served = self.served.iter().filter(move |(request, _)| request.flow == flow);
+        served.map(|(_, latency)| latency.as_millis())
+    }
+
+    fn breaker(&self) -> BreakerState {
+        self.nodes.iter().map(|node| node.status(self.now).state).max().unwrap()
+    }
 }
 
 #[test]
-fn only_store_faults_open_the_breaker() {
-    for (response, opens, ..) in responses() {
-        let mut calls = calls(8);
-        let asked = (0..5).map(|n| ask(&mut calls, ms(30 * n), Micros::from_millis(1), response));
-        let changes: Vec<_> = asked.flatten().collect();
-        assert_eq!(!changes.is_empty(), opens, "{response:?}");
-        assert_eq!(
-            calls.admit(ms(121), FailsClosed).err(),
-            opens.then_some(StoreFailure::Open),
-            "{response:?}"
+fn flood_keeps_the_server_busy_and_harms_only_itself() {
+    for (nodes, shards, round_trip) in [(1, 1, 100), (1, 16, 100), (20, 1, 500), (1, 1, 15_000)] {
+        let mut region = Region::new(nodes, shards, Micros(round_trip));
+        let load = [(policy(1), 60), (policy(2), 1)];
+        region.run(500, &load);
+        region.served.clear();
+        region.run(1_000, &load);
+
+        let case = (nodes, shards, round_trip);
+        let in_time = region.latencies(policy(1)).filter(|millis| *millis <= 100).count();
+        assert!(in_time > 18_000, "{case:?}: {in_time}");
+        let slowest = region.latencies(policy(2)).max().unwrap();
+        assert!(slowest < 60, "{case:?}: {slowest} ms");
+        assert!(
+            region.failed.iter().all(|failed| *failed == (policy(1), StoreFailure::Overload)),
+            "{case:?}"
         );
     }
 }
 
 #[test]
-fn record_errors_close_the_breaker_unless_slow() {
-    let half_open = || {
-        let mut calls = calls(8);
-        for n in 0..5 {
-            ask(&mut calls, ms(30 * n), Micros::ZERO, Err(StoreFailure::Rejected));
-        }
-        assert_eq!(calls.state(ms(121)).state, Open);
-        calls
-    };
-    for (response, opens, ..) in responses() {
-        let mut calls = half_open();
-        let change = ask(&mut calls, ms(5_000), Micros::from_millis(1), response);
-        let asked = !matches!(
-            response,
-            Err(StoreFailure::Unserved | StoreFailure::Open | StoreFailure::Overload)
-        );
-        assert_eq!(change == Some(BreakerTransition::Closed), asked && !opens, "{response:?}");
-        assert_eq!(calls.state(ms(5_000)).state == Open, opens, "{response:?}");
-        assert_eq!(calls.state(ms(5_000)).calls, 0);
-    }
-    let mut slow = half_open();
-    let change = ask(&mut slow, ms(5_000), Micros::from_millis(51), Err(StoreFailure::Record));
-    assert!(
-        matches!(change, Some(BreakerTransition::Opened { cause: TripReason::Probe, .. })),
-        "{change:?}"
-    );
-}
+fn background_work_gets_a_small_share_of_a_busy_server_and_all_of_an_idle_one() {
+    for shards in [1, 16] {
+        let mut region = Region::new(1, shards, TICK);
+        region.submit(Flow::Backlog, 300);
+        region.run(1_000, &[(policy(1), 60)]);
+        let done = region.latencies(Flow::Backlog).count();
+        assert!((10..=35).contains(&done), "{shards} shards: {done} calls of 3.2 ms");
 
-#[test]
-fn a_call_that_is_shed_does_not_count_as_a_probe() {
-    let mut calls = calls(1);
-    for n in 0..5 {
-        ask(&mut calls, ms(30 * n), Micros::ZERO, Err(StoreFailure::Rejected));
-    }
-    // An earlier call is still in flight when the breaker becomes half-open.
-    calls.concurrency.acquire();
-    for _ in 0..3 {
-        assert_eq!(calls.admit(ms(5_000), FailsClosed), Err(StoreFailure::Overload));
-    }
-    calls.concurrency.release(ms(5_000), None);
-    assert_eq!(
-        ask(&mut calls, ms(5_000), Micros::from_millis(1), Ok(())),
-        Some(BreakerTransition::Closed)
-    );
-}
-
-#[test]
-fn unrecorded_call_counts_as_not_sent() {
-    let mut calls = calls(8);
-    let call = calls.admit(ms(0), FailsClosed).expect("it is closed");
-    assert_eq!(call.outcome(), breaker::CallOutcome::NotSent);
-    assert_eq!(calls.end(ms(29), call), None);
-    assert_eq!(calls.state(ms(29)).calls, 0);
-}
-
-#[test]
-fn last_recorded_result_wins() {
-    let mut calls = calls(8);
-    let mut call = calls.admit(ms(0), FailsClosed).expect("it is closed");
-    call.record(Micros::from_millis(2), Ok(()));
-    call.record(Micros::from_millis(3), Err(StoreFailure::Broken));
-    assert_eq!((call.outcome(), call.took), (breaker::CallOutcome::Failed, None));
-    let _ = calls.end(ms(5), call);
-}
-
-#[test]
-fn classifies_failures_that_were_not_applied() {
-    for (response, _, may_be_done) in responses() {
-        let Err(failure) = response else { continue };
-        assert_eq!(failure.was_not_applied(), !may_be_done, "{failure:?}");
+        region.run(1_000, &[]);
+        assert_eq!(region.latencies(Flow::Backlog).count(), 300);
     }
 }
 
-/// Admits calls until one is shed.
-fn fill(calls: &mut CallAdmission, priority: CallPriority) -> Vec<CallPermit> {
-    core::iter::from_fn(|| calls.admit(ms(0), priority).ok()).collect()
+#[test]
+fn idle_scheduler_sends_at_once_and_commits_go_first() {
+    let mut region = Region::new(1, 1, TICK);
+    region.submit(policy(1), 100);
+    region.submit(Flow::Commit, 100);
+    region.tick();
+
+    let (_, _, requests, _) = &region.in_flight[0];
+    assert_eq!(requests.len(), MAX_CALL_COST as usize);
+    assert!(requests.iter().all(|request| request.flow == Flow::Commit));
 }
 
 #[test]
-fn batches_are_shed_first_and_checks_that_fail_closed_last() {
-    let admitted = |order: [CallPriority; 4]| {
-        let mut calls = calls(8_192);
-        order.map(|priority| fill(&mut calls, priority).len())
-    };
-    assert_eq!(admitted([Batch, FailsOpen, FailsClosed, Background]), [128, 64, 64, 32]);
-    assert_eq!(admitted([Background, Batch, FailsOpen, FailsClosed]), [128, 0, 64, 64]);
-    assert_eq!(admitted([FailsClosed, FailsOpen, Batch, Background]), [256, 0, 0, 32]);
+fn longest_queue_pays_when_there_are_too_many_jobs() {
+    let mut region = Region::new(1, 1, TICK);
+    region.submit(policy(1), 8_192);
+    region.submit(policy(2), 10);
+    region.tick();
+    assert_eq!(region.failed, [(policy(1), StoreFailure::Overload); 10]);
 }
 
 #[test]
-fn background_calls_get_their_share_again() {
-    let mut calls = calls(8_192);
-    let _checks = fill(&mut calls, FailsClosed);
-    for call in fill(&mut calls, Background) {
-        calls.end(ms(1), call);
+fn silent_server_gets_no_more_calls_and_opens_the_breaker() {
+    let mut region = Region::new(1, 1, TICK);
+    region.busy_until = MonoTime(60_000_000);
+    region.run(200, &[(policy(1), 1)]);
+    assert_eq!(region.in_flight.len(), 2);
+    assert_eq!(region.failed[0].1, StoreFailure::Stalled);
+    assert_eq!(region.breaker(), BreakerState::Open);
+
+    // Background work waits until the connection is given up, which frees the window.
+    region.submit(Flow::Backlog, 1);
+    region.run(200, &[]);
+    region.failed.clear();
+    region.nodes[0].set_reachable(region.now, false);
+    region.nodes[0].set_reachable(region.now, true);
+    region.run(1, &[(policy(1), 1)]);
+    assert_eq!(region.failed, [(Flow::Backlog, StoreFailure::Unreachable)]);
+    assert_eq!(region.in_flight.len(), 3);
+}
+
+#[test]
+fn single_use_keys_do_not_displace_returning_callers() {
+    let callers = KnownCallers::new(16);
+    let is_known =
+        |caller| matches!(callers.classify(&charge(caller, &[1, 2])), Flow::KnownCallers(_));
+    for caller in 0..48 {
+        assert_eq!([is_known(caller), is_known(caller)], [false, true]);
     }
-    assert_eq!(fill(&mut calls, Background).len(), 32);
-}
 
-#[test]
-fn batches_keep_the_queue_far_shorter_than_the_timeout() {
-    // The store takes 50 µs for each call in its queue.
-    let mut calls = calls(8_192);
-    let mut now = ms(0);
-    let mut longest = 0;
-    for _ in 0..2_000 {
-        let round = fill(&mut calls, Batch);
-        let took = Micros(50 * round.len() as u64);
-        (now, longest) = (now + took, longest.max(took.as_millis()));
-        for mut call in round {
-            call.record(took, Ok(()));
-            calls.end(now, call);
-        }
-    }
-    assert_eq!(longest, 11);
+    let false_positives = (1_000..11_000).filter(|caller| is_known(*caller)).count();
+    assert!(false_positives < 10, "{false_positives}");
+    assert!((0..48).all(is_known));
 }

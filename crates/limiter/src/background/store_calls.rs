@@ -19,8 +19,6 @@ use crate::service::Limiter;
 const POLL_INTERVAL: Micros = Micros::from_millis(100);
 /// Minimum sleep between polls, unless a response or frame arrives first.
 const MIN_PAUSE: Micros = Micros::from_millis(2);
-/// Maximum number of in-flight calls.
-const MAX_CALLS: usize = 256;
 /// How long shutdown tries to flush usage that was admitted without the store.
 const MAX_WRITE: Duration = Duration::from_secs(2);
 
@@ -89,10 +87,7 @@ impl StoreCaller<'_> {
             }
             let policies = limiter.policies();
             let may_call = may_call(limiter);
-            while may_call
-                && self.in_flight.len() < MAX_CALLS
-                && let Some(call) = engine.poll_store(&policies, clock.now())
-            {
+            while may_call && let Some(call) = engine.poll_store(&policies, clock.now()) {
                 self.in_flight.push(execute(limiter, call, self.cancel).boxed());
             }
             flush_urgent_frames(limiter);
@@ -133,7 +128,7 @@ async fn send(limiter: &Limiter, call: &StoreCall) -> Result<StoreResponse, Stor
     let op = name(call.task());
     let response = match &call.request {
         StoreRequest::Command(command) => {
-            limiter.run_background(op, command).await.map(StoreResponse::Command)
+            limiter.run_background(op, command, call.flow()).await.map(StoreResponse::Command)
         }
         StoreRequest::Shard(shard, call) => {
             limiter.store().call_shard(*shard, call).await.map(StoreResponse::Shard)

@@ -3,8 +3,7 @@
 use std::{fs, net::SocketAddr};
 
 use tidegate_core::{
-    engine::EngineSettings, ids::Incarnation, store::STORE_SHARDS,
-    store_guard::CallAdmissionSettings,
+    engine::EngineSettings, ids::Incarnation, store::STORE_SHARDS, store_guard::SchedulerSettings,
 };
 use tidegate_store::{RedisSettings, RedisTlsConnector, StoreClaim};
 use tidegate_system::clock;
@@ -32,7 +31,7 @@ impl LimiterConfig {
         }
         if let StoreBackend::Redis(redis) = &self.store {
             settings.max_denials = MAX_DENIALS;
-            settings.max_call_time = Some(clock::span(redis.timeout));
+            settings.max_call_time = Some(clock::span(self.deadline));
             if redis.url.is_spread() {
                 settings.store_shards = STORE_SHARDS;
             }
@@ -59,11 +58,10 @@ impl RedisConfig {
             url: self.url.clone(),
             tls: tls.transpose().map_err(|error| LimiterError::Store(error.to_string()))?,
             namespace: self.namespace.clone(),
-            calls: CallAdmissionSettings {
+            calls: SchedulerSettings {
                 breaker: self.breaker,
                 max_calls: self.max_calls,
                 timeout: clock::span(self.timeout),
-                ..CallAdmissionSettings::default()
             },
         })
     }

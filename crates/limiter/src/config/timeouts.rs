@@ -32,8 +32,7 @@ pub struct Timeouts {
 }
 
 impl Timeouts {
-    /// Adds three round trips per call to the base defaults, allowing two calls per check. With less, the concurrency
-    /// limiter would mistake network latency for congestion.
+    /// Adds three round trips per call to the base defaults, allowing two calls per check.
     fn for_round_trip(round_trip: Duration) -> Self {
         let millis = Duration::from_millis;
         let added = 3 * millis(clock::span(round_trip.min(MAX_ROUND_TRIP)).as_millis());

@@ -6,7 +6,7 @@
 
 use futures_util::future::join_all;
 use redis::RedisError;
-use tidegate_core::store::StoreShard;
+use tidegate_core::{store::StoreShard, store_guard::Flow};
 use tracing::error;
 
 use super::{RedisStore, StoreError, names::KeyNames};
@@ -86,7 +86,8 @@ impl RedisStore {
         let read = async |shard| {
             // A shard has the same hash tag in every namespace, and so the same server.
             let keys = [KeyNames::new(namespace, shard).marker.into_bytes()];
-            let stored: Option<Vec<u8>> = self.upkeep(shard, &keys, "read_claim").await?;
+            let stored: Option<Vec<u8>> =
+                self.upkeep(Flow::Recovery, shard, &keys, "read_claim").await?;
             Ok(stored.as_deref().map(StoreClaim::from_stored))
         };
         join_all(self.all_shards().map(read)).await

@@ -20,9 +20,10 @@ use tokio_util::{codec::FramedRead, task::AbortOnDropHandle};
 use super::{
     StoreError,
     login::{Credentials, RedisLogin},
+    priority_task::PriorityTask,
     renewal::renew_login,
     role::connect_to_primary,
-    stream::{ReadBudget, RedisStream},
+    stream::{BudgetedReader, ReadBudget},
     tls::{RedisTlsConnector, speaks_tls},
 };
 
@@ -248,13 +249,15 @@ impl RedisEndpoint {
         // The library sends nothing itself: it does not report why a login failed, and proxies lack `CLIENT SETINFO`.
         let silent = RedisConnectionInfo::default().set_skip_set_lib_name();
         let budget = ReadBudget::new(self.max_response_bytes);
-        let stream = RedisStream::new(stream, Arc::clone(&budget));
+        let (reader, writer) = tokio::io::split(stream);
+        let stream = tokio::io::join(BudgetedReader::new(reader, Arc::clone(&budget)), writer);
         let made = MultiplexedConnection::new_with_config(&silent, stream, config).await;
         let (calls, driver) = made.map_err(|error| StoreError::from_redis(&error))?;
-        let driver = Arc::new(AbortOnDropHandle::new(tokio::spawn(driver)));
+        let (io, driver) = PriorityTask::spawn(driver);
+        let driver = Arc::new(AbortOnDropHandle::new(driver));
         let address = Arc::new(address);
         let mut connection =
-            RedisConnection { calls, driver, budget, renewal: None, address, within };
+            RedisConnection { calls, driver, io, budget, renewal: None, address, within };
 
         self.authenticate(&mut connection, credentials).await?;
         if database != 0 {
@@ -420,6 +423,8 @@ pub(super) struct RedisConnection {
     calls: MultiplexedConnection,
     /// The task that writes calls and reads responses.
     driver: Arc<AbortOnDropHandle<()>>,
+    /// Polls that task ahead of its turn.
+    pub(super) io: PriorityTask,
     budget: Arc<ReadBudget>,
     /// The reauthentication task, which ends when the last clone is dropped. The task's own clone leaves this unset.
     renewal: Option<Arc<AbortOnDropHandle<()>>>,

@@ -1,12 +1,13 @@
 //! The Redis directory, implemented by `directory.lua`. Each call blocks Redis for about as long as a batch of checks.
 
-use std::{net::SocketAddr, time::Duration};
+use std::net::SocketAddr;
 
 use futures_util::future::try_join_all;
 use redis::{FromRedisValue, ToRedisArgs};
 use tidegate_core::{
     ids::{Caller, Key, LimitId},
     store::{Record, RecordPage, STORE_SHARDS, StoreShard},
+    store_guard::Flow,
     time::{Micros, StoreTime},
 };
 
@@ -21,9 +22,6 @@ const MAX_ANNOTATIONS: usize = 128;
 /// The maximum number of node addresses to read. The rest are discovered through gossip.
 const MAX_NODES: usize = 256;
 
-/// The pause after a large page of a slice. Redis takes about half a millisecond for such a page.
-const PAGE_PAUSE: Duration = Duration::from_millis(2);
-
 /// A field in an annotation hash, and its value.
 type AnnotationField = (Vec<u8>, Vec<u8>);
 
@@ -35,13 +33,6 @@ fn caller_of(bytes: &[u8]) -> Option<Caller> {
 /// The number of hashes to pass to the next call, based on the last call's progress. Each key adds overhead in Redis.
 fn next_width(finished: usize) -> usize {
     (2 * finished).clamp(2, MAX_PARTS)
-}
-
-/// Pauses after a large page, so that most checks do not queue behind an export.
-async fn pause_after(page: usize) {
-    if page >= RecordPage::KEYS as usize / 2 {
-        tokio::time::sleep(PAGE_PAUSE).await;
-    }
 }
 
 impl RedisStore {
@@ -56,7 +47,7 @@ impl RedisStore {
         keys: &[Vec<u8>],
         arguments: impl ToRedisArgs + Sync,
     ) -> Result<T, StoreError> {
-        Box::pin(self.run(&DIRECTORY, shard, keys, arguments)).await
+        self.run(&DIRECTORY, Flow::Directory, shard, keys, arguments).await
     }
 
     fn shard_of_slice(&self, slice: CallerSlice) -> StoreShard {
@@ -91,9 +82,8 @@ impl RedisStore {
         let mut records = Vec::new();
         while !rest.is_empty() {
             let some = &rest[..width.min(rest.len())];
-            let read = Box::pin(self.read_parts(shard, some, within, false)).await?;
-            let load = read.records.iter().map(|(_, record)| record.entries.load()).sum();
-            pause_after(load).await;
+            let read =
+                Box::pin(self.read_parts(Flow::Directory, shard, some, within, false)).await?;
             records.extend(read.records.into_iter().map(|(key, record)| (key.caller, record)));
             rest = &rest[read.finished.min(some.len())..];
             (within, width) = (read.within, next_width(read.finished));
@@ -121,7 +111,6 @@ impl RedisStore {
             let arguments = ("find_annotations", some.len(), within, RecordPage::KEYS, &text);
             let (finished, next, found): (usize, u64, Vec<AnnotationField>) =
                 self.in_directory(shard, some, arguments).await?;
-            pause_after(found.len()).await;
             annotations
                 .extend(found.into_iter().filter_map(|(id, bytes)| Some((caller_of(&id)?, bytes))));
             rest = &rest[finished.min(some.len())..];
@@ -177,7 +166,6 @@ impl RedisStore {
                     .unzip();
                 let found: Vec<Option<Vec<u8>>> =
                     self.in_directory(shard, &hashes, ("read_annotations", callers)).await?;
-                pause_after(found.len()).await;
                 annotations.extend(some.iter().copied().zip(found));
             }
             Ok::<_, StoreError>(annotations)

@@ -8,7 +8,7 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc,
+        Arc, Weak,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -16,25 +16,19 @@ use std::{
 
 use futures_util::future::join_all;
 use parking_lot::Mutex;
-use rand::{SeedableRng as _, rngs::StdRng};
 use redis::{Cmd, FromRedisValue, RedisResult, ToRedisArgs, Value};
 use tidegate_core::{
-    ids::{Caller, StoreEpoch},
-    store::{STORE_SHARDS, StoreCommand, StoreReply, StoreShard},
-    store_guard::{CallAdmissionSettings, CallAdmissionStatus, StoreFailure},
-    time::{MonoTime, StoreTime},
+    ids::StoreEpoch,
+    store::{STORE_SHARDS, StoreCommand, StoreShard},
+    store_guard::{CallTerms, Flow, SchedulerSettings, SchedulerStatus, StoreFailure},
+    time::{Micros, MonoTime, StoreTime},
 };
 use tidegate_system::clock::{self, SystemClock};
 use tokio::time::{self, Instant};
 
-use super::{
-    CallStatus, Store, StoreClaim, StoreError, StoreFill, StoreWarning,
-    guard::{self, StoreAccess, StoreGuard},
-    identity_of,
-};
+use super::{CallStatus, Store, StoreClaim, StoreError, StoreFill, StoreWarning, identity_of};
 
 use address::{ClusterSeeds, Sentinels, ServerLocator};
-use batch::CommandQueue;
 #[cfg(any(test, feature = "fuzzing"))]
 pub use call::fuzz_reply;
 use call::{Sender, StepCall, StepResults};
@@ -47,7 +41,6 @@ use link::RedisLink;
 pub use login::{LoginError, LoginFileError};
 use names::KeyNames;
 pub use names::hash_tag;
-use probe::PROBE_TIMEOUT;
 pub use script::{LuaScript, StaticScript};
 use scripts::{NODE_BYTES, STEP, UPKEEP};
 use server::Server;
@@ -57,12 +50,13 @@ use url::RedisServers;
 pub use url::{RedisUrl, UrlError};
 
 mod address;
-mod batch;
+mod breaker_log;
 mod call;
 mod claim;
 mod cluster;
 mod connection;
 mod directory;
+mod dispatch;
 mod error;
 mod fast_path;
 mod heartbeat;
@@ -75,6 +69,7 @@ mod marker;
 mod names;
 mod pack;
 mod page;
+mod priority_task;
 mod probe;
 mod protocol;
 mod record;
@@ -100,12 +95,12 @@ pub struct RedisSettings {
     pub tls: Option<RedisTlsConnector>,
     /// The prefix of every key.
     pub namespace: String,
-    /// Per-server admission control and timeouts.
-    pub calls: CallAdmissionSettings,
+    /// The settings of each server's scheduler.
+    pub calls: SchedulerSettings,
 }
 
 impl RedisSettings {
-    /// How long a call may take before it fails with a timeout.
+    /// The time that Redis is allowed for a call.
     fn timeout(&self) -> Duration {
         clock::duration(self.calls.timeout)
     }
@@ -114,18 +109,13 @@ impl RedisSettings {
     const fn shards(&self) -> usize {
         if self.url.is_spread() { STORE_SHARDS } else { 1 }
     }
-
-    /// Creates the circuit breaker and the concurrency limit of one server.
-    fn new_guard(&self, clock: SystemClock) -> StoreGuard {
-        StoreGuard::new(self.calls, clock, Box::new(StdRng::from_rng(&mut rand::rng())))
-    }
 }
 
 impl Store {
     /// A store on Redis that is not connected yet: run [`maintain`](Self::maintain) beside it. It writes
     /// `claim` to empty shards, and rejects shards with any other claim.
     pub fn on_redis(settings: RedisSettings, claim: StoreClaim, clock: SystemClock) -> Self {
-        Self::Redis(Arc::new(RedisStore::new(settings, claim, clock)))
+        Self::Redis(Arc::new_cyclic(|this| RedisStore::new(this, settings, claim, clock)))
     }
 
     /// Like [`on_redis`](Self::on_redis), but only for measuring latency. It does not count as a running node and may
@@ -135,17 +125,17 @@ impl Store {
         claim: StoreClaim,
         clock: SystemClock,
     ) -> Self {
-        Self::Redis(Arc::new(RedisStore {
+        Self::Redis(Arc::new_cyclic(|this| RedisStore {
             is_passive: true,
-            ..RedisStore::new(settings, claim, clock)
+            ..RedisStore::new(this, settings, claim, clock)
         }))
     }
 }
 
 impl Topology {
-    fn new(settings: &RedisSettings, clock: SystemClock) -> Self {
+    fn new(settings: &RedisSettings) -> Self {
         let (RedisUrl { servers, login }, tls) = (settings.url.clone(), settings.tls.clone());
-        let new_server = |_| Arc::new(Server::new(settings.new_guard(clock)));
+        let new_server = |_| Arc::new(Server::new(settings, None));
         let found_by =
             |locator| Self::At(Box::new(locator), (0..settings.shards()).map(new_server).collect());
         let at = |server| found_by(ServerLocator::At(server));
@@ -168,6 +158,8 @@ impl Topology {
 
 /// The Redis that the nodes of a region share.
 pub struct RedisStore {
+    /// For the tasks that the store spawns.
+    this: Weak<Self>,
     settings: RedisSettings,
     claim: StoreClaim,
     /// The shards in which probes have found a foreign claim.
@@ -197,7 +189,6 @@ struct RedisShard {
     /// Its slot in a Redis Cluster.
     slot: u16,
     ledger: CallLedger,
-    queue: CommandQueue,
 }
 
 /// A script call, built for the connection that it is sent over.
@@ -234,19 +225,24 @@ impl ScriptCall<'_> {
 }
 
 impl RedisStore {
-    fn new(settings: RedisSettings, claim: StoreClaim, clock: SystemClock) -> Self {
+    fn new(
+        this: &Weak<Self>,
+        settings: RedisSettings,
+        claim: StoreClaim,
+        clock: SystemClock,
+    ) -> Self {
         let shard = |number| {
             let names = KeyNames::new(&settings.namespace, StoreShard(number as u16));
             RedisShard {
                 slot: cluster::slot_of(&names.marker),
                 names,
                 ledger: CallLedger::default(),
-                queue: CommandQueue::new(settings.shards()),
             }
         };
         Self {
             shards: (0..settings.shards()).map(shard).collect(),
-            topology: Topology::new(&settings, clock),
+            this: Weak::clone(this),
+            topology: Topology::new(&settings),
             settings,
             claim,
             rejections: Mutex::default(),
@@ -275,35 +271,29 @@ impl RedisStore {
 
     // -- calls
 
-    /// Applies a command. Callers must limit concurrency with [`Store::admit`], except for multi-shard commands, which
-    /// acquire their own permits.
-    pub async fn call(self: &Arc<Self>, command: &StoreCommand) -> CallStatus {
+    /// Applies a command when its turn comes.
+    pub(super) async fn call(&self, command: &StoreCommand, terms: CallTerms) -> CallStatus {
         match self.store_shard_of(command) {
-            // Bypass batching, so that merges do not delay checks and checks do not delay clock reads.
-            Some(shard) if call::has_merges(command) || command.operations.is_empty() => {
-                CallStatus::Finished(Box::pin(self.step(shard, command)).await)
-            }
-            Some(shard) => self.step_in_batch(shard, command, self.settings.timeout()).await,
-            None => CallStatus::Finished(Box::pin(self.apply_two_phase(command)).await),
+            Some(shard) => self.schedule(shard, command, terms).await,
+            None => CallStatus::Finished(Box::pin(self.apply_two_phase(command, terms)).await),
         }
+    }
+
+    /// The time that Redis is allowed for a call.
+    pub(super) const fn timeout(&self) -> Micros {
+        self.settings.calls.timeout
     }
 
     /// The clock of the first server that responds to probes.
     pub async fn read_clock(&self) -> Result<StoreTime, StoreError> {
         let is_up = |shard: &_| self.server_of(*shard).is_ok_and(|server| server.is_reachable());
         let shard = self.all_shards().find(is_up).unwrap_or_default();
-        Ok(self.empty_step(shard).await?.now())
-    }
 
-    /// Applies a command in a call of its own.
-    async fn step(
-        &self,
-        shard: StoreShard,
-        command: &StoreCommand,
-    ) -> Result<StoreReply, StoreError> {
+        // This bypasses the scheduler, since time in a queue would make the reading imprecise.
         let until = Instant::now() + self.settings.timeout();
-        let results = time::timeout_at(until, self.steps(shard, &[command], until)).await;
-        results.map_err(|_| StoreFailure::Timeout)??.swap_remove(0)
+        let empty = StoreCommand::default();
+        let results = time::timeout_at(until, self.steps(shard, &[&empty], until)).await;
+        Ok(results.map_err(|_| StoreFailure::Timeout)??.swap_remove(0)?.now())
     }
 
     /// Applies commands in one call, on the server that has their shard.
@@ -354,28 +344,12 @@ impl RedisStore {
     /// Runs an operation of `upkeep.lua` on the server that has a shard. `keys` follow the marker.
     async fn upkeep<T: FromRedisValue>(
         &self,
+        flow: Flow,
         shard: StoreShard,
         keys: &[Vec<u8>],
         arguments: impl ToRedisArgs + Sync,
     ) -> Result<T, StoreError> {
-        self.run(&UPKEEP, shard, keys, arguments).await
-    }
-
-    /// Runs a script other than the step on the server that has a shard. `keys` follow the marker.
-    async fn run<T: FromRedisValue>(
-        &self,
-        script: &LuaScript,
-        shard: StoreShard,
-        keys: &[Vec<u8>],
-        arguments: impl ToRedisArgs + Sync,
-    ) -> Result<T, StoreError> {
-        let build = |link: &RedisLink| self.script_call(script, shard, keys, &arguments, link);
-        let call = ScriptCall { script, build: &build };
-        let within = self.settings.timeout();
-        let until = Instant::now() + PROBE_TIMEOUT.max(within);
-        let response = time::timeout_at(until, self.send(shard, &call, until)).await;
-        let response = response.map_err(|_| StoreFailure::Timeout)??;
-        T::from_redis_value(response).map_err(|error| StoreError::from_redis(&error.into()))
+        self.run(&UPKEEP, flow, shard, keys, arguments).await
     }
 
     fn script_call(
@@ -419,7 +393,7 @@ impl RedisStore {
     }
 
     /// The shard of all callers of a command; `None` if there are several.
-    fn store_shard_of(&self, command: &StoreCommand) -> Option<StoreShard> {
+    pub(super) fn store_shard_of(&self, command: &StoreCommand) -> Option<StoreShard> {
         let count = self.shards.len();
         let mut shards = command.operations.iter().map(|o| StoreShard::of(o.key.caller, count));
         let first = shards.next().unwrap_or_default();
@@ -450,26 +424,18 @@ impl RedisStore {
 
     // -- state
 
-    /// The guard of the server that has a command's records; `None` for a command over several shards.
-    ///
-    /// # Errors
-    ///
-    /// Why the command cannot be sent to any server.
-    pub(super) fn access(&self, command: &StoreCommand) -> Result<Option<StoreAccess>, StoreError> {
-        self.store_shard_of(command).map(|shard| Ok(self.server_of(shard)?.access())).transpose()
+    /// The error to report for a command while there is no connection.
+    pub(super) fn unreachable_error(&self, command: &StoreCommand) -> StoreError {
+        let server = self.server_of(self.store_shard_of(command).unwrap_or_default());
+        StoreError::without_connection(server.map_or_else(Some, |server| server.last_error()))
     }
 
-    /// The guard of the server that has a caller's records.
-    pub(super) fn access_of(&self, caller: Caller) -> Result<StoreAccess, StoreError> {
-        Ok(self.server_of(StoreShard::of(caller, self.shards.len()))?.access())
-    }
-
-    /// The aggregate state of all guards. It is open if any guard is open, and the counts are summed.
-    pub(super) fn guard_state(&self) -> CallAdmissionStatus {
-        let each =
-            self.servers().into_iter().map(|server| server.guard.state(server.is_reachable()));
-        each.reduce(guard::combined)
-            .unwrap_or_else(|| Arc::new(self.settings.new_guard(self.clock)).state(false))
+    /// The combined status of all servers' schedulers.
+    pub(super) fn guard_state(&self) -> SchedulerStatus {
+        let status = |server: &Server| server.dispatcher.status(self.clock.now());
+        let combined =
+            self.servers().iter().map(|server| status(server)).reduce(SchedulerStatus::combine);
+        combined.unwrap_or_else(|| status(&Server::new(&self.settings, None)))
     }
 
     /// Whether any server responded to its latest probe.

@@ -6,6 +6,7 @@ use redis::Value;
 use tidegate_core::{
     ids::{Caller, Key, LimitId},
     store::{PageRequest, Record, RecordPage, StoreShard},
+    store_guard::Flow,
 };
 use tokio::time;
 
@@ -71,11 +72,13 @@ impl RedisStore {
         limit: Option<LimitId>,
     ) -> Result<RecordPage, StoreError> {
         let first = PartNumber(cursor >> WITHIN_BITS);
-        let parts = self.list_parts(shard, first, limit).await?;
+        // Only a resync reads a single limit, and a recovering region is waiting for it.
+        let flow = if limit.is_some() { Flow::Recovery } else { Flow::Backlog };
+        let parts = self.list_parts(flow, shard, first, limit).await?;
         let Some(last) = parts.last() else { return Ok(RecordPage::default()) };
         let within = if parts[0] == first { cursor % (1 << WITHIN_BITS) } else { 0 };
         let PartRecords { records, finished, within } =
-            self.read_parts(shard, &parts, within, true).await?;
+            self.read_parts(flow, shard, &parts, within, true).await?;
         let next = match parts.get(finished) {
             Some(_) if within >= 1 << WITHIN_BITS => return Err(unreadable()),
             Some(part) => Some(part.0 << WITHIN_BITS | within),
@@ -91,13 +94,15 @@ impl RedisStore {
     /// If `are_listed` is set, hashes that no longer exist are removed from the shard's list.
     pub(super) async fn read_parts(
         &self,
+        flow: Flow,
         shard: StoreShard,
         parts: &[PartNumber],
         within: u64,
         are_listed: bool,
     ) -> Result<PartRecords, StoreError> {
         let arguments = ("read_parts", parts.len(), within, RecordPage::KEYS, are_listed);
-        let reply: Vec<Value> = self.upkeep(shard, &self.keys_of(shard, parts), arguments).await?;
+        let reply: Vec<Value> =
+            self.upkeep(flow, shard, &self.keys_of(shard, parts), arguments).await?;
         let [Value::Int(finished), within, found @ ..] = &*reply else { return Err(unreadable()) };
         let mut records = Vec::with_capacity(found.len() / 3);
         for triple in found.chunks(3) {
@@ -118,6 +123,7 @@ impl RedisStore {
     /// The numbers of a shard's next hashes, from `first` on.
     async fn list_parts(
         &self,
+        flow: Flow,
         shard: StoreShard,
         first: PartNumber,
         limit: Option<LimitId>,
@@ -125,7 +131,8 @@ impl RedisStore {
         // The list is sorted by limit, so other limits' hashes cost nothing.
         let range = PartNumber::range(limit);
         let arguments = ("list_parts", first.0.max(range.start), range.end - 1, MAX_PARTS);
-        let numbers: Vec<u64> = self.upkeep(shard, &self.keys_of(shard, &[]), arguments).await?;
+        let numbers: Vec<u64> =
+            self.upkeep(flow, shard, &self.keys_of(shard, &[]), arguments).await?;
         let is_sound = numbers.iter().all(|number| range.contains(number));
         is_sound.then(|| numbers.into_iter().map(PartNumber).collect()).ok_or_else(unreadable)
     }
@@ -147,7 +154,7 @@ impl RedisStore {
         let last = PartNumber::range(Some(limit)).end - 1;
         let arguments = ("list_slice", parts[0].0, last, CallerSlice::COUNT, MAX_FILTERED_PARTS);
         let listed: Option<Vec<u64>> =
-            self.upkeep(shard, &self.keys_of(shard, &[]), arguments).await?;
+            self.upkeep(Flow::Directory, shard, &self.keys_of(shard, &[]), arguments).await?;
         if let Some(listed) = listed {
             parts.retain(|part| listed.contains(&part.0));
         }
@@ -185,14 +192,20 @@ impl RedisStore {
         let remove = async |shard: StoreShard| {
             let mut first = PartNumber(0);
             loop {
-                let parts = self.list_parts(shard, first, None).await?;
+                let parts = self.list_parts(Flow::Backlog, shard, first, None).await?;
                 let Some(last) = parts.last() else { break };
                 first = PartNumber(last.0 + 1);
-                self.upkeep::<u64>(shard, &self.keys_of(shard, &parts), ("remove", 2)).await?;
+                self.upkeep::<u64>(
+                    Flow::Backlog,
+                    shard,
+                    &self.keys_of(shard, &parts),
+                    ("remove", 2),
+                )
+                .await?;
             }
             let names = &self.shards[shard.index()].names;
             let rest = [names.secret(), names.parts.clone()].map(String::into_bytes);
-            self.upkeep::<u64>(shard, &rest, ("remove", 0)).await.map(drop)
+            self.upkeep::<u64>(Flow::Backlog, shard, &rest, ("remove", 0)).await.map(drop)
         };
         futures_util::future::join_all(self.all_shards().map(remove)).await.into_iter().collect()
     }

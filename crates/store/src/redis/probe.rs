@@ -80,6 +80,7 @@ impl RedisStore {
             }
             self.has_worked.fetch_or(result.is_ok(), Ordering::Relaxed);
             let failure = result.as_ref().err().map(|error| error.kind);
+            self.set_reachable(server, result.is_ok());
             server.handle_probe(result);
             // Logged once, and again if the reason changes.
             if logged.replace(failure) != Some(failure) {
@@ -123,15 +124,10 @@ impl RedisStore {
         }
 
         state.probes = state.probes.wrapping_add(1);
+        let sent_at = time::Instant::now();
         if self.role() == ServerRole::InCluster {
-            let sent_at = time::Instant::now();
             super::cluster::check_state(&link.connection).await?;
-            // A shard's own probes are rare, and its first one queues behind those of the other shards. Alone, they
-            // would overestimate the round trip, which allows more calls in flight and so shrinks the batches.
-            let round_trip = sent_at.elapsed();
-            for shard in &shards {
-                self.shards[shard.index()].queue.track_round_trip(round_trip);
-            }
+            server.dispatcher.track_round_trip(sent_at.elapsed());
 
             self.read_epochs(&shards, &link, state).await;
             if let Some(rejection) = shards.iter().find_map(|shard| self.rejection_of(*shard)) {
@@ -143,6 +139,7 @@ impl RedisStore {
             for shard in shards {
                 self.read_epoch(shard, &link).await?;
             }
+            server.dispatcher.track_round_trip(sent_at.elapsed());
         }
         Ok(manager)
     }
@@ -190,14 +187,12 @@ impl RedisStore {
     /// Runs an empty transaction, which starts a new epoch if the shard has lost data.
     async fn read_epoch(&self, shard: StoreShard, link: &RedisLink) -> Result<(), StoreError> {
         let command = StoreCommand::default();
-        let sent_at = time::Instant::now();
         let steps = StepCall::new(&[&command]);
         let call = self.step_call(shard, &steps, link);
         let response = STEP.send(&link.connection, &call, false).await;
         let response = response.map_err(|error| self.handle_probe_error(shard, &error))?;
         self.read_steps(shard, &steps, &response)?;
         self.rejections.lock().remove(&shard);
-        self.shards[shard.index()].queue.track_round_trip(sent_at.elapsed());
         Ok(())
     }
 

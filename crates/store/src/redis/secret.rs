@@ -2,7 +2,7 @@
 //! copy.
 
 use futures_util::future::join_all;
-use tidegate_core::{ids::Secret, store::StoreShard};
+use tidegate_core::{ids::Secret, store::StoreShard, store_guard::Flow};
 
 use super::{RedisStore, StoreError};
 
@@ -44,7 +44,8 @@ impl RedisStore {
         let key = self.shards[shard.index()].names.secret();
         let keys = [key.clone().into_bytes()];
         let new = new.map(|secret| secret.0.to_vec());
-        let found: Option<Vec<u8>> = self.upkeep(shard, &keys, ("secret", new)).await?;
+        let found: Option<Vec<u8>> =
+            self.upkeep(Flow::Recovery, shard, &keys, ("secret", new)).await?;
         let wrong =
             |_| StoreError::rejected(format!("`{key}` is not a secret of 16 bytes: remove it"));
         found.map(|bytes| bytes.try_into().map(Secret).map_err(wrong)).transpose()

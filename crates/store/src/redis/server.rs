@@ -1,4 +1,4 @@
-//! A server's connection, guard and latest probe results.
+//! A server's connection, scheduler and latest probe results.
 //!
 //! Behind a proxy, each shard is treated as a separate server. Proxies reply in order on each connection, so one
 //! stalled server would otherwise block calls to all others.
@@ -10,21 +10,21 @@ use std::sync::{
 
 use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
+use tidegate_core::store_guard::StoreFailure;
 use tokio::sync::Notify;
 
 use super::{
+    RedisSettings,
+    dispatch::Dispatcher,
     info::ServerStatus,
     link::{ConnectionManager, RedisLink},
 };
-use crate::{
-    StoreError,
-    guard::{StoreAccess, StoreGuard},
-};
+use crate::StoreError;
 
 /// A server that has, or had, records of some shards.
 pub(super) struct Server {
-    /// Each server has its own guard, so that a slow or failed one does not affect the others.
-    pub(super) guard: Arc<StoreGuard>,
+    /// Each server has its own scheduler, so that a slow or failed one does not affect the others.
+    pub(super) dispatcher: Dispatcher,
     /// Present if the last probe succeeded.
     manager: ArcSwapOption<ConnectionManager>,
     /// Why the last probe failed.
@@ -37,9 +37,10 @@ pub(super) struct Server {
 }
 
 impl Server {
-    pub(super) fn new(guard: StoreGuard) -> Self {
+    /// `name` identifies the server in logs, if there are several.
+    pub(super) fn new(settings: &RedisSettings, name: Option<String>) -> Self {
         Self {
-            guard: Arc::new(guard),
+            dispatcher: Dispatcher::new(settings, name),
             manager: ArcSwapOption::empty(),
             last_error: ArcSwapOption::empty(),
             status: Mutex::default(),
@@ -56,11 +57,12 @@ impl Server {
         self.last_error.load_full().map(|error| (*error).clone())
     }
 
-    /// Its guard, and whether it accepts calls.
-    pub(super) fn access(&self) -> StoreAccess {
-        let guard = Arc::clone(&self.guard);
-        let reachable = self.is_reachable();
-        StoreAccess { guard, reachable, last_error: self.last_error() }
+    /// The error for a job that the scheduler did not send.
+    pub(super) fn explain(&self, failure: StoreFailure) -> StoreError {
+        match failure {
+            StoreFailure::Unreachable => StoreError::without_connection(self.last_error()),
+            _ => failure.into(),
+        }
     }
 
     /// Returns the connection manager if the last probe succeeded.

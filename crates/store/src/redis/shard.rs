@@ -2,7 +2,10 @@
 //! compare-and-set.
 
 use futures_util::future::try_join_all;
-use tidegate_core::store::{ShardCall, ShardReply, StoreCommand, StoreReply, StoreShard};
+use tidegate_core::{
+    store::{ShardCall, ShardReply, StoreCommand, StoreReply, StoreShard},
+    store_guard::{CallTerms, Flow},
+};
 
 use super::{RedisStore, StoreError, marker::StoredMarker};
 
@@ -23,7 +26,8 @@ impl RedisStore {
         let key = &self.shards[shard.index()].names.marker;
         for _ in 0..MAX_ATTEMPTS {
             let epoch = self.empty_step(shard).await?.epoch();
-            let stored: StoredMarker = self.upkeep(shard, &[], "read_marker").await?;
+            let stored: StoredMarker =
+                self.upkeep(Flow::Recovery, shard, &[], "read_marker").await?;
             let mut marker = match stored.parse() {
                 Some(marker) if marker.epoch == epoch => marker,
                 None if !stored.text.is_empty() => {
@@ -41,7 +45,7 @@ impl RedisStore {
             // The next round reads the result. Its heartbeat follows this write, so a server without a `run_id` cannot
             // lose the change unnoticed.
             let change = ("change_marker", stored.text, stored.regions, marker.encode());
-            self.upkeep::<()>(shard, &[], change).await?;
+            self.upkeep::<()>(Flow::Recovery, shard, &[], change).await?;
         }
         Err(StoreError::rejected(format!(
             "other nodes changed the marker {key} during each of {MAX_ATTEMPTS} attempts"
@@ -53,7 +57,8 @@ impl RedisStore {
     }
 
     /// Runs an empty step, which starts a new epoch if necessary. Its reply has the epoch and the time.
-    pub(super) async fn empty_step(&self, shard: StoreShard) -> Result<StoreReply, StoreError> {
-        self.step(shard, &StoreCommand::default()).await
+    async fn empty_step(&self, shard: StoreShard) -> Result<StoreReply, StoreError> {
+        let terms = CallTerms::background(Flow::Recovery);
+        self.schedule(shard, &StoreCommand::default(), terms).await.into_result()
     }
 }

@@ -78,8 +78,8 @@ impl Default for BreakerSettings {
     }
 }
 
-/// The state of a circuit breaker.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+/// The state of a circuit breaker, from best to worst.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum BreakerState {
     /// All calls are admitted.
     Closed,

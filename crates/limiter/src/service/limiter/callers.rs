@@ -54,7 +54,7 @@ impl Limiter {
             let now = self.0.clock.now();
             let purpose = Purpose::Usage;
             let check = IncomingCheck { now, subjects: &[], purpose, options, span: None };
-            let result = self.decide(&check, Ok(None), self.0.deadline).await;
+            let result = self.decide(&check, None, self.0.deadline).await;
             match result.expect("matched limits need no policy, and have no idempotency key") {
                 (decision, Some(failure)) if decision.degraded && attempt == MAX_PEEKS => {
                     return Err(failure);

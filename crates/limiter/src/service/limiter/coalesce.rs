@@ -14,9 +14,9 @@ use tidegate_core::{
     ids::Key,
     policy::PolicySet,
     store::{CoalescedCommands, StoreCommand, StoreReply, can_coalesce},
-    store_guard::CallPriority,
+    store_guard::{CallTerms, Flow},
 };
-use tidegate_store::{CallStatus, LateReply, Permit, StoreError};
+use tidegate_store::{CallStatus, LateReply, StoreError};
 use tokio::{runtime::Handle, sync::oneshot, task::yield_now};
 
 use super::{
@@ -32,10 +32,13 @@ const MAX_CONCURRENT_CALLS: u32 = 2;
 /// Maximum separate batches per key. Around a window boundary or policy change, old and new checks cannot share a call.
 const MAX_KINDS: usize = 4;
 
+/// A first record and a flow. Checks of different flows must not queue behind each other, even if they share a record.
+type GroupKey = (Key, Flow);
+
 /// Coalesces checks by their first record (single-flight).
 pub(super) struct CheckCoalescer {
     /// A fast hash is enough: clients cannot choose the fingerprints in the keys.
-    shards: Box<[Mutex<HashMap<Key, KeyQueue>>]>,
+    shards: Box<[Mutex<HashMap<GroupKey, KeyQueue>>]>,
 }
 
 /// Checks that share a first record.
@@ -53,11 +56,11 @@ struct CheckBatch {
     commands: CoalescedCommands<BatchedCheck>,
     /// The policies that they were planned with.
     policies: Arc<PolicySet>,
-    priority: CallPriority,
 }
 
 struct BatchedCheck {
     pending: PendingCheck,
+    terms: CallTerms,
     client: Client,
 }
 
@@ -86,9 +89,7 @@ pub(super) enum CoalesceRole {
 /// A slot for one in-flight call on a key. Dropping it dispatches the next queued batch.
 pub(super) struct CallSlot {
     inner: Arc<LimiterInner>,
-    key: Key,
-    /// Reused from one call to the next.
-    pub(super) permit: Option<Permit>,
+    key: GroupKey,
     /// Whether the last check was denied.
     denied: bool,
 }
@@ -100,7 +101,7 @@ impl Default for CheckCoalescer {
 }
 
 impl CheckCoalescer {
-    fn shard(&self, key: &Key) -> &Mutex<HashMap<Key, KeyQueue>> {
+    fn shard(&self, (key, _): &GroupKey) -> &Mutex<HashMap<GroupKey, KeyQueue>> {
         &self.shards[key.caller.0[1] as usize % SHARDS]
     }
 }
@@ -111,8 +112,9 @@ pub(super) fn join(
     policies: &Arc<PolicySet>,
     command: StoreCommand,
     pending: PendingCheck,
+    terms: CallTerms,
 ) -> CoalesceRole {
-    let Some(key) = command.operations.first().map(|operation| operation.key) else {
+    let Some(key) = command.operations.first().map(|operation| (operation.key, terms.flow)) else {
         return CoalesceRole::Alone(command, pending);
     };
     let mut groups = inner.coalescer.shard(&key).lock();
@@ -120,12 +122,12 @@ pub(super) fn join(
     if group.calls < MAX_CONCURRENT_CALLS {
         group.calls += 1;
         drop(groups);
-        let slot = CallSlot { inner: Arc::clone(inner), key, permit: None, denied: false };
+        let slot = CallSlot { inner: Arc::clone(inner), key, denied: false };
         return CoalesceRole::Leader(slot, command, pending);
     }
     let (sender, waits) = oneshot::channel();
     let client = Client(Some(sender));
-    match group.enqueue(policies, command, BatchedCheck { pending, client }) {
+    match group.enqueue(policies, command, BatchedCheck { pending, terms, client }) {
         Ok(()) => CoalesceRole::Follower(waits),
         Err(apart) => {
             let (command, member) = *apart;
@@ -160,9 +162,8 @@ impl KeyQueue {
             return Err(next);
         }
         let (command, member) = *next;
-        let priority = member.pending.priority();
         let commands = CoalescedCommands::new(command, member, self.denied);
-        self.waiting.push_back(CheckBatch { commands, policies: Arc::clone(policies), priority });
+        self.waiting.push_back(CheckBatch { commands, policies: Arc::clone(policies) });
         Ok(())
     }
 }
@@ -188,33 +189,22 @@ impl Drop for CallSlot {
         // method.
         if let Some((waiting, runtime)) = waiting.zip(runtime) {
             let inner = Arc::clone(&self.inner);
-            let permit = self.permit.take();
-            let slot = Self { inner, permit, key: self.key, denied: self.denied };
+            let slot = Self { inner, key: self.key, denied: self.denied };
             runtime.spawn(slot.run_waiting(waiting));
         }
     }
 }
 
 impl CallSlot {
-    /// Gets a permit for the next call, in place of the previous one.
-    pub(super) fn acquire_permit(
-        &mut self,
-        command: &StoreCommand,
-        priority: CallPriority,
-    ) -> Result<(), StoreError> {
-        self.permit = self.inner.store.admit(command, priority, self.permit.take())?;
-        Ok(())
-    }
-
     /// Runs the leader's own check at the store.
     pub(super) async fn run_one(
         mut self,
         op: &'static str,
         command: StoreCommand,
         pending: PendingCheck,
+        terms: CallTerms,
     ) -> CheckOutcome {
-        let inner = Arc::clone(&self.inner);
-        let outcome = inner.run_check(op, command, pending, &mut self.permit).await;
+        let outcome = self.inner.run_check(op, command, pending, terms).await;
         self.denied =
             matches!(&outcome, CheckOutcome::Decided(Ok((decision, _))) if !decision.allowed);
         outcome
@@ -236,7 +226,7 @@ impl CallSlot {
     }
 
     /// Sends calls until every check in the batch is decided or requeued.
-    async fn run_batch(&mut self, CheckBatch { mut commands, policies, priority }: CheckBatch) {
+    async fn run_batch(&mut self, CheckBatch { mut commands, policies }: CheckBatch) {
         if commands.len() > 1 {
             self.inner.metrics.events.coalesced.inc_by(commands.len() as u64);
         }
@@ -246,10 +236,11 @@ impl CallSlot {
                 self.conclude(&policies, member, Err(NOT_CHARGED.into()));
             }
             let Some(command) = commands.next_command() else { break };
-            let status = match self.acquire_permit(&command, priority) {
-                Ok(()) => self.inner.call_with("check", &command, &mut self.permit).await.0,
-                Err(error) => self.inner.reject_call(error),
-            };
+            // The call is worth making for as long as any client waits.
+            let deadline = commands.tags_mut().filter_map(|member| member.terms.deadline).max();
+            let (_, flow) = self.key;
+            let (status, _) =
+                self.inner.call("check", &command, CallTerms { flow, deadline }).await;
 
             // Only the checks that the call included are in doubt.
             if status.error().is_some_and(|error| !error.kind.was_not_applied()) {
@@ -281,7 +272,7 @@ impl CallSlot {
     fn time_out(&self, mut commands: CoalescedCommands<BatchedCheck>, reply: LateReply) {
         let clients: Vec<_> =
             commands.tags_mut().map(|member| Client(member.client.0.take())).collect();
-        let guard = self.inner.on_late_reply(reply, clients.len(), move |inner, result| {
+        let guard = self.inner.on_late_reply(reply, move |inner, result| {
             complete_late_batch(inner, commands, result);
         });
         for client in clients {
@@ -293,7 +284,7 @@ impl CallSlot {
     fn conclude(
         &self,
         policies: &Arc<PolicySet>,
-        BatchedCheck { pending, client }: BatchedCheck,
+        BatchedCheck { pending, terms, client }: BatchedCheck,
         reply: Result<StoreReply, StoreError>,
     ) {
         match self.inner.conclude(self.inner.clock.now(), pending, reply) {
@@ -301,7 +292,7 @@ impl CallSlot {
                 client.respond(CheckOutcome::Decided(Ok((decision, failure))));
             }
             (Completion::Retry(command, pending), _) => {
-                self.requeue(policies, command, BatchedCheck { pending, client });
+                self.requeue(policies, command, BatchedCheck { pending, terms, client });
             }
             (Completion::IdempotencyMismatch, _) => {
                 client.respond(CheckOutcome::Decided(Err(CheckError::IdempotencyMismatch)));
@@ -316,10 +307,10 @@ impl CallSlot {
             groups.entry(self.key).or_default().enqueue(policies, command, member)
         };
         if let Err(apart) = waits {
-            let (command, BatchedCheck { pending, client }) = *apart;
+            let (command, BatchedCheck { pending, terms, client }) = *apart;
             let inner = Arc::clone(&self.inner);
             tokio::spawn(async move {
-                client.respond(inner.run_if_admitted("check", command, pending, None).await);
+                client.respond(inner.run_check("check", command, pending, terms).await);
             });
         }
     }

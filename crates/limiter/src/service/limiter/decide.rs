@@ -2,6 +2,7 @@
 
 use std::{ops::ControlFlow, pin::pin, sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use tidegate_core::{
     check::{
         CheckLimits, CheckOptions, CheckSubject, Decision, PendingCheck, Purpose, TimeoutRace,
@@ -9,10 +10,10 @@ use tidegate_core::{
     engine::{CheckPlan, Completion, StoreResult},
     ids::Secret,
     store::{StoreCommand, StoreReply, can_coalesce},
-    store_guard::StoreFailure,
+    store_guard::{CallTerms, Deadline, Flow, StoreFailure},
     time::MonoTime,
 };
-use tidegate_store::{CallStatus, Permit, Store, StoreError};
+use tidegate_store::{CallStatus, Store, StoreError};
 use tokio::time::{self, Instant};
 use tracing::error;
 
@@ -28,9 +29,9 @@ use crate::{service::CheckError, telemetry::TraceSpan};
 /// Grace period past the deadline for a reply that is already being evaluated.
 const MAX_EVALUATION: Duration = Duration::from_millis(1);
 
-/// The result of acquiring a permit up front for a batched check. Other checks pass `Ok(None)` and acquire one after
-/// planning.
-pub(super) type EarlyPermit = Result<Option<Permit>, StoreError>;
+/// The flows in which a check of a batch has been shed. Later checks in them are shed at once, since a batch has one
+/// response and their waits would add up.
+pub(super) type ShedFlows = Mutex<Vec<Flow>>;
 
 /// The failure used for a check that was definitely not charged but has no error of its own.
 pub(super) const NOT_CHARGED: StoreFailure = StoreFailure::Unreachable;
@@ -67,13 +68,13 @@ impl Limiter {
     pub(super) async fn decide(
         &self,
         check: &IncomingCheck<'_>,
-        permit: EarlyPermit,
+        batch: Option<&ShedFlows>,
         deadline: Duration,
     ) -> Result<LimiterDecision, CheckError> {
         match &*self.0.store {
             Store::Memory(store) => self.decide_in_memory(store, check),
             // Boxed so that this large future doesn't inflate the memory store's path.
-            Store::Redis(_) => Box::pin(self.decide_within(check, permit, deadline)).await,
+            Store::Redis(_) => Box::pin(self.decide_within(check, batch, deadline)).await,
         }
     }
 
@@ -107,17 +108,18 @@ impl Limiter {
         Ok(ControlFlow::Break(decision))
     }
 
-    /// Decides a check with Redis, falling back to `on_store_failure` if the deadline passes or the call times out.
+    /// Decides a check with Redis, falling back to `on_store_failure` if the deadline passes.
     async fn decide_within(
         &self,
         check: &IncomingCheck<'_>,
-        permit: EarlyPermit,
+        batch: Option<&ShedFlows>,
         deadline: Duration,
     ) -> Result<LimiterDecision, CheckError> {
         let early = TimeoutRace::default();
-        let deciding = self.decide_by_redis(check, permit, &early);
+        let deadline = self.0.deadline_from(check.now, deadline);
+        let deciding = self.decide_by_redis(check, batch, deadline, &early);
         let mut deciding = pin!(deciding);
-        let mut deadline = Instant::now() + deadline;
+        let mut deadline = self.0.clock.timer_at(deadline.reply_by);
         let outcome = loop {
             if let Ok(outcome) = time::timeout_at(deadline, deciding.as_mut()).await {
                 break outcome?;
@@ -181,7 +183,8 @@ impl Limiter {
     async fn decide_by_redis(
         &self,
         check: &IncomingCheck<'_>,
-        permit: EarlyPermit,
+        batch: Option<&ShedFlows>,
+        deadline: Deadline,
         early: &TimeoutRace,
     ) -> Result<CheckOutcome, CheckError> {
         let decided = |decision| Ok(CheckOutcome::Decided(Ok(decision)));
@@ -198,16 +201,17 @@ impl Limiter {
         // The span ends when the store responds or the client gets a fallback decision.
         let _waiting = check.span.and_then(|span| span::of_store(span, &inner.store));
         pending.allow_early_decision(early.clone());
-        // Hold even an unused permit until the check is decided, so that batches stay bounded.
-        let (on_one_server, mut permit) = match (inner.store.access(&command), permit) {
-            (Ok(access), Ok(permit)) => (access.is_some(), permit),
-            (Err(reason), _) | (_, Err(reason)) => {
-                return decided(inner.without_store(pending, reason));
-            }
-        };
-        let coalesces = purpose == Purpose::Charge && on_one_server && can_coalesce(&command);
+
+        let flow = inner.known_callers.classify(&command);
+        if batch.is_some_and(|shed| shed.lock().contains(&flow)) {
+            return decided(inner.without_store(pending, StoreFailure::Overload.into()));
+        }
+        let terms = CallTerms { flow, deadline: Some(deadline) };
+        let coalesces = purpose == Purpose::Charge
+            && inner.store.is_single_shard(&command)
+            && can_coalesce(&command);
         let role = if coalesces {
-            coalesce::join(inner, &policies, command, pending)
+            coalesce::join(inner, &policies, command, pending, terms)
         } else {
             CoalesceRole::Alone(command, pending)
         };
@@ -218,19 +222,19 @@ impl Limiter {
             CoalesceRole::Follower(response) => response.await.ok(),
             CoalesceRole::Alone(command, pending) => {
                 let inner = Arc::clone(inner);
-                let permit = permit.take_if(|_| on_one_server);
-                let call = async move { inner.run_if_admitted(op, command, pending, permit).await };
+                let call = async move { inner.run_check(op, command, pending, terms).await };
                 Uncancellable::new(call).await
             }
-            CoalesceRole::Leader(mut slot, command, pending) => {
-                slot.permit = permit;
-                match slot.acquire_permit(&command, pending.priority()) {
-                    Err(reason) => return decided(inner.without_store(pending, reason)),
-                    Ok(()) => Uncancellable::new(slot.run_one(op, command, pending)).await,
-                }
+            CoalesceRole::Leader(slot, command, pending) => {
+                Uncancellable::new(slot.run_one(op, command, pending, terms)).await
             }
         };
         if let Some(outcome) = completed {
+            if let (Some(shed), CheckOutcome::Decided(Ok((_, Some(error))))) = (batch, &outcome)
+                && error.kind == StoreFailure::Overload
+            {
+                shed.lock().push(flow);
+            }
             return Ok(outcome);
         }
 
@@ -244,35 +248,21 @@ impl Limiter {
 }
 
 impl LimiterInner {
-    /// Runs a check against the store, or falls back if admission control rejects the call.
-    pub(super) async fn run_if_admitted(
-        self: &Arc<Self>,
-        op: &'static str,
-        command: StoreCommand,
-        pending: PendingCheck,
-        permit: Option<Permit>,
-    ) -> CheckOutcome {
-        match self.store.admit(&command, pending.priority(), permit) {
-            Ok(mut permit) => self.run_check(op, command, pending, &mut permit).await,
-            Err(reason) => CheckOutcome::Decided(Ok(self.without_store(pending, reason))),
-        }
-    }
-
     /// Runs a check against the store, retrying if its windows don't match the store's clock.
     pub(super) async fn run_check(
         self: &Arc<Self>,
         op: &'static str,
         mut command: StoreCommand,
         mut pending: PendingCheck,
-        permit: &mut Option<Permit>,
+        terms: CallTerms,
     ) -> CheckOutcome {
         loop {
-            let (status, replied_at) = self.call_with(op, &command, permit).await;
+            let (status, replied_at) = self.call(op, &command, terms).await;
             let result = match status {
                 CallStatus::Finished(result) => result,
                 CallStatus::TimedOut(reply) => {
                     let complete = |inner: &Self, result| inner.complete_late(pending, result);
-                    return CheckOutcome::TimedOut(self.on_late_reply(reply, 1, complete));
+                    return CheckOutcome::TimedOut(self.on_late_reply(reply, complete));
                 }
             };
 

@@ -95,7 +95,7 @@ impl Limiter {
         let options = CheckOptions { matched: charges, ..CheckOptions::default() };
         let check =
             IncomingCheck { now, subjects: &[], purpose: Purpose::Charge, options: &options, span };
-        let result = self.decide(&check, Ok(None), deadline).await;
+        let result = self.decide(&check, None, deadline).await;
         if let Some(span) = span {
             span::describe(span, &self.secret(), &[], &result);
         }

@@ -19,10 +19,10 @@ use tidegate_core::{
     ids::{Caller, Secret},
     policy::{Attributes, CheckBudget, PolicySet, RequestLimit},
     store::{StoreCommand, StoreReply},
-    store_guard::{CallPriority, StoreFailure},
+    store_guard::{CallTerms, Deadline, Flow, KnownCallers},
     time::{Micros, MonoTime},
 };
-use tidegate_store::{CallStatus, Permit, Store, StoreError, ThrottledLog};
+use tidegate_store::{CallStatus, Store, StoreError, ThrottledLog};
 use tidegate_system::{
     clock::{self, SystemClock},
     guard::Mutexes,
@@ -39,8 +39,7 @@ use crate::{callers::CallerTables, telemetry::Metrics};
 
 use canary::CanaryComparison;
 use coalesce::CheckCoalescer;
-use decide::{EarlyPermit, IncomingCheck};
-use late::LateCalls;
+use decide::{IncomingCheck, ShedFlows};
 use reset::UnsentResets;
 
 pub use canary::CanaryCounts;
@@ -61,6 +60,9 @@ mod uncancellable;
 mod updates;
 mod wait;
 mod webhook;
+
+/// The size of the table of known callers: 2 MiB, for up to 786,432 of them.
+const KNOWN_CALLER_SETS: usize = 1 << 18;
 
 /// Limiter settings.
 #[derive(Debug, Clone, Copy)]
@@ -102,7 +104,7 @@ struct LimiterInner {
     canary: CanaryComparison,
     /// Coalesces checks of the same records (single-flight).
     coalescer: CheckCoalescer,
-    late_calls: LateCalls,
+    known_callers: KnownCallers,
     waiting: Mutex<WaitQueue>,
     /// Checks fall back to `on_store_failure` until this is set.
     started: AtomicBool,
@@ -126,6 +128,9 @@ impl Limiter {
     ) -> Self {
         metrics.set_active_policies(&policies);
         policies.set_time(engine.cluster_time(clock.now()));
+        // The memory store has no queues.
+        let known_caller_sets =
+            if matches!(*store, Store::Redis(_)) { KNOWN_CALLER_SETS } else { 1 };
         Self(Arc::new(LimiterInner {
             engine,
             store,
@@ -143,7 +148,7 @@ impl Limiter {
             callers: CallerTables::default(),
             unsent_resets: UnsentResets::default(),
             coalescer: CheckCoalescer::default(),
-            late_calls: LateCalls::default(),
+            known_callers: KnownCallers::new(known_caller_sets),
             waiting: Mutex::default(),
             started: AtomicBool::new(false),
             frames_requested: Notify::new(),
@@ -264,26 +269,24 @@ impl Limiter {
         true
     }
 
-    /// Runs a background command, under the same guard as checks.
+    /// Runs a background command when its turn comes.
     pub(crate) async fn run_background(
         &self,
         op: &'static str,
         command: &StoreCommand,
+        flow: Flow,
     ) -> Result<StoreReply, StoreError> {
-        self.0.call(op, CallPriority::Background, command).await.into_result()
+        self.0.call(op, command, CallTerms::background(flow)).await.0.into_result()
     }
 
-    /// Decides a check and records the result. For a batched check, `turn` holds its permit and the time spent
-    /// acquiring it.
+    /// Decides a check and records the result. `batch` is shared by the checks of one batch.
     async fn check_with(
         &self,
         request: CheckRequest<'_>,
-        turn: Option<(EarlyPermit, Duration)>,
+        batch: Option<&ShedFlows>,
     ) -> Result<Decision, CheckError> {
         let inner = &self.0;
         let span = request.begin_span();
-        let is_in_batch = turn.is_some();
-        let (permit, waited) = turn.unwrap_or((Ok(None), Duration::ZERO));
         let mut check = IncomingCheck {
             now: inner.clock.now(),
             subjects: &request.subjects(),
@@ -291,39 +294,17 @@ impl Limiter {
             options: &self.options_of(&request),
             span: span.as_ref(),
         };
-        let deadline = self.deadline_of(&request).saturating_sub(waited);
-        let result = match self.decide(&check, permit, deadline).await {
+        let deadline = self.deadline_of(&request);
+        let result = match self.decide(&check, batch, deadline).await {
             Ok(denial) if denial.0.may_wait() && !request.may_wait => Err(CheckError::WouldWait),
             // A batch has a single response, so one waiting check would delay all the others.
-            Ok(denial) if denial.0.may_wait() && !is_in_batch => {
+            Ok(denial) if denial.0.may_wait() && batch.is_none() => {
                 Box::pin(self.wait_for_units(&mut check, denial, request.deadline)).await
             }
             result => result,
         };
         self.observe(&request, &check, &result, inner.clock.now());
         result.map(|(decision, _)| decision)
-    }
-
-    /// Waits for store capacity, then decides a batched check. Planning happens after the wait because commands expire.
-    /// Once one check times out, the rest of the batch stops waiting.
-    async fn check_in_turn(
-        &self,
-        request: CheckRequest<'_>,
-        caller: Option<Caller>,
-        has_timed_out: &AtomicBool,
-    ) -> Result<Decision, CheckError> {
-        let inner = &self.0;
-        let began = self.0.clock.now();
-        // The rest of the deadline is for the call.
-        let max_wait = self.deadline_of(&request) * 2 / 3;
-        let may_wait = !has_timed_out.load(Ordering::Relaxed);
-        let within = if may_wait { max_wait } else { Duration::ZERO };
-        let permit = inner.store.admit_in_turn(caller, within).await;
-        if permit.as_ref().is_err_and(|reason| reason.kind == StoreFailure::Overload) {
-            has_timed_out.store(true, Ordering::Relaxed);
-        }
-        let waited = clock::duration(inner.clock.now().since(began)).min(max_wait);
-        self.check_with(request, Some((permit, waited))).await
     }
 
     fn deadline_of(&self, request: &CheckRequest<'_>) -> Duration {
@@ -384,41 +365,24 @@ impl LimiterInner {
         }
     }
 
-    /// Runs a command at the store, if the guard admits it.
-    async fn call(
-        &self,
-        op: &'static str,
-        priority: CallPriority,
-        command: &StoreCommand,
-    ) -> CallStatus {
-        match self.store.admit(command, priority, None) {
-            Ok(mut permit) => self.call_with(op, command, &mut permit).await.0,
-            Err(error) => self.reject_call(error),
-        }
-    }
-
-    /// Records a call that the guard did not admit.
-    fn reject_call(&self, error: StoreError) -> CallStatus {
-        self.record_failure(&error);
-        CallStatus::Finished(Err(error))
+    fn deadline_from(&self, arrival: MonoTime, budget: Duration) -> Deadline {
+        Deadline::new(arrival, clock::span(budget), self.store.timeout())
     }
 
     /// Runs a store command, and returns its status and completion time.
-    async fn call_with(
+    async fn call(
         &self,
         op: &'static str,
         command: &StoreCommand,
-        permit: &mut Option<Permit>,
+        terms: CallTerms,
     ) -> (CallStatus, MonoTime) {
         let sent_at = self.clock.now();
-        let status = self.store.call(command).await;
+        let status = self.store.call(command, terms).await;
         let replied_at = self.clock.now();
-        let took = replied_at.since(sent_at);
-        self.metrics.record_store_latency(op, clock::duration(took));
 
         let error = status.error().inspect(|error| self.record_failure(error));
-        if let Some(permit) = permit {
-            permit.record(took, error.as_ref());
+        if error.is_none_or(|error| error.kind.was_sent()) {
+            self.metrics.record_store_latency(op, clock::duration(replied_at.since(sent_at)));
         }
         (status, replied_at)
     }
@@ -482,15 +446,14 @@ impl RateLimiter for Limiter {
             self.check_batch_in_memory(store, &secret, requests, limits).await
         } else {
             let callers = |index: usize| limits[index].keys().map(|key| key.caller).collect();
-            let has_timed_out = &AtomicBool::new(false);
+            let shed = &ShedFlows::default();
             let check = |index: usize| {
-                let caller = limits[index].keys().next().map(|key| key.caller);
                 let request = requests[index];
                 let steps = steps[index];
                 async move {
                     // The check is matched again.
                     batch::yield_for_steps(steps).await;
-                    self.check_in_turn(request, caller, has_timed_out).await
+                    self.check_with(request, Some(shed)).await
                 }
             };
             batch::run_in_order(requests.len(), callers, check).await
@@ -545,7 +508,7 @@ impl RateLimiter for Limiter {
         let now = self.0.clock.now();
         let purpose = Purpose::Usage;
         let check = IncomingCheck { now, subjects, purpose, options: &options, span: None };
-        let reading = self.decide(&check, Ok(None), self.0.deadline);
+        let reading = self.decide(&check, None, self.0.deadline);
         let (decision, failure) = reading.await.map_err(|error| match error {
             CheckError::Plan(error) => error,
             CheckError::IdempotencyMismatch

@@ -7,7 +7,6 @@ use tidegate_core::{
     engine::{CallerReset, Credit, CreditError, CreditOutcome, CreditStep, ResetStep},
     ids::CallerHasher,
     policy::Limit,
-    store_guard::CallPriority,
 };
 use tokio::sync::{Mutex, mpsc};
 
@@ -70,8 +69,7 @@ impl Limiter {
                     CreditStep::Send(command, pending) => (command, pending),
                     CreditStep::Done(response) => return response,
                 };
-                let result =
-                    limiter.call_if_started("merge", CallPriority::FailsClosed, &command).await;
+                let result = limiter.call_if_started("merge", &command).await;
                 step = credits.handle(inner.clock.now(), pending, &result);
                 inner.wake_tasks();
             }
@@ -122,7 +120,7 @@ impl Limiter {
                 ResetStep::Done => return Ok(()),
                 ResetStep::Failed => return Err(AdjustmentError::NotReset),
             };
-            let result = self.call_if_started("refund", CallPriority::FailsClosed, &command).await;
+            let result = self.call_if_started("refund", &command).await;
             step = resets.handle(self.0.clock.now(), pending, &result);
             self.0.wake_tasks();
         }

@@ -8,8 +8,8 @@ use tidegate_core::{
         CallerRefundResult, ImportFailure, PendingCallerRefund, Settlement, StoreResult,
         UpdateStep, WindowUsage,
     },
-    store::StoreCommand,
-    store_guard::{CallPriority, StoreFailure},
+    store::{OpKind, StoreCommand},
+    store_guard::{CallTerms, Flow, LimitSet, StoreFailure},
     time::{Anchor, WindowId},
 };
 use tidegate_store::CallStatus;
@@ -100,7 +100,7 @@ impl Limiter {
 
     /// Runs a command, and sends it once more if it has an idempotency key and its reply is lost.
     async fn run_idempotent(&self, op: &'static str, command: &StoreCommand) -> CallStatus {
-        let send = || self.send_if_started(op, CallPriority::FailsClosed, command);
+        let send = || self.send_if_started(op, command);
         match send().await {
             CallStatus::Finished(Err(lost))
                 if command.idempotency.is_some() && !lost.kind.was_not_applied() =>
@@ -116,26 +116,31 @@ impl Limiter {
     }
 
     /// Runs a command at the store, unless the node is still starting.
-    async fn send_if_started(
-        &self,
-        op: &'static str,
-        priority: CallPriority,
-        command: &StoreCommand,
-    ) -> CallStatus {
+    async fn send_if_started(&self, op: &'static str, command: &StoreCommand) -> CallStatus {
         if !self.has_started() {
             return CallStatus::Finished(Err(StoreFailure::Unreachable.into()));
         }
-        self.0.call(op, priority, command).await
+
+        let inner = &self.0;
+        // Adapters count requests by reports, so a flood can consist of those too.
+        let is_report =
+            command.operations.iter().all(|op| matches!(op.op_kind, OpKind::Report { .. }));
+        let flow = if is_report {
+            inner.known_callers.classify(command)
+        } else {
+            Flow::Adjustments(LimitSet::of(command))
+        };
+        let deadline = Some(inner.deadline_from(inner.clock.now(), inner.deadline));
+        inner.call(op, command, CallTerms { flow, deadline }).await.0
     }
 
-    /// Like [`send_if_started`](Self::send_if_started), but gives up at the timeout.
+    /// Like [`send_if_started`](Self::send_if_started), but gives up at the deadline.
     pub(super) async fn call_if_started(
         &self,
         op: &'static str,
-        priority: CallPriority,
         command: &StoreCommand,
     ) -> StoreResult {
-        self.send_if_started(op, priority, command).await.into_result().map_err(|error| error.kind)
+        self.send_if_started(op, command).await.into_result().map_err(|error| error.kind)
     }
 
     /// Runs a refund in a task, so that it completes even if this future is dropped.
@@ -150,7 +155,7 @@ impl Limiter {
             let outcome = match limiter.run_idempotent("refund", &command).await {
                 CallStatus::Finished(result) => result.map_err(|error| error.kind),
                 CallStatus::TimedOut(reply) => {
-                    inner.on_late_reply(reply, 1, move |inner, result| {
+                    inner.on_late_reply(reply, move |inner, result| {
                         inner.engine.handle_caller_refund(inner.clock.now(), pending, &result);
                     });
                     return CallerRefundResult::NoReply;
@@ -178,7 +183,7 @@ impl Limiter {
         // Spawned so that the write is replicated even if the import is canceled.
         let limiter = self.clone();
         let task = tokio::spawn(async move {
-            let result = limiter.call_if_started(op, CallPriority::FailsOpen, &command).await;
+            let result = limiter.call_if_started(op, &command).await;
             let inner = &limiter.0;
             let usage = inner.engine.handle_import(inner.clock.now(), pending, &result);
             inner.wake_tasks();
@@ -203,7 +208,7 @@ impl Limiter {
                     UpdateStep::Done(response) => return Ok(*response?),
                 };
                 // An update that is shed is queued.
-                let result = limiter.call_if_started(op, CallPriority::FailsOpen, &command).await;
+                let result = limiter.call_if_started(op, &command).await;
                 step = inner.engine.handle_update(inner.clock.now(), pending, &result);
                 inner.wake_tasks();
             }

@@ -53,7 +53,7 @@ impl Limiter {
         loop {
             sleep(clock::duration(pause)).await;
             check.now = inner.clock.now();
-            let response = self.decide(check, Ok(None), for_store).await?;
+            let response = self.decide(check, None, for_store).await?;
             let now = inner.clock.now();
             let Some(next) =
                 permit.waiter.as_ref().and_then(|waiter| waiter.pause(&response.0, now))

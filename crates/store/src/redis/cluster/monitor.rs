@@ -141,8 +141,8 @@ impl ClusterRouter {
         let mut added = Vec::new();
         let primaries = map.primaries.iter().map(|primary| {
             known.remove(&primary.address).cloned().unwrap_or_else(|| {
-                let guard = store.settings.new_guard(store.clock);
-                let server = Arc::new(Server::new(guard.of_server(primary.address.to_string())));
+                let server =
+                    Arc::new(Server::new(&store.settings, Some(primary.address.to_string())));
                 added.push((primary.address.clone(), Arc::clone(&server)));
                 server
             })
