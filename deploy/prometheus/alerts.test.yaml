@@ -719,3 +719,56 @@ tests:
         exp_samples:
           - {labels: '{alertname="TidegateCertificateExpiring", severity="ticket"}', value: 1}
           - {labels: '{alertname="TidegateCertificateExpiring", severity="page"}', value: 1}
+
+  - name: sustained overload names its policy and bottleneck, and a burst is silent
+    interval: 30s
+    input_series:
+      - {series: 'up{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x30'}
+      - {series: 'tidegate_breaker_state{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '0x30'}
+      - {series: 'tidegate_store_errors_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",kind="overload"}', values: '0+900x30'}
+      - {series: 'tidegate_shed_checks_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="signup",bottleneck="node"}', values: '0+100x30'}
+      - {series: 'tidegate_shed_checks_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="signup",bottleneck="redis"}', values: '0+800x30'}
+      - {series: 'tidegate_shed_checks_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="paid",bottleneck="node"}', values: '0x30'}
+      - {series: 'tidegate_shed_checks_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="paid",bottleneck="redis"}', values: '0x4 5000x26'}
+      - {series: 'tidegate_shed_checks_total{job="tidegate",tidegate_region="us",tidegate_node="us-0",policy="signup",bottleneck="node"}', values: '0+900x30'}
+      - {series: 'tidegate_shed_checks_total{job="tidegate",tidegate_region="us",tidegate_node="us-0",policy="signup",bottleneck="redis"}', values: '0x30'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 3m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="TidegateOverloaded", severity="page"}', value: 2}
+    alert_rule_test:
+      - alertname: TidegateOverloaded
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: page, tidegate_region: eu, policy: signup}
+            exp_annotations:
+              summary: Region eu is shedding checks under policy "signup"
+              description: >-
+                Redis is the bottleneck: add Redis capacity, or block the flood upstream.
+                Shed checks follow `on_store_failure`.
+              runbook_url: docs/reference/runbook.md#tidegateoverloaded
+          - exp_labels: {severity: page, tidegate_region: us, policy: signup}
+            exp_annotations:
+              summary: Region us is shedding checks under policy "signup"
+              description: >-
+                The nodes are the bottleneck: add nodes or CPU, or block the flood upstream.
+                Shed checks follow `on_store_failure`.
+              runbook_url: docs/reference/runbook.md#tidegateoverloaded
+
+  - name: a log collector stalls
+    interval: 30s
+    input_series:
+      - {series: 'up{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x30'}
+      - {series: 'tidegate_log_lines_dropped_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '0x10 40x20'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 4m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="TidegateLogLinesDropped", severity="ticket"}', value: 1}

@@ -100,6 +100,33 @@ groups:
             with the store latency on the dashboard. Usually Redis is slow or far away, or the nodes need more CPU.
           runbook_url: docs/reference/runbook.md#tidegatechecksslow
 
+      - alert: TidegateOverloaded
+        # The value is the share of shed checks for which the node was the bottleneck. As a label, a changing bottleneck
+        # would restart `for`.
+        expr: |
+          sum by (tidegate_region, policy) (increase(tidegate_shed_checks_total{bottleneck="node"}[2m]))
+            / (sum by (tidegate_region, policy) (increase(tidegate_shed_checks_total[2m])) > 100)
+        for: 3m
+        labels:
+          severity: page
+        annotations:
+          summary: Region {{ $labels.tidegate_region }} is shedding checks under policy "{{ $labels.policy }}"
+          description: >-
+            {{ if gt $value 0.5 }}The nodes are the bottleneck: add nodes or CPU{{ else }}Redis is the bottleneck: add
+            Redis capacity{{ end }}, or block the flood upstream. Shed checks follow `on_store_failure`.
+          runbook_url: docs/reference/runbook.md#tidegateoverloaded
+
+      - alert: TidegateLogLinesDropped
+        expr: increase(tidegate_log_lines_dropped_total[15m]) > 0
+        labels:
+          severity: ticket
+        annotations:
+          summary: Node {{ $labels.tidegate_node }} is dropping log lines
+          description: >-
+            Checks are unaffected, but the audit log may have gaps. Check the collector that reads the node's standard
+            error.
+          runbook_url: docs/reference/runbook.md#tidegateloglinesdropped
+
       - alert: TidegateClientsRejected
         expr: |
           sum by (tidegate_region) (increase(tidegate_http_connections_rejected_total{listener="http"}[5m]))
@@ -152,7 +179,7 @@ groups:
           summary: Redis in region {{ $labels.tidegate_region }} is unreachable or too slow
           description: >-
             `strict` limits are denying all requests. Other limits follow `on_store_failure` and may over-admit. Check
-            that Redis is running and not overloaded. /readyz on a node shows the error.
+            that Redis is running and responsive. /readyz on a node shows the error.
           runbook_url: docs/reference/runbook.md#tidegatestoredown
 
       - alert: TidegateStoreFilling

@@ -16,7 +16,7 @@ use tokio::{
     time,
 };
 
-use crate::{binary::tidegate, programs};
+use crate::{SOON, binary::tidegate, eventually, programs};
 
 /// A running `tidegate`.
 #[derive(Debug)]
@@ -120,6 +120,15 @@ impl Process {
             Ok(String::from_utf8_lossy(&bytes).into_owned())
         });
         read.unwrap_or_else(|error| error.to_string())
+    }
+
+    /// Waits until the log contains `text`, and returns the log. A node may respond before it has written a line.
+    pub async fn wait_for_log(&self, text: &str) -> String {
+        eventually(SOON, &format!("{} logs {text:?}", self.name), async || {
+            let log = self.log();
+            if log.contains(text) { Ok(log) } else { Err(log) }
+        })
+        .await
     }
 
     /// Sends it SIGTERM.

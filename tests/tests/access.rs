@@ -1,6 +1,6 @@
 //! Tokens for lowering usage, their rotation, and the audit log.
 
-use std::{cell::Cell, time::Duration};
+use std::{cell::Cell, process::Command, time::Duration};
 
 use hyper::Method;
 use serde_json::{Value, json};
@@ -8,6 +8,11 @@ use tidegate_tests::{
     SOON, binary, ensure, eventually,
     http::{HttpClient, HttpResponse},
     site::{Site, TestNode},
+};
+use tokio::{
+    io::{AsyncBufReadExt as _, BufReader},
+    net::unix::pipe,
+    time::timeout,
 };
 
 const POLICIES: &str = r#"
@@ -121,13 +126,51 @@ async fn the_audit_log_has_actor_action_caller_and_amount() {
         format!("action=credit {admin} limit=quota caller={caller} amount=77"),
         format!("action=reset {admin} limit=quota caller={caller} amount=5"),
     ];
-    let log = served.process.log().replace('"', "");
+    let log = served.process.wait_for_log("amount=5").await.replace('"', "");
     let lines: Vec<_> = log.lines().filter(|line| line.contains("tidegate::audit")).collect();
     assert_eq!(lines.len(), expected.len(), "{log}");
     for (line, expected) in lines.iter().zip(&expected) {
         assert!(line.contains(expected), "{line}\nlacks {expected}");
     }
     assert!(!log.contains("secret-"), "{log}");
+}
+
+#[tokio::test]
+async fn a_stalled_log_collector_blocks_neither_requests_nor_shutdown() {
+    const DROPPED: &str = "tidegate_log_lines_dropped_total";
+    let site = Site::new(POLICIES);
+    let spec = site.spec("eu", "eu-0");
+    let fifo = site.log_of(&spec);
+    assert!(Command::new("mkfifo").arg(&fifo).status().unwrap().success());
+    let served = site.serve_ready(&spec, &site.config_alone(&spec, "kind = 'memory'")).await;
+    let node = &served.node;
+    let refund = charge(&served).await.to_string();
+    assert!(node.check(&KEY, 900_000).await.allowed);
+    // Each refund writes an audit line, and these are more than a pipe holds.
+    let fill_pipe = async || {
+        for _ in 0..1_000 {
+            let response = node.request(Method::POST, "/v1/refund", &[], refund.clone()).await;
+            assert_eq!(response.status, 200);
+        }
+    };
+
+    let mut rounds = 0;
+    while node.metric(DROPPED).await.unwrap() == 0.0 {
+        rounds += 1;
+        assert!(rounds < 25, "the log queue is unbounded");
+        fill_pipe().await;
+    }
+    assert!(node.check(&KEY, 1).await.allowed);
+
+    let collector = pipe::OpenOptions::new().open_receiver(&fifo).unwrap();
+    let mut lines = BufReader::new(collector).lines();
+    let report = async {
+        while !lines.next_line().await.unwrap().unwrap().contains("log lines were dropped") {}
+    };
+    timeout(SOON, report).await.expect("the log reports its gap");
+
+    fill_pipe().await;
+    served.stop().await;
 }
 
 #[tokio::test]

@@ -186,7 +186,7 @@ async fn a_peer_that_reports_impossible_values_is_quarantined() {
         ensure(status == 200 && reasons.contains("us/us-1 is quarantined"), || ready.to_string())
     })
     .await;
-    let log = pair.eu.process.log();
+    let log = pair.eu.process.wait_for_log("quarantined a peer").await;
     assert_eq!(log.matches("quarantined a peer").count(), 1, "{log}");
 
     // The peer is rejected until its quarantine ends. Its region's counters still replicate.

@@ -188,8 +188,8 @@ async fn redis_errors_about_a_record_are_logged_and_hidden_from_callers() {
     for raw in ["WRONGTYPE", "tidegate:", "Operation"] {
         assert!(!text.contains(raw), "{text}");
     }
-    let log = served.process.log();
-    assert!(log.contains("usage could not be reported") && log.contains("WRONGTYPE"), "{log}");
+    served.process.wait_for_log("usage could not be reported").await;
+    served.process.wait_for_log("WRONGTYPE").await;
     served.stop().await;
 }
 

@@ -207,11 +207,12 @@ async fn harmless_change_is_promoted_automatically() {
     fixture.0.write_policies(&policies(200));
     fixture.reaches("promoted").await;
     assert_eq!(callers_with(fixture.node(2), 200).await.len(), CALLERS);
-    let log = fixture.0.logs();
-    assert!(
-        log.contains("apply to 20 % of callers") && log.contains("apply to 100 % of callers"),
-        "{log}"
-    );
+    eventually(SOON, "both stages are logged", async || {
+        let log = fixture.0.logs();
+        let stages = ["apply to 20 % of callers", "apply to 100 % of callers"];
+        ensure(stages.iter().all(|stage| log.contains(stage)), || log)
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -1,8 +1,8 @@
 //! A real Prometheus scrapes a real cluster. Every dashboard query must return data, and each alert in
 //! `deploy/prometheus/alerts.yaml` must fire for its fault.
 //!
-//! `deploy/prometheus/alerts.test.yaml` covers the rest: broken invariants, policy sources, canaries and webhooks. It
-//! also checks that nothing fires during a rolling restart.
+//! `deploy/prometheus/alerts.test.yaml` covers the rest: broken invariants, dropped logs, policy sources, canaries and
+//! webhooks. It also checks that nothing fires during a rolling restart.
 
 use std::{fs, path::Path, time::Duration};
 
@@ -268,7 +268,9 @@ impl Fixture {
                 continue;
             }
             // These panels are empty while nothing is wrong.
-            let may_be_empty = query.starts_with("ALERTS") || query.contains("store_errors_total");
+            let may_be_empty = query.starts_with("ALERTS")
+                || query.contains("store_errors_total")
+                || query.contains("shed_checks_total");
             eventually(SOON, &format!("{title} has data"), async || {
                 let result = self.prometheus.query(&query).await?;
                 ensure(may_be_empty || !result.is_empty(), || query.clone())
@@ -319,8 +321,8 @@ impl Fixture {
             .await;
         self.fires("TidegateGatewayCannotHonorLimit", &[], "a gateway checks a shaper", since)
             .await;
-        let log = self.eu.process.log();
-        assert!(log.contains("lack this policy's key") && log.contains("cannot delay"), "{log}");
+        self.eu.process.wait_for_log("lack this policy's key").await;
+        self.eu.process.wait_for_log("cannot delay").await;
     }
 
     async fn a_clock_is_wrong(&self) {
@@ -578,7 +580,9 @@ async fn every_alert_fires_for_its_fault_and_the_dashboard_has_data() {
     }
     let rules = project_file("deploy/prometheus/alerts.yaml");
     let alerts = rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: "));
-    let only_with_made_up_series = [
+    let tested_elsewhere = [
+        "TidegateOverloaded",
+        "TidegateLogLinesDropped",
         "TidegateBrokenInvariant",
         "TidegatePolicySourceDown",
         "TidegatePolicyRowsIgnored",
@@ -587,7 +591,51 @@ async fn every_alert_fires_for_its_fault_and_the_dashboard_has_data() {
         "TidegateWebhooksDelayed",
         "TidegateWebhooksFailed",
     ];
-    for alert in alerts.filter(|alert| !only_with_made_up_series.contains(alert)) {
+    for alert in alerts.filter(|alert| !tested_elsewhere.contains(alert)) {
         assert!(fired.iter().any(|(name, ..)| name == alert), "{alert} has no fault in this test");
     }
+}
+
+#[tokio::test]
+async fn overload_names_its_policy_and_is_not_an_outage() {
+    let site = Site::new(&POLICIES.replace("WINDOW", "1h"));
+    let spec = site.spec("eu", "eu-0");
+    let redis = RedisServer::start().await.unwrap();
+    let store = format!(
+        "kind = 'redis'\nurl = '{}'\ntimeout = '5s'\nmax_calls = 1\n[store.breaker]\np95 = 'off'",
+        redis.url()
+    );
+    let served = site.serve_ready(&spec, &site.config_alone(&spec, &store)).await;
+    let node = &served.node;
+    let prometheus = Prometheus::start(site.home(), site.port(), &[node], &rules()).await;
+    let has_overload = async || {
+        let response = node.request_admin(hyper::Method::GET, "/v1/cluster/status", "").await;
+        let status = response.unwrap().json();
+        status["problems"].as_array().unwrap().iter().any(|problem| problem["kind"] == "overload")
+    };
+
+    let mut keys = 0_u64..;
+    let firing = eventually(SOON, "the status and an alert report overload", async || {
+        // The checks of a batch run concurrently, so they exceed `max_calls`.
+        let check =
+            |key: u64| json!({ "attributes": { "route": "/api", "api_key": key.to_string() } });
+        let checks: Vec<_> = keys.by_ref().take(100).map(check).collect();
+        assert_eq!(node.batch(&json!(checks)).await.status, 200);
+
+        ensure(has_overload().await, || "the status has no overload".into())?;
+        let firing = prometheus.firing().await?;
+        let has_fired = firing.iter().any(|alert| alert.name == "TidegateOverloaded");
+        ensure(has_fired, || format!("{firing:?}"))?;
+        Ok(firing)
+    })
+    .await;
+    for alert in &firing {
+        assert_ne!(alert.name, "TidegateStoreDown");
+        assert!(alert.name != "TidegateOverloaded" || alert.labels["policy"] == "api", "{alert:?}");
+    }
+    assert_eq!(node.readyz().await.unwrap().0, 200);
+    served.process.wait_for_log(r#"shedding checks under policy "api", and"#).await;
+
+    eventually(SOON, "the problem clears", async || ensure(!has_overload().await, String::new))
+        .await;
 }

@@ -89,7 +89,7 @@ async fn missing_acl_permissions_are_listed_and_block_readiness() {
         ensure(status == 503 && reasons.contains(missing), || format!("{status} {body}"))
     })
     .await;
-    assert!(served.process.log().contains(missing), "{}", served.process.log());
+    served.process.wait_for_log(missing).await;
     served.node.accepts(SOON).await;
     let check = served.node.check(&[("api_key", "k")], 1).await;
     assert!(check.degraded, "{check:?}");

@@ -331,7 +331,7 @@ async fn replicas_share_counters_with_istio_environment() {
         line.contains("WARN") && !line.contains("open_files") && !line.contains("no_persistence")
     };
     assert!(!one.process.log().lines().any(is_warning), "{}", one.process.log());
-    assert!(apart.process.log().contains("REDIS_POOL_SIZE is not supported"));
+    apart.process.wait_for_log("REDIS_POOL_SIZE is not supported").await;
 
     fixture.redis.kill().unwrap();
     other.has_health(500).await;
@@ -414,10 +414,8 @@ async fn envoy_gateway_environment_loads_descriptors_via_xds() {
     // A restarted server starts its version numbers over.
     assert_eq!(subscriber.push("1", Unit::Week, 9).await.error_detail, None);
     assert_eq!(replica.quota().await, Some(9));
-    let log = replica.process.log();
-    assert!(
-        log.contains("PROMETHEUS_MAPPER_YAML is not supported") && log.contains("traces are on")
-    );
+    replica.process.wait_for_log("PROMETHEUS_MAPPER_YAML is not supported").await;
+    let log = replica.process.wait_for_log("traces are on").await;
     assert!(!log.contains("there is no policy"));
 }
 

@@ -109,7 +109,7 @@ async fn new_connections_use_rotated_certificates_or_the_last_valid_ones() {
 
     site.write("tls/node.key", "half written");
     reconnect("invalid").await;
-    assert!(served.process.log().contains("store.key"));
+    served.process.wait_for_log("store.key").await;
 }
 
 #[tokio::test]

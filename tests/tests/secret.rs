@@ -60,8 +60,7 @@ async fn regions_do_not_connect_until_secrets_match() {
     let us = site.serve_ready(&us, &right).await;
     wait_connected([&eu.node, &us.node]).await;
     reports(&eu, metric, 1.0, 0, words).await;
-    let log = eu.process.log();
-    assert!(log.contains("us/us-0 and eu/eu-0 have different secrets"), "{log}");
+    eu.process.wait_for_log("us/us-0 and eu/eu-0 have different secrets").await;
     eu.stop().await;
     us.stop().await;
 }

@@ -114,8 +114,8 @@ async fn a_damaged_snapshot_is_reported_renamed_and_ignored() {
 
     let served = alone.start().await;
     assert_eq!(served.node.used(&CALLER).await, Ok(0));
-    let log = served.process.log();
-    assert!(log.contains("the snapshot cannot be used") && log.contains("damaged"), "{log}");
+    let log = served.process.wait_for_log("the snapshot cannot be used").await;
+    assert!(log.contains("damaged"), "{log}");
     assert_eq!(fs::read(alone.site.home().join("counts.unusable")).unwrap(), bytes);
     assert_eq!(served.node.spend(&CALLER, 5).await, 5);
     served.stop().await;
@@ -134,8 +134,7 @@ async fn write_failure_is_reported_and_checks_continue() {
         ensure(failed >= 1.0, || format!("{failed}"))
     })
     .await;
-    let log = served.process.log();
-    assert!(log.contains("write the store snapshot (`store.snapshot`)"), "{log}");
+    served.process.wait_for_log("write the store snapshot (`store.snapshot`)").await;
     assert_eq!(served.node.spend(&CALLER, 5).await, 5);
     served.stop().await;
 }

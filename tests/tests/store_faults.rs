@@ -346,7 +346,7 @@ async fn one_key_of_a_wrong_type() {
     }
     assert!(node.metric(r#"tidegate_store_errors_total{kind="record"}"#).await.unwrap() > 5.0);
     assert_eq!(region.load.read(|results| results.degraded.0), 0, "no breaker has opened");
-    assert!(region.cluster.process("eu-0").log().contains("remove it"));
+    region.cluster.process("eu-0").wait_for_log("remove it").await;
     redis.command::<()>(&["DEL", &of_other]).await.unwrap();
     let healed = Instant::now();
     eventually(

@@ -7,7 +7,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     background::{
-        advertise, clocks, departed, directory, heal, invariants, lost_usage, mismatch,
+        advertise, clocks, departed, directory, heal, invariants, lost_usage, mismatch, overload,
         policy_drift, regions, replication::ReplicationDriver, round_trip::LateMeasurement,
         siblings, start, store_calls, store_warnings, strict, until,
     },
@@ -171,6 +171,7 @@ async fn run_maintenance(
             store_warnings::watch(limiter),
             invariants::watch(limiter),
             lost_usage::watch(limiter),
+            overload::watch(limiter, &control.overload),
             regions::watch(limiter, config, network),
             queries.keep_reviewing(),
             queries.push_profiles(),

@@ -7,6 +7,7 @@ use std::{ffi::OsString, path::Path, process::ExitCode};
 
 use clap::{CommandFactory as _, Parser, Subcommand};
 use tidegate_core::ids::{NodeId, RegionName};
+use tidegate_node::telemetry::LogOutput;
 
 use cli::{
     arguments::{
@@ -118,10 +119,14 @@ fn main() -> ExitCode {
             Err(error) => return usage(&error),
         },
     };
+
+    // Draining first also makes room in the queue for the final message.
+    LogOutput::drain();
     match ended {
         Ok(exit) => exit.into(),
         Err(failure) => {
             print_error(&failure);
+            LogOutput::drain();
             failure.exit.into()
         }
     }

@@ -54,8 +54,8 @@ async fn negative_hits_need_the_token_and_are_audited() {
     channel.call(SHOULD_RATE_LIMIT, call).await.unwrap();
     assert_eq!(channel.remaining(&[tokens(0)]).await, (Passes, vec![65]));
 
-    let log = node.process.log();
-    assert!(log.contains("peer=127.0.0.1") && log.contains("amount=25"), "{log}");
+    let log = node.process.wait_for_log("amount=25").await;
+    assert!(log.contains("peer=127.0.0.1"), "{log}");
 }
 
 #[tokio::test]

@@ -9,6 +9,7 @@ pub(crate) mod heal;
 pub(crate) mod invariants;
 pub(crate) mod lost_usage;
 pub(crate) mod mismatch;
+pub(crate) mod overload;
 pub(crate) mod policy_drift;
 pub(crate) mod regions;
 pub(crate) mod replication;

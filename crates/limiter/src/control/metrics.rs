@@ -15,7 +15,7 @@ use tidegate_core::{
     ids::NodeId,
     invariants::Invariant,
     policy::{Limit, Scope},
-    store_guard::CallAdmissionStatus,
+    store_guard::SchedulerStatus,
     store_guard::breaker::BreakerState,
 };
 use tidegate_store::{Store, StoreFill, StoreWarning};
@@ -405,8 +405,8 @@ fn add_replication(
     );
 }
 
-/// The store's circuit breaker, and the adaptive limit (AIMD) on calls that wait for it.
-fn add_store_guard(out: &mut MetricsSample, guard: &CallAdmissionStatus) {
+/// The store's circuit breaker and scheduler.
+fn add_store_guard(out: &mut MetricsSample, guard: &SchedulerStatus) {
     let state: u64 = match guard.state {
         BreakerState::Closed => 0,
         BreakerState::HalfOpen => 1,
@@ -422,11 +422,15 @@ fn add_store_guard(out: &mut MetricsSample, guard: &CallAdmissionStatus) {
         "Times that the store's circuit breaker opened, by cause",
         guard.opened.iter().map(|(cause, times)| ([("reason", cause.name())], *times)),
     );
-    out.gauge("tidegate_store_calls", "Calls waiting for the store", u64::from(guard.calls));
     out.gauge(
-        "tidegate_store_calls_limit",
-        "Current limit on concurrent store calls",
-        u64::from(guard.calls_limit),
+        "tidegate_store_calls",
+        "Requests that are queued for the store or in flight",
+        u64::from(guard.calls),
+    );
+    out.gauge(
+        "tidegate_store_window",
+        "Work that may be in flight to the store, measured in plain charges",
+        u64::from(guard.window),
     );
 }
 

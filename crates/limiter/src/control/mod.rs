@@ -34,6 +34,8 @@ pub struct LimiterControl {
     pub(crate) certificate: Arc<PeerCertificate>,
     pub(crate) snapshots: Option<Arc<Snapshots>>,
     pub(crate) mismatches: Mutex<Mismatches>,
+    /// A description of the overload, while checks are being shed.
+    pub(crate) overload: Mutex<Option<String>>,
     faults: Option<Arc<FaultInjector>>,
     /// Held while policies are replaced, so that one change does not undo another.
     policy_change: Mutex<()>,
@@ -56,6 +58,7 @@ impl LimiterControl {
             faults,
             progress: StartProgress::default(),
             mismatches: Mutex::default(),
+            overload: Mutex::default(),
             policy_change: Mutex::default(),
         }
     }

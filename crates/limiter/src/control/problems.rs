@@ -38,6 +38,8 @@ impl LimiterControl {
             add(ProblemKind::Store, reason);
         } else if let Some(reason) = self.startup_problem() {
             add(ProblemKind::Starting, reason.to_owned());
+        } else if let Some(reason) = self.overload.lock().clone() {
+            add(ProblemKind::Overload, reason);
         }
         // A partial outage does not make the node unready, since most callers are served.
         for reason in store.unavailable().into_iter().filter(|_| is_reachable) {

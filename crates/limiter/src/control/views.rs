@@ -89,6 +89,9 @@ pub enum ProblemKind {
     Starting,
     /// The node is stopping.
     Stopping,
+    // Last regardless of its severity, because peers encode the other variants by position.
+    /// The store is up, but checks are being shed because it or the node is saturated.
+    Overload,
 }
 
 /// `/v1/cluster`: the cluster as this node sees it.

@@ -19,7 +19,10 @@ use super::{
     ClusterQueries,
     regions::{RegionQuery, read},
 };
-use crate::control::{NodeProblem, ProblemKind};
+use crate::{
+    background::overload,
+    control::{NodeProblem, ProblemKind},
+};
 
 const REGION_TIMEOUT: Duration = Duration::from_secs(2);
 const SIBLING_TIMEOUT: Duration = Duration::from_secs(1);
@@ -121,6 +124,22 @@ struct NodeReport {
     warnings: Vec<String>,
 }
 
+impl NodeReport {
+    /// Turns overload into a warning for the wire. A 0.3 node cannot decode [`ProblemKind::Overload`], and would list the
+    /// sender as unreachable.
+    fn demote_overload(&mut self) {
+        let problems =
+            self.problems.extract_if(.., |problem| problem.kind == ProblemKind::Overload);
+        self.warnings.extend(problems.map(|problem| problem.text));
+    }
+
+    /// Reverses [`Self::demote_overload`].
+    fn promote_overload(&mut self) {
+        let texts = self.warnings.extract_if(.., |text| text.starts_with(overload::PROBLEM_PREFIX));
+        self.problems.extend(texts.map(|text| NodeProblem { kind: ProblemKind::Overload, text }));
+    }
+}
+
 /// The merged observations of one or more nodes.
 #[derive(Debug, Default, Encode, Decode)]
 pub(super) struct HealthReport {
@@ -205,10 +224,9 @@ impl ClusterQueries {
         let source = self.fleet.problem_source.get();
         let mut problems = source.map_or_else(|| self.control.problems(), |source| source());
         problems.sort_by_key(|problem| problem.kind);
-        problems.truncate(MAX_NODE_PROBLEMS);
 
         let incarnation = self.limiter().engine().incarnation();
-        let node = NodeReport {
+        let mut node = NodeReport {
             id: IncarnationId::new(&incarnation.id, incarnation.boot),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             policy_hash: self.limiter().policies().hash.to_string(),
@@ -216,6 +234,8 @@ impl ClusterQueries {
             silent_regions: self.control.silent_regions(),
             warnings: self.control.warnings(),
         };
+        node.demote_overload();
+        node.problems.truncate(MAX_NODE_PROBLEMS);
         HealthReport { nodes: vec![node], ..self.observed_peers() }
     }
 
@@ -275,6 +295,7 @@ impl HealthReport {
     }
 
     fn summarize(mut self, regions: &[String]) -> FleetStatus {
+        self.nodes.iter_mut().for_each(NodeReport::promote_overload);
         self.suppress_symptoms(regions);
         let regions: Vec<_> = regions.iter().map(|region| self.region_status(region)).collect();
 
@@ -399,6 +420,33 @@ const fn standard_action(kind: ProblemKind) -> Option<&'static str> {
         | ProblemKind::DuplicateName
         | ProblemKind::SilentRegion
         | ProblemKind::PolicyDrift
+        | ProblemKind::Overload
         | ProblemKind::Webhooks => return None,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn overload_travels_as_a_warning() {
+        let text = format!("{}: add nodes", overload::PROBLEM_PREFIX);
+        let mut node = NodeReport {
+            id: IncarnationId { region: "eu".into(), node: "eu-0".into(), boot: 1 },
+            version: String::new(),
+            policy_hash: String::new(),
+            problems: vec![NodeProblem { kind: ProblemKind::Overload, text }],
+            silent_regions: Vec::new(),
+            warnings: vec!["no persistence".into()],
+        };
+        node.demote_overload();
+        assert!(node.problems.is_empty());
+
+        let report = HealthReport { nodes: vec![node], ..HealthReport::default() };
+        let status = report.summarize(&["eu".to_owned()]);
+        assert_eq!(status.problems[0].kind, ProblemKind::Overload);
+        assert_eq!(status.problems[0].action, "add nodes");
+        assert_eq!(status.warnings, ["region eu: no persistence"]);
+    }
 }

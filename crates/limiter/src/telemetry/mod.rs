@@ -1,5 +1,6 @@
 //! Prometheus metrics and OpenTelemetry spans.
 
+pub(crate) use metrics::Bottleneck;
 pub use metrics::{
     EnvoyMetrics, HeaderMeaning, LimitTraffic, Metrics, ReloadResult, RequestCounts, SpanResult,
     TokenResult,

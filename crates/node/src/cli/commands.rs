@@ -7,7 +7,7 @@ use tidegate_listener::runtime_builder;
 use tidegate_node::{
     config::NodeConfig,
     server::{Options, Server, ServerError, WanLinks, check_files},
-    telemetry::{self, TraceSettings},
+    telemetry::{self, LogOutput, TraceSettings},
 };
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -26,6 +26,12 @@ pub(crate) use tidegate_node::{config::without_credentials, telemetry::LogFormat
 /// Starts logging to standard error.
 pub(crate) fn start_logs(format: LogFormat) -> Result<(), CliError> {
     telemetry::init_logs(format).map_err(CliError::usage)
+}
+
+/// Makes logging non-blocking. Only nodes do this: other commands should wait for their reader rather than lose output.
+pub(super) fn start_log_queue() -> Result<(), CliError> {
+    LogOutput::start_queue()
+        .map_err(|error| CliError::broken(format_args!("cannot start the log writer: {error}")))
 }
 
 /// Validates a node's configuration file, reporting all errors at once.
@@ -53,6 +59,7 @@ pub(crate) fn serve(arguments: Serve, takes_webhooks: bool) -> Result<Exit, CliE
     if check {
         return check_config(config.as_deref());
     }
+    start_log_queue()?;
     let config = NodeConfig::load(config.as_deref()).map_err(CliError::usage)?;
     if config.webhook.is_some() != takes_webhooks {
         return Err(CliError::usage(if takes_webhooks {

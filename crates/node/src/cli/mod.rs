@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use tidegate_node::telemetry::LogOutput;
+
 use self::exit::CliError;
 
 pub(crate) mod arguments;
@@ -40,5 +42,5 @@ pub(crate) fn runtime() -> Result<tokio::runtime::Runtime, CliError> {
 pub(crate) fn print_error(what: &impl fmt::Display) {
     use std::io::Write;
     // If stderr is closed, the exit code still reports the failure.
-    let _written = writeln!(std::io::stderr(), "tidegate: {what}");
+    let _written = LogOutput.write_all(format!("tidegate: {what}\n").as_bytes());
 }

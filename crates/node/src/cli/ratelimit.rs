@@ -8,7 +8,7 @@ use std::{
 use tidegate_node::{
     config::ratelimit::{RatelimitSettings, RatelimitTraces, VariableNames},
     server::Options,
-    telemetry::{self, LogFormat, TraceSettings},
+    telemetry::{self, LogFormat, LogOutput, TraceSettings},
 };
 use tracing::warn;
 
@@ -27,6 +27,7 @@ pub(crate) fn run(ignored_arguments: usize) -> Result<Exit, CliError> {
     let names = Arc::new(names);
     let log = TranslatedLog(Arc::clone(&names));
     telemetry::init_logs_with(format, &filter, move || log.clone()).map_err(CliError::usage)?;
+    commands::start_log_queue()?;
     if ignored_arguments > 0 {
         // Log only the count, since an argument could be a password.
         warn!(ignored_arguments, "arguments have no effect: set environment variables instead");
@@ -52,12 +53,12 @@ struct TranslatedLog(Arc<VariableNames>);
 
 impl Write for TranslatedLog {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
-        io::stderr().write_all(self.0.translate(&String::from_utf8_lossy(event)).as_bytes())?;
+        LogOutput.write_all(self.0.translate(&String::from_utf8_lossy(event)).as_bytes())?;
         Ok(event.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        io::stderr().flush()
+        LogOutput.flush()
     }
 }
 

@@ -4,7 +4,7 @@ use tidegate_limiter::telemetry::MetricsSample;
 use tidegate_listener::{ConnectionStats, abandoned_requests, bodies_rejected};
 
 use super::{canary, status::NodeStatus};
-use crate::memory::ProcessMemory;
+use crate::{memory::ProcessMemory, telemetry::LogOutput};
 
 /// The commit that this program was built from, if the build knew it.
 const COMMIT: &str = match option_env!("TIDEGATE_COMMIT") {
@@ -40,6 +40,11 @@ impl NodeStatus {
             "tidegate_ready",
             "Whether this node is ready (1) or not (0), as /readyz on listen.admin reports it",
             self.gate.is_ready(),
+        );
+        out.counter(
+            "tidegate_log_lines_dropped",
+            "Log lines dropped because standard error was blocked or closed, audit lines included",
+            LogOutput::dropped_lines(),
         );
     }
 

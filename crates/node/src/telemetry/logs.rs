@@ -8,6 +8,7 @@ use tracing_subscriber::{
     util::SubscriberInitExt as _,
 };
 
+use super::LogOutput;
 use crate::audit;
 
 /// Names the environment variable that holds the filter.
@@ -49,7 +50,7 @@ pub enum BadLogFilter {
 
 /// Starts logging for the whole process, in this format, with the filter in `RUST_LOG` (`info` if unset).
 pub fn init_logs(format: LogFormat) -> Result<(), BadLogFilter> {
-    init_logs_with(format, DEFAULT_FILTER, io::stderr)
+    init_logs_with(format, DEFAULT_FILTER, || LogOutput)
 }
 
 /// Starts logging for the whole process, in this format, with the filter in `RUST_LOG` (`default` if unset). Events
@@ -105,7 +106,8 @@ impl<W: Write> Write for Indented<W> {
         let text = event.strip_suffix(b"\n").unwrap_or(event);
         if text.iter().any(|byte| matches!(byte, b'\n' | b'\r')) {
             let text = String::from_utf8_lossy(text).replace('\r', "\\r").replace('\n', INDENT);
-            writeln!(self.0, "{text}")?;
+            // A single write, so that the event is queued or dropped as a whole.
+            self.0.write_all(format!("{text}\n").as_bytes())?;
         } else {
             self.0.write_all(event)?;
         }

@@ -3,9 +3,11 @@
 use axum::http::HeaderMap;
 use tidegate_listener::request::HeaderList;
 
+pub use log_queue::LogOutput;
 pub use logs::{BadLogFilter, LogFormat, init_logs, init_logs_with};
 pub use traces::{BadTraceSettings, TraceSettings, Tracer};
 
+mod log_queue;
 mod logs;
 #[cfg_attr(not(feature = "traces"), path = "no_traces.rs")]
 mod traces;

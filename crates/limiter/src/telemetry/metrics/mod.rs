@@ -20,14 +20,17 @@ use tidegate_core::{
 
 use super::sample::MetricsSample;
 use events::EventCounters;
+use shed::ShedChecks;
 use traffic::RequestCounters;
 
 pub use envoy::EnvoyMetrics;
 pub use events::{HeaderMeaning, ReloadResult, SpanResult, TokenResult};
+pub(crate) use shed::Bottleneck;
 pub use traffic::{LimitTraffic, RequestCounts};
 
 mod envoy;
 mod events;
+mod shed;
 #[cfg(test)]
 mod tests;
 mod traffic;
@@ -61,7 +64,9 @@ pub struct Metrics {
     /// The metrics of Envoy's rate-limit service.
     pub envoy: EnvoyMetrics,
     pub(crate) events: EventCounters,
+    pub(crate) shed: ShedChecks,
     registry: Registry,
+    degraded: Counter,
     requests: Family<VerdictLabels, Counter>,
     exceeded: Family<LimitLabels, Counter>,
     near_limit: Family<LimitLabels, Counter>,
@@ -140,6 +145,12 @@ impl Metrics {
         Self {
             envoy: EnvoyMetrics::default(),
             events: EventCounters::default(),
+            shed: ShedChecks::default(),
+            degraded: declare(
+                all,
+                "tidegate_degraded_checks",
+                "Checks decided without the store, because of an outage or overload",
+            ),
             requests: declare(all, "rate_limit_requests", "Checks by limit and result"),
             exceeded: declare(
                 all,
@@ -180,6 +191,13 @@ impl Metrics {
     pub fn observe(&self, decision: &Decision, elapsed: Duration) {
         self.check_seconds.observe(elapsed.as_secs_f64());
         let failed = matches!(decision.reason, Some(Reason::StoreUnavailable | Reason::Overload));
+        if failed {
+            self.degraded.inc();
+        }
+        if decision.reason == Some(Reason::Overload) {
+            self.shed.record(decision);
+        }
+
         let limits = self.limits.load();
         let all = &self.all_requests;
         let result = if decision.allowed { &all.allowed } else { &all.denied };
@@ -238,6 +256,7 @@ impl Metrics {
     pub(crate) fn set_active_policies(&self, policies: &PolicySet) {
         self.policy_info.clear();
         self.policy_info.get_or_create(&[("hash", policies.hash.to_string())]).set(1);
+        self.shed.set_active_policies(policies);
 
         let mut counters = BTreeMap::new();
         for policy in policies.with_domains() {
@@ -271,6 +290,7 @@ impl Metrics {
         let mut text = String::new();
         encode_registry(&mut text, &self.registry).expect("a string takes every text");
         self.events.add_to(&mut sample);
+        self.shed.add_to(&mut sample);
         self.envoy.add_to(&mut sample);
         plain_text(&text) + &sample.0
     }

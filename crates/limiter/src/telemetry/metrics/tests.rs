@@ -109,6 +109,25 @@ fn verdicts_are_counted_by_policy_and_limit() {
 }
 
 #[test]
+fn shed_checks_are_counted_once_per_policy() {
+    let metrics = Metrics::new();
+    metrics.set_active_policies(&policies(&[("api", false), ("paid", false)]));
+    // Like Envoy's descriptors, these are two limits under one policy name.
+    let matched = policies(&[("api", false), ("api", false)]);
+    for reason in [None, Some(Reason::StoreUnavailable), Some(Reason::Overload)] {
+        metrics.observe(&decision(&matched, &[], reason), Duration::ZERO);
+    }
+    assert_eq!(metrics.shed.attribute(Bottleneck::Redis), [("api".to_owned(), 1)]);
+    assert!(metrics.shed.attribute(Bottleneck::Node).is_empty());
+
+    let lines = lines(&metrics, MetricsSample::default());
+    assert_has(&lines, "tidegate_degraded_checks_total 2");
+    assert_has(&lines, r#"tidegate_shed_checks_total{policy="api",bottleneck="redis"} 1"#);
+    assert_has(&lines, r#"tidegate_shed_checks_total{policy="api",bottleneck="node"} 0"#);
+    assert_has(&lines, r#"tidegate_shed_checks_total{policy="paid",bottleneck="redis"} 0"#);
+}
+
+#[test]
 fn near_limit_starts_at_80_percent() {
     let metrics = Metrics::new();
     let set = policies(&[("api", false)]);

@@ -82,6 +82,11 @@ const PROBLEMS = {
     title: "A node is unreachable",
     effect: "Other nodes in its region are still responding",
   },
+  overload: {
+    state: "warn",
+    title: "Checks are being shed",
+    effect: "The store is up, but some checks are decided without it",
+  },
   recovering: {
     state: "wait",
     title: "The store is recovering",
