@@ -113,7 +113,7 @@ impl SimNode {
         let settings = EngineSettings {
             gossip_interval: *gossip_interval,
             reclaim_after: *reclaim_after,
-            max_call_time: Some(store.timeout),
+            max_call_time: Some(store.deadline()),
             shards: (callers / CALLERS_PER_SHARD).next_power_of_two().min(MAX_SHARDS) as usize,
             regions: Regions::first(topology.split()),
             max_cached: scenario.node.max_cached,

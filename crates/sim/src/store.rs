@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use tidegate_core::{
     ids::{Key, StoreEpoch},
     store::{Record, RecordTable, Records},
+    store_guard::StoreFailure,
     time::{Micros, StoreTime},
 };
 
@@ -23,6 +24,18 @@ pub(crate) struct CallTiming {
     pub responses: [Option<Micros>; 2],
     /// When the node receives a rejection, in which case nothing is executed.
     pub rejected: Option<Micros>,
+}
+
+impl CallTiming {
+    /// When and how the call ends for a node that waits up to `timeout`.
+    pub(crate) fn result_within(self, timeout: Micros) -> (Micros, Result<(), StoreFailure>) {
+        match (self.responses[0], self.rejected) {
+            (Some(after), _) if after <= timeout => (after, Ok(())),
+            (_, Some(Micros::ZERO)) => (Micros::ZERO, Err(StoreFailure::Unreachable)),
+            (_, Some(after)) => (after, Err(StoreFailure::Rejected)),
+            _ => (timeout, Err(StoreFailure::Timeout)),
+        }
+    }
 }
 
 /// Which of a region's servers a node uses.
@@ -77,21 +90,27 @@ impl SimStore {
         self.fault(now).is_none_or(|fault| fault.gone < 1.0)
     }
 
-    /// Samples the timing for a call made now.
-    pub(crate) fn draw_timing(&mut self, now: SimTime) -> CallTiming {
-        let fate = self.draw(now);
+    /// Whether every call succeeds instantly. Nothing would ever wait in a scheduler, so calls can skip it.
+    pub(crate) fn is_ideal(&self) -> bool {
+        let StoreSettings { delay, per_second, .. } = self.settings;
+        delay == Micros::ZERO && per_second.is_none() && self.faults.is_empty()
+    }
+
+    /// Queues a call behind those of all the region's nodes, and returns its timing. `cost` is in plain charges.
+    pub(crate) fn enqueue(&mut self, now: SimTime, cost: u32) -> CallTiming {
+        let fate = self.draw_timing(now);
         let (Some(step), Some(per_second)) = (fate.step, self.settings.per_second) else {
             return fate;
         };
-        // Add the queueing delay and the service time.
-        self.busy_until =
-            self.busy_until.max(now + step) + Micros(1_000_000 / u64::from(per_second));
+        let service_time = Micros(u64::from(cost) * 1_000_000 / u64::from(per_second));
+        self.busy_until = self.busy_until.max(now + step) + service_time;
         let longer = self.busy_until.since(now + step);
         let responses = fate.responses.map(|after| Some(after? + longer));
         CallTiming { step: Some(step + longer), responses, ..fate }
     }
 
-    fn draw(&mut self, now: SimTime) -> CallTiming {
+    /// Samples the timing of a call made now, without queueing or service time.
+    pub(crate) fn draw_timing(&mut self, now: SimTime) -> CallTiming {
         let StoreSettings { delay, .. } = self.settings;
         let half = delay.divided_by(2);
         let good = CallTiming { step: Some(half), responses: [Some(delay), None], rejected: None };
@@ -247,12 +266,15 @@ mod tests {
         let mut store = store(StoreFault { never: 1.0, ..FAULT });
         store.settings.per_second = Some(1_000);
         let waits = |store: &mut SimStore, now| {
-            store.draw_timing(SimTime(now)).responses[0].map(|after| after.as_millis())
+            store.enqueue(SimTime(now), 1).responses[0].map(|after| after.as_millis())
         };
         let first: Vec<_> = (0..3).map(|_| waits(&mut store, 300)).collect();
         assert_eq!(first, [Some(3), Some(4), Some(5)]);
         assert_eq!(waits(&mut store, 2_300), Some(4), "two of them are over");
         assert_eq!(waits(&mut store, 60_000), Some(3));
+
+        store.enqueue(SimTime(90_000), 20);
+        assert_eq!(waits(&mut store, 90_000), Some(23), "service time grows with cost");
     }
 
     #[test]

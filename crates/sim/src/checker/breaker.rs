@@ -2,11 +2,11 @@
 //!
 //! From call outcomes and state transitions, the checker verifies that:
 //!
-//! - an open breaker sends nothing until its backoff elapses, and then only probes;
+//! - an open breaker accepts no check until its backoff elapses, and then only probes;
 //! - it opens only on consecutive failures, too many failed or slow calls, a bad probe, or a lost connection;
 //! - it closes only after all probes succeed or the connection is restored;
 //! - it does not stay closed through a long enough failure streak;
-//! - in-flight calls never exceed the limit, and none is shed below the minimum limit.
+//! - waiting calls stay within the limit, and below it a call is shed only once it is too late to send.
 
 use std::collections::VecDeque;
 
@@ -20,8 +20,6 @@ use crate::queue::SimTime;
 
 /// The minimum duration of a failure streak that opens the breaker.
 const MIN_STREAK_DURATION: Micros = Micros::from_millis(100);
-/// The number of in-flight calls that is always allowed, however slow the store is.
-const MIN_CALL_LIMIT: u32 = 64;
 /// Breaker clocks drift by at most one part in this many.
 const DRIFT: u64 = 100;
 /// Outcomes retained per incarnation, more than any scenario produces in one window.
@@ -45,7 +43,7 @@ struct ObservedBreaker {
     /// Calls admitted so far. `before` is the count at the last state transition.
     calls: u64,
     before: u64,
-    /// Calls in flight.
+    /// Calls that are queued or in flight.
     waiting: u32,
     /// Calls admitted since the breaker last opened. The next field counts the successful ones.
     probes: u32,
@@ -106,11 +104,12 @@ impl BreakerChecker {
         let known = &mut self.incarnations[incarnation];
         let store = &history.metadata.store;
         known.calls += 1;
-        known.waiting += 1;
         let mut wrong = Vec::new();
+        // The new call does not count yet, because it may displace another.
         if known.waiting > store.max_calls {
             wrong.push(format!("{} calls wait; at most {} may", known.waiting, store.max_calls));
         }
+        known.waiting += 1;
         if known.closed {
             if known.is_due_to_open(&store.breaker) {
                 let (row, lasted) = known.failure_streak();
@@ -145,8 +144,13 @@ impl BreakerChecker {
     ) {
         let known = &mut self.incarnations[incarnation];
         known.waiting = known.waiting.saturating_sub(1);
-        if call <= known.before || outcome == CallOutcome::NotSent {
+        if call <= known.before {
             return; // Not evidence of the store's current health.
+        }
+        if outcome == CallOutcome::NotSent {
+            // Another call may take the place of a probe that was shed.
+            known.probes = known.probes.saturating_sub(1);
+            return;
         }
         let failed = matches!(outcome, CallOutcome::TimedOut | CallOutcome::Failed);
         let slow = history.metadata.store.breaker.p95.is_some_and(|p95| match outcome {
@@ -223,10 +227,10 @@ impl Checker for BreakerChecker {
             Observation::Connection { incarnation, reachable } => {
                 self.connection(at, incarnation, reachable);
             }
-            Observation::Shed { incarnation } => {
+            Observation::Shed { incarnation, is_expired: false } => {
                 let waiting = self.incarnations[incarnation].waiting;
-                if waiting < MIN_CALL_LIMIT.min(history.metadata.store.max_calls) {
-                    let what = format!("a call was shed while {waiting} waited");
+                if waiting <= history.metadata.store.max_calls {
+                    let what = format!("a call was shed early while {waiting} waited");
                     self.note(history, at, incarnation, &[what]);
                 }
             }
@@ -366,13 +370,26 @@ mod tests {
 
     #[test]
     fn detects_excess_calls_and_early_shedding() {
+        let violations = |waiting: u32, is_expired| {
+            let mut bench = bench();
+            bench.history.metadata.store.max_calls = 2;
+            (0..waiting).for_each(|_| bench.observe(Observation::CallStarted { incarnation: 0 }));
+            bench.observe(Observation::Shed { incarnation: 0, is_expired });
+            bench.finish()
+        };
+        assert_eq!(violations(2, true), 0);
+        assert_eq!(violations(2, false), 1, "it could have waited");
+        assert_eq!(violations(3, false), 0, "the third call displaces one");
+        assert_eq!(violations(4, false), 1, "the third call displaced none");
+    }
+
+    #[test]
+    fn shed_probe_may_be_replaced() {
         let mut bench = bench();
-        bench.history.metadata.store.max_calls = 2;
-        bench.observe(Observation::CallStarted { incarnation: 0 });
-        bench.observe(Observation::Shed { incarnation: 0 });
-        bench.observe(Observation::CallStarted { incarnation: 0 });
-        bench.observe(Observation::Shed { incarnation: 0 });
-        bench.observe(Observation::CallStarted { incarnation: 0 });
-        assert_eq!(bench.finish(), 2, "shed beside one that waited, and three that wait");
+        failures(&mut bench, 5);
+        change(&mut bench, 120, OPENED);
+        call(&mut bench, 330, 6, CallOutcome::NotSent);
+        (7..10).for_each(|n| call(&mut bench, 330, n, GOOD));
+        assert_eq!(bench.finish(), 0);
     }
 }

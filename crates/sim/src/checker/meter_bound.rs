@@ -69,6 +69,7 @@ impl MeterBound {
             return;
         };
         let unknown_for = match metadata.region {
+            Some(_) if run.store.per_second.is_some() => CLOCK_ERROR + run.store.deadline(),
             Some(_) => CLOCK_ERROR + run.store.timeout,
             None => run.schedule.converge_within(),
         };

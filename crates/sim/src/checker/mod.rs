@@ -182,10 +182,10 @@ pub(crate) enum Observation<'a> {
     StreamsEnded { used: Charge, stored: u64 },
     /// A node's cluster time, which determines its windows.
     Clock { incarnation: usize, shows: ClusterTime },
-    /// A node's guard admitted a store call. Each incarnation numbers its calls from 1.
+    /// A node's scheduler accepted a call with a deadline. Each incarnation numbers these from 1.
     CallStarted { incarnation: usize },
-    /// A node's guard shed a call, because too many were waiting.
-    Shed { incarnation: usize },
+    /// A node's scheduler shed a call to a reachable store. It `is_expired` if it was too late to send.
+    Shed { incarnation: usize, is_expired: bool },
     /// The call with this number has ended, and the breaker has received its outcome.
     CallEnded { incarnation: usize, call: u64, outcome: CallOutcome },
     /// A node gained or lost its connection to the store.
@@ -324,7 +324,9 @@ impl Checkers {
                 self.recovery.observe(history, at, seen);
                 return self.gate.observe(history, at, seen);
             }
-            Observation::CallStarted { .. } | Observation::CallEnded { .. } => {
+            Observation::CallStarted { .. }
+            | Observation::Shed { .. }
+            | Observation::CallEnded { .. } => {
                 return self.breaker.observe(history, at, seen);
             }
             Observation::WrongfulDenial { .. } => {

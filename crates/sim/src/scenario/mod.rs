@@ -8,8 +8,8 @@ use std::{
 use serde::Deserialize;
 use tidegate_core::{
     policy::PolicySet,
-    store_guard::breaker::BreakerSettings,
-    time::{ClusterTime, Micros},
+    store_guard::{CallTerms, Deadline, Flow, breaker::BreakerSettings},
+    time::{ClusterTime, Micros, MonoTime},
 };
 
 pub use faults::{
@@ -91,18 +91,35 @@ pub struct StoreSettings {
     /// The round-trip time of a call, which executes halfway through. Zero means immediately.
     #[serde(with = "duration")]
     pub delay: Micros,
-    /// After this time a node stops waiting, and the result is unknown.
+    /// The part of a check's deadline that is reserved for the store.
     #[serde(with = "duration")]
     pub timeout: Micros,
     /// The maximum number of records in a store.
     pub records: usize,
-    /// The store's throughput in sequential calls per second. `None` is unlimited.
+    /// The store's throughput in plain charges per second, which other work is converted to. `None` is unlimited.
     pub per_second: Option<u32>,
-    /// The maximum in-flight calls per node. The effective limit drops while replies are slow.
+    /// The maximum number of checks per node that are queued or in flight.
     pub max_calls: u32,
     /// Settings of the circuit breaker.
     #[serde(with = "BreakerTable")]
     pub breaker: BreakerSettings,
+}
+
+impl StoreSettings {
+    /// How long a check may take: a node's default `listen.deadline`, unless the timeout requires more.
+    pub(crate) fn deadline(&self) -> Micros {
+        self.timeout.max(Micros::from_millis(100))
+    }
+
+    /// How long an unanswered call holds its capacity. A background call then fails.
+    pub(crate) fn call_timeout(&self) -> Micros {
+        self.timeout.max(Micros::from_secs(1))
+    }
+
+    /// The terms of a request that arrives `now`.
+    pub(crate) fn terms(&self, now: MonoTime, flow: Flow) -> CallTerms {
+        CallTerms { flow, deadline: Some(Deadline::new(now, self.deadline(), self.timeout)) }
+    }
 }
 
 /// The table `[store.breaker]`.

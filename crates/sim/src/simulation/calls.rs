@@ -1,111 +1,52 @@
-//! The lifecycle of a store call: admission by the node's guard, execution, and reply or timeout.
+//! The lifecycle of a check's store command: submission, execution, and reply or timeout.
 
 use tidegate_core::{
     check::{Decision, PendingCheck, TimeoutRace},
     engine::{Completion, StoreResult},
-    store::{LimitKind, OpKind, StoreCommand, StoreReply},
-    store_guard::StoreFailure,
-    time::Micros,
+    store::{LimitKind, OpKind, StoreCommand, StoreReply, StoreShard},
+    store_guard::{CallTerms, Job, StoreFailure},
 };
 
-use super::{CallInFlight, InFlightCheck, Request, SimEvent, Simulation};
+use super::{Request, Simulation, scheduling::Work};
 use crate::{
     checker::{Charge, EntryId, Observation, StoredEntry},
-    guard::SimCallPermit,
     queue::SimTime,
 };
 
-/// How long a node waits for a late reply.
-const MAX_REPLY_DELAY: Micros = Micros::from_secs(5);
+/// A check awaiting the store's reply.
+pub(super) struct CheckJob {
+    request: Request,
+    command: StoreCommand,
+    terms: CallTerms,
+    /// Taken when the engine gets a result.
+    pending: Option<PendingCheck>,
+    /// The decision that the client got at the deadline.
+    early_decision: Option<Box<Decision>>,
+    response: Option<StoreResult>,
+}
 
 impl Simulation<'_> {
-    /// Requests a permit for a store call from a node's guard.
-    pub(super) fn admit(
-        &mut self,
-        now: SimTime,
-        node: usize,
-    ) -> Result<SimCallPermit, StoreFailure> {
-        let region = self.nodes[node].region;
-        let reachable = self.stores[region].is_reachable(now);
-        let Some(incarnation) = &mut self.nodes[node].incarnation else {
-            return Err(StoreFailure::Unreachable);
-        };
-        let mono = incarnation.mono(now);
-        let number = incarnation.number;
-        let has_changed = incarnation.guard.calls.is_reachable() != reachable;
-        let change = incarnation.guard.calls.set_reachable(mono, reachable);
-        let admitted = incarnation.guard.admit(mono);
-        if has_changed {
-            self.checkers.observe(now, &Observation::Connection { incarnation: number, reachable });
-        }
-        if let Some(change) = change {
-            self.checkers
-                .observe(now, &Observation::BreakerChanged { incarnation: number, change });
-        }
-        match &admitted {
-            Ok(_) => self.checkers.observe(now, &Observation::CallStarted { incarnation: number }),
-            Err(StoreFailure::Overload) => {
-                self.checkers.observe(now, &Observation::Shed { incarnation: number });
-            }
-            Err(_) => {}
-        }
-        self.trace_event(15, node as u64, u64::from(admitted.is_ok()));
-        admitted
-    }
-
-    /// Returns a permit to a node's guard.
-    pub(super) fn end_call(&mut self, now: SimTime, node: usize, permit: &SimCallPermit) {
-        let Some(incarnation) = &mut self.nodes[node].incarnation else { return };
-        let number = incarnation.number;
-        let change = incarnation.guard.calls.end(incarnation.mono(now), permit.call);
-        let call = permit.number;
-        let outcome = permit.call.outcome();
-        self.checkers.observe(now, &Observation::CallEnded { incarnation: number, call, outcome });
-        if let Some(change) = change {
-            self.trace_event(16, node as u64, number as u64);
-            self.checkers
-                .observe(now, &Observation::BreakerChanged { incarnation: number, change });
-        }
-    }
-
-    /// Sends a command to the region's store.
-    pub(super) fn submit(
+    /// Sends a check's command to the region's store.
+    pub(super) fn submit_check(
         &mut self,
         now: SimTime,
         request: Request,
         command: StoreCommand,
-        pending: InFlightCheck,
+        terms: CallTerms,
+        pending: PendingCheck,
     ) {
-        let again = (request.spec.idempotency_key > 0).then(|| command.clone());
-        let pending = InFlightCheck { called_at: now, again, ..pending };
-        let fate = self.stores[request.region].draw_timing(now);
-        if fate.rejected == Some(Micros::ZERO) {
-            return self.complete(now, request, pending, Err(StoreFailure::Unreachable));
-        }
-        if fate.responses == [Some(Micros::ZERO), None] && fate.step == Some(Micros::ZERO) {
-            let response = self.apply(now, request, &command);
-            return self.complete(now, request, pending, response);
-        }
-        let timeout = self.scenario.store.timeout;
-        // A rejection is the reply to a call that was not executed.
-        let first = fate.responses[0].or(fate.rejected);
-        let in_time = first.is_some_and(|after| after <= timeout);
-        let call = self.calls.vacant_key();
-        let due = [
-            fate.step.map(|after| (after, SimEvent::Step { call })),
-            first.map(|after| (after, SimEvent::StoreReply { call })),
-            fate.responses[1].map(|after| (after, SimEvent::StoreReply { call })),
-            (!in_time).then_some((timeout, SimEvent::Deadline { call })),
-        ];
-        let events = due.iter().flatten().count() as u8;
-        let response = fate.rejected.map(|_| Err(StoreFailure::Rejected));
-        let gets_reply = first.is_some_and(|after| after <= MAX_REPLY_DELAY);
         let pending = Some(pending);
-        let call =
-            CallInFlight { request, command, pending, gets_reply, late: None, response, events };
-        self.calls.insert(call);
-        for (after, event) in due.into_iter().flatten() {
-            self.queue.push(now + after, event);
+        let mut check =
+            CheckJob { request, command, terms, pending, early_decision: None, response: None };
+        if self.stores[request.region].is_ideal() {
+            self.step_check(now, &mut check);
+            return self.respond(now, &mut check, None);
+        }
+
+        let job = Job::command(StoreShard::ALL, &check.command, terms);
+        let submitted = self.submit(now, request.node, job, Work::Check(Box::new(check)));
+        if let Err((Work::Check(mut check), failure)) = submitted {
+            self.respond(now, &mut check, Some(failure));
         }
     }
 
@@ -135,83 +76,42 @@ impl Simulation<'_> {
         Ok(reply)
     }
 
-    /// Releases one event's reference to the call; frees the call after the last.
-    fn release(&mut self, call: usize) {
-        if let Some(named) = self.calls.get_mut(call) {
-            named.events -= 1;
-            if named.events == 0 {
-                self.calls.try_remove(call);
-            }
-        }
+    pub(super) fn step_check(&mut self, now: SimTime, check: &mut CheckJob) {
+        check.response = Some(self.apply(now, check.request, &check.command));
     }
 
-    pub(super) fn step(&mut self, now: SimTime, call: usize) {
-        if let Some(CallInFlight { request, command, .. }) = self.calls.get_mut(call) {
-            let request = *request;
-            let command = std::mem::take(command);
-            let response = self.apply(now, request, &command);
-            if let Some(call) = self.calls.get_mut(call) {
-                call.response = Some(response);
-            }
-        }
-        self.release(call);
-    }
-
-    pub(super) fn respond(&mut self, now: SimTime, call: usize) {
-        // Duplicate replies and replies to abandoned calls are ignored.
-        if let Some(call) = self.calls.get_mut(call)
-            && let Some(result) = call.response.take()
-        {
-            let request = call.request;
-            if let Some(pending) = call.pending.take() {
-                self.complete(now, request, pending, result);
-            } else if let Some(late) = call.late.take() {
-                let (pending_check, decision) = *late;
-                self.complete_late(now, request, pending_check, &decision, result);
-            }
-        }
-        self.release(call);
-    }
-
-    pub(super) fn time_out(&mut self, now: SimTime, id: usize) {
-        if let Some(call) = self.calls.get_mut(id)
-            && let Some(pending) = call.pending.take()
-        {
-            let request = call.request;
-            if call.gets_reply {
-                self.decide_early(now, id, request, pending);
-            } else {
-                self.complete(now, request, pending, Err(StoreFailure::Timeout));
-            }
-        }
-        self.release(id);
-    }
-
-    /// Responds to the client without the store, and leaves the call pending.
-    fn decide_early(
+    /// Delivers a failure or, if there is none, the store's reply. Duplicates are ignored.
+    pub(super) fn respond(
         &mut self,
         now: SimTime,
-        call: usize,
-        request: Request,
-        pending: InFlightCheck,
+        check: &mut CheckJob,
+        failure: Option<StoreFailure>,
     ) {
-        let InFlightCheck { mut pending_check, mut permit, called_at, .. } = pending;
-        let Some(incarnation) = self.nodes[request.node].living(request.incarnation) else {
-            return self.drop_request(now, &request);
+        let Some(result) = failure.map(Err).or_else(|| check.response.take()) else { return };
+        let Some(pending) = check.pending.take() else { return };
+        match &check.early_decision {
+            Some(decision) => self.complete_late(now, check.request, pending, decision, result),
+            None => self.complete(now, check, pending, result),
+        }
+    }
+
+    /// Responds to the client without the store. The check stays pending if a reply is still to come.
+    pub(super) fn time_out(&mut self, now: SimTime, check: &mut CheckJob, gets_reply: bool) {
+        let request = check.request;
+        let living = self.nodes[request.node].living(request.incarnation);
+        let Some(incarnation) = living.filter(|_| gets_reply) else {
+            return self.respond(now, check, Some(StoreFailure::Timeout));
         };
-        let mono = incarnation.mono(now);
-        permit.record(mono.since(incarnation.mono(called_at)), &Err(StoreFailure::Timeout));
+        let Some(pending) = &mut check.pending else { return };
 
         let early = TimeoutRace::default();
-        pending_check.allow_early_decision(early.clone());
-        let Some(decision) = incarnation.engine.decide_early(mono, &pending_check, &early) else {
+        pending.allow_early_decision(early.clone());
+        let mono = incarnation.mono(now);
+        let Some(decision) = incarnation.engine.decide_early(mono, pending, &early) else {
             unreachable!("the store has not replied")
         };
         self.decide(now, request, None, true, &decision);
-        self.end_call(now, request.node, &permit);
-        if let Some(call) = self.calls.get_mut(call) {
-            call.late = Some(Box::new((pending_check, decision)));
-        }
+        check.early_decision = Some(Box::new(decision));
     }
 
     /// Passes a reply to a node that has already sent `decision` to the client.
@@ -271,31 +171,32 @@ impl Simulation<'_> {
         }
     }
 
-    /// Reports a call's outcome to the guard and its reply to the engine. A command with a mismatched window is retried
-    /// once under the same permit.
+    /// Passes a result to the engine. A command with a mismatched window is retried once within the same deadline.
     fn complete(
         &mut self,
         now: SimTime,
-        request: Request,
-        pending: InFlightCheck,
+        check: &CheckJob,
+        mut pending_check: PendingCheck,
         response: StoreResult,
     ) {
-        let InFlightCheck { mut pending_check, mut permit, called_at, again } = pending;
+        let CheckJob { request, terms, .. } = *check;
         let Some(incarnation) = self.nodes[request.node].living(request.incarnation) else {
             // The node died during the call, so the client gets no response.
             return self.drop_request(now, &request);
         };
         let mono = incarnation.mono(now);
-        permit.record(mono.since(incarnation.mono(called_at)), &response);
-        let nonce = again.as_ref().and_then(|command| Some(command.idempotency?.nonce));
-        // Like a real node, retry an idempotent check once if its outcome is unknown.
+        let is_named = request.spec.idempotency_key > 0;
+        let nonce = check.command.idempotency.filter(|_| is_named).map(|key| key.nonce);
+        // A real node resends an idempotent check when its connection breaks. Here a lost reply stands for that, and
+        // since it shows only at the deadline, the second attempt needs a new one.
         let is_unknown = response.as_ref().is_err_and(|failure| !failure.was_not_applied());
-        if let Some(command) = again.filter(|_| is_unknown)
-            && pending_check.try_resend()
-        {
-            let pending = InFlightCheck { pending_check, permit, called_at, again: None };
-            return self.submit(now, request, command, pending);
+        if is_named && is_unknown && pending_check.try_resend() {
+            let terms = self.scenario.store.terms(mono, terms.flow);
+            return self.submit_check(now, request, check.command.clone(), terms, pending_check);
         }
+
+        let is_shed = matches!(response, Err(StoreFailure::Overload));
+        self.counts[request.region].shed += u64::from(is_shed);
         let (store, is_charged) = match &response {
             Ok(StoreReply::Done { admitted, .. }) => (Some(*admitted), true),
             // The first attempt was already counted, unless it was this same command and its reply was lost.
@@ -317,11 +218,9 @@ impl Simulation<'_> {
                 if is_uncertain && decision.allowed {
                     self.show_late_charge(now, &request, &decision);
                 }
-                self.end_call(now, request.node, &permit);
             }
             Completion::Retry(command, pending_check) => {
-                let pending = InFlightCheck { pending_check, permit, called_at, again: None };
-                self.submit(now, request, command, pending);
+                self.submit_check(now, request, command, terms, pending_check);
             }
             Completion::IdempotencyMismatch => unreachable!("a key is used for one request"),
         }

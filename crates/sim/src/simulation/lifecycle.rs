@@ -108,7 +108,7 @@ impl Simulation<'_> {
         let number = incarnation.number;
         if is_graceful {
             incarnation.stop =
-                Some(StopStage::Draining(now + self.scenario.store.timeout.times(2)));
+                Some(StopStage::Draining(now + self.scenario.store.deadline().times(2)));
             let deadline = now + down.map_or(MAX_STOP, |down| down.min(MAX_STOP));
             self.queue.push(deadline, SimEvent::End { node, incarnation: number });
         } else {
@@ -169,11 +169,12 @@ impl Simulation<'_> {
         }
         self.collect_stats(now, &incarnation);
         self.checkers.observe(now, &Observation::Stopped { incarnation: incarnation.number });
+        self.abandon_jobs(now, incarnation);
     }
 
     /// Collects an ending incarnation's statistics and reports its broken invariants.
     pub(super) fn collect_stats(&mut self, now: SimTime, incarnation: &NodeIncarnation) {
-        let opened = incarnation.guard.calls.state(incarnation.mono(now)).opened;
+        let opened = incarnation.guard.scheduler.status(incarnation.mono(now)).opened;
         for (sum, (_, times)) in self.opened.iter_mut().zip(opened) {
             *sum += times;
         }

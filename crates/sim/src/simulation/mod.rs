@@ -4,11 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use slab::Slab;
 use tidegate_core::{
-    check::{Decision, PendingCheck, Waiter},
-    engine::StoreResult,
+    check::Waiter,
     ids::{Boot, HoldId, Incarnation, NodeId, RegionNumber},
     policy::PolicySet,
-    store::{Counts, EpochTag, StoreCommand},
+    store::{Counts, EpochTag},
     store_guard::breaker::TripReason,
     time::{Micros, StoreTime, WindowId},
 };
@@ -18,7 +17,6 @@ use crate::{
     checker::{Charge, Checkers, History, Observation, RunMetadata, StepOperation, StoredEntry},
     cost::StoreWork,
     explain::CallerRecorder,
-    guard::SimCallPermit,
     ledger::{AdmissionLedger, TooManyWindowsError},
     network::SimNetwork,
     node::SimNode,
@@ -35,6 +33,7 @@ use crate::{
 };
 use leases::{ClientCall, SimClients};
 use reservations::{ClientSettlement, OpenHold, ReservationPlan};
+use scheduling::{CallInFlight, JobEvent, SimJob};
 use streams::SimStreams;
 
 mod calls;
@@ -54,6 +53,7 @@ mod report;
 mod requests;
 mod reservations;
 mod sampling;
+mod scheduling;
 mod store_tasks;
 mod streams;
 mod waits;
@@ -76,9 +76,9 @@ const FOLLOWED_IN_LARGE_RUN: usize = 64;
 enum SimEvent {
     Arrival { source: usize },
     Check { node: usize, incarnation: usize, spec: RequestSpec },
-    Step { call: usize },
-    StoreReply { call: usize },
-    Deadline { call: usize },
+    Job { job: usize, event: JobEvent },
+    JobsExpire { node: usize, incarnation: usize },
+    CallEnds { call: usize },
     Refund { refund: usize },
     Credit { credit: usize },
     ChangeRegions { change: usize },
@@ -159,31 +159,6 @@ struct Refund {
     charges: Vec<Charge>,
 }
 
-/// A check awaiting the store's reply.
-struct InFlightCheck {
-    pending_check: PendingCheck,
-    permit: SimCallPermit,
-    /// When the store was last called.
-    called_at: SimTime,
-    /// The command, if it may be sent again.
-    again: Option<StoreCommand>,
-}
-
-/// An in-flight store call.
-struct CallInFlight {
-    request: Request,
-    command: StoreCommand,
-    /// Taken by the first reply or the deadline.
-    pending: Option<InFlightCheck>,
-    /// Whether the reply arrives before the node gives up its connection.
-    gets_reply: bool,
-    /// Set after the deadline: the check still awaiting its reply, and the decision sent to the client.
-    late: Option<Box<(PendingCheck, Decision)>>,
-    response: Option<StoreResult>,
-    /// The number of events that still refer to it.
-    events: u8,
-}
-
 struct FrameInFlight {
     link: usize,
     epoch: u64,
@@ -214,6 +189,7 @@ pub struct Simulation<'a> {
     outcomes: CallerOutcomes,
     explained: Option<CallerRecorder<'a>>,
     checkers: Checkers,
+    jobs: Slab<SimJob>,
     calls: Slab<CallInFlight>,
     flights: Slab<FrameInFlight>,
     refunds: Slab<Refund>,
@@ -300,6 +276,7 @@ impl<'a> Simulation<'a> {
             outcomes: CallerOutcomes::new(&subjects, schedule),
             explained: None,
             checkers: Checkers::new(history),
+            jobs: Slab::default(),
             calls: Slab::default(),
             flights: Slab::default(),
             refunds: Slab::default(),
@@ -423,9 +400,9 @@ impl<'a> Simulation<'a> {
         match event {
             SimEvent::Check { node, incarnation, spec } => self.check(now, node, incarnation, spec),
             SimEvent::Arrival { source } => self.arrive(now, source),
-            SimEvent::Step { call } => self.step(now, call),
-            SimEvent::StoreReply { call } => self.respond(now, call),
-            SimEvent::Deadline { call } => self.time_out(now, call),
+            SimEvent::Job { job, event } => self.advance_job(now, job, event),
+            SimEvent::JobsExpire { node, .. } => self.expire_jobs(now, node),
+            SimEvent::CallEnds { call } => self.end_call(now, call),
             SimEvent::Refund { refund } => self.refund(now, refund),
             SimEvent::Credit { credit } => self.add_credit(now, credit),
             SimEvent::ChangeRegions { change } => self.change_regions(now, change),
@@ -477,13 +454,13 @@ impl<'a> Simulation<'a> {
     /// Returns when an event's node resumes, if it is paused.
     fn paused_until(&mut self, now: SimTime, event: SimEvent) -> Option<SimTime> {
         let (node, incarnation) = match event {
-            SimEvent::Wake { node, incarnation } | SimEvent::Check { node, incarnation, .. } => {
-                (node, incarnation)
+            SimEvent::Wake { node, incarnation }
+            | SimEvent::JobsExpire { node, incarnation }
+            | SimEvent::Check { node, incarnation, .. } => (node, incarnation),
+            SimEvent::Job { job, event: JobEvent::Reply | JobEvent::Timeout } => {
+                (self.jobs[job].node, self.jobs[job].incarnation)
             }
-            SimEvent::StoreReply { call } | SimEvent::Deadline { call } => {
-                let request = self.calls.get_mut(call)?.request;
-                (request.node, request.incarnation)
-            }
+            SimEvent::CallEnds { call } => (self.calls[call].node, self.calls[call].incarnation),
             SimEvent::Refund { refund } => self.refunds.get_mut(refund)?.by?,
             SimEvent::Settle { settlement } => self.settlements.get_mut(settlement)?.by,
             SimEvent::Frame { frame } => {

@@ -121,15 +121,14 @@ impl Simulation<'_> {
         Some(StepOperation { key, window_id, id, cost: entry.map_or(0, |entry| entry.counts.used) })
     }
 
-    /// Tells the checkers that a node received the reply to the last transaction's transfers.
-    pub(super) fn show_cached_transfers(&mut self, now: SimTime, incarnation: usize) {
+    /// The tracked entries that the last transaction's transfers raised, with their keys.
+    pub(super) fn transferred_entries(&self) -> Vec<(usize, StoredEntry)> {
         let transfers = self.steps.iter().filter(|step| step.id.recipient.is_some());
-        for &StepOperation { key, window_id, id, .. } in transfers {
-            let window = self.checkers.history.window(key, window_id);
-            let Some(known) = window.and_then(|window| window.entry(id)) else { continue };
-            let entry = StoredEntry { window_id, id, counts: known.stored[id.region] };
-            self.checkers.observe(now, &Observation::Cached { incarnation, key, entry, total: 0 });
-        }
+        let stored = |&StepOperation { key, window_id, id, .. }| {
+            let known = self.checkers.history.window(key, window_id)?.entry(id)?;
+            Some((key, StoredEntry { window_id, id, counts: known.stored[id.region] }))
+        };
+        transfers.filter_map(stored).collect()
     }
 
     /// Reports all tracked records in a region's store to the checkers.

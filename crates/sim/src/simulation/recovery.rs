@@ -1,27 +1,18 @@
 //! Executes calls on a store's shard state, and notifies the checkers when a call completes a recovery.
 
-use tidegate_core::{
-    engine::StoreResponse,
-    store::{Records, ShardCall},
-    store_guard::StoreFailure,
-};
+use tidegate_core::store::{Records, ShardCall, ShardReply};
 
 use super::Simulation;
 use crate::{checker::Observation, queue::SimTime, store::ServerChoice};
 
 impl Simulation<'_> {
-    pub(super) fn call_shard(
-        &mut self,
-        now: SimTime,
-        node: usize,
-        call: &ShardCall,
-    ) -> Result<StoreResponse, StoreFailure> {
+    pub(super) fn call_shard(&mut self, now: SimTime, node: usize, call: &ShardCall) -> ShardReply {
         let region = self.nodes[node].region;
         let time = self.store_time(region, now);
 
         let was_recovering = self.is_recovering(now, region);
-        let result = self
-            .call_unguarded(now, node, |table| StoreResponse::Shard(table.call_shard(call, time)));
+        let server = self.server_of(now, node);
+        let reply = self.stores[region].table(server).call_shard(call, time);
 
         if was_recovering && !self.is_recovering(now, region) {
             let incarnations = &self.connected_incarnations(node);
@@ -29,7 +20,7 @@ impl Simulation<'_> {
             self.checkers
                 .observe(now, &Observation::RecoveryFinished { region, incarnations, peers });
         }
-        result
+        reply
     }
 
     fn is_recovering(&mut self, now: SimTime, region: usize) -> bool {

@@ -2,13 +2,12 @@
 
 use tidegate_core::{
     check::{CheckOptions, Decision, LimitVerdict, Reason, ReservationTerms},
-    engine::{CheckPlan, Completion},
-    store_guard::StoreFailure,
+    engine::CheckPlan,
     time::Micros,
 };
 
 use super::{
-    InFlightCheck, Refund, Request, RequestSpec, SimEvent, Simulation,
+    Refund, Request, RequestSpec, SimEvent, Simulation,
     leases::ClientCall,
     reservations::{RESERVATION_TTL, ReservationPlan},
 };
@@ -200,28 +199,11 @@ impl Simulation<'_> {
                 self.explain_unchecked(now, region, spec.subject(), Cause::ADMITTED);
                 self.count_response(&request, true);
             }
-            CheckPlan::Send(command, pending_check) => match self.admit(now, node) {
-                Ok(permit) => {
-                    let pending =
-                        InFlightCheck { pending_check, permit, called_at: now, again: None };
-                    self.submit(now, request, command, pending);
-                }
-                Err(reason) => {
-                    self.counts[region].shed += u64::from(reason == StoreFailure::Overload);
-                    let incarnation =
-                        self.nodes[node].incarnation.as_ref().expect("the node is serving");
-                    match incarnation.engine.complete(
-                        incarnation.mono(now),
-                        pending_check,
-                        Err(reason),
-                    ) {
-                        Completion::Decided(decision) => {
-                            self.decide(now, request, None, true, &decision);
-                        }
-                        _ => unreachable!("only a store's reply leaves a check undecided"),
-                    }
-                }
-            },
+            CheckPlan::Send(command, pending_check) => {
+                let flow = incarnation.guard.known_callers.classify(&command);
+                let terms = self.scenario.store.terms(incarnation.mono(now), flow);
+                self.submit_check(now, request, command, terms, pending_check);
+            }
             // The node already decided this idempotency key without its store.
             CheckPlan::Replayed(decision) => {
                 if !self.wait_for_units(now, &request, &decision) {

@@ -198,7 +198,7 @@ impl<'a> FaultWriter<'a> {
                 FaultKind::StoreNever => self.store_share("never"),
                 FaultKind::StoreSlow => {
                     let share = self.share();
-                    let by = 5 + self.pick(100);
+                    let by = 5 + self.pick(200);
                     self.store_fault(format_args!("slow = {share}\nslow_by = \"{by}ms\""));
                 }
                 FaultKind::StoreGone => self.store_share("gone"),
