@@ -121,7 +121,7 @@ async fn another_region_holds_the_usage_of_a_node_without_siblings() {
 }
 
 #[tokio::test]
-async fn usage_from_an_outage_is_written_to_its_window_or_reported_as_lost() {
+async fn usage_from_an_outage_is_written_to_its_window_unless_that_has_expired() {
     let redis = SkewedRedis::start().await.unwrap();
     let into_next_hour = 3_660 - redis.true_time().await % 3_600;
     redis.set_ahead(into_next_hour).await;
@@ -146,12 +146,12 @@ async fn usage_from_an_outage_is_written_to_its_window_or_reported_as_lost() {
     redis.server().command::<()>(&["CONFIG", "SET", "maxmemory", "0"]).await.unwrap();
 
     wait_for_totals(node, 0, 0).await;
-    eventually(SOON, "the previous hour is complete, and the shorter window is lost", async || {
+    eventually(SOON, "the previous hour is complete, and the shorter window is no loss", async || {
         let path = "/v1/export?policy=api&limit=global&window=previous";
         let row = node.request_admin(Method::GET, path, String::new()).await.unwrap().json();
-        let lost = node.metric("tidegate_lost_units_total").await?;
-        let is_logged = cluster.process("eu-0").log().contains("no longer retained");
-        ensure(row["used"] == 112 && lost as u64 == 12 && is_logged, || {
+        let lost = node.metric(r#"tidegate_lost_units_total{policy="api"}"#).await?;
+        let is_logged = cluster.process("eu-0").log().contains("usage was lost");
+        ensure(row["used"] == 112 && lost as u64 == 0 && !is_logged, || {
             format!("{row}, {lost} lost")
         })
     })

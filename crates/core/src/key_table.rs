@@ -3,20 +3,27 @@
 //! Values live in a [`Slab`], indexed by a [`HashTable`]. A plain hash map moves its entries when it grows, so a scan
 //! that releases the lock between pages could miss a count that healing, a resync or a snapshot must copy.
 
+use core::ops::{Index, IndexMut};
+
 use hashbrown::HashTable;
 use slab::Slab;
 
-use crate::{ids::Key, sharding::mix};
+use crate::{
+    ids::{Caller, Key},
+    sharding::mix,
+    store::RequestId,
+    time::WindowId,
+};
 
 /// The number of slots that one eviction examines.
-const EVICTION_SLOTS: u32 = 64;
+pub(crate) const EVICTION_SLOTS: u32 = 64;
 /// The scanned range grows by this many slots at a time.
 const SLOT_INCREMENT: u32 = 64;
 
 /// Values by key. A value keeps its slot until it is removed, and slot order never depends on hashes.
 #[derive(Debug, Clone)]
-pub(crate) struct KeyTable<T> {
-    slab: Slab<(Key, T)>,
+pub(crate) struct KeyTable<T, K = Key> {
+    slab: Slab<(K, T)>,
     index: HashTable<u32>,
     max_entries: usize,
     slots: u32,
@@ -24,14 +31,60 @@ pub(crate) struct KeyTable<T> {
     eviction_cursor: u32,
 }
 
-/// Callers are keyed fingerprints, so clients cannot provoke collisions and no random seed is needed.
-const fn hash(key: &Key) -> u64 {
-    let [first, second] = key.caller.0;
-    let mixed = mix(first ^ mix(second ^ key.limit.0 as u64));
+/// The key of a table. It contains a keyed fingerprint, so clients cannot provoke collisions and no random seed is needed.
+pub trait TableKey: Copy + Eq {
+    /// The key, folded into 128 bits.
+    fn bits(&self) -> [u64; 2];
+}
+
+impl TableKey for Caller {
+    fn bits(&self) -> [u64; 2] {
+        self.0
+    }
+}
+
+impl TableKey for RequestId {
+    fn bits(&self) -> [u64; 2] {
+        self.0
+    }
+}
+
+impl TableKey for Key {
+    fn bits(&self) -> [u64; 2] {
+        let [first, second] = self.caller.0;
+        [first, second ^ u64::from(self.limit.0)]
+    }
+}
+
+impl TableKey for (Key, WindowId) {
+    fn bits(&self) -> [u64; 2] {
+        let (key, window_id) = self;
+        let [first, second] = key.bits();
+        [first ^ window_id.0, second]
+    }
+}
+
+fn hash(key: &impl TableKey) -> u64 {
+    let [first, second] = key.bits();
+    let mixed = mix(first ^ mix(second));
     mixed ^ (mixed >> 32)
 }
 
-impl<T> KeyTable<T> {
+impl<T, K> Index<u32> for KeyTable<T, K> {
+    type Output = T;
+
+    fn index(&self, slot: u32) -> &T {
+        &self.slab[slot as usize].1
+    }
+}
+
+impl<T, K> IndexMut<u32> for KeyTable<T, K> {
+    fn index_mut(&mut self, slot: u32) -> &mut T {
+        &mut self.slab[slot as usize].1
+    }
+}
+
+impl<T, K: TableKey> KeyTable<T, K> {
     pub(crate) const fn new(max_entries: usize) -> Self {
         Self {
             slab: Slab::new(),
@@ -60,13 +113,13 @@ impl<T> KeyTable<T> {
         self.slots
     }
 
-    pub(crate) fn at(&self, slot: u32) -> Option<&(Key, T)> {
+    pub(crate) fn at(&self, slot: u32) -> Option<&(K, T)> {
         self.slab.get(slot as usize)
     }
 
     /// Bytes allocated by the table itself.
     pub(crate) fn allocation_size(&self) -> usize {
-        self.slab.capacity() * size_of::<Option<(Key, T)>>() + self.index.allocation_size()
+        self.slab.capacity() * size_of::<Option<(K, T)>>() + self.index.allocation_size()
     }
 
     /// Bytes allocated by the table and its values.
@@ -75,30 +128,34 @@ impl<T> KeyTable<T> {
         self.allocation_size() + owned
     }
 
-    fn find(&self, key: &Key) -> Option<usize> {
-        let slot = self.index.find(hash(key), |&slot| self.slab[slot as usize].0 == *key)?;
-        Some(*slot as usize)
+    pub(crate) fn find(&self, key: &K) -> Option<u32> {
+        self.index.find(hash(key), |&slot| self.slab[slot as usize].0 == *key).copied()
     }
 
-    pub(crate) fn get(&self, key: &Key) -> Option<&T> {
-        self.find(key).map(|slot| &self.slab[slot].1)
+    /// The slot that the next insertion will use.
+    pub(crate) fn vacant_slot(&self) -> u32 {
+        self.slab.vacant_key() as u32
     }
 
-    pub(crate) fn get_mut(&mut self, key: &Key) -> Option<&mut T> {
-        self.find(key).map(|slot| &mut self.slab[slot].1)
+    pub(crate) fn get(&self, key: &K) -> Option<&T> {
+        self.find(key).map(|slot| &self[slot])
+    }
+
+    pub(crate) fn get_mut(&mut self, key: &K) -> Option<&mut T> {
+        self.find(key).map(|slot| &mut self[slot])
     }
 
     /// Returns the value of `key`, inserting `new()` if it is absent, or `None` if the table is too full for that.
-    pub(crate) fn entry(&mut self, key: &Key, new: impl FnOnce() -> T) -> Option<&mut T> {
+    pub(crate) fn entry(&mut self, key: &K, new: impl FnOnce() -> T) -> Option<&mut T> {
         match self.find(key) {
-            Some(slot) => Some(&mut self.slab[slot].1),
+            Some(slot) => Some(&mut self[slot]),
             None if self.is_full() => None,
             None => Some(self.insert_unique(key, new())),
         }
     }
 
     /// Inserts a key. The caller has checked that it is absent and that there is capacity for it.
-    pub(crate) fn insert_unique(&mut self, key: &Key, value: T) -> &mut T {
+    pub(crate) fn insert_unique(&mut self, key: &K, value: T) -> &mut T {
         if self.len() == self.slab.capacity() {
             // These tables hold most of a node's memory and never shrink, so doubling would be wasteful.
             self.slab.reserve_exact((self.len() / 8).max(SLOT_INCREMENT as usize));
@@ -112,7 +169,7 @@ impl<T> KeyTable<T> {
         &mut self.slab[slot].1
     }
 
-    pub(crate) fn remove_at(&mut self, slot: u32) -> Option<(Key, T)> {
+    pub(crate) fn remove_at(&mut self, slot: u32) -> Option<(K, T)> {
         let (key, value) = self.slab.try_remove(slot as usize)?;
         if let Ok(entry) = self.index.find_entry(hash(&key), |&other| other == slot) {
             entry.remove();
@@ -151,11 +208,17 @@ impl<T> KeyTable<T> {
         self.sweep_slots(self.sweep_length(), is_expired);
     }
 
+    /// Returns the next slot to sweep. The table must have at least one.
+    pub(crate) const fn advance_sweep(&mut self) -> u32 {
+        let slot = self.sweep_cursor % self.slots;
+        self.sweep_cursor = slot + 1;
+        slot
+    }
+
     /// Removes expired values from the next `count` slots.
     pub(crate) fn sweep_slots(&mut self, count: u32, mut is_expired: impl FnMut(&mut T) -> bool) {
         for _ in 0..count.min(self.slots) {
-            let slot = self.sweep_cursor % self.slots;
-            self.sweep_cursor = slot + 1;
+            let slot = self.advance_sweep();
             if self.slab.get_mut(slot as usize).is_some_and(|(_, value)| is_expired(value)) {
                 self.remove_at(slot);
             }
@@ -166,7 +229,7 @@ impl<T> KeyTable<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::{Caller, LimitId};
+    use crate::ids::LimitId;
 
     #[test]
     fn slots_are_stable_as_the_table_grows() {

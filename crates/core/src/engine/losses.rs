@@ -13,13 +13,12 @@ use crate::{
 const MAX_GROUPS: usize = 64;
 /// The length of [`Loss::records`].
 const MAX_RECORDS: usize = 100;
+/// The number of limits whose lost units are counted separately.
+const MAX_COUNTED_LIMITS: usize = 4_096;
 
 /// The reason why usage never reached the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum LossCause {
-    /// The outage lasted until the end of the following window.
-    #[error("its window is no longer retained")]
-    Expired,
     /// The node had no capacity to buffer it.
     #[error("too much usage was already waiting for the store")]
     Overflow,
@@ -46,17 +45,30 @@ pub struct Loss {
 pub(crate) struct Losses {
     /// Units lost since the node started.
     pub(super) total: u64,
+    pub(super) by_limit: BTreeMap<Option<LimitId>, u64>,
     unlogged: BTreeMap<(LossCause, Option<LimitId>), Loss>,
 }
 
 impl Losses {
+    fn count(&mut self, usage: &PendingUsage) {
+        self.total = self.total.saturating_add(usage.units);
+
+        let limit = Some(usage.key.limit).filter(|limit| {
+            self.by_limit.len() < MAX_COUNTED_LIMITS || self.by_limit.contains_key(&Some(*limit))
+        });
+        let units = self.by_limit.entry(limit).or_default();
+        *units = units.saturating_add(usage.units);
+    }
+
     pub(crate) fn record(&mut self, cause: LossCause, usage: PendingUsage) {
         if usage.units == 0 {
             return;
         }
-        self.total = self.total.saturating_add(usage.units);
+        self.count(&usage);
 
-        let limit = (self.unlogged.len() < MAX_GROUPS).then_some(usage.key.limit);
+        let limit = Some(usage.key.limit).filter(|limit| {
+            self.unlogged.len() < MAX_GROUPS || self.unlogged.contains_key(&(cause, Some(*limit)))
+        });
         let empty = Loss { cause, units: 0, records: Vec::new() };
         let loss = self.unlogged.entry((cause, limit)).or_insert(empty);
         loss.units = loss.units.saturating_add(usage.units);
@@ -74,7 +86,7 @@ impl<G: GuardFamily> Engine<G> {
     }
 
     /// Adds usage that was dropped outside the engine to [`lost_units`](super::EngineStatus::lost_units).
-    pub fn count_lost(&self, units: u64) {
-        self.node.losses.with(|losses| losses.total = losses.total.saturating_add(units));
+    pub fn count_lost(&self, lost: &[PendingUsage]) {
+        self.node.losses.with(|losses| lost.iter().for_each(|usage| losses.count(usage)));
     }
 }

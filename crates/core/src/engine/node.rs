@@ -104,7 +104,8 @@ impl<G: GuardFamily> NodeState<G> {
         }
     }
 
-    /// Adds a sum to its shard's table, evicting an expired one if necessary. Returns false if the table is full.
+    /// Adds a sum to its shard's table, evicting another if necessary. Returns false if the table is full of sums in
+    /// flight.
     pub(crate) fn add_unwritten(
         &self,
         sum: &mut UnwrittenSum,
@@ -112,10 +113,10 @@ impl<G: GuardFamily> NodeState<G> {
         now: ClusterTime,
     ) -> bool {
         self.with_shard(sum.key, |shard| {
-            let evicted = shard.unwritten.evict_if_full(sum.key, now);
-            self.record_lost(LossCause::Expired, evicted.map(|sum| sum.usage(false)));
+            let evicted = shard.unwritten.evict_for(sum, now);
+            self.record_lost(LossCause::Overflow, evicted.iter().map(|sum| sum.usage(false)));
 
-            let stored_empty_at = shard.cache.get(&sum.key).map_or(now, |record| record.empty_at);
+            let stored_empty_at = shard.cache.get(&sum.key).map(|record| record.empty_at);
             shard.unwritten.add(sum, is_sending, stored_empty_at, now)
         })
     }

@@ -62,6 +62,8 @@ pub struct EngineStats {
     pub cached: usize,
     /// Usage sums waiting to be written to the store.
     pub unwritten: usize,
+    /// [`EngineStatus::lost_units`] by limit. Limits beyond the first 4,096 are counted under `None`.
+    pub lost_units: BTreeMap<Option<LimitId>, u64>,
     /// Memory that the tables use.
     pub memory: MemoryUsage,
     /// Replication counters: dropped frames, rejected counts and resends.
@@ -134,6 +136,7 @@ impl<G: GuardFamily> Engine<G> {
             memory.peers = replication.memory_bytes();
         });
         memory.peers += self.records.merges.with(|queue| queue.memory_bytes());
+        stats.lost_units = self.node.losses.with(|losses| losses.by_limit.clone());
         stats.window_retries = self.window_retries.load(Ordering::Relaxed);
         stats
     }

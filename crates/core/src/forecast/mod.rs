@@ -19,8 +19,8 @@ use core::mem;
 use crate::{
     algorithm::sliding_window::still_counts,
     ids::{Key, RegionNumber},
-    key_table::KeyTable,
     memory,
+    node_tables::{FairTable, Standing},
     policy::{Counting, LimitSpec},
     store::{Entries, Entry},
     time::{Anchor, ClusterTime, Micros, MonoTime, WindowId},
@@ -409,7 +409,8 @@ impl Forecast {
 /// A bounded table of hot keys. Keys that do not fit are decided without a forecast.
 #[derive(Debug)]
 pub(crate) struct HotKeys {
-    table: KeyTable<Forecast>,
+    table: FairTable<Key, Forecast>,
+    max_keys: usize,
     /// Number of insertions skipped because the table was full.
     skipped: u64,
 }
@@ -417,7 +418,7 @@ pub(crate) struct HotKeys {
 impl HotKeys {
     /// An empty table for `max_keys` keys.
     pub(crate) const fn new(max_keys: usize) -> Self {
-        Self { table: KeyTable::new(max_keys), skipped: 0 }
+        Self { table: FairTable::new(), max_keys, skipped: 0 }
     }
 
     /// Returns the number of insertions skipped because the table was full.
@@ -446,12 +447,25 @@ impl HotKeys {
         self.table.get_mut(key).map_or(0, |forecast| mem::take(&mut forecast.denied))
     }
 
-    /// Marks a key as hot, unless the table is full. `length` is the limit's window length.
+    /// Marks a key as hot, unless the table is full and its limit has its share. `length` is the window length.
     pub(crate) fn watch(&mut self, key: &Key, spec: LimitSpec, length: Micros, now: MonoTime) {
-        if self.table.is_full() {
-            self.table.sweep_slots(EVICTION_SWEEP_SLOTS, |forecast| is_idle(forecast, now));
+        if self.table.mark(key, Standing::Returning).is_some() {
+            return;
         }
-        let new = || Forecast {
+
+        if self.table.len() >= self.max_keys {
+            self.table.sweep_slots(EVICTION_SWEEP_SLOTS, |_, forecast| is_idle(forecast, now));
+        }
+        if self.table.len() >= self.max_keys {
+            // A forecast needs history, so keys that kept displacing each other would never get one.
+            if !self.table.is_below_share(key.limit) {
+                self.skipped += 1;
+                return;
+            }
+            self.table.evict(|_| 0);
+        }
+
+        let forecast = Forecast {
             spec,
             length,
             regions: Vec::new(),
@@ -464,12 +478,12 @@ impl HotKeys {
             touched: now,
             streak: (1, now),
         };
-        self.skipped += u64::from(self.table.entry(key, new).is_none());
+        self.table.insert_unique(key, key.limit, Standing::New, forecast);
     }
 
     /// Removes idle keys from the next part of the table.
     pub(crate) fn sweep(&mut self, now: MonoTime) {
-        self.table.sweep(|forecast| is_idle(forecast, now));
+        self.table.sweep(|_, forecast| is_idle(forecast, now));
     }
 }
 

@@ -1,15 +1,15 @@
 //! The node's record cache, populated from store replies.
 //!
 //! The cache is the source of changes for other regions, backs decisions while the store is down, and is written back
-//! after data loss. When full, it evicts records that were not recently used (CLOCK) rather than denying callers.
+//! after data loss. When full, it evicts [fairly](FairTable) rather than denying callers. Among returning callers, it
+//! picks one that was not seen recently (CLOCK).
 
 use alloc::{collections::BTreeMap, vec::Vec};
 use core::mem;
 
-use super::{Change, ChangeKind, HoldBack, QuietRule};
+use super::{Change, ChangeKind, FairTable, HoldBack, QuietRule, Standing};
 use crate::{
     ids::{Caller, Key, LimitId, RegionNumber},
-    key_table::KeyTable,
     memory,
     policy::{Counting, LimitSpec},
     store::{Entries, Entry, EpochTag, OperationReply},
@@ -110,6 +110,23 @@ pub(crate) struct CachedRecord {
 }
 
 impl CachedRecord {
+    const fn new(spec: LimitSpec) -> Self {
+        Self {
+            spec,
+            entries: Entries::new(),
+            empty_at: ClusterTime(0),
+            epoch: EpochTag::NONE,
+            seen_at: MonoTime(0),
+            restored_at: None,
+            max_quota: 0,
+            measured_before: WindowId(0),
+            unsent: None,
+            has_sent_previous: false,
+            was_used: false,
+            extra_slots: 0,
+        }
+    }
+
     /// Returns the local entry that the store currently charges in a window.
     pub(crate) fn present(&self, window_id: WindowId) -> Option<&Entry> {
         self.entries.of(window_id).find(|entry| entry.is_local_usage_in(self.epoch))
@@ -250,7 +267,7 @@ impl Change {
 /// A bounded cache of records.
 #[derive(Debug)]
 pub(crate) struct RecordCache {
-    table: KeyTable<CachedRecord>,
+    table: FairTable<Key, CachedRecord>,
     /// The bound on records and extra slots together.
     capacity: usize,
     /// Additional slots taken up by transfers and by entries from many epochs. Counting them keeps memory bounded.
@@ -267,7 +284,7 @@ impl RecordCache {
     /// An empty cache for `max_records` records.
     pub(super) const fn new(max_records: usize) -> Self {
         Self {
-            table: KeyTable::new(max_records),
+            table: FairTable::new(),
             capacity: max_records,
             extra_slots: 0,
             evicted_strict_at: None,
@@ -295,8 +312,8 @@ impl RecordCache {
     }
 
     /// All cached records, in no particular order.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &(Key, CachedRecord)> {
-        (0..self.table.slots()).filter_map(|slot| self.table.at(slot))
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&Key, &CachedRecord)> {
+        self.table.iter()
     }
 
     /// The entries of a key in a window.
@@ -319,35 +336,34 @@ impl RecordCache {
     }
 
     /// Gets or inserts a key's record for use in `window_id`, evicting another if necessary. Returns `None` only if the
-    /// cache has zero capacity.
+    /// cache has zero capacity. `is_request` is set if the caller caused this access.
     pub(super) fn entry(
         &mut self,
         key: &Key,
         spec: LimitSpec,
         window_id: WindowId,
+        is_request: bool,
     ) -> Option<&mut CachedRecord> {
-        if self.table.is_full() && self.table.get(key).is_none() {
-            self.evict(key.limit.is_ad_hoc());
+        if self.capacity == 0 {
+            return None;
         }
-        let record = self.table.entry(key, || CachedRecord {
-            spec,
-            entries: Entries::new(),
-            empty_at: ClusterTime(0),
-            epoch: EpochTag::NONE,
-            seen_at: MonoTime(0),
-            restored_at: None,
-            max_quota: 0,
-            measured_before: WindowId(0),
-            unsent: None,
-            has_sent_previous: false,
-            was_used: false,
-            extra_slots: 0,
-        })?;
+
+        let record = if self.table.get(key).is_none() {
+            if self.len() >= self.capacity {
+                self.evict();
+            }
+            self.table.insert_unique(key, key.limit, Standing::New, CachedRecord::new(spec))
+        } else if is_request {
+            let record = self.table.mark(key, Standing::Returning)?;
+            record.was_used = true;
+            record
+        } else {
+            self.table.get_mut(key)?
+        };
+
         if record.entries.all().last().is_some_and(|newest| newest.window_id < window_id) {
             record.has_sent_previous = false;
         }
-        // Evict one-off callers, such as made-up keys, before returning ones.
-        record.was_used = !record.entries.is_empty();
         record.max_quota = record.max_quota.max(spec.quota);
         if record.measured_before < window_id.previous() {
             record.measure(window_id.previous(), &mut self.over_admitted);
@@ -370,19 +386,17 @@ impl RecordCache {
         let defers = !self.unsent.is_empty() && self.extra_slots > LARGE_RECORD_SLOTS * self.len();
         let capacity = if defers { self.capacity.saturating_mul(2) } else { self.capacity };
         while self.len() > 1 && self.len() + self.extra_slots > capacity {
-            self.evict(false);
+            self.evict();
         }
     }
 
-    /// Evicts the least valuable record in the next few slots, unless they are all free.
-    fn evict(&mut self, prefer_ad_hoc: bool) {
+    /// Evicts a record of the largest limit.
+    fn evict(&mut self) {
         // Losing an unsent change forces an anti-entropy scan of the whole store.
         let evicted = self.table.evict(|record| {
-            u8::from(mem::take(&mut record.was_used))
-                + 2 * u8::from(prefer_ad_hoc && !record.spec.limit.is_ad_hoc())
-                + 4 * u8::from(record.unsent.is_some())
+            u8::from(mem::take(&mut record.was_used)) + 2 * u8::from(record.unsent.is_some())
         });
-        let Some(record) = evicted else { return };
+        let Some((_, record)) = evicted else { return };
 
         self.has_lost_unsent |= record.unsent.is_some();
         self.extra_slots -= usize::from(record.extra_slots);
@@ -463,7 +477,7 @@ impl RecordCache {
     /// Measures ended windows in the next part of the cache, and removes records that the store no longer retains.
     pub(super) fn sweep(&mut self, now: ClusterTime) {
         let over = &mut self.over_admitted;
-        self.table.sweep(|record| {
+        self.table.sweep(|_, record| {
             // A late write to an ended window has to stay cached until it is sent.
             if record.unsent.is_none() {
                 let unmeasured = record.spec.window.latest().id_at(now - MEASURE_AFTER);

@@ -9,16 +9,16 @@
 //!
 //! A share ends only once the store has replied for the key and the nodes have had time to write their usage. Otherwise
 //! a flapping store would hand every node a fresh share each time.
-use hashbrown::HashMap;
 
+use super::{FairTable, Standing};
 use crate::{
     algorithm::{Bucket, Level, LimitStatus},
     ids::Key,
     time::{ClusterTime, Micros, MonoTime, StoreTime, WindowId},
 };
 
-/// How often a full table is scanned for expired shares.
-const SEARCH_EVERY: Micros = Micros::from_secs(1);
+/// The slots of a full table that are searched for expired shares before a live one is evicted.
+const EVICTION_SWEEP_SLOTS: u32 = 8;
 /// How often expired shares are removed otherwise. They are also kept this long past expiry, for checks that time out
 /// late.
 const SWEEP_INTERVAL: Micros = Micros::from_secs(60);
@@ -159,10 +159,8 @@ fn share_key(key: Key, window_id: WindowId, has_bucket: bool) -> (Key, WindowId)
 /// The node's shares of keys for which the store did not reply.
 #[derive(Debug, Default)]
 pub(crate) struct FallbackShares {
-    shares: HashMap<(Key, WindowId), FallbackShare>,
+    shares: FairTable<(Key, WindowId), FallbackShare>,
     max_shares: usize,
-    /// When a full table is next searched for shares that have ended.
-    search_at: MonoTime,
     sweep_at: MonoTime,
 }
 
@@ -209,22 +207,28 @@ impl FallbackShares {
                 return false;
             }
         }
-        let capacity = wanted.key.limit.share_of(self.max_shares);
-        if known.is_none() && self.shares.len() >= capacity {
-            if at >= self.search_at {
-                self.shares.retain(|_, share| share.ends > now);
-                self.search_at = at + SEARCH_EVERY;
-            }
-            if self.shares.len() >= capacity {
-                // A flood of made-up keys must not lock out real callers. Track this one by its unwritten sum alone.
-                return has_capacity;
-            }
-        }
         if has_capacity {
             share.taken = share.taken.saturating_add(cost);
         }
-        self.shares.insert(wanted.share_key(), FallbackShare { at, ..share });
+        self.save(wanted, FallbackShare { at, ..share }, now);
         has_capacity
+    }
+
+    fn save(&mut self, wanted: &FallbackRequest, share: FallbackShare, now: ClusterTime) {
+        if let Some(known) = self.shares.mark(&wanted.share_key(), Standing::Returning) {
+            *known = share;
+            return;
+        }
+
+        if self.shares.len() >= self.max_shares {
+            self.shares.sweep_slots(EVICTION_SWEEP_SLOTS, |_, share| share.ends <= now);
+        }
+        if self.shares.len() >= self.max_shares {
+            // The evicted caller's unwritten sum still counts against its next share.
+            self.shares.evict(|_| 0);
+        }
+        let standing = if share.base > 0 { Standing::Returning } else { Standing::New };
+        self.shares.insert_unique(&wanted.share_key(), wanted.key.limit, standing, share);
     }
 
     /// Charges a queued report to the node's share, even if it does not fit.
@@ -308,8 +312,7 @@ impl FallbackShares {
     /// Periodically frees expired shares, which would otherwise leak for callers that never return.
     pub(crate) fn sweep(&mut self, at: MonoTime, now: ClusterTime) {
         if at >= self.sweep_at {
-            self.shares.retain(|_, share| share.ends + SWEEP_INTERVAL > now);
-            self.shares.shrink_to_fit();
+            self.shares.sweep_all(|_, share| share.ends + SWEEP_INTERVAL <= now);
             self.sweep_at = at + SWEEP_INTERVAL;
         }
     }
@@ -492,16 +495,27 @@ mod tests {
     }
 
     #[test]
-    fn full_table_admits_callers_and_drops_expired_shares() {
+    fn full_table_drops_expired_shares() {
         let mut degraded = FallbackShares::new(2);
-        for (caller, now, shares) in [(1, 0, 1), (2, 0, 2), (3, 99, 2), (3, 100, 1)] {
-            assert!(degraded.take(
-                MonoTime(now * 1_000_000),
-                ClusterTime(now),
-                &wanted(caller, 1, 1),
-                0
-            ));
+        for (caller, now, shares) in [(1, 0, 1), (2, 0, 2), (3, 100, 1)] {
+            assert!(degraded.take(MonoTime(0), ClusterTime(now), &wanted(caller, 1, 1), 0));
             assert_eq!(degraded.shares.len(), shares);
         }
+    }
+
+    #[test]
+    fn shares_are_enforced_during_a_flood() {
+        let mut degraded = FallbackShares::new(8);
+        let mut take = |wanted, used| degraded.take(MonoTime(0), ClusterTime(0), &wanted, used);
+        let regular = wanted(KEY, 4, 2);
+        let other = FallbackRequest { key: Key { limit: LimitId(2), ..regular.key }, ..regular };
+
+        assert!((100..200).all(|caller| take(wanted(caller, 1, 2), 0)));
+        assert!(take(regular, 2) && take(other, 0));
+        assert!((200..300).all(|caller| take(wanted(caller, 1, 2), 0)));
+
+        assert!(!take(FallbackRequest { cost: 2, ..regular }, 6));
+        assert!(!take(FallbackRequest { cost: 2, ..other }, 4));
+        assert_eq!(degraded.shares.len(), 8);
     }
 }

@@ -233,7 +233,9 @@ impl TableShard {
         if !seen.is_worth_caching(current, is_hot) && self.cache.get(&key).is_none() {
             return FollowUp::default();
         }
-        let Some(record) = self.cache.entry(&key, spec, window_id) else {
+        // Anti-entropy must not make a single-use key look like a returning caller.
+        let is_request = source != ReplySource::Repair;
+        let Some(record) = self.cache.entry(&key, spec, window_id, is_request) else {
             return FollowUp::default();
         };
 
@@ -282,7 +284,7 @@ impl TableShard {
     ) {
         let RecordWindow { key, spec, window_id } = record;
         let [usage, _] = local_entries(window_id, reply);
-        if let Some(cached) = self.cache.entry(&key, spec, window_id) {
+        if let Some(cached) = self.cache.entry(&key, spec, window_id, true) {
             cached.entries.merge(usage);
             cached.seen_at = now;
         }

@@ -1,13 +1,10 @@
 //! Usage admitted without the store, summed by key and window until it can be written.
 
-use alloc::{collections::VecDeque, vec::Vec};
+use alloc::vec::Vec;
 
-use hashbrown::HashMap;
-
-use super::RecordWindow;
+use super::{FairTable, RecordWindow, Standing};
 use crate::{
-    ids::Key,
-    memory,
+    ids::{Key, LimitId},
     policy::{Counting, LimitSpec},
     time::{ClusterTime, Micros, WindowId},
 };
@@ -16,6 +13,8 @@ use crate::{
 const DRAINED: ClusterTime = ClusterTime(0);
 /// Stands in for the window in the table key of a bucket's level.
 const LEVEL_SLOT: WindowId = WindowId(0);
+/// The slots of a full table that are searched for expired sums before a live one is evicted.
+const EVICTION_SWEEP_SLOTS: u32 = 16;
 
 /// Usage of one key in one window that has yet to be written to the store.
 #[derive(Debug, Clone, Copy)]
@@ -34,6 +33,11 @@ impl UnwrittenSum {
     /// Whether the store still keeps the counts of its window.
     pub(crate) fn is_retained(&self, now: ClusterTime) -> bool {
         self.window_id.next() >= self.spec.window.latest().id_at(now)
+    }
+
+    /// Whether no decision or export could read these units any more.
+    fn is_expired(&self, now: ClusterTime) -> bool {
+        !self.is_retained(now) && self.level(now) == 0
     }
 
     pub(crate) const fn is_bucket(&self) -> bool {
@@ -89,9 +93,8 @@ struct OpenSum {
 /// A bounded table of sums.
 #[derive(Debug, Default)]
 pub(crate) struct UnwrittenSums {
-    sums: HashMap<(Key, WindowId), OpenSum>,
-    /// The sums with waiting units, the oldest first.
-    order: VecDeque<(Key, WindowId)>,
+    /// Sums without waiting units are pinned.
+    sums: FairTable<(Key, WindowId), OpenSum>,
     max_sums: usize,
 }
 
@@ -105,7 +108,7 @@ impl UnwrittenSums {
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
-        self.sums.allocation_size() + memory::of_queue(&self.order)
+        self.sums.allocation_size()
     }
 
     /// Returns a key's usage in a window that may be missing from the store.
@@ -128,7 +131,7 @@ impl UnwrittenSums {
 
     /// All sums, including their units in flight.
     pub(crate) fn iter(&self) -> impl Iterator<Item = UnwrittenSum> {
-        self.sums.values().map(|OpenSum { waiting, sending }| UnwrittenSum {
+        self.sums.iter().map(|(_, OpenSum { waiting, sending })| UnwrittenSum {
             units: waiting.units.saturating_add(*sending),
             ..*waiting
         })
@@ -136,31 +139,39 @@ impl UnwrittenSums {
 
     /// Adds admitted units, which are already in flight if `is_sending` is set. Returns false if the table is full.
     ///
-    /// For a bucket, `stored_empty_at` is when the level in the store reaches zero. The units start to drain only then,
-    /// or the bucket would refill at twice its rate.
+    /// `stored_empty_at` is set if the key is cached. For a bucket, it is when the level in the store reaches zero. The
+    /// units start to drain only then, or the bucket would refill at twice its rate.
     pub(crate) fn add(
         &mut self,
         sum: &mut UnwrittenSum,
         is_sending: bool,
-        stored_empty_at: ClusterTime,
+        stored_empty_at: Option<ClusterTime>,
         now: ClusterTime,
     ) -> bool {
-        let is_in_table = |open: &OpenSum| open.waiting.window_id == sum.window_id;
-        if self.is_full(sum.key) && !self.sums.get(&sum.slot()).is_some_and(is_in_table) {
+        if !self.has_capacity_for(sum) {
             return false;
         }
-        self.insert(sum, is_sending, stored_empty_at.max(now), now);
+
+        let standing = if is_sending {
+            Standing::Pinned
+        } else if stored_empty_at.is_some() {
+            Standing::Returning
+        } else {
+            Standing::New
+        };
+        self.insert(sum, standing, stored_empty_at.unwrap_or(now).max(now), now);
         true
     }
 
-    fn is_full(&self, key: Key) -> bool {
-        self.sums.len() >= key.limit.share_of(self.max_sums)
+    fn has_capacity_for(&self, sum: &UnwrittenSum) -> bool {
+        let is_same_window = |open: &OpenSum| open.waiting.window_id == sum.window_id;
+        self.sums.len() < self.max_sums || self.sums.get(&sum.slot()).is_some_and(is_same_window)
     }
 
     fn insert(
         &mut self,
         sum: &mut UnwrittenSum,
-        is_sending: bool,
+        standing: Standing,
         drains_from: ClusterTime,
         now: ClusterTime,
     ) {
@@ -169,16 +180,19 @@ impl UnwrittenSums {
             sum.empty_at = drains_from + drain_time;
         }
         let empty = UnwrittenSum { units: 0, empty_at: now, ..*sum };
-        let open = self.sums.entry(sum.slot()).or_insert(OpenSum { waiting: empty, sending: 0 });
-        if is_sending {
+        let open = if let Some(open) = self.sums.get_mut(&sum.slot()) {
+            open
+        } else {
+            let open = OpenSum { waiting: empty, sending: 0 };
+            self.sums.insert_unique(&sum.slot(), sum.key.limit, standing, open)
+        };
+        if standing == Standing::Pinned {
             open.sending = open.sending.saturating_add(sum.units);
             return;
         }
 
         let mut earlier = open.waiting;
-        if earlier.units == 0 {
-            self.order.push_back(sum.slot());
-        }
+        let standing = if earlier.units > 0 { Standing::Returning } else { standing };
         // Only a bucket's level carries over into the next window.
         let drained =
             if earlier.window_id == sum.window_id { None } else { earlier.split_drained(now) };
@@ -188,43 +202,68 @@ impl UnwrittenSums {
             let start = if earlier.units == 0 { drains_from } else { now };
             open.waiting.empty_at = earlier.empty_at.max(start) + drain_time;
         }
+
+        self.sums.mark(&sum.slot(), standing);
         if let Some(mut drained) = drained {
-            self.insert(&mut drained, false, now, now);
+            self.insert(&mut drained, standing, now, now);
         }
     }
 
-    /// If the table is too full for `key`, evicts an old sum that can no longer be written. Live sums are rotated to
-    /// the back, so that a monthly window cannot block expired short ones behind it.
-    pub(crate) fn evict_if_full(&mut self, key: Key, now: ClusterTime) -> Option<UnwrittenSum> {
-        if !self.is_full(key) {
-            return None;
+    /// Frees capacity for `sum` if necessary, and returns the usage that is lost as a result.
+    pub(crate) fn evict_for(&mut self, sum: &UnwrittenSum, now: ClusterTime) -> Vec<UnwrittenSum> {
+        if !self.has_capacity_for(sum) {
+            self.sums.sweep_slots(EVICTION_SWEEP_SLOTS, |_, open| {
+                open.sending == 0 && open.waiting.is_expired(now)
+            });
         }
-        let is_expired = |OpenSum { waiting, sending }: &OpenSum| {
-            *sending == 0 && !waiting.is_retained(now) && waiting.level(now) == 0
-        };
-        for _ in 0..self.order.len().min(16) {
-            let oldest = self.order.pop_front()?;
-            if self.sums.get(&oldest).is_none_or(is_expired) {
-                return self.sums.remove(&oldest).map(|open| open.waiting);
-            }
-            self.order.push_back(oldest);
-        }
-        None
-    }
 
-    /// Moves waiting sums to `out` until it has `full` items. Each must be [finished](Self::finish).
-    pub(crate) fn take(&mut self, full: usize, now: ClusterTime, out: &mut Vec<UnwrittenSum>) {
-        while out.len() < full
-            && let Some(oldest) = self.order.pop_front()
+        // One eviction may not be enough: splitting the buckets in a batch can overfill the table.
+        let mut lost = Vec::new();
+        while !self.has_capacity_for(sum)
+            && let Some((slot, mut open)) = self.sums.evict(|open| u8::from(open.sending > 0))
         {
-            let Some(open) = self.sums.get_mut(&oldest) else { continue };
+            if !open.waiting.is_expired(now) {
+                lost.push(open.waiting);
+            }
+            if open.sending > 0 {
+                open.waiting.units = 0;
+                self.sums.insert_unique(&slot, open.waiting.key.limit, Standing::Pinned, open);
+            }
+        }
+        lost
+    }
+
+    /// The first limit with waiting sums whose ID is greater than `after`.
+    pub(crate) fn next_limit(&self, after: Option<LimitId>) -> Option<LimitId> {
+        self.sums.next_limit(after)
+    }
+
+    /// [Takes](Self::take) all waiting sums.
+    pub(crate) fn take_all(&mut self, now: ClusterTime, out: &mut Vec<UnwrittenSum>) {
+        while let Some(limit) = self.next_limit(None) {
+            self.take(limit, usize::MAX, now, out);
+        }
+    }
+
+    /// Moves a limit's waiting sums to `out` until it has `full` items. Each must be [finished](Self::finish).
+    pub(crate) fn take(
+        &mut self,
+        limit: LimitId,
+        full: usize,
+        now: ClusterTime,
+        out: &mut Vec<UnwrittenSum>,
+    ) {
+        while out.len() < full
+            && let Some(open) = self.sums.pin_next(limit)
+        {
             let mut sum = open.waiting;
             let drained = sum.split_drained(now);
             open.sending = open.sending.saturating_add(sum.units);
             open.waiting.units = 0;
 
             if let Some(mut drained) = drained {
-                self.insert(&mut drained, false, now, now);
+                // These units have had their wait, and must not queue behind a flood again.
+                self.insert(&mut drained, Standing::Returning, now, now);
             }
             out.push(sum);
         }
@@ -247,11 +286,7 @@ impl UnwrittenSums {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        ids::{Caller, LimitId},
-        policy::Scope,
-        time::Window,
-    };
+    use crate::{ids::Caller, policy::Scope, time::Window};
 
     #[test]
     fn frees_memory_after_the_last_write() {
@@ -266,9 +301,9 @@ mod tests {
         for caller in 0..100 {
             let key = Key { caller: Caller([caller, 0]), limit };
             let mut sum = UnwrittenSum { key, spec, window_id, units: 1, empty_at: now, nodes: 1 };
-            assert!(table.add(&mut sum, false, now, now));
+            assert!(table.add(&mut sum, false, None, now));
         }
-        table.take(100, now, &mut batch);
+        table.take_all(now, &mut batch);
         let last = batch.pop().expect("there are sums");
         for sum in &batch {
             table.finish(sum);

@@ -19,7 +19,7 @@ use tracing::warn;
 
 use crate::{
     callers::{
-        LimitScores, MAX_UPDATES, Origin, RankBy, Score, scores::resets_each_window,
+        HistoryUpdate, LimitScores, MAX_UPDATES, Origin, RankBy, Score, scores::resets_each_window,
         store_histories,
     },
     service::Limiter,
@@ -27,6 +27,8 @@ use crate::{
 
 /// Batching delay for label writes.
 const NAMES_WAIT: Duration = Duration::from_millis(50);
+/// The labels that one flush writes per slice and policy, so that one policy's backlog does not delay the others.
+const MAX_NAMES_PER_SLICE: usize = 32;
 /// How often scores are written, and how soon a write that has failed is repeated.
 const TICK: Duration = Duration::from_secs(1);
 
@@ -69,7 +71,11 @@ impl DirectoryWriter<'_> {
         let mut has_failed = false;
         let mut is_running = true;
         while is_running {
+            let has_backlog = !names.postponed.lock().is_empty();
             let due = async {
+                if !has_failed && has_backlog {
+                    return tokio::task::yield_now().await;
+                }
                 if !has_failed {
                     // An idle node has to notice a new epoch too.
                     let _ = time::timeout(TICK, names.has_unwritten.notified()).await;
@@ -83,8 +89,12 @@ impl DirectoryWriter<'_> {
                 names.write_all_again();
             }
             let flush = names.started_flush.fetch_add(1, Relaxed) + 1;
-            let result = self.flush_names(has_failed).await;
+            let max = if is_running { MAX_NAMES_PER_SLICE } else { usize::MAX };
+            let (updates, postponed) = names.next_flush(max);
+            let result = self.flush_names(&updates, has_failed).await;
             has_failed = result.inspect_err(|error| self.log("callers' labels", error)).is_err();
+
+            *names.postponed.lock() = postponed;
             *names.flushed.lock() = (!has_failed).then(|| epochs.clone());
             if !has_failed {
                 names.completed_flush.store(flush, Relaxed);
@@ -93,10 +103,13 @@ impl DirectoryWriter<'_> {
     }
 
     /// Retries run one slice at a time, so that one failed Redis Cluster server does not block the others.
-    async fn flush_names(&self, is_retry: bool) -> Result<(), StoreError> {
+    async fn flush_names(
+        &self,
+        updates: &[HistoryUpdate],
+        is_retry: bool,
+    ) -> Result<(), StoreError> {
         let names = &self.limiter.callers().names;
         let directory = self.limiter.store().directory();
-        let updates = names.unwritten();
         let groups: Vec<_> = updates
             .chunk_by(|(a, _), (b, _)| {
                 !is_retry || CallerSlice::of(a.caller) == CallerSlice::of(b.caller)

@@ -1,8 +1,16 @@
 //! Logs and counts usage that will never reach the store.
 
-use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
-use tidegate_core::engine::{PendingUsage, PendingWrite};
+use tidegate_core::{
+    engine::{PendingUsage, PendingWrite},
+    ids::LimitId,
+    policy::PolicySet,
+};
 use tracing::{error, warn};
 
 use crate::{callers::CallerId, service::Limiter};
@@ -57,13 +65,24 @@ pub(crate) fn report(
     let records: Vec<_> = lost.into_iter().filter(|usage| usage.units > 0).collect();
     let units = records.iter().map(|usage| usage.units).fold(0, u64::saturating_add);
     if units > 0 {
-        limiter.engine().count_lost(units);
+        limiter.engine().count_lost(&records);
         log(limiter, units, records, reason);
     }
 }
 
+/// The name of a limit's policy, unless the limit is ad hoc or no longer configured.
+pub(crate) fn policy_name(policies: &PolicySet, id: LimitId) -> Option<&str> {
+    let (policy, _) = policies.limit(id).or_else(|| policies.limit(id.unlimited()))?;
+    Some(&*policy.name)
+}
+
 /// Logs the total, and then a line for each caller, limit and window, largest first.
 fn log(limiter: &Limiter, units: u64, records: Vec<PendingUsage>, reason: &str) {
+    let policies = limiter.policies();
+    let names: BTreeSet<_> =
+        records.iter().filter_map(|usage| policy_name(&policies, usage.key.limit)).collect();
+    let policy = Vec::from_iter(names).join(",");
+
     let mut totals = BTreeMap::new();
     for usage in records {
         let total = totals.entry((usage.key, usage.window_id, usage.in_doubt)).or_insert(0);
@@ -74,9 +93,8 @@ fn log(limiter: &Limiter, units: u64, records: Vec<PendingUsage>, reason: &str) 
     totals.truncate(MAX_LINES);
 
     let unlisted_units = totals.iter().map(|(_, listed)| *listed).fold(units, u64::saturating_sub);
-    error!(units, unlisted_units, "pending usage was lost: {reason}");
+    error!(units, unlisted_units, %policy, "pending usage was lost: {reason}");
 
-    let policies = limiter.policies();
     for ((key, window_id, in_doubt), units) in totals {
         let limit = policies.limit(key.limit).map_or_else(
             || format!("{:08x}", key.limit.0),

@@ -3,7 +3,6 @@
 //! It avoids a store write for most checks, and restores labels after the store loses them.
 
 use std::{
-    collections::VecDeque,
     hash::{BuildHasher, Hash as _, Hasher},
     sync::{
         Arc,
@@ -16,6 +15,7 @@ use parking_lot::Mutex;
 use tidegate_core::{
     check::LimitVerdict,
     ids::{Caller, Key, LimitId, StoreEpoch},
+    node_tables::{FairTable, Standing},
     policy::Algorithm,
     store::StoreShard,
     time::{Anchor, ClusterTime, Micros, MonoTime, Window, WindowId},
@@ -67,16 +67,18 @@ pub(crate) struct NameCache {
     /// Sequence numbers of the last flush that began, and of the last one that succeeded.
     pub(crate) started_flush: AtomicU64,
     pub(crate) completed_flush: AtomicU64,
+    /// The policies whose backlog was too long for that flush, as in [`name_key`].
+    pub(crate) postponed: Mutex<HashSet<LimitId>>,
     unsent: Mutex<Vec<HistoryUpdate>>,
     pub(crate) has_unsent: Notify,
 }
 
 #[derive(Default)]
 struct NameShard {
-    by_caller: HashMap<Caller, CachedProfile>,
-    /// The order of eviction.
-    oldest: VecDeque<Caller>,
-    unwritten: HashSet<Caller>,
+    /// Shared fairly between policies.
+    by_caller: FairTable<Caller, CachedProfile>,
+    /// Keyed by [`CachedProfile::number`].
+    unwritten: HashMap<LimitId, HashSet<Caller>>,
     bytes: usize,
     /// Number of calls to [`sample`](Self::sample).
     misses: u64,
@@ -180,6 +182,7 @@ impl Default for NameCache {
             flushed: Mutex::default(),
             started_flush: AtomicU64::new(0),
             completed_flush: AtomicU64::new(0),
+            postponed: Mutex::default(),
             unsent: Mutex::default(),
             has_unsent: Notify::new(),
         }
@@ -265,9 +268,9 @@ impl NameCache {
     ) -> bool {
         let caller = longest.caller;
         let shard = &mut *self.shard(caller).lock();
-        match shard.by_caller.get(&caller) {
+        match shard.by_caller.mark(&caller, Standing::Returning).map(|cached| cached.last_request) {
             // Only admitted requests label their windows, so an admission that follows a denial must also be written.
-            Some(cached) => cached.last_request.is_none_or(|last| {
+            Some(last_request) => last_request.is_none_or(|last| {
                 last.content != content
                     || now >= last.fresh_until
                     || is_admitted && !last.is_admitted
@@ -305,30 +308,42 @@ impl NameCache {
 
     /// The histories that the store may lack, ordered by slice.
     pub(crate) fn unwritten(&self) -> Vec<HistoryUpdate> {
+        let (updates, _) = self.next_flush(usize::MAX);
+        updates
+    }
+
+    /// Up to `max` unwritten histories per slice and policy, ordered by slice, and the policies that have more.
+    pub(crate) fn next_flush(&self, max: usize) -> (Vec<HistoryUpdate>, HashSet<LimitId>) {
         let mut updates = Vec::new();
+        let mut postponed = HashSet::new();
         for shard in &self.shards {
             let shard = shard.lock();
-            updates.extend(shard.unwritten.iter().filter_map(|&caller| {
-                let cached = shard.by_caller.get(&caller)?;
-                Some((Key { caller, limit: cached.number }, Arc::clone(&cached.bytes)))
-            }));
+            for (&limit, callers) in &shard.unwritten {
+                updates.extend(callers.iter().take(max).filter_map(|&caller| {
+                    let cached = shard.by_caller.get(&caller)?;
+                    Some((Key { caller, limit }, Arc::clone(&cached.bytes)))
+                }));
+                if callers.len() > max {
+                    postponed.insert(limit);
+                }
+            }
         }
-        updates
+        (updates, postponed)
     }
 
     /// Marks histories as written, unless they have changed in the meantime.
     pub(crate) fn mark_written(&self, updates: impl IntoIterator<Item = HistoryUpdate>) {
-        for (Key { caller, .. }, bytes) in updates {
+        for (Key { caller, limit }, bytes) in updates {
             let mut shard = self.shard(caller).lock();
             if shard.by_caller.get(&caller).is_some_and(|cached| cached.bytes == bytes) {
-                shard.unwritten.remove(&caller);
+                shard.unwritten.entry(limit).or_default().remove(&caller);
             }
         }
     }
 
     /// Returns the number of a flush that covers all labels seen so far, or 0 if they are already written.
     pub(crate) fn request_flush(&self) -> u64 {
-        if self.shards.iter().all(|shard| shard.lock().unwritten.is_empty()) {
+        if self.shards.iter().all(|shard| shard.lock().unwritten.values().all(HashSet::is_empty)) {
             return 0;
         }
         // A flush that is already running may have missed some.
@@ -337,11 +352,13 @@ impl NameCache {
         next
     }
 
-    /// Whether `flush` is still pending, or this node has labels that the store has rejected or may have lost.
-    pub(crate) fn is_backlogged(&self, store: &Store, flush: u64) -> bool {
+    /// Whether `flush` is still pending for `policy`, or this node has labels that the store has rejected or may have
+    /// lost.
+    pub(crate) fn is_backlogged(&self, store: &Store, flush: u64, policy: Option<LimitId>) -> bool {
         let epochs = Some(store.epochs());
         self.completed_flush.load(Relaxed) < flush
             || self.memory_bytes() > 0 && *self.flushed.lock() != epochs
+            || policy.is_some_and(|policy| self.postponed.lock().contains(&policy))
     }
 
     /// Queues stored changes for the other regions.
@@ -359,23 +376,26 @@ impl NameCache {
     /// Marks all profiles as unwritten, since the store may have lost them.
     pub(crate) fn write_all_again(&self) {
         for shard in &self.shards {
-            let NameShard { oldest, unwritten, .. } = &mut *shard.lock();
-            unwritten.extend(&*oldest);
+            let NameShard { by_caller, unwritten, .. } = &mut *shard.lock();
+            for (caller, cached) in by_caller.iter() {
+                unwritten.entry(cached.number).or_default().insert(*caller);
+            }
         }
     }
 
     /// Evicts expired profiles from one shard. Must be called once a second.
     pub(crate) fn evict_expired(&self, now: ClusterTime, slice: CallerSlice) {
         self.uncounted.store(0, Relaxed);
-        let NameShard { by_caller, oldest, unwritten, bytes, .. } =
-            &mut *self.shards[slice.index()].lock();
-        for (caller, expired) in by_caller.extract_if(|_, cached| cached.expires <= now) {
-            *bytes -= expired.memory_bytes();
-            unwritten.remove(&caller);
-        }
-        if oldest.len() > by_caller.len() {
-            oldest.retain(|caller| by_caller.contains_key(caller));
-        }
+        let NameShard { by_caller, unwritten, bytes, .. } = &mut *self.shards[slice.index()].lock();
+        by_caller.sweep_all(|caller, cached| {
+            let is_expired = cached.expires <= now;
+            if is_expired {
+                *bytes -= cached.memory_bytes();
+                unwritten.entry(cached.number).or_default().remove(caller);
+            }
+            is_expired
+        });
+        unwritten.retain(|_, callers| !callers.is_empty());
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {
@@ -403,18 +423,49 @@ impl NameShard {
     /// Inserts a profile, and returns the number of unwritten profiles evicted.
     fn insert(&mut self, caller: Caller, cached: CachedProfile) -> u64 {
         self.bytes += cached.memory_bytes();
-        match self.by_caller.insert(caller, cached) {
-            Some(before) => self.bytes -= before.memory_bytes(),
-            None => self.oldest.push_back(caller),
+        self.unwritten.entry(cached.number).or_default().insert(caller);
+        if let Some(before) = self.by_caller.mark(&caller, Standing::Returning) {
+            self.bytes -= before.memory_bytes();
+            *before = cached;
+        } else {
+            self.by_caller.insert_unique(&caller, cached.number, Standing::New, cached);
         }
-        self.unwritten.insert(caller);
+
         let mut dropped = 0;
         while self.bytes > MAX_SHARD_BYTES
-            && let Some(oldest) = self.oldest.pop_front()
+            && let Some((caller, evicted)) = self.by_caller.evict(|_| 0)
         {
-            self.bytes -= self.by_caller.remove(&oldest).map_or(0, |gone| gone.memory_bytes());
-            dropped += u64::from(self.unwritten.remove(&oldest));
+            self.bytes -= evicted.memory_bytes();
+            dropped += u64::from(self.unwritten.entry(evicted.number).or_default().remove(&caller));
         }
         dropped
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flood_neither_evicts_nor_postpones_other_policies() {
+        let paying = LimitId(1);
+        let flooded = LimitId(2);
+        let names = NameCache::default();
+        let mut dropped = 0;
+        for n in 0..10_000 {
+            let cached = CachedProfile {
+                last_request: None,
+                expires: ClusterTime(1),
+                number: if n < 3 { paying } else { flooded },
+                bytes: vec![0_u8; 64].into(),
+            };
+            dropped += names.shards[0].lock().insert(Caller([n, 0]), cached);
+        }
+        assert!(dropped > 0);
+
+        let (updates, postponed) = names.next_flush(8);
+        assert_eq!(updates.iter().filter(|(key, _)| key.limit == paying).count(), 3);
+        assert_eq!(updates.len(), 3 + 8);
+        assert_eq!(Vec::from_iter(postponed), [flooded]);
     }
 }

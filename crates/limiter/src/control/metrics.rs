@@ -23,7 +23,7 @@ use tidegate_system::clock;
 
 use super::{ConnectionState, LimiterControl};
 use crate::{
-    background::policy_drift,
+    background::{lost_usage, policy_drift},
     telemetry::{LabelPair, MetricsSample},
 };
 
@@ -56,6 +56,7 @@ impl LimiterControl {
         add_status(&mut out, &status);
         self.add_agreement(&mut out);
         add_checks(&mut out, &stats, &status);
+        self.add_lost_units(&mut out, &stats);
         self.add_global_limits(&mut out, &stats);
         add_replication(&mut out, &stats, &status, &engine.other_regions(now));
         if let Some(guard) = self.limiter.store().guard_state() {
@@ -88,6 +89,24 @@ impl LimiterControl {
             "tidegate_store_split",
             "Whether other nodes of this region use a different store from this node (1) or not (0)",
             self.mismatches.lock().reported().next().is_some(),
+        );
+    }
+
+    fn add_lost_units(&self, out: &mut MetricsSample, stats: &EngineStats) {
+        let policies = self.limiter.policies();
+        // Every series starts at zero, or `increase()` would miss its first loss.
+        let names = policies.with_domains().map(|policy| &*policy.name).chain([""]);
+        let mut lost: BTreeMap<&str, u64> = names.map(|name| (name, 0)).collect();
+        for (limit, units) in &stats.lost_units {
+            let name = limit.and_then(|limit| lost_usage::policy_name(&policies, limit));
+            let total = lost.entry(name.unwrap_or_default()).or_default();
+            *total = total.saturating_add(*units);
+        }
+
+        out.counters(
+            "tidegate_lost_units",
+            "Units admitted in degraded mode that will never be written to the store",
+            lost.into_iter().map(|(name, units)| ([("policy", name)], units)),
         );
     }
 
@@ -331,11 +350,6 @@ fn add_checks(out: &mut MetricsSample, stats: &EngineStats, status: &EngineStatu
         "tidegate_pending_write_backs",
         "Pending writes of usage that was admitted without the store",
         stats.unwritten,
-    );
-    out.counter(
-        "tidegate_lost_units",
-        "Units admitted in degraded mode that will never be written to the store",
-        status.lost_units,
     );
     out.counter(
         "tidegate_uncertain_units",

@@ -14,6 +14,7 @@ use super::{
     ClusterQueries, QueryError, RegionError,
     regions::{RegionQuery, read},
 };
+use crate::callers::names_of;
 
 /// How long a node waits for its writes to drain.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
@@ -89,7 +90,9 @@ impl ClusterQueries {
         if limiter.engine().status(limiter.clock().now()).heal.running {
             return Err(RegionError::Healing);
         }
-        if limiter.callers().names.is_backlogged(limiter.store(), label_flush) {
+        let policies = limiter.policies();
+        let policy = policies.limit(LimitId(barrier.limit)).map(|(policy, _)| names_of(&policy.id));
+        if limiter.callers().names.is_backlogged(limiter.store(), label_flush, policy) {
             return Err(RegionError::UnwrittenLabels);
         }
         Ok(())

@@ -1,32 +1,30 @@
 //! Idempotency keys ensure that a repeated request is charged once. A node caches the decisions it makes without the
 //! store, since they are recorded nowhere else.
 
-use alloc::{
-    boxed::Box,
-    collections::{BTreeMap, BTreeSet},
-};
+use alloc::boxed::Box;
 
 use crate::{
     check::{CheckSubject, Decision, PendingCheck, Purpose},
     guard::{Guard, GuardFamily},
-    ids::{Caller, CallerHasher, RequestIdHasher, Secret},
+    ids::{Caller, CallerHasher, LimitId, RequestIdHasher, Secret},
     memory,
+    node_tables::{FairTable, Standing},
     policy::Costs,
     store::{Idempotency, IdempotencyRecord, RequestId},
     time::{Micros, MonoTime, StoreTime},
 };
 
-/// The maximum number of cached fallback decisions. The oldest is evicted first.
+/// The maximum number of cached fallback decisions. The limit with the most loses its oldest.
 const MAX_LOCAL_DECISIONS: usize = 8_192;
 /// The number of lock shards. Each lock is held while a request is decided.
 const SHARDS: usize = 64;
+/// The slots that each lookup searches for expired decisions.
+const SWEEP_SLOTS: u32 = 4;
 
 /// One shard of cached decisions, keyed by request ID.
 #[derive(Debug, Default)]
 pub(super) struct DecisionTable {
-    decided: BTreeMap<RequestId, LocalDecision>,
-    /// Eviction order.
-    oldest: BTreeSet<(MonoTime, RequestId)>,
+    decided: FairTable<RequestId, LocalDecision>,
 }
 
 #[derive(Debug)]
@@ -37,32 +35,21 @@ struct LocalDecision {
 }
 
 impl DecisionTable {
-    fn remember(&mut self, id: RequestId, decided: LocalDecision) {
-        while self.decided.len() >= MAX_LOCAL_DECISIONS / SHARDS
-            && let Some((_, oldest)) = self.oldest.pop_first()
-        {
-            self.decided.remove(&oldest);
+    fn remember(&mut self, id: RequestId, limit: LimitId, decided: LocalDecision) {
+        self.decided.remove(&id);
+        if self.decided.len() >= MAX_LOCAL_DECISIONS / SHARDS {
+            self.decided.evict(|_| 0);
         }
-        if let Some(before) = self.decided.remove(&id) {
-            self.oldest.remove(&(before.until, id));
-        }
-        self.oldest.insert((decided.until, id));
-        self.decided.insert(id, decided);
+        self.decided.insert_unique(&id, limit, Standing::New, decided);
     }
 
     fn recall(&mut self, now: MonoTime, id: &RequestId) -> Option<&LocalDecision> {
-        while let Some((_, oldest)) =
-            self.oldest.first().copied().filter(|(until, _)| *until <= now)
-        {
-            self.oldest.pop_first();
-            self.decided.remove(&oldest);
-        }
-        self.decided.get(id)
+        self.decided.sweep_slots(SWEEP_SLOTS, |_, decided| decided.until <= now);
+        self.decided.get(id).filter(|decided| now < decided.until)
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
-        let limits = self.decided.values().map(|decided| memory::of_vec(&decided.decision.limits));
-        memory::of_tree(&self.decided) + memory::of_set(&self.oldest) + limits.sum::<usize>()
+        self.decided.memory_bytes(|decided| memory::of_vec(&decided.decision.limits))
     }
 }
 
@@ -115,7 +102,8 @@ impl<G: GuardFamily> LocalDecisions<G> {
             if decision.allowed {
                 let response =
                     LocalDecision { fingerprint, decision: decision.clone(), until: now + ttl };
-                table.remember(id, response);
+                let limit = pending.planned.first().map_or(LimitId::AD_HOC, |plan| plan.key.limit);
+                table.remember(id, limit, response);
             }
             Some(decision)
         })
@@ -178,4 +166,23 @@ pub(crate) fn idempotency_of(
     let of = hasher.numbers(&[kind, duration]).finish();
     let id = RequestIdHasher::for_key(secret, name, caller);
     Idempotency { id, fingerprint: of.0[0] >> 11, nonce, ttl, denials: false }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flood_evicts_only_its_own_decisions() {
+        let until = MonoTime(10);
+        let mut table = DecisionTable::default();
+        for n in 0..1_000 {
+            let decided = LocalDecision { fingerprint: n, decision: Decision::unlimited(), until };
+            table.remember(RequestId([n, 0]), LimitId(u32::from(n > 0)), decided);
+        }
+
+        assert!(table.recall(MonoTime(0), &RequestId([0, 0])).is_some());
+        assert!(table.recall(MonoTime(0), &RequestId([1, 0])).is_none());
+        assert!(table.recall(until, &RequestId([0, 0])).is_none());
+    }
 }

@@ -109,15 +109,15 @@ impl<G: GuardFamily> SumWriter<G> {
         let mut sums = Vec::new();
         let mut batches = self.queue.with(|queue| {
             for shard in &self.node.shards {
-                shard.with(|shard| shard.unwritten.take(usize::MAX, cluster, &mut sums));
+                shard.with(|shard| shard.unwritten.take_all(cluster, &mut sums));
             }
             queue.has_sums = false;
             mem::take(&mut queue.batches)
         });
         for batch in batches.iter_mut().filter(|batch| batch.stored.is_none()) {
-            self.drop_expired(&mut batch.sums, batch.in_doubt.is_some(), cluster);
+            self.drop_expired(&mut batch.sums, cluster);
         }
-        self.drop_expired(&mut sums, false, cluster);
+        self.drop_expired(&mut sums, cluster);
         for sum in batches.iter().flat_map(|batch| &batch.sums).chain(&sums) {
             self.node.with_shard(sum.key, |shard| shard.unwritten.finish(sum));
         }

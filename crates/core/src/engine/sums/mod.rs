@@ -21,6 +21,7 @@ use crate::{
 };
 
 pub(super) mod handoff;
+mod turn;
 
 /// Limits on sums per command and on commands in flight.
 const MAX_OPERATIONS: usize = 64;
@@ -105,8 +106,7 @@ pub(crate) struct SumQueue {
     batches: VecDeque<SumBatch>,
     /// Whether any shard may have unbatched sums.
     has_sums: bool,
-    /// The shard that is searched next.
-    turn: usize,
+    turn: turn::Turn,
     calls: usize,
     not_before: MonoTime,
 }
@@ -246,7 +246,7 @@ impl<G: GuardFamily> SumWriter<G> {
         if batch.in_doubt.is_some_and(|since| now.since(since) >= batch.idempotency.ttl) {
             self.drop_uncertain(&mut batch.sums);
         }
-        self.drop_expired(&mut batch.sums, batch.in_doubt.is_some(), cluster);
+        self.drop_expired(&mut batch.sums, cluster);
         let mut writes = Vec::new();
         let mut drained = Vec::new();
         for sum in &batch.sums {
@@ -281,12 +281,11 @@ impl<G: GuardFamily> SumWriter<G> {
         }
     }
 
-    /// Removes the units whose window is no longer retained, and records them as lost. A bucket's remaining level moves
-    /// to the current window instead.
-    fn drop_expired(&self, sums: &mut [UnwrittenSum], in_doubt: bool, now: ClusterTime) {
+    /// Removes the units whose window is no longer retained, since no decision or export could read them. A bucket's
+    /// remaining level moves to the current window instead.
+    fn drop_expired(&self, sums: &mut [UnwrittenSum], now: ClusterTime) {
         for sum in sums.iter_mut().filter(|sum| !sum.is_retained(now)) {
             let expired = UnwrittenSum { units: sum.units - sum.level(now), ..*sum };
-            self.node.record_lost(LossCause::Expired, [expired.usage(in_doubt)]);
             self.node.with_shard(sum.key, |shard| shard.unwritten.finish(&expired));
 
             sum.units -= expired.units;
@@ -312,22 +311,14 @@ impl<G: GuardFamily> SumWriter<G> {
         })
     }
 
-    /// Makes batches of the oldest sums of the next shards.
+    /// Makes batches of the sums whose turn it is.
     fn begin_batches(&self, queue: &mut SumQueue, now: MonoTime) {
         let cluster = self.node.cluster_time(now);
-        let mut sums = Vec::new();
-        for _ in 0..self.node.shards.len() {
-            self.node.shards[queue.turn]
-                .with(|shard| shard.unwritten.take(MAX_OPERATIONS, cluster, &mut sums));
-            queue.turn = (queue.turn + 1) % self.node.shards.len();
-            if sums.len() == MAX_OPERATIONS {
-                break;
-            }
-        }
+        let mut sums = queue.turn.take(&self.node, MAX_OPERATIONS, cluster);
         if sums.len() < MAX_OPERATIONS {
             queue.has_sums = false;
         }
-        self.drop_expired(&mut sums, false, cluster);
+        self.drop_expired(&mut sums, cluster);
         for over in sums.extract_if(.., |sum| sum.units == 0) {
             self.node.with_shard(over.key, |shard| shard.unwritten.finish(&over));
         }

@@ -35,6 +35,7 @@ mod credits;
 mod customers;
 mod denials;
 mod early_answer;
+mod flood;
 mod global_buckets;
 mod handoff;
 mod heal;

@@ -68,7 +68,7 @@ fn anti_entropy_restores_an_ended_window() {
 }
 
 #[test]
-fn usage_that_outlives_its_retention_is_reported_as_lost() {
+fn usage_that_outlives_its_retention_is_neither_written_nor_lost() {
     for is_batched in [false, true] {
         let mut world = outage("fixed-window", 0);
         if is_batched {
@@ -79,9 +79,8 @@ fn usage_that_outlives_its_retention_is_reported_as_lost() {
         world.down = None;
         world.run(5_000);
 
-        let losses = world.nodes[0].take_losses();
-        assert_eq!((losses.len(), losses[0].cause, losses[0].units), (1, LossCause::Expired, 7));
-        assert_eq!(world.nodes[0].status(world.now).lost_units, 7);
+        assert_eq!(world.nodes[0].take_losses(), []);
+        assert_eq!(world.nodes[0].status(world.now).lost_units, 0);
         assert_eq!((pending(&world), world.used(0, "k")), (0, 0));
     }
 }
@@ -94,7 +93,7 @@ fn updates_that_fail_for_a_day_are_reported_as_lost() {
 
     let losses = world.nodes[0].take_losses();
     let causes: Vec<_> = losses.iter().map(|loss| (loss.cause, loss.units)).collect();
-    assert_eq!(causes, [(LossCause::Expired, 4), (LossCause::TimedOut, 3)]);
+    assert_eq!(causes, [(LossCause::TimedOut, 3)]);
     assert_eq!(pending(&world), 0);
 }
 

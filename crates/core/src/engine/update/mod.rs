@@ -105,8 +105,6 @@ pub struct PendingUpdate {
     queued: Option<Progress>,
     /// The windows in which its latest usage was queued. Empty until then.
     windows: Vec<(Key, WindowId)>,
-    /// Usage that the last command left out, because its window is no longer retained.
-    expired: Vec<PendingUsage>,
     /// The keys in response order.
     keys: Vec<Key>,
     parts: Vec<UpdatePart>,
@@ -472,7 +470,6 @@ impl<G: GuardFamily> Engine<G> {
             age_on_arrival: Micros::ZERO,
             queued: None,
             windows: Vec::new(),
-            expired: Vec::new(),
             keys,
             parts,
             written: 0,
@@ -525,7 +522,7 @@ impl<G: GuardFamily> Engine<G> {
         part.set_costs(progress, pending.known);
         part.uncertain_units = if may_charge_twice { part.take_costs() } else { 0 };
         let mut reports = self.build_command(&mut part.check, now, reading).operations;
-        pending.expired = self.backdate(part, &pending.windows, &mut reports);
+        self.backdate(part, &pending.windows, &mut reports);
         operations.append(&mut reports);
         // Further commands must not count as new demand.
         part.check.is_retry = true;
@@ -537,15 +534,14 @@ impl<G: GuardFamily> Engine<G> {
         UpdateStep::Send(command, pending)
     }
 
-    /// Moves reports back to the windows in which they were queued. Removes and returns the usage of windows that are
-    /// no longer retained.
+    /// Moves reports back to the windows in which they were queued. Removes the usage of windows that are no longer
+    /// retained, which nothing could read.
     fn backdate(
         &self,
         part: &mut UpdatePart,
         windows: &[(Key, WindowId)],
         reports: &mut [Operation],
-    ) -> Vec<PendingUsage> {
-        let mut expired = Vec::new();
+    ) {
         for (plan, report) in part.check.planned.iter_mut().zip(reports) {
             let window_id = pinned_window(windows, plan);
             if window_id >= plan.window_id || plan.cost == 0 {
@@ -563,17 +559,10 @@ impl<G: GuardFamily> Engine<G> {
                 }
             } else if plan.limit().bucket().is_none() {
                 // A bucket is still charged, because its level can outlast many windows.
-                let units = core::mem::take(&mut plan.cost);
-                expired.push(PendingUsage {
-                    key: plan.key,
-                    window_id,
-                    units,
-                    in_doubt: part.is_unanswered,
-                });
+                plan.cost = 0;
                 report.op_kind = OpKind::Report { cost: 0 };
             }
         }
-        expired
     }
 
     /// The operations that end or extend the holds of the next part.

@@ -169,7 +169,6 @@ impl<G: GuardFamily> Engine<G> {
                     self.refunds.observe(time, record, reply);
                 }
             }
-            self.node.record_lost(LossCause::Expired, pending.expired.drain(..));
             return self.finish_part(now, pending, step, pending.next_progress(), of_limits);
         }
         if let Some(missing) = pending.missing_holds(of_holds) {
@@ -221,7 +220,6 @@ impl<G: GuardFamily> Engine<G> {
                     self.records.refresh_at(now, RecordWindow { window_id, ..record });
                 }
             }
-            self.node.record_lost(LossCause::Expired, pending.expired.drain(..));
         }
         if stored.is_final {
             return self.finish_part(now, pending, step, stored, &replies);

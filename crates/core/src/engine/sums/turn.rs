@@ -1,0 +1,60 @@
+//! Drains unwritten sums round robin by limit, so that one limit's backlog does not delay the others.
+
+use alloc::vec::Vec;
+
+use crate::{
+    engine::node::NodeState,
+    guard::{Guard, GuardFamily},
+    ids::LimitId,
+    node_tables::UnwrittenSum,
+    time::ClusterTime,
+};
+
+/// A position in the round robin.
+#[derive(Debug, Default)]
+pub(super) struct Turn {
+    /// The limit that was served last in this round.
+    limit: Option<LimitId>,
+    /// The table shard at which every limit starts in this round.
+    shard: usize,
+}
+
+impl Turn {
+    /// Takes `count` sums, or all that are waiting if there are fewer.
+    pub(super) fn take<G: GuardFamily>(
+        &mut self,
+        node: &NodeState<G>,
+        count: usize,
+        now: ClusterTime,
+    ) -> Vec<UnwrittenSum> {
+        let mut sums = Vec::new();
+        while sums.len() < count
+            && let Some(limit) = self.advance(node)
+        {
+            // A batch cannot span store shards, so take as much as possible from each shard.
+            let (earlier, later) = node.shards.split_at(self.shard);
+            for shard in later.iter().chain(earlier) {
+                shard.with(|shard| shard.unwritten.take(limit, count, now, &mut sums));
+                if sums.len() == count {
+                    break;
+                }
+            }
+        }
+        sums
+    }
+
+    /// Moves to the next limit that has waiting sums in any shard.
+    fn advance<G: GuardFamily>(&mut self, node: &NodeState<G>) -> Option<LimitId> {
+        let next_after = |limit| {
+            let shards = node.shards.iter();
+            shards.filter_map(|shard| shard.with(|shard| shard.unwritten.next_limit(limit))).min()
+        };
+
+        self.limit = next_after(self.limit);
+        if self.limit.is_none() {
+            self.shard = (self.shard + 1) % node.shards.len();
+            self.limit = next_after(None);
+        }
+        self.limit
+    }
+}
