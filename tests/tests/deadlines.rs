@@ -1,4 +1,4 @@
-//! A check waits on a frozen Redis for exactly `store.timeout` or `listen.deadline`, whichever is shorter.
+//! A check waits on a frozen Redis for exactly `listen.deadline`.
 //!
 //! Redis is real but time is virtual, so machine speed doesn't matter.
 
@@ -98,13 +98,8 @@ fn assert_100_ms(waited: Duration) {
 }
 
 #[tokio::test]
-async fn check_waits_until_store_timeout() {
-    assert_100_ms(wait_for_frozen_redis(100, 1_000, &[None]).await);
-}
-
-#[tokio::test]
 async fn a_check_waits_until_its_deadline() {
-    assert_100_ms(wait_for_frozen_redis(1_000, 100, &[None]).await);
+    assert_100_ms(wait_for_frozen_redis(30, 100, &[None]).await);
 }
 
 /// Checks for one caller queue behind each other, and two calls would exceed the deadline.
@@ -115,6 +110,6 @@ async fn coalesced_checks_respect_deadline() {
 
 /// A check with an idempotency key is not sent again while its reply may still arrive.
 #[tokio::test]
-async fn idempotent_check_respects_store_timeout() {
-    assert_100_ms(wait_for_frozen_redis(100, 1_000, &[Some("order-1")]).await);
+async fn idempotent_check_respects_deadline() {
+    assert_100_ms(wait_for_frozen_redis(30, 100, &[Some("order-1")]).await);
 }

@@ -1,4 +1,4 @@
-//! Store overload: load is shed by priority, with a clear reason, and counted. Floods from denied callers never reach
+//! Store overload: load is shed from the flow that causes it, with a clear reason, and counted. Floods from denied callers never reach
 //! the store.
 
 use std::ops::Range;
@@ -37,50 +37,51 @@ const CALLS: &str = "tidegate_store_calls";
 const SHED: &str = r#"tidegate_store_errors_total{kind="overload"}"#;
 
 #[tokio::test]
-async fn checks_beyond_the_call_limit_are_shed_at_once_and_charged_once() {
+async fn flood_is_shed_and_billed_while_other_flows_wait_for_redis() {
     let site = Site::new(POLICIES);
     let spec = site.spec("eu", "eu-0");
     let redis = RedisServer::start().await.unwrap();
     let store = format!(
-        "kind = \"redis\"\nurl = \"{}\"\ntimeout = \"5s\"\nmax_calls = 4\n[store.breaker]\np95 = \"off\"",
+        "kind = \"redis\"\nurl = \"{}\"\ntimeout = \"5s\"\nmax_calls = 16\n[store.breaker]\np95 = \"off\"",
         redis.url()
     );
     let served = site.serve_ready(&spec, &site.config_alone(&spec, &store)).await;
     let node = &served.node;
-    assert!(!node.check(&DEGRADE, 1).await.degraded);
-    // Use distinct callers so that the checks aren't coalesced.
     let send = |route: &'static str, callers: Range<usize>| -> JoinSet<_> {
         let check = |n| {
             let node = node.clone();
             let key = format!("k{n}");
-            async move {
-                let check = node.check(&[("api_key", &key), ("route", route)], 1).await;
-                (check.allowed, check.degraded, check.reason)
-            }
+            async move { node.check(&[("api_key", &key), ("route", route)], 1).await.reason }
         };
         callers.map(check).collect()
     };
-    let shed = |allowed| vec![(allowed, true, Some("overload".to_owned())); 18];
+    assert_eq!(send("/degrade", 100..102).join_all().await, [None, None]);
 
+    // Two unanswered calls fill the window, so that everything else has to queue.
     redis.pause().unwrap();
-    let waiting = send("/closed", 0..4);
-    node.metric_reaches(CALLS, 4.0).await;
-    assert_eq!(send("/closed", 4..22).join_all().await, shed(false));
-    // Assert this before admitting anything, since the calls that charge admissions may be shed and counted too.
-    assert_eq!(node.metric(SHED).await, Ok(18.0));
-    assert_eq!(send("/degrade", 0..18).join_all().await, shed(true));
-    node.metric_reaches(SHED, 36.0).await;
+    let mut others = vec![send("/closed", 0..1)];
+    node.metric_reaches(CALLS, 1.0).await;
+    others.push(send("/closed", 1..2));
+    node.metric_reaches(CALLS, 2.0).await;
+    let flood = send("/degrade", 0..40);
+    node.metric_reaches(SHED, 26.0).await;
+
+    // Another policy's callers, and the flooded policy's regulars, displace the flood.
+    others.extend([send("/closed", 2..4), send("/degrade", 100..102)]);
+    node.metric_reaches(SHED, 30.0).await;
     redis.resume().unwrap();
 
-    assert_eq!(waiting.join_all().await, vec![(true, false, None); 4]);
+    for checks in others {
+        assert!(checks.join_all().await.iter().all(Option::is_none));
+    }
+    let reasons: Vec<_> = flood.join_all().await.into_iter().flatten().collect();
+    assert_eq!(reasons, ["overload"; 30]);
     assert_eq!(node.metric("tidegate_breaker_state").await, Ok(0.0), "it has not failed");
-    assert!(served.process.log().contains("too many calls are waiting for the store"));
-    eventually(SOON, "the admissions meanwhile are charged", async || {
-        for key in (0..18).map(|n| format!("k{n}")) {
+    eventually(SOON, "every admission is charged once", async || {
+        for key in (0..40).map(|n| format!("k{n}")) {
             let used = node.used(&[("api_key", &key), ("route", "/degrade")]).await?;
             ensure(used == 1, || format!("{used} of {key}"))?;
         }
-        // Deferred charges and maintenance also make calls, so the gauge isn't always 0.
         let calls = node.metric(CALLS).await?;
         ensure(calls == 0.0, || format!("{calls} calls still wait for the store"))
     })
@@ -98,48 +99,6 @@ fn batch_of(checks: usize, callers: usize) -> Value {
 fn count(response: &Value, reason: &Value) -> usize {
     let results = response["results"].as_array().expect("results");
     results.iter().filter(|result| result["reason"] == *reason).count()
-}
-
-#[tokio::test]
-async fn batches_wait_for_capacity_and_fail_closed_is_shed_last() {
-    let site = Site::new(POLICIES);
-    let spec = site.spec("eu", "eu-0");
-    let redis = RedisServer::start().await.unwrap();
-    let store = format!(
-        "kind = \"redis\"\nurl = \"{}\"\ntimeout = \"5s\"\nmax_calls = 8\n[store.breaker]\np95 = \"off\"",
-        redis.url()
-    );
-    let served = site.serve_ready(&spec, &site.config_alone(&spec, &store)).await;
-    let node = &served.node;
-    assert!(!node.check(&DEGRADE, 1).await.degraded);
-    let send = |route: &'static str, count: usize| -> JoinSet<_> {
-        let check = |n| {
-            let node = node.clone();
-            let key = format!("k{n}");
-            async move { node.check(&[("api_key", &key), ("route", route)], 1).await.degraded }
-        };
-        (0..count).map(check).collect()
-    };
-
-    // With Redis frozen, each priority class fills its share of the call limit.
-    redis.pause().unwrap();
-    let batch = |node: NodeClient| async move { node.batch(&batch_of(100, 100)).await.json() };
-    let batches: JoinSet<_> = [node.clone(), node.clone()].into_iter().map(batch).collect();
-    node.metric_reaches(CALLS, 4.0).await;
-    let open = send("/degrade", 10);
-    node.metric_reaches(SHED, 8.0).await;
-    // A background call charges the checks that were admitted without the store.
-    node.metric_reaches(CALLS, 7.0).await;
-    let closed = send("/closed", 1);
-    node.metric_reaches(CALLS, 8.0).await;
-    redis.resume().unwrap();
-
-    assert_eq!(closed.join_all().await, [false]);
-    assert_eq!(open.join_all().await.into_iter().filter(|degraded| *degraded).count(), 8);
-    for response in batches.join_all().await {
-        assert_eq!(count(&response, &Value::Null), 100, "{response}");
-    }
-    served.stop().await;
 }
 
 #[tokio::test]
@@ -251,7 +210,7 @@ async fn full_memory_store_applies_on_store_failure_to_new_keys() {
         node.metric(r#"tidegate_store_errors_total{kind="full"}"#).await,
         Ok(f64::from(full))
     );
-    let log = served.process.log();
+    let log = served.process.wait_for_log("store.max_records").await;
     assert_eq!(log.matches("store.max_records").count(), 1, "one line for all of them: {log}");
     assert_eq!(node.readyz().await.unwrap().0, 200);
     served.stop().await;

@@ -91,8 +91,9 @@ pub struct StoreTable {
     /// The private key for `store.cert` (PEM).
     #[schemars(with = "Option<syntax::Path>")]
     pub key: Option<SpannedText>,
-    /// The timeout for Redis calls: `1ms` to `5s`, and at most `listen.deadline`. If the round-trip time at startup is
-    /// 5 ms or more, the default is increased by three round trips.
+    /// The part of `listen.deadline` that is reserved for Redis: `1ms` to `5s`. A check that is still queued when only
+    /// this much remains is shed. If the round-trip time at startup is 5 ms or more, the default is increased by three
+    /// round trips.
     #[schemars(with = "Option<syntax::Duration>", extend("default" = "30ms"))]
     pub timeout: Option<SpannedText>,
     /// How long an `Idempotency-Key` is remembered: `1s` to `24h`. Each one uses a Redis key or an in-memory record.
@@ -102,8 +103,8 @@ pub struct StoreTable {
     /// different namespaces.
     #[schemars(with = "Option<syntax::Namespace>", extend("default" = "tidegate"))]
     pub namespace: Option<SpannedText>,
-    /// The maximum number of concurrent Redis calls. The node lowers its limit adaptively when Redis is slow. Checks
-    /// over the limit fall back to `on_store_failure`.
+    /// The maximum number of requests that are queued or in flight per Redis server. Beyond it, checks in the longest
+    /// queue fall back to `on_store_failure`.
     #[schemars(with = "Option<u64>", range(min = 1, max = 65_536), extend("default" = 8_192))]
     pub max_calls: Option<Spanned<u64>>,
     /// The maximum number of live keys in the memory store, including those replicated from other regions. When it is
