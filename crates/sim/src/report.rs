@@ -24,10 +24,23 @@ pub struct RegionReport {
     pub denied: u64,
     /// Requests admitted or denied without the store.
     pub without_store: u64,
-    /// The part of `without_store` that was shed because too many store calls were in flight.
+    /// The part of `without_store` that was shed because the store was too busy.
     pub shed: u64,
     /// Requests that found no live node.
     pub unanswered: u64,
+}
+
+/// The effects of a flood.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize)]
+pub struct FloodReport {
+    /// The checks that the flooded stores decided during the flood, in percent of their capacity if that is finite.
+    pub goodput_pct: Option<f64>,
+    /// The highest percentage of any other load's checks that the flooded regions decided without their stores.
+    pub others_degraded_pct: Option<f64>,
+    /// The longest time that usage under other limits took to reach all stores, during or after the flood.
+    pub replication_ms: u64,
+    /// The time from the end of the flood until no node had unwritten usage. Null if one still had at the end.
+    pub drain_ms: Option<u64>,
 }
 
 /// The response to a scripted request or its retry.
@@ -141,6 +154,9 @@ pub struct RunReport {
     pub regions: BTreeMap<String, RegionReport>,
     /// How often store circuit breakers opened, by cause.
     pub breaker_opened: BTreeMap<&'static str, u64>,
+    /// The effects of the scenario's flood, if it has one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub flood: Option<FloodReport>,
     /// How often each rare state occurred; those that did not are left out.
     pub rare_states: BTreeMap<RareState, u64>,
     /// The time from the end of the load until all stores had equal totals. Null if they never converged.

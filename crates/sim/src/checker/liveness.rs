@@ -14,7 +14,7 @@ use crate::queue::SimTime;
 
 /// A count that some store had when the last fault ended, and another one still lacks.
 #[derive(Debug, Clone, Copy)]
-struct UndeliveredCount {
+pub(super) struct UndeliveredCount {
     key: usize,
     window_id: WindowId,
     /// The index into the window's entries.
@@ -56,15 +56,7 @@ impl Liveness {
     }
 
     fn remember(&mut self, history: &History) {
-        for window @ &WindowHistory { key, window_id, .. } in history.windows() {
-            for (entry, known) in window.entries.iter().enumerate() {
-                let counts = history
-                    .stores_of(key)
-                    .map(|region| known.stored[region])
-                    .fold(Counts::default(), Counts::max);
-                self.backlog.push(UndeliveredCount { key, window_id, entry, counts });
-            }
-        }
+        self.backlog.extend(history.windows().flat_map(|window| newest_counts(history, window)));
     }
 
     /// Removes counts that have reached every store that needs them.
@@ -77,8 +69,25 @@ impl Liveness {
     }
 }
 
+/// The highest count that any store has of each of a window's entries.
+pub(super) fn newest_counts(
+    history: &History,
+    window: &WindowHistory,
+) -> impl Iterator<Item = UndeliveredCount> {
+    let WindowHistory { key, window_id, .. } = *window;
+    window.entries.iter().enumerate().map(move |(entry, known)| {
+        let copies = history.stores_of(key).map(|region| known.stored[region]);
+        let counts = copies.fold(Counts::default(), Counts::max);
+        UndeliveredCount { key, window_id, entry, counts }
+    })
+}
+
 /// Finds a store that must have a count and lacks it.
-fn find_uninformed(history: &History, at: SimTime, item: &UndeliveredCount) -> Option<usize> {
+pub(super) fn find_uninformed(
+    history: &History,
+    at: SimTime,
+    item: &UndeliveredCount,
+) -> Option<usize> {
     let window = history
         .window(item.key, item.window_id)
         .filter(|window| history.must_converge(window, at))?;

@@ -12,6 +12,7 @@ use tidegate_core::{
     time::{ClusterTime, WindowId},
 };
 
+pub(crate) use flood::FloodMeter;
 pub(crate) use history::{History, IncarnationMetadata, RunMetadata};
 
 use availability::Availability;
@@ -38,6 +39,7 @@ mod clocks;
 mod conservation;
 mod convergence;
 mod durability;
+mod flood;
 mod gate;
 mod heal_time;
 mod history;

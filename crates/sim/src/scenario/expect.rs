@@ -16,6 +16,27 @@ pub struct Expectations {
     pub lost: Option<u64>,
     /// Bytes between regions for each admitted request.
     pub bytes_per_admitted: Option<u64>,
+    /// Bounds on the effects of a flood.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub flood: Option<FloodExpectations>,
+}
+
+/// Bounds on the fields of a [`FloodReport`](crate::report::FloodReport).
+#[derive(Debug, Clone, Copy, PartialEq, Default, Deserialize, Serialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct FloodExpectations {
+    /// The minimum goodput, in percent of the stores' capacity.
+    #[serde(deserialize_with = "percentage")]
+    pub goodput: Option<f64>,
+    /// The maximum percentage of degraded checks in any other load.
+    #[serde(deserialize_with = "percentage")]
+    pub others_degraded: Option<f64>,
+    /// The maximum replication lag of other limits.
+    pub replication_ms: Option<u64>,
+    /// The maximum time to write back the backlog.
+    pub drain_ms: Option<u64>,
+    /// The maximum number of times that circuit breakers open in the whole run.
+    pub breaker_trips: Option<u64>,
 }
 
 /// A threshold could not be parsed.

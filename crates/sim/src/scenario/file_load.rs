@@ -23,6 +23,8 @@ pub(super) struct LoadTable {
     #[serde(default = "one")]
     pub(super) callers: u64,
     pub(super) zipf: Option<f64>,
+    #[serde(default)]
+    pub(super) flood: bool,
     pub(super) batch: Option<u32>,
     #[serde(default, deserialize_with = "number_or_table")]
     pub(super) cost: Option<CostValue>,

@@ -2,7 +2,7 @@
 
 use crate::{
     report::{MissedExpectation, RunReport},
-    scenario::Expectations,
+    scenario::{Expectations, FloodExpectations},
     table::percent,
 };
 
@@ -42,11 +42,50 @@ impl Expectations {
         let bytes = if_charged(libm::ceil(report.bytes_per_admitted) as u64);
         missed.extend(check_count("lost", lost, self.lost));
         missed.extend(check_count("bytes_per_admitted", bytes, self.bytes_per_admitted));
+        missed.extend(self.flood.iter().flat_map(|flood| flood.missed_by(report)));
         missed
     }
 
     fn check_denials(&self, limit: &str, measured: Measured<f64>) -> Option<MissedExpectation> {
         check_percent("wrongful_denials", limit, measured, self.wrongful_denials)
+    }
+}
+
+impl FloodExpectations {
+    fn missed_by(&self, report: &RunReport) -> Vec<MissedExpectation> {
+        let flood = report.flood.ok_or("no load has `flood = true`");
+        let goodput =
+            flood.and_then(|flood| flood.goodput_pct.ok_or("`store.per_second` is not set"));
+        let degraded = flood
+            .and_then(|flood| flood.others_degraded_pct.ok_or("the flood is the only traffic"));
+        let replication = flood.map(|flood| flood.replication_ms);
+        let drain = flood.and_then(|flood| flood.drain_ms.ok_or("the backlog outlasted the run"));
+        let trips = Ok(report.breaker_opened.values().sum());
+
+        let missed = [
+            self.check_goodput(goodput),
+            check_percent(
+                "flood.others_degraded",
+                "the worst load",
+                degraded,
+                self.others_degraded,
+            ),
+            check_count("flood.replication_ms", replication, self.replication_ms),
+            check_count("flood.drain_ms", drain, self.drain_ms),
+            check_count("flood.breaker_trips", trips, self.breaker_trips),
+        ];
+        missed.into_iter().flatten().collect()
+    }
+
+    fn check_goodput(&self, measured: Measured<f64>) -> Option<MissedExpectation> {
+        let key = "flood.goodput";
+        let min = self.goodput?;
+        let message = match measured {
+            Ok(value) if value >= min => return None,
+            Ok(value) => format!("`{key}` is {}; expected at least {min} %.", percent(value)),
+            Err(reason) => format!("`{key}` cannot be measured: {reason}."),
+        };
+        Some(MissedExpectation { key, message })
     }
 }
 

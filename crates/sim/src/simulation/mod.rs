@@ -14,7 +14,9 @@ use tidegate_core::{
 
 use crate::{
     central::CentralLimiter,
-    checker::{Charge, Checkers, History, Observation, RunMetadata, StepOperation, StoredEntry},
+    checker::{
+        Charge, Checkers, FloodMeter, History, Observation, RunMetadata, StepOperation, StoredEntry,
+    },
     cost::StoreWork,
     explain::CallerRecorder,
     ledger::{AdmissionLedger, TooManyWindowsError},
@@ -189,6 +191,7 @@ pub struct Simulation<'a> {
     outcomes: CallerOutcomes,
     explained: Option<CallerRecorder<'a>>,
     checkers: Checkers,
+    flood: Option<FloodMeter>,
     jobs: Slab<SimJob>,
     calls: Slab<CallInFlight>,
     flights: Slab<FrameInFlight>,
@@ -276,6 +279,7 @@ impl<'a> Simulation<'a> {
             outcomes: CallerOutcomes::new(&subjects, schedule),
             explained: None,
             checkers: Checkers::new(history),
+            flood: FloodMeter::new(scenario, &subjects),
             jobs: Slab::default(),
             calls: Slab::default(),
             flights: Slab::default(),

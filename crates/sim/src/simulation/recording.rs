@@ -23,6 +23,10 @@ impl Simulation<'_> {
     pub(super) fn record_decision(&mut self, now: SimTime, request: Arrival, decision: &Decision) {
         let is_recovering = !decision.allowed && decision.reason == Some(Reason::StoreRecovering);
         self.count_rare(RareState::Recovery, is_recovering.into());
+        if let Some(flood) = &mut self.flood {
+            let load = self.subjects.load_of(request.subject);
+            flood.record_decision(now, request.region, load, decision.degraded);
+        }
         self.explain_decision(now, request, decision);
     }
 

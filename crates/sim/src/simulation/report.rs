@@ -79,6 +79,7 @@ impl Simulation<'_> {
                 .filter(|followed| *followed < keys.len()),
             regions: order.iter().cloned().zip(self.counts.iter().copied()).collect(),
             breaker_opened: causes.map(TripReason::name).into_iter().zip(self.opened).collect(),
+            flood: self.flood.as_ref().map(|flood| flood.report(scenario)),
             rare_states: self.rare_states.clone(),
             convergence_ms: checkers.convergence.after().map(millis),
             normal_ms: checkers.liveness.normal_after(&checkers.history).map(millis),

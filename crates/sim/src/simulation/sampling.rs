@@ -15,6 +15,7 @@ impl Simulation<'_> {
     pub(super) fn sample(&mut self, now: SimTime) {
         self.sample_clocks(now);
         self.sample_tables(now);
+        self.sample_flood(now);
         let unfit = self.unfit(now);
         self.checkers.observe(now, &Observation::Sampled { unfit });
         let followed = self.checkers.history.followed();
@@ -65,6 +66,13 @@ impl Simulation<'_> {
             has_full_cache |= stats.cached >= self.scenario.node.max_cached;
         }
         self.checkers.observe(now, &Observation::TablesSampled { overflowed, has_full_cache });
+    }
+
+    fn sample_flood(&mut self, now: SimTime) {
+        let Some(flood) = &mut self.flood else { return };
+        let mut living = self.nodes.iter().filter_map(|node| node.incarnation.as_ref());
+        let has_unwritten = living.any(|node| node.engine.status(node.mono(now)).has_unwritten);
+        flood.sample(&self.checkers.history, now, has_unwritten);
     }
 
     /// Samples every node's clock.

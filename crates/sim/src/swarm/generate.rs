@@ -186,6 +186,9 @@ pub(super) fn draw(name: &str, swarm: &SwarmRanges, seed: u64, kinds: &[FaultKin
     let delay = [0, 0, 1, 3, 8][pick(5) as usize];
     let timeout = [20, 30, 50][pick(3) as usize];
     let records = if kinds.contains(&FaultKind::StoreFull) { 1 + pick(6) } else { 1_000_000 };
+    // In a third of the scenarios, background calls take time and so interleave with everything else.
+    let has_capacity_limit = RandomStream::new(seed, "swarm-capacity", 0).below(3) == 0;
+    let capacity = if has_capacity_limit { "per_second = 50000\n" } else { "" };
     // A third of the scenarios have refunds.
     let mut refunding = RandomStream::new(seed, "swarm-refunds", 0);
     let refunds = if refunding.below(3) == 0 {
@@ -208,7 +211,7 @@ pub(super) fn draw(name: &str, swarm: &SwarmRanges, seed: u64, kinds: &[FaultKin
         "name = {name:?}\nseed = {seed}\nduration = \"{duration}ms\"\nrecover_within = \"{recover}ms\"\nconverge_within = \"{converge}ms\"\n\
          begin = \"{begin}ms\"\ngossip_interval = \"{gossip_interval}ms\"\n{refunds}policies = \"\"\"\n{policies}\"\"\"\n\
          [topology]\nregions = {regions:?}\nnodes_per_region = {nodes}\nduplication = {duplication}\n\
-         [store]\ndelay = \"{delay}ms\"\ntimeout = \"{timeout}ms\"\nrecords = {records}\n{loads}{credit}{faults}"
+         [store]\ndelay = \"{delay}ms\"\ntimeout = \"{timeout}ms\"\nrecords = {records}\n{capacity}{loads}{credit}{faults}"
     )
 }
 

@@ -149,6 +149,8 @@ pub struct RandomTraffic {
     pub cost: Cost,
     /// The Zipf exponent: the `n`th caller's traffic is proportional to `n^-zipf`. `None` is uniform.
     pub zipf: Option<f64>,
+    /// Whether callers take turns, so that each sends a single request until all have been used.
+    pub is_flood: bool,
     /// How many requests a gateway sends to one node at once.
     pub batch: u32,
 }

@@ -56,6 +56,8 @@ pub struct RandomArrivals {
     callers: u64,
     /// Cumulative caller weights. Empty if callers are equally likely.
     popularity: Vec<f64>,
+    /// In a flood, the caller of the previous request.
+    last_caller: Option<u64>,
     /// The batch size. `batch_left` counts the requests remaining in the current batch.
     batch: u32,
     batch_left: u32,
@@ -89,6 +91,8 @@ impl RandomArrivals {
         let rate = traffic.per_second * still.unwrap_or(1.0);
         let shape = still.is_none().then(|| traffic.shape.clone());
         let bursts = traffic.bursty.then(|| Burstiness::new(seed, index, load.start.0 as f64));
+        // Each region starts a flood with different callers.
+        let offset = load.callers.count() * region as u64 / traffic.shape.regions() as u64;
         Self {
             region,
             first_subject,
@@ -96,6 +100,7 @@ impl RandomArrivals {
             popularity: traffic
                 .zipf
                 .map_or_else(Vec::new, |zipf| popularity(load.callers.count(), zipf)),
+            last_caller: traffic.is_flood.then_some(offset),
             batch: traffic.batch,
             batch_left: 0,
             mean_gap: 1e6 * f64::from(traffic.batch) / rate,
@@ -140,9 +145,11 @@ impl RandomArrivals {
     }
 
     fn arrival(&mut self) -> Arrival {
-        let caller = match self.popularity.last() {
-            None => self.random.below(self.callers) as usize,
-            Some(all) => {
+        self.last_caller = self.last_caller.map(|last| (last + 1) % self.callers);
+        let caller = match (self.last_caller, self.popularity.last()) {
+            (Some(caller), _) => caller as usize,
+            (None, None) => self.random.below(self.callers) as usize,
+            (None, Some(all)) => {
                 let drawn = self.random.fraction() * all;
                 self.popularity.partition_point(|up_to| *up_to < drawn)
             }

@@ -69,7 +69,7 @@ impl TrafficShape {
     }
 
     /// Whether a region ever has a share.
-    pub(super) fn reaches(&self, region: usize) -> bool {
+    pub(crate) fn reaches(&self, region: usize) -> bool {
         match self {
             Self::Constant(shares) => shares[region] > 0.0,
             Self::Moving { .. } | Self::Sine { .. } => true,

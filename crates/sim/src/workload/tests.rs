@@ -7,6 +7,7 @@ const SECOND: u64 = 1_000_000;
 fn traffic(per_second: f64, shape: TrafficShape) -> RandomTraffic {
     RandomTraffic {
         zipf: None,
+        is_flood: false,
         batch: 1,
         per_second,
         shape,
@@ -47,6 +48,18 @@ fn times(load: ScenarioLoad, seconds: u64) -> Vec<Vec<u64>> {
         }
     }
     times
+}
+
+#[test]
+fn flood_uses_each_caller_once() {
+    let flood = load(RandomTraffic { is_flood: true, ..traffic(600.0, even()) }, 900);
+    let mut seen = std::collections::BTreeSet::new();
+    for source in &mut ArrivalSource::all(&[flood], &[0], 7, Micros::from_secs(1)) {
+        while source.next(SimTime(0)).is_some() {
+            assert!(seen.insert(source.arrival().subject));
+        }
+    }
+    assert!(seen.len() > 500);
 }
 
 #[test]

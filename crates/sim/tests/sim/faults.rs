@@ -59,12 +59,14 @@ fn every_fault_by_itself_passes_and_has_effect() {
     let slow: FaultEffect = |r| r.normal_ms.is_some_and(|ms| ms > 100.0);
     let unanswered: FaultEffect = |r| r.regions["us-east"].unanswered > 0;
     let any: FaultEffect = |_| true;
-    let expected: [(&str, FaultEffect); 48] = [
+    let expected: [(&str, FaultEffect); 49] = [
         ("answers-after-loss", |r| {
             r.over.worst_pct == 0.0 && r.regions["us-east"].without_store > 0
         }),
         ("clock-of-a-node", any),
         ("clock-skew", any),
+        // Its own expectations cover the outcomes.
+        ("flood", |r| r.regions["us-east"].shed > 40_000),
         // Out of 13 units, the error is one for each of the four other regions, plus one in flight under `eventual`.
         ("leftovers", |r| {
             let of = |name| r.limits.iter().find(|l| l.name == name).map(|l| l.accuracy);
@@ -177,6 +179,7 @@ fn every_fault_by_itself_passes_and_has_effect() {
         // These scenarios have extra loads or different regions.
         let other_traffic = [
             "answers-after-loss",
+            "flood",
             "leftovers",
             "nodes-replaced",
             "peer-lies",

@@ -301,12 +301,12 @@ fn sheds_load_before_store_queue_grows() {
     };
     let found = surge("max_calls = 8192");
     let few = surge("max_calls = 64");
-    // With a low enough limit from the start, no call times out and no breaker opens.
-    assert_eq!(few.breaker_opened.values().sum::<u64>(), 0, "{few}");
-    assert_eq!(few.regions["us-east"].without_store, few.regions["us-east"].shed, "{few}");
     for report in [&found, &few] {
         assert_holds(report);
         let us_east = &report.regions["us-east"];
+        // No call times out and no breaker opens, however many checks may queue.
+        assert_eq!(report.breaker_opened.values().sum::<u64>(), 0, "{report}");
+        assert_eq!(us_east.without_store, us_east.shed, "{report}");
         assert!(us_east.shed > 5_000, "{report}");
         assert!(us_east.offered - us_east.without_store > 8_000, "the store works: {report}");
     }

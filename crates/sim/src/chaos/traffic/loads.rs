@@ -265,6 +265,7 @@ impl Attack<'_> {
             bursty: false,
             cost: Cost::Constant(cost_in(None)),
             zipf: None,
+            is_flood: false,
             batch: 1,
         };
         load(&self.caller, RequestSource::Random(traffic), |unit| cost_in(Some(unit)))

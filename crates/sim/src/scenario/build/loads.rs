@@ -321,11 +321,22 @@ fn traffic(
             format_args!("`zipf` is an exponent such as 1.0; it must be 0 to {MAX_ZIPF}"),
         );
     }
+    if file.flood && zipf.is_some() {
+        errors.add(location, "a `flood` uses its callers in turn, so it cannot have `zipf`");
+    }
     if !(1..=MAX_BATCH).contains(&batch) {
         errors
             .add(location, format_args!("`batch` is {batch}; a batch has 1 to {MAX_BATCH} checks"));
     }
-    RandomTraffic { per_second, shape, bursty: file.bursty, cost, zipf, batch }
+    RandomTraffic {
+        per_second,
+        shape,
+        bursty: file.bursty,
+        cost,
+        zipf,
+        is_flood: file.flood,
+        batch,
+    }
 }
 
 fn build_cost(errors: &mut ScenarioErrors, location: &str, file: &CostValue) -> Cost {
