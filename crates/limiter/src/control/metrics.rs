@@ -15,7 +15,7 @@ use tidegate_core::{
     ids::NodeId,
     invariants::Invariant,
     policy::{Limit, Scope},
-    store_guard::CallAdmissionStatus,
+    store_guard::SchedulerStatus,
     store_guard::breaker::BreakerState,
 };
 use tidegate_store::{Store, StoreFill, StoreWarning};
@@ -23,7 +23,7 @@ use tidegate_system::clock;
 
 use super::{ConnectionState, LimiterControl};
 use crate::{
-    background::policy_drift,
+    background::{lost_usage, policy_drift},
     telemetry::{LabelPair, MetricsSample},
 };
 
@@ -56,6 +56,7 @@ impl LimiterControl {
         add_status(&mut out, &status);
         self.add_agreement(&mut out);
         add_checks(&mut out, &stats, &status);
+        self.add_lost_units(&mut out, &stats);
         self.add_global_limits(&mut out, &stats);
         add_replication(&mut out, &stats, &status, &engine.other_regions(now));
         if let Some(guard) = self.limiter.store().guard_state() {
@@ -88,6 +89,24 @@ impl LimiterControl {
             "tidegate_store_split",
             "Whether other nodes of this region use a different store from this node (1) or not (0)",
             self.mismatches.lock().reported().next().is_some(),
+        );
+    }
+
+    fn add_lost_units(&self, out: &mut MetricsSample, stats: &EngineStats) {
+        let policies = self.limiter.policies();
+        // Every series starts at zero, or `increase()` would miss its first loss.
+        let names = policies.with_domains().map(|policy| &*policy.name).chain([""]);
+        let mut lost: BTreeMap<&str, u64> = names.map(|name| (name, 0)).collect();
+        for (limit, units) in &stats.lost_units {
+            let name = limit.and_then(|limit| lost_usage::policy_name(&policies, limit));
+            let total = lost.entry(name.unwrap_or_default()).or_default();
+            *total = total.saturating_add(*units);
+        }
+
+        out.counters(
+            "tidegate_lost_units",
+            "Units admitted in degraded mode that will never be written to the store",
+            lost.into_iter().map(|(name, units)| ([("policy", name)], units)),
         );
     }
 
@@ -333,11 +352,6 @@ fn add_checks(out: &mut MetricsSample, stats: &EngineStats, status: &EngineStatu
         stats.unwritten,
     );
     out.counter(
-        "tidegate_lost_units",
-        "Units admitted in degraded mode that will never be written to the store",
-        status.lost_units,
-    );
-    out.counter(
         "tidegate_uncertain_units",
         "Units by which usage may be too high or too low after failed store calls, summed over limits",
         status.uncertain_units,
@@ -405,8 +419,8 @@ fn add_replication(
     );
 }
 
-/// The store's circuit breaker, and the adaptive limit (AIMD) on calls that wait for it.
-fn add_store_guard(out: &mut MetricsSample, guard: &CallAdmissionStatus) {
+/// The store's circuit breaker and scheduler.
+fn add_store_guard(out: &mut MetricsSample, guard: &SchedulerStatus) {
     let state: u64 = match guard.state {
         BreakerState::Closed => 0,
         BreakerState::HalfOpen => 1,
@@ -422,11 +436,15 @@ fn add_store_guard(out: &mut MetricsSample, guard: &CallAdmissionStatus) {
         "Times that the store's circuit breaker opened, by cause",
         guard.opened.iter().map(|(cause, times)| ([("reason", cause.name())], *times)),
     );
-    out.gauge("tidegate_store_calls", "Calls waiting for the store", u64::from(guard.calls));
     out.gauge(
-        "tidegate_store_calls_limit",
-        "Current limit on concurrent store calls",
-        u64::from(guard.calls_limit),
+        "tidegate_store_calls",
+        "Requests that are queued for the store or in flight",
+        u64::from(guard.calls),
+    );
+    out.gauge(
+        "tidegate_store_window",
+        "Work that may be in flight to the store, measured in plain charges",
+        u64::from(guard.window),
     );
 }
 
