@@ -16,8 +16,6 @@ use crate::{
 /// The interval between store clock reads, and the retry delay after a failed one.
 const READ_INTERVAL: Micros = Micros::from_secs(1);
 const READ_RETRY_DELAY: Micros = Micros::from_millis(50);
-/// The cost of a call on a shard's state, in plain charges.
-const SHARD_CALL_COST: u32 = 4;
 
 /// A background call awaiting the store's reply.
 pub(super) struct BackgroundJob {
@@ -38,8 +36,7 @@ fn describe(call: &StoreCall) -> Job<()> {
     let flow = call.flow();
     match &call.request {
         StoreRequest::Command(command) => Job::command(shard, command, CallTerms::background(flow)),
-        StoreRequest::Shard(..) => Job::script(shard, flow, SHARD_CALL_COST),
-        StoreRequest::Page(_) => Job::script(shard, flow, MAX_CALL_COST),
+        StoreRequest::Shard(..) | StoreRequest::Page(_) => Job::script(shard, flow, MAX_CALL_COST),
     }
 }
 
