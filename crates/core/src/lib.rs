@@ -73,6 +73,7 @@ pub mod store_guard;
 mod clock;
 mod forecast;
 mod key_table;
+mod limit_queue;
 mod memory;
 mod replication;
 mod wire;
