@@ -5,25 +5,18 @@ use core::ops::Bound;
 
 use crate::{ids::LimitId, memory};
 
-/// Identifies a limit's queue. Ad hoc limits share `None`, since clients can invent any number of them.
-type Lane = Option<LimitId>;
-
-fn lane_of(limit: LimitId) -> Lane {
-    (!limit.is_ad_hoc()).then_some(limit)
-}
-
 /// One FIFO queue per limit, drained round robin. Its owner enforces a bound with [`evict_for`](Self::evict_for).
 #[derive(Debug)]
 pub(crate) struct LimitQueue<T> {
     /// No lane is empty, so a backlog's memory is released once it has drained.
-    lanes: BTreeMap<Lane, VecDeque<T>>,
-    last_served: Lane,
+    lanes: BTreeMap<LimitId, VecDeque<T>>,
+    last_served: LimitId,
     len: usize,
 }
 
 impl<T> Default for LimitQueue<T> {
     fn default() -> Self {
-        Self { lanes: BTreeMap::new(), last_served: None, len: 0 }
+        Self { lanes: BTreeMap::new(), last_served: LimitId(0), len: 0 }
     }
 }
 
@@ -36,25 +29,39 @@ impl<T> LimitQueue<T> {
         self.len == 0
     }
 
+    pub(crate) fn len_of(&self, limit: LimitId) -> usize {
+        self.lanes.get(&limit).map_or(0, VecDeque::len)
+    }
+
+    /// The limits that have items, in ascending order.
+    pub(crate) fn limits(&self) -> impl Iterator<Item = LimitId> {
+        self.lanes.keys().copied()
+    }
+
     pub(crate) fn memory_bytes(&self) -> usize {
         self.lanes.values().map(memory::of_queue).sum()
     }
 
     pub(crate) fn push_back(&mut self, limit: LimitId, item: T) {
-        self.lanes.entry(lane_of(limit)).or_default().push_back(item);
+        self.lanes.entry(limit).or_default().push_back(item);
         self.len += 1;
     }
 
     /// Queues an item ahead of the others of its limit.
     pub(crate) fn push_front(&mut self, limit: LimitId, item: T) {
-        self.lanes.entry(lane_of(limit)).or_default().push_front(item);
+        self.lanes.entry(limit).or_default().push_front(item);
         self.len += 1;
     }
 
     /// Removes the oldest item of the next limit.
     pub(crate) fn pop(&mut self) -> Option<T> {
-        let mut later = self.lanes.range((Bound::Excluded(self.last_served), Bound::Unbounded));
-        let (&lane, _) = later.next().or_else(|| self.lanes.first_key_value())?;
+        self.pop_among(|_| true)
+    }
+
+    /// Removes the oldest item of the next limit that is `wanted`.
+    pub(crate) fn pop_among(&mut self, wanted: impl Fn(LimitId) -> bool) -> Option<T> {
+        let later = self.lanes.range((Bound::Excluded(self.last_served), Bound::Unbounded));
+        let (&lane, _) = later.chain(&self.lanes).find(|(limit, _)| wanted(**limit))?;
         self.last_served = lane;
         self.remove(lane, VecDeque::pop_front)
     }
@@ -62,7 +69,7 @@ impl<T> LimitQueue<T> {
     /// Makes space for an item of `limit` by removing the newest item of the limit that has the most. Returns `None` if
     /// `limit` would then have the most itself, in which case the new item is the one to drop.
     pub(crate) fn evict_for(&mut self, limit: LimitId) -> Option<T> {
-        let queued = self.lanes.get(&lane_of(limit)).map_or(0, VecDeque::len);
+        let queued = self.len_of(limit);
         let (&largest, items) = self.lanes.iter().max_by_key(|(_, items)| items.len())?;
         if items.len() <= queued + 1 {
             return None;
@@ -70,7 +77,7 @@ impl<T> LimitQueue<T> {
         self.remove(largest, VecDeque::pop_back)
     }
 
-    fn remove(&mut self, lane: Lane, pop: fn(&mut VecDeque<T>) -> Option<T>) -> Option<T> {
+    fn remove(&mut self, lane: LimitId, pop: fn(&mut VecDeque<T>) -> Option<T>) -> Option<T> {
         let items = self.lanes.get_mut(&lane)?;
         let item = pop(items)?;
         if items.is_empty() {

@@ -2,7 +2,8 @@
 //! transfers, merges and anti-entropy.
 //!
 //! [`Engine::poll_store`] returns the next call that is due. The driver sends it to the store and passes the result to
-//! [`Engine::handle_store`]. Each task plans its own calls and handles their results.
+//! [`Engine::handle_store`]. Each task plans its own calls and handles their results, and the
+//! [pacer](super::store_pacer) tells it in which shards it may start one.
 
 use alloc::boxed::Box;
 use core::sync::atomic::Ordering;
@@ -13,7 +14,8 @@ use super::{
     heal::PendingHeal,
     recovery::resync::{PendingResync, strict_limits},
     reservations::slots::PendingSlotRestore,
-    store_sync::{merge::PendingMerge, refresh::PendingRefresh},
+    store_pacer::{Lane, Pace},
+    store_sync::{merge_queue::PendingMerge, refresh::PendingRefresh},
     sums::SumBatch,
 };
 use crate::{
@@ -21,7 +23,10 @@ use crate::{
     ids::{Key, StoreEpoch},
     node_tables::Observation,
     policy::PolicySet,
-    store::{PageRequest, RecordPage, ShardCall, ShardReply, StoreCommand, StoreReply, StoreShard},
+    store::{
+        PageRequest, RecordPage, RequestId, ShardCall, ShardReply, StoreCommand, StoreReply,
+        StoreShard,
+    },
     store_guard::{Flow, StoreFailure},
     time::{IDLE_TICK, MonoTime, StoreTime},
 };
@@ -87,6 +92,8 @@ pub enum StoreTask {
 #[must_use = "the task stalls until this is passed to `Engine::handle_store`"]
 pub struct PendingCall {
     sent: SentCall,
+    /// The cost that the pacer counts as outstanding.
+    cost: u32,
     state: TaskState,
 }
 
@@ -100,14 +107,32 @@ enum TaskState {
     Merge(PendingMerge),
     Refresh(PendingRefresh),
     Sums(SumBatch),
-    Reversal,
+    Reversal(RequestId),
     /// The scan's pass number.
     AntiEntropy(u64),
     Update(Box<PendingUpdate>),
     Transfer(PendingTransfer),
 }
 
-/// The send time and shard of a call, needed to interpret the epoch and clock reading in its response.
+impl TaskState {
+    const fn lane(&self) -> Lane {
+        match self {
+            Self::Heal(_) => Lane::Heal,
+            Self::Recovery => Lane::Recovery,
+            Self::Resync(_) => Lane::Resync,
+            Self::Slots(_) => Lane::Slots,
+            Self::Merge(pending) => Lane::Merge(pending.class),
+            Self::Refresh(_) => Lane::Refresh,
+            Self::Sums(_) => Lane::Sums,
+            Self::Reversal(_) => Lane::Reversal,
+            Self::AntiEntropy(_) => Lane::AntiEntropy,
+            Self::Update(_) => Lane::Update,
+            Self::Transfer(_) => Lane::Transfer,
+        }
+    }
+}
+
+/// The earliest send time and the shard of a call, needed to interpret the epoch and clock reading in its response.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SentCall {
     pub(crate) sent_at: MonoTime,
@@ -115,22 +140,16 @@ pub(crate) struct SentCall {
 }
 
 impl StoreCall {
-    const fn page(now: MonoTime, request: PageRequest, state: TaskState) -> Self {
-        let sent = SentCall { sent_at: now, store_shard: StoreShard::ALL };
-        Self { request: StoreRequest::Page(request), pending: PendingCall { sent, state } }
-    }
-
     /// The scheduler queue that this call waits in.
     pub const fn flow(&self) -> Flow {
-        match self.pending.state {
-            TaskState::Recovery
-            | TaskState::Resync(_)
-            | TaskState::Heal(_)
+        match &self.pending.state {
+            TaskState::Merge(pending) => pending.class.flow(),
+            TaskState::Heal(pending) if pending.is_strict() => Flow::Recovery,
+            TaskState::Recovery | TaskState::Resync(_) | TaskState::Transfer(_) => Flow::Recovery,
+            TaskState::Heal(_)
             | TaskState::Slots(_)
-            | TaskState::Transfer(_) => Flow::Recovery,
-            TaskState::Merge(_)
             | TaskState::Refresh(_)
-            | TaskState::Reversal
+            | TaskState::Reversal(_)
             | TaskState::Update(_) => Flow::Replication,
             TaskState::Sums(_) | TaskState::AntiEntropy(_) => Flow::Backlog,
         }
@@ -145,7 +164,7 @@ impl StoreCall {
             TaskState::Merge(_) => StoreTask::Merge,
             TaskState::Refresh(_) => StoreTask::Refresh,
             TaskState::Sums(_) => StoreTask::Sums,
-            TaskState::Reversal => StoreTask::Reversal,
+            TaskState::Reversal(_) => StoreTask::Reversal,
             TaskState::AntiEntropy(_) | TaskState::Resync(_) => StoreTask::AntiEntropy,
             TaskState::Update(_) => StoreTask::Update,
             TaskState::Transfer(_) => StoreTask::Transfer,
@@ -195,9 +214,8 @@ impl<G: GuardFamily> Engine<G> {
             return Some(self.command_call(now, command, TaskState::Heal(pending)));
         }
         if let Some((store_shard, call)) = self.recovery.poll(now) {
-            let sent = SentCall { sent_at: now, store_shard };
-            let pending = PendingCall { sent, state: TaskState::Recovery };
-            return Some(StoreCall { request: StoreRequest::Shard(store_shard, call), pending });
+            let request = StoreRequest::Shard(store_shard, call);
+            return Some(self.begin_call(now, request, TaskState::Recovery));
         }
         if let Some((command, pending)) = self.poll_updates(now) {
             return Some(self.command_call(now, command, TaskState::Update(pending)));
@@ -205,8 +223,8 @@ impl<G: GuardFamily> Engine<G> {
         if let Some((command, batch)) = self.sums.poll(now) {
             return Some(self.command_call(now, command, TaskState::Sums(batch)));
         }
-        if let Some(command) = self.reversals.poll(now) {
-            return Some(self.command_call(now, command, TaskState::Reversal));
+        if let Some((command, id)) = self.reversals.poll(now) {
+            return Some(self.command_call(now, command, TaskState::Reversal(id)));
         }
         if let Some((command, pending)) = self.reservations.poll(policies, now) {
             return Some(self.command_call(now, command, TaskState::Slots(pending)));
@@ -222,18 +240,20 @@ impl<G: GuardFamily> Engine<G> {
             return Some(self.command_call(now, command, TaskState::Merge(pending)));
         }
         if let Some((request, pending)) = self.recovery.poll_resync(policies, now) {
-            return Some(StoreCall::page(now, request, TaskState::Resync(pending)));
+            return Some(self.begin_call(
+                now,
+                StoreRequest::Page(request),
+                TaskState::Resync(pending),
+            ));
         }
+        let is_ready = self.node.is_ready(Lane::AntiEntropy, StoreShard::ALL, now);
         let (pass, cursor) = self.peers.replication.with(|replication| {
             // Both passes would send the same records, and checks are denied until the resync ends.
             let is_paused = replication.is_resync_awaited() && !strict_limits(policies).is_empty();
-            replication.poll_anti_entropy(now, is_paused)
+            replication.poll_anti_entropy(now, is_paused || !is_ready)
         })?;
-        Some(StoreCall::page(
-            now,
-            PageRequest { cursor, limit: None },
-            TaskState::AntiEntropy(pass),
-        ))
+        let request = StoreRequest::Page(PageRequest { cursor, limit: None });
+        Some(self.begin_call(now, request, TaskState::AntiEntropy(pass)))
     }
 
     /// Handles the result of a background call.
@@ -244,49 +264,58 @@ impl<G: GuardFamily> Engine<G> {
         pending: PendingCall,
         result: Result<StoreResponse, StoreFailure>,
     ) {
-        let PendingCall { sent, state } = pending;
+        let PendingCall { sent, cost, state } = pending;
         if let Ok(response) = &result {
             self.track_reply(now, sent, response.epoch(), response.clock());
         }
         let time = || self.node.call_time(sent.sent_at, now);
         let reply = |result: Result<StoreResponse, _>| result.and_then(StoreResponse::into_reply);
-        match state {
-            TaskState::Heal(pending) => self.healing.handle(now, &pending, &reply(result)),
+
+        let lane = state.lane();
+        let default_pace = Pace::after(&result);
+        let pace = match state {
+            TaskState::Heal(pending) => self.healing.handle(&pending, &reply(result)),
             TaskState::Recovery => {
                 let reply =
                     if let Ok(StoreResponse::Shard(reply)) = result { Some(reply) } else { None };
-                self.recovery.handle(now, sent.store_shard, reply);
+                self.recovery.handle(now, sent.store_shard, reply)
             }
             TaskState::Resync(pending) => {
                 let page =
                     if let Ok(StoreResponse::Page(page)) = result { Some(page) } else { None };
                 self.recovery.handle_resync(policies, now, &pending, page);
+                default_pace
             }
             TaskState::Slots(pending) => {
                 self.reservations.handle_slot_restore(now, pending, &reply(result));
+                default_pace
             }
             TaskState::Merge(pending) => {
-                if matches!(result, Err(StoreFailure::Full)) && pending.blocks_strict_recovery() {
+                if matches!(result, Err(StoreFailure::Full)) && pending.class.is_strict() {
                     self.recovery.handle_store_full(now, sent.store_shard);
                 }
-                self.records.handle_merged(time(), pending, &reply(result));
+                self.records.handle_merged(time(), pending, &reply(result))
             }
             TaskState::Refresh(pending) => {
-                self.records.handle_refreshed(time(), pending, &reply(result));
+                self.records.handle_refreshed(time(), pending, &reply(result))
             }
             TaskState::Sums(batch) => self.sums.handle(time(), batch, &reply(result)),
-            TaskState::Reversal => self.reversals.handle(time(), &reply(result)),
+            TaskState::Reversal(id) => self.reversals.handle(time(), id, &reply(result)),
             TaskState::AntiEntropy(pass) => {
                 let page =
                     if let Ok(StoreResponse::Page(page)) = result { Some(page) } else { None };
                 self.records.handle_page(policies, now, pass, page);
+                default_pace
             }
             TaskState::Update(pending) => self.handle_queued(now, pending, &reply(result)),
             TaskState::Transfer(pending) => {
                 let observe = |seen: &Observation<'_>| self.records.observe_if_current(seen);
                 self.transfers.handle(time(), &pending, &reply(result), observe);
+                // Failed transfers are dropped, and requesters repeat them at their own pace.
+                Pace::Continue
             }
-        }
+        };
+        self.node.pacer.with(|pacer| pacer.end_call(lane, sent.store_shard, cost, pace, now));
     }
 
     /// Returns when to call [`poll_store`](Self::poll_store) next. The deadline may move earlier after a response, or
@@ -295,19 +324,23 @@ impl<G: GuardFamily> Engine<G> {
         if self.is_leaving.load(Ordering::Relaxed) {
             return now + IDLE_TICK;
         }
-        if self.peers.pacing.are_transfers_wanted() {
+
+        // Work that the pacer holds back is not due. It waits for a response, or for the end of a backoff.
+        let is_due = self.transfers.is_due(now)
+            || self.healing.is_due(now)
+            || self.is_update_due(now)
+            || self.sums.is_due(now)
+            || self.reversals.is_due(now)
+            || self.records.is_merge_due(now);
+        if is_due {
             return now;
         }
-        let next_update = self.updates.with(|updates| updates.next_call());
+
         let others = [
-            self.healing.next_call(now),
-            next_update,
-            self.reversals.next_call(),
+            self.node.pacer.with(|pacer| pacer.next_retry(now)),
             self.reservations.next_call(),
             self.transfers.next_call(),
-            self.sums.queue.with(|writer| writer.next_call()),
-            self.records.refreshes.with(|queue| queue.next_call()),
-            self.records.merges.with(|queue| queue.next_call()),
+            self.records.next_refresh(now),
             self.peers.replication.with(|replication| replication.next_page()),
         ];
         others.into_iter().flatten().fold(self.recovery.next_call(), MonoTime::min).max(now)
@@ -337,13 +370,30 @@ impl<G: GuardFamily> Engine<G> {
     }
 
     /// Records the epoch that the store reported for a shard, and starts healing if it has advanced.
-    pub fn handle_epoch(&self, now: MonoTime, store_shard: StoreShard, epoch: StoreEpoch) {
-        self.healing.handle_epoch(now, store_shard, epoch);
+    pub fn handle_epoch(&self, _now: MonoTime, store_shard: StoreShard, epoch: StoreEpoch) {
+        self.healing.handle_epoch(store_shard, epoch);
     }
 
     fn command_call(&self, now: MonoTime, command: StoreCommand, state: TaskState) -> StoreCall {
-        let pending = PendingCall { sent: self.sent_call(now, &command), state };
-        StoreCall { request: StoreRequest::Command(command), pending }
+        self.begin_call(now, StoreRequest::Command(command), state)
+    }
+
+    fn begin_call(&self, now: MonoTime, request: StoreRequest, state: TaskState) -> StoreCall {
+        let store_shard = match &request {
+            StoreRequest::Command(command) => self.sent_call(now, command).store_shard,
+            StoreRequest::Shard(store_shard, _) => *store_shard,
+            StoreRequest::Page(_) => StoreShard::ALL,
+        };
+        let cost = match (&state, &request) {
+            (TaskState::Merge(pending), _) => pending.cost,
+            (_, StoreRequest::Command(command)) => command.cost(),
+            // These need no bound, since each depends on the response to the previous one.
+            (_, StoreRequest::Shard(..) | StoreRequest::Page(_)) => 1,
+        };
+
+        self.node.pacer.with(|pacer| pacer.begin_call(state.lane(), store_shard, cost));
+        let sent = SentCall { sent_at: now, store_shard };
+        StoreCall { request, pending: PendingCall { sent, cost, state } }
     }
 
     /// Captures the metadata needed to track a command's reply.
@@ -362,7 +412,7 @@ impl<G: GuardFamily> Engine<G> {
         epoch: StoreEpoch,
         reading: Option<StoreTime>,
     ) {
-        self.healing.handle_epoch(now, sent.store_shard, epoch);
+        self.healing.handle_epoch(sent.store_shard, epoch);
         if let Some(reading) = reading {
             self.node.clock.with(|clock| clock.handle_store(sent.sent_at, now, reading));
         }

@@ -162,7 +162,7 @@ impl<G: GuardFamily> Credits<G> {
         let Some(reply) = operations.first() else {
             return CreditStep::Done(Err(CreditError::NoReply));
         };
-        self.healing.handle_epoch(now, self.node.store_shard_of(record.key.caller), *epoch);
+        self.healing.handle_epoch(self.node.store_shard_of(record.key.caller), *epoch);
         let credits = || reply.entries.credits(record.window_id);
         match credits().find(|known| known.epoch == entry.epoch) {
             Some(known) if known.counts != entry.counts => {

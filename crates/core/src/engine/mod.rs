@@ -41,7 +41,7 @@ pub use reservations::{MAX_RESERVATIONS, ReserveStats};
 pub use reset::{CallerReset, PendingReset, ResetStep, Resets};
 pub use settings::{EngineSettings, InvalidSettings};
 pub use status::{EngineStats, EngineStatus};
-pub use store_sync::merge::MergeStats;
+pub use store_sync::merge_queue::MergeStats;
 pub use update::{
     ImportFailure, MAX_UPDATES, PendingUpdate, Settlement, UpdateError, UpdateStats, UpdateStep,
     WindowUsage,
@@ -69,6 +69,7 @@ mod reset;
 mod reversals;
 mod settings;
 mod status;
+mod store_pacer;
 mod store_sync;
 mod sums;
 #[cfg(test)]

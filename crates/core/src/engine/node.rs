@@ -4,7 +4,10 @@ use alloc::{boxed::Box, collections::BTreeMap};
 use core::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use super::{
-    EngineSettings, LossCause, PendingUsage, current_regions::CurrentRegions, losses::Losses,
+    EngineSettings, LossCause, PendingUsage,
+    current_regions::CurrentRegions,
+    losses::Losses,
+    store_pacer::{Lane, ReadyShards, StorePacer},
 };
 use crate::{
     check::plan::{PlannedLimit, WindowValidity},
@@ -45,6 +48,8 @@ pub(crate) struct NodeState<G: GuardFamily> {
     pub(crate) broken: G::GuardOf<BTreeMap<Invariant, u64>>,
     /// No other lock is taken while this one is held.
     pub(crate) losses: G::GuardOf<Losses>,
+    /// No other lock is taken while this one is held.
+    pub(crate) pacer: G::GuardOf<StorePacer>,
     /// See [`EngineStatus::uncertain_units`](super::EngineStatus::uncertain_units).
     pub(crate) uncertain_units: AtomicU64,
     /// State of the pseudo-random generator for decisions.
@@ -68,6 +73,7 @@ impl<G: GuardFamily> NodeState<G> {
             epochs: (0..settings.store_shards).map(|_| ShardEpoch::default()).collect(),
             broken: Guard::new(BTreeMap::new()),
             losses: Guard::new(Losses::default()),
+            pacer: Guard::new(StorePacer::new(settings.store_shards)),
             uncertain_units: AtomicU64::new(0),
             random: AtomicU64::new(seed),
             settings,
@@ -123,6 +129,16 @@ impl<G: GuardFamily> NodeState<G> {
     /// The store shard that holds a caller's records.
     pub(crate) fn store_shard_of(&self, caller: Caller) -> StoreShard {
         StoreShard::of(caller, self.epochs.len())
+    }
+
+    /// The store shards in which a lane may start a background call.
+    pub(crate) fn ready_shards(&self, lane: Lane, now: MonoTime) -> ReadyShards {
+        self.pacer.with(|pacer| pacer.ready_shards(lane, now))
+    }
+
+    /// Whether a lane may start a background call in one store shard.
+    pub(crate) fn is_ready(&self, lane: Lane, store_shard: StoreShard, now: MonoTime) -> bool {
+        self.pacer.with(|pacer| pacer.is_ready(lane, store_shard, now))
     }
 
     /// The newest epoch of a shard.

@@ -233,7 +233,7 @@ impl<G: GuardFamily> Resets<G> {
         let time = self.node.call_time(sent_at, now);
         let replies = match result {
             Ok(StoreReply::Done { operations, epoch, .. }) => {
-                self.healing.handle_epoch(now, self.node.store_shard_of(caller), *epoch);
+                self.healing.handle_epoch(self.node.store_shard_of(caller), *epoch);
                 &operations[..]
             }
             _ => &[],

@@ -6,7 +6,13 @@
 use alloc::{collections::BTreeMap, sync::Arc, vec::Vec};
 use core::mem;
 
-use super::{PendingUsage, StoreResult, node::NodeState, refund::Refunds, store_sync::StoreSync};
+use super::{
+    DueCommand, PendingUsage, StoreResult,
+    node::NodeState,
+    refund::Refunds,
+    store_pacer::{Lane, Pace, ReadyShards},
+    store_sync::StoreSync,
+};
 use crate::{
     check::plan::PlannedLimit,
     guard::{Guard, GuardFamily},
@@ -14,7 +20,8 @@ use crate::{
     node_tables::{CallTime, RecordWindow},
     policy::Counting,
     store::{
-        EpochTag, Idempotency, MAX_COUNT, OpKind, Operation, StoreCommand, StoreReply, StoreShard,
+        EpochTag, Idempotency, MAX_CALL_COST, MAX_COUNT, OpKind, Operation, RequestId,
+        StoreCommand, StoreReply, StoreShard,
     },
     store_guard::StoreFailure,
     time::{Micros, MonoTime, StoreTime, WindowId},
@@ -22,8 +29,6 @@ use crate::{
 
 /// The maximum number of records waiting for a refund.
 const MAX_WAITING: usize = 65_536;
-const MAX_BATCH_OPERATIONS: usize = 64;
-const RETRY_INTERVAL: Micros = Micros::from_millis(50);
 /// How long a batch is retried. The store keeps its idempotency key for twice as long.
 const RETRY_PERIOD: Micros = Micros::from_secs(300);
 
@@ -42,28 +47,32 @@ struct Batch {
     idempotency: Idempotency,
     deadline: MonoTime,
     reversals: Vec<Reversal>,
+    is_in_flight: bool,
 }
 
 #[derive(Debug, Default)]
 struct ReversalQueue {
-    waiting: BTreeMap<(Origin, Key, WindowId), Reversal>,
-    /// The batch that is in flight, or waits for a retry.
-    batch: Option<Batch>,
-    is_in_flight: bool,
-    not_before: MonoTime,
+    waiting: BTreeMap<Origin, BTreeMap<(Key, WindowId), Reversal>>,
+    /// The batches that are in flight, or wait for a retry.
+    batches: Vec<Batch>,
 }
 
 impl ReversalQueue {
     fn iter(&self) -> impl Iterator<Item = &Reversal> {
-        self.waiting.values().chain(self.batch.iter().flat_map(|batch| &batch.reversals))
+        let waiting = self.waiting.values().flat_map(BTreeMap::values);
+        waiting.chain(self.batches.iter().flat_map(|batch| &batch.reversals))
     }
 
-    fn next_call(&self) -> Option<MonoTime> {
-        (!self.is_in_flight && self.iter().next().is_some()).then_some(self.not_before)
+    fn next_retry(&self, ready: &ReadyShards) -> Option<usize> {
+        self.batches.iter().position(|batch| !batch.is_in_flight && ready.contains(batch.origin.0))
+    }
+
+    fn next_origin(&self, ready: &ReadyShards) -> Option<Origin> {
+        self.waiting.keys().copied().find(|(shard, _)| ready.contains(*shard))
     }
 }
 
-/// Sends reversals to the store, one batch at a time.
+/// Sends reversals to the store in batches.
 pub(crate) struct Reversals<G: GuardFamily> {
     node: Arc<NodeState<G>>,
     records: Arc<StoreSync<G>>,
@@ -84,13 +93,16 @@ impl<G: GuardFamily> Reversals<G> {
     pub(crate) fn add(&self, plan: &PlannedLimit, epoch: EpochTag) {
         let Some(record) = self.node.record_of(plan).filter(|_| plan.cost > 0) else { return };
         let origin = (self.node.store_shard_of(record.key.caller), epoch);
-        let slot = (origin, record.key, record.window_id);
+        let slot = (record.key, record.window_id);
 
         self.queue.with(|queue| {
-            if queue.waiting.len() >= MAX_WAITING && !queue.waiting.contains_key(&slot) {
+            let is_full = queue.waiting.values().map(BTreeMap::len).sum::<usize>() >= MAX_WAITING;
+            if is_full && !queue.waiting.get(&origin).is_some_and(|known| known.contains_key(&slot))
+            {
                 return self.node.count_uncertain(plan.cost);
             }
-            let reversal = queue.waiting.entry(slot).or_insert(Reversal { record, units: 0 });
+            let waiting = queue.waiting.entry(origin).or_default();
+            let reversal = waiting.entry(slot).or_insert(Reversal { record, units: 0 });
             // Stay below `MAX_COUNT`, because the store treats a refund of that amount as a reset of the caller's
             // usage.
             reversal.units = reversal.units.saturating_add(plan.cost).min(MAX_COUNT - 1);
@@ -120,42 +132,67 @@ impl<G: GuardFamily> Reversals<G> {
         reversals.for_each(|reversal| self.node.count_uncertain(reversal.units));
     }
 
-    pub(crate) fn next_call(&self) -> Option<MonoTime> {
-        self.queue.with(|queue| queue.next_call())
+    pub(crate) fn is_due(&self, now: MonoTime) -> bool {
+        let ready = self.node.ready_shards(Lane::Reversal, now);
+        self.queue
+            .with(|queue| queue.next_retry(&ready).is_some() || queue.next_origin(&ready).is_some())
     }
 
-    /// The next command, if one is due.
-    pub(crate) fn poll(&self, now: MonoTime) -> Option<StoreCommand> {
+    /// The next command and its batch's ID, if one is due.
+    pub(crate) fn poll(&self, now: MonoTime) -> DueCommand<RequestId> {
+        let ready = self.node.ready_shards(Lane::Reversal, now);
         let batch = self.queue.with(|queue| {
-            queue.next_call().filter(|due| *due <= now)?;
             loop {
-                let batch = queue.batch.take().or_else(|| self.next_batch(queue, now))?;
+                let batch = match queue.next_retry(&ready) {
+                    Some(index) => queue.batches.remove(index),
+                    None => self.next_batch(queue, &ready, now)?,
+                };
                 let (shard, epoch) = batch.origin;
                 if now < batch.deadline
                     && self.node.epoch_of(shard).map(EpochTag::of) == Some(epoch)
                 {
-                    queue.is_in_flight = true;
-                    return Some(queue.batch.insert(batch).clone());
+                    queue.batches.push(Batch { is_in_flight: true, ..batch.clone() });
+                    return Some(batch);
                 }
                 self.give_up(batch.reversals.iter());
             }
         })?;
 
         let operations = batch.reversals.iter().map(|reversal| self.operation(now, reversal));
-        Some(StoreCommand::idempotent(batch.idempotency, operations.collect()))
+        Some((
+            StoreCommand::idempotent(batch.idempotency, operations.collect()),
+            batch.idempotency.id,
+        ))
     }
 
-    fn next_batch(&self, queue: &mut ReversalQueue, now: MonoTime) -> Option<Batch> {
-        let (&(origin, ..), _) = queue.waiting.first_key_value()?;
+    fn next_batch(
+        &self,
+        queue: &mut ReversalQueue,
+        ready: &ReadyShards,
+        now: MonoTime,
+    ) -> Option<Batch> {
+        let origin = queue.next_origin(ready)?;
+        let waiting = queue.waiting.get_mut(&origin)?;
         let mut reversals = Vec::new();
-        while reversals.len() < MAX_BATCH_OPERATIONS
-            && let Some(entry) = queue.waiting.first_entry().filter(|entry| entry.key().0 == origin)
+        let mut cost = 0;
+        while cost < MAX_CALL_COST
+            && let Some((_, reversal)) = waiting.pop_first()
         {
-            reversals.push(entry.remove());
+            cost += self.operation(now, &reversal).cost();
+            reversals.push(reversal);
+        }
+        if waiting.is_empty() {
+            queue.waiting.remove(&origin);
         }
 
         let idempotency = self.node.random_idempotency(RETRY_PERIOD.times(2));
-        Some(Batch { origin, idempotency, deadline: now + RETRY_PERIOD, reversals })
+        Some(Batch {
+            origin,
+            idempotency,
+            deadline: now + RETRY_PERIOD,
+            reversals,
+            is_in_flight: false,
+        })
     }
 
     fn operation(&self, now: MonoTime, reversal: &Reversal) -> Operation {
@@ -173,18 +210,15 @@ impl<G: GuardFamily> Reversals<G> {
         operation
     }
 
-    /// Handles the result of the command in flight.
-    pub(crate) fn handle(&self, time: CallTime, result: &StoreResult) {
+    /// Handles the result of a batch's command.
+    pub(crate) fn handle(&self, time: CallTime, id: RequestId, result: &StoreResult) -> Pace {
         let should_retry = result.as_ref().is_err_and(|failure| *failure != StoreFailure::Record);
         let finished = self.queue.with(|queue| {
-            queue.is_in_flight = false;
-            if should_retry {
-                queue.not_before = time.now + RETRY_INTERVAL;
-                return None;
-            }
-            queue.batch.take()
+            let index = queue.batches.iter().position(|batch| batch.idempotency.id == id)?;
+            queue.batches[index].is_in_flight = false;
+            (!should_retry).then(|| queue.batches.remove(index))
         });
-        let Some(Batch { reversals, .. }) = finished else { return };
+        let Some(Batch { reversals, .. }) = finished else { return Pace::BackOff };
 
         match result {
             Ok(StoreReply::Done { operations, .. }) => {
@@ -203,5 +237,6 @@ impl<G: GuardFamily> Reversals<G> {
             }
             _ => self.give_up(reversals.iter()),
         }
+        Pace::Continue
     }
 }

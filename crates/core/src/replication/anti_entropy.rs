@@ -18,8 +18,6 @@ const FAST_PAGE: Micros = Micros::from_millis(4);
 const SLOW_PAGE: Micros = Micros::from_millis(1_250);
 /// Minimum pause between the end of a pass and the next slow one.
 const SLOW_PAUSE: Micros = Micros::from_secs(60);
-/// Delay before retrying a failed page read.
-const RETRY_AFTER: Micros = Micros::from_millis(250);
 /// All nodes of a region learn of a loss within this time.
 const NOTICE: Micros = Micros::from_secs(3);
 /// Time after a loss by which nodes have usually written back their caches.
@@ -260,8 +258,8 @@ impl AntiEntropy {
     }
 
     /// Handles a page that could not be read.
-    pub(super) fn handle_failure(&mut self, now: MonoTime) {
-        (self.is_reading, self.not_before) = (false, now + RETRY_AFTER);
+    pub(super) const fn handle_failure(&mut self) {
+        self.is_reading = false;
     }
 
     fn end_pass(&mut self, now: MonoTime) {

@@ -2,14 +2,22 @@
 //!
 //! Updates are coalesced, so a record that changes a thousand times between two frames is sent once. Unacknowledged
 //! frames are requeued. Changes that do not fit are dropped and left to anti-entropy.
+//!
+//! A flood under one limit must not delay the others. Limits therefore take turns, the one with the most changes loses
+//! one when the outbox is full, and each is guaranteed a share of the congestion window.
 
-use alloc::{collections::VecDeque, sync::Arc, vec::Vec};
+use alloc::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+    vec::Vec,
+};
+use core::iter;
 
-use hashbrown::{HashMap, HashSet, hash_map};
+use hashbrown::{HashMap, hash_map};
 
 use crate::{
-    ids::{Key, NodeId},
-    memory,
+    ids::{Key, LimitId, NodeId},
+    limit_queue::LimitQueue,
     node_tables::{Change, ChangeKind},
     store::Entry,
     time::{ClusterTime, Micros, MonoTime, WindowId},
@@ -25,8 +33,106 @@ const BACKLOG: Micros = Micros::from_millis(250);
 /// Maximum retransmission backoff, unless acknowledgements have been slower than this.
 const MAX_RESEND_AFTER: Micros = Micros::from_secs(1);
 /// Bounds on the number of timed-out frames tracked, and on the delay learned from their late acknowledgements.
-const MAX_OVERDUE: usize = 16;
+const MAX_OVERDUE: usize = MAX_FRAMES;
 const MAX_ACK_DELAY: Micros = Micros::from_secs(4);
+
+/// The source of a change. Each has its own queue and its own frames.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Traffic {
+    /// A scan for a region that denies `strict` checks until it ends.
+    Resync,
+    /// Requests, relays and read repair. Only these are ever dropped: scans wait for capacity instead, since dropping
+    /// their changes would trigger further scans forever.
+    Live,
+    AntiEntropy,
+}
+
+impl Traffic {
+    const BY_PRIORITY: [Self; 3] = [Self::Resync, Self::Live, Self::AntiEntropy];
+}
+
+type Slot = (Key, WindowId);
+
+/// The unsent changes of one kind of traffic.
+#[derive(Debug, Default)]
+struct ChangeQueue {
+    /// The changes are shared with the other regions' outboxes.
+    waiting: HashMap<Slot, Arc<Change>>,
+    order: LimitQueue<Slot>,
+    /// The sum of the [loads](crate::store::Entries::load) in `waiting`.
+    load: usize,
+}
+
+impl ChangeQueue {
+    fn insert(&mut self, change: Arc<Change>, is_older: bool) {
+        match self.waiting.entry((change.key(), change.window_id)) {
+            hash_map::Entry::Occupied(mut known) => {
+                self.load -= known.get().entries.load();
+                let older = if is_older { change } else { known.insert(change) };
+                Arc::make_mut(known.get_mut()).absorb(&older);
+                self.load += known.get().entries.load();
+            }
+            hash_map::Entry::Vacant(free) => {
+                self.load += change.entries.load();
+                self.order.push_back(change.spec.limit, *free.key());
+                free.insert(change);
+            }
+        }
+    }
+
+    /// Removes a change whose slot has left `order`.
+    fn remove(&mut self, slot: Slot) -> Option<Arc<Change>> {
+        let change = self.waiting.remove(&slot)?;
+        self.load -= change.entries.load();
+        Some(change)
+    }
+
+    /// Moves the oldest relevant changes of `limits`, which are sorted, into a frame.
+    fn write(
+        &mut self,
+        limits: &[LimitId],
+        writer: &mut ChangeWriter,
+        now: ClusterTime,
+    ) -> Vec<Arc<Change>> {
+        let next = || self.order.pop_among(|limit| limits.binary_search(&limit).is_ok());
+        let mut slots = group_by_caller(iter::from_fn(next).take(MAX_CHANGES));
+
+        let mut changes = Vec::new();
+        while writer.has_capacity()
+            && let Some(slot) = slots.pop_front()
+        {
+            let Some(mut change) = self.remove(slot).filter(|change| change.is_relevant(now))
+            else {
+                continue;
+            };
+            if change.entries.all().len() > ChangeWriter::MAX_ENTRIES {
+                let rest = Arc::make_mut(&mut change).split_off(ChangeWriter::MAX_ENTRIES);
+                self.load += rest.entries.load();
+                self.waiting.insert(slot, Arc::new(rest));
+                slots.push_front(slot);
+            }
+            writer.push(&change);
+            changes.push(change);
+        }
+
+        slots.into_iter().rev().for_each(|slot| self.order.push_front(slot.0.limit, slot));
+        if self.waiting.is_empty() && self.waiting.capacity() > 16 * MAX_CHANGES {
+            // Release the memory that built up during a partition.
+            self.waiting = HashMap::new();
+        }
+        changes
+    }
+}
+
+/// Moves each caller's slots next to its first one, because a frame encodes a caller once per run of changes.
+fn group_by_caller(slots: impl Iterator<Item = Slot>) -> VecDeque<Slot> {
+    let mut first_index = HashMap::new();
+    let rank =
+        |(index, slot): (usize, Slot)| (*first_index.entry(slot.0.caller).or_insert(index), slot);
+    let mut ranked: Vec<_> = slots.enumerate().map(rank).collect();
+    ranked.sort_by_key(|(rank, _)| *rank);
+    ranked.into_iter().map(|(_, slot)| slot).collect()
+}
 
 #[derive(Debug)]
 struct SentFrame {
@@ -34,25 +140,19 @@ struct SentFrame {
     to: NodeId,
     sent: MonoTime,
     changes: Vec<Arc<Change>>,
-    /// The changes among them that a resync is waiting for.
-    tracked: HashSet<(Key, WindowId)>,
+    traffic: Traffic,
 }
 
 /// The changes for one region.
 #[derive(Debug)]
 pub(super) struct Outbox {
-    /// Queued changes, shared with the other regions' outboxes.
-    waiting: HashMap<(Key, WindowId), Arc<Change>>,
-    /// The keys of `waiting`, oldest first. A caller's limits are adjacent.
-    order: VecDeque<(Key, WindowId)>,
-    /// The keys of `waiting` that a resync is waiting for.
-    tracked: HashSet<(Key, WindowId)>,
-    /// The sum of the [loads](crate::store::Entries::load) in `waiting`, which `max_changes` bounds.
-    load: usize,
+    /// Indexed by [`Traffic`].
+    queues: [ChangeQueue; 3],
+    /// The maximum load of live changes.
     max_changes: usize,
     frames: VecDeque<SentFrame>,
     /// Changes in `frames`.
-    in_flight: usize,
+    in_flight: BTreeMap<(Traffic, LimitId), usize>,
     /// The congestion window, in changes. It grows with timely acknowledgements and shrinks otherwise (AIMD).
     window: usize,
     /// Recent acknowledgement latency.
@@ -65,35 +165,38 @@ pub(super) struct Outbox {
     unanswered: Option<MonoTime>,
     /// Whether changes were dropped since anti-entropy was last requested.
     pub(super) has_dropped: bool,
+    /// Dropped changes that the metrics do not include yet.
+    pub(super) overflowed: u64,
 }
 
 impl Outbox {
     pub(super) fn new(max_changes: usize) -> Self {
         Self {
-            waiting: HashMap::new(),
-            order: VecDeque::new(),
-            tracked: HashSet::new(),
-            load: 0,
+            queues: Default::default(),
             max_changes,
             frames: VecDeque::new(),
-            in_flight: 0,
+            in_flight: BTreeMap::new(),
             window: INITIAL_WINDOW,
             ack_delay: Micros::ZERO,
             overdue: VecDeque::new(),
             timeouts: 0,
             unanswered: None,
             has_dropped: false,
+            overflowed: 0,
         }
     }
 
     /// Returns the number of queued or unacknowledged changes.
     pub(super) fn len(&self) -> usize {
-        self.waiting.len() + self.in_flight
+        let waiting: usize = self.queues.iter().map(|queue| queue.waiting.len()).sum();
+        waiting + self.in_flight.values().sum::<usize>()
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
         let usual = size_of::<Change>() + size_of::<Entry>();
-        self.waiting.allocation_size() + memory::of_queue(&self.order) + self.len() * usual
+        let tables =
+            |queue: &ChangeQueue| queue.waiting.allocation_size() + queue.order.memory_bytes();
+        self.queues.iter().map(tables).sum::<usize>() + self.len() * usual
     }
 
     pub(super) const fn unanswered(&self) -> Option<MonoTime> {
@@ -108,60 +211,61 @@ impl Outbox {
     /// Whether any change comes from anti-entropy or read repair. Its counts may not be in the node's cache.
     pub(super) fn has_copies(&self) -> bool {
         let sent = self.frames.iter().flat_map(|frame| &frame.changes);
-        sent.chain(self.waiting.values()).any(|change| change.kind == ChangeKind::Copy)
+        let waiting = self.queues.iter().flat_map(|queue| queue.waiting.values());
+        sent.chain(waiting).any(|change| change.kind == ChangeKind::Copy)
     }
 
     /// Whether the queue is short enough to accept anti-entropy traffic.
     pub(super) fn has_spare_capacity(&self) -> bool {
-        self.load <= self.max_changes / 16
+        self.queues.iter().map(|queue| queue.load).sum::<usize>() <= self.max_changes / 16
+    }
+
+    /// Whether a resync may queue another page. Unlike anti-entropy, it cannot wait for a flood to end.
+    pub(super) const fn has_resync_capacity(&self) -> bool {
+        self.queues[Traffic::Resync as usize].load <= self.max_changes / 16
+    }
+
+    /// Whether any resync change is unacknowledged.
+    pub(super) fn has_resync(&self) -> bool {
+        !self.queues[Traffic::Resync as usize].waiting.is_empty()
+            || self.frames.iter().any(|frame| frame.traffic == Traffic::Resync)
     }
 
     /// Whether a frame may be sent now.
     pub(super) fn is_ready(&self) -> bool {
-        !self.order.is_empty() && self.in_flight < self.window && self.frames.len() < MAX_FRAMES
+        self.frames.len() < MAX_FRAMES && self.next_traffic().is_some()
+    }
+
+    fn next_traffic(&self) -> Option<Traffic> {
+        Traffic::BY_PRIORITY
+            .into_iter()
+            .find(|traffic| self.ready_limits(*traffic).next().is_some())
+    }
+
+    /// The limits that may send. Once the window is full, those are the ones with less than an equal share of it.
+    fn ready_limits(&self, traffic: Traffic) -> impl Iterator<Item = LimitId> {
+        let is_open = self.in_flight.values().sum::<usize>() < self.window;
+        let share = self.window / self.in_flight.len().max(1);
+        self.queues[traffic as usize].order.limits().filter(move |limit| {
+            is_open || self.in_flight.get(&(traffic, *limit)).is_none_or(|sent| *sent < share)
+        })
     }
 
     /// Queues a change, or returns false if it was dropped. `is_older` means that it predates any queued change for the
     /// same key.
-    pub(super) fn push(&mut self, change: Arc<Change>, is_older: bool) -> bool {
-        let record = (change.key(), change.window_id);
-        let is_full = self.load >= change.spec.limit.share_of(self.max_changes);
-        match self.waiting.entry(record) {
-            hash_map::Entry::Occupied(mut known) => {
-                self.load -= known.get().entries.load();
-                let older = if is_older { change } else { known.insert(change) };
-                Arc::make_mut(known.get_mut()).absorb(&older);
-                self.load += known.get().entries.load();
-            }
-            hash_map::Entry::Vacant(_) if is_full => {
-                self.has_dropped = true;
-                return false;
-            }
-            hash_map::Entry::Vacant(free) => {
-                self.load += change.entries.load();
-                free.insert(change);
-                self.order.push_back(record);
-            }
+    pub(super) fn push(&mut self, traffic: Traffic, change: Arc<Change>, is_older: bool) -> bool {
+        let queue = &mut self.queues[traffic as usize];
+        while traffic == Traffic::Live
+            && queue.load >= self.max_changes
+            && !queue.waiting.contains_key(&(change.key(), change.window_id))
+        {
+            self.has_dropped = true;
+            self.overflowed += 1;
+            let Some(evicted) = queue.order.evict_for(change.spec.limit) else { return false };
+            queue.remove(evicted);
         }
+        queue.insert(change, is_older);
         true
-    }
-
-    /// Queues an anti-entropy change, ignoring the bound. Otherwise an overflowing page would trigger passes forever.
-    pub(super) fn push_repair(&mut self, change: Arc<Change>) {
-        let max_changes = core::mem::replace(&mut self.max_changes, usize::MAX);
-        self.push(change, true);
-        self.max_changes = max_changes;
-    }
-
-    /// Queues a resync change. It is never dropped, and is [tracked](Self::has_tracked) until acknowledged.
-    pub(super) fn push_tracked(&mut self, change: Arc<Change>) {
-        self.tracked.insert((change.key(), change.window_id));
-        self.push_repair(change);
-    }
-
-    /// Whether any resync change is unacknowledged. Tracked separately because a busy outbox is never empty.
-    pub(super) fn has_tracked(&self) -> bool {
-        !self.tracked.is_empty() || self.frames.iter().any(|frame| !frame.tracked.is_empty())
     }
 
     /// Fills a frame with the oldest changes that are still relevant, and returns their number.
@@ -173,41 +277,29 @@ impl Outbox {
         now: MonoTime,
         cluster: ClusterTime,
     ) -> usize {
-        let mut changes = Vec::new();
-        let mut tracked = HashSet::new();
-        while writer.has_capacity()
-            && let Some(record) = self.order.pop_front()
-        {
-            let tracked_record = self.tracked.take(&record);
-            let Some(mut change) = self.waiting.remove(&record) else { continue };
-            self.load -= change.entries.load();
-            if change.is_relevant(cluster) {
-                if change.entries.all().len() > ChangeWriter::MAX_ENTRIES {
-                    let rest = Arc::make_mut(&mut change).split_off(ChangeWriter::MAX_ENTRIES);
-                    self.load += rest.entries.load();
-                    self.waiting.insert(record, Arc::new(rest));
-                    self.order.push_front(record);
-                    self.tracked.extend(tracked_record);
-                }
-                writer.push(&change);
-                changes.push(change);
-                tracked.extend(tracked_record);
-            }
+        let Some(traffic) = self.next_traffic() else { return 0 };
+        let mut limits: Vec<_> = self.ready_limits(traffic).collect();
+        let queue = &mut self.queues[traffic as usize];
+
+        // A frame is acknowledged as a whole, so limits with a backlog follow in frames of their own.
+        let is_short = |limit: &LimitId| queue.order.len_of(*limit) < MAX_CHANGES;
+        if limits.iter().any(is_short) {
+            limits.retain(is_short);
         }
-        if self.order.is_empty() && self.order.capacity() > 16 * MAX_CHANGES {
-            // Release the memory that built up during a partition.
-            (self.order, self.waiting) = Default::default();
+
+        let changes = queue.write(&limits, writer, cluster);
+        for change in &changes {
+            *self.in_flight.entry((traffic, change.spec.limit)).or_default() += 1;
         }
         let count = changes.len();
         if count > 0 {
-            self.in_flight += count;
             self.unanswered.get_or_insert(now);
             self.frames.push_back(SentFrame {
                 number,
                 to: to.clone(),
                 sent: now,
                 changes,
-                tracked,
+                traffic,
             });
         }
         count
@@ -230,9 +322,14 @@ impl Outbox {
         let Some(frame) = index.and_then(|index| self.frames.remove(index)) else { return };
         let took = now.since(frame.sent);
         let count = frame.changes.len();
-        self.in_flight -= count;
-        self.ack_delay = took.max(Micros(self.ack_delay.0 * 7 / 8));
-        let is_late = took > round + BACKLOG;
+        self.release(&frame);
+
+        // The receiver serves limits in turn, so a frame that overtakes older ones says nothing about their backlog.
+        let oldest = self.frames.front().map_or(frame.sent, |oldest| oldest.sent.min(frame.sent));
+        let decayed =
+            if index == Some(0) { Micros(self.ack_delay.0 * 7 / 8) } else { self.ack_delay };
+        self.ack_delay = took.max(decayed);
+        let is_late = now.since(oldest) > round + BACKLOG;
         let window = if is_late { self.window.saturating_sub(count) } else { self.window + count };
         self.window = window.clamp(MAX_CHANGES, 2 * self.max_changes.max(MAX_CHANGES));
         self.timeouts = 0;
@@ -292,14 +389,17 @@ impl Outbox {
         self.window = self.window.max(INITIAL_WINDOW);
     }
 
+    fn release(&mut self, frame: &SentFrame) {
+        for change in &frame.changes {
+            self.in_flight.entry((frame.traffic, change.spec.limit)).and_modify(|sent| *sent -= 1);
+        }
+        self.in_flight.retain(|_, sent| *sent > 0);
+    }
+
     fn requeue(&mut self, frame: SentFrame) {
-        self.in_flight -= frame.changes.len();
+        self.release(&frame);
         for change in frame.changes {
-            if frame.tracked.contains(&(change.key(), change.window_id)) {
-                self.push_tracked(change);
-            } else {
-                self.push(change, true);
-            }
+            self.push(frame.traffic, change, true);
         }
     }
 }
@@ -308,7 +408,7 @@ impl Outbox {
 mod tests {
     use super::*;
     use crate::{
-        ids::{Caller, LimitId, RegionNumber},
+        ids::{Caller, RegionNumber},
         policy::{Counting, LimitSpec, Scope},
         store::{Counts, EpochTag},
         time::Window,
@@ -330,7 +430,7 @@ mod tests {
             Change::copy(Caller([1, 2]), spec, WindowId(0), &[entry].into_iter().collect());
         let mut outbox = Outbox::new(16);
         let to = NodeId::new("us", "us-0").unwrap();
-        outbox.push(Arc::new(change), false);
+        outbox.push(Traffic::Live, Arc::new(change), false);
         // Each step lasts one round, and frames are numbered by step.
         let round = Micros::from_millis(100);
         for step in 0..100_u64 {

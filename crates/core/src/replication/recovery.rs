@@ -3,7 +3,7 @@
 use alloc::{sync::Arc, vec::Vec};
 use core::{cmp::Reverse, iter, mem};
 
-use super::{Replication, peer::ReplicationPeer};
+use super::{Replication, outbox::Traffic, peer::ReplicationPeer};
 use crate::{
     ids::{Incarnation, NodeId, RegionNumber, StoreEpoch},
     node_tables::Change,
@@ -193,7 +193,7 @@ impl Replication {
 
     /// Whether a region's outbox can take another page.
     pub(crate) fn has_capacity_for(&self, region: RegionNumber) -> bool {
-        self.destinations.get(&region).is_some_and(|to| to.outbox.has_spare_capacity())
+        self.destinations.get(&region).is_some_and(|to| to.outbox.has_resync_capacity())
     }
 
     /// Queues a page of a resync.
@@ -206,7 +206,7 @@ impl Replication {
         let Some(destination) = self.destinations.get_mut(&region) else { return };
         self.stats.swept += changes.len() as u64;
         for change in changes {
-            destination.outbox.push_tracked(Arc::new(change));
+            destination.outbox.push(Traffic::Resync, Arc::new(change), true);
         }
         self.send_soon_to(now, &[region]);
     }
@@ -214,7 +214,7 @@ impl Replication {
     /// Confirms a resync whose pages are all queued, if they have been acknowledged. Returns whether it did.
     pub(crate) fn try_confirm_resync(&mut self, request: &ResyncRequest) -> bool {
         let is_acknowledged =
-            self.destinations.get(&request.region).is_some_and(|to| !to.outbox.has_tracked());
+            self.destinations.get(&request.region).is_some_and(|to| !to.outbox.has_resync());
         let Some(peer) = self.peers.get_mut(&request.from.id).filter(|_| is_acknowledged) else {
             return false;
         };

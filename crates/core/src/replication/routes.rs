@@ -2,7 +2,12 @@
 
 use alloc::{collections::BTreeMap, sync::Arc, vec::Vec};
 
-use super::{MAX_MISSED, Replication, anti_entropy::Intake, outbox::Outbox, peer::ReplicationPeer};
+use super::{
+    MAX_MISSED, Replication,
+    anti_entropy::Intake,
+    outbox::{Outbox, Traffic},
+    peer::ReplicationPeer,
+};
 use crate::{
     forecast::RegionLink,
     ids::{NodeId, RegionName, RegionNumber, StoreEpoch},
@@ -138,8 +143,7 @@ impl Replication {
         for destination in self.destinations.values_mut() {
             destination.outbox.has_dropped |= has_lost;
             for change in &changes {
-                self.stats.overflowed +=
-                    u64::from(!destination.outbox.push(Arc::clone(change), false));
+                destination.outbox.push(Traffic::Live, Arc::clone(change), false);
             }
         }
     }
@@ -150,7 +154,8 @@ impl Replication {
         for change in changes.into_iter().map(Arc::new) {
             for region in regions {
                 let destination = self.destinations.get_mut(region);
-                is_whole &= destination.is_some_and(|to| to.outbox.push(Arc::clone(&change), true));
+                is_whole &= destination
+                    .is_some_and(|to| to.outbox.push(Traffic::Live, Arc::clone(&change), true));
             }
         }
         is_whole
@@ -208,6 +213,8 @@ impl Replication {
                 destination.attempt += u64::from(destination.outbox.is_failing());
                 has_failed = true;
             }
+
+            self.stats.overflowed += core::mem::take(&mut destination.outbox.overflowed);
 
             // Anti-entropy only helps once the region accepts changes again.
             let outbox = &mut destination.outbox;
@@ -477,13 +484,15 @@ impl Replication {
         pass: u64,
         page: Option<(Vec<Change>, Option<u64>)>,
     ) {
-        let Some((changes, next)) = page else { return self.anti_entropy.handle_failure(now) };
+        let Some((changes, next)) = page else { return self.anti_entropy.handle_failure() };
         let regions = self.anti_entropy.handle_page(now, pass, next);
         self.stats.swept += (changes.len() * regions.len()) as u64;
         for change in changes.into_iter().map(Arc::new) {
             let destinations =
                 self.destinations.iter_mut().filter(|(region, _)| regions.contains(region));
-            destinations.for_each(|(_, to)| to.outbox.push_repair(Arc::clone(&change)));
+            for (_, to) in destinations {
+                to.outbox.push(Traffic::AntiEntropy, Arc::clone(&change), true);
+            }
         }
     }
 

@@ -7,13 +7,14 @@
 //! the others.
 
 use alloc::{collections::BTreeMap, sync::Arc, vec::Vec};
-use core::{ops::Bound, sync::atomic::Ordering};
+use core::sync::atomic::Ordering;
 
 use self::scan::{HealFailure, HealPass, HealScan};
 use super::{
     DueCommand, StoreResult,
     node::NodeState,
-    store_sync::{StoreSync, merge_window::MergeWindow},
+    store_pacer::{Lane, Pace, ReadyShards},
+    store_sync::StoreSync,
 };
 use crate::{
     guard::{Guard, GuardFamily},
@@ -21,20 +22,13 @@ use crate::{
     invariants::Invariant,
     node_tables::Change,
     policy::LimitSpec,
-    store::{OperationReply, StoreCommand, StoreReply, StoreShard},
+    store::{MAX_CALL_COST, Operation, OperationReply, StoreCommand, StoreReply, StoreShard},
     store_guard::StoreFailure,
-    time::{ClusterTime, Micros, MonoTime},
+    time::MonoTime,
 };
 
 mod scan;
 
-/// The maximum number of records per healing command. A large record counts as several.
-const MAX_RECORDS: usize = 128;
-/// The maximum number of healing commands in flight.
-const MAX_IN_FLIGHT: usize = 4;
-/// The minimum interval between healing commands. It caps healing at 64,000 records per second, leaving capacity for
-/// checks.
-const COMMAND_INTERVAL: Micros = Micros::from_millis(2);
 /// Table entries that one call of [`Healing::poll`] examines.
 const MAX_SLOTS: u32 = 4_096;
 
@@ -48,9 +42,12 @@ pub(super) struct PendingHeal {
     to: ScanPosition,
     records: usize,
     operations: usize,
-    /// The number of [`MAX_IN_FLIGHT`] permits that the command holds.
-    permits: usize,
-    sent_at: MonoTime,
+}
+
+impl PendingHeal {
+    pub(super) const fn is_strict(&self) -> bool {
+        matches!(self.pass, HealPass::Strict)
+    }
 }
 
 /// The status of a store's epochs and their healing.
@@ -79,15 +76,6 @@ type ScanPosition = (usize, u32);
 struct HealProgress {
     status: HealStatus,
     scans: BTreeMap<StoreShard, HealScan>,
-    /// The shard that was scanned last.
-    turn: StoreShard,
-    /// Permits of the commands in flight, including those of ended scans.
-    in_flight: usize,
-    /// Sizes the commands of the `strict` pass. Records with transfers are slow to merge, and after a timeout the scan
-    /// continues one record at a time while recovery waits for it.
-    window: MergeWindow,
-    /// When the tables may be scanned again.
-    not_before: MonoTime,
 }
 
 /// Writes this node's records back into a store that has begun a new epoch.
@@ -112,7 +100,7 @@ impl<G: GuardFamily> Healing<G> {
 
     /// Records the epoch that the store reported for a shard. A newer epoch starts a scan of that shard, replacing any
     /// scan in progress. The first epoch does not, since a new node has nothing to write back.
-    pub(crate) fn handle_epoch(&self, now: MonoTime, store_shard: StoreShard, epoch: StoreEpoch) {
+    pub(crate) fn handle_epoch(&self, store_shard: StoreShard, epoch: StoreEpoch) {
         let Some(seen) = self.node.epochs.get(store_shard.index()).filter(|_| epoch.0 > 0) else {
             return;
         };
@@ -129,8 +117,7 @@ impl<G: GuardFamily> Healing<G> {
                     seen.is_successor.store(true, Ordering::Release);
                     status.epochs += 1;
                     let first = self.first_position(store_shard);
-                    heal.scans
-                        .insert(store_shard, HealScan::new(HealPass::Strict, epoch, now, first));
+                    heal.scans.insert(store_shard, HealScan::new(HealPass::Strict, epoch, first));
                 }
                 status.epoch = status.epoch.max(Some(epoch));
                 seen.epoch.store(epoch.0, Ordering::Release);
@@ -146,52 +133,41 @@ impl<G: GuardFamily> Healing<G> {
 
     /// Returns the next healing command, if one is due. Each command addresses a single shard.
     pub(super) fn poll(&self, now: MonoTime) -> DueCommand<PendingHeal> {
-        let cluster = self.node.cluster_time(now);
-        let (copies, pending) = self.progress.with(|heal| {
-            if now < heal.not_before || heal.in_flight >= MAX_IN_FLIGHT {
-                return None;
-            }
+        let ready = self.node.ready_shards(Lane::Heal, now);
+        self.progress.with(|heal| {
             let mut slots = MAX_SLOTS;
-            for _ in 0..heal.scans.len() {
-                let store_shard = heal.next_turn()?;
-                let found = self.scan_store_shard(heal, store_shard, cluster, now, &mut slots);
-                if found.is_some() || slots < MAX_SLOTS {
-                    heal.not_before = now + COMMAND_INTERVAL;
+            // A scan that finds nothing has either used up the slots or reached the end of its pass.
+            while slots > 0 {
+                let store_shard = self.next_shard(heal, &ready)?;
+                let scan = heal.scans.get_mut(&store_shard)?;
+                if let Some(command) = self.next_command(scan, store_shard, now, &mut slots) {
+                    return Some(command);
                 }
-                if found.is_some() || slots == 0 {
-                    return found;
-                }
+                self.advance(heal, store_shard);
             }
             None
-        })?;
-        let operations = copies.iter().map(|copy| self.records.merge_operation(copy, false, now));
-        Some((StoreCommand::new(operations.collect()), pending))
+        })
     }
 
     /// Handles the result of a healing command.
     ///
-    /// A failed command is retried one record at a time, which is idempotent. A record is skipped after 4 rejections.
-    /// Missing replies may be the store's fault, so it gets 32 attempts (about eight seconds) for those. A command that
-    /// the store did not process is retried indefinitely.
-    pub(super) fn handle(&self, now: MonoTime, pending: &PendingHeal, result: &StoreResult) {
+    /// A rejected command is retried one record at a time, and a record is skipped after 4 rejections. Other failures
+    /// are retried indefinitely, which is safe because merges are idempotent.
+    pub(super) fn handle(&self, pending: &PendingHeal, result: &StoreResult) -> Pace {
         let healed = match result {
-            Ok(reply) if reply.epoch() != pending.epoch => Err(HealFailure::NoReply),
+            Ok(reply) if reply.epoch() != pending.epoch => Err(HealFailure::Unavailable),
             Ok(StoreReply::Done { operations, .. }) if self.is_healed(pending, operations) => {
                 Ok(operations.len() as u64)
             }
-            Ok(_) => Err(HealFailure::Rejected),
-            // Checks can use the record as soon as there is room, so recovery must not finish without it.
-            Err(StoreFailure::Full) if pending.pass == HealPass::Strict => {
-                Err(HealFailure::NotSent)
+            Ok(_) | Err(StoreFailure::Record) => Err(HealFailure::Rejected),
+            // Checks may be able to use such a record later, so recovery must not finish without a `strict` one.
+            Err(StoreFailure::Full | StoreFailure::Unreadable) if !pending.is_strict() => {
+                Err(HealFailure::Rejected)
             }
-            Err(failure) => Err(HealFailure::from(*failure)),
+            Err(_) => Err(HealFailure::Unavailable),
         };
         self.progress.with(|heal| {
-            heal.in_flight = heal.in_flight.saturating_sub(pending.permits);
             heal.status.healed += healed.unwrap_or(0);
-            if pending.pass == HealPass::Strict {
-                self.resize_window(&mut heal.window, now, pending, result);
-            }
 
             let same =
                 |scan: &&mut HealScan| scan.epoch == pending.epoch && scan.pass == pending.pass;
@@ -199,114 +175,73 @@ impl<G: GuardFamily> Healing<G> {
             scan.in_flight = scan.in_flight.saturating_sub(1);
             match healed {
                 Ok(_) => scan.progress(),
-                Err(failure) => heal.status.left_out += scan.rewind(now, pending, failure),
+                Err(failure) => heal.status.left_out += scan.rewind(pending, failure),
             }
-            self.advance(heal, pending.store_shard, now);
+            self.advance(heal, pending.store_shard);
         });
+        Pace::after(&healed)
     }
 
-    fn resize_window(
-        &self,
-        window: &mut MergeWindow,
-        now: MonoTime,
-        pending: &PendingHeal,
-        result: &StoreResult,
-    ) {
-        let elapsed = now.since(pending.sent_at);
-        match result {
-            Ok(_) => {
-                window.handle_reply(
-                    pending.records,
-                    elapsed,
-                    self.node.settings.max_call_time,
-                    true,
-                );
-            }
-            Err(StoreFailure::Timeout) => window.handle_delay(pending.records),
-            Err(_) => {}
-        }
+    pub(super) fn is_due(&self, now: MonoTime) -> bool {
+        let ready = self.node.ready_shards(Lane::Heal, now);
+        self.progress.with(|heal| self.next_shard(heal, &ready).is_some())
     }
 
-    /// When the next healing command is due; `None` while there is nothing to heal.
-    pub(super) fn next_call(&self, now: MonoTime) -> Option<MonoTime> {
-        self.progress.with(|heal| {
-            let first = heal.scans.values().map(|scan| scan.not_before).min()?;
-            // Responses to commands in flight trigger another poll anyway.
-            let rest = if heal.in_flight > 0 { now + COMMAND_INTERVAL } else { now };
-            Some(first.max(heal.not_before).max(rest))
-        })
+    /// A shard whose scan can continue, preferring those that recovery waits for.
+    fn next_shard(&self, heal: &HealProgress, ready: &ReadyShards) -> Option<StoreShard> {
+        let scans = heal.scans.iter().filter(|(shard, scan)| {
+            ready.contains(**shard) && !scan.awaits_replies(self.node.shards.len())
+        });
+        scans.min_by_key(|(_, scan)| scan.pass != HealPass::Strict).map(|(shard, _)| *shard)
     }
 
     /// Scans a shard until there are enough records for a command, or nothing more can be examined now.
-    fn scan_store_shard(
+    fn next_command(
         &self,
-        heal: &mut HealProgress,
+        scan: &mut HealScan,
         store_shard: StoreShard,
-        cluster: ClusterTime,
         now: MonoTime,
         slots: &mut u32,
-    ) -> Option<(Vec<Change>, PendingHeal)> {
-        let scan = heal.scans.get_mut(&store_shard)?;
-        let careful = scan.careful_until.is_some();
-        let mut budget = match scan.pass {
-            _ if careful => 1,
-            HealPass::Strict => heal.window.command_size(),
-            HealPass::Rest => MAX_RECORDS,
-        };
-        if now < scan.not_before || (careful && scan.in_flight > 0) {
-            return None;
-        }
-        let from = scan.at;
-        let mut writes = Vec::new();
-        let is_strict_pass = scan.pass == HealPass::Strict;
+    ) -> DueCommand<PendingHeal> {
+        let HealScan { epoch, pass, at: from, .. } = *scan;
+        let cluster = self.node.cluster_time(now);
         let wanted = |caller: Caller, spec: &LimitSpec| {
-            spec.is_strict() == is_strict_pass && self.node.store_shard_of(caller) == store_shard
+            spec.is_strict() == (pass == HealPass::Strict)
+                && self.node.store_shard_of(caller) == store_shard
         };
+
+        let mut budget = if scan.careful_until.is_some() { 1 } else { MAX_CALL_COST };
+        let mut merges = Vec::new();
+        let mut records = 0;
         while scan.at.0 < self.node.shards.len() && *slots > 0 && budget > 0 {
+            // Take one record at a time, since its cost is known only once its operations are built.
             let (shard, slot) = scan.at;
+            let mut found = Vec::new();
             let next = self.node.shards[shard].with(|shard| {
-                shard.cache.collect(slot, slots, cluster, wanted, &mut budget, &mut writes)
+                shard.cache.collect(slot, slots, cluster, wanted, &mut 1, &mut found)
             });
             scan.at = next.map_or((shard + self.node.epochs.len(), 0), |slot| (shard, slot));
+            let Some(copies) = found.pop() else { continue };
+
+            let first = merges.len();
+            merges.extend(copies.iter().map(|copy| self.records.merge_operation(copy, false, now)));
+            let cost: u32 = merges[first..].iter().map(Operation::cost).sum();
+            budget = budget.saturating_sub(cost.max(Change::record_load(&copies) as u32));
+            records += 1;
         }
-        if writes.is_empty() {
-            self.advance(heal, store_shard, now);
-            // Without `strict` records, the rest follows at once.
-            let has_next_pass = is_strict_pass
-                && heal.scans.get(&store_shard).is_some_and(|scan| scan.pass == HealPass::Rest);
-            return has_next_pass
-                .then(|| self.scan_store_shard(heal, store_shard, cluster, now, slots))
-                .flatten();
+        if merges.is_empty() {
+            return None;
         }
-        let records = writes.len();
-        // Several commands with large records would queue up in Redis, and time out together with the checks behind them.
-        let has_large_record = writes.iter().any(|copies| Change::record_load(copies) > 1);
-        let permits = if has_large_record { MAX_IN_FLIGHT } else { 1 };
-        let copies: Vec<_> = writes.into_iter().flatten().collect();
-        let operations = copies.len();
-        let epoch = scan.epoch;
-        let pass = scan.pass;
-        let to = scan.at;
+
         scan.in_flight += 1;
-        heal.in_flight += permits;
-        Some((
-            copies,
-            PendingHeal {
-                store_shard,
-                epoch,
-                pass,
-                from,
-                to,
-                records,
-                operations,
-                permits,
-                sent_at: now,
-            },
-        ))
+        let operations = merges.len();
+        let pending =
+            PendingHeal { store_shard, epoch, pass, from, to: scan.at, records, operations };
+        Some((StoreCommand::new(merges), pending))
     }
 
     /// Advances a shard's healing past any finished stage: record-by-record retries, a pass, or the whole scan.
-    fn advance(&self, heal: &mut HealProgress, store_shard: StoreShard, now: MonoTime) {
+    fn advance(&self, heal: &mut HealProgress, store_shard: StoreShard) {
         let Some(scan) = heal.scans.get_mut(&store_shard) else { return };
         if scan.in_flight > 0 {
             return;
@@ -324,7 +259,7 @@ impl<G: GuardFamily> Healing<G> {
                 if let Some(seen) = self.node.epochs.get(store_shard.index()) {
                     seen.restored.store(scan.epoch.0, Ordering::Release);
                 }
-                *scan = HealScan::new(HealPass::Rest, scan.epoch, now, first);
+                *scan = HealScan::new(HealPass::Rest, scan.epoch, first);
             }
             HealPass::Rest => {
                 heal.scans.remove(&store_shard);
@@ -338,15 +273,5 @@ impl<G: GuardFamily> Healing<G> {
             && self
                 .node
                 .check_invariant(Invariant::Healed, replies.iter().all(|reply| reply.passes))
-    }
-}
-
-impl HealProgress {
-    /// Picks the next shard to heal, round-robin.
-    fn next_turn(&mut self) -> Option<StoreShard> {
-        let behind = (Bound::Excluded(self.turn), Bound::Unbounded);
-        let next = self.scans.range(behind).next().or_else(|| self.scans.iter().next());
-        self.turn = *next?.0;
-        Some(self.turn)
     }
 }

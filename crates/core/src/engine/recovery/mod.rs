@@ -16,7 +16,13 @@ use self::{
     resync::{PendingResync, Resyncs},
     shard::ShardTracker,
 };
-use super::{Weights, node::NodeState, peers::Peers, store_sync::StoreSync};
+use super::{
+    Weights,
+    node::NodeState,
+    peers::Peers,
+    store_pacer::{Lane, Pace},
+    store_sync::StoreSync,
+};
 use crate::{
     guard::{Guard, GuardFamily},
     ids::{NodeId, RegionNumber},
@@ -146,9 +152,15 @@ impl<G: GuardFamily> StoreRecovery<G> {
     }
 
     /// Handles the reply to a shard call; `None` if the call failed.
-    pub(super) fn handle(&self, now: MonoTime, store_shard: StoreShard, reply: Option<ShardReply>) {
+    pub(super) fn handle(
+        &self,
+        now: MonoTime,
+        store_shard: StoreShard,
+        reply: Option<ShardReply>,
+    ) -> Pace {
         // A replaced primary may still respond.
         let reply = reply.filter(|reply| self.node.epoch_of(store_shard) == Some(reply.epoch));
+        let pace = if reply.is_some() { Pace::Continue } else { Pace::BackOff };
         if let Some(stored) = reply.as_ref().and_then(|reply| reply.state.regions.as_ref()) {
             self.weights.update(now, |replication| replication.follow_store(store_shard, stored));
         }
@@ -157,10 +169,11 @@ impl<G: GuardFamily> StoreRecovery<G> {
             self.follow_epochs(state);
             let shard = &mut state.shards[store_shard.index()];
             let had_timed_out = shard.has_timed_out();
-            shard.handle_reply(now, reply);
+            shard.handle_reply(reply);
             state.timeouts += u64::from(shard.has_timed_out() && !had_timed_out);
             state.next_review = now;
         });
+        pace
     }
 
     /// The next page to read for another region's resync, if one is due.
@@ -169,6 +182,10 @@ impl<G: GuardFamily> StoreRecovery<G> {
         policies: &PolicySet,
         now: MonoTime,
     ) -> Option<(PageRequest, PendingResync)> {
+        if !self.node.is_ready(Lane::Resync, StoreShard::ALL, now) {
+            return None;
+        }
+
         let has_capacity = |region| {
             self.peers.replication.with(|replication| replication.has_capacity_for(region))
         };
@@ -184,7 +201,7 @@ impl<G: GuardFamily> StoreRecovery<G> {
         page: Option<RecordPage>,
     ) {
         let Some(RecordPage { records, next }) = page else {
-            self.state.with(|state| state.resyncs.handle_failure(now, pending));
+            self.state.with(|state| state.resyncs.handle_failure(pending));
             return self.refresh();
         };
 
@@ -241,6 +258,7 @@ impl<G: GuardFamily> StoreRecovery<G> {
         }
 
         self.publish(state, now);
+        let ready = self.node.ready_shards(Lane::Recovery, now);
         let proposal = self.weights.proposal(now);
         self.weights.update(now, |replication| {
             let has_requested = self.track_progress(state, now, replication);
@@ -252,7 +270,7 @@ impl<G: GuardFamily> StoreRecovery<G> {
                 replication.is_configuration_stored() || now.since(self.node.began) >= JOIN_GRACE;
             let weights = replication.weights_to_store().filter(|_| may_store);
             let shard_count = state.shards.len();
-            for shard in &mut state.shards {
+            for shard in state.shards.iter_mut().filter(|shard| ready.contains(shard.store_shard)) {
                 let change = shard.next_change(weights, proposal.as_ref());
                 let is_due = change != ShardChange::Read || shard.is_read_due(now, shard_count);
                 if is_due && let Some(call) = shard.begin_call(now, change) {

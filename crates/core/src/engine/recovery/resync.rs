@@ -5,7 +5,7 @@
 
 use alloc::{collections::BTreeMap, vec::Vec};
 
-use super::shard::{RETRY_INTERVAL, ShardTracker};
+use super::shard::ShardTracker;
 use crate::{
     ids::{LimitId, RegionNumber},
     policy::PolicySet,
@@ -32,8 +32,8 @@ struct Pass {
 
 #[derive(Debug, Clone, Copy)]
 enum Stage {
-    /// The next page is due at this time.
-    Due(MonoTime),
+    /// The next page is due.
+    Due,
     Reading,
     /// Every page was read by this time.
     Read(MonoTime),
@@ -73,7 +73,7 @@ impl Resyncs {
             for request in requests {
                 replication.begin_resync(request.region);
                 self.last_pass += 1;
-                let pass = Pass { request, limits: None, cursor: 0, stage: Stage::Due(now) };
+                let pass = Pass { request, limits: None, cursor: 0, stage: Stage::Due };
                 self.passes.insert(self.last_pass, pass);
             }
         }
@@ -100,7 +100,7 @@ impl Resyncs {
         has_capacity: impl Fn(RegionNumber) -> bool,
     ) -> Option<(PageRequest, PendingResync)> {
         for (id, pass) in &mut self.passes {
-            if !matches!(pass.stage, Stage::Due(at) if at <= now) {
+            if !matches!(pass.stage, Stage::Due) {
                 continue;
             }
 
@@ -122,7 +122,7 @@ impl Resyncs {
     /// Advances a pass to the cursor `next`, or to its next limit.
     pub(super) fn handle_page(&mut self, pending: &PendingResync, next: Option<u64>) {
         let Some(pass) = self.passes.get_mut(&pending.pass) else { return };
-        pass.stage = Stage::Due(MonoTime(0));
+        pass.stage = Stage::Due;
         pass.cursor = next.unwrap_or(0);
         if next.is_none()
             && let Some(limits) = &mut pass.limits
@@ -131,9 +131,9 @@ impl Resyncs {
         }
     }
 
-    pub(super) fn handle_failure(&mut self, now: MonoTime, pending: &PendingResync) {
+    pub(super) fn handle_failure(&mut self, pending: &PendingResync) {
         if let Some(pass) = self.passes.get_mut(&pending.pass) {
-            pass.stage = Stage::Due(now + RETRY_INTERVAL);
+            pass.stage = Stage::Due;
         }
     }
 }

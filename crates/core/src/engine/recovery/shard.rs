@@ -10,8 +10,8 @@ use crate::{
     time::{Micros, MonoTime},
 };
 
-/// The pause after a failed call, and between reads of a shard that denies checks.
-pub(super) const RETRY_INTERVAL: Micros = Micros::from_millis(100);
+/// The time between reads of a shard that denies checks.
+const RECOVERING_INTERVAL: Micros = Micros::from_millis(100);
 /// The time between reads once recovery has timed out.
 const TIMED_OUT_INTERVAL: Micros = Micros::from_secs(1);
 /// The average time between reads of a healthy store. Changes normally arrive through peers and replies instead.
@@ -39,7 +39,6 @@ pub(super) struct ShardTracker {
     read_at: MonoTime,
     /// When the call in flight was sent.
     in_flight: Option<MonoTime>,
-    retry_at: MonoTime,
     /// Consecutive calls that have failed.
     failures: u8,
     is_outdated: bool,
@@ -137,7 +136,7 @@ impl ShardTracker {
         let interval = if !self.was_read() || self.failures > 0 {
             Micros::ZERO
         } else if self.is_outdated || !self.is_open() {
-            RETRY_INTERVAL
+            RECOVERING_INTERVAL
         } else if self.is_unfinished() {
             TIMED_OUT_INTERVAL
         } else {
@@ -146,19 +145,18 @@ impl ShardTracker {
         now.since(self.read_at) >= interval
     }
 
-    /// Starts a call, unless one is in flight or has just failed.
+    /// Starts a call, unless one is in flight.
     pub(super) fn begin_call(&mut self, now: MonoTime, change: ShardChange) -> Option<ShardCall> {
-        if self.in_flight.is_some() || now < self.retry_at {
+        if self.in_flight.is_some() {
             return None;
         }
         self.in_flight = Some(now);
         Some(ShardCall { epoch: self.epoch, change })
     }
 
-    pub(super) fn handle_reply(&mut self, now: MonoTime, reply: Option<ShardReply>) {
+    pub(super) fn handle_reply(&mut self, reply: Option<ShardReply>) {
         let sent_at = self.in_flight.take().unwrap_or_default();
         let Some(reply) = reply.filter(|reply| reply.epoch == self.epoch) else {
-            self.retry_at = now + RETRY_INTERVAL;
             self.failures += 1;
             if self.is_unreachable() {
                 self.mark_unreachable();

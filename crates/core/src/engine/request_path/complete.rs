@@ -53,11 +53,7 @@ impl<G: GuardFamily> Engine<G> {
         if let Ok(reply) = &result
             && let Some(plan) = pending.planned.first()
         {
-            self.healing.handle_epoch(
-                now,
-                self.node.store_shard_of(plan.key.caller),
-                reply.epoch(),
-            );
+            self.healing.handle_epoch(self.node.store_shard_of(plan.key.caller), reply.epoch());
         }
         if pending.purpose == Purpose::Charge
             && !matches!(result, Ok(StoreReply::Done { admitted: true, .. }))
@@ -406,7 +402,7 @@ impl<G: GuardFamily> Engine<G> {
 
         if let Some(state) = reply.allocation {
             // In a two-phase commit, the command's epoch is only that of its first shard.
-            self.healing.handle_epoch(now, self.node.store_shard_of(key.caller), state.epoch);
+            self.healing.handle_epoch(self.node.store_shard_of(key.caller), state.epoch);
             if state.access == Access::StaleWeights {
                 // The store has newer region weights than this node.
                 self.recovery.refresh();

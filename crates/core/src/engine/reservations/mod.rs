@@ -35,7 +35,7 @@ pub(crate) const SETTLEMENT_RETENTION: Micros = Micros::from_secs(900);
 /// Settlements of reservations with at most this TTL are retained only this long. Clients that use leases settle so
 /// often that the records would otherwise fill the store.
 pub(crate) const SHORT_TTL: Micros = Micros::from_secs(60);
-/// The delay between retries.
+/// The delay before another scan for slots that could not be restored.
 const RETRY_AFTER: Micros = Micros::from_secs(1);
 /// How often to look for expired reservations and lost slots.
 const POLL_INTERVAL: Micros = Micros::from_millis(100);
@@ -55,8 +55,6 @@ pub(crate) struct OpenReservations {
     due: BTreeSet<(MonoTime, HoldId)>,
     /// The number of reservations that hold only concurrency slots.
     slots: usize,
-    /// Whether a slot restore is in flight.
-    is_restoring: bool,
     /// When the next call may be due.
     next_poll: MonoTime,
     /// The count of store epochs at the last scan for lost slots, and that scan's cursor.
@@ -290,9 +288,9 @@ impl<G: GuardFamily> Reservations<G> {
         policies: &PolicySet,
         now: MonoTime,
     ) -> DueCommand<PendingSlotRestore> {
-        let (expired, is_restoring) = self.open.with(|reserved| {
+        let expired = self.open.with(|reserved| {
             (!reserved.by_id.is_empty() && reserved.next_poll <= now)
-                .then(|| (reserved.take_expired(now), reserved.is_restoring))
+                .then(|| reserved.take_expired(now))
         })?;
         for open in expired.iter().filter(|open| open.is_refunded()) {
             for mut plan in PlannedLimit::of_reservation(policies, &open.reservation) {
@@ -301,12 +299,11 @@ impl<G: GuardFamily> Reservations<G> {
                 self.records.refresh_limit(now, &plan);
             }
         }
-        // Restore one at a time, since checks need the store most right after it has lost data.
-        let next = if is_restoring { None } else { self.poll_slot_restore(policies, now) };
-        self.open.with(|reserved| match next {
-            Some(_) => reserved.is_restoring = true,
-            None => reserved.next_poll = now + POLL_INTERVAL,
-        });
+
+        let next = self.poll_slot_restore(policies, now);
+        if next.is_none() {
+            self.open.with(|reserved| reserved.next_poll = now + POLL_INTERVAL);
+        }
         next
     }
 

@@ -3,11 +3,11 @@
 use alloc::vec::Vec;
 use core::ops::Bound;
 
-use super::{OpenReservation, RETRY_AFTER, Reservations};
+use super::{OpenReservation, POLL_INTERVAL, RETRY_AFTER, Reservations};
 use crate::{
     check::plan::WindowValidity,
     clock::StoreClockOffset,
-    engine::{DueCommand, StoreResult},
+    engine::{DueCommand, StoreResult, store_pacer::Lane},
     guard::{Guard, GuardFamily},
     ids::StoreEpoch,
     policy::{Algorithm, PolicySet},
@@ -33,6 +33,11 @@ impl<G: GuardFamily> Reservations<G> {
         policies: &PolicySet,
         now: MonoTime,
     ) -> DueCommand<PendingSlotRestore> {
+        let ready = self.node.ready_shards(Lane::Slots, now);
+        if ready.is_empty() {
+            return None;
+        }
+
         let begun = self.healing.status().epochs;
         let (clock, store_time) = self.node.store_clock(now);
         let store_time = store_time?;
@@ -66,12 +71,17 @@ impl<G: GuardFamily> Reservations<G> {
                         open.epochs[at] = epoch;
                     }
                 }
-                if !operations.is_empty() {
+                let Some(first) = operations.first() else { continue };
+                if ready.contains(self.node.store_shard_of(first.key.caller)) {
                     // The idempotency key prevents restoring a slot that another node has released.
                     let idempotency = open.reservation.idempotency(Micros::ZERO);
                     let command = StoreCommand::idempotent(idempotency, operations);
                     return Some((command, PendingSlotRestore { id, before }));
                 }
+
+                // Leave it to the next scan, so that a stalled shard does not block the others.
+                open.epochs = before;
+                reserved.another.get_or_insert(now + POLL_INTERVAL);
             }
             None
         })
@@ -84,7 +94,7 @@ impl<G: GuardFamily> Reservations<G> {
         pending: PendingSlotRestore,
         result: &StoreResult,
     ) {
-        self.open.with(|reserved| (reserved.is_restoring, reserved.next_poll) = (false, now));
+        self.open.with(|reserved| reserved.next_poll = now);
         let is_restored = match result {
             Ok(StoreReply::Done { operations, .. }) => operations.iter().all(|op| op.passes),
             // Another node has released it.

@@ -1,29 +1,25 @@
 //! Batches remote changes and lost entries into the store.
 //!
-//! A frame is acknowledged once the store has all its changes. A command that times out is retried in halves. After
-//! any other failure, its changes are dropped and the sender retransmits them.
-//!
-//! A change that a full store rejects, or whose shard alone is down, is acknowledged anyway to avoid head-of-line
-//! blocking. This node requests anti-entropy for it later.
-//!
 //! **Read repair.** Each change carries the weight of the sender's record over the relevant windows. If the local
 //! record weighs more, it is sent back in full, since the sender cannot detect entries lost to eviction or a stale
 //! snapshot. If the difference may be usage that this region has [held back](QuietRule), the record goes to all
 //! regions.
 
-use alloc::{
-    boxed::Box,
-    collections::{BTreeMap, VecDeque},
-    vec::Vec,
-};
+use alloc::{boxed::Box, vec::Vec};
 use core::mem;
 
-use super::{StoreSync, merge_window::MergeWindow};
+use super::{
+    StoreSync,
+    merge_queue::{MergeReason, PendingMerge, Resolution},
+};
 use crate::{
     algorithm::Level,
-    engine::{DueCommand, StoreResult},
+    engine::{
+        DueCommand, StoreResult,
+        store_pacer::{Lane, Pace},
+    },
     guard::{Guard, GuardFamily},
-    ids::{Incarnation, Key, LimitId, RegionNumber},
+    ids::{Key, LimitId},
     node_tables::{
         CallTime, Change, ChangeKind, Extent, Observation, QuietRule, ReplySource, entries_of,
         local_entries,
@@ -31,119 +27,17 @@ use crate::{
     policy::{Counting, LimitSpec, PolicySet},
     replication::ReceivedChanges,
     sharding::key_hash,
-    store::{
-        Entries, Entry, Merge, OpKind, Operation, OperationReply, StoreCommand, StoreReply,
-        StoreShard,
-    },
+    store::{Entries, Entry, Merge, OpKind, Operation, OperationReply, StoreReply},
     store_guard::StoreFailure,
     time::{ClusterTime, Micros, MonoTime, WindowId},
 };
 
-/// The maximum number of commands in flight. Commands are small on a sharded store.
-const MAX_CALLS: usize = 32;
-/// The maximum number of queued changes. Further frames are not acknowledged.
-const MAX_WAITING: usize = 131_072;
-/// The maximum number of entries in the frames that wait: 64 MiB.
-const MAX_WAITING_ENTRIES: usize = 1 << 20;
-/// The pause after a call that failed.
-const RETRY_AFTER: Micros = Micros::from_millis(100);
-/// How long a store server may be down before its changes are left to anti-entropy.
-const GIVE_UP_AFTER: Micros = Micros::from_secs(1);
-/// How long to wait for a reachable server whose breaker is open. Giving up ends the backpressure on senders and starts
-/// a fast anti-entropy pass over the whole store, so doing it early would keep an overloaded server overloaded.
-const GIVE_UP_ON_SLOW_AFTER: Micros = Micros::from_secs(15);
-/// Unacknowledged changes are resent within this time, so an older result says nothing about a server.
-const RESULT_TTL: Micros = Micros::from_secs(3);
 /// The maximum age of the usage in a fresh change.
 const FRESH_SPAN: Micros = Micros::from_secs(2);
 /// A region that lacks a change this old has missed it. Newer changes may still be in flight.
 const SETTLED_AFTER: Micros = Micros::from_secs(1);
 /// The number of weight samples kept for read repair.
 const WEIGHTS: usize = 4_096;
-
-/// Why a change is merged.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum MergeReason {
-    /// The change came from another region, in the frame identified by `receipt`.
-    Received { receipt: u64, from: RegionNumber, is_backlog: bool },
-    /// The store has lost it.
-    Lost,
-    /// This node reset or banned the caller, and must tell all regions.
-    ForAll,
-}
-
-/// The merges of a command.
-#[derive(Debug)]
-pub(crate) struct PendingMerge {
-    store_shard: StoreShard,
-    merges: Vec<(Change, MergeReason)>,
-    /// The command's share of the congestion window while in flight.
-    load: usize,
-}
-
-impl PendingMerge {
-    const fn new(store_shard: StoreShard, merges: Vec<(Change, MergeReason)>) -> Self {
-        Self { store_shard, merges, load: 0 }
-    }
-
-    /// Whether a full store's rejection means that `strict` records do not fit. Ad hoc limits run out of space
-    /// earlier, so a batch with one proves nothing until it has been split.
-    pub(crate) fn blocks_strict_recovery(&self) -> bool {
-        let shapes = || self.merges.iter().map(|(change, _)| &change.spec);
-        shapes().any(LimitSpec::is_strict) && !shapes().any(|spec| spec.limit.is_ad_hoc())
-    }
-}
-
-/// How a command of merges ended.
-#[derive(Debug, Clone, Copy)]
-enum MergeOutcome {
-    /// The store has every change.
-    Merged,
-    /// At least one record is damaged, or does not fit.
-    Rejected { is_full: bool },
-    /// One of several shards is down, or its circuit breaker is open (`is_slow`).
-    ShardDown { is_slow: bool },
-    /// The store did not reply in time.
-    TimedOut,
-    /// Any other failure, which may affect the whole store.
-    Failed,
-}
-
-impl MergeOutcome {
-    fn of(result: &StoreResult, replies: &[OperationReply], is_sharded: bool) -> Self {
-        match result {
-            Ok(_) if !replies.is_empty() => Self::Merged,
-            Err(StoreFailure::Record) => Self::Rejected { is_full: false },
-            Err(StoreFailure::Full) => Self::Rejected { is_full: true },
-            Err(StoreFailure::Open) if is_sharded => Self::ShardDown { is_slow: true },
-            Err(StoreFailure::Unreachable | StoreFailure::Rejected | StoreFailure::Unserved)
-                if is_sharded =>
-            {
-                Self::ShardDown { is_slow: false }
-            }
-            Err(StoreFailure::Timeout) => Self::TimedOut,
-            _ => Self::Failed,
-        }
-    }
-}
-
-/// The messages that other regions are owed after a command.
-struct Resolution {
-    /// The sender and number of each frame to acknowledge.
-    acknowledged: Vec<(Incarnation, u64)>,
-    /// Whether anti-entropy must deliver some of the changes again.
-    needs_anti_entropy: bool,
-}
-
-/// A frame whose changes are not all merged yet.
-#[derive(Debug)]
-struct OpenFrame {
-    from: Incarnation,
-    /// `None` if the frame must not be acknowledged.
-    number: Option<u64>,
-    left: usize,
-    entries: usize,
-}
 
 /// A key's weight in the local store at a point in time.
 #[derive(Debug, Clone, Copy)]
@@ -154,247 +48,15 @@ struct WeightSample {
     at: MonoTime,
 }
 
-/// The changes that wait for the store.
+/// Recent weights, which tell a lost change from one that is still in flight.
 #[derive(Debug, Default)]
-pub(crate) struct MergeQueue {
-    /// Grouped by store shard, since a command addresses only one.
-    waiting: BTreeMap<StoreShard, VecDeque<(Change, MergeReason)>>,
-    /// Halves of batches that timed out, or that the store rejected because of a bad record.
-    halves: Vec<PendingMerge>,
-    /// This node's own merges for a server that is down, and when each is tried again.
-    deferred: VecDeque<(MonoTime, PendingMerge)>,
-    /// For each failing shard, the first and the last failure since it last merged.
-    outages: BTreeMap<StoreShard, (MonoTime, MonoTime)>,
-    /// When a command last succeeded.
-    merged_at: MonoTime,
-    /// The shard of the last command, for round-robin.
-    turn: StoreShard,
-    len: usize,
-    in_flight: usize,
-    in_flight_load: usize,
-    calls: usize,
-    window: MergeWindow,
-    not_before: MonoTime,
-    frames: BTreeMap<u64, OpenFrame>,
-    /// The sum of the entries in `frames`.
-    frame_entries: usize,
-    receipts: u64,
+pub(super) struct WeightSamples {
     weights: Box<[Option<WeightSample>]>,
-    stats: MergeStats,
 }
 
-/// Merge metrics.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct MergeStats {
-    /// Changes that are queued or in flight.
-    pub waiting: usize,
-    /// Changes that the store has merged.
-    pub merged: u64,
-    /// Changes abandoned because the store was full, their server was down, or their key held foreign data.
-    pub rejected: u64,
-    /// Records that read repair has sent to another region.
-    pub repairs: u64,
-}
-
-impl MergeQueue {
-    pub(crate) fn stats(&self) -> MergeStats {
-        MergeStats { waiting: self.len + self.in_flight, ..self.stats }
-    }
-
-    pub(crate) fn memory_bytes(&self) -> usize {
-        self.len * (size_of::<(Change, MergeReason)>() + size_of::<Entry>())
-            + size_of_val(&*self.weights)
-    }
-
-    /// Queues a local change, unless the queue is full.
-    pub(super) fn push(&mut self, store_shard: StoreShard, change: Change, reason: MergeReason) {
-        if self.len < 2 * MAX_WAITING {
-            self.len += 1;
-            // A caller is waiting on this, so it skips any anti-entropy backlog.
-            self.waiting.entry(store_shard).or_default().push_front((change, reason));
-        }
-    }
-
-    /// Drops the changes of other regions, since the store cannot be reached.
-    pub(crate) fn drop_received(&mut self) {
-        if !self.frames.is_empty() {
-            self.frames.clear();
-            self.frame_entries = 0;
-            self.waiting.retain(|_, queue| {
-                queue.retain(|(_, reason)| !is_received(*reason));
-                !queue.is_empty()
-            });
-            self.len = self.waiting.values().map(VecDeque::len).sum::<usize>()
-                + self.halves.iter().map(|half| half.merges.len()).sum::<usize>()
-                + self.deferred.iter().map(|(_, pending)| pending.merges.len()).sum::<usize>();
-        }
-    }
-
-    /// When the next command is due, or `None` if there is no work or a response must arrive first.
-    pub(crate) fn next_call(&self) -> Option<MonoTime> {
-        let is_only_deferred = self.waiting.is_empty() && self.halves.is_empty();
-        let due = if is_only_deferred {
-            self.deferred.front()?.0.max(self.not_before)
-        } else {
-            self.not_before
-        };
-        (self.calls < MAX_CALLS && self.in_flight_load < self.window.size()).then_some(due)
-    }
-
-    fn take(&mut self, now: MonoTime) -> Option<PendingMerge> {
-        self.next_call().filter(|due| *due <= now)?;
-        let is_due = self.deferred.front().is_some_and(|(due, _)| *due <= now);
-        let deferred =
-            is_due.then(|| self.deferred.pop_front()).flatten().map(|(_, pending)| pending);
-        let mut pending = deferred.or_else(|| self.halves.pop()).or_else(|| self.next_batch())?;
-
-        pending.load =
-            pending.merges.iter().map(|(change, _)| self.window.load_of(&change.entries)).sum();
-        self.len -= pending.merges.len();
-        self.in_flight += pending.merges.len();
-        self.in_flight_load += pending.load;
-        self.calls += 1;
-        Some(pending)
-    }
-
-    /// Takes a command's worth of merges from the next shard that has any.
-    fn next_batch(&mut self) -> Option<PendingMerge> {
-        let later = self.waiting.range(StoreShard(self.turn.0 + 1)..).next();
-        self.turn = *later.or_else(|| self.waiting.iter().next())?.0;
-        let queue = self.waiting.get_mut(&self.turn)?;
-
-        let mut budget = self.window.command_size();
-        let mut merges = Vec::with_capacity(budget.min(queue.len()));
-        while budget > 0
-            && let Some((change, reason)) = queue.pop_front()
-        {
-            budget = budget.saturating_sub(self.window.load_of(&change.entries));
-            merges.push((change, reason));
-        }
-
-        if queue.is_empty() {
-            self.waiting.remove(&self.turn);
-        }
-        Some(PendingMerge::new(self.turn, merges))
-    }
-
-    /// Frees the capacity that a command took while it was in flight.
-    fn release(&mut self, pending: &PendingMerge) {
-        self.calls -= 1;
-        self.in_flight -= pending.merges.len();
-        self.in_flight_load -= pending.load;
-    }
-
-    /// Completes, retries or abandons the merges of a command that has ended.
-    fn resolve(
-        &mut self,
-        now: MonoTime,
-        mut pending: PendingMerge,
-        outcome: MergeOutcome,
-    ) -> Resolution {
-        match outcome {
-            MergeOutcome::Merged => {
-                self.merged_at = now;
-                self.outages.remove(&pending.store_shard);
-                self.stats.merged += pending.merges.len() as u64;
-                self.complete(pending, false)
-            }
-            // One record must not keep the others out, so bisect the batch until it is alone.
-            MergeOutcome::Rejected { is_full } if pending.merges.len() > 1 => {
-                self.bisect(pending);
-                Resolution { acknowledged: Vec::new(), needs_anti_entropy: is_full }
-            }
-            // A retry would fail too. A full store may have capacity later, but anti-entropy cannot fix a damaged key.
-            MergeOutcome::Rejected { is_full } => self.abandon(pending, is_full),
-            // The queue does not pause, because the other shards still work.
-            MergeOutcome::ShardDown { is_slow } => {
-                self.defer_local(now, &mut pending);
-                let is_lasting = self.record_outage(pending.store_shard, is_slow, now);
-                if is_lasting && !pending.merges.is_empty() {
-                    // Unacknowledged frames would hold up the changes for healthy shards.
-                    self.abandon(pending, true)
-                } else {
-                    self.retry(pending)
-                }
-            }
-            // A frame takes many commands. If each timeout cost its acknowledgement, a slow store would merge the same
-            // frame over and over.
-            MergeOutcome::TimedOut if pending.merges.len() > 1 => {
-                self.not_before = now + RETRY_AFTER;
-                self.bisect(pending);
-                Resolution { acknowledged: Vec::new(), needs_anti_entropy: false }
-            }
-            MergeOutcome::TimedOut | MergeOutcome::Failed => {
-                self.not_before = now + RETRY_AFTER;
-                self.retry(pending)
-            }
-        }
-    }
-
-    /// Ends merges for good, and acknowledges the frames that were waiting only for them.
-    fn complete(&mut self, pending: PendingMerge, needs_anti_entropy: bool) -> Resolution {
-        let frames = pending.merges.into_iter().filter_map(|(_, reason)| self.finish(reason, true));
-        Resolution { acknowledged: frames.collect(), needs_anti_entropy }
-    }
-
-    /// Acknowledges merges that the store has not applied.
-    fn abandon(&mut self, pending: PendingMerge, needs_anti_entropy: bool) -> Resolution {
-        self.stats.rejected += pending.merges.len() as u64;
-        self.complete(pending, needs_anti_entropy)
-    }
-
-    /// Requeues local merges. Received ones are dropped without an acknowledgement, so their sender repeats them.
-    fn retry(&mut self, pending: PendingMerge) -> Resolution {
-        for (change, reason) in pending.merges {
-            if is_received(reason) {
-                self.finish(reason, false);
-            } else {
-                self.push(pending.store_shard, change, reason);
-            }
-        }
-        Resolution { acknowledged: Vec::new(), needs_anti_entropy: false }
-    }
-
-    /// Requeues a command as two halves.
-    fn bisect(&mut self, pending: PendingMerge) {
-        let PendingMerge { store_shard, mut merges, .. } = pending;
-        self.len += merges.len();
-        let second = PendingMerge::new(store_shard, merges.split_off(merges.len() / 2));
-        self.halves.extend([second, PendingMerge::new(store_shard, merges)]);
-    }
-
-    /// Moves local merges out of a command for a later attempt, since no sender would repeat them.
-    fn defer_local(&mut self, now: MonoTime, pending: &mut PendingMerge) {
-        let local: Vec<_> =
-            pending.merges.extract_if(.., |(_, reason)| !is_received(*reason)).collect();
-        if !local.is_empty() {
-            self.len += local.len();
-            self.deferred
-                .push_back((now + RETRY_AFTER, PendingMerge::new(pending.store_shard, local)));
-        }
-    }
-
-    /// Records that a shard's server is down or slow. Returns whether that has lasted while other servers have merged.
-    fn record_outage(&mut self, shard: StoreShard, is_slow: bool, now: MonoTime) -> bool {
-        let known = self.outages.get(&shard).filter(|(_, last)| now.since(*last) < RESULT_TTL);
-        let since = known.map_or(now, |(since, _)| *since);
-        self.outages.insert(shard, (since, now));
-
-        let timeout = if is_slow { GIVE_UP_ON_SLOW_AFTER } else { GIVE_UP_AFTER };
-        now.since(since) >= timeout
-            && self.merged_at > since
-            && now.since(self.merged_at) < RESULT_TTL
-    }
-
-    /// Marks a merge as finished. Returns the frame to acknowledge if this was its last change.
-    fn finish(&mut self, reason: MergeReason, is_merged: bool) -> Option<(Incarnation, u64)> {
-        let MergeReason::Received { receipt, .. } = reason else { return None };
-        let frame = self.frames.get_mut(&receipt)?;
-        frame.left -= 1;
-        frame.number = frame.number.filter(|_| is_merged);
-        let frame = (frame.left == 0).then(|| self.frames.remove(&receipt))??;
-        self.frame_entries -= frame.entries;
-        Some((frame.from, frame.number?))
+impl WeightSamples {
+    pub(super) fn memory_bytes(&self) -> usize {
+        size_of_val(&*self.weights)
     }
 
     /// Whether the sender of a change has missed something, if this store now has `weight`.
@@ -434,40 +96,18 @@ fn reassemble(changes: &mut Vec<Change>) {
     });
 }
 
-const fn is_received(reason: MergeReason) -> bool {
-    matches!(reason, MergeReason::Received { .. })
-}
-
 impl<G: GuardFamily> StoreSync<G> {
     /// Queues the changes received in a frame.
-    pub(crate) fn queue_merges(&self, received: ReceivedChanges) {
-        let ReceivedChanges { from, number, is_backlog, mut changes } = received;
-        if let (Some(number), true) = (number, changes.is_empty()) {
-            self.peers.replication.with(|replication| replication.acknowledge(&from, number));
+    pub(crate) fn queue_merges(&self, mut received: ReceivedChanges) {
+        if let (Some(number), true) = (received.number, received.changes.is_empty()) {
+            self.peers
+                .replication
+                .with(|replication| replication.acknowledge(&received.from, number));
             return;
         }
 
-        reassemble(&mut changes);
-        let entries: usize = changes.iter().map(|change| change.entries.all().len()).sum();
-        let region = RegionNumber::of(&from.id.region);
-        self.merges.with(|queue| {
-            let is_full = queue.len + changes.len() > MAX_WAITING
-                || queue.frame_entries + entries > MAX_WAITING_ENTRIES;
-            if changes.is_empty() || is_full {
-                return;
-            }
-            queue.receipts += 1;
-            queue.len += changes.len();
-            queue.frame_entries += entries;
-            let frame = OpenFrame { from, number, left: changes.len(), entries };
-            queue.frames.insert(queue.receipts, frame);
-            let reason =
-                MergeReason::Received { receipt: queue.receipts, from: region, is_backlog };
-            for change in changes {
-                let store_shard = self.node.store_shard_of(change.caller);
-                queue.waiting.entry(store_shard).or_default().push_back((change, reason));
-            }
-        });
+        reassemble(&mut received.changes);
+        self.merges.with(|queue| queue.push_frame(received, self.node.epochs.len()));
         self.peers.pacing.want_store();
     }
 
@@ -498,13 +138,17 @@ impl<G: GuardFamily> StoreSync<G> {
         self.node.operation_on(change.record(), OpKind::Merge, now).merging(merge)
     }
 
+    pub(crate) fn is_merge_due(&self, now: MonoTime) -> bool {
+        let is_ready = |class, shard| self.node.is_ready(Lane::Merge(class), shard, now);
+        self.merges.with(|queue| queue.next_backlog(is_ready).is_some())
+    }
+
     /// The next command of merges, if one is due.
     pub(crate) fn poll_merges(
         &self,
         policies: &PolicySet,
         now: MonoTime,
     ) -> DueCommand<PendingMerge> {
-        let mut pending = self.merges.with(|queue| queue.take(now))?;
         let operation = |(change, reason): &mut (Change, MergeReason)| {
             let found = policies.limit(change.spec.limit);
             let known = found.map(|(_, limit)| self.node.spec_of(limit));
@@ -527,7 +171,9 @@ impl<G: GuardFamily> StoreSync<G> {
                 && !matches!(reason, MergeReason::Received { is_backlog: true, .. });
             self.merge_operation(change, is_recent, now)
         };
-        Some((StoreCommand::new(pending.merges.iter_mut().map(operation).collect()), pending))
+
+        let is_ready = |class, shard| self.node.is_ready(Lane::Merge(class), shard, now);
+        self.merges.with(|queue| queue.take(queue.next_backlog(is_ready)?, operation))
     }
 
     /// Handles the reply to one merge. Returns false if it is [outdated](Self::observe).
@@ -562,7 +208,7 @@ impl<G: GuardFamily> StoreSync<G> {
         time: CallTime,
         pending: PendingMerge,
         result: &StoreResult,
-    ) {
+    ) -> Pace {
         let now = time.now;
         let replies = match result {
             Ok(StoreReply::Done { operations, .. }) if operations.len() == pending.merges.len() => {
@@ -572,21 +218,16 @@ impl<G: GuardFamily> StoreSync<G> {
         };
         self.observe_merges(time, &pending.merges, replies);
 
-        let outcome = MergeOutcome::of(result, replies, self.node.epochs.len() > 1);
-        let Resolution { acknowledged, needs_anti_entropy } = self.merges.with(|queue| {
+        let is_cached = |key| self.node.with_shard(key, |shard| shard.cache.get(&key).is_some());
+        let Resolution { acknowledged, needs_anti_entropy, pace } = self.merges.with(|queue| {
             queue.release(&pending);
             match result {
-                Ok(_) => {
-                    let latency = now.since(time.sent_at);
-                    let timeout = self.node.settings.max_call_time;
-                    queue.window.handle_reply(pending.load, latency, timeout, queue.len > 0);
-                    queue.window.observe_records(replies);
-                }
-                Err(StoreFailure::Timeout) => queue.window.handle_timeout(pending.load),
-                // Other failures say nothing about how many merges the store can take.
-                Err(_) => {}
+                Ok(_) if !replies.is_empty() => queue.handle_merged(now, pending, replies),
+                Ok(_) => queue.handle_failure(now, pending, StoreFailure::Unreadable),
+                Err(StoreFailure::Record) => queue.handle_bad_record(pending),
+                Err(StoreFailure::Full) => queue.handle_full(pending, is_cached),
+                Err(failure) => queue.handle_failure(now, pending, *failure),
             }
-            queue.resolve(now, pending, outcome)
         });
 
         self.peers.replication.with(|replication| {
@@ -596,6 +237,7 @@ impl<G: GuardFamily> StoreSync<G> {
             }
         });
         self.peers.track_change(now);
+        pace
     }
 
     /// Caches the merged records, and repairs the senders that are behind.
@@ -635,7 +277,7 @@ impl<G: GuardFamily> StoreSync<G> {
             let weight = weigh(change, reply, cluster);
             let is_held =
                 is_release && (1..=rule.threshold(&change.spec)).contains(&reply.counts.used);
-            if !self.merges.with(|queue| queue.has_missed(change, weight, is_held, now)) {
+            if !self.merges.with(|queue| queue.samples.has_missed(change, weight, is_held, now)) {
                 continue;
             }
 
@@ -675,24 +317,4 @@ fn repair(change: &Change, reply: &OperationReply, now: ClusterTime) -> Vec<Chan
     let entries = entries_of(change.window_id, reply);
     let empty_at = reply.status.map_or(ClusterTime(0), |status| now + status.reset);
     Change::copies(change.caller, change.spec, &entries, empty_at, now).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn slow_server_keeps_backpressure_longer_than_dead_server() {
-        let seconds_until_given_up = |is_slow| {
-            let mut queue = MergeQueue::default();
-            (0..60).find(|seconds| {
-                let now = MonoTime(0) + Micros::from_secs(*seconds);
-                queue.merged_at = now;
-                queue.record_outage(StoreShard(3), is_slow, now)
-            })
-        };
-
-        assert_eq!(seconds_until_given_up(false), Some(1));
-        assert_eq!(seconds_until_given_up(true), Some(15));
-    }
 }

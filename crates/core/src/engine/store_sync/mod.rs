@@ -7,7 +7,7 @@ use alloc::sync::Arc;
 use core::sync::atomic::{AtomicU64, Ordering};
 
 use self::{
-    merge::{MergeQueue, MergeReason},
+    merge_queue::{MergeQueue, MergeReason},
     refresh::RefreshQueue,
 };
 use super::{escrow::transfer::Transfers, node::NodeState, peers::Peers};
@@ -21,8 +21,8 @@ use crate::{
 };
 
 mod anti_entropy;
-pub(crate) mod merge;
-pub(super) mod merge_window;
+mod merge;
+pub(crate) mod merge_queue;
 pub(crate) mod refresh;
 
 /// The usage at which a key's demand starts being tracked. For small limits, a quarter of the quota is enough.

@@ -10,22 +10,26 @@ use alloc::{collections::BTreeMap, vec::Vec};
 use super::StoreSync;
 use crate::{
     check::plan::PlannedLimit,
-    engine::{DueCommand, StoreResult, reservations::RECHECK_DELAY},
+    engine::{
+        DueCommand, StoreResult,
+        reservations::RECHECK_DELAY,
+        store_pacer::{Lane, Pace, ReadyShards},
+    },
     guard::{Guard, GuardFamily},
     ids::Key,
     memory,
     node_tables::{CallTime, Extent, Observation, RecordWindow, ReplySource},
     policy::LimitSpec,
-    store::{MAX_COUNT, OpKind, Operation, StoreCommand, StoreReply, StoreShard, TwoPhaseCommit},
+    store::{
+        MAX_CALL_COST, MAX_COUNT, OpKind, Operation, StoreCommand, StoreReply, StoreShard,
+        TwoPhaseCommit,
+    },
     store_guard::StoreFailure,
     time::{Micros, MonoTime, WindowId},
 };
 
 /// The maximum number of queued refreshes.
 const MAX_WAITING: usize = 65_536;
-/// Limits on refreshes per command and on commands in flight.
-const MAX_OPERATIONS: usize = 32;
-const MAX_CALLS: usize = 8;
 /// Times are rounded up to this, so that a busy key is refreshed once for many holds.
 const TICK: Micros = Micros::from_millis(250);
 /// Denials are batched for the window length divided by this, clamped between [`TICK`] and [`MAX_DENIALS_TICK`].
@@ -45,26 +49,32 @@ struct Refresh {
     denied: u64,
 }
 
-/// The records to refresh, ordered by time and store shard.
+/// The records to refresh, by store shard and time.
 #[derive(Debug, Default)]
 pub(crate) struct RefreshQueue {
-    due: BTreeMap<(MonoTime, StoreShard, Key, WindowId), Refresh>,
+    due: BTreeMap<StoreShard, BTreeMap<(MonoTime, Key, WindowId), Refresh>>,
     calls: usize,
 }
 
 impl RefreshQueue {
     /// Whether there may be count changes that have not been replicated.
     pub(crate) fn has_counts(&self) -> bool {
-        self.calls > 0 || self.due.values().any(|refresh| refresh.has_counts)
+        self.calls > 0
+            || self.due.values().flat_map(BTreeMap::values).any(|refresh| refresh.has_counts)
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {
-        memory::of_tree(&self.due)
+        self.due.values().map(memory::of_tree).sum()
     }
 
-    /// When the next command is due, or `None` if there is no work or a response must arrive first.
-    pub(crate) fn next_call(&self) -> Option<MonoTime> {
-        self.due.first_key_value().filter(|_| self.calls < MAX_CALLS).map(|((due, ..), _)| *due)
+    fn len(&self) -> usize {
+        self.due.values().map(BTreeMap::len).sum()
+    }
+
+    /// The time and shard of the earliest refresh in a ready shard.
+    fn earliest(&self, ready: &ReadyShards) -> Option<(MonoTime, StoreShard)> {
+        let shards = self.due.iter().filter(|(shard, _)| ready.contains(**shard));
+        shards.filter_map(|(shard, due)| Some((due.keys().next()?.0, *shard))).min()
     }
 }
 
@@ -73,11 +83,18 @@ impl<G: GuardFamily> StoreSync<G> {
     pub(crate) fn refresh_at(&self, at: MonoTime, record: RecordWindow) {
         let RecordWindow { key, spec, window_id } = record;
         if spec.is_global() && self.peers.has_any() {
-            let slot = (at.next_tick(TICK), self.node.store_shard_of(key.caller), key, window_id);
+            let slot = (at.next_tick(TICK), key, window_id);
+            let store_shard = self.node.store_shard_of(key.caller);
             self.refreshes.with(|queue| {
-                if queue.due.len() < MAX_WAITING {
+                if queue.len() < MAX_WAITING {
                     let new = Refresh { spec, has_counts: true, denied: 0 };
-                    queue.due.entry(slot).or_insert(new).has_counts = true;
+                    queue
+                        .due
+                        .entry(store_shard)
+                        .or_default()
+                        .entry(slot)
+                        .or_insert(new)
+                        .has_counts = true;
                 }
             });
         }
@@ -89,12 +106,14 @@ impl<G: GuardFamily> StoreSync<G> {
         let ticks = spec.window.nominal_length().divided_by(DENIALS_TICKS).0 / TICK.0;
         let due = now.next_tick(TICK.times(ticks).clamp(TICK, MAX_DENIALS_TICK));
         let is_next = self.refreshes.with(|queue| {
-            let is_next = queue.due.first_key_value().is_none_or(|((first, ..), _)| due < *first);
+            let store_shard = self.node.store_shard_of(key.caller);
+            let first = queue.due.get(&store_shard).and_then(|due| due.keys().next());
+            let is_next = first.is_none_or(|(first, ..)| due < *first);
             // Callers control the number of denials, so reserve half the queue for expired holds.
-            if queue.due.len() < MAX_WAITING / 2 {
+            if queue.len() < MAX_WAITING / 2 {
                 let new = Refresh { spec, has_counts: false, denied: 0 };
-                let slot = (due, self.node.store_shard_of(key.caller), key, window_id);
-                let known = queue.due.entry(slot).or_insert(new);
+                let slot = (due, key, window_id);
+                let known = queue.due.entry(store_shard).or_default().entry(slot).or_insert(new);
                 known.denied = known.denied.saturating_add(denied);
             }
             is_next
@@ -118,7 +137,7 @@ impl<G: GuardFamily> StoreSync<G> {
         let is_two_phase =
             store_shards.next().is_some_and(|first| store_shards.any(|other| other != first));
         // As with denials, leave capacity for expired reservations.
-        if is_two_phase && self.refreshes.with(|queue| queue.due.len() < MAX_WAITING / 2) {
+        if is_two_phase && self.refreshes.with(|queue| queue.len() < MAX_WAITING / 2) {
             // Round up, so that repeated denials of a key share one refresh.
             let expired = (now + TwoPhaseCommit::HOLDS_FOR + RECHECK_DELAY)
                 .next_tick(TwoPhaseCommit::HOLDS_FOR);
@@ -126,29 +145,40 @@ impl<G: GuardFamily> StoreSync<G> {
         }
     }
 
+    /// When the next command of refreshes is due.
+    pub(crate) fn next_refresh(&self, now: MonoTime) -> Option<MonoTime> {
+        let ready = self.node.ready_shards(Lane::Refresh, now);
+        self.refreshes.with(|queue| queue.earliest(&ready)).map(|(due, _)| due)
+    }
+
     /// The next command of refreshes, if one is due.
     pub(crate) fn poll_refresh(&self, now: MonoTime) -> DueCommand<PendingRefresh> {
+        let ready = self.node.ready_shards(Lane::Refresh, now);
+        let mut operations = Vec::new();
         let records = self.refreshes.with(|queue| {
-            let due = queue.next_call().filter(|due| *due <= now)?;
-            let store_shard = queue.due.first_key_value()?.0.1;
+            let (due, store_shard) = queue.earliest(&ready).filter(|(due, _)| *due <= now)?;
+            let waiting = queue.due.get_mut(&store_shard)?;
             let mut records = Vec::new();
-            while records.len() < MAX_OPERATIONS
-                && let Some(first) = queue.due.first_entry()
-                && (first.key().0, first.key().1) == (due, store_shard)
+            let mut cost = 0;
+            while cost < MAX_CALL_COST
+                && let Some(first) = waiting.first_entry().filter(|first| first.key().0 == due)
             {
-                let ((.., key, window_id), refresh) = first.remove_entry();
-                records.push((RecordWindow { key, spec: refresh.spec, window_id }, refresh));
+                let ((_, key, window_id), refresh) = first.remove_entry();
+                let record = RecordWindow { key, spec: refresh.spec, window_id };
+                let operation = self.node.operation_on(record, OpKind::Refresh, now);
+                cost += operation.cost();
+                operations.push(Operation { denied: refresh.denied, ..operation });
+                records.push((record, refresh));
             }
             queue.calls += 1;
             Some(records)
         })?;
-        let operations = records.iter().map(|&(record, Refresh { denied, .. })| {
-            let key = record.key;
-            let of_forecast = self.node.with_shard(key, |shard| shard.hot_keys.take_denied(&key));
-            let denied = denied.saturating_add(of_forecast).min(MAX_COUNT);
-            Operation { denied, ..self.node.operation_on(record, OpKind::Refresh, now) }
-        });
-        Some((StoreCommand::new(operations.collect()), PendingRefresh(records)))
+
+        for Operation { key, denied, .. } in &mut operations {
+            let of_forecast = self.node.with_shard(*key, |shard| shard.hot_keys.take_denied(key));
+            *denied = denied.saturating_add(of_forecast).min(MAX_COUNT);
+        }
+        Some((StoreCommand::new(operations), PendingRefresh(records)))
     }
 
     /// Handles the result of a refresh command.
@@ -157,7 +187,8 @@ impl<G: GuardFamily> StoreSync<G> {
         time: CallTime,
         pending: PendingRefresh,
         result: &StoreResult,
-    ) {
+    ) -> Pace {
+        let mut pace = Pace::Continue;
         self.refreshes.with(|queue| queue.calls -= 1);
         let is_over =
             |of: RecordWindow| of.window_id.next() < of.spec.window.latest().id_at(time.cluster);
@@ -174,8 +205,12 @@ impl<G: GuardFamily> StoreSync<G> {
                 }
                 Err(StoreFailure::Record | StoreFailure::Full) | Ok(_) => {}
                 Err(_) if !has_counts || is_over(record) => {}
-                Err(_) => self.refresh_at(time.now + TICK, record),
+                Err(_) => {
+                    self.refresh_at(time.now, record);
+                    pace = Pace::BackOff;
+                }
             }
         }
+        pace
     }
 }

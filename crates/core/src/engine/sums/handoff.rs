@@ -111,7 +111,7 @@ impl<G: GuardFamily> SumWriter<G> {
             for shard in &self.node.shards {
                 shard.with(|shard| shard.unwritten.take(usize::MAX, cluster, &mut sums));
             }
-            queue.has_sums = false;
+            queue.unbatched.clear();
             mem::take(&mut queue.batches)
         });
         for batch in batches.iter_mut().filter(|batch| batch.stored.is_none()) {

@@ -3,11 +3,19 @@
 //! Each batch is retried under one idempotency key until the store responds, so it counts exactly once unless the store
 //! loses the key. A batch is only finished once its counts are cached, since a failover may lose them.
 
-use alloc::{collections::VecDeque, sync::Arc, vec::Vec};
+use alloc::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+    vec::Vec,
+};
 
 use super::{
-    DueCommand, LossCause, PendingUsage, StoreResult, handoff::total_units, node::NodeState,
-    peers::Peers, store_sync::StoreSync,
+    DueCommand, LossCause, PendingUsage, StoreResult,
+    handoff::total_units,
+    node::NodeState,
+    peers::Peers,
+    store_pacer::{Lane, MAX_QUEUE_TIME, Pace, ReadyShards},
+    store_sync::StoreSync,
 };
 use crate::{
     check::{PendingCheck, plan::PlannedLimit},
@@ -15,22 +23,22 @@ use crate::{
     ids::StoreEpoch,
     memory,
     node_tables::{CallTime, Extent, Observation, ReplySource, UnwrittenSum},
-    store::{Idempotency, LimitKind, OpKind, Operation, StoreCommand, StoreReply, StoreShard},
+    store::{
+        Idempotency, LimitKind, MAX_CALL_COST, OpKind, Operation, StoreCommand, StoreReply,
+        StoreShard,
+    },
     store_guard::StoreFailure,
     time::{ClusterTime, Micros, MonoTime, StoreTime},
 };
 
 pub(super) mod handoff;
 
-/// Limits on sums per command and on commands in flight.
-const MAX_OPERATIONS: usize = 64;
-const MAX_CALLS: usize = 8;
+/// The maximum number of sums per command, which each cost at least 1.
+const MAX_OPERATIONS: usize = MAX_CALL_COST as usize;
 /// The maximum number of checks queued under their own idempotency keys. Further ones count as uncertain.
 const MAX_KEYED_BATCHES: usize = 4_096;
 /// How long the store remembers a batch.
 pub(super) const BATCH_RETENTION: Micros = Micros::from_secs(600);
-/// The pause after a call that failed.
-const PAUSE: Micros = Micros::from_millis(50);
 
 /// Sums for one store shard, written atomically.
 #[derive(Debug)]
@@ -103,29 +111,20 @@ impl SumBatch {
 #[derive(Debug, Default)]
 pub(crate) struct SumQueue {
     batches: VecDeque<SumBatch>,
-    /// Whether any shard may have unbatched sums.
-    has_sums: bool,
-    /// The shard that is searched next.
-    turn: usize,
+    /// The store shards that may have unbatched sums, each with a cursor over its table shards.
+    unbatched: BTreeMap<StoreShard, usize>,
     calls: usize,
-    not_before: MonoTime,
 }
 
 impl SumQueue {
     /// Whether anything is not written yet.
     pub(crate) fn has_work(&self) -> bool {
-        self.has_sums || self.calls > 0 || !self.batches.is_empty()
+        !self.unbatched.is_empty() || self.calls > 0 || !self.batches.is_empty()
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {
         memory::of_queue(&self.batches)
             + self.batches.iter().map(|batch| memory::of_vec(&batch.sums)).sum::<usize>()
-    }
-
-    /// When the next command is due, or `None` if there is no work or a response must arrive first.
-    pub(crate) fn next_call(&self) -> Option<MonoTime> {
-        ((self.has_sums || !self.batches.is_empty()) && self.calls < MAX_CALLS)
-            .then_some(self.not_before)
     }
 }
 
@@ -213,23 +212,57 @@ impl<G: GuardFamily> SumWriter<G> {
                     };
                     queue.batches.push_back(batch);
                 }
-                _ => queue.has_sums |= !sums.is_empty(),
+                _ => {
+                    for sum in &sums {
+                        queue.unbatched.entry(self.store_shard_of(sum)).or_default();
+                    }
+                }
             }
             true
         })
     }
 
+    pub(crate) fn is_due(&self, now: MonoTime) -> bool {
+        let ready = self.node.ready_shards(Lane::Sums, now);
+        self.queue.with(|queue| {
+            ready.first_in(&queue.unbatched).is_some() || self.next_batch(queue, &ready).is_some()
+        })
+    }
+
+    /// The position of the first batch for a ready shard.
+    fn next_batch(&self, queue: &SumQueue, ready: &ReadyShards) -> Option<usize> {
+        if ready.is_empty() {
+            return None;
+        }
+        queue.batches.iter().position(|batch| ready.contains(self.store_shard_of(&batch.sums[0])))
+    }
+
     /// The next command that writes sums, if one is due.
     pub(crate) fn poll(&self, now: MonoTime) -> DueCommand<SumBatch> {
+        let ready = self.node.ready_shards(Lane::Sums, now);
         let mut batch = self.queue.with(|queue| {
-            queue.next_call().filter(|due| *due <= now)?;
-            if queue.batches.is_empty() {
-                self.begin_batches(queue, now);
-            }
-            let batch = queue.batches.pop_front()?;
+            let index = self.next_batch(queue, &ready).or_else(|| {
+                self.begin_batches(queue, ready.first_in(&queue.unbatched)?, now);
+                self.next_batch(queue, &ready)
+            })?;
             queue.calls += 1;
-            Some(batch)
+            queue.batches.remove(index)
         })?;
+
+        if batch.stored.is_none() {
+            // The store must still have the key when the command leaves the scheduler.
+            let ttl = batch.idempotency.ttl;
+            let sent_by = now + MAX_QUEUE_TIME.min(ttl.divided_by(2));
+            if batch.in_doubt.is_some_and(|since| sent_by.since(since) >= ttl) {
+                self.drop_uncertain(&mut batch.sums);
+            }
+            let cluster = self.node.cluster_time(now);
+            self.drop_expired(&mut batch.sums, batch.in_doubt.is_some(), cluster);
+        }
+        Some((self.command(&batch, now), batch))
+    }
+
+    fn command(&self, batch: &SumBatch, now: MonoTime) -> StoreCommand {
         // The previous window accepts no more requests, but its usage may still count.
         let not_before = StoreTime(0);
         let not_after = StoreTime(u64::MAX);
@@ -240,13 +273,10 @@ impl<G: GuardFamily> SumWriter<G> {
         };
         if batch.stored.is_some() {
             let reads = batch.sums.iter().map(|sum| operation(sum, OpKind::Refresh)).collect();
-            return Some((StoreCommand::new(reads), batch));
+            return StoreCommand::new(reads);
         }
+
         let cluster = self.node.cluster_time(now);
-        if batch.in_doubt.is_some_and(|since| now.since(since) >= batch.idempotency.ttl) {
-            self.drop_uncertain(&mut batch.sums);
-        }
-        self.drop_expired(&mut batch.sums, batch.in_doubt.is_some(), cluster);
         let mut writes = Vec::new();
         let mut drained = Vec::new();
         for sum in &batch.sums {
@@ -269,7 +299,7 @@ impl<G: GuardFamily> SumWriter<G> {
             });
         }
         writes.append(&mut drained);
-        Some((StoreCommand::idempotent(batch.idempotency, writes), batch))
+        StoreCommand::idempotent(batch.idempotency, writes)
     }
 
     /// Removes units that cannot be retried safely: the store may have applied them, and forgotten their key since.
@@ -312,20 +342,23 @@ impl<G: GuardFamily> SumWriter<G> {
         })
     }
 
-    /// Makes batches of the oldest sums of the next shards.
-    fn begin_batches(&self, queue: &mut SumQueue, now: MonoTime) {
+    /// Makes batches of the oldest sums of a store shard.
+    fn begin_batches(&self, queue: &mut SumQueue, store_shard: StoreShard, now: MonoTime) {
         let cluster = self.node.cluster_time(now);
         let mut sums = Vec::new();
-        for _ in 0..self.node.shards.len() {
-            self.node.shards[queue.turn]
+        let tables: Vec<_> =
+            store_shard.shards(self.node.epochs.len(), self.node.shards.len()).collect();
+        let turn = queue.unbatched.entry(store_shard).or_default();
+        for _ in 0..tables.len() {
+            self.node.shards[tables[*turn]]
                 .with(|shard| shard.unwritten.take(MAX_OPERATIONS, cluster, &mut sums));
-            queue.turn = (queue.turn + 1) % self.node.shards.len();
+            *turn = (*turn + 1) % tables.len();
             if sums.len() == MAX_OPERATIONS {
                 break;
             }
         }
         if sums.len() < MAX_OPERATIONS {
-            queue.has_sums = false;
+            queue.unbatched.remove(&store_shard);
         }
         self.drop_expired(&mut sums, false, cluster);
         for over in sums.extract_if(.., |sum| sum.units == 0) {
@@ -334,7 +367,12 @@ impl<G: GuardFamily> SumWriter<G> {
         // A record's windows must be written in order.
         sums.sort_by_key(|sum| (self.store_shard_of(sum), sum.window_id));
         for shard_sums in sums.chunk_by(|a, b| self.store_shard_of(a) == self.store_shard_of(b)) {
-            queue.batches.push_back(self.batch_of(shard_sums));
+            let whole = self.batch_of(shard_sums);
+            // The slack keeps the cost of its idempotency key from splitting a batch of plain sums.
+            let max_cost = MAX_CALL_COST + MAX_CALL_COST / 8;
+            let parts = self.command(&whole, now).cost().div_ceil(max_cost) as usize;
+            let chunks = shard_sums.chunks(shard_sums.len().div_ceil(parts));
+            queue.batches.extend(chunks.map(|sums| self.batch_of(sums)));
         }
     }
 
@@ -348,7 +386,7 @@ impl<G: GuardFamily> SumWriter<G> {
     }
 
     /// Handles the result of a command that writes sums.
-    pub(crate) fn handle(&self, time: CallTime, mut batch: SumBatch, result: &StoreResult) {
+    pub(crate) fn handle(&self, time: CallTime, mut batch: SumBatch, result: &StoreResult) -> Pace {
         let now = time.now;
         if result.as_ref().is_err_and(|failure| !failure.was_not_applied()) {
             batch.in_doubt.get_or_insert(time.sent_at);
@@ -384,12 +422,10 @@ impl<G: GuardFamily> SumWriter<G> {
                 BatchStep::Split => {
                     queue.batches.extend(batch.sums.chunks(1).map(|one| self.batch_of(one)));
                 }
-                BatchStep::Retry => {
-                    queue.not_before = now + PAUSE;
-                    queue.batches.push_back(batch);
-                }
+                BatchStep::Retry => queue.batches.push_back(batch),
                 BatchStep::Send(stored) => queue.batches.push_front(SumBatch { stored, ..batch }),
             }
         });
+        if matches!(next, BatchStep::Retry) { Pace::BackOff } else { Pace::Continue }
     }
 }

@@ -1,6 +1,9 @@
 //! Healing of stores that have lost data.
 use super::{checks::rejecting, *};
-use crate::store::{Counts, OpKind, OperationReply};
+use crate::{
+    store::{Counts, MAX_CALL_COST, OpKind, OperationReply},
+    store_guard::Flow,
+};
 
 /// A single region, so only the node's cache can heal the store.
 fn alone(names: &[String]) -> World {
@@ -140,13 +143,13 @@ fn healing_commands_are_bounded_and_paced() {
     let mut waiting = Vec::new();
     while let Some(call) = world.nodes[0].poll_store(&world.policies, world.now) {
         assert!(
-            matches!(&call.request, StoreRequest::Command(command) if command.operations.len() == 128)
+            matches!(&call.request, StoreRequest::Command(command) if command.cost() <= MAX_CALL_COST + 8)
         );
         waiting.push(call);
-        assert!(world.nodes[0].poll_store(&world.policies, world.now).is_none(), "paced");
-        world.now += Micros::from_millis(2);
     }
     assert_eq!(waiting.len(), 4, "in flight");
+    assert!(waiting.iter().all(|call| call.flow() == Flow::Replication));
+    assert!(world.nodes[0].next_store(world.now) > world.now);
     for call in waiting {
         world.nodes[0].handle_store(
             &world.policies,
@@ -176,10 +179,10 @@ fn bad_record_does_not_block_healing() {
 }
 
 #[test]
-fn skips_record_only_after_repeated_attempts() {
+fn skips_record_only_after_repeated_rejections() {
     for (failure, ms, healed) in [
-        (StoreFailure::Timeout, 7_000, 3),
-        (StoreFailure::Timeout, 20_000, 0),
+        (StoreFailure::Timeout, 20_000, 3),
+        (StoreFailure::Record, 2_000, 0),
         (StoreFailure::Rejected, 60_000, 3),
     ] {
         let mut world = alone(&names(1));
@@ -285,6 +288,7 @@ fn a_write_back_that_the_store_skips_is_retried() {
     let epoch = world.stores[EU].epoch();
     engine.handle_epoch(world.now, StoreShard::ALL, epoch);
     let call = engine.poll_store(&world.policies, world.now).expect("due");
+    assert_eq!(call.flow(), Flow::Recovery);
     assert!(
         matches!(&call.request, StoreRequest::Command(command) if command.operations[0].op_kind == OpKind::Merge)
     );

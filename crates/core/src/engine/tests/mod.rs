@@ -41,6 +41,7 @@ mod heal;
 mod hostile;
 mod idle;
 mod meters;
+mod overload;
 mod quiet;
 mod recovery;
 mod refund;

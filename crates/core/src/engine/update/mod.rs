@@ -135,7 +135,7 @@ struct UpdatePart {
     skips_empty_holds: bool,
     /// Whether a command got no reply. If the store applied it, no node has seen the result.
     is_unanswered: bool,
-    /// The update's age when that first happened. Zero if it happened at another node.
+    /// The update's age when the first such command was built. Zero if that happened at another node.
     unanswered_at_age: Micros,
     /// Units that the last command left out, because they may have been charged already.
     uncertain_units: u64,
@@ -506,8 +506,8 @@ impl<G: GuardFamily> Engine<G> {
         self.continue_update(now, pending, None)
     }
 
-    /// Returns the next part's command, or the response once all parts are written. `reading` is the store's clock, if
-    /// just read.
+    /// Returns the next part's command, or the response once all parts are written. The command's deadline counts from
+    /// `reading`, if that is ahead of the store's estimated clock.
     fn continue_update(
         &self,
         now: MonoTime,

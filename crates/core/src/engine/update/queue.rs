@@ -9,10 +9,15 @@ use alloc::{
 use super::{PendingUpdate, UpdateError, UpdatePart, UpdateStep};
 use crate::{
     check::plan::PlannedLimit,
-    engine::{DueCommand, Engine, PendingUsage},
+    engine::{
+        DueCommand, Engine, PendingUsage,
+        store_pacer::{Lane, MAX_QUEUE_TIME, ReadyShards},
+    },
     guard::{Guard, GuardFamily},
+    ids::LimitId,
+    limit_queue::LimitQueue,
     memory,
-    store::{Idempotency, Progress, RequestId},
+    store::{Idempotency, Progress, RequestId, StoreShard},
     time::{Micros, MonoTime, StoreTime},
 };
 
@@ -20,12 +25,8 @@ use crate::{
 pub const MAX_UPDATES: usize = 65_536;
 /// An update is dropped after it has waited this long.
 pub(super) const MAX_WAIT: Micros = Micros::from_secs(86_400);
-/// The time between two attempts of an update.
-const RETRY_INTERVAL: Micros = Micros::from_millis(20);
-/// How long all updates pause after a failed call.
-const PAUSE: Micros = Micros::from_millis(20);
-/// The maximum number of calls in flight.
-const MAX_CALLS: usize = 16;
+/// Capacity beyond [`MAX_UPDATES`], once for updates that may be partly written and once for limits with few updates.
+const RESERVE: usize = MAX_UPDATES / 8;
 
 /// Metrics of reports and settlements.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -48,12 +49,14 @@ struct RecentUpdate {
 /// A node's waiting and recent updates, by request.
 #[derive(Debug, Default)]
 pub(crate) struct UpdateQueue {
-    waiting: BTreeMap<RequestId, (MonoTime, Box<PendingUpdate>)>,
-    due: BTreeSet<(MonoTime, RequestId)>,
+    waiting: BTreeMap<RequestId, Box<PendingUpdate>>,
+    /// The order of `waiting` in each shard. A request keeps its position if a later update takes it over.
+    order: BTreeMap<StoreShard, LimitQueue<RequestId>>,
+    /// The requests in `order`.
+    ordered: BTreeSet<RequestId>,
     /// The usage of updates that have left `waiting` for a store call, by [`Progress::writer`].
     in_flight: BTreeMap<u64, Vec<PendingUsage>>,
     calls: usize,
-    not_before: MonoTime,
     dropped: u64,
     recent: BTreeMap<RequestId, RecentUpdate>,
     /// The keys of `recent`, the oldest first.
@@ -67,7 +70,7 @@ impl UpdateQueue {
 
     /// The counts that queued updates have yet to change.
     pub(crate) fn pending(&self) -> impl Iterator<Item = PendingUsage> {
-        let waiting = self.waiting.values().flat_map(|(_, pending)| pending.pending());
+        let waiting = self.waiting.values().flat_map(|pending| pending.pending());
         waiting.chain(self.in_flight.values().flatten().copied())
     }
 
@@ -75,7 +78,8 @@ impl UpdateQueue {
         let typical_update = size_of::<(PendingUpdate, UpdatePart, [PlannedLimit; 4])>();
         memory::of_tree(&self.waiting)
             + self.waiting.len() * typical_update
-            + memory::of_set(&self.due)
+            + memory::of_set(&self.ordered)
+            + self.order.values().map(LimitQueue::memory_bytes).sum::<usize>()
             + memory::of_tree(&self.recent)
             + self.oldest.capacity() * size_of::<RequestId>()
     }
@@ -122,11 +126,13 @@ impl UpdateQueue {
     pub(super) fn check_capacity(&self, pending: &PendingUpdate) -> Result<(), UpdateError> {
         // Clients retry rejected updates. Without an ID, anything already written would count twice.
         let may_be_written = pending.written > 0 || pending.is_unanswered();
-        let max = if may_be_written { MAX_UPDATES + MAX_UPDATES / 8 } else { MAX_UPDATES };
+        // Queued updates were acknowledged and cannot be evicted, so the limits that fill the queue are rejected first.
+        let limit = pending.queue_id();
+        let has_few = self.order.values().map(|order| order.len_of(limit)).sum::<usize>() < RESERVE;
+        let max = MAX_UPDATES + RESERVE * (usize::from(may_be_written) + usize::from(has_few));
+
         match self.waiting.get(&pending.idempotency.id) {
-            Some((_, first))
-                if first.idempotency.fingerprint != pending.idempotency.fingerprint =>
-            {
+            Some(first) if first.idempotency.fingerprint != pending.idempotency.fingerprint => {
                 Err(UpdateError::IdempotencyMismatch)
             }
             None if pending.queued.is_none() && self.waiting.len() >= max => Err(UpdateError::Full),
@@ -141,43 +147,66 @@ impl UpdateQueue {
 
     /// Removes all waiting updates.
     pub(super) fn take_all(&mut self) -> impl Iterator<Item = Box<PendingUpdate>> + use<> {
-        self.due.clear();
-        core::mem::take(&mut self.waiting).into_values().map(|(_, pending)| pending)
+        self.order.clear();
+        self.ordered.clear();
+        core::mem::take(&mut self.waiting).into_values()
     }
 
     /// Removes the waiting update of the same request, if there is one.
     pub(super) fn take_earlier(&mut self, later: &PendingUpdate) -> Option<Box<PendingUpdate>> {
         let Idempotency { id, fingerprint, .. } = later.idempotency;
-        self.waiting.get(&id).filter(|(_, first)| first.idempotency.fingerprint == fingerprint)?;
+        self.waiting.get(&id).filter(|first| first.idempotency.fingerprint == fingerprint)?;
         self.take(id)
     }
 
     /// Removes a waiting update for a store call. It stays pending until it is written, requeued or dropped.
     fn take(&mut self, id: RequestId) -> Option<Box<PendingUpdate>> {
-        let (due, pending) = self.waiting.remove(&id)?;
-        self.due.remove(&(due, id));
+        let pending = self.waiting.remove(&id)?;
         self.in_flight.insert(pending.goal.writer, pending.pending().collect());
         Some(pending)
     }
 
+    /// Removes the next update for a ready shard.
+    fn take_next(&mut self, ready: &ReadyShards) -> Option<Box<PendingUpdate>> {
+        loop {
+            let store_shard = ready.first_in(&self.order)?;
+            let order = self.order.get_mut(&store_shard)?;
+            let id = order.pop()?;
+            if order.is_empty() {
+                self.order.remove(&store_shard);
+            }
+            self.ordered.remove(&id);
+            if let Some(pending) = self.take(id) {
+                return Some(pending);
+            }
+        }
+    }
+
     /// Requeues an update for a later retry.
-    pub(super) fn put_back(&mut self, now: MonoTime, mut pending: Box<PendingUpdate>) {
+    pub(super) fn put_back(&mut self, mut pending: Box<PendingUpdate>) {
         pending.tries = 0;
-        self.insert(now + RETRY_INTERVAL, pending);
+        self.insert(pending, LimitQueue::push_back);
     }
 
     /// Puts an update at the front of the queue.
     pub(super) fn put_first(&mut self, pending: Box<PendingUpdate>) {
-        self.insert(MonoTime(0), pending);
+        self.insert(pending, LimitQueue::push_front);
     }
 
     /// Coalesces updates of the same request, so a stream takes one queue entry however often it settles.
-    fn insert(&mut self, due: MonoTime, mut pending: Box<PendingUpdate>) {
+    fn insert(
+        &mut self,
+        mut pending: Box<PendingUpdate>,
+        push: fn(&mut LimitQueue<RequestId>, LimitId, RequestId),
+    ) {
         self.in_flight.remove(&pending.goal.writer);
         let id = pending.idempotency.id;
-        let Some((_, first)) = self.waiting.get_mut(&id) else {
-            self.due.insert((due, id));
-            self.waiting.insert(id, (due, pending));
+        let Some(first) = self.waiting.get_mut(&id) else {
+            if self.ordered.insert(id) {
+                let store_shard = pending.parts[pending.written].store_shard;
+                push(self.order.entry(store_shard).or_default(), pending.queue_id(), id);
+            }
+            self.waiting.insert(id, pending);
             return;
         };
         // Keep the update with an unanswered write, since only it can recognize that write.
@@ -188,22 +217,34 @@ impl UpdateQueue {
         first.queued = Some(first.goal);
     }
 
-    pub(super) fn end_call(&mut self, now: MonoTime, has_response: bool) {
+    pub(super) const fn end_call(&mut self) {
         self.calls = self.calls.saturating_sub(1);
-        if !has_response {
-            self.not_before = now + PAUSE;
-        }
     }
 
     pub(super) fn record_dropped(&mut self, pending: &PendingUpdate) {
         self.in_flight.remove(&pending.goal.writer);
         self.dropped += 1;
     }
+}
 
-    /// When the next call is due, or `None` if there is no work or a response must arrive first.
-    pub(crate) fn next_call(&self) -> Option<MonoTime> {
-        let (due, _) = self.due.first().filter(|_| self.calls < MAX_CALLS)?;
-        Some(self.not_before.max(*due))
+impl PendingUpdate {
+    /// Combines the IDs of all its limits, since any one of them may be shared with a flood of other requests.
+    fn queue_id(&self) -> LimitId {
+        LimitId(self.keys.iter().map(|key| key.limit.0).fold(0, u32::wrapping_add))
+    }
+
+    /// How long its next command may wait in the scheduler. It must not outlast the key that makes a retry safe.
+    fn max_queue_time(&self, now: MonoTime) -> Micros {
+        let part = &self.parts[self.written];
+        let ttl = self.idempotency.ttl;
+        if ttl == Micros::ZERO || self.may_charge_twice(now) {
+            // It does not rely on the key.
+            return MAX_QUEUE_TIME;
+        }
+
+        let age = self.age(now);
+        let written_at_age = if part.is_unanswered { part.unanswered_at_age } else { age };
+        Micros((written_at_age + ttl).0.saturating_sub(age.0)).min(MAX_QUEUE_TIME)
     }
 }
 
@@ -213,12 +254,16 @@ fn order(progress: Progress) -> (bool, u64) {
 }
 
 impl<G: GuardFamily> Engine<G> {
+    pub(crate) fn is_update_due(&self, now: MonoTime) -> bool {
+        let ready = self.node.ready_shards(Lane::Update, now);
+        self.updates.with(|updates| ready.first_in(&updates.order).is_some())
+    }
+
     /// The next command of a waiting update, if one is due.
     pub(crate) fn poll_updates(&self, now: MonoTime) -> DueCommand<Box<PendingUpdate>> {
+        let ready = self.node.ready_shards(Lane::Update, now);
         let pending = self.updates.with(|updates| {
-            updates.next_call().filter(|due| *due <= now)?;
-            let (_, id) = updates.due.pop_first()?;
-            let mut pending = updates.take(id)?;
+            let mut pending = updates.take_next(&ready)?;
             updates.calls += 1;
             if !pending.is_unanswered() {
                 // A later update may have overtaken it.
@@ -226,7 +271,11 @@ impl<G: GuardFamily> Engine<G> {
             }
             Some(pending)
         })?;
-        match self.continue_update(now, pending, None) {
+
+        // No client is waiting, so the deadline counts from the latest time at which the command may be sent.
+        let (_, store_time) = self.node.store_clock(now);
+        let sent_by = store_time.map(|time| time + pending.max_queue_time(now));
+        match self.continue_update(now, pending, sent_by) {
             UpdateStep::Send(command, pending) => Some((command, pending)),
             UpdateStep::Done(_) => unreachable!("a waiting update has a part that is not written"),
         }

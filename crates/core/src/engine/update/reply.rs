@@ -7,7 +7,7 @@ use crate::{
     check::Reason,
     engine::{
         Engine, LossCause, StepTime, StoreResult, request_path::idempotency::aged_to,
-        reservations::SHORT_TTL,
+        reservations::SHORT_TTL, store_pacer::Pace,
     },
     guard::{Guard, GuardFamily},
     node_tables::RecordWindow,
@@ -65,8 +65,8 @@ impl<G: GuardFamily> Engine<G> {
         now: MonoTime,
         mut pending: Box<PendingUpdate>,
         result: &StoreResult,
-    ) {
-        self.updates.with(|updates| updates.end_call(now, result.is_ok()));
+    ) -> Pace {
+        self.updates.with(|updates| updates.end_call());
         match self.next_move(now, &mut pending, result) {
             NextMove::Continue if pending.written == pending.parts.len() => {
                 self.finish_update(now, *pending);
@@ -75,9 +75,13 @@ impl<G: GuardFamily> Engine<G> {
             NextMove::Queue(_) if pending.age(now) > MAX_WAIT => {
                 self.drop_update(LossCause::TimedOut, &pending);
             }
-            NextMove::Queue(_) => self.updates.with(|updates| updates.put_back(now, pending)),
+            NextMove::Queue(_) => {
+                self.updates.with(|updates| updates.put_back(pending));
+                return Pace::BackOff;
+            }
             NextMove::Fail(_) => self.drop_update(LossCause::Rejected, &pending),
         }
+        Pace::Continue
     }
 
     /// Gives up on an update. Usage is lost only if a client was told that it had been queued.
@@ -94,7 +98,7 @@ impl<G: GuardFamily> Engine<G> {
         pending: &mut PendingUpdate,
         result: &StoreResult,
     ) -> NextMove {
-        let age = pending.age(now);
+        let age = pending.age(pending.parts[pending.written].check.sent_at);
         let part = &mut pending.parts[pending.written];
         if !part.is_unanswered {
             part.unanswered_at_age = age;
@@ -108,7 +112,7 @@ impl<G: GuardFamily> Engine<G> {
             }
         };
         let step = StepTime { at: reply.now(), epoch: reply.epoch() };
-        self.healing.handle_epoch(now, part.store_shard, step.epoch);
+        self.healing.handle_epoch(part.store_shard, step.epoch);
         self.handle_store_clock(part.check.sent_at, now, step.at);
         let next = match reply {
             StoreReply::Done { admitted, operations, .. } => {

@@ -101,7 +101,7 @@ impl<G: GuardFamily> Engine<G> {
         pending.pin_windows();
         self.updates.with(|updates| {
             updates.remember(now, &pending);
-            updates.put_back(now, pending);
+            updates.put_back(pending);
         });
         Ok(response)
     }

@@ -4,8 +4,10 @@
 //! writes the transfer. The region's entries are replicated afterwards even if it gave nothing, which corrects the
 //! requester's view.
 
-use alloc::{collections::BTreeMap, vec::Vec};
-use core::mem;
+use alloc::{
+    collections::{BTreeMap, VecDeque},
+    vec::Vec,
+};
 
 use super::{
     Transfers,
@@ -17,17 +19,20 @@ use crate::{
     engine::{
         DueCommand, StoreResult,
         escrow::{Ledger, is_current, is_open},
+        store_pacer::{Lane, MAX_QUEUE_TIME},
     },
     guard::{Guard, GuardFamily},
     ids::RegionNumber,
     node_tables::{CallTime, Extent, Observation, RecordWindow, ReplySource, entries_of},
     policy::{LimitSpec, PolicySet},
     replication::TransferRequest,
-    store::{LimitKind, OpKind, Operation, OperationReply, StoreCommand, StoreReply, StoreShard},
+    store::{
+        LimitKind, MAX_CALL_COST, OpKind, Operation, OperationReply, StoreCommand, StoreReply,
+        StoreShard,
+    },
     time::MonoTime,
 };
 
-const MAX_BATCH_OPERATIONS: usize = 64;
 /// Further tasks are dropped. Requesters and rechecks both retry.
 const MAX_PENDING_PER_SHARD: usize = 8_192;
 
@@ -49,7 +54,7 @@ enum Action {
 }
 
 /// Tasks by store shard, since a command addresses only one.
-pub(super) type PendingTasks = BTreeMap<StoreShard, Vec<Task>>;
+pub(super) type PendingTasks = BTreeMap<StoreShard, VecDeque<Task>>;
 
 /// The tasks of a command in flight, in the order of its operations.
 #[derive(Debug)]
@@ -62,22 +67,31 @@ impl<G: GuardFamily> Transfers<G> {
     /// The next command, if one is due. Pass its result to [`handle`](Self::handle).
     pub(crate) fn poll(&self, policies: &PolicySet, now: MonoTime) -> DueCommand<PendingTransfer> {
         self.enqueue_rechecks(now);
-        while self.peers.pacing.take_transfers_wanted() {
+        if self.peers.pacing.take_transfers_wanted() {
             self.enqueue_requests(now);
-            let batch = self.next_batch()?;
-            if let Some(command) = self.build_command(policies, now, batch) {
+        }
+
+        let ready = self.node.ready_shards(Lane::Transfer, now);
+        while let Some(store_shard) = self.pending.with(|pending| ready.first_in(pending)) {
+            if let Some(command) = self.build_command(policies, now, store_shard) {
                 return Some(command);
             }
         }
         None
     }
 
+    pub(crate) fn is_due(&self, now: MonoTime) -> bool {
+        let ready = self.node.ready_shards(Lane::Transfer, now);
+        self.peers.pacing.are_transfers_wanted()
+            || self.pending.with(|pending| ready.first_in(pending).is_some())
+    }
+
     /// Drops all queued work, because the store is unreachable.
     pub(crate) fn drop_requests(&self) {
         if self.peers.pacing.take_transfers_wanted() {
             self.peers.replication.with(|replication| drop(replication.take_requests()));
-            self.pending.with(BTreeMap::clear);
         }
+        self.pending.with(BTreeMap::clear);
     }
 
     fn enqueue_rechecks(&self, now: MonoTime) {
@@ -104,25 +118,19 @@ impl<G: GuardFamily> Transfers<G> {
         self.pending.with(|pending| {
             let tasks = pending.entry(self.node.store_shard_of(record.key.caller)).or_default();
             if tasks.len() < MAX_PENDING_PER_SHARD {
-                tasks.push(Task { record, action });
+                tasks.push_back(Task { record, action });
             }
         });
-        self.peers.pacing.want_transfers();
     }
 
-    fn next_batch(&self) -> Option<Vec<Task>> {
+    fn next_task(&self, store_shard: StoreShard) -> Option<Task> {
         self.pending.with(|pending| {
-            let mut first = pending.first_entry()?;
-            let batch = if first.get().len() <= MAX_BATCH_OPERATIONS {
-                first.remove()
-            } else {
-                let rest = first.get_mut().split_off(MAX_BATCH_OPERATIONS);
-                mem::replace(first.get_mut(), rest)
-            };
-            if !pending.is_empty() {
-                self.peers.pacing.want_transfers();
+            let tasks = pending.get_mut(&store_shard)?;
+            let task = tasks.pop_front();
+            if tasks.is_empty() {
+                pending.remove(&store_shard);
             }
-            Some(batch)
+            task
         })
     }
 
@@ -130,17 +138,23 @@ impl<G: GuardFamily> Transfers<G> {
         &self,
         policies: &PolicySet,
         now: MonoTime,
-        batch: Vec<Task>,
+        store_shard: StoreShard,
     ) -> DueCommand<PendingTransfer> {
         if !self.node.regions.is_loaded() || self.escrow.is_suspended(now) {
+            self.pending.with(BTreeMap::clear);
             return None;
         }
 
         let mut operations = Vec::new();
         let mut tasks = Vec::new();
-        for task in batch {
+        let mut cost = 0;
+        while cost < MAX_CALL_COST
+            && let Some(task) = self.next_task(store_shard)
+        {
             if let Some(max_quota) = self.max_quota(policies, now, task.record) {
-                operations.push(self.operation(now, &task));
+                let operation = self.operation(now, &task);
+                cost += operation.cost();
+                operations.push(operation);
                 tasks.push((task, max_quota));
             } else if matches!(task.action, Action::Recheck) {
                 self.rechecks.with(|rechecks| rechecks.finish(now, task.record));
@@ -171,9 +185,10 @@ impl<G: GuardFamily> Transfers<G> {
         let share = self.escrow.share_of(spec.quota, spec.window.start(window_id));
         let operation = self.node.operation_on(task.record, op_kind, now);
 
-        // A transfer that timed out must not take effect after its recheck.
+        // A transfer that timed out must not take effect after its last recheck.
         let (_, store_time) = self.node.store_clock(now);
-        let not_after = operation.not_after.min(self.node.command_deadline(store_time));
+        let sent_by = store_time.map(|time| time + MAX_QUEUE_TIME);
+        let not_after = operation.not_after.min(self.node.command_deadline(sent_by));
         Operation { limit_kind: LimitKind::Strict(share), quota, not_after, ..operation }
     }
 

@@ -8,7 +8,10 @@ use alloc::{collections::BTreeMap, vec::Vec};
 
 use super::Transfers;
 use crate::{
-    engine::escrow::{Ledger, is_current},
+    engine::{
+        escrow::{Ledger, is_current},
+        store_pacer::MAX_QUEUE_TIME,
+    },
     guard::{Guard, GuardFamily},
     ids::Key,
     memory,
@@ -30,7 +33,7 @@ const MAX_BACKOFF: Micros = Micros::from_secs(60);
 struct Recheck {
     record: RecordWindow,
     /// A read that began before this may have missed the reason for the recheck.
-    scheduled_at: MonoTime,
+    visible_at: MonoTime,
     due: MonoTime,
     backoff: Micros,
 }
@@ -52,7 +55,7 @@ impl Rechecks {
     }
 
     /// Schedules a record for the next round. Returns false if the table is full.
-    fn schedule(&mut self, now: MonoTime, record: RecordWindow) -> bool {
+    fn schedule(&mut self, now: MonoTime, visible_at: MonoTime, record: RecordWindow) -> bool {
         if self.records.is_empty() {
             self.next_round = now + ROUND_INTERVAL;
         }
@@ -60,7 +63,9 @@ impl Rechecks {
         let id = (record.key, record.window_id);
         let has_capacity = self.records.len() < MAX_RECHECKS || self.records.contains_key(&id);
         if has_capacity {
-            let recheck = Recheck { record, scheduled_at: now, due: now, backoff: ROUND_INTERVAL };
+            let visible_at =
+                self.records.get(&id).map_or(visible_at, |known| known.visible_at.max(visible_at));
+            let recheck = Recheck { record, visible_at, due: now, backoff: ROUND_INTERVAL };
             self.records.insert(id, recheck);
         }
         has_capacity
@@ -87,10 +92,10 @@ impl Rechecks {
         }
     }
 
-    /// Removes a recheck, unless it was scheduled again after `read_at`.
+    /// Removes a recheck, unless a read at `read_at` may have been too early.
     pub(super) fn finish(&mut self, read_at: MonoTime, record: RecordWindow) {
         let id = (record.key, record.window_id);
-        if self.records.get(&id).is_some_and(|recheck| recheck.scheduled_at <= read_at) {
+        if self.records.get(&id).is_some_and(|recheck| recheck.visible_at <= read_at) {
             self.records.remove(&id);
         }
     }
@@ -105,7 +110,7 @@ impl<G: GuardFamily> Transfers<G> {
         // A giver's response is a merge too, and must not reset the backoff.
         let id = (record.key, record.window_id);
         if has_debt && !self.rechecks.with(|rechecks| rechecks.records.contains_key(&id)) {
-            self.schedule_recheck(now, record);
+            self.schedule_recheck(now, now, record);
         }
     }
 
@@ -123,19 +128,23 @@ impl<G: GuardFamily> Transfers<G> {
 
     pub(super) fn track_debt(&self, ledger: &Ledger<'_>) {
         if ledger.has_collectible_debt() {
-            self.schedule_recheck(ledger.peers.now, ledger.record);
+            self.schedule_recheck(ledger.peers.now, ledger.peers.now, ledger.record);
         }
     }
 
     /// Makes sure that a transfer with an unknown outcome is replicated.
     pub(super) fn track_lost_reply(&self, now: MonoTime, record: RecordWindow) {
-        if !self.schedule_recheck(now, record) {
+        // The store may still apply the command until its deadline.
+        let deadline =
+            self.node.settings.max_call_time.map_or(now, |max| now + MAX_QUEUE_TIME + max);
+        if !self.schedule_recheck(now, deadline, record) {
             self.peers.replication.with(|replication| replication.handle_lost_changes());
         }
     }
 
-    fn schedule_recheck(&self, now: MonoTime, record: RecordWindow) -> bool {
-        let is_scheduled = self.rechecks.with(|rechecks| rechecks.schedule(now, record));
+    fn schedule_recheck(&self, now: MonoTime, visible_at: MonoTime, record: RecordWindow) -> bool {
+        let is_scheduled =
+            self.rechecks.with(|rechecks| rechecks.schedule(now, visible_at, record));
         self.peers.pacing.want_store();
         is_scheduled
     }
