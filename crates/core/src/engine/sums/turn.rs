@@ -3,10 +3,9 @@
 use alloc::vec::Vec;
 
 use crate::{
-    engine::node::NodeState,
-    guard::{Guard, GuardFamily},
+    guard::Guard,
     ids::LimitId,
-    node_tables::UnwrittenSum,
+    node_tables::{TableShard, UnwrittenSum},
     time::ClusterTime,
 };
 
@@ -21,18 +20,17 @@ pub(super) struct Turn {
 
 impl Turn {
     /// Takes `count` sums, or all that are waiting if there are fewer.
-    pub(super) fn take<G: GuardFamily>(
+    pub(super) fn take(
         &mut self,
-        node: &NodeState<G>,
+        shards: &[&impl Guard<TableShard>],
         count: usize,
         now: ClusterTime,
     ) -> Vec<UnwrittenSum> {
         let mut sums = Vec::new();
         while sums.len() < count
-            && let Some(limit) = self.advance(node)
+            && let Some(limit) = self.advance(shards)
         {
-            // A batch cannot span store shards, so take as much as possible from each shard.
-            let (earlier, later) = node.shards.split_at(self.shard);
+            let (earlier, later) = shards.split_at(self.shard);
             for shard in later.iter().chain(earlier) {
                 shard.with(|shard| shard.unwritten.take(limit, count, now, &mut sums));
                 if sums.len() == count {
@@ -44,15 +42,15 @@ impl Turn {
     }
 
     /// Moves to the next limit that has waiting sums in any shard.
-    fn advance<G: GuardFamily>(&mut self, node: &NodeState<G>) -> Option<LimitId> {
+    fn advance(&mut self, shards: &[&impl Guard<TableShard>]) -> Option<LimitId> {
         let next_after = |limit| {
-            let shards = node.shards.iter();
+            let shards = shards.iter();
             shards.filter_map(|shard| shard.with(|shard| shard.unwritten.next_limit(limit))).min()
         };
 
         self.limit = next_after(self.limit);
         if self.limit.is_none() {
-            self.shard = (self.shard + 1) % node.shards.len();
+            self.shard = (self.shard + 1) % shards.len();
             self.limit = next_after(None);
         }
         self.limit

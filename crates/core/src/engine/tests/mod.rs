@@ -42,6 +42,7 @@ mod heal;
 mod hostile;
 mod idle;
 mod meters;
+mod overload;
 mod quiet;
 mod recovery;
 mod refund;
