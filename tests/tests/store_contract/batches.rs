@@ -3,7 +3,7 @@
 use futures_util::future::join_all;
 use tidegate_core::{
     algorithm::{Bucket, Level, Rule, WindowBounds},
-    store::{AllocationRequest, RecordTable},
+    store::{AllocationRequest, Idempotency, RecordTable, RequestId},
     time::Window,
 };
 
@@ -56,23 +56,40 @@ fn charge(
     }
 }
 
-/// Turns a charge into a merge of one entry from another region or epoch, sometimes in a nearby window.
-fn merging(random: &mut Xoshiro256PlusPlus, charge: Operation) -> Operation {
+/// Turns a charge into a merge of a few entries, perhaps the store's own, and sometimes in a nearby window.
+fn merging(random: &mut Xoshiro256PlusPlus, charge: Operation, epoch: StoreEpoch) -> Operation {
     let window_id =
         WindowId(charge.window_id.0 + [2, 2, 2, 2, 1, 3, 0][random.random_range(0..7)] - 2);
-    let counts = Counts { used: random.random_range(1..4), refunded: 0 };
-    let entry = Entry::new(RegionNumber(random.random_range(0..4)), EpochTag(1), window_id, counts);
+    let entries = (0..random.random_range(1..4)).map(|_| {
+        let counts = Counts { used: random.random_range(1..4), refunded: 0 };
+        let tag = if random.random_bool(0.8) { EpochTag::of(epoch) } else { EpochTag(1) };
+        Entry::new(RegionNumber(random.random_range(0..3)), tag, window_id, counts)
+    });
+    let entries = entries.collect();
     let Bucket { unit, .. } = bucket();
     let level = Level { units: random.random_range(0..3 * unit), unit, debt: 0 };
-    let merge =
-        Merge { entries: vec![entry], level: Some(level), is_recent: random.random_bool(0.7) };
+    let merge = Merge { entries, level: Some(level), is_recent: random.random_bool(0.7) };
     Operation { window_id, ..charge }.merging(merge)
 }
 
-async fn script_calls(redis: &RedisServer) -> u64 {
+/// Turns charges into a write-back under the idempotency key `id`.
+fn write_back(id: u64, mut operations: Vec<Operation>) -> StoreCommand {
+    for operation in &mut operations {
+        if let OpKind::Charge { cost, .. } = operation.op_kind {
+            operation.op_kind = OpKind::Report { cost };
+        }
+    }
+    let (id, ttl) = (RequestId([1, id]), Micros::from_secs(600));
+    let idempotency = Idempotency { id, fingerprint: 0, nonce: 0, ttl, denials: false };
+    StoreCommand::without_response(idempotency, operations)
+}
+
+async fn calls_of(redis: &RedisServer, command: &str) -> u64 {
     let stats: String = redis.command(&["INFO", "commandstats"]).await.expect("it answers");
-    let calls =
-        stats.split("cmdstat_evalsha:calls=").nth(1).and_then(|rest| rest.split(',').next());
+    let calls = stats
+        .split(&format!("cmdstat_{command}:calls="))
+        .nth(1)
+        .and_then(|rest| rest.split(',').next());
     calls.and_then(|calls| calls.parse().ok()).expect("a number")
 }
 
@@ -95,7 +112,7 @@ async fn fast_path_commands_are_batched_and_match_memory_store() {
             let limits = (0..4).filter(|_| random.random_bool(0.5)).collect::<Vec<_>>();
             let operation = |limit| {
                 let charge = charge(&s, &mut random, caller, limit, window_id);
-                if has_merges { merging(&mut random, charge) } else { charge }
+                if has_merges { merging(&mut random, charge, epoch) } else { charge }
             };
             StoreCommand::new(limits.into_iter().map(operation).collect())
         };
@@ -114,11 +131,80 @@ async fn fast_path_commands_are_batched_and_match_memory_store() {
     }
     assert!(admitted.min(denied) > ROUNDS, "{admitted} admitted, {denied} refused");
     let redis = s.redis.as_ref().expect("a server");
-    let calls = script_calls(redis).await;
+    let calls = calls_of(redis, "evalsha").await;
     assert!(calls < ROUNDS * CALLERS / 2, "{calls} calls");
     let records = redis.records().await;
     let plain = records.iter().filter(|record| matches!(record.value[0], 9 | 10)).count();
     assert!(plain > records.len() / 2, "{plain} of {} records are plain", records.len());
+}
+
+/// The write-backs mix fast-path reports with debts, late windows, large counts, repeated records and retries.
+#[tokio::test]
+async fn write_backs_match_memory_store() {
+    let s = StoreFixture::redis().await;
+    let (mut stores, mut random) = model::StorePair::new(&s).await;
+    for round in 0..model::random_rounds(1_000) {
+        if round % 400 == 399 {
+            stores.begin_epoch(s.redis.as_ref().expect("a server")).await;
+        }
+        let charges = (0..random.random_range(1..12)).map(|_| {
+            let (caller, limit) = (random.random_range(0..CALLERS), random.random_range(0..4));
+            let lateness = random.random_range(0..50_u64).saturating_sub(47);
+            charge(&s, &mut random, caller, limit, 100 + round / 30 - lateness)
+        });
+        let command = write_back(round, charges.collect());
+        for _ in 0..random.random_range(1..3) {
+            stores.apply(&command).await;
+        }
+    }
+}
+
+/// An operation that falls back to the general step reads its record a second time.
+#[tokio::test]
+async fn only_unusual_reports_and_merges_leave_fast_path() {
+    let s = StoreFixture::redis().await;
+    let redis = s.redis.as_ref().expect("a server");
+    let tag = EpochTag::of(s.epoch().await);
+    let charges = |cost: fn(u64) -> u64| (0..8).map(|at| s.charge(at, 5, cost(at), 1)).collect();
+    s.apply(charges(|_| 1)).await;
+    // Probes and longer expiries would cause further reads.
+    s.keeper.as_ref().expect("a task").abort();
+    let reads = async |mut command: StoreCommand| {
+        command.operations.iter_mut().for_each(|operation| operation.expires = StoreTime(0));
+        let before = calls_of(redis, "hget").await;
+        s.store.apply(&command).await.expect("answered");
+        calls_of(redis, "hget").await - before
+    };
+
+    let usual = reads(write_back(1, charges(|_| 1))).await;
+    assert_eq!(
+        reads(write_back(2, charges(|at| if at == 3 { 1 << 30 } else { 1 }))).await,
+        usual + 1
+    );
+
+    let counts = Counts { used: 3, refunded: 0 };
+    let entries = [0, 7].map(|region| Entry::new(RegionNumber(region), tag, WindowId(5), counts));
+    let merges = (0..8).map(|caller| s.merge(caller, &entries)).collect();
+    assert_eq!(reads(StoreCommand::new(merges)).await, usual + 1);
+}
+
+#[tokio::test]
+async fn full_store_rejects_whole_write_back_and_merge() {
+    let s = StoreFixture::redis().await;
+    let ad_hoc = |operation: Operation, number| {
+        let key = Key { caller: Caller([0, number]), limit: LimitId::AD_HOC };
+        Operation { key, ..operation }
+    };
+    s.apply((1..200).map(|number| ad_hoc(s.charge(1, 5, 1, 10), number)).collect()).await;
+
+    let reports = write_back(1, vec![s.charge(1, 5, 1, 10), ad_hoc(s.charge(2, 5, 1, 10), 0)]);
+    for command in [reports, StoreCommand::new(vec![ad_hoc(s.used_elsewhere(2, 1), 0)])] {
+        assert_eq!(
+            s.store.apply(&command).await.map_err(|error| error.kind),
+            Err(StoreFailure::Full)
+        );
+    }
+    assert_eq!(s.used(1, 5).await, 0);
 }
 
 #[tokio::test]

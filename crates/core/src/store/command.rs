@@ -250,4 +250,10 @@ impl StoreCommand {
     pub(crate) fn idempotent(idempotency: Idempotency, operations: Vec<Operation>) -> Self {
         Self { idempotency: Some(idempotency), ..Self::new(operations) }
     }
+
+    /// Creates an idempotent command whose retries only learn that it was applied. Storing no counts is much cheaper.
+    pub fn without_response(idempotency: Idempotency, operations: Vec<Operation>) -> Self {
+        let response = SavedOutcome { admitted: true, operations: Vec::new() };
+        Self { response: Some(Box::new(response)), ..Self::idempotent(idempotency, operations) }
+    }
 }

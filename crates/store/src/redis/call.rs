@@ -14,14 +14,11 @@ use super::{
     marker::Marker,
     names::{KeyNames, PartNumber},
     pack::{Packer, Unpacker},
-    protocol::{pack_command, read_reply},
+    protocol::{OPERATION_BYTES, pack_command, read_reply},
     record::read_record,
     scripts::{FIRST_HASH, STEP},
 };
 use crate::StoreClaim;
-
-/// The buffer space to reserve per operation. Few need more.
-const OPERATION_BYTES: usize = 96;
 
 /// The per-command results of a call.
 pub(super) type StepResults = Vec<Result<StoreReply, StoreError>>;

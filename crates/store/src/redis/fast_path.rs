@@ -1,4 +1,4 @@
-//! The fast path for common commands: `step/charges.lua` and `step/merges.lua`.
+//! The fast path for common commands: `step/charges.lua`, `step/merges.lua` and `step/general/reports.lua`.
 //!
 //! The script decides, writes, and returns the original records. The node then replays the core's step on them to build
 //! the full reply, which is far cheaper than doing so in Redis.
@@ -7,17 +7,17 @@ use tidegate_core::{
     algorithm::Rule,
     ids::{Key, StoreEpoch},
     store::{
-        self, Entry, IdempotencyRecord, LimitKind, OpKind, Operation, Record, Records, RequestId,
-        ShardState, StoreCommand, StoreReply,
+        self, IdempotencyRecord, LimitKind, MAX_COUNT, OpKind, Operation, Record, Records,
+        RequestId, ShardState, StoreCommand, StoreReply,
     },
-    time::StoreTime,
+    time::{Micros, StoreTime},
 };
 
 use super::{
     pack::Packer,
     protocol::{level_numbers, limit_kind_of, pack_merge},
     record::compact_entry,
-    scripts::{MAX_COMPACT_NUMBER, MAX_COMPACT_WINDOW_ID, NAME_BYTES},
+    scripts::{MAX_COMPACT_NUMBER, MAX_COMPACT_WINDOW_ID},
 };
 
 /// Rounds an expiry up to seconds, as records store it.
@@ -34,15 +34,8 @@ const fn fits_compact_record(operation: &Operation) -> bool {
 pub(super) fn has_fast_path_charges(command: &StoreCommand) -> bool {
     let operations = &command.operations;
     let is_fast_path = |(at, operation): (usize, &Operation)| {
-        let is_fast_path_kind = match &operation.limit_kind {
-            LimitKind::Count
-            | LimitKind::Strict(_)
-            | LimitKind::Meter(Rule::SlidingWindow(_) | Rule::Bucket(..)) => true,
-            LimitKind::Meter(Rule::SlidingLog(_)) | LimitKind::Concurrency => false,
-        };
-        is_fast_path_kind
-            && matches!(operation.op_kind, OpKind::Charge { hold: None, .. })
-            && operation.denied == 0
+        operation.is_plain()
+            && matches!(operation.op_kind, OpKind::Charge { .. })
             && fits_compact_record(operation)
             && operations[..at].iter().all(|earlier| earlier.key != operation.key)
     };
@@ -76,16 +69,30 @@ pub(super) fn pack_charges(stream: &mut Packer, operations: &[Operation]) {
     }
 }
 
+/// Returns a charge that has the same effect as a report if it passes. `None` if the report needs the general step.
+pub(super) fn report_as_charge(report: &Operation) -> Option<Operation> {
+    let OpKind::Report { cost } = report.op_kind else { return None };
+    let is_fast_path = report.is_plain()
+        && report.limit_kind.allocation().is_none()
+        && fits_compact_record(report);
+    is_fast_path.then(|| Operation {
+        op_kind: OpKind::Charge { cost, hold: None },
+        max_used: MAX_COUNT,
+        shares_last: Micros::ZERO,
+        enforce: true,
+        ..report.clone()
+    })
+}
+
 /// Writes any merge, whose hash is at `index` in the script's keys.
 pub(super) fn pack_any_merge(stream: &mut Packer, index: u64, operation: &Operation) {
     stream.bytes(&operation.key.caller.to_bytes());
     stream.numbers(&[operation.window_id.0, seconds(operation.expires), operation.quota]);
-    let Some((entry, bytes)) = fast_path_entry(operation) else {
-        stream.numbers(&[0, 0]);
+    let entries = compact_entries(operation).unwrap_or_default();
+    stream.bytes(entries.as_flattened());
+    if entries.is_empty() {
         return pack_merge(stream, index, operation);
-    };
-    stream.bytes(&bytes[..NAME_BYTES as usize]);
-    stream.numbers(&[entry.counts.used]);
+    }
     if !matches!(operation.limit_kind, LimitKind::Meter(Rule::Bucket(..))) {
         return stream.numbers(&[0]);
     }
@@ -97,22 +104,12 @@ pub(super) fn pack_any_merge(stream: &mut Packer, index: u64, operation: &Operat
     }
 }
 
-/// Returns the entry of a fast-path merge and its compact encoding.
-fn fast_path_entry(operation: &Operation) -> Option<(&Entry, [u8; 16])> {
-    let [entry] = &*operation.merge.as_ref()?.entries else { return None };
-    let has_fast_path = match operation.limit_kind {
-        LimitKind::Count
-        | LimitKind::Concurrency
-        | LimitKind::Strict(_)
-        | LimitKind::Meter(Rule::SlidingWindow(_) | Rule::Bucket(..)) => true,
-        LimitKind::Meter(Rule::SlidingLog(_)) => false,
-    };
-    let is_fast_path = fits_compact_record(operation)
-        && has_fast_path
-        && entry.window_id == operation.window_id
-        && !entry.is_local()
-        && !entry.is_empty();
-    Some((entry, compact_entry(entry).filter(|_| is_fast_path)?))
+/// Encodes the entries of a fast-path merge.
+fn compact_entries(operation: &Operation) -> Option<Vec<[u8; 16]>> {
+    if !operation.is_plain() || !fits_compact_record(operation) {
+        return None;
+    }
+    operation.merge.as_ref()?.entries.iter().map(compact_entry).collect()
 }
 
 /// Runs the core's step on the records that the script has found for a command's operations.

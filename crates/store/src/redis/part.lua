@@ -2,7 +2,7 @@
 
 -- The number of a hash, as its list has it. It ends the hash's name, in 12 hex digits.
 local function number_of_part(hash)
-  return string.format('%.0f', tonumber(string.sub(hash, -12, -7), 16) * 16777216 + tonumber(string.sub(hash, -6), 16))
+  return string.format('%d', tonumber(string.sub(hash, -12, -7), 16) * 16777216 + tonumber(string.sub(hash, -6), 16))
 end
 
 -- Returns a record's expiry in Unix seconds, or nil if the value is not a record of this version.

@@ -14,9 +14,13 @@ use tidegate_core::{
 #[allow(clippy::wildcard_imports, reason = "nearly all numbers of the script")]
 use super::scripts::*;
 use super::{
+    fast_path,
     pack::{Packer, Unpacker},
     record::{entry_numbers, read_record},
 };
+
+/// The buffer space to reserve per operation. Few need more.
+pub(super) const OPERATION_BYTES: usize = 96;
 
 /// Writes a command without merges, and returns its distinct records. Their hashes must be the script's keys from `first`
 /// on, followed by the idempotency record.
@@ -38,8 +42,21 @@ pub(super) fn pack_command(list: &mut Packer, first: u64, command: &StoreCommand
         }
         None => list.numbers(&[0]),
     }
-    for (index, operation) in indices.into_iter().zip(&command.operations) {
-        pack_operation(list, index, operation);
+    let is_write_back = command.is_write_back();
+    for (&index, operation) in indices.iter().zip(&command.operations) {
+        // The fast path does not see what the command's other operations do to a record.
+        if is_write_back
+            && indices.iter().filter(|other| **other == index).count() == 1
+            && let Some(charge) = fast_path::report_as_charge(operation)
+        {
+            let mut report = Packer::with_capacity(2 * OPERATION_BYTES);
+            report.numbers(&[index]);
+            fast_path::pack_charges(&mut report, &[charge]);
+            pack_operation(&mut report, index, operation);
+            list.bytes(&report.into_bytes());
+        } else {
+            pack_operation(list, index, operation);
+        }
     }
     keys
 }
@@ -215,7 +232,7 @@ pub(super) fn read_reply(
         0 | 1 if records == operations.len() => {
             let mut replies = Vec::with_capacity(records);
             for operation in operations {
-                replies.push(read_operation(&mut rest, next_record()?.as_ref(), operation, epoch)?);
+                replies.push(read_operation(&mut rest, next_record()?, operation, now, epoch)?);
             }
             let operations = with_holds(replies, rest)?;
             StoreReply::Done { admitted: kind == 1, now, epoch, operations }
@@ -297,12 +314,22 @@ fn read_access(numbers: &mut &[u64]) -> Option<Access> {
 /// Parses one operation's reply from the front of `numbers`. An operation that was skipped has no record.
 fn read_operation(
     numbers: &mut &[u64],
-    record: Option<&Record>,
+    record: Option<Record>,
     operation: &Operation,
+    now: StoreTime,
     epoch: StoreEpoch,
 ) -> Option<OperationReply> {
     let passes = *numbers.split_off_first()?;
-    let mut reply = match record {
+    if let Some(rest) = numbers.strip_prefix(&[REPLAY]) {
+        *numbers = rest;
+        let found = record.map(|record| (operation.key, record)).into_iter().collect();
+        let reply =
+            fast_path::replay(&StoreCommand::new(vec![operation.clone()]), found, now, epoch);
+        let StoreReply::Done { mut operations, .. } = reply? else { return None };
+        return operations.pop();
+    }
+
+    let mut reply = match &record {
         Some(record) => record.reply(operation.window_id, passes > 0),
         None => OperationReply::new(false, Counts::default()),
     };

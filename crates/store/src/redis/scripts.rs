@@ -26,6 +26,7 @@ pub(super) const STEP_SCRIPT: &str = concat!(
     include_str!("step/parts.lua"),
     include_str!("step/compact.lua"),
     include_str!("step/sliding_window.lua"),
+    include_str!("step/charge.lua"),
     "local function make_general()\n",
     include_str!("step/general/bucket.lua"),
     include_str!("pages.lua"),
@@ -45,6 +46,7 @@ pub(super) const STEP_SCRIPT: &str = concat!(
     include_str!("step/general/idempotency.lua"),
     include_str!("step/general/operations.lua"),
     include_str!("step/general/from_stream.lua"),
+    include_str!("step/general/reports.lua"),
     include_str!("step/general/step.lua"),
     "end\n",
     include_str!("step/any.lua"),
@@ -138,6 +140,8 @@ script_constants! {
     OPEN = 2;
     RECOVERING = 3;
     STALE_WEIGHTS = 4;
+    /// The detail of a fast-path report, whose reply the node builds.
+    REPLAY = 5;
 
     // A record's first byte: the version of a general record, or the kind of a compact one.
     RECORD_VERSION = 14;

@@ -269,7 +269,12 @@ impl<G: GuardFamily> SumWriter<G> {
             });
         }
         writes.append(&mut drained);
-        Some((StoreCommand::idempotent(batch.idempotency, writes), batch))
+        let command = if batch.has_client_key() {
+            StoreCommand::idempotent(batch.idempotency, writes)
+        } else {
+            StoreCommand::without_response(batch.idempotency, writes)
+        };
+        Some((command, batch))
     }
 
     /// Removes units that cannot be retried safely: the store may have applied them, and forgotten their key since.

@@ -20,6 +20,8 @@ local function is_ad_hoc(hash)
   return string.sub(hash, -12, -5) == '7fffff80'
 end
 
+local NO_SPACE = 'request limits have filled their share of Redis: raise `maxmemory`, or move them to the policy file'
+
 -- Whether a hash accepts a new caller. Ad hoc limits leave the last quarter of `maxmemory` to configured ones, and are
 -- bounded even on a server that does not report one.
 local is_memory_low

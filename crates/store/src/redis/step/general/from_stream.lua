@@ -1,12 +1,11 @@
 -- Converts a command that the fast path (../charges.lua) could not decide. Returns it in the form that the general step
 -- takes, and the offset of the next command in the stream.
 local function command_from_stream(stream, key, offset)
-  local read = cmsgpack.unpack_limit
   local command, counts = {0}, {[COUNT] = 0, [SLIDING_WINDOW] = 2, [BUCKET] = 7, [STRICT] = 4}
   repeat
     local next_offset, more, caller, window_id, expiry, quota, cost, not_before, not_after, max_used, enforce,
-      shares_last, limit_kind = read(stream, 12, offset)
-    local parameters = limit_kind == COUNT and {next_offset} or {read(stream, counts[limit_kind], next_offset)}
+      shares_last, limit_kind = read_values(stream, 12, offset)
+    local parameters = limit_kind == COUNT and {next_offset} or {read_values(stream, counts[limit_kind], next_offset)}
     offset = table.remove(parameters, 1)
     command[#command + 1] = {
       key + #command - 1, CHARGE, window_id, expiry * 1000000, caller, quota, cost, not_before, not_after, max_used,

@@ -234,7 +234,7 @@ end
 -- Fails the command if it would add a record that its hash does not accept.
 local function require_space(record)
   if record.found or is_empty(record) or accepts_caller(KEYS[record.key], record.caller) then return end
-  error('request limits have filled their share of Redis: raise `maxmemory`, or move them to the policy file', 0)
+  error(NO_SPACE, 0)
 end
 
 -- Writes a record if it has changed. `base_expiry` is the expiry that the operation alone requires.

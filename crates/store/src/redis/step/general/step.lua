@@ -6,7 +6,8 @@
 --            keep, new progress, the progress that must be stored}
 -- progress   {} or {used, kept, whether final, writer}, and perhaps used and kept of each unit
 -- operation  {index into KEYS, work, window ID, expires, caller, quota, amount, not_before, not_after, max_used, enforce,
---            denied, shares_last}, and unless it is a COUNT without a hold: kind, its parameters, perhaps hold terms
+--            denied, shares_last}, and unless it is a COUNT without a hold: kind, its parameters, perhaps hold terms;
+--            or a string (reports.lua)
 -- merge      {index into KEYS, MERGE, window ID, expires, caller, quota, entries}, and of a bucket or a log: kind, its
 --            parameters, perhaps the sender's level
 --
@@ -23,6 +24,7 @@
 -- A response is `admitted`, and for each operation: window ID, passes, used, refunded, usage of other entries, and a
 -- detail.
 -- The second list has each operation's record after the step, or an empty string. The node reads all counts there.
+-- A fast-path report has the detail REPLAY and its record before the step, on which the node replays it.
 
 -- Applies an operation to its staged write and records the result. Returns whether anything changed.
 local function decide(staged, operation)
@@ -61,12 +63,13 @@ end
 -- window does not fit.
 local function decide_all(operations)
   local staged_writes, admitted, has_changed = {}, true, false
-  for _, operation in ipairs(operations) do
-    local staged, op_kind = staged_write_for(staged_writes, operation), operation.op_kind
+  for i = 1, #operations do
+    local operation = operations[i]
+    local staged, op_kind = not operation.found and staged_write_for(staged_writes, operation), operation.op_kind
     if staged then
       has_changed = decide(staged, operation) or has_changed
       admitted = admitted and (operation.passes > 0 or not operation.enforce)
-    elseif op_kind ~= REFUND and op_kind ~= RESTORE then
+    elseif not operation.found and op_kind ~= REFUND and op_kind ~= RESTORE then
       -- Refunds and restores are skipped instead, since a closed window needs no correction.
       return nil
     end
@@ -105,15 +108,21 @@ end
 -- The result of a decided command. If there is a `saved_outcome`, each operation is added to it.
 local function result_of(operations, admitted, saved_outcome)
   local numbers, records = {admitted and 1 or 0}, {}
-  for i, operation in ipairs(operations) do
-    local status = status_of(operation)
-    numbers[#numbers + 1] = operation.passes or 0
-    append(numbers, status)
-    if operation.access and operation.staged then numbers[#numbers + 1] = operation.access end
-    records[i] = operation.staged and operation.staged.form.reply or ''
-    if saved_outcome then add_to_outcome(saved_outcome, operation, status) end
+  for i = 1, #operations do
+    local operation, last = operations[i], #numbers
+    if operation.found then
+      numbers[last + 1], numbers[last + 2], records[i] = 1, REPLAY, operation.found
+    else
+      local status = status_of(operation)
+      numbers[last + 1] = operation.passes or 0
+      append(numbers, status)
+      if operation.access and operation.staged then numbers[#numbers + 1] = operation.access end
+      records[i] = operation.staged and operation.staged.form.reply or ''
+      if saved_outcome then add_to_outcome(saved_outcome, operation, status) end
+    end
   end
-  for i, operation in ipairs(operations) do
+  for i = 1, #operations do
+    local operation = operations[i]
     if (operation.held or 0) > 0 then append(numbers, {i - 1, operation.held, operation.held_for, operation.too_many}) end
   end
   return {numbers, records}
@@ -121,14 +130,16 @@ end
 
 local function step(command)
   if command[2][2] == MERGE then return merge(command[2]) end
-  local idempotency, operations, only_peeks = command[1] ~= 0 and idempotency_of(command[1]), {}, true
-  for i = 1, #command - 1 do
-    operations[i] = operation_of(command[i + 1])
-    only_peeks = only_peeks and operations[i].op_kind == PEEK
-  end
+  local idempotency = command[1] ~= 0 and idempotency_of(command[1])
   local repeated = idempotency and recall(idempotency)
   if repeated then return repeated end
 
+  local operations, only_peeks = {}, true
+  for i = 1, #command - 1 do
+    local encoded = command[i + 1]
+    operations[i] = type(encoded) == 'string' and report_of(encoded) or operation_of(encoded)
+    only_peeks = only_peeks and operations[i].op_kind == PEEK
+  end
   local staged_writes, admitted, has_changed = decide_all(operations)
   if not staged_writes then return wrong_window(operations) end
   for _, staged in pairs(staged_writes) do
@@ -137,9 +148,10 @@ local function step(command)
     require_space(staged.outcome)
   end
   local saved_outcome = idempotency and {admitted and 1 or 0}
-  local result = result_of(operations, admitted, saved_outcome)
+  local result = result_of(operations, admitted, idempotency and not idempotency.saved_outcome and saved_outcome)
 
   -- Nothing is read from here on.
+  write_reports(operations)
   for _, staged in pairs(staged_writes) do
     -- A peek that has ended holds is written, or each further peek would end them again.
     local is_written = not only_peeks or staged.moved
