@@ -300,7 +300,11 @@ impl<G: GuardFamily> SumWriter<G> {
             });
         }
         writes.append(&mut drained);
-        StoreCommand::idempotent(batch.idempotency, writes)
+        if batch.has_client_key() {
+            StoreCommand::idempotent(batch.idempotency, writes)
+        } else {
+            StoreCommand::without_response(batch.idempotency, writes)
+        }
     }
 
     /// Removes units that cannot be retried safely: the store may have applied them, and forgotten their key since.
