@@ -146,15 +146,19 @@ async fn usage_from_an_outage_is_written_to_its_window_unless_that_has_expired()
     redis.server().command::<()>(&["CONFIG", "SET", "maxmemory", "0"]).await.unwrap();
 
     wait_for_totals(node, 0, 0).await;
-    eventually(SOON, "the previous hour is complete, and the shorter window is no loss", async || {
-        let path = "/v1/export?policy=api&limit=global&window=previous";
-        let row = node.request_admin(Method::GET, path, String::new()).await.unwrap().json();
-        let lost = node.metric(r#"tidegate_lost_units_total{policy="api"}"#).await?;
-        let is_logged = cluster.process("eu-0").log().contains("usage was lost");
-        ensure(row["used"] == 112 && lost as u64 == 0 && !is_logged, || {
-            format!("{row}, {lost} lost")
-        })
-    })
+    eventually(
+        SOON,
+        "the previous hour is complete, and the shorter window is no loss",
+        async || {
+            let path = "/v1/export?policy=api&limit=global&window=previous";
+            let row = node.request_admin(Method::GET, path, String::new()).await.unwrap().json();
+            let lost = node.metric(r#"tidegate_lost_units_total{policy="api"}"#).await?;
+            let is_logged = cluster.process("eu-0").log().contains("usage was lost");
+            ensure(row["used"] == 112 && lost as u64 == 0 && !is_logged, || {
+                format!("{row}, {lost} lost")
+            })
+        },
+    )
     .await;
     cluster.stop().await;
 }

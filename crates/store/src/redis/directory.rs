@@ -7,17 +7,21 @@ use redis::{FromRedisValue, ToRedisArgs};
 use tidegate_core::{
     ids::{Caller, Key, LimitId},
     store::{Record, RecordPage, STORE_SHARDS, StoreShard},
-    store_guard::Flow,
+    store_guard::{Flow, Job},
     time::{Micros, StoreTime},
 };
 
 use super::{
-    RedisStore, StoreError, names::PartNumber, pack::Packer, page::MAX_PARTS, scripts::DIRECTORY,
+    RedisStore, StoreError,
+    names::PartNumber,
+    pack::Packer,
+    page::MAX_PARTS,
+    scripts::{DIRECTORY, PAGE_COST, script_cost},
 };
 use crate::directory::{Annotation, CallerSlice, LeasedEvent, MARKS, NewEvent, Scoring};
 
 /// The maximum number of annotations per call.
-const MAX_ANNOTATIONS: usize = 128;
+const MAX_ANNOTATIONS: usize = 64;
 
 /// The maximum number of node addresses to read. The rest are discovered through gossip.
 const MAX_NODES: usize = 256;
@@ -47,7 +51,8 @@ impl RedisStore {
         keys: &[Vec<u8>],
         arguments: impl ToRedisArgs + Sync,
     ) -> Result<T, StoreError> {
-        self.run(&DIRECTORY, Flow::Directory, shard, keys, arguments).await
+        let job = Job::script(shard, Flow::Directory, script_cost(keys));
+        self.run(&DIRECTORY, job, keys, arguments).await
     }
 
     fn shard_of_slice(&self, slice: CallerSlice) -> StoreShard {
@@ -109,8 +114,9 @@ impl RedisStore {
         while !rest.is_empty() {
             let some = &rest[..width.min(rest.len())];
             let arguments = ("find_annotations", some.len(), within, RecordPage::KEYS, &text);
+            let job = Job::script(shard, Flow::Directory, PAGE_COST);
             let (finished, next, found): (usize, u64, Vec<AnnotationField>) =
-                self.in_directory(shard, some, arguments).await?;
+                self.run(&DIRECTORY, job, some, arguments).await?;
             annotations
                 .extend(found.into_iter().filter_map(|(id, bytes)| Some((caller_of(&id)?, bytes))));
             rest = &rest[finished.min(some.len())..];

@@ -22,10 +22,9 @@ use parking_lot::Mutex;
 use rand::{SeedableRng as _, rngs::StdRng};
 use redis::{FromRedisValue, ToRedisArgs, Value};
 use tidegate_core::{
-    store::{MAX_CALL_COST, StoreCommand, StoreReply, StoreShard},
+    store::{StoreCommand, StoreReply, StoreShard},
     store_guard::{
-        CallTerms, Flow, Job, ScheduledCall, Scheduler, SchedulerAction, SchedulerStatus,
-        StoreFailure,
+        CallTerms, Job, ScheduledCall, Scheduler, SchedulerAction, SchedulerStatus, StoreFailure,
     },
     time::MonoTime,
 };
@@ -45,8 +44,6 @@ use crate::{CallStatus, StoreError};
 /// How long the reply to a client's command is awaited on an unresponsive connection. Only the reply tells whether Redis
 /// applied the command.
 const LATE_REPLY_TIMEOUT: Duration = Duration::from_secs(30);
-/// The assumed cost of a script other than the step. Most of them read or write one page.
-const SCRIPT_COST: u32 = MAX_CALL_COST;
 /// The Redis I/O tasks are polled once for this many requests that begin or end: about every millisecond on a busy
 /// worker.
 const BOOST_INTERVAL: u32 = 64;
@@ -155,15 +152,14 @@ impl RedisStore {
     pub(super) async fn run<T: FromRedisValue>(
         &self,
         script: &'static LuaScript,
-        flow: Flow,
-        shard: StoreShard,
+        job: Job<()>,
         keys: &[Vec<u8>],
         arguments: impl ToRedisArgs,
     ) -> Result<T, StoreError> {
         let (responder, response) = oneshot::channel();
         let request =
             ScriptRequest { script, keys: keys.to_vec(), arguments: arguments.to_redis_args() };
-        self.submit(Job::script(shard, flow, SCRIPT_COST).with(Work::Script(request, responder)))?;
+        self.submit(job.with(Work::Script(request, responder)))?;
 
         let value = or_broken(response.await)?;
         T::from_redis_value(value).map_err(|error| StoreError::from_redis(&error.into()))

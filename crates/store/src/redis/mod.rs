@@ -20,7 +20,7 @@ use redis::{Cmd, FromRedisValue, RedisResult, ToRedisArgs, Value};
 use tidegate_core::{
     ids::StoreEpoch,
     store::{STORE_SHARDS, StoreCommand, StoreShard},
-    store_guard::{CallTerms, Flow, SchedulerSettings, SchedulerStatus, StoreFailure},
+    store_guard::{CallTerms, Flow, Job, SchedulerSettings, SchedulerStatus, StoreFailure},
     time::{Micros, MonoTime, StoreTime},
 };
 use tidegate_system::clock::{self, SystemClock};
@@ -42,7 +42,7 @@ pub use login::{LoginError, LoginFileError};
 use names::KeyNames;
 pub use names::hash_tag;
 pub use script::{LuaScript, StaticScript};
-use scripts::{NODE_BYTES, STEP, UPKEEP};
+use scripts::{NODE_BYTES, STEP, UPKEEP, script_cost};
 use server::Server;
 pub use side_connection::SideConnection;
 pub use tls::RedisTlsConnector;
@@ -349,7 +349,7 @@ impl RedisStore {
         keys: &[Vec<u8>],
         arguments: impl ToRedisArgs + Sync,
     ) -> Result<T, StoreError> {
-        self.run(&UPKEEP, flow, shard, keys, arguments).await
+        self.run(&UPKEEP, Job::script(shard, flow, script_cost(keys)), keys, arguments).await
     }
 
     fn script_call(

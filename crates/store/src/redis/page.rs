@@ -6,11 +6,16 @@ use redis::Value;
 use tidegate_core::{
     ids::{Caller, Key, LimitId},
     store::{PageRequest, Record, RecordPage, StoreShard},
-    store_guard::Flow,
+    store_guard::{Flow, Job},
 };
 use tokio::time;
 
-use super::{RedisStore, StoreError, names::PartNumber, record::read_record};
+use super::{
+    RedisStore, StoreError,
+    names::PartNumber,
+    record::read_record,
+    scripts::{PAGE_COST, UPKEEP},
+};
 use crate::{StoreWarning, directory::CallerSlice};
 
 /// The maximum number of hashes per page.
@@ -101,8 +106,9 @@ impl RedisStore {
         are_listed: bool,
     ) -> Result<PartRecords, StoreError> {
         let arguments = ("read_parts", parts.len(), within, RecordPage::KEYS, are_listed);
+        let job = Job::script(shard, flow, PAGE_COST);
         let reply: Vec<Value> =
-            self.upkeep(flow, shard, &self.keys_of(shard, parts), arguments).await?;
+            self.run(&UPKEEP, job, &self.keys_of(shard, parts), arguments).await?;
         let [Value::Int(finished), within, found @ ..] = &*reply else { return Err(unreadable()) };
         let mut records = Vec::with_capacity(found.len() / 3);
         for triple in found.chunks(3) {

@@ -16,6 +16,14 @@ pub(super) static UPKEEP: StaticScript =
 pub(super) static DIRECTORY: StaticScript =
     StaticScript::new(|| LuaScript::new(with_numbers(DIRECTORY_SCRIPT)));
 
+/// The cost of reading a page of records or annotations, in plain charges.
+pub(super) const PAGE_COST: u32 = 128;
+
+/// Estimates the cost of any other upkeep or directory call, in plain charges.
+pub(super) const fn script_cost(keys: &[Vec<u8>]) -> u32 {
+    8 + keys.len() as u32
+}
+
 /// The script that applies commands: a Lua port of the core's `step`.
 pub(super) const STEP_SCRIPT: &str = concat!(
     include_str!("clock.lua"),
