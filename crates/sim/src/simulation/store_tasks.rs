@@ -2,7 +2,7 @@
 
 use tidegate_core::{
     engine::{PendingCall, StoreCall, StoreRequest, StoreResponse, StoreResult, StoreTask},
-    store::{MAX_CALL_COST, Records, StoreCommand, StoreShard},
+    store::{Records, StoreCommand, StoreShard},
     store_guard::{CallTerms, Flow, Job, LimitSet, StoreFailure},
     time::{Micros, MonoTime},
 };
@@ -16,6 +16,9 @@ use crate::{
 /// The interval between store clock reads, and the retry delay after a failed one.
 const READ_INTERVAL: Micros = Micros::from_secs(1);
 const READ_RETRY_DELAY: Micros = Micros::from_millis(50);
+/// The costs of a call on a shard's state and of a page, in plain charges, as a node estimates them for Redis.
+const SHARD_CALL_COST: u32 = 10;
+const PAGE_COST: u32 = 128;
 
 /// A background call awaiting the store's reply.
 pub(super) struct BackgroundJob {
@@ -36,7 +39,8 @@ fn describe(call: &StoreCall) -> Job<()> {
     let flow = call.flow();
     match &call.request {
         StoreRequest::Command(command) => Job::command(shard, command, CallTerms::background(flow)),
-        StoreRequest::Shard(..) | StoreRequest::Page(_) => Job::script(shard, flow, MAX_CALL_COST),
+        StoreRequest::Shard(..) => Job::script(shard, flow, SHARD_CALL_COST),
+        StoreRequest::Page(_) => Job::script(shard, flow, PAGE_COST),
     }
 }
 
