@@ -29,12 +29,10 @@ HOURLY_QUOTA = 5_000
 PER_SECOND = f'quota = {SECOND_QUOTA}, window = "1s", {SLIDING}'
 TARGET_RATE = 100_000
 BATCH_SIZE = 250
-BATCH_CONNECTIONS = 6
+# Per region.
+BATCH_CONNECTIONS = 2
 CALLERS_PER_ROUND = 15_000
 CHECK_CONNECTIONS = 256
-# Loading pauses at this backlog of changes or unwritten usage, well before a queue overflows.
-MAX_BACKLOG = 30_000
-BACKLOG_METRICS = ("tidegate_outbox_changes", "tidegate_pending_write_backs")
 CALLERS_WITH_HISTORY = 2_000
 SAMPLED_CALLERS = 1_000
 PROGRESS_SECONDS = 15
@@ -164,7 +162,7 @@ class Run(ExitStack):
         self.loaded = CALLERS_WITH_HISTORY
 
     def load_callers(self, deadline=None):
-        """Sends the remaining callers' first checks. With a `deadline`, paces them to finish by then, and stops there."""
+        """Sends the remaining callers' first checks at full speed, stopping early at the `deadline`."""
         # Usage of the per-second limit would expire long before it is measured.
         self.set_limits(self.long_limits)
         total = self.arguments.callers
@@ -174,20 +172,14 @@ class Run(ExitStack):
             while self.loaded < total and not (deadline and time.time() > deadline):
                 if time.monotonic() > last_progress[1]["seconds"] + PROGRESS_SECONDS:
                     last_progress = self.log_progress(*last_progress)
-
-                # Aiming slightly early leaves time to catch up after a pause.
-                is_due = not deadline or self.loaded / total * 0.98 * (deadline - start) <= time.time() - start
-                if is_due and all(node.metric(BACKLOG_METRICS) < MAX_BACKLOG for node in self.nodes):
-                    self.load_round(connections)
-                else:
-                    time.sleep(0.05)
+                self.load_round(connections)
+            while connections.in_flight:
+                self.collect_batches(connections)
+        self.batched.update(seconds=time.time() - start)
         self.log_progress(*last_progress)
 
     def load_round(self, connections):
-        """Loads the next callers. Multi-region callers also visit a second region.
-
-        Regions take turns, because calls to Redis time out if all twelve servers compete for a few cores.
-        """
+        """Loads the next callers. Multi-region callers also visit a second region."""
         callers = range(self.loaded, min(self.loaded + CALLERS_PER_ROUND, self.arguments.callers))
         checks = [[] for _ in range(REGIONS)]
         for caller in callers:
@@ -195,24 +187,19 @@ class Run(ExitStack):
             if is_multi_region(caller):
                 checks[home_region(caller + 1)].append(CHECK % caller)
 
-        for region, queue in enumerate(checks):
-            for first in range(0, len(queue), BATCH_SIZE):
-                while len(connections.in_flight) == BATCH_CONNECTIONS:
-                    self.collect_batches(connections)
+        for first in range(0, max(map(len, checks)), BATCH_SIZE):
+            for region, queue in enumerate(checks):
                 batch = queue[first : first + BATCH_SIZE]
+                if not batch:
+                    continue
+                while not connections.idle[region]:
+                    self.collect_batches(connections)
                 connections.send(region, b"/v1/check/batch", b'{"checks":[%s]}' % b",".join(batch), len(batch))
-
-        while connections.in_flight:
-            self.collect_batches(connections)
         self.loaded = callers.stop
 
     def collect_batches(self, connections):
         for size, response in connections.responses(1):
-            degraded = response.count(DEGRADED)
-            self.batched.update(checks=size, degraded=degraded)
-            if degraded:
-                # Degraded checks return quickly, so the load would otherwise rise just when a store is struggling.
-                time.sleep(0.05 * degraded / size)
+            self.batched.update(checks=size, degraded=response.count(DEGRADED))
 
     def log_progress(self, loaded_before, before):
         now = self.counters()
@@ -222,6 +209,8 @@ class Run(ExitStack):
         log(
             f"{self.loaded:,} callers, {callers / used['seconds']:,.0f}/s; µs each: {cpu}; "
             f"{used['merges'] / callers:.2f} merges each; {self.batched['degraded']:,} degraded; "
+            f"{self.metric('tidegate_pending_write_backs'):,.0f} unwritten; "
+            f"{self.metric('tidegate_lost_units_total'):,.0f} units lost; "
             f"first Redis Cluster {self.stores[0].memory() / 1e6:,.0f} MB"
         )
         return self.loaded, now
@@ -263,6 +252,9 @@ class Run(ExitStack):
         yield "bytes of Redis per caller, all regions", f"{sum(memory) / self.loaded:.0f}"
         yield "MiB of each node", " / ".join(f"{node.resident() / 2**20:.0f}" for node in self.nodes)
         yield "batched checks / degraded", f"{self.batched['checks']:,} / {self.batched['degraded']:,}"
+        yield "batched checks per second", f"{self.batched['checks'] / self.batched['seconds']:,.0f}"
+        yield "breaker openings", f"{self.metric('tidegate_breaker_opened_total'):,.0f}"
+        yield "pending write-backs", f"{self.metric('tidegate_pending_write_backs'):,.0f}"
         for kind in ("lost", "uncertain"):
             yield f"{kind} units", f"{self.metric(f'tidegate_{kind}_units_total'):,.0f}"
 
@@ -281,6 +273,9 @@ class Run(ExitStack):
     def phases(self):
         self.report_history()
         self.load_callers(self.load_deadline)
+        if (spare := self.load_deadline - time.time()) > 0:
+            log(f"waiting {spare:.0f} s for the window's end (lower --load-seconds to save time)")
+            time.sleep(spare)
         yield "across the window's end", self.measure(max(0, round(self.load_deadline + WARMUP_SECONDS - time.time())))
 
         if self.loaded < self.arguments.callers:

@@ -44,15 +44,18 @@ LATER_HEAD = b"\x83\x86" + bytes(0x80 | 61 + index for index in range(len(FIELDS
 
 
 def message(caller):
-    """A call with one descriptor of two entries."""
-    entries = [(b"route", b"route-%d" % (caller % LEAVES)), (b"api_key", b"key-%06d" % caller)]
+    return encode_call([(b"route", b"route-%d" % (caller % LEAVES)), (b"api_key", b"key-%06d" % caller)])
+
+
+def encode_call(entries):
+    """A call with one descriptor."""
     descriptor = b"".join(b"\x0a" + sized(b"\x0a" + sized(key) + b"\x12" + sized(value)) for key, value in entries)
     request = b"\x0a" + sized(b"shop") + b"\x12" + sized(descriptor)
     return struct.pack(">BI", 0, len(request)) + request
 
 
 class Connection:
-    """Keeps `STREAMS` calls in flight."""
+    """An HTTP/2 connection that takes its calls from `messages`."""
 
     def __init__(self, port, messages):
         self.socket = socket.create_connection(("127.0.0.1", port))
@@ -60,7 +63,6 @@ class Connection:
         self.messages, self.stream, self.unread = messages, 1, b""
         window = frame(WINDOW_UPDATE, 0, 0, struct.pack(">I", 1 << 30))
         self.socket.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(SETTINGS, 0, 0) + window)
-        self.send(STREAMS)
 
     def send(self, calls):
         frames = []
@@ -71,7 +73,7 @@ class Connection:
         self.socket.sendall(b"".join(frames))
 
     def receive(self):
-        """Reads responses and replaces completed calls. Returns the number of allowed calls."""
+        """Reads responses. Returns the numbers of completed and of allowed calls."""
         data, at, ended, passed = self.unread + self.socket.recv(1 << 16), 0, 0, 0
         while at + 9 <= len(data):
             head, flags = struct.unpack_from(">IB", data, at)
@@ -88,8 +90,7 @@ class Connection:
                 raise SystemExit(f"the server has ended a call or the connection: {data[at:end]}")
             at = end
         self.unread = data[at:]
-        self.send(ended)
-        return passed
+        return ended, passed
 
 
 def measure(server, messages):
@@ -99,9 +100,13 @@ def measure(server, messages):
         connections = [Connection(server.port, messages) for _ in range(CONNECTIONS)]
         for connection in connections:
             selector.register(connection.socket, selectors.EVENT_READ, connection)
+            connection.send(STREAMS)
         started, cpu, passed = time.monotonic(), cpu_seconds(server.pid), 0
         while (took := time.monotonic() - started) < SECONDS:
-            passed += sum(key.data.receive() for key, _ in selector.select(1))
+            for key, _ in selector.select(1):
+                ended, allowed = key.data.receive()
+                key.data.send(ended)
+                passed += allowed
         cpu = cpu_seconds(server.pid) - cpu
     for connection in connections:
         connection.socket.close()

@@ -75,6 +75,11 @@ def core_seconds(core):
     raise SystemExit(f"this machine has no core {core}; two are needed")
 
 
+def sum_series(samples, name, label=""):
+    """The sum of all series that begin with `name` and contain `label`."""
+    return sum(float(one.split()[-1]) for one in samples.splitlines() if one.startswith(name) and label in one)
+
+
 def free_port():
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
@@ -84,11 +89,12 @@ def free_port():
 class Server:
     """A child process, pinned to a core, that listens on a port."""
 
-    def __init__(self, core, port, *command):
+    def __init__(self, core, port, *command, log=None):
         self.port = port
         self.process = subprocess.Popen(
             ["taskset", "-c", str(core), *map(str, command)],
             stdout=subprocess.DEVNULL,
+            stderr=log,
             env={**os.environ, "RUST_LOG": "warn"},
         )
         deadline = time.monotonic() + 10
@@ -151,11 +157,11 @@ class RedisStore:
 
 
 class Redis(Server, RedisStore):
-    """One Redis server, which writes no files."""
+    """One Redis server, which writes no files. `wrapper` is a command to run it under."""
 
-    def __init__(self, directory, *settings, core=GENERATOR_CORE):
+    def __init__(self, directory, *settings, core=GENERATOR_CORE, wrapper=()):
         port = free_port()
-        super().__init__(core, port, "redis-server", "--port", port, "--save", "", "--dir", directory, *settings)
+        super().__init__(core, port, *wrapper, "redis-server", "--port", port, "--save", "", "--dir", directory, *settings)
         self.servers = [self]
 
     @property
@@ -166,13 +172,13 @@ class Redis(Server, RedisStore):
 class RedisCluster(RedisStore):
     """Three servers, which share the callers."""
 
-    def __init__(self, directory, core=GENERATOR_CORE):
+    def __init__(self, directory, core=GENERATOR_CORE, wrapper=()):
         self.servers = []
         for at in range(3):
             home = directory / f"redis-{at}"
             home.mkdir()
             bus = ["--cluster-enabled", "yes", "--cluster-port", free_port()]
-            self.servers.append(Redis(home, *bus, core=core))
+            self.servers.append(Redis(home, *bus, core=core, wrapper=wrapper))
         addresses = [f"127.0.0.1:{server.port}" for server in self.servers]
         create = ["redis-cli", "--cluster", "create", *addresses, "--cluster-yes"]
         subprocess.run(create, check=True, stdout=subprocess.DEVNULL)
@@ -191,7 +197,7 @@ class RedisCluster(RedisStore):
 class Node(Server):
     """A node. `settings` adds top-level keys and tables. `listen` is added to `[listen]`."""
 
-    def __init__(self, tidegate, directory, policies, redis=None, store="", core=SERVER_CORE, settings="", listen='deadline = "10s"', flags=()):
+    def __init__(self, tidegate, directory, policies, redis=None, store="", core=SERVER_CORE, settings="", listen='deadline = "10s"', flags=(), log=None):
         http, self.admin = free_port(), free_port()
         config = directory / f"node-{http}.toml"
         config.write_text(
@@ -199,7 +205,7 @@ class Node(Server):
             f'[listen]\nhttp = "127.0.0.1:{http}"\nadmin = "127.0.0.1:{self.admin}"\n{listen}\n'
             + (self.store(redis, http) if redis else store)
         )
-        super().__init__(core, http, tidegate, "serve", "--config", config, *flags)
+        super().__init__(core, http, tidegate, "serve", "--config", config, *flags, log=log)
         self.await_ready()
 
     @staticmethod
@@ -224,12 +230,14 @@ class Node(Server):
                 raise SystemExit("a node did not become ready")
             time.sleep(0.02)
 
-    def metric(self, name, label=""):
-        """The sum of all series that begin with `name` and contain `label`."""
+    def scrape(self):
         samples = self.get("/metrics")
         if samples is None:
             raise SystemExit("the node does not respond to /metrics")
-        return sum(float(one.split()[-1]) for one in samples.splitlines() if one.startswith(name) and label in one)
+        return samples
+
+    def metric(self, name, label=""):
+        return sum_series(self.scrape(), name, label)
 
     def store_errors(self):
         return self.metric("tidegate_store_errors_")
@@ -241,7 +249,7 @@ class Node(Server):
 
 
 def cluster_settings(tidegate, directory, regions):
-    """Creates the certificates and secret for one node in each region, and yields each node's `settings`."""
+    """Creates the certificates and secret for one node per entry of `regions`, and yields each node's `settings`."""
 
     def certs(*arguments):
         subprocess.run([tidegate, "certs", *arguments], check=True, capture_output=True, cwd=directory)
@@ -250,11 +258,12 @@ def cluster_settings(tidegate, directory, regions):
     (directory / "secret").touch(mode=0o600)
     (directory / "secret").write_text("ab" * 16)
     addresses = [f"127.0.0.1:{free_port()}" for _ in regions]
-    weights = ", ".join(f"{name} = 1" for name in regions)
-    for name, address in zip(regions, addresses):
-        certs("node", "--ca", "ca", "--region", name, "--node", name, "--out", name)
+    weights = ", ".join(f"{name} = 1" for name in dict.fromkeys(regions))
+    for index, (region, address) in enumerate(zip(regions, addresses)):
+        name = region if regions.count(region) == 1 else f"{region}-{index}"
+        certs("node", "--ca", "ca", "--region", region, "--node", name, "--out", name)
         yield (
-            f'region = "{name}"\nnode = "{name}"\n[cluster]\nlisten = "{address}"\nseeds = {json.dumps(addresses)}\n'
+            f'region = "{region}"\nnode = "{name}"\n[cluster]\nlisten = "{address}"\nseeds = {json.dumps(addresses)}\n'
             f'ca = "ca/ca.pem"\ncert = "{name}/node.pem"\nkey = "{name}/node.key"\nsecret_file = "secret"\n'
             f"regions = {{ {weights} }}\n"
         )

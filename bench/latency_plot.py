@@ -7,9 +7,7 @@ LATENCY_TICKS_MS = [0.01, 0.1, 1, 10, 100]
 RATE_TICKS = [2_000, 5_000, 10_000, 20_000, 50_000, 100_000, 200_000]
 
 # The image has its own background, since a page's theme may differ from the system's.
-HEADER = """\
-<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 840 440" role="img" font-family="system-ui, sans-serif" font-size="14">
-<title>Median and 99th percentile latency against offered load</title>
+STYLE = """\
 <style>
   svg { --bg: #f4f6f7; --grid: #d9dfe3; --ink: #14191f; --c0: #66717b; --c1: #8f6300; --c2: #0b7a66; --c3: #2b62c9; --c4: #a2407f; }
   @media (prefers-color-scheme: dark) {
@@ -23,6 +21,12 @@ HEADER = """\
   .saturated { fill: var(--bg); }
 </style>
 <rect width="100%" height="100%" rx="10" style="fill: var(--bg)"/>"""
+
+
+def document(title, height, elements):
+    attributes = f'viewBox="0 0 840 {height}" role="img" font-family="system-ui, sans-serif" font-size="14"'
+    root = f'<svg xmlns="http://www.w3.org/2000/svg" {attributes}>'
+    return "\n".join([root, f"<title>{title}</title>", STYLE, *elements, "</svg>\n"])
 
 
 def log_position(value, low, high):
@@ -84,4 +88,4 @@ def legend(names):
 def render(curves):
     """`curves` maps up to five names to their points, in order of rate."""
     panels = [*panel(80, "p50 latency", "p50_ms", curves), *panel(494, "p99 latency", "p99_ms", curves)]
-    return "\n".join([HEADER, *panels, *legend(curves), "</svg>\n"])
+    return document("Median and 99th percentile latency against offered load", 440, [*panels, *legend(curves)])

@@ -45,6 +45,11 @@ provide() {
             "nginx libnginx-mod-http-ndk libnginx-mod-http-lua lua-resty-core lua-resty-lrucache" nginx
         ;;
     caddy | haproxy | nutcracker | wrk | curl | jq) found "$1" || from_debian "$1" "$1" "$1" ;;
+    valgrind)
+        # It looks for its tools at an absolute path, so an unpacked copy would not run.
+        missing="install Valgrind (the Debian package valgrind)"
+        found valgrind
+        ;;
     nft) found nft || from_debian nft nftables nft ;;
     libfaketime)
         missing="install libfaketime, or set LIBFAKETIME to the path of libfaketimeMT.so.1"
