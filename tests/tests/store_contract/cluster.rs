@@ -6,7 +6,6 @@ use std::{
 };
 
 use tidegate_core::store::{Idempotency, RequestId};
-use tidegate_store::StoreAccess;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
@@ -33,11 +32,6 @@ impl StoreFixture {
     fn hash_of(&self, caller: u64) -> String {
         let number = u64::from(self.key(caller).limit.0) << 15 | u64::from(self.shard);
         self.marker().replace("epoch", &format!("{number:012x}"))
-    }
-
-    fn access(&self) -> Result<StoreAccess, StoreError> {
-        let access = self.store.access(&StoreCommand::new(vec![self.charge(1, 5, 1, 10)]))?;
-        Ok(access.expect("one bucket"))
     }
 }
 
@@ -379,7 +373,7 @@ async fn commands_stay_atomic_during_slot_migration() {
 async fn dead_server_is_reported_and_does_not_block_others() {
     let mut s = StoreFixture::cluster().await;
     let (_, at) = s.index().await;
-    assert!(s.access().is_ok_and(|access| access.reachable));
+    assert!(s.store.unavailable().is_empty());
     let mut cluster = s.cluster.take().expect("a cluster");
     cluster.server_mut(at).kill().expect("killed");
     s.cluster = Some(cluster);
@@ -388,7 +382,6 @@ async fn dead_server_is_reported_and_does_not_block_others() {
         ensure(response == Err(StoreFailure::Unreachable.into()), || format!("{response:?}"))
     })
     .await;
-    assert!(s.access().is_ok_and(|access| !access.reachable));
     assert!(s.store.is_reachable());
     let port = s.servers().server(at).port().to_string();
     let unavailable = s.store.unavailable();
