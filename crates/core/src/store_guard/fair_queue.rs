@@ -33,11 +33,18 @@ pub(super) struct FairQueue<T> {
     /// Each shard's flows by finish time.
     order: BTreeMap<StoreShard, BTreeSet<(u64, Flow)>>,
     virtual_time: u64,
+    /// The flows that are passed over, and until when.
+    paused: BTreeMap<Flow, MonoTime>,
 }
 
 impl<T> FairQueue<T> {
     pub(super) const fn new() -> Self {
-        Self { queues: BTreeMap::new(), order: BTreeMap::new(), virtual_time: 0 }
+        Self {
+            queues: BTreeMap::new(),
+            order: BTreeMap::new(),
+            virtual_time: 0,
+            paused: BTreeMap::new(),
+        }
     }
 
     pub(super) fn push(&mut self, queued: QueuedJob<T>) {
@@ -52,7 +59,10 @@ impl<T> FairQueue<T> {
 
     /// Removes the next job among the shards that are ready for a call, and advances the virtual time to it.
     pub(super) fn pop(&mut self, is_ready: impl Fn(StoreShard) -> bool) -> Option<QueuedJob<T>> {
-        let heads = self.order.iter().filter_map(|(shard, flows)| Some((*flows.first()?, *shard)));
+        let heads = self
+            .order
+            .iter()
+            .filter_map(|(shard, flows)| Some((self.first_active(flows)?, *shard)));
         let ((finish, _), shard) = heads.filter(|(_, shard)| is_ready(*shard)).min()?;
         self.virtual_time = self.virtual_time.max(finish);
         self.pop_from(shard, |_| true)
@@ -64,13 +74,13 @@ impl<T> FairQueue<T> {
         shard: StoreShard,
         wanted: impl FnOnce(&Job<T>) -> bool,
     ) -> Option<QueuedJob<T>> {
+        let (finish, flow) = self.first_active(self.order.get(&shard)?)?;
         let order = self.order.get_mut(&shard)?;
-        let (finish, flow) = *order.first()?;
         let queue = self.queues.get_mut(&(shard, flow))?;
         queue.jobs.front().filter(|first| wanted(&first.job))?;
 
         let first = queue.jobs.pop_front();
-        order.pop_first();
+        order.remove(&(finish, flow));
         if let Some(next) = queue.jobs.front() {
             // A flow earns no credit while its shard is not ready.
             queue.finish = finish.max(self.virtual_time) + next.job.virtual_duration();
@@ -79,6 +89,24 @@ impl<T> FairQueue<T> {
             self.queues.remove(&(shard, flow));
         }
         first
+    }
+
+    fn first_active(&self, flows: &BTreeSet<(u64, Flow)>) -> Option<(u64, Flow)> {
+        flows.iter().copied().find(|(_, flow)| !self.paused.contains_key(flow))
+    }
+
+    pub(super) fn pause(&mut self, flow: Flow, until: MonoTime) {
+        self.paused.insert(flow, until);
+    }
+
+    /// Resumes the flows whose pause has ended.
+    pub(super) fn resume(&mut self, now: MonoTime) {
+        self.paused.retain(|_, until| now < *until);
+    }
+
+    /// When the next paused flow that has jobs resumes.
+    pub(super) fn next_resume(&self) -> Option<MonoTime> {
+        self.queues.keys().filter_map(|(_, flow)| self.paused.get(flow)).copied().min()
     }
 
     /// Removes jobs from the head of every queue while they are `unwanted`. Their flows keep their turn.

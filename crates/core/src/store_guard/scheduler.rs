@@ -5,7 +5,7 @@ use alloc::{boxed::Box, collections::VecDeque, vec::Vec};
 use rand::Rng;
 
 use super::{
-    Job, StoreFailure,
+    Flow, Job, StoreFailure,
     breaker::{
         Breaker, BreakerPermit, BreakerSettings, BreakerState, BreakerTransition, CallOutcome,
         TripReason,
@@ -84,6 +84,9 @@ pub struct ScheduledCall {
     /// When its last client stops waiting, or `None` for background work.
     pub reply_by: Option<MonoTime>,
     id: u64,
+    /// The flow of its first job.
+    flow: Flow,
+    cost: u32,
     sent_at: MonoTime,
     /// One for each job, or none for background work.
     permits: Vec<BreakerPermit>,
@@ -183,6 +186,13 @@ impl<T> Scheduler<T> {
     ) {
         let latency = now.since(call.sent_at);
         self.window.complete(now, call.id, latency);
+        // Commits of checks share their flow with those of background work, and must not wait.
+        if call.reply_by.is_none()
+            && call.flow != Flow::Commit
+            && let Some(pause) = self.window.pause_after(call.cost, latency)
+        {
+            self.queue.pause(call.flow, now + pause);
+        }
 
         let is_late = latency > self.settings.timeout && call.reply_by.is_some_and(|by| now > by);
         let mut results = results.into_iter();
@@ -201,9 +211,10 @@ impl<T> Scheduler<T> {
         !self.actions.is_empty() || self.queue.heads().next().is_some()
     }
 
-    /// When the next queued job must be shed, unless it is sent first.
+    /// When the next queued job must be shed or a background flow's pause ends, even if no call is in flight.
     pub fn next_expiry(&self) -> Option<MonoTime> {
-        self.queue.heads().filter_map(|(job, _)| Some(job.deadline?.send_by)).min()
+        let deadlines = self.queue.heads().filter_map(|(job, _)| Some(job.deadline?.send_by));
+        deadlines.chain(self.queue.next_resume()).min()
     }
 
     /// Returns a snapshot of the current state.
@@ -218,8 +229,9 @@ impl<T> Scheduler<T> {
 
     /// Fills a call with the next jobs of one shard, if the window has capacity. It never waits for more jobs.
     fn next_call(&mut self, now: MonoTime) -> Option<SchedulerAction<T>> {
+        self.queue.resume(now);
         let first = self.queue.pop(|shard| self.window.is_open(shard))?;
-        let Job { shard, is_batchable, deadline, .. } = first.job;
+        let Job { shard, flow, is_batchable, deadline, .. } = first.job;
         let max_cost = if is_batchable { self.window.size().min(MAX_CALL_COST) } else { 0 };
 
         let mut payloads = Vec::new();
@@ -241,7 +253,7 @@ impl<T> Scheduler<T> {
         }
 
         let id = self.window.send(now, shard, cost);
-        let call = ScheduledCall { shard, reply_by, id, sent_at: now, permits };
+        let call = ScheduledCall { shard, reply_by, id, flow, cost, sent_at: now, permits };
         Some(SchedulerAction::Send(payloads, call))
     }
 

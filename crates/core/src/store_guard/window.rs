@@ -14,6 +14,8 @@ use crate::{
 const MIN_SIZE: u32 = 16;
 /// Each multiple of this in the round-trip time allows a shard one more call in flight.
 const ROUND_TRIP_PER_CALL: Micros = Micros(250);
+/// The longest pause of a background flow, which leaves replication several turns a second.
+const MAX_PAUSE: Micros = Micros::from_millis(250);
 
 #[derive(Debug)]
 struct SentCall {
@@ -94,15 +96,32 @@ impl SendWindow {
     /// grows it by as much.
     pub(super) fn complete(&mut self, now: MonoTime, id: u64, latency: Micros) {
         let Some(at) = self.calls.iter().position(|call| call.id == id) else { return };
-        let was_needed = 2 * self.cost_in_flight() >= self.size;
+        let in_flight = self.cost_in_flight();
+        let was_needed = 2 * in_flight >= self.size;
         let step = self.calls.swap_remove(at).cost.min(self.size).div_ceil(4);
         self.last_progress = now;
 
-        if latency > self.round_trip.unwrap_or_default() + self.target_delay {
-            self.size = (self.size - step).max(MIN_SIZE);
+        if self.excess_delay(latency) > Micros::ZERO {
+            // The unused part goes at once. Otherwise all nodes would fill theirs at the start of a flood.
+            self.size = (self.size.min(in_flight) - step).max(MIN_SIZE);
         } else if was_needed || self.size < MAX_CALL_COST {
             self.size += step;
         }
+    }
+
+    /// How long a background flow must pause after a call.
+    ///
+    /// A command is sent whole even if it exceeds the window, and one from each of many nodes makes a long queue in the
+    /// server. Since they cannot shrink, they are spaced out instead.
+    pub(super) fn pause_after(&self, cost: u32, latency: Micros) -> Option<Micros> {
+        let factor = cost.min(MAX_CALL_COST) / MIN_SIZE;
+        let pause = self.excess_delay(latency).times(factor.into()).min(MAX_PAUSE);
+        (cost > self.size && pause > Micros::ZERO).then_some(pause)
+    }
+
+    fn excess_delay(&self, latency: Micros) -> Micros {
+        let target = self.round_trip.unwrap_or_default() + self.target_delay;
+        Micros(latency.0.saturating_sub(target.0))
     }
 
     /// Forgets the calls and the round trip of a lost connection, since the next one may lead to another server.

@@ -312,6 +312,23 @@ fn sheds_load_before_store_queue_grows() {
     }
 }
 
+/// One full call from each node takes the store longer than the breaker allows. So the nodes must hold back, both when
+/// the flood starts and when they drain its backlog.
+#[test]
+fn many_nodes_share_a_flooded_store() {
+    let changes = [
+        ("nodes_per_region = 2", "nodes_per_region = 16"),
+        ("per_second = 15000.0", "per_second = 45000.0"),
+        ("per_second = 5000", "per_second = 15000"),
+        // Every node must have seen the regular callers before the flood.
+        ("per_second = 80.0", "per_second = 200.0"),
+        ("start = \"2s\"", "start = \"5s\""),
+        ("end = \"7s\"", "end = \"6700ms\""),
+        ("duration = \"30s\"", "duration = \"16s\""),
+    ];
+    assert_holds(&result(&shipped("faults/flood.toml", &changes), 1));
+}
+
 /// Two partitioned regions each admit a full monthly quota in a 10 s run.
 #[test]
 fn measures_partial_monthly_window() {

@@ -213,7 +213,7 @@ impl RedisStore {
                 let now = self.clock.now();
                 let mut state = dispatcher.state.lock();
                 actions.extend(iter::from_fn(|| state.scheduler.poll(now)));
-                if actions.is_empty() && calls.is_empty() {
+                if actions.is_empty() && calls.is_empty() && !state.scheduler.has_work() {
                     state.task = PriorityTask::default();
                     return;
                 }
