@@ -125,6 +125,11 @@ impl<T> FairQueue<T> {
         });
     }
 
+    /// The number of shards that have jobs.
+    pub(super) fn waiting_shards(&self) -> usize {
+        self.order.values().filter(|flows| !flows.is_empty()).count()
+    }
+
     /// The first job and the length of every queue.
     pub(super) fn heads(&self) -> impl Iterator<Item = (&Job<T>, usize)> {
         self.queues.values().filter_map(|queue| Some((&queue.jobs.front()?.job, queue.jobs.len())))

@@ -14,7 +14,7 @@ use super::{
     window::SendWindow,
 };
 use crate::{
-    store::{MAX_CALL_COST, StoreShard},
+    store::StoreShard,
     time::{Micros, MonoTime},
 };
 
@@ -232,7 +232,8 @@ impl<T> Scheduler<T> {
         self.queue.resume(now);
         let first = self.queue.pop(|shard| self.window.is_open(shard))?;
         let Job { shard, flow, is_batchable, deadline, .. } = first.job;
-        let max_cost = if is_batchable { self.window.size().min(MAX_CALL_COST) } else { 0 };
+        let max_cost =
+            if is_batchable { self.window.max_batch_cost(self.queue.waiting_shards()) } else { 0 };
 
         let mut payloads = Vec::new();
         let mut permits = Vec::new();

@@ -71,6 +71,13 @@ impl SendWindow {
         calls < self.base_calls + in_transit && self.cost_in_flight() < self.size
     }
 
+    /// The cost at which a batch is full. A job may have to wait for one call to every shard that has a queue, so
+    /// those calls together should not exceed two windows.
+    pub(super) fn max_batch_cost(&self, waiting_shards: usize) -> u32 {
+        let share = 2 * self.size / waiting_shards.max(1) as u32;
+        share.min(self.size).clamp(MIN_SIZE, MAX_CALL_COST)
+    }
+
     /// Since when the server has owed a reply without sending any.
     pub(super) fn silent_since(&self) -> Option<MonoTime> {
         (!self.calls.is_empty()).then_some(self.last_progress)
