@@ -3,11 +3,17 @@
 //! This is self-clocked fair queueing (Golestani, INFOCOM 1994). The job at the head of each queue has a virtual finish
 //! time: the present virtual time plus its cost divided by its flow's weight. The earliest goes next. A cheap job in an
 //! idle flow therefore overtakes any backlog, and an idle flow needs no state.
+//!
+//! A call can address only one shard, so each shard has its own order, and the shards take turns.
 
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::{Flow, Job, breaker::BreakerPermit};
 use crate::{store::StoreShard, time::MonoTime};
+
+/// A shard's turn is postponed by this many calls per unit of its most urgent flow's stride, so that shards with only
+/// background work rarely delay the checks of others.
+const CALLS_PER_STRIDE: u64 = 4;
 
 /// A job that the scheduler has accepted.
 #[derive(Debug)]
@@ -26,73 +32,82 @@ struct FlowQueue<T> {
     finish: u64,
 }
 
-/// One queue per flow and shard, because a call can address only one shard.
+/// The jobs of one shard.
+#[derive(Debug)]
+struct ShardQueue<T> {
+    /// Ordered from the most urgent flow to the least.
+    flows: BTreeMap<Flow, FlowQueue<T>>,
+    /// The same flows by finish time.
+    order: BTreeSet<(u64, Flow)>,
+    virtual_time: u64,
+    /// The number of its latest call.
+    last_turn: u64,
+}
+
+/// One queue per flow and shard.
 #[derive(Debug)]
 pub(super) struct FairQueue<T> {
-    queues: BTreeMap<(StoreShard, Flow), FlowQueue<T>>,
-    /// Each shard's flows by finish time.
-    order: BTreeMap<StoreShard, BTreeSet<(u64, Flow)>>,
-    virtual_time: u64,
+    shards: BTreeMap<StoreShard, ShardQueue<T>>,
+    turns: u64,
     /// The flows that are passed over, and until when.
     paused: BTreeMap<Flow, MonoTime>,
 }
 
 impl<T> FairQueue<T> {
     pub(super) const fn new() -> Self {
-        Self {
-            queues: BTreeMap::new(),
-            order: BTreeMap::new(),
-            virtual_time: 0,
-            paused: BTreeMap::new(),
-        }
+        Self { shards: BTreeMap::new(), turns: 0, paused: BTreeMap::new() }
     }
 
     pub(super) fn push(&mut self, queued: QueuedJob<T>) {
-        let Job { shard, flow, .. } = queued.job;
-        let queue = self.queues.entry((shard, flow)).or_insert_with(|| {
-            let finish = self.virtual_time + queued.job.virtual_duration();
-            self.order.entry(shard).or_default().insert((finish, flow));
+        let shard = self.shards.entry(queued.job.shard).or_insert_with(|| ShardQueue {
+            flows: BTreeMap::new(),
+            order: BTreeSet::new(),
+            virtual_time: 0,
+            last_turn: 0,
+        });
+        let queue = shard.flows.entry(queued.job.flow).or_insert_with(|| {
+            let finish = shard.virtual_time + queued.job.virtual_duration();
+            shard.order.insert((finish, queued.job.flow));
             FlowQueue { jobs: VecDeque::new(), finish }
         });
         queue.jobs.push_back(queued);
     }
 
-    /// Removes the next job among the shards that are ready for a call, and advances the virtual time to it.
+    /// Removes the first job of the next call, from one of the shards that are ready for it.
     pub(super) fn pop(&mut self, is_ready: impl Fn(StoreShard) -> bool) -> Option<QueuedJob<T>> {
-        let heads = self
-            .order
-            .iter()
-            .filter_map(|(shard, flows)| Some((self.first_active(flows)?, *shard)));
-        let ((finish, _), shard) = heads.filter(|(_, shard)| is_ready(*shard)).min()?;
-        self.virtual_time = self.virtual_time.max(finish);
-        self.pop_from(shard, |_| true)
+        let turns = self.shards.iter().filter_map(|(id, shard)| {
+            let most_urgent = shard.flows.keys().find(|flow| !self.paused.contains_key(flow))?;
+            Some((shard.last_turn + CALLS_PER_STRIDE * most_urgent.stride(), *id))
+        });
+        let (_, id) = turns.filter(|(_, id)| is_ready(*id)).min()?;
+
+        self.turns += 1;
+        self.shards.get_mut(&id)?.last_turn = self.turns;
+        self.pop_from(id, |_| true)
     }
 
-    /// Removes a shard's next job if it is `wanted`, and charges its flow.
+    /// Removes a shard's next job if it is `wanted`, and advances the virtual time to it.
     pub(super) fn pop_from(
         &mut self,
         shard: StoreShard,
         wanted: impl FnOnce(&Job<T>) -> bool,
     ) -> Option<QueuedJob<T>> {
-        let (finish, flow) = self.first_active(self.order.get(&shard)?)?;
-        let order = self.order.get_mut(&shard)?;
-        let queue = self.queues.get_mut(&(shard, flow))?;
+        let shard = self.shards.get_mut(&shard)?;
+        let (finish, flow) =
+            *shard.order.iter().find(|(_, flow)| !self.paused.contains_key(flow))?;
+        let queue = shard.flows.get_mut(&flow)?;
         queue.jobs.front().filter(|first| wanted(&first.job))?;
 
         let first = queue.jobs.pop_front();
-        order.remove(&(finish, flow));
+        shard.order.remove(&(finish, flow));
+        shard.virtual_time = shard.virtual_time.max(finish);
         if let Some(next) = queue.jobs.front() {
-            // A flow earns no credit while its shard is not ready.
-            queue.finish = finish.max(self.virtual_time) + next.job.virtual_duration();
-            order.insert((queue.finish, flow));
+            queue.finish = shard.virtual_time + next.job.virtual_duration();
+            shard.order.insert((queue.finish, flow));
         } else {
-            self.queues.remove(&(shard, flow));
+            shard.flows.remove(&flow);
         }
         first
-    }
-
-    fn first_active(&self, flows: &BTreeSet<(u64, Flow)>) -> Option<(u64, Flow)> {
-        flows.iter().copied().find(|(_, flow)| !self.paused.contains_key(flow))
     }
 
     pub(super) fn pause(&mut self, flow: Flow, until: MonoTime) {
@@ -106,7 +121,7 @@ impl<T> FairQueue<T> {
 
     /// When the next paused flow that has jobs resumes.
     pub(super) fn next_resume(&self) -> Option<MonoTime> {
-        self.queues.keys().filter_map(|(_, flow)| self.paused.get(flow)).copied().min()
+        self.heads().filter_map(|(job, _)| self.paused.get(&job.flow)).copied().min()
     }
 
     /// Removes jobs from the head of every queue while they are `unwanted`. Their flows keep their turn.
@@ -115,14 +130,16 @@ impl<T> FairQueue<T> {
         mut unwanted: impl FnMut(&Job<T>) -> bool,
         out: &mut impl Extend<QueuedJob<T>>,
     ) {
-        self.queues.retain(|(shard, flow), queue| {
-            let count = queue.jobs.iter().take_while(|queued| unwanted(&queued.job)).count();
-            out.extend(queue.jobs.drain(..count));
-            if queue.jobs.is_empty() {
-                self.order.entry(*shard).or_default().remove(&(queue.finish, *flow));
-            }
-            !queue.jobs.is_empty()
-        });
+        for shard in self.shards.values_mut() {
+            shard.flows.retain(|flow, queue| {
+                let count = queue.jobs.iter().take_while(|queued| unwanted(&queued.job)).count();
+                out.extend(queue.jobs.drain(..count));
+                if queue.jobs.is_empty() {
+                    shard.order.remove(&(queue.finish, *flow));
+                }
+                !queue.jobs.is_empty()
+            });
+        }
     }
 
     /// The number of shards that have jobs.
@@ -132,6 +149,7 @@ impl<T> FairQueue<T> {
 
     /// The first job and the length of every queue.
     pub(super) fn heads(&self) -> impl Iterator<Item = (&Job<T>, usize)> {
-        self.queues.values().filter_map(|queue| Some((&queue.jobs.front()?.job, queue.jobs.len())))
+        let queues = self.shards.values().flat_map(|shard| shard.flows.values());
+        queues.filter_map(|queue| Some((&queue.jobs.front()?.job, queue.jobs.len())))
     }
 }

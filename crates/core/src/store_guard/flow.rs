@@ -3,7 +3,7 @@
 use crate::store::StoreCommand;
 
 /// A class of work with its own queue in the [`Scheduler`](super::Scheduler). A flow that exceeds its share delays only
-/// itself.
+/// itself. Variants are ordered by descending weight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Flow {
     /// The later steps of a two-phase commit. They go first, because shedding one would waste the earlier steps.
@@ -12,7 +12,7 @@ pub enum Flow {
     KnownCallers(LimitSet),
     /// Requests under one set of limits, from all other callers. A flood of invented keys ends up here.
     NewCallers(LimitSet),
-    /// Settlements, refunds, resets and credits under one set of limits.
+    /// Reports, settlements, refunds, resets and credits under one set of limits.
     Adjustments(LimitSet),
     /// Background work that `strict` checks are waiting for: recovery and transfers.
     Recovery,
@@ -20,7 +20,7 @@ pub enum Flow {
     Replication,
     /// Callers' labels, rankings and events, and the scans of exports.
     Directory,
-    /// Bulk work: usage admitted without the store, and anti-entropy.
+    /// Bulk work: usage admitted without the store, restores, and anti-entropy.
     Backlog,
 }
 
@@ -32,7 +32,7 @@ impl Flow {
             Self::KnownCallers(_) | Self::NewCallers(_) | Self::Adjustments(_) | Self::Recovery => {
                 1
             }
-            Self::Replication => 8,
+            Self::Replication => 2,
             Self::Directory | Self::Backlog => 16,
         }
     }

@@ -88,6 +88,8 @@ pub struct ScheduledCall {
     flow: Flow,
     cost: u32,
     sent_at: MonoTime,
+    /// The time that its first job allows the server.
+    time_reserved: Micros,
     /// One for each job, or none for background work.
     permits: Vec<BreakerPermit>,
 }
@@ -114,7 +116,7 @@ impl<T> Scheduler<T> {
             settings,
             breaker: Breaker::new(settings.breaker, random),
             queue: FairQueue::new(),
-            window: SendWindow::new(shards, settings.timeout.divided_by(3)),
+            window: SendWindow::new(shards, settings.timeout),
             actions: VecDeque::new(),
             calls: 0,
             is_reachable: false,
@@ -139,6 +141,11 @@ impl<T> Scheduler<T> {
     /// Records the latency of a health probe. A distant server needs more calls in flight.
     pub fn handle_probe(&mut self, latency: Micros) {
         self.window.handle_probe(latency);
+    }
+
+    /// Records that a shard's calls are waiting for it to migrate, and so take none of the server's time.
+    pub fn handle_migration(&mut self, shard: StoreShard) {
+        self.window.suspend(shard);
     }
 
     /// Queues a job. If there are too many, the longest queue loses its oldest.
@@ -169,7 +176,11 @@ impl<T> Scheduler<T> {
     /// Returns the next action, if any is due.
     pub fn poll(&mut self, now: MonoTime) -> Option<SchedulerAction<T>> {
         if self.actions.is_empty() {
-            self.shed(now, |job| job.is_expired(now));
+            // If the server is idle, the job was delayed in the node and may still get its reply in time.
+            let is_idle = self.window.is_idle();
+            let has_time =
+                |job: &Job<T>| is_idle && job.deadline.is_some_and(|by| now < by.reply_by);
+            self.shed(now, |job| job.is_expired(now) && !has_time(job));
         }
         self.actions.pop_front().or_else(|| self.next_call(now))
     }
@@ -185,7 +196,7 @@ impl<T> Scheduler<T> {
         results: impl IntoIterator<Item = Result<(), StoreFailure>>,
     ) {
         let latency = now.since(call.sent_at);
-        self.window.complete(now, call.id, latency);
+        self.window.complete(now, call.id, latency, call.time_reserved);
         // Commits of checks share their flow with those of background work, and must not wait.
         if call.reply_by.is_none()
             && call.flow != Flow::Commit
@@ -249,12 +260,16 @@ impl<T> Scheduler<T> {
             next = self.queue.pop_from(shard, |job| {
                 // Background work that filled up the calls of checks would exceed its share and delay their replies.
                 let is_alike = job.is_batchable && job.deadline.is_some() == deadline.is_some();
-                is_alike && cost + job.cost <= max_cost && !job.is_expired(now)
+                is_alike && cost + job.cost <= max_cost
             });
         }
 
         let id = self.window.send(now, shard, cost);
-        let call = ScheduledCall { shard, reply_by, id, flow, cost, sent_at: now, permits };
+        let reserved =
+            deadline.filter(|_| flow != Flow::Commit).map(|by| by.reply_by.since(by.send_by));
+        let time_reserved = reserved.unwrap_or(self.settings.timeout);
+        let call =
+            ScheduledCall { shard, reply_by, id, flow, cost, sent_at: now, time_reserved, permits };
         Some(SchedulerAction::Send(payloads, call))
     }
 

@@ -160,7 +160,7 @@ fn background_work_gets_a_small_share_of_a_busy_server_and_all_of_an_idle_one() 
     for shards in [1, 16] {
         let mut region = Region::new(1, shards, TICK);
         region.submit(Flow::Backlog, 300);
-        region.run(1_000, &[(policy(1), 60)]);
+        region.run(1_000, &[(policy(1), 60), (policy(2), 2)]);
         let done = region.latencies(Flow::Backlog).count();
         assert!((10..=35).contains(&done), "{shards} shards: {done} calls of 3.2 ms");
 
@@ -208,6 +208,35 @@ fn silent_server_gets_no_more_calls_and_opens_the_breaker() {
     region.run(1, &[(policy(1), 1)]);
     assert_eq!(region.failed, [(Flow::Backlog, StoreFailure::Unreachable)]);
     assert_eq!(region.in_flight.len(), 3);
+}
+
+#[test]
+fn round_trip_follows_a_slower_network_but_not_a_long_flood() {
+    let mut region = Region::new(1, 1, Micros(300));
+    let flood = |region: &mut Region, probes| {
+        for _ in 0..probes {
+            region.served.clear();
+            region.run(50, &[(policy(1), 30), (policy(2), 1)]);
+            region.nodes[0].handle_probe(region.busy_until.since(region.now) + region.round_trip);
+        }
+    };
+    flood(&mut region, 40);
+    assert!(region.busy_until.since(region.now) < Micros::from_millis(16));
+
+    region.round_trip = Micros::from_millis(15);
+    flood(&mut region, 40);
+    assert!(region.served.len() > 250, "{} in 50 ms", region.served.len());
+}
+
+#[test]
+fn migrating_shard_does_not_block_the_others() {
+    let mut region = Region::new(1, 16, TICK);
+    region.submit(Flow::Backlog, 1);
+    region.tick();
+    let (.., waiting) = region.in_flight.pop_front().unwrap();
+    region.nodes[0].handle_migration(waiting.shard);
+    region.run(100, &[(policy(1), 1)]);
+    assert!(region.served.len() > 85, "{}", region.served.len());
 }
 
 #[test]

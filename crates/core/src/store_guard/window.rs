@@ -21,6 +21,7 @@ const MAX_PAUSE: Micros = Micros::from_millis(250);
 struct SentCall {
     id: u64,
     shard: StoreShard,
+    /// Zero while it waits for a migrating shard.
     cost: u32,
 }
 
@@ -33,8 +34,8 @@ pub(super) struct SendWindow {
     size: u32,
     /// The calls per shard if the round trip is negligible. Holding back further ones lets batches fill.
     base_calls: u64,
-    /// The time in the server above which the window shrinks.
-    target_delay: Micros,
+    /// The time that the server is allowed for a call.
+    timeout: Micros,
     /// The latency of an idle server; `None` before the first probe.
     round_trip: Option<Micros>,
     /// The last reply, or the first call after an idle period.
@@ -42,7 +43,7 @@ pub(super) struct SendWindow {
 }
 
 impl SendWindow {
-    pub(super) const fn new(shards: usize, target_delay: Micros) -> Self {
+    pub(super) const fn new(shards: usize, timeout: Micros) -> Self {
         Self {
             calls: Vec::new(),
             last_id: 0,
@@ -50,7 +51,7 @@ impl SendWindow {
             // A second call keeps the server busy while a reply is in transit. With several shards, the other shards'
             // calls do that, and a second call would only split the batch.
             base_calls: if shards == 1 { 2 } else { 1 },
-            target_delay,
+            timeout,
             round_trip: None,
             last_progress: MonoTime(0),
         }
@@ -58,6 +59,10 @@ impl SendWindow {
 
     pub(super) const fn size(&self) -> u32 {
         self.size
+    }
+
+    pub(super) const fn is_idle(&self) -> bool {
+        self.calls.is_empty()
     }
 
     fn cost_in_flight(&self) -> u32 {
@@ -80,18 +85,31 @@ impl SendWindow {
 
     /// Since when the server has owed a reply without sending any.
     pub(super) fn silent_since(&self) -> Option<MonoTime> {
-        (!self.calls.is_empty()).then_some(self.last_progress)
+        (self.cost_in_flight() > 0).then_some(self.last_progress)
     }
 
-    /// Records a probe's latency. Load inflates it, so the estimate rises only slowly.
+    /// Records a probe's latency.
     pub(super) fn handle_probe(&mut self, latency: Micros) {
-        let ceiling = self.round_trip.map(|known| known + Micros(known.0.div_ceil(256)));
-        self.round_trip = Some(ceiling.map_or(latency, |ceiling| latency.min(ceiling)));
+        let Some(known) = self.round_trip else {
+            // A burst to a distant server could not wait for the window to grow.
+            self.size = MAX_CALL_COST * latency.as_millis().clamp(1, 4) as u32;
+            self.round_trip = Some(latency);
+            return;
+        };
+        // A probe queues behind this node's calls. Following it upwards would allow more of them, and so on.
+        let may_rise = self.is_idle() || self.size == MIN_SIZE;
+        let step = if may_rise { known.divided_by(8) + Micros(1) } else { Micros::ZERO };
+        self.round_trip = Some(latency.min(known + step));
+    }
+
+    /// Frees the capacity of a shard's calls, which are waiting in the node.
+    pub(super) fn suspend(&mut self, shard: StoreShard) {
+        self.calls.iter_mut().filter(|call| call.shard == shard).for_each(|call| call.cost = 0);
     }
 
     /// Records a call and returns its ID.
     pub(super) fn send(&mut self, now: MonoTime, shard: StoreShard, cost: u32) -> u64 {
-        if self.calls.is_empty() {
+        if self.cost_in_flight() == 0 {
             self.last_progress = now;
         }
         self.last_id += 1;
@@ -100,15 +118,24 @@ impl SendWindow {
     }
 
     /// Frees a call's capacity. A full window of slow replies shrinks the window by a quarter, and one of timely replies
-    /// grows it by as much.
-    pub(super) fn complete(&mut self, now: MonoTime, id: u64, latency: Micros) {
+    /// grows it by as much. `time_reserved` is the part of its clients' deadline that was left for the server.
+    pub(super) fn complete(
+        &mut self,
+        now: MonoTime,
+        id: u64,
+        latency: Micros,
+        time_reserved: Micros,
+    ) {
         let Some(at) = self.calls.iter().position(|call| call.id == id) else { return };
         let in_flight = self.cost_in_flight();
         let was_needed = 2 * in_flight >= self.size;
         let step = self.calls.swap_remove(at).cost.min(self.size).div_ceil(4);
         self.last_progress = now;
+        if step == 0 {
+            return;
+        }
 
-        if self.excess_delay(latency) > Micros::ZERO {
+        if self.excess_delay(latency, time_reserved) > Micros::ZERO {
             // The unused part goes at once. Otherwise all nodes would fill theirs at the start of a flood.
             self.size = (self.size.min(in_flight) - step).max(MIN_SIZE);
         } else if was_needed || self.size < MAX_CALL_COST {
@@ -122,12 +149,16 @@ impl SendWindow {
     /// server. Since they cannot shrink, they are spaced out instead.
     pub(super) fn pause_after(&self, cost: u32, latency: Micros) -> Option<Micros> {
         let factor = cost.min(MAX_CALL_COST) / MIN_SIZE;
-        let pause = self.excess_delay(latency).times(factor.into()).min(MAX_PAUSE);
+        let pause = self.excess_delay(latency, self.timeout).times(factor.into()).min(MAX_PAUSE);
         (cost > self.size && pause > Micros::ZERO).then_some(pause)
     }
 
-    fn excess_delay(&self, latency: Micros) -> Micros {
-        let target = self.round_trip.unwrap_or_default() + self.target_delay;
+    fn excess_delay(&self, latency: Micros, time_reserved: Micros) -> Micros {
+        // The floor keeps one client's tiny deadline from throttling everyone.
+        let in_server = time_reserved.divided_by(3).max(self.timeout.divided_by(8));
+        // The ceiling holds even if other nodes' load has inflated the round trip.
+        let ceiling = self.timeout.times(3).divided_by(4);
+        let target = (self.round_trip.unwrap_or_default() + in_server).min(ceiling);
         Micros(latency.0.saturating_sub(target.0))
     }
 

@@ -170,6 +170,13 @@ impl RedisStore {
         self.update(server, |scheduler, now| scheduler.set_reachable(now, is_reachable));
     }
 
+    /// Lets other shards use the capacity of a call that has to wait for its slot to migrate.
+    pub(super) fn handle_migration(&self, shard: StoreShard) {
+        for server in self.servers() {
+            self.update(&server, |scheduler, _| scheduler.handle_migration(shard));
+        }
+    }
+
     /// Queues a job, and returns the server that will run it.
     fn submit(&self, job: Job<Work>) -> Result<Arc<Server>, StoreError> {
         let server = self.server_of(job.shard)?;
@@ -230,10 +237,14 @@ impl RedisStore {
                 }
             }
 
+            if calls.is_empty() && next_expiry.is_none() {
+                continue;
+            }
+
             let expiry = next_expiry.map(|at| time::sleep_until(self.clock.timer_at(at)));
             tokio::select! {
                 biased;
-                _ = calls.next() => while calls.next().now_or_never().flatten().is_some() {},
+                Some(()) = calls.next() => while calls.next().now_or_never().flatten().is_some() {},
                 () = dispatcher.changed.notified() => {}
                 Some(()) = OptionFuture::from(expiry) => {}
             }

@@ -381,7 +381,8 @@ impl RedisStore {
             }
             // Boxed, since it would make the future of every call large.
             Topology::Cluster(cluster) => {
-                Box::pin(cluster.send(self.shards[shard.index()].slot, call, until)).await
+                let slot = self.shards[shard.index()].slot;
+                Box::pin(cluster.send(slot, call, until, || self.handle_migration(shard))).await
             }
         }
     }

@@ -47,7 +47,13 @@ impl RedisStore {
                                 StoreFailure::Timeout.into()
                             } else if is_charge {
                                 // At most an unconfirmed hold is left, which expires.
-                                error.into_unapplied(StoreFailure::Unserved)
+                                // Even if this step was shed, the command as a whole was sent.
+                                let error = error.into_unapplied(StoreFailure::Unserved);
+                                if error.kind.was_sent() {
+                                    error
+                                } else {
+                                    StoreError::new(StoreFailure::Unserved, error.to_string())
+                                }
                             } else {
                                 error
                             });
@@ -89,7 +95,11 @@ impl RedisStore {
     /// Sends each command to its shard's server, concurrently. Returns the responses; `None` for a failed call.
     async fn apply_to_each(&self, commands: &[(Key, StoreCommand)]) -> Vec<Option<StoreReply>> {
         // Confirmations and rollbacks are needed even if the client has stopped waiting.
-        let terms = CallTerms::background(Flow::Commit);
+        let by = self.clock.now() + self.timeout().times(2);
+        let terms = CallTerms {
+            flow: Flow::Commit,
+            deadline: Some(Deadline { send_by: by, reply_by: by }),
+        };
         let each = commands.iter().map(|(key, command)| self.at(key, command, terms));
         join_all(each).await.into_iter().map(Result::ok).collect()
     }

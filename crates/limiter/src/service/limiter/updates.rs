@@ -8,7 +8,7 @@ use tidegate_core::{
         CallerRefundResult, ImportFailure, PendingCallerRefund, Settlement, StoreResult,
         UpdateStep, WindowUsage,
     },
-    store::{OpKind, StoreCommand},
+    store::StoreCommand,
     store_guard::{CallTerms, Flow, LimitSet, StoreFailure},
     time::{Anchor, WindowId},
 };
@@ -122,14 +122,7 @@ impl Limiter {
         }
 
         let inner = &self.0;
-        // Adapters count requests by reports, so a flood can consist of those too.
-        let is_report =
-            command.operations.iter().all(|op| matches!(op.op_kind, OpKind::Report { .. }));
-        let flow = if is_report {
-            inner.known_callers.classify(command)
-        } else {
-            Flow::Adjustments(LimitSet::of(command))
-        };
+        let flow = Flow::Adjustments(LimitSet::of(command));
         let deadline = Some(inner.deadline_from(inner.clock.now(), inner.deadline));
         inner.call(op, command, CallTerms { flow, deadline }).await.0
     }

@@ -114,6 +114,7 @@ impl ClusterRouter {
         slot: u16,
         call: &ScriptCall<'_>,
         until: Instant,
+        on_backoff: impl Fn(),
     ) -> Result<Value, StoreError> {
         let mut named = None::<Address>;
         let mut asking = false;
@@ -163,6 +164,7 @@ impl ClusterRouter {
             }
             // Redirection loops are transient, so back off and retry.
             if named.is_none() || sent >= 2 {
+                on_backoff();
                 time::sleep_until(until.min(Instant::now() + backoff)).await;
                 backoff = MAX_BACKOFF.min(2 * backoff);
             }
