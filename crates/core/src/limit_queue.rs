@@ -38,6 +38,10 @@ impl<T> LimitQueue<T> {
         self.lanes.keys().copied()
     }
 
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
+        self.lanes.values().flatten()
+    }
+
     pub(crate) fn memory_bytes(&self) -> usize {
         self.lanes.values().map(memory::of_queue).sum()
     }

@@ -21,7 +21,7 @@ use super::{
 use crate::{
     guard::{Guard, GuardFamily},
     ids::{Key, StoreEpoch},
-    node_tables::Observation,
+    node_tables::{CallTime, Observation},
     policy::PolicySet,
     store::{
         PageRequest, RecordPage, RequestId, ShardCall, ShardReply, StoreCommand, StoreReply,
@@ -115,6 +115,18 @@ enum TaskState {
 }
 
 impl TaskState {
+    const fn flow(&self) -> Flow {
+        match self {
+            Self::Merge(pending) => pending.class.flow(),
+            Self::Heal(pending) if pending.is_strict() => Flow::Recovery,
+            Self::Recovery | Self::Resync(_) | Self::Transfer(_) => Flow::Recovery,
+            Self::Slots(_) | Self::Refresh(_) | Self::Reversal(_) | Self::Update(_) => {
+                Flow::Replication
+            }
+            Self::Heal(_) | Self::Sums(_) | Self::AntiEntropy(_) => Flow::Backlog,
+        }
+    }
+
     const fn lane(&self) -> Lane {
         match self {
             Self::Heal(_) => Lane::Heal,
@@ -136,23 +148,13 @@ impl TaskState {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SentCall {
     pub(crate) sent_at: MonoTime,
-    store_shard: StoreShard,
+    pub(super) store_shard: StoreShard,
 }
 
 impl StoreCall {
     /// The scheduler queue that this call waits in.
     pub const fn flow(&self) -> Flow {
-        match &self.pending.state {
-            TaskState::Merge(pending) => pending.class.flow(),
-            TaskState::Heal(pending) if pending.is_strict() => Flow::Recovery,
-            TaskState::Recovery | TaskState::Resync(_) | TaskState::Transfer(_) => Flow::Recovery,
-            TaskState::Heal(_)
-            | TaskState::Slots(_)
-            | TaskState::Refresh(_)
-            | TaskState::Reversal(_)
-            | TaskState::Update(_) => Flow::Replication,
-            TaskState::Sums(_) | TaskState::AntiEntropy(_) => Flow::Backlog,
-        }
+        self.pending.state.flow()
     }
 
     /// Returns the task that issued this call.
@@ -268,7 +270,15 @@ impl<G: GuardFamily> Engine<G> {
         if let Ok(response) = &result {
             self.track_reply(now, sent, response.epoch(), response.clock());
         }
-        let time = || self.node.call_time(sent.sent_at, now);
+
+        let mut ran_at = sent.sent_at;
+        if let Ok(StoreResponse::Command(reply)) = &result {
+            self.node.pacer.with(|pacer| pacer.record_latency(state.flow(), sent, now));
+            if let Some(built_at) = self.node.clock.with(|clock| clock.store_time(sent.sent_at)) {
+                ran_at = now.min(sent.sent_at + reply.now().since(built_at));
+            }
+        }
+        let time = || CallTime { ran_at, ..self.node.call_time(sent.sent_at, now) };
         let reply = |result: Result<StoreResponse, _>| result.and_then(StoreResponse::into_reply);
 
         let lane = state.lane();

@@ -15,7 +15,7 @@ use crate::{
     node_tables::{Change, Extent, Observation, RecordWindow, ReplySource},
     policy::{Algorithm, MAX_QUOTA},
     store::{Entries, Entry, EpochTag, OperationReply, StoreCommand, StoreReply},
-    time::{ClusterTime, MonoTime},
+    time::{ClusterTime, Micros, MonoTime},
 };
 
 /// The maximum number of credits per caller, limit and window. Credits share a record's entries with the regions.
@@ -144,7 +144,7 @@ impl<G: GuardFamily> Credits<G> {
         let RecordWindow { key, spec, window_id } = pending.record;
         let entries: Entries = pending.is_read.then_some(pending.entry).into_iter().collect();
         let change = Change::copy(key.caller, spec, window_id, &entries);
-        let merge = self.records.merge_operation(&change, false, pending.sent_at);
+        let merge = self.records.merge_operation(&change, false, Micros::ZERO, pending.sent_at);
         CreditStep::Send(StoreCommand::new([merge].into()), pending)
     }
 

@@ -87,7 +87,7 @@ impl<G: GuardFamily> NodeState<G> {
 
     /// Timing for a call that was sent at `sent_at` and whose reply arrives `now`.
     pub(crate) fn call_time(&self, sent_at: MonoTime, now: MonoTime) -> CallTime {
-        CallTime { sent_at, now, cluster: self.cluster_time(now) }
+        CallTime { sent_at, ran_at: sent_at, now, cluster: self.cluster_time(now) }
     }
 
     /// The offset of the store's clock from cluster time, and its present reading if that is known.

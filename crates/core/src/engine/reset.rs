@@ -274,8 +274,9 @@ impl<G: GuardFamily> Resets<G> {
             return ResetStep::Failed;
         }
 
-        let merges =
-            changes.iter().map(|change| self.records.merge_operation(change, false, time.now));
+        let merges = changes
+            .iter()
+            .map(|change| self.records.merge_operation(change, false, Micros::ZERO, time.now));
         send(merges.collect(), Phase::Merge(changes), caller, time.now)
     }
 

@@ -5,9 +5,10 @@
 
 use alloc::{collections::BTreeMap, vec::Vec};
 
-use super::store_sync::merge_queue::MergeClass;
+use super::{background::SentCall, store_sync::merge_queue::MergeClass};
 use crate::{
     store::{MAX_CALL_COST, StoreShard},
+    store_guard::Flow,
     time::{Micros, MonoTime},
 };
 
@@ -19,6 +20,8 @@ const MAX_OUTSTANDING_COST: u32 = 4 * MAX_CALL_COST;
 /// The backoff doubles between these bounds. The maximum is short because it delays `strict` recovery after an outage.
 const MIN_BACKOFF: Micros = Micros::from_millis(20);
 const MAX_BACKOFF: Micros = Micros::from_millis(100);
+/// Caps the expected wait, so that a single stall says little about later calls.
+const MAX_EXPECTED_WAIT: Micros = Micros::from_secs(1);
 
 /// A kind of background work. Each is paced separately in each shard, so that none can block another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -87,12 +90,14 @@ struct LaneState {
 #[derive(Debug)]
 pub(crate) struct StorePacer {
     lanes: BTreeMap<(Lane, StoreShard), LaneState>,
+    /// The latency of each flow's last successful command, and when it ended.
+    latencies: BTreeMap<(Flow, StoreShard), (Micros, MonoTime)>,
     shard_count: usize,
 }
 
 impl StorePacer {
     pub(crate) const fn new(shard_count: usize) -> Self {
-        Self { lanes: BTreeMap::new(), shard_count }
+        Self { lanes: BTreeMap::new(), latencies: BTreeMap::new(), shard_count }
     }
 
     pub(crate) fn is_ready(&self, lane: Lane, shard: StoreShard, now: MonoTime) -> bool {
@@ -114,6 +119,17 @@ impl StorePacer {
     /// When the next backoff ends.
     pub(crate) fn next_retry(&self, now: MonoTime) -> Option<MonoTime> {
         self.lanes.values().map(|state| state.retry_at).filter(|at| now < *at).min()
+    }
+
+    /// How long a command that is built now will probably take to reach the store.
+    pub(crate) fn expected_wait(&self, flow: Flow, shard: StoreShard, now: MonoTime) -> Micros {
+        let recent =
+            self.latencies.get(&(flow, shard)).filter(|(_, at)| now.since(*at) < MAX_QUEUE_TIME);
+        recent.map_or(Micros::ZERO, |(latency, _)| MAX_EXPECTED_WAIT.min(*latency))
+    }
+
+    pub(crate) fn record_latency(&mut self, flow: Flow, sent: SentCall, now: MonoTime) {
+        self.latencies.insert((flow, sent.store_shard), (now.since(sent.sent_at), now));
     }
 
     pub(crate) fn begin_call(&mut self, lane: Lane, shard: StoreShard, cost: u32) {

@@ -447,31 +447,27 @@ impl RecordCache {
         flush.has_lost |= mem::take(&mut self.has_lost_unsent);
     }
 
-    /// Appends copies of the `wanted` records to `out`, starting at slot `from`. Each record's load is deducted from
-    /// `budget` and each visited slot from `slots`, until either runs out. Returns the next cursor, or `None` at the
-    /// end.
-    pub(crate) fn collect(
+    /// Copies the first `wanted` record at or after slot `from`, deducting each visited slot from `slots`. Also returns
+    /// the next cursor, or `None` at the end.
+    pub(crate) fn next_copies(
         &self,
         from: u32,
         slots: &mut u32,
         now: ClusterTime,
         wanted: impl Fn(Caller, &LimitSpec) -> bool,
-        budget: &mut usize,
-        out: &mut Vec<Vec<Change>>,
-    ) -> Option<u32> {
+    ) -> (Vec<Change>, Option<u32>) {
         let mut at = from;
+        let mut copies = Vec::new();
         let end = self.table.slots();
-        while at < end && *slots > 0 && *budget > 0 {
-            let record = self.table.at(at).filter(|(key, record)| wanted(key.caller, &record.spec));
-            let copies =
-                record.map(|(key, record)| record.copies(key.caller, now).collect::<Vec<_>>());
-            if let Some(copies) = copies.filter(|copies| !copies.is_empty()) {
-                *budget = budget.saturating_sub(Change::record_load(&copies));
-                out.push(copies);
+        while at < end && *slots > 0 && copies.is_empty() {
+            if let Some((key, record)) = self.table.at(at)
+                && wanted(key.caller, &record.spec)
+            {
+                copies.extend(record.copies(key.caller, now));
             }
             (at, *slots) = (at + 1, *slots - 1);
         }
-        (at < end).then_some(at)
+        (copies, (at < end).then_some(at))
     }
 
     /// Measures ended windows in the next part of the cache, and removes records that the store no longer retains.

@@ -48,6 +48,8 @@ pub(crate) struct RecordWindow {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct CallTime {
     pub(crate) sent_at: MonoTime,
+    /// An estimate of when the store ran it, which is later if it waited in the scheduler.
+    pub(crate) ran_at: MonoTime,
     pub(crate) now: MonoTime,
     pub(crate) cluster: ClusterTime,
 }
@@ -166,11 +168,11 @@ impl Observation<'_> {
 
     /// Caches the time at which a bucket will have drained.
     fn update_level(&self, record: &mut CachedRecord, is_lost: bool) {
-        let CallTime { sent_at, now, cluster } = self.time;
+        let CallTime { ran_at, now, cluster, .. } = self.time;
         if let (Some(status), Counting::Bucket { .. }) =
             (self.reply.status, self.record.spec.counting)
         {
-            let empty_at = cluster - now.since(sent_at) + status.reset;
+            let empty_at = cluster - now.since(ran_at) + status.reset;
             // After a loss the store's level is too low, and the write-back needs the cached one.
             record.empty_at = if is_lost { record.empty_at.max(empty_at) } else { empty_at };
         }
@@ -226,7 +228,7 @@ impl TableShard {
     ) -> FollowUp {
         let Observation { record: RecordWindow { key, spec, window_id }, reply, source, .. } =
             *seen;
-        let CallTime { sent_at, now, cluster } = seen.time;
+        let CallTime { sent_at, now, cluster, .. } = seen.time;
         let local = local_entries(window_id, reply);
         let [current, _] = &local;
         let is_hot = self.hot_keys.get(&key).is_some();

@@ -215,14 +215,14 @@ impl Outbox {
         sent.chain(waiting).any(|change| change.kind == ChangeKind::Copy)
     }
 
-    /// Whether the queue is short enough to accept anti-entropy traffic.
-    pub(super) fn has_spare_capacity(&self) -> bool {
+    /// Whether any backlog has drained, so that a pass for dropped changes is worth starting.
+    pub(super) fn has_caught_up(&self) -> bool {
         self.queues.iter().map(|queue| queue.load).sum::<usize>() <= self.max_changes / 16
     }
 
-    /// Whether a resync may queue another page. Unlike anti-entropy, it cannot wait for a flood to end.
-    pub(super) const fn has_resync_capacity(&self) -> bool {
-        self.queues[Traffic::Resync as usize].load <= self.max_changes / 16
+    /// Whether a scan may queue another page. Other traffic does not count, since a flood may never end.
+    pub(super) const fn has_capacity_for(&self, traffic: Traffic) -> bool {
+        self.queues[traffic as usize].load <= self.max_changes / 16
     }
 
     /// Whether any resync change is unacknowledged.

@@ -193,7 +193,7 @@ impl Replication {
 
     /// Whether a region's outbox can take another page.
     pub(crate) fn has_capacity_for(&self, region: RegionNumber) -> bool {
-        self.destinations.get(&region).is_some_and(|to| to.outbox.has_resync_capacity())
+        self.destinations.get(&region).is_some_and(|to| to.outbox.has_capacity_for(Traffic::Resync))
     }
 
     /// Queues a page of a resync.

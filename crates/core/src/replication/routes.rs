@@ -219,7 +219,7 @@ impl Replication {
             // Anti-entropy only helps once the region accepts changes again.
             let outbox = &mut destination.outbox;
             let is_flowing =
-                !outbox.is_failing() && outbox.has_spare_capacity() && destination.route.is_some();
+                !outbox.is_failing() && outbox.has_caught_up() && destination.route.is_some();
             if is_flowing && core::mem::take(&mut destination.may_hold_lost) {
                 // The outbox may have held the last copy of a count, and delivered it after that region's anti-entropy
                 // pass.
@@ -470,7 +470,9 @@ impl Replication {
             _ if to.route.is_none() => Intake::Unreachable,
             Some(since) if now.since(since) > super::DEPARTED_AFTER => Intake::Unreachable,
             _ if is_paused => Intake::Busy,
-            _ if to.outbox.has_spare_capacity() && !to.outbox.is_failing() => Intake::Ready,
+            _ if to.outbox.has_capacity_for(Traffic::AntiEntropy) && !to.outbox.is_failing() => {
+                Intake::Ready
+            }
             _ => Intake::Busy,
         };
         let regions = self.destinations.iter().map(|(region, to)| (*region, intake(to))).collect();

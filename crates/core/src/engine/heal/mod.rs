@@ -23,7 +23,7 @@ use crate::{
     node_tables::Change,
     policy::LimitSpec,
     store::{MAX_CALL_COST, Operation, OperationReply, StoreCommand, StoreReply, StoreShard},
-    store_guard::StoreFailure,
+    store_guard::{Flow, StoreFailure},
     time::MonoTime,
 };
 
@@ -205,6 +205,9 @@ impl<G: GuardFamily> Healing<G> {
     ) -> DueCommand<PendingHeal> {
         let HealScan { epoch, pass, at: from, .. } = *scan;
         let cluster = self.node.cluster_time(now);
+        // Only buckets depend on the wait, and they are never `strict`.
+        let wait =
+            self.node.pacer.with(|pacer| pacer.expected_wait(Flow::Backlog, store_shard, now));
         let wanted = |caller: Caller, spec: &LimitSpec| {
             spec.is_strict() == (pass == HealPass::Strict)
                 && self.node.store_shard_of(caller) == store_shard
@@ -216,15 +219,17 @@ impl<G: GuardFamily> Healing<G> {
         while scan.at.0 < self.node.shards.len() && *slots > 0 && budget > 0 {
             // Take one record at a time, since its cost is known only once its operations are built.
             let (shard, slot) = scan.at;
-            let mut found = Vec::new();
-            let next = self.node.shards[shard].with(|shard| {
-                shard.cache.collect(slot, slots, cluster, wanted, &mut 1, &mut found)
-            });
+            let (copies, next) = self.node.shards[shard]
+                .with(|shard| shard.cache.next_copies(slot, slots, cluster, wanted));
             scan.at = next.map_or((shard + self.node.epochs.len(), 0), |slot| (shard, slot));
-            let Some(copies) = found.pop() else { continue };
+            if copies.is_empty() {
+                continue;
+            }
 
             let first = merges.len();
-            merges.extend(copies.iter().map(|copy| self.records.merge_operation(copy, false, now)));
+            merges.extend(
+                copies.iter().map(|copy| self.records.merge_operation(copy, false, wait, now)),
+            );
             let cost: u32 = merges[first..].iter().map(Operation::cost).sum();
             budget = budget.saturating_sub(cost.max(Change::record_load(&copies) as u32));
             records += 1;

@@ -62,7 +62,8 @@ impl HealScan {
 
         let until = self.careful_until.unwrap_or(pending.to);
         self.careful_until = Some(until.max(pending.to));
-        if pending.records > 1 {
+        // Concurrent commands fail for different records, and skipping one would also skip those before it.
+        if pending.records > 1 || self.in_flight > 0 || self.at != pending.from {
             return 0;
         }
         self.rejected += 1;
@@ -74,5 +75,25 @@ impl HealScan {
         self.progress();
         self.at = pending.to;
         1
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::StoreShard;
+
+    #[test]
+    fn concurrent_rejections_skip_no_record() {
+        let (pass, epoch, store_shard) = (HealPass::Strict, StoreEpoch(1), StoreShard::ALL);
+        let mut scan = HealScan { in_flight: 4, ..HealScan::new(pass, epoch, (0, 4)) };
+        for slot in 0..4 {
+            let (from, to) = ((0, slot), (0, slot + 1));
+            let pending =
+                PendingHeal { store_shard, epoch, pass, from, to, records: 1, operations: 1 };
+            scan.in_flight -= 1;
+            assert_eq!(scan.rewind(&pending, HealFailure::Rejected), 0);
+        }
+        assert_eq!(scan.at, (0, 0));
     }
 }

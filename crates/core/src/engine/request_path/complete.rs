@@ -57,6 +57,7 @@ impl<G: GuardFamily> Engine<G> {
         }
         if pending.purpose == Purpose::Charge
             && !matches!(result, Ok(StoreReply::Done { admitted: true, .. }))
+            && !matches!(result, Err(failure) if !failure.was_sent())
         {
             self.records.refresh_after_rollback(now, &pending.planned);
         }
@@ -111,7 +112,7 @@ impl<G: GuardFamily> Engine<G> {
             }
             clock.cluster_time(now)
         });
-        let time = CallTime { sent_at: pending.sent_at, now, cluster };
+        let time = CallTime { sent_at: pending.sent_at, ran_at: pending.sent_at, now, cluster };
 
         // A reply that breaks an invariant, or spends `strict` units on a replaced server, cannot be trusted.
         if !self.accept_reply(&pending, admitted, &operations)

@@ -118,11 +118,13 @@ impl<G: GuardFamily> StoreSync<G> {
         self.peers.pacing.want_store();
     }
 
-    /// Builds the operation that merges a change. `is_recent` is set if its new usage was just admitted.
+    /// Builds the operation that merges a change. `is_recent` is set if its new usage was just admitted. `wait` is how
+    /// long it will take to reach the store.
     pub(crate) fn merge_operation(
         &self,
         change: &Change,
         is_recent: bool,
+        wait: Micros,
         now: MonoTime,
     ) -> Operation {
         let cluster = self.node.cluster_time(now);
@@ -130,7 +132,8 @@ impl<G: GuardFamily> StoreSync<G> {
         let empty_at = if is_recent {
             change.empty_at.max(cluster - FRESH_SPAN) + FRESH_SPAN
         } else {
-            change.empty_at
+            // The higher level wins, so an outdated one would take back tokens that were refilled during the wait.
+            change.empty_at - wait
         };
         let level =
             change.spec.bucket().map(|bucket| Level::lasting(&bucket, empty_at.since(cluster)));
@@ -149,6 +152,10 @@ impl<G: GuardFamily> StoreSync<G> {
         policies: &PolicySet,
         now: MonoTime,
     ) -> DueCommand<PendingMerge> {
+        let is_ready = |class, shard| self.node.is_ready(Lane::Merge(class), shard, now);
+        let (class, shard) = self.merges.with(|queue| queue.next_backlog(is_ready))?;
+        let wait = self.node.pacer.with(|pacer| pacer.expected_wait(class.flow(), shard, now));
+
         let operation = |(change, reason): &mut (Change, MergeReason)| {
             let found = policies.limit(change.spec.limit);
             let known = found.map(|(_, limit)| self.node.spec_of(limit));
@@ -169,11 +176,12 @@ impl<G: GuardFamily> StoreSync<G> {
                 && change.spec.limit != LimitId::AD_HOC_BAN
                 && found.is_none_or(|(policy, _)| !policy.is_ban())
                 && !matches!(reason, MergeReason::Received { is_backlog: true, .. });
-            self.merge_operation(change, is_recent, now)
+            // An overestimate must not shorten a ban at its origin, where no other copy could correct it.
+            let wait = if *reason == MergeReason::ForAll { Micros::ZERO } else { wait };
+            self.merge_operation(change, is_recent, wait, now)
         };
 
-        let is_ready = |class, shard| self.node.is_ready(Lane::Merge(class), shard, now);
-        self.merges.with(|queue| queue.take(queue.next_backlog(is_ready)?, operation))
+        self.merges.with(|queue| queue.take((class, shard), operation))
     }
 
     /// Handles the reply to one merge. Returns false if it is [outdated](Self::observe).

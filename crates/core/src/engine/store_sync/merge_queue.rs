@@ -323,19 +323,29 @@ impl MergeQueue {
     }
 
     /// Abandons a command that does not fit. Bisecting it would multiply its cost, since every new record is rejected.
-    /// Cached records get one more attempt, because the store probably has them already.
+    /// Each limit and then its cached records get a separate attempt, because the store may have those already.
     pub(super) fn handle_full(
         &mut self,
-        pending: PendingMerge,
+        mut pending: PendingMerge,
         is_cached: impl Fn(Key) -> bool,
     ) -> Resolution {
+        let id = (pending.class, pending.store_shard);
+        let limit_of = |(change, _): &QueuedMerge| change.spec.limit;
+        pending.merges.sort_by_key(limit_of);
+        if pending.merges.first().map(limit_of) != pending.merges.last().map(limit_of) {
+            for merges in pending.merges.chunk_by(|a, b| limit_of(a) == limit_of(b)) {
+                self.retry(id, merges.to_vec());
+            }
+            return Resolution::unacknowledged(Pace::Continue);
+        }
+
         let (cached, new): (Vec<_>, Vec<_>) =
             pending.merges.into_iter().partition(|(change, _)| is_cached(change.key()));
         if new.is_empty() {
             return self.abandon(cached, true);
         }
 
-        self.retry((pending.class, pending.store_shard), cached);
+        self.retry(id, cached);
         self.abandon(new, true)
     }
 

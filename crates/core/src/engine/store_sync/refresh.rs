@@ -13,10 +13,11 @@ use crate::{
     engine::{
         DueCommand, StoreResult,
         reservations::RECHECK_DELAY,
-        store_pacer::{Lane, Pace, ReadyShards},
+        store_pacer::{Lane, Pace},
     },
     guard::{Guard, GuardFamily},
-    ids::Key,
+    ids::{Key, LimitId},
+    limit_queue::LimitQueue,
     memory,
     node_tables::{CallTime, Extent, Observation, RecordWindow, ReplySource},
     policy::LimitSpec,
@@ -30,6 +31,8 @@ use crate::{
 
 /// The maximum number of queued refreshes.
 const MAX_WAITING: usize = 65_536;
+/// A limit with fewer refreshes than this is not the reason for a full queue.
+const FEW_WAITING: usize = 1_024;
 /// Times are rounded up to this, so that a busy key is refreshed once for many holds.
 const TICK: Micros = Micros::from_millis(250);
 /// Denials are batched for the window length divided by this, clamped between [`TICK`] and [`MAX_DENIALS_TICK`].
@@ -49,52 +52,69 @@ struct Refresh {
     denied: u64,
 }
 
-/// The records to refresh, by store shard and time.
+/// The records to refresh.
 #[derive(Debug, Default)]
 pub(crate) struct RefreshQueue {
-    due: BTreeMap<StoreShard, BTreeMap<(MonoTime, Key, WindowId), Refresh>>,
+    scheduled: BTreeMap<(MonoTime, Key, WindowId), Refresh>,
+    /// No queue is empty.
+    due: BTreeMap<StoreShard, LimitQueue<(RecordWindow, Refresh)>>,
+    /// The number of scheduled or due refreshes of each limit.
+    lengths: BTreeMap<LimitId, usize>,
     calls: usize,
 }
 
 impl RefreshQueue {
     /// Whether there may be count changes that have not been replicated.
     pub(crate) fn has_counts(&self) -> bool {
-        self.calls > 0
-            || self.due.values().flat_map(BTreeMap::values).any(|refresh| refresh.has_counts)
+        let due = self.due.values().flat_map(LimitQueue::iter).map(|(_, refresh)| refresh);
+        self.calls > 0 || self.scheduled.values().chain(due).any(|refresh| refresh.has_counts)
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {
-        self.due.values().map(memory::of_tree).sum()
+        memory::of_tree(&self.scheduled)
+            + self.due.values().map(LimitQueue::memory_bytes).sum::<usize>()
     }
 
     fn len(&self) -> usize {
-        self.due.values().map(BTreeMap::len).sum()
+        self.scheduled.len() + self.due.values().map(LimitQueue::len).sum::<usize>()
     }
 
-    /// The time and shard of the earliest refresh in a ready shard.
-    fn earliest(&self, ready: &ReadyShards) -> Option<(MonoTime, StoreShard)> {
-        let shards = self.due.iter().filter(|(shard, _)| ready.contains(**shard));
-        shards.filter_map(|(shard, due)| Some((due.keys().next()?.0, *shard))).min()
+    /// Callers control the number of denials, so a quarter of the queue is reserved for other limits, and another for
+    /// expired holds.
+    fn accepts_denial(&self, limit: LimitId) -> bool {
+        let has_few = self.lengths.get(&limit).is_none_or(|len| *len < FEW_WAITING);
+        self.len() < if has_few { MAX_WAITING / 4 * 3 } else { MAX_WAITING / 2 }
+    }
+
+    fn schedule(&mut self, at: MonoTime, record: RecordWindow) -> &mut Refresh {
+        self.scheduled.entry((at, record.key, record.window_id)).or_insert_with(|| {
+            *self.lengths.entry(record.key.limit).or_default() += 1;
+            Refresh { spec: record.spec, has_counts: false, denied: 0 }
+        })
+    }
+
+    fn next_scheduled(&self) -> Option<MonoTime> {
+        self.scheduled.keys().next().map(|(at, ..)| *at)
+    }
+
+    /// Queues the refreshes that have become due.
+    fn advance(&mut self, now: MonoTime, store_shards: usize) {
+        while let Some(first) = self.scheduled.first_entry().filter(|first| first.key().0 <= now) {
+            let ((_, key, window_id), refresh) = first.remove_entry();
+            let record = RecordWindow { key, spec: refresh.spec, window_id };
+            let due = self.due.entry(StoreShard::of(key.caller, store_shards)).or_default();
+            due.push_back(key.limit, (record, refresh));
+        }
     }
 }
 
 impl<G: GuardFamily> StoreSync<G> {
     /// Schedules a refresh shortly after `at`, if other regions need the record's counts.
     pub(crate) fn refresh_at(&self, at: MonoTime, record: RecordWindow) {
-        let RecordWindow { key, spec, window_id } = record;
-        if spec.is_global() && self.peers.has_any() {
-            let slot = (at.next_tick(TICK), key, window_id);
-            let store_shard = self.node.store_shard_of(key.caller);
+        if record.spec.is_global() && self.peers.has_any() {
             self.refreshes.with(|queue| {
                 if queue.len() < MAX_WAITING {
-                    let new = Refresh { spec, has_counts: true, denied: 0 };
-                    queue
-                        .due
-                        .entry(store_shard)
-                        .or_default()
-                        .entry(slot)
-                        .or_insert(new)
-                        .has_counts = true;
+                    queue.schedule(at.next_tick(TICK), record).has_counts = true;
                 }
             });
         }
@@ -102,18 +122,12 @@ impl<G: GuardFamily> StoreSync<G> {
 
     /// Schedules a write of `denied` units, plus any denials that the key's forecast has accumulated by then.
     pub(crate) fn report_denials(&self, now: MonoTime, record: RecordWindow, denied: u64) {
-        let RecordWindow { key, spec, window_id } = record;
-        let ticks = spec.window.nominal_length().divided_by(DENIALS_TICKS).0 / TICK.0;
+        let ticks = record.spec.window.nominal_length().divided_by(DENIALS_TICKS).0 / TICK.0;
         let due = now.next_tick(TICK.times(ticks).clamp(TICK, MAX_DENIALS_TICK));
         let is_next = self.refreshes.with(|queue| {
-            let store_shard = self.node.store_shard_of(key.caller);
-            let first = queue.due.get(&store_shard).and_then(|due| due.keys().next());
-            let is_next = first.is_none_or(|(first, ..)| due < *first);
-            // Callers control the number of denials, so reserve half the queue for expired holds.
-            if queue.len() < MAX_WAITING / 2 {
-                let new = Refresh { spec, has_counts: false, denied: 0 };
-                let slot = (due, key, window_id);
-                let known = queue.due.entry(store_shard).or_default().entry(slot).or_insert(new);
+            let is_next = queue.next_scheduled().is_none_or(|first| due < first);
+            if queue.accepts_denial(record.key.limit) {
+                let known = queue.schedule(due, record);
                 known.denied = known.denied.saturating_add(denied);
             }
             is_next
@@ -136,19 +150,24 @@ impl<G: GuardFamily> StoreSync<G> {
         let mut store_shards = planned.iter().map(|plan| self.node.store_shard_of(plan.key.caller));
         let is_two_phase =
             store_shards.next().is_some_and(|first| store_shards.any(|other| other != first));
-        // As with denials, leave capacity for expired reservations.
-        if is_two_phase && self.refreshes.with(|queue| queue.len() < MAX_WAITING / 2) {
+        if is_two_phase {
             // Round up, so that repeated denials of a key share one refresh.
             let expired = (now + TwoPhaseCommit::HOLDS_FOR + RECHECK_DELAY)
                 .next_tick(TwoPhaseCommit::HOLDS_FOR);
-            planned.iter().for_each(|plan| self.refresh_limit(expired, plan));
+            for plan in planned {
+                if self.refreshes.with(|queue| queue.accepts_denial(plan.key.limit)) {
+                    self.refresh_limit(expired, plan);
+                }
+            }
         }
     }
 
     /// When the next command of refreshes is due.
     pub(crate) fn next_refresh(&self, now: MonoTime) -> Option<MonoTime> {
         let ready = self.node.ready_shards(Lane::Refresh, now);
-        self.refreshes.with(|queue| queue.earliest(&ready)).map(|(due, _)| due)
+        self.refreshes.with(|queue| {
+            ready.first_in(&queue.due).map(|_| now).or_else(|| queue.next_scheduled())
+        })
     }
 
     /// The next command of refreshes, if one is due.
@@ -156,20 +175,25 @@ impl<G: GuardFamily> StoreSync<G> {
         let ready = self.node.ready_shards(Lane::Refresh, now);
         let mut operations = Vec::new();
         let records = self.refreshes.with(|queue| {
-            let (due, store_shard) = queue.earliest(&ready).filter(|(due, _)| *due <= now)?;
+            queue.advance(now, self.node.epochs.len());
+            let store_shard = ready.first_in(&queue.due)?;
             let waiting = queue.due.get_mut(&store_shard)?;
             let mut records = Vec::new();
             let mut cost = 0;
             while cost < MAX_CALL_COST
-                && let Some(first) = waiting.first_entry().filter(|first| first.key().0 == due)
+                && let Some((record, refresh)) = waiting.pop()
             {
-                let ((_, key, window_id), refresh) = first.remove_entry();
-                let record = RecordWindow { key, spec: refresh.spec, window_id };
+                queue.lengths.entry(record.key.limit).and_modify(|len| *len -= 1);
                 let operation = self.node.operation_on(record, OpKind::Refresh, now);
                 cost += operation.cost();
                 operations.push(Operation { denied: refresh.denied, ..operation });
                 records.push((record, refresh));
             }
+
+            if waiting.is_empty() {
+                queue.due.remove(&store_shard);
+            }
+            queue.lengths.retain(|_, len| *len > 0);
             queue.calls += 1;
             Some(records)
         })?;

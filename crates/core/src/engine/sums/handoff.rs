@@ -98,6 +98,7 @@ impl HandoffBatch {
             sums,
             stored: None,
             in_doubt: in_doubt.then_some(adopted_at),
+            deadline: None,
         })
     }
 }

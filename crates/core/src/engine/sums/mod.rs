@@ -36,6 +36,8 @@ mod turn;
 
 /// The maximum number of sums per command, which each cost at least 1.
 const MAX_OPERATIONS: usize = MAX_CALL_COST as usize;
+/// How many commands' worth of expired sums one poll may discard.
+const MAX_TURNS: usize = 32;
 /// The maximum number of checks queued under their own idempotency keys. Further ones count as uncertain.
 const MAX_KEYED_BATCHES: usize = 4_096;
 /// How long the store remembers a batch.
@@ -50,6 +52,8 @@ pub(crate) struct SumBatch {
     stored: Option<StoredBatch>,
     /// The first time that the store may have applied it without replying.
     in_doubt: Option<MonoTime>,
+    /// From this time on, the store must reject the current attempt, since it may have forgotten an earlier one.
+    deadline: Option<StoreTime>,
 }
 
 /// The epoch in which the store confirmed a batch, and when its idempotency key expires.
@@ -98,6 +102,8 @@ impl SumBatch {
             }
             Ok(reply) if may_be_lost(reply) => BatchStep::Send(None),
             Ok(StoreReply::Done { .. }) => BatchStep::End,
+            // Splitting would write the sums again under new keys.
+            Ok(reply) if self.deadline.is_some_and(|at| at <= reply.now()) => BatchStep::Retry,
             Ok(_) | Err(StoreFailure::Record | StoreFailure::Full) => match self.stored {
                 Some(_) => BatchStep::End,
                 None if self.sums.len() == 1 => BatchStep::Lose,
@@ -114,6 +120,7 @@ pub(crate) struct SumQueue {
     batches: VecDeque<SumBatch>,
     /// The store shards that may have unbatched sums.
     unbatched: BTreeMap<StoreShard, turn::Turn>,
+    last_batched: Option<StoreShard>,
     calls: usize,
 }
 
@@ -121,6 +128,13 @@ impl SumQueue {
     /// Whether anything is not written yet.
     pub(crate) fn has_work(&self) -> bool {
         !self.unbatched.is_empty() || self.calls > 0 || !self.batches.is_empty()
+    }
+
+    /// Picks a ready shard round robin. Expired sums make no calls, so the pacer would never end their shard's turn.
+    fn next_unbatched(&mut self, ready: &ReadyShards) -> Option<StoreShard> {
+        let shards = self.unbatched.keys().copied().filter(|shard| ready.contains(*shard));
+        self.last_batched = Some(shards.min_by_key(|shard| Some(*shard) <= self.last_batched)?);
+        self.last_batched
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {
@@ -210,6 +224,7 @@ impl<G: GuardFamily> SumWriter<G> {
                         sums,
                         stored: None,
                         in_doubt: Some(pending.sent_at),
+                        deadline: None,
                     };
                     queue.batches.push_back(batch);
                 }
@@ -243,19 +258,31 @@ impl<G: GuardFamily> SumWriter<G> {
         let ready = self.node.ready_shards(Lane::Sums, now);
         let mut batch = self.queue.with(|queue| {
             let index = self.next_batch(queue, &ready).or_else(|| {
-                self.begin_batches(queue, ready.first_in(&queue.unbatched)?, now);
-                self.next_batch(queue, &ready)
+                let end = queue.batches.len();
+                for _ in 0..MAX_TURNS {
+                    let store_shard = queue.next_unbatched(&ready)?;
+                    self.begin_batches(queue, store_shard, now);
+                    if queue.batches.len() > end {
+                        return self.next_batch(queue, &ready);
+                    }
+                }
+                None
             })?;
             queue.calls += 1;
             queue.batches.remove(index)
         })?;
 
+        batch.deadline = None;
         if batch.stored.is_none() {
-            // The store must still have the key when the command leaves the scheduler.
-            let ttl = batch.idempotency.ttl;
-            let sent_by = now + MAX_QUEUE_TIME.min(ttl.divided_by(2));
-            if batch.in_doubt.is_some_and(|since| sent_by.since(since) >= ttl) {
-                self.drop_uncertain(&mut batch.sums);
+            if let Some(since) = batch.in_doubt {
+                // The store must still have the key when the command leaves the scheduler.
+                let time_left = (since + batch.idempotency.ttl).since(now);
+                let margin = MAX_QUEUE_TIME.min(batch.idempotency.ttl.divided_by(2));
+                if time_left <= margin {
+                    self.drop_uncertain(&mut batch.sums);
+                } else if let (_, Some(store_time)) = self.node.store_clock(now) {
+                    batch.deadline = Some(store_time + time_left - margin.divided_by(2));
+                }
             }
             let cluster = self.node.cluster_time(now);
             self.drop_expired(&mut batch.sums, cluster);
@@ -266,7 +293,7 @@ impl<G: GuardFamily> SumWriter<G> {
     fn command(&self, batch: &SumBatch, now: MonoTime) -> StoreCommand {
         // The previous window accepts no more requests, but its usage may still count.
         let not_before = StoreTime(0);
-        let not_after = StoreTime(u64::MAX);
+        let not_after = batch.deadline.unwrap_or(StoreTime(u64::MAX));
         let operation = |sum: &UnwrittenSum, op_kind| Operation {
             not_before,
             not_after,
@@ -378,7 +405,7 @@ impl<G: GuardFamily> SumWriter<G> {
 
     fn batch_of(&self, sums: &[UnwrittenSum]) -> SumBatch {
         let idempotency = self.node.random_idempotency(BATCH_RETENTION);
-        SumBatch { idempotency, sums: sums.to_vec(), stored: None, in_doubt: None }
+        SumBatch { idempotency, sums: sums.to_vec(), stored: None, in_doubt: None, deadline: None }
     }
 
     /// Handles the result of a command that writes sums.

@@ -148,7 +148,7 @@ fn healing_commands_are_bounded_and_paced() {
         waiting.push(call);
     }
     assert_eq!(waiting.len(), 4, "in flight");
-    assert!(waiting.iter().all(|call| call.flow() == Flow::Replication));
+    assert!(waiting.iter().all(|call| call.flow() == Flow::Backlog));
     assert!(world.nodes[0].next_store(world.now) > world.now);
     for call in waiting {
         world.nodes[0].handle_store(

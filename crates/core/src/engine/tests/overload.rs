@@ -213,3 +213,70 @@ fn queued_report_overtakes_the_backlog_of_another_limit() {
     world.due_calls(0).into_iter().take(2).for_each(|call| world.finish_call(0, call));
     assert_eq!(world.stored(EU, "k"), 7);
 }
+
+#[test]
+fn full_store_still_merges_the_changes_of_other_limits() {
+    let mut world = World::new(&[EU]);
+    world.receive([flood(FLOODED, 0..500), flood(LimitId(8), 0..5)].concat());
+    world.run_with(10, |call| {
+        let has_flood = command_of(call).operations.iter().any(|merge| merge.key.limit == FLOODED);
+        if has_flood { Fate::Failed(StoreFailure::Full) } else { Fate::Done }
+    });
+    let merges = world.nodes[0].status(world.now).merges;
+    assert_eq!((merges.merged, merges.rejected), (5, 500));
+}
+
+#[test]
+fn denial_reports_overtake_a_flood_of_them() {
+    let mut world = World::new(&[EU]);
+    for change in [flood(FLOODED, 0..33_000), flood(LimitId(8), 40_000..40_001)].concat() {
+        world.nodes[0].records.report_denials(world.now, change.record(), 1);
+    }
+    world.now += Micros::from_secs(5);
+    assert_eq!(command_of(&world.due_calls(0)[0]).operations[1].key.limit, LimitId(8));
+}
+
+#[test]
+fn sums_are_write_backs_and_a_late_retry_is_not_charged_twice() {
+    let mut world = World::of(&global(100, "eventual", "window = '1h'"), &[EU]);
+    world.run(1_000);
+    world.down = Some(EU);
+    assert!(world.ask(0, "k", 4) && world.ask(0, "j", 4));
+    world.down = None;
+    world.run_with(2_000, |_| Fate::ReplyLost);
+
+    world.now += Micros::from_secs(590);
+    let retry = world.due_calls(0).into_iter().find(|call| call.task() == StoreTask::Sums).unwrap();
+    assert!(command_of(&retry).is_write_back());
+    world.now += Micros::from_secs(20);
+    world.finish_call(0, retry);
+    world.run(2_000);
+
+    assert_eq!(world.stored(EU, "k"), 4);
+    assert!(!world.nodes[0].status(world.now).has_unwritten);
+}
+
+#[test]
+fn waiting_in_the_scheduler_does_not_shift_bucket_levels() {
+    let policies = global(100, "eventual", "window = '10s'\nalgorithm = 'token-bucket'");
+    let mut world = World::of(&policies, &[EU]);
+    world.run(6_000);
+    assert!(world.ask(0, "k", 100));
+    let key = world.key("k", 0);
+    let cached = |world: &World| -> Vec<Change> {
+        let node = &world.nodes[0].node;
+        let now = node.cluster_time(world.now);
+        node.with_shard(key, |shard| shard.cache.next_copies(0, &mut 9, now, |_, _| true).0)
+    };
+    let copies = cached(&world);
+    let unrelated = Change { caller: Caller([1, 1]), ..copies[0].clone() };
+
+    for changes in [[unrelated].into(), copies.clone()] {
+        world.receive(changes);
+        let calls = world.due_calls(0);
+        world.now += Micros::from_millis(800);
+        calls.into_iter().for_each(|call| world.finish_call(0, call));
+    }
+    assert!(cached(&world)[0].empty_at.0.abs_diff(copies[0].empty_at.0) < 10_000);
+    assert_eq!(world.used(0, "k"), 84);
+}

@@ -350,8 +350,8 @@ fn aborted_commit_rollback_replicates_without_anti_entropy() {
     let all = "[[policy]]\nname = 'all'\nkey = []\non_store_failure = 'closed'\n\
         limit = [{ name = 'all', quota = 100, window = '1h' }]";
     let policies = format!("{}\n{all}", global(100, "eventual", "window = '1h'"));
-    // With an open breaker, the second server gets no call, and the first no rollback.
-    for failure in [StoreFailure::Timeout, StoreFailure::Open] {
+    // A later step that is not sent fails as `Unserved`, and the first server may get no rollback.
+    for failure in [StoreFailure::Timeout, StoreFailure::Unserved] {
         let mut world =
             World::tuned(&policies, &[EU, US], |settings| settings.store_shards = STORE_SHARDS);
         world.run(5_000);

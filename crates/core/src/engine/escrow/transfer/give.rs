@@ -4,10 +4,7 @@
 //! writes the transfer. The region's entries are replicated afterwards even if it gave nothing, which corrects the
 //! requester's view.
 
-use alloc::{
-    collections::{BTreeMap, VecDeque},
-    vec::Vec,
-};
+use alloc::{collections::BTreeMap, vec::Vec};
 
 use super::{
     Transfers,
@@ -23,6 +20,7 @@ use crate::{
     },
     guard::{Guard, GuardFamily},
     ids::RegionNumber,
+    limit_queue::LimitQueue,
     node_tables::{CallTime, Extent, Observation, RecordWindow, ReplySource, entries_of},
     policy::{LimitSpec, PolicySet},
     replication::TransferRequest,
@@ -33,7 +31,7 @@ use crate::{
     time::MonoTime,
 };
 
-/// Further tasks are dropped. Requesters and rechecks both retry.
+/// Beyond this, the limit with the most tasks loses one. Requesters and rechecks both retry.
 const MAX_PENDING_PER_SHARD: usize = 8_192;
 
 /// One store operation on a record.
@@ -54,7 +52,7 @@ enum Action {
 }
 
 /// Tasks by store shard, since a command addresses only one.
-pub(super) type PendingTasks = BTreeMap<StoreShard, VecDeque<Task>>;
+pub(super) type PendingTasks = BTreeMap<StoreShard, LimitQueue<Task>>;
 
 /// The tasks of a command in flight, in the order of its operations.
 #[derive(Debug)]
@@ -117,8 +115,12 @@ impl<G: GuardFamily> Transfers<G> {
     fn enqueue(&self, record: RecordWindow, action: Action) {
         self.pending.with(|pending| {
             let tasks = pending.entry(self.node.store_shard_of(record.key.caller)).or_default();
-            if tasks.len() < MAX_PENDING_PER_SHARD {
-                tasks.push_back(Task { record, action });
+            let limit = record.key.limit;
+            if matches!(action, Action::Give { .. }) {
+                // Its amount is based on a read that is getting stale. It replaces that task, so it needs no bound.
+                tasks.push_front(limit, Task { record, action });
+            } else if tasks.len() < MAX_PENDING_PER_SHARD || tasks.evict_for(limit).is_some() {
+                tasks.push_back(limit, Task { record, action });
             }
         });
     }
@@ -126,7 +128,7 @@ impl<G: GuardFamily> Transfers<G> {
     fn next_task(&self, store_shard: StoreShard) -> Option<Task> {
         self.pending.with(|pending| {
             let tasks = pending.get_mut(&store_shard)?;
-            let task = tasks.pop_front();
+            let task = tasks.pop();
             if tasks.is_empty() {
                 pending.remove(&store_shard);
             }
