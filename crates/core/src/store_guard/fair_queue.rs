@@ -144,7 +144,7 @@ impl<T> FairQueue<T> {
 
     /// The number of shards that have jobs.
     pub(super) fn waiting_shards(&self) -> usize {
-        self.order.values().filter(|flows| !flows.is_empty()).count()
+        self.shards.values().filter(|shard| !shard.flows.is_empty()).count()
     }
 
     /// The first job and the length of every queue.

@@ -12,6 +12,8 @@ use crate::{
 
 /// The smallest window, in units of cost. Those of twenty nodes together take Redis less than 10 ms.
 const MIN_SIZE: u32 = 16;
+/// The largest batch, which takes Redis about 2 ms.
+const MAX_BATCH_COST: u32 = 2 * MAX_CALL_COST;
 /// Each multiple of this in the round-trip time allows a shard one more call in flight.
 const ROUND_TRIP_PER_CALL: Micros = Micros(250);
 /// The longest pause of a background flow, which leaves replication several turns a second.
@@ -80,7 +82,7 @@ impl SendWindow {
     /// those calls together should not exceed two windows.
     pub(super) fn max_batch_cost(&self, waiting_shards: usize) -> u32 {
         let share = 2 * self.size / waiting_shards.max(1) as u32;
-        share.min(self.size).clamp(MIN_SIZE, MAX_CALL_COST)
+        share.min(self.size).clamp(MIN_SIZE, MAX_BATCH_COST)
     }
 
     /// Since when the server has owed a reply without sending any.
