@@ -228,7 +228,7 @@ impl Record {
             _ => (false, 0, 0, Micros::ZERO),
         };
         let counts = self.counts_of(operation.window_id);
-        counts.used = counts.used.saturating_add(taken);
+        counts.charge(taken);
         let given = if given > 0 { self.refund(operation.window_id, given) } else { 0 };
         if given > 0 {
             // The time of the refunded usage is unknown, so assume the latest possible instant in its window.
