@@ -6,7 +6,7 @@
 use super::{Entry, LimitKind, OpKind, Operation, StoreCommand};
 use crate::algorithm::Rule;
 
-/// The cost at which a background command is full. It blocks Redis for about a millisecond.
+/// The cost at which a batch of checks or a background command is full. It blocks Redis for about a millisecond.
 pub const MAX_CALL_COST: u32 = 64;
 /// The cost of an operation that the script's fast paths do not cover.
 const GENERAL_COST: u32 = 4;

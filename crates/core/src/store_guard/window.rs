@@ -12,8 +12,6 @@ use crate::{
 
 /// The smallest window, in units of cost. Those of twenty nodes together take Redis less than 10 ms.
 const MIN_SIZE: u32 = 16;
-/// The largest batch, which takes Redis about 2 ms.
-const MAX_BATCH_COST: u32 = 2 * MAX_CALL_COST;
 /// Each multiple of this in the round-trip time allows a shard one more call in flight.
 const ROUND_TRIP_PER_CALL: Micros = Micros(250);
 /// The longest pause of a background flow, which leaves replication several turns a second.
@@ -82,7 +80,7 @@ impl SendWindow {
     /// those calls together should not exceed two windows.
     pub(super) fn max_batch_cost(&self, waiting_shards: usize) -> u32 {
         let share = 2 * self.size / waiting_shards.max(1) as u32;
-        share.min(self.size).clamp(MIN_SIZE, MAX_BATCH_COST)
+        share.min(self.size).clamp(MIN_SIZE, MAX_CALL_COST)
     }
 
     /// Since when the server has owed a reply without sending any.
@@ -98,10 +96,15 @@ impl SendWindow {
             self.round_trip = Some(latency);
             return;
         };
-        // A probe queues behind this node's calls. Following it upwards would allow more of them, and so on.
-        let may_rise = self.is_idle() || self.size == MIN_SIZE;
-        let step = if may_rise { known.divided_by(8) + Micros(1) } else { Micros::ZERO };
-        self.round_trip = Some(latency.min(known + step));
+        self.round_trip = Some(if self.size < 2 * MIN_SIZE {
+            // Shrinking the window has not helped, so the delay is not of this node's making.
+            latency
+        } else if self.is_idle() {
+            latency.min(known + Micros(known.0.div_ceil(256)))
+        } else {
+            // The probe queued behind this node's calls. Following it upwards would allow more of them, and so on.
+            latency.min(known)
+        });
     }
 
     /// Frees the capacity of a shard's calls, which are waiting in the node.
@@ -157,10 +160,10 @@ impl SendWindow {
 
     fn excess_delay(&self, latency: Micros, time_reserved: Micros) -> Micros {
         // The floor keeps one client's tiny deadline from throttling everyone.
-        let in_server = time_reserved.divided_by(3).max(self.timeout.divided_by(8));
+        let allowed = time_reserved.max(self.timeout.divided_by(3));
         // The ceiling holds even if other nodes' load has inflated the round trip.
-        let ceiling = self.timeout.times(3).divided_by(4);
-        let target = (self.round_trip.unwrap_or_default() + in_server).min(ceiling);
+        let ceiling = allowed.times(3).divided_by(4);
+        let target = (self.round_trip.unwrap_or_default() + allowed.divided_by(3)).min(ceiling);
         Micros(latency.0.saturating_sub(target.0))
     }
 

@@ -230,7 +230,7 @@ impl RedisStore {
             for action in actions.drain(..) {
                 match action {
                     SchedulerAction::Send(work, call) => {
-                        calls.push(self.execute(dispatcher, work, call))
+                        calls.push(self.execute(dispatcher, work, call));
                     }
                     SchedulerAction::Shed(work, failure) => work.fail(server.explain(failure)),
                     SchedulerAction::Report(transition) => dispatcher.log.report(transition),
