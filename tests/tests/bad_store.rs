@@ -113,8 +113,11 @@ async fn readyz_reports_redis_out_of_memory() {
     })
     .await;
     eventually(SOON, "the reason is shown", is_shown).await;
-    // The node keeps retrying its pending writes, which probes the breaker even without traffic.
-    served.node.metric_reaches(r#"tidegate_breaker_opened_total{reason="probe"}"#, 1.0).await;
+    eventually(SOON, "the breaker is half open, with no checks to probe it", async || {
+        let state = served.node.metric("tidegate_breaker_state").await?;
+        ensure(state == 1.0, || state.to_string())
+    })
+    .await;
     eventually(SOON, "the reason stays", is_shown).await;
 }
 

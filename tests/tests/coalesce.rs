@@ -173,7 +173,7 @@ async fn queued_checks_fall_back_when_store_fails() {
         let node = node.clone();
         clients.spawn(async move { node.try_check(&[("api_key", "k")]).await });
     }
-    node.metric_reaches(WAITED, 18.0).await;
+    node.metric_reaches("tidegate_store_calls", 2.0).await;
     region.redis_mut("eu").kill().expect("killed");
     for check in clients.join_all().await {
         let check = check.expect("answered");

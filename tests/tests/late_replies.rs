@@ -126,7 +126,7 @@ async fn a_lost_reply_is_uncertain_and_is_neither_repeated_nor_refunded() {
 
 #[tokio::test]
 async fn a_stopping_node_logs_the_calls_that_it_gives_up() {
-    let (_redis, forwarder, mut cluster) = start("timeout = '2s'\nbreaker.p95 = 'off'").await;
+    let (_redis, forwarder, mut cluster) = start("timeout = '1s'\nbreaker.p95 = 'off'").await;
     forwarder.delay(Duration::from_secs(600));
     assert!(cluster.node("eu-0").check(&caller("/open", "k"), COST).await.degraded);
 

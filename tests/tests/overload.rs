@@ -38,11 +38,13 @@ const SHED: &str = r#"tidegate_store_errors_total{kind="overload"}"#;
 
 #[tokio::test]
 async fn flood_is_shed_and_billed_while_other_flows_wait_for_redis() {
-    let site = Site::new(POLICIES);
+    // Sliding logs are expensive, so at most 80 checks fill the window and the rest have to queue.
+    let logs = "window = '1h'\nalgorithm = 'sliding-log'\nscope = 'region'";
+    let site = Site::new(&POLICIES.replace("window = \"400d\"", logs));
     let spec = site.spec("eu", "eu-0");
     let redis = RedisServer::start().await.unwrap();
     let store = format!(
-        "kind = \"redis\"\nurl = \"{}\"\ntimeout = \"5s\"\nmax_calls = 16\n[store.breaker]\np95 = \"off\"",
+        "kind = \"redis\"\nurl = \"{}\"\ntimeout = \"5s\"\nmax_calls = 100\n[store.breaker]\np95 = \"off\"",
         redis.url()
     );
     let served = site.serve_ready(&spec, &site.config_alone(&spec, &store)).await;
@@ -55,19 +57,14 @@ async fn flood_is_shed_and_billed_while_other_flows_wait_for_redis() {
         };
         callers.map(check).collect()
     };
-    assert_eq!(send("/degrade", 100..102).join_all().await, [None, None]);
+    assert_eq!(send("/degrade", 200..202).join_all().await, [None, None]);
 
-    // Two unanswered calls fill the window, so that everything else has to queue.
     redis.pause().unwrap();
-    let mut others = vec![send("/closed", 0..1)];
-    node.metric_reaches(CALLS, 1.0).await;
-    others.push(send("/closed", 1..2));
-    node.metric_reaches(CALLS, 2.0).await;
-    let flood = send("/degrade", 0..40);
+    let flood = send("/degrade", 0..126);
     node.metric_reaches(SHED, 26.0).await;
 
     // Another policy's callers, and the flooded policy's regulars, displace the flood.
-    others.extend([send("/closed", 2..4), send("/degrade", 100..102)]);
+    let others = [send("/closed", 300..302), send("/degrade", 200..202)];
     node.metric_reaches(SHED, 30.0).await;
     redis.resume().unwrap();
 
@@ -78,7 +75,7 @@ async fn flood_is_shed_and_billed_while_other_flows_wait_for_redis() {
     assert_eq!(reasons, ["overload"; 30]);
     assert_eq!(node.metric("tidegate_breaker_state").await, Ok(0.0), "it has not failed");
     eventually(SOON, "every admission is charged once", async || {
-        for key in (0..40).map(|n| format!("k{n}")) {
+        for key in (0..126).map(|n| format!("k{n}")) {
             let used = node.used(&[("api_key", &key), ("route", "/degrade")]).await?;
             ensure(used == 1, || format!("{used} of {key}"))?;
         }

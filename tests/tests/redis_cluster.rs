@@ -228,7 +228,7 @@ async fn reports_dead_server_and_serves_other_callers() {
 #[tokio::test]
 async fn hung_server_does_not_block_others() {
     let redis = RedisCluster::start(3, 0).await;
-    let store = redis_store(&redis.url(), "timeout = \"2s\"\nbreaker.p95 = \"off\"");
+    let store = redis_store(&redis.url(), "timeout = \"1s\"\nbreaker.p95 = \"off\"");
     let region = ClusterBuilder::new(&["eu"], POLICIES).store("eu", 1, &store).start().await;
     region.wait_for_stores().await;
     let node = region.node("eu-0");

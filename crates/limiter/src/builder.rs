@@ -143,7 +143,7 @@ impl PreparedLimiter {
         let settings = LimiterSettings {
             secret: configured.or(kept_secret).unwrap_or_else(|| Secret(rand::random())),
             idempotency_ttl: clock::span(config.idempotency_ttl),
-            deadline: config.deadline,
+            deadline: config.store_deadline(),
         };
         let limiter =
             Limiter::new(Arc::new(engine), Arc::new(store), policies, settings, metrics, clock);

@@ -31,7 +31,7 @@ impl LimiterConfig {
         }
         if let StoreBackend::Redis(redis) = &self.store {
             settings.max_denials = MAX_DENIALS;
-            settings.max_call_time = Some(clock::span(self.deadline));
+            settings.max_call_time = Some(clock::span(self.store_deadline()));
             if redis.url.is_spread() {
                 settings.store_shards = STORE_SHARDS;
             }

@@ -92,8 +92,8 @@ pub struct StoreTable {
     #[schemars(with = "Option<syntax::Path>")]
     pub key: Option<SpannedText>,
     /// The part of `listen.deadline` that is reserved for Redis: `1ms` to `5s`. A check that is still queued when only
-    /// this much remains is shed. If the round-trip time at startup is 5 ms or more, the default is increased by three
-    /// round trips.
+    /// this much remains is shed, and none waits more than four times this. If the round-trip time at startup is 5 ms
+    /// or more, the default is increased by three round trips.
     #[schemars(with = "Option<syntax::Duration>", extend("default" = "30ms"))]
     pub timeout: Option<SpannedText>,
     /// How long an `Idempotency-Key` is remembered: `1s` to `24h`. Each one uses a Redis key or an in-memory record.

@@ -8,6 +8,8 @@ use super::{LimiterConfig, StoreBackend};
 
 /// The base defaults are sufficient below this round-trip time.
 const NEARBY_ROUND_TRIP: Duration = Duration::from_millis(5);
+/// Allows for queueing, and for checks that need several calls.
+const MAX_TIMEOUTS_PER_REQUEST: u32 = 4;
 /// Round-trip times are capped at this value to keep the timeouts in range.
 pub const MAX_ROUND_TRIP: Duration = Duration::from_secs(1);
 
@@ -71,6 +73,16 @@ impl fmt::Display for Timeouts {
 }
 
 impl LimiterConfig {
+    /// How long a request waits for the store. A generous `listen.deadline` must not void a short `store.timeout`.
+    pub(crate) fn store_deadline(&self) -> Duration {
+        match &self.store {
+            StoreBackend::Redis(redis) => {
+                self.deadline.min(MAX_TIMEOUTS_PER_REQUEST * redis.timeout)
+            }
+            StoreBackend::Memory(_) => self.deadline,
+        }
+    }
+
     /// Returns the effective timeouts, or `None` for the memory store.
     #[doc(hidden)]
     pub fn timeouts(&self) -> Option<Timeouts> {
