@@ -93,7 +93,9 @@ impl StoreFailure {
         match self {
             // The rejection of one record is a reply like any other.
             Self::Record | Self::Full => CallOutcome::Responded(latency),
-            Self::Stalled | Self::Timeout => CallOutcome::TimedOut,
+            Self::Timeout => CallOutcome::TimedOut,
+            // Not counted as slow, since one pause would otherwise count once for every queued check.
+            Self::Stalled => CallOutcome::Failed,
             // A moved record says nothing about the server that was called.
             Self::Open | Self::Overload | Self::Unserved => CallOutcome::NotSent,
             Self::Unreachable | Self::Rejected | Self::Broken | Self::Unreadable => {

@@ -9,7 +9,10 @@
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::{Flow, Job, breaker::BreakerPermit};
-use crate::{store::StoreShard, time::MonoTime};
+use crate::{
+    store::{STORE_SHARDS, StoreShard},
+    time::MonoTime,
+};
 
 /// A shard's turn is postponed by this many calls per unit of its most urgent flow's stride, so that shards with only
 /// background work rarely delay the checks of others.
@@ -42,6 +45,8 @@ struct ShardQueue<T> {
     virtual_time: u64,
     /// The number of its latest call.
     last_turn: u64,
+    /// Whether a request has arrived in an empty queue since then.
+    has_new_request: bool,
 }
 
 /// One queue per flow and shard.
@@ -64,8 +69,10 @@ impl<T> FairQueue<T> {
             order: BTreeSet::new(),
             virtual_time: 0,
             last_turn: 0,
+            has_new_request: false,
         });
         let queue = shard.flows.entry(queued.job.flow).or_insert_with(|| {
+            shard.has_new_request |= queued.job.deadline.is_some();
             let finish = shard.virtual_time + queued.job.virtual_duration();
             shard.order.insert((finish, queued.job.flow));
             FlowQueue { jobs: VecDeque::new(), finish }
@@ -77,12 +84,16 @@ impl<T> FairQueue<T> {
     pub(super) fn pop(&mut self, is_ready: impl Fn(StoreShard) -> bool) -> Option<QueuedJob<T>> {
         let turns = self.shards.iter().filter_map(|(id, shard)| {
             let most_urgent = shard.flows.keys().find(|flow| !self.paused.contains_key(flow))?;
-            Some((shard.last_turn + CALLS_PER_STRIDE * most_urgent.stride(), *id))
+            // A request that is not part of a backlog need not wait for every flooded shard to have its turn.
+            let handicap = if shard.has_new_request { 0 } else { STORE_SHARDS as u64 };
+            Some((shard.last_turn + handicap + CALLS_PER_STRIDE * most_urgent.stride(), *id))
         });
         let (_, id) = turns.filter(|(_, id)| is_ready(*id)).min()?;
 
         self.turns += 1;
-        self.shards.get_mut(&id)?.last_turn = self.turns;
+        let shard = self.shards.get_mut(&id)?;
+        shard.last_turn = self.turns;
+        shard.has_new_request = false;
         self.pop_from(id, |_| true)
     }
 

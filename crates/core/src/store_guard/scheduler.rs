@@ -18,6 +18,9 @@ use crate::{
     time::{Micros, MonoTime},
 };
 
+/// How long a shed job or a fast reply counts as evidence of the server's state.
+const RECENT: Micros = Micros::from_secs(1);
+
 /// The settings of a [`Scheduler`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SchedulerSettings {
@@ -107,6 +110,10 @@ pub struct Scheduler<T> {
     /// See [`SchedulerStatus::calls`].
     calls: u32,
     is_reachable: bool,
+    /// When a job was last shed because of overload.
+    last_shed: Option<MonoTime>,
+    /// When the server last replied within the breaker's latency threshold.
+    last_fast_reply: Option<MonoTime>,
 }
 
 impl<T> Scheduler<T> {
@@ -120,6 +127,8 @@ impl<T> Scheduler<T> {
             actions: VecDeque::new(),
             calls: 0,
             is_reachable: false,
+            last_shed: None,
+            last_fast_reply: None,
         }
     }
 
@@ -205,7 +214,10 @@ impl<T> Scheduler<T> {
             self.queue.pause(call.flow, now + pause);
         }
 
-        let is_late = latency > self.settings.timeout && call.reply_by.is_some_and(|by| now > by);
+        // A reply that is late only because its check had queued is not the server's fault.
+        let is_late =
+            latency > self.settings.timeout.times(3) && call.reply_by.is_some_and(|by| now > by);
+        let latency = self.discount_overload(now, latency);
         let mut results = results.into_iter();
         for permit in call.permits {
             let outcome = match results.next().unwrap_or(Err(StoreFailure::Broken)) {
@@ -286,12 +298,29 @@ impl<T> Scheduler<T> {
             } else if job.is_expired(now) && stalled_since.is_some_and(|since| since <= queued_at) {
                 StoreFailure::Stalled
             } else {
+                self.last_shed = Some(now);
                 StoreFailure::Overload
             };
             self.actions.push_back(SchedulerAction::Shed(job.payload, failure));
             if let Some(permit) = permit {
                 self.finish(now, permit, failure.breaker_outcome(Micros::ZERO));
             }
+        }
+    }
+
+    /// The latency that the breaker should see. A saturated server that still sends fast replies is not slow: its other
+    /// replies have queued behind our own nodes' calls. Opening the breaker would spread the flood to every policy.
+    fn discount_overload(&mut self, now: MonoTime, latency: Micros) -> Micros {
+        let Some(threshold) = self.settings.breaker.p95.filter(|p95| latency > *p95) else {
+            self.last_fast_reply = Some(now);
+            return latency;
+        };
+        let is_recent = |at: Option<MonoTime>| at.is_some_and(|at| now.since(at) < RECENT);
+        let is_overloaded = is_recent(self.last_shed) && is_recent(self.last_fast_reply);
+        if is_overloaded && self.breaker.state(now) == BreakerState::Closed {
+            threshold
+        } else {
+            latency
         }
     }
 

@@ -229,6 +229,18 @@ fn round_trip_follows_a_slower_network_but_not_a_long_flood() {
 }
 
 #[test]
+fn tail_latency_opens_the_breaker_only_without_a_flood() {
+    for (checks_per_milli, must_open) in [(60, false), (1, true)] {
+        let mut region = Region::new(1, 1, Micros::from_millis(15));
+        for _ in 0..20 {
+            region.run(110, &[(policy(1), checks_per_milli)]);
+            region.busy_until = region.busy_until.max(region.now) + Micros::from_millis(50);
+        }
+        assert_eq!(region.failed.contains(&(policy(1), StoreFailure::Open)), must_open);
+    }
+}
+
+#[test]
 fn migrating_shard_does_not_block_the_others() {
     let mut region = Region::new(1, 16, TICK);
     region.submit(Flow::Backlog, 1);

@@ -96,7 +96,7 @@ impl SendWindow {
             self.round_trip = Some(latency);
             return;
         };
-        self.round_trip = Some(if self.size < 2 * MIN_SIZE {
+        self.round_trip = Some(if self.size == MIN_SIZE {
             // Shrinking the window has not helped, so the delay is not of this node's making.
             latency
         } else if self.is_idle() {
@@ -163,7 +163,8 @@ impl SendWindow {
         let allowed = time_reserved.max(self.timeout.divided_by(3));
         // The ceiling holds even if other nodes' load has inflated the round trip.
         let ceiling = allowed.times(3).divided_by(4);
-        let target = (self.round_trip.unwrap_or_default() + allowed.divided_by(3)).min(ceiling);
+        let target = (self.round_trip.unwrap_or_default() + allowed.divided_by(5))
+            .clamp(allowed.divided_by(3), ceiling);
         Micros(latency.0.saturating_sub(target.0))
     }
 

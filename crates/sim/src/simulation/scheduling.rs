@@ -245,7 +245,9 @@ impl Simulation<'_> {
         let latency = mono.since(sent_at);
         let is_late = call.reply_by.is_some_and(|reply_by| mono > reply_by);
         let outcome = match result {
-            Ok(()) if is_late && latency > self.scenario.store.timeout => CallOutcome::TimedOut,
+            Ok(()) if is_late && latency > self.scenario.store.timeout.times(3) => {
+                CallOutcome::TimedOut
+            }
             Ok(()) => CallOutcome::Responded(latency),
             Err(failure) => outcome_of(failure),
         };
@@ -284,7 +286,7 @@ impl Simulation<'_> {
 const fn outcome_of(failure: StoreFailure) -> CallOutcome {
     match failure {
         StoreFailure::Overload => CallOutcome::NotSent,
-        StoreFailure::Stalled | StoreFailure::Timeout => CallOutcome::TimedOut,
+        StoreFailure::Timeout => CallOutcome::TimedOut,
         _ => CallOutcome::Failed,
     }
 }
