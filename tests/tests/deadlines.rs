@@ -29,12 +29,8 @@ key = ["api_key"]
 limit = [{ name = "quota", quota = 1_000_000, window = "400d", scope = "region" }]
 "#;
 
-/// Sends one check per idempotency key to a frozen Redis and returns the longest wait.
-async fn wait_for_frozen_redis(
-    timeout_ms: u64,
-    deadline_ms: u64,
-    keys: &[Option<&str>],
-) -> Duration {
+/// Sends one check per idempotency key to a frozen Redis and asserts that the last one ends at the deadline.
+async fn wait_for_frozen_redis(timeout_ms: u64, deadline_ms: u64, keys: &[Option<&str>]) {
     let redis = RedisServer::start().await.expect("redis-server starts");
     let clock = SystemClock::start();
     let settings = RedisSettings {
@@ -78,6 +74,7 @@ async fn wait_for_frozen_redis(
 
     connecting.abort();
     redis.pause().expect("it runs");
+    let paused_at = clock.now();
     time::pause();
     // The signal may reach Redis after a first call.
     loop {
@@ -87,29 +84,27 @@ async fn wait_for_frozen_redis(
             .iter()
             .all(|decision| decision.degraded)
         {
-            return sent.elapsed();
+            // Deadlines start from the real clock, and Tokio timers round up to the next millisecond.
+            let slack = clock.now().since(paused_at).as_millis() + 2;
+            let waited = sent.elapsed().as_millis() as u64;
+            return assert!((deadline_ms..=deadline_ms + slack).contains(&waited), "{waited} ms");
         }
     }
 }
 
-/// Tokio timers round up to the next millisecond.
-fn assert_100_ms(waited: Duration) {
-    assert!((100..=101).contains(&waited.as_millis()), "{waited:?}");
-}
-
 #[tokio::test]
 async fn a_check_waits_until_its_deadline() {
-    assert_100_ms(wait_for_frozen_redis(30, 100, &[None]).await);
+    wait_for_frozen_redis(30, 100, &[None]).await;
 }
 
 /// Checks for one caller queue behind each other, and two calls would exceed the deadline.
 #[tokio::test]
 async fn coalesced_checks_respect_deadline() {
-    assert_100_ms(wait_for_frozen_redis(80, 100, &[None; 10]).await);
+    wait_for_frozen_redis(80, 100, &[None; 10]).await;
 }
 
 /// A check with an idempotency key is not sent again while its reply may still arrive.
 #[tokio::test]
 async fn idempotent_check_respects_deadline() {
-    assert_100_ms(wait_for_frozen_redis(30, 100, &[Some("order-1")]).await);
+    wait_for_frozen_redis(30, 100, &[Some("order-1")]).await;
 }

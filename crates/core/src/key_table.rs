@@ -9,9 +9,8 @@ use hashbrown::HashTable;
 use slab::Slab;
 
 use crate::{
-    ids::{Caller, Key},
+    ids::{Caller, Key, RequestId},
     sharding::mix,
-    store::RequestId,
     time::WindowId,
 };
 

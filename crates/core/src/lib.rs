@@ -71,6 +71,7 @@ pub mod store;
 pub mod store_guard;
 
 mod clock;
+mod fair_table;
 mod forecast;
 mod key_table;
 mod limit_queue;

@@ -13,6 +13,8 @@ use crate::{
     scenario::Expectations,
 };
 
+pub use crate::checker::flood::FloodReport;
+
 /// The outcomes of one region's requests.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub struct RegionReport {
@@ -28,19 +30,6 @@ pub struct RegionReport {
     pub shed: u64,
     /// Requests that found no live node.
     pub unanswered: u64,
-}
-
-/// The effects of a flood.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize)]
-pub struct FloodReport {
-    /// The checks that the flooded stores decided during the flood, in percent of their capacity if that is finite.
-    pub goodput_pct: Option<f64>,
-    /// The highest percentage of any other load's checks that the flooded regions decided without their stores.
-    pub others_degraded_pct: Option<f64>,
-    /// The longest time that usage under other limits took to reach all stores, during or after the flood.
-    pub replication_ms: u64,
-    /// The time from the end of the flood until no node had unwritten usage. Null if one still had at the end.
-    pub drain_ms: Option<u64>,
 }
 
 /// The response to a scripted request or its retry.

@@ -108,6 +108,12 @@ impl<G: GuardFamily> Engine<G> {
         }
     }
 
+    /// The number of usage totals and updates that are waiting to be written to the store.
+    pub fn write_backlog(&self, now: MonoTime) -> usize {
+        let sums = self.node.shards.iter().map(|shard| shard.with(|shard| shard.unwritten.len()));
+        sums.sum::<usize>() + self.status(now).updates.queued
+    }
+
     /// Sizes and counters of the engine's tables. This locks every shard of the counts for a moment, so read it for
     /// metrics only.
     pub fn stats(&self) -> EngineStats {

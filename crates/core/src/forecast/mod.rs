@@ -18,9 +18,9 @@ use core::mem;
 
 use crate::{
     algorithm::sliding_window::still_counts,
+    fair_table::{FairTable, Standing},
     ids::{Key, RegionNumber},
     memory,
-    node_tables::{FairTable, Standing},
     policy::{Counting, LimitSpec},
     store::{Entries, Entry},
     time::{Anchor, ClusterTime, Micros, MonoTime, WindowId},

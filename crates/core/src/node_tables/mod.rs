@@ -4,17 +4,18 @@
 pub use cache::OverAdmission;
 pub(crate) use cache::{Extent, Flush, entries_of, local_entries};
 pub(crate) use change::{Change, ChangeKind};
-pub use fair_table::{FairTable, Standing};
 pub(crate) use fallback::FallbackRequest;
 pub(crate) use quiet::{HoldBack, QuietRule};
 pub(crate) use shard::{CallTime, Observation, RecordWindow, ReplySource, TableShard};
 pub(crate) use unwritten::UnwrittenSum;
 
-pub use crate::key_table::TableKey;
+pub use crate::{
+    fair_table::{FairTable, Standing},
+    key_table::TableKey,
+};
 
 mod cache;
 mod change;
-mod fair_table;
 mod fallback;
 mod quiet;
 mod shard;

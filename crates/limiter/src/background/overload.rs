@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tidegate_core::time::Micros;
 use tidegate_system::{clock, log_throttle::LogThrottle};
 use tokio::runtime::{Handle, RuntimeMetrics};
-use tracing::warn;
+use tracing::{info, warn};
 
 use crate::{service::Limiter, telemetry::Bottleneck};
 
@@ -23,6 +23,8 @@ const PROBLEM_RETENTION: Micros = Micros::from_secs(5);
 /// a saturated node stays below 100 %.
 const SATURATION: f64 = 0.8;
 const MAX_NAMED_POLICIES: usize = 5;
+/// The number of pending writes above which a stopping node may not have time for them all.
+const LARGE_BACKLOG: usize = 5_000;
 
 /// Keeps `problem` current, and logs it. Never returns.
 pub(crate) async fn watch(limiter: &Limiter, problem: &Mutex<Option<String>>) {
@@ -46,10 +48,20 @@ pub(crate) async fn watch(limiter: &Limiter, problem: &Mutex<Option<String>>) {
             }
             *problem.lock() = Some(text);
             last_shed_at = now;
-        } else if now.since(last_shed_at) >= PROBLEM_RETENTION {
-            *problem.lock() = None;
+        } else if now.since(last_shed_at) >= PROBLEM_RETENTION && problem.lock().take().is_some() {
+            info!("the overload has ended: no checks are being shed");
         }
     }
+}
+
+/// Warns against restarting a node that has yet to write the usage of a flood or an outage.
+pub(crate) fn backlog_warning(limiter: &Limiter) -> Option<String> {
+    let backlog = limiter.engine().write_backlog(limiter.clock().now());
+    (backlog > LARGE_BACKLOG).then(|| {
+        "a backlog of usage is waiting to be written to the store, and stopping a node may lose it: wait until \
+         tidegate_pending_write_backs and tidegate_reports_queued are 0"
+            .to_owned()
+    })
 }
 
 /// The time that the average worker has spent running tasks.

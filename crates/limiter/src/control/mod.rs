@@ -8,7 +8,7 @@ use tidegate_core::policy::PolicySet;
 
 use crate::{
     background::{
-        certificates::PeerCertificate, mismatch::Mismatches, snapshots::Snapshots,
+        certificates::PeerCertificate, mismatch::Mismatches, overload, snapshots::Snapshots,
         start::StartProgress, strict,
     },
     config::LimiterConfig,
@@ -121,7 +121,8 @@ impl LimiterControl {
     pub fn warnings(&self) -> Vec<String> {
         let settings = self.limiter.store().warnings();
         let recovery = strict::incomplete_recovery(&self.limiter);
-        settings.iter().map(ToString::to_string).chain(recovery).collect()
+        let backlog = overload::backlog_warning(&self.limiter);
+        settings.iter().map(ToString::to_string).chain(recovery).chain(backlog).collect()
     }
 
     /// Schedules a reload of the `[cluster]` certificates. Changed files are also reloaded automatically.

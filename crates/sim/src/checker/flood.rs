@@ -2,16 +2,27 @@
 
 use std::{collections::BTreeSet, ops::Range};
 
+use serde::Serialize;
 use tidegate_core::{ids::LimitId, time::Micros};
 
 use super::{
     History,
     liveness::{UndeliveredCount, find_uninformed, newest_counts},
 };
-use crate::{
-    queue::SimTime, report::FloodReport, scenario::Scenario, subjects::Subjects,
-    workload::RequestSource,
-};
+use crate::{queue::SimTime, scenario::Scenario, subjects::Subjects, workload::RequestSource};
+
+/// The effects of a flood.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize)]
+pub struct FloodReport {
+    /// The checks that the flooded stores decided during the flood, in percent of their capacity if that is finite.
+    pub goodput_pct: Option<f64>,
+    /// The highest percentage of any other load's checks that the flooded regions decided without their stores.
+    pub others_degraded_pct: Option<f64>,
+    /// The longest time that usage under other limits took to reach all stores, during or after the flood.
+    pub replication_ms: u64,
+    /// The time from the end of the flood until no node had unwritten usage. Null if one still had at the end.
+    pub drain_ms: Option<u64>,
+}
 
 /// The decisions on one load's requests.
 #[derive(Debug, Clone, Copy, Default)]

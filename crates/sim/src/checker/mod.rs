@@ -39,7 +39,7 @@ mod clocks;
 mod conservation;
 mod convergence;
 mod durability;
-mod flood;
+pub(crate) mod flood;
 mod gate;
 mod heal_time;
 mod history;
