@@ -115,7 +115,7 @@ impl Region {
                         ));
                     }
                     SchedulerAction::Shed(request, failure) => {
-                        self.failed.push((request.flow, failure))
+                        self.failed.push((request.flow, failure));
                     }
                     SchedulerAction::Report(_) => {}
                 }
