@@ -140,7 +140,7 @@ impl SendWindow {
             return;
         }
 
-        if self.excess_delay(latency, time_reserved) > Micros::ZERO {
+        if latency > self.target_latency(time_reserved) {
             // The unused part goes at once. Otherwise all nodes would fill theirs at the start of a flood.
             self.size = (self.size.min(in_flight) - step).max(MIN_SIZE);
         } else if was_needed || self.size < MAX_CALL_COST {
@@ -154,18 +154,18 @@ impl SendWindow {
     /// server. Since they cannot shrink, they are spaced out instead.
     pub(super) fn pause_after(&self, cost: u32, latency: Micros) -> Option<Micros> {
         let factor = cost.min(MAX_CALL_COST) / MIN_SIZE;
-        let pause = self.excess_delay(latency, self.timeout).times(factor.into()).min(MAX_PAUSE);
+        // A pause wastes capacity, so it only begins where the latency endangers checks.
+        let excess = Micros(latency.0.saturating_sub(max_latency(self.timeout).0));
+        let pause = excess.times(factor.into()).min(MAX_PAUSE);
         (cost > self.size && pause > Micros::ZERO).then_some(pause)
     }
 
-    fn excess_delay(&self, latency: Micros, time_reserved: Micros) -> Micros {
+    fn target_latency(&self, time_reserved: Micros) -> Micros {
         // The floor keeps one client's tiny deadline from throttling everyone.
         let allowed = time_reserved.max(self.timeout.divided_by(3));
         // The ceiling holds even if other nodes' load has inflated the round trip.
-        let ceiling = allowed.times(3).divided_by(4);
-        let target = (self.round_trip.unwrap_or_default() + allowed.divided_by(5))
-            .clamp(allowed.divided_by(3), ceiling);
-        Micros(latency.0.saturating_sub(target.0))
+        let target = self.round_trip.unwrap_or_default() + allowed.divided_by(5);
+        target.clamp(allowed.divided_by(3), max_latency(allowed))
     }
 
     /// Forgets the calls and the round trip of a lost connection, since the next one may lead to another server.
@@ -173,4 +173,9 @@ impl SendWindow {
         self.calls.clear();
         self.round_trip = None;
     }
+}
+
+/// The highest latency that leaves a safe margin within the `allowed` time.
+fn max_latency(allowed: Micros) -> Micros {
+    allowed.times(3).divided_by(4)
 }
