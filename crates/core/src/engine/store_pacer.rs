@@ -45,7 +45,7 @@ pub(crate) enum Lane {
 pub(crate) enum Pace {
     /// The work has advanced or was given up.
     Continue,
-    /// The same work will be tried again.
+    /// The call failed and will be retried.
     BackOff,
 }
 

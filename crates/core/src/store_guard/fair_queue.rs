@@ -40,7 +40,7 @@ struct FlowQueue<T> {
 struct ShardQueue<T> {
     /// Ordered from the most urgent flow to the least.
     flows: BTreeMap<Flow, FlowQueue<T>>,
-    /// The same flows by finish time.
+    /// An index of `flows` by finish time.
     order: BTreeSet<(u64, Flow)>,
     virtual_time: u64,
     /// The number of its latest call.
