@@ -159,6 +159,46 @@ async fn write_backs_match_memory_store() {
     }
 }
 
+/// Refunds and merges extend the records, and retries read back the responses that the fast path has saved.
+#[tokio::test]
+async fn idempotent_checks_and_extended_records_match_memory_store() {
+    let s = StoreFixture::redis().await;
+    let (mut stores, mut random) = model::StorePair::new(&s).await;
+    stores.change(ShardChange::FinishRecovery).await;
+    let mut repeated = 0;
+    for round in 0..model::random_rounds(2_000) {
+        let caller = random.random_range(0..CALLERS);
+        let limits: Vec<_> = (0..4).filter(|_| random.random_bool(0.4)).collect();
+        let mut charges = Vec::new();
+        for limit in limits {
+            let mut charge = charge(&s, &mut random, caller, limit, 100 + round / 200);
+            charge.shares_last = Micros([0, 0, 2_000][random.random_range(0..3)]);
+            if let LimitKind::Meter(Rule::Bucket(_, bucket)) = &mut charge.limit_kind {
+                bucket.shapes = caller % 2 == 0;
+            }
+            let extension = match random.random_range(0..8) {
+                0 => Some(Operation { op_kind: OpKind::refund(2), ..charge.clone() }),
+                1 => Some(stores.merging(&mut random, charge.clone())),
+                _ => None,
+            };
+            if let Some(extension) = extension {
+                stores.apply(&StoreCommand::new(vec![extension])).await;
+            }
+            charges.push(charge);
+        }
+
+        let mut command = StoreCommand::new(charges);
+        if random.random_bool(0.7) {
+            let (id, ttl) = (RequestId([1, round]), Micros::from_secs(600));
+            command.idempotency =
+                Some(Idempotency { id, fingerprint: 7, nonce: round, ttl, denials: false });
+            stores.apply(&command).await;
+        }
+        repeated += u32::from(matches!(stores.apply(&command).await, StoreReply::Repeated { .. }));
+    }
+    assert!(repeated > 200, "{repeated} retries");
+}
+
 /// An operation that falls back to the general step reads its record a second time.
 #[tokio::test]
 async fn only_unusual_reports_and_merges_leave_fast_path() {

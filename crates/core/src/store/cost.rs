@@ -3,15 +3,15 @@
 //! The ratios come from counting Redis's instructions. They only need to be roughly right, since the
 //! [scheduler](crate::store_guard) corrects for the actual latency.
 
-use super::{Entry, LimitKind, OpKind, Operation, StoreCommand};
-use crate::algorithm::Rule;
+use super::{Entry, Idempotency, LimitKind, OpKind, Operation, StoreCommand};
+use crate::{algorithm::Rule, time::Micros};
 
 /// The cost at which a batch of checks or a background command is full. It blocks Redis for about a millisecond.
 pub const MAX_CALL_COST: u32 = 64;
 /// The cost of an operation that the script's fast paths do not cover.
 const GENERAL_COST: u32 = 4;
 /// The cost of looking up and storing an idempotency record.
-const IDEMPOTENCY_COST: u32 = 2;
+const IDEMPOTENCY_COST: u32 = 1;
 /// The most entries of a plain merge. The fast path searches and copies the record for each.
 const MAX_PLAIN_ENTRIES: usize = 16;
 
@@ -19,14 +19,30 @@ impl StoreCommand {
     /// The estimated work for the store, in plain charges; at least 1.
     pub fn cost(&self) -> u32 {
         // Write-backs and merges take the fast path one by one, but charges only all together.
-        let is_fast = |operation: &Operation| match operation.op_kind {
-            OpKind::Charge { .. } => operation.is_plain() && self.idempotency.is_none(),
-            op_kind => op_kind == OpKind::Merge,
-        };
-        let has_fast_path = self.is_write_back() || self.operations.iter().all(is_fast);
+        let has_fast_path = self.is_plain_check()
+            || self.is_write_back()
+            || self.operations.iter().all(|operation| operation.op_kind == OpKind::Merge);
         let floor = if has_fast_path { 1 } else { GENERAL_COST };
         let costs = self.operations.iter().map(|operation| operation.cost().max(floor));
         costs.sum::<u32>().max(1) + self.idempotency.map_or(0, |_| IDEMPOTENCY_COST)
+    }
+
+    /// Whether it has only [plain](Operation::is_plain) charges. If it has an idempotency key, the store must save its
+    /// own response exactly when it admits the command.
+    pub fn is_plain_check(&self) -> bool {
+        let is_plain_charge = |operation: &Operation| {
+            matches!(operation.op_kind, OpKind::Charge { .. }) && operation.is_plain()
+        };
+        let has_cost =
+            |operation: &Operation| matches!(operation.op_kind, OpKind::Charge { cost: 1.., .. });
+        let saves_admissions = |idempotency: Idempotency| {
+            idempotency.ttl > Micros::ZERO
+                && !idempotency.denials
+                && self.response.is_none()
+                && self.progress.is_none()
+                && self.operations.iter().any(has_cost)
+        };
+        self.operations.iter().all(is_plain_charge) && self.idempotency.is_none_or(saves_admissions)
     }
 
     /// Whether it only adds usage: nothing can deny it, and the store need not save its counts for a retry.

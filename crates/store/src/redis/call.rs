@@ -27,6 +27,7 @@ pub(super) type StepResults = Vec<Result<StoreReply, StoreError>>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Path {
     Charges,
+    IdempotentCharges,
     Merges,
     General,
 }
@@ -67,10 +68,12 @@ impl<'a> StepCall<'a> {
             // Treat an empty command as zero merges, which costs the script nothing.
             if has_merges(command) || command.operations.is_empty() {
                 Path::Merges
-            } else if fast_path::has_fast_path_charges(command) {
-                Path::Charges
-            } else {
+            } else if !fast_path::has_fast_path_charges(command) {
                 Path::General
+            } else if command.idempotency.is_some() {
+                Path::IdempotentCharges
+            } else {
+                Path::Charges
             }
         };
         let commands = commands.iter().enumerate();
@@ -98,6 +101,7 @@ impl<'a> StepCall<'a> {
         rest.numbers(&[u64::from(sender.may_claim)]);
         rest.list(self.commands.iter().filter(|(path, ..)| *path == Path::General).count());
         let mut charges = Packer::with_capacity(operations * OPERATION_BYTES);
+        let mut idempotent_charges = Packer::with_capacity(0);
         let mut merges = Packer::with_capacity(0);
         let mut keys = Vec::with_capacity(operations);
         let hash_of = |key: &Key| names.part(PartNumber::of(key));
@@ -105,6 +109,14 @@ impl<'a> StepCall<'a> {
             let first = FIRST_HASH + keys.len() as u64;
             match path {
                 Path::Charges => fast_path::pack_charges(&mut charges, &command.operations),
+                Path::IdempotentCharges => {
+                    if let Some(idempotency) = &command.idempotency {
+                        let home = &command.operations[0].key;
+                        keys.push(names.request(home, &idempotency.id).into_bytes());
+                        fast_path::pack_idempotency(&mut idempotent_charges, idempotency);
+                    }
+                    fast_path::pack_charges(&mut idempotent_charges, &command.operations);
+                }
                 Path::Merges => {
                     for (index, operation) in (first..).zip(&command.operations) {
                         fast_path::pack_any_merge(&mut merges, index, operation);
@@ -121,6 +133,7 @@ impl<'a> StepCall<'a> {
             }
             keys.extend(command.operations.iter().map(|operation| hash_of(&operation.key)));
         }
+        rest.bytes(&idempotent_charges.into_bytes());
         let arguments = [rest, charges, merges].map(Packer::into_bytes);
         let count = 2 + keys.len() + usize::from(!link.has_time);
         let bytes =
@@ -151,9 +164,11 @@ impl<'a> StepCall<'a> {
         let mut results = Vec::with_capacity(self.commands.len());
         for (path, at, command) in &self.commands {
             let result = match path {
-                Path::Charges if !reader.values.is_at_list() => reader.charges(command)?,
+                Path::Charges | Path::IdempotentCharges if !reader.values.is_at_list() => {
+                    reader.charges(command)?
+                }
                 Path::Merges => reader.merges(command)?,
-                Path::Charges | Path::General => reader.general(&command.operations)?,
+                _ => reader.general(&command.operations)?,
             };
             results.push((*at, result));
         }

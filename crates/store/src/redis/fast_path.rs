@@ -7,8 +7,8 @@ use tidegate_core::{
     algorithm::Rule,
     ids::{Key, StoreEpoch},
     store::{
-        self, IdempotencyRecord, LimitKind, MAX_COUNT, OpKind, Operation, Record, Records,
-        RequestId, ShardState, StoreCommand, StoreReply,
+        self, Idempotency, IdempotencyRecord, LimitKind, MAX_COUNT, OpKind, Operation, Record,
+        Records, RequestId, ShardState, StoreCommand, StoreReply,
     },
     time::{Micros, StoreTime},
 };
@@ -25,23 +25,28 @@ const fn seconds(time: StoreTime) -> u64 {
     time.0.div_ceil(1_000_000)
 }
 
-/// Whether an operation's window and quota fit in a compact record.
-const fn fits_compact_record(operation: &Operation) -> bool {
-    operation.window_id.0 <= MAX_COMPACT_WINDOW_ID && operation.quota <= MAX_COMPACT_NUMBER
+/// Whether an operation's window fits in a compact record.
+const fn has_compact_window(operation: &Operation) -> bool {
+    operation.window_id.0 <= MAX_COMPACT_WINDOW_ID
 }
 
 /// Whether a command consists only of fast-path charges to distinct records.
 pub(super) fn has_fast_path_charges(command: &StoreCommand) -> bool {
     let operations = &command.operations;
     let is_fast_path = |(at, operation): (usize, &Operation)| {
-        operation.is_plain()
-            && matches!(operation.op_kind, OpKind::Charge { .. })
-            && fits_compact_record(operation)
+        has_compact_window(operation)
             && operations[..at].iter().all(|earlier| earlier.key != operation.key)
     };
-    command.idempotency.is_none()
+    command.is_plain_check()
         && !operations.is_empty()
         && operations.iter().enumerate().all(is_fast_path)
+}
+
+/// Encodes the values that precede the charges of a command with an idempotency key.
+pub(super) fn pack_idempotency(stream: &mut Packer, idempotency: &Idempotency) {
+    // Redis takes the TTL as text, and Lua is slow to format numbers.
+    stream.bytes(idempotency.ttl.as_millis_ceil().to_string().as_bytes());
+    stream.numbers(&[idempotency.fingerprint, idempotency.nonce]);
 }
 
 /// Encodes a command for which [`has_fast_path_charges`] is true.
@@ -72,9 +77,8 @@ pub(super) fn pack_charges(stream: &mut Packer, operations: &[Operation]) {
 /// Returns a charge that has the same effect as a report if it passes. `None` if the report needs the general step.
 pub(super) fn report_as_charge(report: &Operation) -> Option<Operation> {
     let OpKind::Report { cost } = report.op_kind else { return None };
-    let is_fast_path = report.is_plain()
-        && report.limit_kind.allocation().is_none()
-        && fits_compact_record(report);
+    let is_fast_path =
+        report.is_plain() && report.limit_kind.allocation().is_none() && has_compact_window(report);
     is_fast_path.then(|| Operation {
         op_kind: OpKind::Charge { cost, hold: None },
         max_used: MAX_COUNT,
@@ -106,7 +110,10 @@ pub(super) fn pack_any_merge(stream: &mut Packer, index: u64, operation: &Operat
 
 /// Encodes the entries of a fast-path merge.
 fn compact_entries(operation: &Operation) -> Option<Vec<[u8; 16]>> {
-    if !operation.is_plain() || !fits_compact_record(operation) {
+    if !operation.is_plain()
+        || !has_compact_window(operation)
+        || operation.quota > MAX_COMPACT_NUMBER
+    {
         return None;
     }
     operation.merge.as_ref()?.entries.iter().map(compact_entry).collect()

@@ -33,7 +33,9 @@ pub(super) const STEP_SCRIPT: &str = concat!(
     include_str!("part.lua"),
     include_str!("step/parts.lua"),
     include_str!("step/compact.lua"),
+    include_str!("step/extended.lua"),
     include_str!("step/sliding_window.lua"),
+    include_str!("step/response.lua"),
     include_str!("step/charge.lua"),
     "local function make_general()\n",
     include_str!("step/general/bucket.lua"),
@@ -156,10 +158,14 @@ script_constants! {
     COMPACT = 9;
     COMPACT_BUCKET = 10;
     ANNOTATION = 12;
+    /// The first value of an idempotency record.
+    OUTCOME_VERSION = 4;
     // The largest count of a compact record, its largest quota and expiry, and its largest window ID.
     MAX_COMPACT_COUNT = 16_777_215;
     MAX_COMPACT_NUMBER = 4_294_967_295;
     MAX_COMPACT_WINDOW_ID = 1_099_511_627_775;
+    /// Larger counts take the general step, which saturates its sums.
+    MAX_FAST_COUNT = 1_000_000_000_000_000;
     // The sizes of a compact record's head, level and entry, and of an entry's name.
     HEAD_BYTES = 24;
     LEVEL_BYTES = 21;

@@ -1,6 +1,7 @@
 -- The script's entry point.
 local key = FIRST_HASH
-if charge_all then key = charge_all(ARGV[2], key) end
+if ARGV[2] ~= '' then key = charge_all(ARGV[2], key, false) end
+if idempotent_charges ~= '' then key = charge_all(idempotent_charges, key, true) end
 if merge_all then merge_all(ARGV[3], key) end
 for i = 1, #other_commands do results[#results + 1] = run_general(other_commands[i]) end
 

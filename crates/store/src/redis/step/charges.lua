@@ -1,19 +1,21 @@
 -- The fast path for charges: one charge per record, for windows and buckets without holds.
 --
 -- The result is whether the command was admitted, plus the original records, on which the node replays the core's step
--- to build the full reply. If any record is not compact, the general step decides instead.
--- The function is only created if the call has charges.
-local charge_all = ARGV[2] ~= '' and function(stream, key)
+-- to build the full reply. If any record is unusual, the general step decides instead.
+--
+-- With `is_idempotent`, each command begins with three values: the ms to keep its response, its fingerprint and its
+-- nonce. Its first key is its idempotency record.
+local function charge_all(stream, key, is_idempotent)
   -- Decides a command's charges from `key` onward, and applies them unless one needs the general step. `admitted` is
   -- the verdict so far. Returns the next offset and key, and the command's verdict.
-  local function charge(key, offset, index, admitted)
+  local function charge(key, offset, index, admitted, response)
     local hash = KEYS[key]
     local next_offset, more, denies, found, caller, value, stored_expiry, expiry, needed_expiry =
-      decide_charge(stream, hash, offset, not admitted)
+      decide_charge(stream, hash, offset, not admitted, response)
     if not next_offset then return end
     local next_key, verdict = key + 1, admitted and not denies
     if more > 0 then
-      next_offset, next_key, verdict = charge(next_key, next_offset, index + 1, verdict)
+      next_offset, next_key, verdict = charge(next_key, next_offset, index + 1, verdict, response)
       if not next_offset then return end
       if admitted and not denies and not verdict then
         -- A later charge has denied the command, so this one is taken back before it is written.
@@ -26,17 +28,30 @@ local charge_all = ARGV[2] ~= '' and function(stream, key)
     return next_offset, next_key, verdict
   end
 
+  -- Leaves retries to the general step, and saves the response to a first attempt if it is admitted.
+  local apply = not is_idempotent and charge or function(key, offset, index)
+    if redis.pcall('GET', KEYS[key]) then return end
+    local charges_at, millis, fingerprint, nonce = read_values(stream, 3, offset)
+    local response = {OUTCOME_VERSION, fingerprint, {}, nonce, now, 1}
+    local next_offset, next_key, admitted = charge(key + 1, charges_at, index, true, response)
+    if admitted then
+      redis.call('SET', KEYS[key], cmsgpack.pack(response), 'PX', millis)
+      has_written = true
+    end
+    return next_offset, next_key, admitted
+  end
+
   local offset = 0
   -- The offset is -1 after the last value.
   while offset >= 0 do
     local index = #results + 1
     local next_offset, next_key, admitted
     if has_written then
-      next_offset, next_key, admitted = charge(key, offset, index + 1, true)
+      next_offset, next_key, admitted = apply(key, offset, index + 1, true)
     else
       -- A full server rejects a script's first write. The general step reports that for this command alone.
       local is_done
-      is_done, next_offset, next_key, admitted = pcall(charge, key, offset, index + 1, true)
+      is_done, next_offset, next_key, admitted = pcall(apply, key, offset, index + 1, true)
       if not is_done and has_written then error(next_offset) elseif not is_done then next_offset = nil end
     end
     if next_offset then
@@ -44,9 +59,9 @@ local charge_all = ARGV[2] ~= '' and function(stream, key)
     else
       general = general or make_general()
       local command
-      command, offset = general.command_from_stream(stream, key, offset)
+      command, offset, key = general.command_from_stream(stream, key, offset, is_idempotent)
       for later = index + 1, index + #command - 1 do results[later] = nil end
-      results[index], key = run_general(command), key + #command - 1
+      results[index] = run_general(command)
     end
   end
   return key

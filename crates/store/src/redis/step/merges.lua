@@ -61,7 +61,7 @@ local merge_all = ARGV[3] ~= '' and function(stream, key)
     -- Read the record. A new epoch and an outdated window are too rare for the fast path.
     local found, first_entry, kind, stored_expiry, own_window_id, tag, used, previous, own_quota =
       read_compact(hash, caller, 0)
-    if not found or tag ~= present_tag or window_id + 1 < own_window_id then return nil end
+    if not first_entry or tag ~= present_tag or window_id + 1 < own_window_id then return nil end
     if found == '' and not accepts_caller(hash, caller) then return {NO_SPACE} end
     -- Only the general step knows whether a window is full.
     if #found + #incoming > MAX_ENTRIES * ENTRY_BYTES then return nil end

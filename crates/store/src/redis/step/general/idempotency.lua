@@ -1,6 +1,5 @@
 -- Idempotency keys. An idempotency record is a list in MessagePack: OUTCOME_VERSION, fingerprint, progress (a list,
 -- perhaps empty), nonce, time of the first run, and the numbers of its response.
-local OUTCOME_VERSION = 4
 local VERSION, FINGERPRINT, PROGRESS, NONCE = 1, 2, 3, 4
 
 local function append(list, more, first)

@@ -11,7 +11,7 @@ local function report_of(stream)
   local is_decided, _, overflows, found, caller, value, stored_expiry, expiry, needed_expiry =
     decide_charge(stream, KEYS[key], offset, false)
   if is_decided == false then error(NO_SPACE, 0) end
-  -- A bucket that overflows goes into debt, for which a compact record has no field.
+  -- A bucket that overflows goes into debt, which only the general step records.
   if not is_decided or overflows then return operation_of(select(-1, cmsgpack.unpack(stream))) end
   return {
     key = key, caller = caller, found = found, value = value, stored_expiry = stored_expiry, expiry = expiry,
