@@ -27,7 +27,6 @@ ONE_WAY_DELAYS_MS = {(0, 1): 40, (1, 2): 60, (0, 2): 90}
 SECOND_QUOTA = 10
 HOURLY_QUOTA = 5_000
 PER_SECOND = f'quota = {SECOND_QUOTA}, window = "1s", {SLIDING}'
-TARGET_RATE = 100_000
 BATCH_SIZE = 250
 # Per region.
 BATCH_CONNECTIONS = 2
@@ -235,7 +234,6 @@ class Run(ExitStack):
         yield "denied checks", f"{sum(not check.allowed for check in checks) / count:.1%}"
         yield "degraded checks", f"{sum(check.degraded for check in checks):,}"
         yield "µs of CPU per check, all nodes / all Redis servers", " / ".join(f"{each * 1e6:.0f}" for each in cpu)
-        yield f"cores for {TARGET_RATE:,} checks/s (extrapolated)", " / ".join(f"{each * TARGET_RATE:.1f}" for each in cpu)
         yield "cores used by the generator", f"{used['generator'] / used['seconds']:.2f}"
         yield "bytes between regions per check, without QUIC overhead", f"{used['bytes'] / count:.1f}"
         yield "changes held back per check", f"{used['held'] / count:.2f}"

@@ -17,24 +17,21 @@ from http.client import HTTPConnection
 from itertools import product
 from pathlib import Path
 
-from harness import GENERATOR_CORE, JSON, MANY, PLENTY, REQUESTS, SERVER_CORE, Load, Node, Program, Redis, RedisCluster
+from harness import GENERATOR_CORE, JSON, MANY, PLENTY, REQUESTS, Load, Node, Redis, RedisCluster
 from harness import cluster_settings, cpu_seconds, open_loop, send_callers, wait_for_peers
 
-TEXTBOOK = "local n = redis.call('INCR', KEYS[1]) if n == 1 then redis.call('PEXPIRE', KEYS[1], 3600000) end return n"
 HOURLY = 'quota = 5000, window = "1h"'
 MONTHLY = 'quota = 1_000_000, window = "month"'
 SLIDING = 'algorithm = "sliding-window"'
 TWO_WINDOWS = [f'quota = 10, window = "1s", {SLIDING}', f"{HOURLY}, {SLIDING}"]
 LIMITS = {
     "a fixed window": [HOURLY],
-    "a sliding window": [f"{HOURLY}, {SLIDING}"],
-    "a bucket": [f'{HOURLY}, algorithm = "token-bucket"'],
     "two sliding windows": TWO_WINDOWS,
-    "a `strict` fixed window": [f'{HOURLY}, consistency = "strict"'],
 }
 CHECK = REQUESTS["check"]
 # Few enough that a short warm-up creates nearly every record.
 CLUSTER_CALLERS = 10_000
+CLUSTER_CONNECTIONS = (128, 1_000)
 
 
 def cpu_of(*servers):
@@ -76,7 +73,10 @@ class Trial(ExitStack):
         store = f'[store]\nkind = "redis"\nurl = "{redis.url}"\n'
         if timeout:
             store += f'timeout = "{timeout}"\n[store.breaker]\np95 = "off"\n'
-        return self.own(Node(self.program, self.directory, path, store=store, **more))
+        node = Node(self.program, self.directory, path, store=store, **more)
+        # A graceful shutdown would add seconds to every measurement.
+        self.callback(node.kill)
+        return node
 
     def connect(self, node):
         return self.enter_context(closing(HTTPConnection("127.0.0.1", node.port, timeout=30)))
@@ -87,81 +87,48 @@ class Trial(ExitStack):
         requests = self.load.run(node, request, callers, self.arguments.seconds)["requests"]
         return requests, *((cpu_of(*group) - at) / requests * 1e6 for group, at in zip(groups, before))
 
-    def textbook(self):
-        """Microseconds of Redis' CPU for the textbook script."""
-        redis, calls = self.own(Redis(self.directory)), 200_000
-        command = ["taskset", "-c", str(SERVER_CORE), "redis-benchmark", "-p", str(redis.port), "-P", "16", "-r", str(MANY)]
-        script = redis.query("script", "load", TEXTBOOK)[0].strip()
-        run = lambda: subprocess.run([*command, "-n", str(calls), "evalsha", script, "1", "key:__rand_int__"], check=True, capture_output=True)
-        run()
-        before = cpu_of(redis)
-        run()
-        return (cpu_of(redis) - before) / calls * 1e6
-
-    def bare(self):
-        """Microseconds of CPU for a request to the bare handler."""
-        server = self.own(Program(self.arguments.bare))
-        return self.cost(server, [[server]], REQUESTS["bare"], 1)[1]
-
-
-def checks(trial):
-    """Redis CPU per check, relative to the textbook INCR script."""
-    redis = trial.own(Redis(trial.directory))
-    for name, limits in LIMITS.items():
-        redis.query("flushall")
-        with Trial(trial.arguments, trial.program) as row:
-            node = row.node(policy(limits), redis)
-            send_callers(node.port, 0, MANY, name="key-{:06}")
-            # Let the node's concurrency limit adapt.
-            row.load.run(node, CHECK, MANY, 1)
-            failed = node.store_errors()
-            requests, of_redis, of_node = row.cost(node, [redis.servers, [node]])
-            textbook = row.textbook()
-            yield f"{name}: textbook scripts", of_redis / textbook
-            yield f"{name}: µs of Redis", of_redis
-            yield f"{name}: µs of the node", of_node
-            yield f"{name}: checks per second", requests / trial.arguments.seconds
-            yield "the textbook script: µs", textbook
-            yield f"{name}: % failed or shed", (node.store_errors() - failed) / requests * 100
-            if limits == [HOURLY]:
-                yield "node CPU for a fixed window, relative to the bare handler", of_node / row.bare()
-
 
 def cluster(trial):
-    """Redis CPU per check on a cluster of three, relative to one server."""
+    """Redis CPU per decided check on a cluster of three, relative to one server. The timeouts are the defaults."""
     stores = {"one server": trial.own(Redis(trial.directory)), "cluster": trial.own(RedisCluster(trial.directory))}
-    for name in ("a fixed window", "two sliding windows"):
+    for name, limits in LIMITS.items():
         with Trial(trial.arguments, trial.program) as row:
-            nodes = {kind: warm_node(row, LIMITS[name], redis) for kind, redis in stores.items()}
+            nodes = {kind: warm_node(row, limits, redis) for kind, redis in stores.items()}
+            for connections in CLUSTER_CONNECTIONS:
+                load = Load(row.directory, connections)
+                # Alternate between the stores, since the machine's speed drifts.
+                samples = {kind: [] for kind in stores}
+                for _, kind in product(range(3), stores):
+                    samples[kind].append(sample_batching(nodes[kind], stores[kind], load, trial.arguments.seconds))
 
-            # Alternate between the stores, since the machine's speed drifts.
-            samples = {kind: [] for kind in stores}
-            for _, kind in product(range(3), stores):
-                samples[kind].append(sample_batching(row, nodes[kind], stores[kind]))
-
-        for kind, runs in samples.items():
-            for metric in runs[0]:
-                yield f"{name}, {kind}: {metric}", statistics.median(run[metric] for run in runs)
-        ratios = (sharded["µs of Redis"] / single["µs of Redis"] for single, sharded in zip(*samples.values()))
-        yield f"{name}: cluster / one server", statistics.median(ratios)
+                label = f"{name}, {connections:,} connections"
+                for kind, runs in samples.items():
+                    for metric in runs[0]:
+                        yield f"{label}, {kind}: {metric}", statistics.median(run[metric] for run in runs)
+                ratios = (sharded["µs of Redis"] / single["µs of Redis"] for single, sharded in zip(*samples.values()))
+                yield f"{label}: cluster / one server", statistics.median(ratios)
 
 
 def warm_node(trial, limits, redis):
     redis.query("flushall")
-    node = trial.node(policy(limits), redis)
-    trial.load.run(node, CHECK, CLUSTER_CALLERS, 3)
+    node = trial.node(policy(limits), redis, timeout=None, listen="")
+    trial.load.run(node, CHECK, CLUSTER_CALLERS, trial.arguments.seconds)
     return node
 
 
-def sample_batching(trial, node, redis):
+def sample_batching(node, redis, load, seconds):
     calls = script_calls(redis)
-    failed = node.store_errors()
-    requests, cpu = trial.cost(node, [redis.servers], callers=CLUSTER_CALLERS)
+    degraded_before = node.metric("tidegate_degraded_checks_total")
+    cpu = cpu_of(*redis.servers)
+    requests = load.run(node, CHECK, CLUSTER_CALLERS, seconds)["requests"]
+
+    degraded = node.metric("tidegate_degraded_checks_total") - degraded_before
+    decided = max(1, requests - degraded)
     return {
-        "µs of Redis": cpu,
-        "checks per call": requests / (script_calls(redis) - calls),
-        "checks per second": requests / trial.arguments.seconds,
-        "% failed or shed": (node.store_errors() - failed) / requests * 100,
+        "µs of Redis": (cpu_of(*redis.servers) - cpu) / decided * 1e6,
+        "checks per call": decided / (script_calls(redis) - calls),
+        "checks per second": decided / seconds,
+        "% degraded (0.3 does not count them)": degraded / requests * 100,
     }
 
 
@@ -180,24 +147,6 @@ def wait_for_merges(*servers):
         time.sleep(1)
         if cpu_of(*servers) - before < 0.15:
             return
-
-
-def memory(trial):
-    """Bytes of Redis for a caller and limit, at a million callers."""
-    for name in ("a fixed window", "a bucket"):
-        with Trial(trial.arguments, trial.program) as row:
-            redis = row.own(Redis(row.directory))
-            node = row.node(policy([LIMITS[name][0].replace("1h", "400d")]), redis)
-            empty = redis.memory()
-            _, admitted = send_callers(node.port, 0, 1_000_000)
-            yield name, (redis.memory() - empty) / admitted
-
-
-def latency(trial):
-    """Check latency in milliseconds at 2,000 checks per second, well below saturation."""
-    node = trial.node(policy([HOURLY]), trial.own(Redis(trial.directory)))
-    found = open_loop(trial.program, node, 2_000, 5, MANY)["latency_us"]
-    return [(name, found[name] / 1000) for name in ("p50", "p99")]
 
 
 # Gives each hash 320 copies of one record. Sending as many checks would take longer than their window.
@@ -346,18 +295,17 @@ def lists(trial):
     yield "bytes of Redis for a caller, of whom a third have their name there", stores[0].memory() / (10 * MANY)
 
 
-PARTS = {part.__name__: part for part in (checks, cluster, memory, latency, expiry, refusals, holds, batches, show, lists)}
+PARTS = {part.__name__: part for part in (cluster, expiry, refusals, holds, batches, show, lists)}
 
 
 def main():
     listed = "\n".join(f"  {name:10}{part.__doc__}" for name, part in PARTS.items())
     parser = argparse.ArgumentParser(description=f"{__doc__}\nparts:\n{listed}", formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--tidegate", required=True, type=Path)
-    parser.add_argument("--bare", required=True, type=Path)
     parser.add_argument("--before", type=Path, metavar="PROGRAM", help="another `tidegate` binary to compare with")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=int, default=3, help="duration of each load")
-    parser.add_argument("--connections", type=int, default=64, help="concurrent connections")
+    parser.add_argument("--connections", type=int, default=64, help="concurrent connections, except in `cluster`")
     parser.add_argument("parts", nargs="*", metavar="PART", help="default: all")
     arguments = parser.parse_args()
     if unknown := set(arguments.parts) - set(PARTS):

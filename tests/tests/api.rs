@@ -370,11 +370,49 @@ async fn bench_prints_its_report_as_json() {
     let report: Value = serde_json::from_str(&text).unwrap();
     assert_fields(
         &report,
-        &["offered", "sent", "allowed", "denied", "errors", "duration_s", "latency_us"],
+        &[
+            "offered",
+            "sent",
+            "allowed",
+            "denied",
+            "errors",
+            "duration_s",
+            "latency_us",
+            "degraded",
+            "unmatched",
+            "generator_busy",
+        ],
     );
     assert_fields(&report["latency_us"], &["p50", "p90", "p99", "p999", "max"]);
     assert_eq!((&report["offered"], &report["errors"]), (&json!(50), &json!(0)), "{report}");
     // The requests carry no caller attribute, so they all share one limit of 10.
     assert_eq!((&report["allowed"], &report["denied"]), (&json!(10), &json!(40)), "{report}");
+    served.stop().await;
+}
+
+#[tokio::test]
+async fn bench_varies_any_attribute_and_fails_if_nothing_matches() {
+    let (_site, served) = alone().await;
+    let bench = |flags: &str| {
+        let line = format!(
+            "bench --url http://{} --rate 100 --duration 200ms --json {flags}",
+            served.node.http
+        );
+        let output = binary::run(line.split(' ').map(String::from).collect::<Vec<_>>());
+        let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+        (output.status.code(), report, String::from_utf8(output.stderr).unwrap())
+    };
+
+    // A single user would be denied after 10 checks.
+    let (code, report, _) = bench("--vary user=1000000 --vary route=5 --attribute route=/api/{}");
+    assert_eq!(code, Some(0), "{report}");
+    assert!(report["allowed"] == 20 && report["unmatched"] == 0, "{report}");
+
+    for flags in ["--keys 10", "--keys 10 --ramp"] {
+        let (code, report, errors) = bench(flags);
+        assert_eq!(code, Some(1), "{report}");
+        assert_eq!(report["unmatched"], 20, "{report}");
+        assert!(errors.contains("no check matched a policy"), "{errors}");
+    }
     served.stop().await;
 }

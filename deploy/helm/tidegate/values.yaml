@@ -138,7 +138,7 @@ networkPolicy:
   # For port 9090, which Prometheus needs too.
   operators: []
 
-# See docs/recipes/three-regions.md for sizing. Avoid a CPU limit, since throttling delays checks.
+# See docs/recipes/sizing.md. Avoid a CPU limit, since throttling delays checks.
 # Any memory limit should be at least 700Mi, to ride out a Redis outage.
 resources:
   requests:

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full};
+use http_body_util::{BodyExt, Full, Limited};
 use hyper::{
     Method, Request, StatusCode, Uri,
     client::conn::http1::{self, SendRequest},
@@ -19,6 +19,8 @@ use crate::cli::{arguments::TlsFiles, connect::connector};
 
 /// A request that takes longer is an error.
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// Far above the size of any decision.
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
 /// The address of a node under load.
 #[derive(Debug, Clone)]
@@ -59,9 +61,21 @@ impl Target {
 
 /// The node's decision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum BenchResponse {
-    Allowed,
-    Denied,
+pub(super) struct BenchResponse {
+    pub(super) allowed: bool,
+    /// Whether the node decided without its store.
+    pub(super) degraded: bool,
+    /// Whether no limit applied.
+    pub(super) unmatched: bool,
+}
+
+impl BenchResponse {
+    /// Searches the node's compact JSON, since parsing it would lower the rate that the generator can reach.
+    fn new(allowed: bool, body: &str) -> Self {
+        let degraded = body.contains(r#""degraded":true"#);
+        let unmatched = !degraded && body.contains(r#""limits":[]"#);
+        Self { allowed, degraded, unmatched }
+    }
 }
 
 /// An open connection.
@@ -116,13 +130,12 @@ impl Connection {
         self.sender.ready().await?;
         let response = self.sender.send_request(request).await?;
         let status = response.status();
-        let mut reply = response.into_body();
-        while let Some(frame) = reply.frame().await {
-            frame?;
-        }
+        let reply = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
+        let reply = reply.map_err(|error| anyhow!("cannot read the response: {error}"))?.to_bytes();
         match status {
-            StatusCode::OK => Ok(BenchResponse::Allowed),
-            StatusCode::TOO_MANY_REQUESTS => Ok(BenchResponse::Denied),
+            StatusCode::OK | StatusCode::TOO_MANY_REQUESTS => {
+                Ok(BenchResponse::new(status == StatusCode::OK, str::from_utf8(&reply)?))
+            }
             other => Err(anyhow!("{} returned {other}", target.address)),
         }
     }
@@ -131,6 +144,12 @@ impl Connection {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn recognizes_degraded_decisions() {
+        assert!(BenchResponse::new(true, r#"{"degraded":true,"limits":[{}]}"#).degraded);
+        assert!(!BenchResponse::new(true, r#"{"degraded":false,"limits":[{}]}"#).degraded);
+    }
 
     #[test]
     fn target_must_be_a_base_url() {

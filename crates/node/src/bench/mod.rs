@@ -10,7 +10,10 @@ use std::sync::Arc;
 
 use tokio::task::LocalSet;
 
-use self::{connection::Target, load::Load, requests::Requests, schedule::Schedule};
+use self::{
+    connection::Target, load::Load, ramp::Ramp, report::Report, requests::Requests,
+    schedule::Schedule,
+};
 use crate::cli::{
     arguments::{Bench, RequestRate},
     exit::{CliError, Exit},
@@ -20,6 +23,7 @@ use crate::cli::{
 mod connection;
 mod load;
 mod pacer;
+mod ramp;
 mod report;
 mod requests;
 mod schedule;
@@ -32,7 +36,10 @@ const CLOSED_LOOP_CONNECTIONS: u32 = 64;
 pub(crate) fn run(args: &Bench) -> Result<Exit, CliError> {
     let targets = args.url.iter().map(|url| Target::parse(url, &args.tls).map_err(CliError::usage));
     let targets = targets.collect::<Result<Vec<_>, _>>()?;
-    let requests = Requests::new(&args.attributes, args.keys).map_err(CliError::usage)?;
+    let mut vary = args.vary.clone();
+    vary.extend(args.keys.map(|count| ("api_key".to_owned(), count)));
+    let requests = Arc::new(Requests::new(&args.attributes, &vary).map_err(CliError::usage)?);
+
     let connections = args.connections.unwrap_or(match args.rate {
         RequestRate::PerSecond(_) => OPEN_LOOP_CONNECTIONS,
         RequestRate::Max => CLOSED_LOOP_CONNECTIONS,
@@ -47,20 +54,80 @@ pub(crate) fn run(args: &Bench) -> Result<Exit, CliError> {
         );
     }
     let connections = allowed.connections.max(1);
-    let schedule = Schedule::new(args.rate, args.duration);
-    let load = Load { targets, requests: Arc::new(requests), schedule, connections };
-    let report =
-        LocalSet::new().block_on(&runtime()?, load.run()).map_err(CliError::unreachable)?;
-    if let Some(error) = &report.first_error {
-        tracing::warn!(errors = report.errors, "the first error: {error}");
+
+    let measure = |rate: RequestRate| -> Result<Report, CliError> {
+        let schedule = Schedule::new(rate, args.duration);
+        let load = Load {
+            targets: targets.clone(),
+            requests: Arc::clone(&requests),
+            schedule,
+            connections,
+        };
+        let report =
+            LocalSet::new().block_on(&runtime()?, load.run()).map_err(CliError::unreachable)?;
+        if let Some(error) = &report.first_error {
+            tracing::warn!(errors = report.errors, "the first error: {error}");
+        }
+        Ok(report)
+    };
+
+    if args.ramp {
+        return run_ramp(args, measure);
     }
+    let report = measure(args.rate)?;
     if args.json {
         output::json(&report);
     } else {
         output::line(&report.table());
     }
+    ensure_matched(&report)?;
+    Ok(Exit::Done)
+}
+
+/// Searches for the highest sustainable rate, and prints each step and the result.
+fn run_ramp(
+    args: &Bench,
+    measure: impl Fn(RequestRate) -> Result<Report, CliError>,
+) -> Result<Exit, CliError> {
+    let RequestRate::PerSecond(first_rate) = args.rate else {
+        return Err(CliError::usage("--ramp needs a starting rate, such as --rate 1000"));
+    };
+    let ramp = Ramp::search(first_rate, args.max_p99, |rate| {
+        let report = measure(RequestRate::PerSecond(rate))?;
+        if !args.json {
+            output::line(&format!(
+                "step      {rate:>12.0} per second: p99 {:.1?}, {:.2}% degraded, failed or unsent",
+                report.p99(),
+                report.failed_share() * 100.0
+            ));
+        }
+        Ok(report)
+    })?;
+
+    if args.json {
+        output::json(&ramp);
+    } else {
+        output::line(&ramp.table());
+    }
+    ensure_matched(&ramp.report)?;
+    if ramp.sustainable_rate.is_none() {
+        return Err(CliError::broken(
+            "the starting rate was not sustained; lower --rate or raise --max-p99",
+        ));
+    }
+    Ok(Exit::Done)
+}
+
+/// Fails if the run exercised no limit, since its figures would say nothing about capacity.
+fn ensure_matched(report: &Report) -> Result<(), CliError> {
     if report.completed() == 0 {
         return Err(CliError::unreachable("no request succeeded"));
     }
-    Ok(Exit::Done)
+    if !report.is_matched() {
+        return Err(CliError::broken(
+            "no check matched a policy with a limit, so the store was not tested. Send the attributes that your \
+             policies match with --attribute and --vary; `tidegate policy explain` shows what applies",
+        ));
+    }
+    Ok(())
 }

@@ -8,33 +8,61 @@ use serde_json::{Map, Value};
 #[derive(Debug)]
 pub(super) struct Requests {
     fixed: Map<String, Value>,
-    keys: Option<u64>,
+    varied: Vec<VariedAttribute>,
     /// The body when nothing in it varies.
     constant: Bytes,
 }
 
+/// An attribute whose value is `template`, with `{}` replaced by a random number below `count`.
+#[derive(Debug)]
+struct VariedAttribute {
+    name: String,
+    template: String,
+    count: u64,
+}
+
 impl Requests {
-    /// Every request carries `attributes`. If `keys` is set, `api_key` is drawn at random from that many values.
-    pub(super) fn new(attributes: &[(String, String)], keys: Option<u64>) -> anyhow::Result<Self> {
+    /// Every request carries `attributes`. Each attribute in `vary` is drawn independently from that many values.
+    pub(super) fn new(
+        attributes: &[(String, String)],
+        vary: &[(String, u64)],
+    ) -> anyhow::Result<Self> {
         let mut fixed = Map::new();
         for (name, value) in attributes {
             if fixed.insert(name.clone(), Value::from(value.as_str())).is_some() {
                 bail!("--attribute names `{name}` twice");
             }
         }
-        if keys.is_some() && fixed.contains_key("api_key") {
-            bail!("--keys and --attribute api_key=… contradict each other");
+
+        let mut varied: Vec<VariedAttribute> = Vec::new();
+        for (name, count) in vary {
+            if varied.iter().any(|other| other.name == *name) {
+                bail!("`{name}` is varied twice; remove one --vary or --keys");
+            }
+            let given = fixed.remove(name);
+            let template = given.as_ref().and_then(Value::as_str).unwrap_or("key-{}").to_owned();
+            if !template.contains("{}") {
+                bail!(
+                    "`{name}` is both fixed and varied; put {{}} in its --attribute where the number goes"
+                );
+            }
+            varied.push(VariedAttribute { name: name.clone(), template, count: *count });
         }
+
         let constant = body(&fixed);
-        Ok(Self { fixed, keys, constant })
+        Ok(Self { fixed, varied, constant })
     }
 
     /// The next body.
     pub(super) fn next(&self) -> Bytes {
-        let Some(keys) = self.keys else { return self.constant.clone() };
+        if self.varied.is_empty() {
+            return self.constant.clone();
+        }
         let mut attributes = self.fixed.clone();
-        let key = rand::random_range(0..keys);
-        attributes.insert("api_key".into(), format!("key-{key}").into());
+        for VariedAttribute { name, template, count } in &self.varied {
+            let number: u64 = rand::random_range(0..*count);
+            attributes.insert(name.clone(), template.replace("{}", &number.to_string()).into());
+        }
         body(&attributes)
     }
 }
@@ -51,14 +79,15 @@ mod tests {
 
     #[test]
     fn fixed_attributes_are_in_every_body() {
-        let requests = Requests::new(&[("route".into(), "/\"x\"".into())], None).expect("sound");
+        let requests = Requests::new(&[("route".into(), "/\"x\"".into())], &[]).expect("sound");
         let body: Value = serde_json::from_slice(&requests.next()).expect("is JSON");
         assert_eq!(body, serde_json::json!({"attributes": {"route": "/\"x\""}, "cost": 1}));
     }
 
     #[test]
     fn keys_cover_exactly_their_range() {
-        let requests = Requests::new(&[("route".into(), "/".into())], Some(4)).expect("sound");
+        let requests = Requests::new(&[("route".into(), "/".into())], &[("api_key".into(), 4)])
+            .expect("sound");
         let key = |body: Bytes| {
             let body: Value = serde_json::from_slice(&body).expect("is JSON");
             assert_eq!(body["attributes"]["route"], "/");
@@ -71,7 +100,10 @@ mod tests {
     #[test]
     fn rejects_conflicting_attributes() {
         let twice = [("a".into(), "1".into()), ("a".into(), "2".into())];
-        assert!(Requests::new(&twice, None).is_err());
-        assert!(Requests::new(&[("api_key".into(), "k".into())], Some(2)).is_err());
+        assert!(Requests::new(&[], &[("a".into(), 1), ("a".into(), 2)]).is_err());
+        assert!(Requests::new(&twice, &[]).is_err());
+        assert!(
+            Requests::new(&[("api_key".into(), "k".into())], &[("api_key".into(), 2)]).is_err()
+        );
     }
 }

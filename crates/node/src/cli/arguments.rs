@@ -328,6 +328,13 @@ pub(crate) struct Bench {
     /// Requests per second, sent without waiting for earlier responses. `max` sends as fast as responses arrive.
     #[arg(long, value_name = "R|max")]
     pub(crate) rate: RequestRate,
+    /// Find the highest sustainable rate, starting at --rate and running each step for --duration. A rate is
+    /// sustainable if it meets --max-p99, and at most 0.1% of checks are degraded, failed or unsent.
+    #[arg(long)]
+    pub(crate) ramp: bool,
+    /// The highest p99 latency that --ramp accepts.
+    #[arg(long, default_value = "50ms", value_name = "TIME", value_parser = duration, requires = "ramp")]
+    pub(crate) max_p99: std::time::Duration,
     /// How long to run, such as 10s or 500ms.
     #[arg(long, default_value = "10s", value_name = "TIME", value_parser = duration)]
     pub(crate) duration: std::time::Duration,
@@ -335,7 +342,11 @@ pub(crate) struct Bench {
     /// of them are used (default 64).
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=65_536))]
     pub(crate) connections: Option<u32>,
-    /// Spread requests evenly over this many values of the attribute `api_key`: key-0, key-1, …
+    /// Draw an attribute at random from N values: key-0, key-1, … Can be repeated. For another format, also pass an
+    /// --attribute in which `{}` stands for the number, such as `route=/items/{}`.
+    #[arg(long, value_name = "NAME=N", value_parser = varied_attribute)]
+    pub(crate) vary: Vec<(String, u64)>,
+    /// Short for `--vary api_key=N`.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) keys: Option<u64>,
     /// An attribute to send with every request.
@@ -540,6 +551,14 @@ pub(super) fn attribute(text: &str) -> anyhow::Result<(String, String)> {
     match text.split_once('=') {
         Some((name, value)) if !name.is_empty() => Ok((name.into(), value.into())),
         _ => Err(anyhow!("expected name=value, such as api_key=k")),
+    }
+}
+
+/// Parses an attribute's name and its number of distinct values, which is at least 1.
+fn varied_attribute(text: &str) -> anyhow::Result<(String, u64)> {
+    match text.split_once('=').map(|(name, count)| (name, count.parse::<u64>())) {
+        Some((name, Ok(count))) if !name.is_empty() && count > 0 => Ok((name.into(), count)),
+        _ => Err(anyhow!("expected a name and a positive number of values, such as customer=1000")),
     }
 }
 

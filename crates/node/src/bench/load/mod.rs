@@ -9,6 +9,7 @@ use std::{
 
 use anyhow::anyhow;
 use tokio::{
+    runtime::Handle,
     sync::oneshot,
     task::JoinSet,
     time::{sleep_until, timeout},
@@ -74,7 +75,13 @@ impl Load {
             lane.state.borrow_mut().open += 1;
             workers.spawn_local(Rc::clone(lane).work(Some(connection), None));
         }
+
+        let metrics = Handle::current().metrics();
+        let busy_before = metrics.worker_total_busy_duration(0);
         self.dispatch(start, &lanes, &mut workers).await?;
+        let busy = metrics.worker_total_busy_duration(0).saturating_sub(busy_before);
+        report.borrow_mut().generator_busy = busy.div_duration_f64(start.elapsed()).min(1.0);
+
         for lane in &lanes {
             lane.close();
         }

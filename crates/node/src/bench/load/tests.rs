@@ -59,7 +59,7 @@ fn run(
     millis: u64,
     connections: u32,
 ) -> anyhow::Result<Report> {
-    let requests = Arc::new(Requests::new(&[], Some(10)).expect("sound"));
+    let requests = Arc::new(Requests::new(&[], &[("api_key".into(), 10)]).expect("sound"));
     let schedule = Schedule::new(rate, Duration::from_millis(millis));
     let load = Load { targets, requests, schedule, connections };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -118,6 +118,7 @@ fn a_closed_loop_offers_what_it_sends() {
     let server = Arc::new(BenchTestServer::default());
     let report =
         run(vec![serve(Arc::clone(&server))], RequestRate::Max, 200, 3).expect("reachable");
+    assert!(report.generator_busy > 0.0, "{report:?}");
     assert!(report.sent > 10, "{report:?}");
     assert_eq!(report.offered, report.sent);
     assert_eq!(report.completed(), report.sent);
