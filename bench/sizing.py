@@ -76,6 +76,9 @@ def start_node(trial, workload, redis, **more):
 
 def closed_loop(node, workload, callers, connections, seconds=None):
     """Saturates a node for `seconds`, or else until each of the `callers` has sent one request. Returns the counts."""
+    if workload.path == "/v1/reserve":
+        # Reservations take several times as long, so the same queue would outlast the deadline.
+        connections = math.ceil(connections / 4)
     command = ["wrk", "-t1", f"-c{connections}", f"-d{seconds or MAX_FILL_SECONDS}s", "-s", HERE / "sizing.lua", node.url, "--"]
     command += ["random" if seconds else "once", callers.start, callers.stop, workload.path, workload.body, SETTLEMENT]
     counts = Counter(json.loads(subprocess.check_output(list(map(str, command))).splitlines()[-1]))
