@@ -41,5 +41,6 @@ local function refund(record, window_id, amount)
   local used, refunded = counts_of(record, window_id)
   local present = min(amount, max(used - refunded, 0))
   set_counts(record, window_id, used, refunded + present)
+  if present == amount then return amount end
   return present + refund_earlier_epochs(record, window_id, amount - present)
 end

@@ -22,26 +22,24 @@ local function counts_in(record, window_id)
   return 0, 0
 end
 
--- Returns a window's net usage, first including and then excluding the record's local counts.
-local function total(record, window_id)
+-- Returns a window's net usage without the record's local counts.
+local function total_of_entries(record, window_id)
   local entries, others = record.entries, 0
   for i = 1, #entries do
     local entry = entries[i]
     if entry[WINDOW_ID] == window_id then others = others + entry[USED] - (entry[REFUNDED] or 0) end
   end
-  local used, refunded = counts_in(record, window_id)
-  return min(max(used - refunded, 0) + others, MAX_COUNT), min(others, MAX_COUNT)
+  return others < MAX_COUNT and others or MAX_COUNT
 end
 
--- Returns a record's entries for modification. Most commands change none, so the outcomes of a staged write share the
--- list
--- (copy-on-write) and reuse its stored bytes. The entries themselves stay shared: replace them instead of changing them.
+-- Returns a window's net usage.
+local function total(record, window_id)
+  local used, refunded = counts_in(record, window_id)
+  return min((used > refunded and used - refunded or 0) + total_of_entries(record, window_id), MAX_COUNT)
+end
+
+-- Returns a record's entries for modification. Most commands change none, and reuse their stored bytes.
 local function edit_entries(record)
-  if record.shares_entries then
-    local entries, copy = record.entries, {}
-    for i = 1, #entries do copy[i] = entries[i] end
-    record.entries, record.shares_entries = copy, false
-  end
   record.compact_entries, record.packed_entries = false, false
   return record.entries
 end

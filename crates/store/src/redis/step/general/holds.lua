@@ -12,7 +12,7 @@ local function make_holds()
   -- Further sums in the row of a page: the number of reservations, their amount, the amount that stays charged on
   -- expiry, a time after which no hold was made, and the number of empty reservations.
   local RESERVATIONS, RESERVED, KEPT, LAST_MADE, EVICTABLE = 4, 5, 6, 7, 8
-  local ID_FIELD, ID_OFFSET = '<I7', 7
+  local END_FIELD, ID_FIELD, ID_OFFSET = '<I7', '<I7', 7
 
   local function reservations_of(hold)
     return hold.on_expiry == EXPIRY_ROLLBACK and 0 or 1
@@ -107,22 +107,25 @@ local function make_holds()
     return min(amount, MAX_COUNT), max(hold.ends - now, 0)
   end
 
-  -- Removes the first expired holds, and passes those to `refund` that do not stay charged. Returns whether there was any.
+  function Holds.has_expired(holds)
+    return holds.pages[1] and unpack_bytes(END_FIELD, holds:first_page()) <= now
+  end
+
+  -- Removes the first expired holds, and passes those to `refund` that do not stay charged.
   function Holds.take_expired(holds, refund)
     local expired = min(holds:count_while(function(hold) return hold.ends <= now end), MAX_ENDED_HOLDS)
-    if expired == 0 then return false end
     holds:visit_all(function(page, index) return index <= expired and page[SUM] > page[KEPT] end, function(hold)
       if hold.on_expiry ~= EXPIRY_CHARGE then refund(hold) end
     end)
     holds:drop_first(expired)
-    return true
   end
 
   -- If the clock was set back to before a hold was made, the hold's time starts again.
   function Holds.follow_clock(holds)
-    local last_made, all = 0, {}
-    for _, page in ipairs(holds.pages) do last_made = max(last_made, page[LAST_MADE]) end
-    if last_made <= now then return end
+    local pages, is_ahead = holds.pages, false
+    for position = 1, #pages do is_ahead = is_ahead or pages[position][LAST_MADE] > now end
+    if not is_ahead then return end
+    local all = {}
     holds:visit_all(function() return true end, function(hold, index)
       if hold.made > now then hold.ends, hold.made = now + max(hold.ends - hold.made, 0), now end
       all[index] = hold

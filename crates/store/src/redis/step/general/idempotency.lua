@@ -4,7 +4,9 @@ local OUTCOME_VERSION = 4
 local VERSION, FINGERPRINT, PROGRESS, NONCE = 1, 2, 3, 4
 
 local function append(list, more, first)
-  for i = first or 1, #more do list[#list + 1] = more[i] end
+  first = first or 1
+  local shift = #list + 1 - first
+  for i = first, #more do list[shift + i] = more[i] end
 end
 
 local function idempotency_of(list)
@@ -45,8 +47,10 @@ end
 local function remember(idempotency, saved_outcome, has_changed)
   local is_admitted = saved_outcome[1] == 1
   if idempotency.millis == 0 or not (is_admitted and (has_changed or idempotency.saved_outcome) or idempotency.keeps_denials) then return end
-  local stored = {OUTCOME_VERSION, idempotency.fingerprint, idempotency.progress, idempotency.nonce, now}
-  append(stored, idempotency.saved_outcome or saved_outcome)
+  local response = idempotency.saved_outcome or saved_outcome
+  local stored = {
+    OUTCOME_VERSION, idempotency.fingerprint, idempotency.progress, idempotency.nonce, now, unpack(response),
+  }
   redis.call('SET', KEYS[idempotency.key], cmsgpack.pack(stored), 'PX', string.format('%d', idempotency.millis))
   has_written = true
 end

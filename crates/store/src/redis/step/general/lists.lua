@@ -4,7 +4,7 @@
 -- Entries have a fixed size, and lie in pages of bytes. The record has a row for each page: {its content, how many
 -- entries it has, the sum of their amounts, further sums}. The content is the number of a field beside the record
 -- (../../pages.lua), or the bytes themselves: those of an only page, and those that this command has changed.
--- Both outcomes of a staged write share pages, so `pages` and its rows are replaced and never changed.
+-- Writing compares the pages with those that were read, so `pages` and its rows are replaced and never changed.
 --
 -- The `kind` of a list has the `letter` of its fields, the `size` of an entry, the row of an `empty` page,
 -- read(bytes, at), write(entry), and tally(row, entry, sign), which adds an entry to a row's sums or takes it out.
@@ -90,6 +90,11 @@ local function make_lists()
     return sum
   end
 
+  -- The bytes of the first page, for reading a field without decoding its entry.
+  function List:first_page()
+    return bytes_of(self, self.pages[1])
+  end
+
   function List:get(index)
     local position, at = locate(self, index)
     return self.kind.read(bytes_of(self, self.pages[position]), at)
@@ -101,8 +106,18 @@ local function make_lists()
 
   -- Replaces `count` entries, which is 0 or 1, by `entry` or by nothing.
   function List:replace(index, count, entry)
-    local position, at = locate(self, index)
-    splice(self, position, at, count, entry)
+    local pages, kind = self.pages, self.kind
+    -- Most lists of holds alternate between no entry and one.
+    if entry and not pages[1] then
+      local page = {kind.write(entry), 1, unpack(kind.empty, SUM)}
+      kind.tally(page, entry, 1)
+      self.pages = {page}
+    elseif not entry and count == 1 and not pages[2] and pages[1][LENGTH] == 1 then
+      self.pages = {}
+    else
+      local position, at = locate(self, index)
+      splice(self, position, at, count, entry)
+    end
   end
 
   function List:drop_first(count)

@@ -1,4 +1,4 @@
--- Applies one operation to the `charged` outcome, according to its limit kind. Each function returns whether the
+-- Applies one operation to a staged write, according to its limit kind. Each function returns whether the
 -- operation passes, the amount refunded, and the wait time if it depends on the record.
 
 -- Returns the current usage and the time until it reaches zero.
@@ -20,7 +20,7 @@ local function by_counts(record, operation)
   local op_kind, window_id = operation.op_kind, operation.window_id
   if not can_hold(record, operation) then return false, 0, hold_wait(record, operation) end
   if op_kind == REFUND then return true, refund(record, window_id, operation.amount) end
-  local used = total(record, window_id)
+  local used = op_kind == CHARGE and total(record, window_id)
   if op_kind == REPORT or op_kind == CHARGE and used + max(operation.amount, 1) <= operation.max_used then
     local wait = op_kind == CHARGE and share_wait(record, operation, used)
     if wait then return false, 0, wait end
@@ -31,7 +31,7 @@ local function by_counts(record, operation)
 end
 
 local function charge_meter(staged, operation)
-  local record, rule, cost, ceiling = staged.charged, operation.rule, operation.amount, operation.max_used
+  local record, rule, cost, ceiling = staged.record, operation.rule, operation.amount, operation.max_used
   local algorithm, needed, is_holdable = rule.algorithm, max(cost, 1), can_hold(record, operation)
   local has_capacity
   if algorithm.has_capacity then
@@ -53,7 +53,7 @@ end
 
 -- Returns the wait for one more unit.
 local function report_to_meter(staged, operation)
-  local record, rule, algorithm = staged.charged, operation.rule, operation.rule.algorithm
+  local record, rule, algorithm = staged.record, operation.rule, operation.rule.algorithm
   local countable = MAX_COUNT - max(counts_of(record, operation.window_id), algorithm.used(record, rule))
   local cost = max(min(operation.amount, countable), 0)
   if record.meter then algorithm.report(record.meter, rule, cost, now) end
@@ -64,7 +64,7 @@ end
 
 -- Returns how much was refunded.
 local function refund_to_meter(staged, operation)
-  local record, rule, is_reset = staged.charged, operation.rule, operation.amount == MAX_COUNT
+  local record, rule, is_reset = staged.record, operation.rule, operation.amount == MAX_COUNT
   -- A reset clears the meter, including usage from earlier windows.
   if is_reset and record.meter then record.meter = rule.algorithm.meter(nil, rule, record) end
   local refunded = refund(record, operation.window_id, operation.amount)
@@ -75,7 +75,7 @@ end
 
 -- Applies an operation on a sliding window, a log or a bucket.
 local function by_meter(staged, operation)
-  local record, rule, op_kind = staged.charged, operation.rule, operation.op_kind
+  local record, rule, op_kind = staged.record, operation.rule, operation.op_kind
   local passes, refunded, wait = op_kind ~= TRANSFER, 0, 0
   meter_of(record, rule)
   if op_kind == CHARGE then
@@ -104,19 +104,19 @@ end
 
 local function execute(staged, operation)
   if operation.op_kind == REFRESH then
-    local holds = staged.charged.holds
-    return not (holds and holds.pages[1]) or holds:get(1).ends > now, 0, operation.rule and 0
+    local holds = staged.record.holds
+    return not (holds and Holds.has_expired(holds)), 0, operation.rule and 0
   end
   if operation.changes_hold or operation.op_kind == RESTORE then
-    local passes = change_hold(staged.charged, operation)
+    local passes = change_hold(staged.record, operation)
     staged.moved = staged.moved or passes
     return passes, 0
   end
   if operation.rule then return by_meter(staged, operation) end
-  if operation.limit_kind == CONCURRENCY then return by_slots(staged.charged, operation) end
+  if operation.limit_kind == CONCURRENCY then return by_slots(staged.record, operation) end
   local needs_allocation = operation.request and (operation.op_kind == CHARGE or operation.op_kind == TRANSFER)
-  if needs_allocation then return by_allocation(staged.charged, operation) end
-  return by_counts(staged.charged, operation)
+  if needs_allocation then return by_allocation(staged.record, operation) end
+  return by_counts(staged.record, operation)
 end
 
 -- The amount of the reservations whose end could make room for a denied charge, and the wait for them.

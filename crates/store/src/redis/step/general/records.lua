@@ -21,7 +21,7 @@ local function empty_record(key, caller, window_id)
     entries = {}, used = 0, refunded = 0, denied = 0, previous_used = 0, previous_refunded = 0, previous_denied = 0,
     shares_end = 0, meter_list = false, meter = false, hold_pages = false, holds = false,
     recovered_refunds = 0, previous_recovered_refunds = 0,
-    shares_entries = false, compact_entries = false, packed_entries = false, last_merged = false,
+    compact_entries = false, packed_entries = false, last_merged = false,
   }
 end
 
@@ -55,11 +55,6 @@ local function parse_compact(record, value, kind)
   return expiry
 end
 
--- Reads an optional numeric field. The addition raises an error for other types.
-local function number_in(field)
-  return (field or 0) + 0
-end
-
 -- The number of values before and after a record's entries.
 local HEAD_VALUES, TAIL_VALUES = 7, 9
 
@@ -79,11 +74,12 @@ local function parse(record, value)
   local _, refunded, previous_refunded, denied, meter, holds, previous_denied, shares_end, recovered,
     previous_recovered = unpack_values(value, TAIL_VALUES, tail_at)
 
-  record.window_id, record.tag, record.quota = number_in(window_id), number_in(tag), number_in(quota)
-  record.used, record.refunded, record.denied = number_in(used), number_in(refunded), number_in(denied)
-  record.previous_used, record.previous_refunded = number_in(previous_used), number_in(previous_refunded)
-  record.previous_denied, record.shares_end = number_in(previous_denied), number_in(shares_end)
-  record.recovered_refunds, record.previous_recovered_refunds = number_in(recovered), number_in(previous_recovered)
+  -- The additions raise an error for anything but a number.
+  record.window_id, record.tag, record.quota = (window_id or 0) + 0, (tag or 0) + 0, (quota or 0) + 0
+  record.used, record.refunded, record.denied = (used or 0) + 0, (refunded or 0) + 0, (denied or 0) + 0
+  record.previous_used, record.previous_refunded = (previous_used or 0) + 0, (previous_refunded or 0) + 0
+  record.previous_denied, record.shares_end = (previous_denied or 0) + 0, (shares_end or 0) + 0
+  record.recovered_refunds, record.previous_recovered_refunds = (recovered or 0) + 0, (previous_recovered or 0) + 0
   record.meter_list = meter ~= 0 and meter
   record.hold_pages = holds ~= 0 and holds
   if not entries or entries == 0 then return expiry + 0 end
@@ -151,8 +147,8 @@ local function pack_entries(entries, window_id)
 end
 
 -- The bytes of a record as a compact one; nil if it does not fit that form.
-local function packed_compact(record)
-  local expiry, meter = seconds_of(record.expires), record.meter_list
+local function packed_compact(record, expiry)
+  local meter = record.meter_list
   if record.hold_pages or record.refunded + record.previous_refunded > 0 then return nil end
   if record.denied + record.previous_denied + record.shares_end > 0 then return nil end
   if record.window_id > MAX_COMPACT_WINDOW_ID or max(record.used, record.previous_used) > MAX_COMPACT_COUNT then return nil end
@@ -167,24 +163,27 @@ local function packed_compact(record)
   return head .. level .. record.compact_entries
 end
 
--- The bytes of a record with this meter and these holds.
-local function packed(record, meter, holds)
-  local plain = packed_compact(record)
-  if plain then return plain end
+-- Packs a list's values in a row, without the zeros at its end. One list is much cheaper to pack than many arguments.
+local function pack_trimmed(values)
+  local count = #values
+  while values[count] == 0 do values[count], count = nil, count - 1 end
+  if count == 0 then return '' end
+  local header_bytes = count < 16 and 1 or 3
+  return sub(cmsgpack.pack(values), header_bytes + 1)
+end
 
-  local entries = record.entries
+-- The bytes of a record that is not compact, with this meter and these holds.
+local function packed(record, expiry, meter, holds)
   local fields = {
-    RECORD_VERSION, seconds_of(record.expires), record.window_id, record.tag, record.used, record.previous_used,
-    record.quota, entries[1] and entries or 0, record.refunded, record.previous_refunded, record.denied,
-    meter or 0, holds or 0, record.previous_denied, record.shares_end,
-    holds and record.recovered_refunds or 0, holds and record.previous_recovered_refunds or 0,
+    RECORD_VERSION, expiry, record.window_id, record.tag, record.used, record.previous_used, record.quota, 0,
+    record.refunded, record.previous_refunded, record.denied, meter or 0, holds or 0, record.previous_denied,
+    record.shares_end, holds and record.recovered_refunds or 0, holds and record.previous_recovered_refunds or 0,
   }
-  local count = #fields
-  while count > 2 and fields[count] == 0 do count = count - 1 end
-  if not entries[1] then return cmsgpack.pack(unpack(fields, 1, count)) end
+  -- The tag is never zero, so the version and the expiry are always kept.
+  if not record.entries[1] then return pack_trimmed(fields) end
 
-  record.packed_entries = record.packed_entries or pack_entries(entries, record.window_id)
-  local tail = count > HEAD_VALUES + 1 and cmsgpack.pack(unpack(fields, HEAD_VALUES + 2, count)) or ''
+  record.packed_entries = record.packed_entries or pack_entries(record.entries, record.window_id)
+  local tail = pack_trimmed({unpack(fields, HEAD_VALUES + 2)})
   return cmsgpack.pack(unpack(fields, 1, HEAD_VALUES)) .. record.packed_entries .. tail
 end
 
@@ -211,7 +210,8 @@ local function stow(record, letter, pages, found, fields)
   return stored
 end
 
--- Serializes a record into its `value`, the `fields` of its changed pages, and its bytes for the `reply`.
+-- Serializes a record into its `value`, its `expiry` in seconds, the `fields` of its changed pages, and its bytes for
+-- the `reply`.
 local function stored_form(record)
   local found, fields, meter, log = record.found, {}, record.meter_list, log_pages_of(record)
   local holds = stow(record, HOLDS_LETTER, record.hold_pages, found and found.hold_pages, fields)
@@ -219,9 +219,10 @@ local function stored_form(record)
     meter = {unpack(meter)}
     meter[LOG_PAGES] = stow(record, LOG_LETTER, log, found and found.log_pages, fields)
   end
-  local value = packed(record, meter, holds)
+  local expiry = seconds_of(record.expires)
+  local value = packed_compact(record, expiry) or packed(record, expiry, meter, holds)
   -- The node needs neither the log nor the holds.
-  return {value = value, fields = fields, reply = (holds or log) and packed(record) or value}
+  return {value = value, expiry = expiry, fields = fields, reply = (holds or log) and packed(record, expiry) or value}
 end
 
 -- Whether a record has nothing worth storing.
@@ -243,12 +244,12 @@ local function write(record, form, base_expiry)
   if found and form.value == found.value and not next(form.fields) then return end
   if not found and (is_empty(record) or record.expires <= now) then return end
   -- In this order a record never names a missing page, even if Redis rejects the upkeep of its hash.
-  for field, bytes in pairs(form.fields) do
+  for field, bytes in next, form.fields do
     if bytes then redis.call('HSET', hash, field, bytes) end
   end
   local stored_expiry = found and found.expiry or 0
-  write_record(hash, record.caller, form.value, stored_expiry, seconds_of(record.expires), seconds_of(base_expiry))
-  for field, bytes in pairs(form.fields) do
+  write_record(hash, record.caller, form.value, stored_expiry, form.expiry, seconds_of(base_expiry))
+  for field, bytes in next, form.fields do
     if not bytes then redis.call('HDEL', hash, field) end
   end
 end

@@ -35,6 +35,7 @@ end
 
 -- Drops recovered refunds that no hold can repeat, so that they do not reduce refunds after the next loss.
 local function prune_recovered_refunds(record)
+  if record.recovered_refunds + record.previous_recovered_refunds == 0 then return end
   for age = 0, 1 do
     local window_id = record.window_id - age
     local field = recovered_field(record, window_id)
@@ -45,11 +46,13 @@ end
 -- Ends expired holds. Returns whether there was any. Holds from before this epoch stay charged, since the store may
 -- have lost their settlement or confirmation.
 local function expire_holds(record, rule)
-  local has_expired = record.holds and Holds.take_expired(record.holds, function(hold)
+  if not Holds.has_expired(record.holds) then return false end
+  Holds.take_expired(record.holds, function(hold)
     if hold.made >= epoch then refund_hold(record, rule, hold, hold.amount) end
   end)
-  if has_expired then prune_recovered_refunds(record) end
-  return has_expired
+  prune_recovered_refunds(record)
+  keep_meter(record)
+  return true
 end
 
 -- Applies a settlement, an extension, a confirmation or a restoration. Returns whether it passes.

@@ -1,8 +1,8 @@
 -- Decoded operations, and staged writes: a command's working copies of its records.
 --
--- A staged write has two `outcomes`. `lifted` has only the updated window, epoch and metadata, and is written if the
--- command is denied. `charged` is written if it is admitted. `moved` is set if anything other than time changed the
--- meter.
+-- Staging an operation updates the window, epoch and metadata of the `record`, which are written even if the command is
+-- denied. `has_passed` is set once an operation may have changed more than that. `moved` is set if anything other than
+-- time changed the meter, whose earlier state is `meter_list`.
 
 local function operation_of(list)
   local key, op_kind, window_id, expires, caller, quota, amount, not_before, not_after, max_used, enforce, denied,
@@ -17,60 +17,33 @@ local function operation_of(list)
   }
 end
 
--- Reads the lists of a record that the step changes.
+-- Reads the holds of a record that has some.
 local function unfold(record)
-  if record.hold_pages then
-    record.holds = holds_of(record, record.hold_pages)
-    Holds.follow_clock(record.holds)
-  end
+  record.holds = holds_of(record, record.hold_pages)
+  Holds.follow_clock(record.holds)
 end
 
--- A staged write that has only the outcome `lifted` so far.
 local function new_staged_write(operation)
   local record, rule = read(operation.key, operation.caller, operation.window_id), operation.rule
-  if not pcall(unfold, record) then fail_at(operation.key, 'other content') end
+  if record.hold_pages and not pcall(unfold, record) then fail_at(operation.key, 'other content') end
   -- Persist a backward clock step even on a denial, or the meter would stall until the clock catches up.
   local is_ahead = rule and record.meter_list and record.meter_list[READ_AT] > now
   if is_ahead and meter_of(record, rule) then keep_meter(record) end
-  return {lifted = record, charged = false, outcomes = {record}, moved = false, base_expiry = operation.expires}
-end
-
--- Returns an independently modifiable copy of a record.
-local function copy_of(record)
-  record.shares_entries = true
   return {
-    key = record.key, caller = record.caller, found = record.found, expires = record.expires, window_id = record.window_id,
-    tag = record.tag, quota = record.quota, used = record.used, refunded = record.refunded,
-    denied = record.denied, previous_used = record.previous_used, previous_refunded = record.previous_refunded,
-    previous_denied = record.previous_denied, shares_end = record.shares_end,
-    recovered_refunds = record.recovered_refunds, previous_recovered_refunds = record.previous_recovered_refunds,
-    entries = record.entries, shares_entries = true,
-    compact_entries = record.compact_entries, packed_entries = record.packed_entries,
-    meter_list = record.meter_list,
-    holds = record.holds and holds_of(record, record.holds.pages),
+    record = record, meter_list = record.meter_list, has_passed = false, moved = false, base_expiry = operation.expires,
   }
 end
 
--- Moves a staged write to an operation's epoch and window. Returns false if the record has moved on.
-local function advance_staged_write(staged, operation)
+-- Moves a record to an operation's epoch and window. Returns false if the record has moved on.
+local function advance(record, operation)
   local op_kind, window_id = operation.op_kind, operation.window_id
-  for _, record in ipairs(staged.outcomes) do enter_epoch(record, present_tag) end
-  if operation.changes_hold then return true end
-  for _, record in ipairs(staged.outcomes) do
-    if not enter_window(record, window_id) then return false end
-  end
+  if record.tag ~= present_tag then enter_epoch(record, present_tag) end
+  if operation.changes_hold or window_id == record.window_id then return true end
+  if not enter_window(record, window_id) then return false end
   -- Sliding windows and new holds require the newest window. The record lacks the history to decide an older one.
   local newest_only = operation.terms and (op_kind == CHARGE or op_kind == RESTORE)
     or operation.limit_kind == SLIDING_WINDOW and (op_kind == CHARGE or op_kind == REPORT or op_kind == PEEK)
-  return not newest_only or window_id == staged.lifted.window_id
-end
-
--- Applies an operation's metadata, whether or not its command is admitted.
-local function update_metadata(record, operation)
-  local window_id = operation.window_id
-  record.expires = max(record.expires, operation.expires)
-  if operation.quota > 0 then record.quota = operation.quota end
-  if window_id == record.window_id then record.denied = min(record.denied + operation.denied, MAX_COUNT) end
+  return not newest_only or window_id == record.window_id
 end
 
 -- Returns the staged write for an operation's record, advanced to its window. Returns nil if that window disagrees with
@@ -79,27 +52,44 @@ local function staged_write_for(staged_writes, operation)
   if not operation.changes_hold and not operation.is_valid then return nil end
   local staged = staged_writes[operation.key] or new_staged_write(operation)
   staged_writes[operation.key] = staged
-  local fits = advance_staged_write(staged, operation)
-  if fits then
-    for _, record in ipairs(staged.outcomes) do
-      staged.moved = expire_holds(record, operation.rule) or staged.moved
-      keep_meter(record)
-      update_metadata(record, operation)
-      if operation.terms or operation.limit_kind == CONCURRENCY then record.holds = record.holds or holds_of(record) end
-    end
+  local record = staged.record
+  if not advance(record, operation) then return nil end
+
+  if record.holds then
+    staged.moved = expire_holds(record, operation.rule) or staged.moved
+  elseif operation.terms or operation.limit_kind == CONCURRENCY then
+    record.holds = holds_of(record)
   end
-  -- Both outcomes are identical up to this point, so copy only now.
-  staged.charged = staged.charged or copy_of(staged.lifted)
-  staged.outcomes[2] = staged.charged
-  return fits and staged or nil
+  if operation.expires > record.expires then record.expires = operation.expires end
+  if operation.quota > 0 then record.quota = operation.quota end
+  if operation.denied > 0 and operation.window_id == record.window_id then
+    record.denied = min(record.denied + operation.denied, MAX_COUNT)
+  end
+  return staged
 end
 
--- Selects the outcome to write and prepares its lists for storage.
-local function outcome_of(staged, admitted)
-  local record = admitted and staged.charged or staged.lifted
-  -- Time alone is not worth a write.
-  if not staged.moved then record.meter_list = staged.lifted.meter_list end
-  record.expires, record.shares_end = staged.charged.expires, staged.charged.shares_end
+-- Undoes the operations of a denied command by staging them again without applying them. That is cheaper overall than
+-- copying every record in advance.
+local function roll_back(staged, operations)
+  local changed, restaged = staged.record, {}
+  for _, operation in ipairs(operations) do
+    if operation.key == changed.key then staged_write_for(restaged, operation) end
+  end
+  local record = restaged[changed.key].record
+  record.expires, record.shares_end = changed.expires, changed.shares_end
+  staged.record = record
+end
+
+-- Serializes the record of a decided command into `staged.form`.
+local function finish(staged, operations, admitted)
+  if not admitted and (staged.has_passed or staged.moved) then
+    roll_back(staged, operations)
+  elseif not staged.moved then
+    -- Time alone is not worth a write.
+    staged.record.meter_list = staged.meter_list
+  end
+  local record = staged.record
   record.hold_pages = record.holds and record.holds.pages[1] and record.holds.pages
-  return record
+  staged.form = stored_form(record)
+  require_space(record)
 end

@@ -26,10 +26,16 @@
 -- The second list has each operation's record after the step, or an empty string. The node reads all counts there.
 -- A fast-path report has the detail REPLAY and its record before the step, on which the node replays it.
 
+-- Returns a list with room for eight values. Lua would otherwise rehash it at each power of two.
+local function short_list(first)
+  return {first, nil, nil, nil, nil, nil, nil, nil}
+end
+
 -- Applies an operation to its staged write and records the result. Returns whether anything changed.
 local function decide(staged, operation)
-  local record, op_kind, amount = staged.charged, operation.op_kind, operation.amount
+  local record, op_kind, amount = staged.record, operation.op_kind, operation.amount
   local passes, refunded, wait = execute(staged, operation)
+  staged.has_passed = staged.has_passed or passes
   if op_kind == REFUND and operation.enforce and refunded < amount then
     -- `is_early_refund`: nodes may still be writing the charge back.
     local may_lack_usage = epoch > operation.max_used and math.abs(now - epoch) < RECOVERY_TIMEOUT
@@ -59,8 +65,7 @@ local function decide(staged, operation)
 end
 
 -- Decides a command. Returns its staged writes, whether it is admitted, and whether it has changed anything; or nil if
--- a
--- window does not fit.
+-- a window does not fit.
 local function decide_all(operations)
   local staged_writes, admitted, has_changed = {}, true, false
   for i = 1, #operations do
@@ -84,10 +89,9 @@ local function wrong_window(operations)
   return {reply, {}}
 end
 
--- An operation's detail once its command is decided.
+-- The STATUS detail of an operation that has a `wait`, once its command is decided.
 local function status_of(operation)
-  if not operation.wait then return {NO_DETAIL} end
-  local record = operation.staged.outcome
+  local record = operation.staged.record
   local used, reset = weigh(record, operation)
   -- As in the core, a further operation on a bucket finds the level that this one's rule has left.
   if operation.limit_kind == BUCKET then keep_meter(record) end
@@ -99,23 +103,27 @@ local function add_to_outcome(saved_outcome, operation, status)
   local used, refunded, tag, others = 0, 0, 0, 0
   if operation.staged then
     tag = present_tag
-    used, refunded = counts_in(operation.staged.outcome, operation.window_id)
-    others = select(2, total(operation.staged.outcome, operation.window_id))
+    used, refunded = counts_in(operation.staged.record, operation.window_id)
+    others = total_of_entries(operation.staged.record, operation.window_id)
   end
-  append(saved_outcome, {operation.window_id, operation.passes or 0, used, refunded, tag, others, unpack(status)})
+  local last = #saved_outcome
+  saved_outcome[last + 1], saved_outcome[last + 2] = operation.window_id, operation.passes or 0
+  saved_outcome[last + 3], saved_outcome[last + 4] = used, refunded
+  saved_outcome[last + 5], saved_outcome[last + 6] = tag, others
+  if status then append(saved_outcome, status) else saved_outcome[last + 7] = NO_DETAIL end
 end
 
 -- The result of a decided command. If there is a `saved_outcome`, each operation is added to it.
 local function result_of(operations, admitted, saved_outcome)
-  local numbers, records = {admitted and 1 or 0}, {}
+  local numbers, records = short_list(admitted and 1 or 0), short_list()
   for i = 1, #operations do
     local operation, last = operations[i], #numbers
     if operation.found then
       numbers[last + 1], numbers[last + 2], records[i] = 1, REPLAY, operation.found
     else
-      local status = status_of(operation)
+      local status = operation.wait and status_of(operation)
       numbers[last + 1] = operation.passes or 0
-      append(numbers, status)
+      if status then append(numbers, status) else numbers[last + 2] = NO_DETAIL end
       if operation.access and operation.staged then numbers[#numbers + 1] = operation.access end
       records[i] = operation.staged and operation.staged.form.reply or ''
       if saved_outcome then add_to_outcome(saved_outcome, operation, status) end
@@ -128,13 +136,19 @@ local function result_of(operations, admitted, saved_outcome)
   return {numbers, records}
 end
 
+-- Created lazily.
+local merge
+
 local function step(command)
-  if command[2][2] == MERGE then return merge(command[2]) end
+  if command[2][2] == MERGE then
+    merge = merge or make_merge()
+    return merge(command[2])
+  end
   local idempotency = command[1] ~= 0 and idempotency_of(command[1])
   local repeated = idempotency and recall(idempotency)
   if repeated then return repeated end
 
-  local operations, only_peeks = {}, true
+  local operations, only_peeks = short_list(), true
   for i = 1, #command - 1 do
     local encoded = command[i + 1]
     operations[i] = type(encoded) == 'string' and report_of(encoded) or operation_of(encoded)
@@ -142,20 +156,16 @@ local function step(command)
   end
   local staged_writes, admitted, has_changed = decide_all(operations)
   if not staged_writes then return wrong_window(operations) end
-  for _, staged in pairs(staged_writes) do
-    staged.outcome = outcome_of(staged, admitted)
-    staged.form = stored_form(staged.outcome)
-    require_space(staged.outcome)
-  end
-  local saved_outcome = idempotency and {admitted and 1 or 0}
+  for _, staged in next, staged_writes do finish(staged, operations, admitted) end
+  local saved_outcome = idempotency and short_list(admitted and 1 or 0)
   local result = result_of(operations, admitted, idempotency and not idempotency.saved_outcome and saved_outcome)
 
   -- Nothing is read from here on.
   write_reports(operations)
-  for _, staged in pairs(staged_writes) do
+  for _, staged in next, staged_writes do
     -- A peek that has ended holds is written, or each further peek would end them again.
     local is_written = not only_peeks or staged.moved
-    if is_written then write(staged.outcome, staged.form, staged.base_expiry) end
+    if is_written then write(staged.record, staged.form, staged.base_expiry) end
   end
   if idempotency then remember(idempotency, saved_outcome, has_changed) end
   return result
