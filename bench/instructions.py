@@ -18,8 +18,8 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 from harness import JSON, Node, Redis, cluster_settings, print_table, wait_for_peers
-from redis_cost import TEXTBOOK
 
+MINIMAL_SCRIPT = "local n = redis.call('INCR', KEYS[1]) if n == 1 then redis.call('PEXPIRE', KEYS[1], 3600000) end return n"
 CALLERS = 32
 ROUNDS = 9
 QUOTA = 1_000_000_000
@@ -133,7 +133,7 @@ class Profiler(ExitStack):
         return statistics.quantiles(counts)[0] / CALLERS
 
     def minimal_script(self):
-        [script] = self.redis.query("script", "load", TEXTBOOK)
+        [script] = self.redis.query("script", "load", MINIMAL_SCRIPT)
         return self.measure(lambda _: self.redis.query("-r", str(CALLERS), "evalsha", script.strip(), "1", "counter"))
 
 

@@ -26,7 +26,7 @@ impl SimStoreGuard {
         let StoreSettings { breaker, max_calls, timeout, .. } = *settings;
         let settings = SchedulerSettings { breaker, max_calls, timeout };
         Self {
-            scheduler: Scheduler::new(settings, 1, Box::new(random.into_rng())),
+            scheduler: Scheduler::new(settings, Box::new(random.into_rng())),
             known_callers: KnownCallers::new(KNOWN_CALLER_SETS),
             is_reachable: false,
             poll_at: None,

@@ -14,7 +14,7 @@
 //! };
 //!
 //! let random = Box::new(Xoshiro256PlusPlus::seed_from_u64(1));
-//! let mut scheduler = Scheduler::new(SchedulerSettings::default(), 1, random);
+//! let mut scheduler = Scheduler::new(SchedulerSettings::default(), random);
 //! let now = MonoTime(0);
 //! scheduler.set_reachable(now, true);
 //! for (flow, name) in [(Flow::Backlog, "scan"), (Flow::Recovery, "resync")] {

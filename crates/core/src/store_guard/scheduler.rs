@@ -117,13 +117,13 @@ pub struct Scheduler<T> {
 }
 
 impl<T> Scheduler<T> {
-    /// Creates the scheduler for a server that is not connected yet, in a store with this many `shards`.
-    pub fn new(settings: SchedulerSettings, shards: usize, random: Box<dyn Rng + Send>) -> Self {
+    /// Creates the scheduler for a server that is not connected yet.
+    pub fn new(settings: SchedulerSettings, random: Box<dyn Rng + Send>) -> Self {
         Self {
             settings,
             breaker: Breaker::new(settings.breaker, random),
             queue: FairQueue::new(),
-            window: SendWindow::new(shards, settings.timeout),
+            window: SendWindow::new(settings.timeout),
             actions: VecDeque::new(),
             calls: 0,
             is_reachable: false,

@@ -51,7 +51,7 @@ impl Region {
     fn new(nodes: usize, shards: usize, round_trip: Micros) -> Self {
         let node = |_| {
             let random = Box::new(Xoshiro256PlusPlus::seed_from_u64(1));
-            let mut scheduler = Scheduler::new(SchedulerSettings::default(), shards, random);
+            let mut scheduler = Scheduler::new(SchedulerSettings::default(), random);
             scheduler.set_reachable(MonoTime(0), true);
             scheduler.handle_probe(round_trip);
             scheduler

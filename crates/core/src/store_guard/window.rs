@@ -12,7 +12,10 @@ use crate::{
 
 /// The smallest window, in units of cost. Those of twenty nodes together take Redis less than 10 ms.
 const MIN_SIZE: u32 = 16;
-/// Each multiple of this in the round-trip time allows a shard one more call in flight.
+/// The calls in flight if the round trip is negligible. The second keeps the server busy while a reply is in transit,
+/// and holding back further ones lets batches fill.
+const MIN_CALLS: u64 = 2;
+/// Each multiple of this in the round-trip time allows one more call in flight.
 const ROUND_TRIP_PER_CALL: Micros = Micros(250);
 /// The longest pause of a background flow, which leaves replication several turns a second.
 const MAX_PAUSE: Micros = Micros::from_millis(250);
@@ -32,8 +35,6 @@ pub(super) struct SendWindow {
     last_id: u64,
     /// No call is sent while this much cost is in flight.
     size: u32,
-    /// The calls per shard if the round trip is negligible. Holding back further ones lets batches fill.
-    base_calls: u64,
     /// The time that the server is allowed for a call.
     timeout: Micros,
     /// The latency of an idle server; `None` before the first probe.
@@ -43,14 +44,11 @@ pub(super) struct SendWindow {
 }
 
 impl SendWindow {
-    pub(super) const fn new(shards: usize, timeout: Micros) -> Self {
+    pub(super) const fn new(timeout: Micros) -> Self {
         Self {
             calls: Vec::new(),
             last_id: 0,
             size: MAX_CALL_COST,
-            // A second call keeps the server busy while a reply is in transit. With several shards, the other shards'
-            // calls do that, and a second call would only split the batch.
-            base_calls: if shards == 1 { 2 } else { 1 },
             timeout,
             round_trip: None,
             last_progress: MonoTime(0),
@@ -69,11 +67,11 @@ impl SendWindow {
         self.calls.iter().map(|call| call.cost).sum()
     }
 
-    /// Whether a call to this shard may be sent now.
+    /// Whether a call to this shard may be sent now. Calls that wait for a migration hold back only their own shard.
     pub(super) fn is_open(&self, shard: StoreShard) -> bool {
         let in_transit = self.round_trip.unwrap_or_default().0 / ROUND_TRIP_PER_CALL.0;
-        let calls = self.calls.iter().filter(|call| call.shard == shard).count() as u64;
-        calls < self.base_calls + in_transit && self.cost_in_flight() < self.size
+        let calls = self.calls.iter().filter(|call| call.cost > 0 || call.shard == shard);
+        (calls.count() as u64) < MIN_CALLS + in_transit && self.cost_in_flight() < self.size
     }
 
     /// The cost at which a batch is full. A job may have to wait for one call to every shard that has a queue, so

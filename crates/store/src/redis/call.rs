@@ -113,7 +113,11 @@ impl<'a> StepCall<'a> {
                     if let Some(idempotency) = &command.idempotency {
                         let home = &command.operations[0].key;
                         keys.push(names.request(home, &idempotency.id).into_bytes());
-                        fast_path::pack_idempotency(&mut idempotent_charges, idempotency);
+                        fast_path::pack_idempotency(
+                            &mut idempotent_charges,
+                            idempotency,
+                            &command.operations,
+                        );
                     }
                     fast_path::pack_charges(&mut idempotent_charges, &command.operations);
                 }

@@ -81,7 +81,7 @@ impl Dispatcher {
     /// `server` identifies the server in logs, if there are several.
     pub(super) fn new(settings: &RedisSettings, server: Option<String>) -> Self {
         let random = Box::new(StdRng::from_rng(&mut rand::rng()));
-        let scheduler = Scheduler::new(settings.calls, settings.shards(), random);
+        let scheduler = Scheduler::new(settings.calls, random);
         Self {
             state: Mutex::new(DispatcherState { scheduler, task: PriorityTask::default() }),
             changed: Notify::new(),

@@ -17,7 +17,7 @@ use super::{
     pack::Packer,
     protocol::{level_numbers, limit_kind_of, pack_merge},
     record::compact_entry,
-    scripts::{MAX_COMPACT_NUMBER, MAX_COMPACT_WINDOW_ID},
+    scripts::{MAX_COMPACT_NUMBER, MAX_COMPACT_WINDOW_ID, OUTCOME_VERSION},
 };
 
 /// Rounds an expiry up to seconds, as records store it.
@@ -43,9 +43,22 @@ pub(super) fn has_fast_path_charges(command: &StoreCommand) -> bool {
 }
 
 /// Encodes the values that precede the charges of a command with an idempotency key.
-pub(super) fn pack_idempotency(stream: &mut Packer, idempotency: &Idempotency) {
+pub(super) fn pack_idempotency(
+    stream: &mut Packer,
+    idempotency: &Idempotency,
+    charges: &[Operation],
+) {
+    // The script appends the time, the verdict, seven numbers for each charge, and three more for a meter's status.
+    let meters = charges.iter().filter(|charge| matches!(charge.limit_kind, LimitKind::Meter(_)));
+    let mut beginning = Packer::with_capacity(24);
+    beginning.list(6 + 7 * charges.len() + 3 * meters.count());
+    beginning.numbers(&[OUTCOME_VERSION, idempotency.fingerprint]);
+    beginning.list(0);
+    beginning.numbers(&[idempotency.nonce]);
+
     // Redis takes the TTL as text, and Lua is slow to format numbers.
     stream.bytes(idempotency.ttl.as_millis_ceil().to_string().as_bytes());
+    stream.bytes(&beginning.into_bytes());
     stream.numbers(&[idempotency.fingerprint, idempotency.nonce]);
 }
 

@@ -17,6 +17,8 @@
 -- half done. Lua creates all functions again in each call, so rare ones are made on demand.
 local known_run_id, node, newest_epoch, completed_calls, expected_start, claim, may_claim, other_commands,
   idempotent_charges = cmsgpack.unpack(ARGV[1])
+-- Locals are cheaper to look up than globals.
+local KEYS, redis = KEYS, redis
 local min, max, floor, ceil = math.min, math.max, math.floor, math.ceil
 local pack, unpack_bytes, sub, read_values = struct.pack, struct.unpack, string.sub, cmsgpack.unpack_limit
 -- The first three are filled in last.

@@ -51,11 +51,11 @@ local function check_allocation(stream, offset, found, first_entry, window_id, u
   return next_offset, usage <= base and usage <= quota
 end
 
--- Decides the charge at an offset of the stream. With `is_denied`, its command charges nothing. If there is a
--- `response` to save, the charge is added to it.
+-- Decides the charge at an offset of the stream. With `is_denied`, its command charges nothing. With
+-- `is_saved`, the charge is added to the `response`.
 -- Returns the next offset, how many charges follow, whether it rejects its command, the record as it was found, and
 -- the arguments of `write_record`. Returns nothing if it needs the general step, and false if the hash is full.
-local function decide_charge(stream, hash, offset, is_denied, response)
+local function decide_charge(stream, hash, offset, is_denied, is_saved)
   local next_offset, more, caller, window_id, needed_expiry, quota, cost, not_before, not_after, max_used, enforce,
     shares_last, limit_kind = read_values(stream, 12, offset)
   -- The general step builds the reply that makes the node correct its clock.
@@ -91,7 +91,7 @@ local function decide_charge(stream, hash, offset, is_denied, response)
     refunded, others, total_before = extended.refunded, extended.others, extended.total_before
     local has_shares = shares_last > 0 and extended.denied_before > 0 and total_before + extended.denied_before > quota
     if has_shares or cost > MAX_FAST_COUNT then return end
-  elseif limit_kind ~= BUCKET and limit_kind ~= STRICT or response then
+  elseif limit_kind ~= BUCKET and limit_kind ~= STRICT or is_saved then
     for at = first_entry, #found, ENTRY_BYTES do
       local entry_window_id, entry_used = unpack_bytes('>I5xxxxxxxxI3', found, at)
       if entry_window_id == window_id then
@@ -130,9 +130,9 @@ local function decide_charge(stream, hash, offset, is_denied, response)
   if not next_offset then return end
   if passes then used = used + cost end
 
-  if response and passes then
-    add_to_response(response, parameters_at, limit_kind, window_id, cost, used, refunded, others, total_before, units)
-  elseif response and enforce == 0 then
+  if is_saved and passes then
+    add_to_response(parameters_at, limit_kind, window_id, cost, used, refunded, others, total_before, units)
+  elseif is_saved and enforce == 0 then
     -- A shadow limit's denial is saved with its wait, which only the general step computes.
     return
   end

@@ -3,19 +3,19 @@
 -- The result is whether the command was admitted, plus the original records, on which the node replays the core's step
 -- to build the full reply. If any record is unusual, the general step decides instead.
 --
--- With `is_idempotent`, each command begins with three values: the ms to keep its response, its fingerprint and its
--- nonce. Its first key is its idempotency record.
+-- With `is_idempotent`, each command begins with four values: the ms to keep its response, the beginning of that
+-- (response.lua), its fingerprint and its nonce. Its first key is its idempotency record.
 local function charge_all(stream, key, is_idempotent)
   -- Decides a command's charges from `key` onward, and applies them unless one needs the general step. `admitted` is
   -- the verdict so far. Returns the next offset and key, and the command's verdict.
-  local function charge(key, offset, index, admitted, response)
+  local function charge(key, offset, index, admitted)
     local hash = KEYS[key]
     local next_offset, more, denies, found, caller, value, stored_expiry, expiry, needed_expiry =
-      decide_charge(stream, hash, offset, not admitted, response)
+      decide_charge(stream, hash, offset, not admitted, is_idempotent)
     if not next_offset then return end
     local next_key, verdict = key + 1, admitted and not denies
     if more > 0 then
-      next_offset, next_key, verdict = charge(next_key, next_offset, index + 1, verdict, response)
+      next_offset, next_key, verdict = charge(next_key, next_offset, index + 1, verdict)
       if not next_offset then return end
       if admitted and not denies and not verdict then
         -- A later charge has denied the command, so this one is taken back before it is written.
@@ -28,14 +28,15 @@ local function charge_all(stream, key, is_idempotent)
     return next_offset, next_key, verdict
   end
 
+  local admitted_now = is_idempotent and cmsgpack.pack(now, 1)
   -- Leaves retries to the general step, and saves the response to a first attempt if it is admitted.
   local apply = not is_idempotent and charge or function(key, offset, index)
     if redis.pcall('GET', KEYS[key]) then return end
-    local charges_at, millis, fingerprint, nonce = read_values(stream, 3, offset)
-    local response = {OUTCOME_VERSION, fingerprint, {}, nonce, now, 1}
-    local next_offset, next_key, admitted = charge(key + 1, charges_at, index, true, response)
+    local charges_at, millis, beginning = read_values(stream, 4, offset)
+    response = beginning .. admitted_now
+    local next_offset, next_key, admitted = charge(key + 1, charges_at, index, true)
     if admitted then
-      redis.call('SET', KEYS[key], cmsgpack.pack(response), 'PX', millis)
+      redis.call('SET', KEYS[key], response, 'PX', millis)
       has_written = true
     end
     return next_offset, next_key, admitted

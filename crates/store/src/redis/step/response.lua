@@ -1,13 +1,14 @@
--- Adds a fast-path charge that has passed to the response that an idempotency record keeps (general/step.lua).
--- Its counts and a bucket's `units` include the cost. The limit's parameters are at `offset` in the stream.
+-- The idempotency record of the fast-path command that is being decided, as far as it is known. general/idempotency.lua
+-- describes its list. The node packs the beginning, and appending bytes is cheaper than packing a table.
+local response
+
+-- Appends a charge that has passed. Its counts and a bucket's `units` include the cost. The limit's parameters are at
+-- `offset` in the stream.
 local add_to_response = idempotent_charges ~= '' and function(
-  response, offset, limit_kind, window_id, cost, used, refunded, others, total_before, units
+  offset, limit_kind, window_id, cost, used, refunded, others, total_before, units
 )
-  local at = #response
-  response[at + 1], response[at + 2], response[at + 3] = window_id, 1, used
-  response[at + 4], response[at + 5], response[at + 6] = refunded, present_tag, others
   if limit_kind == COUNT or limit_kind == STRICT then
-    response[at + 7] = NO_DETAIL
+    response = response .. cmsgpack.pack(window_id, 1, used, refunded, present_tag, others, NO_DETAIL)
     return
   end
 
@@ -23,5 +24,5 @@ local add_to_response = idempotent_charges ~= '' and function(
     usage, reset = ceil(units / unit), time_to_drain(units)
     wait = shapes == 1 and time_to_drain(units - cost * unit) or 0
   end
-  response[at + 7], response[at + 8], response[at + 9], response[at + 10] = STATUS, usage, wait, reset
+  response = response .. cmsgpack.pack(window_id, 1, used, refunded, present_tag, others, STATUS, usage, wait, reset)
 end

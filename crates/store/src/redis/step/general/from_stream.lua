@@ -3,7 +3,7 @@
 local function command_from_stream(stream, key, offset, is_idempotent)
   local command, counts = {0}, {[COUNT] = 0, [SLIDING_WINDOW] = 2, [BUCKET] = 7, [STRICT] = 4}
   if is_idempotent then
-    local charges_at, millis, fingerprint, nonce = read_values(stream, 3, offset)
+    local charges_at, millis, _, fingerprint, nonce = read_values(stream, 4, offset)
     command[1] = {key, tonumber(millis), fingerprint, nonce, 0, {}, {}, {}}
     key, offset = key + 1, charges_at
   end
