@@ -33,13 +33,13 @@ LIMITS = {
 }
 POLICY = '[[policy]]\nname = "{0}"\nmatch = {{ {0} = "*" }}\nkey = ["{0}"]\nlimit = [{{ name = "limit", {1} }}]\n'
 # Budgets are relative, because the counts depend on how Redis was compiled. A plain check's is in minimal INCR scripts,
-# and the others are in plain checks.
-CHECK_BUDGET = 2.5
+# and the others are in plain checks. Each leaves about a fifth for garbage collection, whose share varies between runs.
+CHECK_BUDGET = 4.2
 BUDGETS = {
-    "check after a refund": 2,
-    "check after 20 million units": 2,
-    "check with an idempotency key": 2,
-    "reserve and settle": 15,
+    "check after a refund": 1.7,
+    "check after 20 million units": 1.7,
+    "check with an idempotency key": 2.3,
+    "reserve and settle": 20,
 }
 
 

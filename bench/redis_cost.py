@@ -141,7 +141,7 @@ def start_regions(trial, policies, names=("eu", "us", "ap")):
     return stores, nodes
 
 
-def wait_for_merges(*servers):
+def wait_until_idle(*servers):
     while True:
         before = cpu_of(*servers)
         time.sleep(1)
@@ -268,7 +268,7 @@ def lists(trial):
     stores, nodes = start_regions(trial, named(policy([MONTHLY])))
     for at, node in enumerate(nodes):
         send_callers(node.port, at * 10 * MANY // 3, (at + 1) * 10 * MANY // 3, per_second=20_000)
-    wait_for_merges(*stores, *nodes)
+    wait_until_idle(*stores, *nodes)
     url = f"http://127.0.0.1:{nodes[0].admin}"
 
     def timed(*command):

@@ -19,7 +19,7 @@ from ipaddress import ip_address
 from string import Template
 
 from harness import GENERATOR_CORE, HERE, SERVER_CORE, Redis, RedisCluster, cluster_settings, wait_for_peers
-from redis_cost import MONTHLY, TWO_WINDOWS, Trial, cpu_of, policy
+from redis_cost import MONTHLY, TWO_WINDOWS, Trial, cpu_of, policy, wait_until_idle
 from regions import REGION_NAMES, drain
 from traffic import DEGRADED, Connections
 
@@ -132,6 +132,8 @@ def measure_memory(node, redis, workload, arguments):
     columns = {}
     for batch in (range(few), range(few, callers)):
         closed_loop(node, workload, batch, arguments.connections)
+        wait_until_idle(redis)  # Labels are written in the background.
+        saved = delete_idempotency_records(redis)
         used = redis.memory() - empty
         columns[f"bytes per caller at {batch.stop:,}"] = f"{used / batch.stop:.0f}"
 
@@ -139,7 +141,16 @@ def measure_memory(node, redis, workload, arguments):
     occupied_share = 1 - math.exp(-callers / HASHES_PER_LIMIT)
     columns["fixed MB"] = f"{(used - marginal) / occupied_share / 1e6:.0f}"
     columns["bytes per additional caller"] = f"{marginal / callers:.0f}"
+    columns["bytes per recent request"] = f"{saved:.0f}"
     return columns
+
+
+def delete_idempotency_records(redis):
+    """These grow with the rate rather than the callers. Returns their mean size in bytes."""
+    script = "local keys = redis.call('KEYS', '*once*') for _, key in ipairs(keys) do redis.call('DEL', key) end return #keys"
+    before = redis.memory()
+    count = int(redis.query("eval", script, "0")[0])
+    return count and (before - redis.memory()) / count
 
 
 def policies(arguments):

@@ -28,7 +28,7 @@ jobs:
       - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
         with:
           init-shell: none
-      - run: apt-get update && apt-get install --yes --no-install-recommends iproute2 python3-venv
+      - run: apt-get update && apt-get install --yes --no-install-recommends iproute2 python3-venv valgrind
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: ./.github/actions/cached-rust
         with:

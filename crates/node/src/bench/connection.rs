@@ -63,7 +63,7 @@ impl Target {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct BenchResponse {
     pub(super) allowed: bool,
-    /// Whether the node decided without its store.
+    /// Whether the node decided without its store, or denied because the store is recovering.
     pub(super) degraded: bool,
     /// Whether no limit applied.
     pub(super) unmatched: bool,
@@ -72,7 +72,8 @@ pub(super) struct BenchResponse {
 impl BenchResponse {
     /// Searches the node's compact JSON, since parsing it would lower the rate that the generator can reach.
     fn new(allowed: bool, body: &str) -> Self {
-        let degraded = body.contains(r#""degraded":true"#);
+        let degraded = body.contains(r#""degraded":true"#)
+            || !allowed && body.contains(r#""reason":"store_recovering""#);
         let unmatched = !degraded && body.contains(r#""limits":[]"#);
         Self { allowed, degraded, unmatched }
     }

@@ -38,7 +38,8 @@ pub(crate) fn run(args: &Bench) -> Result<Exit, CliError> {
     let targets = targets.collect::<Result<Vec<_>, _>>()?;
     let mut vary = args.vary.clone();
     vary.extend(args.keys.map(|count| ("api_key".to_owned(), count)));
-    let requests = Arc::new(Requests::new(&args.attributes, &vary).map_err(CliError::usage)?);
+    let requests =
+        Arc::new(Requests::new(&args.attributes, &vary, &args.cost).map_err(CliError::usage)?);
 
     let connections = args.connections.unwrap_or(match args.rate {
         RequestRate::PerSecond(_) => OPEN_LOOP_CONNECTIONS,
@@ -68,6 +69,9 @@ pub(crate) fn run(args: &Bench) -> Result<Exit, CliError> {
         if let Some(error) = &report.first_error {
             tracing::warn!(errors = report.errors, "the first error: {error}");
         }
+        for warning in report.warnings() {
+            tracing::warn!("{warning}");
+        }
         Ok(report)
     };
 
@@ -80,7 +84,7 @@ pub(crate) fn run(args: &Bench) -> Result<Exit, CliError> {
     } else {
         output::line(&report.table());
     }
-    ensure_matched(&report)?;
+    ensure_store_tested(&report)?;
     Ok(Exit::Done)
 }
 
@@ -109,19 +113,22 @@ fn run_ramp(
     } else {
         output::line(&ramp.table());
     }
-    ensure_matched(&ramp.report)?;
+    ensure_store_tested(&ramp.report)?;
     if ramp.sustainable_rate.is_none() {
         return Err(CliError::broken(
-            "the starting rate was not sustained; lower --rate or raise --max-p99",
+            "the starting rate was not sustained; address any warnings above, lower --rate or raise --max-p99",
         ));
     }
     Ok(Exit::Done)
 }
 
 /// Fails if the run exercised no limit, since its figures would say nothing about capacity.
-fn ensure_matched(report: &Report) -> Result<(), CliError> {
+fn ensure_store_tested(report: &Report) -> Result<(), CliError> {
     if report.completed() == 0 {
         return Err(CliError::unreachable("no request succeeded"));
+    }
+    if report.degraded == report.completed() {
+        return Err(CliError::broken("every check was degraded, so the store was not tested"));
     }
     if !report.is_matched() {
         return Err(CliError::broken(

@@ -42,11 +42,16 @@ impl Ramp {
         let mut lowest_failed = f64::INFINITY;
 
         for _ in 0..MAX_STEPS {
-            let mut report = measure(rate)?;
-            if report.is_matched() && !is_sustained(&report) {
+            let mut result = measure(rate);
+            if result.as_ref().is_ok_and(|report| report.is_matched() && !is_sustained(report)) {
                 // A single stall, or the backlog of an overloaded step, must not lower the result.
-                report = measure(rate)?;
+                result = measure(rate);
             }
+            if result.is_err() && ramp.sustainable_rate.is_some() {
+                tracing::warn!("the ramp ends early, because a node became unreachable");
+                break;
+            }
+            let report = result?;
 
             if is_sustained(&report) {
                 ramp.sustainable_rate = Some(rate);

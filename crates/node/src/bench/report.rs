@@ -102,6 +102,28 @@ impl Report {
         self.generator_busy > MAX_GENERATOR_BUSY
     }
 
+    /// Says why the run does not show the deployment's capacity, and what to do about it.
+    pub(super) fn warnings(&self) -> Vec<String> {
+        let mostly_denied = if self.denied > self.allowed { self.denied } else { 0 };
+        let problems = [
+            (
+                self.degraded,
+                "were degraded: `tidegate status` shows whether Redis is down or overloaded",
+            ),
+            (
+                self.offered - self.sent,
+                "were not sent in time: raise --connections, or lower --rate",
+            ),
+            (self.unmatched, "matched no limit, so they did not reach the store"),
+            (
+                mostly_denied,
+                "were denied, which is cheaper: --vary every attribute in the policy's `key`",
+            ),
+        ];
+        let problems = problems.into_iter().filter(|(count, _)| *count > 0);
+        problems.map(|(count, what)| format!("{count} of {} checks {what}", self.offered)).collect()
+    }
+
     /// The report as a table.
     pub(super) fn table(&self) -> String {
         let Self {

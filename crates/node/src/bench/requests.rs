@@ -9,6 +9,8 @@ use serde_json::{Map, Value};
 pub(super) struct Requests {
     fixed: Map<String, Value>,
     varied: Vec<VariedAttribute>,
+    /// The cost in each named unit.
+    costs: Map<String, Value>,
     /// The body when nothing in it varies.
     constant: Bytes,
 }
@@ -26,6 +28,7 @@ impl Requests {
     pub(super) fn new(
         attributes: &[(String, String)],
         vary: &[(String, u64)],
+        costs: &[(String, u64)],
     ) -> anyhow::Result<Self> {
         let mut fixed = Map::new();
         for (name, value) in attributes {
@@ -49,8 +52,15 @@ impl Requests {
             varied.push(VariedAttribute { name: name.clone(), template, count: *count });
         }
 
-        let constant = body(&fixed);
-        Ok(Self { fixed, varied, constant })
+        let is_template = |value: &Value| value.as_str().is_some_and(|text| text.contains("{}"));
+        if let Some((name, _)) = fixed.iter().find(|(_, value)| is_template(value)) {
+            bail!("`{name}` has {{}} in its value; add --vary {name}=N");
+        }
+
+        let costs: Map<String, Value> =
+            costs.iter().map(|(unit, cost)| (unit.clone(), Value::from(*cost))).collect();
+        let constant = body(&fixed, &costs);
+        Ok(Self { fixed, varied, costs, constant })
     }
 
     /// The next body.
@@ -63,12 +73,16 @@ impl Requests {
             let number: u64 = rand::random_range(0..*count);
             attributes.insert(name.clone(), template.replace("{}", &number.to_string()).into());
         }
-        body(&attributes)
+        body(&attributes, &self.costs)
     }
 }
 
-fn body(attributes: &Map<String, Value>) -> Bytes {
-    serde_json::json!({ "attributes": attributes, "cost": 1 }).to_string().into()
+fn body(attributes: &Map<String, Value>, costs: &Map<String, Value>) -> Bytes {
+    let mut body = serde_json::json!({ "attributes": attributes, "cost": 1 });
+    if !costs.is_empty() {
+        body["costs"] = Value::Object(costs.clone());
+    }
+    body.to_string().into()
 }
 
 #[cfg(test)]
@@ -79,15 +93,24 @@ mod tests {
 
     #[test]
     fn fixed_attributes_are_in_every_body() {
-        let requests = Requests::new(&[("route".into(), "/\"x\"".into())], &[]).expect("sound");
+        let requests =
+            Requests::new(&[("route".into(), "/\"x\"".into())], &[], &[]).expect("sound");
         let body: Value = serde_json::from_slice(&requests.next()).expect("is JSON");
         assert_eq!(body, serde_json::json!({"attributes": {"route": "/\"x\""}, "cost": 1}));
     }
 
     #[test]
+    fn costs_are_sent_by_unit() {
+        let requests = Requests::new(&[], &[], &[("tokens".into(), 800)]).expect("sound");
+        let body: Value = serde_json::from_slice(&requests.next()).expect("is JSON");
+        assert_eq!(body["costs"], serde_json::json!({"tokens": 800}));
+    }
+
+    #[test]
     fn keys_cover_exactly_their_range() {
-        let requests = Requests::new(&[("route".into(), "/".into())], &[("api_key".into(), 4)])
-            .expect("sound");
+        let requests =
+            Requests::new(&[("route".into(), "/".into())], &[("api_key".into(), 4)], &[])
+                .expect("sound");
         let key = |body: Bytes| {
             let body: Value = serde_json::from_slice(&body).expect("is JSON");
             assert_eq!(body["attributes"]["route"], "/");
@@ -100,10 +123,11 @@ mod tests {
     #[test]
     fn rejects_conflicting_attributes() {
         let twice = [("a".into(), "1".into()), ("a".into(), "2".into())];
-        assert!(Requests::new(&[], &[("a".into(), 1), ("a".into(), 2)]).is_err());
-        assert!(Requests::new(&twice, &[]).is_err());
+        assert!(Requests::new(&[], &[("a".into(), 1), ("a".into(), 2)], &[]).is_err());
+        assert!(Requests::new(&twice, &[], &[]).is_err());
         assert!(
-            Requests::new(&[("api_key".into(), "k".into())], &[("api_key".into(), 2)]).is_err()
+            Requests::new(&[("api_key".into(), "k".into())], &[("api_key".into(), 2)], &[])
+                .is_err()
         );
     }
 }

@@ -344,8 +344,11 @@ pub(crate) struct Bench {
     pub(crate) connections: Option<u32>,
     /// Draw an attribute at random from N values: key-0, key-1, … Can be repeated. For another format, also pass an
     /// --attribute in which `{}` stands for the number, such as `route=/items/{}`.
-    #[arg(long, value_name = "NAME=N", value_parser = varied_attribute)]
+    #[arg(long, value_name = "NAME=N", value_parser = named_count)]
     pub(crate) vary: Vec<(String, u64)>,
+    /// The cost of each check for limits that have this `unit`, such as tokens=800. Can be repeated.
+    #[arg(long, value_name = "UNIT=N", value_parser = named_count)]
+    pub(crate) cost: Vec<(String, u64)>,
     /// Short for `--vary api_key=N`.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) keys: Option<u64>,
@@ -555,10 +558,10 @@ pub(super) fn attribute(text: &str) -> anyhow::Result<(String, String)> {
 }
 
 /// Parses an attribute's name and its number of distinct values, which is at least 1.
-fn varied_attribute(text: &str) -> anyhow::Result<(String, u64)> {
+fn named_count(text: &str) -> anyhow::Result<(String, u64)> {
     match text.split_once('=').map(|(name, count)| (name, count.parse::<u64>())) {
         Some((name, Ok(count))) if !name.is_empty() && count > 0 => Ok((name.into(), count)),
-        _ => Err(anyhow!("expected a name and a positive number of values, such as customer=1000")),
+        _ => Err(anyhow!("expected a name and a positive number, such as customer=1000")),
     }
 }
 

@@ -59,7 +59,7 @@ fn run(
     millis: u64,
     connections: u32,
 ) -> anyhow::Result<Report> {
-    let requests = Arc::new(Requests::new(&[], &[("api_key".into(), 10)]).expect("sound"));
+    let requests = Arc::new(Requests::new(&[], &[("api_key".into(), 10)], &[]).expect("sound"));
     let schedule = Schedule::new(rate, Duration::from_millis(millis));
     let load = Load { targets, requests, schedule, connections };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();

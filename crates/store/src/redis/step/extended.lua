@@ -10,19 +10,20 @@ local function read_extended(found, window_id, is_bucket)
 
   -- Zeros at the end are left out, and the offset after the last value is -1.
   local meter_at, tail_at = -1, -1
-  local _, entries, refunded, previous_refunded, meter, holds, previous_denied
-  if entries_at >= 0 then meter_at, entries, refunded, previous_refunded = read_values(found, 4, entries_at) end
+  local _, entries, refunded, previous_refunded, own_denied, meter, holds, previous_denied, shares_end
+  if entries_at >= 0 then meter_at, entries, refunded, previous_refunded, own_denied = read_values(found, 4, entries_at) end
   if meter_at >= 0 then tail_at, meter = read_values(found, 1, meter_at) end
-  if tail_at >= 0 then _, holds, previous_denied = read_values(found, 2, tail_at) end
+  if tail_at >= 0 then _, holds, previous_denied, shares_end = read_values(found, 3, tail_at) end
   if holds and holds ~= 0 then return end
   if meter == 0 then meter = nil end
   if is_bucket ~= (meter ~= nil) then return end
-  if meter then
+  if is_bucket then
     local meter_kind, read_at, _, units, debt = unpack(meter)
     if meter_kind ~= BUCKET or debt or read_at < 0 or units < 0 then return end
   end
 
   -- The additions reject other types here, where an error fails only one command.
+  if (own_denied or 0) + (shares_end or 0) < 0 then return end
   used, previous, refunded = (used or 0) + 0, (previous or 0) + 0, (refunded or 0) + 0
   local total_before, denied_before = previous - (previous_refunded or 0), (previous_denied or 0) + 0
   local others, earlier_epochs, transferred = 0, 0, 0
@@ -53,5 +54,5 @@ local function read_extended(found, window_id, is_bucket)
       meter = meter, before = sub(found, entries_at + 1, meter_at), after = tail_at < 0 and '' or sub(found, tail_at + 1),
     },
   }
-  return summary, expiry, tag, used, previous, quota or 0
+  return summary, expiry + 0, tag, used, previous, (quota or 0) + 0
 end
