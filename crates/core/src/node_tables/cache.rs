@@ -138,6 +138,7 @@ impl CachedRecord {
         reply: &OperationReply,
         local: &Entry,
         sent_at: MonoTime,
+        now: ClusterTime,
     ) -> bool {
         // A store that has advanced to a later window has already dropped the one before the reply's.
         let has_previous =
@@ -158,7 +159,11 @@ impl CachedRecord {
                     || (is_comparable && stored.given < known.given)
             })
         };
-        let oldest = self.spec.oldest(local.window_id);
+
+        // An expired entry is not lost, however old the reply's window is. Writing it back would also restore a bucket's
+        // level from before a refund. A sibling whose clock is ahead expires entries slightly early.
+        let margin = CLOCK_MARGIN.min(self.spec.window.nominal_length().divided_by(4));
+        let oldest = self.spec.oldest(local.window_id).max(self.oldest_retained(now + margin));
         self.entries.all().iter().filter(|known| known.window_id >= oldest).any(is_lost)
     }
 

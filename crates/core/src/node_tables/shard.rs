@@ -245,8 +245,9 @@ impl TableShard {
         let has_lost_level =
             record.epoch != current.epoch && record.empty_at > cluster && seen.is_unused();
         // A late reply from the previous epoch has counts that the write-back may have passed already.
-        let is_lost =
-            seen.is_late(epoch) || has_lost_level || record.is_lost_in(reply, current, sent_at);
+        let is_lost = seen.is_late(epoch)
+            || has_lost_level
+            || record.is_lost_in(reply, current, sent_at, cluster);
         if is_lost && !seen.is_late(epoch) {
             seen.add_to_lost_level(record, current);
         }

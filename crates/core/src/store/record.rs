@@ -368,7 +368,7 @@ impl Record {
         }
     }
 
-    /// Refunds a part of a hold, if the record still has its window.
+    /// Refunds a part of a hold from its window's counts and from the meter.
     fn refund_hold(
         &mut self,
         rule: Option<&Rule>,
@@ -377,11 +377,13 @@ impl Record {
         now: StoreTime,
         epoch: StoreEpoch,
     ) {
-        if hold.window_id > self.window_id || hold.window_id.next() < self.window_id {
-            return;
-        }
-        // A rollback is a refund too: a sibling may have sent the charge to other regions already.
-        let amount = if hold.made.0 >= epoch.0 {
+        let has_window = (self.window_id.previous()..=self.window_id).contains(&hold.window_id);
+        let is_of_this_epoch = hold.made.0 >= epoch.0;
+        let amount = if !has_window {
+            // A bucket's level outlasts its counts. A hold from an earlier epoch may have been settled already.
+            if is_of_this_epoch && matches!(rule, Some(Rule::Bucket(..))) { amount } else { 0 }
+        } else if is_of_this_epoch {
+            // A rollback is a refund too: a sibling may have sent the charge to other regions already.
             self.refund(hold.window_id, amount)
         } else {
             // A replica may have a hold that was settled. Its second refund must not free other usage.

@@ -55,6 +55,41 @@ fn fresh_usage_raises_level_in_all_regions() {
     world.assert_levels(33);
 }
 
+/// The same bucket of 1,000 tokens, with its rate written per second and per minute.
+fn equivalent_buckets(homes: &[usize]) -> [World; 2] {
+    [(50, "1s"), (3_000, "1m")].map(|(quota, window)| {
+        let lines = format!("window = '{window}'\nalgorithm = 'token-bucket'\nburst = 1000");
+        let mut world = World::of(&global(quota, "eventual", &lines), homes);
+        world.run(5_000);
+        world
+    })
+}
+
+#[test]
+fn settlement_in_the_next_window_refunds_all_regions() {
+    for mut world in equivalent_buckets(&[EU, US]) {
+        for node in [0, 1].repeat(15) {
+            let reservation = world.reserve(node, 252);
+            world.run(410);
+            assert_eq!(world.settle(node, &reservation, 12), Ok(12));
+        }
+        world.run(1_000);
+        world.assert_levels(0);
+    }
+}
+
+#[test]
+fn settlement_refunds_the_level_after_its_window_has_expired() {
+    for mut world in equivalent_buckets(&[EU]) {
+        let reservation = world.reserve(0, 600);
+        world.run(3_000);
+        assert!(world.ask(0, "k", 50));
+        assert_eq!(world.settle(0, &reservation, 200), Ok(200));
+        world.run(1_000);
+        world.assert_levels(50);
+    }
+}
+
 #[test]
 fn restored_usage_adds_only_undrained_tokens() {
     for loses_node in [false, true] {

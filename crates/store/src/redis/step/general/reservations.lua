@@ -15,11 +15,13 @@ local function hold_for(record, operation)
   return new_hold(now + terms.ttl, terms.id, now, operation.window_id, operation.amount, terms.on_expiry, position)
 end
 
--- Refunds a part of a hold, if the record still has its window. A rollback is a refund too: a sibling may have sent
--- the charge to other regions already.
+-- Refunds a part of a hold from its window's counts and from the meter. A rollback is a refund too: a sibling may have
+-- sent the charge to other regions already.
 local function refund_hold(record, rule, hold, amount)
-  if hold.window_id > record.window_id or hold.window_id + 1 < record.window_id then return end
-  if hold.made >= epoch then
+  if hold.window_id > record.window_id or hold.window_id + 1 < record.window_id then
+    -- A bucket's level outlasts its counts. A hold from an earlier epoch may have been settled already.
+    if hold.made < epoch or not (rule and rule.drain) then return end
+  elseif hold.made >= epoch then
     amount = refund(record, hold.window_id, amount)
   else
     -- A replica may have a hold that was settled. Its second refund must not free other usage.
