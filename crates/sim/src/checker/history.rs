@@ -70,6 +70,8 @@ pub(crate) struct RunMetadata {
     pub fault_periods: Vec<(SimTime, SimTime)>,
     /// Whether a store's clock is ever set, or is wrong by enough to suspend `strict` limits.
     pub has_wrong_clocks: bool,
+    /// Whether any clock of a store or a node is ever wrong, by however little.
+    pub has_clock_faults: bool,
 }
 
 impl RunMetadata {
@@ -94,6 +96,15 @@ pub(crate) struct EntryHistory {
     pub stored: Vec<Counts>,
     /// The highest usage that each incarnation has seen in a reply.
     pub cached: Vec<u64>,
+    /// The value of `charged` at its region's last [cache gap](losses::track), if the entry existed then.
+    charged_at_gap: Option<u64>,
+}
+
+impl EntryHistory {
+    /// Whether a write-back may miss acknowledged units. Replies carry totals, so any later write closes a gap.
+    pub(super) fn has_cache_gap(&self) -> bool {
+        self.charged_at_gap.is_some_and(|charged| self.cached.iter().all(|seen| *seen <= charged))
+    }
 }
 
 /// One incarnation's view of a window.
@@ -181,7 +192,13 @@ impl WindowHistory {
         let known = self.entries.iter().position(|entry| entry.id == id);
         let at = known.unwrap_or_else(|| {
             let stored = vec![Counts::default(); regions];
-            self.entries.push(EntryHistory { id, charged: 0, stored, cached: Vec::new() });
+            self.entries.push(EntryHistory {
+                id,
+                charged: 0,
+                stored,
+                cached: Vec::new(),
+                charged_at_gap: None,
+            });
             self.entries.len() - 1
         });
         &mut self.entries[at]
@@ -390,7 +407,6 @@ impl History {
 
     /// Records an observation. Returns the windows that it closes.
     pub(super) fn record(&mut self, at: SimTime, seen: &Observation<'_>) -> Vec<WindowHistory> {
-        losses::track(&mut self.losses, &self.incarnations, &self.metadata, at, seen);
         if let Observation::BreakerChanged { .. } | Observation::Responded { store: None, .. } =
             seen
         {
@@ -482,7 +498,18 @@ impl History {
             Observation::StoreLost { region } => self.clear_store(region),
             _ => {}
         }
+        self.track_losses(at, seen);
         closed
+    }
+
+    fn track_losses(&mut self, at: SimTime, seen: &Observation<'_>) {
+        let Self { losses, incarnations, alive, metadata, open, .. } = self;
+        if let Some(region) = losses::track(losses, incarnations, alive, metadata, at, seen) {
+            let entries = open.iter_mut().flatten().flat_map(|window| &mut window.entries);
+            for entry in entries.filter(|entry| entry.id.region == region) {
+                entry.charged_at_gap = Some(entry.charged);
+            }
+        }
     }
 
     fn clear_store(&mut self, region: usize) {

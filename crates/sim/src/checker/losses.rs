@@ -15,9 +15,8 @@ pub(crate) struct RegionLosses {
     pub last_loss: Option<SimTime>,
     /// Whether a node has finished the recovery from that loss.
     is_recovered: bool,
-    /// Whether a write-back may miss writes. That is so once a node has stopped, lost a sibling, missed the reply to
-    /// a transfer or written to a replaced server, and whenever caches are too small.
-    has_cache_gaps: bool,
+    /// Whether there has been a [cache gap](track). The history records which entries each one affects.
+    has_had_gap: bool,
 }
 
 impl RegionLosses {
@@ -33,7 +32,7 @@ impl RegionLosses {
 
     /// Whether the region may have resumed without some of its acknowledged writes.
     pub(super) const fn may_lack_writes(self) -> bool {
-        self.last_loss.is_some() && self.has_cache_gaps
+        self.last_loss.is_some() && self.has_had_gap
     }
 
     fn unrecovered_for(self, at: SimTime) -> Option<Micros> {
@@ -42,27 +41,39 @@ impl RegionLosses {
 }
 
 /// Applies an observation to the history of the region that it concerns.
+///
+/// Returns that region if this is a *cache gap*, after which a write-back may miss the writes made so far: a node has
+/// stopped, lost a sibling, missed a recovery or the reply to a transfer, or written to a replaced server, or caches are
+/// too small.
 pub(super) fn track(
     regions: &mut [RegionLosses],
     incarnations: &[IncarnationMetadata],
+    alive: &[bool],
     run: &RunMetadata,
     at: SimTime,
     seen: &Observation<'_>,
-) {
-    match *seen {
+) -> Option<usize> {
+    let region = match *seen {
         Observation::StoreLost { region } => {
             let losses = &mut regions[region];
             losses.last_loss = Some(at);
             losses.is_recovered = false;
-            losses.has_cache_gaps |= !run.caches_all;
+            (!run.caches_all).then_some(region)
         }
-        Observation::RecoveryFinished { region, .. } => regions[region].is_recovered = true,
+        Observation::RecoveryFinished { region, incarnations: connected, .. } => {
+            regions[region].is_recovered = true;
+            let is_absent =
+                |n: usize| alive[n] && incarnations[n].region == region && !connected.contains(&n);
+            (regions[region].has_had_gap && (0..alive.len()).any(is_absent)).then_some(region)
+        }
         Observation::Stopped { incarnation }
         | Observation::SiblingLost { incarnation }
         | Observation::TransferUnacknowledged { incarnation }
         | Observation::StoreExecuted { incarnation, server: ServerChoice::Replaced, .. } => {
-            regions[incarnations[incarnation].region].has_cache_gaps = true;
+            Some(incarnations[incarnation].region)
         }
-        _ => {}
-    }
+        _ => None,
+    }?;
+    regions[region].has_had_gap = true;
+    Some(region)
 }

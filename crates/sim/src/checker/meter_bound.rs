@@ -3,7 +3,10 @@
 //!
 //! The meter may exceed it by the admissions that are in flight or held back, and refunded units may be spent again.
 //! Around the time that a table overflows, concurrent admissions need not leave a bucket in debt.
-//! Runs with faults and keys whose quota changes are skipped.
+//!
+//! In a run with faults, the meter gets only the admissions made while the cluster is healthy. Leaving some out can only
+//! lower it, so the same bound applies. [`meter_gate`](super::meter_gate) bounds the rest, and runs with wrong clocks.
+//! Keys whose quota changes are skipped.
 
 use std::collections::VecDeque;
 
@@ -16,7 +19,7 @@ use crate::{
 };
 
 /// How far a store's clock may differ from true time in a run without faults.
-const CLOCK_ERROR: Micros = Micros::from_millis(20);
+pub(super) const CLOCK_ERROR: Micros = Micros::from_millis(20);
 
 /// Per-key checker state.
 #[derive(Debug, Clone, Default)]
@@ -63,11 +66,15 @@ impl MeterBound {
         let metadata = &history.keys[charge.key];
         let audit = &mut self.keys[charge.key];
         let run = &history.metadata;
-        let is_calm =
-            run.steady && run.stores_fit_all_keys && !run.faulty && run.disturbed.is_empty();
-        let Some(spec) = metadata.steady_meter().filter(|_| is_calm) else {
+        let Some(spec) = metadata.steady_meter().filter(|_| is_healthy(history, at)) else {
             return;
         };
+        // A fault may have destroyed the usage from before it.
+        let previous = audit.recent.back().map_or(at, |(then, _)| *then);
+        if run.fault_periods.iter().any(|(start, _)| (previous..at).contains(start)) {
+            audit.meter = IdealMeter::default();
+        }
+
         let unknown_for = match metadata.region {
             Some(_) if run.store.per_second.is_some() => CLOCK_ERROR + run.store.deadline(),
             Some(_) => CLOCK_ERROR + run.store.timeout,
@@ -111,7 +118,9 @@ impl MeterBound {
             self.concurrent.pop_front();
         }
 
-        if self.last_overflow.is_some_and(is_recent) {
+        // Faults drop changes too, and the repairs continue after the cluster is healthy again.
+        let follows_fault = history.metadata.fault_periods.iter().any(|(start, _)| *start <= at);
+        if follows_fault || self.last_overflow.is_some_and(is_recent) {
             for (_, spec, charge) in self.concurrent.drain(..) {
                 self.keys[charge.key].meter.forgive(&spec, charge.cost as f64);
             }
@@ -132,6 +141,17 @@ impl MeterBound {
             self.violations.record(at, format_args!("{of}: {beyond:.2} units beyond the bound"));
         }
     }
+}
+
+/// Whether an admission at `at` sees the earlier ones and reaches every store in time.
+fn is_healthy(history: &History, at: SimTime) -> bool {
+    let run = &history.metadata;
+    let arrival = at + run.schedule.converge_within();
+    let mut faults = run.disturbed.iter().chain(&run.store_failures).chain(&run.fault_periods);
+    run.stores_fit_all_keys
+        && !run.has_clock_faults
+        && faults.all(|(from, to)| *to <= at || arrival <= *from)
+        && (!run.faulty || history.healthy_for(at) >= run.schedule.converge_within())
 }
 
 /// Whether `region` admitted a charge while its store lacked another region's usage in the same window.
@@ -222,6 +242,32 @@ mod tests {
                 allowed: true,
                 is_named: false,
                 charges: &[Charge { key: 0, window_id: WINDOW_ID.next(), cost: 1 }],
+            };
+            bench.observe_at(AT + Micros::from_millis(500), admission);
+            assert_eq!(bench.finish(), violations);
+        }
+    }
+
+    #[test]
+    fn applies_again_once_a_fault_has_healed() {
+        for (healed, violations) in [(SimTime(1_000_000), 1), (AT + Micros(1), 0)] {
+            let mut history = history();
+            history.metadata.faulty = true;
+            history.metadata.fault_periods = vec![(SimTime(0), healed)];
+            let window = history.keys[0].window;
+            history.keys[0].meters =
+                vec![MeterSpec { kind: MeterKind::SlidingWindow, window, quota: 10, capacity: 10 }];
+            let mut bench = CheckerBench::new(history, MeterBound::default());
+
+            bench.admit(0, 10);
+            bench.admit(1, 10);
+            let charges = &[Charge { key: 0, window_id: WINDOW_ID.next(), cost: 1 }];
+            let admission = Observation::Responded {
+                incarnation: 1,
+                store: Some(true),
+                allowed: true,
+                is_named: false,
+                charges,
             };
             bench.observe_at(AT + Micros::from_millis(500), admission);
             assert_eq!(bench.finish(), violations);

@@ -9,7 +9,7 @@ use tidegate_core::{
     invariants::Invariant,
     store::{Counts, EpochTag},
     store_guard::breaker::{BreakerTransition, CallOutcome},
-    time::{ClusterTime, WindowId},
+    time::{ClusterTime, StoreTime, WindowId},
 };
 
 pub(crate) use flood::FloodMeter;
@@ -27,6 +27,7 @@ use history::{RegressedEntry, WindowHistory};
 use invariants::Invariants;
 use liveness::Liveness;
 use meter_bound::MeterBound;
+use meter_gate::MeterGate;
 use recovery::RecoveryChecker;
 use strict_bound::StrictBound;
 
@@ -47,6 +48,7 @@ mod invariants;
 mod liveness;
 mod losses;
 mod meter_bound;
+mod meter_gate;
 mod quiet;
 mod recovery;
 mod strict_bound;
@@ -144,6 +146,8 @@ pub(crate) enum Observation<'a> {
         entries: &'a [StoredEntry],
         /// The window in which the transaction admitted a request or transferred units, if any.
         spent_in: Option<WindowId>,
+        /// The store's clock.
+        time: StoreTime,
     },
     /// A node received the reply to an admission or a transfer: the local `entry`, and the net usage of all entries.
     Cached { incarnation: usize, key: usize, entry: StoredEntry, total: u64 },
@@ -253,6 +257,7 @@ pub(crate) struct Checkers {
     strict_bound: StrictBound,
     recovery: RecoveryChecker,
     meter_bound: MeterBound,
+    meter_gate: MeterGate,
     availability: Availability,
     pub liveness: Liveness,
     pub convergence: Convergence,
@@ -270,18 +275,22 @@ impl Checkers {
 
     /// Units admitted beyond what the limit's mode allows.
     pub(crate) const fn wrongly_admitted(&self) -> u64 {
-        self.gate.excess + self.strict_bound.excess + self.meter_bound.excess
+        self.gate.excess
+            + self.strict_bound.excess
+            + self.meter_bound.excess
+            + self.meter_gate.excess
     }
 
     /// Returns the history and the named checkers, in report order.
-    pub(crate) fn all(&mut self) -> (&mut History, [(&'static str, &mut dyn Checker); 12]) {
-        let checkers: [(_, &mut dyn Checker); 12] = [
+    pub(crate) fn all(&mut self) -> (&mut History, [(&'static str, &mut dyn Checker); 13]) {
+        let checkers: [(_, &mut dyn Checker); 13] = [
             ("durability", &mut self.durability),
             ("conservation", &mut self.conservation),
             ("gate", &mut self.gate),
             ("strict-bound", &mut self.strict_bound),
             ("recovery", &mut self.recovery),
             ("meter-bound", &mut self.meter_bound),
+            ("meter-gate", &mut self.meter_gate),
             ("availability", &mut self.availability),
             ("liveness", &mut self.liveness),
             ("convergence", &mut self.convergence),
@@ -307,11 +316,13 @@ impl Checkers {
             Observation::Clock { shows, .. } => {
                 return self.meter_bound.record_clock(history, at, *shows);
             }
-            Observation::Cached { .. } | Observation::StoreExecuted { .. } => return,
+            Observation::Cached { .. } => return,
+            Observation::StoreExecuted { .. } => return self.meter_gate.observe(history, at, seen),
             Observation::StreamAdmitted { .. } | Observation::UsageConfirmed { .. } => {
                 return self.budget.observe(history, at, seen);
             }
             Observation::Refunded { .. } => {
+                self.meter_gate.observe(history, at, seen);
                 self.strict_bound.observe(history, at, seen);
                 return self.meter_bound.observe(history, at, seen);
             }
@@ -320,6 +331,7 @@ impl Checkers {
             }
             Observation::Delivered { .. } => return self.heal_time.observe(history, at, seen),
             Observation::Stored { .. } => {
+                self.meter_gate.observe(history, at, seen);
                 self.durability.observe(history, at, seen);
                 self.conservation.observe(history, at, seen);
                 self.strict_bound.observe(history, at, seen);
@@ -335,6 +347,7 @@ impl Checkers {
                 return self.availability.observe(history, at, seen);
             }
             Observation::Responded { .. } => {
+                self.meter_gate.observe(history, at, seen);
                 self.availability.observe(history, at, seen);
                 self.conservation.observe(history, at, seen);
                 self.gate.observe(history, at, seen);

@@ -13,7 +13,10 @@ use std::collections::BTreeMap;
 
 use tidegate_core::time::WindowId;
 
-use super::{Charge, Checker, History, Observation, StoredEntry, Violations, WindowHistory};
+use super::{
+    Charge, Checker, History, Observation, StoredEntry, Violations, WindowHistory,
+    history::EntryHistory,
+};
 use crate::{queue::SimTime, subjects::CountedKey};
 
 /// Checks that no `strict` limit exceeds its bound.
@@ -43,16 +46,11 @@ pub(super) fn lossless_bound(
     Some(quota + rounding)
 }
 
-/// The units that a region has spent or given in a window, and that are missing from `visible`.
-fn unrecovered(window: &WindowHistory, region: usize, visible: &[StoredEntry]) -> u64 {
-    let local = window.entries.iter().filter(|entry| entry.id.region == region);
-    let written: u64 = local.map(|entry| entry.charged).sum();
-    let stored: u64 = visible
-        .iter()
-        .filter(|entry| entry.id.region == region && entry.window_id == window.window_id)
-        .map(|entry| entry.counts.used)
-        .sum();
-    written.saturating_sub(stored)
+/// The units that were spent or given in an entry, and that are missing from `visible`.
+fn unrecovered(entry: &EntryHistory, window_id: WindowId, visible: &[StoredEntry]) -> u64 {
+    let stored =
+        visible.iter().find(|stored| stored.id == entry.id && stored.window_id == window_id);
+    entry.charged.saturating_sub(stored.map_or(0, |stored| stored.counts.used))
 }
 
 /// The most that a region gains by falling back on outdated weights, if no peer could tell it the current ones.
@@ -90,13 +88,20 @@ impl StrictBound {
         region: usize,
         visible: &[StoredEntry],
     ) {
-        let allowance = if history.losses[region].may_lack_writes() {
-            unrecovered(window, region, visible) + outdated_share(history, at, window, region)
-        } else if history.may_expire_early(window) {
-            unrecovered(window, region, visible)
-        } else {
+        let losses = history.losses[region];
+        let may_expire = history.may_expire_early(window);
+        if !(may_expire || losses.may_lack_writes()) {
             return;
-        };
+        }
+
+        let local = window.entries.iter().filter(|entry| entry.id.region == region);
+        let mut allowance: u64 = local
+            .filter(|entry| may_expire || losses.has_timed_out(at) || entry.has_cache_gap())
+            .map(|entry| unrecovered(entry, window.window_id, visible))
+            .sum();
+        if losses.may_lack_writes() {
+            allowance += outdated_share(history, at, window, region);
+        }
         let by_region = self.allowances.entry((window.key, window.window_id));
         by_region.or_insert_with(|| vec![0; history.regions])[region] = allowance;
     }
@@ -198,6 +203,7 @@ impl Checker for StrictBound {
 #[cfg(test)]
 mod tests {
     use super::{super::testing::*, *};
+    use crate::checker::IncarnationMetadata;
 
     fn bench() -> CheckerBench<StrictBound> {
         CheckerBench::new(strict_history(), StrictBound::default())
@@ -230,6 +236,24 @@ mod tests {
             bench.observe(Observation::StoreLost { region: 0 });
             bench.store(AT, 0, [7, 0]);
             bench.admit(0, cost);
+            assert_eq!(bench.finish(), violations);
+        }
+    }
+
+    #[test]
+    fn a_stopped_node_excuses_only_writes_that_no_survivor_has_cached() {
+        for (before_stop, after_stop, violations) in [(10, 0, 0), (9, 1, 1), (0, 10, 1)] {
+            let mut bench = bench();
+            bench.observe(Observation::Started(IncarnationMetadata { node: 2, region: 0 }));
+            bench.admit(2, before_stop);
+            bench.observe(Observation::Stopped { incarnation: 2 });
+            if after_stop > 0 {
+                bench.admit(0, after_stop);
+            }
+
+            bench.observe(Observation::StoreLost { region: 0 });
+            bench.store(AT, 0, [0, 0]);
+            bench.admit(0, 1);
             assert_eq!(bench.finish(), violations);
         }
     }

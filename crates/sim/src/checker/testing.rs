@@ -4,7 +4,7 @@ use tidegate_core::{
     ids::{Caller, Key, LimitId},
     policy::{Consistency, OnStoreFailure},
     store::{Counts, EpochTag},
-    time::{ClusterTime, Micros, Window, WindowId},
+    time::{ClusterTime, Micros, StoreTime, Window, WindowId},
 };
 
 use super::{
@@ -65,6 +65,7 @@ pub(super) fn history() -> History {
         followed: usize::MAX,
         weights: vec![vec![1; 2]],
         fault_periods: Vec::new(),
+        has_clock_faults: false,
         has_wrong_clocks: false,
     };
     History::new(vec![key], 2, metadata)
@@ -176,6 +177,7 @@ impl<C: Checker> CheckerBench<C> {
                 key: 0,
                 entries,
                 spent_in,
+                time: StoreTime(at.0),
             },
         );
     }

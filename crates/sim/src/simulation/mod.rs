@@ -556,6 +556,7 @@ fn metadata(scenario: &Scenario, subjects: &Subjects) -> RunMetadata {
         store: scenario.store,
         weights: weights_of(scenario),
         fault_periods,
+        has_clock_faults: !faults.clocks.is_empty(),
         has_wrong_clocks: faults.has_wrong_clocks(),
     }
 }

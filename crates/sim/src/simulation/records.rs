@@ -156,7 +156,9 @@ impl Simulation<'_> {
         }
         self.read_entries(now, region, server, key);
         let entries = &self.entries;
-        self.checkers.observe(now, &Observation::Stored { region, server, key, entries, spent_in });
+        let time = self.store_time(region, now);
+        self.checkers
+            .observe(now, &Observation::Stored { region, server, key, entries, spent_in, time });
     }
 
     /// Reads the usage and transfers in a server's record into `self.entries`.
