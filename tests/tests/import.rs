@@ -2,12 +2,16 @@
 
 use std::{collections::BTreeMap, fs};
 
-use serde_json::Value;
+use futures_util::future::join_all;
+use hyper::Method;
+use serde_json::{Value, json};
 use tidegate_tests::{
     SOON,
     cluster::{Cluster, ClusterBuilder},
     ensure, eventually,
     node::NodeClient,
+    redis_server::RedisServer,
+    site::{Site, store_with_long_timeout},
 };
 
 use crate::callers::command;
@@ -28,7 +32,11 @@ tier.pro.quota = { billing = "unlimited", prepaid = 1_000, regional = 1_000 }
 "#;
 
 async fn start() -> Cluster {
-    let cluster = ClusterBuilder::new(&REGIONS, POLICIES).start().await;
+    start_healthy(ClusterBuilder::new(&REGIONS, POLICIES)).await
+}
+
+async fn start_healthy(builder: ClusterBuilder) -> Cluster {
+    let cluster = builder.start().await;
     for node in cluster.nodes() {
         eventually(SOON, "the fleet is healthy", async || {
             let output = command(node, "status").await;
@@ -64,6 +72,7 @@ async fn rows(cluster: &Cluster, limit: &str) -> BTreeMap<String, Value> {
     let parse = |line: &str| {
         let mut row: Value = line.parse().expect("a JSON row");
         row["id"].take();
+        row["fingerprint"].take();
         (row["labels"]["customer"].as_str().unwrap_or_default().to_owned(), row)
     };
     export(cluster, limit, "json").await.lines().map(parse).collect()
@@ -158,4 +167,75 @@ async fn validates_a_csv_and_collects_its_strict_debts() {
     .await;
     let output = import(&cluster, " --limit prepaid", &valid, 3).await;
     assert!(output.contains("nothing was imported"), "{output}");
+}
+
+#[tokio::test]
+async fn overlapping_imports_count_once() {
+    let cluster = start_healthy(ClusterBuilder::new(&REGIONS, POLICIES).redis(2)).await;
+
+    // Later passes find the import versions of earlier ones in Redis.
+    for used in [30, 60, 90] {
+        let lines: Vec<_> = (0..40).map(|number| format!("c{number},,{used}\n")).collect();
+        let file =
+            cluster.site().write("usage.csv", &format!("customer,since,used\n{}", lines.concat()));
+        let words = format!("import --limit billing {}", file.display());
+        join_all(cluster.nodes().map(|node| run(node, &words, 0))).await;
+    }
+
+    let rows = rows(&cluster, "billing").await;
+    let used: Vec<_> = rows.values().map(|row| row["used"].as_u64()).collect();
+    assert_eq!(used, [Some(90); 40]);
+}
+
+#[tokio::test]
+async fn does_not_restore_the_estimates_of_open_reservations() {
+    let cluster = start_with_usage().await;
+    let node = cluster.node("eu-0");
+    let body = json!({ "attributes": { "customer": "acme", "since": "2026-03-17" }, "cost": 9, "ttl_ms": 600_000 });
+    let reserved = node.request(Method::POST, "/v1/reserve", &[], body.to_string()).await.json();
+    assert_eq!(reserved["allowed"], true, "{reserved}");
+    let files =
+        [export(&cluster, "billing", "json").await, export(&cluster, "regional", "csv").await];
+
+    run(node, "reset customer=acme since=2026-03-17", 0).await;
+    for file in files {
+        let output = import(&cluster, "", &file, 0).await;
+        assert!(output.contains("added 35 units"), "{output}");
+    }
+}
+
+#[tokio::test]
+async fn restores_a_lost_store_only_under_the_same_secret() {
+    let site = Site::new(&POLICIES.replace("key = [\"customer\"]", "key = [\"api_key\"]"));
+    let spec = site.spec("eu", "eu-0");
+    let redis = RedisServer::start().await.unwrap();
+    let store = store_with_long_timeout(&redis.url());
+    let generated = site.config_alone(&spec, &store);
+    let configured = site.config_alone(&spec, &format!("{store}\nsecret_file = \"secret\""));
+    let caller = [("api_key", "k"), ("customer", "acme"), ("since", "2026-03-17")];
+    let backup = site.home().join("backup.csv");
+    let restore = format!("import {}", backup.display());
+
+    let served = site.serve_ready(&spec, &configured).await;
+    assert!(served.node.check(&caller, 70).await.allowed);
+    run(&served.node, &format!("export --limit billing --out {}", backup.display()), 0).await;
+    served.stop().await;
+
+    redis.wipe().await;
+    let served = site.serve_ready(&spec, &generated).await;
+    assert!(run(&served.node, &restore, 2).await.contains("hashed with another secret"));
+    assert!(served.node.check(&caller, 5).await.allowed);
+    served.stop().await;
+
+    // Adding the setting to an existing deployment must not reset its quotas.
+    let served = site.serve_ready(&spec, &configured).await;
+    served.process.wait_for_log("`store.secret_file` is not in use").await;
+    assert_eq!(served.node.used(&caller).await, Ok(5));
+    served.stop().await;
+
+    redis.wipe().await;
+    let served = site.serve_ready(&spec, &configured).await;
+    assert_eq!(run(&served.node, &restore, 0).await.trim(), "imported 1 rows, added 70 units");
+    assert_eq!(served.node.used(&caller).await, Ok(70));
+    served.stop().await;
 }

@@ -141,7 +141,10 @@ impl PreparedLimiter {
         // restarts.
         let configured = config.cluster.as_ref().map(|cluster| cluster.secret);
         let settings = LimiterSettings {
-            secret: configured.or(kept_secret).unwrap_or_else(|| Secret(rand::random())),
+            secret: configured
+                .or(kept_secret)
+                .or(config.store_secret)
+                .unwrap_or_else(|| Secret(rand::random())),
             idempotency_ttl: clock::span(config.idempotency_ttl),
             deadline: config.store_deadline(),
         };

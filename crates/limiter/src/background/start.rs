@@ -73,6 +73,13 @@ pub(crate) async fn run(
         progress.due.cancel();
         secret().await;
     }
+    if config.store_secret.is_some_and(|secret| secret != limiter.secret()) {
+        // Switching would reset every quota.
+        warn!(
+            "`store.secret_file` is not in use, because the store already has another secret: give every node the \
+             same file, and import the usage into a new `store.namespace` or `store.snapshot`"
+        );
+    }
     wait_for_seeds(limiter, network, config).await;
     limiter.start();
     if agreed.is_ok() {
@@ -92,7 +99,7 @@ async fn agree_on_secret(limiter: &Limiter, store: &Store) {
             Ok(secret) => {
                 limiter.set_secret(secret);
                 let reason = "this node hashed callers with a temporary secret until it reached Redis. Configure \
-                              `[cluster]` to keep usage across such restarts";
+                              `store.secret_file` to keep usage across such restarts";
                 return lost_usage::discard_pending(limiter, reason);
             }
             Err(reason) => {

@@ -56,6 +56,9 @@ pub struct LimiterConfig {
     pub default_timeouts: DefaultTimeouts,
     /// How long the store keeps idempotency records (`Idempotency-Key`): 1 s to 24 h.
     pub idempotency_ttl: Duration,
+    /// The secret that a node without a cluster gives to an empty store, or `None` to generate one.
+    #[doc(hidden)]
+    pub store_secret: Option<Secret>,
     /// Cluster settings, or `None` for a single region without peers.
     #[doc(hidden)]
     pub cluster: Option<ClusterConfig>,

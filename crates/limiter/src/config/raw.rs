@@ -99,6 +99,11 @@ pub struct StoreTable {
     /// How long an `Idempotency-Key` is remembered: `1s` to `24h`. Each one uses a Redis key or an in-memory record.
     #[schemars(with = "Option<syntax::Duration>", extend("default" = "1h"))]
     pub idempotency_ttl: Option<SpannedText>,
+    /// A file containing the secret used to hash caller identities on nodes without `[cluster]`, in the format of
+    /// `cluster.secret_file`. It must be identical on every node. By default a secret is generated, and is lost with
+    /// the store. A store that already has a secret keeps it.
+    #[schemars(with = "Option<syntax::Path>")]
+    pub secret_file: Option<SpannedText>,
     /// The prefix for all Redis keys: 1 to 32 letters, digits, `-` or `_`. Regions that share a server must use
     /// different namespaces.
     #[schemars(with = "Option<syntax::Namespace>", extend("default" = "tidegate"))]

@@ -17,7 +17,7 @@ use bincode::{Decode, Encode};
 use hashbrown::HashMap;
 use serde::{Deserialize, Serialize};
 use tidegate_core::{
-    ids::{Caller, LimitId, RegionName, RegionNumber},
+    ids::{Caller, CallerHasher, LimitId, RegionName, RegionNumber, Secret},
     policy::{Algorithm, Limit, Policy, PolicySet},
     store::{Counts, MAX_ENDED_HOLDS, MAX_HOLDS, Record},
     time::{CalendarUnit, ClusterTime, Micros, Window, WindowId},
@@ -97,6 +97,18 @@ pub struct ExportRow {
     /// missing. An explicit refund can still lower `used`.
     #[serde(rename = "final")]
     pub is_final: bool,
+    /// The part of each region's usage that open reservations hold, if there are any.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, u64>))]
+    pub reserved: BTreeMap<Arc<str>, u64>,
+    /// Identifies the secret and policy that `id` was hashed with, so that an import can verify them.
+    pub fingerprint: String,
+}
+
+/// A one-way fingerprint of the secret and policy `id` that callers are hashed with.
+pub(super) fn id_fingerprint(secret: &Secret, policy: &Policy) -> String {
+    let hash = CallerHasher::new(secret).part("export fingerprint").part(&policy.id).finish();
+    format!("{:016x}", hash.0[0])
 }
 
 #[derive(Debug, Clone, Encode, Decode)]
@@ -121,6 +133,8 @@ pub(super) struct SliceResponse {
 }
 
 /// One record's entries in the requested windows, as `(region, epoch, used, refunded, window)`.
+///
+/// Units in open reservations are sent as `(region, 0, 0, units, window)`, because 0.3 ignores entries without usage.
 #[derive(Debug, Encode, Decode)]
 struct SliceEntry {
     caller: [u8; 16],
@@ -277,10 +291,19 @@ impl ClusterQueries {
                             one.window_id.0,
                         )
                     });
+                let held = [record.window_id.previous().0, record.window_id.0]
+                    .into_iter()
+                    .filter_map(|window_id| {
+                        let holds = record.holds.as_ref()?.all().iter();
+                        let amounts = holds
+                            .filter(|hold| hold.window_id.0 == window_id)
+                            .map(|hold| hold.amount);
+                        Some((own.0, 0, 0, amounts.reduce(u64::saturating_add)?, window_id))
+                    });
                 let entry = SliceEntry {
                     caller: caller.to_bytes(),
                     is_unlimited,
-                    counts: counts.collect(),
+                    counts: counts.chain(held).collect(),
                 };
                 entries.extend((!entry.counts.is_empty()).then_some(entry));
             }
@@ -587,10 +610,16 @@ impl ExportJob {
     ) -> VecDeque<ExportRow> {
         let mut entries: BTreeMap<_, Counts> = BTreeMap::new();
         let mut reserved = BTreeSet::new();
+        let mut held = BTreeMap::<_, u64>::new();
         for (_, response) in responses {
             reserved.extend(response.reserved);
             for SliceEntry { caller, is_unlimited, counts } in response.entries {
                 for (region, epoch, used, refunded, window_id) in counts {
+                    if used == 0 {
+                        let units = held.entry((caller, window_id, region)).or_default();
+                        *units = units.saturating_add(refunded);
+                        continue;
+                    }
                     let known = entries
                         .entry((caller, window_id, region, epoch, is_unlimited))
                         .or_default();
@@ -601,6 +630,7 @@ impl ExportJob {
         let mut names = self.region_names();
         let policy_id: Arc<str> = (*self.policy.id).into();
         let limit_id: Arc<str> = self.limit.stable_id().into();
+        let fingerprint = id_fingerprint(&self.queries.limiter().secret(), &self.policy);
         let mut rows: VecDeque<ExportRow> = VecDeque::new();
         for ((caller, window_id, region, ..), counts) in
             entries.into_iter().filter(|(_, counts)| counts.net() > 0)
@@ -641,6 +671,8 @@ impl ExportJob {
                         .filter(|quota| *quota != Some(self.limit.quota))
                         .map(|quota| quota.map_or(CallerQuota::Unlimited, CallerQuota::Units)),
                     is_final,
+                    reserved: BTreeMap::new(),
+                    fingerprint: fingerprint.clone(),
                 });
             }
             let row = rows.back_mut().expect("it was just added");
@@ -651,6 +683,9 @@ impl ExportJob {
             let part = row.regions.entry(Arc::clone(name)).or_default();
             (*part, row.used) =
                 (part.saturating_add(counts.net()), row.used.saturating_add(counts.net()));
+            if let Some(units @ 1..) = held.get(&(caller, window_id.0, region)).copied() {
+                row.reserved.insert(Arc::clone(name), units.min(*part));
+            }
         }
         rows
     }

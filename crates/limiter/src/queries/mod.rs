@@ -56,8 +56,6 @@ pub struct ClusterQueries {
     exports: Arc<Semaphore>,
     /// Serializes slice reads for exports and searches, to limit the load on the store.
     reading: Arc<Mutex<()>>,
-    /// Held while an import batch is written.
-    importing: Arc<Mutex<()>>,
     traffic: Arc<Mutex<LastTraffic>>,
     fleet: Arc<fleet::FleetState>,
     hints: Arc<parking_lot::Mutex<handoff::HeldHints>>,
@@ -177,7 +175,6 @@ impl ClusterQueries {
             exports,
             reading: Arc::default(),
             traffic: Arc::default(),
-            importing: Arc::default(),
             fleet: Arc::default(),
             hints: Arc::default(),
         }

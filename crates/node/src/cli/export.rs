@@ -27,7 +27,7 @@ use super::{
 /// The idle timeout, long enough for the node to try a region three times.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 /// The columns that follow the usage in an exported CSV.
-pub(super) const EXPORT_COLUMNS: [&str; 9] = [
+pub(super) const EXPORT_COLUMNS: [&str; 11] = [
     "window_start",
     "window_end",
     "id",
@@ -37,6 +37,8 @@ pub(super) const EXPORT_COLUMNS: [&str; 9] = [
     "limit",
     "quota",
     "final",
+    "reserved",
+    "fingerprint",
 ];
 const RESUME_HINT: &str = "; --allow-missing exports what is available";
 
@@ -59,6 +61,8 @@ struct ExportLine {
     quota: Option<CallerQuota>,
     #[serde(rename = "final")]
     is_final: bool,
+    reserved: BTreeMap<String, u64>,
+    fingerprint: String,
 }
 
 /// Writes the lines of an export, and counts them.
@@ -196,6 +200,8 @@ impl<W: Write> ExportWriter<W> {
             CallerQuota::Unlimited => "unlimited".into(),
             CallerQuota::Units(units) => units.to_string(),
         });
+        let reserved: Vec<_> =
+            line.reserved.iter().map(|(region, units)| format!("{region}={units}")).collect();
         let rest = [
             line.window_start,
             line.window_end.unwrap_or_default(),
@@ -206,6 +212,8 @@ impl<W: Write> ExportWriter<W> {
             line.limit,
             quota,
             line.is_final.to_string(),
+            reserved.join(" "),
+            line.fingerprint,
         ];
         Ok(write_csv(&mut self.to, names.chain(used).chain(rest))?)
     }

@@ -2,19 +2,27 @@
 //!
 //! Unlike other reports, these are pinned to one window and never queued. A queued report would be invisible to a
 //! repeated import, which would then charge the same shortfall again.
+//!
+//! A shortfall is only valid until another import charges the caller. Each charge therefore advances the window's
+//! *import version* by compare-and-set. The version is stored as a [`Progress`], which other traffic does not change.
 
-use alloc::collections::BTreeMap;
+use alloc::{boxed::Box, collections::BTreeMap};
 
 use crate::{
     check::{MatchedLimit, PendingCheck, Purpose, plan::PlannedLimit},
     clock::HybridClock,
     engine::{Engine, StoreResult},
     guard::{Guard, GuardFamily},
-    ids::RegionNumber,
+    ids::{CallerHasher, RegionNumber, RequestId, Secret},
     node_tables::entries_of,
-    store::{Counts, OperationReply, StoreCommand, StoreReply},
-    time::{Anchor, MonoTime, WindowId},
+    store::{
+        Counts, Idempotency, OperationReply, Progress, ProgressChange, StoreCommand, StoreReply,
+    },
+    time::{Anchor, Micros, MonoTime, WindowId},
 };
+
+/// How long the store keeps an import version. This far exceeds the time allowed between a read and its charge.
+const VERSION_TTL: Micros = Micros::from_secs(60);
 
 /// A caller's usage in one window, according to the local store.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -32,11 +40,18 @@ pub enum ImportFailure {
     WindowEnded,
     /// The store did not confirm the command. Read the usage again before retrying a report.
     Unconfirmed,
+    /// Another import has charged the caller, so nothing was charged. Read the usage again, and retry with `version`.
+    Conflict {
+        /// The store's import version.
+        version: u64,
+    },
 }
 
 impl<G: GuardFamily> Engine<G> {
     /// Plans a read ([`Purpose::Usage`]) or a report ([`Purpose::Report`]) in exactly this window. Pass the store's
     /// result to [`handle_import`](Self::handle_import).
+    ///
+    /// A charge applies only if the store still has `version`, which is 0 unless a conflict has reported another.
     ///
     /// # Errors
     ///
@@ -48,10 +63,25 @@ impl<G: GuardFamily> Engine<G> {
         limit: &MatchedLimit,
         anchor: Option<Anchor>,
         window_id: WindowId,
+        version: u64,
     ) -> Result<(StoreCommand, PendingCheck), ImportFailure> {
         let plan = PlannedLimit { anchor, ..limit.plan() };
         let mut pending = PendingCheck::new(purpose, [plan].into(), now);
-        let command = self.build_command(&mut pending, now, None);
+        let mut command = self.build_command(&mut pending, now, None);
+
+        if limit.cost > 0 {
+            // A caller's limited and unlimited records add up, so they share a version.
+            let limit_id = pending.planned[0].limit().stable_id();
+            let hasher = CallerHasher::new(&Secret(limit.caller.to_bytes())).part("import");
+            let id = RequestId(hasher.part(limit_id).number(window_id.0).finish().0);
+            let progress = |version: u64| Progress { used: version.into(), ..Progress::default() };
+            let from = (version > 0).then(|| progress(version));
+            let to = progress(version.saturating_add(1));
+
+            command.idempotency =
+                Some(Idempotency { nonce: to.used.get(0), ..Idempotency::new(id, VERSION_TTL) });
+            command.progress = Some(Box::new(ProgressChange { from, to }));
+        }
 
         match pending.planned[0].window_id {
             current if current == window_id => Ok((command, pending)),
@@ -64,7 +94,7 @@ impl<G: GuardFamily> Engine<G> {
     ///
     /// # Errors
     ///
-    /// If the store failed, or is in another window.
+    /// If the store failed, is in another window, or has another import version.
     pub fn handle_import(
         &self,
         now: MonoTime,
@@ -85,6 +115,9 @@ impl<G: GuardFamily> Engine<G> {
             StoreReply::Done { admitted, operations, .. } if *admitted || !is_report => operations,
             StoreReply::WrongWindow { newest, .. } if newest.first() > Some(&plan.window_id) => {
                 return Err(ImportFailure::WindowEnded);
+            }
+            StoreReply::Repeated { first, .. } => {
+                return Err(ImportFailure::Conflict { version: first.nonce });
             }
             _ => return Err(ImportFailure::Unconfirmed),
         };

@@ -124,7 +124,7 @@ impl Resolver<'_> {
         self.taken(field, text, text.get_ref().parse())
     }
 
-    fn secret(&mut self, field: &str, text: &SpannedText) -> Option<Secret> {
+    pub(super) fn secret(&mut self, field: &str, text: &SpannedText) -> Option<Secret> {
         let file = self.path(field, text)?;
         self.taken(field, text, secret::read(&file))
     }

@@ -78,6 +78,16 @@ impl Resolver<'_> {
         let written = raw.store.idempotency_ttl.as_ref();
         let idempotency_ttl =
             self.span("store.idempotency_ttl", written, secs(3_600), secs(1)..=secs(86_400));
+        let store_secret = optional(&raw.store.secret_file, |file| {
+            if raw.cluster.is_some() {
+                return self.reject(
+                    "store.secret_file",
+                    file,
+                    "a cluster uses cluster.secret_file: remove this line",
+                );
+            }
+            self.secret("store.secret_file", file)
+        });
         let cluster = optional(raw.cluster, |table| self.cluster(table, region.as_ref()));
         let node = self.node(raw, region.as_ref(), cluster.as_ref().and_then(Option::as_ref));
         if let (Some(StoreBackend::Redis(redis)), Some(deadline)) = (&store, deadline) {
@@ -93,6 +103,7 @@ impl Resolver<'_> {
                 deadline: raw.deadline.is_none(),
             },
             idempotency_ttl: idempotency_ttl?,
+            store_secret: store_secret?,
             cluster: cluster?,
         })
     }

@@ -2,6 +2,9 @@
 //!
 //! An import keeps no state. Each round reads a batch of callers in every region and charges what is missing, and the
 //! client repeats it until a round finds nothing left to do. That also makes it safe to retry after any failure.
+//!
+//! Imports may overlap: every node derives the same regional totals from a row, and each store is raised to its total
+//! by compare-and-set.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -118,9 +121,10 @@ impl ClusterQueries {
             writes: BTreeMap::new(),
         };
 
+        let rows: Vec<_> = rows.iter().map(ImportRow::settled).collect();
         let mut targets = Vec::new();
         let mut seen = HashSet::new();
-        for row in rows {
+        for row in &rows {
             plan.rows.push(match resolver.resolve(row) {
                 Ok(target) if !seen.insert((target.record.caller, target.record.window_id)) => {
                     let error = "duplicate of an earlier row: keep one row per caller".into();
@@ -294,11 +298,12 @@ fn adopt_live_quotas(
     has_changed
 }
 
-/// The units to charge in each region. Usage returns to the region that the row names, and otherwise goes to `local`.
+/// The units to charge in each region. Usage returns to the region that the row names. If it names none, a
+/// regional limit is charged in `local`.
 fn shortfalls<'a>(
     scope: Scope,
     row: &'a ImportRow,
-    readings: &Readings<'_>,
+    readings: &Readings<'a>,
     local: &'a str,
 ) -> BTreeMap<&'a str, u64> {
     let known = Reading::merge(readings.values().copied());
@@ -319,7 +324,9 @@ fn shortfalls<'a>(
                 *shortfall = remaining.min(*shortfall);
                 remaining -= *shortfall;
             }
-            *shortfalls.entry(local).or_default() += remaining;
+            // Overlapping imports must choose the same region, whichever nodes they reach.
+            let first = readings.keys().next().copied().unwrap_or(local);
+            *shortfalls.entry(first).or_default() += remaining;
         }
     }
     shortfalls

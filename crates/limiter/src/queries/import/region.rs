@@ -131,8 +131,6 @@ impl ClusterQueries {
         let store = LimitStore { queries: self, policy, limit };
         let writes = &query.writes[..query.writes.len().min(MAX_IMPORT_ROWS)];
 
-        // A charge reads and then adds, so concurrent imports would both add the same shortfall.
-        let _guard = self.importing.lock().await;
         store.write_labels(writes).await?;
         let charges: Vec<_> = writes.iter().map(|write| store.charge(write)).collect();
         stream::iter(charges).buffer_unordered(MAX_CONCURRENT_CALLS).try_collect().await
@@ -153,6 +151,7 @@ impl LimitStore<'_> {
         purpose: Purpose,
         record: CallerWindow,
         cost: u64,
+        version: u64,
     ) -> Result<Option<WindowUsage>, RegionError> {
         let policy = Arc::new(self.policy.only(self.limit, record.quota));
         let matched = MatchedLimit { policy, caller: record.caller(), cost };
@@ -165,12 +164,15 @@ impl LimitStore<'_> {
         match self
             .queries
             .limiter()
-            .run_import(purpose, &matched, anchor, WindowId(record.window_id))
+            .run_import(purpose, &matched, anchor, WindowId(record.window_id), version)
             .await
         {
             Ok(usage) => Ok(Some(usage)),
             Err(ImportFailure::WindowEnded) => Ok(None),
             Err(ImportFailure::Unconfirmed) => Err(RegionError::Unconfirmed),
+            Err(ImportFailure::Conflict { version }) => {
+                Err(RegionError::ImportConflict { version })
+            }
         }
     }
 
@@ -179,7 +181,7 @@ impl LimitStore<'_> {
         let mut reading = Reading::default();
         for quota in [record.quota.or(Some(self.limit.quota)), None] {
             let Some(usage) =
-                self.call(Purpose::Usage, CallerWindow { quota, ..record }, 0).await?
+                self.call(Purpose::Usage, CallerWindow { quota, ..record }, 0, 0).await?
             else {
                 return Ok(Reading { has_ended: true, ..Reading::default() });
             };
@@ -189,7 +191,15 @@ impl LimitStore<'_> {
         Ok(reading)
     }
 
+    /// Raises the region's charges to the write's total. After a second conflict, the client repeats the round.
     async fn charge(&self, write: &Write) -> Result<(), RegionError> {
+        match self.try_charge(write, 0).await {
+            Err(RegionError::ImportConflict { version }) => self.try_charge(write, version).await,
+            result => result,
+        }
+    }
+
+    async fn try_charge(&self, write: &Write, version: u64) -> Result<(), RegionError> {
         let record = write.record;
         let before = self.read(record).await?;
         if before.has_ended {
@@ -198,7 +208,7 @@ impl LimitStore<'_> {
 
         let charged = before.counts_of(self.queries.own_region()).used;
         let cost = write.charged.saturating_sub(charged).min(MAX_COUNT);
-        self.call(Purpose::Report, record, cost).await?;
+        self.call(Purpose::Report, record, cost, version).await?;
 
         let score = Score::from_usage(before.total().saturating_add(cost), record.quota);
         let scores = &self.queries.limiter().callers().scores;

@@ -12,7 +12,10 @@ use tidegate_core::{
 use super::{ImportOutcome, ImportStatus, region::CallerWindow};
 use crate::{
     callers::{CallerId, Profile},
-    queries::{LimitChoice, QueryError, choose_name, export::unexportable_reason},
+    queries::{
+        LimitChoice, QueryError, choose_name,
+        export::{id_fingerprint, unexportable_reason},
+    },
 };
 
 /// A label of this many bytes may have been truncated at a character boundary.
@@ -68,9 +71,24 @@ pub struct ImportRow {
     pub limit: Option<String>,
     /// The caller's quota, if it differs from the limit's.
     pub quota: Option<CallerQuota>,
+    /// The part of each region's usage that open reservations held. It is not imported.
+    #[serde(default)]
+    pub reserved: BTreeMap<String, u64>,
+    /// The export's fingerprint. It must be this deployment's, unless `attributes` identify the caller.
+    pub fingerprint: Option<String>,
 }
 
 impl ImportRow {
+    /// Returns the row without its open reservations, because nothing could settle an imported estimate.
+    pub(super) fn settled(&self) -> Self {
+        let mut row = self.clone();
+        for (region, units) in std::mem::take(&mut row.reserved) {
+            row.used = row.used.saturating_sub(units);
+            row.regions.entry(region).and_modify(|used| *used = used.saturating_sub(units));
+        }
+        row
+    }
+
     /// Whether an operator wrote the row. Exported rows repeat what requests sent, including any typos.
     const fn is_migration(&self) -> bool {
         self.id.is_none() && self.window_start.is_none()
@@ -86,7 +104,7 @@ pub enum MatchedBy {
     Attributes,
     /// By its key attributes, which hash to another ID here: the cluster secret or the policy's identity differs.
     Rehashed,
-    /// By its ID alone, which cannot be verified.
+    /// By its ID alone, which only the row's `fingerprint` can verify.
     Id,
 }
 
@@ -95,6 +113,11 @@ pub enum MatchedBy {
 pub(super) enum RowError {
     #[error("a row with an `id` needs its `window_start`")]
     MissingWindow,
+    #[error(
+        "its `id` was hashed with another secret or policy `id`, so it matches no caller: restore those, or add the \
+         policy's `key` attributes to the row"
+    )]
+    ForeignId,
     #[error("its window has not started yet: check `window_start` and the clocks")]
     FutureWindow,
     #[error(
@@ -313,9 +336,11 @@ impl Resolver<'_> {
         attributes: &Attributes<'_>,
     ) -> Result<(Caller, MatchedBy), RowError> {
         let hashed = self.policy.caller(&self.secret, attributes);
+        let is_foreign = |found: &String| *found != id_fingerprint(&self.secret, self.policy);
         match row.id {
             Some(id) if id.0 == hashed => Ok((hashed, MatchedBy::Attributes)),
             Some(_) if self.labels_determine_key(attributes) => Ok((hashed, MatchedBy::Rehashed)),
+            Some(_) if row.fingerprint.as_ref().is_some_and(is_foreign) => Err(RowError::ForeignId),
             Some(id) => Ok((id.0, MatchedBy::Id)),
             None if self.policy.is_anonymous(attributes) => {
                 let keys: Vec<_> =

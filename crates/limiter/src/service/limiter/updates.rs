@@ -168,9 +168,16 @@ impl Limiter {
         limit: &MatchedLimit,
         anchor: Option<Anchor>,
         window_id: WindowId,
+        version: u64,
     ) -> Result<WindowUsage, ImportFailure> {
-        let (command, pending) =
-            self.0.engine.plan_import(self.0.clock.now(), purpose, limit, anchor, window_id)?;
+        let (command, pending) = self.0.engine.plan_import(
+            self.0.clock.now(),
+            purpose,
+            limit,
+            anchor,
+            window_id,
+            version,
+        )?;
         let op = if purpose == Purpose::Report { "report" } else { "usage" };
 
         // Spawned so that the write is replicated even if the import is canceled.

@@ -19,6 +19,8 @@ pub(super) struct Line {
     pub(super) number: u64,
     /// The row as JSON, which takes far less memory than its parsed form.
     pub(super) json: String,
+    /// Exports from before 0.4 have no fingerprint.
+    pub(super) has_fingerprint: bool,
 }
 
 #[derive(Debug, Default)]
@@ -57,7 +59,11 @@ impl ImportFile {
         let error = match row.map(|row| (json!(row).to_string(), row)) {
             Ok((json, row)) if json.len() <= MAX_BATCH_BYTES => {
                 self.origin = self.origin.take().or(row.policy.zip(row.limit));
-                return self.lines.push(Line { number, json });
+                return self.lines.push(Line {
+                    number,
+                    json,
+                    has_fingerprint: row.fingerprint.is_some(),
+                });
             }
             Ok(_) => format!("the row is longer than {MAX_BATCH_BYTES} bytes"),
             Err(error) => error.to_string(),
@@ -154,6 +160,14 @@ impl ImportFile {
             "limit" => row.limit = Some(value.into()),
             "quota" if value == "unlimited" => row.quota = Some(CallerQuota::Unlimited),
             "quota" => row.quota = Some(CallerQuota::Units(parse_units(name, value)?)),
+            "fingerprint" => row.fingerprint = Some(value.into()),
+            "reserved" => {
+                for part in value.split(' ') {
+                    let (region, units) =
+                        part.split_once('=').context("`reserved` must look like `eu=5 us=3`")?;
+                    row.reserved.insert(region.into(), parse_units(name, units)?);
+                }
+            }
             "missing_regions" => self.missing_regions.extend(value.split(' ').map(String::from)),
             // `window_id` follows from the window's bounds.
             _ => {}
