@@ -32,6 +32,7 @@ mod heal;
 mod import;
 mod labels;
 mod late_replies;
+mod ledger;
 mod logins_and_credits;
 mod managed_redis;
 mod modes;
