@@ -152,17 +152,6 @@ async fn concurrency_slots(s: &StoreFixture) {
         ensure(taken, || "there is none".into())
     })
     .await;
-    // Restoring lost holds is idempotent and may exceed the slot limit.
-    let restore = |id: u64| {
-        let hold = HoldTerms { id: HoldId(id), ttl: LONG, on_expiry: OnExpiry::Refund };
-        let op_kind = OpKind::Restore { hold, amount: 2 };
-        Operation { op_kind, enforce: false, ..s.slot_operation(81, id, LONG) }
-    };
-    assert!(admitted(&s.outcome(vec![restore(1), restore(2), restore(3), restore(3)]).await));
-    let peek = Operation { op_kind: OpKind::Peek, ..s.slot_operation(81, 9, LONG) };
-    let StoreReply::Done { operations, .. } = s.apply(vec![peek]).await else { panic!("relabel") };
-    assert_eq!(operations[0].status.map(|status| status.used), Some(6));
-    assert!(!admitted(&s.outcome(vec![s.slot_operation(81, 9, LONG)]).await));
 }
 
 /// A record has at most `MAX_HOLDS` holds. Beyond that, a new hold must evict an empty reservation.

@@ -35,8 +35,7 @@ def rejection_of(response: Response) -> str | None:
 def deliver(region: Region, request: Request, granting_node: int) -> Steps[str | None]:
     """Sends an idempotent request with retries. Returns the reason if it fails.
 
-    The granting node goes first: unless it sees the release, it restores the slot to an emptied
-    Redis.
+    The granting node goes first, so that it stops tracking the reservation.
     """
     for turn, delay in enumerate((0, *RETRY_DELAYS_SECONDS), granting_node):
         if delay:

@@ -13,7 +13,6 @@ use super::{
     escrow::transfer::PendingTransfer,
     heal::PendingHeal,
     recovery::resync::{PendingResync, strict_limits},
-    reservations::slots::PendingSlotRestore,
     store_pacer::{Lane, Pace},
     store_sync::{merge_queue::PendingMerge, refresh::PendingRefresh},
     sums::SumBatch,
@@ -69,8 +68,6 @@ pub enum StoreTask {
     Heal,
     /// Tracks and finishes the recovery of a shard, and stores the region weights in it.
     Recovery,
-    /// Restores held concurrency slots in a store that has lost them.
-    Slots,
     /// Merges changes from other regions, or entries that the store has lost.
     Merge,
     /// Rereads records that the store may have changed without replying.
@@ -103,7 +100,6 @@ enum TaskState {
     Heal(PendingHeal),
     Recovery,
     Resync(PendingResync),
-    Slots(PendingSlotRestore),
     Merge(PendingMerge),
     Refresh(PendingRefresh),
     Sums(SumBatch),
@@ -120,9 +116,7 @@ impl TaskState {
             Self::Merge(pending) => pending.class.flow(),
             Self::Heal(pending) if pending.is_strict() => Flow::Recovery,
             Self::Recovery | Self::Resync(_) | Self::Transfer(_) => Flow::Recovery,
-            Self::Slots(_) | Self::Refresh(_) | Self::Reversal(_) | Self::Update(_) => {
-                Flow::Replication
-            }
+            Self::Refresh(_) | Self::Reversal(_) | Self::Update(_) => Flow::Replication,
             Self::Heal(_) | Self::Sums(_) | Self::AntiEntropy(_) => Flow::Backlog,
         }
     }
@@ -132,7 +126,6 @@ impl TaskState {
             Self::Heal(_) => Lane::Heal,
             Self::Recovery => Lane::Recovery,
             Self::Resync(_) => Lane::Resync,
-            Self::Slots(_) => Lane::Slots,
             Self::Merge(pending) => Lane::Merge(pending.class),
             Self::Refresh(_) => Lane::Refresh,
             Self::Sums(_) => Lane::Sums,
@@ -162,7 +155,6 @@ impl StoreCall {
         match self.pending.state {
             TaskState::Heal(_) => StoreTask::Heal,
             TaskState::Recovery => StoreTask::Recovery,
-            TaskState::Slots(_) => StoreTask::Slots,
             TaskState::Merge(_) => StoreTask::Merge,
             TaskState::Refresh(_) => StoreTask::Refresh,
             TaskState::Sums(_) => StoreTask::Sums,
@@ -228,9 +220,7 @@ impl<G: GuardFamily> Engine<G> {
         if let Some((command, id)) = self.reversals.poll(now) {
             return Some(self.command_call(now, command, TaskState::Reversal(id)));
         }
-        if let Some((command, pending)) = self.reservations.poll(policies, now) {
-            return Some(self.command_call(now, command, TaskState::Slots(pending)));
-        }
+        self.reservations.refresh_expired(policies, now);
         if let Some((command, pending)) = self.records.poll_refresh(now) {
             return Some(self.command_call(now, command, TaskState::Refresh(pending)));
         }
@@ -294,10 +284,6 @@ impl<G: GuardFamily> Engine<G> {
                 let page =
                     if let Ok(StoreResponse::Page(page)) = result { Some(page) } else { None };
                 self.recovery.handle_resync(policies, now, &pending, page);
-                default_pace
-            }
-            TaskState::Slots(pending) => {
-                self.reservations.handle_slot_restore(now, pending, &reply(result));
                 default_pace
             }
             TaskState::Merge(pending) => {

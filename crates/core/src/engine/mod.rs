@@ -167,8 +167,7 @@ impl<G: GuardFamily> Engine<G> {
         let transfers = Arc::new(Transfers::new(escrow.clone()));
         let records = Arc::new(StoreSync::new(node.clone(), peers.clone(), transfers.clone()));
         let healing = Arc::new(Healing::new(node.clone(), records.clone()));
-        let reservations =
-            Arc::new(Reservations::new(node.clone(), records.clone(), healing.clone()));
+        let reservations = Arc::new(Reservations::new(node.clone(), records.clone()));
         let denials = Arc::new(Denials::new(node.clone(), peers.clone(), records.clone()));
         let refunds = Arc::new(Refunds::new(node.clone(), records.clone(), denials.clone()));
         Ok(Self {

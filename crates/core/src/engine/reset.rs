@@ -260,7 +260,6 @@ impl<G: GuardFamily> Resets<G> {
                 refunded.is_none_or(|record| self.refunds.observe(time, record, reply));
             if is_current && reply.passes {
                 self.refunds.end_denials(time.now, &target.key);
-                self.reservations.empty_through(target.key, target.window_id);
                 changes.extend(target.change(reply, time.cluster));
                 confirmed += 1;
             }

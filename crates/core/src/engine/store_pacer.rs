@@ -29,7 +29,6 @@ pub(crate) enum Lane {
     Heal,
     Recovery,
     Resync,
-    Slots,
     Merge(MergeClass),
     Refresh,
     Sums,

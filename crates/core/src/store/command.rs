@@ -115,14 +115,6 @@ pub enum OpKind {
         /// Identifies the hold. It ends, unless these are refund terms, in which case it continues under them.
         hold: HoldTerms,
     },
-    /// Restore a lost hold without charging it or checking the limit. Does nothing if the hold exists or the record has
-    /// too many. Skipped if the window does not match, like [`Refund`](Self::Refund).
-    Restore {
-        /// The terms of the restored hold.
-        hold: HoldTerms,
-        /// The held amount; at least 1.
-        amount: u64,
-    },
 }
 
 impl OpKind {
@@ -135,10 +127,9 @@ impl OpKind {
     pub const fn hold(&self) -> Option<HoldTerms> {
         match self {
             Self::Charge { hold, .. } => *hold,
-            Self::Settle { hold, .. }
-            | Self::Extend { hold, .. }
-            | Self::Confirm { hold }
-            | Self::Restore { hold, .. } => Some(*hold),
+            Self::Settle { hold, .. } | Self::Extend { hold, .. } | Self::Confirm { hold } => {
+                Some(*hold)
+            }
             Self::Report { .. }
             | Self::Peek
             | Self::Merge
@@ -158,7 +149,7 @@ impl OpKind {
 
     /// Whether a window mismatch skips this operation instead of failing the command.
     pub(super) const fn may_be_skipped(&self) -> bool {
-        matches!(self, Self::Refund { .. } | Self::Restore { .. })
+        matches!(self, Self::Refund { .. })
     }
 }
 

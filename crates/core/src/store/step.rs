@@ -313,17 +313,10 @@ impl Record {
 }
 
 impl StagedWrite {
-    /// Adds a hold. Returns `false` if the hold list is full.
-    fn hold(
-        &mut self,
-        terms: &HoldTerms,
-        window_id: WindowId,
-        amount: u64,
-        now: StoreTime,
-    ) -> bool {
-        let fits = self.charged.hold(terms, window_id, amount, now);
+    /// Adds the hold of a charge that has passed.
+    fn hold(&mut self, terms: &HoldTerms, window_id: WindowId, amount: u64, now: StoreTime) {
+        self.charged.hold(terms, window_id, amount, now);
         self.uncharged.expires = self.uncharged.expires.max(self.charged.expires);
-        fits
     }
 
     /// Confirms a hold. Returns whether there was one.
@@ -337,18 +330,6 @@ impl StagedWrite {
         }
         self.charged.drop_holds_if_empty();
         true
-    }
-
-    /// Restores a lost hold. Returns whether it now exists.
-    fn restore(
-        &mut self,
-        terms: &HoldTerms,
-        window_id: WindowId,
-        amount: u64,
-        now: StoreTime,
-    ) -> bool {
-        let is_held = self.charged.holds().iter().any(|hold| hold.id == terms.id);
-        is_held || self.hold(terms, window_id, amount, now)
     }
 
     /// Empties the holds after a full reset, so that ending them cannot refund later usage. Returns whether there were
@@ -459,7 +440,7 @@ impl<'a> Transaction<'a> {
                 has_emptied_holds |= reply.passes && staged.empty_holds_if_reset(operation);
                 replies.push(reply);
             } else if operation.op_kind.may_be_skipped() {
-                // A window that accepts no more requests needs no refund or restored hold.
+                // A window that accepts no more requests needs no refund.
                 skipped.push(replies.len());
                 replies.push(OperationReply::new(false, Counts::default()));
             } else {
@@ -620,9 +601,6 @@ fn execute<R: Records>(
         }
         (OpKind::Extend { hold, keep }, _) => Outcome::new(staged.charged.extend(&hold, keep, now)),
         (OpKind::Confirm { hold }, _) => Outcome::new(staged.confirm(&hold, now)),
-        (OpKind::Restore { hold, amount }, _) => {
-            Outcome::new(staged.restore(&hold, operation.window_id, amount, now))
-        }
         (OpKind::Refresh, limit_kind) => {
             let is_done = staged.charged.holds().first().is_none_or(|hold| hold.ends > now);
             Outcome { wait: limit_kind.rule().map(|_| Micros::ZERO), ..Outcome::new(is_done) }
@@ -652,10 +630,7 @@ fn execute<R: Records>(
             let holds = staged.charged.holds.as_ref();
             reply.holds = holds.and_then(|holds| holds.status(now, 1)).map(Box::new);
         }
-        OpKind::Settle { .. }
-        | OpKind::Extend { .. }
-        | OpKind::Confirm { .. }
-        | OpKind::Restore { .. } => {
+        OpKind::Settle { .. } | OpKind::Extend { .. } | OpKind::Confirm { .. } => {
             staged.moved |= passes;
         }
         OpKind::Refund { .. } if passes => reply.refund = refund,
@@ -749,7 +724,7 @@ fn staged_write_for<'a, R: Records>(
             && staged.charged.enter_window(operation.window_id);
     // These need the newest window: holds are only created there, and the previous window's own predecessor is gone.
     let newest_only = match operation.op_kind {
-        OpKind::Charge { hold: Some(_), .. } | OpKind::Restore { .. } => true,
+        OpKind::Charge { hold: Some(_), .. } => true,
         OpKind::Charge { .. } | OpKind::Report { .. } | OpKind::Peek => {
             rule.is_some_and(Rule::needs_previous_window)
         }

@@ -148,7 +148,6 @@ const fn name(task: StoreTask) -> &'static str {
     match task {
         StoreTask::Heal => "heal",
         StoreTask::Recovery => "recovery",
-        StoreTask::Slots => "slots",
         StoreTask::Merge => "merge",
         StoreTask::Refresh => "refresh",
         StoreTask::AntiEntropy => "anti_entropy",

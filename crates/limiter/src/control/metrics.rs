@@ -179,7 +179,7 @@ impl LimiterControl {
         }
         out.gauge(
             "tidegate_reservations",
-            "Open reservations and concurrency slots acquired through this node",
+            "Open reservations made through this node",
             status.reservations.open,
         );
         out.gauge(

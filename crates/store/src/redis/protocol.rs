@@ -99,7 +99,6 @@ fn pack_operation(list: &mut Packer, index: u64, operation: &Operation) {
         OpKind::Transfer { total, .. } => (TRANSFER, total),
         OpKind::Refund { amount, .. } => (REFUND, amount),
         OpKind::Settle { keep, .. } => (SETTLE, keep),
-        OpKind::Restore { amount, .. } => (RESTORE, amount),
         OpKind::Confirm { .. } => (CONFIRM, 0),
         OpKind::Merge => (MERGE, 0),
         OpKind::Refresh => (REFRESH, 0),

@@ -120,7 +120,6 @@ script_constants! {
     TRANSFER = 3;
     REFUND = 4;
     SETTLE = 5;
-    RESTORE = 6;
     CONFIRM = 7;
     REPORT = 8;
     EXTEND = 9;

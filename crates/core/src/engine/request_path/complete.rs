@@ -136,7 +136,7 @@ impl<G: GuardFamily> Engine<G> {
         if let Some(reservation) = &reservation
             && pending.purpose == Purpose::Charge
         {
-            self.reservations.track(now, step, &pending, reservation);
+            self.reservations.track(now, &pending, reservation);
         }
 
         let mut decision = self.decide(time, &pending, admitted, &operations);
@@ -163,7 +163,7 @@ impl<G: GuardFamily> Engine<G> {
         }
 
         let first = aged_to(first, step.at);
-        Completion::Decided(self.replay_outcome(now, pending, step.epoch, &first))
+        Completion::Decided(self.replay_outcome(now, pending, &first))
     }
 
     /// Corrects the clock, and plans the check again in the store's windows.
@@ -472,7 +472,6 @@ impl<G: GuardFamily> Engine<G> {
         &self,
         now: MonoTime,
         mut pending: PendingCheck,
-        epoch: StoreEpoch,
         first: &IdempotencyRecord,
     ) -> Decision {
         for (plan, (window_id, _)) in pending.planned.iter_mut().zip(&first.response.operations) {
@@ -498,12 +497,7 @@ impl<G: GuardFamily> Engine<G> {
                 self.records.refresh_limit(now, plan);
             }
             if let Some(reservation) = &reservation {
-                self.reservations.track(
-                    now,
-                    StepTime { at: first.at, epoch },
-                    &pending,
-                    reservation,
-                );
+                self.reservations.track(now, &pending, reservation);
             }
         }
         let cluster = self.node.cluster_time(now);

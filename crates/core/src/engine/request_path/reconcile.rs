@@ -10,11 +10,11 @@ use core::{mem, sync::atomic::Ordering};
 
 use crate::{
     check::{Decision, PendingCheck, Purpose, Reason, TimeoutRace, plan::PlannedLimit},
-    engine::{Engine, PendingUsage, StepTime, StoreResult, reservations::RECHECK_DELAY},
+    engine::{Engine, PendingUsage, StoreResult, reservations::RECHECK_DELAY},
     guard::{Guard, GuardFamily},
     node_tables::UnwrittenSum,
     store::{OperationReply, StoreReply},
-    time::MonoTime,
+    time::{MonoTime, StoreTime},
 };
 
 /// The checks that wait for a late reply, by [`TimeoutRace::id`]. The limit on pending store calls bounds them.
@@ -116,8 +116,7 @@ impl<G: GuardFamily> Engine<G> {
                 if !admitted {
                     Charged::No
                 } else if is_valid && !is_outdated {
-                    let step = StepTime { at: *at, epoch: *epoch };
-                    self.correct_late_charge(now, pending, was_admitted, step, operations);
+                    self.correct_late_charge(now, pending, was_admitted, *at, operations);
                     Charged::Yes
                 } else {
                     Charged::Unknown
@@ -154,13 +153,13 @@ impl<G: GuardFamily> Engine<G> {
         now: MonoTime,
         pending: &PendingCheck,
         was_admitted: bool,
-        step: StepTime,
+        at: StoreTime,
         replies: &[OperationReply],
     ) {
         let passes = replies.iter().map(|reply| reply.passes);
-        let reservation = self.reservations.reservation_for(pending, step.at, passes);
+        let reservation = self.reservations.reservation_for(pending, at, passes);
         if let Some(reservation) = &reservation {
-            self.reservations.track(now, step, pending, reservation);
+            self.reservations.track(now, pending, reservation);
         }
 
         if !was_admitted && pending.idempotency.is_some() {

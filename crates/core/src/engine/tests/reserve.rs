@@ -291,35 +291,16 @@ fn a_retried_check_can_release_the_slot_of_the_original() {
 }
 
 #[test]
-fn slots_are_restored_independently_after_data_loss() {
+fn lost_slots_are_free() {
     let mut world = slots();
-    let taken = [(); 2].map(|()| world.reserve(0, 1));
-    assert!(world.ask(0, "k", 1));
+    let [finished, running] = [3, 1].map(|cost| world.reserve(0, cost));
+    assert_eq!(world.settle(1, &finished, 0), Ok(0));
     world.wipe(EU);
-    world.run_with(2_000, |call| match &call.request {
-        StoreRequest::Command(command)
-            if command.operations[0].op_kind.hold().is_some_and(|hold| hold.id == taken[0].id) =>
-        {
-            FATES[2]
-        }
-        _ => Fate::Done,
-    });
-    assert_eq!(world.used(0, "k"), 2);
-    world.run(1_500);
-    assert_eq!(world.used(0, "k"), 3);
-    assert_eq!(world.settle(0, &taken[0], 0), Ok(0));
-    assert_eq!(world.used(0, "k"), 2);
-}
-
-/// A migrated Redis Cluster hash slot starts a new epoch without losing data.
-#[test]
-fn slot_released_by_another_node_is_not_restored() {
-    let mut world = slots();
-    let taken = world.reserve(0, 3);
-    assert_eq!(world.settle(1, &taken, 0), Ok(0));
-    world.fail_over(EU, world.stores[EU].clone());
-    world.run(1_000);
+    world.run(2_000);
     assert!(world.ask(0, "k", 4));
+
+    assert!(world.settle(0, &running, 0).is_ok());
+    assert_eq!(world.used(0, "k"), 4);
 }
 
 #[test]
@@ -331,20 +312,19 @@ fn reservation_outlives_its_slot() {
     world.run(3_000);
     assert_eq!(world.settle(0, &settled, 30), Ok(30));
     world.wipe(EU);
-    world.run_with(1_000, |call| {
-        if call.task() == StoreTask::Slots { panic!("the place is over") } else { Fate::Done }
-    });
+    world.run(1_000);
     assert_eq!(world.used(0, "k"), 50);
 }
 
 #[test]
-fn slot_denied_in_shadow_mode_is_not_tracked() {
+fn slot_denied_in_shadow_mode_has_no_token() {
     let mut world = World::of(
         &policy("shadow = true", "quota = 1\nwindow = '60s'\nalgorithm = 'concurrency'"),
         &[EU],
     );
-    assert!((0..3).all(|_| world.ask(0, "k", 1)));
-    assert_eq!(world.nodes[0].reservations.stats().open, 1);
+    let [first, second] = [(); 2].map(|()| world.check(0, 1));
+    assert!(first.reservation.is_some());
+    assert!(second.allowed && second.reservation.is_none());
 }
 
 #[test]

@@ -410,10 +410,10 @@ impl<G: GuardFamily> Engine<G> {
         } else {
             SETTLEMENT_RETENTION
         };
-        // Middleware releases a slot for every request, so these records must not pile up. Only another node would
-        // need one for longer, to learn that it should not restore the slot.
-        let is_local_release = is_simple && self.reservations.tracks_slots(&reservation);
-        let ttl = if is_local_release { SHORT_TTL } else { reservation.renews_for() + kept };
+        // Middleware releases a slot for every request, so these records must not pile up.
+        let is_slot = |plan: &PlannedLimit| plan.limit().algorithm == Algorithm::Concurrency;
+        let is_release = is_simple && planned.iter().all(is_slot);
+        let ttl = if is_release { SHORT_TTL } else { reservation.renews_for() + kept };
         let idempotency = reservation.idempotency(ttl);
         let pending = self.pending_update(now, idempotency, planned, &[], Some(reservation));
         self.begin_update(now, pending, actual, is_final)

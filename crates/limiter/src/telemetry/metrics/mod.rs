@@ -42,7 +42,7 @@ const BUCKETS: [f64; 15] = [
 ];
 
 /// Values of the `op` label on the store latency histogram.
-const STORE_OPS: [&str; 11] = [
+const STORE_OPS: [&str; 10] = [
     "check",
     "report",
     "usage",
@@ -50,7 +50,6 @@ const STORE_OPS: [&str; 11] = [
     "transfer",
     "settle",
     "refund",
-    "slots",
     "merge",
     "refresh",
     "anti_entropy",

@@ -107,7 +107,7 @@ local function execute(staged, operation)
     local holds = staged.record.holds
     return not (holds and Holds.has_expired(holds)), 0, operation.rule and 0
   end
-  if operation.changes_hold or operation.op_kind == RESTORE then
+  if operation.changes_hold then
     local passes = change_hold(staged.record, operation)
     staged.moved = staged.moved or passes
     return passes, 0

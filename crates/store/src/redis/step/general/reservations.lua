@@ -57,12 +57,11 @@ local function expire_holds(record, rule)
   return true
 end
 
--- Applies a settlement, an extension, a confirmation or a restoration. Returns whether it passes.
+-- Applies a settlement, an extension or a confirmation. Returns whether it passes.
 local function change_hold(record, operation)
   local op_kind, terms = operation.op_kind, operation.terms
   local ends, rolls_back = now + terms.ttl, terms.on_expiry == EXPIRY_ROLLBACK
   local hold, index = Holds.find(record.holds, terms.id, op_kind == CONFIRM or op_kind == SETTLE and rolls_back)
-  if op_kind == RESTORE then return hold ~= nil or add_hold(record, hold_for(record, operation)) end
   if not hold then return false end
   record.holds:replace(index, 1)
   local rest = max(hold.amount - operation.amount, 0)

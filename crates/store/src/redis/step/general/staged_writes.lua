@@ -41,7 +41,7 @@ local function advance(record, operation)
   if operation.changes_hold or window_id == record.window_id then return true end
   if not enter_window(record, window_id) then return false end
   -- Sliding windows and new holds require the newest window. The record lacks the history to decide an older one.
-  local newest_only = operation.terms and (op_kind == CHARGE or op_kind == RESTORE)
+  local newest_only = operation.terms and op_kind == CHARGE
     or operation.limit_kind == SLIDING_WINDOW and (op_kind == CHARGE or op_kind == REPORT or op_kind == PEEK)
   return not newest_only or window_id == record.window_id
 end

@@ -74,8 +74,8 @@ local function decide_all(operations)
     if staged then
       has_changed = decide(staged, operation) or has_changed
       admitted = admitted and (operation.passes > 0 or not operation.enforce)
-    elseif not operation.found and op_kind ~= REFUND and op_kind ~= RESTORE then
-      -- Refunds and restores are skipped instead, since a closed window needs no correction.
+    elseif not operation.found and op_kind ~= REFUND then
+      -- Refunds are skipped instead, since a closed window needs no correction.
       return nil
     end
   end

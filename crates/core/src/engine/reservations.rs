@@ -4,7 +4,7 @@
 //! caller triggers no transaction, so the node that made a reservation refreshes its records when it expires.
 //!
 //! A store in a new epoch may have lost its holds. Their charges remain until the window ends, since the actual usage
-//! is unknown. Concurrency slots are restored: each node resends the slots that it acquired and has not released.
+//! is unknown. Lost concurrency slots are free.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -12,19 +12,16 @@ use alloc::{
     vec::Vec,
 };
 
-use self::slots::PendingSlotRestore;
-use super::{DueCommand, StepTime, heal::Healing, node::NodeState, store_sync::StoreSync};
+use super::{node::NodeState, store_sync::StoreSync};
 use crate::{
     check::{PendingCheck, Reservation, ReservationTerms, plan::PlannedLimit, units::units_of},
     guard::{Guard, GuardFamily},
-    ids::{Key, StoreEpoch},
+    ids::Key,
     memory,
     policy::{Algorithm, PolicySet},
     store::{HoldId, HoldTerms, OnExpiry},
-    time::{Micros, MonoTime, StoreTime, WindowId},
+    time::{Micros, MonoTime, StoreTime},
 };
-
-pub(crate) mod slots;
 
 /// The maximum number of reservations a node tracks. Anti-entropy expires the rest if their callers stay idle.
 pub const MAX_RESERVATIONS: usize = 65_536;
@@ -35,9 +32,7 @@ pub(crate) const SETTLEMENT_RETENTION: Micros = Micros::from_secs(900);
 /// Settlements of reservations with at most this TTL are retained only this long. Clients that use leases settle so
 /// often that the records would otherwise fill the store.
 pub(crate) const SHORT_TTL: Micros = Micros::from_secs(60);
-/// The delay before another scan for slots that could not be restored.
-const RETRY_AFTER: Micros = Micros::from_secs(1);
-/// How often to look for expired reservations and lost slots.
+/// How often to look for expired reservations.
 const POLL_INTERVAL: Micros = Micros::from_millis(100);
 
 /// Reservation metrics.
@@ -47,51 +42,33 @@ pub struct ReserveStats {
     pub open: usize,
 }
 
-/// The reservations and concurrency slots that a node tracks.
+/// The reservations that a node tracks.
 #[derive(Debug, Default)]
 pub(crate) struct OpenReservations {
     by_id: BTreeMap<HoldId, OpenReservation>,
     /// Reservations ordered by expiry.
     due: BTreeSet<(MonoTime, HoldId)>,
-    /// The number of reservations that hold only concurrency slots.
-    slots: usize,
-    /// When the next call may be due.
+    /// When to look for expired reservations next.
     next_poll: MonoTime,
-    /// The count of store epochs at the last scan for lost slots, and that scan's cursor.
-    looked: u64,
-    scan_cursor: Option<HoldId>,
-    /// When the next scan may begin, if one is due.
-    another: Option<MonoTime>,
 }
 
 #[derive(Debug)]
 struct OpenReservation {
     reservation: Reservation,
-    /// The store epoch in which each charge was made or, for a slot, last restored.
-    epochs: Vec<Option<StoreEpoch>>,
     /// When the reservation expires, including known renewals.
     due: MonoTime,
-    /// Whether it holds only concurrency slots, which expire on their own.
-    slots_only: bool,
 }
 
 impl OpenReservation {
     /// Whether its expiry refunds counts.
     const fn is_refunded(&self) -> bool {
-        !self.slots_only && !self.reservation.charge_on_expiry
+        !self.reservation.charge_on_expiry
     }
 }
 
 impl OpenReservations {
     fn add(&mut self, open: OpenReservation) {
-        let others = self.by_id.len() - self.slots;
-        let slots = self.slots;
-        if open.slots_only {
-            if slots >= MAX_RESERVATIONS {
-                return;
-            }
-            self.slots += 1;
-        } else if others >= MAX_RESERVATIONS {
+        if self.by_id.len() >= MAX_RESERVATIONS {
             return;
         }
         self.due.insert((open.due, open.reservation.id));
@@ -102,7 +79,6 @@ impl OpenReservations {
         let same = self.by_id.get(&reservation.id)?.reservation.ends == reservation.ends;
         let open = same.then(|| self.by_id.remove(&reservation.id)).flatten()?;
         self.due.remove(&(open.due, reservation.id));
-        self.slots -= usize::from(open.slots_only);
         Some(open)
     }
 
@@ -113,7 +89,6 @@ impl OpenReservations {
             // Another reservation may have the id by now.
             let is_same = self.by_id.get(&id).is_some_and(|open| open.due == due);
             let open = if is_same { self.by_id.remove(&id) } else { None };
-            self.slots -= usize::from(open.as_ref().is_some_and(|open| open.slots_only));
             expired.extend(open);
         }
         expired
@@ -129,17 +104,12 @@ impl OpenReservations {
 pub(crate) struct Reservations<G: GuardFamily> {
     node: Arc<NodeState<G>>,
     records: Arc<StoreSync<G>>,
-    healing: Arc<Healing<G>>,
     pub(crate) open: G::GuardOf<OpenReservations>,
 }
 
 impl<G: GuardFamily> Reservations<G> {
-    pub(crate) fn new(
-        node: Arc<NodeState<G>>,
-        records: Arc<StoreSync<G>>,
-        healing: Arc<Healing<G>>,
-    ) -> Self {
-        Self { open: Guard::new(OpenReservations::default()), node, records, healing }
+    pub(crate) fn new(node: Arc<NodeState<G>>, records: Arc<StoreSync<G>>) -> Self {
+        Self { open: Guard::new(OpenReservations::default()), node, records }
     }
 
     pub(crate) fn stats(&self) -> ReserveStats {
@@ -152,16 +122,6 @@ impl<G: GuardFamily> Reservations<G> {
             let refunding = reserved.by_id.values().filter(|open| open.is_refunded());
             refunding.flat_map(|open| &open.reservation.charged).map(|charge| charge.key).collect()
         })
-    }
-
-    /// Mirrors a reset by zeroing a key's charges up to and including `window`, so that its slots are not restored.
-    pub(super) fn empty_through(&self, key: Key, window: WindowId) {
-        self.open.with(|reserved| {
-            let all = reserved.by_id.values_mut().flat_map(|open| &mut open.reservation.charged);
-            for charge in all.filter(|charge| charge.key == key && charge.window_id <= window) {
-                charge.cost = 0;
-            }
-        });
     }
 
     /// The terms of the hold on a planned limit's charge, if it is held.
@@ -220,48 +180,12 @@ impl<G: GuardFamily> Reservations<G> {
         Some(Reservation { charge_on_expiry, limits: limits.cloned().collect(), units, ..made })
     }
 
-    /// The store's current epoch for each charge of a reservation.
-    fn epochs_of(&self, reservation: &Reservation) -> Vec<Option<StoreEpoch>> {
-        let charged = reservation.charged.iter();
-        charged
-            .map(|charged| self.node.epoch_of(self.node.store_shard_of(charged.key.caller)))
-            .collect()
-    }
-
-    /// Starts tracking a check's reservation.
-    pub(crate) fn track(
-        &self,
-        now: MonoTime,
-        step: StepTime,
-        pending: &PendingCheck,
-        reservation: &Reservation,
-    ) {
-        // The store may have begun a newer epoch since it responded.
-        let first = pending.planned.first().map(|plan| self.node.store_shard_of(plan.key.caller));
-        let epochs = reservation.charged.iter().map(|charged| {
-            let store_shard = self.node.store_shard_of(charged.key.caller);
-            if Some(store_shard) == first {
-                Some(step.epoch)
-            } else {
-                self.node.epoch_of(store_shard)
-            }
-        });
-
+    /// Starts tracking a check's reservation, unless it holds only concurrency slots, whose expiry changes no counts.
+    pub(crate) fn track(&self, now: MonoTime, pending: &PendingCheck, reservation: &Reservation) {
         let mut held = pending.planned.iter().filter(|plan| plan.hold.is_some());
-        let open = OpenReservation {
-            reservation: reservation.clone(),
-            epochs: epochs.collect(),
-            due: now + reservation.ttl + RECHECK_DELAY,
-            slots_only: held.all(|plan| plan.limit().algorithm == Algorithm::Concurrency),
-        };
-        self.open.with(|reserved| reserved.add(open));
-    }
-
-    /// Whether this node tracks the reservation, and it holds nothing but concurrency slots.
-    pub(crate) fn tracks_slots(&self, reservation: &Reservation) -> bool {
-        self.open.with(|reserved| {
-            reserved.by_id.get(&reservation.id).is_some_and(|open| open.slots_only)
-        })
+        if held.any(|plan| plan.limit().algorithm != Algorithm::Concurrency) {
+            self.renew(now, reservation);
+        }
     }
 
     /// Stops tracking a reservation after its final settlement.
@@ -272,26 +196,22 @@ impl<G: GuardFamily> Reservations<G> {
     /// Tracks a reservation until its new expiry, even if another node made it.
     pub(crate) fn renew(&self, now: MonoTime, reservation: &Reservation) {
         let due = now + reservation.renews_for() + RECHECK_DELAY;
-        let known = self.open.with(|reserved| reserved.remove(reservation));
-        let open = known.unwrap_or_else(|| OpenReservation {
-            reservation: reservation.clone(),
-            epochs: self.epochs_of(reservation),
-            due,
-            slots_only: false,
+        let open = OpenReservation { reservation: reservation.clone(), due };
+        self.open.with(|reserved| {
+            reserved.remove(reservation);
+            reserved.add(open);
         });
-        self.open.with(|reserved| reserved.add(OpenReservation { due, ..open }));
     }
 
-    /// Refreshes the records of expired reservations, and returns the next slot restore command if one is due.
-    pub(super) fn poll(
-        &self,
-        policies: &PolicySet,
-        now: MonoTime,
-    ) -> DueCommand<PendingSlotRestore> {
+    /// Refreshes the records of expired reservations.
+    pub(super) fn refresh_expired(&self, policies: &PolicySet, now: MonoTime) {
         let expired = self.open.with(|reserved| {
-            (!reserved.by_id.is_empty() && reserved.next_poll <= now)
-                .then(|| reserved.take_expired(now))
-        })?;
+            if reserved.by_id.is_empty() || now < reserved.next_poll {
+                return Vec::new();
+            }
+            reserved.next_poll = now + POLL_INTERVAL;
+            reserved.take_expired(now)
+        });
         for open in expired.iter().filter(|open| open.is_refunded()) {
             for mut plan in PlannedLimit::of_reservation(policies, &open.reservation) {
                 let charge = open.reservation.charged.iter().find(|charge| charge.key == plan.key);
@@ -299,12 +219,6 @@ impl<G: GuardFamily> Reservations<G> {
                 self.records.refresh_limit(now, &plan);
             }
         }
-
-        let next = self.poll_slot_restore(policies, now);
-        if next.is_none() {
-            self.open.with(|reserved| reserved.next_poll = now + POLL_INTERVAL);
-        }
-        next
     }
 
     /// When the next call about reservations may be due; `None` while there are no reservations.
