@@ -98,7 +98,7 @@ pub struct Decision {
     pub limits: Vec<LimitStatus>,
     /// The token of a reservation, or of the slots that a check took in `concurrency` limits.
     ///
-    /// `None` for other checks, a denied request, a request without a policy, and one that was admitted without the store.
+    /// `None` for other checks, a denied request, a request without a policy, and a slot that was granted without the store.
     #[serde(default)]
     pub reservation: Option<String>,
     /// Units that the reservation holds.

@@ -274,6 +274,9 @@ impl RandomCommands {
                 OpKind::Settle { hold, keep: random.random_range(0..8) }
             }
             3 => OpKind::Confirm { hold },
+            4 if random.random_bool(0.3) => {
+                OpKind::Refund { amount, intact_epoch: OpKind::IN_FULL }
+            }
             5 => OpKind::Extend { hold, keep: random.random_range(0..8) },
             6 if random.random_bool(0.01) => {
                 OpKind::Report { cost: random.random_range(0..1 << 48) }

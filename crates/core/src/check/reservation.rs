@@ -9,7 +9,7 @@ use siphasher::sip128::{Hasher128, SipHasher24};
 use super::MAX_LIMITS;
 use crate::{
     amount::{Amounts, MAX_COUNT, MAX_UNITS},
-    ids::{Caller, HoldId, Key, LimitId, RequestIdHasher, Secret},
+    ids::{Caller, HoldId, Key, LimitId, RegionNumber, RequestIdHasher, Secret},
     policy::RequestLimit,
     store::{Idempotency, Progress},
     time::{Anchor, Micros, StoreTime, WindowId},
@@ -44,6 +44,8 @@ pub struct Reservation {
     pub ttl: Micros,
     /// Whether the full amount stays charged on expiry.
     pub charge_on_expiry: bool,
+    /// The region that made it, if its estimate is an ordinary charge without holds, as during a store outage.
+    pub unheld_in: Option<RegionNumber>,
     /// Units that the client knows to have been written by partial settlements.
     pub settled: Amounts,
     /// The expiry set by the last partial settlement, or zero if there was none.
@@ -60,6 +62,8 @@ pub struct Reservation {
 const VERSION: u8 = 2;
 /// The version of a token with a [`TokenPrefix`] after that byte.
 const WITH_PREFIX: u8 = 4;
+/// Precedes the version in the token of an unheld reservation, followed by its region. 0.3 rejects such a token.
+const UNHELD: u8 = 5;
 /// Maximum prefix size in bytes.
 const MAX_PREFIX: usize = 384 + MAX_LIMITS * 250;
 /// Width of an amount in bits. The terms are packed into the spare bits of the first limit's cost and quota, so that
@@ -75,7 +79,7 @@ const FALLBACK_TTL: Micros = Micros::from_secs(60);
 type TokenPrefix = ([u64; 1 + MAX_UNITS], u64, Vec<RequestLimit>, Vec<String>, Vec<usize>);
 
 /// Sizes in bytes of the header, each limit, and the trailing MAC.
-const HEADER_BYTES: usize = 1 + 8 + 8;
+const HEADER_BYTES: usize = (1 + 4) + 1 + 8 + 8;
 const LIMIT_BYTES: usize = 16 + 4 + 8 + 8 + 8;
 const MAC_BYTES: usize = 16;
 /// The longest token, in characters.
@@ -92,6 +96,7 @@ impl Reservation {
             ends,
             ttl,
             charge_on_expiry: false,
+            unheld_in: None,
             settled: Amounts::default(),
             renewed_until,
             limits: Vec::new(),
@@ -111,6 +116,10 @@ impl Reservation {
         let slots = if self.units.is_empty() { Vec::new() } else { slots.collect() };
         let prefix: TokenPrefix =
             (self.settled.0, self.renewed_until.0, self.limits.clone(), self.units.clone(), slots);
+        if let Some(region) = self.unheld_in {
+            bytes.push(UNHELD);
+            bytes.extend(region.0.to_le_bytes());
+        }
         if prefix == TokenPrefix::default() {
             bytes.push(VERSION);
         } else {
@@ -158,6 +167,10 @@ impl Reservation {
         if *shown != mac(secret, message) {
             return None;
         }
+        let (unheld_in, message) = match message.strip_prefix(&[UNHELD]) {
+            Some(mut rest) => (Some(RegionNumber(u32::from_le_bytes(take(&mut rest)?))), rest),
+            None => (None, message),
+        };
         let (&version, mut rest) = message.split_first()?;
         let (prefix, length): (TokenPrefix, _) = match version {
             VERSION => Default::default(),
@@ -189,6 +202,7 @@ impl Reservation {
             ends,
             ttl: unit(terms % IN_SECONDS),
             charge_on_expiry: terms & CHARGES != 0,
+            unheld_in,
             settled: Amounts(settled),
             renewed_until: StoreTime(renewed_until),
             limits: own_limits,
@@ -285,6 +299,7 @@ mod tests {
         let longest = Reservation {
             ttl: Micros::from_secs(86_400),
             charge_on_expiry: true,
+            unheld_in: Some(RegionNumber(7)),
             settled: Amounts::from_fn(|_| MAX_COUNT),
             units: vec!["x".repeat(64); MAX_UNITS],
             renewed_until: StoreTime(MAX_COUNT),

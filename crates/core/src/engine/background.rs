@@ -211,11 +211,12 @@ impl<G: GuardFamily> Engine<G> {
             let request = StoreRequest::Shard(store_shard, call);
             return Some(self.begin_call(now, request, TaskState::Recovery));
         }
-        if let Some((command, pending)) = self.poll_updates(now) {
-            return Some(self.command_call(now, command, TaskState::Update(pending)));
-        }
         if let Some((command, batch)) = self.sums.poll(now) {
             return Some(self.command_call(now, command, TaskState::Sums(batch)));
+        }
+        // Updates follow the sums, which they may refund.
+        if let Some((command, pending)) = self.poll_updates(now) {
+            return Some(self.command_call(now, command, TaskState::Update(pending)));
         }
         if let Some((command, id)) = self.reversals.poll(now) {
             return Some(self.command_call(now, command, TaskState::Reversal(id)));

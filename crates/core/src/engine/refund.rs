@@ -3,16 +3,21 @@
 //! Refunds make each count a PN-counter. Any node accepts them. The store refunds at most what its own region has used,
 //! and the refund is replicated like any other change.
 //!
+//! A refund that the store cannot take yet is queued as an [update](super::update), unless a limit is `strict`.
+//!
 //! A refund does not move allocation: the refunded units stay in the region, unspent.
 
 use alloc::{sync::Arc, vec::Vec};
 
 use super::{
-    Engine, StoreResult, background::SentCall, node::NodeState, request_path::denials::Denials,
-    store_sync::StoreSync,
+    Engine, StoreResult, UpdateError, background::SentCall, node::NodeState,
+    request_path::denials::Denials, store_sync::StoreSync,
 };
 use crate::{
-    check::{CheckLimits, CheckOptions, CheckSubject, MatchedLimit, plan::WindowValidity},
+    check::{
+        CheckLimits, CheckOptions, CheckSubject, MatchedLimit,
+        plan::{PlannedLimit, WindowValidity},
+    },
     guard::GuardFamily,
     ids::{CallerHasher, Key, RequestIdHasher, Secret, StoreEpoch},
     node_tables::{CallTime, Extent, Observation, RecordWindow, ReplySource},
@@ -28,12 +33,21 @@ pub struct PendingCallerRefund {
     sent: SentCall,
     /// The amount to refund under each limit.
     cost: u64,
-    records: Vec<RecordWindow>,
+    /// Each limit, with the window and the amount to refund.
+    planned: Vec<PlannedLimit>,
+    /// The newest known epoch of each limit's shard.
+    epochs: Vec<StoreEpoch>,
+    idempotency: Idempotency,
     /// After this time the store rejects the command, regardless of its windows.
     deadline: StoreTime,
 }
 
 impl PendingCallerRefund {
+    /// Whether it is queued if the store fails, so that there is no need to wait for a late reply.
+    pub fn can_queue(&self) -> bool {
+        !self.planned.iter().any(PlannedLimit::is_strict)
+    }
+
     /// How much of the cost stays charged, under the limit that refunded least. Unknown if no limit still had the
     /// window.
     fn stays_charged<'a>(
@@ -63,7 +77,7 @@ impl<G: GuardFamily> Engine<G> {
     ) -> Option<(StoreCommand, PendingCallerRefund)> {
         let cluster = self.node.cluster_time(now);
         let cost = subject.cost;
-        let mut records = Vec::new();
+        let mut refunded = Vec::new();
         let mut operations = Vec::new();
 
         // Only the limits that `cost` is charged to are refunded, which excludes bans and limits with a unit.
@@ -80,31 +94,29 @@ impl<G: GuardFamily> Engine<G> {
             let current = limit.window.id_at(cluster);
             let is_known = current == window_id || current == window_id.next();
             // A concurrency limit has no spec, and no counts to refund.
-            let Some(spec) = self.node.spec_of(limit).filter(|_| is_known) else { continue };
+            if !is_known || self.node.spec_of(limit).is_none() {
+                continue;
+            }
             kinds.push((limit.anchor.is_some(), current == window_id));
-            let intact_epoch = self.refunds.intact_epoch(plan.key);
+            let plan = PlannedLimit { window_id, cost, ..plan.clone() };
+            let intact_epoch = self.refunds.intact_epoch(now, &plan);
             operations.push(Operation {
                 op_kind: OpKind::Refund { amount: cost, intact_epoch },
                 enforce: !plan.policy.shadow,
                 ..self.refunds.operation(now, limit, plan.key, window_id, cost)
             });
-            records.push(RecordWindow { key: plan.key, spec, window_id });
+            refunded.push(plan);
         }
         retain_intended(&mut operations, &kinds);
-        retain_intended(&mut records, &kinds);
-        let first = records.first()?.key.caller;
+        retain_intended(&mut refunded, &kinds);
+        let first = refunded.first()?.key.caller;
         let idempotency = options.idempotency_key.map(|(name, kept)| {
             let hasher = CallerHasher::new(secret).part("what is given back");
             let of = hasher.numbers(&[cost, window_id.0]).finish();
             let id = RequestIdHasher::for_key(secret, name, first);
             Idempotency { fingerprint: of.0[0] >> 11, ..Idempotency::new(id, kept) }
         });
-        let command = StoreCommand { idempotency, ..StoreCommand::new(operations) };
-        let sent = self.sent_call(now, &command);
-        Some((
-            command,
-            PendingCallerRefund { sent, cost, records, deadline: self.refunds.deadline(now) },
-        ))
+        Some(self.begin_refund(now, refunded, operations, idempotency))
     }
 
     /// Plans a refund of each limit's cost in its current window.
@@ -114,31 +126,40 @@ impl<G: GuardFamily> Engine<G> {
         limits: &[MatchedLimit],
     ) -> (StoreCommand, PendingCallerRefund) {
         let cluster = self.node.cluster_time(now);
-        let mut records = Vec::new();
+        let mut refunded = Vec::new();
         let mut operations = Vec::new();
         for matched @ MatchedLimit { policy, cost, .. } in limits {
             let key = matched.key();
             let limit = policy.limit(0);
             let window_id = limit.window.id_at(cluster);
             operations.push(self.refunds.operation(now, limit, key, window_id, *cost));
-            let spec = self.node.spec_of(limit);
-            records.extend(spec.map(|spec| RecordWindow { key, spec, window_id }));
+            refunded.push(PlannedLimit { window_id, cost: *cost, ..matched.plan() });
         }
-        let command = StoreCommand::new(operations);
-        let cost = limits.iter().map(|limit| limit.cost).max();
-        let sent = self.sent_call(now, &command);
-        (
-            command,
-            PendingCallerRefund {
-                sent,
-                cost: cost.unwrap_or(0),
-                records,
-                deadline: self.refunds.deadline(now),
-            },
-        )
+        self.begin_refund(now, refunded, operations, None)
     }
 
-    /// Handles the result of a client's refund.
+    fn begin_refund(
+        &self,
+        now: MonoTime,
+        planned: Vec<PlannedLimit>,
+        operations: Vec<Operation>,
+        idempotency: Option<Idempotency>,
+    ) -> (StoreCommand, PendingCallerRefund) {
+        let idempotency = idempotency.unwrap_or_else(|| self.unkeyed_idempotency());
+        let command = StoreCommand::idempotent(idempotency, operations);
+        let shards = planned.iter().map(|plan| self.node.store_shard_of(plan.key.caller));
+        let pending = PendingCallerRefund {
+            sent: self.sent_call(now, &command),
+            cost: planned.iter().map(|plan| plan.cost).max().unwrap_or(0),
+            epochs: shards.map(|shard| self.node.epoch_of(shard).unwrap_or_default()).collect(),
+            planned,
+            idempotency,
+            deadline: self.refunds.deadline(now),
+        };
+        (command, pending)
+    }
+
+    /// Handles the result of a client's refund, and queues the refund if the store could not take it.
     #[expect(clippy::needless_pass_by_value, reason = "a pending call is completed only once")]
     pub fn handle_caller_refund(
         &self,
@@ -146,20 +167,48 @@ impl<G: GuardFamily> Engine<G> {
         pending: PendingCallerRefund,
         result: &StoreResult,
     ) -> CallerRefundResult {
+        let outcome = self.refund_outcome(now, &pending, result);
+        let is_unanswered = result.as_ref().is_err_and(|failure| !failure.was_not_applied());
+        if outcome == CallerRefundResult::NoReply && pending.can_queue() {
+            // One shard may have applied its part before another failed.
+            let is_elsewhere = |plan: &PlannedLimit| {
+                self.node.store_shard_of(plan.key.caller) != pending.sent.store_shard
+            };
+            let is_partial = result.is_ok() && pending.planned.iter().any(is_elsewhere);
+            let sent_in = if is_unanswered || is_partial { &pending.epochs[..] } else { &[] };
+            match self.queue_refund(now, pending.planned.clone(), pending.idempotency, sent_in) {
+                Ok(()) => return CallerRefundResult::Queued,
+                Err(UpdateError::IdempotencyMismatch) => {
+                    return CallerRefundResult::IdempotencyMismatch;
+                }
+                Err(UpdateError::Full | UpdateError::Expired) => {}
+            }
+        }
+        if is_unanswered {
+            self.count_uncertain(&pending.planned);
+        }
+        outcome
+    }
+
+    fn refund_outcome(
+        &self,
+        now: MonoTime,
+        pending: &PendingCallerRefund,
+        result: &StoreResult,
+    ) -> CallerRefundResult {
         if !matches!(result, Ok(StoreReply::Done { .. })) {
             // The store may have applied the refund without any node seeing the reply.
-            pending.records.iter().for_each(|record| self.records.refresh_at(now, *record));
-        }
-        if result.as_ref().is_err_and(|failure| !failure.was_not_applied()) {
-            self.node.count_uncertain(pending.cost.saturating_mul(pending.records.len() as u64));
+            pending.planned.iter().for_each(|plan| self.records.refresh_limit(now, plan));
         }
         let Ok(reply) = result else { return CallerRefundResult::NoReply };
         self.track_reply(now, pending.sent, reply.epoch(), Some(reply.now()));
         let (admitted, replies): (_, Vec<_>) = match reply {
             StoreReply::Done { admitted, operations, .. } => {
                 let time = self.node.call_time(pending.sent.sent_at, now);
-                for (record, reply) in pending.records.iter().zip(operations) {
-                    self.refunds.observe(time, *record, reply);
+                for (plan, reply) in pending.planned.iter().zip(operations) {
+                    if let Some(record) = self.node.record_of(plan) {
+                        self.refunds.observe(time, record, reply);
+                    }
                 }
                 (*admitted, operations.iter().collect())
             }
@@ -173,12 +222,11 @@ impl<G: GuardFamily> Engine<G> {
             }
         };
         if !admitted {
-            // The charge may not have been restored yet, so the client must retry.
+            // The charge may not have been written or restored yet.
             return CallerRefundResult::NoReply;
         }
 
-        // The store skips a late refund just as it skips one for an ended window. A command resent after a timeout is
-        // always late, so the client must retry.
+        // The store skips a late refund just as it skips one for an ended window.
         let latest =
             self.node.store_clock(now).1.map_or(reply.now(), |local| local.max(reply.now()));
         if latest >= pending.deadline && replies.iter().any(|reply| !reply.passes) {
@@ -218,16 +266,39 @@ impl<G: GuardFamily> Refunds<G> {
         self.node.command_deadline(self.node.store_clock(now).1)
     }
 
-    /// The newest epoch in which a refund of `key` need not wait for lost usage, or 0 if there is none.
+    /// The newest epoch in which a refund need not wait for lost usage, or 0 if there is none.
     ///
     /// The first epoch that a node sees counts as intact, so that a brand-new store accepts every refund.
-    fn intact_epoch(&self, key: Key) -> StoreEpoch {
+    fn intact_epoch(&self, now: MonoTime, plan: &PlannedLimit) -> StoreEpoch {
+        let PlannedLimit { key, window_id, .. } = *plan;
+        let cluster = self.node.cluster_time(now);
+        let has_unwritten = self.node.spec_of(plan.limit()).is_some_and(|spec| {
+            self.node
+                .with_shard(key, |shard| shard.unwritten.units(key, &spec, window_id, cluster) > 0)
+        });
+        if has_unwritten {
+            return OpKind::IN_FULL;
+        }
+
         let shard = self.node.store_shard_of(key.caller);
         self.node.epoch_of(shard).filter(|_| !self.node.has_new_epoch(shard)).unwrap_or_default()
     }
 
     /// The store's operation for a refund.
     pub(crate) fn operation(
+        &self,
+        now: MonoTime,
+        limit: &Limit,
+        key: Key,
+        window_id: WindowId,
+        amount: u64,
+    ) -> Operation {
+        let operation = self.untimed_operation(now, limit, key, window_id, amount);
+        Operation { not_after: operation.not_after.min(self.deadline(now)), ..operation }
+    }
+
+    /// Like [`operation`](Self::operation), but valid for as long as the window accepts refunds.
+    pub(super) fn untimed_operation(
         &self,
         now: MonoTime,
         limit: &Limit,
@@ -252,7 +323,6 @@ impl<G: GuardFamily> Refunds<G> {
             bounds.not_after = WindowValidity::of(limit.window, window_id.next(), clock).not_after;
         }
         let limit_kind = bounds.limit_kind(limit);
-        let bounds = bounds.until(self.deadline(now));
         let quota = if limit.scope == Scope::Global { limit.quota } else { 0 };
         Operation { quota, ..bounds.operation(key, limit_kind, OpKind::refund(amount)) }
     }
@@ -281,9 +351,12 @@ impl<G: GuardFamily> Refunds<G> {
 pub enum CallerRefundResult {
     /// The units that remain charged. A repeated refund returns the original result.
     Charged(u64),
+    /// The node will apply the refund once the store is available and has the charge.
+    Queued,
     /// No limit retains the window any longer.
     Unknown,
-    /// The store did not respond in time, or may still be missing the charge after a data loss.
+    /// The store did not respond in time, or may still be missing the charge after a data loss. The refund was not
+    /// queued, because a limit is `strict` or the queue is full.
     NoReply,
     /// The idempotency key was already used for a different request.
     IdempotencyMismatch,

@@ -118,6 +118,9 @@ pub enum OpKind {
 }
 
 impl OpKind {
+    /// The `intact_epoch` of a refund that fails rather than falling short, however old the store's epoch is.
+    pub const IN_FULL: StoreEpoch = StoreEpoch(1);
+
     /// A refund of up to `amount` that does not wait for lost usage to be restored.
     pub const fn refund(amount: u64) -> Self {
         Self::Refund { amount, intact_epoch: StoreEpoch(u64::MAX) }

@@ -653,7 +653,7 @@ fn is_early_refund(
 ) -> bool {
     let OpKind::Refund { amount, intact_epoch } = operation.op_kind else { return false };
     let may_lack_usage = epoch > intact_epoch && now.0.abs_diff(epoch.0) < RECOVERY_TIMEOUT.0;
-    operation.enforce && refunded < amount && may_lack_usage
+    operation.enforce && refunded < amount && (may_lack_usage || intact_epoch == OpKind::IN_FULL)
 }
 
 /// Fast path: applies a single simple charge to an existing record in place. Returns `None`, without side effects, if

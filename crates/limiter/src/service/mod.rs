@@ -383,7 +383,7 @@ pub trait RateLimiter: Send + Sync + 'static {
         request: SettleRequest<'_>,
     ) -> impl Future<Output = Result<Settlement, SettleError>> + Send;
 
-    /// Refunds a check, and returns the part of `cost` that stays charged: 0 after a full refund.
+    /// Refunds a check, and returns the part of `cost` that stays charged: 0 after a full or queued refund.
     ///
     /// # Errors
     ///

@@ -2,6 +2,7 @@
 
 use tidegate_core::{
     check::{CheckOptions, CheckSubject},
+    engine::CallerRefundResult,
     store::StoreReply,
     time::WindowId,
 };
@@ -88,10 +89,11 @@ impl Simulation<'_> {
         let before = self.stored_refunds(now, node, &records);
         let result = self.run_command(now, node, &command);
         let Some(here) = &self.nodes[node].incarnation else { return };
-        here.engine.handle_caller_refund(mono, pending_check, &result);
+        let outcome = here.engine.handle_caller_refund(mono, pending_check, &result);
         let after = self.stored_refunds(now, node, &records);
         // If the reply was lost, the store may have applied the full refund.
         let by_store = |at: usize| match &result {
+            _ if outcome == CallerRefundResult::Queued => cost,
             Ok(StoreReply::Done { admitted: true, operations, .. }) => operations[at].refund,
             Err(failure) if !failure.was_not_applied() => cost,
             _ => 0,

@@ -110,7 +110,7 @@ impl Simulation<'_> {
         // Constant costs were charged by the check, and do not grow with the stream.
         charges.retain(|charge| self.subjects.charges_amount(arrival, charge.key));
         self.streams.started += 1;
-        // A reservation that was admitted without the store stays charged in full.
+        // A reservation without a token stays charged in full.
         let accepted =
             if decision.reservation.is_none() { settings.reserve.unwrap_or(0) } else { 0 };
         let number = self.streams.started;
@@ -230,10 +230,13 @@ impl Simulation<'_> {
         let decision = response.ok()?.decision;
         if !decision.degraded {
             // Unlike a settlement, a report confirms only its own increment.
-            let before = if open.reservation.is_some() {
-                open.confirmed
-            } else {
-                open.confirmed.max(open.accepted)
+            let before = match &open.reservation {
+                // The estimate may still be buffered at the node that admitted it.
+                Some(reservation) if reservation.unheld_in.is_some() => {
+                    open.confirmed.max(open.settings.reserve.unwrap_or(0))
+                }
+                Some(_) => open.confirmed,
+                None => open.confirmed.max(open.accepted),
             };
             for charge in &open.charges {
                 let key = self.streams.totals[&charge.key].0;

@@ -1,6 +1,6 @@
 //! Fallback decisions, made according to `on_store_failure` when the store cannot decide.
 
-use alloc::vec::Vec;
+use alloc::{boxed::Box, vec::Vec};
 use core::sync::atomic::Ordering;
 
 use super::ban;
@@ -108,7 +108,17 @@ impl<G: GuardFamily> Engine<G> {
             let entries = self.node.with_shard(plan.key, cached);
             self.add_regions(now, plan, &entries.unwrap_or_default(), verdict);
         }
-        Some(plan::decision(admitted, limits, Some(reason)))
+
+        let reservation = pending.reserve.filter(|_| admitted && charges).and_then(|terms| {
+            // Slots, bans and `strict` limits are not charged without the store.
+            let charged = pending.planned.iter().zip(&passes).filter(|(plan, passes)| {
+                let spec = self.node.spec_of(plan.limit());
+                **passes && !plan.policy.is_ban() && spec.is_some_and(|spec| !spec.is_strict())
+            });
+            let charged: Vec<_> = charged.map(|(plan, _)| plan.clone()).collect();
+            self.unheld_reservation(now, &charged, terms.ttl).map(Box::new)
+        });
+        Some(Decision { reservation, ..plan::decision(admitted, limits, Some(reason)) })
     }
 
     /// Whether a limit passes under `degrade`. Any units that this takes from the node's share are added to `taken`.

@@ -1,8 +1,8 @@
 //! Refunds that clients request without a reservation.
 use super::*;
 use crate::{
-    engine::CallerRefundResult::{Charged, NoReply},
-    store::{Idempotency, RECOVERY_TIMEOUT, RequestId, TwoPhaseStep},
+    engine::CallerRefundResult::{Charged, Queued},
+    store::{RECOVERY_TIMEOUT, TwoPhaseStep},
 };
 
 fn world() -> World {
@@ -18,7 +18,7 @@ fn plan_refund(world: &World, cost: u64) -> (StoreCommand, PendingCallerRefund) 
         world.now,
         &subject,
         HOUR,
-        &CheckOptions::default(),
+        &named("refund"),
     );
     planned.expect("the window is known")
 }
@@ -68,7 +68,7 @@ fn early_refund_can_be_retried_once_the_charge_is_restored() {
         assert!(world.ask(0, "k", 40));
         world.wipe(EU);
         assert!(new_usage == 0 || world.ask(0, "k", new_usage));
-        assert_eq!(world.refund_in(0, 15, HOUR, Some("a")), Some(NoReply));
+        assert_eq!(world.refund_in(0, 15, HOUR, Some("a")), Some(Queued));
 
         world.run(5_000);
         assert_eq!(world.refund_in(0, 15, HOUR, Some("a")), Some(Charged(0)));
@@ -91,12 +91,11 @@ fn early_refund_is_retried_until_every_server_has_applied_it() {
     assert!(world.ask(0, "other", 20));
 
     let refund = |world: &mut World| {
-        let (mut command, pending) = plan_refund(world, 10);
-        command.idempotency = Some(Idempotency::new(RequestId([1, 2]), Micros::from_secs(60)));
+        let (command, pending) = plan_refund(world, 10);
         let reply = world.apply_in_two_phases(&command);
         world.nodes[0].handle_caller_refund(world.now, pending, &Ok(reply))
     };
-    assert_eq!([refund(&mut world), refund(&mut world)], [NoReply; 2]);
+    assert_eq!([refund(&mut world), refund(&mut world)], [Queued; 2]);
 
     world.run(5_000);
     assert_eq!((refund(&mut world), world.used(0, "k")), (Charged(0), 40));
@@ -121,21 +120,21 @@ fn keyed_refund_is_applied_once() {
 }
 
 #[test]
-fn unanswered_refund_is_replicated_if_applied() {
-    for (fate, used) in [(Fate::ReplyLost, 40), (Fate::Failed(StoreFailure::Timeout), 50)] {
+fn unanswered_refund_is_applied_once() {
+    for fate in FATES.into_iter().skip(1) {
         let mut world = world();
         assert!(world.ask(0, "k", 50));
         world.run(5_000);
         let (command, pending) = plan_refund(&world, 10);
         let result = fate.of(|| world.apply(0, &command)).flatten();
-        assert_eq!(world.nodes[0].handle_caller_refund(world.now, pending, &result), NoReply);
+        assert_eq!(world.nodes[0].handle_caller_refund(world.now, pending, &result), Queued);
         world.run(1_000);
-        assert_eq!(world.used_everywhere(), [used; 3]);
+        assert_eq!(world.used_everywhere(), [40; 3]);
     }
 }
 
 #[test]
-fn late_refund_can_be_retried() {
+fn late_refund_is_queued() {
     let timeout = Micros::from_millis(30);
     let policies = global(100, "eventual", "window = '1h'");
     let mut world =
@@ -144,26 +143,26 @@ fn late_refund_can_be_retried() {
     let (command, pending) = plan_refund(&world, 10);
     world.run(1_000);
     let result = world.apply(0, &command);
-    assert_eq!(world.nodes[0].handle_caller_refund(world.now, pending, &result), NoReply);
-    assert_eq!((world.refund(0, 10), world.used(0, "k")), (Charged(0), 40));
+    assert_eq!(world.nodes[0].handle_caller_refund(world.now, pending, &result), Queued);
+    world.run(1_000);
+    assert_eq!(world.used(0, "k"), 40);
 }
 
 #[test]
-fn partially_applied_refund_can_be_retried() {
+fn partially_applied_refund_is_queued() {
     let all = "[[policy]]\nname = 'all'\nkey = []\nlimit = [{ name = 'all', quota = 100, window = '1h' }]";
     let policies = format!("{}\n{all}", global(100, "eventual", "window = '1h'"));
     let timeout = Micros::from_millis(30);
     let mut world =
         World::tuned(&policies, &[EU], |settings| settings.max_call_time = Some(timeout));
     assert!(world.ask(0, "k", 50));
-    let (mut command, pending) = plan_refund(&world, 10);
-    command.idempotency = Some(Idempotency::new(RequestId([1, 2]), Micros::from_secs(60)));
+    let (command, pending) = plan_refund(&world, 10);
     let TwoPhaseStep::Send(_, part) = world.two_phase(&command).begin() else { panic!() };
     world.apply(0, &part).expect("a reply");
     // The second server's call times out, and the node sends the whole command again.
     world.run(1_000);
     let reply = world.apply_in_two_phases(&command);
-    assert_eq!(world.nodes[0].handle_caller_refund(world.now, pending, &Ok(reply)), NoReply);
+    assert_eq!(world.nodes[0].handle_caller_refund(world.now, pending, &Ok(reply)), Queued);
 }
 
 #[test]
@@ -181,4 +180,36 @@ fn exhausted_eventual_limit_admits_refunded_units() {
     assert_eq!(world.refund(0, 300), Charged(0));
     spend(&mut world, 40, 20);
     assert!(world.used(0, "k") > 990, "{}", world.used(0, "k"));
+}
+
+#[test]
+fn refund_that_may_have_run_is_not_resent_in_a_new_epoch() {
+    let mut world = world();
+    assert!(world.ask(0, "k", 50));
+    let (command, pending) = plan_refund(&world, 10);
+    world.apply(0, &command).expect("applied");
+    // A sibling caches the refund, so it outlives its idempotency key.
+    assert!(world.ask(2, "k", 1));
+    world.wipe(EU);
+    world.nodes[0].handle_caller_refund(world.now, pending, &Err(StoreFailure::Timeout));
+
+    world.run(5_000);
+    assert_eq!(world.used_everywhere(), [41; 3]);
+    assert_eq!(world.nodes[0].status(world.now).uncertain_units, 10);
+}
+
+#[test]
+fn queued_refund_survives_a_handoff_and_stops_waiting_for_its_charge() {
+    let mut world = world();
+    assert!(world.ask(0, "k", 4));
+    let (_, pending) = plan_refund(&world, 10);
+    world.nodes[0].handle_caller_refund(world.now, pending, &Err(StoreFailure::Unreachable));
+    let writes = world.nodes[0].take_pending(&SECRET, world.now);
+    world.nodes[2].adopt_pending(&world.policies, &SECRET, world.now, &writes).unwrap();
+
+    world.run(29_000);
+    assert_eq!(world.used_everywhere(), [4; 3]);
+    world.run(2_000);
+    assert_eq!(world.used_everywhere(), [0; 3]);
+    assert_eq!(world.nodes[2].status(world.now).uncertain_units, 6);
 }

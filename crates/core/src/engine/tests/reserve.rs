@@ -128,7 +128,7 @@ fn unanswered_admitted_reservation_is_charged_once() {
     let (command, pending) = world.plan(0, 20, &world.reserving(0));
     world.apply(0, &command).expect("carried out");
     let decision = world.complete(0, pending, Err(StoreFailure::Timeout));
-    assert!(decision.allowed && decision.degraded && decision.reservation.is_none());
+    assert!(decision.allowed && decision.degraded && decision.reservation.is_some());
     world.run(7_000);
     assert_eq!([EU, US].map(|region| world.stored(region, "k")), [20; 2]);
 }
@@ -336,4 +336,29 @@ fn mass_expiry_is_refunded_over_several_transactions() {
     assert_eq!(world.stored(US, "k"), count);
     world.run(8_000);
     assert_eq!(world.stored(US, "k"), 0);
+}
+
+#[test]
+fn degraded_reservation_is_settled_once_at_any_node_of_its_region() {
+    for (fate, actual) in FATES.into_iter().flat_map(|fate| [(fate, 3), (fate, 30)]) {
+        let mut world = world();
+        assert!(world.ask(0, "k", 2));
+        let (command, mut pending) = world.plan(0, 20, &world.reserving(0));
+        let early = crate::check::TimeoutRace::default();
+        pending.allow_early_decision(early.clone());
+        let decision = world.nodes[0].decide_early(world.now, &pending, &early).unwrap();
+        let reservation = decision.reservation.expect("a token");
+        assert_eq!(world.settle(2, &reservation, actual), Err(UpdateError::Expired));
+
+        // The settlement overtakes the charge.
+        assert_eq!(world.settle(1, &reservation, actual), Ok(actual));
+        world.run(300);
+        let result = fate.of(|| world.apply(0, &command)).flatten();
+        world.complete(0, pending, result);
+        assert_eq!(world.settle(0, &reservation, actual), Ok(actual));
+
+        world.run(7_000);
+        assert_eq!(world.settle(0, &reservation, 0), Err(UpdateError::Expired));
+        assert_eq!(world.used_everywhere(), [2 + actual; 3], "{fate:?}");
+    }
 }

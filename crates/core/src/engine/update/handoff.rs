@@ -4,7 +4,7 @@ use alloc::{string::String, vec::Vec};
 
 use bincode::{Decode, Encode};
 
-use super::{PendingUpdate, UpdatePart, queue::UpdateQueue};
+use super::{PendingUpdate, UpdatePart, queue::UpdateQueue, unheld::RefundState};
 use crate::{
     check::{
         Reservation,
@@ -12,7 +12,7 @@ use crate::{
     },
     engine::{Engine, PendingUsage, sums::BATCH_RETENTION},
     guard::{Guard, GuardFamily},
-    ids::{Caller, Key, Secret},
+    ids::{Caller, Key, Secret, StoreEpoch},
     policy::{Algorithm, PolicySet, RequestLimit},
     store::{Amounts, Idempotency, MAX_COUNT, Progress},
     time::{Anchor, ClusterTime, MonoTime, StoreTime, WindowId},
@@ -86,6 +86,7 @@ impl HandoffPart {
         let held = part.holds.first().map(|hold| hold.key);
         let key = held.or(part.check.planned.first().map(|plan| plan.key))?;
         let UpdatePart { stored, kept_without_hold, is_unanswered, .. } = *part;
+        let is_unanswered = is_unanswered || part.refund != RefundState::Ready;
         Some(Self { caller: key.caller, stored, kept_without_hold, is_unanswered, is_written })
     }
 }
@@ -201,6 +202,7 @@ impl<G: GuardFamily> Engine<G> {
     }
 
     fn restore_parts(&self, pending: &mut PendingUpdate, handoff: &HandoffUpdate) {
+        let may_refund = pending.is_unheld() && pending.goal.is_final;
         for (index, part) in pending.parts.iter_mut().enumerate() {
             for (plan, slot) in part.check.planned.iter().zip(&mut part.slots) {
                 let limit = handoff.limits.iter().find(|limit| limit.key == plan.key);
@@ -213,6 +215,10 @@ impl<G: GuardFamily> Engine<G> {
             part.stored = state.stored;
             part.kept_without_hold = state.kept_without_hold;
             part.is_unanswered = state.is_unanswered;
+            if may_refund && state.is_unanswered {
+                // The epoch of that attempt is not handed off.
+                part.refund = RefundState::InDoubt(StoreEpoch(0));
+            }
             if state.is_written && pending.written == index {
                 part.result.0 = state.stored.unwrap_or_default();
                 pending.written += 1;

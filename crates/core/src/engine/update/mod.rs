@@ -1,4 +1,4 @@
-//! Updates record usage that is only known after the fact: reports, and partial or final settlements.
+//! Updates record usage that is only known after the fact: reports, settlements and queued refunds.
 //!
 //! The store keeps each request's [`Progress`], which commands advance by compare-and-set, charging only the
 //! difference. Updates can therefore be retried on any node and applied in any order.
@@ -8,6 +8,7 @@
 
 use alloc::{boxed::Box, string::String, vec::Vec};
 
+use self::unheld::RefundState;
 use super::{
     Engine, PendingUsage,
     request_path::idempotency::idempotency_of,
@@ -22,11 +23,11 @@ use crate::{
         units::{slot_of, units_of},
     },
     guard::{Guard, GuardFamily},
-    ids::{Key, Secret},
+    ids::{Key, Secret, StoreEpoch},
     policy::{Algorithm, PolicySet, cost_in},
     store::{
-        Amounts, HoldTerms, Idempotency, LimitKind, OnExpiry, OpKind, Operation, Progress,
-        ProgressChange, StoreCommand, StoreShard,
+        Amounts, HoldTerms, Idempotency, LimitKind, MAX_COUNT, OnExpiry, OpKind, Operation,
+        Progress, ProgressChange, StoreCommand, StoreShard,
     },
     time::{Micros, MonoTime, StoreTime, WindowId},
 };
@@ -39,9 +40,10 @@ mod import;
 pub(crate) mod queue;
 mod reply;
 mod response;
+mod unheld;
 
-/// How long the store remembers a report without an idempotency key, so that its node can send it again.
-const UNKEYED_REPORT_TTL: Micros = Micros::from_secs(60);
+/// How long the store remembers a report or refund without an idempotency key, so that its node can send it again.
+const UNKEYED_TTL: Micros = Micros::from_secs(60);
 
 /// The next step of a report or settlement.
 #[derive(Debug)]
@@ -137,6 +139,11 @@ struct UpdatePart {
     unanswered_at_age: Micros,
     /// Units that the last command left out, because they may have been charged already.
     uncertain_units: u64,
+    refund: RefundState,
+    /// If the last command has refunds, the newest epoch known when it was built.
+    refunded_in: Option<StoreEpoch>,
+    /// When the store first had too little usage for the refunds.
+    short_since: Option<MonoTime>,
     /// The progress and the verdicts, once it is written.
     result: (Progress, Vec<LimitVerdict>),
 }
@@ -277,7 +284,10 @@ impl PendingUpdate {
     /// Whether a command fails without this hold. A slot may expire before the rest of its reservation.
     fn needs_hold(&self, key: Key) -> bool {
         let part = &self.parts[self.written];
-        if part.kept_without_hold.is_some() || (part.skips_empty_holds && part.is_empty_hold(key)) {
+        if self.is_unheld()
+            || part.kept_without_hold.is_some()
+            || (part.skips_empty_holds && part.is_empty_hold(key))
+        {
             return false;
         }
         if !part.is_slot(key) {
@@ -328,14 +338,18 @@ impl<G: GuardFamily> Engine<G> {
             Some((name, ttl)) => {
                 idempotency_of(name, ttl, 0, secret, &[subject], options.costs, &check)
             }
-            // A store without a timeout loses no reply.
-            None => self.node.random_idempotency(
-                self.node.settings.max_call_time.map_or(Micros::ZERO, |_| UNKEYED_REPORT_TTL),
-            ),
+            None => self.unkeyed_idempotency(),
         };
         let mut pending = self.pending_update(now, idempotency, check.planned, &units, None);
         pending.is_repeatable = options.idempotency_key.is_some();
         Ok(self.begin_update(now, pending, used, true))
+    }
+
+    /// A key for a request whose client sent none. A store without a timeout loses no reply, and need not keep it.
+    pub(super) fn unkeyed_idempotency(&self) -> Idempotency {
+        self.node.random_idempotency(
+            self.node.settings.max_call_time.map_or(Micros::ZERO, |_| UNKEYED_TTL),
+        )
     }
 
     /// Starts a report of `cost` to each of these limits.
@@ -386,7 +400,12 @@ impl<G: GuardFamily> Engine<G> {
             .collect();
         let actual = if was_admitted { reservation.reserved() } else { Amounts::default() };
 
-        match self.begin_settlement(now, planned, reservation, actual, true) {
+        self.queue_step(now, self.begin_settlement(now, planned, reservation, actual, true))
+    }
+
+    /// Queues an update instead of sending its first command.
+    fn queue_step(&self, now: MonoTime, step: UpdateStep) -> Result<(), UpdateError> {
+        match step {
             UpdateStep::Send(_, pending) => {
                 self.queue_update(now, pending, Reason::StoreUnavailable)
             }
@@ -404,7 +423,8 @@ impl<G: GuardFamily> Engine<G> {
         is_final: bool,
     ) -> UpdateStep {
         let is_held = |charge: &LimitCharge| actual.get(charge.slot) <= charge.cost;
-        let is_simple = is_final && reservation.charged.iter().all(is_held);
+        let is_simple =
+            is_final && reservation.unheld_in.is_none() && reservation.charged.iter().all(is_held);
         let kept = if is_simple && reservation.ttl <= SHORT_TTL {
             SHORT_TTL
         } else {
@@ -455,6 +475,9 @@ impl<G: GuardFamily> Engine<G> {
                 is_unanswered: false,
                 unanswered_at_age: Micros::ZERO,
                 uncertain_units: 0,
+                refund: RefundState::Ready,
+                refunded_in: None,
+                short_since: None,
                 result: Default::default(),
             });
         }
@@ -485,6 +508,9 @@ impl<G: GuardFamily> Engine<G> {
         is_final: bool,
     ) -> UpdateStep {
         self.updates.with(|updates| updates.recall(now, &mut pending));
+        if self.is_unheld_expired(now, &pending) {
+            return UpdateStep::Done(Err(UpdateError::Expired));
+        }
         let known = pending.known;
         let writer = self.node.hold_id().0;
         pending.goal = if known.is_final {
@@ -518,17 +544,33 @@ impl<G: GuardFamily> Engine<G> {
         let progress = pending.next_progress();
         let mut operations = self.hold_operations(now, &pending, progress);
         let may_charge_twice = pending.may_charge_twice(now);
+        let is_refund = pending.is_refund();
         let part = &mut pending.parts[pending.written];
         part.set_costs(progress, pending.known);
         part.uncertain_units = if may_charge_twice { part.take_costs() } else { 0 };
         let mut reports = self.build_command(&mut part.check, now, reading).operations;
         self.backdate(part, &pending.windows, &mut reports);
-        operations.append(&mut reports);
+        // A client that retries a refund replays this response, and expects one reply per limit.
+        if !is_refund {
+            operations.append(&mut reports);
+        }
+
+        let has_refunds = operations.iter().any(|op| matches!(op.op_kind, OpKind::Refund { .. }));
+        part.refunded_in =
+            has_refunds.then(|| self.node.epoch_of(part.store_shard).unwrap_or_default());
+        let from = match part.refund {
+            // No request keeps more than it has used, so this compare-and-set always fails.
+            RefundState::InDoubt(_) => {
+                Some(Progress { kept: MAX_COUNT.into(), ..Progress::default() })
+            }
+            RefundState::Ready | RefundState::Abandoned => part.stored,
+        };
+
         // Further commands must not count as new demand.
         part.check.is_retry = true;
         let command = StoreCommand {
             idempotency: Some(Idempotency { nonce: progress.used.get(0), ..pending.idempotency }),
-            progress: Some(Box::new(ProgressChange { from: part.stored, to: progress })),
+            progress: Some(Box::new(ProgressChange { from, to: progress })),
             ..StoreCommand::new(operations)
         };
         UpdateStep::Send(command, pending)
@@ -579,6 +621,9 @@ impl<G: GuardFamily> Engine<G> {
         let ttl = reservation.renews_for();
         let hold = HoldTerms { id, ttl, on_expiry: OnExpiry::Refund };
         let operation = |charge: &LimitCharge| {
+            if let Some(refund) = self.unheld_refund(now, pending, charge, progress) {
+                return refund;
+            }
             let plan = part.plan_of(charge.key);
             let keep = progress.kept.get(charge.slot).saturating_sub(kept_before.get(charge.slot));
             let op_kind = match plan.filter(|_| part.is_slot(charge.key)) {

@@ -2,7 +2,7 @@
 
 use alloc::{boxed::Box, vec::Vec};
 
-use super::{PendingUpdate, UpdateError, UpdateStep, queue::MAX_WAIT};
+use super::{PendingUpdate, UpdateError, UpdateStep, queue::MAX_WAIT, unheld::RefundState};
 use crate::{
     check::Reason,
     engine::{
@@ -108,12 +108,24 @@ impl<G: GuardFamily> Engine<G> {
             Err(StoreFailure::Overload) => return NextMove::Queue(Reason::Overload),
             Err(failure) => {
                 part.is_unanswered |= !failure.was_not_applied();
+                if let Some(epoch) = part.refunded_in.filter(|_| !failure.was_not_applied()) {
+                    part.refund = RefundState::InDoubt(epoch);
+                }
                 return NextMove::Queue(Reason::StoreUnavailable);
             }
         };
         let step = StepTime { at: reply.now(), epoch: reply.epoch() };
         self.healing.handle_epoch(part.store_shard, step.epoch);
         self.handle_store_clock(part.check.sent_at, now, step.at);
+        if let RefundState::InDoubt(epoch) = part.refund {
+            part.refund =
+                if epoch == step.epoch { RefundState::Ready } else { RefundState::Abandoned };
+            if matches!(reply, StoreReply::IdempotencyMismatch { .. }) {
+                // No progress is stored.
+                part.stored = None;
+                return NextMove::Continue;
+            }
+        }
         let next = match reply {
             StoreReply::Done { admitted, operations, .. } => {
                 self.handle_done(now, pending, step, *admitted, operations)
@@ -166,6 +178,8 @@ impl<G: GuardFamily> Engine<G> {
             }
             self.count_uncertain_update(pending);
             for (hold, reply) in part.holds.iter().zip(of_holds) {
+                let due = pending.refund_due(hold, pending.next_progress());
+                self.node.count_uncertain(due.saturating_sub(reply.refund));
                 if let Some(record) =
                     part.plan_of(hold.key).and_then(|plan| self.node.record_of(plan))
                 {
@@ -178,7 +192,8 @@ impl<G: GuardFamily> Engine<G> {
         if let Some(missing) = pending.missing_holds(of_holds) {
             return pending.handle_missing_holds(now, step, missing);
         }
-        // Reports always pass, so a working store has no other reason to deny the command.
+        // Reports always pass, so a refund has arrived before its charge.
+        pending.parts[pending.written].short_since.get_or_insert(now);
         NextMove::Queue(Reason::StoreUnavailable)
     }
 
@@ -205,6 +220,8 @@ impl<G: GuardFamily> Engine<G> {
         record: &IdempotencyRecord,
     ) -> NextMove {
         let stored = record.settlement();
+        // A refund's first attempt stores no progress, and so no writer.
+        let may_be_own = stored.writer == pending.goal.writer || pending.is_refund();
         let part = &mut pending.parts[pending.written];
         // The policies may have changed since, and with them the number of replies.
         let then = record.response.operations.get(part.holds.len()..);
@@ -214,7 +231,7 @@ impl<G: GuardFamily> Engine<G> {
             plan.window_id = *window_id;
             replies.push(reply.clone());
         }
-        if core::mem::take(&mut part.is_unanswered) && stored.writer == pending.goal.writer {
+        if core::mem::take(&mut part.is_unanswered) && may_be_own {
             // The store applied this node's command, but no node has replicated the result.
             for plan in &part.check.planned {
                 self.records.refresh_limit(now, plan);

@@ -92,9 +92,8 @@ impl<G: GuardFamily> Engine<G> {
             let fallback = self.fallback_decision(now, &part.check, reason, false);
             verdicts.extend(fallback.limits.into_iter().chain(fallback.hidden));
         }
-        let store_time = self.node.clock.with(|clock| clock.store_time(now));
-        if let Some(store_time) = store_time.filter(|_| !progress.is_final) {
-            pending.renew(store_time);
+        if !progress.is_final {
+            pending.renew(self.estimated_store_time(now));
         }
         let response = pending.to_settlement(verdicts, Some(reason));
         pending.queued = Some(pending.goal);

@@ -93,25 +93,9 @@ impl Limiter {
             CallerRefundResult::NoReply if idempotency_key.is_none() => Err(SettleError::Uncertain),
             CallerRefundResult::NoReply => Err(SettleError::StoreUnavailable),
             CallerRefundResult::Charged(charged) => Ok(charged + (cost - subject.cost)),
+            CallerRefundResult::Queued => Ok(cost - subject.cost),
             CallerRefundResult::Unknown => Err(SettleError::NotFound),
             CallerRefundResult::IdempotencyMismatch => Err(SettleError::IdempotencyMismatch),
-        }
-    }
-
-    /// Runs a command, and sends it once more if it has an idempotency key and its reply is lost.
-    async fn run_idempotent(&self, op: &'static str, command: &StoreCommand) -> CallStatus {
-        let send = || self.send_if_started(op, command);
-        match send().await {
-            CallStatus::Finished(Err(lost))
-                if command.idempotency.is_some() && !lost.kind.was_not_applied() =>
-            {
-                match send().await {
-                    // The first attempt is still in doubt.
-                    CallStatus::Finished(Err(_)) => CallStatus::Finished(Err(lost)),
-                    status => status,
-                }
-            }
-            status => status,
         }
     }
 
@@ -145,8 +129,9 @@ impl Limiter {
         let limiter = self.clone();
         let task = tokio::spawn(async move {
             let inner = &limiter.0;
-            let outcome = match limiter.run_idempotent("refund", &command).await {
+            let outcome = match limiter.send_if_started("refund", &command).await {
                 CallStatus::Finished(result) => result.map_err(|error| error.kind),
+                CallStatus::TimedOut(_) if pending.can_queue() => Err(StoreFailure::Timeout),
                 CallStatus::TimedOut(reply) => {
                     inner.on_late_reply(reply, move |inner, result| {
                         inner.engine.handle_caller_refund(inner.clock.now(), pending, &result);

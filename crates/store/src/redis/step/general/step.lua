@@ -39,7 +39,7 @@ local function decide(staged, operation)
   if op_kind == REFUND and operation.enforce and refunded < amount then
     -- `is_early_refund`: nodes may still be writing the charge back.
     local may_lack_usage = epoch > operation.max_used and math.abs(now - epoch) < RECOVERY_TIMEOUT
-    passes = passes and not may_lack_usage
+    passes = passes and not may_lack_usage and operation.max_used ~= IN_FULL
   end
   local may_do_nothing = op_kind == REFUND or op_kind == CHARGE and amount == 0 and not operation.terms
   local has_changed = passes and (refunded > 0 or not may_do_nothing)

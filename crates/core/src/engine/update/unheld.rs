@@ -1,0 +1,134 @@
+//! Corrects charges that have no hold.
+//!
+//! A reservation made without the store is *unheld*: its estimate is written like any other usage, and its final
+//! settlement refunds the unused part. A queued refund is an unheld reservation without a TTL, settled at zero.
+//!
+//! A hold shows that the charge has arrived and is not refunded yet. Without one, a refund waits for enough usage, and
+//! is resent only while the store would remember an earlier attempt.
+
+use alloc::vec::Vec;
+
+use super::{PendingUpdate, UpdateError};
+use crate::{
+    check::{LimitCharge, Reservation, plan::PlannedLimit, units::units_of},
+    engine::Engine,
+    guard::GuardFamily,
+    ids::StoreEpoch,
+    store::{Amounts, Idempotency, MAX_COUNT, OpKind, Operation, Progress},
+    time::{Micros, MonoTime, StoreTime},
+};
+
+/// How long a refund waits for its charge, which may be buffered at another node. It then refunds whatever is there.
+const MAX_CHARGE_DELAY: Micros = Micros::from_secs(30);
+
+/// Whether the refunds of an update's part may be sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RefundState {
+    /// The store has not applied them, or would recognize a duplicate.
+    Ready,
+    /// They may have run in this epoch or a later one, so the next command only reads the stored progress.
+    InDoubt(StoreEpoch),
+    /// They may have run, and the store can no longer tell.
+    Abandoned,
+}
+
+impl PendingUpdate {
+    pub(super) fn is_unheld(&self) -> bool {
+        self.reservation.as_ref().is_some_and(|open| open.unheld_in.is_some())
+    }
+
+    /// Whether this is the refund of an ordinary check.
+    pub(super) fn is_refund(&self) -> bool {
+        self.is_unheld() && self.reservation.as_ref().is_some_and(|open| open.ttl == Micros::ZERO)
+    }
+
+    /// The unheld units of a charge that are due to be refunded on reaching `progress`.
+    pub(super) fn refund_due(&self, charge: &LimitCharge, progress: Progress) -> u64 {
+        if !self.is_unheld() || !progress.is_final || self.known.is_final {
+            return 0;
+        }
+        // The largest amount would reset the caller.
+        charge.cost.saturating_sub(progress.kept.get(charge.slot)).min(MAX_COUNT - 1)
+    }
+}
+
+impl<G: GuardFamily> Engine<G> {
+    /// Returns a reservation for the costs of `planned`, unless there are no limits.
+    pub(crate) fn unheld_reservation(
+        &self,
+        now: MonoTime,
+        planned: &[PlannedLimit],
+        ttl: Micros,
+    ) -> Option<Reservation> {
+        let units = units_of(planned);
+        let charged = planned.iter().map(|plan| plan.charge(&units)).collect();
+        let limits = planned.iter().filter_map(|plan| plan.policy.of_request.as_deref());
+        (!planned.is_empty()).then(|| Reservation {
+            unheld_in: Some(self.node.local_region),
+            charge_on_expiry: true,
+            limits: limits.cloned().collect(),
+            units,
+            // A new ID, because a late reply may show a hold under the check's ID, which the node settles itself.
+            ..Reservation::new(self.node.hold_id(), self.estimated_store_time(now), ttl, charged)
+        })
+    }
+
+    /// Falls back on cluster time if the node has never reached its store.
+    pub(super) fn estimated_store_time(&self, now: MonoTime) -> StoreTime {
+        let (offset, store_time) = self.node.store_clock(now);
+        store_time.unwrap_or_else(|| offset.store_time_of(self.node.cluster_time(now)))
+    }
+
+    /// Whether an unheld reservation has expired or belongs to another region. The store cannot tell without a hold.
+    pub(super) fn is_unheld_expired(&self, now: MonoTime, pending: &PendingUpdate) -> bool {
+        let region = pending.reservation.as_ref().and_then(|open| open.unheld_in);
+        region.filter(|_| !pending.is_refund()).is_some_and(|region| {
+            region != self.node.local_region || self.estimated_store_time(now) >= pending.ends
+        })
+    }
+
+    /// Queues a refund of the costs of `planned`. If it may have run, `sent_in` has each limit's epoch at that time.
+    pub(crate) fn queue_refund(
+        &self,
+        now: MonoTime,
+        planned: Vec<PlannedLimit>,
+        idempotency: Idempotency,
+        sent_in: &[StoreEpoch],
+    ) -> Result<(), UpdateError> {
+        let reservation = self.unheld_reservation(now, &planned, Micros::ZERO);
+        let mut pending = self.pending_update(now, idempotency, planned, &[], reservation);
+        for (key, epoch) in pending.keys.iter().zip(sent_in) {
+            for part in pending.parts.iter_mut().filter(|part| part.plan_of(*key).is_some()) {
+                part.is_unanswered = true;
+                part.refund = RefundState::InDoubt(*epoch);
+            }
+        }
+        self.queue_step(now, self.begin_update(now, pending, Amounts::default(), true))
+    }
+
+    /// The operation that refunds the unused part of an unheld charge, if one is due and safe to send.
+    pub(super) fn unheld_refund(
+        &self,
+        now: MonoTime,
+        pending: &PendingUpdate,
+        charge: &LimitCharge,
+        progress: Progress,
+    ) -> Option<Operation> {
+        let part = &pending.parts[pending.written];
+        let amount = pending.refund_due(charge, progress);
+        if amount == 0 || part.refund != RefundState::Ready || pending.may_charge_twice(now) {
+            return None;
+        }
+
+        let plan = part.plan_of(charge.key)?;
+        let limit = plan.limit().at_anchor(charge.anchor);
+        let may_wait = part.short_since.is_none_or(|since| now.since(since) < MAX_CHARGE_DELAY);
+        // Unlike a token, a refund does not show whether a shadow limit was charged.
+        let expects_charge = !(pending.is_refund() && plan.policy.shadow);
+        Some(Operation {
+            op_kind: OpKind::Refund { amount, intact_epoch: OpKind::IN_FULL },
+            enforce: may_wait && expects_charge,
+            ..self.refunds.untimed_operation(now, &limit, charge.key, charge.window_id, amount)
+        })
+    }
+}
