@@ -185,6 +185,52 @@ async fn names_a_caller_whose_bill_was_evicted_by_a_dateless_check() {
 }
 
 #[tokio::test]
+async fn a_moved_billing_date_leaves_the_final_row_alone() {
+    const DAY: i64 = 86_400;
+    const AVERAGE_MONTH: i64 = 2_629_746;
+    let redis = SkewedRedis::start().await.unwrap();
+    // Around the 10th of a month.
+    let start = AVERAGE_MONTH - redis.true_time().await % AVERAGE_MONTH + 9 * DAY;
+    redis.set_ahead(start).await;
+    let policies = POLICIES.replace(r#""400d""#, r#""month", anchor = "date""#);
+    let cluster = ClusterBuilder::new(&["eu"], &policies)
+        .store("eu", 1, &store_with_long_timeout(&redis.url()))
+        .start()
+        .await;
+    let node = cluster.node("eu-0");
+    assert!(node.check(&[CALLER[0], ("date", "2026-01-02")], 5).await.allowed);
+    wait_for_row(node, "current", 5, false).await;
+    redis.set_ahead(start + 30 * DAY).await;
+    wait_for_row(node, "previous", 5, true).await;
+
+    let moved = [CALLER[0], ("date", "2026-01-20")];
+    assert!(node.check(&moved, 1_000).await.allowed);
+    wait_for_row(node, "current", 1_000, false).await;
+    assert!(command(node, "credit --amount 7 customer=acme").await.status.success());
+    assert!(node.check(&moved, 7).await.allowed);
+    assert_eq!(node.used(&moved).await, Ok(1_007));
+    assert!(node.used(&CALLER).await.is_err(), "a usage query needs the date");
+
+    let reset = json!({ "attributes": { "customer": "acme", "date": "2026-01-20" } });
+    node.request_admin(Method::POST, "/v1/reset", &reset.to_string()).await.unwrap();
+    assert_eq!(node.used(&moved).await, Ok(0));
+    wait_for_row(node, "previous", 5, true).await;
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_huge_cost_does_not_stop_metering() {
+    let policies = format!("{POLICIES}tier.internal.quota = {{ quota = 'unlimited' }}");
+    let cluster = ClusterBuilder::new(&["eu"], &policies).redis(1).start().await;
+    let node = cluster.node("eu-0");
+    let caller = [CALLER[0], ("tier", "internal")];
+    assert!(node.check_raw(&caller, (1 << 53) - 1).await.text().contains("too large to meter"));
+    assert!(node.check(&caller, 5).await.allowed);
+    assert_eq!(exported_total(node).await, 5);
+    cluster.stop().await;
+}
+
+#[tokio::test]
 async fn fails_if_the_store_loses_data_halfway() {
     let redis = RedisServer::start().await.unwrap();
     let config =

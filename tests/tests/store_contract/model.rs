@@ -220,6 +220,7 @@ fn random_command(s: &StoreFixture, random: &mut Xoshiro256PlusPlus, base: u64) 
                 quota: random.random_range(0..3),
                 denied: random.random_range(0..9_u64).saturating_sub(6),
                 shares_last: Micros([0, 0, 2_000, 1_000_000][random.random_range(0..4)]),
+                newest_only: random.random_bool(0.2),
                 max_held: random.random_range(0..100),
                 enforce: random.random_bool(0.8),
                 not_before: if random.random_bool(0.02) {

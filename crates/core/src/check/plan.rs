@@ -30,6 +30,10 @@ pub const MAX_LIMITS: usize = 16;
 /// Maximum number of limits across all subjects of a check.
 pub const MAX_CALL_LIMITS: usize = 256;
 
+/// The largest cost of an unlimited caller's request. Counters never decrease, so even an estimate that is refunded
+/// uses up their range, and no quota keeps it small.
+pub(super) const MAX_UNLIMITED_COST: u64 = 1_000_000_000_000;
+
 /// Extra retention for records of `strict` limits. The record is the only full account of spending and transfers, so it
 /// must survive the store's clock jumping ahead by up to this much.
 const STRICT_RETENTION: Micros = Micros::from_secs(600);
@@ -196,6 +200,14 @@ pub enum PlanError {
         "limits with more than {MAX_UNITS} units apply to this request: make `match` in the policies narrower"
     )]
     TooManyUnits,
+    /// The cost would use up too much of the counter that meters an unlimited caller.
+    #[error(
+        "the cost is too large to meter under limit \"{limit}\": send at most {MAX_UNLIMITED_COST} for an unlimited caller"
+    )]
+    CostTooLarge {
+        /// The limit's name.
+        limit: Box<str>,
+    },
     /// A report without costs matched a concurrency limit.
     #[error(
         "the concurrency limit \"{limit}\" applies, and cannot count past usage: move it to a policy whose `match` excludes reports"
@@ -602,8 +614,11 @@ impl PlannedLimit {
     ) -> Operation {
         let limit = self.limit();
         // A required window may not have begun by the caller's anchor.
-        let window =
-            if self.window_id == self.required_window { limit.window } else { self.window() };
+        let window = if self.window_id == self.required_window {
+            limit.window.for_any_anchor()
+        } else {
+            self.window()
+        };
         let bounds =
             WindowValidity::of(window, self.window_id, clock).with_retention(limit.is_strict());
         let allocation = self.allocation.filter(|_| !self.suspended);
@@ -624,6 +639,7 @@ impl PlannedLimit {
             // A two-phase commit holds other charges too.
             max_held: self.hold.map_or(MAX_COUNT, |_| self.max_held()),
             enforce: !self.policy.shadow,
+            newest_only: limit.window.is_anchored(),
             ..bounds.until(until).operation(self.key, limit_kind, op_kind)
         }
     }
@@ -716,6 +732,15 @@ pub struct PendingCheck {
 }
 
 impl PendingCheck {
+    /// Adopts the billing periods that the records have opened ahead of the request's date.
+    pub(crate) fn follow_periods(&mut self, newest: &[WindowId]) {
+        for (plan, &newest) in self.planned.iter_mut().zip(newest) {
+            if plan.window().is_anchored() && newest == plan.window_id.next() {
+                plan.required_window = newest;
+            }
+        }
+    }
+
     pub(crate) const fn new(
         purpose: Purpose,
         planned: Vec<PlannedLimit>,

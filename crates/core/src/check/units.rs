@@ -12,7 +12,7 @@ use crate::{
 };
 
 impl CheckLimits {
-    /// Gives each limit with a unit its cost.
+    /// Gives each limit with a unit its cost, and rejects costs that cannot be metered.
     #[inline]
     pub(super) fn with_costs(
         mut self,
@@ -21,6 +21,12 @@ impl CheckLimits {
     ) -> Result<Self, PlanError> {
         if policies.has_units() || !costs.is_empty() {
             self.set_costs(policies, costs)?;
+        }
+
+        for plan in &self.planned {
+            if plan.cost > super::plan::MAX_UNLIMITED_COST && plan.policy.counts_unlimited() {
+                return Err(PlanError::CostTooLarge { limit: plan.limit().name.clone() });
+            }
         }
         Ok(self)
     }

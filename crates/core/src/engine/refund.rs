@@ -89,20 +89,23 @@ impl<G: GuardFamily> Engine<G> {
 
         // For each operation: whether its limit is anchored, and whether its window is current.
         let mut kinds = Vec::new();
-        for plan in &planned {
-            let limit = &*plan.limit().at_anchor(plan.anchor);
-            let current = limit.window.id_at(cluster);
-            let is_known = current == window_id || current == window_id.next();
+        for plan in &mut planned {
+            let current = self.current_window(plan, cluster);
+            let limit = plan.limit();
+            // Only the store knows for certain whether the caller's next billing period is open.
+            let is_ahead = window_id > current && window_id == limit.window.id_at(cluster);
+            let is_known = is_ahead || current == window_id || current == window_id.next();
             // A concurrency limit has no spec, and no counts to refund.
             if !is_known || self.node.spec_of(limit).is_none() {
                 continue;
             }
-            kinds.push((limit.anchor.is_some(), current == window_id));
+            kinds.push((limit.anchor.is_some(), current <= window_id));
             let plan = PlannedLimit { window_id, cost, ..plan.clone() };
             let intact_epoch = self.refunds.intact_epoch(now, &plan);
             operations.push(Operation {
                 op_kind: OpKind::Refund { amount: cost, intact_epoch },
                 enforce: !plan.policy.shadow,
+                newest_only: is_ahead,
                 ..self.refunds.operation(now, limit, plan.key, window_id, cost)
             });
             refunded.push(plan);

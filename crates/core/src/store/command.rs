@@ -172,6 +172,8 @@ pub struct Operation {
     pub op_kind: OpKind,
     /// The target window.
     pub window_id: WindowId,
+    /// Whether the window must be the record's newest, as a billing period must. Such a refund never opens a window.
+    pub newest_only: bool,
     /// Start of the operation's validity, in store time.
     pub not_before: StoreTime,
     /// Exclusive end of validity: the end of the window, or when clients stop waiting. Outside this range, the reply is
@@ -204,6 +206,7 @@ impl Operation {
             max_held: MAX_COUNT,
             op_kind,
             window_id,
+            newest_only: false,
             not_before: StoreTime(0),
             not_after: StoreTime(u64::MAX),
             quota: 0,

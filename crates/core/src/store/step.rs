@@ -719,17 +719,20 @@ fn staged_write_for<'a, R: Records>(
     let tag = EpochTag::of(records.epoch());
     staged.uncharged.enter_epoch(tag);
     staged.charged.enter_epoch(tag);
+    let is_pinned = operation.newest_only && matches!(operation.op_kind, OpKind::Refund { .. });
     let fits = changes_hold
+        || is_pinned
         || staged.uncharged.enter_window(operation.window_id)
             && staged.charged.enter_window(operation.window_id);
     // These need the newest window: holds are only created there, and the previous window's own predecessor is gone.
-    let newest_only = match operation.op_kind {
-        OpKind::Charge { hold: Some(_), .. } => true,
-        OpKind::Charge { .. } | OpKind::Report { .. } | OpKind::Peek => {
-            rule.is_some_and(Rule::needs_previous_window)
-        }
-        _ => false,
-    };
+    let newest_only = operation.newest_only
+        || match operation.op_kind {
+            OpKind::Charge { hold: Some(_), .. } => true,
+            OpKind::Charge { .. } | OpKind::Report { .. } | OpKind::Peek => {
+                rule.is_some_and(Rule::needs_previous_window)
+            }
+            _ => false,
+        };
     if !fits || newest_only && operation.window_id != staged.charged.window_id {
         return None;
     }

@@ -3,7 +3,10 @@
 //! A history is a state-based CRDT: a merge takes the union of the entries and discards those that are superseded. So
 //! nodes and regions may write it in any order, and more than once.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use bincode::{Decode, Encode};
 use tidegate_core::{
@@ -47,9 +50,9 @@ struct StoredEntry {
 }
 
 /// The labels, quota and billing dates that apply to a caller's usage in one window.
-pub(crate) struct Bill<'a> {
-    /// The labels and quota of the last admitted request.
-    pub(crate) profile: &'a Profile,
+pub(crate) struct Bill {
+    /// The labels and quota of the last admitted request, with the labels that it omitted.
+    pub(crate) profile: Profile,
     /// Determines the billing period, which is fixed by the first billing date seen in the window.
     pub(crate) dates: Window,
     /// Determines whether the window is still being charged. Differs from `dates` if the billing date has changed.
@@ -126,6 +129,7 @@ impl ProfileHistory {
             if age <= 2 {
                 kept.extend(self.entries.iter().rfind(|entry| entry.window == Some((limit, id))));
                 kept.extend(self.first_dated(limit, id));
+                kept.extend(self.label_sources((limit, id)).into_values());
             }
             if age <= 3 {
                 kept.extend(self.dated(limit, id).next_back());
@@ -137,7 +141,7 @@ impl ProfileHistory {
     /// Returns the profile of the last request, admitted or not, with missing billing dates filled in from earlier
     /// ones.
     pub(crate) fn latest(&self) -> Option<Profile> {
-        let mut profile = self.entries.last()?.profile.clone();
+        let mut profile = self.completed(self.entries.last()?);
         let mut seen: BTreeSet<_> = profile.anchors.iter().map(|(limit, _)| *limit).collect();
         for (limit, id) in self.entries.iter().rev().filter_map(|entry| entry.window) {
             if seen.insert(limit) {
@@ -153,7 +157,7 @@ impl ProfileHistory {
     }
 
     /// The terms of one window, or `None` if no admitted request had labels by then.
-    pub(crate) fn bill(&self, limit: &Limit, window_id: WindowId) -> Option<Bill<'_>> {
+    pub(crate) fn bill(&self, limit: &Limit, window_id: WindowId) -> Option<Bill> {
         let id = limit.id.0;
         let mut admitted = self.entries.iter().filter(|entry| entry.window.is_some());
         let of_limit = admitted.clone().filter(|entry| entry.window.unzip().0 == Some(id));
@@ -170,10 +174,37 @@ impl ProfileHistory {
         let last = self.last_anchor(id, window_id.0).or_else(|| entry.profile.anchor(limit));
         let first = self.first_dated(id, window_id.0).and_then(Entry::anchor);
         Some(Bill {
-            profile: &entry.profile,
+            profile: self.completed(entry),
             dates: limit.window.at_anchor(first.or(last)),
             schedule: limit.window.at_anchor(last),
         })
+    }
+
+    /// For each label, the last entry of a window that has it. An import replaces earlier imports entirely.
+    fn label_sources(&self, window: (u32, u64)) -> BTreeMap<&str, &Entry> {
+        let mut sources = BTreeMap::new();
+        for entry in self.entries.iter().filter(|entry| entry.window == Some(window)) {
+            if entry.profile.is_imported() {
+                sources.clear();
+            }
+            sources.extend(entry.profile.labels.iter().map(|(name, _)| (name.as_str(), entry)));
+        }
+        sources
+    }
+
+    /// The profile of a window's last entry, with omitted labels filled in from earlier ones. Quotas follow the tier.
+    fn completed(&self, last: &Entry) -> Profile {
+        let mut profile = last.profile.clone();
+        let sources = last.window.into_iter().flat_map(|window| self.label_sources(window));
+        for (name, source) in sources.filter(|(_, source)| *source != last) {
+            profile
+                .labels
+                .extend(source.profile.labels.iter().find(|(own, _)| own == name).cloned());
+            if name == "tier" {
+                profile.quotas.clone_from(&source.profile.quotas);
+            }
+        }
+        profile
     }
 
     /// A window's entries that have a billing date. In an import, an empty date explicitly selects calendar windows.
@@ -291,7 +322,7 @@ mod tests {
         for (time, &(tier, day, window)) in (0..).zip(requests) {
             let profile = Profile {
                 version: Version::Request(time),
-                labels: vec![("tier".into(), tier.into())],
+                labels: Vec::from_iter((!tier.is_empty()).then(|| ("tier".into(), tier.into()))),
                 quotas: Vec::new(),
                 anchors: Vec::from_iter(Anchor::new(1, day).map(|anchor| (id.0, anchor))),
             };
@@ -346,6 +377,13 @@ mod tests {
         let after = history(&requests);
         assert_bill(&after, 8, "pro", [20, 20]);
         assert_bill(&after, 9, "pro", [0, 0]);
+    }
+
+    #[test]
+    fn an_omitted_label_keeps_its_value() {
+        let history = history(&["trial", "pro", "", ""].map(|tier| (tier, 0, Some(7))));
+        assert_bill(&history, 7, "pro", [0, 0]);
+        assert_eq!(history.entries.len(), 2);
     }
 
     #[test]

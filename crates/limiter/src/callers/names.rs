@@ -154,7 +154,19 @@ fn usage_ttl<'a>(
     // An active ban may be longer than the policy's current `ban`.
     let bans =
         verdicts.clone().filter(|verdict| verdict.policy.is_ban()).map(|ban| now + ban.reset_after);
-    verdicts.map(window_of).map(kept_until).chain(bans).max().unwrap_or(now).since(now)
+    // A billing period may be ahead of the request's date.
+    let periods = verdicts
+        .clone()
+        .filter(|verdict| verdict.anchor.is_some())
+        .map(|verdict| verdict.window().kept_until(verdict.window().end(verdict.window_id)));
+    verdicts
+        .map(window_of)
+        .map(kept_until)
+        .chain(bans)
+        .chain(periods)
+        .max()
+        .unwrap_or(now)
+        .since(now)
 }
 
 /// The windows that take their labels from an admitted request.

@@ -14,12 +14,15 @@ use std::{
 };
 
 use bincode::{Decode, Encode};
+use futures_util::future::try_join_all;
 use hashbrown::HashMap;
 use serde::{Deserialize, Serialize};
 use tidegate_core::{
-    ids::{Caller, CallerHasher, LimitId, RegionName, RegionNumber, Secret},
+    ids::{Caller, CallerHasher, Key, LimitId, RegionName, RegionNumber, Secret},
     policy::{Algorithm, Limit, Policy, PolicySet},
-    store::{Counts, MAX_ENDED_HOLDS, MAX_HOLDS, Record},
+    store::{
+        Counts, LimitKind, MAX_ENDED_HOLDS, MAX_HOLDS, OpKind, Operation, Record, StoreCommand,
+    },
     time::{CalendarUnit, ClusterTime, Micros, Window, WindowId},
 };
 use tidegate_store::directory::CallerSlice;
@@ -37,6 +40,8 @@ use crate::callers::{CallerId, ProfileHistory, UtcTime, name_key};
 
 /// Number of slices fetched concurrently to hide latency.
 const PREFETCH_SLICES: usize = 4;
+/// Number of billing periods closed concurrently.
+const MAX_CLOSED: usize = 64;
 /// Timeout for reading one slice from a region.
 const SLICE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Attempts per region and slice. Together with the delay, enough to ride out a node restart.
@@ -249,6 +254,48 @@ impl ClusterQueries {
         Ok(export)
     }
 
+    /// Advances the records of idle callers whose billing period `ended` is over, so that a later billing date cannot
+    /// reopen a final row. Returns whether there were any.
+    async fn close_periods(
+        &self,
+        (policy, limit): (&Policy, &Limit),
+        id: LimitId,
+        ended: WindowId,
+        records: &[(Caller, Record)],
+    ) -> Result<bool, RegionError> {
+        let now = self.limiter().cluster_time();
+        if limit.window.id_at(now) <= ended || limit.window.latest().id_at(now) > ended {
+            return Ok(false);
+        }
+
+        let store = self.limiter().store();
+        let open = records
+            .iter()
+            .filter(|(_, record)| record.window_id <= ended && record.total(ended) > 0);
+        let names: Vec<_> = open.map(|(caller, _)| name_key(&policy.id, *caller)).collect();
+        let mut has_closed = false;
+        for names in names.chunks(MAX_CLOSED) {
+            let mut commands = Vec::new();
+            for (name, bytes) in names.iter().zip(store.directory().annotations(names).await?) {
+                let bill =
+                    bytes.and_then(|bytes| ProfileHistory::decode(&bytes).bill(limit, ended));
+                if bill.is_some_and(|bill| bill.schedule.end(ended) <= now) {
+                    let key = Key { limit: id, ..*name };
+                    let advance = Operation::new(
+                        key,
+                        ended.next(),
+                        LimitKind::Count,
+                        OpKind::Report { cost: 0 },
+                    );
+                    commands.push(StoreCommand::new(vec![advance]));
+                }
+            }
+            has_closed |= !commands.is_empty();
+            try_join_all(commands.iter().map(|command| store.apply(command))).await?;
+        }
+        Ok(has_closed)
+    }
+
     /// Reads a slice of this region's store.
     pub(super) async fn local_slice(
         &self,
@@ -268,7 +315,12 @@ impl ClusterQueries {
         for is_unlimited in [false, true] {
             let id =
                 if is_unlimited { LimitId(query.limit).unlimited() } else { LimitId(query.limit) };
-            for (caller, record) in self.records_without_expired_holds(limit, id, slice).await? {
+            let mut records = self.records_without_expired_holds(limit, id, slice).await?;
+            if self.close_periods(limit, id, WindowId(*wanted.end()), &records).await? {
+                records = self.records_without_expired_holds(limit, id, slice).await?;
+            }
+
+            for (caller, record) in records {
                 let holds = record.holds.iter().flat_map(|holds| holds.all());
                 reserved.extend(holds.map(|hold| (caller.to_bytes(), hold.window_id.0)));
                 if record.window_id.previous().0 > *wanted.start() {
@@ -639,12 +691,15 @@ impl ExportJob {
             let window_id = WindowId(window_id);
             let bill =
                 profiles.get(&caller).and_then(|history| history.bill(&self.limit, window_id));
-            let profile = bill.as_ref().map(|bill| bill.profile);
+            let profile = bill.as_ref().map(|bill| &bill.profile);
             let window = bill.as_ref().map_or(self.limit.window, |bill| bill.dates);
-            let schedule = bill.map_or_else(|| window.latest(), |bill| bill.schedule);
+            let schedule = bill.as_ref().map_or_else(|| window.latest(), |bill| bill.schedule);
             // Only the profile has the anchor. Guessing could drop usage or bill a period that is still open.
             let is_dated = profile.is_some() || self.limit.anchor.is_none();
-            if is_dated && window_id != self.id_in(schedule) {
+            // A period that was opened ahead of the caller's date is already being charged.
+            let is_ahead =
+                self.window != ExportWindow::Previous && window_id > self.id_in(schedule);
+            if is_dated && window_id != self.id_in(schedule) && !is_ahead {
                 continue;
             }
             let window_start = window.start(window_id).into();

@@ -15,7 +15,7 @@ use tidegate_core::{
 
 use super::{
     pack::Packer,
-    protocol::{level_numbers, limit_kind_of, pack_merge},
+    protocol::{flags, level_numbers, limit_kind_of, pack_merge},
     record::compact_entry,
     scripts::{MAX_COMPACT_NUMBER, MAX_COMPACT_WINDOW_ID, OUTCOME_VERSION},
 };
@@ -81,7 +81,7 @@ pub(super) fn pack_charges(stream: &mut Packer, operations: &[Operation]) {
         ]);
         limit_kind_of(operation, |limit_kind, parameters| {
             // The parameters are inlined because building a table is slow in Lua.
-            stream.numbers(&[operation.enforce.into(), operation.shares_last.0, limit_kind]);
+            stream.numbers(&[flags(operation), operation.shares_last.0, limit_kind]);
             stream.numbers(parameters);
         });
     }

@@ -90,6 +90,11 @@ fn pack_head(list: &mut Packer, index: u64, op_kind: u64, operation: &Operation,
     list.numbers(&[operation.quota]);
 }
 
+/// Packs `enforce` and `newest_only` into one number, since the script pays for every value that it decodes.
+pub(super) fn flags(operation: &Operation) -> u64 {
+    u64::from(operation.enforce) + 2 * u64::from(operation.newest_only)
+}
+
 fn pack_operation(list: &mut Packer, index: u64, operation: &Operation) {
     let (op_kind, amount) = match operation.op_kind {
         OpKind::Peek => (PEEK, 0),
@@ -108,8 +113,9 @@ fn pack_operation(list: &mut Packer, index: u64, operation: &Operation) {
         OpKind::Refund { intact_epoch, .. } => intact_epoch.0,
         _ => operation.max_used,
     };
-    let Operation { not_before, not_after, enforce, denied, shares_last, .. } = *operation;
-    let tail = [amount, not_before.0, not_after.0, max_used, enforce.into(), denied, shares_last.0];
+    let Operation { not_before, not_after, denied, shares_last, .. } = *operation;
+    let tail =
+        [amount, not_before.0, not_after.0, max_used, flags(operation), denied, shares_last.0];
     let hold = operation.op_kind.hold();
     let has_limit_kind = hold.is_some() || operation.limit_kind != LimitKind::Count;
     let more = tail.len() + 2 * usize::from(has_limit_kind) + usize::from(hold.is_some());

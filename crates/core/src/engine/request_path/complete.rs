@@ -9,7 +9,7 @@ use crate::{
         Decision, LimitVerdict, PendingCheck, Purpose, Reason, RecordUsage, TimeoutRace, denial,
         plan::{self, PlannedLimit},
     },
-    engine::{Engine, StepTime, StoreResult},
+    engine::{Engine, LossCause, PendingUsage, StepTime, StoreResult},
     guard::{Guard, GuardFamily},
     ids::StoreEpoch,
     invariants::Invariant,
@@ -122,8 +122,11 @@ impl<G: GuardFamily> Engine<G> {
         }
 
         // The denial may rest on outdated knowledge: the reply can reveal a credit or a refund.
+        // A retry in another billing period sees that period's credits for the first time.
+        let may_retry = !pending.is_retry
+            || pending.planned.iter().any(|plan| plan.window_id == plan.required_window);
         let has_new_credit =
-            self.apply_credits(&mut pending, &operations) && !admitted && !pending.is_retry;
+            self.apply_credits(&mut pending, &operations) && !admitted && may_retry;
         if has_new_credit || !self.confirm_spent(&pending, &mut operations) {
             // The store has recorded these denials, so the retry must not report them again.
             pending.planned.iter_mut().for_each(|plan| plan.denied = 0);
@@ -142,6 +145,13 @@ impl<G: GuardFamily> Engine<G> {
         let mut decision = self.decide(time, &pending, admitted, &operations);
         if admitted {
             self.charge_overflow(now, &pending, &mut decision);
+            for (plan, reply) in pending.planned.iter().zip(&operations) {
+                if !reply.passes && plan.policy.counts_unlimited() {
+                    let PlannedLimit { key, window_id, cost: units, .. } = *plan;
+                    let usage = PendingUsage { key, window_id, units, in_doubt: false };
+                    self.node.record_lost(LossCause::Rejected, [usage]);
+                }
+            }
         }
         Completion::Decided(Decision { reservation: reservation.map(Box::new), ..decision })
     }
@@ -180,12 +190,7 @@ impl<G: GuardFamily> Engine<G> {
             return self.discard_reply(now, &pending, false);
         }
 
-        // A store makes holds only in a record's newest window. Another anchor may have begun that already.
-        for (plan, &newest) in pending.planned.iter_mut().zip(newest) {
-            if plan.limit().anchor.is_some() && newest == plan.window_id.next() {
-                plan.required_window = newest;
-            }
-        }
+        pending.follow_periods(newest);
         self.window_retries.fetch_add(1, Ordering::Relaxed);
         self.retry(now, pending, Some(reading))
     }

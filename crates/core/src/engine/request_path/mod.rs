@@ -15,8 +15,8 @@ use crate::{
     guard::{Guard, GuardFamily},
     ids::Secret,
     policy::{Algorithm, PolicySet, Scope},
-    store::{Idempotency, MAX_COUNT, StoreCommand},
-    time::{ClusterTime, Micros, MonoTime, StoreTime},
+    store::{Entry, Idempotency, MAX_COUNT, StoreCommand},
+    time::{ClusterTime, Micros, MonoTime, StoreTime, WindowId},
 };
 
 mod ban;
@@ -158,9 +158,27 @@ impl<G: GuardFamily> Engine<G> {
         StoreCommand { idempotency: pending.idempotency, ..StoreCommand::new(operations.collect()) }
     }
 
+    /// The caller's current window. A billing period never goes back: once the region has opened the next one, that
+    /// applies whatever the request's date. The store enforces this. The cache saves a retry, and covers outages.
+    #[inline]
+    pub(super) fn current_window(&self, plan: &mut PlannedLimit, now: ClusterTime) -> WindowId {
+        let window = plan.window();
+        let by_date = window.id_at(now);
+        if window.is_anchored() {
+            let next = by_date.next();
+            let is_open = self.node.with_shard(plan.key, |shard| {
+                shard.cache.entries(&plan.key, next).any(Entry::is_local)
+            });
+            if is_open && next <= window.for_any_anchor().id_at(now) {
+                plan.required_window = next;
+            }
+        }
+        by_date.max(plan.required_window)
+    }
+
     /// Sets a limit's window, and its full quota and allocation in that window.
     fn plan_window(&self, plan: &mut PlannedLimit, now: ClusterTime) {
-        let window_id = plan.window().id_at(now).max(plan.required_window);
+        let window_id = self.current_window(plan, now);
         let is_same_window = mem::replace(&mut plan.window_id, window_id) == window_id;
 
         // Credits raise the quota, so they come before everything that is derived from it.

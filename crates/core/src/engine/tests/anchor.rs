@@ -78,7 +78,7 @@ fn changing_anchor_opens_at_most_one_extra_period() {
     let admitted = dates.iter().filter(|date| world.charge_since(0, date, 50).allowed).count();
     assert_eq!(admitted, 4);
     assert_eq!(world.charge_since(0, "no date", 1).window_id, NOVEMBER);
-    assert_eq!(world.charge_since(0, LATE, 1).window_id, OCTOBER);
+    assert_eq!(world.charge_since(0, LATE, 1).window_id, NOVEMBER);
 }
 
 #[test]
@@ -120,5 +120,23 @@ fn reservation_follows_window_advanced_by_another_anchor() {
     let decision = world.check_since(0, LATE, 10, &world.reserving(0));
     assert!(!decision.degraded && decision.reservation.is_some());
     assert_eq!(decision.limits[0].window_id, NOVEMBER);
-    assert_eq!(world.charge_since(0, LATE, 1).window_id, OCTOBER, "the clock has not followed");
+    assert_eq!(world.charge_since(1, LATE, 1).window_id, OCTOBER, "the clock has not followed");
+}
+
+#[test]
+fn a_later_date_does_not_reopen_a_period() {
+    let mut world = monthly();
+    world.charge_since(0, "2020-01-01", 1);
+    world.run(1_000);
+    world.restart(0);
+    world.run(4_000);
+    assert_eq!(world.charge_since(0, LATE, 2).window_id, NOVEMBER);
+
+    let reservation = world.check_since(0, LATE, 10, &world.reserving(0)).reservation;
+    assert_eq!(world.settle(0, &reservation.expect("there is room"), 20), Ok(20));
+    world.down = Some(EU);
+    assert!(world.charge_since(0, LATE, 4).allowed);
+    world.down = None;
+    world.run(5_000);
+    assert_eq!((world.stored_in(OCTOBER), world.stored_in(NOVEMBER)), ([0; 2], [27; 2]));
 }

@@ -65,7 +65,11 @@ impl<G: GuardFamily> Engine<G> {
         window_id: WindowId,
         version: u64,
     ) -> Result<(StoreCommand, PendingCheck), ImportFailure> {
-        let plan = PlannedLimit { anchor, ..limit.plan() };
+        let mut plan = PlannedLimit { anchor, ..limit.plan() };
+        if anchor.is_some() {
+            // The exported period may have been opened ahead of the caller's date.
+            plan.required_window = window_id;
+        }
         let mut pending = PendingCheck::new(purpose, [plan].into(), now);
         let mut command = self.build_command(&mut pending, now, None);
 

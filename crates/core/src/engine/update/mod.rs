@@ -586,7 +586,9 @@ impl<G: GuardFamily> Engine<G> {
     ) {
         for (plan, report) in part.check.planned.iter_mut().zip(reports) {
             let window_id = pinned_window(windows, plan);
-            if window_id >= plan.window_id || plan.cost == 0 {
+            // The request's date may name a billing period that the region has already left.
+            let is_superseded = window_id.next() == plan.required_window;
+            if window_id >= plan.window_id || plan.cost == 0 || is_superseded {
                 continue;
             }
 
@@ -595,6 +597,7 @@ impl<G: GuardFamily> Engine<G> {
                 plan.allocation =
                     plan.allocation.map(|_| self.escrow.request(plan.limit(), window_id));
                 report.window_id = window_id;
+                report.newest_only = false;
                 // The store evaluates this rule only in a record's newest window.
                 if report.limit_kind.rule().is_some_and(Rule::needs_previous_window) {
                     report.limit_kind = LimitKind::Count;

@@ -140,6 +140,7 @@ impl<G: GuardFamily> Engine<G> {
             StoreReply::WrongWindow { newest, .. } => {
                 let of_limits = newest.get(part.holds.len()..).unwrap_or_default();
                 self.follow_store_windows(now, &part.check, step.at, of_limits);
+                part.check.follow_periods(of_limits);
                 NextMove::Continue
             }
             // The store has lost the progress.

@@ -241,7 +241,7 @@ impl Resolver<'_> {
             None => self.current_window(&attributes)?,
         };
         let current = self.limit.window.at_anchor(anchor).id_at(self.now);
-        if window_id > current {
+        if window_id > self.limit.window.id_at(self.now) {
             return Err(RowError::FutureWindow);
         }
 

@@ -5,9 +5,11 @@ use std::sync::Arc;
 use tidegate_core::{
     check::{CheckLimits, MatchedLimit},
     engine::{CallerReset, Credit, CreditError, CreditOutcome, CreditStep, ResetStep},
-    ids::CallerHasher,
-    policy::Limit,
+    ids::{Caller, CallerHasher},
+    policy::{Limit, Policy},
+    time::{Anchor, WindowId},
 };
+use tidegate_store::StoreError;
 use tokio::sync::{Mutex, mpsc};
 
 use super::Limiter;
@@ -52,7 +54,11 @@ impl Limiter {
         let quota = caller.quota(limit).ok_or(CreditError::Unlimited)?;
         let policy = Arc::new(caller.policy.only(limit, Some(quota)));
         let matched = MatchedLimit { policy, caller: caller.id, cost: 1 };
-        let limits = CheckLimits::of_matched(&matched, caller.anchor(limit));
+        let anchor = caller.anchor(limit);
+        let opened =
+            self.period_ahead_of(anchor, caller.id, caller.policy, limit, &[Some(quota)]).await;
+        let opened = opened.map_err(|_| CreditError::NoReply)?;
+        let limits = CheckLimits::of_matched(&matched, anchor.filter(|_| opened.is_none()));
 
         let secret = self.secret();
         let hash = |key| CallerHasher::new(&secret).part("credit").part(key).finish().0[0] as u32;
@@ -74,7 +80,36 @@ impl Limiter {
                 inner.wake_tasks();
             }
         });
-        Ok(task.await.unwrap_or(Err(CreditError::NoReply))?)
+        let outcome = task.await.unwrap_or(Err(CreditError::NoReply))?;
+        let until = opened.map_or(outcome.until, |id| limit.window.at_anchor(anchor).end(id));
+        Ok(CreditOutcome { until, ..outcome })
+    }
+
+    /// Returns the billing period that checks with these quotas use, if it has not begun according to `anchor`. Such a
+    /// period always has the ID of the current calendar window, so omitting the anchor selects it.
+    async fn period_ahead_of(
+        &self,
+        anchor: Option<Anchor>,
+        caller: Caller,
+        policy: &Policy,
+        limit: &Limit,
+        quotas: &[Option<u64>],
+    ) -> Result<Option<WindowId>, StoreError> {
+        if anchor.is_none() {
+            return Ok(None);
+        }
+
+        let limit = limit.at_anchor(anchor);
+        let matched: Vec<_> = quotas
+            .iter()
+            .map(|quota| MatchedLimit {
+                policy: Arc::new(policy.only(&limit, *quota)),
+                caller,
+                cost: 1,
+            })
+            .collect();
+        let newest = self.peek(&matched).await?.iter().map(|verdict| verdict.window_id).max();
+        Ok(newest.filter(|id| *id > limit.window.id_at(self.cluster_time())))
     }
 
     /// See [`RateLimiter::reset`](crate::service::RateLimiter::reset).
@@ -111,9 +146,23 @@ impl Limiter {
         task.await.unwrap_or(Err(AdjustmentError::NotReset))
     }
 
-    async fn try_reset(&self, reset: CallerReset, is_origin: bool) -> Result<(), AdjustmentError> {
+    async fn try_reset(
+        &self,
+        mut reset: CallerReset,
+        is_origin: bool,
+    ) -> Result<(), AdjustmentError> {
+        let policies = self.policies();
+        if let Some((policy, limit)) = policies.limit(reset.limit) {
+            let quotas = [Some(limit.quota), None];
+            let opened =
+                self.period_ahead_of(reset.anchor, reset.caller, policy, limit, &quotas).await;
+            if opened.map_err(|_| AdjustmentError::NotReset)?.is_some() {
+                reset.anchor = None;
+            }
+        }
+
         let resets = self.0.engine.resets();
-        let mut step = resets.begin(&self.policies(), self.0.clock.now(), reset, is_origin);
+        let mut step = resets.begin(&policies, self.0.clock.now(), reset, is_origin);
         loop {
             let (command, pending) = match step {
                 ResetStep::Send(command, pending) => (command, pending),

@@ -31,6 +31,7 @@ use super::{
     response::as_object,
     schemas::{self, Algorithm, AttributeQuery, Check, Consistency, Scope},
 };
+use crate::api::choice::ChoiceError;
 
 /// The maximum number of recent checks listed per policy.
 const MAX_RECENT: usize = 10;
@@ -197,6 +198,13 @@ async fn respond<L: RateLimiter>(
     limits: &[RequestLimit],
 ) -> Result<Response, HttpProblem> {
     let decision = api.limiter.usage(attributes, limits).await.map_err(to_problem)?;
+    for verdict in decision.limits.iter().filter(|verdict| !verdict.policy.shadow) {
+        let limit = verdict.limit();
+        if let (Some(attribute), None) = (&limit.anchor, verdict.anchor) {
+            return Err(ChoiceError::NoDate(limit.name.clone(), attribute.clone()).into());
+        }
+    }
+
     let recent = |caller| api.limiter.recent_checks(caller);
     let usage = Usage::new(api.region.as_str(), &decision, attributes, recent);
     Ok(response::json(StatusCode::OK, &usage))

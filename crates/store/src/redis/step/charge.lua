@@ -1,7 +1,7 @@
 -- Decides one charge without writing it, for charges.lua and general/reports.lua.
 --
 -- A charge is 12 values: the number of charges left in its command, caller, window ID, expiry in seconds, quota, cost,
--- not_before, not_after, max_used, enforce, shares_last and limit kind. The kind's parameters follow.
+-- not_before, not_after, max_used, flags, shares_last and limit kind. The kind's parameters follow.
 --
 -- Function calls cost more than this arithmetic, so the code uses comparisons instead of min and max, and inlines
 -- windows, the most common case.
@@ -56,7 +56,7 @@ end
 -- Returns the next offset, how many charges follow, whether it rejects its command, the record as it was found, and
 -- the arguments of `write_record`. Returns nothing if it needs the general step, and false if the hash is full.
 local function decide_charge(stream, hash, offset, is_denied, is_saved)
-  local next_offset, more, caller, window_id, needed_expiry, quota, cost, not_before, not_after, max_used, enforce,
+  local next_offset, more, caller, window_id, needed_expiry, quota, cost, not_before, not_after, max_used, flags,
     shares_last, limit_kind = read_values(stream, 12, offset)
   -- The general step builds the reply that makes the node correct its clock.
   if now < not_before or now >= not_after then return end
@@ -132,7 +132,7 @@ local function decide_charge(stream, hash, offset, is_denied, is_saved)
 
   if is_saved and passes then
     add_to_response(parameters_at, limit_kind, window_id, cost, used, refunded, others, total_before, units)
-  elseif is_saved and enforce == 0 then
+  elseif is_saved and flags % 2 == 0 then
     -- A shadow limit's denial is saved with its wait, which only the general step computes.
     return
   end
@@ -155,5 +155,5 @@ local function decide_charge(stream, hash, offset, is_denied, is_saved)
       value = value .. level
     end
   end
-  return next_offset, more, enforce == 1 and not passes, found, caller, value, stored_expiry, expiry, needed_expiry
+  return next_offset, more, not passes and flags % 2 == 1, found, caller, value, stored_expiry, expiry, needed_expiry
 end

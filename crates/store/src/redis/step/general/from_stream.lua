@@ -8,13 +8,13 @@ local function command_from_stream(stream, key, offset, is_idempotent)
     key, offset = key + 1, charges_at
   end
   repeat
-    local next_offset, more, caller, window_id, expiry, quota, cost, not_before, not_after, max_used, enforce,
+    local next_offset, more, caller, window_id, expiry, quota, cost, not_before, not_after, max_used, flags,
       shares_last, limit_kind = read_values(stream, 12, offset)
     local parameters = limit_kind == COUNT and {next_offset} or {read_values(stream, counts[limit_kind], next_offset)}
     offset = table.remove(parameters, 1)
     command[#command + 1] = {
       key + #command - 1, CHARGE, window_id, expiry * 1000000, caller, quota, cost, not_before, not_after, max_used,
-      enforce, 0, shares_last, limit_kind, parameters,
+      flags, 0, shares_last, limit_kind, parameters,
     }
   until more == 0
   return command, offset, key + #command - 1

@@ -5,14 +5,15 @@
 -- time changed the meter, whose earlier state is `meter_list`.
 
 local function operation_of(list)
-  local key, op_kind, window_id, expires, caller, quota, amount, not_before, not_after, max_used, enforce, denied,
+  local key, op_kind, window_id, expires, caller, quota, amount, not_before, not_after, max_used, flags, denied,
     shares_last, limit_kind, parameters, terms = unpack(list)
   return {
     key = key, op_kind = op_kind, window_id = window_id, expires = expires, caller = caller, quota = quota, amount = amount,
-    is_valid = not_before <= now and now < not_after, max_used = max_used, enforce = enforce == 1, denied = denied,
+    is_valid = not_before <= now and now < not_after, max_used = max_used, enforce = flags % 2 == 1, denied = denied,
     shares_last = shares_last, limit_kind = limit_kind or COUNT, rule = limit_kind and rule_of(limit_kind, parameters),
     request = limit_kind == STRICT and parameters, access = limit_kind == STRICT and access_of(parameters[3], parameters[4]),
     terms = terms and {id = terms[1], ttl = terms[2], on_expiry = terms[3], max_held = terms[4]},
+    newest_only = flags >= 2,
     changes_hold = op_kind == SETTLE or op_kind == EXTEND or op_kind == CONFIRM or op_kind == REFRESH,
   }
 end
@@ -39,6 +40,7 @@ local function advance(record, operation)
   local op_kind, window_id = operation.op_kind, operation.window_id
   if record.tag ~= present_tag then enter_epoch(record, present_tag) end
   if operation.changes_hold or window_id == record.window_id then return true end
+  if operation.newest_only and (op_kind == REFUND or window_id < record.window_id) then return false end
   if not enter_window(record, window_id) then return false end
   -- Sliding windows and new holds require the newest window. The record lacks the history to decide an older one.
   local newest_only = operation.terms and op_kind == CHARGE

@@ -5,9 +5,10 @@
 --            0, or {index into KEYS, ms to keep the response, fingerprint, nonce, whether a denial is kept, response to
 --            keep, new progress, the progress that must be stored}
 -- progress   {} or {used, kept, whether final, writer}, and perhaps used and kept of each unit
--- operation  {index into KEYS, work, window ID, expires, caller, quota, amount, not_before, not_after, max_used, enforce,
+-- operation  {index into KEYS, work, window ID, expires, caller, quota, amount, not_before, not_after, max_used, flags,
 --            denied, shares_last}, and unless it is a COUNT without a hold: kind, its parameters, perhaps hold terms;
 --            or a string (reports.lua)
+-- flags      1 for `enforce`, plus 2 for `newest_only`
 -- merge      {index into KEYS, MERGE, window ID, expires, caller, quota, entries}, and of a bucket or a log: kind, its
 --            parameters, perhaps the sender's level
 --
