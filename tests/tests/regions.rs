@@ -169,8 +169,58 @@ async fn current_window_stays_exact_across_join_and_leave() {
     let table = change(cluster.node("eu-0"), "--add ap --remove us").await;
     assert_eq!(table, ["ap 1 50 % ready", "eu 1 50 % ready", "us - - removed"]);
     wait_for_reason(cluster.node("us-0"), "was removed").await;
+    // A further change must not cut off the units that `us` still holds.
+    let table = change(cluster.node("eu-0"), "--weight eu=3").await;
+    assert_eq!(table, ["ap 1 25 % ready", "eu 3 75 % ready", "us 0 0 % ready"]);
     sum += all_admit(&cluster, "k").await;
     assert_eq!(sum + cluster.spend_all(&KEY, QUOTA - sum).await, QUOTA);
+}
+
+#[tokio::test]
+async fn survivors_inherit_exactly_the_unspent_units() {
+    let mut cluster =
+        bootstrap(ClusterBuilder::new(&REGIONS, &policies("400d")).redis(1), &REGIONS).await;
+    eventually(SOON, "`ap` spends more than its share", async || {
+        let check = cluster.node("ap-0").check(&KEY, 50).await;
+        ensure(check.allowed, || format!("{check:?}"))
+    })
+    .await;
+    let spent = 50 + all_admit(&cluster, "k").await;
+    cluster.wait_for_usage(&KEY, &[("ap", 51), ("eu", 1), ("us", 1)]).await;
+
+    cluster.kill_region("ap").await;
+    change(cluster.node("eu-0"), "--force-remove ap").await;
+    assert_eq!(spent + cluster.spend_all(&KEY, QUOTA - spent).await, QUOTA);
+    assert_eq!(cluster.spend_all(&[("api_key", "new")], QUOTA).await, QUOTA);
+
+    let (code, text) = command(cluster.node("us-0"), "--add ap --wait 1s").await;
+    assert!(code == 1 && text.contains("ap cannot return"), "{text}");
+}
+
+#[tokio::test]
+async fn eventual_region_is_listed_from_its_first_request_until_it_is_removed() {
+    let policies = policies("400d").replace("strict", "eventual");
+    let mut cluster = bootstrap(ClusterBuilder::new(&REGIONS, &policies), &["eu", "us"]).await;
+    let wait_for_state = async |node: &NodeClient, region: &str| {
+        eventually(SOON, "the region is listed", async || {
+            let (_, text) = command(node, "").await;
+            let is_ready =
+                text.lines().any(|row| row.starts_with(region) && row.ends_with("ready"));
+            ensure(is_ready, || text.clone())
+        })
+        .await;
+    };
+    wait_for_state(cluster.node("eu-0"), "us").await;
+    cluster.set_regions("regions = { eu = 1, us = 1, ap = 1 }");
+    cluster.start_regions(&["ap"]).await;
+    all_admit(&cluster, "k").await;
+    wait_for_state(cluster.node("eu-0"), "ap").await;
+
+    cluster.stop_node("ap-0").await;
+    let (code, text) = command(cluster.node("eu-0"), "--remove ap --wait 1s").await;
+    assert!(code == 1 && text.contains("ap does not respond"), "{text}");
+    let table = change(cluster.node("eu-0"), "--force-remove ap").await;
+    assert_eq!(table, ["ap - - gone", "eu 1 50 % ready", "us 1 50 % ready"]);
 }
 
 #[tokio::test]

@@ -198,6 +198,8 @@ async fn run_maintenance(
             mismatch::watch(limiter, network, &control.mismatches),
             policy_drift::watch(limiter, network, membership.watch()),
             queries.serve(transport),
+            queries.enroll_region(),
+            queries.watch_registrations(),
             queries.return_hints(),
             queries.repair_profiles(),
         );

@@ -1,6 +1,6 @@
 //! Backend-independent access to the [directory](crate::directory).
 
-use std::net::SocketAddr;
+use std::{fmt::Display, str::FromStr};
 
 use tidegate_core::{
     ids::{Caller, Key, LimitId},
@@ -45,15 +45,15 @@ impl Directory<'_> {
         }
     }
 
-    /// Registers a node's address for `ttl`. Returns the addresses of all nodes that use this store.
-    pub async fn announce_node(
+    /// Registers a node's address or name for `ttl`. Returns all registrations that parse as `T`.
+    pub async fn announce_node<T: Display + FromStr>(
         self,
-        address: SocketAddr,
+        node: T,
         ttl: Micros,
-    ) -> Result<Vec<SocketAddr>, StoreError> {
+    ) -> Result<Vec<T>, StoreError> {
         match self {
-            Self::Memory(_) => Ok(vec![address]),
-            Self::Redis(redis) => redis.announce_node(address, ttl).await,
+            Self::Memory(_) => Ok(vec![node]),
+            Self::Redis(redis) => redis.announce_node(node, ttl).await,
         }
     }
 

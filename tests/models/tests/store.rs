@@ -3,8 +3,8 @@
 use tidegate_core::{
     ids::{Caller, ConfigEpoch, Key, LimitId, RegionNumber, StoreEpoch},
     store::{
-        Access, AllocationRequest, Entries, Entry, IdempotencyRecord, LimitKind, Merge, OpKind,
-        Operation, OperationReply, Record, Records, RequestId, ShardState, StoreCommand,
+        Access, AllocationRequest, Entries, Entry, IdempotencyRecord, Inherited, LimitKind, Merge,
+        OpKind, Operation, OperationReply, Record, Records, RequestId, ShardState, StoreCommand,
         StoreReply, step,
     },
     time::{ClusterTime, Micros, StoreTime, WindowId},
@@ -36,6 +36,7 @@ impl Store {
             allocation: AllocationRequest {
                 quota: bases.iter().sum(),
                 base: bases[index],
+                inherited: Inherited::NONE,
                 config: ConfigEpoch(0),
                 window_start: ClusterTime(0),
             },

@@ -9,7 +9,7 @@ use stateright::{Model, Property};
 use tidegate_core::{
     ids::ConfigEpoch,
     region_weights::{RegionWeights, Regions},
-    store::{Access, AllocationRequest, ShardChange, ShardState},
+    store::{Access, AllocationRequest, Inherited, ShardChange, ShardState},
     time::ClusterTime,
 };
 
@@ -168,6 +168,7 @@ impl WeightsModel {
                     let request = AllocationRequest {
                         quota: QUOTA,
                         base,
+                        inherited: Inherited::NONE,
                         config: history.epoch(),
                         window_start,
                     };

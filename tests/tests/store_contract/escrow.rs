@@ -3,7 +3,7 @@
 use tidegate_core::{
     ids::ConfigEpoch,
     region_weights::{RegionWeights, Regions},
-    store::{Access, AllocationRequest, MAX_ENTRIES, RECOVERY_TIMEOUT},
+    store::{Access, AllocationRequest, Inherited, MAX_ENTRIES, RECOVERY_TIMEOUT},
     time::ClusterTime,
 };
 use tidegate_tests::skewed_redis::SkewedRedis;
@@ -25,13 +25,21 @@ pub(super) fn store_weights(changes: u32, window_id: u64) -> ShardChange {
 /// A share of 10 under the first weights. Each window starts at its ID.
 pub(super) const fn request(window_id: u64) -> AllocationRequest {
     let window_start = ClusterTime(window_id);
-    AllocationRequest { quota: 1_000, base: 10, config: ConfigEpoch(0), window_start }
+    AllocationRequest {
+        quota: 1_000,
+        base: 10,
+        inherited: Inherited::NONE,
+        config: ConfigEpoch(0),
+        window_start,
+    }
 }
 
 pub(super) fn random_request(random: &mut Xoshiro256PlusPlus, window_id: u64) -> AllocationRequest {
     AllocationRequest {
         quota: random.random_range(0..60),
         base: random.random_range(0..40),
+        inherited: Inherited::new((1..4).map(RegionNumber).filter(|_| random.random_bool(0.2)))
+            .expect("few regions"),
         config: ConfigEpoch(random.random_range(0..8)),
         ..request(window_id)
     }

@@ -23,6 +23,7 @@ use super::{MAX_REGIONS, RegionWeights};
 use crate::{
     ids::{ConfigEpoch, RegionName, RegionNumber},
     sharding::mix,
+    store::{AllocationRequest, Inherited},
     time::ClusterTime,
 };
 
@@ -295,6 +296,53 @@ impl Regions {
         base.min((u128::from(quota) * u128::from(share) / u128::from(MILLION)) as u64)
     }
 
+    /// A region's share of a quota in one window, including the shares that it has inherited.
+    pub fn allocation(
+        &self,
+        quota: u64,
+        region: RegionNumber,
+        window_start: ClusterTime,
+    ) -> AllocationRequest {
+        let mut inherited = Inherited::NONE;
+        if self.heir() == Some(region) && self.can_transfer_at(region, window_start) {
+            // All or none, because a former heir may have spent the shares of the others.
+            inherited = Inherited::new(self.gone_at(window_start)).unwrap_or(Inherited::NONE);
+        }
+
+        let owners = inherited.regions().chain([region]);
+        let base = owners.map(|owner| self.base_at(quota, owner, window_start)).sum();
+        AllocationRequest { quota, base, inherited, config: self.epoch, window_start }
+    }
+
+    /// The region that inherits from those that are gone: the longest-serving survivor.
+    ///
+    /// The role only moves when its holder is gone too, so two running regions never both claim it, even if they know
+    /// different versions of the history.
+    fn heir(&self) -> Option<RegionNumber> {
+        let survives = |region: &RegionNumber| self.takes_part(*region);
+        if self.oldest_shares.is_empty() {
+            self.splits().flat_map(|split| split.weights.regions()).find(survives)
+        } else {
+            // A truncated history only tells the order of the founding regions.
+            self.oldest_shares.keys().copied().find(survives)
+        }
+    }
+
+    /// The regions that may hold units of a window, but can no longer spend them. A region may be repeated.
+    pub fn gone_at(&self, window_start: ClusterTime) -> impl Iterator<Item = RegionNumber> {
+        let newer_splits = self.splits().rev().position(|split| split.is_agreed_at(window_start));
+        let splits = self.splits().rev().take(newer_splits.map_or(MAX_HISTORY, |count| count + 1));
+        let founders = self.oldest_shares.keys().copied().filter(move |_| newer_splits.is_none());
+        let holders = splits.flat_map(|split| split.weights.regions()).chain(founders);
+        holders.filter(|region| !self.takes_part(*region))
+    }
+
+    /// Whether a region appears anywhere in the history.
+    pub fn has_ever_had(&self, region: RegionNumber) -> bool {
+        self.splits().any(|split| split.weights.has(region))
+            || self.oldest_shares.contains_key(&region)
+    }
+
     /// Whether a region may transfer and receive units in a window. A removed region still can in windows that predate
     /// its removal.
     pub fn can_transfer_at(&self, region: RegionNumber, window_start: ClusterTime) -> bool {
@@ -476,6 +524,31 @@ mod tests {
         let other = first.next(split(&[1]), ClusterTime(0)).without([number(2)]);
         assert_eq!(second.merged(&other), None);
         assert!(second.summary(true).contradicts(&other.summary(true)));
+    }
+
+    #[test]
+    fn the_heir_only_changes_when_it_is_gone() {
+        let even = |numbers: &[u32]| {
+            RegionWeights::even(&numbers.iter().copied().map(RegionNumber).collect::<Vec<_>>())
+                .unwrap()
+        };
+        let bases = |regions: &Regions, start| {
+            let base = |region| regions.allocation(90, region, ClusterTime(start)).base;
+            regions.iter().map(base).collect::<Vec<_>>()
+        };
+        let mut regions = Regions::first(even(&[2, 3, 4])).without([RegionNumber(4)]);
+        assert_eq!(bases(&regions, 0), [60, 30]);
+
+        // Neither a new region with a lower number nor the age of the removal matters.
+        for at in (1..MAX_HISTORY as u64).map(ClusterTime) {
+            regions = regions.next(even(&[1, 2, 3]), at).agreed(at);
+            assert_eq!(bases(&regions, 0), [0, 60, 30]);
+            assert_eq!(bases(&regions, at.0), [30, 30, 30]);
+        }
+        assert_eq!(bases(&regions.clone().without([RegionNumber(2)]), 0), [0, 90]);
+
+        let truncated = regions.next(even(&[1, 2, 3]), ClusterTime(99));
+        assert_eq!(bases(&truncated, 0), [0, 58, 29]);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 //! The ratios come from counting Redis's instructions. They only need to be roughly right, since the
 //! [scheduler](crate::store_guard) corrects for the actual latency.
 
-use super::{Entry, Idempotency, LimitKind, OpKind, Operation, StoreCommand};
+use super::{Entry, Idempotency, Inherited, LimitKind, OpKind, Operation, StoreCommand};
 use crate::{algorithm::Rule, time::Micros};
 
 /// The cost at which a batch of checks or a background command is full. It blocks Redis for about a millisecond.
@@ -30,6 +30,12 @@ impl StoreCommand {
     /// Whether it has only [plain](Operation::is_plain) charges. If it has an idempotency key, the store must save its
     /// own response exactly when it admits the command.
     pub fn is_plain_check(&self) -> bool {
+        let mut shares =
+            self.operations.iter().filter_map(|operation| operation.limit_kind.allocation());
+        if shares.any(|share| share.inherited != Inherited::NONE) {
+            return false;
+        }
+
         let is_plain_charge = |operation: &Operation| {
             matches!(operation.op_kind, OpKind::Charge { .. }) && operation.is_plain()
         };

@@ -151,12 +151,6 @@ impl Entries {
         self.sum_given(window_id, |entry| entry.recipient == region)
     }
 
-    /// A region's allocation in a window: its `base` share, plus incoming transfers, minus outgoing ones.
-    pub fn held(&self, region: RegionNumber, base: u64, window_id: WindowId) -> u64 {
-        let acquired = base.saturating_add(self.given_to(region, window_id)).min(MAX_COUNT);
-        acquired.saturating_sub(self.given_by(region, window_id))
-    }
-
     fn sum_given(&self, window_id: WindowId, matches: impl Fn(&Entry) -> bool) -> u64 {
         let entries = self.of(window_id).filter(|entry| matches(entry));
         entries.fold(0, |sum, entry| (sum + entry.given).min(MAX_COUNT))

@@ -8,6 +8,8 @@
 //! ```
 //!
 //! Usage and transfers are summed over all epochs, so recovered and new entries add up in any order.
+//!
+//! The heir of a region that is gone also takes over its account: its base, its transfers and its usage.
 
 use super::{Entries, Entry, MAX_COUNT, Record};
 use crate::{
@@ -15,13 +17,43 @@ use crate::{
     time::{ClusterTime, WindowId},
 };
 
+/// Maximum number of regions that can be inherited from in one window. Every operation has space for them.
+const MAX_INHERITED: usize = 6;
+
+/// The regions whose allocations have passed to an heir.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct Inherited([RegionNumber; MAX_INHERITED]);
+
+impl Inherited {
+    /// No regions.
+    pub const NONE: Self = Self([RegionNumber::NONE; MAX_INHERITED]);
+
+    /// Collects the distinct `regions`. Returns `None` if there are more than six.
+    pub fn new(regions: impl IntoIterator<Item = RegionNumber>) -> Option<Self> {
+        let mut slots = Self::NONE.0;
+        for region in regions {
+            let slot =
+                slots.iter_mut().find(|slot| **slot == region || **slot == RegionNumber::NONE)?;
+            *slot = region;
+        }
+        Some(Self(slots))
+    }
+
+    /// Iterates over the regions.
+    pub fn regions(self) -> impl Iterator<Item = RegionNumber> {
+        self.0.into_iter().take_while(|region| *region != RegionNumber::NONE)
+    }
+}
+
 /// The local region's share of a `strict` limit in one window, before any transfers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct AllocationRequest {
     /// The caller's quota across all regions. After it is lowered, it may be less than the region holds.
     pub quota: u64,
-    /// The local region's share of the quota, according to the region weights.
+    /// The local region's share of the quota, according to the region weights, plus the shares of `inherited`.
     pub base: u64,
+    /// The regions whose usage and transfers count against `base` too.
+    pub inherited: Inherited,
     /// The newest version of the weights that the node knew when it computed `base`.
     pub config: ConfigEpoch,
     /// The earliest start of the operation's window ID under any anchor.
@@ -31,7 +63,26 @@ pub struct AllocationRequest {
 impl AllocationRequest {
     /// Units that the local region holds in a window, spent or not.
     pub fn held(&self, entries: &Entries, window_id: WindowId) -> u64 {
-        entries.held(RegionNumber::LOCAL, self.base, window_id)
+        let (inflow, outflow) = self.flows(RegionNumber::LOCAL, entries, window_id);
+        inflow.saturating_sub(outflow)
+    }
+
+    /// The units that have entered and left the allocation of this share's `owner`, apart from its own usage.
+    pub(crate) fn flows(
+        &self,
+        owner: RegionNumber,
+        entries: &Entries,
+        window_id: WindowId,
+    ) -> (u64, u64) {
+        let mut inflow = self.base.saturating_add(entries.given_to(owner, window_id));
+        let mut outflow = entries.given_by(owner, window_id);
+        for region in self.inherited.regions() {
+            inflow = inflow.saturating_add(entries.given_to(region, window_id));
+            outflow = outflow
+                .saturating_add(entries.given_by(region, window_id))
+                .saturating_add(entries.net_of(region, window_id));
+        }
+        (inflow.min(MAX_COUNT), outflow)
     }
 
     /// The highest net usage that a charge may bring the local region to.

@@ -20,7 +20,7 @@ pub use crate::{
 pub use coalesce::{CoalescedCommands, can_coalesce};
 pub use command::{LimitKind, OpKind, Operation, StoreCommand};
 pub use cost::MAX_CALL_COST;
-pub use escrow::{Access, AllocationRequest, AllocationState};
+pub use escrow::{Access, AllocationRequest, AllocationState, Inherited};
 pub use hold::{Hold, HoldStatus, HoldTerms, Holds, MAX_ENDED_HOLDS, OnExpiry};
 pub use idempotency::{Idempotency, IdempotencyRecord, Progress, ProgressChange, SavedOutcome};
 pub use merge::Merge;

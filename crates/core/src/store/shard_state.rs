@@ -112,12 +112,19 @@ mod tests {
     use crate::{
         ids::{ConfigEpoch, RegionNumber},
         region_weights::RegionWeights,
+        store::Inherited,
         time::ClusterTime,
     };
 
     fn request(config: u64, start: u64) -> AllocationRequest {
         let config = ConfigEpoch(config);
-        AllocationRequest { quota: 10, base: 5, config, window_start: ClusterTime(start) }
+        AllocationRequest {
+            quota: 10,
+            base: 5,
+            inherited: Inherited::NONE,
+            config,
+            window_start: ClusterTime(start),
+        }
     }
 
     #[test]

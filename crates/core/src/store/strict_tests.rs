@@ -27,6 +27,7 @@ fn operation(op_kind: OpKind) -> Operation {
     let request = AllocationRequest {
         quota: QUOTA,
         base: BASE,
+        inherited: Inherited::NONE,
         config: ConfigEpoch(0),
         window_start: ClusterTime(0),
     };

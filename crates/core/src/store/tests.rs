@@ -298,7 +298,10 @@ proptest! {
         for window_id in [5, 6] {
             let expected = all.net(WindowId(window_id));
             prop_assert_eq!((used(&mut at_once, 1, window_id), used(&mut one_by_one, 1, window_id)), (expected, expected));
-            let held = |entries: &Entries| entries.held(RegionNumber::LOCAL, 200, WindowId(window_id));
+            let held = |entries: &Entries| {
+                let received = entries.given_to(RegionNumber::LOCAL, WindowId(window_id));
+                (200 + received).saturating_sub(entries.given_by(RegionNumber::LOCAL, WindowId(window_id)))
+            };
             for table in [&at_once, &one_by_one] {
                 prop_assert_eq!(held(&table.get(&key(1), NOW).expect("a record").entries), held(&all));
             }

@@ -9,8 +9,8 @@ use tokio::time;
 use crate::service::Limiter;
 
 /// How often a node renews its registration.
-const RENEW_INTERVAL: Duration = Duration::from_secs(10);
-const REGISTRATION_TTL: Micros = Micros::from_secs(35);
+pub(crate) const RENEW_INTERVAL: Duration = Duration::from_secs(10);
+pub(crate) const REGISTRATION_TTL: Micros = Micros::from_secs(35);
 /// Initial retry delay.
 const RETRY: Duration = Duration::from_millis(100);
 

@@ -172,6 +172,8 @@ struct ExportJob {
     regions: Vec<String>,
     missing: Vec<String>,
     missing_nodes: Vec<String>,
+    /// The missing nodes cannot have usage in windows that start at this time or later.
+    complete_from: ClusterTime,
     allows_missing: bool,
 }
 
@@ -235,6 +237,7 @@ impl ClusterQueries {
             regions: self.regions(),
             missing: Vec::new(),
             missing_nodes: Vec::new(),
+            complete_from: ClusterTime(0),
             allows_missing,
         };
 
@@ -504,7 +507,7 @@ impl ExportJob {
     fn is_closed(&self, window: Window, window_id: WindowId) -> bool {
         window.end(window_id) + CLOSING_GRACE <= self.began
             && self.missing.is_empty()
-            && self.missing_nodes.is_empty()
+            && self.complete_from <= window.start(window_id)
     }
 
     fn mark_missing(&mut self, regions: Vec<String>) {
@@ -561,7 +564,8 @@ impl ExportJob {
 
         // Only the fleet status remembers nodes that vanished without shutting down.
         let mut missing = BTreeSet::new();
-        for status in &self.queries.fleet_status().await.regions {
+        let fleet = self.queries.fleet_status().await;
+        for status in &fleet.regions {
             missing
                 .extend(status.nodes.iter().map(|node| format!("{}/{}", status.region, node.node)));
         }
@@ -570,6 +574,17 @@ impl ExportJob {
                 missing.remove(&node);
             } else {
                 missing.insert(node);
+            }
+        }
+        if !missing.is_empty() {
+            self.complete_from = ClusterTime(u64::MAX);
+        }
+
+        let earliest_start = self.limit.window.start(WindowId(*self.window_ids().start()));
+        for (node, &stopped_by) in &fleet.replaced {
+            if earliest_start < stopped_by {
+                missing.insert(node.clone());
+                self.complete_from = self.complete_from.max(stopped_by);
             }
         }
         self.missing_nodes = missing.into_iter().collect();

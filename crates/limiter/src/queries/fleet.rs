@@ -18,6 +18,7 @@ use tokio::{sync::Mutex, time::timeout};
 use super::{
     ClusterQueries,
     regions::{RegionQuery, read},
+    replaced::ReplacedNodes,
 };
 use crate::{
     background::overload,
@@ -45,6 +46,8 @@ pub struct FleetStatus {
     pub problems: Vec<FleetProblem>,
     /// Up to 100 risks that cause no denials, each prefixed with its region.
     pub warnings: Vec<String>,
+    #[serde(skip)]
+    pub(super) replaced: ReplacedNodes,
 }
 
 /// A region and its nodes.
@@ -53,7 +56,7 @@ pub struct FleetStatus {
 pub struct RegionStatus {
     /// The region's name.
     pub region: String,
-    /// Sorted by name. Nodes that shut down cleanly are omitted.
+    /// Sorted by name. Nodes that shut down cleanly or were replaced are omitted.
     pub nodes: Vec<NodeStatus>,
 }
 
@@ -151,7 +154,7 @@ pub(super) struct HealthReport {
 }
 
 impl ClusterQueries {
-    /// Collects the health of every region and node. Takes at most 2 s, and is cached for 500 ms.
+    /// Collects the health of every region and node. Takes at most 3 s, and is cached for 500 ms.
     pub async fn fleet_status(&self) -> Arc<FleetStatus> {
         let clock = self.limiter().clock();
         let mut cache = self.fleet.cache.lock().await;
@@ -171,7 +174,10 @@ impl ClusterQueries {
             .flatten()
             .fold(HealthReport::default(), HealthReport::merge);
 
-        let status = Arc::new(report.summarize(&regions));
+        let statuses: Vec<_> = regions.iter().map(|region| report.region_status(region)).collect();
+        let replaced = self.replaced_nodes(&statuses).await;
+
+        let status = Arc::new(report.summarize(&regions, replaced));
         *cache = Some((clock.now(), Arc::clone(&status)));
         status
     }
@@ -294,17 +300,27 @@ impl HealthReport {
         }
     }
 
-    fn summarize(mut self, regions: &[String]) -> FleetStatus {
+    fn summarize(mut self, regions: &[String], replaced: ReplacedNodes) -> FleetStatus {
         self.nodes.iter_mut().for_each(NodeReport::promote_overload);
         self.suppress_symptoms(regions);
-        let regions: Vec<_> = regions.iter().map(|region| self.region_status(region)).collect();
+        let mut regions: Vec<_> = regions.iter().map(|region| self.region_status(region)).collect();
+
+        let mut warnings = BTreeSet::new();
+        for RegionStatus { region, nodes } in &mut regions {
+            let is_replaced =
+                |node: &mut NodeStatus| replaced.contains_key(&format!("{region}/{}", node.node));
+            for NodeStatus { node, .. } in nodes.extract_if(.., is_replaced) {
+                warnings.insert(format!(
+                    "region {region}: node {node} stopped without a clean shutdown, and is presumed replaced"
+                ));
+            }
+        }
 
         let mut problems = self.reported_problems();
         problems.extend(regions.iter().filter_map(reachability_problem));
         problems.sort_by_key(|problem| problem.kind);
         problems.truncate(MAX_FLEET_PROBLEMS);
 
-        let mut warnings = BTreeSet::new();
         for node in &self.nodes {
             warnings.extend(
                 node.warnings.iter().map(|text| format!("region {}: {text}", node.id.region)),
@@ -312,7 +328,7 @@ impl HealthReport {
         }
         let warnings = warnings.into_iter().take(MAX_FLEET_PROBLEMS).collect();
 
-        FleetStatus { healthy: problems.is_empty(), regions, problems, warnings }
+        FleetStatus { healthy: problems.is_empty(), regions, problems, warnings, replaced }
     }
 
     fn region_status(&self, region: &str) -> RegionStatus {
@@ -372,10 +388,7 @@ fn reachability_problem(status: &RegionStatus) -> Option<FleetProblem> {
     } else if names.is_empty() {
         return None;
     } else {
-        (
-            ProblemKind::UnreachableNode,
-            "no response and no clean shutdown; a lost node is listed for 20 minutes",
-        )
+        (ProblemKind::UnreachableNode, "no response and no clean shutdown")
     };
     Some(FleetProblem::new(kind, text, &status.region, names))
 }
@@ -403,7 +416,7 @@ const fn standard_action(kind: ProblemKind) -> Option<&'static str> {
             "start the region's nodes, or restore UDP connectivity to their `cluster.listen`"
         }
         ProblemKind::UnreachableNode => {
-            "restart the node or check its network, unless it has been replaced"
+            "restart the node or check its network; a replaced node becomes a warning within a minute"
         }
         ProblemKind::Store => "check the region's Redis with `tidegate store check`",
         ProblemKind::LimitsClosed => "correct the clock or the list of regions",
@@ -444,7 +457,7 @@ mod tests {
         assert!(node.problems.is_empty());
 
         let report = HealthReport { nodes: vec![node], ..HealthReport::default() };
-        let status = report.summarize(&["eu".to_owned()]);
+        let status = report.summarize(&["eu".to_owned()], ReplacedNodes::new());
         assert_eq!(status.problems[0].kind, ProblemKind::Overload);
         assert_eq!(status.problems[0].action, "add nodes");
         assert_eq!(status.warnings, ["region eu: no persistence"]);

@@ -36,6 +36,7 @@ mod profiles;
 mod reconfigure;
 mod region_error;
 mod regions;
+mod replaced;
 mod resets;
 mod resolve;
 mod review;
@@ -58,6 +59,7 @@ pub struct ClusterQueries {
     reading: Arc<Mutex<()>>,
     traffic: Arc<Mutex<LastTraffic>>,
     fleet: Arc<fleet::FleetState>,
+    liveness: Arc<parking_lot::Mutex<replaced::Liveness>>,
     hints: Arc<parking_lot::Mutex<handoff::HeldHints>>,
 }
 
@@ -176,6 +178,7 @@ impl ClusterQueries {
             reading: Arc::default(),
             traffic: Arc::default(),
             fleet: Arc::default(),
+            liveness: Arc::default(),
             hints: Arc::default(),
         }
     }

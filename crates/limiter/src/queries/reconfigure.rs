@@ -1,4 +1,4 @@
-//! Reconfigures the regions that share `strict` limits.
+//! Changes the list of regions, which exports, the status and `strict` limits all use.
 //!
 //! Each call takes the next safe step and reports what it is waiting for. The operator repeats the call, on any node,
 //! until the change completes. No state is kept for a change that has not begun.
@@ -13,7 +13,10 @@ use serde::{Deserialize, Serialize};
 use tidegate_core::{
     ids::{ConfigEpoch, NameError, RegionName, RegionNumber},
     region_weights::{RegionWeights, RegionWeightsError, Regions},
+    time::Micros,
 };
+use tidegate_system::{clock, log_throttle::LogThrottle};
+use tracing::info;
 
 use super::{
     ClusterQueries, QueryError,
@@ -22,6 +25,9 @@ use super::{
 
 /// Timeout for each region's response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+const ENROLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long after its end a window may still be current in a region whose clock is behind.
+const CLOCK_MARGIN: Micros = Micros::from_secs(1);
 
 /// An idempotent change to the set of regions.
 #[derive(Debug, Clone, Default, Deserialize, Serialize)]
@@ -38,7 +44,7 @@ pub struct RegionChange {
     pub force_remove: BTreeSet<String>,
 }
 
-/// The regions that share `strict` limits, and the progress of a change.
+/// The cluster's regions, and the progress of a change.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RegionsReport {
@@ -75,7 +81,7 @@ pub(super) struct ConfigProgress {
     fingerprint: Option<u64>,
     /// When the weights take effect, in Unix microseconds. `None` until the regions agree.
     agreed: Option<u64>,
-    /// Whether it has `strict` limits.
+    /// Whether it has `strict` limits. Only 0.3 nodes read this.
     is_strict: bool,
     /// Whether its store has yet to finish a recovery. The coordinator rejects proposals until then.
     is_recovering: bool,
@@ -87,10 +93,10 @@ pub(super) enum ChangeError {
     #[error("region {region} cannot both stay and leave")]
     Contradictory { region: String },
     #[error(
-        "no `strict` limit is shared with other regions, so there is nothing to change: \
-         a region joins when it starts, and leaves when it stops"
+        "this node has no list of regions to change: set `cluster.regions` on every node to the regions that \
+         should remain"
     )]
-    NoStrictLimits,
+    NoRegionList,
     #[error(
         "no store has the regions yet, so `cluster.regions` still decides: `tidegate ready` says what \
          this node waits for"
@@ -124,7 +130,9 @@ impl RegionChange {
             return Err(ChangeError::Contradictory { region: region.clone() });
         }
         for region in &self.add {
-            weights.entry(RegionName::new(region)?).or_insert(1);
+            // A region that has enrolled itself is already listed, with weight 0.
+            let weight = weights.entry(RegionName::new(region)?).or_default();
+            *weight = (*weight).max(1);
         }
         let known = || regions.present_names().map(ToString::to_string).collect();
         for (region, weight) in &self.weights {
@@ -141,8 +149,24 @@ impl RegionChange {
             }
             weights.remove(&RegionName::new(region)?);
         }
+
+        // A region that is absent from two configurations in a row is gone, and its share is inherited. Only
+        // `force_remove` may cause that, so any further change lists a removed region again, without a share.
+        if split_of(&weights)? != *regions.weights() {
+            for name in regions.names().filter(|name| !self.force_remove.contains(name.as_str())) {
+                if is_draining(regions, name) {
+                    weights.entry(name.clone()).or_insert(0);
+                }
+            }
+        }
         Ok(weights)
     }
+}
+
+/// Whether a region was removed, but may still transfer its units.
+fn is_draining(regions: &Regions, name: &RegionName) -> bool {
+    let region = RegionNumber::of(name);
+    regions.takes_part(region) && !regions.has_now(region)
 }
 
 fn split_of(weights: &Weights) -> Result<RegionWeights, ChangeError> {
@@ -159,11 +183,14 @@ impl RegionResponses<ConfigProgress> {
     /// Why a region is not ready for the next change, if it is not.
     fn obstacle(&self, region: &RegionName, regions: &Regions) -> Option<String> {
         let Some(progress) = self.of(region.as_str()) else {
-            return Some(format!("region {region} does not respond"));
+            let hint = if is_draining(regions, region) {
+                ": force-remove it if it has stopped"
+            } else {
+                ""
+            };
+            return Some(format!("region {region} does not respond{hint}"));
         };
-        let reason = if !progress.is_strict {
-            "has no `strict` limit: give it the same policies"
-        } else if progress.fingerprint.is_none() {
+        let reason = if progress.fingerprint.is_none() {
             "has not received the regions yet"
         } else if progress.fingerprint != Some(regions.fingerprint()) {
             "has other regions than this node. If that lasts, it has run on its own: start it with an empty store"
@@ -195,8 +222,8 @@ impl ClusterQueries {
     async fn advance(&self, change: Option<&RegionChange>) -> Result<RegionsReport, ChangeError> {
         let limiter = self.limiter();
         let own = self.local_progress();
-        if self.control.config().regions().is_none() || !own.is_strict {
-            return Err(ChangeError::NoStrictLimits);
+        if self.control.config().regions().is_none() {
+            return Err(ChangeError::NoRegionList);
         }
         if own.fingerprint.is_none() {
             return Err(ChangeError::NotStored);
@@ -231,6 +258,7 @@ impl ClusterQueries {
             .names()
             .filter(|name| !needed.contains(name) && missing.contains(&RegionNumber::of(name)));
         waiting_for.extend(left.map(|name| format!("region {name} has not adopted its removal")));
+        waiting_for.extend(weights.keys().filter_map(|name| self.return_obstacle(name, &regions)));
         let has_begun = split == *regions.weights() && regions.present_names().eq(weights.keys());
         if change.is_some() && !has_begun && waiting_for.is_empty() {
             waiting_for.push(self.propose(&regions, &weights).await);
@@ -244,6 +272,60 @@ impl ClusterQueries {
             new_windows_in_ms: agreed.filter(|_| waiting_for.is_empty()).map(ahead),
             waiting_for,
         })
+    }
+
+    /// Why a region that is gone cannot return yet: it would reclaim shares that the heir may have spent.
+    fn return_obstacle(&self, name: &RegionName, regions: &Regions) -> Option<String> {
+        let region = RegionNumber::of(name);
+        if regions.takes_part(region) || !regions.has_ever_had(region) {
+            return None;
+        }
+
+        let now = self.limiter().cluster_time() - CLOCK_MARGIN;
+        let policies = self.limiter().policies();
+        let limit = policies.with_domains().flat_map(|policy| &policy.limits).find(|limit| {
+            let oldest_start = limit.window.start(limit.window.latest().id_at(now));
+            limit.is_strict() && regions.gone_at(oldest_start).next().is_some()
+        })?;
+        Some(format!(
+            "region {name} cannot return while limit {} has inherited shares: wait for its window to end, or add \
+             the region under a new name",
+            limit.name
+        ))
+    }
+
+    /// Lists this region once it has served traffic, so that exports cannot overlook it when it is unreachable.
+    /// Weight 0 leaves every share as it is. Never returns.
+    pub(crate) async fn enroll_region(&self) {
+        let limiter = self.limiter();
+        let name = &self.control.config().id.region;
+        let change = RegionChange {
+            add: [name.to_string()].into(),
+            weights: [(name.to_string(), 0)].into(),
+            ..RegionChange::default()
+        };
+
+        let throttle = LogThrottle::default();
+        let mut ticks = clock::ticks(ENROLL_INTERVAL);
+        loop {
+            ticks.tick().await;
+            let is_known =
+                limiter.engine().weights().regions().has_ever_had(RegionNumber::of(name));
+            if is_known || limiter.metrics().all_requests().allowed == 0 {
+                continue;
+            }
+
+            let progress = match self.advance(Some(&change)).await {
+                Ok(report) => report.waiting_for.join("; "),
+                Err(error) => error.to_string(),
+            };
+            if throttle.take_count(limiter.clock().now()).is_some() {
+                info!(
+                    progress,
+                    "adding region {name} to the list of regions, because it serves traffic"
+                );
+            }
+        }
     }
 
     /// Proposes the next configuration to the coordinator, and returns a description of what to wait for.

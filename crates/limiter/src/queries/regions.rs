@@ -69,6 +69,8 @@ pub(super) enum RegionQuery {
     NodeBarrier(Barrier),
     /// The current epochs of its store.
     Epochs,
+    /// Which of these nodes, given as `region/name`, have been replaced.
+    Replaced(Vec<String>),
 }
 
 /// The responses of regions, by their names.
@@ -224,6 +226,7 @@ impl ClusterQueries {
                 codec::encode(&self.local_proposal(*after, weights)?)
             }
             RegionQuery::RegionHealth => codec::encode(&self.region_health().await),
+            RegionQuery::Replaced(nodes) => codec::encode(&self.local_replaced(nodes)),
             RegionQuery::NodeHealth => codec::encode(&self.node_health()),
             RegionQuery::RegionBarrier(barrier) => {
                 codec::encode(&self.region_barrier(barrier).await)

@@ -412,7 +412,7 @@ pub(crate) enum Certs {
 /// `tidegate cluster`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
-    /// Show or change the regions that share `strict` limits, without a restart.
+    /// Show or change the cluster's regions and their weights, without a restart.
     Regions(Box<super::regions::Regions>),
 }
 

@@ -1,4 +1,4 @@
-//! `tidegate cluster regions`: shows or changes the regions that share `strict` limits.
+//! `tidegate cluster regions`: shows or changes the cluster's regions.
 
 use std::time::Duration;
 
@@ -136,8 +136,8 @@ fn print_advice(report: &RegionsReport, change: &RegionChange) {
     }
     for region in &change.remove {
         output::line(&format!(
-            "Stop sending requests to {region}. Stop it when the earlier windows have ended, or its units in them are \
-             lost. Then run `tidegate cluster regions --force-remove {region}`."
+            "Stop sending requests to {region}. Then stop it, and pass its unused quota on with \
+             `tidegate cluster regions --force-remove {region}`."
         ));
     }
     let weights = report

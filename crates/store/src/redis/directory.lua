@@ -120,7 +120,7 @@ function operations.finish_event(event, retry)
   return redis.call('ZREM', KEYS[2], event)
 end
 
--- The list of nodes is a sorted set of addresses, by the time at which each entry expires.
+-- The list of nodes is a sorted set of addresses and names, by the time at which each entry expires.
 function operations.announce_node(address, ttl, count)
   local nodes = KEYS[2]
   local expired = redis.call('ZRANGEBYSCORE', nodes, '-inf', whole(now_ms), 'LIMIT', 0, count)

@@ -1,6 +1,6 @@
 //! The Redis directory, implemented by `directory.lua`. Each call blocks Redis for about as long as a batch of checks.
 
-use std::net::SocketAddr;
+use std::{fmt::Display, str::FromStr};
 
 use futures_util::future::try_join_all;
 use redis::{FromRedisValue, ToRedisArgs};
@@ -23,8 +23,8 @@ use crate::directory::{Annotation, CallerSlice, LeasedEvent, MARKS, NewEvent, Sc
 /// The maximum number of annotations per call.
 const MAX_ANNOTATIONS: usize = 64;
 
-/// The maximum number of node addresses to read. The rest are discovered through gossip.
-const MAX_NODES: usize = 256;
+/// The maximum number of registrations to read. A node has up to two: its name and its address.
+const MAX_NODES: usize = 512;
 
 /// A field in an annotation hash, and its value.
 type AnnotationField = (Vec<u8>, Vec<u8>);
@@ -182,12 +182,12 @@ impl RedisStore {
         Ok(annotations)
     }
 
-    pub(crate) async fn announce_node(
+    pub(crate) async fn announce_node<T: Display + FromStr>(
         &self,
-        address: SocketAddr,
+        node: T,
         ttl: Micros,
-    ) -> Result<Vec<SocketAddr>, StoreError> {
-        let arguments = ("announce_node", address.to_string(), ttl.as_millis_ceil(), MAX_NODES);
+    ) -> Result<Vec<T>, StoreError> {
+        let arguments = ("announce_node", node.to_string(), ttl.as_millis_ceil(), MAX_NODES);
         let keys = [self.shards[0].names.nodes()];
         let nodes: Vec<String> = self.in_directory(StoreShard::ALL, &keys, arguments).await?;
         Ok(nodes.iter().filter_map(|node| node.parse().ok()).collect())

@@ -5,8 +5,8 @@ use tidegate_core::{
     ids::{Key, StoreEpoch},
     store::{
         Access, AllocationRequest, AllocationState, Amounts, Counts, EpochTag, HoldStatus,
-        HoldTerms, Idempotency, IdempotencyRecord, LimitKind, OnExpiry, OpKind, Operation,
-        OperationReply, Progress, Record, SavedOutcome, StoreCommand, StoreReply,
+        HoldTerms, Idempotency, IdempotencyRecord, Inherited, LimitKind, OnExpiry, OpKind,
+        Operation, OperationReply, Progress, Record, SavedOutcome, StoreCommand, StoreReply,
     },
     time::{Micros, StoreTime, WindowId},
 };
@@ -175,8 +175,13 @@ pub(super) fn limit_kind_of(operation: &Operation, write: impl FnOnce(u64, &[u64
     let (limit_kind, parameters): (u64, &[u64]) = match operation.limit_kind {
         LimitKind::Count => (COUNT, &[]),
         LimitKind::Concurrency => (CONCURRENCY, &[]),
-        LimitKind::Strict(AllocationRequest { quota, base, config, window_start }) => {
-            (STRICT, &[quota, base, config.0, window_start.0])
+        LimitKind::Strict(AllocationRequest { quota, base, inherited, config, window_start }) => {
+            let share = [quota, base, config.0, window_start.0];
+            if inherited == Inherited::NONE {
+                return write(STRICT, &share);
+            }
+            let regions = inherited.regions().map(|region| u64::from(region.0));
+            return write(STRICT, &share.into_iter().chain(regions).collect::<Vec<_>>());
         }
         LimitKind::Meter(Rule::SlidingWindow(at)) => (SLIDING_WINDOW, &[at.starts.0, at.length.0]),
         LimitKind::Meter(Rule::SlidingLog(at)) => (SLIDING_LOG, &[at.starts.0, at.length.0]),

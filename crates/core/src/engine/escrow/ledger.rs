@@ -9,7 +9,7 @@ use crate::{
     ids::RegionNumber,
     node_tables::RecordWindow,
     region_weights::Regions,
-    store::Entries,
+    store::{AllocationRequest, Entries},
     time::{Anchor, ClusterTime, Micros, Window},
 };
 
@@ -53,12 +53,21 @@ impl<'a> Ledger<'a> {
 
     /// A region's share of the quota before any transfers.
     pub(super) fn base(&self, region: RegionNumber) -> u64 {
+        self.share(region).base
+    }
+
+    fn share(&self, region: RegionNumber) -> AllocationRequest {
         let region = if region == RegionNumber::LOCAL { self.local_region } else { region };
-        self.regions.base_at(self.record.spec.quota, region, self.earliest_start)
+        self.regions.allocation(self.record.spec.quota, region, self.earliest_start)
     }
 
     fn held(&self, region: RegionNumber) -> u64 {
-        self.entries.held(region, self.base(region), self.record.window_id)
+        let (inflow, outflow) = self.flows(region);
+        inflow.saturating_sub(outflow)
+    }
+
+    fn flows(&self, region: RegionNumber) -> (u64, u64) {
+        self.share(region).flows(region, self.entries, self.record.window_id)
     }
 
     /// A region's net usage over all epochs.
@@ -78,10 +87,8 @@ impl<'a> Ledger<'a> {
 
     /// Units that the local region has spent or given away beyond its allocation.
     pub(super) fn debt(&self) -> u64 {
-        let given = self.entries.given_by(RegionNumber::LOCAL, self.record.window_id);
-        let received = self.entries.given_to(RegionNumber::LOCAL, self.record.window_id);
-        let outflow = self.usage(RegionNumber::LOCAL).saturating_add(given);
-        outflow.saturating_sub(self.base(RegionNumber::LOCAL).saturating_add(received))
+        let (inflow, outflow) = self.flows(RegionNumber::LOCAL);
+        outflow.saturating_add(self.usage(RegionNumber::LOCAL)).saturating_sub(inflow)
     }
 
     /// Whether there is a debt, and another region has units to cover some of it, even if it is unreachable now.

@@ -45,9 +45,7 @@ impl<G: GuardFamily> Escrow<G> {
     }
 
     fn share_of(&self, quota: u64, window_start: ClusterTime) -> AllocationRequest {
-        let regions = self.node.regions.get();
-        let base = regions.base_at(quota, self.node.local_region, window_start);
-        AllocationRequest { quota, base, config: regions.epoch(), window_start }
+        self.node.regions.get().allocation(quota, self.node.local_region, window_start)
     }
 
     /// A ledger for background work, where the caller's anchor is unknown.

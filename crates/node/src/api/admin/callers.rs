@@ -97,7 +97,7 @@ pub(super) fn routes<S>(queries: ClusterQueries) -> Router<S> {
         .with_state(queries)
 }
 
-/// List the regions that share `strict` limits.
+/// List the cluster's regions.
 #[utoipa::path(
     get, path = "/v1/cluster/regions", tag = "operators",
     responses((status = 200, description = "The regions.", body = RegionsReport)),

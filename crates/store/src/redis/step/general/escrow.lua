@@ -1,24 +1,33 @@
 -- The admission rule of `strict` limits: a port of crates/core/src/store/escrow.rs.
--- Parameters: {quota, base, version of the weights, start of the window}.
+-- Parameters: {quota, base, version of the weights, start of the window, inherited regions...}.
 
 -- Returns the local region's net usage in the operation's window, the most that it may use, and the units it holds.
 local function allocation_of(record, operation)
-  local window_id, quota, base = operation.window_id, operation.request[1], operation.request[2]
+  local window_id, request = operation.window_id, operation.request
+  local quota, inflow, outflow = request[1], request[2], 0
   local used, refunded = counts_in(record, window_id)
-  local usage, given, received = used - refunded, 0, 0
+  local usage = used - refunded
   local entries = record.entries
   for i = 1, #entries do
     local entry = entries[i]
     if entry[WINDOW_ID] == window_id then
       if entry[REGION] == LOCAL_REGION then
         usage = usage + net_of(entry)
-        given = given + (entry[GIVEN] or 0)
+        outflow = outflow + (entry[GIVEN] or 0)
       elseif entry[RECIPIENT] == LOCAL_REGION then
-        received = received + entry[GIVEN]
+        inflow = inflow + entry[GIVEN]
+      end
+
+      for inherited = 5, #request do
+        if entry[REGION] == request[inherited] then
+          outflow = outflow + net_of(entry) + (entry[GIVEN] or 0)
+        elseif entry[RECIPIENT] == request[inherited] then
+          inflow = inflow + entry[GIVEN]
+        end
       end
     end
   end
-  local held = max(min(base + received, MAX_COUNT) - given, 0)
+  local held = max(min(inflow, MAX_COUNT) - outflow, 0)
   return min(usage, MAX_COUNT), min(held, quota), held
 end
 

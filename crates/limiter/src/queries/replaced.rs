@@ -1,0 +1,174 @@
+//! Tells replaced nodes from unreachable ones.
+//!
+//! A node that no peer reaches may still be serving checks. So every node registers its name in the store, and counts
+//! as replaced only when that registration has expired too.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use tidegate_cluster::transport::Transport;
+use tidegate_core::time::{ClusterTime, Micros};
+use tidegate_system::clock;
+
+use super::{ClusterQueries, RegionStatus, regions::RegionQuery};
+use crate::background::siblings::{REGISTRATION_TTL, RENEW_INTERVAL};
+
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+/// After a store outage or data loss, running nodes get this many readings to register again.
+const MIN_READINGS: u32 = 3;
+/// Longer than the status lists a lost node.
+const RETENTION: Micros = Micros::from_secs(3_600);
+
+/// Replaced nodes as `region/name`, each with the latest time at which it may have been running.
+pub(super) type ReplacedNodes = BTreeMap<String, ClusterTime>;
+
+/// One node's evidence that its siblings are running.
+#[derive(Default)]
+pub(super) struct Liveness {
+    /// Consecutive readings of the registrations without a failure or data loss.
+    readings: u32,
+    first_read_at: Option<ClusterTime>,
+    registered: BTreeSet<String>,
+    alive_until: BTreeMap<String, ClusterTime>,
+}
+
+impl Liveness {
+    fn record(
+        &mut self,
+        now: ClusterTime,
+        registered: Option<BTreeSet<String>>,
+        reached: &BTreeSet<String>,
+    ) {
+        self.readings = if registered.is_some() { self.readings.saturating_add(1) } else { 0 };
+        self.first_read_at.get_or_insert(now);
+        if let Some(registered) = registered {
+            self.registered = registered;
+        }
+
+        // If a registration has expired by the next reading, its node missed the renewal that was due by this time.
+        let next_reading = now + clock::span(RENEW_INTERVAL);
+        let renewal_due = next_reading + clock::span(RENEW_INTERVAL) - REGISTRATION_TTL;
+        for (nodes, until) in [(&self.registered, renewal_due), (reached, next_reading)] {
+            for node in nodes {
+                let known = self.alive_until.entry(node.clone()).or_insert(until);
+                *known = until.max(*known);
+            }
+        }
+        self.alive_until.retain(|_, until| now < *until + RETENTION);
+    }
+
+    /// The time by which an unreachable node had stopped, or `None` if it may still be running.
+    fn stopped_by(&self, node: &str) -> Option<ClusterTime> {
+        if self.readings < MIN_READINGS || self.registered.contains(node) {
+            return None;
+        }
+        self.alive_until.get(node).copied().max(self.first_read_at)
+    }
+}
+
+impl ClusterQueries {
+    /// Keeps this node registered in its store, and tracks the registrations of its siblings. Never returns.
+    pub(crate) async fn watch_registrations(&self) {
+        let store = self.limiter().store();
+        let mut ticks = clock::ticks(RENEW_INTERVAL);
+        let mut epochs = Vec::new();
+        loop {
+            ticks.tick().await;
+            let name = self.control.config().id.to_string();
+            // Other tasks report a store that fails.
+            let listed = store.directory().announce_node(name, REGISTRATION_TTL).await.ok();
+            let before = std::mem::replace(&mut epochs, store.epochs());
+            let is_intact = before.iter().all(|epoch| epochs.contains(epoch));
+
+            let registered =
+                listed.filter(|_| is_intact).map(|listed| self.registered_nodes(listed));
+            let reached = self.reached_nodes();
+            self.liveness.lock().record(self.limiter().cluster_time(), registered, &reached);
+        }
+    }
+
+    /// Adds the names of nodes that only register their address, as 0.3 does behind a load balancer.
+    fn registered_nodes(&self, listed: Vec<String>) -> BTreeSet<String> {
+        let mut registered = BTreeSet::from_iter(listed);
+        let members = self.control.network().members();
+        for member in members.iter().filter(|member| !member.live) {
+            let is_reused =
+                members.iter().any(|other| other.live && other.address == member.address);
+            if !is_reused && registered.contains(&member.address.to_string()) {
+                registered.insert(member.id.to_string());
+            }
+        }
+        registered
+    }
+
+    /// The nodes that are connected to this one, or whose heartbeats arrive through any peer.
+    fn reached_nodes(&self) -> BTreeSet<String> {
+        let network = self.control.network();
+        let live = network.members().into_iter().filter(|member| member.live);
+        let connections = network.transport().into_iter().flat_map(Transport::connections);
+        let connected = connections.map(|connection| connection.incarnation.id.to_string());
+        live.map(|member| member.id.to_string()).chain(connected).collect()
+    }
+
+    /// The replaced ones among some nodes of this region, with the times by which they stopped in Unix microseconds.
+    pub(super) fn local_replaced(&self, nodes: &[String]) -> Vec<(String, u64)> {
+        let reached = self.reached_nodes();
+        let liveness = self.liveness.lock();
+        let unreached = nodes.iter().filter(|node| !reached.contains(*node));
+        unreached.filter_map(|node| Some((node.clone(), liveness.stopped_by(node)?.0))).collect()
+    }
+
+    /// Asks each region which of its unresponsive nodes have been replaced. Without a response, none have.
+    pub(super) async fn replaced_nodes(&self, regions: &[RegionStatus]) -> ReplacedNodes {
+        let mut requests = Vec::new();
+        for RegionStatus { region, nodes } in regions {
+            let lost = nodes.iter().filter(|node| !node.reachable);
+            let lost: Vec<_> = lost.map(|node| format!("{region}/{}", node.node)).collect();
+            if !lost.is_empty() && lost.len() < nodes.len() {
+                let region = [region.clone()];
+                let query = RegionQuery::Replaced(lost);
+                requests.push(async move {
+                    self.gather::<Vec<(String, u64)>>(&region, &query, QUERY_TIMEOUT).await
+                });
+            }
+        }
+
+        let responses =
+            join_all(requests).await.into_iter().flat_map(|responses| responses.responded);
+        responses
+            .flat_map(|(_, nodes)| nodes)
+            .map(|(node, time)| (node, ClusterTime(time)))
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_is_replaced_once_a_working_store_no_longer_lists_it() {
+        let at = |seconds| ClusterTime(0) + Micros::from_secs(seconds);
+        let mut liveness = Liveness::default();
+        let mut read = |seconds, listed: Option<&str>| {
+            liveness.record(
+                at(seconds),
+                listed.map(|node| [node.to_owned()].into()),
+                &BTreeSet::new(),
+            );
+            liveness.stopped_by("eu/old")
+        };
+
+        for seconds in [100, 110, 120, 130] {
+            assert_eq!(read(seconds, Some("eu/old")), None);
+        }
+        // After an outage, it may not have registered again yet.
+        assert_eq!(read(140, None), None);
+        assert_eq!(read(150, Some("eu/new")), None);
+        assert_eq!(read(160, Some("eu/new")), None);
+        assert_eq!(read(170, Some("eu/new")), Some(at(125)));
+    }
+}
