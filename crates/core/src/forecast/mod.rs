@@ -208,7 +208,8 @@ impl Forecast {
     /// Samples one region's entries in one window.
     fn observe_region(&mut self, entries: &[Entry], now: ClusterTime) {
         let Entry { region, window_id, .. } = entries[0];
-        let sum = |of: fn(&Entry) -> u64| entries.iter().map(of).fold(0, u64::saturating_add);
+        let usage = entries.iter().filter(|entry| !entry.is_late_refund());
+        let sum = |of: fn(&Entry) -> u64| usage.clone().map(of).fold(0, u64::saturating_add);
         let used = sum(|e| e.counts.used);
         let offered = sum(|e| e.counts.used + e.denied);
         let start = self.spec.window.start(window_id);

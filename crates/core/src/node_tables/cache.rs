@@ -164,7 +164,11 @@ impl CachedRecord {
         // level from before a refund. A sibling whose clock is ahead expires entries slightly early.
         let margin = CLOCK_MARGIN.min(self.spec.window.nominal_length().divided_by(4));
         let oldest = self.spec.oldest(local.window_id).max(self.oldest_retained(now + margin));
-        self.entries.all().iter().filter(|known| known.window_id >= oldest).any(is_lost)
+        self.entries
+            .all()
+            .iter()
+            .filter(|known| known.window_id >= oldest && !known.is_late_refund())
+            .any(is_lost)
     }
 
     /// Whether a write-back is allowed now. If so, records it.

@@ -121,6 +121,18 @@ impl Observation<'_> {
         extent
     }
 
+    /// The window of a late refund that has to be replicated. `record` must not include the reply yet.
+    fn new_late_refund(&self, record: &CachedRecord) -> Option<WindowId> {
+        let is_new = |entry: &&Entry| {
+            entry.is_late_refund()
+                && entry.is_local()
+                // The store chose the window, and its clock may have jumped.
+                && entry.window_id <= record.spec.window.id_at(self.time.cluster).next()
+                && record.entries.find(entry).is_none_or(|known| known.counts.refunded < entry.counts.refunded)
+        };
+        self.reply.entries.all().iter().rfind(is_new).map(|entry| entry.window_id)
+    }
+
     /// Chooses the entries to replicate. `record` must not include `current` yet.
     fn extent_to_send(
         &self,
@@ -252,6 +264,7 @@ impl TableShard {
             seen.add_to_lost_level(record, current);
         }
 
+        let late_refund = seen.new_late_refund(record).map(|id| (id, Extent::Region));
         let extent = seen.merge_entries(record, local, is_hot);
         seen.update_level(record, is_lost);
         if matches!(source, ReplySource::Change(_) | ReplySource::Denial) {
@@ -270,7 +283,10 @@ impl TableShard {
         if record.may_need_extra_slots() {
             self.cache.recount(&key);
         }
-        if let Some(extent) = extent.filter(|_| has_peers && spec.is_global()) {
+        let changes = [extent.map(|extent| (window_id, extent)), late_refund];
+        for (window_id, extent) in
+            changes.into_iter().flatten().filter(|_| has_peers && spec.is_global())
+        {
             self.cache.mark_unsent(&key, window_id, extent);
             follow_up.has_unsent = true;
         }

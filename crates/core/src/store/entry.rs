@@ -58,6 +58,22 @@ impl Entry {
         self.is_local() && self.epoch == epoch && !self.is_transfer()
     }
 
+    /// Creates an entry for the tokens that the local region returned to a bucket during `window_id`, from reservations
+    /// whose own windows had expired. It adds nothing to the window's total.
+    pub(crate) fn late_refunds(window_id: WindowId, units: u64) -> Self {
+        Self::new(
+            RegionNumber::LOCAL,
+            EpochTag::NONE,
+            window_id,
+            Counts { used: units, refunded: units },
+        )
+    }
+
+    /// Whether it records a region's refunds to a bucket for expired windows, rather than usage.
+    pub fn is_late_refund(&self) -> bool {
+        self.epoch == EpochTag::NONE && self.has_region() && self.counts.refunded > 0
+    }
+
     /// Creates an entry that belongs to [no region](RegionNumber::NONE). Entries with the same tag count once.
     pub(crate) fn of_no_region(tag: EpochTag, window_id: WindowId, units: u64) -> Self {
         Self::new(RegionNumber::NONE, tag, window_id, Counts { used: units, refunded: units })
@@ -123,6 +139,12 @@ impl Entries {
     /// The sum of a fixed window's credits, at most [`MAX_COUNT`].
     pub fn credit(&self, window_id: WindowId) -> u64 {
         self.credits(window_id).fold(0, |sum, entry| (sum + entry.counts.used).min(MAX_COUNT))
+    }
+
+    /// The sum of all regions' [late refunds](Entry::late_refunds) in a window, at most [`MAX_COUNT`].
+    pub(super) fn late_refunds(&self, window_id: WindowId) -> u64 {
+        let entries = self.of(window_id).filter(|entry| entry.is_late_refund());
+        entries.fold(0, |sum, entry| (sum + entry.counts.refunded).min(MAX_COUNT))
     }
 
     /// Returns the number of resets in a window, tracked only for limits with `notify`. Concurrent resets count once.

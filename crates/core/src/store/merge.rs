@@ -87,6 +87,7 @@ impl Record {
         let none = Merge::default();
         let merge = operation.merge.as_deref().unwrap_or(&none);
         let before = self.total(window_id);
+        let late_refunds = self.entries.late_refunds(window_id);
         // A record with only remote usage keeps three windows, since the sender's clock may be ahead.
         self.entries.drop_before(window_id.previous().previous());
         for entry in merge.entries.iter().filter(|entry| entry.window_id == window_id) {
@@ -95,6 +96,9 @@ impl Record {
             self.merge_entry(*entry);
         }
         let after = self.total(window_id);
+        // Late refunds lower the level as if their charges had been in this window.
+        let before = (before + self.entries.late_refunds(window_id).saturating_sub(late_refunds))
+            .min(MAX_COUNT);
         self.expires = self.expires.max(operation.expires);
         if self.quota == 0 {
             self.quota = operation.quota;

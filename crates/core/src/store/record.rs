@@ -13,6 +13,9 @@ use crate::{
     time::{Micros, StoreTime, WindowId},
 };
 
+/// The time allowed for a refund to reach other regions before its window expires there.
+const REPLICATION_MARGIN: Micros = Micros::from_millis(500);
+
 /// A key's stored record: local counts for the current and previous window, plus replicated entries.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Record {
@@ -278,7 +281,7 @@ impl Record {
     /// store may have lost their settlement or confirmation.
     pub(super) fn expire_holds(
         &mut self,
-        rule: Option<&Rule>,
+        operation: &Operation,
         now: StoreTime,
         epoch: StoreEpoch,
     ) -> bool {
@@ -287,7 +290,7 @@ impl Record {
         self.drop_holds_if_empty();
         for hold in over.iter().filter(|hold| hold.on_expiry != OnExpiry::Charge) {
             if hold.made.0 >= epoch.0 {
-                self.refund_hold(rule, hold, hold.amount, now, epoch);
+                self.refund_hold(operation, hold, hold.amount, now, epoch);
             }
         }
         if !over.is_empty() {
@@ -299,7 +302,7 @@ impl Record {
     /// Ends a hold, leaving `keep` units charged. Returns whether the hold existed.
     pub(super) fn settle(
         &mut self,
-        rule: Option<&Rule>,
+        operation: &Operation,
         terms: &HoldTerms,
         keep: u64,
         now: StoreTime,
@@ -309,7 +312,7 @@ impl Record {
         let Some(hold) = holds.take(terms.id, terms.on_expiry == OnExpiry::Rollback) else {
             return false;
         };
-        self.refund_hold(rule, &hold, hold.amount.saturating_sub(keep), now, epoch);
+        self.refund_hold(operation, &hold, hold.amount.saturating_sub(keep), now, epoch);
         self.drop_holds_if_empty();
         self.prune_recovered_refunds(epoch);
         true
@@ -371,19 +374,21 @@ impl Record {
     /// Refunds a part of a hold from its window's counts and from the meter.
     fn refund_hold(
         &mut self,
-        rule: Option<&Rule>,
+        operation: &Operation,
         hold: &Hold,
         amount: u64,
         now: StoreTime,
         epoch: StoreEpoch,
     ) {
-        let has_window = (self.window_id.previous()..=self.window_id).contains(&hold.window_id);
-        let is_of_this_epoch = hold.made.0 >= epoch.0;
-        let amount = if !has_window {
-            // A bucket's level outlasts its counts. A hold from an earlier epoch may have been settled already.
-            if is_of_this_epoch && matches!(rule, Some(Rule::Bucket(..))) { amount } else { 0 }
-        } else if is_of_this_epoch {
-            // A rollback is a refund too: a sibling may have sent the charge to other regions already.
+        if amount > 0 && hold.made.0 >= epoch.0 && self.refund_if_late(operation, hold, amount, now)
+        {
+            return;
+        }
+        if hold.window_id > self.window_id || hold.window_id.next() < self.window_id {
+            return;
+        }
+        // A rollback is a refund too: a sibling may have sent the charge to other regions already.
+        let amount = if hold.made.0 >= epoch.0 {
             self.refund(hold.window_id, amount)
         } else {
             // A replica may have a hold that was settled. Its second refund must not free other usage.
@@ -391,9 +396,42 @@ impl Record {
             self.entries.refund_local(hold.window_id, amount)
         };
         if amount > 0
-            && let Some(rule) = rule
+            && let Some(rule) = operation.limit_kind.rule()
         {
             self.reading(rule, now).refund_hold(amount, hold.made);
         }
+    }
+
+    /// Refunds a bucket's reservation if its window's counts expire too soon to carry the refund to other regions. The
+    /// level outlasts those counts, so the refund goes into the current window instead. Returns whether it did.
+    fn refund_if_late(
+        &mut self,
+        operation: &Operation,
+        hold: &Hold,
+        amount: u64,
+        now: StoreTime,
+    ) -> bool {
+        let Some(rule @ Rule::Bucket(window, _)) = operation.limit_kind.rule() else {
+            return false;
+        };
+        let window_at = |time: StoreTime| {
+            let elapsed = time.since(window.starts).0 / window.length.0;
+            WindowId(operation.window_id.0 + elapsed).max(self.window_id)
+        };
+        let arrival = now + REPLICATION_MARGIN.min(window.length);
+        if hold.on_expiry == OnExpiry::Rollback || window_at(arrival) <= hold.window_id.next() {
+            return false;
+        }
+        let window_id = window_at(now);
+
+        let mut reading = self.reading(rule, now);
+        let before = reading.used();
+        reading.refund_hold(amount, hold.made);
+        let freed = before - reading.used();
+
+        let known = self.entries.find(&Entry::late_refunds(window_id, 0));
+        let total = known.map_or(0, |entry| entry.counts.refunded) + freed;
+        self.entries.merge(Entry::late_refunds(window_id, total.min(MAX_COUNT)));
+        true
     }
 }

@@ -596,8 +596,8 @@ fn execute<R: Records>(
     let access =
         operation.limit_kind.allocation().map(|request| records.shard_state().access(request, now));
     let outcome = match (operation.op_kind, &operation.limit_kind) {
-        (OpKind::Settle { hold, keep }, limit_kind) => {
-            Outcome::new(staged.charged.settle(limit_kind.rule(), &hold, keep, now, epoch))
+        (OpKind::Settle { hold, keep }, _) => {
+            Outcome::new(staged.charged.settle(operation, &hold, keep, now, epoch))
         }
         (OpKind::Extend { hold, keep }, _) => Outcome::new(staged.charged.extend(&hold, keep, now)),
         (OpKind::Confirm { hold }, _) => Outcome::new(staged.confirm(&hold, now)),
@@ -737,7 +737,7 @@ fn staged_write_for<'a, R: Records>(
         return None;
     }
     let epoch = records.epoch();
-    staged.uncharged.expire_holds(rule, now, epoch);
-    staged.moved |= staged.charged.expire_holds(rule, now, epoch);
+    staged.uncharged.expire_holds(operation, now, epoch);
+    staged.moved |= staged.charged.expire_holds(operation, now, epoch);
     Some(staged)
 }

@@ -334,7 +334,10 @@ impl ClusterQueries {
                     record.local_entries().into_iter().chain(record.entries.all().iter().copied());
                 let counts = all
                     .filter(|one| {
-                        wanted.contains(&one.window_id.0) && one.counts.used > 0 && one.has_region()
+                        wanted.contains(&one.window_id.0)
+                            && one.counts.used > 0
+                            && one.has_region()
+                            && !one.is_late_refund()
                     })
                     .map(|one| {
                         let region = if one.is_local() { own } else { one.region };

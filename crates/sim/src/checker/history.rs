@@ -60,8 +60,6 @@ pub(crate) struct RunMetadata {
     pub may_overflow: bool,
     /// Settings of the stores and their guards.
     pub store: StoreSettings,
-    /// Whether clocks and configurations never change and, data loss aside, stores execute every command.
-    pub steady: bool,
     /// Keys below this index are tracked through every transaction. The history has no windows for the rest.
     pub followed: usize,
     /// Each region's weight for `strict` limits, by configuration.

@@ -99,7 +99,9 @@ fn latest_clock(history: &History, at: SimTime) -> ClusterTime {
 
 impl MeterGate {
     fn check_record(&mut self, history: &History, at: SimTime, seen: &Observation<'_>) {
-        let Observation::Stored { region, server, key, entries, spent_in, time } = *seen else {
+        let Observation::Stored { region, server, key, entries, spent_in, late_refunds, time } =
+            *seen
+        else {
             return;
         };
         let Some(spec) = history.keys[key].steady_meter() else { return };
@@ -111,7 +113,7 @@ impl MeterGate {
             self.judge(history, at, (key, window_id), over, "store");
         } else if spec.kind == MeterKind::Bucket && server == ServerChoice::Current {
             let bucket = self.buckets.entry((key, region)).or_default();
-            bucket.advance(&spec, time, entries);
+            bucket.advance(&spec, time, &[entries, late_refunds].concat());
 
             let is_admission =
                 |step: &StepOperation| step.key == key && Some(step.window_id) == spent_in;
@@ -157,15 +159,8 @@ impl MeterGate {
         let Some(spec) = history.keys[refund.key].steady_meter() else { return };
         let of_key = (refund.key, 0)..(refund.key + 1, 0);
         let now = history.metadata.schedule.cluster_time(at);
-        for (_, meter) in self.degraded.range_mut(of_key.clone()) {
+        for (_, meter) in self.degraded.range_mut(of_key) {
             meter.refund(&spec, now, refund.window_id, refund.cost as f64);
-        }
-
-        // No entry shows a refund whose window has expired.
-        if refund.window_id.next() < spec.window.id_at(latest_clock(history, at)) {
-            for (_, bucket) in self.buckets.range_mut(of_key) {
-                bucket.lower(refund.cost as f64);
-            }
         }
     }
 

@@ -146,6 +146,8 @@ pub(crate) enum Observation<'a> {
         entries: &'a [StoredEntry],
         /// The window in which the transaction admitted a request or transferred units, if any.
         spent_in: Option<WindowId>,
+        /// A bucket's late refunds, which are not among `entries`.
+        late_refunds: &'a [StoredEntry],
         /// The store's clock.
         time: StoreTime,
     },

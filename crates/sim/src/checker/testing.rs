@@ -61,7 +61,6 @@ pub(super) fn history() -> History {
         caches_all: true,
         may_overflow: false,
         store: StoreSettings::default(),
-        steady: true,
         followed: usize::MAX,
         weights: vec![vec![1; 2]],
         fault_periods: Vec::new(),
@@ -177,6 +176,7 @@ impl<C: Checker> CheckerBench<C> {
                 key: 0,
                 entries,
                 spent_in,
+                late_refunds: &[],
                 time: StoreTime(at.0),
             },
         );

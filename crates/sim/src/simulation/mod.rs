@@ -544,10 +544,6 @@ fn metadata(scenario: &Scenario, subjects: &Subjects) -> RunMetadata {
         faulty: healed.is_some(),
         healed: healed.unwrap_or(schedule.load_start).max(schedule.load_start),
         recover_within: scenario.recover_within,
-        steady: faults.clocks.is_empty()
-            && faults.configs.is_empty()
-            && faults.store_faults.is_empty()
-            && faults.store_losses.iter().all(|loss| loss.lingers == Micros::ZERO),
         stores_fit_all_keys,
         // Shards do not fill evenly.
         caches_all: scenario.node.max_cached >= 2 * subjects.keys.len(),

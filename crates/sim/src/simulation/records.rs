@@ -155,10 +155,14 @@ impl Simulation<'_> {
             return;
         }
         self.read_entries(now, region, server, key);
+        let late_refunds: &Vec<_> =
+            &self.entries.extract_if(.., |entry| entry.id.epoch == EpochTag::NONE).collect();
         let entries = &self.entries;
         let time = self.store_time(region, now);
-        self.checkers
-            .observe(now, &Observation::Stored { region, server, key, entries, spent_in, time });
+        self.checkers.observe(
+            now,
+            &Observation::Stored { region, server, key, entries, spent_in, late_refunds, time },
+        );
     }
 
     /// Reads the usage and transfers in a server's record into `self.entries`.
@@ -204,7 +208,9 @@ impl Simulation<'_> {
                 let own = record.local_entries();
                 let entries = own.iter().chain(record.entries.all());
                 entries
-                    .filter(|entry| entry.is_local() && entry.window_id == *window_id)
+                    .filter(|entry| {
+                        entry.is_local() && !entry.is_late_refund() && entry.window_id == *window_id
+                    })
                     .map(|entry| entry.counts.refunded)
                     .sum()
             })

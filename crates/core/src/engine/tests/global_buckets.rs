@@ -79,14 +79,28 @@ fn settlement_in_the_next_window_refunds_all_regions() {
 }
 
 #[test]
-fn settlement_refunds_the_level_after_its_window_has_expired() {
-    for mut world in equivalent_buckets(&[EU]) {
-        let reservation = world.reserve(0, 600);
-        world.run(3_000);
-        assert!(world.ask(0, "k", 50));
-        assert_eq!(world.settle(0, &reservation, 200), Ok(200));
-        world.run(1_000);
-        world.assert_levels(50);
+fn settlement_refunds_all_regions_however_many_windows_have_passed() {
+    for millis in [1_400, 1_980, 3_000] {
+        for mut world in equivalent_buckets(&[EU, US]) {
+            let reservation = world.reserve(0, 600);
+            world.run(millis);
+            assert!(world.ask(1, "k", 50));
+            assert_eq!(world.settle(0, &reservation, 300), Ok(300));
+            world.run(5_000 - millis);
+
+            // The second region starts to drain one gossip interval later.
+            let levels = world.used_everywhere();
+            assert!(levels.iter().all(|level| (100..=105).contains(level)), "{millis}: {levels:?}");
+        }
+    }
+}
+
+#[test]
+fn expired_reservation_refunds_the_level_in_all_regions() {
+    for mut world in equivalent_buckets(&[EU, US]) {
+        world.reserve(0, 600);
+        world.run(7_000);
+        world.assert_levels(0);
     }
 }
 

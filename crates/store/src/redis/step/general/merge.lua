@@ -67,12 +67,24 @@ local function make_merge()
     return growth < 0 or quota == record.quota
   end
 
+  -- The sum of all regions' late refunds in a window.
+  local function late_refunds(record, window_id)
+    local sum = 0
+    for _, entry in ipairs(record.entries) do
+      if entry[EPOCH] == NO_EPOCH and entry[WINDOW_ID] == window_id and entry[REGION] ~= NO_REGION then
+        sum = sum + (entry[REFUNDED] or 0)
+      end
+    end
+    return min(sum, MAX_COUNT)
+  end
+
   -- Applies a merge, and returns its result.
   local function merge(operation)
     local key, _, window_id, expires, caller, quota, entries, limit_kind, parameters, sent = unpack(operation)
     local record, numbers = read(key, caller, 0), {1, 1, NO_DETAIL}
     enter_epoch(record, present_tag)
     local before = limit_kind and total(record, window_id)
+    local late_before = limit_kind and late_refunds(record, window_id)
     -- A record that only receives keeps three windows: the sender's clock may be ahead.
     drop_before(record, window_id - 2)
     for _, entry in ipairs(entries) do
@@ -83,6 +95,8 @@ local function make_merge()
     record.expires = max(record.expires, expires)
     if record.quota == 0 then record.quota = quota end
 
+    -- Late refunds lower the level as if their charges had been in this window.
+    before = limit_kind and min(before + (late_refunds(record, window_id) - late_before), MAX_COUNT)
     local growth = limit_kind and total(record, window_id) - before
     if limit_kind and follows(record, quota, growth, sent) then
       -- A bucket or a log follows the change of the total.

@@ -15,13 +15,37 @@ local function hold_for(record, operation)
   return new_hold(now + terms.ttl, terms.id, now, operation.window_id, operation.amount, terms.on_expiry, position)
 end
 
+-- Refunds a bucket's reservation if its window's counts expire too soon to carry the refund to other regions. The level
+-- outlasts those counts, so the refund goes into the current window instead. Returns whether it did.
+local function refund_if_late(record, operation, hold, amount)
+  if operation.limit_kind ~= BUCKET or hold.on_expiry == EXPIRY_ROLLBACK then return false end
+  local REPLICATION_MARGIN = 500000
+  local rule = operation.rule
+  local function window_at(time)
+    return max(operation.window_id + floor(max(time - rule.starts, 0) / rule.length), record.window_id)
+  end
+  if window_at(now + min(REPLICATION_MARGIN, rule.length)) <= hold.window_id + 1 then return false end
+
+  local meter = meter_of(record, rule)
+  local before = rule.algorithm.used(record, rule)
+  rule.algorithm.refund_hold(meter, rule, amount, hold.made)
+  local freed = before - rule.algorithm.used(record, rule)
+
+  local entry = {window_at(now), LOCAL_REGION, NO_EPOCH}
+  local _, known = find_entry(record.entries, entry)
+  local sum = min((known and known[REFUNDED] or 0) + freed, MAX_COUNT)
+  entry[USED], entry[REFUNDED] = sum, sum
+  merge_entry(record, entry)
+  return true
+end
+
 -- Refunds a part of a hold from its window's counts and from the meter. A rollback is a refund too: a sibling may have
 -- sent the charge to other regions already.
-local function refund_hold(record, rule, hold, amount)
-  if hold.window_id > record.window_id or hold.window_id + 1 < record.window_id then
-    -- A bucket's level outlasts its counts. A hold from an earlier epoch may have been settled already.
-    if hold.made < epoch or not (rule and rule.drain) then return end
-  elseif hold.made >= epoch then
+local function refund_hold(record, operation, hold, amount)
+  local rule = operation.rule
+  if amount > 0 and hold.made >= epoch and refund_if_late(record, operation, hold, amount) then return end
+  if hold.window_id > record.window_id or hold.window_id + 1 < record.window_id then return end
+  if hold.made >= epoch then
     amount = refund(record, hold.window_id, amount)
   else
     -- A replica may have a hold that was settled. Its second refund must not free other usage.
@@ -47,10 +71,10 @@ end
 
 -- Ends expired holds. Returns whether there was any. Holds from before this epoch stay charged, since the store may
 -- have lost their settlement or confirmation.
-local function expire_holds(record, rule)
+local function expire_holds(record, operation)
   if not Holds.has_expired(record.holds) then return false end
   Holds.take_expired(record.holds, function(hold)
-    if hold.made >= epoch then refund_hold(record, rule, hold, hold.amount) end
+    if hold.made >= epoch then refund_hold(record, operation, hold, hold.amount) end
   end)
   prune_recovered_refunds(record)
   keep_meter(record)
@@ -66,7 +90,7 @@ local function change_hold(record, operation)
   record.holds:replace(index, 1)
   local rest = max(hold.amount - operation.amount, 0)
   if op_kind == SETTLE then
-    refund_hold(record, operation.rule, hold, rest)
+    refund_hold(record, operation, hold, rest)
   elseif op_kind == EXTEND then
     add_hold(record, new_hold(ends, hold.id, hold.made, hold.window_id, rest, hold.on_expiry, hold.position))
   elseif not rolls_back then

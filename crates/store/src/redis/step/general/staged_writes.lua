@@ -58,7 +58,7 @@ local function staged_write_for(staged_writes, operation)
   if not advance(record, operation) then return nil end
 
   if record.holds then
-    staged.moved = expire_holds(record, operation.rule) or staged.moved
+    staged.moved = expire_holds(record, operation) or staged.moved
   elseif operation.terms or operation.limit_kind == CONCURRENCY then
     record.holds = holds_of(record)
   end
