@@ -127,7 +127,7 @@ pub struct Engine<G: GuardFamily> {
     records: Arc<StoreSync<G>>,
     healing: Arc<Healing<G>>,
     recovery: StoreRecovery<G>,
-    reservations: Arc<Reservations<G>>,
+    reservations: Reservations<G>,
     denials: Arc<Denials<G>>,
     refunds: Arc<Refunds<G>>,
     resets: Resets<G>,
@@ -167,7 +167,7 @@ impl<G: GuardFamily> Engine<G> {
         let transfers = Arc::new(Transfers::new(escrow.clone()));
         let records = Arc::new(StoreSync::new(node.clone(), peers.clone(), transfers.clone()));
         let healing = Arc::new(Healing::new(node.clone(), records.clone()));
-        let reservations = Arc::new(Reservations::new(node.clone(), records.clone()));
+        let reservations = Reservations::new(node.clone(), records.clone());
         let denials = Arc::new(Denials::new(node.clone(), peers.clone(), records.clone()));
         let refunds = Arc::new(Refunds::new(node.clone(), records.clone(), denials.clone()));
         Ok(Self {
@@ -177,13 +177,7 @@ impl<G: GuardFamily> Engine<G> {
                 weights.clone(),
                 records.clone(),
             ),
-            resets: Resets::new(
-                node.clone(),
-                records.clone(),
-                refunds.clone(),
-                reservations.clone(),
-                healing.clone(),
-            ),
+            resets: Resets::new(node.clone(), records.clone(), refunds.clone(), healing.clone()),
             credits: Credits::new(node.clone(), records.clone(), healing.clone(), refunds.clone()),
             sums: SumWriter::new(node.clone(), peers.clone(), records.clone()),
             reversals: Reversals::new(node.clone(), records.clone(), refunds.clone()),

@@ -9,10 +9,7 @@
 
 use alloc::{sync::Arc, vec::Vec};
 
-use super::{
-    StoreResult, heal::Healing, node::NodeState, refund::Refunds, reservations::Reservations,
-    store_sync::StoreSync,
-};
+use super::{StoreResult, heal::Healing, node::NodeState, refund::Refunds, store_sync::StoreSync};
 use crate::{
     guard::GuardFamily,
     ids::{Caller, Key, LimitId},
@@ -158,7 +155,6 @@ pub struct Resets<G: GuardFamily> {
     node: Arc<NodeState<G>>,
     records: Arc<StoreSync<G>>,
     refunds: Arc<Refunds<G>>,
-    reservations: Arc<Reservations<G>>,
     healing: Arc<Healing<G>>,
 }
 
@@ -167,10 +163,9 @@ impl<G: GuardFamily> Resets<G> {
         node: Arc<NodeState<G>>,
         records: Arc<StoreSync<G>>,
         refunds: Arc<Refunds<G>>,
-        reservations: Arc<Reservations<G>>,
         healing: Arc<Healing<G>>,
     ) -> Self {
-        Self { node, records, refunds, reservations, healing }
+        Self { node, records, refunds, healing }
     }
 
     /// Starts to reset every version of a limit, and its ban. `is_origin` is false for another region's message.

@@ -118,8 +118,9 @@ pub enum OpKind {
 }
 
 impl OpKind {
-    /// The `intact_epoch` of a refund that fails rather than falling short, however old the store's epoch is.
-    pub const IN_FULL: StoreEpoch = StoreEpoch(1);
+    /// The `intact_epoch` of a refund that fails rather than falling short, however old the store's epoch is. No real
+    /// epoch has this value, and Lua represents it exactly.
+    pub const IN_FULL: StoreEpoch = StoreEpoch(1 << 52);
 
     /// A refund of up to `amount` that does not wait for lost usage to be restored.
     pub const fn refund(amount: u64) -> Self {
