@@ -121,14 +121,18 @@ impl<G: GuardFamily> Engine<G> {
         }
 
         let plan = part.plan_of(charge.key)?;
-        let limit = plan.limit().at_anchor(charge.anchor);
+        let limit = plan.limit();
+        // The billing period may be ahead of the request's date, but a refund must not open it.
+        let newest_only = limit.window.is_anchored()
+            && charge.window_id > plan.window().id_at(self.node.cluster_time(now));
         let may_wait = part.short_since.is_none_or(|since| now.since(since) < MAX_CHARGE_DELAY);
         // Unlike a token, a refund does not show whether a shadow limit was charged.
         let expects_charge = !(pending.is_refund() && plan.policy.shadow);
         Some(Operation {
             op_kind: OpKind::Refund { amount, intact_epoch: OpKind::IN_FULL },
             enforce: may_wait && expects_charge,
-            ..self.refunds.untimed_operation(now, &limit, charge.key, charge.window_id, amount)
+            newest_only,
+            ..self.refunds.untimed_operation(now, limit, charge.key, charge.window_id, amount)
         })
     }
 }
