@@ -212,7 +212,7 @@ async fn a_moved_billing_date_leaves_the_final_row_alone() {
     assert!(node.used(&CALLER).await.is_err(), "a usage query needs the date");
 
     let reset = json!({ "attributes": { "customer": "acme", "date": "2026-01-20" } });
-    node.request_admin(Method::POST, "/v1/reset", &reset.to_string()).await.unwrap();
+    node.request_admin(Method::POST, "/v1/reset", reset.to_string()).await.unwrap();
     assert_eq!(node.used(&moved).await, Ok(0));
     wait_for_row(node, "previous", 5, true).await;
     cluster.stop().await;

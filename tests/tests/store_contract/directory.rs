@@ -58,7 +58,8 @@ pub(super) async fn contract(subject: &StoreFixture) {
 }
 
 async fn nodes_are_listed_until_they_expire(directory: Directory<'_>) {
-    let [brief, other, own] = [1, 2, 3].map(|port| ([10, 0, 0, 1], port).into());
+    let [brief, other, own] =
+        [1, 2, 3].map(|port| std::net::SocketAddr::from(([10, 0, 0, 1], port)));
     assert_eq!(
         directory.announce_node(brief, Micros::from_millis(1)).await.expect("it answers"),
         [brief]
