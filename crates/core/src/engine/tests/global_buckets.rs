@@ -206,8 +206,9 @@ fn reading_usage_does_not_refill_a_bucket_of_another_quota() {
 
 #[test]
 fn a_settlement_refunds_only_tokens_that_have_not_drained() {
-    // The reserving region measures from the charge, and the other from the end of the window.
-    for (wait, cost, free) in [(1_700, 100, [15, 25]), (500, 45, [60, 100]), (50, 1, [95, 100])] {
+    // The reserving region measures from the charge, and the other from the end of the window. A late refund carries
+    // what the reserving region freed, so there they agree.
+    for (wait, cost, free) in [(1_700, 100, [15, 15]), (500, 45, [60, 100]), (50, 1, [95, 100])] {
         let mut world = two_regions("1s");
         let reservation = world.reserve(0, 100);
         world.run(wait);
