@@ -725,7 +725,7 @@ fn staged_write_for<'a, R: Records>(
         || staged.uncharged.enter_window(operation.window_id)
             && staged.charged.enter_window(operation.window_id);
     // These need the newest window: holds are only created there, and the previous window's own predecessor is gone.
-    let newest_only = operation.newest_only
+    let newest_only = operation.newest_only && !changes_hold
         || match operation.op_kind {
             OpKind::Charge { hold: Some(_), .. } => true,
             OpKind::Charge { .. } | OpKind::Report { .. } | OpKind::Peek => {
