@@ -236,6 +236,6 @@ async fn restores_a_lost_store_only_under_the_same_secret() {
     redis.wipe().await;
     let served = site.serve_ready(&spec, &configured).await;
     assert_eq!(run(&served.node, &restore, 0).await.trim(), "imported 1 rows, added 70 units");
-    assert_eq!(served.node.used(&caller).await, Ok(70));
+    assert_eq!(served.node.usages(&caller).await.unwrap()[0]["used"], 70);
     served.stop().await;
 }

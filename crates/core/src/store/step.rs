@@ -613,7 +613,9 @@ fn execute<R: Records>(
         }
     };
     let Outcome { passes, moved, wait, refund } = outcome;
-    let passes = passes && !is_early_refund(operation, refund, epoch, now);
+    let passes = passes
+        && !is_early_refund(operation, refund, epoch, now)
+        && !has_refunded_held_units(&staged.charged, operation);
     staged.moved |= moved;
     // The expiry and the demand share deadline must persist even after a denial.
     staged.uncharged.expires = staged.charged.expires;
@@ -640,6 +642,18 @@ fn execute<R: Records>(
     reply.status = wait.map(|wait| LimitStatus { wait, ..LimitStatus::default() });
     reply.allocation = access.map(|access| AllocationState { epoch, access });
     reply
+}
+
+/// Whether a refund that waits for its charge has taken units that open reservations still need for their own refunds.
+fn has_refunded_held_units(record: &Record, operation: &Operation) -> bool {
+    let OpKind::Refund { intact_epoch, .. } = operation.op_kind else { return false };
+    if !operation.enforce || intact_epoch != OpKind::IN_FULL {
+        return false;
+    }
+
+    let holds = record.holds().iter().filter(|hold| hold.window_id == operation.window_id);
+    let held = holds.map(|hold| hold.amount).fold(0, u64::saturating_add);
+    record.local_usage(operation.window_id) < held.min(MAX_COUNT)
 }
 
 /// Whether a refund fell short while nodes may still be writing its charge back.

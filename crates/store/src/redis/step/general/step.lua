@@ -42,6 +42,18 @@ local function decide(staged, operation)
     local may_lack_usage = epoch > operation.max_used and math.abs(now - epoch) < RECOVERY_TIMEOUT
     passes = passes and not may_lack_usage and operation.max_used ~= IN_FULL
   end
+  if op_kind == REFUND and operation.enforce and operation.max_used == IN_FULL and record.holds then
+    -- `has_refunded_held_units`: open reservations still need their units for their own refunds.
+    local used, given_back = counts_of(record, operation.window_id)
+    local usage, held = max(used - given_back, 0), 0
+    for _, entry in ipairs(record.entries) do
+      if entry[WINDOW_ID] == operation.window_id and entry[REGION] == LOCAL_REGION then usage = usage + net_of(entry) end
+    end
+    record.holds:visit_all(function() return true end, function(hold)
+      if hold.window_id == operation.window_id then held = held + hold.amount end
+    end)
+    passes = passes and usage >= min(held, MAX_COUNT)
+  end
   local may_do_nothing = op_kind == REFUND or op_kind == CHARGE and amount == 0 and not operation.terms
   local has_changed = passes and (refunded > 0 or not may_do_nothing)
   if op_kind == CHARGE and passes and operation.terms then
