@@ -11,6 +11,14 @@ fn world() -> World {
 
 /// Plans a refund of `k` at the first node, and does not send it.
 fn plan_refund(world: &World, cost: u64) -> (StoreCommand, PendingCallerRefund) {
+    plan_refund_with(world, cost, &named("refund"))
+}
+
+fn plan_refund_with(
+    world: &World,
+    cost: u64,
+    options: &CheckOptions<'_>,
+) -> (StoreCommand, PendingCallerRefund) {
     let subject = CheckSubject { attributes: &[("api_key", "k")], cost };
     let planned = world.nodes[0].plan_caller_refund(
         &world.policies,
@@ -18,7 +26,7 @@ fn plan_refund(world: &World, cost: u64) -> (StoreCommand, PendingCallerRefund) 
         world.now,
         &subject,
         HOUR,
-        &named("refund"),
+        options,
     );
     planned.expect("the window is known")
 }
@@ -212,4 +220,17 @@ fn queued_refund_survives_a_handoff_and_stops_waiting_for_its_charge() {
     world.run(2_000);
     assert_eq!(world.used_everywhere(), [0; 3]);
     assert_eq!(world.nodes[2].status(world.now).uncertain_units, 6);
+}
+
+#[test]
+fn refunds_without_a_charge_do_not_delay_the_backlog() {
+    let mut world = world();
+    assert!(world.ask(0, "k", 4));
+    for cost in [10; 200].into_iter().chain([1]) {
+        let (_, pending) = plan_refund_with(&world, cost, &CheckOptions::default());
+        world.nodes[0].handle_caller_refund(world.now, pending, &Err(StoreFailure::Unreachable));
+    }
+
+    world.run(1_000);
+    assert_eq!(world.used(0, "k"), 3);
 }

@@ -67,6 +67,7 @@ impl<G: GuardFamily> Engine<G> {
         result: &StoreResult,
     ) -> Pace {
         self.updates.with(|updates| updates.end_call());
+        let was_short = pending.is_short();
         match self.next_move(now, &mut pending, result) {
             NextMove::Continue if pending.written == pending.parts.len() => {
                 self.finish_update(now, *pending);
@@ -76,8 +77,12 @@ impl<G: GuardFamily> Engine<G> {
                 self.drop_update(LossCause::TimedOut, &pending);
             }
             NextMove::Queue(_) => {
+                // The store works, so other updates need not wait for a refund's charge. Only its retries are paced.
+                let is_newly_short = pending.is_short() && !was_short;
                 self.updates.with(|updates| updates.put_back(pending));
-                return Pace::BackOff;
+                if !is_newly_short {
+                    return Pace::BackOff;
+                }
             }
             NextMove::Fail(_) => self.drop_update(LossCause::Rejected, &pending),
         }

@@ -42,6 +42,11 @@ impl PendingUpdate {
         self.is_unheld() && self.reservation.as_ref().is_some_and(|open| open.ttl == Micros::ZERO)
     }
 
+    /// Whether the store has had too little usage for the next part's refunds.
+    pub(super) fn is_short(&self) -> bool {
+        self.parts.get(self.written).is_some_and(|part| part.short_since.is_some())
+    }
+
     /// The unheld units of a charge that are due to be refunded on reaching `progress`.
     pub(super) fn refund_due(&self, charge: &LimitCharge, progress: Progress) -> u64 {
         if !self.is_unheld() || !progress.is_final || self.known.is_final {
