@@ -5,7 +5,10 @@ use alloc::{
     vec::Vec,
 };
 
-use super::{CheckLimits, PlanError, Reservation, plan::PlannedLimit};
+use super::{
+    CheckLimits, PlanError, Reservation,
+    plan::{MAX_UNLIMITED_COST, PlannedLimit},
+};
 use crate::{
     amount::{Amounts, MAX_COUNT, MAX_UNITS},
     policy::{Algorithm, Costs, Limit, PolicySet, cost_in},
@@ -23,11 +26,7 @@ impl CheckLimits {
             self.set_costs(policies, costs)?;
         }
 
-        for plan in &self.planned {
-            if plan.cost > super::plan::MAX_UNLIMITED_COST && plan.policy.counts_unlimited() {
-                return Err(PlanError::CostTooLarge { limit: plan.limit().name.clone() });
-            }
-        }
+        self.planned.iter().try_for_each(|plan| check_cost(plan, plan.cost))?;
         Ok(self)
     }
 
@@ -47,6 +46,14 @@ impl CheckLimits {
         }
         Ok(())
     }
+}
+
+#[inline]
+fn check_cost(plan: &PlannedLimit, cost: u64) -> Result<(), PlanError> {
+    if cost > MAX_UNLIMITED_COST && plan.policy.counts_unlimited() {
+        return Err(PlanError::CostTooLarge { limit: plan.limit().name.clone() });
+    }
+    Ok(())
 }
 
 fn check_unit(policies: &PolicySet, unit: &str) -> Result<(), PlanError> {
@@ -84,7 +91,7 @@ impl Reservation {
     ///
     /// # Errors
     ///
-    /// Fails if `costs` names an unknown unit.
+    /// Fails if `costs` names an unknown unit, or if an unlimited caller's usage is too large to meter.
     pub fn usage_of(
         &self,
         policies: &PolicySet,
@@ -97,13 +104,20 @@ impl Reservation {
         foreign.try_for_each(|(unit, _)| check_unit(policies, unit))?;
         let keeps_rest = is_final && !(actual == Some(0) && costs.is_empty());
         let reserved = self.reserved();
-        Ok(Amounts::from_fn(|slot| match slot.checked_sub(1) {
+        let usage = Amounts::from_fn(|slot| match slot.checked_sub(1) {
             None => actual.unwrap_or(reserved.get(0)),
             Some(index) => {
                 let stated = self.units.get(index).and_then(|unit| cost_in(costs, unit));
                 stated.unwrap_or(if keeps_rest { reserved.get(slot) } else { 0 })
             }
-        }))
+        });
+
+        if usage.0.iter().any(|amount| *amount > MAX_UNLIMITED_COST) {
+            for plan in PlannedLimit::of_reservation(policies, self) {
+                check_cost(&plan, usage.get(self.slot_of(plan.key)))?;
+            }
+        }
+        Ok(usage)
     }
 
     /// Returns the largest settlement allowed for a client without permission to report usage.

@@ -314,6 +314,13 @@ impl Regions {
         AllocationRequest { quota, base, inherited, config: self.epoch, window_start }
     }
 
+    /// Whether regions that are gone may hold units of a window that no region inherits.
+    pub fn has_stranded_shares(&self, window_start: ClusterTime) -> bool {
+        let has_heir = self.heir().is_some_and(|heir| self.can_transfer_at(heir, window_start));
+        Inherited::new(self.gone_at(window_start))
+            .is_none_or(|gone| gone != Inherited::NONE && !has_heir)
+    }
+
     /// The region that inherits from those that are gone: the longest-serving survivor.
     ///
     /// The role only moves when its holder is gone too, so two running regions never both claim it, even if they know
@@ -549,6 +556,17 @@ mod tests {
 
         let truncated = regions.next(even(&[1, 2, 3]), ClusterTime(99));
         assert_eq!(bases(&truncated, 0), [0, 58, 29]);
+        assert!(!truncated.has_stranded_shares(ClusterTime(0)));
+        assert!(truncated.without([2, 3].map(RegionNumber)).has_stranded_shares(ClusterTime(0)));
+    }
+
+    #[test]
+    fn shares_are_stranded_if_more_than_six_regions_are_gone() {
+        let numbers: Vec<_> = (1..=8).map(RegionNumber).collect();
+        let regions = Regions::first(RegionWeights::even(&numbers).unwrap())
+            .without((1..=6).map(RegionNumber));
+        assert!(!regions.has_stranded_shares(ClusterTime(0)));
+        assert!(regions.without([RegionNumber(7)]).has_stranded_shares(ClusterTime(0)));
     }
 
     #[test]

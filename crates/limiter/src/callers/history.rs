@@ -192,7 +192,8 @@ impl ProfileHistory {
         sources
     }
 
-    /// The profile of a window's last entry, with omitted labels filled in from earlier ones. Quotas follow the tier.
+    /// The profile of a window's last entry, with omitted labels filled in from earlier ones. An omitted tier
+    /// also supplies the quotas that the entry does not set itself.
     fn completed(&self, last: &Entry) -> Profile {
         let mut profile = last.profile.clone();
         let sources = last.window.into_iter().flat_map(|window| self.label_sources(window));
@@ -201,7 +202,10 @@ impl ProfileHistory {
                 .labels
                 .extend(source.profile.labels.iter().find(|(own, _)| own == name).cloned());
             if name == "tier" {
-                profile.quotas.clone_from(&source.profile.quotas);
+                let is_set = |limit: u32| last.profile.quotas.iter().any(|(id, _)| *id == limit);
+                profile
+                    .quotas
+                    .extend(source.profile.quotas.iter().filter(|(id, _)| !is_set(*id)).copied());
             }
         }
         profile

@@ -116,13 +116,20 @@ impl LimiterControl {
         policies.hash.clone()
     }
 
-    /// Returns warnings about risky Redis settings and incomplete recovery, each with its impact and fix. These do not
-    /// cause denials.
+    /// Returns warnings about risky Redis settings, incomplete recovery and stranded quota, each with its impact and
+    /// fix. These do not make the node unhealthy.
     pub fn warnings(&self) -> Vec<String> {
         let settings = self.limiter.store().warnings();
         let recovery = strict::incomplete_recovery(&self.limiter);
         let backlog = overload::backlog_warning(&self.limiter);
-        settings.iter().map(ToString::to_string).chain(recovery).chain(backlog).collect()
+        let stranded = crate::background::store_warnings::stranded_quota(&self.limiter);
+        settings
+            .iter()
+            .map(ToString::to_string)
+            .chain(recovery)
+            .chain(backlog)
+            .chain(stranded)
+            .collect()
     }
 
     /// Schedules a reload of the `[cluster]` certificates. Changed files are also reloaded automatically.

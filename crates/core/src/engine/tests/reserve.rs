@@ -362,3 +362,20 @@ fn degraded_reservation_is_settled_once_at_any_node_of_its_region() {
         assert_eq!(world.used_everywhere(), [2 + actual; 3], "{fate:?}");
     }
 }
+
+#[test]
+fn original_token_settles_a_degraded_reservation_that_another_node_renewed() {
+    let mut world = world();
+    let (_, pending) = world.plan(0, 20, &world.reserving(0));
+    let decision = world.complete(0, pending, Err(StoreFailure::Unreachable));
+    let reservation = *decision.reservation.expect("a token");
+    world.run(3_000);
+    let renewal =
+        world.nodes[0].settle(&world.policies, world.now, reservation.clone(), 2_u64, false);
+    world.run_update(0, renewal).expect("renewed");
+
+    world.run(3_000);
+    assert_eq!(world.settle(1, &reservation, 7), Ok(7));
+    world.run(1_000);
+    assert_eq!(world.used_everywhere(), [7; 3]);
+}

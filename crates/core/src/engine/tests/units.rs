@@ -155,3 +155,19 @@ fn an_idempotency_key_covers_the_costs_in_any_order() {
     assert_eq!(report(&[("tokens", 3), ("cents", 2_000)]), Some(UpdateError::IdempotencyMismatch));
     assert_eq!(world.used_by_limit(), [1, 2_000, 3, 0]);
 }
+
+#[test]
+fn rejects_settlement_that_would_exhaust_an_unlimited_counter() {
+    let world = gateway();
+    let subject = CheckSubject { attributes: &[("api_key", "k"), ("tier", "own")], cost: 1 };
+    let limits = CheckLimits::find(&world.policies, &SECRET, &[subject], &costing(&[])).unwrap();
+    let ttl = Micros::from_secs(5);
+    let reservation = world.nodes[0].unheld_reservation(world.now, &limits.planned, ttl).unwrap();
+
+    let usage = |unit: &str, amount: u64| {
+        reservation.usage_of(&world.policies, None, &[(unit, amount)], true)
+    };
+    assert!(usage("tokens", 1_000_000_000_000).is_ok());
+    assert!(matches!(usage("tokens", 1_000_000_000_001), Err(PlanError::CostTooLarge { .. })));
+    assert!(usage("cents", 1_000_000_000_001).is_ok());
+}

@@ -100,6 +100,8 @@ pub struct PendingUpdate {
     known: Progress,
     /// The latest known end of the reservation.
     ends: StoreTime,
+    /// Whether the command in flight only reads when the reservation was last renewed.
+    reads_renewal: bool,
     arrived: MonoTime,
     /// How long it had already waited at other nodes, if it was handed off.
     age_on_arrival: Micros,
@@ -435,7 +437,13 @@ impl<G: GuardFamily> Engine<G> {
         let is_release = is_simple && planned.iter().all(is_slot);
         let ttl = if is_release { SHORT_TTL } else { reservation.renews_for() + kept };
         let idempotency = reservation.idempotency(ttl);
-        let pending = self.pending_update(now, idempotency, planned, &[], Some(reservation));
+        let mut pending = self.pending_update(now, idempotency, planned, &[], Some(reservation));
+        if self.is_unheld_expired(now, &pending) {
+            // The token may predate a renewal, which the stored progress would show.
+            pending.reads_renewal = true;
+            pending.goal = Progress { used: actual, is_final, ..Progress::default() };
+            return self.continue_update(now, pending, None);
+        }
         self.begin_update(now, pending, actual, is_final)
     }
 
@@ -488,6 +496,7 @@ impl<G: GuardFamily> Engine<G> {
             goal: Progress::default(),
             known: reservation.as_ref().map(Reservation::progress).unwrap_or_default(),
             ends: ends.unwrap_or_default(),
+            reads_renewal: false,
             reservation,
             arrived: now,
             age_on_arrival: Micros::ZERO,
@@ -558,12 +567,11 @@ impl<G: GuardFamily> Engine<G> {
         let has_refunds = operations.iter().any(|op| matches!(op.op_kind, OpKind::Refund { .. }));
         part.refunded_in =
             has_refunds.then(|| self.node.epoch_of(part.store_shard).unwrap_or_default());
-        let from = match part.refund {
+        let from = if pending.reads_renewal || matches!(part.refund, RefundState::InDoubt(_)) {
             // No request keeps more than it has used, so this compare-and-set always fails.
-            RefundState::InDoubt(_) => {
-                Some(Progress { kept: MAX_COUNT.into(), ..Progress::default() })
-            }
-            RefundState::Ready | RefundState::Abandoned => part.stored,
+            Some(Progress { kept: MAX_COUNT.into(), ..Progress::default() })
+        } else {
+            part.stored
         };
 
         // Further commands must not count as new demand.

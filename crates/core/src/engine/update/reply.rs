@@ -47,6 +47,14 @@ impl<G: GuardFamily> Engine<G> {
         mut pending: Box<PendingUpdate>,
         result: &StoreResult,
     ) -> UpdateStep {
+        if core::mem::take(&mut pending.reads_renewal) {
+            if let Ok(StoreReply::Repeated { first, .. }) = result {
+                pending.renew(first.at);
+            }
+            let Progress { used, is_final, .. } = pending.goal;
+            return self.begin_update(now, pending, used, is_final);
+        }
+
         match self.next_move(now, &mut pending, result) {
             NextMove::Continue => {
                 self.continue_update(now, pending, result.as_ref().ok().map(StoreReply::now))
