@@ -62,6 +62,7 @@ struct Reservation {
     estimate: u64,
     /// A reset has already refunded the estimate.
     was_reset: bool,
+    is_degraded: bool,
 }
 
 /// One customer's ledger, and the client that acts for it.
@@ -109,7 +110,10 @@ impl<'a> Customer<'a> {
                 (4, _) if !self.reservations.is_empty() => self.settle(0).await?,
                 (5..=6, _) if !self.charges.is_empty() => self.refund().await?,
                 (7, Redis::Up) => self.credit(amount).await?,
-                (8, Redis::Up) => self.reset().await?,
+                // The guarantees exclude a reset while a degraded reservation is open.
+                (8, Redis::Up) if !self.reservations.iter().any(|open| open.is_degraded) => {
+                    self.reset().await?
+                }
                 (9, Redis::Up) => self.change_date().await?,
                 (10, Redis::Up) => self.exceed_quota().await?,
                 _ => self.expect_period_of_check(amount).await?,
@@ -155,13 +159,21 @@ impl<'a> Customer<'a> {
         ensure(token.is_string(), || "an admitted reservation has no token".into())?;
 
         self.bill(period).used += estimate;
-        self.reservations.push(Reservation { token, period, estimate, was_reset: false });
+        let is_degraded = response["degraded"] == true;
+        self.reservations.push(Reservation {
+            token,
+            period,
+            estimate,
+            was_reset: false,
+            is_degraded,
+        });
         self.expect_period(period)
     }
 
     async fn settle(&mut self, actual: u64) -> Outcome {
         let index = self.rng.random_range(0..self.reservations.len());
-        let Reservation { token, period, estimate, was_reset } = self.reservations.remove(index);
+        let Reservation { token, period, estimate, was_reset, .. } =
+            self.reservations.remove(index);
         // A client may repeat a settlement, on any node.
         for _ in 0..self.rng.random_range(1..=2) {
             let node = self.any_node();
