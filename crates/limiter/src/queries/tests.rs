@@ -66,7 +66,7 @@ async fn names(limiter: &Limiter) -> usize {
 #[tokio::test]
 async fn unlimited_caller_is_counted_but_shows_no_limit() {
     let (limiter, tasks) = start().await;
-    let decision = check(&limiter, "friend", "free", 1 << 40).await;
+    let decision = check(&limiter, "friend", "free", 1 << 39).await;
     assert!(decision.allowed && decision.limits.is_empty() && decision.binding.is_none());
     // It keeps this count when it gets a limit, and a settlement corrects it.
     let attributes = [("api_key", "friend"), ("customer", "friend"), ("tier", "free")];
@@ -87,13 +87,13 @@ async fn unlimited_caller_is_counted_but_shows_no_limit() {
         .await
         .unwrap();
     let first = &top(&tasks, "quota", RankBy::Used, "friend").await.callers[0].usage;
-    assert_eq!((first.used, first.quota, first.share), ((1 << 40) + 20, None, None));
+    assert_eq!((first.used, first.quota, first.share), ((1 << 39) + 20, None, None));
     check(&limiter, "friend", "large", 3).await;
 
     let queries = tasks.queries();
     let choice = |limit| LimitChoice { policy: None, limit: Some(limit) };
     let mut export = queries.export(choice("quota"), ExportWindow::Current, false).await.unwrap();
-    assert_eq!(export.next_rows().await.unwrap().unwrap()[0].used, (1 << 40) + 23);
+    assert_eq!(export.next_rows().await.unwrap().unwrap()[0].used, (1 << 39) + 23);
     assert_eq!(export.next_rows().await, Ok(None));
     let concurrency = queries.export(choice("parallel"), ExportWindow::Current, false).await;
     assert!(matches!(concurrency, Err(QueryError::Unsupported(_))));
