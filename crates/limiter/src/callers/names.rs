@@ -231,8 +231,13 @@ impl NameCache {
         let labels = || first.policy.shown(subject.attributes);
         let mut hasher = self.hashes.build_hasher();
         let shown = labels().inspect(|pair| pair.hash(&mut hasher)).count();
-        // Reports often carry only the key, and must not overwrite the labels from checks.
-        if shown == 0 || !request.is_check && shown < first.policy.labels.len() {
+        // Reports often carry only the key, and must not overwrite the terms from checks.
+        let is_key = |name: &str| first.policy.key.iter().flatten().any(|key| **key == *name);
+        let is_bare_report = !request.is_check
+            && shown < first.policy.labels.len()
+            && labels().all(|(name, _)| is_key(name))
+            && verdicts.clone().all(|verdict| verdict.anchor.is_none());
+        if shown == 0 || is_bare_report {
             return;
         }
         hash_terms(verdicts.clone(), &mut hasher);

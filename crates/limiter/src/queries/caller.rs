@@ -144,8 +144,14 @@ impl ClusterQueries {
             let readings = responses.responded.iter();
             let mut readings: Vec<_> =
                 readings.filter_map(|(region, all)| Some((&**region, all.get(index)?))).collect();
-            // The region with the newest profile used the caller's current quota for its reading.
-            readings.sort_by_key(|(_, one)| one.profile.as_ref().map(|profile| profile.version));
+            // The region with the newest profile used the caller's current quota for its reading. Ties go to the latest
+            // billing period, because a region that has not served the caller only knows the period by its date.
+            readings.sort_by_cached_key(|(_, one)| {
+                let anchored =
+                    limits.iter().zip(&one.limits).filter(|(limit, _)| limit.anchor.is_some());
+                let periods: Vec<_> = anchored.map(|(_, reading)| reading.window_id).collect();
+                (one.profile.as_ref().map(|profile| profile.version), periods)
+            });
             let profile = readings.last().and_then(|(_, newest)| newest.profile.as_ref());
             let of_limit = |(index, limit): (usize, &&Limit)| {
                 let own = readings

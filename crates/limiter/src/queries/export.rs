@@ -171,6 +171,8 @@ struct ExportJob {
     /// The regions that are queried, and those that have failed before.
     regions: Vec<String>,
     missing: Vec<String>,
+    /// Former regions, whose usage remains in the other regions' stores.
+    removed: Vec<String>,
     missing_nodes: Vec<String>,
     /// The missing nodes cannot have usage in windows that start at this time or later.
     complete_from: ClusterTime,
@@ -228,14 +230,19 @@ impl ClusterQueries {
         unexportable_reason(&policies, policy, limit)
             .map_or(Ok(()), |reason| Err(QueryError::Unsupported(reason)))?;
         let permit = self.exports.clone().try_acquire_owned().map_err(|_| QueryError::Busy)?;
+        let regions = self.regions();
+        let mut removed: Vec<_> =
+            self.limiter().engine().weights().regions().names().map(ToString::to_string).collect();
+        removed.retain(|region| !regions.contains(region));
         let mut job = ExportJob {
             queries: self.clone(),
             policy: Arc::clone(policy),
             limit: limit.clone(),
             window,
             began: self.limiter().cluster_time(),
-            regions: self.regions(),
+            regions,
             missing: Vec::new(),
+            removed,
             missing_nodes: Vec::new(),
             complete_from: ClusterTime(0),
             allows_missing,
@@ -439,6 +446,11 @@ impl Export {
     /// The regions that have responded so far.
     pub fn regions(&self) -> &[String] {
         &self.job.regions
+    }
+
+    /// The removed regions that are not queried, but whose replicated usage may appear in rows.
+    pub fn removed_regions(&self) -> &[String] {
+        &self.job.removed
     }
 
     /// The names of the label attributes.
@@ -668,8 +680,12 @@ impl ExportJob {
 
     /// The names of the regions, by their numbers.
     fn region_names(&self) -> HashMap<u32, Arc<str>> {
-        let known =
-            self.regions.iter().chain(&self.missing).filter_map(|name| RegionName::new(name).ok());
+        let known = self
+            .regions
+            .iter()
+            .chain(&self.missing)
+            .chain(&self.removed)
+            .filter_map(|name| RegionName::new(name).ok());
         known.map(|name| (RegionNumber::of(&name).0, name.as_str().into())).collect()
     }
 

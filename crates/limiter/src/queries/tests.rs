@@ -9,6 +9,7 @@ use crate::{
     CheckRequest, Decision, Limiter, LimiterTasks, RateLimiter as _, SettleRequest,
     callers::{CallerId, RankBy, ThresholdEvent, names_of},
     queries::{ExportWindow, LimitChoice, QueryError, TopCallers},
+    service::ReportRequest,
 };
 
 const POLICIES: &str = r#"
@@ -110,6 +111,23 @@ async fn exports_unlabeled_caller_without_billing_dates() {
     let mut export = tasks.queries().export(choice, ExportWindow::Current, false).await.unwrap();
     let row = &export.next_rows().await.unwrap().unwrap()[0];
     assert_eq!((row.used, row.window_end), (7, None));
+}
+
+#[tokio::test]
+async fn report_that_omits_a_label_stores_the_others_and_its_date() {
+    let policies = POLICIES
+        .replace(r#"window = "400d""#, r#"window = "month", anchor = "date""#)
+        .replace(r#"["customer"]"#, r#"["customer", "tier"]"#);
+    let builder = Limiter::builder().policies(PolicySet::parse(&policies).unwrap());
+    let (limiter, tasks) = builder.start().await.unwrap();
+    let attributes = [("api_key", "k"), ("customer", "acme"), ("date", "2026-01-31")];
+    limiter.report(ReportRequest::new(&attributes, 7)).await.unwrap();
+
+    let choice = LimitChoice { policy: None, limit: Some("quota") };
+    let mut export = tasks.queries().export(choice, ExportWindow::Current, false).await.unwrap();
+    let row = &export.next_rows().await.unwrap().unwrap()[0];
+    assert_eq!(row.labels.as_ref().unwrap()["customer"], "acme");
+    assert!(row.window_end.is_some());
 }
 
 #[tokio::test]

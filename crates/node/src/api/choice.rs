@@ -37,7 +37,7 @@ impl From<ChoiceError> for HttpProblem {
             ChoiceError::NoDate(limit, attribute) => {
                 let detail = format!(
                     "limit \"{limit}\" is anchored to the caller's billing date: add the attribute `{attribute}` with its date, or \
-                     with 2026-01-01 for a caller without one"
+                     with 2026-01-01 only if the caller has none: a wrong date can open its next period early"
                 );
                 Self::new(StatusCode::BAD_REQUEST, detail)
             }

@@ -410,7 +410,9 @@ impl Resolver<'_> {
         if is_undated && id < self.limit.window.id_at(self.now) {
             return Ok((Anchor::new(12, 31), id));
         }
-        Ok((anchor, id))
+        // Calendar bounds imply a billing date too.
+        let first_day = Anchor::new(1, 1).filter(|_| is_anchored && end.is_some());
+        Ok((anchor.or(first_day), id))
     }
 
     /// The caller's quota, or `None` if it is unlimited. The row's own value covers tiers that are not labels.

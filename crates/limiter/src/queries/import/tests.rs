@@ -51,7 +51,7 @@ fn infers_the_billing_date_from_the_window() {
     for (start, end, anchor, has_ended) in [
         ("02-28", Some("03-30"), Anchor::new(1, 30), false),
         ("02-05", Some("03-05"), Anchor::new(1, 5), true),
-        ("03-01", Some("04-01"), None, false),
+        ("03-01", Some("04-01"), Anchor::new(1, 1), false),
         ("02-01", None, Anchor::new(12, 31), false),
         ("01-01", None, Anchor::new(12, 31), true),
     ] {

@@ -263,7 +263,7 @@ async fn export(
     let headers = [
         (header::CONTENT_TYPE.as_str(), "application/x-ndjson".to_owned()),
         ("tidegate-show", labels.collect::<Vec<_>>().join(",")),
-        ("tidegate-regions", export.regions().join(",")),
+        ("tidegate-regions", [export.regions(), export.removed_regions()].concat().join(",")),
         ("tidegate-missing-regions", export.missing_regions().join(",")),
         ("tidegate-missing-nodes", export.missing_nodes().join(",")),
     ];

@@ -55,7 +55,9 @@ pub(crate) async fn import(args: &Import) -> Result<Exit, CliError> {
                 .reworded(|text| format!("the import is incomplete, and safe to run again: {text}"))
         })?;
     if ended > 0 {
-        print_error(&format_args!("skipped {ended} rows whose window has ended"));
+        print_error(&format_args!(
+            "{ended} rows may not have been restored: their window has ended, or the caller's next period has opened"
+        ));
     }
     let qualifier = if has_retried { "at least " } else { "" };
     output::line(&format!("imported {complete} rows, added {qualifier}{added} units"));
