@@ -59,7 +59,7 @@ def describe(numbers):
 
 
 def is_denied_without_store(call):
-    return call.call in ("check", "reserve") and call.result != DONE and call.reason in STORE_REASONS
+    return call.call in ("check", "reserve") and call.result != DONE and (call.degraded or call.reason in STORE_REASONS)
 
 
 class Account:

@@ -26,8 +26,8 @@ def attributes(account):
     return {"kind": kind_of(account), "caller": account, "team": account}
 
 
-def result_of_denial(reason):
-    return UNKNOWN if reason in STORE_REASONS else FAILED
+def result_of_denial(operation):
+    return UNKNOWN if operation.degraded or operation.reason in STORE_REASONS else FAILED
 
 
 class Client:
@@ -78,7 +78,7 @@ class HttpClient(Client):
                 operation.result = DONE
                 operation.window = (answer.get("limits") or [{}])[0].get("window_id")
             elif status == 429:
-                operation.result = result_of_denial(operation.reason)
+                operation.result = result_of_denial(operation)
             elif status == 404 and operation.call == "settle":
                 operation.result, operation.reason = FAILED, "expired"
             elif status == 422 and operation.keyed and kind_of(operation.account) == "mixed":
@@ -196,7 +196,7 @@ class LibraryClient(Client):
         operation.client = self.driver.language
         answer = self.driver.call(attributes=attributes(operation.account), cost=operation.amount, **request)
         operation.reason, operation.degraded = answer["reason"], bool(answer["degraded"])
-        results = {"admitted": DONE, "denied": result_of_denial(operation.reason)}
+        results = {"admitted": DONE, "denied": result_of_denial(operation)}
         operation.result = results.get(answer["outcome"], UNKNOWN)
         if answer["outcome"] == "invalid":
             self.history.add(Incident(self.round, f"a client rejected its request as invalid: {operation}"))

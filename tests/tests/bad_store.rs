@@ -70,7 +70,9 @@ async fn admitted_without_store(node: &NodeClient, route: &str) -> u64 {
     for _ in 0..8 {
         let check = node.check(&[("api_key", "k"), ("route", route)], 1).await;
         assert!(check.degraded, "{check:?}");
-        assert_eq!(check.reason.as_deref(), Some("store_unavailable"), "{check:?}");
+        let reason =
+            if route == "/degrade" && !check.allowed { "limit" } else { "store_unavailable" };
+        assert_eq!(check.reason.as_deref(), Some(reason), "{check:?}");
         admitted += u64::from(check.allowed);
     }
     admitted

@@ -132,6 +132,10 @@ pub(crate) fn in_order(policy: &Policy, max_overrides: usize) -> Vec<(String, St
     all.extend(
         policy.limits.iter().map(|limit| (format!("limit \"{}\"", limit.name), limit_text(limit))),
     );
+    for (index, rule) in policy.costs.iter().enumerate() {
+        let text = format!("{} for {}", rule.amount, conditions_text(&rule.matches));
+        all.push((format!("cost {}", index + 1), text));
+    }
     for tier in &policy.tiers {
         all.push((format!("tier \"{}\"", tier.name), quotas_text(policy, &tier.quotas)));
     }

@@ -8,7 +8,7 @@
 use alloc::{boxed::Box, string::String, vec::Vec};
 use core::fmt;
 
-use super::{MatchBudget, canonical_value};
+use super::{MatchBudget, canonical_value, routes::parameter_name};
 
 /// The longest pattern, in bytes. Values may be longer.
 pub const MAX_GLOB_BYTES: usize = 512;
@@ -79,6 +79,15 @@ impl Glob {
     /// Compiles a pattern for the values of an attribute. For `route`, it ignores a trailing slash.
     pub(super) fn for_attribute(name: &str, source: &str) -> Result<Self, GlobError> {
         Ok(Self { source: source.into(), ..Self::parse(canonical_value(name, source))? })
+    }
+
+    /// Compiles a route pattern in which `{name}` matches any one segment.
+    pub(super) fn with_parameters(source: &str) -> Result<Self, GlobError> {
+        let segments: Vec<_> = source
+            .split('/')
+            .map(|one| if parameter_name(one).is_some() { "*" } else { one })
+            .collect();
+        Ok(Self { source: source.into(), ..Self::for_attribute("route", &segments.join("/"))? })
     }
 
     /// The pattern as it was written.

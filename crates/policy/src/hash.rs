@@ -25,6 +25,8 @@ fn policy(hash: CallerHasher, policy: &Arc<Policy>) -> CallerHasher {
         matches,
         key,
         labels,
+        parameters,
+        costs,
         on_store_failure,
         shadow,
         max_reserve,
@@ -57,6 +59,10 @@ fn policy(hash: CallerHasher, policy: &Arc<Policy>) -> CallerHasher {
         hash = hash.part("id").part(id);
     }
     hash = labels.iter().fold(hash, |hash, name| hash.part("show").part(name));
+    hash = parameters.iter().fold(hash, |hash, one| hash.part("parameter").part(&one.name));
+    for rule in costs {
+        hash = conditions(hash.part("cost"), &rule.matches).number(rule.amount.into());
+    }
     if let Some(cohort) = cohort {
         hash = hash.part(if cohort.is_new { "new" } else { "old" }).number(cohort.share.into());
     }

@@ -7,7 +7,6 @@ use alloc::{boxed::Box, sync::Arc, vec::Vec};
 
 use super::{
     Adjustment, Adjustments, Algorithm, Attributes, Consistency, Limit, OnStoreFailure, Policy,
-    attribute,
 };
 use tidegate_model::time::Micros;
 
@@ -23,7 +22,7 @@ impl Policy {
         attributes: &'a Attributes<'a>,
     ) -> impl Iterator<Item = (&'a str, &'a str)> {
         self.labels.iter().filter_map(|name| {
-            let value = attribute(attributes, name)?;
+            let value = self.value_of(attributes, name)?;
             let end = (0..=MAX_LABEL_BYTES).rev().find(|end| value.is_char_boundary(*end));
             Some((&**name, if value.len() > MAX_LABEL_BYTES { &value[..end?] } else { value }))
         })

@@ -40,6 +40,7 @@ pub use network::{IpNetwork, IpNetworkError, counted_address, parse_address};
 pub use overrides::{Override, Overrides};
 pub use quotas::{Adjustment, Adjustments, QuotaError, Tier};
 pub use request::{RequestLimit, RequestLimitError};
+pub use routes::CostRule;
 pub use row_table::{ClientRow, RowChange, RowTable};
 pub use rows::{InvalidRows, QuotaReader, RowError};
 pub use spec::{Counting, LimitSpec};
@@ -81,6 +82,7 @@ mod network;
 mod overrides;
 mod quotas;
 mod request;
+mod routes;
 mod row_table;
 mod rows;
 mod spec;
@@ -290,6 +292,10 @@ pub struct Policy {
     pub key: Vec<Vec<Box<str>>>,
     /// The attributes by which lists, exports and events name a caller. If there are none, no name is stored.
     pub labels: Vec<Box<str>>,
+    /// The path segments that `key` and `labels` refer to.
+    parameters: Vec<routes::PathParameter>,
+    /// The costs of specific requests. The first match applies.
+    pub costs: Vec<CostRule>,
     /// How checks are decided while the store is unavailable.
     pub on_store_failure: OnStoreFailure,
     /// Whether to count and log decisions without enforcing them.
@@ -355,6 +361,8 @@ impl Policy {
             matches: Vec::new(),
             key: Vec::new(),
             labels: Vec::new(),
+            parameters: Vec::new(),
+            costs: Vec::new(),
             on_store_failure: OnStoreFailure::Degrade,
             shadow: false,
             max_reserve: None,
@@ -466,7 +474,7 @@ impl Policy {
     /// The attributes that name the caller of a request; empty where none of `key` is present.
     pub fn identity<'a>(&'a self, attributes: &Attributes<'a>) -> Vec<(&'a str, &'a str)> {
         let names = self.names(self.alternative(attributes)).iter();
-        names.filter_map(|name| Some((&**name, attribute(attributes, name)?))).collect()
+        names.filter_map(|name| Some((&**name, self.value_of(attributes, name)?))).collect()
     }
 
     /// Whether a request has none of the attributes that would name its caller. All such requests count together.
@@ -478,7 +486,7 @@ impl Policy {
     fn alternative(&self, attributes: &Attributes<'_>) -> usize {
         // An empty value identifies nobody. Accepting it would silently merge all callers that lack the attribute.
         let is_there =
-            |name: &str| attribute(attributes, name).is_some_and(|value| !value.is_empty());
+            |name: &str| self.value_of(attributes, name).is_some_and(|value| !value.is_empty());
         let found = self.key.iter().position(|names| names.iter().all(|name| is_there(name)));
         found.unwrap_or(self.key.len())
     }

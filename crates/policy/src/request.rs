@@ -168,6 +168,7 @@ impl Policy {
     pub(super) fn with_limit(&self, limit: Limit) -> Self {
         Self {
             key: self.key.clone(),
+            parameters: self.parameters.clone(),
             labels: self.labels.clone(),
             on_store_failure: self.on_store_failure,
             shadow: self.shadow,

@@ -15,7 +15,7 @@ use crate::{
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Reason {
-    /// A limit was exceeded.
+    /// A limit was exceeded or, in a degraded decision, this node's share of it.
     Limit,
     /// Enough units are left, but other regions hold them. A retry after `retry_after` usually passes.
     QuotaElsewhere,
@@ -290,12 +290,8 @@ impl Decision {
     /// Headers advertise it instead of [`LimitVerdict::reset_after`]. Many clients sleep until the reset when nothing
     /// remains, which would turn a short outage into the rest of the month.
     pub fn outage_retry_after(&self, verdict: &LimitVerdict) -> Option<Micros> {
-        match self.reason? {
-            Reason::StoreUnavailable | Reason::StoreRecovering | Reason::Overload => {
-                verdict.retry_after
-            }
-            _ => None,
-        }
+        let is_outage = self.degraded || self.reason == Some(Reason::StoreRecovering);
+        verdict.retry_after.filter(|_| is_outage)
     }
 
     /// The time until a limit resets, as headers and Envoy's statuses advertise it.

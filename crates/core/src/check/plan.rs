@@ -265,8 +265,7 @@ impl CheckLimits {
             return Ok(Self { planned, has_matched: true });
         }
         let mut of_subject = |subject: &CheckSubject<'_>| {
-            let mut applicable =
-                Self::of_subject(policies, secret, *subject, options.limits, budget)?;
+            let mut applicable = Self::of_subject(policies, secret, *subject, options, budget)?;
             drop_shadow_beyond(&mut applicable.planned, MAX_LIMITS);
             match applicable.planned.len() {
                 ..=MAX_LIMITS => Ok(applicable),
@@ -303,7 +302,7 @@ impl CheckLimits {
         policies: &PolicySet,
         secret: &Secret,
         CheckSubject { attributes, cost }: CheckSubject<'_>,
-        of_request: &[RequestLimit],
+        options: &CheckOptions<'_>,
         budgets: &mut CheckBudget,
     ) -> Result<Self, PlanError> {
         let mut planner =
@@ -316,12 +315,15 @@ impl CheckLimits {
                 continue;
             }
             let limits = policy.limits_within(attributes, budget);
+            // A settlement states one amount for all policies, so its reservation must too.
+            let factor =
+                if options.reserve.is_some() { 1 } else { policy.cost_factor(attributes, budget) };
             // Matching has stopped early, so the policy or its override may be the wrong one.
             if budget.is_spent() {
                 continue;
             }
             has_matched = true;
-            planner.add_policy(policy, limits);
+            planner.add_policy(policy, limits, factor);
         }
 
         // Skipping an enforced limit would let the request bypass it, so the check fails instead.
@@ -332,8 +334,8 @@ impl CheckLimits {
             return Err(PlanError::TooManyLimits { found: planner.enforced });
         }
 
-        if !of_request.is_empty() {
-            let resolved = policies.resolve_limits(attributes, of_request);
+        if !options.limits.is_empty() {
+            let resolved = policies.resolve_limits(attributes, options.limits);
             for policy in resolved.map_err(|error| PlanError::RequestLimit(error.into()))? {
                 planner.add_request_limit(policies, &policy);
             }
@@ -360,7 +362,12 @@ struct SubjectPlanner<'a> {
 impl SubjectPlanner<'_> {
     /// Adds the limits of a matching policy, given by their indices, and their bans.
     #[inline]
-    fn add_policy(&mut self, policy: &Arc<Policy>, limits: impl Iterator<Item = usize>) {
+    fn add_policy(
+        &mut self,
+        policy: &Arc<Policy>,
+        limits: impl Iterator<Item = usize>,
+        factor: u32,
+    ) {
         let Self { secret, attributes, cost, .. } = *self;
         // No spare capacity, since a batch holds the limits of all its checks.
         self.planned.reserve_exact(policy.limits.len());
@@ -369,6 +376,7 @@ impl SubjectPlanner<'_> {
         let mut plan = |owner: &Arc<Policy>, index, cost| {
             let (caller, is_anonymous) =
                 *identity.get_or_insert_with(|| policy.identify(secret, attributes));
+            let cost = owner.limit(index).scaled_cost(cost, factor);
             PlannedLimit::new(owner, index, caller, is_anonymous, cost)
         };
 
@@ -417,7 +425,7 @@ impl SubjectPlanner<'_> {
             .iter_mut()
             .find(|configured| [plan.key, unlimited].contains(&configured.key))
         {
-            Some(configured) => *configured = plan,
+            Some(configured) => *configured = PlannedLimit { cost: configured.cost, ..plan },
             None => self.planned.push(plan),
         }
         if let Some((bans, index)) = policy.ban_of(0) {
@@ -824,14 +832,7 @@ pub(crate) fn decision(
     let denied = |verdict: &LimitVerdict| !verdict.allowed;
     let reason = unanswered.or_else(|| {
         let verdict = binding.filter(|_| !admitted).map(|at| &limits[at])?;
-        let capacity = verdict.limit().capacity();
-        Some(match capacity {
-            0 => Reason::Blocked,
-            _ if verdict.cost > capacity => Reason::CostExceedsLimit,
-            _ if hidden.iter().any(|ban| !ban.allowed && ban.is_ban_of(verdict)) => Reason::Banned,
-            _ if verdict.elsewhere.is_some() => Reason::QuotaElsewhere,
-            _ => Reason::Limit,
-        })
+        Some(denial_reason(verdict, &hidden))
     });
     for verdict in limits.iter_mut().filter(|verdict| !admitted && !verdict.allowed) {
         if reason != Some(Reason::QuotaElsewhere) {
@@ -851,5 +852,17 @@ pub(crate) fn decision(
         limits,
         hidden,
         reservation: None,
+    }
+}
+
+/// Why a limit denied a request. `hidden` has the verdicts of bans.
+pub(crate) fn denial_reason(verdict: &LimitVerdict, hidden: &[LimitVerdict]) -> Reason {
+    let capacity = verdict.limit().capacity();
+    match capacity {
+        0 => Reason::Blocked,
+        _ if verdict.cost > capacity => Reason::CostExceedsLimit,
+        _ if hidden.iter().any(|ban| !ban.allowed && ban.is_ban_of(verdict)) => Reason::Banned,
+        _ if verdict.elsewhere.is_some() => Reason::QuotaElsewhere,
+        _ => Reason::Limit,
     }
 }

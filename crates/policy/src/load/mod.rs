@@ -29,6 +29,7 @@ mod diagnostics;
 mod domain;
 mod limit;
 mod nesting;
+mod parameters;
 mod policy;
 mod renamed;
 mod schema;

@@ -14,11 +14,12 @@ use super::{
     Text, adjustments,
     conditions::conditions,
     diagnostics::{Errors, Invalid, Source, invalid},
-    tables::{OneOrMany, PolicyTable},
+    parameters,
+    tables::{MAX_COSTS, OneOrMany, PolicyTable},
     values,
 };
 use crate::{
-    AdjustedLimit, Limit, MAX_ATTRIBUTES, MAX_LABELS, MAX_LIMITS, OnStoreFailure, Policy,
+    AdjustedLimit, CostRule, Limit, MAX_ATTRIBUTES, MAX_LABELS, MAX_LIMITS, OnStoreFailure, Policy,
     error::QuotedText,
 };
 
@@ -43,6 +44,10 @@ impl<'a> Validator<'a> {
         let table = spanned.get_ref();
         let id = errors.check(self.policy_names.claim(&table.name, table.id.as_ref(), self.source));
         let mut policy = table.without_limits(errors);
+        if let Some(matches) = &table.r#match {
+            errors
+                .check(parameters::bind(&mut policy).map_err(|message| invalid(matches, message)));
+        }
 
         let errors_before = errors.count();
         policy.limits = self.limits(table, id.as_deref(), errors);
@@ -125,6 +130,7 @@ impl PolicyTable {
             matches: self.r#match.iter().flat_map(|table| conditions(table, errors)).collect(),
             key: key.iter().map(|names| key_alternative(names, errors)).collect(),
             labels: self.labels(errors),
+            costs: self.costs(errors),
             on_store_failure: failure_mode.unwrap_or(OnStoreFailure::Degrade),
             shadow: self.shadow,
             max_reserve: self
@@ -134,6 +140,16 @@ impl PolicyTable {
             request_limits: self.request_limits,
             ..Policy::new(self.name.get_ref(), Vec::new())
         }
+    }
+
+    fn costs(&self, errors: &mut Errors) -> Vec<CostRule> {
+        let tables = errors.at_most(MAX_COSTS, &self.cost).iter().map(Spanned::get_ref);
+        tables
+            .map(|table| CostRule {
+                matches: conditions(&table.r#match, errors),
+                amount: table.amount,
+            })
+            .collect()
     }
 
     fn labels(&self, errors: &mut Errors) -> Vec<Box<str>> {

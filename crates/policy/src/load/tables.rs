@@ -102,6 +102,23 @@ pub(super) struct PolicyTable {
     #[serde(default)]
     #[schemars(with = "Vec<OverrideTable>", length(max = MAX_OVERRIDES))]
     pub(super) r#override: Vec<Spanned<OverrideTable>>,
+    /// The costs of specific requests, one `[[policy.cost]]` table each. Only the first match applies.
+    #[serde(default)]
+    #[schemars(with = "Vec<CostTable>", length(max = MAX_COSTS))]
+    pub(super) cost: Vec<Spanned<CostTable>>,
+}
+
+/// The maximum number of cost rules in a policy.
+pub(super) const MAX_COSTS: usize = 256;
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, expecting = "a table under [[policy.cost]]")]
+pub(super) struct CostTable {
+    /// Selects the requests that have this cost, such as `{ route = "/search" }`.
+    #[schemars(with = "schema::Conditions")]
+    pub(super) r#match: Map<Matcher>,
+    /// What such a request costs under this policy. It is multiplied by the request's own `cost`, which defaults to 1.
+    pub(super) amount: u32,
 }
 
 #[derive(Deserialize, JsonSchema)]

@@ -103,6 +103,7 @@ impl Cause {
         }
 
         let cause = match decision.reason.unwrap_or(Reason::Limit) {
+            _ if decision.degraded => Self::STORE_UNAVAILABLE,
             Reason::Limit | Reason::QuotaElsewhere => {
                 // Another limit may be exhausted without the region knowing, but it did not cause the denial.
                 let mut denying = enforced.filter(|&index| !decision.limits[index].allowed);
@@ -122,7 +123,6 @@ impl Cause {
             Reason::MaxReserve | Reason::TooManyReservations => Self::RESERVATIONS,
             Reason::Blocked => Self::BLOCKED,
             Reason::Banned => Self::BANNED,
-            Reason::StoreUnavailable | Reason::Overload => Self::STORE_UNAVAILABLE,
             Reason::StoreRecovering => Self::STORE_RECOVERING,
             other => unreachable!("add a cause for {other:?}"),
         };

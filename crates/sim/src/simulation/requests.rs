@@ -229,7 +229,8 @@ impl Simulation<'_> {
         let idempotency_key = spec.idempotency_key;
         // A node that has restored its store discards replies from older epochs.
         let is_too_old = !decision.allowed
-            && matches!(decision.reason, Some(Reason::StoreUnavailable | Reason::StoreRecovering));
+            && decision.reason != Some(Reason::Overload)
+            && (decision.degraded || decision.reason == Some(Reason::StoreRecovering));
         let store = store.filter(|admitted| !(*admitted && is_too_old));
         // Even without its store, a node charges each idempotency key only once.
         let is_charged = is_charged
@@ -255,7 +256,7 @@ impl Simulation<'_> {
                 self.explain_charge(charge);
             }
             self.record_decision(now, Arrival { region, subject, cost: spec.cost() }, decision);
-            if !decision.allowed && decision.reason != Some(Reason::Banned) {
+            if !decision.allowed && (decision.degraded || decision.reason != Some(Reason::Banned)) {
                 self.audit_denial(now, &request, decision);
             }
             match self.retry_at(now, &request, decision) {

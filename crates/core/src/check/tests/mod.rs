@@ -197,7 +197,8 @@ fn on_store_failure_applies_per_policy() {
     assert!(fail(&["degrade"], 10).allowed);
     let denied = fail(&["degrade"], 1);
     assert!(!denied.allowed && denied.degraded);
-    assert_eq!(denied.reason, Some(Reason::StoreUnavailable));
+    assert_eq!(denied.reason, Some(Reason::Limit));
+    assert_eq!(fail(&["closed"], 1).reason, Some(Reason::StoreUnavailable));
     // Every policy must allow the request.
     assert!(!fail(&["open", "closed"], 1).allowed);
     let shed = bench.fail(&[("ben", &["degrade"], 1)], Err(StoreFailure::Overload));
@@ -245,4 +246,14 @@ fn second_wrong_window_counts_as_store_failure() {
     };
     let decision = bench.complete(pending, relabel());
     assert!(decision.allowed && decision.degraded);
+}
+
+#[test]
+fn cost_rule_applies_only_to_its_policy() {
+    let rule = "cost = [{ match = { search = '*' }, amount = 5 }]";
+    let mut bench = CheckHarness::new(&[policy("points", 10, rule), policy("api", 10, "")]);
+    let search: &[&str] = &["points", "api", "search"];
+    assert_eq!(used(&bench.ask(&[("ann", search, 1)])), [5, 1]);
+    assert_eq!(used(&bench.ask(&[("ann", &["points", "api"], 1)])), [6, 2]);
+    assert!(!bench.ask(&[("ann", search, 1)]).allowed);
 }

@@ -118,7 +118,12 @@ impl<G: GuardFamily> Engine<G> {
             let charged: Vec<_> = charged.map(|(plan, _)| plan.clone()).collect();
             self.unheld_reservation(now, &charged, terms.ttl).map(Box::new)
         });
-        Some(Decision { reservation, ..plan::decision(admitted, limits, Some(reason)) })
+        let mut decision =
+            Decision { reservation, ..plan::decision(admitted, limits, Some(reason)) };
+        if !admitted && reason == Reason::StoreUnavailable {
+            decision.reason = over_limit_reason(&decision).or(decision.reason);
+        }
+        Some(decision)
     }
 
     /// Whether a limit passes under `degrade`. Any units that this takes from the node's share are added to `taken`.
@@ -276,4 +281,15 @@ impl<G: GuardFamily> Engine<G> {
         };
         limit.capacity().saturating_sub(counts)
     }
+}
+
+/// The reason for a fallback denial that is due to the caller's usage, or `None` if only the outage is to blame.
+fn over_limit_reason(decision: &Decision) -> Option<Reason> {
+    let verdict = decision.limits.get(decision.binding?)?;
+    if verdict.policy.on_store_failure != OnStoreFailure::Degrade || verdict.limit().is_strict() {
+        return None;
+    }
+    let reason = plan::denial_reason(verdict, &decision.hidden);
+    // A caller without usage has exhausted nothing: this node's share is just too small for the request.
+    (reason != Reason::Limit || verdict.used > 0).then_some(reason)
 }

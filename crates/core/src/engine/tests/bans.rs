@@ -98,10 +98,7 @@ fn ban_survives_partition_data_loss_and_outage() {
     assert!(!world.ask(3, "k", 1));
     world.down = Some(EU);
     let (reason, wait) = world.denial(3).expect("denied");
-    assert!(
-        reason == Reason::StoreUnavailable && wait.as_secs_ceil().abs_diff(40) <= 1,
-        "{wait:?}"
-    );
+    assert!(reason == Reason::Banned && wait.as_secs_ceil().abs_diff(40) <= 1, "{wait:?}");
 }
 
 #[test]

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use tidegate_core::{
     check::{CheckSubject, Decision, LimitVerdict, MatchedLimit},
     ids::{Caller, Secret},
-    policy::{Algorithm, Costs, Limit, Policy, PolicySet},
+    policy::{Algorithm, Costs, Limit, MatchBudget, Policy, PolicySet},
 };
 use tokio::sync::Semaphore;
 
@@ -227,7 +227,8 @@ impl Baseline {
                     if let Some(would_deny) = known_denial(limit, caller, decision) {
                         is_denied |= would_deny;
                     } else {
-                        let cost = limit.cost_of(*cost, costs);
+                        let factor = policy.cost_factor(attributes, &mut MatchBudget::unlimited());
+                        let cost = limit.cost_of(limit.scaled_cost(*cost, factor), costs);
                         add(&mut undecided, policy.baseline_of(limit), caller, cost);
                     }
                 }

@@ -1,7 +1,7 @@
 //! Span attributes for checks. They never include client-supplied text.
 
 use tidegate_core::{
-    check::{Decision, Reason},
+    check::Decision,
     ids::{CallerHasher, Secret},
     policy::{Attributes, OnStoreFailure, attribute},
 };
@@ -49,7 +49,7 @@ pub(super) fn describe(
 
 /// Returns the check's result, using the label values of `rate_limit_requests_total`.
 fn status(decision: &Decision) -> &'static str {
-    let has_failed = matches!(decision.reason, Some(Reason::StoreUnavailable | Reason::Overload));
+    let has_failed = decision.degraded;
     // Only `degrade` decides from cached usage. The other modes count as errors.
     let uses_cached_usage = |binding: usize| {
         decision.limits[binding].policy.on_store_failure == OnStoreFailure::Degrade

@@ -58,6 +58,20 @@ const STORE_OPS: [&str; 10] = [
 /// The results of a limit's verdict on a check.
 const RESULTS: [&str; 4] = ["allowed", "denied", "shadow_denied", "error"];
 
+/// The `limit` label shared by a policy's ad hoc limits, since clients can make up any number of names.
+const AD_HOC_LABEL: &str = "(request)";
+
+/// The ID under which a policy's ad hoc limits are counted.
+fn ad_hoc_id(policy: &Policy) -> LimitId {
+    LimitId::of(&[&*policy.id, AD_HOC_LABEL])
+}
+
+/// The ID and `limit` label of each of a policy's sets of counters.
+fn counted_limits(policy: &Policy) -> impl Iterator<Item = (LimitId, &str)> {
+    let configured = policy.limits.iter().map(|limit| (limit.id, &*limit.name));
+    configured.chain(policy.request_limits.then(|| (ad_hoc_id(policy), AD_HOC_LABEL)))
+}
+
 /// A node's metrics. Safe to update from any thread.
 pub struct Metrics {
     /// The metrics of Envoy's rate-limit service.
@@ -189,7 +203,7 @@ impl Metrics {
     /// Records a check's verdicts and latency. Call it once per check.
     pub fn observe(&self, decision: &Decision, elapsed: Duration) {
         self.check_seconds.observe(elapsed.as_secs_f64());
-        let failed = matches!(decision.reason, Some(Reason::StoreUnavailable | Reason::Overload));
+        let failed = decision.degraded;
         if failed {
             self.degraded.inc();
         }
@@ -204,15 +218,17 @@ impl Metrics {
         let mut policy = None;
         let mut has_denied = false;
         for verdict in &decision.limits {
+            let id = verdict.limit().id;
+            let id = if id.is_ad_hoc() { ad_hoc_id(&verdict.policy) } else { id };
             // Skip limits that a reload has removed, or their series would be recreated and never cleaned up.
-            let Some(counters) = limits.get(&verdict.limit().id) else { continue };
+            let Some(counters) = limits.get(&id) else { continue };
             counters.count(verdict, failed);
             if decision.allowed && verdict.allowed && !failed && is_near_limit(verdict) {
                 counters.near_limit.inc();
             }
             // Count once per policy, not once per limit.
-            let (own, _) = verdict.policy.without_credit(verdict.index);
-            let is_first = policy.replace(own).is_none_or(|before| !Arc::ptr_eq(before, own));
+            let name = &counters.labels.policy;
+            let is_first = policy.replace(name) != Some(name);
             if is_first && verdict.is_anonymous {
                 counters.anonymous.inc();
             }
@@ -259,8 +275,8 @@ impl Metrics {
 
         let mut counters = BTreeMap::new();
         for policy in policies.with_domains() {
-            for limit in &policy.limits {
-                counters.insert(limit.id, self.counters(policy, &limit.name));
+            for (id, name) in counted_limits(policy) {
+                counters.insert(id, self.counters(policy, name));
             }
         }
         let live: HashSet<LimitLabels> = counters.values().map(|c| c.labels.clone()).collect();

@@ -56,6 +56,7 @@ fn decision(set: &PolicySet, full: &[&str], reason: Option<Reason>) -> Decision 
     let binding = (!limits.is_empty()).then_some(0);
     let mut decision = Decision::unlimited();
     decision.reason = reason;
+    decision.degraded = matches!(reason, Some(Reason::StoreUnavailable | Reason::Overload));
     decision.binding = binding;
     decision.limits = limits;
     decision
@@ -267,4 +268,22 @@ fn denials_are_per_policy_and_survive_reload() {
     assert_eq!(metrics.requests_of(&set.policies[1]), counts(1, 1));
     let hourly = LimitTraffic { name: "hourly".into(), checks: 2, near: 0, exceeded: 0 };
     assert_eq!(metrics.limits_of(&set.policies[0]), [hourly]);
+}
+
+#[test]
+fn ad_hoc_limits_share_one_series_per_policy() {
+    let set = PolicySet::parse("[[policy]]\nname = 'p'\nkey = []\nrequest_limits = true").unwrap();
+    let limits = ["a", "b"].map(|name| {
+        let mut limit = crate::RequestLimit::new(name, 10);
+        limit.window = Some("1m".into());
+        limit
+    });
+    let resolved = PolicySet::new(set.resolve_limits(&[], &limits).unwrap());
+    let metrics = Metrics::new();
+    metrics.set_active_policies(&set);
+    metrics.observe(&decision(&resolved, &[], None), Duration::ZERO);
+
+    let shared = LimitTraffic { name: "(request)".into(), checks: 2, near: 0, exceeded: 0 };
+    assert_eq!(metrics.limits_of(&set.policies[0]), [shared]);
+    assert_eq!(metrics.requests_of(&set.policies[0]).allowed, 1);
 }

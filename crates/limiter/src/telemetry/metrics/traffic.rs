@@ -7,7 +7,7 @@ use prometheus_client::metrics::counter::Counter;
 use serde::Serialize;
 use tidegate_core::policy::Policy;
 
-use super::Metrics;
+use super::{Metrics, counted_limits};
 
 /// Requests allowed and denied since startup.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Encode, Decode)]
@@ -53,18 +53,18 @@ impl Metrics {
     /// Returns the request counts for an active policy.
     pub fn requests_of(&self, policy: &Policy) -> RequestCounts {
         let limits = self.limits.load();
-        let counters = policy.limits.first().and_then(|limit| limits.get(&limit.id));
+        let counters = counted_limits(policy).next().and_then(|(id, _)| limits.get(&id));
         counters.map(|counters| counters.of_policy.get()).unwrap_or_default()
     }
 
     /// Returns the request counts for each limit in an active policy.
     pub fn limits_of(&self, policy: &Policy) -> Vec<LimitTraffic> {
         let limits = self.limits.load();
-        let traffic = policy.limits.iter().filter_map(|limit| {
-            let counters = limits.get(&limit.id)?;
+        let traffic = counted_limits(policy).filter_map(|(id, name)| {
+            let counters = limits.get(&id)?;
             let verdicts = counters.by_tier.iter().flat_map(|(_, verdicts)| verdicts);
             Some(LimitTraffic {
-                name: limit.name.to_string(),
+                name: name.to_owned(),
                 checks: verdicts.map(Counter::get).sum(),
                 near: counters.near_limit.get(),
                 exceeded: counters.exceeded.get(),

@@ -80,6 +80,7 @@ pub(crate) fn choose_route(
         return Err(AmbiguousRoute::TooLong);
     }
     // Limits are identified by (policy index, limit index). Overrides have their own limit indices.
+    // Interpretations must also agree on the cost, and on the path segments that identify the caller.
     let mut limits_of = |route: &str| {
         let mut attributes: Vec<(&str, &str)> = borrowed(pairs);
         attributes[index].1 = route;
@@ -88,8 +89,10 @@ pub(crate) fn choose_route(
             let policy = &policies.policies[number];
             // A policy in shadow mode must never cause a rejection.
             if !policy.shadow && policy.applies_within(&attributes, budget) {
-                limits
-                    .extend(policy.limits_within(&attributes, budget).map(|limit| (number, limit)));
+                let segments = policy.path_values(&attributes).join("/");
+                let factor = policy.cost_factor(&attributes, budget);
+                let indices = policy.limits_within(&attributes, budget);
+                limits.extend(indices.map(|limit| (number, limit, factor, segments.clone())));
             }
         }
         limits
@@ -99,10 +102,10 @@ pub(crate) fn choose_route(
     if budget.is_spent() {
         return Err(AmbiguousRoute::TooLong);
     }
-    let all: BTreeSet<_> = others.iter().chain([&usual]).flatten().copied().collect();
+    let all: BTreeSet<_> = others.iter().chain([&usual]).flatten().cloned().collect();
     // Under a policy that counts by route, a client could get a fresh count with each spelling.
-    let has_route_key = |limits: &BTreeSet<(usize, usize)>| {
-        limits.iter().any(|(number, _)| counts_by_route(&policies.policies[*number]))
+    let has_route_key = |limits: &BTreeSet<(usize, usize, u32, String)>| {
+        limits.iter().any(|(number, ..)| counts_by_route(&policies.policies[*number]))
     };
     if has_route_key(&all) && other_routes.iter().any(|route| has_dot_segment(route)) {
         return Err(AmbiguousRoute::OtherLimits);
@@ -167,6 +170,15 @@ mod tests {
             ("/api/**", "/api/a/../b?c=..", "/api/b"),
         ] {
             assert_eq!(route(&[pattern], ONE_CALLER, uri).as_deref(), Ok(counted), "{uri}");
+        }
+    }
+
+    #[test]
+    fn ambiguous_path_cannot_choose_its_caller_or_cost() {
+        let cost = "key = []\ncost = [{ match = { route = '/c/7/**' }, amount = 5 }]";
+        for (pattern, lines) in [("/c/{id}/**", "key = ['id']"), ("/c/**", cost)] {
+            assert_eq!(route(&[pattern], lines, "/c/7/../8"), Err(AmbiguousRoute::OtherLimits));
+            assert!(route(&[pattern], lines, "/c/7/a/../b").is_ok());
         }
     }
 

@@ -1,0 +1,95 @@
+//! Validates path parameters, as in `/channels/{channel}/**`.
+
+use alloc::{format, string::String, vec::Vec};
+
+use crate::{
+    Glob, Policy, ValuePattern,
+    routes::{PathParameter, parameter_name},
+};
+
+/// Finds the path parameters that `key` and `labels` use, and turns parameters into wildcards.
+///
+/// If the key uses none, braces stay literal, because middleware sends templates such as `/users/{id}` as routes.
+pub(super) fn bind(policy: &mut Policy) -> Result<(), String> {
+    let routes = policy.matches.iter().filter(|one| &*one.attribute == "route" && !one.negated);
+    let patterns: Vec<&str> = routes
+        .flat_map(|condition| &condition.patterns)
+        .filter_map(|pattern| match pattern {
+            ValuePattern::Glob(glob) => Some(glob.as_str()),
+            ValuePattern::Network(_) => None,
+        })
+        .collect();
+    let find = |name: &str| patterns.iter().find_map(|pattern| position_in(pattern, name));
+    if policy.key.iter().flatten().all(|name| find(name).is_none()) {
+        return Ok(());
+    }
+
+    for name in policy.key.iter().flatten().chain(&policy.labels) {
+        let Some(position) = find(name) else { continue };
+        for pattern in &patterns {
+            if position_in(pattern, name) != Some(position) {
+                return Err(format!(
+                    "{{{name}}} must be the same segment of every route: move \"{pattern}\" to another policy"
+                ));
+            }
+            if pattern.split('/').take(position).any(|one| one.contains("**") || one.contains('?'))
+            {
+                return Err(format!(
+                    "{{{name}}} must not follow `**` or `?`, which can match a slash: write `*` for each segment"
+                ));
+            }
+        }
+        policy.parameters.push(PathParameter { name: name.clone(), position });
+    }
+
+    let of_costs = policy.costs.iter_mut().flat_map(|rule| &mut rule.matches);
+    let routes = policy.matches.iter_mut().chain(of_costs).filter(|one| &*one.attribute == "route");
+    for pattern in routes.flat_map(|condition| &mut condition.patterns) {
+        if let ValuePattern::Glob(glob) = pattern {
+            *glob = Glob::with_parameters(glob.as_str()).map_err(|error| format!("{error}"))?;
+        }
+    }
+    Ok(())
+}
+
+fn position_in(pattern: &str, name: &str) -> Option<usize> {
+    pattern.split('/').position(|segment| parameter_name(segment) == Some(name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::PolicySet;
+    use tidegate_model::ids::Secret;
+
+    fn parse(route: &str, key: &str) -> Option<Policy> {
+        let text = format!(
+            "[[policy]]\nname = 'p'\nmatch = {{ route = {route} }}\nkey = ['{key}']\nrequest_limits = true"
+        );
+        PolicySet::parse(&text).ok().map(|set| Policy::clone(&set.policies[0]))
+    }
+
+    #[test]
+    fn path_segment_identifies_the_caller() {
+        let policy = parse("'/c/{channel}/**'", "channel").unwrap();
+        let caller = |route, channel| {
+            let attributes = [("route", route), ("channel", channel)];
+            assert!(policy.applies_to(&attributes));
+            policy.caller(&Secret([1; 16]), &attributes)
+        };
+        assert_eq!(caller("/c/7", ""), caller("/c/7/pins", "forged"));
+        assert_eq!(caller("/c/7", ""), caller("/c/{channel}", "7"));
+        assert_ne!(caller("/c/7", ""), caller("/c/8", ""));
+    }
+
+    #[test]
+    fn braces_are_literal_unless_the_key_uses_them() {
+        assert!(!parse("'/users/{id}'", "ip").unwrap().applies_to(&[("route", "/users/me")]));
+    }
+
+    #[test]
+    fn path_parameter_needs_a_fixed_position() {
+        assert!(parse("'/**/{id}'", "id").is_none());
+        assert!(parse("{ in = ['/a/{id}', '/a/b/{id}'] }", "id").is_none());
+    }
+}

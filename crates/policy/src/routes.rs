@@ -1,0 +1,69 @@
+//! What a policy derives from a request's route: the path segments that identify the caller, and the cost.
+
+use alloc::{boxed::Box, vec::Vec};
+
+use super::{Algorithm, Attributes, Condition, Limit, MatchBudget, Policy, attribute};
+use tidegate_model::amount::MAX_COUNT;
+
+/// A path segment that a route pattern names, such as `{channel}`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct PathParameter {
+    pub(super) name: Box<str>,
+    /// The number of slashes before it.
+    pub(super) position: usize,
+}
+
+/// The cost of some of a policy's requests.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CostRule {
+    /// The conditions that a request must all satisfy.
+    pub matches: Vec<Condition>,
+    /// The factor by which the request's own cost is multiplied.
+    pub amount: u32,
+}
+
+/// Returns the name in a segment of the form `{name}`.
+pub(super) fn parameter_name(segment: &str) -> Option<&str> {
+    segment.strip_prefix('{')?.strip_suffix('}')
+}
+
+impl Policy {
+    /// The value of a name in `key` or `labels`. A path parameter takes precedence over an attribute, which a client
+    /// might set through a header.
+    #[inline]
+    pub(super) fn value_of<'a>(&self, attributes: &Attributes<'a>, name: &str) -> Option<&'a str> {
+        let parameter = self.parameters.iter().find(|parameter| *parameter.name == *name);
+        parameter
+            .and_then(|parameter| {
+                attribute(attributes, "route")?.split('/').nth(parameter.position)
+            })
+            // Middleware may send the route's template, with the value as an attribute.
+            .filter(|segment| parameter_name(segment) != Some(name))
+            .or_else(|| attribute(attributes, name))
+    }
+
+    /// The values of the path parameters that `key` and `labels` use.
+    pub fn path_values<'a>(&self, attributes: &Attributes<'a>) -> Vec<&'a str> {
+        self.parameters.iter().filter_map(|one| self.value_of(attributes, &one.name)).collect()
+    }
+
+    /// The amount of the first cost rule that matches a request, or 1. Unreliable once the budget is spent.
+    #[inline]
+    pub fn cost_factor(&self, attributes: &Attributes<'_>, budget: &mut MatchBudget) -> u32 {
+        let rule = self.costs.iter().find(|rule| {
+            rule.matches.iter().all(|condition| condition.applies_within(attributes, budget))
+        });
+        rule.map_or(1, |rule| rule.amount)
+    }
+}
+
+impl Limit {
+    /// Applies a [cost factor](Policy::cost_factor). An expensive request takes no extra concurrency slots.
+    #[inline]
+    pub fn scaled_cost(&self, cost: u64, factor: u32) -> u64 {
+        if factor == 1 || self.algorithm == Algorithm::Concurrency {
+            return cost;
+        }
+        cost.saturating_mul(factor.into()).min(MAX_COUNT)
+    }
+}
