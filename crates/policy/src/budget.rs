@@ -25,7 +25,7 @@ impl MatchBudget {
     pub(super) const SHADOW: Self = Self(MAX_SHADOW_STEPS);
 
     /// A budget for input that an operator has chosen, or that has passed a budget already.
-    pub(super) const fn unlimited() -> Self {
+    pub const fn unlimited() -> Self {
         Self(u64::MAX)
     }
 

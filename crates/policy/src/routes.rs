@@ -42,6 +42,12 @@ impl Policy {
             .or_else(|| attribute(attributes, name))
     }
 
+    /// Makes this policy identify callers by the same attributes and path parameters as `other`.
+    pub fn copy_key_from(&mut self, other: &Self) {
+        self.key.clone_from(&other.key);
+        self.parameters.clone_from(&other.parameters);
+    }
+
     /// The values of the path parameters that `key` and `labels` use.
     pub fn path_values<'a>(&self, attributes: &Attributes<'a>) -> Vec<&'a str> {
         self.parameters.iter().filter_map(|one| self.value_of(attributes, &one.name)).collect()

@@ -153,7 +153,7 @@ fn isolate(policies: &PolicySet, attributes: &Attributes<'_>, name: &str) -> Box
         let limit = limits.find(|limit| format!("{}/{}", policy.name, limit.name) == name)?;
 
         let mut isolated = policy.derive(vec![limit.clone()]);
-        isolated.key.clone_from(&policy.key);
+        isolated.copy_key_from(policy);
         isolated.labels.clone_from(&policy.labels);
         isolated.shadow = policy.shadow;
         isolated.on_store_failure = policy.on_store_failure;

@@ -43,6 +43,13 @@ pub(crate) fn parse_policies(text: &str, source: &str) -> Result<PolicySet, Scen
     let policies = PolicySet::parse(text).map_err(|errors| {
         ScenarioError(errors.iter().map(|error| error.in_source(source)).collect())
     })?;
+    if let Some(policy) = policies.policies.iter().find(|policy| !policy.costs.is_empty()) {
+        let message = format!(
+            "policy \"{}\" has `cost` rules, which cannot be simulated; remove them, and set each load's `cost` instead",
+            policy.name
+        );
+        return Err(error_at(source, &message));
+    }
     if let Some(policy) = policies.policies.iter().find(|policy| policy.limits.is_empty()) {
         let message = format!(
             "policy \"{}\" has only `request_limits`, which cannot be simulated; add a [[policy.limit]] like those that its requests send",
