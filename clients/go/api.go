@@ -19,6 +19,8 @@ type Request struct {
 	Limits []Limit `json:"limits,omitempty"`
 	// IdempotencyKey ensures that a retried request is charged once. At most 255 printable ASCII characters.
 	IdempotencyKey string `json:"-"`
+	// Traceparent is a W3C traceparent header, whose trace the node joins. It is ignored if malformed, and by Batch.
+	Traceparent string `json:"-"`
 	// OnFailure, if nonzero, overrides the client's setting for this request.
 	OnFailure OnFailure `json:"-"`
 }

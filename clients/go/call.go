@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -19,10 +20,14 @@ const (
 	minCallTimeout = time.Second
 )
 
+// validTraceparent keeps an end user's header from making a call fail, and so fail open.
+var validTraceparent = regexp.MustCompile(`^00-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}$`)
+
 // A call is one HTTP request to a node: a POST if it has a body, otherwise a GET.
 type call struct {
-	path, key string
-	body      []byte
+	path, key   string
+	body        []byte
+	traceparent string // valid or empty
 	// checks is the number of checks in the call. If it is zero, nodes marked down are tried as a last resort.
 	checks int
 	// minTimeout extends the client's timeout for this call.
@@ -44,7 +49,12 @@ type rawResponse struct {
 
 // newCall validates and encodes a body, so that invalid input is not mistaken for a node failure.
 func newCall(path, key string, body any, maxBytes int) (call, error) {
-	if request, ok := body.(interface{ validate() error }); ok {
+	var traceparent string
+	if request, ok := body.(interface {
+		validate() error
+		traceHeader() string
+	}); ok {
+		traceparent = request.traceHeader()
 		if err := request.validate(); err != nil {
 			return call{}, err
 		}
@@ -56,7 +66,14 @@ func newCall(path, key string, body any, maxBytes int) (call, error) {
 	if len(key) > 255 || !printable(key) {
 		return call{}, fmt.Errorf("%w: IdempotencyKey may have up to 255 printable ASCII characters", ErrInvalid)
 	}
-	return call{path: path, key: key, body: encoded}, nil
+	return call{path: path, key: key, body: encoded, traceparent: traceparent}, nil
+}
+
+func (r Request) traceHeader() string { return validTraceparent.FindString(r.Traceparent) }
+
+// isSampled reports whether the call's trace is being recorded, which is the lowest bit of its flags.
+func (c call) isSampled() bool {
+	return c.traceparent != "" && strings.IndexByte("13579bdf", c.traceparent[len(c.traceparent)-1]) >= 0
 }
 
 // validate rejects invalid UTF-8, which the JSON encoder would replace with U+FFFD, merging distinct callers.
@@ -148,9 +165,10 @@ func (c *Client) send(ctx context.Context, call call) error {
 
 // failoverOrder returns all nodes, starting with the one that the call should try first.
 func (c *Client) failoverOrder(call call) []*node {
-	first := slices.Index(c.nodes, call.first)
+	nodes := c.currentNodes()
+	first := slices.Index(nodes, call.first)
 	if first < 0 {
-		first = int(c.turn.Add(1) % uint32(len(c.nodes)))
+		first = int(c.turn.Add(1) % uint32(len(nodes)))
 	}
-	return slices.Concat(c.nodes[first:], c.nodes[:first])
+	return slices.Concat(nodes[first:], nodes[:first])
 }

@@ -12,6 +12,9 @@ import (
 	"crypto/tls"
 	"errors"
 	"log/slog"
+	"net"
+	"net/netip"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -29,8 +32,9 @@ type Client struct {
 	token          string
 	tls            *tls.Config
 	logger         *slog.Logger
+	lookup         func(ctx context.Context, network, host string) ([]netip.Addr, error)
 
-	nodes []*node
+	nodes []*node // one for each URL; see currentNodes
 	turn  atomic.Uint32
 	life  context.Context // ends at Close
 	end   context.CancelFunc
@@ -70,6 +74,7 @@ func New(urls []string, options ...Option) (*Client, error) {
 		timeout:        time.Second,
 		connectTimeout: 500 * time.Millisecond,
 		onFailure:      FailOpen,
+		lookup:         net.DefaultResolver.LookupNetIP,
 		warned:         map[string]time.Time{},
 	}
 	for _, option := range options {
@@ -88,7 +93,7 @@ func New(urls []string, options ...Option) (*Client, error) {
 		return nil, errors.New("tidegate: WithToken needs one line of printable ASCII")
 	}
 	for _, url := range urls {
-		n, err := newNode(url, c.tls, c.connectTimeout)
+		n, err := newNode(url, netip.Addr{}, c.tls, c.connectTimeout)
 		if err != nil {
 			return nil, err
 		}
@@ -102,7 +107,7 @@ func New(urls []string, options ...Option) (*Client, error) {
 // were available, so shut down your server and settle all reservations first.
 func (c *Client) Close() {
 	c.end()
-	for _, n := range c.nodes {
+	for _, n := range slices.Concat(c.nodes, c.currentNodes()) {
 		n.transport.CloseIdleConnections()
 	}
 }

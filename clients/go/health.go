@@ -69,7 +69,7 @@ func (c *Client) startProbing(n *node) {
 
 func (c *Client) probeUntilHealthy(n *node) {
 	h := &n.health
-	for c.life.Err() == nil {
+	for c.life.Err() == nil && !n.removed.Load() {
 		next := time.Now().Add(probeInterval)
 		responsesBefore := h.responses.Load()
 		err := c.probe(n)

@@ -152,7 +152,7 @@ func (m *middleware) describe(c *Client, r *http.Request, route string) (Request
 		attributes["ip"] = ip
 	}
 
-	request := Request{Attributes: attributes, Cost: Cost(1)}
+	request := Request{Attributes: attributes, Cost: Cost(1), Traceparent: r.Header.Get("Traceparent")}
 	if m.cost != nil {
 		*request.Cost = m.cost(r, attributes["route"])
 	}

@@ -119,3 +119,19 @@ func TestTrustedProxiesAreValidated(t *testing.T) {
 	}
 	equal(t, "IPv4-mapped range", must(parseNetwork("::ffff:10.0.0.0/104")), "10.0.0.0/8")
 }
+
+func TestForwardsOnlyValidTraceparent(t *testing.T) {
+	const valid = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
+	received := make(chan string, 1)
+	node := startFake(t, func(w http.ResponseWriter, r *http.Request, body string) {
+		received <- r.Header.Get("Traceparent")
+		admit(w, r, body)
+	})
+	handler := connect(t, node.url).Middleware()(http.NotFoundHandler())
+	for sent, want := range map[string]string{valid: valid, valid + "0": ""} {
+		r := httptest.NewRequest("GET", "/", nil)
+		r.Header.Set("Traceparent", sent)
+		handler.ServeHTTP(httptest.NewRecorder(), r)
+		equal(t, "traceparent", <-received, want)
+	}
+}

@@ -2,6 +2,7 @@ package tidegate
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
@@ -10,6 +11,7 @@ import (
 	"net"
 	"net/http"
 	"net/http/httptrace"
+	"net/netip"
 	"net/url"
 	"strings"
 	"sync"
@@ -40,9 +42,13 @@ type node struct {
 	// Separate semaphores keep slow calls from starving checks.
 	checks, others semaphore
 	lingering      atomic.Int32
+
+	host    hostname
+	ip      netip.Addr  // set if this is one of a hostname's several addresses
+	removed atomic.Bool // whether ip has disappeared from DNS
 }
 
-func newNode(address string, config *tls.Config, connectTimeout time.Duration) (*node, error) {
+func newNode(address string, ip netip.Addr, config *tls.Config, connectTimeout time.Duration) (*node, error) {
 	n := &node{name: address, base: strings.TrimRight(address, "/")}
 	n.health.down = make(chan struct{})
 	socket, isUnix := strings.CutPrefix(address, "unix:")
@@ -60,17 +66,26 @@ func newNode(address string, config *tls.Config, connectTimeout time.Duration) (
 		return nil, fmt.Errorf("tidegate: WithTLS needs URLs with https://, not %q", address)
 	}
 
+	if ip.IsValid() {
+		n.ip, n.name = ip, fmt.Sprintf("%s (%s)", address, ip)
+	} else if _, err := netip.ParseAddr(parsed.Hostname()); err != nil && !isUnix {
+		n.host.name = parsed.Hostname()
+	}
+
 	plain := &net.Dialer{}
 	dial := plain.DialContext
 	if parsed.Scheme == "https" {
-		if config = config.Clone(); config != nil {
-			config.NextProtos = nil // The transport speaks only HTTP/1.1, which costs a node the least.
-		}
+		config = cmp.Or(config.Clone(), &tls.Config{})
+		config.ServerName = cmp.Or(config.ServerName, parsed.Hostname())
+		config.NextProtos = nil // The transport speaks only HTTP/1.1, which costs a node the least.
 		dial = (&tls.Dialer{NetDialer: plain, Config: config}).DialContext
 	}
 	connect := func(ctx context.Context, network, address string) (net.Conn, error) {
 		if isUnix {
 			network, address = "unix", socket
+		} else if ip.IsValid() {
+			_, port, _ := net.SplitHostPort(address) // The transport always includes a port.
+			address = net.JoinHostPort(ip.String(), port)
 		}
 		ctx, cancel := context.WithCancel(ctx)
 		defer cancel()
@@ -301,6 +316,9 @@ func (n *node) do(ctx context.Context, call call, token string) (rawResponse, er
 	request.Header.Set("Content-Type", "application/json")
 	if token != "" {
 		request.Header.Set("Authorization", "Bearer "+token)
+	}
+	if call.traceparent != "" {
+		request.Header.Set("Traceparent", call.traceparent)
 	}
 	if call.key != "" {
 		request.Header.Set("Idempotency-Key", call.key)

@@ -357,7 +357,8 @@ func (c *Client) sendSettlement(
 	if err != nil {
 		return decisionBody{}, err
 	}
-	call.first = c.nodes[(slices.Index(c.nodes, origin)+try)%len(c.nodes)]
+	nodes := c.currentNodes()
+	call.first = nodes[(max(0, slices.Index(nodes, origin))+try)%len(nodes)]
 	return query(ctx, c, call, func(b decisionBody) bool { return b.Settled })
 }
 

@@ -26,6 +26,9 @@ func (c *Client) coalesce(ctx context.Context, check call) Result {
 	if err := ctx.Err(); err != nil {
 		return Result{Err: err}
 	}
+	if check.isSampled() {
+		return c.decide(ctx, check) // An HTTP request can belong to only one trace.
+	}
 	c.mu.Lock()
 	g := c.gathering
 	if g == nil || len(g.lines) == maxLines || g.size+len(check.body)+1 > maxBodyBytes {

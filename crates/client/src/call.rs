@@ -90,6 +90,7 @@ pub(crate) struct Call {
     pub(crate) endpoint: Endpoint,
     pub(crate) body: Bytes,
     pub(crate) idempotency_key: Option<HeaderValue>,
+    pub(crate) traceparent: Option<HeaderValue>,
 }
 
 /// A charge with further fields.
@@ -103,11 +104,12 @@ struct ChargeWith<'a> {
 
 impl Call {
     pub(crate) const fn new(endpoint: Endpoint, body: Bytes) -> Self {
-        Self { endpoint, body, idempotency_key: None }
+        Self { endpoint, body, idempotency_key: None, traceparent: None }
     }
 
     pub(crate) fn check(charge: Charge<'_>) -> Result<Self, Error> {
         Self::post(Endpoint::Check, &charge, charge.idempotency_key)
+            .map(|call| call.in_trace(charge.traceparent))
     }
 
     pub(crate) fn batch(checks: &[Charge<'_>]) -> Result<Self, Error> {
@@ -119,12 +121,14 @@ impl Call {
 
     pub(crate) fn report(charge: Charge<'_>) -> Result<Self, Error> {
         Self::post(Endpoint::Post("report"), &charge, charge.idempotency_key)
+            .map(|call| call.in_trace(charge.traceparent))
     }
 
     pub(crate) fn reserve(charge: Charge<'_>, options: ReserveOptions) -> Result<Self, Error> {
         let ttl_ms = u64::try_from(options.ttl.as_millis()).unwrap_or(u64::MAX);
         let more = json!({ "on_expiry": options.on_expiry, "ttl_ms": ttl_ms });
         Self::post(Endpoint::Post("reserve"), &ChargeWith { charge, more }, charge.idempotency_key)
+            .map(|call| call.in_trace(charge.traceparent))
     }
 
     pub(crate) fn settle(
@@ -170,6 +174,16 @@ impl Call {
 
     pub(crate) const fn health() -> Self {
         Self::new(Endpoint::Health, Bytes::new())
+    }
+
+    /// Whether the call's trace is being recorded, which is the lowest bit of its flags.
+    pub(crate) fn is_sampled(&self) -> bool {
+        let flags = self.traceparent.as_ref().and_then(|header| header.as_bytes().last());
+        flags.is_some_and(|digit| b"13579bdf".contains(digit))
+    }
+
+    fn in_trace(self, traceparent: Option<&str>) -> Self {
+        Self { traceparent: traceparent.and_then(|text| HeaderValue::from_str(text).ok()), ..self }
     }
 
     fn post(endpoint: Endpoint, body: &impl Serialize, key: Option<&str>) -> Result<Self, Error> {

@@ -23,6 +23,8 @@ pub struct Charge<'a> {
     limits: &'a [CustomLimit<'a>],
     #[serde(skip)]
     pub(crate) idempotency_key: Option<&'a str>,
+    #[serde(skip)]
+    pub(crate) traceparent: Option<&'a str>,
 }
 
 /// A limit supplied with the request. Requires the [token](crate::ClientBuilder::token) and a policy with
@@ -102,7 +104,14 @@ impl<'a> CustomLimit<'a> {
 impl<'a> Charge<'a> {
     /// Creates a charge with a cost of 1. `attributes` holds up to 32 name-value pairs with unique names.
     pub const fn new(attributes: &'a [(&'a str, &'a str)]) -> Self {
-        Self { attributes, cost: 1, costs: &[], limits: &[], idempotency_key: None }
+        Self {
+            attributes,
+            cost: 1,
+            costs: &[],
+            limits: &[],
+            idempotency_key: None,
+            traceparent: None,
+        }
     }
 
     /// Sets the cost for limits without a unit, from 0 to 2^53 - 1.
@@ -126,6 +135,18 @@ impl<'a> Charge<'a> {
     /// Keys are 1 to 255 printable ASCII characters and are retained for an hour by default.
     pub const fn idempotency_key(self, key: &'a str) -> Self {
         Self { idempotency_key: Some(key), ..self }
+    }
+
+    /// Makes a check, reservation or report join the trace of a W3C `traceparent` header. A malformed value is ignored.
+    ///
+    /// Checks in a sampled trace are not batched, because an HTTP request can belong to only one trace.
+    pub fn traceparent(self, header: impl Into<Option<&'a str>>) -> Self {
+        // An end user's header must not be able to make the call fail, and so fail open.
+        let traceparent = header.into().filter(|text| {
+            text.split('-').map(str::len).eq([2, 32, 16, 2])
+                && text.bytes().all(|byte| matches!(byte, b'-' | b'0'..=b'9' | b'a'..=b'f'))
+        });
+        Self { traceparent, ..self }
     }
 
     /// Whether this charge can be served from a lease. A zero-cost check reads the remaining quota, so it must go to a

@@ -62,7 +62,7 @@ impl SharedChecks {
 
     /// Sends a check to a node, batching it if possible.
     pub(crate) async fn decide(self: &Arc<Self>, call: Call) -> Result<DecisionSource, Error> {
-        if call.idempotency_key.is_none() {
+        if call.idempotency_key.is_none() && !call.is_sampled() {
             let reply = self.enqueue(call.body.clone())?;
             match reply.await.map_err(|_| Error::runtime_shut_down())? {
                 Reply::Decision(source, guard) => {

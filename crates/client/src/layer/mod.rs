@@ -137,7 +137,8 @@ impl RateLimitLayer {
             attributes
                 .extend(own.into_iter().filter(|(own, _)| key.iter().all(|(name, _)| name != own)));
         }
-        let charge = Charge::new(&attributes).cost((self.cost)(request));
+        let traceparent = request.headers.get("traceparent").and_then(|value| value.to_str().ok());
+        let charge = Charge::new(&attributes).cost((self.cost)(request)).traceparent(traceparent);
         let on_failure =
             self.on_failure.as_ref().map_or(self.client.on_failure(), |choose| choose(request));
         let Some(ttl) = self.reserve else {

@@ -106,6 +106,9 @@ impl NodeUrl {
         if let Some(token) = &self.token {
             builder = builder.header(AUTHORIZATION, token);
         }
+        if let Some(traceparent) = &call.traceparent {
+            builder = builder.header("traceparent", traceparent);
+        }
         if let Some(key) = &call.idempotency_key {
             builder = builder.header("idempotency-key", key);
         }

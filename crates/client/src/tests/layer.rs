@@ -210,3 +210,18 @@ async fn a_grpc_client_receives_a_status_and_when_to_retry() {
     assert_eq!(failure.metadata().get("retry-after").unwrap(), "42");
     assert!(!failure.metadata().contains_key("ratelimit"));
 }
+
+#[tokio::test]
+async fn forwards_only_a_valid_traceparent() {
+    let valid = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+    let node = MockNode::start("admitted");
+    let layer = RateLimitLayer::new(patient(&node.url).build().unwrap()).key(GlobalKeyExtractor);
+    let send = |value: &str| {
+        let request = Request::get("/").header("traceparent", value).body(Body::empty()).unwrap();
+        service(layer.clone()).oneshot(request)
+    };
+    let oversized = valid.repeat(100);
+    let _responses = tokio::join!(send(valid), send(valid), send(&oversized));
+    assert_eq!(node.received().len(), 3);
+    assert_eq!(*lock(&node.traceparents), [valid, valid]);
+}

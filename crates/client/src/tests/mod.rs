@@ -63,6 +63,7 @@ struct MockNode {
     url: String,
     behaviour: Mutex<Value>,
     received: Mutex<Vec<Value>>,
+    traceparents: Mutex<Vec<String>>,
 }
 
 impl MockNode {
@@ -83,6 +84,7 @@ impl MockNode {
             url,
             behaviour: behaviour.into(),
             received: Mutex::default(),
+            traceparents: Mutex::default(),
         });
         let serving = Arc::clone(&node);
         tokio::spawn(async move {
@@ -120,6 +122,8 @@ impl MockNode {
                     behaviour["status"] = 200.into();
                 }
                 lock(&self.received).extend(calls);
+                let traceparent = head.lines().find_map(|line| line.strip_prefix("traceparent: "));
+                lock(&self.traceparents).extend(traceparent.map(str::to_owned));
             }
             request.clear();
 
