@@ -139,13 +139,18 @@ func (c *Client) send(ctx context.Context, call call) error {
 		if err != nil && ctx.Err() != nil {
 			return ctx.Err()
 		}
+		if err != nil {
+			// The call may have started before the addresses behind its hostname were known.
+			candidates = append(candidates, c.resolved(n)...)
+		}
 		// A call that was sent may have been charged, so each retry risks a duplicate.
 		if !errors.Is(err, errNoConnection) && !errors.Is(err, errNodeDown) {
 			nodeFailed := errors.Is(err, ErrUnavailable) && !errors.Is(err, ErrOverloaded)
 			if !canRetry || !nodeFailed || !slices.ContainsFunc(candidates, (*node).isUp) {
 				return err
 			}
-			canRetry = false
+			// An attempt by name may have reached any of the addresses, so it does not use up the retry.
+			canRetry = len(c.resolved(n)) > 0
 			c.warn(ctx, "retrying on another node", err)
 			continue
 		}

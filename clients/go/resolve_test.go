@@ -28,8 +28,9 @@ func TestOneDeadAddressDoesNotFailOpen(t *testing.T) {
 		}
 		if failure == "refused" {
 			frozen.Close()
+			// A refusal can be faster than the lookup, and the dialer does not see our DNS records.
+			eventually(t, "the lookup", func() bool { return len(c.currentNodes()) == 2 })
 		}
-		eventually(t, "the lookup", func() bool { return len(c.currentNodes()) == 2 })
 		for range 6 {
 			equal(t, failure, must(c.Check(background, Request{})).Outcome, Denied)
 		}

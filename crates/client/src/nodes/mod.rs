@@ -135,6 +135,7 @@ impl Nodes {
     ) -> Result<(T, Arc<Node>), Error> {
         let mut failure = Error::CircuitOpen;
         let mut is_retry = false;
+        let mut can_retry = lane == Lane::Decision;
         while !untried.is_empty() {
             // Nodes may have failed or recovered while the call was queued.
             let node = match untried.iter().position(|node| node.is_available()) {
@@ -149,6 +150,10 @@ impl Nodes {
             };
             let responses_before = node.health.responses();
             let response = node.send(self, call, lane).await;
+            // The call may have started before the addresses behind its hostname were known.
+            let resolved = if response.is_err() { self.replacements(&node) } else { Vec::new() };
+            let was_replaced = !resolved.is_empty();
+            untried.extend(resolved);
             match response.and_then(|response| T::read_or_error(&node.name, response)) {
                 Ok(response) => return Ok((response, node)),
                 Err(Error::CircuitOpen) => {}
@@ -160,13 +165,14 @@ impl Nodes {
                     }
                 }
                 Err(error) => {
-                    let can_retry = lane == Lane::Decision && !is_retry;
                     let has_fallback = untried.iter().any(|node| node.is_available());
                     if !(can_retry && has_fallback && error.is_node_failure()) {
                         return Err(error);
                     }
                     telemetry::warn_retrying(&error);
                     is_retry = true;
+                    // An attempt by name may have reached any of the addresses, so it does not use up the retry.
+                    can_retry = was_replaced;
                     failure = error;
                     continue;
                 }
@@ -249,6 +255,14 @@ impl Nodes {
         let nodes = Arc::clone(&rotation.nodes);
         let first = rotation.turn;
         (first..first + nodes.len()).map(move |at| Arc::clone(&nodes[at % nodes.len()]))
+    }
+
+    /// Returns the per-address nodes that have replaced a node that connects by name.
+    fn replacements(&self, node: &Node) -> Vec<Arc<Node>> {
+        let replaces = |other: &&Arc<Node>| {
+            node.address.is_none() && other.address.is_some() && Arc::ptr_eq(&other.url, &node.url)
+        };
+        lock(&self.rotation).nodes.iter().filter(replaces).cloned().collect()
     }
 
     /// Resolves all hostnames, keeping the known nodes if a lookup fails.

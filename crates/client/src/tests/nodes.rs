@@ -134,3 +134,23 @@ async fn connects_by_hostname_or_unix_socket() {
         assert!(patient(&url).build().unwrap().send_check(&[]).await.unwrap().allowed, "{url}");
     }
 }
+
+#[tokio::test]
+async fn check_that_precedes_the_lookup_fails_over_to_its_addresses() {
+    let [frozen, healthy] = ["admitted"; 2].map(MockNode::start);
+    *lock(&frozen.behaviour) = json!({ "failure": "hangs" });
+    let url = Arc::new(NodeUrl::parse(&frozen.url, &Certificates::default(), false, None).unwrap());
+    let settings = NodeSettings {
+        timeout: SHORT,
+        connect_timeout: Duration::from_secs(20),
+        circuit_breaker: true,
+        max_connections: 1,
+        http2: false,
+    };
+    let nodes = Nodes::new(vec![Arc::clone(&url)], settings);
+    let call = Call::check(crate::Charge::new(&[])).unwrap();
+    let (result, ()) = tokio::join!(nodes.decide::<crate::Response>(&call), async {
+        nodes.set_addresses(&url, &[Some(frozen.address), Some(healthy.address)]);
+    });
+    assert!(result.unwrap().0.allowed);
+}
