@@ -12,7 +12,7 @@ local ROUTES = {
 }
 
 local CONSUMERS_BY_KEY = {
-    ["ann-key"] = { id = "ann", tags = { "tenant:acme", "tier:pro", "unrelated" } },
+    ["ann-key"] = { id = "ann", tags = { "tenant:acme", "tier:pro", "customer:acme", "billing_date:2026-03-17", "unrelated" } },
     ["bob-key"] = { id = "bob", tags = { "tenant:acme" } },
     ["eve-key"] = { id = "eve" },
 }
@@ -109,6 +109,15 @@ local function logger(level)
 end
 
 _G.kong = {
+    -- kong/resty/dns/client.lua. Nothing listens on the first address.
+    dns = {
+        resolve = function(name)
+            if name ~= "nodes.test" then
+                return nil, "dns server error: 3 name error"
+            end
+            return { { address = "127.0.0.2" }, { address = "127.0.0.1" } }
+        end,
+    },
     request = {
         get_method = ngx.req.get_method,
         get_headers = ngx.req.get_headers,
@@ -183,6 +192,10 @@ local function apply_schema(config)
 end
 
 local harness = {}
+
+function harness.set_root_service_path(path)
+    find_route("/").service.path = path
+end
 
 function harness.load_plugin(directory, config)
     install_rock(directory)

@@ -15,6 +15,7 @@ PYTHON = ROOT / "clients/python/.venv/bin/python"
 
 # A fenced block after a line that holds only the file's path.
 FILE_BLOCK = re.compile(r"^`(?:\S*/)?([\w.-]+)`:\n\n```\w*\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+SHIPPED_FILE = re.compile(r"\.\./deploy/gateways/([\w.-]+)\)")
 # The recipes list their second node in a comment.
 SECOND_NODE = re.compile(r"^(\s*)# (?=.*\b8081\b)", re.MULTILINE)
 NGINX_COMMAND = ["nginx", "-p", ".", "-c", "main.conf", "-e", "stderr"]
@@ -26,7 +27,8 @@ include tidegate.conf; }"""
 def recipe_files(page):
     """Returns the files of a gateway's recipe by name, with the second node enabled."""
     text = (ROOT / f"docs/recipes/gateways/{page}.md").read_text()
-    return {name: SECOND_NODE.sub(r"\1", content) for name, content in FILE_BLOCK.findall(text)}
+    shipped = [(name, (ROOT / "deploy/gateways" / name).read_text()) for name in SHIPPED_FILE.findall(text)]
+    return {name: SECOND_NODE.sub(r"\1", content) for name, content in FILE_BLOCK.findall(text) + shipped}
 
 
 def write_files(directory, ports, files):
@@ -63,9 +65,10 @@ def envoy(directory, ports):
 
 
 def caddy(directory, ports):
+    files = recipe_files("caddy")
     # Another Caddy may hold the admin port.
-    config = recipe_files("caddy")["Caddyfile"].replace("{\n", "{\n\tadmin off\n\tdefault_bind 127.0.0.1\n", 1)
-    write_files(directory, ports, {"Caddyfile": config})
+    config = files["Caddyfile"].replace("{\n", "{\n\tadmin off\n\tdefault_bind 127.0.0.1\n", 1)
+    write_files(directory, ports, {**files, "Caddyfile": config})
     return ["caddy", "run", "--config", "Caddyfile"]
 
 

@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 import socket
 import subprocess
 from pathlib import Path
@@ -45,6 +46,7 @@ class Frontend:
         self.folder.mkdir()
         (self.folder / "nginx.conf").write_text(recipe_block("nginx-and-middleware.md", "nginx"))
         (self.folder / "tidegate.conf").write_text(self.site_configuration())
+        shutil.copy(RECIPES / "../../deploy/gateways/tidegate-server.conf", self.folder)
 
         urls = [f"http://{node}" for node in self.nodes]
         self.start("node", SERVICE, str(self.service_port), json.dumps(accounts), *urls)

@@ -114,7 +114,8 @@ fn nginx_modules() -> PathBuf {
     if unpacked.exists() { unpacked } else { Path::new("/").join(MODULES) }
 }
 
-/// Extracts the files from a docs page: every fenced block preceded by a line containing only a file name and a colon.
+/// Extracts the files from a docs page: every fenced block preceded by a line containing only a file name and a colon,
+/// and every file in `deploy/gateways` that the page links to.
 ///
 /// # Panics
 ///
@@ -137,6 +138,12 @@ pub fn files_of(page: &str) -> HashMap<String, String> {
         let (content, _) = block.split_once("\n```").expect("a block ends");
         let name = path.rsplit('/').next().expect("a path has a name");
         files.insert(name.to_owned(), format!("{content}\n"));
+    }
+    let shipped = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/gateways");
+    for link in text.split("../deploy/gateways/").skip(1) {
+        let (name, _) = link.split_once(')').expect("a link ends");
+        let content = fs::read_to_string(shipped.join(name)).expect("the linked file exists");
+        files.insert(name.to_owned(), content);
     }
     assert!(files.contains_key("node.toml"), "{page}: {:?}", files.keys());
     files

@@ -439,6 +439,20 @@ async fn kong_ignores_an_unverified_key_from_an_authenticated_consumer() {
 }
 
 #[tokio::test]
+async fn kong_rejects_a_path_that_escapes_the_service_path() {
+    let base = ("harness.load_plugin(", "harness.set_root_service_path('/b') harness.load_plugin(");
+    let setup = GatewaySetup::start(Gateway::Kong, &[base]).await;
+    assert_eq!(setup.four("GET /login", &[]).await, DENIED);
+    assert_eq!(setup.get("/a%2Fb/../..%2Fb/login").await.status, 400);
+}
+
+#[tokio::test]
+async fn kong_skips_only_the_dead_address_of_a_name() {
+    let setup = GatewaySetup::start(Gateway::Kong, &[("127.0.0.1:8080", "nodes.test:8080")]).await;
+    assert_eq!(setup.four("GET /login", &[]).await, DENIED);
+}
+
+#[tokio::test]
 async fn kong_retries_a_failed_send() {
     let stale = "if ngx.var.arg_stale then harness.break_sends(3) end harness.access()";
     let setup = GatewaySetup::start(Gateway::Kong, &[("harness.access()", stale)]).await;
@@ -446,9 +460,11 @@ async fn kong_retries_a_failed_send() {
 }
 
 #[tokio::test]
-async fn kong_takes_tenant_and_tier_from_consumer_tags() {
-    let setup = kong_with_policy("match = { tenant = 'acme', tier = 'pro' }\nkey = ['user']").await;
-    let forged = ["X-Tenant-ID: acme", "X-Tier: pro"];
+async fn kong_takes_attributes_from_consumer_tags() {
+    let tags = "tenant = 'acme', tier = 'pro', customer = 'acme', billing_date = '2026-03-17'";
+    let setup = kong_with_policy(&format!("match = {{ {tags} }}\nkey = ['user']")).await;
+    let forged =
+        ["X-Tenant-ID: acme", "X-Tier: pro", "X-Customer: acme", "X-Billing-Date: 2026-03-17"];
     assert_eq!(setup.four("GET /members?apikey=ann-key", &[]).await, DENIED);
     assert_eq!(setup.four("GET /members?apikey=bob-key", &forged).await, [200; 4]);
 }

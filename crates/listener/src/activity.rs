@@ -29,6 +29,7 @@ use tower::Service as _;
 use super::{
     abandoned,
     front::{HttpService, REQUEST_ID, WithRequestId},
+    linger::Linger,
     outgoing::{Outbox, ResponseBody},
     response::Rollback,
     socket::ByteStream,
@@ -320,6 +321,8 @@ pub(super) struct CountingStream {
     pub(super) buffered: Bytes,
     pub(super) io: TokioIo<Box<dyn ByteStream>>,
     pub(super) progress: Arc<Progress>,
+    /// Set once the write side is shut down.
+    pub(super) linger: Option<Linger>,
 }
 
 impl CountingStream {
@@ -369,7 +372,16 @@ impl Write for CountingStream {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.io).poll_shutdown(cx)
+        let Self { io, linger, progress, .. } = &mut *self;
+        if linger.is_none() {
+            ready!(Pin::new(&mut *io).poll_shutdown(cx))?;
+        }
+        let linger = linger.get_or_insert_with(Linger::start);
+        // An idle client may not notice the close, and must not delay the node's shutdown.
+        if progress.is_ending() {
+            return Poll::Ready(Ok(()));
+        }
+        linger.poll_discard(io.inner_mut(), cx)
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -417,7 +417,12 @@ async fn serve_with_hyper(
     progress: &Arc<Progress>,
 ) {
     let buffered = Bytes::from(buffered);
-    let io = CountingStream { buffered, io: TokioIo::new(stream), progress: progress.clone() };
+    let io = CountingStream {
+        buffered,
+        io: TokioIo::new(stream),
+        progress: progress.clone(),
+        linger: None,
+    };
     let mut builder = builder();
     builder.http1().half_close(front.allows_half_close());
     let service = CountingService { front, progress: progress.clone() };

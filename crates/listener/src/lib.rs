@@ -26,6 +26,7 @@ pub mod connections;
 pub mod direct;
 pub mod front;
 mod grouping;
+mod linger;
 mod outgoing;
 pub mod problem;
 mod reject;

@@ -22,7 +22,8 @@ local REMOTE_ERRORS = {
 
 local M = {}
 
-local nodes_by_address = {}
+-- Addresses come and go with DNS. An entry matters only while a check or a probe refers to it.
+local nodes_by_address = setmetatable({}, { __mode = "v" })
 local next_index = 0
 local last_retry_logged = 0
 
@@ -164,6 +165,40 @@ local function get_node(text)
     return node
 end
 
+-- Returns the addresses of a node's host name, from Kong's DNS cache. IPv6 addresses are in brackets.
+local function resolve(node)
+    local is_literal = node.host:find("^[%d.]+$") or node.host:find("^%[")
+    if is_literal or node.down then
+        return {}
+    end
+
+    local hosts = {}
+    for _, record in ipairs(kong.dns.resolve(node.host) or {}) do
+        local host = record.address
+        if host then
+            table.insert(hosts, host:find("^%x*:") and "[" .. host .. "]" or host)
+        end
+    end
+    return hosts
+end
+
+-- Returns one node per address, so that a dead address does not take its whole name out of rotation.
+local function list_nodes(conf)
+    local nodes = {}
+    for _, text in ipairs(conf.nodes) do
+        local configured = get_node(text)
+        local hosts = resolve(configured)
+        for _, host in ipairs(hosts) do
+            table.insert(nodes, get_node(host .. ":" .. configured.port))
+        end
+        -- If the lookup failed, connecting by name reports the error and moves further lookups to the probe.
+        if #hosts == 0 then
+            table.insert(nodes, configured)
+        end
+    end
+    return nodes
+end
+
 local function await_decision(node, conf, socket)
     local sent_at = now()
     local response, err = receive(socket, conf.timeout)
@@ -192,13 +227,14 @@ end
 
 -- Returns a node's response as `{ status, headers }`, or nil and `{ message, is_local }`.
 function M.authorize(conf, header_lines)
+    local nodes = list_nodes(conf)
     local first = next_index
     next_index = next_index + 1
 
     local failure = { message = "all nodes are down" }
     local retry_cause
-    for index = first, first + #conf.nodes - 1 do
-        local node = get_node(conf.nodes[index % #conf.nodes + 1])
+    for index = first, first + #nodes - 1 do
+        local node = nodes[index % #nodes + 1]
         if not node.down then
             local responses_before = node.responses
             local socket, err = send(node, conf, "/v1/authorize", header_lines)

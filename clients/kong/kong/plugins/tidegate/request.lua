@@ -3,7 +3,12 @@
 -- The maximum that kong.request.get_headers supports.
 local MAX_HEADERS = 1000
 
-local TAG_HEADERS = { tenant = "X-Tenant-ID", tier = "X-Tier" }
+local TAG_HEADERS = {
+    billing_date = "X-Billing-Date",
+    customer = "X-Customer",
+    tenant = "X-Tenant-ID",
+    tier = "X-Tier",
+}
 
 local M = {}
 
@@ -21,6 +26,10 @@ local function upstream_suffix()
     return (escape(ngx.var.upstream_uri):sub(#base + 1):gsub("^/", ""))
 end
 
+local function has_parent_segment(path)
+    return ("/" .. ngx.unescape_uri(path) .. "/"):find("[/\\]%.%.[/\\]") ~= nil
+end
+
 -- Returns the canonical public path of the request, or nil if it is ambiguous.
 --
 -- Kong strips a route's prefix without regard to segments, so /api/login, /apilogin and /api../login all reach the
@@ -28,17 +37,21 @@ end
 -- the client's own X-Forwarded-Prefix when Kong is behind a trusted load balancer.
 local function canonical_path()
     local path = escape(kong.request.get_path())
+    local upstream = escape(ngx.var.upstream_uri)
+    if upstream == path then
+        return path
+    end
+
+    -- The node and the service see different paths, so they would resolve ..%2F against different parents.
     local suffix = upstream_suffix()
+    if has_parent_segment(upstream) or has_parent_segment(suffix) then
+        return nil
+    end
+
     local prefix = path:sub(1, #path - #suffix)
     if prefix == "/" or prefix .. suffix ~= path then
         -- Nothing was stripped, or another plugin replaced the upstream path.
         return path
-    end
-
-    -- For /api/..%2Flogin, a service that decodes slashes runs its /login, but the node would resolve /api away.
-    local decoded = "/" .. ngx.unescape_uri(suffix) .. "/"
-    if decoded:find("[/\\]%.%.[/\\]") then
-        return nil
     end
     return prefix:gsub("%.?%.?/?$", "") .. "/" .. suffix
 end
@@ -86,9 +99,11 @@ function M.header_lines()
         ["X-API-Key"] = key,
         -- The anonymous consumer has no credential. Its ID would merge all visitors into one user.
         ["X-User-ID"] = credential and consumer and consumer.id,
+        traceparent = ngx.var.http_traceparent,
+        tracestate = ngx.var.http_tracestate,
     }
     for _, tag in ipairs(consumer and consumer.tags or {}) do
-        local name, value = tag:match("^(%a+):(.+)$")
+        local name, value = tag:match("^([%a_]+):(.+)$")
         if TAG_HEADERS[name] then
             headers[TAG_HEADERS[name]] = value
         end
@@ -96,7 +111,7 @@ function M.header_lines()
 
     local lines = {}
     for name, value in pairs(headers) do
-        if value:find("%c") then
+        if value:find("[^%C\t]") then
             return nil, "Invalid character in " .. name
         end
         table.insert(lines, name .. ": " .. value .. "\r\n")

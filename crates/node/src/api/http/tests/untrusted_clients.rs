@@ -154,6 +154,23 @@ async fn rejects_more_than_100_header_fields() {
 }
 
 #[tokio::test]
+async fn client_can_finish_sending_a_rejected_request() {
+    let server = start().await;
+    let mut stream = TcpStream::connect(server.address).await.unwrap();
+    let headers = "a: b\r\n".repeat(200);
+    let head = format!("GET /v1/authorize HTTP/1.1\r\n{headers}");
+    stream.write_all(head.as_bytes()).await.unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    assert!(response.starts_with("HTTP/1.1 431"), "{response}");
+
+    // A closed socket would respond to the first write with a reset, failing the later ones.
+    for _ in 0..20 {
+        stream.write_all(headers.as_bytes()).await.unwrap();
+    }
+}
+
+#[tokio::test]
 async fn rejects_browser_posts_except_to_authorize() {
     let server = start().await;
     let status = async |path: &str| {
