@@ -74,9 +74,9 @@ def real_node(folder, policies="", http="127.0.0.1:0", listen=""):
         process.wait()
 
 
-def node_with_token(folder, policies, **options):
+def node_with_token(folder, policies, tables="", **options):
     (folder / "token").write_text(TOKEN)
-    return real_node(folder, policies, listen='token_file = "token"', **options)
+    return real_node(folder, policies, listen=f'token_file = "token"\n{tables}', **options)
 
 
 @contextmanager

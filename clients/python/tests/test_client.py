@@ -309,3 +309,13 @@ def test_a_connect_timeout_spares_working_connections(fake, monkeypatch):
     wait_until(lambda: node.probes)
     time.sleep(0.2)
     assert client.check({}).outcome == "admitted"
+
+
+def test_a_frozen_address_does_not_hide_the_others_behind_its_name(fake, monkeypatch):
+    nodes = {int(node.url.rpartition(":")[2]): node for node in (fake(), fake())}
+    nodes[min(nodes)].script = HANGS
+    records = [(socket.AF_INET, 0, 0, "", ("127.0.0.1", port)) for port in sorted(nodes)]
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: records)
+    client = Client("http://nodes.invalid", timeout=0.3)
+    assert {client.check({}).outcome for _ in range(6)} == {"admitted"}
+    assert len(nodes[min(nodes)].checks) == 1

@@ -4,6 +4,7 @@ import asyncio
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from threading import Barrier
 from unittest.mock import patch
@@ -14,6 +15,7 @@ import flask
 import flask_limiter
 import pytest
 import slowapi
+from conftest import POLICIES
 from limits import aio, parse, strategies
 from limits.storage import storage_from_string
 from servers import PATIENCE, TOKEN, node_with_token, wait_until
@@ -40,9 +42,8 @@ def options_for(url):
     return {"storage_uri": uri_for(url), "storage_options": {"timeout": PATIENCE}}
 
 
-@pytest.fixture(scope="module")
-def redis_uri(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("redis")
+@contextmanager
+def redis_server(folder):
     command = ["redis-server", "--port", "0", "--unixsocket", "sock", "--save", ""]
     uri = f"redis+unix://{folder}/sock"
     with subprocess.Popen(command, cwd=folder, stdout=subprocess.DEVNULL) as process:
@@ -51,6 +52,26 @@ def redis_uri(tmp_path_factory):
             yield uri
         finally:
             process.kill()
+
+
+@pytest.fixture(scope="module")
+def redis_uri(tmp_path_factory):
+    with redis_server(tmp_path_factory.mktemp("redis")) as uri:
+        yield uri
+
+
+@pytest.fixture(scope="module")
+def degraded_url(tmp_path_factory):
+    """A node whose Redis has stopped."""
+    folder = tmp_path_factory.mktemp("outage")
+    with ExitStack() as stack:
+        with redis_server(folder) as uri:
+            node = node_with_token(
+                folder, POLICIES, tables=f'[store]\nkind = "redis"\nurl = "{uri}"'
+            )
+            url = f"http://{stack.enter_context(node)[0]}"
+            wait_until(limiter_for(url).storage.check)
+        yield url
 
 
 def flask_service(key, view=lambda: "ok", deduct_when=None, **options):
@@ -168,12 +189,16 @@ def test_hit_query_and_clear_share_a_counter(url, strategy, mode, key, quota):
     assert run(limiter.storage.check())
     assert not run(limiter.hit(parse("0/hour")))
     assert run(limiter.test(*counter))
-    hits = [run(limiter.hit(*counter, cost=cost)) for cost in (quota + 1, quota, 0, 1)]
-    assert hits == [False, True, True, False]
+    hits = [run(limiter.hit(*counter, cost=cost)) for cost in (quota, 0, 1)]
+    assert hits == [True, True, False]
     assert not run(limiter.test(*counter))
 
     run(limiter.clear(*counter))
     assert run(limiter.get_window_stats(*counter)).remaining == quota
+
+    # As with Redis, only a fixed window charges a denied hit.
+    assert not run(limiter.hit(*counter, cost=quota + 1))
+    assert run(limiter.test(*counter)) == (strategy != "fixed-window")
 
 
 def test_the_error_has_the_policy_that_fixes_it(tmp_path_factory):
@@ -196,10 +221,11 @@ def test_url_and_token_default_to_the_environment(url, monkeypatch):
 
 def test_a_dead_node(fake, url):
     dead, rate = fake({"failure": "dead"}).url, parse("2/hour")
-    assert limiter_for(dead).hit(rate) and limiter_for(dead).test(rate)
+    lenient = limiter_for(dead, on_failure="open")
+    assert lenient.hit(rate) and lenient.test(rate)
     assert not limiter_for(dead).storage.check()
     with pytest.raises(tidegate.UnavailableError):
-        limiter_for(dead, on_failure="closed").hit(rate)
+        limiter_for(dead).hit(rate)
     assert limiter_for(f"{dead},{url.removeprefix('http://')}", on_failure="closed").hit(rate)
 
 
@@ -213,3 +239,88 @@ def test_store_failure_denial(fake):
     assert (response.status_code, response.headers["retry-after"]) == (503, "7")
     assert "The rate limiter failed" in response.text
     assert "x-ratelimit-limit" not in response.headers
+
+
+def statuses(library, key, uri, options, limit):
+    """Sends four requests. The app's own error handler responds with 599."""
+    options = {"storage_uri": uri, **options}
+    options["storage_options"] = dict(options.get("storage_options", {}))
+    if library == "flask":
+        app = flask.Flask(__name__)
+        app.register_error_handler(500, lambda _: ("", 599))
+        limiter = flask_limiter.Limiter(lambda: key, app=app, **options)
+
+        @app.get("/")
+        @limiter.limit("3/hour", **limit)
+        def page():
+            flask.g.cost = 2
+            return ""
+
+        return [app.test_client().get("/").status_code for _ in range(4)]
+
+    app = fastapi.FastAPI()
+    app.add_exception_handler(500, lambda *_: fastapi.Response(status_code=599))
+    limiter = slowapi.Limiter(lambda: key, **options)
+    app.get("/")(limiter.limit("3/hour", **limit)(async_page))
+    return [asgi_get(app, "/", raise_app_exceptions=False).status_code for _ in range(4)]
+
+
+REDIS_OPTIONS = {"socket_connect_timeout": 30, "max_connections": 5, "wrap_exceptions": True}
+# The options of the limiter, and those of the route's limit.
+SETTINGS = {
+    **{name: ({"strategy": name}, {}) for name in strategies.STRATEGIES},
+    "swallow": ({"swallow_errors": True}, {}),
+    "fallback": ({"in_memory_fallback_enabled": True}, {}),
+    "fallback-limits": ({"in_memory_fallback": ["1/hour"]}, {}),
+    "redis-options": ({"storage_options": REDIS_OPTIONS}, {}),
+    "keys": ({"key_prefix": "app", "headers_enabled": True}, {"per_method": True}),
+    "cost": ({}, {"cost": 2}),
+    "text-cost": ({}, {"cost": lambda *_: "2"}),
+}
+FLASK_SETTINGS = {
+    **SETTINGS,
+    "deduct": ({}, {"cost": lambda: flask.g.get("cost", 1), "deduct_when": lambda _: True}),
+    "meta": ({"meta_limits": ["1/hour"]}, {"cost": 2}),
+    "application": ({"application_limits": ["2/hour"], "fail_on_first_breach": False}, {}),
+}
+
+
+@pytest.mark.parametrize("state", ["healthy", "redis-down", "nodes-down"])
+@pytest.mark.parametrize(
+    ("library", "name"),
+    [*(("flask", name) for name in FLASK_SETTINGS), *(("slowapi", name) for name in SETTINGS)],
+)
+def test_settings_match_redis(url, degraded_url, redis_uri, state, library, name):
+    uris = {
+        "healthy": (uri_for(url), redis_uri),
+        # Nodes hide this outage from the app.
+        "redis-down": (uri_for(degraded_url), redis_uri),
+        "nodes-down": ("tidegate+unix:///missing", "redis+unix:///missing"),
+    }[state]
+    key = f"{state}-{library}-{name}"
+    ours, redis = (statuses(library, key, uri, *FLASK_SETTINGS[name]) for uri in uris)
+    assert ours == redis
+
+
+@each_strategy
+def test_clear_survives_outages(degraded_url, strategy, caplog):
+    for url in (degraded_url, "tidegate+unix:///missing"):
+        limiter_for(url, strategy).clear(parse("1/hour"))
+    assert caplog.text.count("could not clear") == 2
+
+
+def test_prefixes_keep_separate_counts(url):
+    limiters = [limiter_for(url, key_prefix=prefix, max_connections="2") for prefix in "aba"]
+    assert [limiter.hit(parse("1/hour")) for limiter in limiters] == [True, True, False]
+    with pytest.raises(ValueError, match="key_prefix"):
+        limiter_for(f"{url}/1")
+
+
+@pytest.mark.parametrize("algorithm", ["sliding-log", "token-bucket"])
+def test_a_cooldown_lasts_a_full_period(url, algorithm):
+    limiter, counter = limiter_for(url, algorithm=algorithm), (parse("1/day"), algorithm)
+    assert limiter.hit(*counter) and not limiter.hit(*counter)
+    wait = limiter.get_window_stats(*counter).reset_time - time.time()
+    assert wait == pytest.approx(86400, abs=PATIENCE)
+    limiter.clear(*counter)
+    assert limiter.hit(*counter)

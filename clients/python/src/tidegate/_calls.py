@@ -2,6 +2,7 @@
 
 import json
 import math
+import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, TypedDict
 from urllib.parse import urlencode
@@ -10,6 +11,8 @@ from ._connection import Request, Response
 from ._decision import INVALID_STATUSES, Decision, decision_of, headers_of, validation_error
 from ._errors import InvalidCheckError
 from ._steps import T
+
+TRACEPARENT = re.compile("[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}")
 
 Attributes = Mapping[str, str]
 Limits = Sequence[Mapping[str, Any]] | None
@@ -23,6 +26,7 @@ class Fields(TypedDict, total=False):
     costs: Mapping[str, int] | None
     limits: Limits
     idempotency_key: str | None
+    traceparent: str | None
 
 
 def _as_dict(value: object) -> dict[str, Any]:
@@ -108,8 +112,13 @@ def _charge(
     costs: object = None,
     limits: object = None,
     idempotency_key: str | None = None,
+    traceparent: str | None = None,
 ) -> Request:
-    return post(path, body, idempotency_key, costs=costs, limits=limits)
+    request = post(path, body, idempotency_key, costs=costs, limits=limits)
+    # End users control this value, so a malformed one must not reach the node or fail the check.
+    if traceparent and TRACEPARENT.fullmatch(traceparent):
+        return request._replace(traceparent=traceparent)
+    return request
 
 
 def _parse_body(response: Response, invalid_statuses: Sequence[int] = INVALID_STATUSES) -> Any:

@@ -29,13 +29,20 @@ class Request(NamedTuple):
     idempotency_key: str | None = None
     checks: int = 1
     """How many checks share this request."""
+    traceparent: str | None = None
+
+    @property
+    def is_sampled(self) -> bool:
+        """Whether the caller is recording a trace of this request."""
+        return self.traceparent is not None and int(self.traceparent[-2:], 16) & 1 == 1
 
     def encode(self, address: Address) -> bytes:
         key = f"idempotency-key: {self.idempotency_key}\r\n" if self.idempotency_key else ""
+        trace = f"traceparent: {self.traceparent}\r\n" if self.traceparent else ""
         # The node responds faster if the headers and body arrive in a single write.
         return (
             f"{self.method} {address.prefix}{self.path} HTTP/1.1\r\n"
-            f"{address.headers}{key}content-length: {len(self.body)}\r\n\r\n"
+            f"{address.headers}{key}{trace}content-length: {len(self.body)}\r\n\r\n"
         ).encode() + self.body
 
 

@@ -15,6 +15,7 @@ from ._steps import Steps, start_thread
 
 Endpoint = tuple[socket.AddressFamily, Any]
 
+MAX_NODES_PER_NAME = 16
 RESOURCE_ERRORS = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.EADDRNOTAVAIL)
 
 
@@ -25,13 +26,25 @@ def is_resource_error(error: Exception) -> bool:
 
 
 class Connector:
-    """Opens connections to one node."""
+    """Opens connections to one node.
 
-    def __init__(self, address: Address, timeout: float) -> None:
+    A DNS name may stand for several nodes. `rank` selects the address to try first.
+    """
+
+    def __init__(self, address: Address, timeout: float, rank: int = 0) -> None:
+        self.node_count = 1
+        """How many nodes the last lookup found."""
+        self._rank = rank
         self.timeout = timeout
         self._address = address
         self._lookup: Future[list[Endpoint]] | None = None
         self._last_resolved: list[Endpoint] = []
+
+    def sibling(self, rank: int) -> "Connector":
+        """Returns a connector for another node behind the same name."""
+        sibling = Connector(self._address, self.timeout, rank)
+        sibling._remember(self._last_resolved)
+        return sibling
 
     def connect(self) -> Steps[Connection]:
         """Returns a new connection, or raises `OSError`."""
@@ -77,10 +90,22 @@ class Connector:
     def _look_up(self, host: str, port: int, result: Future[list[Endpoint]]) -> None:
         try:
             records = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-            self._last_resolved = [(record[0], record[4]) for record in records]
+            self._remember([(record[0], record[4]) for record in records])
             result.set_result(self._last_resolved)
         except Exception as error:
             result.set_exception(error)
+
+    def _remember(self, endpoints: list[Endpoint]) -> None:
+        # A dual-stack node has an address in each family. Sorting undoes DNS round-robin.
+        families = [
+            sorted({one for one in endpoints if one[0] == family}) for family in dict(endpoints)
+        ]
+        ordered: list[Endpoint] = []
+        for members in families:
+            first = self._rank % len(members)
+            ordered += members[first:] + members[:first]
+        self._last_resolved = ordered
+        self.node_count = min(MAX_NODES_PER_NAME, max(map(len, families), default=1))
 
 
 def _connect_any(endpoints: list[Endpoint], deadline: Deadline) -> Steps[socket.socket]:

@@ -42,12 +42,12 @@ class Node:
     """One node, as seen from one process."""
 
     def __init__(
-        self, index: int, address: Address, connect_timeout: float, max_connections: int
+        self, index: int, address: Address, connector: Connector, max_connections: int
     ) -> None:
         self.health = Health.UP
         self.index = index
         self._address = address
-        self._connector = Connector(address, connect_timeout)
+        self.connector = connector
         # A node reads a connection faster as long as it has carried only checks.
         self._check_pool = Pool(max_connections)
         self._other_pool = Pool(max_connections)
@@ -148,7 +148,7 @@ class Node:
     def _connect(self, pool: Pool) -> Steps[Connection]:
         started = monotonic()
         try:
-            connection = yield from self._connector.connect()
+            connection = yield from self.connector.connect()
             if not connection.is_stale():
                 return connection
             connection.close()
@@ -156,11 +156,11 @@ class Node:
         except OSError as error:
             # Two failures deserve a second attempt: the node hung up because this process stalled
             # during the handshake, or it is still serving the existing connections.
-            overdue = monotonic() - started > self._connector.timeout
+            overdue = monotonic() - started > self.connector.timeout
             stalled = overdue and not isinstance(error, TimeoutError)
             if not stalled and self._last_response < started:
                 raise
-        return pool.take_idle() or (yield from self._connector.connect())
+        return pool.take_idle() or (yield from self.connector.connect())
 
     def _failure(
         self, kind: type[UnavailableError], error: Exception, started: float, may_freeze: bool
@@ -215,7 +215,7 @@ class Node:
 
         request = PROBE.encode(self._address)
         try:
-            connection = pooled or run(self._connector.connect())
+            connection = pooled or run(self.connector.connect())
             try:
                 response = run(connection.exchange(request, PROBE_TIMEOUT_SECONDS))
             finally:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 
 from ._address import Address
 from ._connection import Request, Response
+from ._connector import Connector
 from ._decision import Decision, read_decision
 from ._errors import InvalidCheckError, NotSentError, OverloadedError, UnavailableError
 from ._log import ThrottledLog
@@ -43,7 +44,7 @@ class Region:
         self._timeout = timeout
         self._connect_timeout = connect_timeout
         self._max_connections = max_connections
-        self._nodes_by_process: dict[int, list[Node]] = {}
+        self._nodes_by_process: dict[int, dict[int, Node]] = {}
 
     def decide(self, request: Request) -> Steps[Decision]:
         """Sends one check or reservation. Fails closed and never raises."""
@@ -71,7 +72,8 @@ class Region:
         """
         _require_valid_key(request)
         timeout = max(self._timeout, MIN_TIMEOUT_SECONDS.get(request.path, 0))
-        untried = self._nodes(next(self._turns) if first_node is None else first_node)
+        turn = next(self._turns) if first_node is None else 0
+        tried: list[Node] = []
         # A request that was sent may have been charged, so each retry risks a duplicate.
         max_sends = 2 if request.path in DEADLINE_PATHS else 1
         sent_to: list[int] = []
@@ -80,9 +82,13 @@ class Region:
             was_retried = response.node != sent_to[-1]
             self._on_late(self, request, response, was_retried)
 
-        while untried and len(sent_to) < max_sends:
-            node = min(untried, key=lambda node: node.health)
-            untried.remove(node)
+        while len(sent_to) < max_sends:
+            # The previous attempt may have found more nodes behind a DNS name.
+            untried = [node for node in self._nodes(turn) if node not in tried]
+            if not untried:
+                break
+            node = min(untried, key=lambda node: (node.health, node.index != first_node))
+            tried.append(node)
             sent_to.append(node.index)
             try:
                 return (yield from node.call(request, read, on_late, timeout, even_if_frozen))
@@ -95,18 +101,29 @@ class Region:
         raise UnavailableError(reason)
 
     def close(self) -> None:
-        for node in self._nodes_by_process.pop(os.getpid(), []):
+        for node in self._nodes_by_process.pop(os.getpid(), {}).copy().values():
             node.close()
 
     def _nodes(self, turn: int) -> list[Node]:
         # A forked process must use neither the sockets nor the locks of its parent.
-        nodes = self._nodes_by_process.get(os.getpid()) or self._nodes_by_process.setdefault(
-            os.getpid(),
-            [
-                Node(index, address, self._connect_timeout, self._max_connections)
-                for index, address in enumerate(self._addresses)
-            ],
-        )
+        known = self._nodes_by_process.setdefault(os.getpid(), {})
+        nodes = []
+        for position, address in enumerate(self._addresses):
+            if position not in known:
+                connector = Connector(address, self._connect_timeout)
+                known.setdefault(
+                    position, Node(position, address, connector, self._max_connections)
+                )
+
+            # Each address of a name has its own health, so a frozen one cannot hide the others.
+            connector = known[position].connector
+            for rank in range(connector.node_count):
+                index = position + rank * len(self._addresses)
+                if index not in known:
+                    sibling = connector.sibling(rank)
+                    known.setdefault(index, Node(index, address, sibling, self._max_connections))
+                nodes.append(known[index])
+
         first = turn % len(nodes)
         return nodes[first:] + nodes[:first]
 

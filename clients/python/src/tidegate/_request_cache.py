@@ -13,18 +13,21 @@ from typing import Any
 CACHE_KEY = "tidegate.limits"
 
 
-def request_cache() -> dict[Any, Any]:
-    """Returns the current request's cache, or an empty one unless one of the libraries called."""
+def request_state() -> tuple[dict[Any, Any], str | None]:
+    """Returns the current request's cache and `traceparent`, if one of the libraries called."""
     caller = sys._getframe()
     while caller.f_back and _package(caller) in ("tidegate", "limits"):
         caller = caller.f_back
 
-    state: dict[str, dict[Any, Any]] = {}
+    state: dict[str, Any] = {}
+    traceparent = None
     if _package(caller) == "flask_limiter" and sys.modules["flask"].has_request_context():
         state = sys.modules["flask"].request.environ
+        traceparent = state.get("HTTP_TRACEPARENT")
     elif _package(caller) == "slowapi":
         state = _asgi_scope(caller) or _asgi_scope(caller.f_back) or {}
-    return state.setdefault(CACHE_KEY, {})
+        traceparent = dict(state.get("headers", ())).get(b"traceparent", b"").decode("latin-1")
+    return state.setdefault(CACHE_KEY, {}), traceparent
 
 
 def _package(frame: FrameType) -> str:

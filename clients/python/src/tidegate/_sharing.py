@@ -34,7 +34,7 @@ class SharedRequests:
     async def decide(self, request: Request) -> Decision:
         loop = asyncio.get_running_loop()
         line = Line(request, loop.create_future())
-        if request.idempotency_key is not None:
+        if request.idempotency_key is not None or request.is_sampled:
             spawn(self._send([line]))
         elif loop in self._queues:
             self._queues[loop].append(line)

@@ -84,7 +84,10 @@ class RateLimit:
         )
         cost = await _evaluate(self._cost, request)
         on_failure = await _evaluate(self._on_failure, request)
-        return await self._client.acheck(attributes, cost, on_failure=on_failure)
+        traceparent = request.headers.get("traceparent")
+        return await self._client.acheck(
+            attributes, cost, on_failure=on_failure, traceparent=traceparent
+        )
 
 
 class RateLimitMiddleware:

@@ -1,7 +1,11 @@
 """Storages for the `limits` package. Importing this module registers their URI schemes."""
 
+import inspect
+import logging
 import sys
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 from urllib.parse import unquote, urlsplit
 
@@ -14,7 +18,7 @@ from ._decision import Decision
 from ._errors import InvalidCheckError, TidegateError, UnavailableError
 from ._log import ThrottledLog
 from ._rate import LIMIT_NAME, Rate, adapter_attributes, environment_options, require_setup
-from ._request_cache import request_cache
+from ._request_cache import request_state
 
 __all__ = ["AsyncTidegateStorage", "TidegateStorage"]
 
@@ -22,6 +26,8 @@ _SCHEMES = {"tidegate": "http", "tidegate+https": "https", "tidegate+unix": "uni
 _FIXED = "fixed-window"
 _SLIDING = "sliding-window"
 _MOVING = "sliding-log"
+_ALGORITHMS = (_FIXED, _SLIDING, _MOVING, "token-bucket")
+_NUMERIC_OPTIONS = {"timeout": float, "connect_timeout": float, "max_connections": int}
 _MAX_LOG_QUOTA = 1000
 _NO_RESET = "a service cannot reset all callers; use clear() for one, or `tidegate reset`"
 
@@ -33,6 +39,14 @@ class _Window(NamedTuple):
     allowed: bool
     used: int
     reset_at: float
+
+    def forfeited(self, cost: int) -> int:
+        """Returns the remaining quota if `cost` was denied for exceeding it, and otherwise 0.
+
+        The fixed-window strategy charges denied hits. Costs deducted after the response rely on it.
+        """
+        remaining = self.rate.quota - self.used
+        return remaining if not self.allowed and cost > remaining else 0
 
     def as_count(self) -> int:
         # `limits` compares this with the quota, and must reach the same decision as the node.
@@ -50,14 +64,47 @@ class _Window(NamedTuple):
 class _Adapter:
     """The logic that the sync and async storages share."""
 
-    def __init__(self, uri: str, wrap_exceptions: bool = False, **options: Any) -> None:
+    def __init__(
+        self,
+        uri: str,
+        wrap_exceptions: bool = False,
+        *,
+        algorithm: str | None = None,
+        key_prefix: str = "",
+        **options: Any,
+    ) -> None:
         super().__init__(uri, wrap_exceptions)  # type: ignore[call-arg]
-        self._client = Client(**(environment_options() | options | _uri_options(uri)))
+        if algorithm not in (None, *_ALGORITHMS):
+            raise ValueError(f"algorithm must be one of {_ALGORITHMS}, not {algorithm!r}")
+        if options.get("db") or urlsplit(uri).path.strip("/").isdecimal():
+            raise ValueError("Tidegate has no numbered databases; separate counts with key_prefix")
+
+        # The library's fallback and `swallow_errors` only work if an outage raises.
+        defaults: dict[str, Any] = environment_options() | {"on_failure": "closed"}
+        self._client = Client(**(defaults | _client_options(options) | _uri_options(uri)))
+        self._algorithm = algorithm
+        self._prefix = f"{key_prefix}:" if key_prefix else ""
         self._log = ThrottledLog()
 
     @property
     def base_exceptions(self) -> type[Exception]:
         return TidegateError
+
+    def _request(self, key: str, algorithm: str) -> dict[str, Any]:
+        rate = _rate_in(key)
+        algorithm = self._algorithm or algorithm
+        if algorithm == _MOVING and rate.quota > _MAX_LOG_QUOTA:
+            algorithm = _SLIDING
+        attributes = adapter_attributes("limits", self._prefix + key)
+        return {"attributes": attributes, "limits": rate.limits(algorithm)}
+
+    @contextmanager
+    def _best_effort(self, action: str) -> Iterator[None]:
+        """Logs an outage instead of failing a request that has already been decided."""
+        try:
+            yield
+        except UnavailableError as error:
+            self._log.warn(f"could not {action}: {error}")
 
     def _read(self, decision: Decision, key: str, cost: int) -> _Window:
         rate = _rate_in(key)
@@ -99,12 +146,15 @@ class _Adapter:
 class TidegateStorage(
     _Adapter, storage.Storage, storage.MovingWindowSupport, storage.SlidingWindowCounterSupport
 ):
-    """The storage for `tidegate://:TOKEN@HOST:PORT`. Its options are those of `Client`."""
+    """The storage for `tidegate://:TOKEN@HOST:PORT`.
+
+    Its options are `algorithm`, `key_prefix` and those of `Client`.
+    """
 
     STORAGE_SCHEME = list(_SCHEMES)  # noqa: RUF012 (the base class forbids ClassVar)
 
     def incr(self, key: str, expiry: int, amount: int = 1) -> int:
-        return self._check(key, _FIXED, amount).as_count()
+        return self._check(key, _FIXED, int(amount)).as_count()
 
     def get(self, key: str) -> int:
         return self._check(key, _FIXED).used
@@ -127,11 +177,13 @@ class TidegateStorage(
         return self._check(key, _SLIDING).as_sliding()
 
     def clear(self, key: str) -> None:
-        for algorithm in (_FIXED, _MOVING):  # Both strategies call this method.
-            self._client.reset(limit=LIMIT_NAME, **_request(key, algorithm))
+        with self._best_effort("clear a count"):
+            for algorithm in (_FIXED, _MOVING):  # Both strategies call this method.
+                self._client.reset(limit=LIMIT_NAME, **self._request(key, algorithm))
 
     def clear_sliding_window(self, key: str, expiry: int) -> None:
-        self._client.reset(limit=LIMIT_NAME, **_request(key, _SLIDING))
+        with self._best_effort("clear a count"):
+            self._client.reset(limit=LIMIT_NAME, **self._request(key, _SLIDING))
 
     def reset(self) -> int | None:
         raise NotImplementedError(_NO_RESET)
@@ -145,11 +197,19 @@ class TidegateStorage(
 
     def _check(self, key: str, algorithm: str, cost: int = 0) -> _Window:
         """Charges `cost`. A cost of 0 is a query, which reuses this request's last result."""
-        cache: dict[object, _Window] = request_cache()
+        cache: dict[object, _Window]
+        cache, traceparent = request_state()
         if cost or (self, key) not in cache:
-            decision = self._client.check(cost=cost, **_request(key, algorithm))
+            request = self._request(key, algorithm)
+            request["traceparent"] = traceparent
+            decision = self._client.check(cost=cost, **request)
             decision.release()  # A storage never learns when the response ends.
-            cache[self, key] = self._read(decision, key, cost)
+            window = self._read(decision, key, cost)
+            if algorithm == _FIXED and (rest := window.forfeited(cost)):
+                with self._best_effort("charge a denied hit"):
+                    self._client.report(cost=rest, **request)
+                    window = window._replace(used=window.rate.quota)
+            cache[self, key] = window
         return cache[self, key]
 
 
@@ -161,7 +221,7 @@ class AsyncTidegateStorage(
     STORAGE_SCHEME = [f"async+{scheme}" for scheme in _SCHEMES]  # noqa: RUF012
 
     async def incr(self, key: str, expiry: int, amount: int = 1) -> int:
-        return (await self._check(key, _FIXED, amount)).as_count()
+        return (await self._check(key, _FIXED, int(amount))).as_count()
 
     async def get(self, key: str) -> int:
         return (await self._check(key, _FIXED)).used
@@ -184,11 +244,13 @@ class AsyncTidegateStorage(
         return (await self._check(key, _SLIDING)).as_sliding()
 
     async def clear(self, key: str) -> None:
-        for algorithm in (_FIXED, _MOVING):  # Both strategies call this method.
-            await self._client.areset(limit=LIMIT_NAME, **_request(key, algorithm))
+        with self._best_effort("clear a count"):
+            for algorithm in (_FIXED, _MOVING):  # Both strategies call this method.
+                await self._client.areset(limit=LIMIT_NAME, **self._request(key, algorithm))
 
     async def clear_sliding_window(self, key: str, expiry: int) -> None:
-        await self._client.areset(limit=LIMIT_NAME, **_request(key, _SLIDING))
+        with self._best_effort("clear a count"):
+            await self._client.areset(limit=LIMIT_NAME, **self._request(key, _SLIDING))
 
     async def reset(self) -> int | None:
         raise NotImplementedError(_NO_RESET)
@@ -201,9 +263,13 @@ class AsyncTidegateStorage(
         return True
 
     async def _check(self, key: str, algorithm: str, cost: int = 0) -> _Window:
-        decision = await self._client.acheck(cost=cost, **_request(key, algorithm))
+        decision = await self._client.acheck(cost=cost, **self._request(key, algorithm))
         await decision.arelease()
-        return self._read(decision, key, cost)
+        window = self._read(decision, key, cost)
+        if algorithm == _FIXED and (rest := window.forfeited(cost)):
+            with self._best_effort("charge a denied hit"):
+                await self._client.areport(cost=rest, **self._request(key, algorithm))
+        return window
 
 
 def _uri_options(uri: str) -> dict[str, Any]:
@@ -221,11 +287,23 @@ def _uri_options(uri: str) -> dict[str, Any]:
     return options
 
 
-def _request(key: str, algorithm: str) -> dict[str, Any]:
-    rate = _rate_in(key)
-    if algorithm == _MOVING and rate.quota > _MAX_LOG_QUOTA:
-        algorithm = _SLIDING
-    return {"attributes": adapter_attributes("limits", key), "limits": rate.limits(algorithm)}
+def _client_options(options: dict[str, Any]) -> dict[str, Any]:
+    """Drops the options that were meant for Redis, and parses numbers given as strings."""
+    known = inspect.signature(Client).parameters
+    if ignored := ", ".join(name for name in options if name not in known):
+        logging.getLogger("tidegate").warning(
+            "Tidegate: ignoring the storage options %s; the client takes %s",
+            ignored,
+            ", ".join(known),
+        )
+
+    result = {name: options[name] for name in known if options.get(name) is not None}
+    for name in result.keys() & _NUMERIC_OPTIONS:
+        try:
+            result[name] = _NUMERIC_OPTIONS[name](result[name])
+        except ValueError:
+            raise ValueError(f"{name} must be a number, not {result[name]!r}") from None
+    return result
 
 
 def _rate_in(key: str) -> Rate:

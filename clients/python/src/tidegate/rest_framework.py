@@ -55,7 +55,12 @@ class TidegateThrottle(BaseThrottle):  # type: ignore[misc]
         except AddressError as error:
             return error.decision
         cost = options.cost if isinstance(options.cost, int) else options.cost(request)
-        return options.client.check(attributes, cost, on_failure=options.on_failure(request))
+        return options.client.check(
+            attributes,
+            cost,
+            on_failure=options.on_failure(request),
+            traceparent=request.META.get("HTTP_TRACEPARENT"),
+        )
 
 
 def _user_id(user: Any) -> str | None:

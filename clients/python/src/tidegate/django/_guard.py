@@ -28,16 +28,24 @@ class Check(NamedTuple):
     on_failure: OnFailure
     limits: Limits = None
 
-    def send(self) -> Decision:
+    def send(self, request: HttpRequest) -> Decision:
         client = current_settings().client
         return client.check(
-            self.attributes, self.cost, on_failure=self.on_failure, limits=self.limits
+            self.attributes,
+            self.cost,
+            on_failure=self.on_failure,
+            limits=self.limits,
+            traceparent=request.META.get("HTTP_TRACEPARENT"),
         )
 
-    async def asend(self) -> Decision:
+    async def asend(self, request: HttpRequest) -> Decision:
         client = current_settings().client
         return await client.acheck(
-            self.attributes, self.cost, on_failure=self.on_failure, limits=self.limits
+            self.attributes,
+            self.cost,
+            on_failure=self.on_failure,
+            limits=self.limits,
+            traceparent=request.META.get("HTTP_TRACEPARENT"),
         )
 
 
@@ -86,7 +94,7 @@ def guard(
         check = plan_or_reject(request)
         if check is None:
             return view(request, *args, **kwargs)
-        decision = check.send() if isinstance(check, Check) else check
+        decision = check.send(request) if isinstance(check, Check) else check
 
         response = None
         try:
@@ -105,7 +113,7 @@ def guard(
         check = await sync_to_async(plan_or_reject)(request)
         if check is None:
             return await view(request, *args, **kwargs)
-        decision = await check.asend() if isinstance(check, Check) else check
+        decision = await check.asend(request) if isinstance(check, Check) else check
 
         response = None
         try:
