@@ -7,10 +7,14 @@ import { clientFrom, type Client, type ClientOptions, type ClientSource } from "
 import { mayFailOpen, TidegateError } from "./error.js";
 import { requireOption } from "./options.js";
 
+const ALGORITHMS = ["fixed-window", "sliding-window", "sliding-log", "token-bucket"] as const;
 const PLAIN_KEY = /^[ -~]{1,256}$/;
 
 /** `url` and `token` default to the environment variables `TIDEGATE_URL` and `TIDEGATE_TOKEN`. */
-export type AdapterOptions = ClientSource<Partial<ClientOptions>>;
+export type AdapterOptions = ClientSource<Partial<ClientOptions>> & {
+  /** Default: `fixed-window`, which is aligned to the clock. Use `token-bucket` for a cooldown between requests. */
+  algorithm?: (typeof ALGORITHMS)[number];
+};
 
 /** The node's decision, and the state of the adapter's limit after it. */
 export type Count = LimitState & { allowed: boolean };
@@ -18,12 +22,20 @@ export type Count = LimitState & { allowed: boolean };
 /** Counts one library's hits. Every failure is passed to `onError` and thrown as a `TidegateError`. */
 export class Adapter {
   readonly client: Client;
+  readonly algorithm: string;
 
   constructor(
     private readonly library: string,
-    options: AdapterOptions,
+    { algorithm = "fixed-window", ...options }: AdapterOptions,
   ) {
+    requireOption(ALGORITHMS.includes(algorithm), `\`algorithm\` must be one of ${ALGORITHMS.join(", ")}`);
+    this.algorithm = algorithm;
     this.client = clientFrom(options.client ? options : withEnvironment(options));
+  }
+
+  /** An infinite limit never denies, and is too large for a bucket or a log. */
+  algorithmFor(quota: number): string {
+    return quota === Number.MAX_SAFE_INTEGER ? "fixed-window" : this.algorithm;
   }
 
   /** Charges `cost` if the limit allows it. A cost of 0 only reads. */
@@ -63,11 +75,18 @@ export class Adapter {
     }
   }
 
-  private countIn({ allowed, reason, limits }: Decision, limit: RequestLimit): Count {
+  private countIn({ allowed, reason, limits, retry_after_ms }: Decision, limit: RequestLimit): Count {
     const state = limits.find(({ name }) => name === limit.name);
-    if (state) return { ...state, allowed };
-    throw this.client.log(new TidegateError("store", `the node did not count: ${reason}`));
+    if (!state) throw this.client.log(new TidegateError("store", `the node did not count: ${reason}`));
+    // The libraries derive `Retry-After` from the reset, but only a fixed window makes a caller wait that long.
+    const waitMs = allowed || limit.algorithm === "fixed-window" ? null : retry_after_ms;
+    return { ...state, allowed, reset_after_ms: waitMs ?? state.reset_after_ms };
   }
+}
+
+/** Converts a library's limit, which may be fractional, infinite or a string from the environment, to a quota. */
+export function quotaOf(limit: unknown): number {
+  return Math.max(0, Math.min(Math.floor(Number(limit)), Number.MAX_SAFE_INTEGER));
 }
 
 function withEnvironment(options: Partial<ClientOptions>): ClientOptions {

@@ -35,6 +35,8 @@ export interface CheckRequest extends Amounts {
   limits?: RequestLimit[];
   /** Retries with the same key are charged only once. */
   idempotencyKey?: string;
+  /** The W3C trace context that the node's span joins. A malformed value is ignored. */
+  traceparent?: string;
 }
 
 /** The state of one limit for one caller. */
@@ -94,6 +96,7 @@ export interface Call<Body> {
   path: string;
   body?: string;
   idempotencyKey?: string;
+  traceparent?: string;
   /** The number of checks in it, each of which counts toward `maxChecks`. */
   checks?: number;
   /** Parses a response. Returns `undefined` for errors and for responses that did not come from a node. */
@@ -107,6 +110,7 @@ export const LINES_PATH = "/v1/check/lines";
 export const PROBLEM_TYPE = "application/problem+json";
 export const MAX_BODY_BYTES = 16 * 1024;
 const MAX_BATCH_BYTES = 1024 * 1024;
+const TRACEPARENT = /^[\da-f]{2}-[\da-f]{32}-[\da-f]{16}-[\da-f]{2}$/;
 const INVALID_STATUSES = [400, 401, 403, 409, 422];
 
 /** Parses a response, or throws the corresponding error. */
@@ -125,7 +129,7 @@ export function read<Body>(call: Call<Body>, response: NodeResponse, node: strin
 
 export function check(request: CheckRequest): Call<Decision> {
   const body = json(fieldsOf(request));
-  return { path: CHECK_PATH, body, idempotencyKey: keyOf(request), checks: 1, read: readDecision };
+  return { path: CHECK_PATH, body, ...headersOf(request), checks: 1, read: readDecision };
 }
 
 /** Coalesces checks into one request. Each response line has one check's status, headers and body. */
@@ -144,7 +148,7 @@ export function lines(checks: Call<Decision>[]): Call<NodeResponse[]> {
 
 export function reserve(request: CheckRequest, ttl_ms: number, on_expiry: string): Call<Decision> {
   const body = json({ ...fieldsOf(request), ttl_ms, on_expiry });
-  return { path: "/v1/reserve", body, idempotencyKey: keyOf(request), checks: 1, read: readDecision };
+  return { path: "/v1/reserve", body, ...headersOf(request), checks: 1, read: readDecision };
 }
 
 export function settle(reservation: string, { cost, costs }: Amounts, final: boolean): Call<Decision> {
@@ -161,7 +165,7 @@ export function release(reservation: string): Call<true> {
 }
 
 export function report(request: CheckRequest): Call<Decision> {
-  return { path: "/v1/report", body: json(fieldsOf(request)), idempotencyKey: keyOf(request), read: okWith("limits") };
+  return { path: "/v1/report", body: json(fieldsOf(request)), ...headersOf(request), read: okWith("limits") };
 }
 
 export function batch(requests: CheckRequest[]): Call<{ results: Decision[] }> {
@@ -183,9 +187,20 @@ export function reset(attributes: Attributes, limit: string | RequestLimit, poli
   };
 }
 
-function fieldsOf({ attributes, cost, costs, limits, idempotencyKey, ...others }: CheckRequest) {
-  rejectOptions(others, "a request has `attributes`, `cost`, `costs`, `limits` and `idempotencyKey`");
+function fieldsOf({ attributes, cost, costs, limits, idempotencyKey, traceparent, ...others }: CheckRequest) {
+  rejectOptions(others, "a request has `attributes`, `cost`, `costs`, `limits`, `idempotencyKey` and `traceparent`");
   return { attributes: normalizeAttributes(attributes), cost, costs, limits };
+}
+
+/** Whether the call belongs to a trace that is being recorded. */
+export function isSampled({ traceparent }: Call<unknown>): boolean {
+  return traceparent !== undefined && (parseInt(traceparent.slice(-2), 16) & 1) === 1;
+}
+
+function headersOf(request: CheckRequest) {
+  // The trace context comes from a customer, who must not be able to make the check fail.
+  const { traceparent = "" } = request;
+  return { idempotencyKey: keyOf(request), traceparent: TRACEPARENT.test(traceparent) ? traceparent : undefined };
 }
 
 function keyOf({ idempotencyKey: key }: CheckRequest): string | undefined {

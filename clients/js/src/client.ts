@@ -1,6 +1,7 @@
 import * as api from "./api.js";
 import { Coalescer } from "./coalescer.js";
 import { throttledWarning, TidegateError } from "./error.js";
+import { Host } from "./host.js";
 import { Node } from "./node.js";
 import { rejectOptions, requireOption } from "./options.js";
 import { Region } from "./region.js";
@@ -74,10 +75,12 @@ export class Client {
     }
     requireOption(Number.isInteger(maxChecks) && maxChecks > 0, "`maxChecks` must be a positive whole number");
     requireOnFailure(onFailure);
-    const nodes = [url]
-      .flat()
-      .map((each) => new Node(new Transport(each, connectTimeoutMs, token?.trim(), tls), maxChecks));
-    this.region = new Region(nodes, timeoutMs, (error) => this.log(error));
+    const hosts = [url].flat().map((each) => {
+      const createNode = (address?: string) =>
+        new Node(new Transport(each, connectTimeoutMs, token?.trim(), tls, address), maxChecks);
+      return new Host(createNode, connectTimeoutMs);
+    });
+    this.region = new Region(hosts, timeoutMs, (error) => this.log(error));
     this.coalescer = new Coalescer(this.region, maxChecks);
     this.onFailure = onFailure;
     this.onError = onError ?? throttledWarning();
@@ -130,7 +133,7 @@ export class Client {
   }
 
   /** Makes up to 1,000 checks. Like `usage`, `report` and `reset`, it throws a `TidegateError` if it fails. */
-  async batch(requests: Omit<api.CheckRequest, "idempotencyKey">[]): Promise<api.Decision[]> {
+  async batch(requests: Omit<api.CheckRequest, "idempotencyKey" | "traceparent">[]): Promise<api.Decision[]> {
     return (await this.call(() => this.region.call(api.batch(requests)))).results;
   }
 
@@ -151,7 +154,7 @@ export class Client {
 
   /** Stops health probes, and closes connections once idle. Neither keeps a process alive, so this is optional. */
   close(): void {
-    for (const node of this.region.nodes) node.transport.close();
+    for (const host of this.region.hosts) host.close();
   }
 
   /** @internal Makes a check for an adapter, which needs the decision or an exception. */

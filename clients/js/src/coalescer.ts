@@ -26,8 +26,8 @@ export class Coalescer {
   }
 
   check(call: api.Call<api.Decision>): Promise<api.NodeResponse<api.Decision>> {
-    // The idempotency key is a header, so it would apply to every coalesced check.
-    if (call.idempotencyKey) return this.region.call(call);
+    // The idempotency key and the trace context are headers, so they would apply to every coalesced check.
+    if (call.idempotencyKey || api.isSampled(call)) return this.region.call(call);
     const bytes = Buffer.byteLength(call.body!) + 1;
     if (this.waiters.length === this.maxLines || this.bytes + bytes > api.MAX_BODY_BYTES) this.flush();
     if (this.waiters.length === 0) afterPoll(() => this.flush());

@@ -133,7 +133,8 @@ export function createLimiter<Req extends object, Res>(
 
     const units = typeof cost === "function" ? await cost(request, response, attributes.route) : cost;
     const mode = typeof onFailure === "function" ? await onFailure(request, response, attributes.route) : onFailure;
-    const result = await client.check({ attributes, cost: units, onFailure: mode });
+    const traceparent = exchange.incoming.headers.traceparent?.toString();
+    const result = await client.check({ attributes, cost: units, onFailure: mode, traceparent });
     const slot = result.decision?.reservation ? new Slot(exchange, result.release) : undefined;
     (request as Record<string, unknown>)[requestPropertyName] = infoOf(result);
     const proceed = () => result.allowed && (slot?.handOver() ?? true);

@@ -1,5 +1,6 @@
 import { CHECK_PATH, LINES_PATH, type NodeResponse, type Call } from "./api.js";
 import { mayFailOpen, RETRY_PREFIX, TidegateError, UnsentError } from "./error.js";
+import type { Host } from "./host.js";
 import type { Node } from "./node.js";
 import { delay } from "./timers.js";
 
@@ -14,7 +15,7 @@ export class Region {
   private turn = 0;
 
   constructor(
-    readonly nodes: Node[],
+    readonly hosts: Host[],
     private readonly timeoutMs: number,
     private readonly log: (error: TidegateError) => void,
   ) {}
@@ -25,13 +26,16 @@ export class Region {
    * Releases and settlements skip the rotation and try `grantor` first, since other nodes may not know the grant.
    */
   async call<Body>(call: Call<Body>, grantor?: Node): Promise<NodeResponse<Body>> {
-    const first = grantor ? this.nodes.indexOf(grantor) : this.turn;
-    const untried = [...this.nodes.slice(first), ...this.nodes.slice(0, first)];
+    for (const host of this.hosts) host.refresh();
+    for (const { firstLookup } of this.hosts) if (firstLookup) await firstLookup;
+    const nodes = this.hosts.flatMap((host) => host.nodes);
+    const first = grantor && nodes.includes(grantor) ? nodes.indexOf(grantor) : this.turn;
+    const untried = [...nodes.slice(first), ...nodes.slice(0, first)];
     let failure: TidegateError | undefined;
     let isRetry = false;
     for (let node; (node = pick(untried, call));) {
       untried.splice(untried.indexOf(node), 1);
-      if (!grantor && !isRetry) this.turn = this.nodes.indexOf(node) + 1;
+      if (!grantor && !isRetry) this.turn = nodes.indexOf(node) + 1;
       try {
         return await node.call(call, this.timeoutFor(call));
       } catch (error) {

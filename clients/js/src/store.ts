@@ -1,14 +1,17 @@
 import { createHash } from "node:crypto";
-import { Adapter, type AdapterOptions } from "./adapter.js";
+import { Adapter, quotaOf, type AdapterOptions } from "./adapter.js";
 import type { LimitState, RequestLimit } from "./api.js";
 import { mayFailOpen, type TidegateError } from "./error.js";
-import { rejectOptions } from "./options.js";
+import { rejectOptions, requireOption } from "./options.js";
 
 const MAX_UNCHARGED_KEYS = 100_000;
 const LIMIT_NAME = /^[\w.-]{1,32}$/;
 
+/** The number of limiters without a prefix in this process, by rate. */
+const limitersByRate = new Map<string, number>();
+
 export type StoreOptions = AdapterOptions & {
-  /** Separates this limiter's counts from those of others. By default, limiters with the same rate share them. */
+  /** Names this limiter's counts. Default: its rate, numbered in order of creation if several limiters have it. */
   prefix?: string;
 };
 
@@ -33,7 +36,7 @@ export class TidegateStore {
   private readonly hasOnFailure: boolean;
   private options!: LimiterOptions;
   private limit!: RequestLimit;
-  /** Undefined if `limit` is a function, whose results a store never sees. The node then only counts. */
+  /** Undefined if the store cannot know the threshold. The node then only counts, and the library decides. */
   private quota?: number;
   private windowId = 0;
   /** Hits in the current window that were denied or failed open, by key. Their decrements must not refund. */
@@ -48,16 +51,24 @@ export class TidegateStore {
 
   init(options: LimiterOptions): void {
     const window = `${Math.ceil(options.windowMs)}ms`;
+    // A store never sees the results of a function, and express-slow-down passes 0 in order to see every hit.
+    const quota = quotaOf(options.limit) || undefined;
+    // Limiters that share a store share a count, but each compares it with its own limit.
+    this.quota = this.options && this.quota !== quota ? undefined : quota;
     this.options = options;
-    this.quota = Number.isInteger(options.limit) ? Number(options.limit) : undefined;
-    this.prefix ??= `${this.quota ?? "hits"}-per-${window}`;
+    this.prefix ??= uniquePrefix(`${this.quota ?? "hits"}-per-${window}`);
     this.limit = {
       name: LIMIT_NAME.test(this.prefix) ? this.prefix : digest(this.prefix),
       // Busy nodes do not replicate usage far below the quota, so an unknown quota must be the smallest possible.
       quota: this.quota ?? 1,
       window,
-      algorithm: "fixed-window",
+      algorithm: this.quota ? this.adapter.algorithmFor(this.quota) : "fixed-window",
     };
+    // This comes last because express-rate-limit only logs the error, and goes on to use the store.
+    requireOption(
+      !!this.quota || this.adapter.algorithm === "fixed-window",
+      "`algorithm` needs a constant, positive `limit`",
+    );
   }
 
   async increment(key: string): Promise<Hits> {
@@ -66,7 +77,8 @@ export class TidegateStore {
 
       const count = await this.adapter.check(key, this.limit);
       const hits = this.track(count);
-      if (count.allowed) return hits;
+      // The library must reach the same decision as the node, even if an operator has granted a credit.
+      if (count.allowed) return { ...hits, totalHits: Math.min(hits.totalHits, this.quota) };
       await this.recordUncharged(key);
       return { ...hits, totalHits: this.quota + 1 };
     } catch (error) {
@@ -82,7 +94,7 @@ export class TidegateStore {
 
     if (this.adapter.failsOpen(error)) {
       await this.recordUncharged(key).catch(() => {});
-      return { totalHits: 1, resetTime: new Date(Date.now() + windowMs) };
+      return { totalHits: 1, resetTime: new Date(Date.now() + Number(windowMs)) };
     }
     // `passOnStoreError` passes the request after any exception, so only a count can deny it.
     if (passOnStoreError) return uncountedDenial();
@@ -99,9 +111,12 @@ export class TidegateStore {
     return this.track(await this.adapter.check(key, this.limit, 0));
   }
 
+  /** Never rejects: apps call it without `await`, so a rejection would end the process. Failures go to `onError`. */
   async resetKey(key: string): Promise<void> {
-    await this.adapter.reset(key, this.limit);
-    this.unchargedHits.delete(digest(key));
+    await this.adapter.reset(key, this.limit).then(
+      () => this.unchargedHits.delete(digest(key)),
+      () => {},
+    );
   }
 
   /** Follows the node's current window, and converts its state for the library. */
@@ -127,6 +142,16 @@ export class TidegateStore {
     else this.unchargedHits.delete(id);
     return hits > 0;
   }
+}
+
+/** Replicas of an app create their limiters in the same order, so they agree on the numbers. */
+function uniquePrefix(rate: string): string {
+  const number = (limitersByRate.get(rate) ?? 0) + 1;
+  limitersByRate.set(rate, number);
+  if (number === 2) {
+    console.warn(`tidegate: limiters of ${rate} are told apart by creation order: give each store a \`prefix\``);
+  }
+  return number === 1 ? rate : `${rate}-${number}`;
 }
 
 /** A count above any limit. Its elapsed `resetTime` keeps express-rate-limit from decrementing it. */

@@ -1,4 +1,4 @@
-import { Adapter, type AdapterOptions } from "./adapter.js";
+import { Adapter, quotaOf, type AdapterOptions } from "./adapter.js";
 
 /** A storage for `@nestjs/throttler` 6. A failure that does not fail open is thrown, and Nest responds with a 500. */
 export class TidegateThrottlerStorage {
@@ -10,11 +10,15 @@ export class TidegateThrottlerStorage {
 
   /** Counts one hit. Nest passes durations in milliseconds, and expects seconds in return. */
   async increment(key: string, ttl: number, limit: number, blockDuration: number, throttlerName: string) {
+    const quota = quotaOf(limit);
+    // Apps turn a throttler off with a `ttl` of 0, which makes every hit expire at once.
+    if (Number(ttl) === 0) return { totalHits: 1, timeToExpire: 0, isBlocked: quota === 0, timeToBlockExpire: 0 };
     const blocks = blockDuration > 0;
     // A throttler's name can be any text, unlike a limit's, so it goes in the key.
     const count = this.adapter.check(`${key}:${throttlerName}`, {
       name: "throttler",
-      quota: Math.min(limit, Number.MAX_SAFE_INTEGER), // JSON has no Infinity.
+      quota,
+      algorithm: this.adapter.algorithmFor(quota),
       window: `${Math.ceil(ttl)}ms`,
       ban: blocks ? `${Math.ceil(blockDuration)}ms` : undefined,
     });
@@ -26,7 +30,7 @@ export class TidegateThrottlerStorage {
     // The node reports when both the window and the block are over.
     const secondsUpTo = (ms: number) => Math.ceil(Math.min(reset_after_ms, ms) / 1000);
     return {
-      totalHits: allowed ? used : limit + 1,
+      totalHits: allowed ? used : quota + 1,
       timeToExpire: secondsUpTo(ttl),
       isBlocked: !allowed,
       timeToBlockExpire: allowed ? 0 : secondsUpTo(blocks ? blockDuration : ttl),

@@ -13,6 +13,8 @@ export type TlsOptions = SecureContextOptions & { servername?: string };
 export class Transport {
   /** The node's address for messages, without a password. */
   readonly name: string;
+  /** The name that each new connection resolves, if any. */
+  readonly dnsName?: string;
   isClosed = false;
   private readonly basePath: string;
   /** Headers sent with every request. A `#` field keeps the token out of `console.log`. */
@@ -21,7 +23,8 @@ export class Transport {
   /** A node serves checks faster on a connection that has carried only checks. */
   private readonly idle = { checks: [] as Connection[], others: [] as Connection[] };
 
-  constructor(url: string, connectTimeoutMs: number, token?: string, tls?: TlsOptions) {
+  /** With `address`, it connects there, and uses the host in `url` only for HTTP and TLS. */
+  constructor(url: string, connectTimeoutMs: number, token?: string, tls?: TlsOptions, address?: string) {
     requireOption(/^(https?:\/\/|unix:)./.test(url), "`url` must begin with http://, https:// or unix:");
     const [isUnix, secure] = [url.startsWith("unix:"), url.startsWith("https:")];
     requireOption(!tls || secure, "`tls` needs a `url` with https://");
@@ -30,11 +33,11 @@ export class Transport {
     requireOption(!(token && auth), "`token` and a password in `url` need the same header: remove one");
     const credentials = token ? `Bearer ${token}` : auth && `Basic ${Buffer.from(auth).toString("base64")}`;
 
-    this.name = isUnix ? url : parsed.origin;
+    this.name = isUnix ? url : parsed.origin + (address ? ` (${address})` : "");
     this.basePath = parsed.pathname.replace(/\/$/, "");
     this.#headers = credentials ? { authorization: credentials } : {};
 
-    const target = isUnix ? { path: url.slice("unix:".length) } : { host: hostname!, port: Number(port) };
+    const target = isUnix ? { path: url.slice("unix:".length) } : { host: address ?? hostname!, port: Number(port) };
     let openSocket = () => net.connect(target);
     if (secure) {
       // SNI does not allow IP addresses.
@@ -42,19 +45,21 @@ export class Transport {
       const options = { ...target, servername, secureContext: createSecureContext(tls) };
       openSocket = () => connectTls(options);
     }
-    const needsLookup = !isUnix && !net.isIP(hostname!);
+    const needsLookup = !isUnix && !address && !net.isIP(hostname!);
+    if (needsLookup) this.dnsName = hostname!;
     const lingering = new Set<Connection>();
     this.endpoint = { name: this.name, origin: parsed.origin, needsLookup, connectTimeoutMs, lingering, openSocket };
   }
 
   /** Sends a request. It rejects with an `UnsentError` if nothing was written. */
   async send(
-    { path, body, idempotencyKey }: Call<unknown>,
+    { path, body, idempotencyKey, traceparent }: Call<unknown>,
     timeoutMs: number,
     onLate?: (response: NodeResponse) => void,
   ): Promise<NodeResponse> {
     const headers = { ...this.#headers };
     if (idempotencyKey) headers["idempotency-key"] = idempotencyKey;
+    if (traceparent) headers.traceparent = traceparent;
     if (body) headers["content-type"] = "application/json";
 
     // undici waits for the global `setImmediate` before it reuses a socket, and would hang under fake timers.

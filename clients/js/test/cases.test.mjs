@@ -63,6 +63,23 @@ for (const example of cases) {
 }
 
 for (const [name, start] of Object.entries(services)) {
+  test(`${name} forwards a valid traceparent`, async (t) => {
+    const { url, requests } = await fakeNode(t);
+    const service = await start(t, { url, timeoutMs });
+    const valid = `00-${"a".repeat(32)}-${"b".repeat(16)}-01`;
+    for (const traceparent of [valid, "ü"]) await get(service, "/", { traceparent });
+    assert.deepEqual(
+      requests.map(({ headers }) => headers.traceparent),
+      [valid, undefined],
+    );
+  });
+
+  test(`${name} responds with 429 to a caller over the limit while Redis is down`, async (t) => {
+    const denial = JSON.stringify({ allowed: false, degraded: true, reason: "limit", limits: [] });
+    const { url } = await fakeNode(t, (response) => response.writeHead(429).end(denial));
+    assert.equal((await get(await start(t, { url, timeoutMs }))).status, 429);
+  });
+
   test(`${name} normalizes routes`, async (t) => {
     const { url, checks } = await fakeNode(t);
     const service = await start(t, { url, timeoutMs });

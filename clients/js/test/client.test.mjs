@@ -4,6 +4,9 @@ import { closeSync, openSync, readFileSync } from "node:fs";
 import { open } from "node:fs/promises";
 import { createRequire } from "node:module";
 import { createServer } from "node:net";
+import dns from "node:dns";
+import { once } from "node:events";
+import net from "node:net";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { inspect } from "node:util";
@@ -195,6 +198,20 @@ test("a DNS lookup that queues in a busy thread pool does not time out", async (
   for (const reader of await Promise.all(readers)) await reader.close();
   closeSync(writer);
   assert.equal(await outcome, "admitted");
+});
+
+test("a frozen or dead address does not take down the others behind its name", async (t) => {
+  const { port } = new URL((await fakeNode(t)).url);
+  const frozen = net.createServer((socket) => socket.unref()).listen(port, "127.0.0.2");
+  await once(frozen, "listening");
+  const addresses = [2, 3, 1].map((last) => ({ address: `127.0.0.${last}`, family: 4 }));
+  t.mock.method(dns, "lookup", (_name, _options, callback) => setImmediate(callback, null, addresses));
+  const client = connect(`http://nodes.test:${port}`, { timeoutMs: 300 });
+  t.after(() => {
+    client.close();
+    frozen.close();
+  });
+  for (let count = 0; count < 6; count++) assert.equal(await check(client), "admitted");
 });
 
 test("`close` lets checks in flight finish", async (t) => {

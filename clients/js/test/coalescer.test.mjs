@@ -19,6 +19,15 @@ test("concurrent checks share requests of at most 32 lines and 16 KiB", async (t
   }
 });
 
+test("only a check in a sampled trace is sent alone", async (t) => {
+  const node = await fakeNode(t);
+  const client = connect(node.url);
+  const check = (flags) =>
+    client.check({ attributes: {}, traceparent: `00-${"a".repeat(32)}-${"b".repeat(16)}-${flags}` });
+  await Promise.all(["00", "01", "02"].map(check));
+  assert.deepEqual(sizes(node), [2, 1]);
+});
+
 test("each line counts toward the in-flight limit", async (t) => {
   let [responded, most] = [0, 0];
   const node = await fakeNode(t, (response) => {

@@ -1,6 +1,7 @@
 import { createAdaptorServer } from "@hono/node-server";
 import express from "express";
 import { rateLimit } from "express-rate-limit";
+import { slowDown } from "express-slow-down";
 import { Hono } from "hono";
 import { rateLimiter, RedisStore as HonoRedisStore } from "hono-rate-limiter";
 import assert from "node:assert/strict";
@@ -8,7 +9,7 @@ import { createServer } from "node:http";
 import { test } from "node:test";
 import { RedisStore } from "rate-limit-redis";
 import { TidegateStore } from "tidegate";
-import { assertParity, startAdapterNode, startRedis } from "./support/adapters.mjs";
+import { assertParity, startAdapterNode, startDegradedNode, startRedis } from "./support/adapters.mjs";
 import { DEAD, fakeNode, get, listen } from "./support/http.mjs";
 import { policy, WINDOW_MS } from "./support/node.mjs";
 
@@ -37,6 +38,17 @@ const libraries = {
   },
 };
 
+const variants = {
+  plain: {},
+  strings: { limit: "2", windowMs: String(WINDOW_MS), validate: false },
+  requestWasSuccessful: { skipSuccessfulRequests: true, requestWasSuccessful: () => false },
+  "limit of 0": { limit: 0, validate: false },
+  "limit function": { limit: async () => 3, standardHeaders: "draft-7" },
+  "limit function, skipping": { limit: () => 3, skipFailedRequests: true },
+  skipFailedRequests: { skipFailedRequests: true },
+  skipSuccessfulRequests: { skipSuccessfulRequests: true },
+};
+
 async function sendSequence(t, server, options, store) {
   const decrement = t.mock.method(store, "decrement");
   const url = await listen(t, server({ windowMs: WINDOW_MS, limit: 2, store, ...options }));
@@ -53,14 +65,6 @@ async function sendSequence(t, server, options, store) {
 test("TidegateStore responds like each library's Redis store", async (t) => {
   const node = await startAdapterNode(t);
   const redis = await startRedis(t);
-  const variants = {
-    plain: {},
-    "limit of 0": { limit: 0, validate: false },
-    "limit function": { limit: async () => 3, standardHeaders: "draft-7" },
-    "limit function, skipping": { limit: () => 3, skipFailedRequests: true },
-    skipFailedRequests: { skipFailedRequests: true },
-    skipSuccessfulRequests: { skipSuccessfulRequests: true },
-  };
 
   for (const [library, { server, redisStore }] of Object.entries(libraries)) {
     for (const [variant, options] of Object.entries(variants)) {
@@ -69,6 +73,34 @@ test("TidegateStore responds like each library's Redis store", async (t) => {
         const actual = await sendSequence(t, server, options, new TidegateStore({ ...node, prefix }));
         assertParity(actual, await sendSequence(t, server, options, redisStore(redis, prefix)));
       });
+    }
+  }
+});
+
+test("every option and method survives an outage", async (t) => {
+  t.mock.method(console, "error", () => {});
+  const degraded = await startDegradedNode(t);
+  for (const [state, url] of Object.entries({ "Redis down": degraded.url, "nodes down": DEAD })) {
+    for (const [library, { server }] of Object.entries(libraries)) {
+      for (const [variant, options] of Object.entries(variants)) {
+        const prefix = `${state}: ${library}: ${variant}`;
+        await t.test(prefix, async (t) => {
+          const store = new TidegateStore({ ...degraded, url, prefix });
+          const service = await listen(t, server({ windowMs: WINDOW_MS, limit: 2, store, ...options }));
+          const counted = options.skipFailedRequests ? 200 : 400;
+          const status = async () => (await get(service, `/k/${counted}`)).status;
+          const statuses = [await status(), await status(), await status()];
+
+          if (url !== DEAD && (options.limit ?? 2) > 0) assert.deepEqual([statuses[0], statuses[2]], [counted, 429]);
+          else if (library === "express") assert.deepEqual(statuses, [503, 503, 503]);
+          else assert.deepEqual(statuses, Array(3).fill(options.limit === 0 ? 429 : counted));
+
+          await store.decrement("k");
+          await store.resetKey("k");
+          if (url === DEAD) await assert.rejects(store.get("k"), { outcome: "unavailable" });
+          else assert.ok((await store.get("k")).totalHits >= 0);
+        });
+      }
     }
   }
 });
@@ -88,13 +120,43 @@ test("TidegateStore", async (t) => {
 
   await t.test("services share a count of any key, and read and reset it", async () => {
     for (const key of ["", "a +&b", "k".repeat(20_000), "\ud800"]) {
-      const [a, b] = [await start(key), await start(key)];
+      const [a, b] = [await start(key, {}, { prefix: "shared" }), await start(key, {}, { prefix: "shared" })];
       assert.deepEqual([await a.status(), await b.status(), await a.status()], [200, 200, 429]);
       assert.equal((await b.limiter.getKey(key)).totalHits, 2);
       await b.limiter.resetKey(key);
       assert.equal(await a.status(), 200);
     }
   });
+
+  await t.test("express-slow-down sees every hit", async (t) => {
+    const slow = slowDown({
+      windowMs: WINDOW_MS,
+      delayAfter: 1,
+      delayMs: (hits) => hits,
+      store: new TidegateStore(node),
+    });
+    const url = await listen(t, createServer(express().use(slow, (req, res) => res.json(req.slowDown.delay))));
+    for (const delay of ["0", "2", "3"]) assert.equal((await get(url)).body, delay);
+  });
+
+  await t.test("limiters that share a store apply their own limits", async () => {
+    const { store, status } = await start("one store", { limit: 2 });
+    store.init({ windowMs: WINDOW_MS, limit: 1 });
+    assert.deepEqual([await status(), await status(), await status()], [200, 200, 429]);
+  });
+
+  for (const algorithm of ["token-bucket", "sliding-log", "sliding-window"]) {
+    await t.test(`${algorithm} makes a cooldown last a whole period, and can be undone`, async () => {
+      const { store, service, status } = await start("k", { limit: 1 }, { algorithm, prefix: algorithm });
+      for (const undo of ["decrement", "resetKey"]) {
+        assert.equal(await status(), 200);
+        assert.ok((await get(service)).headers["retry-after"] > WINDOW_MS / 1000 - 60);
+        await store[undo]("k");
+      }
+      assert.equal(await status(), 200);
+      assert.throws(() => store.init({ windowMs: 1000, limit: () => 1 }), /constant, positive `limit`/);
+    });
+  }
 
   await t.test("an unusable key is neither shared nor passed", async () => {
     for (const [key, status] of [
@@ -135,8 +197,17 @@ test("TidegateStore", async (t) => {
     }
   });
 
-  await t.test("limiters with another rate or prefix count separately", async () => {
-    for (const options of [[], [{ limit: 3 }], [{ limit: () => 2 }], [{ windowMs: 1000 }], [{}, { prefix: "b" }]]) {
+  await t.test("limiters count separately", async () => {
+    for (const options of [
+      [],
+      [],
+      [{ limit: "2" }],
+      [{ limit: () => 9 }],
+      [{ limit: 3 }],
+      [{ limit: () => 2 }],
+      [{ windowMs: 1000 }],
+      [{}, { prefix: "b" }],
+    ]) {
       const { store } = await start("several", ...options);
       assert.equal((await store.increment("several")).totalHits, 1);
     }

@@ -6,7 +6,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { TidegateThrottlerStorage } from "tidegate";
-import { assertParity, startAdapterNode, startRedis } from "./support/adapters.mjs";
+import { assertParity, startAdapterNode, startDegradedNode, startRedis } from "./support/adapters.mjs";
 import { DEAD, fakeNode, get, listen, timeoutMs, until } from "./support/http.mjs";
 import { WINDOW_MS } from "./support/node.mjs";
 
@@ -31,8 +31,8 @@ async function startApp(t, storage) {
   Controller()(Routes);
 
   const throttlers = [
-    { ttl: WINDOW_MS, limit: 2 },
-    { ttl: WINDOW_MS, limit: 5, name: "other" },
+    { ttl: String(WINDOW_MS), limit: "2" },
+    { ttl: WINDOW_MS, limit: () => 5, name: "other" },
   ];
   // This key omits the throttler's name, so the storage has to keep the two counts apart.
   const generateKey = (context) => context.switchToHttp().getRequest().url;
@@ -78,6 +78,30 @@ test("a block outlasts the window, and ends after blockDuration", async (t) => {
     await until(() => isBlocked(ms));
     await until(async () => !(await isBlocked(ms)));
   }
+});
+
+test("limits hold while Redis is down", async (t) => {
+  const url = await startApp(t, new TidegateThrottlerStorage(await startDegradedNode(t)));
+  for (const route of Object.keys(ROUTES)) {
+    assert.equal((await get(url, `/${route}`)).status, 200);
+    await get(url, `/${route}`);
+    assert.equal((await get(url, `/${route}`)).status, 429);
+  }
+});
+
+test("a token bucket makes a cooldown last a whole period", async (t) => {
+  const storage = new TidegateThrottlerStorage({ ...(await startAdapterNode(t)), algorithm: "token-bucket" });
+  const hit = () => storage.increment("k", WINDOW_MS, "1", 0, "default");
+  assert.equal((await hit()).isBlocked, false);
+  const { totalHits, timeToBlockExpire } = await hit();
+  assert.equal(totalHits, 2);
+  assert.ok(timeToBlockExpire > WINDOW_MS / 1000 - 60);
+});
+
+test("a ttl of 0 or an infinite limit turns a throttler off", async (t) => {
+  const storage = new TidegateThrottlerStorage({ ...(await startAdapterNode(t)), algorithm: "token-bucket" });
+  assert.equal((await storage.increment("k", 0, 1, 0, "default")).isBlocked, false);
+  assert.equal((await storage.increment("k", 60_000, Infinity, 0, "default")).isBlocked, false);
 });
 
 test("a request makes one call per throttler", async (t) => {

@@ -13,13 +13,16 @@ request_limits = true
 `;
 
 /** Starts a node with a service token, and returns the options of an adapter that uses it. */
-export async function startAdapterNode(t, policies = ADAPTERS_POLICY) {
+export async function startAdapterNode(t, policies = ADAPTERS_POLICY, redisUrl) {
   const token = "the-service-token";
   const token_file = `${temporaryDirectory(t)}/token`;
   writeFileSync(token_file, token, { mode: 0o600 });
-  const { url } = await startNode(t, policies, { token_file });
+  const { url } = await startNode(t, policies, { token_file }, redisUrl);
   return { url, token, timeoutMs, onError() {} };
 }
+
+/** Like `startAdapterNode`, but the node's Redis is down. */
+export const startDegradedNode = (t) => startAdapterNode(t, ADAPTERS_POLICY, "redis://127.0.0.1:1");
 
 /** Runs Redis until the test `t` ends, and returns a client. */
 export async function startRedis(t) {

@@ -28,10 +28,11 @@ export function temporaryDirectory(t) {
 }
 
 /** Starts a real node, which runs until the test `t` ends. */
-export async function startNode(t, policies, listen = {}) {
+export async function startNode(t, policies, listen = {}, redisUrl) {
   const cwd = temporaryDirectory(t);
   const settings = Object.entries({ http: "127.0.0.1:0", admin: "127.0.0.1:0", deadline: "10s", ...listen });
   const lines = settings.map(([name, value]) => `listen.${name} = "${value}"`);
+  if (redisUrl) lines.push('store.kind = "redis"', `store.url = "${redisUrl}"`);
   writeFileSync(join(cwd, "node.toml"), ['policies = "policies.toml"', ...lines].join("\n"));
   writeFileSync(join(cwd, "policies.toml"), policies);
 
