@@ -117,6 +117,7 @@ async fn exports_unlabeled_caller_without_billing_dates() {
 async fn report_that_omits_a_label_stores_the_others_and_its_date() {
     let policies = POLICIES
         .replace(r#"window = "400d""#, r#"window = "month", anchor = "date""#)
+        .replace(r#", algorithm = "concurrency""#, "")
         .replace(r#"["customer"]"#, r#"["customer", "tier"]"#);
     let builder = Limiter::builder().policies(PolicySet::parse(&policies).unwrap());
     let (limiter, tasks) = builder.start().await.unwrap();
