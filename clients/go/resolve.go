@@ -84,17 +84,19 @@ func (c *Client) resolve(n *node) error {
 	return nil
 }
 
-// distinctServers counts a dual-stack server once. It returns nil for a single server, which is dialed by name so that
+// distinctServers returns the addresses to track. It returns nil for a single server, which is dialed by name so that
 // either IP version works.
 func distinctServers(ips []netip.Addr) []netip.Addr {
 	for i, ip := range ips {
 		ips[i] = ip.Unmap()
 	}
-	if slices.ContainsFunc(ips, netip.Addr.Is4) {
+	// The resolver lists routable addresses first. If IPv6 leads, this host may have no route for IPv4.
+	if len(ips) > 0 && ips[0].Is4() {
 		ips = slices.DeleteFunc(ips, netip.Addr.Is6)
 	}
 	slices.SortFunc(ips, netip.Addr.Compare)
-	if ips = slices.Compact(ips); len(ips) < 2 {
+	ips = slices.Compact(ips)
+	if len(ips) < 2 || (len(ips) == 2 && ips[0].Is4() != ips[1].Is4()) {
 		return nil
 	}
 	return ips[:min(len(ips), maxAddresses)]

@@ -37,3 +37,11 @@ func TestOneDeadAddressDoesNotFailOpen(t *testing.T) {
 		equal(t, "up", c.currentNodes()[0].isUp(), false)
 	}
 }
+
+func TestDualStackNameKeepsPreferredIPv6Addresses(t *testing.T) {
+	a4, b4 := netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("192.0.2.2")
+	a6, b6 := netip.MustParseAddr("2001:db8::1"), netip.MustParseAddr("2001:db8::2")
+	equal(t, "IPv6 first", len(distinctServers([]netip.Addr{a6, b6, a4, b4})), 4)
+	equal(t, "IPv4 first", len(distinctServers([]netip.Addr{a4, b4, a6, b6})), 2)
+	equal(t, "one server", len(distinctServers([]netip.Addr{a6, a4})), 0)
+}

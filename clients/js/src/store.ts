@@ -5,6 +5,7 @@ import { mayFailOpen, type TidegateError } from "./error.js";
 import { rejectOptions, requireOption } from "./options.js";
 
 const MAX_UNCHARGED_KEYS = 100_000;
+const MAX_NUMBERED_LIMITERS = 100;
 const LIMIT_NAME = /^[\w.-]{1,32}$/;
 
 /** The number of limiters without a prefix in this process, by rate. */
@@ -151,7 +152,11 @@ function uniquePrefix(rate: string): string {
   if (number === 2) {
     console.warn(`tidegate: limiters of ${rate} are told apart by creation order: give each store a \`prefix\``);
   }
-  return number === 1 ? rate : `${rate}-${number}`;
+  // An app that creates a store per request would otherwise start a new count each time, and never deny.
+  if (number === MAX_NUMBERED_LIMITERS + 1) {
+    console.warn(`tidegate: further limiters of ${rate} share one count: give each store a \`prefix\``);
+  }
+  return number === 1 ? rate : `${rate}-${Math.min(number, MAX_NUMBERED_LIMITERS)}`;
 }
 
 /** A count above any limit. Its elapsed `resetTime` keeps express-rate-limit from decrementing it. */

@@ -246,3 +246,14 @@ test("TidegateStore", async (t) => {
     assert.equal(await (await start("k", { passOnStoreError: true }, { url: DEAD })).status(), 200);
   });
 });
+
+test("stores that are created per request end up sharing a count", (t) => {
+  const warn = t.mock.method(console, "warn", () => {});
+  const prefixes = Array.from({ length: 150 }, () => {
+    const store = new TidegateStore({ url: DEAD, token: "token" });
+    store.init({ windowMs: 12_345, limit: 7 });
+    return store.prefix;
+  });
+  assert.equal(new Set(prefixes).size, 100);
+  assert.match(warn.mock.calls.at(-1).arguments[0], /share one count/);
+});
