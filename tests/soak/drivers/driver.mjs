@@ -19,6 +19,7 @@ client.region.call = async (call) => {
 };
 
 const undecided = (outcome, reason) => ({ outcome, degraded: false, reason });
+// Only valid for a policy that fails closed: under `degrade`, a denial with the reason `limit` may be degraded too.
 const refused = (reason) => ({ outcome: "denied", degraded: /store_unavailable|overload/.test(reason), reason });
 
 function answerOf({ outcome, decision, error }) {

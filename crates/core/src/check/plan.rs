@@ -192,7 +192,7 @@ pub enum PlanError {
     /// A per-request limit is invalid.
     #[error(transparent)]
     RequestLimit(Box<RequestLimitError>),
-    /// `costs` names an unknown unit, or a settlement omits a required one. The message has the details.
+    /// `costs` names an unknown unit, a settlement omits a required one, or a reservation matches a cost rule.
     #[error("{0}")]
     WrongCosts(Box<str>),
     /// The limits that apply have more units than one request may have.
@@ -315,12 +315,14 @@ impl CheckLimits {
                 continue;
             }
             let limits = policy.limits_within(attributes, budget);
-            // A settlement states one amount for all policies, so its reservation must too.
-            let factor =
-                if options.reserve.is_some() { 1 } else { policy.cost_factor(attributes, budget) };
+            let mut factor = policy.cost_factor(attributes, budget);
             // Matching has stopped early, so the policy or its override may be the wrong one.
             if budget.is_spent() {
                 continue;
+            }
+            if options.reserve.is_some() {
+                require_reservable(policy, factor)?;
+                factor = 1;
             }
             has_matched = true;
             planner.add_policy(policy, limits, factor);
@@ -853,6 +855,20 @@ pub(crate) fn decision(
         hidden,
         reservation: None,
     }
+}
+
+/// A settlement states one amount for all policies, so it would refund whatever a cost rule had added.
+fn require_reservable(policy: &Policy, factor: u32) -> Result<(), PlanError> {
+    let costs_more = |limit: &Limit| limit.unit.is_none() && limit.scaled_cost(1, factor) > 1;
+    if policy.shadow || !policy.limits.iter().any(costs_more) {
+        return Ok(());
+    }
+    let message = alloc::format!(
+        "policy \"{}\" has a `cost` rule for this request, which a reservation or lease cannot apply: \
+         use a check, or remove the rule and send the cost with the request",
+        policy.name
+    );
+    Err(PlanError::WrongCosts(message.into()))
 }
 
 /// Why a limit denied a request. `hidden` has the verdicts of bans.

@@ -165,6 +165,9 @@ pub(crate) struct Status {
 pub(crate) struct Usage {
     #[command(flatten)]
     pub(crate) node: AnyNode,
+    /// Also show a limit that an adapter or client sends with its checks, such as `{"name":"login","quota":5,"window":"1m"}`.
+    #[arg(long, value_name = "JSON")]
+    pub(crate) request_limit: Option<String>,
     /// Print JSON instead of a table.
     #[arg(long)]
     pub(crate) json: bool,
@@ -199,6 +202,9 @@ pub(crate) struct AnyNode {
 pub(crate) struct Reset {
     #[command(flatten)]
     pub(crate) node: AnyNode,
+    /// Reset only a limit that an adapter or client sends with its checks, such as `{"name":"login","quota":5,"window":"1m"}`.
+    #[arg(long, value_name = "JSON")]
+    pub(crate) request_limit: Option<String>,
     /// Reset only this policy. Required to reset a policy that is shared with other callers.
     #[arg(long, value_name = "NAME")]
     pub(crate) policy: Option<String>,

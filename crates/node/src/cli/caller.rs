@@ -21,6 +21,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Prints a caller's usage and recent denials.
 pub(crate) async fn usage(args: &Usage) -> Result<Exit, CliError> {
     let body = select_caller(&args.caller, json!({}))?;
+    let body = with_request_limit(body, args.request_limit.as_deref())?;
     let response = admin(&args.node).send(Method::POST, "/v1/callers/usage", Some(body)).await?;
     items(&response["warnings"]).iter().for_each(print_warning);
     if args.json {
@@ -47,6 +48,7 @@ pub(crate) async fn usage(args: &Usage) -> Result<Exit, CliError> {
 pub(crate) async fn reset(args: &Reset) -> Result<Exit, CliError> {
     let options = json!({ "id": args.selector.id, "policy": args.policy, "limit": args.limit, "dry_run": args.dry_run });
     let body = select_caller(&args.selector.caller, options)?;
+    let body = with_request_limit(body, args.request_limit.as_deref())?;
     let node = admin(&args.node);
     let response = node.send(Method::POST, "/v1/reset", Some(body)).await?;
     let verb = if args.dry_run { "would reset" } else { "resetting" };
@@ -88,6 +90,17 @@ fn admin(node: &AnyNode) -> NodeListener<'_> {
     let mut listener = NodeListener::admin(&node.url, &node.access);
     listener.timeout = LOOKUP_TIMEOUT;
     listener
+}
+
+fn with_request_limit(mut body: Value, limit: Option<&str>) -> Result<Value, CliError> {
+    if let Some(text) = limit {
+        // `null` would mean no limit, and so reset all of the caller's other limits.
+        let object = serde_json::from_str(text).map_err(|error| {
+            CliError::usage(format!("--request-limit must be a JSON object: {error}"))
+        })?;
+        body["request_limit"] = Value::Object(object);
+    }
+    Ok(body)
 }
 
 /// Adds the caller's name or attributes to a request body.

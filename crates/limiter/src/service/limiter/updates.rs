@@ -33,6 +33,7 @@ impl Limiter {
         let first =
             inner.engine.report(&policies, &secret, inner.clock.now(), subject, &options)?;
         let response = self.run_update("report", first).await?;
+        inner.metrics.observe_report(&response.decision);
         self.record_callers(&response.decision, &[subject], false, inner.clock.now());
         Ok(response)
     }

@@ -243,6 +243,26 @@ impl Metrics {
         }
     }
 
+    /// Counts a report to ad hoc limits as an allowed request. Adapters send these instead of checks when only their
+    /// library knows the quota, so the verdicts mean nothing. Other reports follow a check that was already counted.
+    pub(crate) fn observe_report(&self, decision: &Decision) {
+        let limits = self.limits.load();
+        let mut policy = None;
+        for verdict in decision.limits.iter().filter(|verdict| verdict.limit().id.is_ad_hoc()) {
+            let id = ad_hoc_id(&verdict.policy);
+            let Some(counters) = limits.get(&id) else { continue };
+            let (_, [allowed, _, _, error]) = &counters.by_tier[0];
+            let result = if decision.degraded { error } else { allowed };
+            result.inc();
+            if policy.replace(id) != Some(id) {
+                counters.of_policy.allowed.inc();
+            }
+        }
+        if policy.is_some() {
+            self.all_requests.allowed.inc();
+        }
+    }
+
     /// Counts a request whose tier is not defined in the limit's policy.
     pub(crate) fn unknown_tier(&self, limit: LimitId) {
         if let Some(counters) = self.limits.load().get(&limit) {

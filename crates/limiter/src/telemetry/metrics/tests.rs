@@ -286,4 +286,7 @@ fn ad_hoc_limits_share_one_series_per_policy() {
     let shared = LimitTraffic { name: "(request)".into(), checks: 2, near: 0, exceeded: 0 };
     assert_eq!(metrics.limits_of(&set.policies[0]), [shared]);
     assert_eq!(metrics.requests_of(&set.policies[0]).allowed, 1);
+
+    metrics.observe_report(&decision(&resolved, &[], None));
+    assert_eq!(metrics.requests_of(&set.policies[0]).allowed, 2);
 }

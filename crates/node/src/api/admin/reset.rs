@@ -3,6 +3,7 @@
 use axum::{Extension, body::Body, extract::State, http::StatusCode, response::Response};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
+use tidegate_core::{check::PlanError, policy::PolicySet};
 use tidegate_limiter::queries::ClusterQueries;
 use tidegate_listener::{
     body::{self, MAX_BODY_BYTES},
@@ -13,10 +14,10 @@ use utoipa::ToSchema;
 
 use super::{
     Admin, AdminState,
-    selector::{Labels, Resolver, Selector, Target, as_attributes, audit_event},
+    selector::{Labels, Resolver, Selector, Target, as_attributes, audit_event, request_limits},
 };
 use crate::{
-    api::http::{errors::to_problem, parse_body},
+    api::http::{errors::to_problem, json::LimitObject, parse_body},
     audit::Actor,
 };
 
@@ -32,6 +33,8 @@ struct ResetRequest {
     #[serde(default)]
     #[schema(value_type = BTreeMap<String, String>)]
     attributes: Labels,
+    /// A limit that is sent with the caller's checks. Requires `attributes`.
+    request_limit: Option<LimitObject>,
     /// Required if several policies match, or if other callers share the count.
     policy: Option<String>,
     /// Defaults to all limits.
@@ -83,10 +86,18 @@ pub(super) async fn reset(
     body: Body,
 ) -> Result<Response, HttpProblem> {
     let body = body::read(body, MAX_BODY_BYTES).await?;
-    let ResetRequest { name, id, attributes, policy, limit, dry_run } = parse_body(&body)?;
+    let ResetRequest { name, id, attributes, request_limit, policy, limit, dry_run } =
+        parse_body(&body)?;
 
     let attributes = as_attributes(&attributes);
-    let policies = node.policies();
+    let limits = request_limits(request_limit, &attributes)?;
+    let mut policies = node.policies();
+    if !limits.is_empty() {
+        let resolved = policies
+            .resolve_limits(&attributes, &limits)
+            .map_err(|error| to_problem(PlanError::RequestLimit(error.into())))?;
+        policies = PolicySet::new(resolved).into();
+    }
     let queries = node.queries();
     let resolver = Resolver {
         queries: queries.as_ref(),

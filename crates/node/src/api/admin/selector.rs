@@ -6,7 +6,9 @@ use axum::http::StatusCode;
 use futures_util::future::try_join_all;
 use tidegate_core::{
     ids::Secret,
-    policy::{Attributes, Limit, MAX_LABEL_BYTES, PolicyExplanation, PolicySet, attribute},
+    policy::{
+        Attributes, Limit, MAX_LABEL_BYTES, PolicyExplanation, PolicySet, RequestLimit, attribute,
+    },
 };
 use tidegate_limiter::{
     bounds::MAX_ATTRIBUTES,
@@ -17,11 +19,26 @@ use tidegate_listener::problem::HttpProblem;
 
 use super::callers::problem;
 use crate::{
-    api::choice::{ChoiceError, choose_among},
+    api::{
+        choice::{ChoiceError, choose_among},
+        http::json::LimitObject,
+    },
     audit::AuditEvent,
 };
 
 pub(super) type Labels = BTreeMap<String, String>;
+
+/// Reads the `request_limit` field. No names are stored for such a limit, so only attributes can select its caller.
+pub(super) fn request_limits(
+    limit: Option<LimitObject>,
+    attributes: &Attributes<'_>,
+) -> Result<Vec<RequestLimit>, HttpProblem> {
+    if limit.is_some() && attributes.is_empty() {
+        let message = "needs the caller's attributes, such as `adapter` and `key`";
+        return Err(HttpProblem::field("request_limit", message.to_owned()));
+    }
+    Ok(limit.into_iter().map(Into::into).collect())
+}
 
 /// How a request identifies a caller.
 #[derive(Clone, Copy)]

@@ -3,7 +3,7 @@
 use axum::{body::Body, extract::State, http::StatusCode, response::Response};
 use futures_util::future::try_join_all;
 use serde::{Deserialize, Serialize};
-use tidegate_core::policy::{Attributes, MAX_LABEL_BYTES};
+use tidegate_core::policy::{Attributes, MAX_LABEL_BYTES, RequestLimit};
 use tidegate_limiter::{
     RateLimiter as _,
     queries::{CallerUse, ClusterQueries, ResolvedCaller},
@@ -18,12 +18,13 @@ use utoipa::ToSchema;
 use super::{
     callers::problem,
     selector::{
-        Labels, Resolver, Selector, as_attributes, candidates, labels_agree, tier_warning,
-        unknown_caller,
+        Labels, Resolver, Selector, as_attributes, candidates, labels_agree, request_limits,
+        tier_warning, unknown_caller,
     },
 };
 use crate::api::http::{
     errors::to_problem,
+    json::LimitObject,
     parse_body,
     usage::{PolicyUsage, Usage},
 };
@@ -46,6 +47,8 @@ struct UsageRequest {
     #[serde(default)]
     #[schema(value_type = BTreeMap<String, String>)]
     attributes: Labels,
+    /// A limit that is sent with the caller's checks. Requires `attributes`.
+    request_limit: Option<LimitObject>,
 }
 
 #[derive(Default, Serialize, ToSchema)]
@@ -73,6 +76,7 @@ pub(super) async fn usage(
 ) -> Result<Response, HttpProblem> {
     let request: UsageRequest = parse_body(&body::read(body, MAX_BODY_BYTES).await?)?;
     let attributes = as_attributes(&request.attributes);
+    let limits = request_limits(request.request_limit, &attributes)?;
     let selector = Selector::new(request.name.as_deref(), request.id.as_deref(), &attributes)?;
 
     let policies = queries.limiter().policies();
@@ -84,7 +88,9 @@ pub(super) async fn usage(
         limit: None,
     };
     match selector {
-        Selector::Attributes(attributes) => by_attributes(&queries, &resolver, attributes).await,
+        Selector::Attributes(attributes) => {
+            by_attributes(&queries, &resolver, attributes, &limits).await
+        }
         _ => by_profile(&queries, &resolver, selector).await,
     }
 }
@@ -93,6 +99,7 @@ async fn by_attributes(
     queries: &ClusterQueries,
     resolver: &Resolver<'_>,
     attributes: &Attributes<'_>,
+    limits: &[RequestLimit],
 ) -> Result<Response, HttpProblem> {
     let mut report = UsageResponse::default();
     let mut callers = Vec::new();
@@ -116,10 +123,11 @@ async fn by_attributes(
     report.add_callers(queries, &callers).await?;
 
     let limiter = queries.limiter();
-    let mut decision = limiter.usage(attributes, &[]).await.map_err(to_problem)?;
-    decision
-        .limits
-        .retain(|verdict| callers.iter().all(|caller| caller.policy.name != verdict.policy.name));
+    let mut decision = limiter.usage(attributes, limits).await.map_err(to_problem)?;
+    decision.limits.retain(|verdict| {
+        verdict.limit().id.is_ad_hoc()
+            || callers.iter().all(|caller| caller.policy.name != verdict.policy.name)
+    });
     let matched = Usage::new(queries.own_region(), &decision, attributes, |caller| {
         limiter.recent_checks(caller)
     });

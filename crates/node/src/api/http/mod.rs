@@ -40,7 +40,7 @@ pub(super) mod errors;
 mod fuzzing;
 pub(super) mod headers;
 mod health;
-mod json;
+pub(super) mod json;
 mod query;
 mod reserve;
 mod reset;

@@ -23,7 +23,7 @@ use tidegate_listener::problem::{FieldErrors, HttpProblem};
 use super::attributes::{AttributePairs, excerpt};
 
 pub(super) use costs::UnitCosts;
-pub(super) use value::LimitObject;
+pub(crate) use value::LimitObject;
 use value::{Leaf, Text};
 
 mod costs;
