@@ -379,3 +379,18 @@ fn original_token_settles_a_degraded_reservation_that_another_node_renewed() {
     world.run(1_000);
     assert_eq!(world.used_everywhere(), [7; 3]);
 }
+
+#[test]
+fn reservation_cannot_escape_a_cost_rule() {
+    let rule = "cost = [{ match = { route = '/search' }, amount = 5 }]";
+    let limit = "[[policy.limit]]\nname = 'l'\nquota = 10\nwindow = '1m'";
+    let text = ["[[policy]]\nname = 'p'\nkey = []", rule, limit].join("\n");
+    let policies = PolicySet::parse(&text).unwrap();
+    let world = World::of(&text, &[EU]);
+    let options = world.reserving(0);
+    for (route, is_valid) in [("/search", false), ("/other", true)] {
+        let subject = CheckSubject { attributes: &[("route", route)], cost: 1 };
+        let found = crate::check::CheckLimits::find(&policies, &SECRET, &[subject], &options);
+        assert_eq!(found.is_ok(), is_valid, "{route}");
+    }
+}
