@@ -120,3 +120,33 @@ async fn a_name_selects_the_customers_tier_and_billing_window() {
     prints(eu, &format!("credit --amount 1 team=a billing_date={date}"), 0, "0 of 6 used").unwrap();
     cluster.stop().await;
 }
+
+#[tokio::test]
+async fn lookups_agree_and_a_blocked_key_does_not_block_its_customer() {
+    let policies = r#"
+        [[policy]]
+        name = "plan"
+        key = ["customer"]
+        labels = ["customer", "tier"]
+        limit = [{ name = "yearly", quota = 10, window = "400d" }]
+        tier.pro.quota.yearly = 100
+        override = [{ match = { api_key = "leaked" }, quota.yearly = 0 }]
+    "#;
+    let cluster = ClusterBuilder::new(&["eu", "us"], policies).start().await;
+    let us = cluster.node("us-0");
+    let request = |key| [("customer", "acme"), ("tier", "pro"), ("api_key", key)];
+    assert!(us.check(&request("good"), 3).await.allowed);
+    assert!(!us.check(&request("leaked"), 1).await.allowed);
+
+    for node in [us, cluster.node("eu-0")] {
+        for command in ["usage acme", "usage customer=acme"] {
+            for expected in ["denied", "3 of 100 used", r#"quota source: tier "pro""#] {
+                wait_for_output(node, command, 0, expected).await;
+            }
+        }
+    }
+    prints(us, "usage customer=acme api_key=leaked", 0, "quota source: file override 1").unwrap();
+    prints(us, "credit --amount 5 acme", 0, "3 of 105 used").unwrap();
+    prints(us, "usage nobody", 1, "tidegate: no caller has").unwrap();
+    cluster.stop().await;
+}

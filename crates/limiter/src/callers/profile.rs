@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bincode::{Decode, Encode};
 use tidegate_core::{
     ids::{Caller, Key, LimitId},
-    policy::{Limit, Policy},
+    policy::{Adjustment, Attributes, Limit, Policy, PolicySet, QuotaSource, attribute},
     time::Anchor,
 };
 
@@ -66,6 +66,44 @@ impl Profile {
         own.map_or(Some(limit.quota), |(_, quota)| *quota)
     }
 
+    /// Returns the quota that the current policies give the caller (`None` if unlimited), and describes its source.
+    ///
+    /// The caller is described by the `given` attributes, and then by its labels. The stored quota is only used if it
+    /// may depend on an attribute that neither provides.
+    pub(crate) fn quota_in_force(
+        &self,
+        policies: &PolicySet,
+        limit: &Limit,
+        given: &[(String, String)],
+    ) -> (Option<u64>, String) {
+        let labels =
+            self.labels.iter().filter(|(name, _)| given.iter().all(|(other, _)| other != name));
+        let attributes: Vec<_> = given
+            .iter()
+            .chain(labels)
+            .map(|(name, value)| (name.as_str(), value.as_str()))
+            .collect();
+        let stored = self.quota(limit);
+
+        for explained in policies.explain(&attributes) {
+            let mut limits = explained.limits.iter().enumerate();
+            let Some((index, entry)) = limits.find(|(_, entry)| entry.limit.id == limit.id) else {
+                continue;
+            };
+
+            let quota = entry.applied.map(|applied| applied.quota);
+            let is_custom = stored != quota && stored != Some(limit.quota);
+            let prefers_stored = is_custom
+                && matches!(entry.source, QuotaSource::Limit | QuotaSource::Tier(_))
+                && (self.is_imported() && explained.tier.is_none()
+                    || may_have_quota(explained.policy, index, &attributes, stored));
+            if !prefers_stored {
+                return (quota, entry.source.to_string());
+            }
+        }
+        (stored, if self.is_imported() { "import" } else { "last request" }.to_owned())
+    }
+
     /// The caller's billing anchor for a limit, or `None` if it uses calendar windows.
     pub(crate) fn anchor(&self, limit: &Limit) -> Option<Anchor> {
         self.anchors.iter().find(|(id, _)| *id == limit.id.0).map(|(_, anchor)| *anchor)
@@ -77,4 +115,36 @@ impl Profile {
             |(name, _): &&(String, String)| policy.labels.iter().any(|one| **one == **name);
         self.labels.iter().filter(is_shown).cloned().collect()
     }
+}
+
+/// Whether an attribute that is missing from `known` could give a caller `quota` under the limit at `index`.
+fn may_have_quota(
+    policy: &Policy,
+    index: usize,
+    known: &Attributes<'_>,
+    quota: Option<u64>,
+) -> bool {
+    // Rows and run-time overrides for the caller's key cannot be found without that key.
+    if policy.is_anonymous(known) {
+        return true;
+    }
+
+    let is_missing = |name: &str| attribute(known, name).is_none();
+    let tiers =
+        policy.tiers.iter().filter(|_| is_missing("tier") && policy.applied_tier(known).is_none());
+    // A block on another attribute, such as one of a customer's API keys, does not block the caller.
+    let overrides = policy.overrides.iter().filter(|entry| {
+        let mut conditions = entry.matches.iter();
+        quota != Some(0)
+            && conditions.clone().any(|condition| is_missing(&condition.attribute))
+            && conditions
+                .all(|condition| is_missing(&condition.attribute) || condition.applies_to(known))
+    });
+
+    let mut candidates = tiers.map(|tier| &tier.quotas).chain(overrides.map(|entry| &entry.quotas));
+    candidates.any(|quotas| match quotas.of(index) {
+        Some(Adjustment::Quota(adjusted)) => quota == Some(policy.limit(adjusted as usize).quota),
+        Some(Adjustment::Unlimited) => quota.is_none(),
+        None => false,
+    })
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use tidegate_core::{
     ids::{Caller, Secret},
-    policy::{Attributes, Limit, Policy, PolicyExplanation, QuotaSource, attribute},
+    policy::{Attributes, Limit, Policy, PolicyExplanation, PolicySet, QuotaSource, attribute},
     time::Anchor,
 };
 
@@ -21,10 +21,12 @@ pub struct ResolvedCaller<'a> {
     pub labels: BTreeMap<String, String>,
     /// Whether the policy has tiers and the caller's tier is unknown.
     pub assumes_default_tier: bool,
-    /// Whether an override depends on an attribute that was not given.
-    pub(crate) may_have_override: bool,
+    /// The attributes by which the caller was selected, if any.
+    pub(crate) attributes: Vec<(String, String)>,
+    /// The quotas in force, and the billing anchors.
     pub(crate) profile: Profile,
-    pub(crate) is_stored: bool,
+    /// The profile of the caller's last request, if it has been looked up and exists.
+    pub(crate) stored: Option<Profile>,
 }
 
 impl<'a> ResolvedCaller<'a> {
@@ -46,12 +48,8 @@ impl<'a> ResolvedCaller<'a> {
             }
         }
 
-        let has_tier = attribute(attributes, "tier").is_some()
-            || explained.limits.iter().any(|entry| matches!(entry.source, QuotaSource::Tier(_)));
+        let has_tier = attribute(attributes, "tier").is_some() || explained.tier.is_some();
         let uses_defaults = profile.quotas.len() < policy.limits.len();
-        let mut conditions = policy.overrides.iter().flat_map(|entry| &entry.matches);
-        let may_have_override =
-            conditions.any(|condition| attribute(attributes, &condition.attribute).is_none());
         Self {
             policy,
             id: policy.caller(secret, attributes),
@@ -61,10 +59,24 @@ impl<'a> ResolvedCaller<'a> {
                 .map(|&(name, value)| (name.into(), value.into()))
                 .collect(),
             assumes_default_tier: !policy.tiers.is_empty() && !has_tier && uses_defaults,
-            may_have_override,
+            attributes: attributes
+                .iter()
+                .map(|&(name, value)| (name.into(), value.into()))
+                .collect(),
             profile,
-            is_stored: false,
+            stored: None,
         }
+    }
+
+    /// Fills in what the caller's attributes leave open from its stored profile.
+    pub(crate) fn complete(&mut self, stored: Profile, policies: &PolicySet) {
+        for limit in &self.policy.limits {
+            let (quota, _) = stored.quota_in_force(policies, limit, &self.attributes);
+            let anchor = self.anchor(limit).or_else(|| stored.anchor(limit));
+            self.profile.set_terms(limit, quota, anchor);
+        }
+        self.assumes_default_tier = false;
+        self.stored = Some(stored);
     }
 
     /// The attribute that must be supplied before the limit's current window is known, if any.

@@ -57,9 +57,12 @@ pub struct CallerLimit {
     pub algorithm: &'static str,
     /// Current usage across all regions, in units.
     pub used: u64,
-    /// The caller's quota as of its last request, or a bucket's burst. Null if unlimited.
+    /// The quota in force, including credits, or a bucket's burst. Null if unlimited.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub quota: Option<u64>,
+    /// Where the quota comes from, for display: the default, a tier, a database row or an override. It is `last request`
+    /// or `import` if the quota may depend on an attribute that is neither given nor in `labels`.
+    pub quota_source: String,
     /// `used` divided by `quota`. A regional limit uses the region with the highest usage. Null if unlimited or
     /// blocked.
     #[cfg_attr(feature = "openapi", schema(required))]
@@ -121,8 +124,18 @@ impl ClusterQueries {
         let policies = self.limiter().policies();
         let name = LimitChoice { policy: Some(policy), limit: None }.policy_name(&policies)?;
         let policy = listed(&policies).find(|policy| *policy.name == *name).expect("it was found");
+        self.caller_of(policy, id.0, None).await
+    }
+
+    /// Queries all regions for one caller. A `local` reading determines its quotas and windows.
+    pub(super) async fn caller_of(
+        &self,
+        policy: &Policy,
+        id: Caller,
+        local: Option<&CallerReading>,
+    ) -> Result<CallerUse, QueryError> {
         let limits: Vec<_> = policy.limits.iter().collect();
-        let mut callers = self.callers(&self.regions(), policy, &limits, &[id.0]).await?;
+        let mut callers = self.callers(&self.regions(), policy, &limits, &[id], local).await?;
         Ok(callers.swap_remove(0))
     }
 
@@ -133,7 +146,9 @@ impl ClusterQueries {
         policy: &Policy,
         limits: &[&Limit],
         callers: &[Caller],
+        local: Option<&CallerReading>,
     ) -> Result<Vec<CallerUse>, QueryError> {
+        let policies = self.limiter().policies();
         let query = RegionQuery::Callers {
             limits: limits.iter().map(|limit| limit.id.0).collect(),
             callers: callers.iter().map(|caller| caller.to_bytes()).collect(),
@@ -152,12 +167,15 @@ impl ClusterQueries {
                 let periods: Vec<_> = anchored.map(|(_, reading)| reading.window_id).collect();
                 (one.profile.as_ref().map(|profile| profile.version), periods)
             });
-            let profile = readings.last().and_then(|(_, newest)| newest.profile.as_ref());
+            let profile = readings.last().and_then(|&(_, newest)| newest.profile.as_ref());
+            let stored = profile.cloned().unwrap_or_default();
+            readings.extend(local.map(|reading| (self.own_region(), reading)));
             let of_limit = |(index, limit): (usize, &&Limit)| {
                 let own = readings
                     .iter()
                     .filter_map(|(region, one)| Some((*region, one.limits.get(index)?)));
-                merge_limit(limit, &own.collect::<Vec<_>>())
+                let (_, source) = stored.quota_in_force(&policies, limit, &[]);
+                merge_limit(limit, source, &own.collect::<Vec<_>>())
             };
             CallerUse {
                 policy: policy.name.to_string(),
@@ -228,10 +246,28 @@ impl ClusterQueries {
             .iter()
             .zip(annotations)
             .map(|(id, note)| {
-                self.read_caller(limits, *id, note.as_deref().and_then(Profile::read))
+                self.read_stored_caller(limits, *id, note.as_deref().and_then(Profile::read))
             })
             .collect();
         stream::iter(reads).buffered(MAX_READS).try_collect().await
+    }
+
+    /// Reads a caller's usage under the quotas in force, which may have changed since its profile was stored.
+    async fn read_stored_caller(
+        &self,
+        limits: &[(&Policy, &Limit)],
+        caller: Caller,
+        profile: Option<Profile>,
+    ) -> Result<CallerReading, RegionError> {
+        let policies = self.limiter().policies();
+        let mut terms = profile.clone().unwrap_or_default();
+        for (_, limit) in limits {
+            let (quota, _) = terms.quota_in_force(&policies, limit, &[]);
+            terms.set_terms(limit, quota, terms.anchor(limit));
+        }
+
+        let reading = self.read_caller(limits, caller, Some(terms)).await?;
+        Ok(CallerReading { profile, ..reading })
     }
 
     pub(super) async fn read_caller(
@@ -266,8 +302,9 @@ impl ClusterQueries {
 }
 
 /// Merges per-region readings. The last one must have the caller's current quota.
-pub(super) fn merge_limit(
+fn merge_limit(
     limit: &Limit,
+    quota_source: String,
     readings: &[(&str, &LimitReading)],
 ) -> Option<CallerLimit> {
     let (_, newest) = readings.last()?;
@@ -282,7 +319,7 @@ pub(super) fn merge_limit(
         .collect();
     let mut regions: BTreeMap<String, RegionShare> = BTreeMap::new();
     for (region, reading) in readings {
-        regions.entry((*region).to_owned()).or_default().denied = reading.denied;
+        regions.entry((*region).to_owned()).or_default().denied += reading.denied;
         // Unlimited usage is kept in a separate record.
         if has_one_level || reading.capacity.is_some() != newest.capacity.is_some() {
             continue;
@@ -309,6 +346,7 @@ pub(super) fn merge_limit(
         algorithm: limit.algorithm.as_str(),
         used,
         quota: newest.capacity,
+        quota_source,
         share: newest.capacity.filter(|all| *all > 0).map(|all| fullest as f64 / all as f64),
         denied: regions.values().map(|part| part.denied).fold(0, u64::saturating_add),
         // A regional ban may be active only in another region.
@@ -346,7 +384,7 @@ mod tests {
         let number = RegionNumber::of(&RegionName::new("ap").unwrap());
         let (eu, us) = (reading("ap".into()), reading(number.placeholder_name()));
         let limit = &policies.policies[0].limits[0];
-        let merged = merge_limit(limit, &[("eu", &eu), ("us", &us)]).unwrap();
+        let merged = merge_limit(limit, String::new(), &[("eu", &eu), ("us", &us)]).unwrap();
         assert_eq!(merged.used, 174);
         assert!(merged.regions.keys().eq(["ap", "eu", "us"]));
     }

@@ -6,13 +6,13 @@ use tidegate_core::{ids::Caller, policy::Policy};
 
 use super::{
     CallerUse, ClusterQueries, QueryError,
-    caller::{CallerReading, ROUND_TIMEOUT, merge_limit},
+    caller::{CallerReading, ROUND_TIMEOUT},
     regions::{RegionQuery, RegionResponses},
 };
-use crate::callers::{CallerId, ResolvedCaller};
+use crate::callers::{Profile, ResolvedCaller};
 
 impl ClusterQueries {
-    /// Resolves a caller as of its latest request in any region. Returns `None` if it has no stored profile.
+    /// Resolves a caller from its latest profile in any region. Returns `None` if it has no stored profile.
     ///
     /// # Errors
     ///
@@ -34,70 +34,64 @@ impl ClusterQueries {
             return Err(QueryError::MissingRegions(responses.missing));
         }
 
-        Ok(newest.map(|profile| ResolvedCaller {
-            policy,
-            id,
-            labels: profile.shown_by(policy),
-            assumes_default_tier: false,
-            may_have_override: false,
-            profile,
-            is_stored: true,
+        Ok(newest.map(|stored| {
+            let mut caller = ResolvedCaller {
+                policy,
+                id,
+                labels: stored.shown_by(policy),
+                assumes_default_tier: false,
+                attributes: Vec::new(),
+                profile: Profile::default(),
+                stored: None,
+            };
+            caller.complete(stored, &self.limiter().policies());
+            caller
         }))
     }
 
-    /// Fills in an unknown quota or anchor from the stored profile, and returns whether a quota or window changed.
+    /// Completes a caller's attributes with its stored labels and billing dates.
     ///
     /// Anything that cannot be looked up remains marked as unknown.
-    pub async fn complete_caller(&self, caller: &mut ResolvedCaller<'_>) -> bool {
-        let policy = caller.policy;
-        let lacks_anchor = policy.limits.iter().any(|limit| caller.missing_anchor(limit).is_some());
-        let lacks_quota = caller.assumes_default_tier || caller.may_have_override;
-        if policy.labels.is_empty() || !(lacks_anchor || lacks_quota) {
-            return false;
+    pub async fn complete_caller(&self, caller: &mut ResolvedCaller<'_>) {
+        if caller.policy.labels.is_empty() {
+            return;
         }
-        let Ok(Some(stored)) = self.stored_caller(policy, caller.id).await else { return false };
-
-        // Lookups return the first entry, so explicit attributes take precedence over stored ones.
-        let before = caller.clone();
-        caller.profile.anchors.extend(stored.profile.anchors);
-        if lacks_quota {
-            caller.assumes_default_tier = false;
-            caller.profile.quotas.extend(stored.profile.quotas);
+        let found = self.stored_caller(caller.policy, caller.id).await;
+        if let Ok(Some(ResolvedCaller { stored: Some(stored), .. })) = found {
+            caller.complete(stored, &self.limiter().policies());
         }
-        policy.limits.iter().any(|limit| {
-            caller.quota(limit) != before.quota(limit)
-                || caller.anchor(limit) != before.anchor(limit)
-        })
     }
 
-    /// Reads a caller's usage of every limit: from all regions if it was found in the store, and otherwise locally.
+    /// Reads a caller's usage of every limit from all regions.
     ///
     /// # Errors
     ///
-    /// If no store responds.
+    /// If no region responds, or if the caller's attributes change its quota or window and the local store is down.
     pub async fn usage_of(&self, caller: &ResolvedCaller<'_>) -> Result<CallerUse, QueryError> {
+        let policies = self.limiter().policies();
         let policy = caller.policy;
-        if caller.is_stored {
-            return self.caller(&policy.name, CallerId(caller.id)).await;
+        let stored = caller.stored.clone().unwrap_or_default();
+
+        // Regions only know the stored profile, so a different quota or window must be read here.
+        let has_other_terms = policy.limits.iter().any(|limit| {
+            caller.quota(limit) != stored.quota_in_force(&policies, limit, &[]).0
+                || caller.anchor(limit) != stored.anchor(limit)
+        });
+        let local = if has_other_terms {
+            let limits: Vec<_> = policy.limits.iter().map(|limit| (policy, limit)).collect();
+            let reading = self.read_caller(&limits, caller.id, Some(caller.profile.clone())).await;
+            Some(reading.map_err(|reason| {
+                QueryError::MissingRegions(vec![(self.own_region().to_owned(), reason.to_string())])
+            })?)
+        } else {
+            None
+        };
+
+        let mut usage = self.caller_of(policy, caller.id, local.as_ref()).await?;
+        usage.labels.get_or_insert_with(|| caller.labels.clone());
+        for (entry, limit) in usage.limits.iter_mut().zip(&policy.limits) {
+            entry.quota_source = stored.quota_in_force(&policies, limit, &caller.attributes).1;
         }
-
-        let region = self.own_region();
-        let limits: Vec<_> = policy.limits.iter().map(|limit| (policy, limit)).collect();
-        let reading =
-            self.read_caller(&limits, caller.id, Some(caller.profile.clone())).await.map_err(
-                |reason| QueryError::MissingRegions(vec![(region.to_owned(), reason.to_string())]),
-            )?;
-
-        let readings = policy.limits.iter().zip(&reading.limits);
-        Ok(CallerUse {
-            policy: policy.name.to_string(),
-            shadow: policy.shadow,
-            id: CallerId(caller.id),
-            labels: Some(caller.labels.clone()),
-            limits: readings
-                .filter_map(|(limit, reading)| merge_limit(limit, &[(region, reading)]))
-                .collect(),
-            missing_regions: Vec::new(),
-        })
+        Ok(usage)
     }
 }

@@ -117,7 +117,7 @@ impl ClusterQueries {
 
         let mut missing_regions = first.missing_regions();
         let mut callers = Vec::new();
-        for mut one in self.callers(&first.responding(), policy, &[limit], &best).await? {
+        for mut one in self.callers(&first.responding(), policy, &[limit], &best, None).await? {
             missing_regions.append(&mut one.missing_regions);
             callers.extend(one.limits.pop().map(|usage| TopCaller {
                 id: one.id,

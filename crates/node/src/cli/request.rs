@@ -100,7 +100,7 @@ impl<'a> NodeListener<'a> {
 
     pub(super) fn error_of(&self, path: &str, status: StatusCode, json: &Value) -> CliError {
         let detail = json["detail"].as_str().unwrap_or("the response has no details");
-        let mut text = format!("{}: {status}: {detail}", self.url_of(path));
+        let mut text = detail.to_owned();
         text.extend(json["errors"].as_array().into_iter().flatten().filter_map(|error| {
             Some(format!("; {}: {}", error["field"].as_str()?, error["message"].as_str()?))
         }));
@@ -110,6 +110,7 @@ impl<'a> NodeListener<'a> {
         if status == StatusCode::UNAUTHORIZED && self.token_file.is_none() {
             text += "; pass the admin token with --token-file";
         }
+        text += &format!(" ({status} from {})", self.url_of(path));
         match status {
             StatusCode::BAD_REQUEST => CliError::usage(text),
             _ => CliError::broken(text),
@@ -143,7 +144,7 @@ impl<'a> NodeListener<'a> {
             .uri(&url)
             .header(CONTENT_TYPE, "application/json")
             .body(body.map(|json| json.to_string()).unwrap_or_default().into())
-            .map_err(|error| CliError::usage(format_args!("{url}: {error}")))?;
+            .map_err(|error| CliError::usage(format_args!("invalid URL `{url}`: {error}")))?;
         if let Some(key) = self.idempotency_key {
             let key = key
                 .parse()
@@ -160,7 +161,7 @@ impl<'a> NodeListener<'a> {
         let url = self.url_of(path);
         let setting = self.setting;
         CliError::unreachable(format_args!(
-            "{url}: {reason}; is the node running, and is that its `{setting}`?"
+            "cannot reach the node: {reason} ({url}); is the node running, and is that its `{setting}`?"
         ))
     }
 

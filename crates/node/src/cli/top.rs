@@ -53,7 +53,7 @@ pub(crate) async fn top(args: &Top) -> Result<Exit, CliError> {
 
 fn bans(response: &Value) -> String {
     let line = |caller: &Value| {
-        let [_, _, _, denied, name, _] = row(caller);
+        let [_, _, _, denied, name, ..] = row(caller);
         format!(
             "{name}: banned for {}, {denied} denied\n",
             duration_text(number(&caller["reset_after_ms"]))
@@ -70,11 +70,11 @@ fn table(response: &Value) -> String {
             response["limit"], response["policy"]
         );
     }
-    let header = ["used", "quota", "share", "denied", "caller", "regions"];
+    let header = ["used", "quota", "share", "denied", "caller", "regions", "quota source"];
     output::table(&header, 0..4, callers.iter().map(row))
 }
 
-fn row(caller: &Value) -> [String; 6] {
+fn row(caller: &Value) -> [String; 7] {
     let region = |(name, part): (&String, &Value)| {
         let used = part["used"].as_u64().map(|used| format!(" {used}")).unwrap_or_default();
         match number(&part["denied"]) {
@@ -95,5 +95,6 @@ fn row(caller: &Value) -> [String; 6] {
         // Names are caller-controlled and could contain terminal escape sequences.
         sanitize(&key_text(&caller["labels"]).unwrap_or_else(|| text_of(&caller["id"]).to_owned())),
         regions.join(", "),
+        sanitize(text_of(&caller["quota_source"])),
     ]
 }

@@ -160,6 +160,7 @@ fn to_response(result: Result<impl Serialize, QueryError>) -> Result<Response, H
     responses((status = 200, description = "The ranking.", body = TopCallers, example = json!({
         "policy": "plan", "limit": "monthly", "callers": [{"id": "661f7b4346453e374cbd3d4e3860fa7b",
         "labels": {"customer": "acme"}, "limit": "monthly", "scope": "global", "used": 1, "quota": 1000,
+        "quota_source": "default",
         "share": 0.001, "denied": 0, "reset_after_ms": 189699581, "regions": {"eu": {"used": 1,
         "denied": 0}}}], "missing_regions": [], "estimate": false
     }))),

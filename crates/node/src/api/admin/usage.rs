@@ -56,10 +56,11 @@ struct UsageRequest {
 struct UsageResponse<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     region: Option<&'a str>,
-    /// The policies that the attributes fully describe, as in `/v1/usage`.
+    /// This node's view of a check with the given attributes or the caller's labels, as in `/v1/usage`. It adds bans,
+    /// staleness, shared counters and request limits.
     #[serde(skip_serializing_if = "Option::is_none")]
     policies: Option<Vec<PolicyUsage<'a>>>,
-    /// The customer's other policies.
+    /// The customer's usage in all regions, under each policy that identifies it.
     callers: Vec<CallerUse>,
     warnings: Vec<String>,
 }
@@ -109,24 +110,41 @@ async fn by_attributes(
         }
 
         let mut caller = ResolvedCaller::from_request(&candidate, attributes, &resolver.secret);
-        let differs_from_request = queries.complete_caller(&mut caller).await;
-        if differs_from_request || !candidate.failed.is_empty() {
-            callers.push(caller);
-        } else {
-            report.warn_about_assumptions(&caller);
-        }
+        queries.complete_caller(&mut caller).await;
+        callers.push(caller);
     }
 
     let named = resolver.stored(Selector::Attributes(attributes)).await?;
     callers.extend(named.callers);
     report.warnings.extend(named.incomplete);
-    report.add_callers(queries, &callers).await?;
+    respond(queries, report, &callers, attributes, limits).await
+}
+
+/// Reads the usage of the resolved callers, however they were selected.
+async fn respond(
+    queries: &ClusterQueries,
+    mut report: UsageResponse<'_>,
+    callers: &[ResolvedCaller<'_>],
+    attributes: &Attributes<'_>,
+    limits: &[RequestLimit],
+) -> Result<Response, HttpProblem> {
+    report.add_callers(queries, callers).await?;
 
     let limiter = queries.limiter();
-    let mut decision = limiter.usage(attributes, limits).await.map_err(to_problem)?;
+    let mut decision = match limiter.usage(attributes, limits).await {
+        Ok(decision) => decision,
+        Err(error) if callers.is_empty() || !limits.is_empty() => return Err(to_problem(error)),
+        Err(error) => {
+            report.warnings.push(format!("bans and shared limits are not shown: {error}"));
+            return Ok(response::json(StatusCode::OK, &report));
+        }
+    };
+    // Without its key, a policy reads the counter of anonymous requests, which is not this customer's.
     decision.limits.retain(|verdict| {
         verdict.limit().id.is_ad_hoc()
-            || callers.iter().all(|caller| caller.policy.name != verdict.policy.name)
+            || callers.iter().all(|caller| {
+                caller.policy.name != verdict.policy.name || caller.id == verdict.caller
+            })
     });
     let matched = Usage::new(queries.own_region(), &decision, attributes, |caller| {
         limiter.recent_checks(caller)
@@ -164,20 +182,23 @@ async fn by_profile(
         found.incomplete = related.incomplete;
     }
 
-    // Policies without `labels` store no names, but the labels may contain their key.
+    // Other policies may not have stored this name, but the labels may contain their key.
     let mut attributes = as_attributes(&first.labels);
     attributes.retain(|(_, value)| value.len() <= MAX_INTACT_LABEL_BYTES);
     let mut callers = found.callers;
     for candidate in candidates(resolver.policies, &attributes) {
-        if candidate.policy.labels.is_empty() && !candidate.identity.is_empty() {
-            callers.push(ResolvedCaller::from_request(&candidate, &attributes, &resolver.secret));
+        let is_found = callers.iter().any(|caller| caller.policy.id == candidate.policy.id);
+        if !is_found && !candidate.identity.is_empty() && callers.len() <= MAX_CALLERS {
+            let mut caller =
+                ResolvedCaller::from_request(&candidate, &attributes, &resolver.secret);
+            queries.complete_caller(&mut caller).await;
+            callers.push(caller);
         }
     }
 
     let mut report = UsageResponse::default();
     report.warnings.extend(found.incomplete);
-    report.add_callers(queries, &callers).await?;
-    Ok(response::json(StatusCode::OK, &report))
+    respond(queries, report, &callers, &attributes, &[]).await
 }
 
 impl UsageResponse<'_> {
@@ -198,6 +219,7 @@ impl UsageResponse<'_> {
             reads.push(queries.usage_of(caller));
         }
         self.callers = try_join_all(reads).await.map_err(|error| problem(&error))?;
+        self.callers.sort_by(|left, right| left.policy.cmp(&right.policy));
         Ok(())
     }
 

@@ -133,7 +133,7 @@ fn failed_condition(condition: &Condition) -> FailedCondition<'_> {
 
 fn limit_source<'a>(explained: &ExplainedLimit<'a>) -> LimitSource<'a> {
     let (tier, r#override) = match explained.source {
-        QuotaSource::Limit | QuotaSource::Row => (None, None),
+        QuotaSource::Limit | QuotaSource::Row | QuotaSource::Runtime(_) => (None, None),
         QuotaSource::Tier(tier) => (Some(tier), None),
         QuotaSource::Override(index) => (None, Some(index)),
     };
