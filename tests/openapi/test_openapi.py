@@ -67,4 +67,4 @@ def test_stateful_responses_are_documented(api, url):
     assert not send("/v1/report", body={**caller, "cost": 50})["allowed"]
     assert send("/v1/check", 429, body=caller)["reason"] == "limit"
     assert not send("/v1/check/batch", body={"checks": [caller]})["results"][0]["allowed"]
-    assert send("/v1/usage", query=caller["attributes"])["policies"][0]["recent"]
+    assert send("/v1/usage", query=caller["attributes"])["policies"][0]["limits"]

@@ -125,7 +125,6 @@ def test_admin_responses_are_documented(api, document, home, eu, hooks):
     assert send("GET /v1/cluster/regions").json()["regions"]
     send("POST /v1/cluster/regions", body={"add": [], "weights": {"eu": 1}, "remove": [], "force_remove": []})
 
-    # Denials are always kept among the recent checks that the plan endpoint reads.
     assert requests.post(f"{eu['http']}/v1/check", json=CALLER | {"cost": 9}).status_code == 429
     query = {"policy": "plan", "limit": "monthly"}
     (top,) = eventually(lambda: send("GET /v1/top", query=query | {"by": "share", "count": 5}).json()["callers"])
@@ -141,11 +140,8 @@ def test_admin_responses_are_documented(api, document, home, eu, hooks):
     valid, invalid = send("POST /v1/import", body=query | {"dry_run": True, "rows": [imported, imported]}).json()["rows"]
     assert valid["status"] == "pending" and "duplicate" in invalid["error"]
 
-    wider = POLICIES.replace("10", "100")
-    assert send("POST /v1/policies/plan", body={"files": [["new.toml", wider]]}).json()["newly_admitted"]
     send("POST /v1/credit", body=CALLER | query | {"amount": 5})
     assert send("POST /reset", body=CALLER | query | {"dry_run": False}).json()["limits"]
-    (home / "policies.toml").write_text(wider)
     eventually(lambda: send("GET /v1/policies").json()["canary"])
     send("POST /v1/policies/canary/{command}", path_parameters={"command": "start"})
 

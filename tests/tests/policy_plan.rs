@@ -89,29 +89,7 @@ async fn trace_plan_matches_real_nodes() {
 }
 
 #[tokio::test]
-async fn a_live_plan_compares_recent_checks_with_the_new_quotas() {
-    let site = Site::new(&policies(200, 10, 5));
-    let running = start(&site, "eu-0", "policies.toml").await;
-    assert_eq!(running.node.spend(&[("user", "busy")], 120).await, 120);
-    assert_eq!(running.node.spend(&[("user", "rich"), ("tier", "gold")], 6).await, 5);
-    let live = ["--live", "--url", &format!("http://{}", running.node.admin)];
-    site.write("new.toml", &policies(100, 10, 50));
-    let (code, response) = plan(&site, "new.toml", &live);
-    assert_eq!(code, Some(1));
-    let denied =
-        json!([{ "caller": "user=busy", "limit": "api/all", "needed": 120, "capacity": 100 }]);
-    assert_eq!(response["live"]["newly_denied"], denied);
-    assert_eq!(response["live"]["newly_admitted"][0]["caller"], "user=rich");
-
-    site.write("new.toml", &policies(150, 10, 5));
-    assert_eq!(plan(&site, "new.toml", &live).0, Some(0));
-    site.write("new.toml", &policies(200, 10, 5).replace("400d", "300d"));
-    let (code, response) = plan(&site, "new.toml", &live);
-    assert_eq!((code, &response["live"]["unknown_limits"]), (Some(1), &json!(["api/all"])));
-}
-
-#[tokio::test]
-async fn shadow_denial_appears_in_response_and_recent_checks() {
+async fn shadow_denial_appears_in_response() {
     let site = Site::new(&policies(100, 1, 5).replace("match =", "shadow = true\nmatch ="));
     let node = &start(&site, "eu-0", "policies.toml").await;
     let node = &node.node;
@@ -122,18 +100,4 @@ async fn shadow_denial_appears_in_response_and_recent_checks() {
     let response = node.check_raw(&caller, 1).await;
     assert_eq!((response.status, response.header("tidegate-shadow")), (200, Some("search/bucket")));
     assert_eq!(response.json()["would_deny"], json!({ "policy": "search", "limit": "bucket" }));
-    let output = binary::run([
-        "usage",
-        "--url",
-        &format!("http://{}", node.admin),
-        "user=ann",
-        "route=/search",
-    ]);
-    let text = String::from_utf8_lossy(&output.stdout);
-    assert!(text.contains("denied in shadow mode 3 times by bucket"), "{text}");
-
-    site.write("enforced.toml", &policies(100, 1, 5));
-    let (_, response) =
-        plan(&site, "enforced.toml", &["--live", "--url", &format!("http://{}", node.admin)]);
-    assert_eq!(response["live"]["newly_denied"][0]["caller"], "user=ann");
 }

@@ -67,7 +67,7 @@ pub mod internal {
         builder::PreparedLimiter,
         callers::{CallerId, EventData, ParseCallerIdError, RankBy, ThresholdEvent, UtcTime},
         network::ClusterNetwork,
-        service::{CanaryCounts, DescriptorRequest, LimiterSettings, RecentCheck, RecordedRequest},
+        service::{CanaryCounts, DescriptorRequest, LimiterSettings},
     };
 }
 

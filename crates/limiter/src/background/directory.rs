@@ -4,13 +4,13 @@ use std::{cmp::Reverse, sync::atomic::Ordering::Relaxed, time::Duration};
 
 use hashbrown::HashMap;
 use tidegate_core::{
-    ids::LimitId,
+    ids::{Caller, LimitId},
     policy::{Limit, Policy},
     time::ClusterTime,
 };
 use tidegate_store::{
     Store, StoreError,
-    directory::{CallerSlice, MAX_RANKED, Scoring},
+    directory::{Annotation, CallerSlice, MAX_RANKED, Scoring},
 };
 use tidegate_system::{clock, log_throttle::LogThrottle};
 use tokio::time;
@@ -19,7 +19,8 @@ use tracing::warn;
 
 use crate::{
     callers::{
-        HistoryUpdate, LimitScores, MAX_UPDATES, Origin, RankBy, Score, scores::resets_each_window,
+        HistoryUpdate, LimitScores, MAX_UPDATES, Origin, RankBy, Score, denials, name_key,
+        scores::{DENIALS_KEPT, resets_each_window},
         store_histories,
     },
     service::Limiter,
@@ -29,6 +30,8 @@ use crate::{
 const NAMES_WAIT: Duration = Duration::from_millis(50);
 /// The labels that one flush writes per slice and policy, so that one policy's backlog does not delay the others.
 const MAX_NAMES_PER_SLICE: usize = 32;
+/// The denied callers per limit and tick whose labels are extended to a day. An attacker can invent callers.
+const MAX_EXTENDED: usize = 2;
 /// How often scores are written, and how soon a write that has failed is repeated.
 const TICK: Duration = Duration::from_secs(1);
 
@@ -164,10 +167,66 @@ impl DirectoryWriter<'_> {
                     break;
                 }
             }
+            for (id, counts) in tables.denials.take(|_| None) {
+                let Some((policy, limit)) = policies.limit(id) else { continue };
+                if let Err(error) = self.flush_denials(policy, limit, counts, now).await {
+                    self.log("the denial history", &error);
+                    break;
+                }
+            }
             if !is_running {
                 return;
             }
         }
+    }
+
+    /// Adds the highest counts to the denial history.
+    async fn flush_denials(
+        &self,
+        policy: &Policy,
+        limit: &Limit,
+        mut counts: LimitScores,
+        now: ClusterTime,
+    ) -> Result<(), StoreError> {
+        counts.sort_unstable_by_key(|(_, (_, score))| Reverse(score.denied));
+        counts.truncate(MAX_RANKED);
+        let period = RankBy::Denied.rankings(policy, limit, now).swap_remove(0);
+        let mut partitions: HashMap<_, Vec<_>> = HashMap::new();
+        for (member, (_, score)) in counts {
+            let members = partitions.entry(denials::partition(member, &period)).or_default();
+            members.push((denials::with_time(member, &period, now), score.denied));
+        }
+
+        let directory = self.limiter.store().directory();
+        for (name, members) in partitions {
+            directory.rank(&name, Scoring::Add, &members, period.ends.since(now)).await?;
+        }
+        Ok(())
+    }
+
+    /// Keeps a sample of denied callers' labels for as long as their history, since labels otherwise expire with usage.
+    async fn extend_labels(
+        &self,
+        policy: &Policy,
+        denied: &[(Caller, u64)],
+    ) -> Result<(), StoreError> {
+        let keys: Vec<_> = rand::seq::index::sample(
+            &mut rand::rng(),
+            denied.len(),
+            MAX_EXTENDED.min(denied.len()),
+        )
+        .into_iter()
+        .map(|index| name_key(&policy.id, denied[index].0))
+        .collect();
+        let directory = self.limiter.store().directory();
+        let stored = directory.annotations(&keys).await?;
+        let mut extended = Vec::new();
+        for (key, bytes) in keys.into_iter().zip(stored) {
+            let Some(replaces) = bytes else { continue };
+            let bytes = replaces.as_slice().into();
+            extended.push(Annotation { key, ttl: DENIALS_KEPT, bytes, replaces });
+        }
+        directory.write_annotations(&extended).await.map(drop)
     }
 
     async fn rank(
@@ -202,7 +261,9 @@ impl DirectoryWriter<'_> {
             let directory = self.limiter.store().directory();
             let lowest =
                 directory.rank(&newest.name, scoring, &entering, newest.ends.since(now)).await?;
-            if !is_denied {
+            if is_denied {
+                self.extend_labels(policy, &entering).await?;
+            } else {
                 // A ranking's scores may fall, so a floor is read again after some time.
                 let until = replaced.min(now + clock::span(30 * TICK));
                 let (floor, _) = floors.entry(limit.id).or_insert((Score::default(), until));

@@ -25,6 +25,7 @@ pub(crate) use scores::{LimitScores, Score, Scoreboard};
 pub(crate) use thresholds::{Crossing, Thresholds, reached};
 pub use thresholds::{EventData, ThresholdEvent};
 
+pub(crate) mod denials;
 mod history;
 mod names;
 mod profile;
@@ -100,6 +101,8 @@ impl Serialize for UtcTime {
 pub(crate) struct CallerTables {
     pub(crate) names: NameCache,
     pub(crate) scores: Scoreboard,
+    /// Denial counts, keyed by [`denials::with_reason`].
+    pub(crate) denials: Scoreboard,
     pub(crate) thresholds: Thresholds,
     /// Cluster time at which this node last saw the store lose its rankings, or 0 if never.
     pub(crate) rankings_lost_at: AtomicU64,
@@ -139,9 +142,27 @@ pub(crate) fn limit_of(verdict: &LimitVerdict) -> LimitId {
 }
 
 impl CallerTables {
+    /// Adds a denial to the history, under the limit that the response names.
+    fn record_denial(&self, decision: &Decision) {
+        let (verdict, reason) = if decision.allowed {
+            (decision.shadow_denial(), None)
+        } else {
+            (decision.binding.and_then(|index| decision.limits.get(index)), decision.reason)
+        };
+        if let Some(verdict) = verdict.filter(|verdict| !verdict.policy.labels.is_empty()) {
+            let member = denials::with_reason(verdict.caller, reason);
+            let score = Score { denied: 1, ..Score::default() };
+            self.denials.note(limit_of(verdict), member, verdict.window_id, score);
+        }
+    }
+
     /// Records a decision. Nearly free for policies without `labels` or `notify`.
     #[inline]
     pub(crate) fn observe(&self, request: &DecidedRequest<'_, impl Fn() -> ClusterTime>) {
+        let decision = request.decision;
+        if request.is_check && (!decision.allowed || decision.shadow) {
+            self.record_denial(decision);
+        }
         for (index, verdict) in request.verdicts().enumerate() {
             if !verdict.policy.labels.is_empty() {
                 self.scores.observe(limit_of(verdict), verdict, request.is_denial(verdict));

@@ -23,11 +23,10 @@ use tidegate_core::{
 use tidegate_store::{Store, directory::CallerSlice};
 use tokio::sync::Notify;
 
-use super::{
-    DecidedRequest, HistoryUpdate, Profile, ProfileHistory, Version, limit_of, name_key,
-    scores::DENIALS_KEPT,
-};
+use super::{DecidedRequest, HistoryUpdate, Profile, ProfileHistory, Version, limit_of, name_key};
 
+/// How long the profile of a caller without usage outlives its last refresh.
+const UNCOUNTED_TTL: Micros = Micros::from_secs(900);
 /// Memory budget per shard. The total of 32 MiB holds about 170,000 callers.
 const MAX_SHARD_BYTES: usize = 512 << 10;
 /// Per-entry overhead, excluding the encoded profile.
@@ -260,7 +259,7 @@ impl NameCache {
         let ttl = if is_counted {
             usage_ttl(verdicts.clone(), cluster, fresh)
         } else {
-            fresh + DENIALS_KEPT
+            fresh + UNCOUNTED_TTL
         };
 
         let profile = Profile {

@@ -16,9 +16,9 @@ use tidegate_core::{
 use tidegate_store::directory::CallerSlice;
 
 /// Length of each denial ranking period.
-const DENIAL_PERIOD: Micros = Micros::from_secs(300);
-/// Number of periods included in the denial ranking.
-const DENIAL_PERIODS: u64 = 3;
+const DENIAL_PERIOD: Micros = Micros::from_secs(2 * 3_600);
+/// Number of periods that denials are kept for: a full day, and the current period.
+const DENIAL_PERIODS: u64 = 13;
 /// Maximum time that a denial counts towards the ranking.
 pub(crate) const DENIALS_KEPT: Micros = DENIAL_PERIOD.times(DENIAL_PERIODS);
 /// Minimum period of a usage ranking. Scores are flushed once a second.
@@ -34,7 +34,7 @@ pub enum RankBy {
     /// Current usage, in units.
     #[default]
     Used,
-    /// Requests denied in the last 10 to 15 minutes.
+    /// Requests denied in the last day.
     Denied,
     /// Usage as a fraction of the caller's quota.
     Share,

@@ -219,7 +219,6 @@ impl LimiterControl {
             ("received", transport.received_bytes),
             ("gossip", self.network.membership().map_or(0, Membership::memory_bytes)),
             ("names", self.limiter.callers().names.memory_bytes() as u64),
-            ("recent", self.limiter.recent_checks_bytes() as u64),
         ];
         if let Some(faults) = &self.faults {
             tables.push(("delayed", faults.delayed_bytes() as u64));

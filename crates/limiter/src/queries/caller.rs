@@ -14,7 +14,7 @@ use tidegate_core::{
 use tidegate_store::directory::MAX_RANKED;
 
 use super::{
-    ClusterQueries, LimitChoice, QueryError, RegionError, listed,
+    ClusterQueries, DenialHistory, LimitChoice, QueryError, RegionError, listed,
     regions::{RegionQuery, RegionResponses},
 };
 use crate::callers::{CallerId, Profile, RankBy, name_key};
@@ -41,6 +41,8 @@ pub struct CallerUse {
     pub labels: Option<BTreeMap<String, String>>,
     /// The caller's usage of each limit.
     pub limits: Vec<CallerLimit>,
+    /// The caller's denials in the last day.
+    pub denials: DenialHistory,
     /// The regions that did not respond.
     pub missing_regions: Vec<String>,
 }
@@ -64,7 +66,7 @@ pub struct CallerLimit {
     /// blocked.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub share: Option<f64>,
-    /// Denials in the last 10 to 15 minutes.
+    /// Denials in the last day.
     pub denied: u64,
     /// The time until the window ends, or until all usage has expired.
     pub reset_after_ms: u64,
@@ -82,7 +84,7 @@ pub struct RegionShare {
     /// Null for a global bucket, which has one level for all regions.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub used: Option<u64>,
-    /// Denials in the last 10 to 15 minutes.
+    /// Denials in the last day.
     pub denied: u64,
 }
 
@@ -123,7 +125,8 @@ impl ClusterQueries {
         let policy = listed(&policies).find(|policy| *policy.name == *name).expect("it was found");
         let limits: Vec<_> = policy.limits.iter().collect();
         let mut callers = self.callers(&self.regions(), policy, &limits, &[id.0]).await?;
-        Ok(callers.swap_remove(0))
+        let denials = self.denial_history(policy, id.0).await;
+        Ok(CallerUse { denials, ..callers.swap_remove(0) })
     }
 
     /// Queries `regions` and merges each caller's usage.
@@ -165,6 +168,7 @@ impl ClusterQueries {
                 id: CallerId(*caller),
                 labels: profile.map(|profile| profile.shown_by(policy)),
                 limits: limits.iter().enumerate().filter_map(of_limit).collect(),
+                denials: DenialHistory::default(),
                 missing_regions: responses.missing_regions(),
             }
         };

@@ -12,6 +12,7 @@ use tokio::sync::{Mutex, Semaphore};
 
 pub use crate::callers::ResolvedCaller;
 pub use caller::{CallerLimit, CallerUse, RegionShare};
+pub use denials::{DenialCount, DenialHistory};
 pub use export::{Export, ExportRow, ExportWindow};
 pub use fleet::{FleetProblem, FleetStatus, NodeStatus, RegionStatus};
 pub use import::{
@@ -27,6 +28,7 @@ use region_error::RegionError;
 
 mod barrier;
 mod caller;
+mod denials;
 mod events;
 mod export;
 mod fleet;

@@ -71,6 +71,8 @@ pub(super) enum RegionQuery {
     Epochs,
     /// Which of these nodes, given as `region/name`, have been replaced.
     Replaced(Vec<String>),
+    /// A caller's denial history under limits of one policy.
+    Denials { limits: Vec<u32>, caller: [u8; 16] },
 }
 
 /// The responses of regions, by their names.
@@ -201,6 +203,9 @@ impl ClusterQueries {
             }
             RegionQuery::Callers { limits, callers } => {
                 codec::encode(&self.local_callers(limits, callers).await?)
+            }
+            RegionQuery::Denials { limits, caller } => {
+                codec::encode(&self.local_denial_history(limits, *caller).await?)
             }
             RegionQuery::Search { name, is_exact } => {
                 codec::encode(&self.local_matches(name, *is_exact).await?)

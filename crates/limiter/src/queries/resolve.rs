@@ -97,6 +97,7 @@ impl ClusterQueries {
             limits: readings
                 .filter_map(|(limit, reading)| merge_limit(limit, &[(region, reading)]))
                 .collect(),
+            denials: self.denial_history(policy, caller.id).await,
             missing_regions: Vec::new(),
         })
     }

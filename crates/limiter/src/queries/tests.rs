@@ -180,6 +180,31 @@ async fn rate_limits_profiles_of_denied_callers() {
 }
 
 #[tokio::test]
+async fn denial_history_keeps_each_reason() {
+    let (limiter, tasks) = start().await;
+    let id = CallerId(check(&limiter, "acme", "large", 1).await.limits[0].caller);
+    check(&limiter, "other", "blocked", 1).await;
+    check(&limiter, "acme", "blocked", 1).await;
+    check(&limiter, "acme", "blocked", 1).await;
+    check(&limiter, "acme", "large", 20_000).await;
+
+    for _ in 0..3_000 {
+        let history = tasks.queries().caller("plan", id).await.unwrap().denials;
+        let counts = ["blocked", "cost_exceeds_limit"].map(|reason| {
+            let entries = history.entries.iter().filter(|entry| entry.reason == reason);
+            entries.map(|entry| entry.count).sum::<u64>()
+        });
+        if counts == [2, 1] {
+            assert!(!history.incomplete);
+            assert!(limiter.cluster_time().0 / 1_000 - history.entries[0].at_ms < 360_000);
+            return;
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    panic!("the denials never appeared in the history");
+}
+
+#[tokio::test]
 async fn scan_raises_missed_events() {
     let (limiter, tasks) = start().await;
     let silent = PolicySet::parse(&POLICIES.replace(", notify = [\"50%\"]", "")).unwrap();

@@ -9,7 +9,7 @@ use bincode::{Decode, Encode};
 use hashbrown::HashMap;
 use serde::Serialize;
 use tidegate_core::{ids::Caller, policy::Scope};
-use tidegate_store::directory::Scoring;
+use tidegate_store::directory::{MAX_RANKED, Scoring};
 
 use super::{
     CallerLimit, ClusterQueries, LimitChoice, QueryError, RegionError,
@@ -163,8 +163,11 @@ impl ClusterQueries {
         if by == RankBy::Denied {
             let (sums, forgotten) = self.local_denials(policy, limit).await?;
             let unlisted = unlisted.max(forgotten);
-            let scores =
+            let mut scores: Vec<_> =
                 sums.into_iter().map(|(caller, score)| (caller.to_bytes(), score)).collect();
+            scores.sort_unstable_by_key(|(caller, score)| (Reverse(*score), *caller));
+            let unlisted = unlisted.max(scores.get(MAX_RANKED).map_or(0, |(_, score)| *score));
+            scores.truncate(MAX_RANKED);
             return Ok(Candidates { scores, unlisted });
         }
         let mut present = HashMap::new();

@@ -9,7 +9,7 @@ use tidegate_core::{
         CallDescriptor, CheckSubject, Decision, DescriptorDecision, OverrideError, Reservation,
     },
     engine::Settlement,
-    ids::{Caller, Secret},
+    ids::Secret,
     policy::{Attributes, Costs, Limit, Policy, PolicySet, RequestLimit},
     time::WindowId,
 };
@@ -18,13 +18,11 @@ use crate::telemetry::TraceSpan;
 
 pub use error::{AdjustmentError, BatchError, CheckError, FailedCheck, SettleError, UsageError};
 pub use limiter::{CanaryCounts, Limiter, LimiterSettings};
-pub use recent::{RecentCheck, RecordedRequest};
 
 mod batch;
 pub mod bounds;
 mod error;
 mod limiter;
-mod recent;
 
 /// A request to check and charge all limits that apply to a caller.
 ///
@@ -406,11 +404,6 @@ pub trait RateLimiter: Send + Sync + 'static {
         &self,
         of: ResetTarget<'_>,
     ) -> impl Future<Output = Result<(), AdjustmentError>> + Send;
-
-    /// Returns a caller's recent checks on this node, newest first. Includes all denials and a sample of allowed
-    /// checks.
-    #[doc(hidden)]
-    fn recent_checks(&self, caller: Caller) -> Vec<RecentCheck>;
 
     /// Reads a caller's usage by limit and region, without charging. Pass the same `limits` as in its checks.
     ///

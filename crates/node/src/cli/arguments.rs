@@ -257,7 +257,7 @@ pub(crate) struct ListedLimit {
 pub(crate) struct Top {
     #[command(flatten)]
     pub(crate) of: ListedLimit,
-    /// Sort by usage, by denials in the last 10 to 15 minutes, or by the share of quota used. `banned` lists active
+    /// Sort by usage, by denials in the last day, or by the share of quota used. `banned` lists active
     /// bans.
     #[arg(long, default_value = "used", value_parser = ["used", "denied", "share", "banned"])]
     pub(crate) by: String,
@@ -509,16 +509,8 @@ pub(crate) struct Plan {
     pub(crate) columns: Vec<(String, String)>,
     /// CSV export of the PostgreSQL table, with a header: policy, client, tier, quotas, and optionally until and
     /// anchor.
-    #[arg(long, value_name = "FILE", conflicts_with = "live")]
+    #[arg(long, value_name = "FILE")]
     pub(crate) rows: Option<PathBuf>,
-    /// Evaluate the new policies against a running node's recent checks.
-    #[arg(long, conflicts_with = "trace")]
-    pub(crate) live: bool,
-    /// The node's admin URL (`listen.admin`), for --live. Remote nodes require a token.
-    #[arg(long, default_value = "http://127.0.0.1:9090", env = "TIDEGATE_ADMIN_URL")]
-    pub(crate) url: String,
-    #[command(flatten)]
-    pub(crate) access: AdminAccess,
     /// Number of callers to list.
     #[arg(long, default_value_t = 20, value_name = "N")]
     pub(crate) top: usize,

@@ -28,10 +28,9 @@ pub(crate) async fn usage(args: &Usage) -> Result<Exit, CliError> {
         output::json(&response);
         return Ok(Exit::Done);
     }
-    let now_ms = clock::unix_millis();
     let policies = items(&response["policies"]);
     for policy in policies {
-        output::line(policy_text(policy, now_ms).trim_end());
+        output::line(policy_text(policy).trim_end());
     }
     let callers = items(&response["callers"]);
     callers.iter().for_each(print_caller);
@@ -140,11 +139,8 @@ fn print_caller(caller: &Value) {
         output::line(&format!(
             "  {name}: {used} of {quota}{scope} used{regions}, resets in {reset}"
         ));
-
-        if number(&limit["denied"]) > 0 {
-            output::line(&format!("    {} denied in the last 10 to 15 minutes", limit["denied"]));
-        }
     }
+    print_denials(&caller["denials"]);
 }
 
 /// The attributes that identify a caller, such as `api_key=k, route=/x`; `None` without any.
@@ -155,15 +151,14 @@ pub(super) fn key_text(key: &Value) -> Option<String> {
     (!pairs.is_empty()).then(|| pairs.join(", "))
 }
 
-/// One policy: its caller, each limit on a line, and the recent checks.
-fn policy_text(policy: &Value, now_ms: u64) -> String {
+/// One policy: its caller, and each limit on a line.
+fn policy_text(policy: &Value) -> String {
     let key = key_text(&policy["key"]).map(|key| format!(", {key}")).unwrap_or_default();
     let mut text = format!("{}{key}\n", text_of(&policy["policy"]));
     for limit in items(&policy["limits"]) {
         text += &limit_line(limit);
         text.extend(missing_units(limit).map(|note| format!("    {note}\n")));
     }
-    text.extend(items(&policy["recent"]).iter().map(|check| check_line(check, now_ms)));
     text
 }
 
@@ -194,20 +189,26 @@ fn limit_line(limit: &Value) -> String {
     format!("  {name}: {used} of {quota} used{regions}, resets in {reset}{notes}\n")
 }
 
-/// `  2 s ago: denied 3 times by hourly (limit)`
-fn check_line(check: &Value, now_ms: u64) -> String {
-    let result = match (check["allowed"] == true, check["shadow"] == true) {
-        (true, true) => "admitted, but denied in shadow mode",
-        (true, false) => "admitted",
-        (false, _) => "denied",
-    };
-    let reason = check["reason"].as_str().map(|reason| format!(" ({reason})")).unwrap_or_default();
-    let times = match number(&check["times"]) {
-        1 => String::new(),
-        times => format!(" {times} times"),
-    };
-    let age = duration_text(now_ms.saturating_sub(number(&check["at_ms"])));
-    format!("  {age} ago: {result}{times} by {}{reason}\n", text_of(&check["limit"]))
+/// Prints a denial history as a table, newest first.
+fn print_denials(history: &Value) {
+    let entries = items(&history["entries"]);
+    if !entries.is_empty() {
+        let rows = entries.iter().map(|entry| {
+            let at_ms = number(&entry["at_ms"]);
+            let age = duration_text(clock::unix_millis().saturating_sub(at_ms));
+            let time =
+                format!("{:02}:{:02} ({age} ago)", at_ms / 3_600_000 % 24, at_ms / 60_000 % 60);
+            let [limit, reason, region] =
+                ["limit", "reason", "region"].map(|name| text_of(&entry[name]).to_owned());
+            [time, entry["count"].to_string(), limit, reason, region]
+        });
+        let header = ["from (UTC)", "denied", "limit", "reason", "region"];
+        output::line("\nDenials in the last day, in 5-minute intervals:");
+        output::line(&output::table(&header, 1..2, rows));
+    }
+    if history["incomplete"] == true {
+        output::line("Some denials may be missing, because of an outage or a flood.");
+    }
 }
 
 pub(super) fn text_of(value: &Value) -> &str {
@@ -253,7 +254,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn formats_limits_and_denials() {
+    fn formats_limits() {
         let policy = json!({
             "policy": "api",
             "key": { "api_key": "k" },
@@ -261,14 +262,10 @@ mod tests {
                 "name": "hourly", "quota": 100, "used": 100, "reset_after_ms": 3_723_000,
                 "regions": { "eu": { "used": 60, "refunded": 5 }, "us": { "used": 45, "refunded": 0 } },
             }],
-            "recent": [{
-                "limit": "hourly", "allowed": false, "reason": "limit", "at_ms": 7_500, "cost": 1, "times": 3,
-            }],
         });
         let expected = "api, api_key=k\n  \
-                        hourly: 100 of 100 used (eu 55, us 45), resets in 1 h 2 m\n  \
-                        2 s ago: denied 3 times by hourly (limit)\n";
-        assert_eq!(policy_text(&policy, 9_600), expected);
+                        hourly: 100 of 100 used (eu 55, us 45), resets in 1 h 2 m\n";
+        assert_eq!(policy_text(&policy), expected);
     }
 
     #[test]

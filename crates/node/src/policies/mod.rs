@@ -9,7 +9,6 @@
 pub(crate) use clients::ClientTable;
 pub use clients::{CsvError, IgnoredRows, abridged};
 pub use error::LoadError;
-pub use forecast::{CallerForecast, LiveForecast};
 pub use rollout::{CanaryCommand, CanaryError, CanaryState};
 pub use source::{SourceError, read_path};
 pub use texts::{PolicyDocument, PolicyTexts};
@@ -17,7 +16,6 @@ pub use texts::{PolicyDocument, PolicyTexts};
 pub(crate) mod cache;
 mod clients;
 mod error;
-pub(crate) mod forecast;
 pub(crate) mod node_rules;
 pub(crate) mod rollout;
 pub(crate) mod row_cache;

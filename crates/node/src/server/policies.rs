@@ -1,21 +1,15 @@
 //! Keeps a node's policies current: follows their source, and drives their canary.
 
-use std::{
-    cmp::Reverse, collections::HashSet, future::pending, io, path::Path, sync::Arc, time::Duration,
-};
+use std::{future::pending, io, path::Path, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tidegate_core::policy::PolicySet;
-use tidegate_limiter::{
-    Limiter, LimiterControl, RateLimiter as _,
-    internal::{CanaryCounts, RecentCheck},
-    telemetry::ReloadResult,
-};
+use tidegate_limiter::{LimiterControl, internal::CanaryCounts, telemetry::ReloadResult};
 use tidegate_system::{
     clock,
     reload_state::{ReloadState, run_blocking},
 };
-use tokio::{runtime::Handle, sync::watch, time};
+use tokio::{sync::watch, time};
 use tracing::{error, info, warn};
 
 use super::canary;
@@ -23,8 +17,8 @@ use crate::{
     api::admin::{PolicyControl, PolicyStatus, ProblemKind, VersionView},
     config::{NodeConfig, PolicyConfig, SourceAddress},
     policies::{
-        CanaryCommand, CanaryError, ClientTable, IgnoredRows, LiveForecast, LoadError,
-        PolicyDocument, PolicyTexts, cache, forecast, node_rules,
+        CanaryCommand, CanaryError, ClientTable, IgnoredRows, LoadError, PolicyTexts, cache,
+        node_rules,
         rollout::{PolicyVersion, Rollout},
         row_cache::RowCache,
         source::{self, PolicySource, SourceError},
@@ -37,8 +31,6 @@ const READ_INTERVAL: Duration = Duration::from_secs(300);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum time between reads, which coalesces a burst of changes into one reload.
 const PAUSE: Duration = Duration::from_millis(100);
-/// The time budget for reading recent callers' usage for a plan.
-const USAGE_READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The policies of a node that has a source.
 pub(super) struct NodePolicies {
@@ -433,25 +425,6 @@ async fn follow(
     }
 }
 
-/// Returns recent checks with their callers' current usage. Most allowed checks are not recorded, so the recorded usage
-/// may be stale.
-async fn with_current_usage(limiter: &Limiter) -> Vec<RecentCheck> {
-    let mut checks = limiter.all_recent_checks();
-    let mut known = HashSet::new();
-    checks.sort_by_key(|check| Reverse(check.at));
-    let update = async {
-        for check in checks.iter_mut().filter(|check| check.allowed && known.insert(check.caller)) {
-            let Some(peak) = &mut check.peak else { continue };
-            if let Ok(usage) = limiter.usage(&peak.attributes(), &[]).await {
-                Arc::make_mut(peak).raise_to(&usage);
-            }
-        }
-    };
-    // On timeout, the remaining checks keep their recorded usage.
-    let _late = time::timeout(USAGE_READ_TIMEOUT, update).await;
-    checks
-}
-
 impl PolicyControl for NodePolicies {
     fn status(&self) -> PolicyStatus {
         let state = self.state();
@@ -476,29 +449,12 @@ impl PolicyControl for NodePolicies {
         }
         self.update(|state| state.rollout.handle_command(command, clock::unix_millis()))
     }
-
-    fn forecast(&self, files: Vec<(String, String)>) -> Result<LiveForecast, LoadError> {
-        let documents: Vec<_> =
-            files.into_iter().map(|(name, text)| PolicyDocument { name, text }).collect();
-        let mut new = validate(documents.into(), &self.config, &self.node)?.set;
-        if let Some(table) = self.state().table {
-            new = table.add_to(&new).0.into();
-        }
-        let limiter = self.control.limiter();
-        new.set_time(limiter.engine().cluster_time(limiter.clock().now()));
-        Ok(forecast::of(
-            &Handle::current().block_on(with_current_usage(limiter)),
-            &limiter.policies(),
-            &new,
-            &limiter.secret(),
-        ))
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::server::tests::config;
+    use crate::{policies::PolicyDocument, server::tests::config};
 
     const ONE: &str = "[[policy]]\nname = \"a\"\nkey = []\n[[policy.limit]]\nname = \"l\"\nquota = 1\nwindow = \"1h\"\n";
 

@@ -6,12 +6,11 @@ use futures_util::future::BoxFuture;
 use tidegate_cluster::faults::FaultInjector;
 use tidegate_core::{
     check::Decision,
-    ids::{Caller, Secret},
+    ids::Secret,
     policy::{Attributes, Limit, PolicySet},
 };
 use tidegate_limiter::{
     AdjustmentError, LimiterControl, RateLimiter as _, UsageError,
-    internal::RecentCheck,
     queries::{ClusterQueries, ResolvedCaller},
     telemetry::Metrics,
 };
@@ -172,10 +171,6 @@ impl Admin for NodeStatus {
         attributes: &'a Attributes<'a>,
     ) -> BoxFuture<'a, Result<Decision, UsageError>> {
         Box::pin(self.control.limiter().usage(attributes, &[]))
-    }
-
-    fn recent_checks(&self, caller: Caller) -> Vec<RecentCheck> {
-        self.control.limiter().recent_checks(caller)
     }
 
     fn metrics(&self) -> &Metrics {

@@ -16,7 +16,7 @@ use tidegate_core::{
         Purpose, Reservation, ReservationTerms, WaitQueue,
     },
     engine::{Engine, EngineStatus, Settlement},
-    ids::{Caller, Secret},
+    ids::Secret,
     policy::{Attributes, CheckBudget, PolicySet, RequestLimit},
     store::{StoreCommand, StoreReply},
     store_guard::{CallTerms, Deadline, Flow, KnownCallers},
@@ -32,8 +32,8 @@ use tokio::sync::Notify;
 
 use super::{
     AdjustmentError, BatchError, CheckError, CheckRequest, DescriptorRequest, FailedCheck,
-    RateLimiter, RecentCheck, RefundRequest, ReportRequest, ResetTarget, SettleError,
-    SettleRequest, UsageError, batch, bounds::RESERVE_MILLIS, recent::RecentChecks,
+    RateLimiter, RefundRequest, ReportRequest, ResetTarget, SettleError, SettleRequest, UsageError,
+    batch, bounds::RESERVE_MILLIS,
 };
 use crate::{callers::CallerTables, telemetry::Metrics};
 
@@ -98,7 +98,6 @@ struct LimiterInner {
     idempotency_ttl: Micros,
     /// How long a check waits for the store.
     deadline: Duration,
-    recent: RecentChecks,
     callers: CallerTables,
     unsent_resets: UnsentResets,
     canary: CanaryComparison,
@@ -144,7 +143,6 @@ impl Limiter {
             clock,
             idempotency_ttl: settings.idempotency_ttl,
             deadline: settings.deadline,
-            recent: RecentChecks::default(),
             callers: CallerTables::default(),
             unsent_resets: UnsentResets::default(),
             coalescer: CheckCoalescer::default(),
@@ -237,17 +235,6 @@ impl Limiter {
         self.0.policies.store(policies);
     }
 
-    /// The memory of the recent checks, in bytes.
-    pub(crate) fn recent_checks_bytes(&self) -> usize {
-        self.0.recent.memory_bytes()
-    }
-
-    /// The recent checks of all callers that this node remembers.
-    #[doc(hidden)]
-    pub fn all_recent_checks(&self) -> Vec<RecentCheck> {
-        self.0.recent.all()
-    }
-
     /// The secret that callers are hashed with.
     #[doc(hidden)]
     pub fn secret(&self) -> Secret {
@@ -330,7 +317,7 @@ impl Limiter {
         }
     }
 
-    /// Records the result of a check in its span, the metrics, the recent checks and the canary.
+    /// Records the result of a check in its span, the metrics, the caller tables and the canary.
     fn observe(
         &self,
         request: &CheckRequest<'_>,
@@ -344,8 +331,6 @@ impl Limiter {
         }
         let Ok((decision, _)) = result else { return };
         inner.metrics.observe(decision, clock::duration(ended.since(check.now)));
-        let is_plain = request.further.is_empty() && request.limits.is_empty();
-        inner.recent.note(decision, is_plain.then_some(request.attributes), clock::unix_time);
         self.record_callers(decision, check.subjects, true, ended);
         if inner.canary.is_on() && request.limits.is_empty() {
             self.compare_with_old(check.subjects, request.costs, decision);
@@ -492,10 +477,6 @@ impl RateLimiter for Limiter {
 
     async fn reset(&self, of: ResetTarget<'_>) -> Result<(), AdjustmentError> {
         self.reset_everywhere(of).await
-    }
-
-    fn recent_checks(&self, caller: Caller) -> Vec<RecentCheck> {
-        self.0.recent.of(caller)
     }
 
     async fn usage(

@@ -14,12 +14,11 @@ use futures_util::future::BoxFuture;
 use tidegate_cluster::faults::FaultInjector;
 use tidegate_core::{
     check::Decision,
-    ids::{Caller, Secret},
+    ids::Secret,
     policy::{Attributes, Limit, PolicySet},
 };
 use tidegate_limiter::{
     AdjustmentError, UsageError,
-    internal::RecentCheck,
     queries::{ClusterQueries, ResolvedCaller},
     telemetry::{Metrics, MetricsSample},
 };
@@ -98,9 +97,6 @@ pub trait Admin: Send + Sync + 'static {
         attributes: &'a Attributes<'a>,
     ) -> BoxFuture<'a, Result<Decision, UsageError>>;
 
-    /// Returns the caller's recent checks on this node, newest first.
-    fn recent_checks(&self, caller: Caller) -> Vec<RecentCheck>;
-
     /// Returns the node's metrics.
     fn metrics(&self) -> &Metrics;
 
@@ -141,7 +137,6 @@ type AdminState = State<Arc<dyn Admin>>;
     callers::caller,
     policies::status,
     policies::command,
-    policies::plan,
     faults::read,
     faults::set,
     faults::clear

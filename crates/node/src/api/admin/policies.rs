@@ -1,10 +1,9 @@
-//! `/v1/policies`: policy source status, canary commands, and plans based on recent checks.
+//! `/v1/policies`: policy source status and canary commands.
 
 use std::sync::Arc;
 
 use axum::{
     Extension, Router,
-    body::Body,
     extract::{Path, State},
     http::StatusCode,
     response::Response,
@@ -12,19 +11,14 @@ use axum::{
 };
 use serde::{Deserialize, Serialize};
 use tidegate_limiter::internal::CanaryCounts;
-use tidegate_listener::{
-    body::{self, MAX_BATCH_BYTES},
-    problem::HttpProblem,
-    response,
-};
+use tidegate_listener::{problem::HttpProblem, response};
 use tokio::task;
 use utoipa::ToSchema;
 
 use super::{Admin, AdminState};
 use crate::{
-    api::http::parse_body,
     audit::{Actor, AuditEvent},
-    policies::{CanaryCommand, CanaryError, CanaryState, LiveForecast, LoadError},
+    policies::{CanaryCommand, CanaryError, CanaryState},
 };
 
 /// Admin operations on a node's policies.
@@ -34,10 +28,6 @@ pub trait PolicyControl: Send + Sync {
 
     /// Runs a canary command and propagates it to all nodes.
     fn command(&self, command: CanaryCommand) -> Result<(), CanaryError>;
-
-    /// Evaluates recent checks against the policies in `files`, given as names and contents. May take seconds. Fails if
-    /// the files are invalid.
-    fn forecast(&self, files: Vec<(String, String)>) -> Result<LiveForecast, LoadError>;
 }
 
 /// The policies of a node.
@@ -92,19 +82,10 @@ pub struct CanaryView {
     pub counts: CanaryCounts,
 }
 
-#[derive(Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-struct PlanRequest {
-    /// Pairs of a policy file's name and text, up to 1 MiB in total.
-    #[schema(value_type = Vec<Vec<String>>)]
-    files: Vec<(String, String)>,
-}
-
 pub(super) fn routes() -> Router<Arc<dyn Admin>> {
     Router::new()
         .route("/v1/policies", get(status))
         .route("/v1/policies/canary/{command}", post(command))
-        .route("/v1/policies/plan", post(plan))
 }
 
 fn control(node: &dyn Admin) -> Result<&dyn PolicyControl, HttpProblem> {
@@ -152,23 +133,6 @@ async fn command(
             .map_err(|reason| HttpProblem::new(StatusCode::CONFLICT, reason.to_string()))?;
         actor.record(&AuditEvent { detail: Some(&name), ..AuditEvent::new("canary") });
         Ok(control.status())
-    })
-    .await
-}
-
-/// Compare new policies with recent checks.
-#[utoipa::path(
-    post, path = "/v1/policies/plan", tag = "operators", security(("operator" = [])),
-    request_body = PlanRequest,
-    responses((status = 200, description = "The callers whose decisions would change.", body = LiveForecast)),
-)]
-async fn plan(State(node): AdminState, body: Body) -> Result<Response, HttpProblem> {
-    let body = body::read(body, MAX_BATCH_BYTES).await?;
-    let PlanRequest { files } = parse_body(&body)?;
-    respond_blocking(node, |control| {
-        control
-            .forecast(files)
-            .map_err(|reason| HttpProblem::new(StatusCode::BAD_REQUEST, reason.to_string()))
     })
     .await
 }

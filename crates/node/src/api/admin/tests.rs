@@ -131,10 +131,6 @@ impl Admin for FakeAdmin {
         Box::pin(std::future::ready(if self.unready { Err(down) } else { Ok(decision) }))
     }
 
-    fn recent_checks(&self, _: Caller) -> Vec<RecentCheck> {
-        Vec::new()
-    }
-
     fn metrics(&self) -> &Metrics {
         &self.metrics
     }

@@ -128,9 +128,7 @@ async fn by_attributes(
         verdict.limit().id.is_ad_hoc()
             || callers.iter().all(|caller| caller.policy.name != verdict.policy.name)
     });
-    let matched = Usage::new(queries.own_region(), &decision, attributes, |caller| {
-        limiter.recent_checks(caller)
-    });
+    let matched = Usage::new(queries.own_region(), &decision, attributes);
     let report =
         UsageResponse { region: Some(matched.region), policies: Some(matched.policies), ..report };
     Ok(response::json(StatusCode::OK, &report))

@@ -10,11 +10,10 @@ use axum::{
 use serde::Serialize;
 use tidegate_core::{
     check::{Decision, LimitVerdict, RegionalUsage},
-    ids::Caller,
     policy::{Attributes, Policy, RequestLimit},
     time::Micros,
 };
-use tidegate_limiter::{RateLimiter, Reason, internal::RecentCheck};
+use tidegate_limiter::RateLimiter;
 use tidegate_listener::{
     body::{self, MAX_BODY_BYTES},
     problem::HttpProblem,
@@ -29,12 +28,9 @@ use super::{
     errors::to_problem,
     json, query,
     response::as_object,
-    schemas::{self, Algorithm, AttributeQuery, Check, Consistency, Scope},
+    schemas::{Algorithm, AttributeQuery, Check, Consistency, Scope},
 };
 use crate::api::choice::ChoiceError;
-
-/// The maximum number of recent checks listed per policy.
-const MAX_RECENT: usize = 10;
 
 /// A caller's usage under each matching policy.
 #[derive(Debug, Serialize, ToSchema)]
@@ -45,17 +41,16 @@ pub(in crate::api) struct Usage<'a> {
 }
 
 impl<'a> Usage<'a> {
-    /// Describes a result of [`RateLimiter::usage`]. `recent` returns the recent checks of a caller.
+    /// Describes a result of [`RateLimiter::usage`].
     pub(in crate::api) fn new(
         region: &'a str,
         decision: &'a Decision,
         attributes: &Attributes<'a>,
-        recent: impl Fn(Caller) -> Vec<RecentCheck>,
     ) -> Self {
         let policies = decision
             .limits
             .chunk_by(|one, next| Arc::ptr_eq(policy_of(one), policy_of(next)))
-            .map(|limits| policy_usage(decision, limits, attributes, &recent(limits[0].caller)))
+            .map(|limits| policy_usage(decision, limits, attributes))
             .collect();
         Self { region, policies }
     }
@@ -69,24 +64,9 @@ pub(in crate::api) struct PolicyUsage<'a> {
     #[schema(value_type = BTreeMap<String, String>)]
     key: Vec<(&'a str, &'a str)>,
     limits: Vec<LimitUsage<'a>>,
-    /// Up to 10 recent results on this node, newest first. A node records every denial, and one in 64 allowed checks.
-    recent: Vec<RecentUse<'a>>,
-}
-
-/// Recent checks that had the same result.
-#[derive(Debug, Serialize, ToSchema)]
-struct RecentUse<'a> {
-    limit: &'a str,
-    allowed: bool,
-    /// Whether this limit is in shadow mode and would have denied them.
-    shadow: bool,
-    #[schema(value_type = Option<schemas::Reason>, required)]
-    reason: Option<&'static str>,
-    /// The time of the latest check, as a Unix timestamp in milliseconds.
-    at_ms: u64,
-    cost: u64,
-    /// How many checks had this result.
-    times: u32,
+    /// Always empty. Kept for clients of 0.3.
+    #[schema(value_type = Vec<Object>)]
+    recent: [(); 0],
 }
 
 #[derive(Debug, Serialize, ToSchema)]
@@ -159,8 +139,7 @@ struct RegionUsage {
         "consistency": "eventual", "used": 1, "remaining": 999, "reset_after_ms": 189699634,
         "regions": {"eu": {"used": 1, "refunded": 0, "staleness_ms": 0}, "us": {"used": 0, "refunded": 0,
         "staleness_ms": 977}}, "staleness_ms": 977, "worst_over_admission": 0, "allocation": null}],
-        "recent": [{"limit": "monthly", "allowed": true, "shadow": false, "reason": null,
-        "at_ms": 1798571898354_u64, "cost": 1, "times": 1}]}]
+        "recent": []}]
     }))),
 )]
 pub(crate) async fn get<L: RateLimiter>(
@@ -205,8 +184,7 @@ async fn respond<L: RateLimiter>(
         }
     }
 
-    let recent = |caller| api.limiter.recent_checks(caller);
-    let usage = Usage::new(api.region.as_str(), &decision, attributes, recent);
+    let usage = Usage::new(api.region.as_str(), &decision, attributes);
     Ok(response::json(StatusCode::OK, &usage))
 }
 
@@ -215,27 +193,13 @@ fn policy_usage<'a>(
     decision: &Decision,
     limits: &'a [LimitVerdict],
     attributes: &Attributes<'a>,
-    recent: &[RecentCheck],
 ) -> PolicyUsage<'a> {
     let policy = policy_of(&limits[0]);
-    // Skip checks against limits that have since been removed.
-    let recent = recent.iter().filter_map(|check| {
-        let limit = policy.limits.iter().find(|limit| limit.id == check.limit)?;
-        Some(RecentUse {
-            limit: &limit.name,
-            allowed: check.allowed,
-            shadow: check.shadow,
-            reason: check.reason.map(Reason::as_str),
-            at_ms: check.at.as_millis() as u64,
-            cost: check.cost,
-            times: check.times,
-        })
-    });
     PolicyUsage {
         policy: &policy.name,
         key: policy.identity(attributes),
         limits: limits.iter().map(|one| limit_usage(one, decision.ban_of(one))).collect(),
-        recent: recent.take(MAX_RECENT).collect(),
+        recent: [],
     }
 }
 

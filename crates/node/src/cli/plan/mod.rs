@@ -2,21 +2,15 @@
 
 use std::{collections::BTreeSet, fs::File, path::Path};
 
-use hyper::Method;
 use serde_json::json;
 use tidegate_core::policy::{Algorithm, PolicySet};
-use tidegate_node::{
-    policies::{CallerForecast, LiveForecast, abridged, read_path},
-    policy_summary,
-};
+use tidegate_node::{policies::abridged, policy_summary};
 use tidegate_system::sanitize::sanitize;
 
 use super::{
     arguments::Plan,
     exit::{CliError, Exit},
     output, policy, print_error,
-    request::NodeListener,
-    runtime,
 };
 
 use replay::{CallerChange, TraceComparison};
@@ -48,15 +42,6 @@ pub(crate) fn run(args: &Plan) -> Result<Exit, CliError> {
         response["trace"] = json!(comparison);
         response["trace"]["skipped_lines"] = json!(trace.skipped_lines);
         !comparison.callers.is_empty()
-    } else if args.live {
-        let forecast = runtime()?.block_on(forecast(args))?;
-        text.extend(live_text(&forecast, args.top));
-        response["live"] = json!(forecast);
-        // A limit that cannot be evaluated must fail a CI pipeline.
-        !(forecast.newly_denied.is_empty()
-            && forecast.newly_admitted.is_empty()
-            && forecast.unknown_limits.is_empty())
-            || (forecast.callers == 0 && !changes.is_empty())
     } else {
         !changes.is_empty()
     };
@@ -145,30 +130,6 @@ fn trace_text(comparison: &TraceComparison, top: usize) -> Vec<String> {
     lines
 }
 
-fn live_text(forecast: &LiveForecast, top: usize) -> Vec<String> {
-    let mut lines =
-        vec![format!("\nCallers in the node's sample of recent checks: {}.", forecast.callers)];
-    let row = |CallerForecast { caller, limit, needed, capacity }: &CallerForecast| {
-        let room =
-            capacity.map(|capacity| format!(", which would admit {capacity}")).unwrap_or_default();
-        format!("  {} needed at least {needed} of {limit}{room}", shown(caller))
-    };
-    for (title, callers) in
-        [("denied", &forecast.newly_denied), ("admitted", &forecast.newly_admitted)]
-    {
-        lines.push(format!("Newly {title}: {}", callers.len()));
-        lines.extend(callers.iter().take(top).map(row));
-        lines.extend(omitted_rows(callers.len(), top));
-    }
-    if !forecast.unknown_limits.is_empty() {
-        let limits = forecast.unknown_limits.join(", ");
-        lines.push(format!(
-            "Not evaluated, since they are new, or buckets with a lower rate: {limits}. Use --trace, or shadow = true."
-        ));
-    }
-    lines
-}
-
 /// Formats a caller with its API key truncated, since the output may end up in CI logs.
 fn shown(caller: &str) -> String {
     let pair = |pair: &str| match pair.strip_prefix("api_key=") {
@@ -184,20 +145,4 @@ fn shown(caller: &str) -> String {
 /// A note on the callers beyond the first `top`, if there are any.
 fn omitted_rows(count: usize, top: usize) -> Option<String> {
     (count > top).then(|| format!("and {} more: see --top and --json", count - top))
-}
-
-/// Sends the new policies to a node, which compares them with its recent checks.
-async fn forecast(args: &Plan) -> Result<LiveForecast, CliError> {
-    let documents = read_path(&args.new).map_err(CliError::usage)?.documents;
-    let files: Vec<_> = documents.into_iter().map(|one| (one.name, one.text)).collect();
-    let node = NodeListener::admin(&args.url, &args.access);
-    let response =
-        node.send(Method::POST, "/v1/policies/plan", Some(json!({ "files": files }))).await;
-    // Exit code 1 means that callers are affected.
-    let response = response.map_err(|error| match error.exit {
-        Exit::No => CliError::usage(error),
-        _ => error,
-    })?;
-    serde_json::from_value(response)
-        .map_err(|error| CliError::usage(format_args!("cannot parse the node's response: {error}")))
 }

@@ -98,7 +98,7 @@ pub(super) async fn look_up(State(node): AdminState, body: Body) -> Result<Respo
     explained.truncate(MAX_EXPLAINED);
     let response = CallerResponse {
         now_ms: clock::unix_millis(),
-        usage: Usage::new(&region, &decision, &attributes, |caller| node.recent_checks(caller)),
+        usage: Usage::new(&region, &decision, &attributes),
         explanation: explained.iter().map(|policy| policy_match(policy, &attributes)).collect(),
     };
     Ok(response::json(StatusCode::OK, &response))

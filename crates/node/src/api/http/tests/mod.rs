@@ -16,8 +16,7 @@ use tidegate_core::{
 };
 use tidegate_limiter::{
     BatchError, CheckError, CheckRequest, FailedCheck, RateLimiter, RefundRequest, ReportRequest,
-    SettleError, SettleRequest, UsageError,
-    internal::{DescriptorRequest, RecentCheck},
+    SettleError, SettleRequest, UsageError, internal::DescriptorRequest,
 };
 use tidegate_listener::{
     HttpService,
@@ -57,7 +56,6 @@ struct FakeLimiter {
     /// The settlements received.
     settled: Mutex<Vec<(String, u64)>>,
     settles: Result<u64, SettleError>,
-    recent: Vec<RecentCheck>,
 }
 
 impl FakeLimiter {
@@ -72,7 +70,6 @@ impl FakeLimiter {
             options: Mutex::default(),
             settled: Mutex::default(),
             settles: Ok(0),
-            recent: Vec::new(),
         }
     }
 
@@ -174,10 +171,6 @@ impl RateLimiter for FakeLimiter {
 
     fn secret(&self) -> Secret {
         Secret([0; 16])
-    }
-
-    fn recent_checks(&self, caller: Caller) -> Vec<RecentCheck> {
-        self.recent.iter().filter(|check| check.caller == caller).cloned().collect()
     }
 }
 
