@@ -130,8 +130,13 @@ fn may_have_quota(
     }
 
     let is_missing = |name: &str| attribute(known, name).is_none();
-    let tiers =
-        policy.tiers.iter().filter(|_| is_missing("tier") && policy.applied_tier(known).is_none());
+    let lacks_tier = is_missing("tier") && policy.applied_tier(known).is_none();
+    let tiers = policy.tiers.iter().filter(|_| lacks_tier);
+    // The unknown tier's quota may have changed since, but the old one is a better guess than the default.
+    if quota != Some(0) && tiers.clone().any(|tier| tier.quotas.of(index).is_some()) {
+        return true;
+    }
+
     // A block on another attribute, such as one of a customer's API keys, does not block the caller.
     let overrides = policy.overrides.iter().filter(|entry| {
         let mut conditions = entry.matches.iter();

@@ -186,8 +186,10 @@ impl ClusterQueries {
     /// Submits crossings using data from all regions, since another region may know of a larger quota.
     async fn confirm(&self, policy: &Policy, limit: &Limit, crossings: &[&Crossing]) {
         let callers: Vec<_> = crossings.iter().map(|crossing| crossing.caller).collect();
-        let callers =
-            self.callers(&self.regions(), policy, &[limit], &callers).await.unwrap_or_default();
+        let callers = self
+            .callers(&self.regions(), policy, &[limit], &callers, None)
+            .await
+            .unwrap_or_default();
         let now = self.limiter().cluster_time();
         for (caller, crossing) in callers.into_iter().zip(crossings) {
             let Some(usage) = caller.limits.first() else { continue };

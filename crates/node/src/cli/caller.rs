@@ -28,13 +28,16 @@ pub(crate) async fn usage(args: &Usage) -> Result<Exit, CliError> {
         output::json(&response);
         return Ok(Exit::Done);
     }
-    let now_ms = clock::unix_millis();
     let policies = items(&response["policies"]);
-    for policy in policies {
-        output::line(policy_text(policy, now_ms).trim_end());
-    }
     let callers = items(&response["callers"]);
-    callers.iter().for_each(print_caller);
+    for caller in callers {
+        print_caller(caller, policies.iter().find(|policy| covers(caller, policy)));
+    }
+    for policy in policies {
+        if !callers.iter().any(|caller| covers(caller, policy)) {
+            output::line(policy_text(policy).trim_end());
+        }
+    }
     if policies.is_empty() && callers.is_empty() {
         output::line(
             "No limit applies to a request with these attributes. Policies may also need `route`, `method` or others: \
@@ -56,7 +59,7 @@ pub(crate) async fn reset(args: &Reset) -> Result<Exit, CliError> {
         let name = text_of(&limit["limit"]);
         let policy = text_of(&limit["policy"]);
         let whom = key_text(&limit["key"]).unwrap_or_else(|| "all callers".to_owned());
-        output::line(&format!("{verb} limit {name} of policy {policy} for {whom}"));
+        output::line(&format!("{verb} limit {policy}/{name} for {whom}"));
     }
     for region in items(&response["missing_regions"]) {
         super::print_error(&format!(
@@ -80,7 +83,7 @@ pub(crate) async fn credit(args: &Credit) -> Result<Exit, CliError> {
     let reach =
         if response["scope"] == "region" { "in this region only" } else { "in all regions" };
     output::line(&format!(
-        "limit {limit} of policy {policy} for {whom}: {credit} more until {until}, {reach}; {used} of {quota} used"
+        "limit {policy}/{limit} for {whom}: {credit} more until {until}, {reach}; {used} of {quota} used"
     ));
     print_warning(&response["warning"]);
     Ok(Exit::Done)
@@ -123,8 +126,16 @@ fn print_warning(warning: &Value) {
     }
 }
 
-/// Prints a caller that was resolved from its name or from partial attributes.
-fn print_caller(caller: &Value) {
+/// Whether an entry of `callers` has all the limits in an entry of `policies`.
+fn covers(caller: &Value, policy: &Value) -> bool {
+    let has_limit = |local: &Value| {
+        items(&caller["limits"]).iter().any(|limit| limit["limit"] == local["name"])
+    };
+    caller["policy"] == policy["policy"] && items(&policy["limits"]).iter().all(has_limit)
+}
+
+/// Prints a caller's usage in all regions, with notes from the responding node's `local` view of the policy.
+fn print_caller(caller: &Value, local: Option<&Value>) {
     let labels = key_text(&caller["labels"]).unwrap_or_default();
     output::line(&format!("{}, {labels}", text_of(&caller["policy"])));
 
@@ -137,14 +148,22 @@ fn print_caller(caller: &Value) {
         let scope = if limit["scope"] == "region" { " per region" } else { "" };
         let regions = regions_text(limit);
         let reset = duration_text(number(&limit["reset_after_ms"]));
+        let source = sanitize(text_of(&limit["quota_source"]));
+        let local = local
+            .and_then(|policy| items(&policy["limits"]).iter().find(|entry| entry["name"] == name))
+            .unwrap_or(&Value::Null);
+        let notes = credit_and_ban(local);
         output::line(&format!(
-            "  {name}: {used} of {quota}{scope} used{regions}, resets in {reset}"
+            "  {name}: {used} of {quota}{scope} used{regions}, resets in {reset}{notes}; quota source: {source}"
         ));
-
-        if number(&limit["denied"]) > 0 {
-            output::line(&format!("    {} denied in the last 10 to 15 minutes", limit["denied"]));
+        for note in missing_units(local) {
+            output::line(&format!("    {note}"));
         }
     }
+    for region in items(&caller["missing_regions"]) {
+        output::line(&format!("  {} did not respond, so usage may be higher", text_of(region)));
+    }
+    print_denials(&caller["denials"]);
 }
 
 /// The attributes that identify a caller, such as `api_key=k, route=/x`; `None` without any.
@@ -155,19 +174,18 @@ pub(super) fn key_text(key: &Value) -> Option<String> {
     (!pairs.is_empty()).then(|| pairs.join(", "))
 }
 
-/// One policy: its caller, each limit on a line, and the recent checks.
-fn policy_text(policy: &Value, now_ms: u64) -> String {
+/// One policy: its caller, and each limit on a line.
+fn policy_text(policy: &Value) -> String {
     let key = key_text(&policy["key"]).map(|key| format!(", {key}")).unwrap_or_default();
     let mut text = format!("{}{key}\n", text_of(&policy["policy"]));
     for limit in items(&policy["limits"]) {
         text += &limit_line(limit);
         text.extend(missing_units(limit).map(|note| format!("    {note}\n")));
     }
-    text.extend(items(&policy["recent"]).iter().map(|check| check_line(check, now_ms)));
     text
 }
 
-/// ` (eu 55, us 45)`, or nothing for a single region.
+/// ` (eu 55, us 45)`, or nothing if no region has usage.
 fn regions_text(limit: &Value) -> String {
     let regions =
         limit["regions"].as_object().into_iter().flatten().filter_map(|(region, usage)| {
@@ -177,7 +195,7 @@ fn regions_text(limit: &Value) -> String {
             ))
         });
     let regions: Vec<_> = regions.collect();
-    if regions.len() > 1 { format!(" ({})", regions.join(", ")) } else { String::new() }
+    if regions.is_empty() { String::new() } else { format!(" ({})", regions.join(", ")) }
 }
 
 /// `  hourly: 100 of 100 used (eu 55, us 45), resets in 1 h 2 m`
@@ -187,27 +205,37 @@ fn limit_line(limit: &Value) -> String {
     let quota = number(&limit["quota"]);
     let name = text_of(&limit["name"]);
     let reset = duration_text(number(&limit["reset_after_ms"]));
-    let credit = limit["credit"].as_u64().map(|units| format!(", with a credit of {units}"));
-    let ban =
-        limit["banned_for_ms"].as_u64().map(|ms| format!(", banned for {}", duration_text(ms)));
-    let notes: String = credit.into_iter().chain(ban).collect();
+    let notes = credit_and_ban(limit);
     format!("  {name}: {used} of {quota} used{regions}, resets in {reset}{notes}\n")
 }
 
-/// `  2 s ago: denied 3 times by hourly (limit)`
-fn check_line(check: &Value, now_ms: u64) -> String {
-    let result = match (check["allowed"] == true, check["shadow"] == true) {
-        (true, true) => "admitted, but denied in shadow mode",
-        (true, false) => "admitted",
-        (false, _) => "denied",
-    };
-    let reason = check["reason"].as_str().map(|reason| format!(" ({reason})")).unwrap_or_default();
-    let times = match number(&check["times"]) {
-        1 => String::new(),
-        times => format!(" {times} times"),
-    };
-    let age = duration_text(now_ms.saturating_sub(number(&check["at_ms"])));
-    format!("  {age} ago: {result}{times} by {}{reason}\n", text_of(&check["limit"]))
+fn credit_and_ban(limit: &Value) -> String {
+    let credit = limit["credit"].as_u64().map(|units| format!(", with a credit of {units}"));
+    let ban =
+        limit["banned_for_ms"].as_u64().map(|ms| format!(", banned for {}", duration_text(ms)));
+    credit.into_iter().chain(ban).collect()
+}
+
+/// Prints a denial history as a table, newest first.
+fn print_denials(history: &Value) {
+    let entries = items(&history["entries"]);
+    if !entries.is_empty() {
+        let rows = entries.iter().map(|entry| {
+            let at_ms = number(&entry["at_ms"]);
+            let age = duration_text(clock::unix_millis().saturating_sub(at_ms));
+            let time =
+                format!("{:02}:{:02} ({age} ago)", at_ms / 3_600_000 % 24, at_ms / 60_000 % 60);
+            let [limit, reason, region] =
+                ["limit", "reason", "region"].map(|name| text_of(&entry[name]).to_owned());
+            [time, entry["count"].to_string(), limit, reason, region]
+        });
+        let header = ["from (UTC)", "denied", "limit", "reason", "region"];
+        output::line("\nDenials in the last day, in 5-minute intervals:");
+        output::line(&output::table(&header, 1..2, rows));
+    }
+    if history["incomplete"] == true {
+        output::line("Some denials may be missing, because of an outage or a flood.");
+    }
 }
 
 pub(super) fn text_of(value: &Value) -> &str {
@@ -253,7 +281,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn formats_limits_and_denials() {
+    fn formats_limits() {
         let policy = json!({
             "policy": "api",
             "key": { "api_key": "k" },
@@ -261,14 +289,10 @@ mod tests {
                 "name": "hourly", "quota": 100, "used": 100, "reset_after_ms": 3_723_000,
                 "regions": { "eu": { "used": 60, "refunded": 5 }, "us": { "used": 45, "refunded": 0 } },
             }],
-            "recent": [{
-                "limit": "hourly", "allowed": false, "reason": "limit", "at_ms": 7_500, "cost": 1, "times": 3,
-            }],
         });
         let expected = "api, api_key=k\n  \
-                        hourly: 100 of 100 used (eu 55, us 45), resets in 1 h 2 m\n  \
-                        2 s ago: denied 3 times by hourly (limit)\n";
-        assert_eq!(policy_text(&policy, 9_600), expected);
+                        hourly: 100 of 100 used (eu 55, us 45), resets in 1 h 2 m\n";
+        assert_eq!(policy_text(&policy), expected);
     }
 
     #[test]

@@ -146,9 +146,7 @@ async fn respond(
                 caller.policy.name != verdict.policy.name || caller.id == verdict.caller
             })
     });
-    let matched = Usage::new(queries.own_region(), &decision, attributes, |caller| {
-        limiter.recent_checks(caller)
-    });
+    let matched = Usage::new(queries.own_region(), &decision, attributes);
     let report =
         UsageResponse { region: Some(matched.region), policies: Some(matched.policies), ..report };
     Ok(response::json(StatusCode::OK, &report))
@@ -214,7 +212,9 @@ impl UsageResponse<'_> {
         }
 
         let mut reads = Vec::new();
-        for caller in callers.iter().take(MAX_CALLERS) {
+        for caller in
+            callers.iter().filter(|caller| !caller.policy.limits.is_empty()).take(MAX_CALLERS)
+        {
             self.warn_about_assumptions(caller);
             reads.push(queries.usage_of(caller));
         }
@@ -228,9 +228,9 @@ impl UsageResponse<'_> {
         for limit in &caller.policy.limits {
             if let Some(attribute) = caller.missing_anchor(limit) {
                 self.warnings.push(format!(
-                    "limit {} of policy {} shows the calendar period because the caller's billing date is unknown: \
+                    "limit {}/{} shows the calendar period because the caller's billing date is unknown: \
                      add the attribute `{attribute}`",
-                    limit.name, caller.policy.name
+                    caller.policy.name, limit.name
                 ));
             }
         }
