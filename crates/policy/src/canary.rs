@@ -6,8 +6,8 @@
 use alloc::{boxed::Box, string::ToString, sync::Arc, vec::Vec};
 
 use super::{
-    Algorithm, Attributes, Condition, Consistency, Limit, MAX_QUOTA, MatchBudget, Policy,
-    PolicySet, ValuePattern,
+    Algorithm, Attributes, Condition, Consistency, Limit, MAX_QUOTA, MatchBudget, Override, Policy,
+    PolicySet, QuotaSource, ValuePattern,
 };
 use tidegate_model::ids::{CallerHasher, LimitId, Secret};
 
@@ -123,15 +123,15 @@ impl PolicySet {
             return true;
         }
         // A row that is invalid under the old policies is treated as a new override.
-        if new.row_quotas(attributes).is_some()
-            && old.is_none_or(|old| old.row_quotas(attributes).is_none())
+        if new.row_terms(attributes).is_some()
+            && old.is_none_or(|old| old.row_terms(attributes).is_none())
         {
             return true;
         }
-        let Some((_, found)) = new.overrides.find(attributes) else { return false };
-        let before = old.and_then(|old| old.overrides.find(attributes));
-        let is_added = before.is_none_or(|(_, before)| before.matches != found.matches);
         let limit = new.limit(index);
+        let Some(found) = new.override_of(limit, attributes) else { return false };
+        let before = old.and_then(|old| old.override_of(limit, attributes));
+        let is_added = before.is_none_or(|before| before.matches != found.matches);
         // Generated overrides may be derived from their tier, so a change that also touches tiers or limits is not
         // targeted.
         let is_changed_alone = |old: &Arc<Policy>| {
@@ -179,6 +179,15 @@ impl Policy {
             Some((found.id, found.quota, found.capacity(), found.ban?))
         };
         terms(&cohort.keyed_by).is_none_or(|stable| Some(stable) == terms(self))
+    }
+
+    /// Returns the file override that sets a request's quota for this policy's version of `limit`.
+    fn override_of(&self, limit: &Limit, attributes: &Attributes<'_>) -> Option<&Override> {
+        let index = self.limits.iter().position(|other| other.is_version_of(limit))?;
+        let (_, source) =
+            self.quota_sources(attributes, &mut MatchBudget::unlimited()).resolve(index);
+        let QuotaSource::Override(number) = source else { return None };
+        self.overrides.get(number - 1)
     }
 
     /// Whether both policies have the same quotas for requests without an override.

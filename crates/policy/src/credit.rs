@@ -26,6 +26,11 @@ impl Policy {
         self.credited.as_ref().map_or(0, |credited| credited.units)
     }
 
+    /// The policy that this one was derived from for a credit, or else this one.
+    pub(super) fn uncredited(&self) -> &Self {
+        self.credited.as_ref().map_or(self, |credited| &*credited.policy)
+    }
+
     /// The policy and the index of a limit without its credit.
     #[inline]
     pub fn without_credit(self: &Arc<Self>, index: usize) -> (&Arc<Self>, usize) {

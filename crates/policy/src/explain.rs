@@ -1,8 +1,9 @@
 //! Explains what the policies mean for one request, for operators.
 
 use alloc::vec::Vec;
+use core::fmt;
 
-use super::{Adjustment, Attributes, Condition, Limit, Policy, PolicySet};
+use super::{Attributes, Condition, Limit, MatchBudget, Policy, PolicySet, RuntimeOverride, Until};
 
 /// How one policy applies to a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -14,6 +15,10 @@ pub struct PolicyExplanation<'a> {
     /// The attributes that name the caller; empty if the request has none of them, or if the policy counts all requests
     /// together.
     pub identity: Vec<(&'a str, &'a str)>,
+    /// The tier in force, if any.
+    pub tier: Option<&'a str>,
+    /// The factor by which a cost rule multiplies the request's cost, or 1.
+    pub cost: u32,
     /// The limits, in file order.
     pub limits: Vec<ExplainedLimit<'a>>,
 }
@@ -40,6 +45,26 @@ pub enum QuotaSource<'a> {
     Override(usize),
     /// The client's row in a table.
     Row,
+    /// A run-time override.
+    Runtime(&'a RuntimeOverride),
+}
+
+impl fmt::Display for QuotaSource<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Limit => f.write_str("default"),
+            Self::Tier(name) => write!(f, "tier \"{name}\""),
+            Self::Override(number) => write!(f, "file override {number}"),
+            Self::Row => f.write_str("database row"),
+            Self::Runtime(entry) => {
+                write!(f, "run-time override on {}", entry.selector.attribute)?;
+                if entry.until != Until::NEVER {
+                    write!(f, " until {}", entry.until)?;
+                }
+                Ok(())
+            }
+        }
+    }
 }
 
 impl PolicySet {
@@ -53,28 +78,18 @@ impl PolicySet {
 impl Policy {
     fn explain<'a>(&'a self, attributes: &Attributes<'a>) -> PolicyExplanation<'a> {
         let failed = self.matches.iter().filter(|condition| !condition.applies_to(attributes));
-        let special = self.overrides.find(attributes);
-        let sources = [
-            special.map(|(at, found)| (&found.quotas, QuotaSource::Override(at + 1))),
-            self.row_quotas(attributes).map(|row| (row, QuotaSource::Row)),
-            self.tier(attributes).map(|tier| (&tier.quotas, QuotaSource::Tier(&tier.name))),
-        ];
+        let mut budget = MatchBudget::unlimited();
+        let sources = self.quota_sources(attributes, &mut budget);
         let limits = self.limits.iter().enumerate().map(|(index, limit)| {
-            let mut sources = sources.into_iter().flatten();
-            let first = sources.find_map(|(quotas, source)| Some((quotas.of(index)?, source)));
-            let (applied, source) = match first {
-                None => (Some(limit), QuotaSource::Limit),
-                Some((Adjustment::Unlimited, source)) => (None, source),
-                Some((Adjustment::Quota(adjusted), source)) => {
-                    (Some(self.limit(adjusted as usize)), source)
-                }
-            };
-            ExplainedLimit { limit, applied, source }
+            let (applied, source) = sources.resolve(index);
+            ExplainedLimit { limit, applied: applied.map(|index| self.limit(index)), source }
         });
         PolicyExplanation {
             policy: self,
             failed: failed.collect(),
             identity: self.identity(attributes),
+            tier: sources.tier.map(|tier| &*tier.name),
+            cost: self.cost_factor(attributes, &mut budget),
             limits: limits.collect(),
         }
     }

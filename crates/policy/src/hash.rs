@@ -37,6 +37,7 @@ fn policy(hash: CallerHasher, policy: &Arc<Policy>) -> CallerHasher {
         overrides,
         // Nodes read each row update at different times, so a busy table would look like drift.
         rows: _,
+        runtime: _,
         // Tiers and overrides refer to these.
         adjusted: _,
         unlimited: _,

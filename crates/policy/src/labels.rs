@@ -16,16 +16,32 @@ pub const MAX_LABELS: usize = 8;
 pub const MAX_LABEL_BYTES: usize = 256;
 
 impl Policy {
-    /// Returns the names and values of the [`labels`](Self::labels) present in a request.
+    /// Returns the names and values of the [`labels`](Self::labels) present in a request. `tier` is the
+    /// [applied tier](Self::applied_tier), if there is one.
     pub fn shown<'a>(
         &'a self,
         attributes: &'a Attributes<'a>,
     ) -> impl Iterator<Item = (&'a str, &'a str)> {
         self.labels.iter().filter_map(|name| {
-            let value = self.value_of(attributes, name)?;
+            let value = match self.tier_label(name, attributes) {
+                Some(tier) => tier,
+                None => self.value_of(attributes, name)?,
+            };
             let end = (0..=MAX_LABEL_BYTES).rev().find(|end| value.is_char_boundary(*end));
             Some((&**name, if value.len() > MAX_LABEL_BYTES { &value[..end?] } else { value }))
         })
+    }
+
+    /// Returns the applied tier if the label `name` should show it. A tier in the key must keep identifying the caller.
+    fn tier_label(&self, name: &str, attributes: &Attributes<'_>) -> Option<&str> {
+        if name != "tier" || self.key.iter().flatten().any(|key| **key == *name) {
+            return None;
+        }
+        let policy = self.uncredited();
+        if policy.runtime.is_none() && policy.rows.is_none() {
+            return None;
+        }
+        policy.applied_tier(attributes).map(|tier| &*tier.name)
     }
 
     /// Whether this is the policy that counts the unlimited callers of another one.
@@ -50,10 +66,13 @@ impl Policy {
     /// Adds the policy that counts unlimited callers, if there can be any.
     pub(super) fn with_unlimited_counts(self) -> Self {
         let lifts = |quotas: &Adjustments| self.lifted(quotas).next().is_some();
+        let of_rows = self.rows.iter().flat_map(|rows| rows.quotas.values());
+        let of_runtime = self.runtime.iter().flat_map(|runtime| runtime.terms.values());
+        let is_lifted_by_terms = of_rows.chain(of_runtime).any(|terms| lifts(&terms.quotas));
         let is_needed = !self.labels.is_empty()
             && (self.tiers.iter().any(|tier| lifts(&tier.quotas))
                 || self.overrides.iter().any(|one| lifts(&one.quotas))
-                || self.rows.iter().any(|rows| rows.quotas.values().any(lifts)));
+                || is_lifted_by_terms);
         let counting = || Self {
             labels: self.labels.clone(),
             shadow: true,

@@ -43,6 +43,7 @@ pub use request::{RequestLimit, RequestLimitError};
 pub use routes::CostRule;
 pub use row_table::{ClientRow, RowChange, RowTable};
 pub use rows::{InvalidRows, QuotaReader, RowError};
+pub use runtime::{MAX_RUNTIME_OVERRIDES, RuntimeOverride, RuntimeOverrideError, Selector};
 pub use spec::{Counting, LimitSpec};
 pub use syntax::{
     MAX_ATTRIBUTE_BYTES, MAX_ATTRIBUTES, MAX_FILE_BYTES, MAX_LIMITS, MAX_NAME_CHARS, MAX_POLICIES,
@@ -57,6 +58,7 @@ use fingerprint::CommonStarts;
 use match_index::MatchIndex;
 use quotas::AdjustedLimit;
 use rows::PolicyRows;
+use runtime::RuntimeOverrides;
 
 mod ad_hoc;
 mod algorithms;
@@ -80,11 +82,13 @@ mod match_index;
 mod memo;
 mod network;
 mod overrides;
+mod precedence;
 mod quotas;
 mod request;
 mod routes;
 mod row_table;
 mod rows;
+mod runtime;
 mod spec;
 mod suggest;
 mod syntax;
@@ -312,6 +316,8 @@ pub struct Policy {
     pub tiers: Vec<Tier>,
     /// Quotas for specific requests. Overrides take precedence over tiers.
     pub overrides: Overrides,
+    /// Run-time overrides, if any can apply. They rank above those in the file.
+    runtime: Option<Box<RuntimeOverrides>>,
     /// Per-client rows from a table. They rank below overrides and above tiers.
     rows: Option<Box<PolicyRows>>,
     /// The limits with the quotas of tiers, overrides and rows.
@@ -371,6 +377,7 @@ impl Policy {
             limits,
             tiers: Vec::new(),
             overrides: Overrides::default(),
+            runtime: None,
             rows: None,
             adjusted: Vec::new(),
             unlimited: None,
@@ -423,18 +430,8 @@ impl Policy {
         attributes: &Attributes<'_>,
         budget: &mut MatchBudget,
     ) -> impl Iterator<Item = usize> + use<'p> {
-        let special =
-            self.overrides.find_within(attributes, budget).map(|(_, found)| &found.quotas);
-        let row = self.row_quotas(attributes);
-        let tier = self.tier(attributes).map(|tier| &tier.quotas);
-        (0..self.limits.len()).filter_map(move |index| {
-            let by = |quotas: Option<&Adjustments>| quotas?.of(index);
-            match by(special).or_else(|| by(row)).or_else(|| by(tier)) {
-                None => Some(index),
-                Some(Adjustment::Quota(adjusted)) => Some(adjusted as usize),
-                Some(Adjustment::Unlimited) => None,
-            }
-        })
+        let sources = self.quota_sources(attributes, budget);
+        (0..self.limits.len()).filter_map(move |index| sources.resolve(index).0)
     }
 
     /// The limit at an index that [`limits_for`](Self::limits_for) has returned.
@@ -456,9 +453,11 @@ impl Policy {
         if self.tiers.is_empty() {
             return None;
         }
-        let name = attribute(attributes, "tier")?;
-        let found = self.tiers.binary_search_by(|tier| (*tier.name).cmp(name));
-        found.ok().map(|at| &self.tiers[at])
+        self.tier_index(attribute(attributes, "tier")?).map(|index| &self.tiers[index])
+    }
+
+    fn tier_index(&self, name: &str) -> Option<usize> {
+        self.tiers.binary_search_by(|tier| (*tier.name).cmp(name)).ok()
     }
 
     /// This policy, and its [hidden](Self::is_hidden) ones.
@@ -505,7 +504,7 @@ pub struct PolicySet {
     pub policies: Vec<Arc<Policy>>,
     /// Envoy descriptor trees, used only by the Envoy rate limit service.
     pub descriptors: Arc<Descriptors>,
-    /// A fingerprint of everything that affects decisions, except rows, as 16 hex digits.
+    /// A fingerprint of everything that affects decisions, except rows and run-time overrides, as 16 hex digits.
     pub hash: Box<str>,
     /// The position of each limit, sorted by ID and quota.
     positions: Box<[LimitPosition]>,
@@ -515,6 +514,8 @@ pub struct PolicySet {
     units: BTreeSet<Box<str>>,
     /// The tiers that any policy names.
     known_tiers: BTreeSet<Box<str>>,
+    /// Set if there are run-time blocks without a policy. See [`blocking`](Self::blocking).
+    blocked: Option<Arc<Policy>>,
     /// Warnings about deprecated keys in the source files.
     deprecations: Vec<String>,
 }
@@ -579,6 +580,7 @@ impl PolicySet {
             index,
             units,
             known_tiers,
+            blocked: None,
             deprecations: Vec::new(),
         }
     }
@@ -652,8 +654,8 @@ impl PolicySet {
             }
             let applies = policy.applies_within(attributes, &mut budget);
             if applies {
-                // Callers go on to find the override, without a budget.
-                policy.overrides.find_within(attributes, &mut budget);
+                // Callers go on to find the overrides, without a budget.
+                policy.quota_sources(attributes, &mut budget);
             }
             applies && !budget.is_spent()
         })

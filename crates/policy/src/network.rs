@@ -35,6 +35,11 @@ impl IpNetwork {
         self.0.prefix_len() >= if self.0.addr().is_ipv4() { 24 } else { 48 }
     }
 
+    /// Whether `other` is this network or one of its subnets.
+    pub(super) fn includes(self, other: Self) -> bool {
+        self.0.contains(&other.0)
+    }
+
     /// Whether an address belongs to the network. An IPv4 address may be mapped into IPv6.
     pub fn contains(self, address: IpAddr) -> bool {
         self.0.contains(&address.to_canonical())

@@ -24,7 +24,7 @@ impl Override {
     }
 }
 
-/// A policy's overrides, in file order. The first match wins.
+/// A policy's overrides, in file order.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Overrides {
     all: Vec<Override>,
@@ -42,26 +42,30 @@ impl Overrides {
 
     /// Returns the first matching override and its index.
     pub fn find(&self, attributes: &Attributes<'_>) -> Option<(usize, &Override)> {
-        self.find_within(attributes, &mut MatchBudget::unlimited())
+        self.matching(attributes, &mut MatchBudget::unlimited()).next()
     }
 
-    /// Like [`find`](Self::find), but it stops when the budget is spent.
-    pub(super) fn find_within(
-        &self,
+    /// Returns the unexpired overrides that match, with their indices, in file order. Unreliable once the budget is spent.
+    pub(super) fn matching<'a>(
+        &'a self,
         attributes: &Attributes<'_>,
         budget: &mut MatchBudget,
-    ) -> Option<(usize, &Override)> {
-        let mut first: Option<u32> = None;
+    ) -> impl Iterator<Item = (usize, &'a Override)> + use<'a> {
+        let mut found: Vec<usize> = Vec::new();
         self.index.visit(attributes, |indices| {
-            let earlier =
-                indices.iter().take_while(|index| first.is_none_or(|first| **index < first));
-            let found = earlier.copied().find(|index| {
-                let one = &self.all[*index as usize];
-                self.time.is_before(one.until) && one.applies_within(attributes, budget)
-            });
-            first = found.or(first);
+            found.extend(indices.iter().map(|index| *index as usize).filter(|index| {
+                let entry = &self.all[*index];
+                self.time.is_before(entry.until) && entry.applies_within(attributes, budget)
+            }));
         });
-        first.map(|index| (index as usize, &self.all[index as usize]))
+        found.sort_unstable();
+        found.dedup();
+        found.into_iter().map(move |index| (index, &self.all[index]))
+    }
+
+    /// Returns the override at a 0-based index.
+    pub(super) fn get(&self, index: usize) -> Option<&Override> {
+        self.all.get(index)
     }
 
     /// All of them, in file order.

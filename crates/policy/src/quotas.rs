@@ -33,6 +33,14 @@ impl Adjustments {
     }
 }
 
+/// What a row or a run-time override assigns to a caller.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(super) struct Terms {
+    pub(super) quotas: Adjustments,
+    /// An index into the policy's tiers.
+    pub(super) tier: Option<usize>,
+}
+
 /// A tier: other quotas for requests whose attribute `tier` has this value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tier {

@@ -14,7 +14,7 @@ use alloc::{
 use bincode::{Decode, Encode};
 
 use super::{
-    Algorithm, Attributes, Limit, MAX_QUOTA, Policy, PolicySet, Scope,
+    Algorithm, Attributes, Limit, MAX_QUOTA, MatchBudget, Policy, PolicySet, Scope,
     algorithms::regional_only_reason, error::QuotedText, suggest::choices, syntax::check_name,
 };
 use tidegate_model::{
@@ -84,12 +84,16 @@ impl PolicySet {
             if resolved.iter().any(is_same) {
                 return Err(error(("name", "given twice".into())));
             }
-            let own = policy.with_only(limit).map_err(error)?;
-            let special = policy.overrides.find(attributes).map(|(_, found)| &found.quotas);
-            let mut changes = special.into_iter().chain(policy.row_quotas(attributes));
-            let is_overridden = policy
-                .index_of(&limit.name)
-                .is_some_and(|index| changes.any(|quotas| quotas.of(index).is_some()));
+            let mut own = policy.with_only(limit).map_err(error)?;
+            if policy.has_runtime_block(attributes) {
+                own =
+                    policy.with_only(&RequestLimit { quota: 0, ..limit.clone() }).map_err(error)?;
+            }
+            let sources = policy.quota_sources(attributes, &mut MatchBudget::unlimited());
+            let is_overridden = limit.quota > 0
+                && policy
+                    .index_of(&limit.name)
+                    .is_some_and(|index| sources.outranks_request(index));
             resolved.extend((!is_overridden).then_some(own));
         }
         Ok(resolved)

@@ -1,4 +1,4 @@
-//! Attaches client table rows to policies. A row applies to the limits that no override in the file sets.
+//! Attaches client table rows to policies.
 //!
 //! Rows with the same tier and quotas are validated once, so the cost does not grow with the number of rows. Invalid
 //! rows are reported and skipped: a customer may be able to cause one, and it must not block other rows.
@@ -17,7 +17,7 @@ use super::{
     Adjustment, Adjustments, Attributes, MAX_QUOTA, Policy, PolicySet, QuotaError, RowTable, Until,
     ValuePattern, attribute,
     error::QuotedText,
-    quotas::AdjustedLimit,
+    quotas::{AdjustedLimit, Terms},
     row_table::{RowTerms, StoredRow},
     suggest::choices,
 };
@@ -58,7 +58,7 @@ pub enum RowError {
 pub(super) struct PolicyRows {
     table: Arc<RowTable>,
     /// The adjustments for each valid set of terms, by hash.
-    pub(super) quotas: HashMap<u64, Adjustments>,
+    pub(super) quotas: HashMap<u64, Terms>,
 }
 
 /// The invalid rows of a table. Their clients get the same quotas as clients without a row.
@@ -137,9 +137,9 @@ impl Policy {
         self.row(self.rows.as_deref()?, attributes)?.anchor
     }
 
-    /// Returns the adjustments from the client's row, unless it is invalid or expired.
+    /// Returns the terms of the client's row, unless it is invalid or expired.
     #[inline]
-    pub(super) fn row_quotas(&self, attributes: &Attributes<'_>) -> Option<&Adjustments> {
+    pub(super) fn row_terms(&self, attributes: &Attributes<'_>) -> Option<&Terms> {
         let rows = self.rows.as_deref()?;
         let row = self.row(rows, attributes)?;
         rows.quotas.get(&row.terms).filter(|_| self.overrides.time.is_before(row.until))
@@ -165,12 +165,25 @@ impl Policy {
         terms: &RowTerms,
         read: QuotaReader,
         known: &mut HashMap<(usize, u64), u32>,
-    ) -> Result<Adjustments, RowError> {
+    ) -> Result<Terms, RowError> {
         self.client_attribute().ok_or(RowError::NoClients)?;
+        let quotas = terms.quotas.as_deref().map_or(Ok(Vec::new()), read)?;
+        let find_tier =
+            |name: &str| self.tier_index(name).ok_or_else(|| RowError::UnknownTier(name.into()));
+        let tier = terms.tier.as_deref().map(find_tier).transpose()?;
+        Ok(Terms { quotas: self.add_quotas(quotas, known)?, tier })
+    }
+
+    /// Validates quotas, and adds the limits that are not in `known` yet.
+    pub(super) fn add_quotas(
+        &mut self,
+        quotas: Vec<(String, Option<u64>)>,
+        known: &mut HashMap<(usize, u64), u32>,
+    ) -> Result<Adjustments, RowError> {
         let first_added = self.adjusted.len();
         let mut changes = Vec::new();
         let mut added = Vec::new();
-        for (name, quota) in terms.quotas.as_deref().map_or(Ok(Vec::new()), read)? {
+        for (name, quota) in quotas {
             let Some(index) = self.limits.iter().position(|limit| limit.is_known_as(&name)) else {
                 let names: Vec<&str> = self.limits.iter().map(|limit| &*limit.name).collect();
                 return Err(RowError::UnknownLimit { hint: choices(&name, &names), limit: name });
@@ -193,14 +206,6 @@ impl Policy {
                 }),
             };
             changes.push((index as u8, change));
-        }
-        if let Some(name) = &terms.tier {
-            let tier =
-                self.tier(&[("tier", name)]).ok_or_else(|| RowError::UnknownTier(name.clone()))?;
-            // Cover every limit so that the request's `tier` has no effect. The first entry for a limit wins.
-            changes.extend((0..self.limits.len()).map(|index| {
-                (index as u8, tier.quotas.of(index).unwrap_or(Adjustment::Quota(index as u32)))
-            }));
         }
         // Deferred until now so that an invalid row cannot raise a limit's largest quota.
         for (index, position, limit) in added {
@@ -226,9 +231,14 @@ impl Policy {
             });
             let is_hidden = |row: &&StoredRow| {
                 let Some(own) = rows.quotas.get(&row.terms) else { return false };
-                let counts = |at| own.of(at).is_some() && one.quotas.of(at).is_none();
+                let counts = |at: usize| {
+                    let change = own.quotas.of(at).or_else(|| self.tiers[own.tier?].quotas.of(at));
+                    let is_set = change.is_some() || own.tier.is_some();
+                    change.is_some_and(|change| self.is_block(change))
+                        || (is_set && one.quotas.of(at).is_none())
+                };
                 // A row may have nothing but an anchor.
-                *own != Adjustments::default() && !(0..self.limits.len()).any(counts)
+                *own != Terms::default() && !(0..self.limits.len()).any(counts)
             };
             hidden.extend(named.filter(is_hidden).map(|row| (number, row)));
         }

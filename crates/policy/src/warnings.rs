@@ -7,13 +7,15 @@ use alloc::{
 };
 
 use super::{
-    Algorithm, Condition, Limit, Policy, PolicySet, ValuePattern, error::QuotedText,
-    suggest::nearest,
+    Algorithm, Condition, Limit, Override, Policy, PolicySet, ValuePattern, error::QuotedText,
+    match_index::MatchIndex, suggest::nearest,
 };
 use tidegate_model::time::Micros;
 
 /// Number of warnings that are reported; a generated file may repeat one for each of its overrides.
 const MAX_WARNINGS: usize = 100;
+/// How many others an override is compared with, which keeps generated files from taking quadratic time.
+const MAX_COMPARISONS: usize = 64;
 /// A limit of at most this many units in at least this time probably guards something, such as logins.
 const GUARD: (u64, Micros) = (10, Micros::from_secs(60));
 
@@ -51,6 +53,9 @@ impl PolicySet {
             let location = format!("policy \"{}\"", policy.name);
             warnings.extend(
                 attribute_warnings(policy).iter().map(|text| format!("{location}, {text}")),
+            );
+            warnings.extend(
+                unreachable_overrides(policy).iter().map(|text| format!("{location}, {text}")),
             );
             for limit in &policy.limits {
                 let location = format!("{location}, limit \"{}\"", limit.name);
@@ -134,6 +139,74 @@ fn attribute_warnings(policy: &Policy) -> Vec<String> {
         warnings.extend(found.map(|text| format!("override {number}, field \"match\": {text}")));
     }
     warnings
+}
+
+/// Warns about each quota in an override that another override always outranks.
+fn unreachable_overrides(policy: &Policy) -> Vec<String> {
+    let overrides: Vec<&Override> = policy.overrides.iter().collect();
+    let index = MatchIndex::new(overrides.iter().map(|entry| &entry.matches[..]));
+    let mut warnings = Vec::new();
+    for (position, entry) in overrides.iter().enumerate() {
+        // An override that covers this one is a candidate for any request that this one matches.
+        let sample: Vec<_> = entry.matches.iter().filter_map(sample_attribute).collect();
+        let mut covering: Vec<usize> = Vec::new();
+        index.visit(&sample, |others| {
+            let others = others.iter().take(MAX_COMPARISONS).map(|other| *other as usize);
+            covering.extend(others.filter(|other| covers(overrides[*other], entry)));
+        });
+
+        for (limit, Limit { name, .. }) in policy.limits.iter().enumerate() {
+            let rank = |at: usize| Some((!policy.is_block(overrides[at].quotas.of(limit)?), at));
+            if let Some(own) = rank(position)
+                && let Some(best) = covering.iter().copied().filter_map(rank).min()
+                && best < own
+            {
+                let (number, winner) = (position + 1, best.1 + 1);
+                warnings.push(format!(
+"override {number}: its quota for \"{name}\" never applies, because override {winner} takes \
+                     precedence for all of its requests: remove one of them, or narrow override {winner}"
+));
+            }
+        }
+    }
+    warnings
+}
+
+fn sample_attribute(condition: &Condition) -> Option<(&str, &str)> {
+    let ValuePattern::Glob(glob) = condition.patterns.first()? else { return None };
+    Some((&*condition.attribute, glob.literal().unwrap_or_else(|| glob.prefix())))
+}
+
+/// Whether `wide` certainly matches whenever `narrow` does.
+fn covers(wide: &Override, narrow: &Override) -> bool {
+    wide.until.0 >= narrow.until.0
+        && wide
+            .matches
+            .iter()
+            .all(|wanted| narrow.matches.iter().any(|given| implies(given, wanted)))
+}
+
+/// Whether every request that satisfies `given` certainly satisfies `wanted`.
+fn implies(given: &Condition, wanted: &Condition) -> bool {
+    let is_covered = |pattern: &ValuePattern| {
+        if let ValuePattern::Glob(glob) = pattern
+            && let Some(value) = glob.literal()
+        {
+            return wanted.applies_to(&[(&*given.attribute, value)]);
+        }
+        !wanted.negated
+            && wanted.patterns.iter().any(|wide| match (wide, pattern) {
+                (ValuePattern::Network(wide), ValuePattern::Network(narrow)) => {
+                    wide.includes(*narrow)
+                }
+                (ValuePattern::Glob(glob), _) => glob.as_str() == "**" || wide == pattern,
+                _ => false,
+            })
+    };
+    given == wanted
+        || (given.attribute == wanted.attribute
+            && !given.negated
+            && given.patterns.iter().all(is_covered))
 }
 
 /// Warns if an attribute name resembles a standard one.

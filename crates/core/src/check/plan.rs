@@ -342,6 +342,14 @@ impl CheckLimits {
                 planner.add_request_limit(policies, &policy);
             }
         }
+
+        // A block sets every quota to 0, which denies nothing unless some limit is enforced.
+        if planner.enforced == 0
+            && let Some(policy) = policies.blocking(attributes)
+        {
+            has_matched = true;
+            planner.add_policy(policy, 0..1, 1);
+        }
         Ok(Self { planned: planner.planned, has_matched })
     }
 

@@ -152,7 +152,8 @@ fn explanation(explained: &PolicyExplanation<'_>, attributes: &Attributes<'_>) -
     };
     let limits = explained.limits.iter().map(limit_line);
     let lines = [format!("{name} applies{shadow}"), format!("  caller: {caller}")];
-    lines.into_iter().chain(limits).collect::<Vec<_>>().join("\n")
+    let cost = (explained.cost != 1).then(|| format!("  cost: {}", explained.cost));
+    lines.into_iter().chain(cost).chain(limits).collect::<Vec<_>>().join("\n")
 }
 
 /// Explains why a condition failed.
@@ -171,9 +172,7 @@ fn limit_line(explained: &ExplainedLimit<'_>) -> String {
     let Limit { name, quota, window, scope, .. } = explained.limit;
     let source = match explained.source {
         QuotaSource::Limit => String::new(),
-        QuotaSource::Row => format!(" (its row instead of {quota})"),
-        QuotaSource::Tier(tier) => format!(" (tier \"{tier}\" instead of {quota})"),
-        QuotaSource::Override(index) => format!(" (override {index} instead of {quota})"),
+        source => format!(" ({source} instead of {quota})"),
     };
     let applied = match explained.applied {
         None => "unlimited".to_owned(),

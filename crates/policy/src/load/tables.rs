@@ -97,8 +97,8 @@ pub(super) struct PolicyTable {
     /// unknown tier gets the default quotas.
     #[schemars(with = "BTreeMap<String, TierTable>", default, extend("maxProperties" = MAX_TIERS))]
     pub(super) tier: Option<Map<TierTable>>,
-    /// Custom quotas for specific callers, one `[[policy.override]]` table each. Only the first matching override
-    /// applies. Limits that it omits fall back to the tier's quota, then to the default.
+    /// Custom quotas for specific callers, one `[[policy.override]]` table each. For each limit, a quota of 0 wins,
+    /// and otherwise the first matching override that sets it. Other limits get the tier's quota or the default.
     #[serde(default)]
     #[schemars(with = "Vec<OverrideTable>", length(max = MAX_OVERRIDES))]
     pub(super) r#override: Vec<Spanned<OverrideTable>>,

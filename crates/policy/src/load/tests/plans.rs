@@ -250,3 +250,19 @@ fn empty_values_and_ports_do_not_identify_callers() {
     assert_eq!(policy.caller(&secret, &request), policy.caller(&secret, &[("ip", "192.0.2.7")]));
     assert!(policy.is_anonymous(&[("user", "")]));
 }
+
+#[test]
+fn warns_about_unreachable_overrides() {
+    for (fields, loser) in [
+        ("match.tenant = 'beta-1'\nquota.hourly = 5", Some(4)),
+        ("match.ip = '192.0.2.0/25'\nquota.hourly = 5", Some(4)),
+        ("match.tenant = 'acme'\nquota.hourly = 0", Some(1)),
+        ("match.tenant = 'acme'\nquota.burst = 5", None),
+        ("match.tenant = 'acme'\nquota.hourly = 0\nuntil = '2030-01-01T00:00:00Z'", None),
+    ] {
+        let text = alloc::format!("{PLANS}[[policy.override]]\n{fields}");
+        let warnings = PolicySet::parse(&text).unwrap().warnings(false).join("\n");
+        let found = (1..=4).find(|n| warnings.contains(&alloc::format!("override {n}: its quota")));
+        assert_eq!(found, loser, "{fields}");
+    }
+}
