@@ -42,6 +42,7 @@ fn policy(hash: CallerHasher, policy: &Arc<Policy>) -> CallerHasher {
         adjusted: _,
         unlimited: _,
         counts_unlimited: _,
+        tier_source: _,
         bans: _,
         is_ban: _,
         credited: _,

@@ -34,11 +34,12 @@ impl Policy {
 
     /// Returns the applied tier if the label `name` should show it. A tier in the key must keep identifying the caller.
     fn tier_label(&self, name: &str, attributes: &Attributes<'_>) -> Option<&str> {
-        if name != "tier" || self.key.iter().flatten().any(|key| **key == *name) {
-            return None;
-        }
-        let policy = self.uncredited();
-        if policy.runtime.is_none() && policy.rows.is_none() {
+        let policy = self.tier_source.as_deref().unwrap_or_else(|| self.uncredited());
+        let may_be_assigned = policy.runtime.is_some() || policy.rows.is_some();
+        if !may_be_assigned
+            || name != "tier"
+            || policy.key.iter().flatten().any(|key| **key == *name)
+        {
             return None;
         }
         policy.applied_tier(attributes).map(|tier| &*tier.name)
@@ -78,6 +79,14 @@ impl Policy {
             shadow: true,
             on_store_failure: OnStoreFailure::Open,
             counts_unlimited: true,
+            tier_source: Some(Box::new(Self {
+                key: self.key.clone(),
+                parameters: self.parameters.clone(),
+                tiers: self.tiers.clone(),
+                runtime: self.runtime.clone(),
+                rows: self.rows.clone(),
+                ..self.derive(Vec::new())
+            })),
             ..self.derive(self.limits.iter().map(Limit::counter).collect())
         };
         Self { unlimited: is_needed.then(|| Arc::new(counting())), ..self }

@@ -325,6 +325,8 @@ pub struct Policy {
     /// The policy that counts its unlimited callers, if it has `labels`.
     unlimited: Option<Arc<Self>>,
     counts_unlimited: bool,
+    /// In that policy, the parts of the original that choose a caller's tier, for its labels.
+    tier_source: Option<Box<Self>>,
     /// The policy that has the bans of its limits.
     bans: Option<Arc<Self>>,
     is_ban: bool,
@@ -382,6 +384,7 @@ impl Policy {
             adjusted: Vec::new(),
             unlimited: None,
             counts_unlimited: false,
+            tier_source: None,
             bans: None,
             is_ban: false,
             credited: None,
