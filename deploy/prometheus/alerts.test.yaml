@@ -361,12 +361,12 @@ tests:
       - expr: *firing
         eval_time: 70m
         exp_samples:
-          - {labels: '{alertname="TidegateHighDenialRate", severity="page"}', value: 1}
+          - {labels: '{alertname="TidegateHighDenialRate", severity="ticket"}', value: 1}
     alert_rule_test:
       - alertname: TidegateHighDenialRate
         eval_time: 70m
         exp_alerts:
-          - exp_labels: {severity: page, policy: public-api, limit: hourly}
+          - exp_labels: {severity: ticket, policy: public-api, limit: hourly}
             exp_annotations:
               summary: Limit public-api/hourly is denying far more requests than usual
               description: >-
@@ -389,7 +389,7 @@ tests:
       - expr: *firing
         eval_time: 28m
         exp_samples:
-          - {labels: '{alertname="TidegateHighDenialRate", severity="page"}', value: 1}
+          - {labels: '{alertname="TidegateHighDenialRate", severity="ticket"}', value: 1}
 
   - name: a limit that always denies half of all requests is silent when the rules are new
     interval: 30s

@@ -62,6 +62,39 @@ async fn charge(served: &TestNode) -> Value {
 }
 
 #[tokio::test]
+async fn read_only_token_looks_up_callers_but_changes_nothing() {
+    const READER: &str = "secret-read-only-token";
+    let site = Site::new(POLICIES);
+    site.write("reader", READER);
+    let served = serve(&site, &format!("{BOTH}\nread_token_file = 'reader'")).await;
+    let node = &served.node;
+    let refund = charge(&served).await;
+
+    for (token, read_only) in [(READER, true), (ADMIN, false)] {
+        let response = send(&node.admin, "/v1/access", Some(token), &Value::Null).await;
+        assert_eq!(response.json()["read_only"], read_only);
+    }
+    for (path, body, status) in [
+        ("/v1/top?policy=all&limit=quota", Value::Null, 200),
+        ("/v1/overrides", Value::Null, 200),
+        ("/v1/callers/usage", for_customer(json!({})), 200),
+        ("/v1/reset", for_customer(json!({ "limit": "quota" })), 403),
+        ("/v1/credit", json!({}), 403),
+        ("/v1/import", json!({}), 403),
+        ("/v1/overrides", json!({}), 403),
+        ("/v1/cluster/regions", json!({}), 403),
+        ("/v1/added-later", json!({}), 403),
+        ("/v1/added-later", Value::Null, 404),
+    ] {
+        assert_eq!(send(&node.admin, path, None, &body).await.status, 401, "{path}");
+        let response = send(&node.admin, path, Some(READER), &body).await;
+        assert_eq!(response.status, status, "{path}: {response:?}");
+    }
+    let response = send(&node.http, "/v1/refund", Some(READER), &refund).await;
+    assert!(matches!(response.status, 401 | 403), "{response:?}");
+}
+
+#[tokio::test]
 async fn lowering_usage_requires_token_once_configured() {
     for (listen, token) in [(SERVICE_ONLY, SERVICE), (ADMIN_ONLY, ADMIN), (BOTH, SERVICE)] {
         let site = Site::new(POLICIES);

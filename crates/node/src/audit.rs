@@ -21,6 +21,8 @@ pub(crate) const TARGET: &str = "tidegate::audit";
 pub(crate) enum Role {
     /// It carried the admin token.
     Admin,
+    /// It carried the read-only token.
+    Reader,
     /// It carried the service token.
     Service,
     /// It came from the node's own machine, and no admin token is configured.
@@ -33,6 +35,7 @@ impl Role {
     const fn as_str(self) -> &'static str {
         match self {
             Self::Admin => "admin",
+            Self::Reader => "reader",
             Self::Service => "service",
             Self::Local => "local",
             Self::Anonymous => "anonymous",
@@ -53,6 +56,11 @@ impl Actor {
     pub(crate) fn new(role: Role, authorization: Option<&[u8]>, peer: Option<IpAddr>) -> Self {
         let fingerprint = authorization.and_then(BearerToken::in_header).map(fingerprint);
         Self { role, fingerprint, peer }
+    }
+
+    /// Whether the sender may only look things up.
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.role == Role::Reader
     }
 
     /// Logs an action that the node has accepted.

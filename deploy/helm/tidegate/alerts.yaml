@@ -255,7 +255,8 @@ groups:
           and on () tidegate:ready:ratio offset 15m
         for: 5m
         labels:
-          severity: page
+          # One busy customer over quota can cause this, and then the limit is working.
+          severity: ticket
         annotations:
           summary: Limit {{ $labels.policy }}/{{ $labels.limit }} is denying far more requests than usual
           description: >-

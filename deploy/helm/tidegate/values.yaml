@@ -123,6 +123,10 @@ tokens:
   admin:
     existingSecret: ""
     existingSecretKey: token
+  # Authorizes caller lookups, listings and exports, but no changes. Requires `admin`.
+  read:
+    existingSecret: ""
+    existingSecretKey: token
   # Authorizes usage reports and per-request limits, which are rejected without it.
   service:
     existingSecret: ""

@@ -94,7 +94,7 @@ pub struct FleetProblem {
     pub action: String,
 }
 
-type ProblemSource = Box<dyn Fn() -> Vec<NodeProblem> + Send + Sync>;
+type ProblemSource = Box<dyn Fn() -> (Vec<NodeProblem>, Vec<String>) + Send + Sync>;
 
 #[derive(Default)]
 pub(super) struct FleetState {
@@ -182,10 +182,11 @@ impl ClusterQueries {
         status
     }
 
-    /// Reports the problems of the whole process, rather than only the limiter's. Only the first call has an effect.
+    /// Reports the problems and warnings of the whole process, rather than only the limiter's. Only the first
+    /// call has an effect.
     pub fn set_problem_source(
         &self,
-        source: impl Fn() -> Vec<NodeProblem> + Send + Sync + 'static,
+        source: impl Fn() -> (Vec<NodeProblem>, Vec<String>) + Send + Sync + 'static,
     ) {
         self.fleet.problem_source.get_or_init(|| Box::new(source));
     }
@@ -228,7 +229,8 @@ impl ClusterQueries {
 
     pub(super) fn node_health(&self) -> HealthReport {
         let source = self.fleet.problem_source.get();
-        let mut problems = source.map_or_else(|| self.control.problems(), |source| source());
+        let (mut problems, warnings) = source
+            .map_or_else(|| (self.control.problems(), self.control.warnings()), |source| source());
         problems.sort_by_key(|problem| problem.kind);
 
         let incarnation = self.limiter().engine().incarnation();
@@ -238,7 +240,7 @@ impl ClusterQueries {
             policy_hash: self.limiter().policies().hash.to_string(),
             problems,
             silent_regions: self.control.silent_regions(),
-            warnings: self.control.warnings(),
+            warnings,
         };
         node.demote_overload();
         node.problems.truncate(MAX_NODE_PROBLEMS);

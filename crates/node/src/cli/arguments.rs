@@ -114,7 +114,8 @@ pub(crate) struct TlsFiles {
 /// Credentials for the admin listener.
 #[derive(Debug, Args)]
 pub(crate) struct AdminAccess {
-    /// File containing the admin token, if the node sets `listen.admin_token_file`.
+    /// File containing the admin token, if the node sets `listen.admin_token_file`. Commands that change nothing also
+    /// accept the read-only token.
     #[arg(long, value_name = "FILE")]
     pub(crate) token_file: Option<PathBuf>,
     #[command(flatten)]

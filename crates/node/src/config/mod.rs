@@ -104,6 +104,8 @@ pub struct ListenConfig {
     pub tls: Option<ListenTls>,
     /// The token required for mutating admin requests. If `None`, only local clients may send them.
     pub admin_token: Option<BearerToken>,
+    /// The token for admin requests that change nothing. Only set together with `admin_token`.
+    pub read_token: Option<BearerToken>,
     /// The service token, required for reports and request-supplied limits.
     pub token: Option<BearerToken>,
 }

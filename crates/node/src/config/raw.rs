@@ -315,6 +315,10 @@ pub(super) struct ListenTable {
     /// identify callers require the token. If unset, they are accepted only from the local machine.
     #[schemars(with = "Option<syntax::Path>")]
     pub(super) admin_token_file: Option<SpannedText>,
+    /// A file containing the read-only token, in the same format as `listen.token_file`. It can look up, list and export
+    /// callers, but cannot change anything. Requires `listen.admin_token_file`.
+    #[schemars(with = "Option<syntax::Path>")]
+    pub(super) read_token_file: Option<SpannedText>,
     /// A file containing the service token, or one token per line during rotation. It is reloaded on change. A token is
     /// 32 to 128 hexadecimal digits, or at least 16 other characters without spaces. If unset, reports and
     /// request-supplied limits are rejected.

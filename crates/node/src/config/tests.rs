@@ -130,6 +130,7 @@ fn parses_example_config() {
             drain: Duration::from_secs(5),
             tls: None,
             admin_token: None,
+            read_token: None,
             token: None,
         },
         identity: IdentityConfig {
@@ -207,6 +208,7 @@ fn defaults_to_standalone_loopback_node() {
             drain: Duration::from_secs(5),
             tls: None,
             admin_token: None,
+            read_token: None,
             token: None,
         },
         identity: IdentityConfig::default(),
@@ -399,6 +401,8 @@ fn reads_admin_and_service_tokens() {
     assert!(problem(&with("empty")).contains("is empty: write one with: openssl rand -hex 32"));
     let gateways = parse("[listen]\ntoken_file = \"secret\"").expect("right").listen;
     assert_eq!((gateways.token, gateways.admin_token), (Some(token), None));
+    let alone = problem("[listen]\nread_token_file = \"secret\"");
+    assert!(alone.contains("also set `listen.admin_token_file`"), "{alone}");
 }
 
 #[test]

@@ -109,6 +109,7 @@ impl NodeStatus {
             "Whether the last reload of token files and JWT keys was accepted (1) or rejected (0)",
             self.token_keys.reload.is_ok()
                 && self.admin_token.reload.is_ok()
+                && self.read_token.reload.is_ok()
                 && self.service_token.reload.is_ok(),
         );
     }

@@ -160,6 +160,10 @@ impl Server {
                 "tokens in listen.admin_token_file",
                 config.listen.admin_token.clone(),
             ),
+            read_token: TokenFile::new(
+                "tokens in listen.read_token_file",
+                config.listen.read_token.clone(),
+            ),
             service_token: TokenFile::new(
                 "tokens in listen.token_file",
                 config.listen.token.clone(),
@@ -267,6 +271,7 @@ impl Server {
                 () = status.certificate.clone().keep_reloading(requests.subscribe()) => "the certificate watcher",
                 () = status.token_keys.clone().keep_reloading(requests.subscribe()) => "the JWT key watcher",
                 () = status.admin_token.clone().keep_reloading(requests.subscribe()) => "the admin token watcher",
+                () = status.read_token.clone().keep_reloading(requests.subscribe()) => "the read-only token watcher",
                 () = status.service_token.clone().keep_reloading(requests.subscribe()) => "the service token watcher",
                 () = status.deliver_events() => "event delivery",
             }

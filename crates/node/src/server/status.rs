@@ -45,16 +45,17 @@ pub(super) struct NodeStatus {
     #[cfg(feature = "webhooks")]
     pub(super) notifier: Option<Notifier>,
     pub(super) admin_token: Arc<TokenFile>,
+    pub(super) read_token: Arc<TokenFile>,
     pub(super) service_token: Arc<TokenFile>,
 }
 
 impl NodeStatus {
-    /// Includes this node's problems in the fleet status.
+    /// Includes this node's problems and warnings in the fleet status.
     pub(super) fn report_to_fleet(self: &Arc<Self>) {
         // A strong reference would form a cycle through `queries`.
         let node = Arc::downgrade(self);
         self.queries.set_problem_source(move || {
-            node.upgrade().map(|node| node.problems()).unwrap_or_default()
+            node.upgrade().map(|node| (node.problems(), node.warnings())).unwrap_or_default()
         });
     }
 
@@ -67,21 +68,21 @@ impl NodeStatus {
         std::future::pending::<()>().await;
     }
 
-    /// Returns the problems that prevent event delivery.
-    fn event_problems(&self) -> Vec<String> {
+    /// Warns about thresholds without a receiver. Limits are still enforced, so the node stays healthy.
+    fn event_warning(&self) -> Option<String> {
         #[cfg(feature = "webhooks")]
-        if let Some(notifier) = &self.notifier {
-            return notifier.problems();
+        if self.notifier.is_some() {
+            return None;
         }
         let policies = self.policies();
         let mut limits = policies.policies.iter().flat_map(|policy| &policy.limits);
         let reason = |limit: &Limit| {
             format!(
-                "limit \"{}\" has `notify`, but this node sends no events: set `notify.url`",
+                "limit \"{}\" has `notify`, but no events are sent: set `notify.url`",
                 limit.name
             )
         };
-        limits.find(|limit| !limit.notify.is_empty()).map(reason).into_iter().collect()
+        limits.find(|limit| !limit.notify.is_empty()).map(reason)
     }
 }
 
@@ -98,7 +99,7 @@ impl Admin for NodeStatus {
     }
 
     fn warnings(&self) -> Vec<String> {
-        self.control.warnings()
+        self.control.warnings().into_iter().chain(self.event_warning()).collect()
     }
 
     fn ready(&self) -> Readiness {
@@ -126,6 +127,7 @@ impl Admin for NodeStatus {
             &self.certificate.state,
             &self.token_keys.reload,
             &self.admin_token.reload,
+            &self.read_token.reload,
             &self.service_token.reload,
         ];
         let reloads = self.policies.iter().map(|policies| &policies.reload).chain(reloads);
@@ -139,7 +141,10 @@ impl Admin for NodeStatus {
         for reason in self.webhooks.iter().flat_map(|webhooks| webhooks.problems()) {
             add(ProblemKind::Webhooks, reason);
         }
-        self.event_problems().into_iter().for_each(|reason| add(ProblemKind::Events, reason));
+        #[cfg(feature = "webhooks")]
+        for reason in self.notifier.iter().flat_map(Notifier::problems) {
+            add(ProblemKind::Events, reason);
+        }
         if self.gate.is_draining() {
             add(ProblemKind::Stopping, "the node is stopping".to_owned());
         }
@@ -184,6 +189,10 @@ impl Admin for NodeStatus {
 
     fn token(&self) -> Option<&BearerToken> {
         self.admin_token.token.as_ref()
+    }
+
+    fn read_token(&self) -> Option<&BearerToken> {
+        self.read_token.token.as_ref()
     }
 
     fn service_token(&self) -> Option<&BearerToken> {

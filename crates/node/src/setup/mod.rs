@@ -212,6 +212,14 @@ fn read_policies(args: &Setup) -> Result<String, CliError> {
     for warning in policies.warnings(true).into_iter().chain(adapter_warning(&policies)) {
         print_error(&format_args!("warning: {}: {warning}", path.display()));
     }
+    let mut limits = policies.policies.iter().flat_map(|policy| &policy.limits);
+    if let Some(limit) = limits.find(|limit| !limit.notify.is_empty()) {
+        print_error(&format_args!(
+            "warning: {}: limit \"{}\" has `notify`: to receive its events, set `notify.url` in each region",
+            path.display(),
+            limit.name
+        ));
+    }
     Ok(text)
 }
 

@@ -50,7 +50,10 @@ pub(crate) fn parse_policies(text: &str, source: &str) -> Result<PolicySet, Scen
         );
         return Err(error_at(source, &message));
     }
-    if let Some(policy) = policies.policies.iter().find(|policy| policy.limits.is_empty()) {
+    // Next to other policies, as `tidegate setup` writes it, a policy without limits only causes a warning.
+    if let Some(policy) = policies.policies.first()
+        && policies.policies.iter().all(|policy| policy.limits.is_empty())
+    {
         let message = format!(
             "policy \"{}\" has only `request_limits`, which cannot be simulated; add a [[policy.limit]] like those that its requests send",
             policy.name

@@ -61,6 +61,7 @@ spec:
 {{- $listen := dict "http" "0.0.0.0:8080" "admin" "0.0.0.0:9090" "health" true "drain" (printf "%ds" (int $values.drainSeconds)) -}}
 {{- if $values.grpc.enabled }}{{ $_ := set $listen "grpc" "0.0.0.0:8081" }}{{ end -}}
 {{- if $values.tokens.admin.existingSecret }}{{ $_ := set $listen "admin_token_file" "admin-token" }}{{ end -}}
+{{- if $values.tokens.read.existingSecret }}{{ $_ := set $listen "read_token_file" "read-token" }}{{ end -}}
 {{- if $values.tokens.service.existingSecret }}{{ $_ := set $listen "token_file" "token" }}{{ end -}}
 {{- /* The only node of a memory store keeps its name, so that other regions recognise it after a restart. */ -}}
 {{- $node := ternary "${POD_NAME}" (include "tidegate.fullname" .) (empty (include "tidegate.inMemory" .)) -}}

@@ -49,7 +49,7 @@ volumeMounts:
     sources:
       - configMap:
           name: {{ .name }}
-      {{- range $path, $owner := dict "store-url" $values.store "admin-token" $values.tokens.admin "token" $values.tokens.service }}
+      {{- range $path, $owner := dict "store-url" $values.store "admin-token" $values.tokens.admin "read-token" $values.tokens.read "token" $values.tokens.service }}
       {{- with $owner.existingSecret }}
       - secret:
           name: {{ . }}

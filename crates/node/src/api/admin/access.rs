@@ -1,9 +1,9 @@
-//! Admin access control. Mutations and caller data require the admin token. If none is configured, they are restricted
-//! to local, unproxied clients.
+//! Admin access control. Mutations require the admin token, and caller data requires it or the read-only token. If no
+//! admin token is configured, both are restricted to local, unproxied clients.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use axum::http::{StatusCode, header::AUTHORIZATION, request::Parts};
+use axum::http::{Method, StatusCode, header::AUTHORIZATION, request::Parts};
 use tidegate_listener::{bearer::authenticate, front::RemoteIp, problem::HttpProblem};
 use tidegate_system::secret::BearerToken;
 
@@ -13,25 +13,54 @@ use crate::audit::{Actor, Role};
 const PROXY_HEADERS: [&str; 6] =
     ["forwarded", "via", "x-forwarded-", "x-real-ip", "x-envoy-", "l5d-"];
 
-/// Prefixes of the paths whose responses identify callers.
-const CALLER_DATA_PATHS: [&str; 4] =
-    ["/v1/top", "/v1/export", "/v1/callers", "/v1/policies/in-force"];
+/// The API paths that anybody may read, because their responses identify no callers.
+const PUBLIC_PATHS: [&str; 8] = [
+    "/v1/cluster",
+    "/v1/cluster/regions",
+    "/v1/cluster/status",
+    "/v1/faults",
+    "/v1/policies",
+    "/v1/status",
+    "/v1/traffic",
+    "/v1/webhooks",
+];
 
-/// Whether a request is read-only and exposes no callers.
+/// The paths that change nothing, but use `POST` to keep callers' names out of URLs.
+const LOOKUP_PATHS: [&str; 3] = ["/v1/caller", "/v1/callers/search", "/v1/callers/usage"];
+
+/// Whether a request needs no token. Outside `/v1/` there are only probes, metrics and static files.
 pub(super) fn is_public(request: &Parts) -> bool {
+    let path = request.uri.path();
+    request.method.is_safe() && (!path.starts_with("/v1/") || PUBLIC_PATHS.contains(&path))
+}
+
+/// Whether a request is known to change nothing.
+fn is_read(request: &Parts) -> bool {
     request.method.is_safe()
-        && !CALLER_DATA_PATHS.iter().any(|start| request.uri.path().starts_with(start))
+        || (request.method == Method::POST && LOOKUP_PATHS.contains(&request.uri.path()))
 }
 
 /// Identifies the operator who sent a request, and rejects anybody else.
 pub(super) fn check(
     request: &Parts,
     token: Option<&BearerToken>,
+    read_token: Option<&BearerToken>,
     service_token: Option<&BearerToken>,
     local_address: IpAddr,
 ) -> Result<Actor, HttpProblem> {
     let peer = request.extensions.get().map(|RemoteIp(peer)| *peer);
     let header = request.headers.get(AUTHORIZATION).map(|value| value.as_bytes());
+    // This comes first, so that a token in both files gets the lesser role.
+    if let Some(read_token) = read_token
+        && header.and_then(BearerToken::in_header).is_some_and(|given| read_token.is(given))
+    {
+        if !is_read(request) {
+            let detail =
+                "this token is read-only: changes require the token in `listen.admin_token_file`";
+            return Err(HttpProblem::new(StatusCode::FORBIDDEN, detail));
+        }
+        return Ok(Actor::new(Role::Reader, header, peer));
+    }
     if let Some(token) = token {
         authenticate(header, token, "listen.admin_token_file")?;
         return Ok(Actor::new(Role::Admin, header, peer));
@@ -74,7 +103,7 @@ mod tests {
                 .header(AUTHORIZATION, "Bearer correct-horse-battery")
                 .extension(RemoteIp(peer.parse().unwrap()));
             let (head, ()) = request.body(()).unwrap().into_parts();
-            check(&head, token, None, IpAddr::from([10, 1, 2, 3])).is_ok()
+            check(&head, token, None, None, IpAddr::from([10, 1, 2, 3])).is_ok()
         };
         let token = BearerToken::from_bytes(b"correct-horse-battery").ok();
         for peer in ["127.0.0.1", "::1", "10.1.2.3"] {

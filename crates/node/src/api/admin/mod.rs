@@ -3,7 +3,7 @@
 use std::{future::Future, io, net::IpAddr, sync::Arc};
 
 use axum::{
-    Router,
+    Extension, Router,
     extract::{Request, State},
     http::{StatusCode, header::CONTENT_TYPE},
     middleware::{Next, from_fn_with_state},
@@ -33,6 +33,7 @@ use tidegate_webhook::Webhooks;
 use utoipa::OpenApi;
 
 use super::openapi;
+use crate::audit::Actor;
 
 pub use tidegate_limiter::control::{
     ClusterView, ConnectionState, NodeProblem, NodeView, ProblemKind, Readiness, RemoteRegionView,
@@ -107,6 +108,9 @@ pub trait Admin: Send + Sync + 'static {
     /// The admin token, required for mutations and caller data. If `None`, those are restricted to local clients.
     fn token(&self) -> Option<&BearerToken>;
 
+    /// The read-only token, which grants access to caller data but not to mutations.
+    fn read_token(&self) -> Option<&BearerToken>;
+
     /// The service token, which resets need if there is no admin token.
     fn service_token(&self) -> Option<&BearerToken>;
 
@@ -165,6 +169,7 @@ pub fn service(admin: Arc<dyn Admin>, address: IpAddr) -> HttpService {
     let router = router
         .route("/healthz", get(healthz))
         .route("/readyz", get(readyz))
+        .route("/v1/access", get(permissions))
         .route("/v1/cluster", get(cluster))
         .route("/v1/reset", post(reset::reset))
         .route("/v1/faults", get(faults::read).put(faults::set).delete(faults::clear))
@@ -208,10 +213,16 @@ async fn require_admin(
             // Browsers send no `Origin` with a GET, so only `Host` reveals a foreign page.
             page::check(&head, address.to_canonical().is_loopback() || head.method.is_safe())?;
         }
-        let actor = access::check(&head, node.token(), node.service_token(), address)?;
+        let actor =
+            access::check(&head, node.token(), node.read_token(), node.service_token(), address)?;
         head.extensions.insert(actor);
     }
     Ok(next.run(Request::from_parts(head, body)).await)
+}
+
+/// Tells the console whether to offer changes.
+async fn permissions(Extension(actor): Extension<Actor>) -> Response {
+    response::json(StatusCode::OK, &serde_json::json!({ "read_only": actor.is_read_only() }))
 }
 
 /// Check that the process is running.

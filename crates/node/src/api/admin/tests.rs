@@ -143,6 +143,10 @@ impl Admin for FakeAdmin {
         self.token.as_ref()
     }
 
+    fn read_token(&self) -> Option<&BearerToken> {
+        None
+    }
+
     fn service_token(&self) -> Option<&BearerToken> {
         None
     }

@@ -95,6 +95,14 @@ fn read_listen(resolver: &mut Resolver<'_>, raw: &raw::ListenTable) -> Option<Li
     let token = listen::read_token(resolver, "listen.token_file", raw.token_file.as_ref());
     let admin_token =
         listen::read_token(resolver, "listen.admin_token_file", raw.admin_token_file.as_ref());
+    let read_token = match &raw.read_token_file {
+        Some(file) if raw.admin_token_file.is_none() => {
+            let message =
+                "also set `listen.admin_token_file`, or local clients can still change anything";
+            resolver.reject("listen.read_token_file", file, message)
+        }
+        file => listen::read_token(resolver, "listen.read_token_file", file.as_ref()),
+    };
     let http = http?;
     let admin = admin?;
     // The defaults do not collide, so at least one address was set explicitly.
@@ -117,6 +125,7 @@ fn read_listen(resolver: &mut Resolver<'_>, raw: &raw::ListenTable) -> Option<Li
         tls: tls?,
         token: token?,
         admin_token: admin_token?,
+        read_token: read_token?,
     })
 }
 
