@@ -144,6 +144,11 @@ def test_admin_responses_are_documented(api, document, home, eu, hooks):
     wider = POLICIES.replace("10", "100")
     assert send("POST /v1/policies/plan", body={"files": [["new.toml", wider]]}).json()["newly_admitted"]
     send("POST /v1/credit", body=CALLER | query | {"amount": 5})
+    leaked = {"attribute": "api_key", "value": "leaked"}
+    send("POST /v1/overrides", body=leaked | {"block": True})
+    send("GET /v1/overrides")
+    send("POST /v1/overrides/remove", body=leaked)
+    send("POST /v1/overrides/restore", body={"overrides": []})
     assert send("POST /reset", body=CALLER | query | {"dry_run": False}).json()["limits"]
     (home / "policies.toml").write_text(wider)
     eventually(lambda: send("GET /v1/policies").json()["canary"])

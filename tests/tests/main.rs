@@ -41,6 +41,7 @@ mod new_epoch;
 mod no_secrets;
 mod node_faults;
 mod overload;
+mod overrides;
 mod plans;
 mod poison;
 mod policy_plan;

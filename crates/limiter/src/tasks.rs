@@ -176,6 +176,7 @@ async fn run_maintenance(
             queries.keep_reviewing(),
             queries.push_profiles(),
             queries.send_resets(),
+            queries.watch_overrides(),
             queries.watch_store_outage(),
             strict::watch(limiter),
             until::keep_time(limiter),
@@ -201,6 +202,7 @@ async fn run_maintenance(
             queries.enroll_region(),
             queries.watch_registrations(),
             queries.return_hints(),
+            queries.pull_overrides(),
             queries.repair_profiles(),
         );
     };

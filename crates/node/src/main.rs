@@ -62,6 +62,9 @@ enum Command {
     Reset(Reset),
     /// Grant a caller extra units for the current window, in all regions.
     Credit(Credit),
+    /// Block a caller, or change its tier or quotas, without a deployment.
+    #[command(subcommand)]
+    Override(cli::overrides::OverrideCommand),
     /// Load test nodes and report latency and throughput.
     Bench(Bench),
     /// Generate certificates for mutual TLS between nodes.
@@ -162,6 +165,7 @@ fn run(command: Command) -> Result<Exit, CliError> {
         Command::Export(arguments) => runtime()?.block_on(cli::export::export(&arguments)),
         Command::Reset(arguments) => runtime()?.block_on(caller::reset(&arguments)),
         Command::Credit(arguments) => runtime()?.block_on(caller::credit(&arguments)),
+        Command::Override(command) => runtime()?.block_on(cli::overrides::run(command)),
         Command::Bench(arguments) => {
             commands::start_logs(commands::LogFormat::Text)?;
             bench::run(&arguments)

@@ -57,6 +57,38 @@ impl Directory<'_> {
         }
     }
 
+    /// Returns the digest of each page of overrides. It is 0 for a page that was never written.
+    pub async fn override_digests(self) -> Result<Vec<u64>, StoreError> {
+        match self {
+            Self::Memory(memory) => Ok(memory.directory.override_digests()),
+            Self::Redis(redis) => redis.override_digests().await,
+        }
+    }
+
+    /// Returns the digest and bytes of a page, whose index is below [`OVERRIDE_PAGES`](crate::directory::OVERRIDE_PAGES).
+    pub async fn override_page(self, index: usize) -> Result<(u64, Vec<u8>), StoreError> {
+        match self {
+            Self::Memory(memory) => Ok(memory.directory.override_page(index)),
+            Self::Redis(redis) => redis.override_page(index).await,
+        }
+    }
+
+    /// Replaces a page if its digest is still `expected`, and returns whether it was. Pages never expire.
+    pub async fn swap_override_page(
+        self,
+        index: usize,
+        expected: u64,
+        digest: u64,
+        bytes: Vec<u8>,
+    ) -> Result<bool, StoreError> {
+        match self {
+            Self::Memory(memory) => {
+                Ok(memory.directory.swap_override_page(index, expected, digest, bytes))
+            }
+            Self::Redis(redis) => redis.swap_override_page(index, expected, digest, bytes).await,
+        }
+    }
+
     /// Writes annotations with compare-and-swap. For each, returns `None` on success or the stored bytes on a conflict.
     pub async fn write_annotations(
         self,

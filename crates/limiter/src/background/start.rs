@@ -40,6 +40,8 @@ pub(crate) struct StartProgress {
     has_secret: AtomicBool,
     /// Whether the node has started during an outage of its store, as opposed to being misconfigured.
     pub(crate) is_store_outage: AtomicBool,
+    /// Fires when the run-time overrides have been read from the store.
+    pub(crate) overrides_loaded: CancellationToken,
     /// Fires when the limiter can decide, or has waited long enough.
     pub(crate) due: CancellationToken,
 }
@@ -85,6 +87,7 @@ pub(crate) async fn run(
     if agreed.is_ok() {
         let _ = time::timeout_at(deadline, wait_until_available(store)).await;
         let _ = time::timeout(MAX_STRICT_WAIT, wait_for_strict(limiter)).await;
+        let _ = time::timeout_at(deadline, progress.overrides_loaded.cancelled()).await;
         progress.due.cancel();
     }
     keep_secret(limiter, store, config).await;

@@ -4,7 +4,8 @@ use std::sync::{Arc, atomic::Ordering};
 
 use parking_lot::Mutex;
 use tidegate_cluster::faults::FaultInjector;
-use tidegate_core::policy::PolicySet;
+use tidegate_core::policy::{PolicySet, RuntimeOverride};
+use tracing::warn;
 
 use crate::{
     background::{
@@ -38,7 +39,14 @@ pub struct LimiterControl {
     pub(crate) overload: Mutex<Option<String>>,
     faults: Option<Arc<FaultInjector>>,
     /// Held while policies are replaced, so that one change does not undo another.
-    policy_change: Mutex<()>,
+    policy_inputs: Mutex<PolicyInputs>,
+}
+
+/// What the active policies are built from.
+struct PolicyInputs {
+    base: Arc<PolicySet>,
+    /// In order of precedence.
+    overrides: Vec<RuntimeOverride>,
 }
 
 impl LimiterControl {
@@ -50,6 +58,10 @@ impl LimiterControl {
         faults: Option<Arc<FaultInjector>>,
     ) -> Self {
         Self {
+            policy_inputs: Mutex::new(PolicyInputs {
+                base: limiter.policies(),
+                overrides: Vec::new(),
+            }),
             certificate: PeerCertificate::new(Arc::clone(&network), Arc::clone(limiter.metrics())),
             limiter,
             config,
@@ -59,7 +71,6 @@ impl LimiterControl {
             progress: StartProgress::default(),
             mismatches: Mutex::default(),
             overload: Mutex::default(),
-            policy_change: Mutex::default(),
         }
     }
 
@@ -106,14 +117,39 @@ impl LimiterControl {
             || self.progress.is_store_outage.load(Ordering::Relaxed)
     }
 
-    /// Replaces the active policies with the result of `change`, and returns the new hash.
+    /// Replaces the active policies with the result of `change`, and returns the new hash. Run-time overrides stay in force.
     pub fn change_policies(&self, change: impl FnOnce(&PolicySet) -> PolicySet) -> Box<str> {
-        let _guard = self.policy_change.lock();
-        let policies = Arc::new(change(&self.limiter.policies()));
+        let mut inputs = self.policy_inputs.lock();
+        let policies = Arc::new(change(&inputs.base));
+        inputs.base = Arc::clone(&policies);
         // Apply before announcing, since a new hash triggers a comparison with the active policies.
-        self.limiter.set_policies(Arc::clone(&policies));
+        self.activate(&inputs);
         self.network.announce(|metadata| metadata.policy_hash = policies.hash.to_string());
         policies.hash.clone()
+    }
+
+    /// The active policies without run-time overrides.
+    #[doc(hidden)]
+    pub fn base_policies(&self) -> Arc<PolicySet> {
+        Arc::clone(&self.policy_inputs.lock().base)
+    }
+
+    /// Replaces the run-time overrides.
+    pub(crate) fn set_overrides(&self, overrides: Vec<RuntimeOverride>) {
+        let mut inputs = self.policy_inputs.lock();
+        inputs.overrides = overrides;
+        self.activate(&inputs);
+    }
+
+    fn activate(&self, PolicyInputs { base, overrides }: &PolicyInputs) {
+        if overrides.is_empty() {
+            return self.limiter.set_policies(Arc::clone(base));
+        }
+        let (policies, skipped) = base.with_runtime_overrides(&self.limiter.secret(), overrides);
+        if let Some((_, error)) = skipped.first() {
+            warn!(count = skipped.len(), %error, "some run-time overrides have no effect: see `tidegate override list`");
+        }
+        self.limiter.set_policies(Arc::new(policies));
     }
 
     /// Returns warnings about risky Redis settings, incomplete recovery and stranded quota, each with its impact and

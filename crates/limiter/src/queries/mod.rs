@@ -17,6 +17,10 @@ pub use fleet::{FleetProblem, FleetStatus, NodeStatus, RegionStatus};
 pub use import::{
     CallerQuota, ImportOutcome, ImportPlan, ImportRow, ImportStatus, MAX_IMPORT_ROWS, MatchedBy,
 };
+pub use overrides::{
+    ListedOverride, MAX_RESTORE_BYTES, Override, OverrideChange, OverrideEffect, OverrideList,
+    OverrideRequest, OverrideWrite, OverrideWriteError,
+};
 pub use reconfigure::{RegionChange, RegionReport, RegionsReport};
 pub use search::{FoundCaller, SearchResult};
 pub use top::{MAX_TOP, TopCaller, TopCallers};
@@ -32,6 +36,7 @@ mod export;
 mod fleet;
 mod handoff;
 mod import;
+mod overrides;
 mod profiles;
 mod reconfigure;
 mod region_error;
@@ -61,6 +66,7 @@ pub struct ClusterQueries {
     fleet: Arc<fleet::FleetState>,
     liveness: Arc<parking_lot::Mutex<replaced::Liveness>>,
     hints: Arc<parking_lot::Mutex<handoff::HeldHints>>,
+    overrides: Arc<parking_lot::Mutex<overrides::Replica>>,
 }
 
 /// The cached traffic sample and its collection time.
@@ -180,6 +186,7 @@ impl ClusterQueries {
             fleet: Arc::default(),
             liveness: Arc::default(),
             hints: Arc::default(),
+            overrides: Arc::new(overrides::Replica::empty()),
         }
     }
 

@@ -6,7 +6,7 @@ use bincode::{Decode, Encode};
 use futures_util::future::join_all;
 use rand::seq::SliceRandom as _;
 use tidegate_cluster::transport::{PeerRequest, Transport};
-use tidegate_core::ids::Incarnation;
+use tidegate_core::ids::{Caller, Incarnation};
 use tokio::{task::JoinSet, time::timeout};
 
 use super::{
@@ -16,6 +16,7 @@ use super::{
     export::SliceQuery,
     handoff::Hint,
     import::{ReadQuery, WriteQuery},
+    overrides::Entry,
     profiles::ProfileQuery,
     resets::WireReset,
 };
@@ -71,6 +72,10 @@ pub(super) enum RegionQuery {
     Epochs,
     /// Which of these nodes, given as `region/name`, have been replaced.
     Replaced(Vec<String>),
+    /// Pages of run-time overrides whose digests differ from these.
+    OverridePages(Vec<u64>),
+    /// Changes to run-time overrides, by ID.
+    OverrideWrites(Vec<(Caller, Entry)>),
 }
 
 /// The responses of regions, by their names.
@@ -212,6 +217,11 @@ impl ClusterQueries {
             }
             RegionQuery::Handoff(hint) => {
                 self.accept_hint(hint)?;
+                Vec::new()
+            }
+            RegionQuery::OverridePages(digests) => codec::encode(&self.override_pages(digests)),
+            RegionQuery::OverrideWrites(entries) => {
+                self.accept_overrides(entries).await?;
                 Vec::new()
             }
             RegionQuery::StoreReachable => codec::encode(&self.limiter().store().is_reachable()),

@@ -18,6 +18,7 @@ pub(crate) mod files;
 pub(crate) mod import;
 pub(crate) mod open_files;
 pub(crate) mod output;
+pub(crate) mod overrides;
 pub(crate) mod plan;
 pub(crate) mod policy;
 #[cfg(feature = "envoy")]

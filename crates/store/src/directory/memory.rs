@@ -15,12 +15,17 @@ use tidegate_core::{
 use tidegate_system::clock::SystemClock;
 
 use super::{
-    Annotation, CallerSlice, LeasedEvent, MARKS, MAX_EVENTS, MAX_RANKED, NewEvent, Scoring,
+    Annotation, CallerSlice, LeasedEvent, MARKS, MAX_EVENTS, MAX_RANKED, NewEvent, OVERRIDE_PAGES,
+    Scoring,
 };
 use crate::StoreError;
 
 /// The ID under which snapshots store queued events as annotations.
 const QUEUE: LimitId = LimitId(2);
+/// The ID under which snapshots store pages of overrides. They look like expired annotations, which 0.3 skips.
+const OVERRIDES: LimitId = LimitId(16);
+/// Pages are split to fit a snapshot's annotations.
+const CHUNK_BYTES: usize = 32 << 10;
 
 /// The annotations of one slice, with their expiry times.
 type AnnotationTable = HashMap<Key, (StoreTime, Arc<[u8]>)>;
@@ -29,6 +34,8 @@ type AnnotationTable = HashMap<Key, (StoreTime, Arc<[u8]>)>;
 pub(crate) struct MemoryDirectory {
     annotations: Box<[Mutex<AnnotationTable>]>,
     annotations_per_slice: usize,
+    /// The digest and bytes of each page, by index.
+    overrides: Mutex<HashMap<usize, (u64, Vec<u8>)>>,
     /// Makes a compare-and-swap atomic.
     swapping: Mutex<()>,
     rankings: Mutex<HashMap<String, MemoryRanking>>,
@@ -50,6 +57,7 @@ impl MemoryDirectory {
         Self {
             annotations: (0..CallerSlice::COUNT).map(|_| Mutex::default()).collect(),
             annotations_per_slice: 2 * max_records.div_ceil(CallerSlice::COUNT),
+            overrides: Mutex::default(),
             swapping: Mutex::default(),
             rankings: Mutex::default(),
             events: Mutex::default(),
@@ -66,6 +74,31 @@ impl MemoryDirectory {
             table.insert(key, (expires.max(before.unwrap_or_default()), bytes));
         }
         has_capacity
+    }
+
+    pub(crate) fn override_digests(&self) -> Vec<u64> {
+        let pages = self.overrides.lock();
+        (0..OVERRIDE_PAGES).map(|index| pages.get(&index).map_or(0, |page| page.0)).collect()
+    }
+
+    pub(crate) fn override_page(&self, index: usize) -> (u64, Vec<u8>) {
+        self.overrides.lock().get(&index).cloned().unwrap_or_default()
+    }
+
+    pub(crate) fn swap_override_page(
+        &self,
+        index: usize,
+        expected: u64,
+        digest: u64,
+        bytes: Vec<u8>,
+    ) -> bool {
+        let mut pages = self.overrides.lock();
+        let page = pages.entry(index).or_default();
+        let matches = page.0 == expected;
+        if matches {
+            *page = (digest, bytes);
+        }
+        matches
     }
 
     pub(crate) fn write_annotations(
@@ -170,11 +203,17 @@ impl MemoryDirectory {
         self.rankings.lock().retain(|_, ranking| ranking.expires > now);
     }
 
-    /// Passes every annotation and queued event to `write`, for a snapshot. Rankings are rebuilt after a restart.
+    /// Passes every override, annotation and queued event to `write`, for a snapshot. Rankings are rebuilt after a restart.
     pub(crate) fn copy<E>(
         &self,
         mut write: impl FnMut(&Key, StoreTime, &[u8]) -> Result<(), E>,
     ) -> Result<(), E> {
+        let pages = self.overrides.lock().clone();
+        for (index, (digest, bytes)) in pages {
+            let key = Key { caller: Caller([index as u64, digest]), limit: OVERRIDES };
+            bytes.chunks(CHUNK_BYTES).try_for_each(|chunk| write(&key, StoreTime(0), chunk))?;
+        }
+
         // Copy the deduplication marks first, so that an event raised concurrently may be sent twice but is never lost.
         for slice in &self.annotations {
             let table = slice.lock().clone();
@@ -189,6 +228,14 @@ impl MemoryDirectory {
     pub(crate) fn restore(&self, key: Key, expires: StoreTime, bytes: Vec<u8>) {
         if key.limit == QUEUE {
             self.events.lock().insert(LeasedEvent { until: expires, bytes });
+        } else if key.limit == OVERRIDES {
+            let Caller([index, digest]) = key.caller;
+            self.overrides
+                .lock()
+                .entry(index as usize)
+                .or_insert((digest, Vec::new()))
+                .1
+                .extend(bytes);
         } else if expires > self.clock.store_time() {
             self.put(key, expires, bytes.into());
         }

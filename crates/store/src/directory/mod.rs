@@ -18,6 +18,8 @@ mod memory;
 
 /// The maximum number of callers in a ranking.
 pub const MAX_RANKED: usize = 512;
+/// The number of pages that hold run-time overrides. The store treats each as opaque bytes with a digest.
+pub const OVERRIDE_PAGES: usize = 64;
 /// The maximum number of queued events per region.
 pub const MAX_EVENTS: usize = 100_000;
 /// The ID of the annotations that record which events were raised.

@@ -120,6 +120,34 @@ function operations.finish_event(event, retry)
   return redis.call('ZREM', KEYS[2], event)
 end
 
+-- Run-time overrides are one hash, with a field for each page. Their digests share one field, so polling is one read.
+local DIGEST_BYTES = 8
+
+function operations.override_digests(pages)
+  local digests = redis.call('HGET', KEYS[2], 'digests')
+  if digests and #digests == pages * DIGEST_BYTES then return digests end
+  return string.rep(string.char(0), pages * DIGEST_BYTES)
+end
+
+-- Returns the digests before a page's, its own, and those after it.
+local function split_digests(pages, index)
+  local digests, start = operations.override_digests(pages), index * DIGEST_BYTES
+  local finish = start + DIGEST_BYTES
+  return string.sub(digests, 1, start), string.sub(digests, start + 1, finish), string.sub(digests, finish + 1)
+end
+
+function operations.override_page(pages, index)
+  local _, digest = split_digests(pages, index)
+  return {digest, redis.call('HGET', KEYS[2], index) or ''}
+end
+
+function operations.swap_override_page(pages, index, expected, digest, bytes)
+  local before, stored, after = split_digests(pages, index)
+  if stored ~= expected then return 0 end
+  redis.call('HSET', KEYS[2], index, bytes, 'digests', before .. digest .. after)
+  return 1
+end
+
 -- The list of nodes is a sorted set of addresses and names, by the time at which each entry expires.
 function operations.announce_node(address, ttl, count)
   local nodes = KEYS[2]

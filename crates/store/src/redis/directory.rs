@@ -18,7 +18,9 @@ use super::{
     page::MAX_PARTS,
     scripts::{DIRECTORY, PAGE_COST, script_cost},
 };
-use crate::directory::{Annotation, CallerSlice, LeasedEvent, MARKS, NewEvent, Scoring};
+use crate::directory::{
+    Annotation, CallerSlice, LeasedEvent, MARKS, NewEvent, OVERRIDE_PAGES, Scoring,
+};
 
 /// The maximum number of annotations per call.
 const MAX_ANNOTATIONS: usize = 64;
@@ -32,6 +34,10 @@ type AnnotationField = (Vec<u8>, Vec<u8>);
 /// Reads the caller in a field or a member, unless Tidegate did not write it.
 fn caller_of(bytes: &[u8]) -> Option<Caller> {
     bytes.try_into().ok().map(Caller::from_bytes)
+}
+
+fn digest_of(bytes: &[u8]) -> u64 {
+    bytes.try_into().map_or(0, u64::from_le_bytes)
 }
 
 /// The number of hashes to pass to the next call, based on the last call's progress. Each key adds overhead in Redis.
@@ -180,6 +186,34 @@ impl RedisStore {
         let found = try_join_all(self.by_shard(keys.iter()).into_iter().map(read)).await?;
         found.into_iter().flatten().for_each(|(index, annotation)| annotations[index] = annotation);
         Ok(annotations)
+    }
+
+    pub(crate) async fn override_digests(&self) -> Result<Vec<u64>, StoreError> {
+        let keys = [self.shards[0].names.overrides()];
+        let bytes: Vec<u8> =
+            self.in_directory(StoreShard::ALL, &keys, ("override_digests", OVERRIDE_PAGES)).await?;
+        Ok(bytes.chunks(size_of::<u64>()).map(digest_of).collect())
+    }
+
+    pub(crate) async fn override_page(&self, index: usize) -> Result<(u64, Vec<u8>), StoreError> {
+        let keys = [self.shards[0].names.overrides()];
+        let (digest, bytes): (Vec<u8>, Vec<u8>) = self
+            .in_directory(StoreShard::ALL, &keys, ("override_page", OVERRIDE_PAGES, index))
+            .await?;
+        Ok((digest_of(&digest), bytes))
+    }
+
+    pub(crate) async fn swap_override_page(
+        &self,
+        index: usize,
+        expected: u64,
+        digest: u64,
+        bytes: Vec<u8>,
+    ) -> Result<bool, StoreError> {
+        let keys = [self.shards[0].names.overrides()];
+        let [expected, digest] = [expected, digest].map(|number| number.to_le_bytes().to_vec());
+        let arguments = ("swap_override_page", OVERRIDE_PAGES, index, expected, digest, bytes);
+        self.in_directory(StoreShard::ALL, &keys, arguments).await
     }
 
     pub(crate) async fn announce_node<T: Display + FromStr>(

@@ -105,6 +105,11 @@ impl KeyNames {
         (self.prefix.clone() + "nodes").into_bytes()
     }
 
+    /// The hash of run-time overrides.
+    pub(super) fn overrides(&self) -> Vec<u8> {
+        (self.prefix.clone() + "overrides").into_bytes()
+    }
+
     /// A key that never exists, for trying permissions.
     pub(super) fn absent(&self) -> String {
         self.prefix.clone() + "absent"

@@ -61,6 +61,8 @@ pub(crate) struct EventCounters {
     pub(crate) waited: [Counter; 2],
     /// Snapshots of the memory store, by whether they were written.
     pub(crate) snapshots: [Counter; 2],
+    /// Failures to sync run-time overrides with the store.
+    pub(crate) override_sync_failures: Counter,
     ambiguous: [Counter; 3],
     untrusted_forwarded: Counter,
     unsupported_by_gateway: Counter,
@@ -141,6 +143,11 @@ impl EventCounters {
             "tidegate_store_snapshots",
             "Snapshots of the memory store",
             series("result", ["failed", "written"], &self.snapshots),
+        );
+        out.counter(
+            "tidegate_override_sync_failures",
+            "Failures to sync run-time overrides with the store",
+            self.override_sync_failures.get(),
         );
         out.counters(
             "tidegate_ambiguous_requests",

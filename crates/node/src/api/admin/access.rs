@@ -14,8 +14,8 @@ const PROXY_HEADERS: [&str; 6] =
     ["forwarded", "via", "x-forwarded-", "x-real-ip", "x-envoy-", "l5d-"];
 
 /// Prefixes of the paths whose responses identify callers.
-const CALLER_DATA_PATHS: [&str; 4] =
-    ["/v1/top", "/v1/export", "/v1/callers", "/v1/policies/in-force"];
+const CALLER_DATA_PATHS: [&str; 5] =
+    ["/v1/top", "/v1/export", "/v1/callers", "/v1/overrides", "/v1/policies/in-force"];
 
 /// Whether a request is read-only and exposes no callers.
 pub(super) fn is_public(request: &Parts) -> bool {

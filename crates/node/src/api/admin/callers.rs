@@ -94,6 +94,7 @@ pub(super) fn routes<S>(queries: ClusterQueries) -> Router<S> {
         .route("/v1/traffic", get(traffic))
         .route("/v1/credit", post(credit))
         .route("/v1/cluster/regions", get(regions).post(change_regions))
+        .merge(super::overrides::routes())
         .with_state(queries)
 }
 

@@ -46,6 +46,7 @@ mod console;
 mod credit;
 mod faults;
 mod import;
+mod overrides;
 mod page;
 mod policies;
 mod reset;
@@ -133,6 +134,10 @@ type AdminState = State<Arc<dyn Admin>>;
     callers::change_regions,
     reset::reset,
     credit::credit,
+    overrides::list_overrides,
+    overrides::set_overrides,
+    overrides::remove_overrides,
+    overrides::restore_overrides,
     callers::top,
     callers::export,
     import::import,

@@ -1,0 +1,277 @@
+//! Run-time overrides: validation and writes.
+//!
+//! Every node holds the whole set, so checks never wait for it. `page` defines how copies merge, and `sync` when.
+
+use std::{cmp::Reverse, collections::BTreeSet};
+
+use tidegate_core::{
+    ids::{Caller, CallerHasher},
+    policy::{MAX_RUNTIME_OVERRIDES, PolicySet},
+    store_guard::StoreFailure,
+};
+
+use super::ClusterQueries;
+use crate::{
+    callers::{CallerId, UtcTime},
+    codec,
+};
+
+pub(super) use page::{Entry, Page};
+pub(super) use sync::Replica;
+pub use types::{
+    ListedOverride, Override, OverrideChange, OverrideEffect, OverrideList, OverrideRequest,
+    OverrideWriteError,
+};
+
+mod page;
+mod sync;
+mod types;
+
+/// The largest request that restores overrides, in bytes. Its writes fit in one message to a peer.
+pub const MAX_RESTORE_BYTES: usize = 48 << 10;
+const MAX_NOTE_BYTES: usize = 256;
+const MAX_OVERRIDE_BYTES: usize = 2_048;
+const MICROS_PER_SECOND: u64 = 1_000_000;
+/// How far in the future a restored override may be dated, in microseconds.
+const MAX_CLOCK_SKEW: u64 = 60 * MICROS_PER_SECOND;
+
+const OTHER_SECRET: &str =
+    "its value was hashed with another secret: use the original secret, or set the override again";
+
+/// The ways to write an override.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OverrideWrite {
+    /// Supersedes the known version.
+    Set,
+    /// Removes it.
+    Remove,
+    /// Keeps its original time, so that later changes and removals win.
+    Restore,
+}
+
+fn invalid(message: impl Into<String>) -> OverrideWriteError {
+    OverrideWriteError::Invalid(message.into())
+}
+
+/// Overrides refer to a policy by its ID, which survives a rename.
+fn policy_id(policies: &PolicySet, name: &str) -> String {
+    policies.named(name).map_or(name, |policy| &*policy.id).to_owned()
+}
+
+impl ClusterQueries {
+    /// Lists the unexpired overrides that this node has loaded, the newest first.
+    pub fn overrides(&self) -> Vec<ListedOverride> {
+        let mut entries = self.select_overrides(|_| true);
+        entries.sort_by_key(|entry| Reverse(entry.updated.0));
+        self.with_override_status(entries)
+    }
+
+    /// Whether this node has read the overrides from its store since it started.
+    pub fn has_loaded_overrides(&self) -> bool {
+        self.control.progress.overrides_loaded.is_cancelled()
+    }
+
+    /// Loads the latest overrides from the store. Call it before preparing a write.
+    ///
+    /// # Errors
+    ///
+    /// If the store is unavailable.
+    pub async fn refresh_overrides(&self) -> Result<(), OverrideWriteError> {
+        if !self.limiter().has_started() {
+            // The secret may still change.
+            return Err(OverrideWriteError::Unavailable(StoreFailure::Unreachable.into()));
+        }
+        self.sync_overrides().await.map_err(OverrideWriteError::Unavailable)
+    }
+
+    /// Returns the unexpired overrides that pass `filter`.
+    pub fn select_overrides(&self, filter: impl Fn(&Override) -> bool) -> Vec<Override> {
+        let now = self.override_time();
+        let replica = self.overrides.lock();
+        let live = replica.pages.iter().flat_map(|page| page.live(now));
+        live.filter(|(_, entry)| filter(entry)).map(|(_, entry)| entry.clone()).collect()
+    }
+
+    /// Returns the overrides of an attribute value, under one policy or all.
+    pub fn overrides_of(
+        &self,
+        attribute: &str,
+        value: &str,
+        policy: Option<&str>,
+    ) -> Vec<Override> {
+        let hash = self.override_hash(attribute, value);
+        let policy = policy.map(|name| policy_id(&self.limiter().policies(), name));
+        self.select_overrides(|entry| {
+            entry.attribute == attribute
+                && entry.hash == hash
+                && (policy.is_none() || entry.policy == policy)
+        })
+    }
+
+    /// Turns a request into one override per effect, without writing them.
+    ///
+    /// # Errors
+    ///
+    /// If the request is contradictory, or names an unknown policy, limit or tier.
+    pub fn prepare_overrides(
+        &self,
+        request: OverrideRequest,
+    ) -> Result<Vec<Override>, OverrideWriteError> {
+        let OverrideRequest { attribute, value, policy, block, tier, quotas, ttl_seconds, note } =
+            request;
+        if block == (tier.is_some() || !quotas.is_empty()) {
+            return Err(invalid("an override either blocks, or sets a tier or quotas"));
+        }
+        if attribute.is_empty() || value.is_empty() {
+            return Err(invalid("the attribute and its value must not be empty"));
+        }
+        if ttl_seconds == Some(0) {
+            return Err(invalid("an override must last at least one second"));
+        }
+
+        let policies = self.control.base_policies();
+        let policy = policy.map(|name| policy_id(&policies, &name));
+        let is_label = policies
+            .policies
+            .iter()
+            .filter(|one| policy.as_deref().is_none_or(|id| *id == *one.id))
+            .any(|one| one.labels.iter().any(|label| **label == *attribute));
+        let now = self.override_time();
+        let start = now.0.div_ceil(MICROS_PER_SECOND);
+        let template = Override {
+            hash: self.override_hash(&attribute, &value),
+            secret_id: self.override_secret_id(),
+            attribute,
+            value: is_label.then_some(value),
+            policy,
+            effect: OverrideEffect::Block,
+            until: ttl_seconds.map(|ttl| UtcTime((start + u64::from(ttl)) * MICROS_PER_SECOND)),
+            note,
+            updated: now,
+        };
+
+        let entries: Vec<_> = quotas
+            .into_iter()
+            .map(|(limit, quota)| OverrideEffect::Quota { limit, quota })
+            .chain(tier.map(OverrideEffect::Tier))
+            .chain(block.then_some(OverrideEffect::Block))
+            .map(|effect| Override { effect, ..template.clone() })
+            .collect();
+        for rule in entries.iter().filter_map(Override::to_rule) {
+            policies.validate_override(&rule).map_err(|error| invalid(error.to_string()))?;
+        }
+        Ok(entries)
+    }
+
+    /// Writes overrides to this node, its store and the other regions.
+    ///
+    /// # Errors
+    ///
+    /// Every error but [`OverrideWriteError::Unconfirmed`] leaves the overrides unchanged.
+    pub async fn write_overrides(
+        &self,
+        write: OverrideWrite,
+        mut overrides: Vec<Override>,
+    ) -> Result<OverrideChange, OverrideWriteError> {
+        if write != OverrideWrite::Remove {
+            overrides.iter().try_for_each(|entry| self.check_storable(entry))?;
+        }
+        let entries = self.write_replica(write, &mut overrides)?;
+        self.sync_overrides().await.map_err(OverrideWriteError::Unconfirmed)?;
+        let missing_regions = Box::pin(self.push_overrides(entries)).await;
+        Ok(OverrideChange { overrides: self.with_override_status(overrides), missing_regions })
+    }
+
+    /// Returns the entries that were written, and keeps only their overrides.
+    fn write_replica(
+        &self,
+        write: OverrideWrite,
+        overrides: &mut Vec<Override>,
+    ) -> Result<Vec<(Caller, Entry)>, OverrideWriteError> {
+        let now = self.override_time();
+        let mut replica = self.overrides.lock();
+        let mut entries = Vec::new();
+        overrides.retain_mut(|one| {
+            let id = one.id().0;
+            let page = replica.page_of(id);
+            if write != OverrideWrite::Restore {
+                one.updated = page.next_version(id, now);
+            }
+            let entry = match write {
+                OverrideWrite::Remove => Entry::Removed(one.updated),
+                OverrideWrite::Set | OverrideWrite::Restore => Entry::Live(Box::new(one.clone())),
+            };
+            let is_accepted = !one.has_expired(now) && page.accepts(id, &entry);
+            entries.extend(is_accepted.then_some((id, entry)));
+            is_accepted
+        });
+
+        let mut ids: BTreeSet<_> =
+            replica.pages.iter().flat_map(|page| page.live(now)).map(|(id, _)| id).collect();
+        // Concurrent writes in several regions can exceed the bound. Existing overrides must stay editable then.
+        let allowed = ids.len().max(MAX_RUNTIME_OVERRIDES);
+        ids.extend(entries.iter().map(|(id, _)| *id));
+        if ids.len() > allowed {
+            return Err(OverrideWriteError::Full);
+        }
+
+        for (id, entry) in &entries {
+            replica.update(Page::index_of(*id), |page| {
+                page.insert(*id, entry.clone());
+                page.compact(now);
+            });
+        }
+        Ok(entries)
+    }
+
+    fn check_storable(&self, entry: &Override) -> Result<(), OverrideWriteError> {
+        let problem = if entry.note.as_ref().is_some_and(|note| note.len() > MAX_NOTE_BYTES) {
+            format!("its note is longer than {MAX_NOTE_BYTES} bytes")
+        } else if codec::encode(entry).len() > MAX_OVERRIDE_BYTES {
+            format!("it is larger than {MAX_OVERRIDE_BYTES} bytes")
+        } else if entry.to_rule().is_none() {
+            "its `hash` is not 32 hex digits".to_owned()
+        } else if entry.updated.0 > self.override_time().0 + MAX_CLOCK_SKEW {
+            "its `updated` time is in the future".to_owned()
+        } else if entry.secret_id != self.override_secret_id() {
+            OTHER_SECRET.to_owned()
+        } else {
+            return Ok(());
+        };
+        Err(invalid(format!("cannot store override {}: {problem}", entry.id())))
+    }
+
+    fn with_override_status(&self, entries: Vec<Override>) -> Vec<ListedOverride> {
+        // One pass for all, because validation clones the policies.
+        let (rules, entries): (Vec<_>, Vec<_>) =
+            entries.into_iter().filter_map(|entry| Some((entry.to_rule()?, entry))).unzip();
+        let (_, errors) =
+            self.control.base_policies().with_runtime_overrides(&self.limiter().secret(), &rules);
+
+        let secret_id = self.override_secret_id();
+        let list = |entry: Override| ListedOverride {
+            id: entry.id(),
+            problem: (entry.secret_id != secret_id).then(|| OTHER_SECRET.to_owned()),
+            entry,
+        };
+        let mut listed: Vec<_> = entries.into_iter().map(list).collect();
+        for (index, error) in errors {
+            listed[index].problem = Some(error.to_string());
+        }
+        listed
+    }
+
+    fn override_hash(&self, attribute: &str, value: &str) -> String {
+        let limiter = self.limiter();
+        let selector = limiter.policies().selector(&limiter.secret(), attribute, value);
+        CallerId(Caller(selector.hash)).to_string()
+    }
+
+    fn override_secret_id(&self) -> u32 {
+        CallerHasher::new(&self.limiter().secret()).part("override secret").finish().0[0] as u32
+    }
+
+    fn override_time(&self) -> UtcTime {
+        self.limiter().cluster_time().into()
+    }
+}

@@ -1,0 +1,209 @@
+//! Keeps a node's replica in sync with its store and the other regions.
+//!
+//! Replicas compare the digests of their pages, and merge those that differ. This one rule loads a new node, spreads a
+//! change, refills a wiped store and repairs a partition. Writes are also pushed, so that the operator learns which
+//! regions have them.
+
+use std::{mem, time::Duration};
+
+use futures_util::{TryStreamExt as _, stream};
+use parking_lot::Mutex;
+use rand::seq::SliceRandom as _;
+use tidegate_core::{
+    ids::{Caller, Secret},
+    store_guard::StoreFailure,
+};
+use tidegate_store::{StoreError, directory::OVERRIDE_PAGES};
+use tidegate_system::log_throttle::LogThrottle;
+use tokio::time::sleep;
+use tracing::warn;
+
+use super::{
+    OverrideEffect,
+    page::{Entry, Page},
+};
+use crate::{
+    codec,
+    queries::{ClusterQueries, regions::RegionQuery},
+};
+
+const START_INTERVAL: Duration = Duration::from_millis(10);
+const STORE_INTERVAL: Duration = Duration::from_millis(500);
+const PULL_INTERVAL: Duration = Duration::from_secs(1);
+const PULL_TIMEOUT: Duration = Duration::from_secs(5);
+const PUSH_TIMEOUT: Duration = Duration::from_secs(2);
+/// The pages in one response to a peer.
+const MAX_PULLED_PAGES: usize = 16;
+const MAX_STORE_CALLS: usize = 4;
+/// How often a page's compare-and-swap is tried.
+const MAX_ATTEMPTS: usize = 8;
+
+/// A node's copy of the overrides.
+pub(in crate::queries) struct Replica {
+    pub(super) pages: Vec<Page>,
+    digests: Vec<u64>,
+    has_changed: bool,
+    /// The secret under which the overrides were last applied.
+    secret: Option<Secret>,
+}
+
+impl Replica {
+    pub(in crate::queries) fn empty() -> Mutex<Self> {
+        Mutex::new(Self {
+            pages: vec![Page::default(); OVERRIDE_PAGES],
+            digests: vec![0; OVERRIDE_PAGES],
+            has_changed: false,
+            secret: None,
+        })
+    }
+
+    pub(super) fn page_of(&self, id: Caller) -> &Page {
+        &self.pages[Page::index_of(id)]
+    }
+
+    pub(super) fn update(&mut self, index: usize, change: impl FnOnce(&mut Page)) {
+        let Some(page) = self.pages.get_mut(index) else { return };
+        change(page);
+        let digest = page.digest();
+        self.has_changed |= mem::replace(&mut self.digests[index], digest) != digest;
+    }
+}
+
+impl ClusterQueries {
+    /// Polls the store. Never returns.
+    pub(crate) async fn watch_overrides(&self) {
+        let limiter = self.limiter();
+        while !limiter.has_started() || !limiter.store().is_reachable() {
+            sleep(START_INTERVAL).await;
+        }
+
+        let failures = LogThrottle::default();
+        loop {
+            if let Err(error) = self.sync_overrides().await {
+                limiter.metrics().events.override_sync_failures.inc();
+                // An outage has its own log lines.
+                if limiter.store().is_reachable()
+                    && let Some(times) = failures.take_count(limiter.clock().now())
+                {
+                    warn!(times, %error, "cannot sync run-time overrides; the loaded ones stay in force");
+                }
+            } else {
+                self.control.progress.overrides_loaded.cancel();
+            }
+            sleep(STORE_INTERVAL).await;
+        }
+    }
+
+    /// Polls the other regions. Never returns.
+    pub(crate) async fn pull_overrides(&self) {
+        loop {
+            sleep(PULL_INTERVAL).await;
+            let query = RegionQuery::OverridePages(self.overrides.lock().digests.clone());
+            let regions = self.override_peers();
+            let responses = self.gather::<Vec<(usize, Page)>>(&regions, &query, PULL_TIMEOUT).await;
+            for (index, theirs) in responses.responded.into_iter().flat_map(|(_, pages)| pages) {
+                self.overrides.lock().update(index, |page| page.merge(theirs));
+            }
+            self.apply_overrides();
+        }
+    }
+
+    /// Returns pages that differ from a peer's. They are chosen at random, so that none starves.
+    pub(in crate::queries) fn override_pages(&self, digests: &[u64]) -> Vec<(usize, Page)> {
+        let replica = self.overrides.lock();
+        let differs = |index: &usize| digests.get(*index) != replica.digests.get(*index);
+        let mut indices: Vec<_> = (0..OVERRIDE_PAGES).filter(differs).collect();
+        indices.shuffle(&mut rand::rng());
+        indices.truncate(MAX_PULLED_PAGES);
+        indices.into_iter().map(|index| (index, replica.pages[index].clone())).collect()
+    }
+
+    /// Sends writes to the other regions, and returns those that did not confirm.
+    pub(super) async fn push_overrides(&self, entries: Vec<(Caller, Entry)>) -> Vec<String> {
+        let query = RegionQuery::OverrideWrites(entries);
+        self.gather::<()>(&self.override_peers(), &query, PUSH_TIMEOUT).await.missing_regions()
+    }
+
+    /// Applies and stores another region's writes.
+    pub(in crate::queries) async fn accept_overrides(
+        &self,
+        entries: &[(Caller, Entry)],
+    ) -> Result<(), StoreError> {
+        for (id, entry) in entries {
+            self.overrides
+                .lock()
+                .update(Page::index_of(*id), |page| page.insert(*id, entry.clone()));
+        }
+        self.sync_overrides().await
+    }
+
+    fn override_peers(&self) -> Vec<String> {
+        self.regions().into_iter().filter(|region| region != self.own_region()).collect()
+    }
+
+    /// Merges the replica with the store in both directions. Applies the replica even if the store fails.
+    pub(super) async fn sync_overrides(&self) -> Result<(), StoreError> {
+        let result = Box::pin(self.sync_pages()).await;
+        self.apply_overrides();
+        result
+    }
+
+    async fn sync_pages(&self) -> Result<(), StoreError> {
+        let stored = self.limiter().store().directory().override_digests().await?;
+        let own = self.overrides.lock().digests.clone();
+        let differing: Vec<Result<usize, StoreError>> = (0..OVERRIDE_PAGES)
+            .filter(|index| stored.get(*index) != own.get(*index))
+            .map(Ok)
+            .collect();
+        stream::iter(differing)
+            .try_for_each_concurrent(MAX_STORE_CALLS, |index| self.sync_page(index))
+            .await
+    }
+
+    async fn sync_page(&self, index: usize) -> Result<(), StoreError> {
+        let directory = self.limiter().store().directory();
+        for _ in 0..MAX_ATTEMPTS {
+            let (stored_digest, bytes) = directory.override_page(index).await?;
+            let stored: Option<Page> = codec::decode(&bytes);
+            if stored.is_none() && stored_digest != 0 {
+                self.limiter().metrics().events.override_sync_failures.inc();
+                warn!(
+                    index,
+                    "replacing a damaged page of run-time overrides with this node's copy"
+                );
+            }
+
+            let (digest, bytes) = {
+                let mut replica = self.overrides.lock();
+                replica.update(index, |page| page.merge(stored.unwrap_or_default()));
+                (replica.digests[index], codec::encode(&replica.pages[index]))
+            };
+            if digest == stored_digest
+                || directory.swap_override_page(index, stored_digest, digest, bytes).await?
+            {
+                return Ok(());
+            }
+        }
+        Err(StoreFailure::Timeout.into())
+    }
+
+    /// Hands the overrides to the limiter, if they have changed.
+    fn apply_overrides(&self) {
+        // Held until the end, so that an older set cannot replace a newer one.
+        let mut replica = self.overrides.lock();
+        let secret = self.limiter().secret();
+        let has_new_secret = replica.secret.replace(secret).is_some_and(|old| old != secret);
+        if !mem::take(&mut replica.has_changed) && !has_new_secret {
+            return;
+        }
+
+        let now = self.override_time();
+        let mut live: Vec<_> = replica.pages.iter().flat_map(|page| page.live(now)).collect();
+        // The first match wins: explicit quotas before tiers, and then the newest.
+        live.sort_by_key(|(_, one)| {
+            (!matches!(one.effect, OverrideEffect::Tier(_)), one.updated.0)
+        });
+        self.control
+            .set_overrides(live.iter().rev().filter_map(|(_, one)| one.to_rule()).collect());
+    }
+}

@@ -1,0 +1,192 @@
+//! `/v1/overrides`: blocks, tiers and quotas that are set at run time. Attribute values never appear in URLs.
+
+use axum::{
+    Extension, Router,
+    body::Body,
+    extract::State,
+    http::StatusCode,
+    response::Response,
+    routing::{get, post},
+};
+use serde::Deserialize;
+use serde_json::json;
+use tidegate_limiter::{
+    internal::CallerId,
+    queries::{
+        ClusterQueries, MAX_RESTORE_BYTES, Override, OverrideChange, OverrideList, OverrideRequest,
+        OverrideWrite, OverrideWriteError,
+    },
+};
+use tidegate_listener::{
+    body::{self, MAX_BODY_BYTES},
+    problem::HttpProblem,
+    response,
+};
+use utoipa::ToSchema;
+
+use crate::{
+    api::http::parse_body,
+    audit::{Actor, AuditEvent},
+};
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct OverrideRemoval {
+    /// Instead of the other fields: the ID of one override.
+    id: Option<CallerId>,
+    /// The attribute that selects checks.
+    attribute: Option<String>,
+    /// Its exact value.
+    value: Option<String>,
+    /// Removes only this policy's overrides.
+    policy: Option<String>,
+}
+
+pub(super) fn routes() -> Router<ClusterQueries> {
+    Router::new()
+        .route("/v1/overrides", get(list_overrides).post(set_overrides))
+        .route("/v1/overrides/remove", post(remove_overrides))
+        .route("/v1/overrides/restore", post(restore_overrides))
+}
+
+/// List the run-time overrides.
+///
+/// The response is also a backup.
+#[utoipa::path(
+    get, path = "/v1/overrides", tag = "operators", security(("operator" = [])),
+    responses(
+        (status = 200, description = "The overrides that this node has loaded.", body = OverrideList),
+        (status = 503, description = "The node has not loaded them yet."),
+    ),
+)]
+pub(super) async fn list_overrides(
+    State(queries): State<ClusterQueries>,
+) -> Result<Response, HttpProblem> {
+    // During an outage, the loaded overrides are the ones in force. But an empty list must not pass for a backup.
+    if queries.refresh_overrides().await.is_err() && !queries.has_loaded_overrides() {
+        let detail = "this node has not loaded the overrides from its store yet: use another node";
+        return Err(HttpProblem::new(StatusCode::SERVICE_UNAVAILABLE, detail));
+    }
+    Ok(response::json(StatusCode::OK, &OverrideList { overrides: queries.overrides() }))
+}
+
+/// Block a caller, or set its tier or quotas, in all regions.
+///
+/// The block, the tier and each quota are separate [overrides](overrides.md). Setting one leaves the others in place.
+#[utoipa::path(
+    post, path = "/v1/overrides", tag = "operators", security(("operator" = [])),
+    request_body(content = OverrideRequest, example = json!({"attribute": "api_key", "value": "k-123", "block": true})),
+    responses(
+        (status = 200, description = "The overrides that were set.", body = OverrideChange),
+        (status = 400, description = "The request is invalid, or names an unknown policy, limit or tier."),
+        (status = 409, description = "There are too many overrides."),
+        (status = 503, description = "The local store is unavailable."),
+    ),
+)]
+pub(super) async fn set_overrides(
+    State(queries): State<ClusterQueries>,
+    Extension(actor): Extension<Actor>,
+    body: Body,
+) -> Result<Response, HttpProblem> {
+    let request: OverrideRequest = parse_body(&body::read(body, MAX_BODY_BYTES).await?)?;
+    queries.refresh_overrides().await.map_err(to_problem)?;
+    let overrides = queries.prepare_overrides(request).map_err(to_problem)?;
+    apply(&queries, &actor, OverrideWrite::Set, overrides).await
+}
+
+/// Remove run-time overrides in all regions.
+#[utoipa::path(
+    post, path = "/v1/overrides/remove", tag = "operators", security(("operator" = [])),
+    request_body = OverrideRemoval,
+    responses(
+        (status = 200, description = "The overrides that were removed.", body = OverrideChange),
+        (status = 404, description = "No override matches."),
+        (status = 503, description = "The local store is unavailable."),
+    ),
+)]
+pub(super) async fn remove_overrides(
+    State(queries): State<ClusterQueries>,
+    Extension(actor): Extension<Actor>,
+    body: Body,
+) -> Result<Response, HttpProblem> {
+    let request: OverrideRemoval = parse_body(&body::read(body, MAX_BODY_BYTES).await?)?;
+    queries.refresh_overrides().await.map_err(to_problem)?;
+    let overrides = match request {
+        OverrideRemoval { id: Some(id), attribute: None, value: None, policy: None } => {
+            queries.select_overrides(|entry| entry.id() == id)
+        }
+        OverrideRemoval { id: None, attribute: Some(attribute), value: Some(value), policy } => {
+            queries.overrides_of(&attribute, &value, policy.as_deref())
+        }
+        _ => {
+            return Err(HttpProblem::field("body", "send either `id`, or `attribute` and `value`"));
+        }
+    };
+    if overrides.is_empty() {
+        let detail = "no run-time override matches: see `tidegate override list`";
+        return Err(HttpProblem::new(StatusCode::NOT_FOUND, detail));
+    }
+    apply(&queries, &actor, OverrideWrite::Remove, overrides).await
+}
+
+/// Restore run-time overrides from a backup.
+///
+/// Send up to 48 KiB at a time. Overrides that have since expired, changed or been removed are skipped.
+#[utoipa::path(
+    post, path = "/v1/overrides/restore", tag = "operators", security(("operator" = [])),
+    request_body(content = OverrideList, example = json!({"overrides": []})),
+    responses(
+        (status = 200, description = "The overrides that were restored.", body = OverrideChange),
+        (status = 400, description = "The backup is invalid, or was made with another secret."),
+        (status = 409, description = "There are too many overrides."),
+        (status = 503, description = "The local store is unavailable."),
+    ),
+)]
+pub(super) async fn restore_overrides(
+    State(queries): State<ClusterQueries>,
+    Extension(actor): Extension<Actor>,
+    body: Body,
+) -> Result<Response, HttpProblem> {
+    let backup: OverrideList = parse_body(&body::read(body, MAX_RESTORE_BYTES).await?)?;
+    queries.refresh_overrides().await.map_err(to_problem)?;
+    let overrides = backup.overrides.into_iter().map(|listed| listed.entry).collect();
+    apply(&queries, &actor, OverrideWrite::Restore, overrides).await
+}
+
+/// Writes and audits the overrides.
+async fn apply(
+    queries: &ClusterQueries,
+    actor: &Actor,
+    write: OverrideWrite,
+    overrides: Vec<Override>,
+) -> Result<Response, HttpProblem> {
+    let action = match write {
+        OverrideWrite::Set => "set_override",
+        OverrideWrite::Remove => "remove_override",
+        OverrideWrite::Restore => "restore_override",
+    };
+    let details: Vec<_> = overrides.iter().map(audit_detail).collect();
+    let mut events = Vec::new();
+    for (entry, detail) in overrides.iter().zip(&details) {
+        let policy = entry.policy.as_deref();
+        events.push(AuditEvent { policy, detail: Some(detail), ..AuditEvent::new(action) });
+    }
+    let change = actor.track(&events, queries.write_overrides(write, overrides.clone())).await;
+    Ok(response::json(StatusCode::OK, &change.map_err(to_problem)?))
+}
+
+/// Omits the value and the note, either of which may name a caller.
+fn audit_detail(entry: &Override) -> String {
+    let Override { attribute, hash, effect, until, .. } = entry;
+    json!({"id": entry.id(), "attribute": attribute, "hash": hash, "effect": effect, "until": until}).to_string()
+}
+
+fn to_problem(error: OverrideWriteError) -> HttpProblem {
+    match error {
+        OverrideWriteError::Invalid(message) => HttpProblem::new(StatusCode::BAD_REQUEST, message),
+        OverrideWriteError::Full => HttpProblem::new(StatusCode::CONFLICT, error.to_string()),
+        OverrideWriteError::Unavailable(_) | OverrideWriteError::Unconfirmed(_) => {
+            HttpProblem::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string())
+        }
+    }
+}

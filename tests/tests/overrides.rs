@@ -1,0 +1,129 @@
+//! Run-time overrides on real clusters.
+
+use std::fs;
+
+use tidegate_tests::{
+    SOON, cluster::ClusterBuilder, ensure, eventually, node::NodeClient, site::Site,
+};
+
+use crate::callers::command;
+
+const POLICIES: &str = r#"
+[[policy]]
+name = "plan"
+key = ["customer"]
+labels = ["customer"]
+limit = [{ name = "rate", quota = 100_000, window = "400d", scope = "region" }]
+tier.pro.quota.rate = 200_000
+"#;
+
+/// Runs `tidegate override`, checks its exit code, and returns all its output.
+async fn run(node: &NodeClient, words: &str, code: i32) -> String {
+    let output = command(node, &format!("override {words}")).await;
+    assert_eq!(output.status.code(), Some(code), "{words}: {output:?}");
+    String::from_utf8([output.stdout, output.stderr].concat()).expect("UTF-8 output")
+}
+
+async fn is_blocked(node: &NodeClient, key: &str) -> bool {
+    node.check_raw(&[("customer", "acme"), ("api_key", key)], 1)
+        .await
+        .text()
+        .contains("\"blocked\"")
+}
+
+async fn wait_for_block(node: &NodeClient, key: &str, expected: bool) {
+    eventually(SOON, "the change arrives", async || {
+        ensure(is_blocked(node, key).await == expected, || format!("{key} on {}", node.name))
+    })
+    .await;
+}
+
+async fn wait_for_quota(node: &NodeClient, expected: u64) {
+    eventually(SOON, "the quota applies", async || {
+        let usage = node.usage(&[("customer", "acme")]).await?;
+        ensure(usage["quota"] == expected, || usage.to_string())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn blocks_survive_a_partition_a_lost_region_and_an_outage() {
+    let mut cluster = ClusterBuilder::new(&["eu", "us"], POLICIES).redis(2).start().await;
+    run(cluster.node("eu-0"), "set api_key=leaked-1 --block", 0).await;
+    for node in cluster.nodes() {
+        wait_for_block(node, "leaked-1", true).await;
+    }
+
+    cluster.cut_off("us").await;
+    let (removal, _) = tokio::join!(
+        run(cluster.node("eu-1"), "remove api_key=leaked-1", 0),
+        run(cluster.node("us-0"), "set api_key=leaked-2 --block", 0),
+    );
+    assert!(removal.contains("region us has not confirmed"), "{removal}");
+    cluster.heal().await;
+    for node in cluster.nodes() {
+        wait_for_block(node, "leaked-2", true).await;
+        wait_for_block(node, "leaked-1", false).await;
+    }
+    let logs = cluster.logs();
+    assert!(logs.contains("remove_override") && !logs.contains("leaked-"), "{logs}");
+
+    cluster.kill("us-0").await;
+    cluster.kill("us-1").await;
+    cluster.redis("us").wipe().await;
+    cluster.spawn("us-0");
+    cluster.node("us-0").accepts(SOON).await;
+    wait_for_block(cluster.node("us-0"), "leaked-2", true).await;
+
+    cluster.kill_redis("eu").await;
+    let node = cluster.node("eu-0");
+    assert!(run(node, "remove api_key=leaked-2", 1).await.contains("nothing was changed"));
+    assert!(is_blocked(node, "leaked-2").await);
+}
+
+#[tokio::test]
+async fn overrides_expire_separately_and_survive_reloads_and_restores() {
+    let mut cluster = ClusterBuilder::new(&["eu"], POLICIES).start().await;
+    let node = cluster.node("eu-0");
+    for wrong in ["nope --block", "plan --tier nope", "plan --tier pro --quota nope=1"] {
+        assert!(
+            run(node, &format!("set customer=acme --policy {wrong}"), 2).await.contains("nope")
+        );
+    }
+    assert!(run(node, "list", 0).await.contains("no run-time overrides"));
+
+    run(node, "set customer=acme --policy plan --quota rate=7 --for 3d", 0).await;
+    run(node, "set customer=acme --policy plan --tier pro", 0).await;
+    wait_for_quota(node, 7).await;
+    run(node, "set customer=acme --policy plan --quota rate=7 --for 1s", 0).await;
+    cluster.write_policies(&POLICIES.replace("200_000", "300_000"));
+    wait_for_quota(node, 300_000).await;
+
+    run(node, "set api_key=leaked --block", 0).await;
+    let backup = run(node, "list --json", 0).await;
+    assert!(backup.contains("acme") && !backup.contains("leaked"), "{backup}");
+    let file = cluster.site().home().join("backup");
+    fs::write(&file, backup).expect("a writable directory");
+    let restore = format!("restore {}", file.display());
+
+    cluster.kill_and_restart("eu-0").await;
+    let node = cluster.node("eu-0");
+    node.accepts(SOON).await;
+    assert!(run(node, &restore, 0).await.contains("Restored 2,"));
+    assert!(is_blocked(node, "leaked").await);
+    run(node, "remove api_key=leaked", 0).await;
+    assert!(run(node, &restore, 0).await.contains("Restored 0,"));
+}
+
+#[tokio::test]
+async fn snapshot_blocks_the_first_check_after_a_restart() {
+    let site = Site::new(POLICIES);
+    let spec = site.spec("eu", "eu-0");
+    let config = site.config_alone(&spec, "kind = \"memory\"\nsnapshot = \"counts\"");
+    let served = site.serve_ready(&spec, &config).await;
+    run(&served.node, "set api_key=leaked --block", 0).await;
+    served.stop().await;
+
+    let served = site.serve_ready(&spec, &config).await;
+    assert!(is_blocked(&served.node, "leaked").await);
+}
