@@ -141,6 +141,11 @@ def test_admin_responses_are_documented(api, document, home, eu, hooks):
     assert valid["status"] == "pending" and "duplicate" in invalid["error"]
 
     send("POST /v1/credit", body=CALLER | query | {"amount": 5})
+    leaked = {"attribute": "api_key", "value": "leaked"}
+    send("POST /v1/overrides", body=leaked | {"block": True})
+    send("GET /v1/overrides")
+    send("POST /v1/overrides/remove", body=leaked)
+    send("POST /v1/overrides/restore", body={"overrides": []})
     assert send("POST /reset", body=CALLER | query | {"dry_run": False}).json()["limits"]
     eventually(lambda: send("GET /v1/policies").json()["canary"])
     send("POST /v1/policies/canary/{command}", path_parameters={"command": "start"})

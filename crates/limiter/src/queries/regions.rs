@@ -6,7 +6,7 @@ use bincode::{Decode, Encode};
 use futures_util::future::join_all;
 use rand::seq::SliceRandom as _;
 use tidegate_cluster::transport::{PeerRequest, Transport};
-use tidegate_core::ids::Incarnation;
+use tidegate_core::ids::{Caller, Incarnation};
 use tokio::{task::JoinSet, time::timeout};
 
 use super::{
@@ -16,6 +16,7 @@ use super::{
     export::SliceQuery,
     handoff::Hint,
     import::{ReadQuery, WriteQuery},
+    overrides::Entry,
     profiles::ProfileQuery,
     resets::WireReset,
 };
@@ -73,6 +74,10 @@ pub(super) enum RegionQuery {
     Replaced(Vec<String>),
     /// A caller's denial history under limits of one policy.
     Denials { limits: Vec<u32>, caller: [u8; 16] },
+    /// Pages of run-time overrides whose digests differ from these.
+    OverridePages(Vec<u64>),
+    /// Changes to run-time overrides, by ID.
+    OverrideWrites(Vec<(Caller, Entry)>),
 }
 
 /// The responses of regions, by their names.
@@ -217,6 +222,11 @@ impl ClusterQueries {
             }
             RegionQuery::Handoff(hint) => {
                 self.accept_hint(hint)?;
+                Vec::new()
+            }
+            RegionQuery::OverridePages(digests) => codec::encode(&self.override_pages(digests)),
+            RegionQuery::OverrideWrites(entries) => {
+                self.accept_overrides(entries).await?;
                 Vec::new()
             }
             RegionQuery::StoreReachable => codec::encode(&self.limiter().store().is_reachable()),

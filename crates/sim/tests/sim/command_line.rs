@@ -62,7 +62,7 @@ fn json_output_has_documented_fields() {
     }
     assert!(json["regions"]["eu"]["offered"].is_u64());
     let names: Vec<_> = json["checkers"].as_array().expect("a list").iter().collect();
-    assert_eq!(names.len(), 12);
+    assert_eq!(names.len(), 13);
     assert!(names.iter().all(|c| c["name"].is_string() && c["violations"] == 0), "{json}");
 }
 
