@@ -22,8 +22,8 @@ UNCERTAIN = "tidegate_uncertain_units_total"
 MAX_GROWTH = {"MiB allocated besides tables": 2, "MiB of tables": 8, "MiB resident": 16, "open files": 8}
 # Allowed growth when accounts do expire.
 MAX_LEVEL_GROWTH = {"MiB allocated besides tables": 0.5, "MiB of tables": 0.5, "MiB resident": 4, "open files": 8}
-# The core's `MAX_UPDATES`, and more than the recent checks that a node records.
-REMEMBERED_REPORTS, RECORDED_CHECKS = 65_536, 25_000
+# The core's `MAX_UPDATES`.
+REMEMBERED_REPORTS = 65_536
 MEMORY = ("tidegate_allocated_bytes", "tidegate_resident_bytes", "tidegate_table_bytes")
 MIB = 1 << 20
 
@@ -33,12 +33,9 @@ def total(metrics, name):
 
 
 def fill_tables(node):
-    """Fills the two tables that forget only when they are full. The soak's load would take hours for that."""
+    """Fills the table that forgets only when it is full. The soak's load would take hours for that."""
     for number in range(REMEMBERED_REPORTS):
         node.call("POST", "/v1/report", {"attributes": {"kind": "flood", "caller": "one"}, "cost": 1}, str(number))
-    for number in range(RECORDED_CHECKS):
-        # Denials are always recorded.
-        node.call("POST", "/v1/check", {"attributes": {"kind": "local", "caller": f"local-0-{number}"}, "cost": 99})
 
 
 class Watch:

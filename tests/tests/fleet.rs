@@ -150,3 +150,32 @@ async fn lookups_agree_and_a_blocked_key_does_not_block_its_customer() {
     prints(us, "usage nobody", 1, "tidegate: no caller has").unwrap();
     cluster.stop().await;
 }
+
+#[tokio::test]
+async fn denial_history_covers_all_regions() {
+    let policies = r#"
+        [[policy]]
+        name = "plan"
+        key = ["customer"]
+        labels = ["customer"]
+        limit = [{ name = "yearly", quota = 10, window = "400d", scope = "region" }]
+    "#;
+    let cluster = ClusterBuilder::new(&["eu", "us"], policies).redis(1).start().await;
+    let (eu, us) = (cluster.node("eu-0"), cluster.node("us-0"));
+    let acme = [("customer", "acme")];
+    assert!(eu.check(&acme, 10).await.allowed);
+    assert!(!eu.check(&acme, 5).await.allowed);
+    assert!(!us.check(&acme, 11).await.allowed);
+
+    for (node, command) in [(eu, "usage acme"), (us, "usage customer=acme")] {
+        eventually(SOON, "both denials are listed", async || {
+            let output = run(node, command);
+            let text = String::from_utf8_lossy(&output.stdout);
+            let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
+            let rows = [" 1 yearly limit eu", " 1 yearly cost_exceeds_limit us"];
+            ensure(rows.iter().all(|row| text.contains(row)), || format!("{output:?}"))
+        })
+        .await;
+    }
+    cluster.stop().await;
+}

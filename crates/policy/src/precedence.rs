@@ -22,11 +22,14 @@ impl<'a> QuotaSources<'a> {
     #[inline]
     pub(super) fn resolve(&self, index: usize) -> (Option<usize>, QuotaSource<'a>) {
         let row = self.row.map(|row| (row, QuotaSource::Row));
-        let tier = self.tier.map(|tier| (&tier.quotas, QuotaSource::Tier(&tier.name)));
-        let sources = self.overrides.iter().copied().chain(row).chain(tier);
+        // A tier's quota of 0 is not a block: it leaves a feature out of a plan, and an override may grant it.
+        let tier = || {
+            self.tier.and_then(|tier| Some((tier.quotas.of(index)?, QuotaSource::Tier(&tier.name))))
+        };
+        let sources = self.overrides.iter().copied().chain(row);
         let changes = sources.filter_map(|(quotas, source)| Some((quotas.of(index)?, source)));
         // Among equal keys, the first wins.
-        match changes.min_by_key(|(change, _)| !self.policy.is_block(*change)) {
+        match changes.min_by_key(|(change, _)| !self.policy.is_block(*change)).or_else(tier) {
             None => (Some(index), QuotaSource::Limit),
             Some((Adjustment::Quota(adjusted), source)) => (Some(adjusted as usize), source),
             Some((Adjustment::Unlimited, source)) => (None, source),

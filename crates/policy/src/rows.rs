@@ -232,7 +232,7 @@ impl Policy {
             let is_hidden = |row: &&StoredRow| {
                 let Some(own) = rows.quotas.get(&row.terms) else { return false };
                 let counts = |at: usize| {
-                    let change = own.quotas.of(at).or_else(|| self.tiers[own.tier?].quotas.of(at));
+                    let change = own.quotas.of(at);
                     let is_set = change.is_some() || own.tier.is_some();
                     change.is_some_and(|change| self.is_block(change))
                         || (is_set && one.quotas.of(at).is_none())

@@ -350,6 +350,17 @@ mod tests {
     }
 
     #[test]
+    fn an_override_lifts_a_tiers_quota_of_zero() {
+        let set = PolicySet::parse(&PLAN.replace("rate = 10", "rate = 0")).unwrap();
+        let policy = &set.policies[0];
+        for (customer, expected) in [("acme", 30), ("beta", 0)] {
+            let index =
+                policy.limits_for(&[("customer", customer), ("tier", "pro")]).next().unwrap();
+            assert_eq!(policy.limit(index).quota, expected);
+        }
+    }
+
+    #[test]
     fn unknown_names_are_rejected() {
         let set = PolicySet::parse(PLAN).unwrap();
         let valid = entry("a", Some("pro"), None);

@@ -167,26 +167,33 @@ impl DirectoryWriter<'_> {
                     break;
                 }
             }
-            for (id, counts) in tables.denials.take(|_| None) {
+            let waiting = tables.denials.take(|_| None);
+            let mut unrecorded = tables.denials.evicted_denials.swap(0, Relaxed)
+                + waiting.values().flatten().map(|(_, (_, score))| score.denied).sum::<u64>();
+            for (id, counts) in waiting {
                 let Some((policy, limit)) = policies.limit(id) else { continue };
-                if let Err(error) = self.flush_denials(policy, limit, counts, now).await {
+                if let Err(error) =
+                    self.flush_denials(policy, limit, counts, now, &mut unrecorded).await
+                {
                     self.log("the denial history", &error);
                     break;
                 }
             }
+            limiter.metrics().events.unrecorded_denials.inc_by(unrecorded);
             if !is_running {
                 return;
             }
         }
     }
 
-    /// Adds the highest counts to the denial history.
+    /// Adds the highest counts to the denial history, and subtracts them from `unrecorded`.
     async fn flush_denials(
         &self,
         policy: &Policy,
         limit: &Limit,
         mut counts: LimitScores,
         now: ClusterTime,
+        unrecorded: &mut u64,
     ) -> Result<(), StoreError> {
         counts.sort_unstable_by_key(|(_, (_, score))| Reverse(score.denied));
         counts.truncate(MAX_RANKED);
@@ -200,6 +207,7 @@ impl DirectoryWriter<'_> {
         let directory = self.limiter.store().directory();
         for (name, members) in partitions {
             directory.rank(&name, Scoring::Add, &members, period.ends.since(now)).await?;
+            *unrecorded -= members.iter().map(|(_, count)| count).sum::<u64>();
         }
         Ok(())
     }

@@ -3,6 +3,8 @@
 //! Each verdict includes the caller's global usage, so the node that serves a heavy caller can identify it without
 //! scanning the store. Only scores above the lowest one in the region's ranking are recorded.
 
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
 use bincode::{Decode, Encode};
 use hashbrown::HashMap;
 use parking_lot::Mutex;
@@ -122,6 +124,8 @@ pub(crate) type LimitScores = Vec<(Caller, (WindowId, Score))>;
 /// Scores waiting to be flushed to the store.
 pub(crate) struct Scoreboard {
     shards: Box<[Mutex<HashMap<LimitId, WaitingScores>>]>,
+    /// The denials evicted since this was last reset.
+    pub(crate) evicted_denials: AtomicU64,
 }
 
 #[derive(Default)]
@@ -133,7 +137,10 @@ struct WaitingScores {
 
 impl Default for Scoreboard {
     fn default() -> Self {
-        Self { shards: (0..CallerSlice::COUNT).map(|_| Mutex::default()).collect() }
+        Self {
+            shards: (0..CallerSlice::COUNT).map(|_| Mutex::default()).collect(),
+            evicted_denials: AtomicU64::new(0),
+        }
     }
 }
 
@@ -152,7 +159,9 @@ impl Scoreboard {
             return;
         }
         if waiting.by_caller.len() >= MAX_WAITING {
+            let before = waiting.denials();
             waiting.keep_highest();
+            self.evicted_denials.fetch_add(before - waiting.denials(), Relaxed);
         }
         let known = waiting.by_caller.entry(caller).or_default();
         *known = (window_id, Score { denied: known.1.denied + score.denied, ..score });
@@ -177,6 +186,10 @@ impl Scoreboard {
 }
 
 impl WaitingScores {
+    fn denials(&self) -> u64 {
+        self.by_caller.values().map(|(_, score)| score.denied).sum()
+    }
+
     /// Keeps the top quarter by each score, so that a flood of new callers cannot evict a heavy hitter.
     fn keep_highest(&mut self) {
         let quartile = |by: RankBy| {

@@ -63,6 +63,8 @@ pub(crate) struct EventCounters {
     pub(crate) snapshots: [Counter; 2],
     /// Failures to sync run-time overrides with the store.
     pub(crate) override_sync_failures: Counter,
+    /// Denials that were not written to the history.
+    pub(crate) unrecorded_denials: Counter,
     ambiguous: [Counter; 3],
     untrusted_forwarded: Counter,
     unsupported_by_gateway: Counter,
@@ -148,6 +150,11 @@ impl EventCounters {
             "tidegate_override_sync_failures",
             "Failures to sync run-time overrides with the store",
             self.override_sync_failures.get(),
+        );
+        out.counter(
+            "tidegate_unrecorded_denials",
+            "Denials left out of the history because of a flood or a store failure",
+            self.unrecorded_denials.get(),
         );
         out.counters(
             "tidegate_ambiguous_requests",
