@@ -120,7 +120,7 @@ impl<G: GuardFamily> Engine<G> {
         });
         let mut decision =
             Decision { reservation, ..plan::decision(admitted, limits, Some(reason)) };
-        if !admitted && reason == Reason::StoreUnavailable {
+        if !admitted {
             decision.reason = over_limit_reason(&decision).or(decision.reason);
         }
         Some(decision)
@@ -283,13 +283,16 @@ impl<G: GuardFamily> Engine<G> {
     }
 }
 
-/// The reason for a fallback denial that is due to the caller's usage, or `None` if only the outage is to blame.
+/// The reason for a fallback denial that is due to a block or the caller's usage, or `None` if only the outage is to blame.
 fn over_limit_reason(decision: &Decision) -> Option<Reason> {
     let verdict = decision.limits.get(decision.binding?)?;
-    if verdict.policy.on_store_failure != OnStoreFailure::Degrade || verdict.limit().is_strict() {
+    let reason = plan::denial_reason(verdict, &decision.hidden);
+    let knows_usage = decision.reason == Some(Reason::StoreUnavailable)
+        && verdict.policy.on_store_failure == OnStoreFailure::Degrade
+        && !verdict.limit().is_strict();
+    if reason != Reason::Blocked && !knows_usage {
         return None;
     }
-    let reason = plan::denial_reason(verdict, &decision.hidden);
     // A caller without usage has exhausted nothing: this node's share is just too small for the request.
     (reason != Reason::Limit || verdict.used > 0).then_some(reason)
 }
