@@ -17,6 +17,7 @@ mod clients;
 mod coalesce;
 mod counts;
 mod customers;
+mod customers_simulated;
 mod deadlines;
 mod dev;
 mod drain;

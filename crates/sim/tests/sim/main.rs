@@ -5,7 +5,6 @@ mod budgets;
 mod chaos;
 mod command_line;
 mod counts;
-mod customers;
 mod decide;
 mod documents;
 mod explain;
