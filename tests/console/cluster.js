@@ -13,6 +13,7 @@ import { fileURLToPath } from "node:url";
 export const program = process.env.TIDEGATE ?? fileURLToPath(new URL("../../target/debug/tidegate", import.meta.url));
 
 export const TOKEN = "the-token-of-the-operators";
+export const READ_TOKEN = "the-read-only-token-for-support";
 
 /** Starts one node in each region, with the given `policies` setting. Returns them by region, and `stop`. */
 export async function startCluster(regions, policies, source = '"policies.toml"') {
@@ -22,6 +23,7 @@ export async function startCluster(regions, policies, source = '"policies.toml"'
   write("policies.toml", policies);
   write("secret", "0123456789abcdef0123456789abcdef");
   write("token", TOKEN);
+  write("read-token", READ_TOKEN);
   run("certs ca --out ca");
   for (const region of regions) run(`certs node --ca ca --region ${region} --node ${region}-0 --out ${region}`);
 
@@ -31,7 +33,7 @@ export async function startCluster(regions, policies, source = '"policies.toml"'
       region = "${region}"
       node = "${region}-0"
       policies = ${source}
-      listen = { http = "127.0.0.1:0", admin = "127.0.0.1:0", admin_token_file = "token" }
+      listen = { http = "127.0.0.1:0", admin = "127.0.0.1:0", admin_token_file = "token", read_token_file = "read-token" }
       [cluster]
       listen = "${addresses[place]}"
       seeds = ${JSON.stringify(addresses.filter((_, other) => other !== place))}

@@ -4,7 +4,7 @@
 import assert from "node:assert/strict";
 import { after, before, test } from "node:test";
 import { launchBrowser } from "./browser.js";
-import { startCluster, TOKEN } from "./cluster.js";
+import { READ_TOKEN, startCluster, TOKEN } from "./cluster.js";
 
 // No window ends during a test.
 const POLICIES = `
@@ -88,7 +88,7 @@ async function lookUp(page, attributes) {
 }
 
 async function enterToken(page, token) {
-  await page.getByRole("textbox", { name: "Admin token" }).fill(token);
+  await page.getByRole("textbox", { name: "Admin or read-only token" }).fill(token);
   await page.keyboard.press("Enter");
 }
 
@@ -111,16 +111,16 @@ test("a caller is looked up, reset after a confirmation, and admitted again", ()
     await heading(`${name} is denied`);
     assert.match(
       await page.locator(".limit").innerText(),
-      /3 of 3, used up.*ap 0.*eu 2.*us 1.*tier premium, instead of 2/s,
+      /3 of 3 used.*eu 2.*us 1.*Quota source: tier "premium"/s,
     );
     assert.equal(await check(cluster.eu, caller), false);
-    await page.getByText("quota of api was exceeded").waitFor();
+    await page.getByText("Only policies with labels record denials.").waitFor();
 
     const resets = [];
     const isReset = (request) => request.url().endsWith("/v1/reset") && !request.postDataJSON().dry_run;
     page.on("request", (request) => isReset(request) && resets.push(request));
     await page.getByRole("button", { name: "Reset this caller" }).click();
-    const box = page.getByRole("checkbox", { name: /quota of api 3 of 3, used up/ });
+    const box = page.getByRole("checkbox", { name: /api\/quota 3 of 3 used/ });
     await box.uncheck();
     assert.equal(await page.getByRole("button", { name: "Reset", exact: true }).isDisabled(), true);
     await page.getByRole("button", { name: "Cancel" }).click();
@@ -157,10 +157,12 @@ test("the overview lists the callers of all regions, and a click or a name opens
     await first("share", /^<img .* 90\s% 9 of 10$/).waitFor();
     await first("used", /^acme.*premium 40 in ap of 1,000$/).waitFor();
     assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), 390);
-    await first("denied", /^acme.*premium 1 bucket of plan in ap$/).click();
-    await heading("acme was denied recently");
+    await first("denied", /^acme.*premium 1 plan\/bucket in ap$/).click();
+    await heading("acme had 1 denial in the last day");
+    await page.getByRole("img", { name: "Chart of 1 denial" }).locator("rect").waitFor();
+    await page.locator("#denials").getByText("plan/bucket in ap: quota exceeded").waitFor();
     assert.match(page.url(), /#caller\/plan\/[0-9a-f]{32}$/);
-    assert.match(await page.locator("#named-data").innerText(), /40 of 1,000.*40 of a burst of 50.*premium/s);
+    assert.match(await page.locator("#limits").innerText(), /40 of 1,000.*premium.*10 of 50 tokens available/s);
 
     await page.goBack();
     await page.getByLabel("Find a caller").fill("onerror");
@@ -184,12 +186,45 @@ test("a caller's page shows all its policies and grants a credit", () =>
     await heading("globex is denied");
 
     await page.getByRole("button", { name: "Grant a credit" }).click();
-    await page.locator("#credit-limit").selectOption("exports of reports");
+    await page.locator("#credit-limit").selectOption("reports/exports");
     await page.getByLabel("Amount").fill("10");
     await page.keyboard.press("Enter");
     await page.getByText("Granted 10").waitFor();
-    await page.locator("#named-data").getByText("5 of 15").waitFor();
+    await page.locator("#limits").getByText("5 of 15").waitFor();
     assert.equal(await check(cluster.us, { ...globex, route: "/reports" }), true);
+  }));
+
+test("a quota is raised, and a key is blocked and unblocked", () =>
+  inConsole("caller", async (page, heading) => {
+    const caller = { api_key: "leaked", route: "/api/orders", tier: "premium" };
+    const click = (name) => page.getByRole("button", { name }).click();
+    await lookUp(page, caller);
+    await enterToken(page, TOKEN);
+
+    await click("Change quota or tier");
+    await page.getByLabel("Expires").selectOption("In 3 days");
+    await page.getByLabel("New quota").fill("60");
+    await page.getByLabel("Note").fill("launch week");
+    await page.keyboard.press("Enter");
+    await page.locator(".limit", { hasText: /0 of 60 used.*run-time override on api_key until/ }).waitFor();
+
+    await click("Block…");
+    await click(/^Block$/);
+    await heading("leaked is blocked");
+    assert.equal(await check(cluster.eu, caller), false);
+
+    await page.getByRole("link", { name: "all overrides" }).click();
+    await click(/^Remove api_key \(hash \w+\): Blocked/);
+    await click(/^Remove$/);
+    await page.getByText("Override removed.").waitFor();
+    assert.equal(await check(cluster.eu, caller, 50), true);
+
+    // The read-only token sees the remaining override, but no way to change it.
+    await page.reload();
+    await enterToken(page, READ_TOKEN);
+    await page.getByText("launch week").waitFor();
+    await page.locator("#overrides-view").getByText("Your token is read-only.").waitFor();
+    assert.equal(await page.locator("main").getByRole("button").count(), 0);
   }));
 
 test("the overview lists a caller that another region has banned", () =>
@@ -197,7 +232,7 @@ test("the overview lists a caller that another region has banned", () =>
     const guesser = { api_key: "guesser", route: "/login", ip: "203.0.113.9" };
     for (const allowed of [true, false]) assert.equal(await check(cluster.us, guesser), allowed);
     await enterToken(page, TOKEN);
-    await page.locator("#top-banned").getByRole("link", { name: /^203\.0\.113\.9 (59|1).* failures of login$/ }).waitFor();
+    await page.locator("#top-banned").getByRole("link", { name: /^203\.0\.113\.9 (59|1).* login\/failures$/ }).waitFor();
   }));
 
 test("the overview shows a region that denies more than the others", () =>
@@ -212,20 +247,20 @@ test("a lookup without a tier gets no green tick", () =>
     await lookUp(page, { api_key: "paying", route: "/plan" });
     await enterToken(page, TOKEN);
     await heading("paying may be allowed: attributes are missing");
-    await page.getByText("This assumes requests without tier.").waitFor();
+    await page.getByText("This assumes requests without a tier.").waitFor();
     await lookUp(page, { tier: "premium" });
     await heading("paying is allowed");
   }));
 
 test("a blocked caller and a request without a policy are explained", () =>
   inConsole("caller", async (page, heading) => {
-    await lookUp(page, { api_key: "banned" });
+    await lookUp(page, { api_key: "banned", route: "/other" });
     await enterToken(page, TOKEN);
     await heading("No policy applies");
     await page.getByText("api needs route like /api/**").waitFor();
     await lookUp(page, { route: "/api/orders" });
     await heading("banned is blocked");
-    await page.getByText("To admit it, change override 1.").waitFor();
+    await page.getByText("api/quota has a quota of 0 (file override 1).").waitFor();
   }));
 
 test("Swagger UI lists every endpoint, and loads nothing from another host", () =>

@@ -22,7 +22,7 @@ const HTML: &str = "text/html; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The path, the media type and the text of each file.
-const FILES: [(&str, &str, &str); 16] = [
+const FILES: [(&str, &str, &str); 18] = [
     ("/", HTML, include_str!("page/index.html")),
     ("/console/console.css", "text/css; charset=utf-8", include_str!("page/console.css")),
     ("/console/icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
@@ -32,7 +32,9 @@ const FILES: [(&str, &str, &str); 16] = [
     ("/console/overview.js", SCRIPT, include_str!("page/overview.js")),
     ("/console/top.js", SCRIPT, include_str!("page/top.js")),
     ("/console/traffic.js", SCRIPT, include_str!("page/traffic.js")),
-    ("/console/named.js", SCRIPT, include_str!("page/named.js")),
+    ("/console/usage.js", SCRIPT, include_str!("page/usage.js")),
+    ("/console/history.js", SCRIPT, include_str!("page/history.js")),
+    ("/console/overrides.js", SCRIPT, include_str!("page/overrides.js")),
     ("/console/policies.js", SCRIPT, include_str!("page/policies.js")),
     ("/console/release.js", SCRIPT, include_str!("page/release.js")),
     ("/console/webhooks.js", SCRIPT, include_str!("page/webhooks.js")),

@@ -4,7 +4,7 @@ import { byId } from "./dom.js";
 
 const TIMEOUT_MS = 4_000;
 
-/** The admin token. It is only in memory. */
+/** The admin or read-only token. It is only in memory. */
 let token = "";
 /** Resolves when the open dialog for the token closes. */
 let signingIn;
@@ -15,6 +15,15 @@ export const getToken = () => token;
 export function takeToken(input) {
   token = input.value.trim();
   input.value = "";
+  readRole();
+}
+
+/** Hides the controls that make changes if the token is read-only. The node enforces the role either way. */
+async function readRole() {
+  const sent = token;
+  // The request that needed the token reports any failure.
+  const access = await request("v1/access").catch(() => undefined);
+  if (sent === token) document.body.classList.toggle("read-only", access?.read_only === true);
 }
 
 /** Reads a `path` that needs no token. */
@@ -41,14 +50,14 @@ async function send(path, options, timeout) {
 }
 
 /** Like `request`, but asks for the token until the node accepts it or the operator cancels. */
-export async function operatorRequest(path, body, headers) {
+export async function operatorRequest(path, body, timeout, headers) {
   for (;;) {
     try {
-      return await request(path, body, TIMEOUT_MS, headers);
+      return await request(path, body, timeout, headers);
     } catch (error) {
       if (error.status !== 401) throw error;
       await (signingIn ??= signIn());
-      if (!token) throw new Error("this needs the admin token");
+      if (!token) throw new Error("this needs the admin or read-only token");
     }
   }
 }

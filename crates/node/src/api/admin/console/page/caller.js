@@ -1,72 +1,90 @@
-// Caller lookup by attributes: usage by region, recent denials, dry runs and resets.
+// The caller page: quotas, usage, denial history and actions for a caller that is selected by ID or by attributes.
 
 import { ask, operatorRequest, request } from "./api.js";
-import {
-  bar,
-  byId,
-  count,
-  duration,
-  html,
-  key,
-  link,
-  list,
-  number,
-  period,
-  regionColour,
-  sentence,
-  shorten,
-  show,
-  showLead,
-  sign,
-} from "./dom.js";
+import { offerCredit } from "./credit.js";
+import { byId, duration, html, link, list, sentence, shorten, show, showLead, sign } from "./dom.js";
+import { denialSummary, historySection } from "./history.js";
 import { isPartitioned } from "./map.js";
+import { offerOverride } from "./overrides.js";
+import { callerInUrl, evaluateAll, limitName, mergePolicies, nameOf, NEAR, ownerOf, policySection, usageText } from "./usage.js";
 
-/** The age at which another region's counts are considered stale. Peers send every second. */
-const STALE_MS = 3_000;
-/** How long the view mentions a reset. */
-const FREED_MS = 15_000;
-/** How long the summary mentions a denial. */
-const LATELY_MS = 60_000;
-const MAX_DENIAL_ROWS = 5;
+const REFRESH_MS = 3_000;
+/** A lookup without the caller's key scans every stored name, so it is repeated less often. */
+const SCAN_REFRESH_MS = 60_000;
+const LOOKUP_TIMEOUT_MS = 30_000;
+/** How long after a change the page refreshes every second, while other regions catch up. */
+const PROPAGATION_MS = 2_000;
 const MAX_UNMATCHED_ROWS = 8;
-
-const REASONS = {
-  limit: "was exceeded",
-  quota_elsewhere: "had units left, but other regions held them",
-  cost_exceeds_limit: "is smaller than the cost",
-  too_many_reservations: "had too many open reservations",
-  max_reserve: "was held by open reservations",
-  banned: "was exceeded, and bans this caller",
-  blocked: "blocks this caller",
-  store_recovering: "denied while the store was recovering",
-  store_unavailable: "denied while the store was unavailable",
-  overload: "denied while the store was overloaded",
-};
 
 /** The latest response from `/v1/status`. */
 let status;
-/** The caller in view: `attributes`, the node's `data` or an `error`, and the result of a reset. */
+/** The caller in view: its `query`, the node's `data` or an `error`, and when reads are due. */
 let current;
 
-/** Reads the caller in view again. `main.js` calls it every second. */
+function select(query, path) {
+  current = query && { query, path, policies: [], explanation: [], dueAt: 0, lookupDueAt: 0, settledAt: 0 };
+  show(byId("caller-outcome"));
+  if (current) read(current, operatorRequest);
+}
+
+// The caller may have been changed from another view.
+addEventListener("hashchange", () => current && Object.assign(current, { dueAt: 0, lookupDueAt: 0 }), { capture: true });
+
+/** Reads the caller in view if that is due. `main.js` calls it every second. */
 export function refreshCaller(newStatus) {
   status = newStatus;
+  const path = callerInUrl();
+  if (path !== current?.path) {
+    const [policy, id] = path?.split("/") ?? [];
+    select(path && { policy: decodeURIComponent(policy), id }, path);
+  }
+
   drawFields();
   draw();
-  // Do not retry after a 4xx, which would only fail again.
-  if (current?.data && !current.isReading && !(current.error?.status < 500)) read(current, request);
+  if (current && !current.isReading && performance.now() >= current.dueAt) read(current, request);
 }
 
 async function read(caller, send) {
+  const startedAt = performance.now();
   caller.isReading = true;
   try {
-    caller.data = await send("v1/caller", { attributes: caller.attributes });
+    if (startedAt >= caller.lookupDueAt) await lookUp(caller, send);
+    else await refreshPrimary(caller);
+    caller.policies = mergePolicies(caller.data, caller.explanation);
     caller.error = undefined;
   } catch (error) {
     caller.error = error;
   }
+
   caller.isReading = false;
+  // Do not retry a request that would only be rejected again.
+  caller.dueAt = [400, 404].includes(caller.error?.status) ? Infinity : performance.now() + REFRESH_MS;
+  if (startedAt < caller.settledAt) Object.assign(caller, { dueAt: 0, lookupDueAt: 0 });
   draw();
+}
+
+/** The entry that names the caller: the one in the URL, or else the first. */
+const primaryOf = ({ data, query }) => data.callers.find(({ id, policy }) => id === query.id && policy === query.policy) ?? data.callers[0];
+const attributesOf = (caller) => caller.query.attributes ?? primaryOf(caller)?.labels ?? {};
+const hasLabels = (policy) => status.listed.some((listed) => listed.policy === policy);
+const hasKey = ({ query, explanation }, name) => query.attributes && explanation.some(({ policy, anonymous }) => policy === name && !anonymous);
+
+async function lookUp(caller, send) {
+  const data = await send("v1/callers/usage", caller.query, LOOKUP_TIMEOUT_MS);
+  try {
+    caller.explanation = (await request("v1/caller", { attributes: attributesOf({ ...caller, data }) })).explanation;
+  } catch (error) {
+    data.warnings.push(`could not check which policies match: ${error.message}`);
+  }
+
+  caller.data = data;
+  const mayScan = !data.callers.length || data.callers.some(({ policy }) => !hasKey(caller, policy));
+  caller.lookupDueAt = mayScan ? performance.now() + SCAN_REFRESH_MS : 0;
+}
+
+/** Refreshes the policy in the URL, which needs no scan. */
+async function refreshPrimary(caller) {
+  if (caller.path) Object.assign(primaryOf(caller), await request(`v1/callers/${caller.path}`));
 }
 
 /** One field for each attribute that the policies read. Fields stay, so that a reload of policies loses no input. */
@@ -92,22 +110,66 @@ byId("find").onsubmit = (event) => {
     return;
   }
   const fields = [...byId("fields").querySelectorAll("input")].map((input) => [input.dataset.name, input.value.trim()]);
-  current = { attributes: Object.fromEntries([...fields.filter(([, value]) => value), ...others]) };
-  read(current, operatorRequest);
+  select({ attributes: Object.fromEntries([...fields.filter(([, value]) => value), ...others]) });
+  draw();
 };
 
 byId("cost").oninput = () => draw();
 
-byId("free").onclick = async () => {
-  const caller = current;
-  const policies = policiesOf(caller.data);
+/** Runs `action` on a click, shows the outcome that it resolves to, and reads the caller again. */
+function onAction(id, action) {
+  byId(id).onclick = async () => {
+    const caller = current;
+    const outcome = await action(caller);
+    if (!outcome || caller !== current) return;
+
+    show(byId("caller-outcome"), outcome);
+    Object.assign(caller, { dueAt: 0, lookupDueAt: 0, settledAt: performance.now() + PROPAGATION_MS });
+    if (!caller.isReading) read(caller, request);
+  };
+}
+
+onAction("grant", (caller) => offerCredit(displayName(caller), creditTargets(caller)));
+onAction("block", (caller) => offerOverride("block", subjectOf(caller)));
+onAction("change-quota", (caller) => offerOverride("quota", subjectOf(caller), mostUsed(caller.policies)?.limit));
+onAction("reset", offerReset);
+
+const subjectOf = (caller) => Object.entries(attributesOf(caller)).find(([name]) => name !== "tier");
+const displayName = (caller) => (primaryOf(caller) ? shorten(nameOf(primaryOf(caller))) : "This caller");
+
+/** Selects a limit for a credit or a reset. A policy without `labels` stores no profile that an ID could refer to. */
+function targetOf(caller, { policy, id }, { limit }) {
+  const selector = id && hasLabels(policy) && !hasKey(caller, policy) ? { id } : { attributes: attributesOf(caller) };
+  return { ...selector, policy, limit };
+}
+
+function creditTargets(caller) {
+  const own = caller.policies.filter(({ id }) => id);
+  return own.flatMap((usage) => {
+    const isAmbiguous = own.some((other) => other !== usage && other.policy === usage.policy);
+    const suffix = isAmbiguous ? ` (${usage.id.slice(0, 8)})` : "";
+    return usage.limits
+      .filter(({ algorithm, quota }) => algorithm === "fixed-window" && quota > 0)
+      .map((limit) => ({ ...targetOf(caller, usage, limit), label: limitName(limit) + suffix }));
+  });
+}
+
+function resettableLimits({ policies }) {
+  const identified = policies.filter(({ anonymous }) => !anonymous);
+  return identified.flatMap((policy) => policy.limits.filter(({ quota }) => quota > 0).map((limit) => ({ policy, limit })));
+}
+
+async function offerReset(caller) {
   const own = await ownPolicies(caller);
   const cut = status.cluster.regions.filter(isPartitioned).map((region) => region.region);
-  show(byId("confirm-title"), `Reset ${nameOf(policies)}?`);
-  const choices = resetChoices(
-    policies.filter((policy) => !policy.anonymous),
-    own,
-  );
+  // Exhausted limits are preselected, unless other callers may share their counts.
+  const choices = resettableLimits(caller).map(({ policy, limit }) => {
+    const isOwn = own.includes(policy.policy);
+    const box = Object.assign(html("input"), { type: "checkbox", checked: isOwn && limit.remaining === 0 });
+    return { policy, limit, isOwn, box };
+  });
+
+  show(byId("confirm-title"), `Reset ${displayName(caller)}?`);
   const ticked = () => choices.filter(({ box }) => box.checked);
   byId("confirm").onchange = () => (byId("confirm").querySelector(".main").disabled = !ticked().length);
   byId("confirm").onchange();
@@ -125,267 +187,115 @@ byId("free").onclick = async () => {
   const freed = [];
   let failure;
   try {
-    for (const { limit } of ticked()) {
-      const names = { policy: limit.policy.policy, limit: limit.name };
-      await operatorRequest("v1/reset", { attributes: caller.attributes, ...names });
-      freed.push(`${names.limit} of ${names.policy}`);
+    for (const { policy, limit } of ticked()) {
+      await operatorRequest("v1/reset", targetOf(caller, policy, limit));
+      freed.push(limitName(limit));
     }
   } catch (error) {
     failure = sentence(error.message);
   }
-  const text = [
+  return [
     freed.length > 0 && [html("b.ok", "Reset"), ` ${list(freed)}.`],
     failure !== undefined && [html("b.bad", freed.length ? " The remaining limits were not reset. " : "Reset failed. "), failure],
   ];
-  caller.reset = { at: performance.now(), text };
-  read(caller, request);
-};
+}
 
 /** The names of the policies that count only this caller, as the node judges it. None if it cannot tell. */
-async function ownPolicies({ attributes }) {
+async function ownPolicies({ query }) {
   try {
-    return (await request("v1/reset", { attributes, dry_run: true })).policies;
+    return (await request("v1/reset", { ...query, dry_run: true })).policies;
   } catch {
     return [];
   }
 }
 
-/** Pairs each limit with a checkbox. Exhausted limits are preselected, unless other callers may share their counts. */
-function resetChoices(policies, own) {
-  const limits = policies.flatMap((policy) => policy.limits).filter((limit) => limit.use);
-  return limits.map((limit) => {
-    const isOwn = own.includes(limit.policy.policy);
-    const checked = isOwn && limit.use.remaining === 0;
-    return { limit, isOwn, box: Object.assign(html("input"), { type: "checkbox", checked }) };
-  });
-}
-
 /** Renders one limit in the reset dialog. */
-function resetRow({ limit, isOwn, box }) {
-  const { policy, use, capacity } = limit;
-  const amounts = [
-    `${number(use.used)} of ${number(capacity)}`,
-    use.remaining === 0 && [", ", html("b.bad", "used up")],
-  ];
-  const sharing = Object.keys(policy.key).length
-    ? [whom(policy), !isOwn && [" · ", html("b.warn", "other callers may share it")]]
-    : html("b.warn", "all callers share it");
-  const text = html("span", html("span", limitName(limit)), " ", html("span", amounts), html("span.small", sharing));
+function resetRow({ policy, limit, isOwn, box }) {
+  const sharing = [ownerOf(policy), !isOwn && [" · ", html("b.warn", "may affect other callers")]];
+  const text = html("span", html("b", limitName(limit)), " ", html("span", usageText(limit)), html("span.small", sharing));
   return html("li", html("label.choice", box, text));
 }
 
-/** The policies that apply, with each limit's usage. Unlimited limits have none. */
-function policiesOf({ explanation, usage }) {
-  return explanation
-    .filter((policy) => !policy.failed.length)
-    .map((policy) => {
-      const use = usage.policies.find((other) => other.policy === policy.policy);
-      const limits = policy.limits.map((limit) => ({
-        ...limit,
-        policy,
-        use: use?.limits.find((other) => other.name === limit.name),
-      }));
-      return { ...policy, limits, recent: use?.recent ?? [] };
-    });
-}
-
-function nameOf(policies) {
-  const values = policies.map((policy) => Object.values(policy.key)).find((values) => values.length);
-  return shorten(values?.join(", ") ?? "this caller");
-}
-
-function whom({ key, anonymous }) {
-  const pairs = Object.entries(key).map(([name, value]) => `${name}=${value}`);
-  if (pairs.length) return html("code", pairs.join(" "));
-  return anonymous ? "all requests without an identity" : "all requests together";
-}
-
-/** Estimates whether a limit has room for `cost`. `wait` is in ms, and infinite if waiting does not help. */
-function judge({ use, capacity }, cost) {
-  const needed = Math.max(1, cost);
-  if (capacity === 0) return { description: "blocks this caller", wait: Infinity };
-  if (!use) return { hasRoom: true, description: "is unlimited" };
-  if (needed > capacity) return { description: `allows ${number(capacity)} at a time`, wait: Infinity };
-  const left = `has ${number(use.remaining)} left`;
-  if (use.banned_for_ms) return { description: "bans this caller", wait: use.banned_for_ms, when: "in" };
-  if (needed > use.remaining) {
-    const description = use.remaining ? `has only ${number(use.remaining)} left` : "is used up";
-    if (use.algorithm === "fixed-window") return { description, wait: use.reset_after_ms, when: "in" };
-    if (!use.algorithm.endsWith("bucket")) return { description, wait: use.reset_after_ms, when: "within" };
-    return { description, wait: ((use.used + needed - capacity) * use.window_ms) / use.quota, when: "in about" };
-  }
-  if (use.allocation?.held === 0 && status.problems.some(({ kind }) => ["limits_closed", "recovering"].includes(kind)))
-    return { description: "denies all requests in this region as a precaution (see the overview)" };
-  if (use.allocation && needed > use.remaining - use.allocation.stranded)
-    return { description: `${left}, but in regions that cannot transfer them` };
-  return { hasRoom: true, description: left };
-}
-
-/** Evaluates all limits. `denial` is the one with the longest wait. */
-function judgeAll(policies, cost) {
-  const all = policies.flatMap((policy) => policy.limits).map((limit) => ({ limit, ...judge(limit, cost) }));
-  const wait = (verdict) => Math.min(verdict.wait ?? Infinity, Number.MAX_VALUE);
-  const denials = all.filter(({ hasRoom, limit }) => !hasRoom && !limit.policy.shadow);
-  return { all, denial: denials.sort((a, b) => wait(b) - wait(a))[0] };
-}
-
-const limitName = (limit) => [html("b", limit.name), ` of ${limit.policy.policy}`];
-
 function draw() {
-  const { data, error, reset } = current ?? {};
-  const policies = data ? policiesOf(data) : [];
-  const lead = withAssumptions(verdict(policies), policies);
-  const isNews = reset && performance.now() - reset.at < FREED_MS;
-  showLead(byId("caller-verdict"), { ...lead, text: [isNews && [reset.text, " "], lead.text] });
-  byId("free-offer").hidden = Boolean(error) || policies.every((policy) => policy.anonymous) || lead.isBlocked === true;
-  byId("caller-view").classList.toggle("unsure", Boolean(data) && leftOut().length > 0);
+  const { data, error, policies, path } = current ?? {};
+  showLead(byId("caller-verdict"), lead());
+  byId("find").hidden = Boolean(path);
+  byId("back").hidden = !path;
+  byId("caller-actions").hidden = !data || Boolean(error);
   byId("caller-data").hidden = !data;
   byId("caller-data").classList.toggle("outdated", Boolean(error));
   if (!data) return;
-  const unmatched = unmatchedPolicies(data.explanation);
-  show(byId("limits"), policies.length ? policies.map(policySection) : html("section", unmatched));
-  show(byId("unmatched"), policies.length > 0 && unmatched);
-  show(byId("denials"), denials(policies, data.now_ms));
+
+  byId("caller-data").classList.toggle("unsure", isTierUnknown());
+  byId("grant").hidden = !creditTargets(current).length;
+  byId("reset").hidden = !resettableLimits(current).length;
+  const refreshNote = current.lookupDueAt > 0 && policies.length > (path ? 1 : 0) && html("p.small", "Policies that were found by name refresh every minute.");
+  show(byId("limits"), policies.map((policy) => policySection(policy, status.cluster)), refreshNote);
+
+  const others = current.explanation.filter(({ policy }) => !policies.some((shown) => shown.policy === policy));
+  show(byId("unmatched"), !path && unmatchedPolicies(others));
+  show(byId("denials"), historySection(policies, status));
   drawTry(policies);
 }
 
-function verdict(policies) {
-  if (current?.error) return { state: "warn", title: "Lookup failed", text: sentence(current.error.message) };
-  if (!current?.data) {
-    const text =
-      "Enter the attributes of one of the caller's requests, including any that policies match on. Leave the others empty.";
+function lead() {
+  if (!current) {
+    const text = ["Enter the attributes that you know, or ", link("#overview", "search by name"), "."];
     return { title: "Look up a caller", text };
   }
-  if (!policies.length) {
-    return {
-      state: "warn",
-      title: "No policy applies",
-      text: "Every node admits a request with these attributes. Is an attribute missing?",
-    };
+
+  const { data, error, policies } = current;
+  if (error) return { state: "warn", title: "Lookup failed", text: sentence(error.message) };
+  if (!data) return { state: "wait", title: "Loading the caller…", text: "" };
+  if (!policies.length) return { state: "warn", title: "No policy applies", text: "Requests with these attributes are not limited. Is an attribute missing?" };
+
+  const missing = [...new Set(data.callers.flatMap((caller) => caller.missing_regions))];
+  const warnings = [...data.warnings];
+  if (missing.length) warnings.push(`no response from ${list(missing)}, so usage and denials may be higher`);
+
+  const denials = denialSummary(policies);
+  const { state, title, text } = verdict(policies, denials);
+  return {
+    state: state === "ok" && warnings.length ? "warn" : state,
+    title: `${displayName(current)} ${title}`,
+    text: [text, denials?.text, warnings.map((warning) => [" ", html("b.warn", sentence(warning))])],
+  };
+}
+
+/** Whether a lookup by attributes had to assume the default tier. */
+function isTierUnknown() {
+  const { query, policies } = current;
+  if (!query.attributes || !status.attributes.includes("tier")) return false;
+  return !query.attributes.tier && !policies.some(({ labels }) => labels?.tier);
+}
+
+/** The evaluation of the enforced limit that is closest to its quota. */
+function mostUsed(policies) {
+  const enforced = evaluateAll(policies, 1, status.problems).all.filter(({ limit }) => !limit.shadow && limit.quota > 0);
+  return enforced.sort((a, b) => b.limit.share - a.limit.share)[0];
+}
+
+/** Returns the caller's most severe status. */
+function verdict(policies, denials) {
+  const { denial } = evaluateAll(policies, 1, status.problems);
+  if (denial?.limit.quota === 0) {
+    const source = denial.limit.quota_source ?? "policy file";
+    const text = source.startsWith("run-time")
+      ? [`Blocked by a ${source}. See `, link("#overrides", "all overrides"), "."]
+      : [html("b", limitName(denial.limit)), ` has a quota of 0 (${source}).`];
+    return { state: "bad", title: "is blocked", text };
   }
-  const name = nameOf(policies).replace(/^this caller$/, "This caller");
-  const { all, denial } = judgeAll(policies, 1);
-  if (denial) {
-    const { limit, description, wait, when } = denial;
-    const isBlocked = limit.capacity === 0;
-    const next = isBlocked
-      ? ` To admit it, change ${sourceOf(limit)}.`
-      : when && ` The next request will be allowed ${when} ${duration(wait)}.`;
-    return {
-      state: "bad",
-      isBlocked,
-      title: `${name} is ${isBlocked ? "blocked" : "denied"}`,
-      unsureTitle: !sourceOf(limit) && `${name} may be denied`,
-      text: ["Limit ", limitName(limit), ` ${description}.`, next],
-    };
-  }
-  const left = ({ limit }) => limit.use.remaining / limit.capacity;
-  const [fullest] = all.filter(({ limit }) => limit.use && !limit.policy.shadow).sort((a, b) => left(a) - left(b));
-  const text = fullest
-    ? ["Its most used limit, ", limitName(fullest.limit), `, ${fullest.description}.`]
-    : "No limit can deny it.";
-  // A larger cost or a forecast can cause a denial even when some quota remains.
-  const denied = policies.flatMap((policy) => policy.recent).filter((check) => !check.allowed);
-  const age = current.data.now_ms - Math.max(0, ...denied.map((check) => check.at_ms));
-  const lately = age < LATELY_MS && ` This node last denied it ${duration(age)} ago.`;
-  return { state: "ok", title: `${name} is allowed`, unsureTitle: `${name} may be allowed`, text: [text, lately] };
-}
 
-/** The attributes that the policies read, and that the operator has left out. */
-const leftOut = () => status.attributes.filter((name) => !Object.hasOwn(current.attributes, name));
-
-/** Weakens a verdict that a left-out attribute could change, such as `tier`. */
-function withAssumptions(lead, policies) {
-  if (!lead.unsureTitle || !leftOut().length) return lead;
-  const assumption = `This assumes requests without ${list(leftOut())}.`;
-  const matched = current.data.explanation.flatMap((policy) => policy.failed.map(({ attribute }) => attribute));
-  // Most other attributes are keys of other policies. They would make every lookup a warning.
-  if (!leftOut().some((name) => name === "tier" || matched.includes(name))) return { ...lead, text: [lead.text, " ", assumption] };
-  const hasNames = policies.some(({ policy }) => status.listed.some((listed) => listed.policy === policy));
-  const action = html("b", "Enter the missing attributes", hasNames && [", or ", link("#overview", "find it by name")], ".");
-  const text = [action, " ", assumption, html("br"), lead.text];
-  return { ...lead, state: "warn", title: `${lead.unsureTitle}: attributes are missing`, text };
-}
-
-function sourceOf({ tier, override, row }) {
-  if (row) return "its row";
-  return tier ? `tier ${tier}` : override && `override ${override}`;
-}
-
-function policySection(policy) {
-  const isDefault = status.attributes.includes("tier") && !policy.limits.some(sourceOf);
-  const note = html("span.small", policy.shadow && "shadow mode, ", isDefault && "default quotas, ", "counts ", whom(policy));
-  return html("section", html("header", html("h2", policy.policy), note), policy.limits.map(limitRow));
-}
-
-function limitRow(limit) {
-  const { use, name, capacity } = limit;
-  const source = sourceOf(limit) && `by ${sourceOf(limit)}, instead of ${number(limit.default_quota)}`;
-  if (!use || capacity === 0) {
-    return html(
-      "div.limit",
-      html(
-        "header",
-        html("h3", name, html("span", capacity === 0 ? "blocked" : "unlimited")),
-        html("span.small", source),
-      ),
-    );
-  }
-  const parts = Object.entries(use.regions)
-    .sort(([a], [b]) => (a < b ? -1 : 1))
-    .map(([region, { used, refunded, staleness_ms: age }]) => {
-      const colour = regionColour(status.cluster, region);
-      return { region, colour, age, amount: Math.max(0, used - refunded), isStale: age === null || age >= STALE_MS };
-    });
-  // A bucket has a single level. Its per-region counts cover a window, and do not add up to that level.
-  const isBucket = use.algorithm.endsWith("bucket");
-  const isDivided = !isBucket && (use.used === 0 || parts.some((part) => part.amount > 0));
-  const legend = parts.map(({ region, colour, amount, age, isStale }) =>
-    html(
-      "span",
-      key(colour, isStale),
-      `${region} `,
-      html("b", number(amount)),
-      isStale && (age === null ? ", no counts yet" : `, as of ${duration(age)} ago`),
-    ),
-  );
-  const amounts = [
-    html("b", number(use.used)),
-    ` of ${number(capacity)}`,
-    use.remaining === 0 && [", ", html("b.bad", "used up")],
+  const closest = denial ?? mostUsed(policies);
+  const text = [
+    closest ? [html("b", limitName(closest.limit)), ` ${closest.description}.`] : "None of these limits can deny it.",
+    denial?.when && ` The next request will be allowed ${denial.when} ${duration(denial.wait)}.`,
+    isTierUnknown() && " This assumes requests without a tier.",
   ];
-  const resets =
-    use.used > 0 && `${use.algorithm === "fixed-window" ? "resets" : "back to 0"} in ${duration(use.reset_after_ms)}`;
-  const where = use.scope === "global" ? `in all regions, ${use.consistency}` : "in each region";
-  const stale = parts.filter((part) => part.isStale).map((part) => part.region);
-  return html(
-    "div.limit",
-    html(
-      "header",
-      html("h3", name, html("span", `${number(use.quota)} ${periodOf(limit)} ${where}`, isBucket && `, burst ${number(capacity)}`)),
-      html("span", amounts),
-    ),
-    bar(isDivided ? parts : [{ colour: "near", amount: use.used }], Math.max(capacity, use.used), 16),
-    html(
-      "div.legend",
-      isDivided && legend,
-      isBucket && html("span", html("b", number(use.remaining)), " of the burst left"),
-      resets && html("span.small", resets),
-    ),
-    source && html("p.small.note", `The quota is set ${source}.`),
-    stale.length > 0 &&
-      html(
-        "p.small.note",
-        `No updates are arriving from ${list(stale)}, so the real usage may be higher.`,
-        use.worst_over_admission > 0 &&
-          ` All regions together may exceed the limit by up to ${number(use.worst_over_admission)}.`,
-      ),
-  );
-}
-
-function periodOf({ calendar, use }) {
-  if (use.algorithm === "concurrency") return "at a time";
-  return calendar ? `per ${calendar}` : period(use.window_ms);
+  if (denials && !denial) return { state: "warn", title: `had ${denials.amount} in the last day`, text: ["It is within its limits now. ", text] };
+  if (isTierUnknown()) return { state: "warn", title: `may be ${denial ? "denied" : "allowed"}: attributes are missing`, text };
+  if (denial) return { state: "bad", title: "is denied", text };
+  return closest?.limit.share >= NEAR ? { state: "warn", title: "is near its quota", text } : { state: "ok", title: "is allowed", text };
 }
 
 function drawTry(policies) {
@@ -395,43 +305,18 @@ function drawTry(policies) {
     show(byId("try-limits"));
     return;
   }
-  const { all, denial } = judgeAll(policies, Number(text));
+  const { all, denial } = evaluateAll(policies, Number(text), status.problems);
   const wait = denial?.when
     ? ` It will be allowed ${denial.when} ${duration(denial.wait)}.`
     : denial?.wait === Infinity && " Waiting does not help.";
   show(byId("try-verdict"), denial ? [html("b.bad", "Would be denied."), wait] : html("b.ok", "Would be allowed."));
-  const row = ({ limit, hasRoom, description }) =>
+  const row = ({ limit, isAllowed, description }) =>
     html(
       "li",
-      sign(hasRoom ? "ok" : limit.policy.shadow ? "warn" : "bad"),
-      html("p", limitName(limit), ` ${description}`, limit.policy.shadow && ", in shadow mode"),
+      sign(isAllowed ? "ok" : limit.shadow ? "warn" : "bad"),
+      html("p", html("b", limitName(limit)), ` ${description}`, limit.shadow && ", in shadow mode"),
     );
   show(byId("try-limits"), all.map(row));
-  show(byId("try-assumes"), leftOut().length > 0 && `It assumes a request without ${list(leftOut())}.`);
-}
-
-function denials(policies, now) {
-  const denied = policies.flatMap(({ policy, recent }) =>
-    recent.filter((check) => !check.allowed || check.shadow).map((check) => ({ ...check, policy })),
-  );
-  if (!denied.length) return html("p.empty", "No recent denials for this caller on this node.");
-  const row = ({ policy, limit, reason, shadow, at_ms, cost, times }) =>
-    html(
-      "li",
-      html("b", limit),
-      ` of ${policy} ${shadow ? "would have denied, but is in shadow mode" : (REASONS[reason] ?? reason)}`,
-      html(
-        "span.small",
-        `${duration(Math.max(0, now - at_ms))} ago · ${count(times, "request")} · last cost ${number(cost)}`,
-      ),
-    );
-  return html(
-    "ul.rows",
-    denied
-      .sort((a, b) => b.at_ms - a.at_ms)
-      .slice(0, MAX_DENIAL_ROWS)
-      .map(row),
-  );
 }
 
 function unmatchedPolicies(explanation) {

@@ -24,11 +24,11 @@ export async function offerCredit(name, targets) {
 
   try {
     const headers = { "idempotency-key": unconfirmed.get(attempt) };
-    const { scope, until, warning } = await operatorRequest("v1/credit", body, headers);
+    const { scope, until, warning } = await operatorRequest("v1/credit", body, undefined, headers);
     unconfirmed.delete(attempt);
 
     const reach = scope === "region" ? "in this region only" : "in all regions";
-    const details = ` under ${label}, ${reach}, until ${new Date(until).toUTCString()}. `;
+    const details = ` for ${label}, ${reach}, until ${new Date(until).toUTCString()}. `;
     return [html("b.ok", `Granted ${number(body.amount)}`), details, warning && sentence(warning)];
   } catch (error) {
     const outcome = error.status < 500 ? "Not granted. " : "Not confirmed: it is safe to repeat the same credit from this page. ";

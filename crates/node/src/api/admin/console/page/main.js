@@ -3,15 +3,16 @@
 import { publicRequest } from "./api.js";
 import { refreshCaller } from "./caller.js";
 import { byId, html, show } from "./dom.js";
-import { callerInUrl, refreshNamed } from "./named.js";
+import { refreshOverrides } from "./overrides.js";
 import { drawOverview } from "./overview.js";
 import { refreshPolicies } from "./policies.js";
 import { refreshTop } from "./top.js";
 import { refreshTraffic } from "./traffic.js";
+import { callerInUrl } from "./usage.js";
 
 const REFRESH_MS = 1_000;
 /** Each view, and the function that reads its own data. No view waits for another one's request. */
-const VIEWS = { overview: refreshTop, named: refreshNamed, caller: refreshCaller, policies: refreshPolicies };
+const VIEWS = { overview: refreshTop, caller: refreshCaller, overrides: refreshOverrides, policies: refreshPolicies };
 
 /** The latest response from `/v1/status`, and the error of a later request. */
 let status, failure;
@@ -19,7 +20,7 @@ let status, failure;
 let fleet, fleetFailure;
 
 function view() {
-  if (callerInUrl()) return "named";
+  if (callerInUrl()) return "caller";
   return [...document.querySelectorAll("nav a[href^='#']")].find((link) => link.hash === location.hash)?.hash.slice(1) ?? "overview";
 }
 
@@ -29,6 +30,7 @@ function draw() {
   if (status) {
     const { node, region, version } = status.cluster;
     show(byId("source"), "Node ", html("b", node), ` in ${region} · version ${version}`);
+    show(byId("attribute-names"), status.attributes.map((name) => html("option", name)));
     document.title = `${failure || fleetFailure || fleet?.healthy === false ? "(!) " : ""}${node} · Tidegate`;
   }
   if (view() === "overview") drawOverview(status, fleet, failure ?? fleetFailure);

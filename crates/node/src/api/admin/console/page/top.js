@@ -2,7 +2,7 @@
 
 import { getToken, request, takeToken } from "./api.js";
 import { bar, byId, count, duration, html, link, list, number, sentence, show } from "./dom.js";
-import { callerUrl, colourOf, fullest, nameOf, shareText, tierOf } from "./named.js";
+import { callerUrl, colourOf, fullest, limitName, nameOf, shareText, tierOf } from "./usage.js";
 import { denialsOf } from "./traffic.js";
 
 /** The pause between two refreshes. Each query costs every region's store some 100 reads. */
@@ -23,7 +23,6 @@ let [isReading, dueAt] = [false, 0];
 /** The name of the limit that the operator has chosen. */
 let choice;
 
-const limitName = ({ policy, limit }) => `${limit} of ${policy}`;
 const pathOf = ({ policy, limit }, by) => `v1/top?${new URLSearchParams({ policy, limit, by, count: MAX_ROWS })}`;
 const resultOf = (limit, by) => results.get(pathOf(limit, by));
 
@@ -117,8 +116,8 @@ function notice() {
   if (!denial) return !results.size && "Loading the callers…";
   if (denial.error.status === 403) return [html("b", "Only operators can list callers. "), sentence(denial.error.message)];
   return [
-    denial.token ? html("b.bad", "The node rejected this token.") : html("b", "Enter the admin token to list and find callers."),
-    sentence(" Find it in the file set by `listen.admin_token_file`. This page keeps it until you reload"),
+    denial.token ? html("b.bad", "The node rejected this token.") : html("b", "Enter a token to list and find callers."),
+    sentence(" Find it in the file set by `listen.admin_token_file` or `listen.read_token_file`. This page keeps it until you reload"),
   ];
 }
 
@@ -137,7 +136,7 @@ function byDenials() {
   };
   const unread = all.length - read.length;
   return [
-    html("header", html("h2", "Denied"), html("span.small", "requests, last 10 to 15 min")),
+    html("header", html("h2", "Denied"), html("span.small", "requests, last day")),
     callerList(read, shown.sort(byCount).map(row), "No named caller was denied."),
     unread > 0 && read.length > 0 && html("p.small.note", `Loading ${count(unread, "more limit")}…`),
   ];
