@@ -162,7 +162,7 @@ test("the overview lists the callers of all regions, and a click or a name opens
     await page.getByRole("img", { name: "Chart of 1 denial" }).locator("rect").waitFor();
     await page.locator("#denials").getByText("plan/bucket in ap: quota exceeded").waitFor();
     assert.match(page.url(), /#caller\/plan\/[0-9a-f]{32}$/);
-    assert.match(await page.locator("#limits").innerText(), /40 of 1,000.*premium.*10 of 50 tokens available/s);
+    assert.match(await page.locator("#limits").innerText(), /40 of 1,000.*premium.*40 of 50 tokens used/s);
 
     await page.goBack();
     await page.getByLabel("Find a caller").fill("onerror");
@@ -227,22 +227,19 @@ test("a quota is raised, and a key is blocked and unblocked", () =>
     assert.equal(await page.locator("main").getByRole("button").count(), 0);
   }));
 
-test("the overview lists a caller that another region has banned", () =>
+test("the overview shows a ban in another region, and a region that denies more than the others", () =>
   inConsole("overview", async (page) => {
     const guesser = { api_key: "guesser", route: "/login", ip: "203.0.113.9" };
     for (const allowed of [true, false]) assert.equal(await check(cluster.us, guesser), allowed);
     await enterToken(page, TOKEN);
     await page.locator("#top-banned").getByRole("link", { name: /^203\.0\.113\.9 (59|1).* login\/failures$/ }).waitFor();
-  }));
 
-test("the overview shows a region that denies more than the others", () =>
-  inConsole("overview", async (page) => {
     const blocked = { api_key: "banned", route: "/api/orders" };
     const load = setInterval(() => check(cluster.ap, blocked).catch(() => {}), 100);
     await page.locator("#facts").getByText(/^ap denies 100\s%$/).waitFor().finally(() => clearInterval(load));
   }));
 
-test("a lookup without a tier gets no green tick", () =>
+test("a lookup explains a missing tier, an unmatched request and a block", () =>
   inConsole("caller", async (page, heading) => {
     await lookUp(page, { api_key: "paying", route: "/plan" });
     await enterToken(page, TOKEN);
@@ -250,12 +247,8 @@ test("a lookup without a tier gets no green tick", () =>
     await page.getByText("This assumes requests without a tier.").waitFor();
     await lookUp(page, { tier: "premium" });
     await heading("paying is allowed");
-  }));
 
-test("a blocked caller and a request without a policy are explained", () =>
-  inConsole("caller", async (page, heading) => {
-    await lookUp(page, { api_key: "banned", route: "/other" });
-    await enterToken(page, TOKEN);
+    await lookUp(page, { api_key: "banned", route: "/other", tier: "" });
     await heading("No policy applies");
     await page.getByText("api needs route like /api/**").waitFor();
     await lookUp(page, { route: "/api/orders" });

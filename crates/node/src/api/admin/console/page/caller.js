@@ -27,8 +27,13 @@ function select(query, path) {
   if (current) read(current, operatorRequest);
 }
 
-// The caller may have been changed from another view.
-addEventListener("hashchange", () => current && Object.assign(current, { dueAt: 0, lookupDueAt: 0 }), { capture: true });
+/** Discards what a change from another view may have made obsolete. */
+function invalidate() {
+  if (current) Object.assign(current, { dueAt: 0, lookupDueAt: 0 });
+  show(byId("caller-outcome"));
+}
+
+addEventListener("hashchange", invalidate, { capture: true });
 
 /** Reads the caller in view if that is due. `main.js` calls it every second. */
 export function refreshCaller(newStatus) {
@@ -254,10 +259,10 @@ function lead() {
   if (missing.length) warnings.push(`no response from ${list(missing)}, so usage and denials may be higher`);
 
   const denials = denialSummary(policies);
-  const { state, title, text } = verdict(policies, denials);
+  const { state, name = displayName(current), title, text } = verdict(policies, denials);
   return {
     state: state === "ok" && warnings.length ? "warn" : state,
-    title: `${displayName(current)} ${title}`,
+    title: `${name} ${title}`,
     text: [text, denials?.text, warnings.map((warning) => [" ", html("b.warn", sentence(warning))])],
   };
 }
@@ -283,7 +288,9 @@ function verdict(policies, denials) {
     const text = source.startsWith("run-time")
       ? [`Blocked by a ${source}. See `, link("#overrides", "all overrides"), "."]
       : [html("b", limitName(denial.limit)), ` has a quota of 0 (${source}).`];
-    return { state: "bad", title: "is blocked", text };
+    // One blocked API key must not make its whole customer look blocked.
+    const blocked = current.query.attributes?.[source.match(/^run-time override on (\S+)/)?.[1]];
+    return { state: "bad", name: blocked && shorten(blocked), title: "is blocked", text };
   }
 
   const closest = denial ?? mostUsed(policies);

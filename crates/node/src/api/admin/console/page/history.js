@@ -31,7 +31,7 @@ const cause = (entry) => [html("b", limitName(entry)), ` in ${entry.region}: ${R
 /** The denials under all policies, newest first. */
 function entriesOf(policies) {
   const entries = policies.flatMap(({ policy, denials }) => denials?.entries.map((entry) => ({ ...entry, policy })) ?? []);
-  return entries.sort((a, b) => b.at_ms - a.at_ms);
+  return entries.sort((a, b) => b.at_ms - a.at_ms || b.count - a.count);
 }
 
 /** Summarizes the enforced denials, if there are any. */
@@ -39,8 +39,9 @@ export function denialSummary(policies) {
   const entries = entriesOf(policies).filter(({ reason }) => reason !== "shadow");
   if (!entries.length) return undefined;
 
+  const hasOthers = entries[1]?.at_ms === entries[0].at_ms;
   const amount = count(total(entries), "denial");
-  return { amount, text: [` Last denied ${timeRange(entries[0].at_ms, INTERVAL_MS)} by `, cause(entries[0]), "."] };
+  return { amount, text: [` Last denied ${timeRange(entries[0].at_ms, INTERVAL_MS)}${hasOthers ? ", most often" : ""} by `, cause(entries[0]), "."] };
 }
 
 export function historySection(policies, { cluster, listed }) {

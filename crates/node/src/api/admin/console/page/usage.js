@@ -30,7 +30,7 @@ export const colourOf = ({ share }) => (share >= NEAR ? "denied" : "near");
 
 /**
  * Merges a response of `/v1/callers/usage` and an explanation from `/v1/caller`. Each limit gains its `policy`, `shadow`,
- * `remaining` and, if the node could match the policy, `local`: the node's own view, which has bans and staleness.
+ * `remaining` and, if the node could match the policy, `calendar` and `local`: the node's view, with bans and staleness.
  */
 export function mergePolicies({ callers, policies = [] }, explanation) {
   const find = (all, name) => all.find(({ policy }) => policy === name);
@@ -48,6 +48,7 @@ export function mergePolicies({ callers, policies = [] }, explanation) {
       policy,
       shadow,
       remaining: limit.quota === null ? Infinity : Math.max(0, limit.quota - fullest(limit)),
+      calendar: find(explanation, policy)?.limits.find(({ name }) => name === limit.limit)?.calendar,
       local: local?.limits.find(({ name }) => name === limit.limit),
     }));
     return { ...usage, limits };
@@ -124,8 +125,8 @@ export function usageText(limit) {
 
   const isBucket = algorithm?.endsWith("bucket");
   return [
-    html(remaining ? "b" : "b.bad", number(isBucket ? remaining : fullest(limit))),
-    ` of ${number(quota)} ${isBucket ? "tokens available" : "used"}`,
+    html(remaining ? "b" : "b.bad", number(fullest(limit))),
+    ` of ${number(quota)} ${isBucket ? "tokens used" : "used"}`,
     fullest(limit) < used && " in the busiest region",
   ];
 }
@@ -144,10 +145,11 @@ function limitRow(limit, cluster) {
   // Under a regional limit, each region has the whole quota, and so its own bar.
   const isRegional = fullest(limit) < used;
   const bars = isRegional ? parts.map((part) => [part]) : [parts.length ? parts : [{ colour: "near", amount: used }]];
+  const hasRate = quota > 0 && local && algorithm !== "concurrency";
   const kind = [
+    limit.scope === "global" ? "global " : "regional ",
     algorithm?.replace("-", " "),
-    isBucket && quota > 0 && local && `, refills ${number(local.quota)} ${period(local.window_ms)}`,
-    limit.scope === "global" ? ", global" : ", per region",
+    hasRate && `, ${number(local.quota)} ${limit.calendar ? `per ${limit.calendar}` : period(local.window_ms)}`,
   ];
   const resets = `${algorithm === "fixed-window" ? "resets" : "fully available"} in ${duration(limit.reset_after_ms)}`;
 
