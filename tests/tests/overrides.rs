@@ -90,16 +90,25 @@ async fn overrides_expire_separately_and_survive_reloads_and_restores() {
             run(node, &format!("set customer=acme --policy {wrong}"), 2).await.contains("nope")
         );
     }
+    for inexact in ["customer=*", "ip=10.0.0.0/8", "ip=2001:db8::/32"] {
+        assert!(run(node, &format!("set {inexact} --block"), 2).await.contains("exact value"));
+    }
     assert!(run(node, "list", 0).await.contains("no run-time overrides"));
 
-    run(node, "set customer=acme --policy plan --quota rate=7 --for 3d", 0).await;
+    run(node, "set customer=acme --policy plan --quota rate=7_000 --for 3d", 0).await;
     run(node, "set customer=acme --policy plan --tier pro", 0).await;
-    wait_for_quota(node, 7).await;
-    run(node, "set customer=acme --policy plan --quota rate=7 --for 1s", 0).await;
+    run(node, "set customer=acme --block", 0).await;
+    run(node, "remove customer=acme --block", 0).await;
+    wait_for_quota(node, 7_000).await;
+    let output = run(node, "set customer=acme --policy plan --quota rate=7 --for 1s", 0).await;
+    assert!(output.contains("replaced an earlier override: quota rate=7000"), "{output}");
     cluster.write_policies(&POLICIES.replace("200_000", "300_000"));
     wait_for_quota(node, 300_000).await;
 
-    run(node, "set api_key=leaked --block", 0).await;
+    let output = run(node, "set api_key=leaked --block", 0).await;
+    assert!(output.contains("no policy has `api_key`"), "{output}");
+    let usage = command(node, "usage api_key=leaked").await;
+    assert!(String::from_utf8_lossy(&usage.stdout).contains("run-time override"), "{usage:?}");
     let backup = run(node, "list --json", 0).await;
     assert!(backup.contains("acme") && !backup.contains("leaked"), "{backup}");
     let file = cluster.site().home().join("backup");

@@ -1,6 +1,10 @@
 //! A running limiter's status, and the changes that operators can make.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::{
+    collections::BTreeSet,
+    mem,
+    sync::{Arc, atomic::Ordering},
+};
 
 use parking_lot::Mutex;
 use tidegate_cluster::faults::FaultInjector;
@@ -47,6 +51,8 @@ struct PolicyInputs {
     base: Arc<PolicySet>,
     /// In order of precedence.
     overrides: Vec<RuntimeOverride>,
+    /// Why overrides were last skipped, so that each reason is logged only when it appears.
+    problems: BTreeSet<String>,
 }
 
 impl LimiterControl {
@@ -61,6 +67,7 @@ impl LimiterControl {
             policy_inputs: Mutex::new(PolicyInputs {
                 base: limiter.policies(),
                 overrides: Vec::new(),
+                problems: BTreeSet::new(),
             }),
             certificate: PeerCertificate::new(Arc::clone(&network), Arc::clone(limiter.metrics())),
             limiter,
@@ -123,7 +130,7 @@ impl LimiterControl {
         let policies = Arc::new(change(&inputs.base));
         inputs.base = Arc::clone(&policies);
         // Apply before announcing, since a new hash triggers a comparison with the active policies.
-        self.activate(&inputs);
+        self.activate(&mut inputs);
         self.network.announce(|metadata| metadata.policy_hash = policies.hash.to_string());
         policies.hash.clone()
     }
@@ -138,15 +145,17 @@ impl LimiterControl {
     pub(crate) fn set_overrides(&self, overrides: Vec<RuntimeOverride>) {
         let mut inputs = self.policy_inputs.lock();
         inputs.overrides = overrides;
-        self.activate(&inputs);
+        self.activate(&mut inputs);
     }
 
-    fn activate(&self, PolicyInputs { base, overrides }: &PolicyInputs) {
+    fn activate(&self, PolicyInputs { base, overrides, problems }: &mut PolicyInputs) {
+        let logged = mem::take(problems);
         if overrides.is_empty() {
             return self.limiter.set_policies(Arc::clone(base));
         }
         let (policies, skipped) = base.with_runtime_overrides(&self.limiter.secret(), overrides);
-        if let Some((_, error)) = skipped.first() {
+        problems.extend(skipped.iter().map(|(_, error)| error.to_string()));
+        if let Some(error) = problems.difference(&logged).next() {
             warn!(count = skipped.len(), %error, "some run-time overrides have no effect: see `tidegate override list`");
         }
         self.limiter.set_policies(Arc::new(policies));

@@ -176,6 +176,10 @@ pub(super) fn key_text(key: &Value) -> Option<String> {
 
 /// One policy: its caller, and each limit on a line.
 fn policy_text(policy: &Value) -> String {
+    // This built-in policy has no real limit to show.
+    if policy["policy"] == "(blocked)" {
+        return "Blocked by a run-time override: see `tidegate override list`.\n".to_owned();
+    }
     let key = key_text(&policy["key"]).map(|key| format!(", {key}")).unwrap_or_default();
     let mut text = format!("{}{key}\n", text_of(&policy["policy"]));
     for limit in items(&policy["limits"]) {

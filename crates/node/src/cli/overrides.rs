@@ -46,8 +46,11 @@ pub(crate) enum OverrideCommand {
         /// Remove only this policy's overrides.
         #[arg(long)]
         policy: Option<String>,
+        /// Remove only blocks, and keep the caller's tier and quotas.
+        #[arg(long)]
+        block: bool,
         /// Remove one override by the ID that `list` shows.
-        #[arg(long, conflicts_with_all = ["caller", "policy"])]
+        #[arg(long, conflicts_with_all = ["caller", "policy", "block"])]
         id: Option<String>,
         #[command(flatten)]
         node: AnyNode,
@@ -93,7 +96,9 @@ fn quota(text: &str) -> Result<(String, Option<u64>), &'static str> {
     const EXPECTED: &str = "expected a limit and its quota, such as rate=6000 or rate=unlimited";
     match text.split_once('=').ok_or(EXPECTED)? {
         (limit, "unlimited") => Ok((limit.into(), None)),
-        (limit, number) => Ok((limit.into(), Some(number.parse().map_err(|_| EXPECTED)?))),
+        (limit, number) => {
+            Ok((limit.into(), Some(number.replace('_', "").parse().map_err(|_| EXPECTED)?)))
+        }
     }
 }
 
@@ -123,9 +128,9 @@ pub(crate) async fn run(command: OverrideCommand) -> Result<Exit, CliError> {
         }
         OverrideCommand::List { json: true, node } => output::json(&list(&node).await?),
         OverrideCommand::List { json: false, node } => print_table(&list(&node).await?.overrides),
-        OverrideCommand::Remove { caller, policy, id, node } => {
+        OverrideCommand::Remove { caller, policy, block, id, node } => {
             let (name, value) = caller.unzip();
-            let body = json!({"id": id, "attribute": name, "value": value, "policy": policy});
+            let body = json!({"id": id, "attribute": name, "value": value, "policy": policy, "block": block});
             print_change("Removed:", &post(&node, "/v1/overrides/remove", body).await?);
         }
         OverrideCommand::Restore { file, node } => restore(&node, &file).await?,
@@ -166,9 +171,7 @@ async fn restore(node: &AnyNode, file: &Path) -> Result<(), CliError> {
     for batch in overrides.chunks(batch_size) {
         let change = post(node, "/v1/overrides/restore", json!({"overrides": batch})).await;
         let change = change.map_err(|error| {
-            error.reworded(|text| {
-                format!("{text} ({restored} restored so far; it is safe to run this again)")
-            })
+            error.reworded(|text| format!("{text} ({restored} restored so far)"))
         })?;
         print_problems(&change.overrides);
         restored += change.overrides.len();
@@ -186,6 +189,9 @@ async fn restore(node: &AnyNode, file: &Path) -> Result<(), CliError> {
 fn print_change(heading: &str, change: &OverrideChange) {
     output::line(heading);
     print_table(&change.overrides);
+    for warning in &change.warnings {
+        print_error(&format_args!("warning: {warning}"));
+    }
     print_missing(&change.missing_regions);
 }
 

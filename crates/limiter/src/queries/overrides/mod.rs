@@ -112,7 +112,7 @@ impl ClusterQueries {
     ///
     /// # Errors
     ///
-    /// If the request is contradictory, or names an unknown policy, limit or tier.
+    /// If the request is contradictory, has a value that cannot match, or names an unknown policy, limit or tier.
     pub fn prepare_overrides(
         &self,
         request: OverrideRequest,
@@ -125,6 +125,7 @@ impl ClusterQueries {
         if attribute.is_empty() || value.is_empty() {
             return Err(invalid("the attribute and its value must not be empty"));
         }
+        self.check_exact_value(&attribute, &value)?;
         if ttl_seconds == Some(0) {
             return Err(invalid("an override must last at least one second"));
         }
@@ -176,10 +177,19 @@ impl ClusterQueries {
         if write != OverrideWrite::Remove {
             overrides.iter().try_for_each(|entry| self.check_storable(entry))?;
         }
+        let warnings = if write == OverrideWrite::Set {
+            self.override_warnings(&overrides)
+        } else {
+            Vec::new()
+        };
         let entries = self.write_replica(write, &mut overrides)?;
         self.sync_overrides().await.map_err(OverrideWriteError::Unconfirmed)?;
         let missing_regions = Box::pin(self.push_overrides(entries)).await;
-        Ok(OverrideChange { overrides: self.with_override_status(overrides), missing_regions })
+        Ok(OverrideChange {
+            overrides: self.with_override_status(overrides),
+            missing_regions,
+            warnings,
+        })
     }
 
     /// Returns the entries that were written, and keeps only their overrides.
@@ -222,6 +232,53 @@ impl ClusterQueries {
             });
         }
         Ok(entries)
+    }
+
+    fn check_exact_value(&self, attribute: &str, value: &str) -> Result<(), OverrideWriteError> {
+        if attribute.trim() != attribute || value.trim() != value {
+            return Err(invalid("remove the whitespace around the attribute and its value"));
+        }
+        let is_wildcard = value == "*" || (attribute == "route" && value.ends_with('*'));
+        // The prefix under which an IPv6 address is counted does match.
+        let is_range = attribute == "ip"
+            && value.split_once('/').is_some_and(|(address, _)| {
+                self.override_hash(attribute, address) != self.override_hash(attribute, value)
+            });
+        if is_wildcard || is_range {
+            return Err(invalid(
+                "a run-time override matches one exact value: for a wildcard or a CIDR range, use an override in the policy file",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Returns warnings about the overrides of one request. Call it before writing them.
+    fn override_warnings(&self, overrides: &[Override]) -> Vec<String> {
+        let Some(Override { attribute, hash, .. }) = overrides.first() else { return Vec::new() };
+        let replaced = self.select_overrides(|old| {
+            old.hash == *hash && overrides.iter().any(|new| new.id() == old.id())
+        });
+        let mut warnings = Vec::new();
+        for old in replaced {
+            let expiry = old.expiry().map_or_else(|| "never".to_owned(), |until| until.to_string());
+            warnings
+                .push(format!("replaced an earlier override: {}, expires {expiry}", old.effect));
+        }
+
+        let policies = self.control.base_policies();
+        let is_used = policies.policies.iter().any(|policy| {
+            let mut names = policy.key.iter().flatten().chain(&policy.labels);
+            let mut conditions =
+                policy.overrides.iter().flat_map(|one| &one.matches).chain(&policy.matches);
+            names.any(|name| **name == **attribute)
+                || conditions.any(|condition| *condition.attribute == **attribute)
+        });
+        if !is_used {
+            warnings.push(format!(
+"no policy has `{attribute}` in its key, labels or match: check the spelling, and that your checks send it"
+));
+        }
+        warnings
     }
 
     fn check_storable(&self, entry: &Override) -> Result<(), OverrideWriteError> {

@@ -4,9 +4,9 @@
 //! change, refills a wiped store and repairs a partition. Writes are also pushed, so that the operator learns which
 //! regions have them.
 
-use std::{mem, time::Duration};
+use std::{mem, slice, time::Duration};
 
-use futures_util::{TryStreamExt as _, stream};
+use futures_util::{TryStreamExt as _, future::join_all, stream};
 use parking_lot::Mutex;
 use rand::seq::SliceRandom as _;
 use tidegate_core::{
@@ -96,15 +96,41 @@ impl ClusterQueries {
 
     /// Polls the other regions. Never returns.
     pub(crate) async fn pull_overrides(&self) {
+        // The store may have been wiped, so the first pull starts as soon as a peer connects.
+        let connected = async {
+            while self.override_peers().iter().all(|region| self.peers_in(region).is_empty()) {
+                sleep(START_INTERVAL).await;
+            }
+        };
+        let _ = tokio::time::timeout(PULL_INTERVAL, connected).await;
+
         loop {
+            let pulls: Vec<_> = self
+                .override_peers()
+                .into_iter()
+                .map(|region| self.pull_override_pages(region))
+                .collect();
+            join_all(pulls).await;
             sleep(PULL_INTERVAL).await;
+        }
+    }
+
+    /// Fetches the pages that differ from one region's, without pauses.
+    async fn pull_override_pages(&self, region: String) {
+        for _ in 0..OVERRIDE_PAGES.div_ceil(MAX_PULLED_PAGES) {
             let query = RegionQuery::OverridePages(self.overrides.lock().digests.clone());
-            let regions = self.override_peers();
-            let responses = self.gather::<Vec<(usize, Page)>>(&regions, &query, PULL_TIMEOUT).await;
-            for (index, theirs) in responses.responded.into_iter().flat_map(|(_, pages)| pages) {
+            let mut responses = self
+                .gather::<Vec<(usize, Page)>>(slice::from_ref(&region), &query, PULL_TIMEOUT)
+                .await;
+            let Some((_, pages)) = responses.responded.pop() else { break };
+            let is_last = pages.len() < MAX_PULLED_PAGES;
+            for (index, theirs) in pages {
                 self.overrides.lock().update(index, |page| page.merge(theirs));
             }
             self.apply_overrides();
+            if is_last {
+                break;
+            }
         }
     }
 

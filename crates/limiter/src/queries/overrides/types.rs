@@ -151,6 +151,9 @@ pub struct OverrideChange {
     pub overrides: Vec<ListedOverride>,
     /// The regions that did not confirm. They catch up automatically.
     pub missing_regions: Vec<String>,
+    /// For display: overrides that were replaced, and attributes that may be misspelled.
+    #[serde(default)]
+    pub warnings: Vec<String>,
 }
 
 /// A request to set overrides for one attribute value.

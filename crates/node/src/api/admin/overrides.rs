@@ -13,8 +13,8 @@ use serde_json::json;
 use tidegate_limiter::{
     internal::CallerId,
     queries::{
-        ClusterQueries, MAX_RESTORE_BYTES, Override, OverrideChange, OverrideList, OverrideRequest,
-        OverrideWrite, OverrideWriteError,
+        ClusterQueries, MAX_RESTORE_BYTES, Override, OverrideChange, OverrideEffect, OverrideList,
+        OverrideRequest, OverrideWrite, OverrideWriteError,
     },
 };
 use tidegate_listener::{
@@ -40,6 +40,9 @@ struct OverrideRemoval {
     value: Option<String>,
     /// Removes only this policy's overrides.
     policy: Option<String>,
+    /// Removes only blocks, and keeps tiers and quotas.
+    #[serde(default)]
+    block: bool,
 }
 
 pub(super) fn routes() -> Router<ClusterQueries> {
@@ -112,11 +115,23 @@ pub(super) async fn remove_overrides(
     let request: OverrideRemoval = parse_body(&body::read(body, MAX_BODY_BYTES).await?)?;
     queries.refresh_overrides().await.map_err(to_problem)?;
     let overrides = match request {
-        OverrideRemoval { id: Some(id), attribute: None, value: None, policy: None } => {
-            queries.select_overrides(|entry| entry.id() == id)
-        }
-        OverrideRemoval { id: None, attribute: Some(attribute), value: Some(value), policy } => {
-            queries.overrides_of(&attribute, &value, policy.as_deref())
+        OverrideRemoval {
+            id: Some(id),
+            attribute: None,
+            value: None,
+            policy: None,
+            block: false,
+        } => queries.select_overrides(|entry| entry.id() == id),
+        OverrideRemoval {
+            id: None,
+            attribute: Some(attribute),
+            value: Some(value),
+            policy,
+            block,
+        } => {
+            let mut found = queries.overrides_of(&attribute, &value, policy.as_deref());
+            found.retain(|entry| !block || entry.effect == OverrideEffect::Block);
+            found
         }
         _ => {
             return Err(HttpProblem::field("body", "send either `id`, or `attribute` and `value`"));
