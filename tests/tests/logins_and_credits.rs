@@ -80,6 +80,12 @@ async fn login_example_bans_address_and_resets_on_success() {
     })
     .await;
 
+    // Neither lookup has the `route` that the policy matches on.
+    for caller in [guesser.to_owned(), format!("ip={guesser}")] {
+        let output = command(eu, &format!("usage {caller}")).await;
+        assert!(String::from_utf8_lossy(&output.stdout).contains("banned for"), "{output:?}");
+    }
+
     // A ban is in the store, so it outlives a region's nodes.
     cluster.kill_region("ap").await;
     cluster.start_regions(&["ap"]).await;

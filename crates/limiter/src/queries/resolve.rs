@@ -2,7 +2,15 @@
 //!
 //! Both depend on attributes that support staff rarely know. Policies with `labels` store them in the caller's profile.
 
-use tidegate_core::{ids::Caller, policy::Policy};
+use std::sync::Arc;
+
+use tidegate_core::{
+    check::{LimitVerdict, MatchedLimit},
+    ids::Caller,
+    policy::{Limit, Policy},
+    time::Micros,
+};
+use tidegate_store::StoreError;
 
 use super::{
     CallerUse, ClusterQueries, QueryError,
@@ -60,6 +68,49 @@ impl ClusterQueries {
         if let Ok(Some(ResolvedCaller { stored: Some(stored), .. })) = found {
             caller.complete(stored, &self.limiter().policies());
         }
+    }
+
+    /// Reads a caller's limits in this region, each with the time left on its ban, regardless of the policy's `match`.
+    /// Like a check, it omits those under which the caller is unlimited.
+    ///
+    /// # Errors
+    ///
+    /// If the local store is down.
+    pub async fn local_verdicts(
+        &self,
+        caller: &ResolvedCaller<'_>,
+    ) -> Result<Vec<(LimitVerdict, Option<Micros>)>, StoreError> {
+        let policy = caller.policy;
+        let matched = |limit: &Limit, quota: u64| MatchedLimit {
+            policy: Arc::new(policy.only(&limit.at_anchor(caller.anchor(limit)), Some(quota))),
+            caller: caller.id,
+            cost: 1,
+        };
+        let limits: Vec<_> = policy
+            .limits
+            .iter()
+            .filter_map(|limit| Some(matched(limit, caller.quota(limit)?)))
+            .collect();
+        if limits.is_empty() {
+            return Ok(Vec::new());
+        }
+        let verdicts = self.limiter().peek(&limits).await?;
+
+        // A ban is stored as a separate limit, whose usage is positive while the ban is active.
+        let mut bans = Vec::new();
+        if let Some(ban_policy) = policy.bans() {
+            let buckets: Vec<_> =
+                ban_policy.limits.iter().map(|ban| matched(ban, ban.quota)).collect();
+            bans = self.limiter().peek(&buckets).await?;
+        }
+        let with_ban = |mut verdict: LimitVerdict| {
+            let ban =
+                bans.iter().find(|ban| ban.used > 0 && ban.limit().name == verdict.limit().name);
+            let time_left = ban.map(|ban| ban.reset_after);
+            verdict.reset_after = verdict.reset_after.max(time_left.unwrap_or(Micros::ZERO));
+            (verdict, time_left)
+        };
+        Ok(verdicts.into_iter().map(with_ban).collect())
     }
 
     /// Reads a caller's usage of every limit from all regions.

@@ -5,12 +5,11 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use tidegate_cluster::faults::FaultInjector;
 use tidegate_core::{
-    check::Decision,
     ids::Secret,
-    policy::{Attributes, Limit, PolicySet},
+    policy::{Limit, PolicySet},
 };
 use tidegate_limiter::{
-    AdjustmentError, LimiterControl, RateLimiter as _, UsageError,
+    AdjustmentError, LimiterControl,
     queries::{ClusterQueries, ResolvedCaller},
     telemetry::Metrics,
 };
@@ -86,10 +85,6 @@ impl NodeStatus {
 }
 
 impl Admin for NodeStatus {
-    fn region(&self) -> String {
-        self.control.config().id.region.to_string()
-    }
-
     fn reset<'a>(
         &'a self,
         limits: &'a [(ResolvedCaller<'a>, &'a Limit)],
@@ -169,13 +164,6 @@ impl Admin for NodeStatus {
 
     fn policy_control(&self) -> Option<&dyn PolicyControl> {
         self.policies.as_deref().map(|policies| policies as &dyn PolicyControl)
-    }
-
-    fn usage<'a>(
-        &'a self,
-        attributes: &'a Attributes<'a>,
-    ) -> BoxFuture<'a, Result<Decision, UsageError>> {
-        Box::pin(self.control.limiter().usage(attributes, &[]))
     }
 
     fn metrics(&self) -> &Metrics {

@@ -13,12 +13,11 @@ use axum::{
 use futures_util::future::BoxFuture;
 use tidegate_cluster::faults::FaultInjector;
 use tidegate_core::{
-    check::Decision,
     ids::Secret,
-    policy::{Attributes, Limit, PolicySet},
+    policy::{Limit, PolicySet},
 };
 use tidegate_limiter::{
-    AdjustmentError, UsageError,
+    AdjustmentError,
     queries::{ClusterQueries, ResolvedCaller},
     telemetry::{Metrics, MetricsSample},
 };
@@ -71,9 +70,6 @@ pub trait Admin: Send + Sync + 'static {
     /// The cluster as this node sees it.
     fn cluster(&self) -> ClusterView;
 
-    /// Returns the node's region.
-    fn region(&self) -> String;
-
     /// Resets each caller's usage of a limit; see [`ClusterQueries::reset`].
     fn reset<'a>(
         &'a self,
@@ -92,12 +88,6 @@ pub trait Admin: Send + Sync + 'static {
     /// The webhook queues, or `None` unless the process is `tidegate webhook`.
     #[cfg(feature = "webhooks")]
     fn webhooks(&self) -> Option<&Webhooks>;
-
-    /// Reads the caller's usage from the store without charging anything.
-    fn usage<'a>(
-        &'a self,
-        attributes: &'a Attributes<'a>,
-    ) -> BoxFuture<'a, Result<Decision, UsageError>>;
 
     /// Returns the node's metrics.
     fn metrics(&self) -> &Metrics;

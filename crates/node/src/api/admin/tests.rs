@@ -46,10 +46,6 @@ fn injector() -> FaultInjector {
 }
 
 impl Admin for FakeAdmin {
-    fn region(&self) -> String {
-        "eu".into()
-    }
-
     fn queries(&self) -> Option<ClusterQueries> {
         None
     }
@@ -123,12 +119,6 @@ impl Admin for FakeAdmin {
 
     fn policies(&self) -> Arc<PolicySet> {
         Arc::new(PolicySet::parse(POLICIES).unwrap())
-    }
-
-    fn usage<'a>(&'a self, _: &'a Attributes<'a>) -> BoxFuture<'a, Result<Decision, UsageError>> {
-        let decision = Decision::unlimited();
-        let down = UsageError::StoreUnavailable { store: "Redis", reason: "is down" };
-        Box::pin(std::future::ready(if self.unready { Err(down) } else { Ok(decision) }))
     }
 
     fn metrics(&self) -> &Metrics {
@@ -356,17 +346,15 @@ async fn a_caller_is_explained_with_tier_and_override() {
     let body = r#"{"attributes":{"api_key":"k","tier":"premium","tenant":"acme"}}"#;
     let response = post(&front(FakeAdmin::default()), "/v1/caller", body).await.json();
     let limits = json!([
-        {"name": "hourly", "quota": 50, "capacity": 50, "default_quota": 10, "calendar": null,
-         "tier": "premium", "override": null},
-        {"name": "daily", "quota": null, "capacity": null, "default_quota": 99, "calendar": "day",
-         "tier": null, "override": 1},
+        {"name": "hourly", "capacity": 50, "calendar": null},
+        {"name": "daily", "capacity": null, "calendar": "day"},
     ]);
     assert_eq!(response["explanation"][0]["limits"], limits);
     let failed = json!([{"attribute": "route", "negated": false, "patterns": ["/login"]}]);
     assert_eq!(response["explanation"][1]["failed"], failed);
 
     let without_store = front(FakeAdmin { unready: true, ..FakeAdmin::default() });
-    assert_eq!(post(&without_store, "/v1/caller", body).await.problem(), (503, vec![]));
+    assert_eq!(post(&without_store, "/v1/caller", body).await.json(), response);
 }
 
 #[tokio::test]

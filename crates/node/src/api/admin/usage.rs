@@ -56,7 +56,7 @@ struct UsageRequest {
 struct UsageResponse<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     region: Option<&'a str>,
-    /// This node's view of a check with the given attributes or the caller's labels, as in `/v1/usage`. It adds bans,
+    /// This node's view of `callers` and of other matching policies, as in `/v1/usage`. It adds bans,
     /// staleness, shared counters and request limits.
     #[serde(skip_serializing_if = "Option::is_none")]
     policies: Option<Vec<PolicyUsage<'a>>>,
@@ -139,16 +139,37 @@ async fn respond(
             return Ok(response::json(StatusCode::OK, &report));
         }
     };
-    // Without its key, a policy reads the counter of anonymous requests, which is not this customer's.
+    // The attributes may lack a caller's key, route, tier or billing date, so its limits are read separately. The
+    // exception is a check with a request limit, which may replace a quota.
     decision.limits.retain(|verdict| {
         verdict.limit().id.is_ad_hoc()
             || callers.iter().all(|caller| {
-                caller.policy.name != verdict.policy.name || caller.id == verdict.caller
+                caller.policy.name != verdict.policy.name
+                    || (!limits.is_empty() && caller.id == verdict.caller)
             })
     });
+    let mut unread: Vec<_> = callers.iter().take(MAX_CALLERS).collect();
+    unread.retain(|caller| {
+        decision.limits.iter().all(|verdict| {
+            verdict.limit().id.is_ad_hoc() || verdict.policy.name != caller.policy.name
+        })
+    });
+    let reads: Vec<_> = unread.iter().map(|caller| queries.local_verdicts(caller)).collect();
+    let readings = try_join_all(reads).await.unwrap_or_else(|error| {
+        report.warnings.push(format!("bans are not shown: the store {}", error.kind.summary()));
+        Vec::new()
+    });
+
+    let mut policies = Vec::new();
+    for (caller, verdicts) in unread.iter().zip(&readings) {
+        if !verdicts.is_empty() {
+            let with_bans = verdicts.iter().map(|(verdict, ban)| (verdict, *ban));
+            policies.push(PolicyUsage::new(caller.policy, with_bans, attributes));
+        }
+    }
     let matched = Usage::new(queries.own_region(), &decision, attributes);
-    let report =
-        UsageResponse { region: Some(matched.region), policies: Some(matched.policies), ..report };
+    policies.extend(matched.policies);
+    let report = UsageResponse { region: Some(matched.region), policies: Some(policies), ..report };
     Ok(response::json(StatusCode::OK, &report))
 }
 

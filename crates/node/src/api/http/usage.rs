@@ -69,6 +69,22 @@ pub(in crate::api) struct PolicyUsage<'a> {
     recent: [(); 0],
 }
 
+impl<'a> PolicyUsage<'a> {
+    /// Describes a policy's verdicts, each with the time left on its ban.
+    pub(in crate::api) fn new(
+        policy: &'a Policy,
+        limits: impl Iterator<Item = (&'a LimitVerdict, Option<Micros>)>,
+        attributes: &Attributes<'a>,
+    ) -> Self {
+        Self {
+            policy: &policy.name,
+            key: policy.identity(attributes),
+            limits: limits.map(|(verdict, ban)| limit_usage(verdict, ban)).collect(),
+            recent: [],
+        }
+    }
+}
+
 #[derive(Debug, Serialize, ToSchema)]
 struct LimitUsage<'a> {
     name: &'a str,
@@ -194,13 +210,8 @@ fn policy_usage<'a>(
     limits: &'a [LimitVerdict],
     attributes: &Attributes<'a>,
 ) -> PolicyUsage<'a> {
-    let policy = policy_of(&limits[0]);
-    PolicyUsage {
-        policy: &policy.name,
-        key: policy.identity(attributes),
-        limits: limits.iter().map(|one| limit_usage(one, decision.ban_of(one))).collect(),
-        recent: [],
-    }
+    let with_bans = limits.iter().map(|verdict| (verdict, decision.ban_of(verdict)));
+    PolicyUsage::new(policy_of(&limits[0]), with_bans, attributes)
 }
 
 fn policy_of(verdict: &LimitVerdict) -> &Arc<Policy> {

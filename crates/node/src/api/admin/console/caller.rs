@@ -1,4 +1,4 @@
-//! `POST /v1/caller`: a caller's usage, and the policies, tiers and overrides that apply.
+//! `POST /v1/caller`: the policies and limits that apply to a caller.
 //!
 //! It is read-only, but uses `POST` to keep caller names out of URLs and to require admin access.
 
@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use axum::{body::Body, extract::State, http::StatusCode, response::Response};
 use serde::{Deserialize, Serialize};
 use tidegate_core::policy::{
-    Attributes, Condition, ExplainedLimit, Limit, PolicyExplanation, QuotaSource, ValuePattern,
+    Attributes, Condition, ExplainedLimit, Limit, PolicyExplanation, ValuePattern,
 };
 use tidegate_limiter::bounds::{MAX_ATTRIBUTES, name_error};
 use tidegate_listener::{
@@ -15,12 +15,8 @@ use tidegate_listener::{
     problem::HttpProblem,
     response,
 };
-use tidegate_system::clock;
 
-use crate::api::{
-    admin::AdminState,
-    http::{errors::to_problem, parse_body, usage::Usage},
-};
+use crate::api::{admin::AdminState, http::parse_body};
 
 /// The maximum number of policies explained in a response. Matching policies come first.
 const MAX_EXPLAINED: usize = 100;
@@ -35,8 +31,6 @@ struct CallerRequest {
 
 #[derive(Serialize)]
 struct CallerResponse<'a> {
-    now_ms: u64,
-    usage: Usage<'a>,
     explanation: Vec<PolicyMatch<'a>>,
 }
 
@@ -47,7 +41,6 @@ struct PolicyMatch<'a> {
     shadow: bool,
     /// The conditions that did not match. Empty if the policy applies.
     failed: Vec<FailedCondition<'a>>,
-    key: BTreeMap<&'a str, &'a str>,
     anonymous: bool,
     limits: Vec<LimitSource<'a>>,
 }
@@ -59,24 +52,16 @@ struct FailedCondition<'a> {
     patterns: Vec<String>,
 }
 
-/// The quota of a limit for the request, and where it comes from.
+/// A limit as it applies to the request.
 #[derive(Serialize)]
 struct LimitSource<'a> {
     name: &'a str,
-    /// `None` if the request is unlimited.
-    quota: Option<u64>,
-    /// The most that may be used at a time: the burst of a bucket, else the quota.
+    /// The most that may be used at a time: the burst of a bucket, else the quota. `None` if unlimited.
     capacity: Option<u64>,
-    default_quota: u64,
     calendar: Option<&'static str>,
-    tier: Option<&'a str>,
-    r#override: Option<usize>,
-    /// Whether it comes from the client's row in a table.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    row: bool,
 }
 
-/// Reads the caller's usage from the store without charging anything.
+/// Explains which policies match the attributes.
 pub(super) async fn look_up(State(node): AdminState, body: Body) -> Result<Response, HttpProblem> {
     let body = body::read(body, MAX_BODY_BYTES).await?;
     let CallerRequest { attributes } = parse_body(&body)?;
@@ -90,15 +75,11 @@ pub(super) async fn look_up(State(node): AdminState, body: Body) -> Result<Respo
     let attributes: Vec<_> =
         attributes.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
 
-    let decision = node.usage(&attributes).await.map_err(to_problem)?;
-    let region = node.region();
     let policies = node.policies();
     let mut explained = policies.explain(&attributes);
     explained.sort_by_key(|policy| !policy.failed.is_empty());
     explained.truncate(MAX_EXPLAINED);
     let response = CallerResponse {
-        now_ms: clock::unix_millis(),
-        usage: Usage::new(&region, &decision, &attributes),
         explanation: explained.iter().map(|policy| policy_match(policy, &attributes)).collect(),
     };
     Ok(response::json(StatusCode::OK, &response))
@@ -113,7 +94,6 @@ fn policy_match<'a>(
         policy: &explained.policy.name,
         shadow: explained.policy.shadow,
         failed: explained.failed.iter().map(|condition| failed_condition(condition)).collect(),
-        key: explained.identity.iter().copied().collect(),
         anonymous: explained.policy.is_anonymous(attributes),
         limits: limits.map(limit_source).collect(),
     }
@@ -132,19 +112,9 @@ fn failed_condition(condition: &Condition) -> FailedCondition<'_> {
 }
 
 fn limit_source<'a>(explained: &ExplainedLimit<'a>) -> LimitSource<'a> {
-    let (tier, r#override) = match explained.source {
-        QuotaSource::Limit | QuotaSource::Row | QuotaSource::Runtime(_) => (None, None),
-        QuotaSource::Tier(tier) => (Some(tier), None),
-        QuotaSource::Override(index) => (None, Some(index)),
-    };
     LimitSource {
         name: &explained.limit.name,
-        quota: explained.applied.map(|limit| limit.quota),
         capacity: explained.applied.map(Limit::capacity),
-        default_quota: explained.limit.quota,
         calendar: explained.limit.window.unit().map(|(unit, _)| unit.as_str()),
-        tier,
-        r#override,
-        row: explained.source == QuotaSource::Row,
     }
 }
