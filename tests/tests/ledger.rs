@@ -112,7 +112,7 @@ impl<'a> Customer<'a> {
                 (7, Redis::Up) => self.credit(amount).await?,
                 // The guarantees exclude a reset while a degraded reservation is open.
                 (8, Redis::Up) if !self.reservations.iter().any(|open| open.is_degraded) => {
-                    self.reset().await?
+                    self.reset().await?;
                 }
                 (9, Redis::Up) => self.change_date().await?,
                 (10, Redis::Up) => self.exceed_quota().await?,

@@ -8,7 +8,7 @@
 use alloc::{boxed::Box, string::String, vec::Vec};
 use core::fmt;
 
-use super::{MatchBudget, canonical_value, routes::parameter_name};
+use super::{MatchBudget, canonical_value};
 
 /// The longest pattern, in bytes. Values may be longer.
 pub const MAX_GLOB_BYTES: usize = 512;
@@ -56,6 +56,11 @@ enum Token {
     Any,
     /// `/**` at the end: nothing, or `/` and any run.
     Below,
+}
+
+/// Returns the name in a segment of the form `{name}`.
+pub(super) fn parameter_name(segment: &str) -> Option<&str> {
+    segment.strip_prefix('{')?.strip_suffix('}')
 }
 
 impl Glob {

@@ -2,7 +2,9 @@
 
 use alloc::{boxed::Box, vec::Vec};
 
-use super::{Algorithm, Attributes, Condition, Limit, MatchBudget, Policy, attribute};
+use super::{
+    Algorithm, Attributes, Condition, Limit, MatchBudget, Policy, attribute, glob::parameter_name,
+};
 use tidegate_model::amount::MAX_COUNT;
 
 /// A path segment that a route pattern names, such as `{channel}`.
@@ -20,11 +22,6 @@ pub struct CostRule {
     pub matches: Vec<Condition>,
     /// The factor by which the request's own cost is multiplied.
     pub amount: u32,
-}
-
-/// Returns the name in a segment of the form `{name}`.
-pub(super) fn parameter_name(segment: &str) -> Option<&str> {
-    segment.strip_prefix('{')?.strip_suffix('}')
 }
 
 impl Policy {

@@ -6,9 +6,11 @@
 //!
 //! Everything here uses integers, because the model checkers run these same types.
 
+pub use allocation::{AllocationRequest, Inherited};
 pub(crate) use regions::ConfigSummary;
 pub use regions::Regions;
 pub use split::{MAX_REGIONS, MAX_WEIGHT, RegionWeights, RegionWeightsError};
 
+mod allocation;
 mod regions;
 mod split;

@@ -19,11 +19,10 @@ use alloc::{
 
 use bincode::{Decode, Encode};
 
-use super::{MAX_REGIONS, RegionWeights};
+use super::{AllocationRequest, Inherited, MAX_REGIONS, RegionWeights};
 use crate::{
     ids::{ConfigEpoch, RegionName, RegionNumber},
     sharding::mix,
-    store::{AllocationRequest, Inherited},
     time::ClusterTime,
 };
 

@@ -11,6 +11,7 @@ use crate::{
     time::{StoreTime, WindowId},
 };
 
+pub use crate::region_weights::{AllocationRequest, Inherited};
 pub use crate::{
     amount::{Amounts, MAX_COUNT, MAX_HOLDS, MAX_UNITS},
     gcounter::{Counts, Entries, Entry, EpochTag, MAX_ENTRIES},
@@ -20,7 +21,7 @@ pub use crate::{
 pub use coalesce::{CoalescedCommands, can_coalesce};
 pub use command::{LimitKind, OpKind, Operation, StoreCommand};
 pub use cost::MAX_CALL_COST;
-pub use escrow::{Access, AllocationRequest, AllocationState, Inherited};
+pub use escrow::{Access, AllocationState};
 pub use hold::{Hold, HoldStatus, HoldTerms, Holds, MAX_ENDED_HOLDS, OnExpiry};
 pub use idempotency::{Idempotency, IdempotencyRecord, Progress, ProgressChange, SavedOutcome};
 pub use merge::Merge;

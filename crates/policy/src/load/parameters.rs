@@ -1,16 +1,32 @@
 //! Validates path parameters, as in `/channels/{channel}/**`.
 
-use alloc::{format, string::String, vec::Vec};
+use alloc::{boxed::Box, vec::Vec};
 
 use crate::{
     Glob, Policy, ValuePattern,
-    routes::{PathParameter, parameter_name},
+    glob::{GlobError, parameter_name},
+    routes::PathParameter,
 };
+
+/// Why a policy's path parameters are invalid.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ParameterError {
+    #[error(
+        "{{{name}}} must be the same segment of every route: move \"{pattern}\" to another policy"
+    )]
+    Misplaced { name: Box<str>, pattern: Box<str> },
+    #[error(
+        "{{{name}}} must not follow `**` or `?`, which can match a slash: write `*` for each segment"
+    )]
+    AfterWildcard { name: Box<str> },
+    #[error("{0}")]
+    Pattern(GlobError),
+}
 
 /// Finds the path parameters that `key` and `labels` use, and turns parameters into wildcards.
 ///
 /// If the key uses none, braces stay literal, because middleware sends templates such as `/users/{id}` as routes.
-pub(super) fn bind(policy: &mut Policy) -> Result<(), String> {
+pub(super) fn bind(policy: &mut Policy) -> Result<(), ParameterError> {
     let routes = policy.matches.iter().filter(|one| &*one.attribute == "route" && !one.negated);
     let patterns: Vec<&str> = routes
         .flat_map(|condition| &condition.patterns)
@@ -28,15 +44,14 @@ pub(super) fn bind(policy: &mut Policy) -> Result<(), String> {
         let Some(position) = find(name) else { continue };
         for pattern in &patterns {
             if position_in(pattern, name) != Some(position) {
-                return Err(format!(
-                    "{{{name}}} must be the same segment of every route: move \"{pattern}\" to another policy"
-                ));
+                return Err(ParameterError::Misplaced {
+                    name: name.clone(),
+                    pattern: (*pattern).into(),
+                });
             }
             if pattern.split('/').take(position).any(|one| one.contains("**") || one.contains('?'))
             {
-                return Err(format!(
-                    "{{{name}}} must not follow `**` or `?`, which can match a slash: write `*` for each segment"
-                ));
+                return Err(ParameterError::AfterWildcard { name: name.clone() });
             }
         }
         policy.parameters.push(PathParameter { name: name.clone(), position });
@@ -46,7 +61,7 @@ pub(super) fn bind(policy: &mut Policy) -> Result<(), String> {
     let routes = policy.matches.iter_mut().chain(of_costs).filter(|one| &*one.attribute == "route");
     for pattern in routes.flat_map(|condition| &mut condition.patterns) {
         if let ValuePattern::Glob(glob) = pattern {
-            *glob = Glob::with_parameters(glob.as_str()).map_err(|error| format!("{error}"))?;
+            *glob = Glob::with_parameters(glob.as_str()).map_err(ParameterError::Pattern)?;
         }
     }
     Ok(())
@@ -58,6 +73,8 @@ fn position_in(pattern: &str, name: &str) -> Option<usize> {
 
 #[cfg(test)]
 mod tests {
+    use alloc::format;
+
     use super::*;
     use crate::PolicySet;
     use tidegate_model::ids::Secret;

@@ -45,8 +45,9 @@ impl<'a> Validator<'a> {
         let id = errors.check(self.policy_names.claim(&table.name, table.id.as_ref(), self.source));
         let mut policy = table.without_limits(errors);
         if let Some(matches) = &table.r#match {
-            errors
-                .check(parameters::bind(&mut policy).map_err(|message| invalid(matches, message)));
+            errors.check(
+                parameters::bind(&mut policy).map_err(|error| invalid(matches, format!("{error}"))),
+            );
         }
 
         let errors_before = errors.count();
