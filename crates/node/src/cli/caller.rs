@@ -208,6 +208,11 @@ fn limit_line(limit: &Value) -> String {
     let used = number(&limit["used"]);
     let quota = number(&limit["quota"]);
     let name = text_of(&limit["name"]);
+    if limit["quota"] == 0 {
+        return format!(
+            "  {name}: blocked by its policy or a run-time override: see `tidegate override list`\n"
+        );
+    }
     let reset = duration_text(number(&limit["reset_after_ms"]));
     let notes = credit_and_ban(limit);
     format!("  {name}: {used} of {quota} used{regions}, resets in {reset}{notes}\n")

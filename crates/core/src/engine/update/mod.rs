@@ -405,8 +405,8 @@ impl<G: GuardFamily> Engine<G> {
         self.queue_step(now, self.begin_settlement(now, planned, reservation, actual, true))
     }
 
-    /// Queues an update instead of sending its first command.
-    fn queue_step(&self, now: MonoTime, step: UpdateStep) -> Result<(), UpdateError> {
+    /// Queues an update instead of sending its first command. Fails if the queue is full.
+    pub fn queue_step(&self, now: MonoTime, step: UpdateStep) -> Result<(), UpdateError> {
         match step {
             UpdateStep::Send(_, pending) => {
                 self.queue_update(now, pending, Reason::StoreUnavailable)

@@ -113,7 +113,9 @@ impl Limiter {
         let started = self.0.clock.now();
         let (decision, _) = self.check_matched(charges, deadline, span.as_ref()).await;
         let uncharged = uncharged_limits(charges, &decision, count_denied);
-        if !uncharged.is_empty() {
+        if decision.degraded {
+            self.queue_uncharged(&uncharged);
+        } else if !uncharged.is_empty() {
             let limiter = self.clone();
             let report = tokio::spawn(async move { limiter.report_uncharged(uncharged).await });
             // Wait for the report, so that the caller's next request sees the cost.
@@ -121,6 +123,19 @@ impl Limiter {
             let _late = timeout(deadline.saturating_sub(spent), report).await;
         }
         decision
+    }
+
+    /// Queues reports without trying the store, which has just failed. One that timed out could not be retried.
+    fn queue_uncharged(&self, limits: &[MatchedLimit]) {
+        let inner = &self.0;
+        let now = inner.clock.now();
+        for same in limits.chunk_by(|one, next| one.cost == next.cost) {
+            let report = inner.engine.report_matched(now, same, same[0].cost);
+            if inner.engine.queue_step(now, report).is_err() {
+                inner.metrics.envoy.lost_reports.inc();
+            }
+        }
+        inner.wake_tasks();
     }
 
     /// Sends one report per distinct cost. Most calls have only one.
