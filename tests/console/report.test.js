@@ -11,29 +11,28 @@ import { launchBrowser } from "./browser.js";
 import { program } from "./cluster.js";
 
 const SCENARIO = `
-name = "Two regions, and a store that fails"
-duration = "20s"
-warm_up = 2
+name = "Two regions, and a partition"
+duration = "10s"
 policies = """
 [[policy]]
 name = "api"
 key = ["user"]
-limit = [{ name = "second", quota = 10, window = "1s", scope = "global" }]
+limit = [{ name = "rate", quota = 40, window = "20s", algorithm = "fixed-window", scope = "global" }]
 """
 topology.regions = ["eu", "us"]
 load = [
   { name = "apps", caller = "user", callers = 2, multiple = 0.2 },
-  { name = "scraper", attributes = { user = "scraper" }, multiple = 3.0 },
+  { name = "scraper", attributes = { user = "<script>" }, multiple = 3.0 },
 ]
-store_fault = [{ region = "us", start = "5s", end = "9s", gone = 1.0 }]
+partition = [{ from = "us", to = "eu", both_ways = true, start = "1s", end = "8s" }]
 `;
 
-test("a report shows its verdict and tables, fits a narrow screen, and loads nothing", async (t) => {
+test("a report shows its verdict, charts and explanation, fits a narrow screen, and loads nothing", async (t) => {
   const folder = mkdtempSync(join(tmpdir(), "tidegate-"));
   t.after(() => rmSync(folder, { recursive: true }));
   const [scenario, report] = [join(folder, "scenario.toml"), join(folder, "out.html")];
   writeFileSync(scenario, SCENARIO);
-  execFileSync(join(dirname(program), "tidegate-sim"), ["run", scenario, "--report", report], { stdio: "pipe" });
+  execFileSync(join(dirname(program), "tidegate-sim"), ["chaos", scenario, "--seed=1", "--explain=<script>", "--report", report], { stdio: "pipe" });
 
   const browser = await launchBrowser();
   t.after(() => browser.close());
@@ -46,7 +45,9 @@ test("a report shows its verdict and tables, fits a narrow screen, and loads not
 
   assert.deepEqual(errors, []);
   assert.deepEqual(requests, [address]);
-  assert.ok(await page.locator("h1").innerText());
+  assert.match(await page.locator("h1").innerText(), /% over-admission, .*% wrongful denials/);
+  assert.equal(await page.locator(".run canvas").count(), 6);
+  assert.match(await page.locator("details[open]").innerText(), /-- ended: .*-- recovered: all regions count/s);
   assert.ok(await page.locator("table td").first().isVisible());
   assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), 390);
 });

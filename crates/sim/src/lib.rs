@@ -6,7 +6,7 @@
 //!
 //! [`run`] is the entry point: it takes a [`scenario`], drives a [`simulation`] and returns a [`report`]. `checker`
 //! defines the properties that must hold. [`chaos`] tests a policy file against faults, and [`page`] renders the
-//! results.
+//! results. [`play`] serves the interactive simulator.
 //!
 //! See `docs/reference/simulator.md` for how to write scenarios and read reports.
 
@@ -28,6 +28,7 @@ mod node;
 pub mod outcomes;
 pub mod page;
 pub mod parallel;
+pub mod play;
 pub mod queue;
 pub mod rare;
 pub mod report;
@@ -39,6 +40,7 @@ mod store;
 mod subjects;
 pub mod swarm;
 pub mod table;
+pub mod timeline;
 pub mod topology;
 mod trace;
 pub mod workload;

@@ -6,9 +6,12 @@
 use std::{
     env,
     error::Error,
+    io::{self, IsTerminal},
+    net::{Ipv4Addr, TcpListener},
     ops::Range,
     path::{Path, PathBuf},
-    process::ExitCode,
+    process::{self, ExitCode, Stdio},
+    thread,
 };
 
 use clap::{Args, Parser, Subcommand};
@@ -23,8 +26,8 @@ use tidegate_sim::{
     explain::{ExplainError, Explanation, check_caller},
     explore::explore,
     page::Page,
-    run,
-    scenario::{RequestSource, Scenario},
+    play, run,
+    scenario::{RequestSource, Scenario, read_policies},
     source::ScenarioSource,
 };
 
@@ -42,12 +45,26 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// Open an interactive simulation in the browser.
+    Play(Play),
     /// Test a policy file or a scenario against partitions, crashes and store loss.
     Chaos(Chaos),
     /// Run a scenario, or one seed of a swarm, and print its report.
     Run(Run),
     /// Run a scenario or a swarm with many seeds.
     Explore(Explore),
+}
+
+#[derive(Debug, Args)]
+struct Play {
+    /// A policy file. Default: an example.
+    policies: Option<PathBuf>,
+    /// The port to listen on, at 127.0.0.1. Default: any free port.
+    #[arg(long)]
+    port: Option<u16>,
+    /// Print the address without opening a browser.
+    #[arg(long)]
+    no_open: bool,
 }
 
 #[derive(Debug, Args)]
@@ -137,6 +154,7 @@ struct Explore {
 
 fn main() -> ExitCode {
     let outcome = match Cli::parse().command {
+        Command::Play(arguments) => serve_page(&arguments),
         Command::Chaos(arguments) => run_chaos(&arguments),
         Command::Run(arguments) => simulate(&arguments),
         Command::Explore(arguments) => explore_seeds(&arguments),
@@ -164,6 +182,28 @@ fn warn_of_skipped_lines(scenario: &Scenario) {
             print_error(&format!("tidegate-sim: warning: {warning}\n"));
         }
     }
+}
+
+fn serve_page(arguments: &Play) -> CommandResult {
+    let policies = match &arguments.policies {
+        Some(path) => read_policies(path)?.0,
+        None => play::EXAMPLE.to_owned(),
+    };
+    let port = arguments.port.unwrap_or(0);
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))
+        .map_err(|error| format!("cannot listen on port {port}: {error}; try another --port"))?;
+    let url = format!("http://{}/", listener.local_addr()?);
+    print(&format!("The simulator is at {url} (Ctrl-C stops it)\n"))?;
+
+    if !arguments.no_open && io::stdout().is_terminal() {
+        let mut opener =
+            process::Command::new(if cfg!(target_os = "macos") { "open" } else { "xdg-open" });
+        opener.arg(url).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        // The opener may block until the browser exits. If it fails, the user has the printed address.
+        thread::spawn(move || opener.status());
+    }
+    play::serve(&listener, &policies);
+    Ok(true)
 }
 
 fn simulate(arguments: &Run) -> CommandResult {
@@ -200,7 +240,25 @@ fn run_chaos(arguments: &Chaos) -> CommandResult {
     let explanation = arguments.out.explanation(&test.scenario_of(case)?, case.report.seed)?;
 
     let words: Vec<_> = env::args_os().skip(1).map(quoted).collect();
-    let page = Page::of_chaos(&report, &format!("tidegate-sim {}", words.join(" ")));
+    let mut page = Page::of_chaos(&report, &format!("tidegate-sim {}", words.join(" ")));
+    if arguments.out.report.iter().any(|path| ending(path) == "html") {
+        // All variants are charted with the same fault, seed and caller.
+        let seed = case.report.seed;
+        let mut caller = explanation.as_ref().map(|it| it.caller.clone());
+        let others = report.cases.iter().filter(|other| {
+            other.variant != case.variant && other.fault == case.fault && other.report.seed == seed
+        });
+        for shown in [case].into_iter().chain(others) {
+            let scenario = test.scenario_of(shown)?;
+            // A variant with other policy keys may not know this caller.
+            let known = caller.as_deref().filter(|it| check_caller(&scenario, it).is_ok());
+            let replay = explain(&scenario, seed, known)?;
+            let title = format!("{}, {}, seed {seed}", shown.variant, shown.fault);
+            page.add_charts(&title, &shown.report, &replay);
+            caller.get_or_insert(replay.caller);
+        }
+    }
+
     let output = JsonOutput { passed: report.holds(), report: &report, explanation };
     arguments.out.emit(page, &output)?;
     Ok(output.passed)

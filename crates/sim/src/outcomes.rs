@@ -6,24 +6,17 @@
 use std::{collections::BTreeMap, ops::Range};
 
 use serde::Serialize;
-use tidegate_core::{check::Decision, ids::LimitId};
+use tidegate_core::{check::Decision, ids::LimitId, time::Micros};
 
 use crate::{
     queue::SimTime,
     scenario::{RunSchedule, Scenario},
     subjects::Subjects,
+    timeline::{RequestCounts, STEPS},
 };
 
 /// The highest percentage of an honest caller's requests that the central limiter denies.
 const MAX_HONEST_DENIALS: u64 = 1;
-
-/// One caller's requests. A request that is retried counts once.
-#[derive(Debug, Clone, Copy, Default)]
-struct CallerRequests {
-    offered: u32,
-    central: u32,
-    admitted: u32,
-}
 
 /// Request counts for a set of callers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
@@ -37,7 +30,7 @@ pub struct RequestTally {
 }
 
 impl RequestTally {
-    fn of(requests: CallerRequests) -> Self {
+    fn of(requests: RequestCounts) -> Self {
         Self {
             offered: requests.offered.into(),
             admitted: requests.admitted.into(),
@@ -91,7 +84,11 @@ pub fn honest_requests(groups: &[CallerGroup]) -> RequestTally {
 #[derive(Debug)]
 pub(crate) struct CallerOutcomes {
     measured: Range<SimTime>,
-    cells: Vec<CallerRequests>,
+    cells: Vec<RequestCounts>,
+    /// The start and step length of the timeline, if one is recorded.
+    steps: Option<(SimTime, Micros)>,
+    /// By subject and step.
+    step_cells: BTreeMap<(usize, usize), RequestCounts>,
     /// By subject and limit: requests that this limit allowed and another one denied.
     denied_by_others: BTreeMap<(usize, LimitId), u64>,
 }
@@ -101,13 +98,46 @@ impl CallerOutcomes {
     pub(crate) fn new(subjects: &Subjects, schedule: &RunSchedule) -> Self {
         Self {
             measured: schedule.measured_from..schedule.measured_to,
-            cells: vec![CallerRequests::default(); subjects.all.len()],
+            cells: vec![RequestCounts::default(); subjects.all.len()],
+            steps: None,
+            step_cells: BTreeMap::new(),
             denied_by_others: BTreeMap::new(),
         }
     }
 
-    fn cell(&mut self, subject: usize, arrived: SimTime) -> Option<&mut CallerRequests> {
-        self.cells.get_mut(subject).filter(|_| self.measured.contains(&arrived))
+    /// Also counts requests by their time of arrival, in steps of `length` from `start`.
+    pub(crate) fn record_steps(&mut self, start: SimTime, length: Micros) {
+        self.steps = Some((start, length));
+    }
+
+    /// Sums the requests of some subjects in each step.
+    pub(crate) fn by_step(&self, includes: impl Fn(usize) -> bool) -> Vec<RequestCounts> {
+        let mut sums = vec![RequestCounts::default(); STEPS];
+        for (&(_, step), cell) in self.step_cells.iter().filter(|(key, _)| includes(key.0)) {
+            sums[step].offered += cell.offered;
+            sums[step].central += cell.central;
+            sums[step].admitted += cell.admitted;
+        }
+        sums
+    }
+
+    /// Whether a subject is honest.
+    pub(crate) fn stayed_within_limits(&self, subject: usize) -> bool {
+        is_honest(self.cells[subject])
+    }
+
+    /// The cells that count a request. There are none outside the measured period.
+    fn cells_of(
+        &mut self,
+        subject: usize,
+        arrived: SimTime,
+    ) -> impl Iterator<Item = &mut RequestCounts> {
+        let total = self.cells.get_mut(subject).filter(|_| self.measured.contains(&arrived));
+        let in_step = self.steps.filter(|_| total.is_some()).map(|(start, length)| {
+            let step = (arrived.since(start).0 / length.0.max(1)) as usize;
+            self.step_cells.entry((subject, step.min(STEPS - 1))).or_default()
+        });
+        total.into_iter().chain(in_step)
     }
 
     /// Records a request and the central limiter's decision.
@@ -117,7 +147,7 @@ impl CallerOutcomes {
         arrived: SimTime,
         is_central_admitted: bool,
     ) {
-        if let Some(cell) = self.cell(subject, arrived) {
+        for cell in self.cells_of(subject, arrived) {
             cell.offered = cell.offered.saturating_add(1);
             cell.central = cell.central.saturating_add(is_central_admitted.into());
         }
@@ -125,7 +155,7 @@ impl CallerOutcomes {
 
     /// Records that a request was admitted.
     pub(crate) fn record_admission(&mut self, subject: usize, arrived: SimTime) {
-        if let Some(cell) = self.cell(subject, arrived) {
+        for cell in self.cells_of(subject, arrived) {
             cell.admitted = cell.admitted.saturating_add(1);
         }
     }
@@ -166,7 +196,7 @@ impl CallerOutcomes {
     }
 
     /// Each subject that sent a measured request, and its requests.
-    fn callers(&self) -> impl Iterator<Item = (usize, CallerRequests)> {
+    fn callers(&self) -> impl Iterator<Item = (usize, RequestCounts)> {
         let all = self.cells.iter().copied().enumerate();
         all.filter(|(_, requests)| requests.offered > 0)
     }
@@ -204,7 +234,7 @@ impl CallerOutcomes {
     }
 }
 
-fn is_honest(requests: CallerRequests) -> bool {
+fn is_honest(requests: RequestCounts) -> bool {
     100 * u64::from(requests.offered - requests.central)
         <= MAX_HONEST_DENIALS * u64::from(requests.offered)
 }

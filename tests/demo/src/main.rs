@@ -88,6 +88,9 @@ async fn demo(arguments: &Arguments) -> Result<bool, String> {
     } else {
         cluster.stop(outcome.is_err()).await?;
     }
+    if outcome == Ok(true) {
+        say::line("\nCause a partition yourself: cargo run --bin tidegate-sim -- play");
+    }
     outcome
 }
 

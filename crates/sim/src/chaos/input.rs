@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use tidegate_core::policy::{Algorithm, Consistency, OnStoreFailure, PolicySet, Scope};
+use tidegate_core::policy::{Algorithm, Consistency, Limit, OnStoreFailure, PolicySet, Scope};
 use toml::{Table, Value};
 
 use super::{ChaosTest, traffic};
@@ -79,8 +79,17 @@ impl ChaosTest {
     }
 }
 
+/// Whether a limit supports both consistencies.
+pub(crate) fn has_choice(limit: &Limit) -> bool {
+    limit.scope == Scope::Global && limit.algorithm == Algorithm::FixedWindow
+}
+
 /// Rewrites a policy file so that every limit that supports `consistency` uses it. Returns `None` if nothing changes.
-fn with_consistency(text: &str, parsed: &PolicySet, consistency: Consistency) -> Option<String> {
+pub(crate) fn with_consistency(
+    text: &str,
+    parsed: &PolicySet,
+    consistency: Consistency,
+) -> Option<String> {
     let mut file: Table = text.parse().ok()?;
     let mut changed = false;
 
@@ -88,9 +97,7 @@ fn with_consistency(text: &str, parsed: &PolicySet, consistency: Consistency) ->
     for (policy_table, policy) in tables(&mut file, "policy").zip(&parsed.policies) {
         let mut policy_changed = false;
         for (table, limit) in tables(policy_table, "limit").zip(&policy.limits) {
-            let has_choice =
-                limit.scope == Scope::Global && limit.algorithm == Algorithm::FixedWindow;
-            if has_choice && limit.consistency != consistency {
+            if has_choice(limit) && limit.consistency != consistency {
                 table.insert("consistency".into(), consistency.as_str().into());
                 table.remove("wait");
                 table.extend(consistency.is_strict().then(|| ("wait".into(), STRICT_WAIT.into())));

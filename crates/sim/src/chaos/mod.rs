@@ -8,6 +8,7 @@ use std::{collections::BTreeMap, ops::Range};
 use serde::Serialize;
 
 pub use faults::Fault;
+pub(crate) use input::{has_choice, with_consistency};
 
 use crate::{
     console::quoted,

@@ -11,7 +11,9 @@ pub(crate) use recorder::CallerRecorder;
 
 pub use faults::FaultBand;
 
-use crate::{ledger::TooManyWindowsError, scenario::Scenario, subjects::Subjects};
+use crate::{
+    ledger::TooManyWindowsError, scenario::Scenario, subjects::Subjects, timeline::Timeline,
+};
 
 mod cause;
 mod faults;
@@ -39,6 +41,9 @@ pub struct Explanation {
     pub decisions: Vec<CallerDecision>,
     /// The number of decisions beyond [`MAX_DECISIONS_PER_CAUSE`].
     pub omitted: u64,
+    /// The series for charts.
+    #[serde(skip)]
+    pub timeline: Timeline,
 }
 
 /// The outcome of one request.

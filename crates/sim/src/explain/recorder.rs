@@ -25,9 +25,11 @@ struct GroupKey {
 
 pub(crate) struct CallerRecorder<'a> {
     scenario: &'a Scenario,
-    subjects: BTreeSet<usize>,
+    pub subjects: BTreeSet<usize>,
     /// Net usage by key and window. Unlike the ledger, it covers the warm-up and the last, partial window.
     pub totals: BTreeMap<(usize, WindowId), f64>,
+    /// The usage that the latest decision reported, by key and region.
+    pub last_known: BTreeMap<(usize, usize), u64>,
     groups: BTreeMap<GroupKey, DecisionGroup>,
     counts: BTreeMap<Cause, u64>,
     explanation: Explanation,
@@ -39,6 +41,7 @@ impl<'a> CallerRecorder<'a> {
             scenario,
             subjects,
             totals: BTreeMap::new(),
+            last_known: BTreeMap::new(),
             groups: BTreeMap::new(),
             counts: BTreeMap::new(),
             explanation: Explanation {

@@ -72,10 +72,16 @@ impl Explanation {
             lines.push(event(fault.start_s, format!("-- fault: {} --", fault.what)));
             if fault.end_s > fault.start_s {
                 lines.push(event(fault.end_s, format!("-- ended: {} --", fault.what)));
+                // The caller may have stopped sending, so decisions alone would not show the recovery.
+                for (at_s, limit, usage) in self.timeline.recoveries(fault.end_s) {
+                    let text = format!("-- recovered: all regions count {usage} for {limit} --");
+                    lines.push(event(at_s, text));
+                }
             }
         }
         lines.extend(rows.iter().map(|(at_s, _)| *at_s).zip(rendered));
         lines.sort_by(|a, b| a.0.total_cmp(&b.0));
+        lines.dedup_by(|a, b| a == b && a.1.ends_with("--"));
 
         writeln!(f, "\n{header}")?;
         lines.iter().try_for_each(|(_, line)| writeln!(f, "{line}"))

@@ -19,7 +19,7 @@ impl Page {
         let reports: Vec<_> = configured.map(|case| &case.report).collect();
         let (headline, tone) = verdict::headline(&reports);
 
-        let mut summary = vec![scope(chaos)];
+        let mut summary = vec![trade_offs(chaos), scope(chaos)];
         summary.extend(chaos.abuser_cap.clone().map(|cap| Block::Text(Tone::Plain, cap)));
         summary.extend([limits(chaos, None), verdict::definitions()]);
         summary.extend(verdict::warnings(&reports));
@@ -30,11 +30,20 @@ impl Page {
             headline,
             tone,
             summary,
+            charts: Vec::new(),
             details,
             explained_run: chaos.case_to_explain().map(label),
             command: command.into(),
         }
     }
+}
+
+fn trade_offs(chaos: &ChaosReport) -> Block {
+    let lines = chaos.cases.chunk_by(|a, b| a.variant == b.variant).map(|cases| {
+        let reports: Vec<_> = cases.iter().map(|case| &case.report).collect();
+        format!("At worst, `{}` has {}.", cases[0].variant, verdict::trade_off(&reports))
+    });
+    Block::Text(Tone::Strong, lines.collect::<Vec<_>>().join("\n"))
 }
 
 fn scope(chaos: &ChaosReport) -> Block {

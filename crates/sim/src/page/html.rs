@@ -1,26 +1,33 @@
 //! Renders a [`Page`] as HTML.
 
-use super::{Block, Cell, Page, Tone};
+use super::{Block, Cell, Page, Tone, charts};
 
 impl Page {
-    /// Returns a self-contained HTML document without scripts.
+    /// Returns a self-contained HTML document.
     pub fn to_html(&self) -> String {
         let details = self.details.iter().filter(|section| !section.blocks.is_empty());
         let details = concat(details, |section| {
             let title = escape(&section.title);
             let blocks = concat(&section.blocks, block);
-            format!("<details><summary>{title}</summary>\n{blocks}</details>\n")
+            let open = if section.is_expanded { " open" } else { "" };
+            format!("<details{open}><summary>{title}</summary>\n{blocks}</details>\n")
         });
+        let charts = if self.charts.is_empty() {
+            String::new()
+        } else {
+            let code = "drawRuns(document.getElementById('runs'), DATA);";
+            format!("<div id='runs'></div>{}", charts::script(&self.charts.clone().into(), code))
+        };
         format!(
             "<!doctype html>\n<html lang='en'>\n<meta charset='utf-8'>\n\
              <meta name='viewport' content='width=device-width,initial-scale=1'>\n\
              <title>{title}: Tidegate simulation</title>\n<style>\n{style}</style>\n\
              <main><header>Tidegate simulation: {title}</header>\n\
-             <h1 class='{tone}'>{headline}</h1>\n{summary}{details}<pre>{command}</pre></main>\n</html>\n",
+             <h1 class='{tone}'>{headline}</h1>\n{summary}{charts}{details}<pre>{command}</pre></main>\n</html>\n",
             title = escape(&self.title),
-            style = include_str!("report.css"),
+            style = charts::STYLE,
             tone = class(self.tone),
-            headline = self.headline,
+            headline = escape(&self.headline),
             summary = concat(&self.summary, block),
             command = escape(&self.command),
         )

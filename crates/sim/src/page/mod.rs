@@ -2,9 +2,13 @@
 
 use std::fmt;
 
-use crate::{explain::Explanation, table::table};
+pub(crate) use charts::{chart_data, play_html};
+pub(crate) use verdict::trade_off;
+
+use crate::{explain::Explanation, report::RunReport, table::table};
 
 mod chaos;
+mod charts;
 mod html;
 mod run;
 mod verdict;
@@ -13,9 +17,11 @@ mod verdict;
 #[derive(Debug)]
 pub struct Page {
     title: String,
-    headline: &'static str,
+    headline: String,
     tone: Tone,
     summary: Vec<Block>,
+    /// The runs that HTML shows side by side.
+    charts: Vec<serde_json::Value>,
     details: Vec<Section>,
     /// The variant and fault that `--explain` replays in a chaos test.
     explained_run: Option<String>,
@@ -29,6 +35,7 @@ struct Section {
     blocks: Vec<Block>,
     /// Text cannot collapse, so it omits the longest sections.
     is_html_only: bool,
+    is_expanded: bool,
 }
 
 #[derive(Debug)]
@@ -63,15 +70,20 @@ impl Page {
     pub fn with_explanation(mut self, explanation: &Explanation) -> Self {
         let blocks = vec![Block::Preformatted(explanation.to_string())];
         let run = self.explained_run.as_ref().map(|run| format!(" ({run})")).unwrap_or_default();
-        self.details
-            .push(Section::new(&format!("Decisions for {}{run}", explanation.caller), blocks));
+        let section = Section::new(&format!("Decisions for {}{run}", explanation.caller), blocks);
+        self.details.push(Section { is_expanded: true, ..section });
         self
+    }
+
+    /// Adds the charts of one run to the HTML report, beside any earlier ones.
+    pub fn add_charts(&mut self, title: &str, report: &RunReport, explanation: &Explanation) {
+        self.charts.push(chart_data(title, report, explanation));
     }
 }
 
 impl Section {
     fn new(title: &str, blocks: Vec<Block>) -> Self {
-        Self { title: title.into(), blocks, is_html_only: false }
+        Self { title: title.into(), blocks, is_html_only: false, is_expanded: false }
     }
 
     fn html_only(title: &str, blocks: Vec<Block>) -> Self {

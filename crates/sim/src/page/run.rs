@@ -41,6 +41,7 @@ impl Page {
             headline,
             tone,
             summary,
+            charts: Vec::new(),
             details,
             explained_run: None,
             command: command.into(),

@@ -24,6 +24,12 @@ impl Measure {
         }
     }
 
+    /// Formats the worst measurement of any limit, if there is one.
+    pub(super) fn worst(self, reports: &[&RunReport]) -> Option<String> {
+        let limits = reports.iter().flat_map(|report| &report.limits);
+        limits.filter_map(|limit| self.of(limit)).reduce(f64::max).map(percent)
+    }
+
     /// Shows the measurement, or why there is none. A missing measurement must never look like zero.
     pub(super) fn cell(self, limit: &LimitReport) -> Cell {
         let (text, tone) = match self.of(limit) {
@@ -59,9 +65,9 @@ pub(super) fn definitions() -> Block {
     Block::Text(Tone::Muted, text.into())
 }
 
-pub(super) fn headline(reports: &[&RunReport]) -> (&'static str, Tone) {
+pub(super) fn headline(reports: &[&RunReport]) -> (String, Tone) {
     let mut limits = reports.iter().flat_map(|report| &report.limits);
-    if reports.iter().any(|report| report.violations() > 0) {
+    let (verdict, tone) = if reports.iter().any(|report| report.violations() > 0) {
         ("Failed: an invariant was violated", Tone::Bad)
     } else if reports.iter().any(|report| !report.holds()) {
         ("Failed: an expectation was not met", Tone::Bad)
@@ -72,8 +78,16 @@ pub(super) fn headline(reports: &[&RunReport]) -> (&'static str, Tone) {
     } else if reports.iter().any(|report| report.expect != Expectations::default()) {
         ("Passed: every expectation was met", Tone::Good)
     } else {
-        ("Measured: no expectations were set", Tone::Plain)
-    }
+        return (trade_off(reports), Tone::Plain);
+    };
+    (verdict.into(), tone)
+}
+
+/// States the worst error in each direction.
+pub(crate) fn trade_off(reports: &[&RunReport]) -> String {
+    let [over, denials] = [Measure::OverAdmission, Measure::WrongfulDenials]
+        .map(|measure| measure.worst(reports).unwrap_or_else(|| "unmeasured".into()));
+    format!("{over} over-admission, {denials} wrongful denials")
 }
 
 /// Lists the violations and missed expectations of a run.

@@ -30,10 +30,12 @@ impl<'a> Simulation<'a> {
     }
 
     /// Runs to the end, and returns the timeline of the recorder's caller.
-    pub(crate) fn explain(mut self, recorder: CallerRecorder<'a>) -> Explanation {
+    pub(crate) fn explain(&mut self, recorder: CallerRecorder<'a>) -> Explanation {
+        let subjects = recorder.subjects.clone();
         self.explained = Some(recorder);
-        self.run_until(self.scenario.schedule.end);
-        self.explained.map(CallerRecorder::finish).unwrap_or_default()
+        let timeline = self.record_timeline(&subjects);
+        let decisions = self.explained.take().map(CallerRecorder::finish).unwrap_or_default();
+        Explanation { timeline, ..decisions }
     }
 
     /// Adds a decision to the timeline. Its charges must already be recorded.
@@ -45,6 +47,7 @@ impl<'a> Simulation<'a> {
 
         let true_time = self.scenario.schedule.cluster_time(now);
         let state = |(key, verdict): (usize, &LimitVerdict)| {
+            recorder.last_known.insert((key, region), verdict.used);
             let counted = &self.subjects.keys[key];
             let level = self.ledger.meter_level(key, counted, true_time);
             let in_window = recorder.totals.get(&(key, verdict.window_id)).copied();

@@ -58,6 +58,7 @@ mod sampling;
 mod scheduling;
 mod store_tasks;
 mod streams;
+mod timeline;
 mod waits;
 
 /// How long after a fault its effects may last.

@@ -166,7 +166,13 @@ impl Simulation<'_> {
     }
 
     /// Reads the usage and transfers in a server's record into `self.entries`.
-    fn read_entries(&mut self, now: SimTime, region: usize, server: ServerChoice, key: usize) {
+    pub(super) fn read_entries(
+        &mut self,
+        now: SimTime,
+        region: usize,
+        server: ServerChoice,
+        key: usize,
+    ) {
         let time = self.store_time(region, now);
         let Self { stores, entries, region_numbers, subjects, .. } = self;
         let index_of = |number: RegionNumber| {

@@ -11,14 +11,14 @@ use crate::{subjects::SECRET, workload::borrowed};
 
 /// A limit that applies to a caller, with the quota of the caller's tier.
 #[derive(Clone, Copy)]
-pub(super) struct Counter<'a> {
+pub(crate) struct Counter<'a> {
     pub key: Key,
     pub policy: &'a Policy,
     pub limit: &'a Limit,
 }
 
 #[derive(Clone)]
-pub(super) struct Caller<'a> {
+pub(crate) struct Caller<'a> {
     policies: &'a PolicySet,
     /// The policy that it was generated for. Others may match too.
     pub policy: &'a Policy,
@@ -29,7 +29,7 @@ pub(super) struct Caller<'a> {
 impl<'a> Caller<'a> {
     /// A caller that matches `policy`, or `None` if none is found in this tier. Callers with different numbers have
     /// separate counters wherever the policies allow it.
-    pub(super) fn new(
+    pub(crate) fn new(
         policies: &'a PolicySet,
         policy: &'a Policy,
         tier: Option<&str>,
@@ -84,7 +84,7 @@ impl<'a> Caller<'a> {
     }
 
     /// The counters that its requests charge, in all policies.
-    pub(super) fn counters(&self) -> Vec<Counter<'a>> {
+    pub(crate) fn counters(&self) -> Vec<Counter<'a>> {
         let attributes = borrowed(&self.attributes);
         let mut counters = Vec::new();
         for policy in self.policies.policies.iter().filter(|policy| self.matches(policy)) {

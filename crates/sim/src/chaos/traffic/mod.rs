@@ -17,7 +17,7 @@ use callers::Caller;
 pub(super) use loads::abuser_cap;
 use loads::{Attack, Sharers, micros};
 
-mod callers;
+pub(crate) mod callers;
 mod loads;
 
 /// Seconds before measuring starts, in which prior usage is charged and replicated.

@@ -1,0 +1,238 @@
+//! Turns the page's state into a scenario file. The page cannot send a scenario itself, because a scenario can name
+//! local files and take any amount of time.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tidegate_core::policy::{Limit, Policy, PolicySet};
+
+use crate::{
+    chaos::{has_choice, traffic::callers::Caller},
+    scenario::{ScenarioError, settings::error_at},
+};
+
+const REGIONS: [&str; 3] = ["us-east", "eu-west", "ap-south"];
+const DURATION_S: u32 = 20;
+const MAX_ACTIONS: usize = 12;
+/// The number of limits that one request may be charged to.
+const MAX_LIMITS: usize = 16;
+/// Larger quotas are used up by costlier requests, not by more of them.
+const MAX_REQUESTS_PER_QUOTA: f64 = 100.0;
+/// The same bound for the whole run, which matters for short windows.
+const MAX_REQUESTS_PER_RUN: f64 = 400.0;
+/// The honest caller's demand, as a share of the quota. It exceeds one region's share, so `strict` must move quota.
+const MAX_HONEST_DEMAND: f64 = 0.7;
+/// Requests per second in a flood.
+const FLOOD_RATE: f64 = 60.0;
+
+/// Everything that the user can change.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Setup {
+    /// The text of the policy file.
+    pub policies: String,
+    /// The policy to send traffic to. Defaults to the first.
+    pub policy: String,
+    /// The heavy caller's demand, as a multiple of the quota.
+    demand: f64,
+    round_trip_ms: u32,
+    nodes: u32,
+    seed: u32,
+    actions: Vec<Action>,
+}
+
+/// A fault. Times are in seconds since the load began.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Action {
+    kind: ActionKind,
+    region: String,
+    /// The other end of a partitioned link.
+    #[serde(default)]
+    peer: String,
+    start: u32,
+    end: u32,
+}
+
+#[derive(Debug, PartialEq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum ActionKind {
+    Partition,
+    Crash,
+    Stall,
+    Wipe,
+    Flood,
+}
+
+/// The loads that all variants share.
+pub(super) struct Traffic {
+    loads: Vec<Value>,
+    /// The number of loads of the heavy caller, which come first.
+    pub heavy_loads: usize,
+    /// The cost of a request by unit. The plain cost has an empty name.
+    pub costs: BTreeMap<String, u64>,
+    /// Whether it is charged to a limit that supports both consistencies.
+    pub has_choice: bool,
+}
+
+impl Setup {
+    /// Bounds the size of the run. The scenario parser validates the rest.
+    pub(super) fn check_bounds(&self) -> Result<(), ScenarioError> {
+        let bounds = [
+            ("demand", self.demand, 0.1, 8.0),
+            ("round_trip_ms", self.round_trip_ms.into(), 1.0, 500.0),
+            ("nodes", self.nodes.into(), 1.0, 3.0),
+            ("the number of faults", self.actions.len() as f64, 0.0, MAX_ACTIONS as f64),
+        ];
+        for (name, value, min, max) in bounds {
+            if !(min..=max).contains(&value) {
+                return Err(error_at(name, &format!("{value}; must be from {min} to {max}")));
+            }
+        }
+        Ok(())
+    }
+
+    /// Derives a heavy caller in all regions and an honest caller in one, scaled to their tightest limit.
+    pub(super) fn traffic(
+        &self,
+        policies: &PolicySet,
+        policy: &Policy,
+    ) -> Result<Traffic, ScenarioError> {
+        let caller = |role, number| {
+            Caller::new(policies, policy, None, role, number).ok_or_else(|| {
+                error_at("policy", "no generated caller matches it; simplify its `match`")
+            })
+        };
+        let heavy = caller("heavy", 1)?;
+        let honest = caller("honest", 2)?;
+        let limits: Vec<_> = heavy.counters().iter().map(|counter| counter.limit).collect();
+        if !(1..=MAX_LIMITS).contains(&limits.len()) {
+            let message = format!(
+                "{} limits apply to a caller; `play` needs 1 to {MAX_LIMITS}",
+                limits.len()
+            );
+            return Err(error_at("policy", &message));
+        }
+
+        let needed =
+            limits.iter().map(|limit| budget(limit).min(MAX_REQUESTS_PER_QUOTA * windows(limit)));
+        let requests = needed.fold(MAX_REQUESTS_PER_RUN, f64::min).max(1.0);
+        let mut costs = BTreeMap::new();
+        for limit in &limits {
+            let unit = limit.unit.as_deref().unwrap_or_default().to_owned();
+            let cost = costs.entry(unit).or_insert(u64::from(u32::MAX));
+            *cost = ((budget(limit) / requests) as u64).clamp(1, *cost);
+        }
+        let mut unit_costs = costs.clone();
+        let cost = unit_costs.remove("").unwrap_or(1);
+
+        let load = |name: &str, caller: &Caller<'_>, per_second: f64, regions: &[&str]| {
+            json!({
+                "name": name,
+                "attributes": caller.attributes.iter().cloned().collect::<BTreeMap<_, _>>(),
+                "per_second": per_second,
+                "weights": regions.iter().map(|region| (*region, 1.0)).collect::<BTreeMap<_, _>>(),
+                "cost": cost,
+                "costs": unit_costs,
+            })
+        };
+        let rate = requests / f64::from(DURATION_S);
+        let mut loads = vec![load("heavy caller", &heavy, self.demand * rate, &REGIONS)];
+        for action in self.actions.iter().filter(|action| action.kind == ActionKind::Flood) {
+            let mut flood =
+                load(&format!("flood {}", loads.len()), &heavy, FLOOD_RATE, &[&action.region]);
+            flood["start"] = seconds(action.start).into();
+            flood["end"] = seconds(action.end).into();
+            loads.push(flood);
+        }
+        let heavy_loads = loads.len();
+
+        // Random arrivals would often exceed a small quota, so leave a margin for their variance.
+        let per_window = requests / limits.iter().map(|limit| windows(limit)).fold(1.0, f64::max);
+        let honest_demand =
+            (per_window / (per_window + 3.0 * libm::sqrt(per_window))).min(MAX_HONEST_DEMAND);
+        loads.push(load("honest caller", &honest, honest_demand * rate, &[REGIONS[1]]));
+
+        Ok(Traffic { loads, heavy_loads, costs, has_choice: limits.into_iter().any(has_choice) })
+    }
+
+    /// Writes the scenario that is both run and offered for download.
+    pub(super) fn scenario_file(
+        &self,
+        name: &str,
+        policies: &str,
+        traffic: &Traffic,
+    ) -> Result<String, ScenarioError> {
+        let [first, second, third] = REGIONS;
+        let round_trip = format!("{}ms", self.round_trip_ms);
+        let mut file = json!({
+            "name": format!("Interactive simulation, {name}"),
+            "seed": self.seed,
+            "duration": seconds(DURATION_S),
+            // Without a line break, this would be the path of a file.
+            "policies": format!("{}\n", policies.trim_end()),
+            "topology": {
+                "regions": REGIONS,
+                "nodes_per_region": self.nodes,
+                "round_trips": { first: { second: round_trip, third: round_trip }, second: { third: round_trip } },
+            },
+            "load": traffic.loads,
+        });
+
+        let mut faults = BTreeMap::<_, Vec<_>>::new();
+        for (key, table) in self.actions.iter().flat_map(Action::tables) {
+            faults.entry(key).or_default().push(table);
+        }
+        for (key, tables) in faults {
+            file[key] = tables.into();
+        }
+        toml::to_string(&file).map_err(|error| error_at("scenario", &error.to_string()))
+    }
+}
+
+impl Action {
+    /// The fault tables that it adds to a scenario file.
+    fn tables(&self) -> Vec<(&'static str, Value)> {
+        let Self { region, peer, .. } = self;
+        let start = seconds(self.start);
+        let end = seconds(self.end);
+        let store_fault =
+            |how: &str| json!({ "region": region, "start": start, "end": end, how: 1.0 });
+
+        match self.kind {
+            ActionKind::Partition => vec![(
+                "partition",
+                json!({ "from": region, "to": peer, "both_ways": true, "start": start, "end": end }),
+            )],
+            ActionKind::Crash => {
+                let node = format!("{region}-0");
+                let down = seconds(self.end.saturating_sub(self.start));
+                vec![(
+                    "restart",
+                    json!({ "node": node, "at": start, "down": down, "store": "kept" }),
+                )]
+            }
+            ActionKind::Stall => vec![("store_fault", store_fault("never"))],
+            ActionKind::Wipe => vec![
+                ("store_fault", store_fault("gone")),
+                ("store_loss", json!({ "region": region, "at": start })),
+            ],
+            ActionKind::Flood => Vec::new(),
+        }
+    }
+}
+
+fn seconds(count: u32) -> String {
+    format!("{count}s")
+}
+
+/// The number of a limit's windows in a run, but at least one.
+fn windows(limit: &Limit) -> f64 {
+    (f64::from(DURATION_S) * 1e6 / limit.window.nominal_length().0 as f64).max(1.0)
+}
+
+/// Roughly the units that a limit admits during a run.
+fn budget(limit: &Limit) -> f64 {
+    limit.capacity() as f64 + limit.quota as f64 * (windows(limit) - 1.0)
+}

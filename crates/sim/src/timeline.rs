@@ -1,0 +1,61 @@
+//! The time series that charts draw: one caller's usage and requests, and the requests of honest callers.
+
+use serde::Serialize;
+
+/// The number of equal steps that the load is divided into.
+pub const STEPS: usize = 200;
+
+/// A run over time. Usage is sampled at the start, and after each of the [`STEPS`].
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+pub struct Timeline {
+    /// The length of the load, in seconds.
+    pub duration_s: f64,
+    /// The names of the regions.
+    pub regions: Vec<String>,
+    /// The caller's usage of each limit. A regional limit has an entry per region.
+    pub usage: Vec<UsageSeries>,
+    /// The caller's requests, by the step in which they arrived. The warm-up is not counted.
+    pub requests: Vec<RequestCounts>,
+    /// The same for all other callers who stayed within their limits.
+    pub honest_requests: Vec<RequestCounts>,
+}
+
+/// The samples of one counter, in its limit's unit.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub struct UsageSeries {
+    /// The limit, as `policy/limit`.
+    pub limit: String,
+    /// The region, if the limit is regional.
+    pub region: Option<String>,
+    /// The initial quota, or the burst of a bucket.
+    pub quota: u64,
+    /// The usage really admitted, net of refunds.
+    pub total: Vec<f64>,
+    /// By sample and region: the usage in its store for a fixed window, and otherwise at its latest decision.
+    pub known: Vec<Vec<Option<u64>>>,
+}
+
+/// Request outcomes. A request that is retried counts once.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+pub struct RequestCounts {
+    /// Requests sent.
+    pub offered: u32,
+    /// Requests that the central limiter admitted.
+    pub central: u32,
+    /// Requests that Tidegate admitted.
+    pub admitted: u32,
+}
+
+impl Timeline {
+    /// For each limit on which the regions disagreed at `healed_s`: when they agreed again, the limit, and its usage.
+    pub(crate) fn recoveries(&self, healed_s: f64) -> impl Iterator<Item = (f64, &str, u64)> {
+        let step_s = self.duration_s / STEPS as f64;
+        let first = (healed_s / step_s) as usize;
+        self.usage.iter().filter_map(move |series| {
+            let samples = series.known.get(first..)?;
+            let steps = samples.iter().position(|views| views.iter().all(|it| *it == views[0]))?;
+            let usage = samples[steps][0]?;
+            (steps > 0).then_some(((first + steps) as f64 * step_s, series.limit.as_str(), usage))
+        })
+    }
+}

@@ -1,0 +1,71 @@
+// The interactive simulator in a real browser.
+
+import assert from "node:assert/strict";
+import { execFileSync, spawn } from "node:child_process";
+import { once } from "node:events";
+import { get } from "node:http";
+import { dirname, join } from "node:path";
+import { after, test } from "node:test";
+import { fileURLToPath } from "node:url";
+import { launchBrowser } from "./browser.js";
+import { program } from "./cluster.js";
+
+const simulator = join(dirname(program), "tidegate-sim");
+const server = spawn(simulator, ["play"], { stdio: ["ignore", "pipe", "inherit"] });
+after(() => server.kill());
+const [address] = String(await once(server.stdout, "data")).match(/http:\S+/);
+
+test("the page compares consistencies, injects faults, and downloads a scenario with the same numbers", async (t) => {
+  const browser = await launchBrowser();
+  t.after(() => browser.close());
+  const page = await browser.newPage({ viewport: { width: 390, height: 800 }, reducedMotion: "reduce" });
+  const errors = [];
+  page.on("pageerror", (error) => errors.push(error.message));
+  const headline = () => page.locator("[aria-busy=false] h1").innerText();
+  const press = (name) => page.getByRole("button", { name }).press("Enter");
+
+  await page.goto(address);
+  const partitioned = await headline();
+  assert.match(partitioned, /eventual: [1-9].*, 0% wrongful denials\nstrict: 0% over-admission, [1-9]/);
+  assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), 390);
+
+  await page.locator("#time").fill("4");
+  await press("Partition eu-west from us-east");
+  assert.notEqual(await headline(), partitioned);
+
+  await press(/^ap-south/);
+  const [response] = await Promise.all([page.waitForResponse("**/run"), press("Wipe Redis")]);
+  const [, strict] = (await response.json()).runs;
+  assert.ok((await headline()).endsWith(strict.headline));
+  assert.match(strict.scenario, /\[\[store_loss]]/);
+
+  const link = page.getByText("Download scenario").last();
+  const [download] = await Promise.all([page.waitForEvent("download"), link.press("Enter")]);
+  const replayed = JSON.parse(execFileSync(simulator, ["run", await download.path(), "--json"]));
+  assert.deepEqual(replayed, { passed: true, ...strict.report });
+  const charted = [...strict.timeline.requests, ...strict.timeline.honest_requests];
+  assert.equal(charted.reduce((sum, step) => sum + step.admitted, 0), replayed.admitted);
+
+  const editor = page.locator("#policies");
+  await editor.fill((await editor.inputValue()).replace('"1m"', '"soon"'));
+  assert.equal(await page.locator("#gutter .bad").innerText(), "8");
+  assert.match(await page.locator("#policy-error").innerText(), /^Line 8: .*window/);
+  assert.deepEqual(errors, []);
+});
+
+test("the server rejects other sites, local files and large runs", async () => {
+  for (const headers of [{ host: "evil.test" }, { origin: "http://evil.test" }, { origin: "null" }]) {
+    const [response] = await once(get(address, { headers }), "response");
+    assert.equal(response.resume().statusCode, 403);
+  }
+
+  const policies = fileURLToPath(new URL("../../crates/sim/web/example.toml", import.meta.url));
+  const setup = { policies, policy: "", demand: 1, round_trip_ms: 100, nodes: 1, seed: 1, actions: [] };
+  const errorFor = async (changes) => {
+    const response = await fetch(`${address}run`, { method: "POST", body: JSON.stringify({ ...setup, ...changes }) });
+    return (await response.json()).error;
+  };
+  assert.match(await errorFor({}), /^policy:1:/);
+  assert.match(await errorFor({ load: [{ trace: policies }] }), /unknown field `load`/);
+  assert.match(await errorFor({ demand: 1e6 }), /^demand: .* must be from/);
+});
