@@ -26,7 +26,7 @@ test("the page compares consistencies, injects faults, and downloads a scenario 
 
   await page.goto(address);
   const partitioned = await headline();
-  assert.match(partitioned, /eventual: [1-9].*, 0% wrongful denials\nstrict: 0% over-admission, [1-9]/);
+  assert.match(partitioned, /eventual:\s[1-9].*, 0% wrongful denials\nstrict:\s0% over-admission, [1-9]/);
   assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), 390);
 
   await page.locator("#time").fill("4");

@@ -22,7 +22,7 @@ limit = [{ name = "rate", quota = 40, window = "20s", algorithm = "fixed-window"
 topology.regions = ["eu", "us"]
 load = [
   { name = "apps", caller = "user", callers = 2, multiple = 0.2 },
-  { name = "scraper", attributes = { user = "<script>" }, multiple = 3.0 },
+  { name = "scraper", attributes = { user = "<script>" }, multiple = 10.0 },
 ]
 partition = [{ from = "us", to = "eu", both_ways = true, start = "1s", end = "8s" }]
 `;

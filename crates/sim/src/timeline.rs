@@ -47,15 +47,23 @@ pub struct RequestCounts {
 }
 
 impl Timeline {
-    /// For each limit on which the regions disagreed at `healed_s`: when they agreed again, the limit, and its usage.
+    /// For each limit on which a region lagged at `healed_s`: when all had caught up, the limit, and the lowest count.
     pub(crate) fn recoveries(&self, healed_s: f64) -> impl Iterator<Item = (f64, &str, u64)> {
         let step_s = self.duration_s / STEPS as f64;
         let first = (healed_s / step_s) as usize;
         self.usage.iter().filter_map(move |series| {
-            let samples = series.known.get(first..)?;
-            let steps = samples.iter().position(|views| views.iter().all(|it| *it == views[0]))?;
-            let usage = samples[steps][0]?;
-            (steps > 0).then_some(((first + steps) as f64 * step_s, series.limit.as_str(), usage))
+            let least_known = |step: usize| series.known[step].iter().flatten().min().copied();
+            let admitted = *series.total.get(first)?;
+            // Agreement is not enough: both sides of a partition stop at the same count, the quota.
+            let step = (first..series.total.len()).find(|&step| {
+                least_known(step)
+                    .is_some_and(|known| known >= admitted.min(series.total[step]) as u64)
+            })?;
+            (step > first).then_some((
+                step as f64 * step_s,
+                series.limit.as_str(),
+                least_known(step)?,
+            ))
         })
     }
 }

@@ -97,7 +97,7 @@ function usageChart({ timeline, caller }, usage, max) {
     label,
     color: regionColor(region),
     // Regions that agree would otherwise hide each other.
-    dash: region >= 2 ? [4, 4] : undefined,
+    dash: region > 0 && region === timeline.regions.length - 1 ? [4, 4] : undefined,
     width: 2,
     values: usage.known.map((sample) => sample[region]),
   }));

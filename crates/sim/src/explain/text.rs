@@ -74,7 +74,8 @@ impl Explanation {
                 lines.push(event(fault.end_s, format!("-- ended: {} --", fault.what)));
                 // The caller may have stopped sending, so decisions alone would not show the recovery.
                 for (at_s, limit, usage) in self.timeline.recoveries(fault.end_s) {
-                    let text = format!("-- recovered: all regions count {usage} for {limit} --");
+                    let text =
+                        format!("-- recovered: all regions count at least {usage} for {limit} --");
                     lines.push(event(at_s, text));
                 }
             }
