@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { execFileSync, spawn } from "node:child_process";
 import { once } from "node:events";
+import { readFileSync } from "node:fs";
 import { get } from "node:http";
 import { dirname, join } from "node:path";
 import { after, test } from "node:test";
@@ -51,6 +52,14 @@ test("the page compares consistencies, injects faults, and downloads a scenario 
   assert.equal(await page.locator("#gutter .bad").innerText(), "8");
   assert.match(await page.locator("#policy-error").innerText(), /^Line 8: .*window/);
   assert.deepEqual(errors, []);
+});
+
+test("a window may be shorter than the time that counts take to converge", async () => {
+  const example = readFileSync(new URL("../../crates/sim/web/example.toml", import.meta.url), "utf8");
+  const policies = example.replace('"1m"', '"500ms"');
+  const setup = { policies, policy: "", demand: 2, round_trip_ms: 500, nodes: 1, seed: 1, actions: [] };
+  const response = await fetch(`${address}run`, { method: "POST", body: JSON.stringify(setup) });
+  assert.equal((await response.json()).error, undefined);
 });
 
 test("the server rejects other sites, local files and large runs", async () => {

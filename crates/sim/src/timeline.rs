@@ -59,7 +59,9 @@ impl Timeline {
                 least_known(step)
                     .is_some_and(|known| known >= admitted.min(series.total[step]) as u64)
             })?;
-            (step > first).then_some((
+            // Counts also agree once the usage has expired, but that is not a recovery.
+            let has_usage = least_known(step)? > 0;
+            (step > first && has_usage).then_some((
                 step as f64 * step_s,
                 series.limit.as_str(),
                 least_known(step)?,

@@ -45,7 +45,7 @@ pub fn serve(listener: &TcpListener, policies: &str) {
                 // Browsers abandon connections routinely, and the page reports its own failed requests.
                 Ok(stream) => drop(handle(&stream, &page)),
                 Err(error) => {
-                    print_error(&format!("tidegate-sim: cannot accept a connection: {error}\n"))
+                    print_error(&format!("tidegate-sim: cannot accept a connection: {error}\n"));
                 }
             }
         }

@@ -317,10 +317,11 @@ fn build_schedule(
         + topology.longest_round_trip().times(3).divided_by(2)
         + Micros::from_millis(100);
     let within = file.converge_within.map_or(usual, |length| length.0);
-    let limit = if file.duration.is_some() { longest } else { length };
+    // A run with a `duration` may have windows that expire before their counts arrive. Only live ones must converge.
+    let limit = if file.duration.is_some() { longest.max(lengths.all) } else { length };
     if within == Micros::ZERO || within > limit {
         errors.add("converge_within", format_args!(
-            "{} ms for counts to converge; must be above 0 and at most a window, {} ms: lengthen the window, or set `converge_within`",
+            "{} ms for counts to converge; must be above 0 and at most a window or the `duration`, {} ms: lengthen the window, or set `converge_within`",
             within.as_millis(), limit.as_millis()));
         return None;
     }
