@@ -35,7 +35,7 @@ test("the page compares consistencies, injects faults, and downloads a scenario 
   assert.notEqual(await headline(), partitioned);
 
   await press(/^ap-south/);
-  const [response] = await Promise.all([page.waitForResponse("**/run"), press("Wipe Redis")]);
+  const [response] = await Promise.all([page.waitForResponse("**/run"), press("Lose Redis")]);
   const [, strict] = (await response.json()).runs;
   assert.ok((await headline()).endsWith(strict.headline));
   assert.match(strict.scenario, /\[\[store_loss]]/);

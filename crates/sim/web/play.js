@@ -9,14 +9,14 @@ const FAULTS = {
   partition: { seconds: 10 },
   crash: { seconds: 6, verb: "Crash a node", state: "Node down" },
   stall: { seconds: 6, verb: "Stall Redis", state: "Redis stalled" },
-  wipe: { seconds: 4, verb: "Wipe Redis", state: "Redis lost" },
+  wipe: { seconds: 4, verb: "Lose Redis", state: "Lost Redis" },
   flood: { seconds: 4, verb: "Flood", state: "Flooded" },
 };
 // One node per region keeps the presets quick.
 const DEFAULTS = { demand: 4, round_trip_ms: 100, nodes: 1, seed: 1 };
 const PRESETS = {
   Partition: {
-    lesson: "eu-west is cut off. With eventual, each side spends the quota without seeing the other. With strict, eu-west can spend only its share.",
+    lesson: "eu-west is cut off. With eventual, each side spends the quota without seeing the other. With strict, eu-west can spend only its share: the part of the quota it holds.",
     actions: LINKS.slice(0, 2).map(([region, peer]) => ({ kind: "partition", region, peer, start: 1, end: 15 })),
   },
   "Burst everywhere": {
@@ -79,7 +79,9 @@ function showError(message) {
   const atLine = /^policy:(\d+)/gm;
   const lines = [...message.matchAll(atLine)].map((match) => Number(match[1]));
   const target = message.startsWith("policy:") ? "policy-error" : "error";
-  for (const id of ["error", "policy-error"]) $(id).hidden = !message || id !== target;
+  $("error").hidden = !message;
+  $("error").textContent = `Fix the error in the policy file below.${runs.length ? " These results are stale." : ""}`;
+  $("policy-error").hidden = target !== "policy-error";
   $(target).textContent = message.replace(atLine, "Line $1");
   $("policies").ariaInvalid = String(target === "policy-error");
   main.classList.toggle("stale", message !== "");
@@ -97,6 +99,11 @@ function showResult(result) {
     const card = $("runs").children[index];
     const href = `data:application/toml,${encodeURIComponent(run.scenario)}`;
     card.prepend(el("a", { href, download: `${run.name}.toml` }, "Download scenario"));
+    for (const { name, wrongful_denials, wrongful_denials_pct, honest_requests } of run.report.limits) {
+      if (wrongful_denials_pct == null) continue;
+      const text = `Wrongful denials are measured on honest callers: ${wrongful_denials} of ${honest_requests} requests under ${name}.`;
+      card.querySelector("h3").before(el("p", { className: "muted" }, text));
+    }
     for (const text of warningsOf(run)) card.append(el("p", { className: "warning muted" }, text));
   });
 
@@ -106,12 +113,13 @@ function showResult(result) {
   $("costs").textContent =
     `The heavy caller sends to all regions. The honest caller needs up to 70% of its quota, all in eu-west. ` +
     `Each request costs ${costs.join(" and ")}. Nodes per region: ${setup.nodes}. ` +
-    `To repeat a download: tidegate-sim run ${runs[0].name}.toml`;
+    `To run a downloaded scenario: tidegate-sim run ${runs[0].name}.toml`;
   seek(time);
 }
 
 function* warningsOf({ report, wrongful_denials }) {
-  yield* report.warnings;
+  // A comparison overrides the consistency, so following this advice would not clear it.
+  yield* report.warnings.filter((text) => runs.length === 1 || !text.includes('write consistency = "strict"'));
   if (runs.length === 1) yield "Only global fixed windows can be strict, so there is nothing to compare.";
   if (!wrongful_denials) yield "No caller stayed within an enforced limit. If callers have separate keys, try another seed.";
   for (const { name, reached_quota } of report.limits) {
@@ -205,13 +213,13 @@ const regions = Object.entries(REGIONS).map(([name, [x, y]], index) => {
   return { name, button };
 });
 
-function selectRegion(region) {
+function selectRegion(region, movesFocus = true) {
   const previous = regions.find(({ name }) => name === selectedRegion);
   selectedRegion = region;
   for (const { name, button } of regions) button.ariaExpanded = String(name === region);
   $("menu").hidden = !region;
   $("menu").ariaLabel = `Faults in ${region}`;
-  (region ? $("menu").firstChild : previous?.button)?.focus();
+  if (movesFocus) (region ? $("menu").firstChild : previous?.button)?.focus();
 }
 
 function drawMap() {
@@ -314,6 +322,10 @@ for (const key of Object.keys(DEFAULTS)) {
 $("menu").onkeydown = (event) => {
   if (event.key === "Escape") selectRegion(null);
 };
+document.addEventListener("click", (event) => {
+  const isInside = event.composedPath().some((node) => node.matches?.("#menu, .region"));
+  if (selectedRegion && !isInside) selectRegion(null, false);
+});
 $("play").onclick = () => (animation === null ? play() : pause());
 $("time").oninput = () => {
   pause();
