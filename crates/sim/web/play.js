@@ -101,7 +101,7 @@ function showResult(result) {
     card.prepend(el("a", { href, download: `${run.name}.toml` }, "Download scenario"));
     for (const { name, wrongful_denials, wrongful_denials_pct, honest_requests } of run.report.limits) {
       if (wrongful_denials_pct == null) continue;
-      const text = `Wrongful denials are measured on honest callers: ${wrongful_denials} of ${honest_requests} requests under ${name}.`;
+      const text = `Wrongful denials are measured on honest callers: ${wrongful_denials} of ${honest_requests} requests under ${name} in the whole run. Chart totals count only up to the playhead or pointer.`;
       card.querySelector("h3").before(el("p", { className: "muted" }, text));
     }
     for (const text of warningsOf(run)) card.append(el("p", { className: "warning muted" }, text));
