@@ -147,6 +147,7 @@ def test_admin_responses_are_documented(api, document, home, eu, hooks):
     send("POST /v1/overrides/remove", body=leaked)
     send("POST /v1/overrides/restore", body={"overrides": []})
     assert send("POST /reset", body=CALLER | query | {"dry_run": False}).json()["limits"]
+    (home / "policies.toml").write_text(POLICIES.replace("10", "100"))
     eventually(lambda: send("GET /v1/policies").json()["canary"])
     send("POST /v1/policies/canary/{command}", path_parameters={"command": "start"})
 
