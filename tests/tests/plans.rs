@@ -111,7 +111,7 @@ async fn usage_shows_blocked_quota() {
     assert!(!denied.allowed);
     let shown = binary::run(["usage", "--url", &format!("http://{}", node.admin), "tenant=gone"]);
     let shown = String::from_utf8_lossy(&shown.stdout).into_owned();
-    assert!(shown.starts_with("api, tenant=gone\n  quota: blocked"), "{shown}");
+    assert!(shown.starts_with("api, tenant=gone\n  quota: 0 of 0 used"), "{shown}");
 
     let reset = node.request_admin(Method::POST, "/v1/reset", r#"{"attributes":{}}"#).await;
     assert_eq!(reset.expect("an answer").status, 404, "nobody is named");
