@@ -33,7 +33,7 @@ impl Adjustments {
     }
 }
 
-/// What a row or a run-time override assigns to a caller.
+/// The tier and quotas that a row or a run-time override assigns to a caller.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Terms {
     pub(super) quotas: Adjustments,

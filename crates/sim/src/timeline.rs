@@ -16,7 +16,7 @@ pub struct Timeline {
     pub usage: Vec<UsageSeries>,
     /// The caller's requests, by the step in which they arrived. The warm-up is not counted.
     pub requests: Vec<RequestCounts>,
-    /// The same for all other callers who stayed within their limits.
+    /// The requests of all other callers who stayed within their limits.
     pub honest_requests: Vec<RequestCounts>,
 }
 

@@ -46,7 +46,7 @@ pub struct LimiterControl {
     policy_inputs: Mutex<PolicyInputs>,
 }
 
-/// What the active policies are built from.
+/// The sources of the active policies.
 struct PolicyInputs {
     base: Arc<PolicySet>,
     /// In order of precedence.

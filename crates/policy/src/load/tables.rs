@@ -117,7 +117,7 @@ pub(super) struct CostTable {
     /// Selects the requests that have this cost, such as `{ route = "/search" }`.
     #[schemars(with = "schema::Conditions")]
     pub(super) r#match: Map<Matcher>,
-    /// What such a request costs under this policy. It is multiplied by the request's own `cost`, which defaults to 1.
+    /// The cost of such a request under this policy. It is multiplied by the request's own `cost`, which defaults to 1.
     pub(super) amount: u32,
 }
 

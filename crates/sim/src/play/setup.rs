@@ -19,7 +19,7 @@ const MAX_ACTIONS: usize = 12;
 const MAX_LIMITS: usize = 16;
 /// Larger quotas are used up by costlier requests, not by more of them.
 const MAX_REQUESTS_PER_QUOTA: f64 = 100.0;
-/// The same bound for the whole run, which matters for short windows.
+/// The corresponding bound for the whole run, which matters for short windows.
 const MAX_REQUESTS_PER_RUN: f64 = 400.0;
 /// The honest caller's demand, as a share of the quota. It exceeds one region's share, so `strict` must move quota.
 const MAX_HONEST_DEMAND: f64 = 0.7;

@@ -55,7 +55,7 @@ fn fresh_usage_raises_level_in_all_regions() {
     world.assert_levels(33);
 }
 
-/// The same bucket of 1,000 tokens, with its rate written per second and per minute.
+/// A bucket of 1,000 tokens, with its rate written per second and per minute.
 fn equivalent_buckets(homes: &[usize]) -> [World; 2] {
     [(50, "1s"), (3_000, "1m")].map(|(quota, window)| {
         let lines = format!("window = '{window}'\nalgorithm = 'token-bucket'\nburst = 1000");

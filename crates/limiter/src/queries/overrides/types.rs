@@ -12,7 +12,7 @@ use tidegate_store::StoreError;
 
 use crate::callers::{CallerId, UtcTime};
 
-/// What an override does. Each effect is a separate override, so that a temporary quota does not replace a tier.
+/// An override's effect. Each is a separate override, so that a temporary quota does not replace a tier.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
