@@ -55,7 +55,7 @@ pub struct Override {
     pub secret_id: u32,
     /// The policy's ID, or null for a block of every check.
     pub policy: Option<String>,
-    /// What it does.
+    /// The block, tier or quota that it applies.
     pub effect: OverrideEffect,
     /// When it expires, or null for never.
     #[serde(deserialize_with = "optional_time")]
