@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use tidegate_core::policy::PolicySet;
 use tidegate_limiter::{
     Limiter, LimiterConfig,
-    queries::{ExportWindow, LimitChoice, QueryError},
+    fleet::{ExportWindow, LimitChoice, QueryError},
 };
 use tidegate_tests::{
     SOON, cluster::ClusterBuilder, ensure, eventually, node::NodeClient, redis_server::RedisServer,
@@ -240,7 +240,7 @@ async fn fails_if_the_store_loses_data_halfway() {
     let (_limiter, tasks) = builder.start().await.unwrap();
     let mut export = eventually(SOON, "an export starts", async || {
         let export =
-            tasks.queries().export(LimitChoice::default(), ExportWindow::Current, false).await;
+            tasks.fleet().export(LimitChoice::default(), ExportWindow::Current, false).await;
         export.map_err(|error| error.to_string())
     })
     .await;

@@ -80,9 +80,9 @@ pub mod config;
 #[doc(hidden)]
 pub mod control;
 mod error;
-mod network;
 #[doc(hidden)]
-pub mod queries;
+pub mod fleet;
+mod network;
 mod service;
 mod tasks;
 #[doc(hidden)]

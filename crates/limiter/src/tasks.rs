@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use futures_util::FutureExt as _;
 use tokio::{task::JoinSet, time::Instant};
 use tokio_util::sync::CancellationToken;
 
@@ -13,7 +14,7 @@ use crate::{
     },
     control::LimiterControl,
     error::{LimiterError, TaskError},
-    queries::ClusterQueries,
+    fleet::Fleet,
 };
 
 /// How long a stopping node has to get its pending usage to the store or to a peer.
@@ -23,7 +24,7 @@ const HANDOFF_TIMEOUT: Duration = Duration::from_secs(3);
 #[must_use = "without `stop`, other regions may miss the last counts"]
 pub struct LimiterTasks {
     control: Arc<LimiterControl>,
-    queries: ClusterQueries,
+    fleet: Fleet,
     /// Stopped first, because their final store calls produce changes to replicate.
     store: TaskGroup,
     replication: TaskGroup,
@@ -40,6 +41,14 @@ struct TaskGroup {
 impl TaskGroup {
     fn new(name: &'static str) -> Self {
         Self { name, tasks: JoinSet::new(), stop: CancellationToken::new() }
+    }
+
+    /// Spawns a task that cannot fail, passing it `state` and the group's stop signal.
+    fn spawn<S, F>(&mut self, state: S, task: impl FnOnce(S, CancellationToken) -> F)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        self.tasks.spawn(task(state, self.stop.clone()).map(Ok));
     }
 
     /// Waits for a task to exit unexpectedly, and returns the cause.
@@ -76,36 +85,21 @@ impl LimiterTasks {
     ) -> Self {
         let mut store = TaskGroup::new("maintenance of the store");
         let mut replication = TaskGroup::new("replication with peers");
-        let queries = ClusterQueries::new(Arc::clone(&control));
-        let shared = Arc::clone(&control);
-        let served = queries.clone();
-        let stop = store.stop.clone();
-        store.tasks.spawn(async move {
-            stop.run_until_cancelled(Box::pin(run_maintenance(&shared, &served, late_measurement)))
-                .await;
-            Ok(())
+        let fleet = Fleet::new(Arc::clone(&control));
+        store.spawn((Arc::clone(&control), fleet.clone()), |(control, fleet), stop| async move {
+            let maintenance = Box::pin(run_maintenance(&control, &fleet, late_measurement));
+            stop.run_until_cancelled(maintenance).await;
         });
-        let limiter = control.limiter().clone();
-        let stop = store.stop.clone();
-        store.tasks.spawn(async move {
+        store.spawn(control.limiter().clone(), |limiter, stop| async move {
             Box::pin(store_calls::run(&limiter, stop.cancelled())).await;
-            Ok(())
         });
-        let limiter = control.limiter().clone();
-        let stop = store.stop.clone();
-        store.tasks.spawn(async move {
+        store.spawn(control.limiter().clone(), |limiter, stop| async move {
             Box::pin(directory::run(&limiter, &stop)).await;
-            Ok(())
         });
-        let events = queries.clone();
-        let stop = store.stop.clone();
-        store.tasks.spawn(async move {
-            events.raise_events(&stop).await;
-            Ok(())
-        });
+        store.spawn(fleet.clone(), |fleet, stop| async move { fleet.raise_events(&stop).await });
         let run = Box::pin(driver.run(replication.stop.clone().cancelled_owned()));
         replication.tasks.spawn(run);
-        Self { control, queries, store, replication }
+        Self { control, fleet, store, replication }
     }
 
     /// The limiter's status, metrics and policies.
@@ -113,10 +107,10 @@ impl LimiterTasks {
         &self.control
     }
 
-    /// Lists and exports the callers of all regions.
+    /// The operations that span all regions.
     #[doc(hidden)]
-    pub const fn queries(&self) -> &ClusterQueries {
-        &self.queries
+    pub const fn fleet(&self) -> &Fleet {
+        &self.fleet
     }
 
     /// Waits until a background task fails. Global limits are no longer enforced after that, so stop serving checks
@@ -141,8 +135,8 @@ impl LimiterTasks {
         let deadline = Instant::now() + HANDOFF_TIMEOUT;
         let stopped = self.store.stop().await;
         tokio::join!(
-            Box::pin(self.queries.hand_off(deadline)),
-            Box::pin(self.queries.hand_off_profiles(deadline)),
+            Box::pin(self.fleet.hand_off(deadline)),
+            Box::pin(self.fleet.hand_off_profiles(deadline)),
         );
         let stopped = stopped.and(self.replication.stop().await);
 
@@ -158,7 +152,7 @@ impl LimiterTasks {
 /// Runs the loops that may be cancelled at any time. Never returns.
 async fn run_maintenance(
     control: &LimiterControl,
-    queries: &ClusterQueries,
+    fleet: &Fleet,
     late_measurement: Option<LateMeasurement>,
 ) {
     let LimiterControl { limiter, config, network, .. } = control;
@@ -173,11 +167,11 @@ async fn run_maintenance(
             lost_usage::watch(limiter),
             overload::watch(limiter, &control.overload),
             regions::watch(limiter, config, network),
-            queries.keep_reviewing(),
-            queries.push_profiles(),
-            queries.send_resets(),
-            queries.watch_overrides(),
-            queries.watch_store_outage(),
+            fleet.keep_reviewing(),
+            fleet.push_profiles(),
+            fleet.send_resets(),
+            fleet.watch_overrides(),
+            fleet.watch_store_outage(),
             strict::watch(limiter),
             until::keep_time(limiter),
         );
@@ -198,12 +192,12 @@ async fn run_maintenance(
             departed::forget(limiter, network),
             mismatch::watch(limiter, network, &control.mismatches),
             policy_drift::watch(limiter, network, membership.watch()),
-            queries.serve(transport),
-            queries.enroll_region(),
-            queries.watch_registrations(),
-            queries.return_hints(),
-            queries.pull_overrides(),
-            queries.repair_profiles(),
+            fleet.serve(transport),
+            fleet.enroll_region(),
+            fleet.watch_registrations(),
+            fleet.return_hints(),
+            fleet.pull_overrides(),
+            fleet.repair_profiles(),
         );
     };
     let advice = async {

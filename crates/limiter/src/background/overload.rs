@@ -13,9 +13,6 @@ use tracing::{info, warn};
 
 use crate::{service::Limiter, telemetry::Bottleneck};
 
-/// Starts every description of overload. Peers recognize the problem by it, so it must not change.
-pub(crate) const PROBLEM_PREFIX: &str = "overload is shedding checks";
-
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long overload is reported after the last shed check, so that the status does not flap between bursts.
 const PROBLEM_RETENTION: Micros = Micros::from_secs(5);
@@ -87,7 +84,8 @@ fn describe(mut shed: Vec<(String, u64)>, bottleneck: Bottleneck) -> String {
         Bottleneck::Redis => ("Redis", "add Redis capacity"),
     };
     format!(
-        "{PROBLEM_PREFIX} under {policies}, and {component} is the bottleneck: block the flood upstream, or {remedy}"
+        "overload is shedding checks under {policies}, and {component} is the bottleneck: block the flood \
+         upstream, or {remedy}"
     )
 }
 

@@ -14,6 +14,6 @@ pub(crate) async fn keep_time(limiter: &Limiter) {
     let mut ticks = clock::ticks(TICK);
     loop {
         ticks.tick().await;
-        limiter.policies().set_time(limiter.engine().cluster_time(limiter.clock().now()));
+        limiter.policies().set_time(limiter.cluster_time());
     }
 }

@@ -1,7 +1,7 @@
 //! Tracks callers' labels, rankings and threshold crossings.
 //!
 //! Checks only write to bounded in-memory tables. `background/directory.rs` flushes those to the store's
-//! [directory](tidegate_store::directory), where [`queries`](crate::queries) reads them.
+//! [directory](tidegate_store::directory), where [`fleet`](crate::fleet) reads them.
 
 use std::{fmt, str::FromStr, sync::atomic::AtomicU64};
 

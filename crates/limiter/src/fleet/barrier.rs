@@ -11,29 +11,29 @@ use tidegate_core::{engine::PendingUsage, ids::LimitId};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
-    ClusterQueries, QueryError, RegionError,
-    regions::{RegionQuery, read},
+    Fleet, QueryError, RegionError,
+    rpc::{RegionQuery, read},
 };
 use crate::callers::names_of;
 
 /// How long a node waits for its writes to drain.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 const SIBLING_TIMEOUT: Duration = Duration::from_secs(4);
-pub(super) const BARRIER_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const BARRIER_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The usage to wait for.
 #[derive(Debug, Clone, Encode, Decode)]
-pub(super) struct Barrier {
-    pub(super) limit: u32,
-    pub(super) window_ids: RangeInclusive<u64>,
+pub(crate) struct Barrier {
+    pub(crate) limit: u32,
+    pub(crate) window_ids: RangeInclusive<u64>,
 }
 
 /// A node as `region/name`, and the reason if it has not passed the barrier.
-pub(super) type NodeOutcome = (String, Result<(), RegionError>);
+pub(crate) type NodeOutcome = (String, Result<(), RegionError>);
 
 /// Fails unless every node has passed the barrier.
-pub(super) fn require_all(outcomes: &[NodeOutcome]) -> Result<(), QueryError> {
+pub(crate) fn require_all(outcomes: &[NodeOutcome]) -> Result<(), QueryError> {
     let blockers: Vec<_> = outcomes
         .iter()
         .filter_map(|(node, result)| {
@@ -43,9 +43,9 @@ pub(super) fn require_all(outcomes: &[NodeOutcome]) -> Result<(), QueryError> {
     if blockers.is_empty() { Ok(()) } else { Err(QueryError::NodesNotReady(blockers)) }
 }
 
-impl ClusterQueries {
+impl Fleet {
     /// Waits for this node and its connected siblings.
-    pub(super) async fn region_barrier(&self, barrier: &Barrier) -> Vec<NodeOutcome> {
+    pub(crate) async fn region_barrier(&self, barrier: &Barrier) -> Vec<NodeOutcome> {
         let region = self.own_region();
         let query = &RegionQuery::NodeBarrier(barrier.clone());
         let requests = self.peers_in(region).into_iter().map(|peer| async move {
@@ -64,7 +64,7 @@ impl ClusterQueries {
     }
 
     /// Waits until this node's store has everything that the node knows of.
-    pub(super) async fn node_barrier(&self, barrier: &Barrier) -> Result<(), RegionError> {
+    pub(crate) async fn node_barrier(&self, barrier: &Barrier) -> Result<(), RegionError> {
         let deadline = Instant::now() + DRAIN_TIMEOUT;
         let label_flush = self.limiter().callers().names.request_flush();
         loop {
@@ -87,7 +87,7 @@ impl ClusterQueries {
         // An idle node would notice a loss only at its next probe.
         self.read_epochs().await?;
         let limiter = self.limiter();
-        if limiter.engine().status(limiter.clock().now()).heal.running {
+        if limiter.status().heal.running {
             return Err(RegionError::Healing);
         }
         let policies = limiter.policies();
@@ -99,7 +99,7 @@ impl ClusterQueries {
     }
 
     /// Reads the epoch of each shard from the store, and starts healing those that have lost data.
-    pub(super) async fn read_epochs(&self) -> Result<Vec<u64>, RegionError> {
+    pub(crate) async fn read_epochs(&self) -> Result<Vec<u64>, RegionError> {
         let limiter = self.limiter();
         limiter.store().refresh_epochs().await?;
 

@@ -16,7 +16,7 @@ use tidegate_system::clock;
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::{info, warn};
 
-use super::{ClusterQueries, RegionError, regions::RegionQuery};
+use super::{Fleet, RegionError, rpc::RegionQuery};
 use crate::{background::lost_usage, codec};
 
 /// The hint size. Each hint must fit in one request.
@@ -32,7 +32,7 @@ const RETURN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Pending writes for the store of one region.
 #[derive(Debug, Clone, Encode, Decode)]
-pub(super) struct Hint {
+pub(crate) struct Hint {
     id: u128,
     region: String,
     created: ClusterTime,
@@ -56,14 +56,14 @@ impl Hint {
 
 /// The hints that this node is responsible for.
 #[derive(Debug, Default)]
-pub(super) struct HeldHints {
+pub(crate) struct HeldHints {
     by_id: BTreeMap<u128, Hint>,
-    pub(super) is_stopping: bool,
+    pub(crate) is_stopping: bool,
 }
 
-impl ClusterQueries {
+impl Fleet {
     /// Adopts a hint for the local region, or holds one for another region.
-    pub(super) fn accept_hint(&self, hint: &Hint) -> Result<(), RegionError> {
+    pub(crate) fn accept_hint(&self, hint: &Hint) -> Result<(), RegionError> {
         // Locked throughout, so that nothing is adopted after `hand_off` has emptied the queues.
         let mut held = self.hints.lock();
         if held.is_stopping {
@@ -82,7 +82,7 @@ impl ClusterQueries {
 
     fn adopt(&self, hint: &Hint) -> Result<(), RegionError> {
         let limiter = self.limiter();
-        let writes: Vec<PendingWrite> = super::regions::read(&hint.writes)?;
+        let writes: Vec<PendingWrite> = super::rpc::read(&hint.writes)?;
         let lost = limiter.engine().adopt_pending(
             &limiter.policies(),
             &limiter.secret(),
@@ -100,7 +100,7 @@ impl ClusterQueries {
     }
 
     /// The matching units that no store has confirmed: this node's, and those that it holds for other regions.
-    pub(super) fn pending_usage(&self, wanted: impl Fn(&PendingUsage) -> bool) -> u64 {
+    pub(crate) fn pending_usage(&self, wanted: impl Fn(&PendingUsage) -> bool) -> u64 {
         let hints = self.hints_by_region();
         let held = hints.values().flatten().flat_map(Hint::usage).filter(&wanted);
         let local = self.limiter().engine().pending_usage(&wanted);

@@ -19,7 +19,7 @@ use tidegate_store::directory::CallerSlice;
 use tokio::time::{self, Instant};
 use tracing::{debug, warn};
 
-use super::{ClusterQueries, RegionError, listed, regions::RegionQuery};
+use super::{Fleet, RegionError, listed, rpc::RegionQuery};
 use crate::{
     callers::{HistoryUpdate, MAX_HISTORY_BYTES, MAX_UPDATES, Origin, names_of, store_histories},
     control::ConnectionState,
@@ -41,7 +41,7 @@ const TICK: Duration = Duration::from_secs(1);
 type Batch = Vec<([u8; 16], u32, Arc<[u8]>)>;
 
 #[derive(Debug, Clone, Encode, Decode)]
-pub(super) enum ProfileQuery {
+pub(crate) enum ProfileQuery {
     /// Changes from another region.
     Merge(Batch),
     /// The unwritten profiles of a stopping node in the same region.
@@ -58,8 +58,8 @@ struct Repair {
     store_time: Duration,
 }
 
-impl ClusterQueries {
-    pub(super) async fn handle_profiles(&self, query: &ProfileQuery) -> Result<Batch, RegionError> {
+impl Fleet {
+    pub(crate) async fn handle_profiles(&self, query: &ProfileQuery) -> Result<Batch, RegionError> {
         let limiter = self.limiter();
         match query {
             ProfileQuery::Merge(batch) => self.merge_profiles(batch).await?,

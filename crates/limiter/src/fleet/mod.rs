@@ -1,6 +1,6 @@
-//! Cluster-wide admin queries: top callers, caller details, search, exports and traffic.
+//! Operations that involve other nodes, except the replication of counts.
 //!
-//! The receiving node fans a query out to one node per region and merges the responses.
+//! Each module adds both sides of one operation to [`Fleet`]: sending requests through `rpc`, and handling them.
 
 use std::sync::Arc;
 
@@ -11,62 +11,50 @@ use tidegate_core::{
 use tokio::sync::{Mutex, Semaphore};
 
 pub use crate::callers::ResolvedCaller;
-pub use caller::{CallerLimit, CallerUse, RegionShare};
-pub use denials::{DenialCount, DenialHistory};
-pub use export::{Export, ExportRow, ExportWindow};
-pub use fleet::{FleetProblem, FleetStatus, NodeStatus, RegionStatus};
-pub use import::{
-    CallerQuota, ImportOutcome, ImportPlan, ImportRow, ImportStatus, MAX_IMPORT_ROWS, MatchedBy,
-};
+pub use health::{FleetProblem, FleetStatus, NodeStatus, RegionStatus};
+pub use import::{ImportOutcome, ImportPlan, ImportRow, ImportStatus, MAX_IMPORT_ROWS, MatchedBy};
 pub use overrides::{
     ListedOverride, MAX_RESTORE_BYTES, Override, OverrideChange, OverrideEffect, OverrideList,
     OverrideRequest, OverrideWrite, OverrideWriteError,
 };
+pub use queries::{
+    caller::{CallerLimit, CallerUse, RegionShare},
+    denials::{DenialCount, DenialHistory},
+    export::{CallerQuota, Export, ExportRow, ExportWindow},
+    search::{FoundCaller, SearchResult},
+    top::{MAX_TOP, TopCaller, TopCallers},
+    traffic::{ClusterTraffic, NodeTraffic, PolicyTraffic, RegionTraffic},
+};
 pub use reconfigure::{RegionChange, RegionReport, RegionsReport};
-pub use search::{FoundCaller, SearchResult};
-pub use top::{MAX_TOP, TopCaller, TopCallers};
-pub use traffic::{ClusterTraffic, NodeTraffic, PolicyTraffic, RegionTraffic};
 
 use crate::{control::LimiterControl, service::Limiter};
-use region_error::RegionError;
+use rpc::RegionError;
 
 mod barrier;
-mod caller;
-mod denials;
-mod events;
-mod export;
-mod fleet;
 mod handoff;
+mod health;
 mod import;
+mod label_replication;
 mod overrides;
-mod profiles;
+mod queries;
 mod reconfigure;
-mod region_error;
-mod regions;
-mod replaced;
 mod resets;
-mod resolve;
 mod review;
-mod search;
-mod store_outage;
-#[cfg(test)]
-mod tests;
-mod top;
-mod traffic;
+mod rpc;
+mod threshold_events;
 
 /// Maximum concurrent exports per node.
 const MAX_EXPORTS: usize = 2;
 
-/// Runs queries across all regions. Clones share state.
+/// Runs operations across all regions. Clones share state.
 #[derive(Clone)]
-pub struct ClusterQueries {
+pub struct Fleet {
     control: Arc<LimiterControl>,
     exports: Arc<Semaphore>,
     /// Serializes slice reads for exports and searches, to limit the load on the store.
     reading: Arc<Mutex<()>>,
     traffic: Arc<Mutex<LastTraffic>>,
-    fleet: Arc<fleet::FleetState>,
-    liveness: Arc<parking_lot::Mutex<replaced::Liveness>>,
+    health: Arc<health::HealthState>,
     hints: Arc<parking_lot::Mutex<handoff::HeldHints>>,
     overrides: Arc<parking_lot::Mutex<overrides::Replica>>,
 }
@@ -177,7 +165,7 @@ impl LimitChoice<'_> {
     }
 }
 
-impl ClusterQueries {
+impl Fleet {
     pub(crate) fn new(control: Arc<LimiterControl>) -> Self {
         let exports = Arc::new(Semaphore::new(MAX_EXPORTS));
         Self {
@@ -185,8 +173,7 @@ impl ClusterQueries {
             exports,
             reading: Arc::default(),
             traffic: Arc::default(),
-            fleet: Arc::default(),
-            liveness: Arc::default(),
+            health: Arc::default(),
             hints: Arc::default(),
             overrides: Arc::new(overrides::Replica::empty()),
         }

@@ -19,8 +19,8 @@ use tidegate_system::{clock, log_throttle::LogThrottle};
 use tracing::info;
 
 use super::{
-    ClusterQueries, QueryError,
-    regions::{RegionQuery, RegionResponses},
+    Fleet, QueryError,
+    rpc::{RegionQuery, RegionResponses},
 };
 
 /// Timeout for each region's response.
@@ -76,7 +76,7 @@ pub struct RegionReport {
 
 /// A region's reconfiguration progress, as seen by one of its nodes.
 #[derive(Debug, Encode, Decode)]
-pub(super) struct ConfigProgress {
+pub(crate) struct ConfigProgress {
     /// Fingerprint of the stored configuration, or `None` if the region is still using its settings.
     fingerprint: Option<u64>,
     /// When the weights take effect, in Unix microseconds. `None` until the regions agree.
@@ -89,7 +89,7 @@ pub(super) struct ConfigProgress {
 
 /// The reason that a change of regions is rejected.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum ChangeError {
+pub(crate) enum ChangeError {
     #[error("region {region} cannot both stay and leave")]
     Contradictory { region: String },
     #[error(
@@ -206,7 +206,7 @@ impl RegionResponses<ConfigProgress> {
     }
 }
 
-impl ClusterQueries {
+impl Fleet {
     /// Advances `change` by one step, if given, and reports the state of the regions.
     ///
     /// # Errors
@@ -341,7 +341,7 @@ impl ClusterQueries {
         format!("the store of region {} has not recorded the change yet", coordinator.concat())
     }
 
-    pub(super) fn local_progress(&self) -> ConfigProgress {
+    pub(crate) fn local_progress(&self) -> ConfigProgress {
         let status = self.limiter().engine().weights().config_status();
         let is_current = status.stored_epoch == Some(status.regions.epoch());
         let policies = self.limiter().policies();
@@ -356,7 +356,7 @@ impl ClusterQueries {
     }
 
     /// Returns whether this node accepted the proposal.
-    pub(super) fn local_proposal(
+    pub(crate) fn local_proposal(
         &self,
         after: u64,
         weights: &[(String, u32)],

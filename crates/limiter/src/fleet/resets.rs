@@ -12,7 +12,7 @@ use tidegate_core::{
 use tidegate_system::log_throttle::LogThrottle;
 use tracing::warn;
 
-use super::{ClusterQueries, RegionError, regions::RegionQuery};
+use super::{Fleet, RegionError, rpc::RegionQuery};
 use crate::{callers::ResolvedCaller, service::AdjustmentError};
 
 /// Maximum resets per query.
@@ -24,9 +24,9 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_CALLS: usize = 8;
 
 /// The caller, the limit's number packed with the caller's anchor, and the time of the request.
-pub(super) type WireReset = ([u8; 16], u64, u64);
+pub(crate) type WireReset = ([u8; 16], u64, u64);
 
-impl ClusterQueries {
+impl Fleet {
     /// Resets each caller's usage of a limit. Returns the regions that missed the reset of a regional limit or bucket.
     ///
     /// # Errors
@@ -83,18 +83,15 @@ impl ClusterQueries {
 
     /// Returns the regions that did not confirm. There is no later retry, since it would erase newer usage.
     async fn broadcast_resets(&self, batch: &[CallerReset]) -> Vec<String> {
-        let mut others = self.regions();
-        others.retain(|region| region != self.own_region());
-
         let encode = |reset: &CallerReset| {
             (reset.caller.to_bytes(), Anchor::pack(reset.anchor, reset.limit.0.into()), reset.at.0)
         };
         let query = RegionQuery::Resets(batch.iter().map(encode).collect());
-        self.gather::<()>(&others, &query, RESPONSE_TIMEOUT).await.missing_regions()
+        self.gather::<()>(&self.other_regions(), &query, RESPONSE_TIMEOUT).await.missing_regions()
     }
 
     /// Applies another region's resets. One that fails does not stop the others.
-    pub(super) async fn apply_resets(&self, resets: &[WireReset]) -> Result<(), RegionError> {
+    pub(crate) async fn apply_resets(&self, resets: &[WireReset]) -> Result<(), RegionError> {
         let apply = |&(caller, packed, at): &WireReset| {
             let caller = Caller::from_bytes(caller);
             let (anchor, limit) = Anchor::unpack(packed);

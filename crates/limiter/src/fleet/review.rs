@@ -16,7 +16,7 @@ use tidegate_store::{StoreError, directory::CallerSlice};
 use tidegate_system::clock;
 use tokio::time;
 
-use super::{ClusterQueries, MAX_TOP, listed};
+use super::{Fleet, MAX_TOP, listed};
 use crate::callers::{Crossing, Profile, Score, names_of, reached};
 
 /// Shorter windows would end before a scan completes.
@@ -61,7 +61,7 @@ impl CallerTerms {
     }
 }
 
-impl ClusterQueries {
+impl Fleet {
     /// Never returns.
     pub(crate) async fn keep_reviewing(&self) {
         let (clock, mut ticks) = (self.limiter().clock(), clock::ticks(MIN_PAUSE));
@@ -86,7 +86,7 @@ impl ClusterQueries {
     }
 
     /// Records scores and crossings for a slice. Callers without local usage are left to other regions.
-    pub(super) async fn review(
+    pub(crate) async fn review(
         &self,
         policy: &Policy,
         limit: &Limit,

@@ -21,7 +21,7 @@ use tokio::time;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use super::{ClusterQueries, regions::RegionQuery};
+use super::{Fleet, rpc::RegionQuery};
 use crate::{
     callers::{Crossing, Profile, name_key, reached},
     codec,
@@ -42,7 +42,7 @@ const OUTAGE_GAP: Micros = Micros::from_secs(60);
 
 /// Identifies a caller's usage of one limit in one window.
 #[derive(Debug, Clone, Encode, Decode)]
-pub(super) struct UsageQuery {
+pub(crate) struct UsageQuery {
     limit: u32,
     caller: [u8; 16],
     window_id: u64,
@@ -65,7 +65,7 @@ impl UsageQuery {
 
 /// One region's usage and open reservations, read atomically from its store.
 #[derive(Debug, Clone, Copy, Encode, Decode)]
-pub(super) struct RegionUsage {
+pub(crate) struct RegionUsage {
     net: u64,
     reserved: u64,
     reset_generation: u64,
@@ -117,7 +117,7 @@ impl Outages {
     }
 }
 
-impl ClusterQueries {
+impl Fleet {
     /// Turns crossings into events until `stop`, and then drains the queue for up to a second.
     pub(crate) async fn raise_events(&self, stop: &CancellationToken) {
         let thresholds = &self.limiter().callers().thresholds;
@@ -273,7 +273,7 @@ impl ClusterQueries {
     }
 
     /// Responds to [`RegionQuery::SettledUsage`].
-    pub(super) async fn region_usage(&self, queries: &[UsageQuery]) -> Vec<Option<RegionUsage>> {
+    pub(crate) async fn region_usage(&self, queries: &[UsageQuery]) -> Vec<Option<RegionUsage>> {
         let verdicts = self.peek_usage(queries).await.into_iter().zip(queries);
         verdicts
             .map(|(verdict, query)| RegionUsage::new(&verdict?, WindowId(query.window_id)))

@@ -16,13 +16,13 @@ use tidegate_core::{
 
 use crate::telemetry::TraceSpan;
 
+pub use driver::{CanaryCounts, Limiter, LimiterSettings};
 pub use error::{AdjustmentError, BatchError, CheckError, FailedCheck, SettleError, UsageError};
-pub use limiter::{CanaryCounts, Limiter, LimiterSettings};
 
 mod batch;
 pub mod bounds;
+mod driver;
 mod error;
-mod limiter;
 
 /// A request to check and charge all limits that apply to a caller.
 ///

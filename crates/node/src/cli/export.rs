@@ -13,7 +13,7 @@ use hyper::{HeaderMap, body::Incoming};
 use percent_encoding::percent_decode_str;
 use serde::Deserialize;
 use tempfile::NamedTempFile;
-use tidegate_limiter::{internal::CallerId, queries::CallerQuota};
+use tidegate_limiter::{fleet::CallerQuota, internal::CallerId};
 use tidegate_system::files::directory_of;
 use tokio::time::timeout;
 

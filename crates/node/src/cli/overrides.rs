@@ -10,7 +10,7 @@ use clap::{ArgGroup, Args, Subcommand};
 use http_body_util::{BodyExt as _, Limited};
 use hyper::Method;
 use serde_json::{Value, json};
-use tidegate_limiter::queries::{
+use tidegate_limiter::fleet::{
     ListedOverride, MAX_RESTORE_BYTES, OverrideChange, OverrideList, OverrideRequest,
 };
 use tokio::time::timeout;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use hyper::Method;
-use tidegate_limiter::queries::{RegionChange, RegionsReport};
+use tidegate_limiter::fleet::{RegionChange, RegionsReport};
 use tokio::time::{Instant, sleep};
 
 use super::{

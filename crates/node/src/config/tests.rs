@@ -67,6 +67,22 @@ fn address(text: &str) -> SocketAddr {
     text.parse().expect(text)
 }
 
+fn default_listeners() -> ListenConfig {
+    ListenConfig {
+        http: address("127.0.0.1:8080").into(),
+        grpc: None,
+        grpc_connection_age: Duration::from_secs(300),
+        admin: address("127.0.0.1:9090"),
+        max_connections: 10_000,
+        health: false,
+        drain: Duration::from_secs(5),
+        tls: None,
+        admin_token: None,
+        read_token: None,
+        token: None,
+    }
+}
+
 #[test]
 fn parses_example_config() {
     let directory = directory();
@@ -120,19 +136,7 @@ fn parses_example_config() {
         webhook: None,
         notify: None,
         policies: Some(PolicyConfig::of_file(path("policies.example.toml"))),
-        listen: ListenConfig {
-            http: address("127.0.0.1:8080").into(),
-            grpc: None,
-            grpc_connection_age: Duration::from_secs(300),
-            admin: address("127.0.0.1:9090"),
-            max_connections: 10_000,
-            health: false,
-            drain: Duration::from_secs(5),
-            tls: None,
-            admin_token: None,
-            read_token: None,
-            token: None,
-        },
+        listen: default_listeners(),
         identity: IdentityConfig {
             trusted_proxies: ["127.0.0.0/8", "::1/128"]
                 .map(|text| text.parse().expect(text))
@@ -198,19 +202,7 @@ fn defaults_to_standalone_loopback_node() {
         webhook: None,
         notify: None,
         policies: None,
-        listen: ListenConfig {
-            http: address("127.0.0.1:8080").into(),
-            grpc: None,
-            grpc_connection_age: Duration::from_secs(300),
-            admin: address("127.0.0.1:9090"),
-            max_connections: 10_000,
-            health: false,
-            drain: Duration::from_secs(5),
-            tls: None,
-            admin_token: None,
-            read_token: None,
-            token: None,
-        },
+        listen: default_listeners(),
         identity: IdentityConfig::default(),
     };
     assert_eq!(config, expected);

@@ -144,7 +144,7 @@ impl Server {
         let webhooks = config.webhook.as_ref().map(|webhook| Webhooks::new(webhook, own, limiter));
         let status = Arc::new(NodeStatus {
             control: control(),
-            queries: tasks.queries().clone(),
+            fleet: tasks.fleet().clone(),
             gate: CallerGate::new(control()),
             listeners: Listeners::new(&config.listen),
             policies: source

@@ -10,7 +10,7 @@ use tidegate_core::{
 };
 use tidegate_limiter::{
     AdjustmentError, LimiterControl,
-    queries::{ClusterQueries, ResolvedCaller},
+    fleet::{Fleet, ResolvedCaller},
     telemetry::Metrics,
 };
 use tidegate_system::secret::BearerToken;
@@ -28,7 +28,7 @@ use crate::api::admin::{Admin, ClusterView, NodeProblem, PolicyControl, ProblemK
 /// The parts of a node that `listen.admin` reads.
 pub(super) struct NodeStatus {
     pub(super) control: Arc<LimiterControl>,
-    pub(super) queries: ClusterQueries,
+    pub(super) fleet: Fleet,
     pub(super) gate: Arc<CallerGate>,
     pub(super) listeners: Listeners,
     /// Set if the node has a source of policies.
@@ -50,9 +50,9 @@ pub(super) struct NodeStatus {
 impl NodeStatus {
     /// Includes this node's problems and warnings in the fleet status.
     pub(super) fn report_to_fleet(self: &Arc<Self>) {
-        // A strong reference would form a cycle through `queries`.
+        // A strong reference would form a cycle through `fleet`.
         let node = Arc::downgrade(self);
-        self.queries.set_problem_source(move || {
+        self.fleet.set_problem_source(move || {
             node.upgrade().map(|node| (node.problems(), node.warnings())).unwrap_or_default()
         });
     }
@@ -89,7 +89,7 @@ impl Admin for NodeStatus {
         &'a self,
         limits: &'a [(ResolvedCaller<'a>, &'a Limit)],
     ) -> BoxFuture<'a, Result<Vec<String>, AdjustmentError>> {
-        Box::pin(self.queries.reset(limits))
+        Box::pin(self.fleet.reset(limits))
     }
 
     fn warnings(&self) -> Vec<String> {
@@ -149,8 +149,8 @@ impl Admin for NodeStatus {
         self.control.cluster()
     }
 
-    fn queries(&self) -> Option<ClusterQueries> {
-        Some(self.queries.clone())
+    fn fleet(&self) -> Option<Fleet> {
+        Some(self.fleet.clone())
     }
 
     fn policies(&self) -> Arc<PolicySet> {

@@ -110,10 +110,7 @@ async fn high_latency_link_recovers_within_a_few_round_trips() {
 async fn both_sides_see_partition_and_recovery() {
     let ca = CertificateAuthority::generate().unwrap();
     let faults = no_faults("eu");
-    let with_faults = TransportSettings { faults: Some(faults.clone()), ..config(&ca, "eu", 1) };
-    let mut eu = TransportNode::start(with_faults);
-    let mut us = TransportNode::start(config(&ca, "us", 1));
-    connect(&mut eu, &mut us).await;
+    let (mut eu, mut us) = connected_pair(&ca, Some(faults.clone())).await;
     // One way is enough.
     partition(&faults, true);
     assert_eq!(us.next().await, TransportEvent::Disconnected(eu.incarnation()));
@@ -127,10 +124,7 @@ async fn both_sides_see_partition_and_recovery() {
 async fn injects_one_way_delay() {
     let ca = CertificateAuthority::generate().unwrap();
     let faults = no_faults("eu");
-    let with_faults = TransportSettings { faults: Some(faults.clone()), ..config(&ca, "eu", 1) };
-    let mut eu = TransportNode::start(with_faults);
-    let mut us = TransportNode::start(config(&ca, "us", 1));
-    connect(&mut eu, &mut us).await;
+    let (mut eu, mut us) = connected_pair(&ca, Some(faults.clone())).await;
     let delay = Duration::from_millis(300);
     let request = FaultsRequest {
         to: "us".into(),

@@ -23,9 +23,7 @@ async fn begin_all_streams(connection: &Connection) -> Vec<SendStream> {
 #[tokio::test]
 async fn unfinished_streams_are_bounded_and_close_the_connection() {
     let ca = CertificateAuthority::generate().unwrap();
-    let mut eu = TransportNode::start(config(&ca, "eu", 1));
-    let mut us = TransportNode::start(config(&ca, "us", 1));
-    connect(&mut eu, &mut us).await;
+    let (mut eu, us) = connected_pair(&ca, None).await;
     let raw = RawQuicClient::with_certificate(&ca, "ap");
     let (connection, _hello) = raw.introduced(&eu, "ap").await;
     assert!(matches!(eu.next().await, TransportEvent::Connected(_)));
@@ -79,9 +77,7 @@ async fn unread_messages_apply_backpressure_without_loss() {
 #[tokio::test]
 async fn greedy_peers_do_not_starve_others() {
     let ca = CertificateAuthority::generate().unwrap();
-    let mut eu = TransportNode::start(config(&ca, "eu", 1));
-    let mut us = TransportNode::start(config(&ca, "us", 1));
-    connect(&mut eu, &mut us).await;
+    let (mut eu, us) = connected_pair(&ca, None).await;
     // Each peer can reserve at most `MAX_STREAMS` maximum-size messages.
     let peers = MAX_RECEIVED_BYTES / MAX_MESSAGE_BYTES / MAX_STREAMS as usize + 1;
     let mut kept = Vec::new();
@@ -131,9 +127,7 @@ async fn reports_oversized_messages_as_unreadable() {
 #[tokio::test]
 async fn close_after_delays_then_reconnects() {
     let ca = CertificateAuthority::generate().unwrap();
-    let mut eu = TransportNode::start(config(&ca, "eu", 1));
-    let mut us = TransportNode::start(config(&ca, "us", 1));
-    connect(&mut eu, &mut us).await;
+    let (mut eu, us) = connected_pair(&ca, None).await;
     let asked = tokio::time::Instant::now();
     eu.transport.close_after(&us.incarnation(), Duration::from_millis(300), "no room");
     assert_eq!(eu.next().await, TransportEvent::Disconnected(us.incarnation()));
@@ -144,9 +138,7 @@ async fn close_after_delays_then_reconnects() {
 #[tokio::test]
 async fn rejects_a_node_until_quarantine_expires() {
     let ca = CertificateAuthority::generate().unwrap();
-    let mut eu = TransportNode::start(config(&ca, "eu", 1));
-    let mut us = TransportNode::start(config(&ca, "us", 1));
-    connect(&mut eu, &mut us).await;
+    let (mut eu, mut us) = connected_pair(&ca, None).await;
     eu.transport.quarantine(&id("us"), Duration::from_secs(5));
     assert_eq!(eu.next().await, TransportEvent::Disconnected(us.incarnation()));
     assert_eq!(us.next().await, TransportEvent::Disconnected(eu.incarnation()));

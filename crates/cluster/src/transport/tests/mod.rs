@@ -128,3 +128,14 @@ async fn connect(a: &mut TransportNode, b: &mut TransportNode) {
     assert_eq!(a.next().await, TransportEvent::Connected(b.incarnation()));
     assert_eq!(b.next().await, TransportEvent::Connected(a.incarnation()));
 }
+
+/// Connects a node in `eu`, which injects `faults`, with one in `us`.
+async fn connected_pair(
+    ca: &CertificateAuthority,
+    faults: Option<Arc<FaultInjector>>,
+) -> (TransportNode, TransportNode) {
+    let mut eu = TransportNode::start(TransportSettings { faults, ..config(ca, "eu", 1) });
+    let mut us = TransportNode::start(config(ca, "us", 1));
+    connect(&mut eu, &mut us).await;
+    (eu, us)
+}

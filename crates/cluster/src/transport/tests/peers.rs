@@ -9,9 +9,7 @@ use crate::transport::{
 #[tokio::test]
 async fn two_nodes_send_each_other_frames() {
     let ca = CertificateAuthority::generate().unwrap();
-    let mut eu = TransportNode::start(config(&ca, "eu", 1));
-    let mut us = TransportNode::start(config(&ca, "us", 1));
-    connect(&mut eu, &mut us).await;
+    let (mut eu, mut us) = connected_pair(&ca, None).await;
 
     let large = Bytes::from(vec![7; MAX_FRAME_BYTES]);
     eu.transport.send(&us.incarnation(), large.clone()).unwrap();
@@ -54,9 +52,7 @@ async fn ignores_advertised_address_of_remote_region_peer() {
 #[tokio::test]
 async fn routes_gossip_via_another_node_in_the_region() {
     let ca = CertificateAuthority::generate().unwrap();
-    let mut eu = TransportNode::start(config(&ca, "eu", 1));
-    let mut us = TransportNode::start(config(&ca, "us", 1));
-    connect(&mut eu, &mut us).await;
+    let (eu, us) = connected_pair(&ca, None).await;
     let mut messages = us.transport.membership_messages();
     let [in_us, in_ap] = ["us", "ap"].map(|region| NodeId::new(region, "other").unwrap());
 
@@ -70,9 +66,7 @@ async fn routes_gossip_via_another_node_in_the_region() {
 async fn simultaneous_dials_converge_without_loss() {
     let ca = CertificateAuthority::generate().unwrap();
     for _ in 0..20 {
-        let mut eu = TransportNode::start(config(&ca, "eu", 1));
-        let mut us = TransportNode::start(config(&ca, "us", 1));
-        connect(&mut eu, &mut us).await;
+        let (mut eu, mut us) = connected_pair(&ca, None).await;
         // No frame is lost, and no disconnect is reported.
         for round in 0..20 {
             let there = format!("to us {round}");
@@ -90,9 +84,7 @@ async fn simultaneous_dials_converge_without_loss() {
 #[tokio::test]
 async fn detects_clean_shutdown_immediately() {
     let ca = CertificateAuthority::generate().unwrap();
-    let mut eu = TransportNode::start(config(&ca, "eu", 1));
-    let mut us = TransportNode::start(config(&ca, "us", 1));
-    connect(&mut eu, &mut us).await;
+    let (mut eu, us) = connected_pair(&ca, None).await;
     let start = tokio::time::Instant::now();
     us.transport.close().await;
     assert_eq!(eu.next().await, TransportEvent::Disconnected(us.incarnation()));
@@ -189,9 +181,7 @@ async fn connected_incarnation_wins_over_a_duplicate() {
 #[tokio::test]
 async fn a_full_queue_drops_the_newest_and_counts() {
     let ca = CertificateAuthority::generate().unwrap();
-    let mut eu = TransportNode::start(config(&ca, "eu", 1));
-    let mut us = TransportNode::start(config(&ca, "us", 1));
-    connect(&mut eu, &mut us).await;
+    let (eu, mut us) = connected_pair(&ca, None).await;
 
     // Nothing else runs on this thread between these calls.
     let send = |n: usize| eu.transport.send(&us.incarnation(), n.to_string().into());
@@ -219,9 +209,7 @@ async fn a_full_queue_drops_the_newest_and_counts() {
 #[tokio::test]
 async fn reconnects_after_connection_task_panics() {
     let ca = CertificateAuthority::generate().unwrap();
-    let mut eu = TransportNode::start(config(&ca, "eu", 1));
-    let mut us = TransportNode::start(config(&ca, "us", 1));
-    connect(&mut eu, &mut us).await;
+    let (mut eu, mut us) = connected_pair(&ca, None).await;
     let inner = eu.transport.inner.clone();
     let broken = inner.registry.of_node(&id("us")).unwrap();
     connection::supervise(&inner, &broken, async { panic!("for the test") }).await;

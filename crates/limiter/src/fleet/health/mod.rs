@@ -6,7 +6,12 @@ use std::{
     time::Duration,
 };
 
-use bincode::{Decode, Encode};
+use bincode::{
+    Decode, Encode,
+    de::Decoder,
+    enc::Encoder,
+    error::{DecodeError, EncodeError},
+};
 use futures_util::future::{join_all, select_ok};
 use serde::Serialize;
 use tidegate_core::{
@@ -16,14 +21,14 @@ use tidegate_core::{
 use tokio::{sync::Mutex, time::timeout};
 
 use super::{
-    ClusterQueries,
-    regions::{RegionQuery, read},
-    replaced::ReplacedNodes,
+    Fleet,
+    rpc::{RegionQuery, read},
 };
-use crate::{
-    background::overload,
-    control::{NodeProblem, ProblemKind},
-};
+use crate::control::{NodeProblem, ProblemKind};
+use replaced::{Liveness, ReplacedNodes};
+
+mod replaced;
+mod store_outage;
 
 const REGION_TIMEOUT: Duration = Duration::from_secs(2);
 const SIBLING_TIMEOUT: Duration = Duration::from_secs(1);
@@ -97,7 +102,8 @@ pub struct FleetProblem {
 type ProblemSource = Box<dyn Fn() -> (Vec<NodeProblem>, Vec<String>) + Send + Sync>;
 
 #[derive(Default)]
-pub(super) struct FleetState {
+pub(crate) struct HealthState {
+    liveness: parking_lot::Mutex<Liveness>,
     problem_source: OnceLock<ProblemSource>,
     cache: Mutex<Option<(MonoTime, Arc<FleetStatus>)>>,
 }
@@ -116,7 +122,7 @@ impl IncarnationId {
     }
 }
 
-#[derive(Debug, Encode, Decode)]
+#[derive(Debug)]
 struct NodeReport {
     id: IncarnationId,
     version: String,
@@ -127,25 +133,39 @@ struct NodeReport {
     warnings: Vec<String>,
 }
 
-impl NodeReport {
-    /// Turns overload into a warning for the wire. A 0.3 node cannot decode [`ProblemKind::Overload`], and would list the
-    /// sender as unreachable.
-    fn demote_overload(&mut self) {
-        let problems =
-            self.problems.extract_if(.., |problem| problem.kind == ProblemKind::Overload);
-        self.warnings.extend(problems.map(|problem| problem.text));
-    }
+/// Overload travels as a warning with this prefix, which must not change. A 0.3 node cannot decode
+/// [`ProblemKind::Overload`], and would list the sender as unreachable.
+const OVERLOAD_TAG: &str = "overload is shedding checks";
 
-    /// Reverses [`Self::demote_overload`].
-    fn promote_overload(&mut self) {
-        let texts = self.warnings.extract_if(.., |text| text.starts_with(overload::PROBLEM_PREFIX));
-        self.problems.extend(texts.map(|text| NodeProblem { kind: ProblemKind::Overload, text }));
+impl Encode for NodeReport {
+    fn encode<E: Encoder>(&self, encoder: &mut E) -> Result<(), EncodeError> {
+        let Self { id, version, policy_hash, silent_regions, .. } = self;
+        let mut problems = self.problems.clone();
+        let mut warnings = self.warnings.clone();
+        for overload in problems.extract_if(.., |problem| problem.kind == ProblemKind::Overload) {
+            let detail = overload.text.trim_start_matches(OVERLOAD_TAG);
+            warnings.push(format!("{OVERLOAD_TAG}{detail}"));
+        }
+        (id, version, policy_hash, problems, silent_regions, warnings).encode(encoder)
     }
 }
 
+impl<Context> Decode<Context> for NodeReport {
+    fn decode<D: Decoder<Context = Context>>(decoder: &mut D) -> Result<Self, DecodeError> {
+        let (id, version, policy_hash, problems, silent_regions, warnings) =
+            Decode::decode(decoder)?;
+        let mut node = Self { id, version, policy_hash, problems, silent_regions, warnings };
+        let texts = node.warnings.extract_if(.., |text| text.starts_with(OVERLOAD_TAG));
+        node.problems.extend(texts.map(|text| NodeProblem { kind: ProblemKind::Overload, text }));
+        Ok(node)
+    }
+}
+
+bincode::impl_borrow_decode!(NodeReport);
+
 /// The merged observations of one or more nodes.
 #[derive(Debug, Default, Encode, Decode)]
-pub(super) struct HealthReport {
+pub(crate) struct HealthReport {
     nodes: Vec<NodeReport>,
     /// Peers that were seen running.
     seen: BTreeSet<IncarnationId>,
@@ -153,11 +173,11 @@ pub(super) struct HealthReport {
     departed: BTreeSet<IncarnationId>,
 }
 
-impl ClusterQueries {
+impl Fleet {
     /// Collects the health of every region and node. Takes at most 3 s, and is cached for 500 ms.
     pub async fn fleet_status(&self) -> Arc<FleetStatus> {
         let clock = self.limiter().clock();
-        let mut cache = self.fleet.cache.lock().await;
+        let mut cache = self.health.cache.lock().await;
         if let Some((collected_at, status)) = &*cache
             && clock.now().since(*collected_at) < CACHE_TTL
         {
@@ -188,7 +208,7 @@ impl ClusterQueries {
         &self,
         source: impl Fn() -> (Vec<NodeProblem>, Vec<String>) + Send + Sync + 'static,
     ) {
-        self.fleet.problem_source.get_or_init(|| Box::new(source));
+        self.health.problem_source.get_or_init(|| Box::new(source));
     }
 
     async fn query_health(&self, region: &str) -> Option<HealthReport> {
@@ -214,27 +234,23 @@ impl ClusterQueries {
     }
 
     /// The reports of this node and its siblings.
-    pub(super) async fn region_health(&self) -> HealthReport {
-        let region = self.own_region();
-        let siblings = self.peers_in(region);
-        let query = RegionQuery::NodeHealth;
-        let requests =
-            siblings.iter().map(|peer| timeout(SIBLING_TIMEOUT, self.send(peer, region, &query)));
-
-        let responses = join_all(requests).await.into_iter().flatten().flatten();
-        responses
-            .filter_map(|bytes| read(&bytes).ok())
-            .fold(self.node_health(), HealthReport::merge)
+    pub(crate) async fn region_health(&self) -> HealthReport {
+        let siblings = self.ask_siblings(&RegionQuery::NodeHealth, SIBLING_TIMEOUT).await;
+        siblings.into_iter().fold(self.node_health(), HealthReport::merge)
     }
 
-    pub(super) fn node_health(&self) -> HealthReport {
-        let source = self.fleet.problem_source.get();
+    pub(crate) fn node_health(&self) -> HealthReport {
+        let source = self.health.problem_source.get();
         let (mut problems, warnings) = source
             .map_or_else(|| (self.control.problems(), self.control.warnings()), |source| source());
         problems.sort_by_key(|problem| problem.kind);
+        let overload: Vec<_> =
+            problems.extract_if(.., |problem| problem.kind == ProblemKind::Overload).collect();
+        problems.truncate(MAX_NODE_PROBLEMS);
+        problems.extend(overload);
 
         let incarnation = self.limiter().engine().incarnation();
-        let mut node = NodeReport {
+        let node = NodeReport {
             id: IncarnationId::new(&incarnation.id, incarnation.boot),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             policy_hash: self.limiter().policies().hash.to_string(),
@@ -242,8 +258,6 @@ impl ClusterQueries {
             silent_regions: self.control.silent_regions(),
             warnings,
         };
-        node.demote_overload();
-        node.problems.truncate(MAX_NODE_PROBLEMS);
         HealthReport { nodes: vec![node], ..self.observed_peers() }
     }
 
@@ -303,7 +317,6 @@ impl HealthReport {
     }
 
     fn summarize(mut self, regions: &[String], replaced: ReplacedNodes) -> FleetStatus {
-        self.nodes.iter_mut().for_each(NodeReport::promote_overload);
         self.suppress_symptoms(regions);
         let mut regions: Vec<_> = regions.iter().map(|region| self.region_status(region)).collect();
 
@@ -443,21 +456,25 @@ const fn standard_action(kind: ProblemKind) -> Option<&'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::codec;
 
     #[test]
     fn overload_travels_as_a_warning() {
-        let text = format!("{}: add nodes", overload::PROBLEM_PREFIX);
-        let mut node = NodeReport {
+        let text = "overload is shedding checks: add nodes";
+        let node = NodeReport {
             id: IncarnationId { region: "eu".into(), node: "eu-0".into(), boot: 1 },
             version: String::new(),
             policy_hash: String::new(),
-            problems: vec![NodeProblem { kind: ProblemKind::Overload, text }],
+            problems: vec![NodeProblem { kind: ProblemKind::Overload, text: text.into() }],
             silent_regions: Vec::new(),
             warnings: vec!["no persistence".into()],
         };
-        node.demote_overload();
-        assert!(node.problems.is_empty());
+        let bytes = codec::encode(&node);
+        let none = Vec::<String>::new();
+        let warnings = vec!["no persistence", text];
+        assert_eq!(bytes, codec::encode(&(&node.id, "", "", &none, &none, warnings)));
 
+        let node = read(&bytes).unwrap();
         let report = HealthReport { nodes: vec![node], ..HealthReport::default() };
         let status = report.summarize(&["eu".to_owned()], ReplacedNodes::new());
         assert_eq!(status.problems[0].kind, ProblemKind::Overload);

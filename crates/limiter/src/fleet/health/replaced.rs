@@ -13,8 +13,11 @@ use tidegate_cluster::transport::Transport;
 use tidegate_core::time::{ClusterTime, Micros};
 use tidegate_system::clock;
 
-use super::{ClusterQueries, RegionStatus, regions::RegionQuery};
-use crate::background::siblings::{REGISTRATION_TTL, RENEW_INTERVAL};
+use super::RegionStatus;
+use crate::{
+    background::siblings::{REGISTRATION_TTL, RENEW_INTERVAL},
+    fleet::{Fleet, rpc::RegionQuery},
+};
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// After a store outage or data loss, running nodes get this many readings to register again.
@@ -69,7 +72,7 @@ impl Liveness {
     }
 }
 
-impl ClusterQueries {
+impl Fleet {
     /// Keeps this node registered in its store, and tracks the registrations of its siblings. Never returns.
     pub(crate) async fn watch_registrations(&self) {
         let store = self.limiter().store();
@@ -86,7 +89,7 @@ impl ClusterQueries {
             let registered =
                 listed.filter(|_| is_intact).map(|listed| self.registered_nodes(listed));
             let reached = self.reached_nodes();
-            self.liveness.lock().record(self.limiter().cluster_time(), registered, &reached);
+            self.health.liveness.lock().record(self.limiter().cluster_time(), registered, &reached);
         }
     }
 
@@ -114,9 +117,9 @@ impl ClusterQueries {
     }
 
     /// The replaced ones among some nodes of this region, with the times by which they stopped in Unix microseconds.
-    pub(super) fn local_replaced(&self, nodes: &[String]) -> Vec<(String, u64)> {
+    pub(crate) fn local_replaced(&self, nodes: &[String]) -> Vec<(String, u64)> {
         let reached = self.reached_nodes();
-        let liveness = self.liveness.lock();
+        let liveness = self.health.liveness.lock();
         let unreached = nodes.iter().filter(|node| !reached.contains(*node));
         unreached.filter_map(|node| Some((node.clone(), liveness.stopped_by(node)?.0))).collect()
     }

@@ -5,21 +5,17 @@
 
 use std::{sync::atomic::Ordering, time::Duration};
 
-use futures_util::future::join_all;
-use tokio::time::{self, Instant, timeout};
+use tokio::time::{self, Instant};
 use tracing::warn;
 
-use super::{
-    ClusterQueries,
-    regions::{RegionQuery, read},
-};
+use crate::fleet::{Fleet, rpc::RegionQuery};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const SIBLING_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long new evidence must last to reverse the first verdict. Nodes do not all reconnect at the same instant.
 const REVERSAL_DELAY: Duration = Duration::from_secs(5);
 
-impl ClusterQueries {
+impl Fleet {
     /// Keeps the verdict current, and returns once the node has started with a working store.
     pub(crate) async fn watch_store_outage(&self) {
         // Waiting for the store gives gossip the time to find the siblings.
@@ -48,13 +44,8 @@ impl ClusterQueries {
             return Some(false);
         }
 
-        let region = self.own_region();
-        let query = RegionQuery::StoreReachable;
-        let siblings = self.peers_in(region);
-        let requests =
-            siblings.iter().map(|peer| timeout(SIBLING_TIMEOUT, self.send(peer, region, &query)));
-        let mut responses = join_all(requests).await.into_iter().flatten().flatten();
-        Some(!responses.any(|bytes| matches!(read(&bytes), Ok(true))))
+        let reachable = self.ask_siblings::<bool>(&RegionQuery::StoreReachable, SIBLING_TIMEOUT);
+        Some(!reachable.await.contains(&true))
     }
 
     fn set_store_outage(&self, is_outage: bool) {

@@ -14,12 +14,12 @@ use serde::{Deserialize, Serialize};
 use tidegate_core::policy::{Limit, Scope};
 
 pub(super) use region::{ReadQuery, WriteQuery};
-pub use row::{CallerQuota, ImportRow, MatchedBy};
+pub use row::{ImportRow, MatchedBy};
 
 use super::{
-    ClusterQueries, LimitChoice, QueryError,
+    Fleet, LimitChoice, QueryError,
     barrier::{self, BARRIER_TIMEOUT, Barrier, NodeOutcome},
-    regions::RegionQuery,
+    rpc::RegionQuery,
 };
 use crate::{callers::CallerId, control::ProblemKind};
 use region::{Reading, Write};
@@ -73,7 +73,7 @@ pub enum ImportOutcome {
     },
 }
 
-/// One planned round. Nothing is written until it is passed to [`ClusterQueries::apply_import`].
+/// One planned round. Nothing is written until it is passed to [`Fleet::apply_import`].
 #[derive(Debug)]
 pub struct ImportPlan {
     /// The policy's name.
@@ -88,7 +88,7 @@ pub struct ImportPlan {
 /// One caller's readings, by the name of the region that made them.
 type Readings<'a> = BTreeMap<&'a str, &'a Reading>;
 
-impl ClusterQueries {
+impl Fleet {
     /// Validates up to [`MAX_IMPORT_ROWS`] rows and, unless this is a `dry_run`, computes their shortfalls.
     ///
     /// # Errors
@@ -204,11 +204,7 @@ impl ClusterQueries {
         let query = RegionQuery::RegionBarrier(barrier);
         let responses =
             self.gather::<Vec<NodeOutcome>>(&self.regions(), &query, BARRIER_TIMEOUT).await;
-
-        if !responses.missing.is_empty() {
-            return Err(QueryError::MissingRegions(responses.missing));
-        }
-        responses.responded.iter().try_for_each(|(_, outcomes)| barrier::require_all(outcomes))
+        responses.require_all()?.iter().try_for_each(|(_, outcomes)| barrier::require_all(outcomes))
     }
 
     /// Returns each region's readings, in the order of `targets`.
@@ -227,11 +223,7 @@ impl ClusterQueries {
                 responses.missing.push((region.clone(), "its response is incomplete".into()));
             }
         }
-        if responses.missing.is_empty() {
-            Ok(responses.responded)
-        } else {
-            Err(QueryError::MissingRegions(responses.missing))
-        }
+        responses.require_all()
     }
 }
 

@@ -16,7 +16,7 @@ use tidegate_core::{
 use super::MAX_IMPORT_ROWS;
 use crate::{
     callers::{Origin, Profile, ProfileHistory, Score, Version, name_key, store_histories},
-    queries::{ClusterQueries, RegionError, caller::find_limit},
+    fleet::{Fleet, RegionError, queries::caller::find_limit},
 };
 
 /// Checks share the store's call limit with an import.
@@ -39,13 +39,13 @@ impl CallerWindow {
 }
 
 #[derive(Debug, Clone, Encode, Decode)]
-pub(in crate::queries) struct ReadQuery {
+pub(crate) struct ReadQuery {
     pub(super) limit: u32,
     pub(super) records: Vec<CallerWindow>,
 }
 
 #[derive(Debug, Clone, Default, Encode, Decode)]
-pub(in crate::queries) struct WriteQuery {
+pub(crate) struct WriteQuery {
     pub(super) limit: u32,
     pub(super) writes: Vec<Write>,
 }
@@ -60,7 +60,7 @@ pub(super) struct Write {
 
 /// A caller's window according to one region.
 #[derive(Debug, Default, Encode, Decode)]
-pub(in crate::queries) struct Reading {
+pub(crate) struct Reading {
     /// Used and refunded units, by region number.
     counts: BTreeMap<u32, (u64, u64)>,
     pub(super) profile: Option<Profile>,
@@ -101,14 +101,11 @@ impl Reading {
     }
 }
 
-impl ClusterQueries {
-    pub(in crate::queries) async fn read_import(
-        &self,
-        query: &ReadQuery,
-    ) -> Result<Vec<Reading>, RegionError> {
+impl Fleet {
+    pub(crate) async fn read_import(&self, query: &ReadQuery) -> Result<Vec<Reading>, RegionError> {
         let policies = self.limiter().policies();
         let (policy, limit) = find_limit(&policies, query.limit)?;
-        let store = LimitStore { queries: self, policy, limit };
+        let store = LimitStore { fleet: self, policy, limit };
         let records = &query.records[..query.records.len().min(MAX_IMPORT_ROWS)];
 
         let profiles = store.profiles(records).await?;
@@ -122,13 +119,10 @@ impl ClusterQueries {
         Ok(readings)
     }
 
-    pub(in crate::queries) async fn write_import(
-        &self,
-        query: &WriteQuery,
-    ) -> Result<(), RegionError> {
+    pub(crate) async fn write_import(&self, query: &WriteQuery) -> Result<(), RegionError> {
         let policies = self.limiter().policies();
         let (policy, limit) = find_limit(&policies, query.limit)?;
-        let store = LimitStore { queries: self, policy, limit };
+        let store = LimitStore { fleet: self, policy, limit };
         let writes = &query.writes[..query.writes.len().min(MAX_IMPORT_ROWS)];
 
         store.write_labels(writes).await?;
@@ -139,7 +133,7 @@ impl ClusterQueries {
 
 /// The local store's records of one limit.
 struct LimitStore<'a> {
-    queries: &'a ClusterQueries,
+    fleet: &'a Fleet,
     policy: &'a Policy,
     limit: &'a Limit,
 }
@@ -162,7 +156,7 @@ impl LimitStore<'_> {
             .and_then(|(month, day)| Anchor::new(month, day));
 
         match self
-            .queries
+            .fleet
             .limiter()
             .run_import(purpose, &matched, anchor, WindowId(record.window_id), version)
             .await
@@ -206,12 +200,12 @@ impl LimitStore<'_> {
             return Ok(());
         }
 
-        let charged = before.counts_of(self.queries.own_region()).used;
+        let charged = before.counts_of(self.fleet.own_region()).used;
         let cost = write.charged.saturating_sub(charged).min(MAX_COUNT);
         self.call(Purpose::Report, record, cost, version).await?;
 
         let score = Score::from_usage(before.total().saturating_add(cost), record.quota);
-        let scores = &self.queries.limiter().callers().scores;
+        let scores = &self.fleet.limiter().callers().scores;
         if !self.policy.labels.is_empty() {
             scores.note(self.limit.id, record.caller(), WindowId(record.window_id), score);
         }
@@ -224,14 +218,14 @@ impl LimitStore<'_> {
     ) -> Result<Vec<Option<Profile>>, RegionError> {
         let keys: Vec<_> =
             records.iter().map(|record| name_key(&self.policy.id, record.caller())).collect();
-        let annotations = self.queries.limiter().store().directory().annotations(&keys).await;
+        let annotations = self.fleet.limiter().store().directory().annotations(&keys).await;
         let annotations = annotations?;
         Ok(annotations.into_iter().map(|note| Profile::read(&note?)).collect())
     }
 
     async fn write_labels(&self, writes: &[Write]) -> Result<(), RegionError> {
         // All limits of a policy share a profile, so it must outlive the usage of each.
-        let now = self.queries.limiter().cluster_time();
+        let now = self.fleet.limiter().cluster_time();
         let expiries = self.policy.limits.iter().map(|limit| {
             let latest = limit.window.latest();
             latest.kept_until(latest.end(limit.window.id_at(now)))
@@ -252,7 +246,7 @@ impl LimitStore<'_> {
             updates.push((name_key(&self.policy.id, record.caller()), history.encode().into()));
         }
 
-        let limiter = self.queries.limiter();
+        let limiter = self.fleet.limiter();
         let stored = store_histories(limiter.store().directory(), &updates, Origin::Local, now);
         limiter.callers().names.replicate(stored.await?);
         Ok(())

@@ -12,40 +12,14 @@ use tidegate_core::{
 use super::{ImportOutcome, ImportStatus, region::CallerWindow};
 use crate::{
     callers::{CallerId, Profile},
-    queries::{
-        LimitChoice, QueryError, choose_name,
-        export::{id_fingerprint, unexportable_reason},
+    fleet::{
+        CallerQuota, LimitChoice, QueryError, choose_name,
+        queries::export::{id_fingerprint, unexportable_reason},
     },
 };
 
 /// A label of this many bytes may have been truncated at a character boundary.
 const MIN_TRUNCATED_BYTES: usize = MAX_LABEL_BYTES - 3;
-
-/// A quota that a tier, an override or a request has given a caller.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum CallerQuota {
-    /// The limit does not apply, but usage is counted.
-    Unlimited,
-    /// Units per window.
-    #[serde(untagged)]
-    Units(u64),
-}
-
-// The derive macro does not support `untagged` on a single variant.
-#[cfg(feature = "openapi")]
-impl utoipa::PartialSchema for CallerQuota {
-    fn schema() -> utoipa::openapi::RefOr<utoipa::openapi::Schema> {
-        use utoipa::openapi::{ObjectBuilder, OneOfBuilder, Type};
-
-        let unlimited =
-            ObjectBuilder::new().schema_type(Type::String).enum_values(Some(["unlimited"]));
-        OneOfBuilder::new().item(u64::schema()).item(unlimited).into()
-    }
-}
-
-#[cfg(feature = "openapi")]
-impl utoipa::ToSchema for CallerQuota {}
 
 /// A row to import: an exported row, or only attributes and usage.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

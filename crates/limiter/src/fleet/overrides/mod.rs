@@ -10,7 +10,7 @@ use tidegate_core::{
     store_guard::StoreFailure,
 };
 
-use super::ClusterQueries;
+use super::Fleet;
 use crate::{
     callers::{CallerId, UtcTime},
     codec,
@@ -58,7 +58,7 @@ fn policy_id(policies: &PolicySet, name: &str) -> String {
     policies.named(name).map_or(name, |policy| &*policy.id).to_owned()
 }
 
-impl ClusterQueries {
+impl Fleet {
     /// Lists the unexpired overrides that this node has loaded, the newest first.
     pub fn overrides(&self) -> Vec<ListedOverride> {
         let mut entries = self.select_overrides(|_| true);

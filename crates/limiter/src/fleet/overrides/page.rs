@@ -16,7 +16,7 @@ const VERSION_STEP: u64 = 1_000;
 
 /// The last write to an override.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub(in crate::queries) enum Entry {
+pub(crate) enum Entry {
     Live(Box<Override>),
     Removed(UtcTime),
 }
@@ -36,7 +36,7 @@ impl Entry {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
-pub(in crate::queries) struct Page {
+pub(crate) struct Page {
     /// The version of the newest tombstone that was dropped. An unknown entry that is no newer counts as removed, so
     /// no replica can bring one back, however long it was away.
     floor: u64,

@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     codec,
-    queries::{ClusterQueries, regions::RegionQuery},
+    fleet::{Fleet, rpc::RegionQuery},
 };
 
 const START_INTERVAL: Duration = Duration::from_millis(10);
@@ -39,7 +39,7 @@ const MAX_STORE_CALLS: usize = 4;
 const MAX_ATTEMPTS: usize = 8;
 
 /// A node's copy of the overrides.
-pub(in crate::queries) struct Replica {
+pub(crate) struct Replica {
     pub(super) pages: Vec<Page>,
     digests: Vec<u64>,
     has_changed: bool,
@@ -48,7 +48,7 @@ pub(in crate::queries) struct Replica {
 }
 
 impl Replica {
-    pub(in crate::queries) fn empty() -> Mutex<Self> {
+    pub(crate) fn empty() -> Mutex<Self> {
         Mutex::new(Self {
             pages: vec![Page::default(); OVERRIDE_PAGES],
             digests: vec![0; OVERRIDE_PAGES],
@@ -69,7 +69,7 @@ impl Replica {
     }
 }
 
-impl ClusterQueries {
+impl Fleet {
     /// Polls the store. Never returns.
     pub(crate) async fn watch_overrides(&self) {
         let limiter = self.limiter();
@@ -98,7 +98,7 @@ impl ClusterQueries {
     pub(crate) async fn pull_overrides(&self) {
         // The store may have been wiped, so the first pull starts as soon as a peer connects.
         let connected = async {
-            while self.override_peers().iter().all(|region| self.peers_in(region).is_empty()) {
+            while self.other_regions().iter().all(|region| self.peers_in(region).is_empty()) {
                 sleep(START_INTERVAL).await;
             }
         };
@@ -106,7 +106,7 @@ impl ClusterQueries {
 
         loop {
             let pulls: Vec<_> = self
-                .override_peers()
+                .other_regions()
                 .into_iter()
                 .map(|region| self.pull_override_pages(region))
                 .collect();
@@ -135,7 +135,7 @@ impl ClusterQueries {
     }
 
     /// Returns pages that differ from a peer's. They are chosen at random, so that none starves.
-    pub(in crate::queries) fn override_pages(&self, digests: &[u64]) -> Vec<(usize, Page)> {
+    pub(crate) fn override_pages(&self, digests: &[u64]) -> Vec<(usize, Page)> {
         let replica = self.overrides.lock();
         let differs = |index: &usize| digests.get(*index) != replica.digests.get(*index);
         let mut indices: Vec<_> = (0..OVERRIDE_PAGES).filter(differs).collect();
@@ -147,11 +147,11 @@ impl ClusterQueries {
     /// Sends writes to the other regions, and returns those that did not confirm.
     pub(super) async fn push_overrides(&self, entries: Vec<(Caller, Entry)>) -> Vec<String> {
         let query = RegionQuery::OverrideWrites(entries);
-        self.gather::<()>(&self.override_peers(), &query, PUSH_TIMEOUT).await.missing_regions()
+        self.gather::<()>(&self.other_regions(), &query, PUSH_TIMEOUT).await.missing_regions()
     }
 
     /// Applies and stores another region's writes.
-    pub(in crate::queries) async fn accept_overrides(
+    pub(crate) async fn accept_overrides(
         &self,
         entries: &[(Caller, Entry)],
     ) -> Result<(), StoreError> {
@@ -161,10 +161,6 @@ impl ClusterQueries {
                 .update(Page::index_of(*id), |page| page.insert(*id, entry.clone()));
         }
         self.sync_overrides().await
-    }
-
-    fn override_peers(&self) -> Vec<String> {
-        self.regions().into_iter().filter(|region| region != self.own_region()).collect()
     }
 
     /// Merges the replica with the store in both directions. Applies the replica even if the store fails.

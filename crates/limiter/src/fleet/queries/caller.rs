@@ -13,14 +13,13 @@ use tidegate_core::{
 };
 use tidegate_store::directory::MAX_RANKED;
 
-use super::{
-    ClusterQueries, DenialHistory, LimitChoice, QueryError, RegionError, listed,
-    regions::{RegionQuery, RegionResponses},
+use crate::{
+    callers::{CallerId, Profile, RankBy, name_key},
+    fleet::{DenialHistory, Fleet, LimitChoice, QueryError, RegionError, listed, rpc::RegionQuery},
 };
-use crate::callers::{CallerId, Profile, RankBy, name_key};
 
 /// Timeout for one round of region queries. Listing top callers takes two rounds.
-pub(super) const ROUND_TIMEOUT: Duration = Duration::from_millis(950);
+pub(crate) const ROUND_TIMEOUT: Duration = Duration::from_millis(950);
 /// Maximum number of callers per query.
 const MAX_CALLERS: usize = 2 * MAX_RANKED;
 /// Maximum concurrent reads, which share the store's concurrency limit with checks.
@@ -77,7 +76,7 @@ pub struct CallerLimit {
     pub regions: BTreeMap<String, RegionShare>,
     /// The number of the window that was read.
     #[serde(skip)]
-    pub(super) window_id: u64,
+    pub(crate) window_id: u64,
 }
 
 /// One region's part of a caller's usage.
@@ -93,15 +92,15 @@ pub struct RegionShare {
 
 /// A caller's state in one region's store.
 #[derive(Debug, Encode, Decode)]
-pub(super) struct CallerReading {
-    pub(super) profile: Option<Profile>,
-    pub(super) limits: Vec<LimitReading>,
+pub(crate) struct CallerReading {
+    pub(crate) profile: Option<Profile>,
+    pub(crate) limits: Vec<LimitReading>,
 }
 
 #[derive(Debug, Encode, Decode)]
-pub(super) struct LimitReading {
-    pub(super) capacity: Option<u64>,
-    pub(super) used: u64,
+pub(crate) struct LimitReading {
+    pub(crate) capacity: Option<u64>,
+    pub(crate) used: u64,
     /// Per-region usage replicated to this store so far.
     regions: Vec<(String, u64)>,
     /// Denials in the responding region.
@@ -111,12 +110,12 @@ pub(super) struct LimitReading {
 }
 
 /// Looks up a limit and its policy by limit ID.
-pub(super) fn find_limit(policies: &PolicySet, id: u32) -> Result<(&Policy, &Limit), RegionError> {
+pub(crate) fn find_limit(policies: &PolicySet, id: u32) -> Result<(&Policy, &Limit), RegionError> {
     let found = policies.limit(LimitId(id));
     found.ok_or(RegionError::UnknownLimit)
 }
 
-impl ClusterQueries {
+impl Fleet {
     /// Returns a caller's usage of each limit in a policy.
     ///
     /// # Errors
@@ -130,7 +129,7 @@ impl ClusterQueries {
     }
 
     /// Queries all regions for one caller. A `local` reading determines its quotas and windows.
-    pub(super) async fn caller_of(
+    pub(crate) async fn caller_of(
         &self,
         policy: &Policy,
         id: Caller,
@@ -147,7 +146,7 @@ impl ClusterQueries {
     }
 
     /// Queries `regions` and merges each caller's usage.
-    pub(super) async fn callers(
+    pub(crate) async fn callers(
         &self,
         regions: &[String],
         policy: &Policy,
@@ -160,8 +159,10 @@ impl ClusterQueries {
             limits: limits.iter().map(|limit| limit.id.0).collect(),
             callers: callers.iter().map(|caller| caller.to_bytes()).collect(),
         };
-        let responses: RegionResponses<Vec<CallerReading>> =
-            self.gather(regions, &query, ROUND_TIMEOUT).await.unless_empty()?;
+        let responses = self
+            .gather::<Vec<CallerReading>>(regions, &query, ROUND_TIMEOUT)
+            .await
+            .unless_empty()?;
         let merge = |(index, caller): (usize, &Caller)| {
             let readings = responses.responded.iter();
             let mut readings: Vec<_> =
@@ -198,7 +199,7 @@ impl ClusterQueries {
     }
 
     /// Reads callers in this region's store.
-    pub(super) async fn local_callers(
+    pub(crate) async fn local_callers(
         &self,
         limits: &[u32],
         callers: &[[u8; 16]],
@@ -223,7 +224,7 @@ impl ClusterQueries {
     }
 
     /// Returns a limit's recent local denials by caller, and an upper bound on any caller's unranked denials.
-    pub(super) async fn local_denials(
+    pub(crate) async fn local_denials(
         &self,
         policy: &Policy,
         limit: &Limit,
@@ -242,7 +243,7 @@ impl ClusterQueries {
     }
 
     /// Reads callers' profiles and their usage as a check would see it. Denials are left at 0.
-    pub(super) async fn read_callers(
+    pub(crate) async fn read_callers(
         &self,
         limits: &[(&Policy, &Limit)],
         callers: &[Caller],
@@ -278,7 +279,7 @@ impl ClusterQueries {
         Ok(CallerReading { profile, ..reading })
     }
 
-    pub(super) async fn read_caller(
+    pub(crate) async fn read_caller(
         &self,
         limits: &[(&Policy, &Limit)],
         caller: Caller,

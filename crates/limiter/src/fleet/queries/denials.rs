@@ -11,12 +11,11 @@ use tidegate_core::{
 };
 use tidegate_store::directory::MAX_RANKED;
 
-use super::{
-    ClusterQueries, RegionError,
-    caller::{ROUND_TIMEOUT, find_limit},
-    regions::{RegionQuery, RegionResponses},
+use super::caller::{ROUND_TIMEOUT, find_limit};
+use crate::{
+    callers::{RankBy, denials},
+    fleet::{Fleet, RegionError, rpc::RegionQuery},
 };
-use crate::callers::{RankBy, denials};
 
 /// A caller's denials under one policy in the last 24 to 26 hours.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Encode, Decode)]
@@ -44,7 +43,7 @@ pub struct DenialCount {
     pub count: u64,
 }
 
-impl ClusterQueries {
+impl Fleet {
     /// Returns a caller's denials in all regions. The history is empty if the policy has no `labels`.
     pub async fn denial_history(&self, policy: &Policy, caller: Caller) -> DenialHistory {
         if policy.labels.is_empty() {
@@ -53,8 +52,7 @@ impl ClusterQueries {
         let bans = policy.bans().into_iter().flat_map(|bans| &bans.limits);
         let limits = policy.limits.iter().chain(bans).map(|limit| limit.id.0).collect();
         let query = RegionQuery::Denials { limits, caller: caller.to_bytes() };
-        let responses: RegionResponses<DenialHistory> =
-            self.gather(&self.regions(), &query, ROUND_TIMEOUT).await;
+        let responses = self.gather::<DenialHistory>(&self.regions(), &query, ROUND_TIMEOUT).await;
 
         let mut incomplete = !responses.missing.is_empty();
         let mut entries = Vec::new();
@@ -67,7 +65,7 @@ impl ClusterQueries {
     }
 
     /// Reads a caller's denials in this region's store.
-    pub(super) async fn local_denial_history(
+    pub(crate) async fn local_denial_history(
         &self,
         limits: &[u32],
         caller: [u8; 16],

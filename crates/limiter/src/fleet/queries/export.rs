@@ -3,7 +3,7 @@
 //! Each region sends all of its entries for a slice, and they are merged as in replication. Totals are therefore exact
 //! even while changes are in flight, or when one store has lost data that another still has.
 //!
-//! A [barrier](super::barrier) first ensures that no node is ahead of its store. Store epochs are compared before and
+//! A [barrier](crate::fleet::barrier) first ensures that no node is ahead of its store. Store epochs are compared before and
 //! after, because a store that lost data midway would silently return fewer rows.
 
 use std::{
@@ -30,13 +30,15 @@ use tokio::{sync::OwnedSemaphorePermit, task, time};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::warn;
 
-use super::{
-    CallerQuota, ClusterQueries, LimitChoice, QueryError, RegionError,
-    barrier::{self, BARRIER_TIMEOUT, Barrier, NodeOutcome},
-    caller::find_limit,
-    regions::{RegionQuery, RegionResponses},
+use super::caller::find_limit;
+use crate::{
+    callers::{CallerId, ProfileHistory, UtcTime, name_key},
+    fleet::{
+        Fleet, LimitChoice, QueryError, RegionError,
+        barrier::{self, BARRIER_TIMEOUT, Barrier, NodeOutcome},
+        rpc::{RegionQuery, RegionResponses},
+    },
 };
-use crate::callers::{CallerId, ProfileHistory, UtcTime, name_key};
 
 /// Number of slices fetched concurrently to hide latency.
 const PREFETCH_SLICES: usize = 4;
@@ -63,6 +65,32 @@ pub enum ExportWindow {
     /// The previous window, available until the current one ends.
     Previous,
 }
+
+/// A quota that a tier, an override or a request has given a caller.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum CallerQuota {
+    /// The limit does not apply, but usage is counted.
+    Unlimited,
+    /// Units per window.
+    #[serde(untagged)]
+    Units(u64),
+}
+
+// The derive macro does not support `untagged` on a single variant.
+#[cfg(feature = "openapi")]
+impl utoipa::PartialSchema for CallerQuota {
+    fn schema() -> utoipa::openapi::RefOr<utoipa::openapi::Schema> {
+        use utoipa::openapi::{ObjectBuilder, OneOfBuilder, Type};
+
+        let unlimited =
+            ObjectBuilder::new().schema_type(Type::String).enum_values(Some(["unlimited"]));
+        OneOfBuilder::new().item(u64::schema()).item(unlimited).into()
+    }
+}
+
+#[cfg(feature = "openapi")]
+impl utoipa::ToSchema for CallerQuota {}
 
 /// One caller's usage in a window.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -111,13 +139,13 @@ pub struct ExportRow {
 }
 
 /// A one-way fingerprint of the secret and policy `id` that callers are hashed with.
-pub(super) fn id_fingerprint(secret: &Secret, policy: &Policy) -> String {
+pub(crate) fn id_fingerprint(secret: &Secret, policy: &Policy) -> String {
     let hash = CallerHasher::new(secret).part("export fingerprint").part(&policy.id).finish();
     format!("{:016x}", hash.0[0])
 }
 
 #[derive(Debug, Clone, Encode, Decode)]
-pub(super) struct SliceQuery {
+pub(crate) struct SliceQuery {
     policy: String,
     limit: u32,
     /// The first and the last window. They differ if callers have anchors.
@@ -127,7 +155,7 @@ pub(super) struct SliceQuery {
 
 /// One region's response.
 #[derive(Debug, Default, Encode, Decode)]
-pub(super) struct SliceResponse {
+pub(crate) struct SliceResponse {
     entries: Vec<SliceEntry>,
     /// The callers and windows that have open reservations.
     reserved: BTreeSet<([u8; 16], u64)>,
@@ -163,7 +191,7 @@ type SliceResult = Result<(VecDeque<ExportRow>, Vec<String>), QueryError>;
 /// Context shared by all slices of an export.
 #[derive(Clone)]
 struct ExportJob {
-    queries: ClusterQueries,
+    fleet: Fleet,
     policy: Arc<Policy>,
     limit: Limit,
     window: ExportWindow,
@@ -192,7 +220,7 @@ pub struct Export {
 }
 
 /// Explains why a limit's counters don't reflect its callers' full usage, or returns `None` if they do.
-pub(super) fn unexportable_reason(
+pub(crate) fn unexportable_reason(
     policies: &PolicySet,
     policy: &Policy,
     limit: &Limit,
@@ -212,7 +240,7 @@ pub(super) fn unexportable_reason(
     })
 }
 
-impl ClusterQueries {
+impl Fleet {
     /// Starts an export and reads its first slice. With `allows_missing`, failed regions and nodes are skipped.
     ///
     /// # Errors
@@ -235,7 +263,7 @@ impl ClusterQueries {
             self.limiter().engine().weights().regions().names().map(ToString::to_string).collect();
         removed.retain(|region| !regions.contains(region));
         let mut job = ExportJob {
-            queries: self.clone(),
+            fleet: self.clone(),
             policy: Arc::clone(policy),
             limit: limit.clone(),
             window,
@@ -307,7 +335,7 @@ impl ClusterQueries {
     }
 
     /// Reads a slice of this region's store.
-    pub(super) async fn local_slice(
+    pub(crate) async fn local_slice(
         &self,
         query: &SliceQuery,
     ) -> Result<SliceResponse, RegionError> {
@@ -511,7 +539,7 @@ impl ExportJob {
             }
             _ => self.limit.window,
         };
-        window.id_at(self.queries.limiter().cluster_time()) > self.id_in(window).next()
+        window.id_at(self.fleet.limiter().cluster_time()) > self.id_in(window).next()
     }
 
     fn window_ids(&self) -> RangeInclusive<u64> {
@@ -547,11 +575,11 @@ impl ExportJob {
         query: &RegionQuery,
         timeout: Duration,
     ) -> Result<Vec<(String, T)>, QueryError> {
-        let mut responses = self.queries.gather(&self.regions, query, timeout).await;
+        let mut responses = self.fleet.gather(&self.regions, query, timeout).await;
         for _ in 1..ATTEMPTS {
             if !responses.missing.is_empty() {
                 time::sleep(PAUSE).await;
-                let again = self.queries.gather(&responses.missing_regions(), query, timeout).await;
+                let again = self.fleet.gather(&responses.missing_regions(), query, timeout).await;
                 responses.responded.extend(again.responded);
                 responses.missing = again.missing;
             }
@@ -579,7 +607,7 @@ impl ExportJob {
 
         // Only the fleet status remembers nodes that vanished without shutting down.
         let mut missing = BTreeSet::new();
-        let fleet = self.queries.fleet_status().await;
+        let fleet = self.fleet.fleet_status().await;
         for status in &fleet.regions {
             missing
                 .extend(status.nodes.iter().map(|node| format!("{}/{}", status.region, node.node)));
@@ -663,7 +691,7 @@ impl ExportJob {
     /// Returns regions that have usage but are unknown to gossip. With `cluster.regions` set, such regions were removed
     /// and are not reported.
     fn unknown_regions(&self, responses: &[(String, SliceResponse)]) -> Vec<(String, String)> {
-        if !self.queries.control.present_regions().is_empty() {
+        if !self.fleet.control.present_regions().is_empty() {
             return Vec::new();
         }
         let names = self.region_names();
@@ -716,7 +744,7 @@ impl ExportJob {
         let mut names = self.region_names();
         let policy_id: Arc<str> = (*self.policy.id).into();
         let limit_id: Arc<str> = self.limit.stable_id().into();
-        let fingerprint = id_fingerprint(&self.queries.limiter().secret(), &self.policy);
+        let fingerprint = id_fingerprint(&self.fleet.limiter().secret(), &self.policy);
         let mut rows: VecDeque<ExportRow> = VecDeque::new();
         for ((caller, window_id, region, ..), counts) in
             entries.into_iter().filter(|(_, counts)| counts.net() > 0)

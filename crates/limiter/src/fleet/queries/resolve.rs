@@ -12,14 +12,13 @@ use tidegate_core::{
 };
 use tidegate_store::StoreError;
 
-use super::{
-    CallerUse, ClusterQueries, QueryError,
-    caller::{CallerReading, ROUND_TIMEOUT},
-    regions::{RegionQuery, RegionResponses},
+use super::caller::{CallerReading, ROUND_TIMEOUT};
+use crate::{
+    callers::{Profile, ResolvedCaller},
+    fleet::{CallerUse, Fleet, QueryError, rpc::RegionQuery},
 };
-use crate::callers::{Profile, ResolvedCaller};
 
-impl ClusterQueries {
+impl Fleet {
     /// Resolves a caller from its latest profile in any region. Returns `None` if it has no stored profile.
     ///
     /// # Errors
@@ -32,8 +31,8 @@ impl ClusterQueries {
     ) -> Result<Option<ResolvedCaller<'a>>, QueryError> {
         let limits = policy.limits.iter().take(1).map(|limit| limit.id.0).collect();
         let query = RegionQuery::Callers { limits, callers: vec![id.to_bytes()] };
-        let responses: RegionResponses<Vec<CallerReading>> =
-            self.gather(&self.regions(), &query, ROUND_TIMEOUT).await;
+        let responses =
+            self.gather::<Vec<CallerReading>>(&self.regions(), &query, ROUND_TIMEOUT).await;
 
         let readings = responses.responded.into_iter().flat_map(|(_, readings)| readings);
         let newest =

@@ -8,13 +8,10 @@ use tidegate_core::ids::Caller;
 use tidegate_store::directory::CallerSlice;
 use tokio::time::Instant;
 
-use super::{
-    ClusterQueries, QueryError, RegionError, listed,
-    regions::{RegionQuery, RegionResponses},
-};
 use crate::{
     callers::{CallerId, Profile, names_of},
     codec,
+    fleet::{Fleet, QueryError, RegionError, listed, rpc::RegionQuery},
 };
 
 /// Maximum number of results.
@@ -48,12 +45,12 @@ pub struct FoundCaller {
 
 /// One region's matches, as `(policy, caller, profile)`.
 #[derive(Debug, Default, Encode, Decode)]
-pub(super) struct NameMatches {
+pub(crate) struct NameMatches {
     found: Vec<(String, [u8; 16], Profile)>,
     more: bool,
 }
 
-impl ClusterQueries {
+impl Fleet {
     /// Finds callers with a label equal to `name`, ignoring ASCII case. Falls back to substring matching if there are
     /// none.
     ///
@@ -80,8 +77,8 @@ impl ClusterQueries {
 
     async fn search_for(&self, name: &str, is_exact: bool) -> Result<SearchResult, QueryError> {
         let query = RegionQuery::Search { name: name.to_owned(), is_exact };
-        let responses: RegionResponses<NameMatches> = self
-            .gather(&self.regions(), &query, SEARCH_TIMEOUT + SEARCH_TIMEOUT / 2)
+        let responses = self
+            .gather::<NameMatches>(&self.regions(), &query, SEARCH_TIMEOUT + SEARCH_TIMEOUT / 2)
             .await
             .unless_empty()?;
         let policies = self.limiter().policies();
@@ -109,7 +106,7 @@ impl ClusterQueries {
     }
 
     /// Searches the names in this region's store.
-    pub(super) async fn local_matches(
+    pub(crate) async fn local_matches(
         &self,
         name: &str,
         is_exact: bool,

@@ -8,7 +8,7 @@ use tidegate_store::directory::{CallerSlice, MAX_RANKED};
 use crate::{
     CheckRequest, Decision, Limiter, LimiterTasks, RateLimiter as _, SettleRequest,
     callers::{CallerId, RankBy, ThresholdEvent, names_of},
-    queries::{ExportWindow, LimitChoice, QueryError, TopCallers},
+    fleet::{ExportWindow, LimitChoice, QueryError, TopCallers},
     service::ReportRequest,
 };
 
@@ -40,7 +40,7 @@ async fn check(limiter: &Limiter, customer: &str, tier: &str, cost: u64) -> Deci
 async fn top(tasks: &LimiterTasks, limit: &str, by: RankBy, first: &str) -> TopCallers {
     let choice = LimitChoice { policy: None, limit: Some(limit) };
     for _ in 0..3_000 {
-        let top = tasks.queries().top(choice, by, 3).await.unwrap();
+        let top = tasks.fleet().top(choice, by, 3).await.unwrap();
         let labels = top.callers.first().and_then(|caller| caller.labels.as_ref());
         if labels.is_some_and(|labels| labels["customer"] == first) {
             return top;
@@ -91,12 +91,12 @@ async fn unlimited_caller_is_counted_but_shows_no_limit() {
     assert_eq!((first.used, first.quota, first.share), ((1 << 39) + 20, None, None));
     check(&limiter, "friend", "large", 3).await;
 
-    let queries = tasks.queries();
+    let fleet = tasks.fleet();
     let choice = |limit| LimitChoice { policy: None, limit: Some(limit) };
-    let mut export = queries.export(choice("quota"), ExportWindow::Current, false).await.unwrap();
+    let mut export = fleet.export(choice("quota"), ExportWindow::Current, false).await.unwrap();
     assert_eq!(export.next_rows().await.unwrap().unwrap()[0].used, (1 << 39) + 23);
     assert_eq!(export.next_rows().await, Ok(None));
-    let concurrency = queries.export(choice("parallel"), ExportWindow::Current, false).await;
+    let concurrency = fleet.export(choice("parallel"), ExportWindow::Current, false).await;
     assert!(matches!(concurrency, Err(QueryError::Unsupported(_))));
 }
 
@@ -108,7 +108,7 @@ async fn exports_unlabeled_caller_without_billing_dates() {
     let attributes = [("api_key", "k"), ("date", "2026-01-31")];
     assert!(limiter.check(CheckRequest::new(&attributes, 7)).await.unwrap().allowed);
     let choice = LimitChoice { policy: None, limit: Some("quota") };
-    let mut export = tasks.queries().export(choice, ExportWindow::Current, false).await.unwrap();
+    let mut export = tasks.fleet().export(choice, ExportWindow::Current, false).await.unwrap();
     let row = &export.next_rows().await.unwrap().unwrap()[0];
     assert_eq!((row.used, row.window_end), (7, None));
 }
@@ -125,7 +125,7 @@ async fn report_that_omits_a_label_stores_the_others_and_its_date() {
     limiter.report(ReportRequest::new(&attributes, 7)).await.unwrap();
 
     let choice = LimitChoice { policy: None, limit: Some("quota") };
-    let mut export = tasks.queries().export(choice, ExportWindow::Current, false).await.unwrap();
+    let mut export = tasks.fleet().export(choice, ExportWindow::Current, false).await.unwrap();
     let row = &export.next_rows().await.unwrap().unwrap()[0];
     assert_eq!(row.labels.as_ref().unwrap()["customer"], "acme");
     assert!(row.window_end.is_some());
@@ -144,7 +144,7 @@ async fn an_export_does_not_bill_expired_reservations() {
     }
     tokio::time::sleep(2 * ttl).await;
     let choice = LimitChoice { policy: None, limit: Some("quota") };
-    let mut export = tasks.queries().export(choice, ExportWindow::Current, false).await.unwrap();
+    let mut export = tasks.fleet().export(choice, ExportWindow::Current, false).await.unwrap();
     assert_eq!(export.next_rows().await.unwrap().unwrap()[0].used, 3);
 }
 
@@ -189,7 +189,7 @@ async fn denial_history_keeps_each_reason() {
     check(&limiter, "acme", "large", 20_000).await;
 
     for _ in 0..3_000 {
-        let history = tasks.queries().caller("plan", id).await.unwrap().denials;
+        let history = tasks.fleet().caller("plan", id).await.unwrap().denials;
         let counts = ["blocked", "cost_exceeds_limit"].map(|reason| {
             let entries = history.entries.iter().filter(|entry| entry.reason == reason);
             entries.map(|entry| entry.count).sum::<u64>()
@@ -216,7 +216,7 @@ async fn scan_raises_missed_events() {
     tasks.control().change_policies(|_| PolicySet::parse(POLICIES).unwrap());
     let policy = &limiter.policies().policies[0];
     for slice in (0..CallerSlice::COUNT).map(CallerSlice::new) {
-        tasks.queries().review(policy, &policy.limits[0], slice).await.unwrap();
+        tasks.fleet().review(policy, &policy.limits[0], slice).await.unwrap();
     }
     limiter.events_queued().await;
     let (events, _) =

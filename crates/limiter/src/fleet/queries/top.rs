@@ -11,12 +11,11 @@ use serde::Serialize;
 use tidegate_core::{ids::Caller, policy::Scope};
 use tidegate_store::directory::{MAX_RANKED, Scoring};
 
-use super::{
-    CallerLimit, ClusterQueries, LimitChoice, QueryError, RegionError,
-    caller::{ROUND_TIMEOUT, find_limit},
-    regions::{RegionQuery, RegionResponses},
+use super::caller::{ROUND_TIMEOUT, find_limit};
+use crate::{
+    callers::{CallerId, RankBy, Score},
+    fleet::{CallerLimit, Fleet, LimitChoice, QueryError, RegionError, rpc::RegionQuery},
 };
-use crate::callers::{CallerId, RankBy, Score};
 
 /// Maximum number of top callers returned.
 pub const MAX_TOP: usize = 100;
@@ -62,13 +61,13 @@ impl TopCaller {
 
 /// One region's response in the first round.
 #[derive(Debug, Default, Encode, Decode)]
-pub(super) struct Candidates {
+pub(crate) struct Candidates {
     scores: Vec<([u8; 16], u64)>,
     /// Upper bound on this region's contribution to any score not listed in `scores`.
     unlisted: u64,
 }
 
-impl ClusterQueries {
+impl Fleet {
     /// Returns a limit's top `count` callers across all regions, up to [`MAX_TOP`]. Completes within two seconds.
     ///
     /// # Errors
@@ -98,8 +97,10 @@ impl ClusterQueries {
             by,
             count: (count + EXTRA_CANDIDATES) as u32,
         };
-        let first: RegionResponses<Candidates> =
-            self.gather(&self.regions(), &query, ROUND_TIMEOUT).await.unless_empty()?;
+        let first = self
+            .gather::<Candidates>(&self.regions(), &query, ROUND_TIMEOUT)
+            .await
+            .unless_empty()?;
         let adds_up = by == RankBy::Denied || by == RankBy::Used && limit.scope == Scope::Region;
         let mut scores = HashMap::new();
         let mut unlisted = 0_u64;
@@ -144,7 +145,7 @@ impl ClusterQueries {
     }
 
     /// Returns the top callers in the local rankings, with their current scores.
-    pub(super) async fn local_candidates(
+    pub(crate) async fn local_candidates(
         &self,
         limit: u32,
         by: RankBy,

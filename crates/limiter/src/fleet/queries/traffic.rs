@@ -3,17 +3,14 @@
 use std::{cmp::Reverse, sync::Arc, time::Duration};
 
 use bincode::{Decode, Encode};
-use futures_util::future::join_all;
 use serde::Serialize;
 use tidegate_core::time::Micros;
-use tokio::time::timeout;
 
-use super::{
-    ClusterQueries,
-    caller::ROUND_TIMEOUT,
-    regions::{RegionQuery, RegionResponses, read},
+use super::caller::ROUND_TIMEOUT;
+use crate::{
+    fleet::{Fleet, rpc::RegionQuery},
+    telemetry::{LimitTraffic, RequestCounts},
 };
-use crate::telemetry::{LimitTraffic, RequestCounts};
 
 /// Maximum policies reported per node. The busiest are kept.
 const MAX_POLICIES: usize = 100;
@@ -68,7 +65,7 @@ pub struct PolicyTraffic {
     pub limits: Vec<LimitTraffic>,
 }
 
-impl ClusterQueries {
+impl Fleet {
     /// Returns request counts for all nodes, cached for up to 500 ms. Contains no caller data.
     pub async fn traffic(&self) -> Arc<ClusterTraffic> {
         let (mut last, clock) = (self.traffic.lock().await, self.limiter().clock());
@@ -77,8 +74,7 @@ impl ClusterQueries {
         {
             return Arc::clone(traffic);
         }
-        let responses: RegionResponses<RegionTraffic> =
-            self.gather(&self.regions(), &RegionQuery::Traffic, ROUND_TIMEOUT).await;
+        let responses = self.gather(&self.regions(), &RegionQuery::Traffic, ROUND_TIMEOUT).await;
         let missing_regions = responses.missing_regions();
         let regions = responses.responded.into_iter().map(|(_, traffic)| traffic).collect();
         Arc::clone(
@@ -87,20 +83,15 @@ impl ClusterQueries {
     }
 
     /// The requests of this node and of its siblings.
-    pub(super) async fn local_traffic(&self) -> RegionTraffic {
-        let region = self.own_region();
-        let query = &RegionQuery::NodeTraffic;
-        let siblings = self.peers_in(region);
-        let responses =
-            siblings.iter().map(|peer| timeout(SIBLING_TIMEOUT, self.send(peer, region, query)));
-        let responses = join_all(responses).await.into_iter().flatten().flatten();
-        let mut nodes: Vec<NodeTraffic> = responses.filter_map(|bytes| read(&bytes).ok()).collect();
+    pub(crate) async fn local_traffic(&self) -> RegionTraffic {
+        let mut nodes: Vec<NodeTraffic> =
+            self.ask_siblings(&RegionQuery::NodeTraffic, SIBLING_TIMEOUT).await;
         nodes.push(self.node_traffic());
         nodes.sort_by(|one, other| one.node.cmp(&other.node));
-        RegionTraffic { region: region.to_owned(), nodes }
+        RegionTraffic { region: self.own_region().to_owned(), nodes }
     }
 
-    pub(super) fn node_traffic(&self) -> NodeTraffic {
+    pub(crate) fn node_traffic(&self) -> NodeTraffic {
         let limiter = self.limiter();
         let active = self.limiter().policies();
         let metrics = limiter.metrics();

@@ -12,12 +12,11 @@ use tidegate_cluster::transport::RequestError;
 use tidegate_core::engine::BacklogFull;
 use tidegate_store::StoreError;
 
-use super::reconfigure::ChangeError;
-use crate::service::AdjustmentError;
+use crate::{fleet::reconfigure::ChangeError, service::AdjustmentError};
 
 /// The reason that a region or node could not serve a query. Messages are shown after its name.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum RegionError {
+pub(crate) enum RegionError {
     /// The query was never sent to its region, so it is safe to try another route.
     #[error("none of its nodes can be reached")]
     NoRoute,
@@ -64,18 +63,23 @@ pub(super) enum RegionError {
     Remote(String),
 }
 
+/// The encoding of [`RegionError::NoRoute`], the only remote error that a sender acts on. It must not change.
+const NO_ROUTE: &str = "none of its nodes can be reached";
+
 /// Errors travel as text, so that adding a variant does not change the wire format.
 impl Encode for RegionError {
     fn encode<E: Encoder>(&self, encoder: &mut E) -> Result<(), EncodeError> {
-        self.to_string().encode(encoder)
+        match self {
+            Self::NoRoute => NO_ROUTE.encode(encoder),
+            other => other.to_string().encode(encoder),
+        }
     }
 }
 
 impl<Context> Decode<Context> for RegionError {
     fn decode<D: Decoder<Context = Context>>(decoder: &mut D) -> Result<Self, DecodeError> {
         let message = String::decode(decoder)?;
-        // A relay's `NoRoute` is the only remote error that the sender acts on.
-        Ok(if message == Self::NoRoute.to_string() { Self::NoRoute } else { Self::Remote(message) })
+        Ok(if message == NO_ROUTE { Self::NoRoute } else { Self::Remote(message) })
     }
 }
 

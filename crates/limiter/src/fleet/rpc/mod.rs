@@ -1,4 +1,4 @@
-//! Sends queries to other regions and serves queries from peers.
+//! Node-to-node requests: the messages, their routing to a region, and their dispatch to handlers.
 
 use std::time::Duration;
 
@@ -10,17 +10,21 @@ use tidegate_core::ids::{Caller, Incarnation};
 use tokio::{task::JoinSet, time::timeout};
 
 use super::{
-    ClusterQueries, QueryError, RegionError,
+    Fleet, QueryError,
     barrier::Barrier,
-    events::UsageQuery,
-    export::SliceQuery,
     handoff::Hint,
     import::{ReadQuery, WriteQuery},
+    label_replication::ProfileQuery,
     overrides::Entry,
-    profiles::ProfileQuery,
+    queries::export::SliceQuery,
     resets::WireReset,
+    threshold_events::UsageQuery,
 };
 use crate::{callers::RankBy, codec, control::ConnectionState};
+
+pub(crate) use error::RegionError;
+
+mod error;
 
 /// Maximum number of peer queries served concurrently.
 const MAX_CONCURRENT_QUERIES: usize = 64;
@@ -29,7 +33,7 @@ const MAX_ATTEMPTS: usize = 3;
 
 /// A query to one region. Limits and callers are identified by their raw IDs.
 #[derive(Debug, Clone, Encode, Decode)]
-pub(super) enum RegionQuery {
+pub(crate) enum RegionQuery {
     /// The callers that may be among the first `count` of a limit.
     Candidates { limit: u32, by: RankBy, count: u32 },
     /// The usage of the given callers under limits of one policy.
@@ -81,23 +85,32 @@ pub(super) enum RegionQuery {
 }
 
 /// The responses of regions, by their names.
-pub(super) struct RegionResponses<T> {
-    pub(super) responded: Vec<(String, T)>,
+pub(crate) struct RegionResponses<T> {
+    pub(crate) responded: Vec<(String, T)>,
     /// The regions that failed, each with the reason.
-    pub(super) missing: Vec<(String, String)>,
+    pub(crate) missing: Vec<(String, String)>,
 }
 
 impl<T> RegionResponses<T> {
-    pub(super) fn responding(&self) -> Vec<String> {
+    pub(crate) fn responding(&self) -> Vec<String> {
         self.responded.iter().map(|(region, _)| region.clone()).collect()
     }
 
-    pub(super) fn missing_regions(&self) -> Vec<String> {
+    pub(crate) fn missing_regions(&self) -> Vec<String> {
         self.missing.iter().map(|(region, _)| region.clone()).collect()
     }
 
+    /// Fails unless every region responded.
+    pub(crate) fn require_all(self) -> Result<Vec<(String, T)>, QueryError> {
+        if self.missing.is_empty() {
+            Ok(self.responded)
+        } else {
+            Err(QueryError::MissingRegions(self.missing))
+        }
+    }
+
     /// Fails if no region responded.
-    pub(super) fn unless_empty(self) -> Result<Self, QueryError> {
+    pub(crate) fn unless_empty(self) -> Result<Self, QueryError> {
         if self.responded.is_empty() {
             Err(QueryError::MissingRegions(self.missing))
         } else {
@@ -106,14 +119,14 @@ impl<T> RegionResponses<T> {
     }
 }
 
-impl ClusterQueries {
+impl Fleet {
     /// The name of this node's region.
     pub fn own_region(&self) -> &str {
         self.control.config().id.region.as_str()
     }
 
     /// Returns the configured and connected regions, or all regions known to gossip if none are configured.
-    pub(super) fn regions(&self) -> Vec<String> {
+    pub(crate) fn regions(&self) -> Vec<String> {
         let mut regions: Vec<_> =
             self.control.present_regions().iter().map(ToString::to_string).collect();
         let is_open = regions.is_empty();
@@ -126,8 +139,12 @@ impl ClusterQueries {
         regions
     }
 
+    pub(crate) fn other_regions(&self) -> Vec<String> {
+        self.regions().into_iter().filter(|region| region != self.own_region()).collect()
+    }
+
     /// Returns a region's connected nodes, in random order.
-    pub(super) fn peers_in(&self, region: &str) -> Vec<Incarnation> {
+    pub(crate) fn peers_in(&self, region: &str) -> Vec<Incarnation> {
         let connections =
             self.control.network().transport().into_iter().flat_map(Transport::connections);
         let working = connections.filter(|one| !one.silent).map(|one| one.incarnation);
@@ -137,7 +154,7 @@ impl ClusterQueries {
     }
 
     /// Queries `regions` concurrently, with a timeout of `within` for each.
-    pub(super) async fn gather<T: Decode<()>>(
+    pub(crate) async fn gather<T: Decode<()>>(
         &self,
         regions: &[String],
         query: &RegionQuery,
@@ -155,6 +172,19 @@ impl ClusterQueries {
             }
         }
         responses
+    }
+
+    /// Queries the other nodes of this region concurrently, and returns the responses that arrive in time.
+    pub(crate) async fn ask_siblings<T: Decode<()>>(
+        &self,
+        query: &RegionQuery,
+        within: Duration,
+    ) -> Vec<T> {
+        let region = self.own_region();
+        let siblings = self.peers_in(region);
+        let requests = siblings.iter().map(|peer| timeout(within, self.send(peer, region, query)));
+        let responses = join_all(requests).await.into_iter().flatten().flatten();
+        responses.filter_map(|bytes| read(&bytes).ok()).collect()
     }
 
     /// Returns a region's encoded response. With `may_relay`, a sibling may relay the query.
@@ -190,7 +220,7 @@ impl ClusterQueries {
     }
 
     /// Sends a query for a region to one node.
-    pub(super) async fn send(
+    pub(crate) async fn send(
         &self,
         peer: &Incarnation,
         region: &str,
@@ -216,25 +246,15 @@ impl ClusterQueries {
                 codec::encode(&self.local_matches(name, *is_exact).await?)
             }
             RegionQuery::Slice(slice) => codec::encode(&self.local_slice(slice).await?),
-            RegionQuery::Resets(resets) => {
-                self.apply_resets(resets).await?;
-                Vec::new()
-            }
-            RegionQuery::Handoff(hint) => {
-                self.accept_hint(hint)?;
-                Vec::new()
-            }
+            RegionQuery::Resets(resets) => codec::encode(&self.apply_resets(resets).await?),
+            RegionQuery::Handoff(hint) => codec::encode(&self.accept_hint(hint)?),
             RegionQuery::OverridePages(digests) => codec::encode(&self.override_pages(digests)),
             RegionQuery::OverrideWrites(entries) => {
-                self.accept_overrides(entries).await?;
-                Vec::new()
+                codec::encode(&self.accept_overrides(entries).await?)
             }
             RegionQuery::StoreReachable => codec::encode(&self.limiter().store().is_reachable()),
             RegionQuery::ImportRead(query) => codec::encode(&self.read_import(query).await?),
-            RegionQuery::ImportWrite(query) => {
-                self.write_import(query).await?;
-                Vec::new()
-            }
+            RegionQuery::ImportWrite(query) => codec::encode(&self.write_import(query).await?),
             RegionQuery::Profiles(query) => codec::encode(&self.handle_profiles(query).await?),
             RegionQuery::ConfigProgress => codec::encode(&self.local_progress()),
             RegionQuery::ProposeRegions { after, weights } => {
@@ -281,6 +301,6 @@ impl ClusterQueries {
     }
 }
 
-pub(super) fn read<T: Decode<()>>(bytes: &[u8]) -> Result<T, RegionError> {
+pub(crate) fn read<T: Decode<()>>(bytes: &[u8]) -> Result<T, RegionError> {
     codec::decode(bytes).ok_or(RegionError::Undecodable)
 }

@@ -1,4 +1,4 @@
-//! The check path: plan, run one store transaction, complete.
+//! The check path: plan, run one store transaction, complete. The fallback for a missed deadline comes last.
 
 use std::{ops::ControlFlow, pin::pin, sync::Arc, time::Duration};
 
@@ -25,9 +25,6 @@ use super::{
     uncancellable::Uncancellable,
 };
 use crate::{service::CheckError, telemetry::TraceSpan};
-
-/// Grace period past the deadline for a reply that is already being evaluated.
-const MAX_EVALUATION: Duration = Duration::from_millis(1);
 
 /// The flows in which a check of a batch has been shed. Later checks in them are shed at once, since a batch has one
 /// response and their waits would add up.
@@ -78,107 +75,6 @@ impl Limiter {
         }
     }
 
-    /// Plans the store call, or returns a decision if no call is needed or possible.
-    #[inline]
-    pub(super) fn plan(
-        &self,
-        limits: CheckLimits,
-        secret: &Secret,
-        check: &IncomingCheck<'_>,
-    ) -> Result<ControlFlow<LimiterDecision, (StoreCommand, PendingCheck)>, CheckError> {
-        let (inner, IncomingCheck { now, subjects, purpose, options, .. }) = (&self.0, *check);
-        let plan = inner.engine.plan_limits(limits, secret, now, subjects, purpose, options);
-        let decision = match plan {
-            CheckPlan::Send(command, pending) if self.has_started() => {
-                return Ok(ControlFlow::Continue((command, pending)));
-            }
-            CheckPlan::Send(command, pending) => {
-                inner.without_store(pending, inner.store.unreachable_error(&command))
-            }
-            CheckPlan::Unmatched => {
-                if purpose == Purpose::Charge {
-                    inner.metrics.events.unmatched.inc();
-                }
-                (Decision::unlimited(), None)
-            }
-            CheckPlan::Unlimited => (Decision::unlimited(), None),
-            CheckPlan::Replayed(decision) => (*decision, None),
-            CheckPlan::IdempotencyMismatch => return Err(CheckError::IdempotencyMismatch),
-        };
-        Ok(ControlFlow::Break(decision))
-    }
-
-    /// Decides a check with Redis, falling back to `on_store_failure` if the deadline passes.
-    async fn decide_within(
-        &self,
-        check: &IncomingCheck<'_>,
-        batch: Option<&ShedFlows>,
-        deadline: Duration,
-    ) -> Result<LimiterDecision, CheckError> {
-        let early = TimeoutRace::default();
-        let deadline = self.0.deadline_from(check.now, deadline);
-        let deciding = self.decide_by_redis(check, batch, deadline, &early);
-        let mut deciding = pin!(deciding);
-        let mut deadline = self.0.clock.timer_at(deadline.reply_by);
-        let outcome = loop {
-            if let Ok(outcome) = time::timeout_at(deadline, deciding.as_mut()).await {
-                break outcome?;
-            }
-            if let Some(result) = self.decide_early(check, &early) {
-                self.0.metrics.store_failed(StoreFailure::Timeout);
-                return result;
-            }
-            deadline = Instant::now() + MAX_EVALUATION;
-        };
-
-        match outcome {
-            CheckOutcome::Decided(result) => result,
-            CheckOutcome::TimedOut(_guard) => {
-                self.decide_early(check, &early).expect("the guard holds back the reply")
-            }
-        }
-    }
-
-    /// Applies `on_store_failure` while the call is still in flight. Returns `None` if the reply is already being
-    /// evaluated.
-    fn decide_early(
-        &self,
-        check: &IncomingCheck<'_>,
-        early: &TimeoutRace,
-    ) -> Option<Result<LimiterDecision, CheckError>> {
-        let inner = &self.0;
-        let result = match self.plan_again(check) {
-            Ok(ControlFlow::Continue(pending)) => {
-                let decision = inner.engine.decide_early(inner.clock.now(), &pending, early)?;
-                inner.wake_tasks();
-                return Some(Ok((decision, Some(StoreFailure::Timeout.into()))));
-            }
-            Ok(ControlFlow::Break(decision)) => Ok((decision, None)),
-            Err(error) => Err(error),
-        };
-        let allowed = result.as_ref().is_ok_and(|(decision, _)| decision.allowed);
-        early.claim(allowed).then_some(result)
-    }
-
-    /// Plans a second pending check for the fallback decision, because the store call owns the first.
-    fn plan_again(
-        &self,
-        check: &IncomingCheck<'_>,
-    ) -> Result<ControlFlow<Decision, PendingCheck>, CheckError> {
-        let IncomingCheck { subjects, purpose, options, .. } = *check;
-        let policies = self.policies();
-        let now = self.0.clock.now();
-
-        match self.0.engine.plan_with(&policies, &self.secret(), now, subjects, purpose, options)? {
-            CheckPlan::Send(_, pending) => Ok(ControlFlow::Continue(pending)),
-            CheckPlan::Unmatched | CheckPlan::Unlimited => {
-                Ok(ControlFlow::Break(Decision::unlimited()))
-            }
-            CheckPlan::Replayed(decision) => Ok(ControlFlow::Break(*decision)),
-            CheckPlan::IdempotencyMismatch => Err(CheckError::IdempotencyMismatch),
-        }
-    }
-
     /// Decides a check from the Redis reply. `early` arbitrates the race with a fallback decision.
     async fn decide_by_redis(
         &self,
@@ -189,8 +85,9 @@ impl Limiter {
     ) -> Result<CheckOutcome, CheckError> {
         let decided = |decision| Ok(CheckOutcome::Decided(Ok(decision)));
         let inner = &self.0;
-        let purpose = check.purpose;
         let op = op_of(check.purpose);
+
+        // Plan.
         let policies = inner.policies.load();
         let secret = self.secret();
         let limits = CheckLimits::find(&policies, &secret, check.subjects, check.options)?;
@@ -202,12 +99,13 @@ impl Limiter {
         let _waiting = check.span.and_then(|span| span::of_store(span, &inner.store));
         pending.allow_early_decision(early.clone());
 
+        // Send, alone or with other checks of the same records. Whoever sends a check also completes it.
         let flow = inner.known_callers.classify(&command);
         if batch.is_some_and(|shed| shed.lock().contains(&flow)) {
             return decided(inner.without_store(pending, StoreFailure::Overload.into()));
         }
         let terms = CallTerms { flow, deadline: Some(deadline) };
-        let coalesces = purpose == Purpose::Charge
+        let coalesces = check.purpose == Purpose::Charge
             && inner.store.is_single_shard(&command)
             && can_coalesce(&command);
         let role = if coalesces {
@@ -244,6 +142,36 @@ impl Limiter {
             ControlFlow::Continue(pending) => inner.without_store(pending, error),
             ControlFlow::Break(decision) => (decision, None),
         })
+    }
+
+    /// Plans the store call, or returns a decision if no call is needed or possible.
+    #[inline]
+    pub(super) fn plan(
+        &self,
+        limits: CheckLimits,
+        secret: &Secret,
+        check: &IncomingCheck<'_>,
+    ) -> Result<ControlFlow<LimiterDecision, (StoreCommand, PendingCheck)>, CheckError> {
+        let (inner, IncomingCheck { now, subjects, purpose, options, .. }) = (&self.0, *check);
+        let plan = inner.engine.plan_limits(limits, secret, now, subjects, purpose, options);
+        let decision = match plan {
+            CheckPlan::Send(command, pending) if self.has_started() => {
+                return Ok(ControlFlow::Continue((command, pending)));
+            }
+            CheckPlan::Send(command, pending) => {
+                inner.without_store(pending, inner.store.unreachable_error(&command))
+            }
+            CheckPlan::Unmatched => {
+                if purpose == Purpose::Charge {
+                    inner.metrics.events.unmatched.inc();
+                }
+                (Decision::unlimited(), None)
+            }
+            CheckPlan::Unlimited => (Decision::unlimited(), None),
+            CheckPlan::Replayed(decision) => (*decision, None),
+            CheckPlan::IdempotencyMismatch => return Err(CheckError::IdempotencyMismatch),
+        };
+        Ok(ControlFlow::Break(decision))
     }
 }
 
@@ -330,6 +258,82 @@ impl LimiterInner {
             Completion::Retry(..) | Completion::IdempotencyMismatch => {
                 unreachable!("only a store says so")
             }
+        }
+    }
+}
+
+/// Grace period past the deadline for a reply that is already being evaluated.
+const MAX_EVALUATION: Duration = Duration::from_millis(1);
+
+impl Limiter {
+    /// Decides a check with Redis, falling back to `on_store_failure` if the deadline passes.
+    async fn decide_within(
+        &self,
+        check: &IncomingCheck<'_>,
+        batch: Option<&ShedFlows>,
+        deadline: Duration,
+    ) -> Result<LimiterDecision, CheckError> {
+        let early = TimeoutRace::default();
+        let deadline = self.0.deadline_from(check.now, deadline);
+        let deciding = self.decide_by_redis(check, batch, deadline, &early);
+        let mut deciding = pin!(deciding);
+        let mut deadline = self.0.clock.timer_at(deadline.reply_by);
+        let outcome = loop {
+            if let Ok(outcome) = time::timeout_at(deadline, deciding.as_mut()).await {
+                break outcome?;
+            }
+            if let Some(result) = self.decide_early(check, &early) {
+                self.0.metrics.store_failed(StoreFailure::Timeout);
+                return result;
+            }
+            deadline = Instant::now() + MAX_EVALUATION;
+        };
+
+        match outcome {
+            CheckOutcome::Decided(result) => result,
+            CheckOutcome::TimedOut(_guard) => {
+                self.decide_early(check, &early).expect("the guard holds back the reply")
+            }
+        }
+    }
+
+    /// Applies `on_store_failure` while the call is still in flight. Returns `None` if the reply is already being
+    /// evaluated.
+    fn decide_early(
+        &self,
+        check: &IncomingCheck<'_>,
+        early: &TimeoutRace,
+    ) -> Option<Result<LimiterDecision, CheckError>> {
+        let inner = &self.0;
+        let result = match self.plan_again(check) {
+            Ok(ControlFlow::Continue(pending)) => {
+                let decision = inner.engine.decide_early(inner.clock.now(), &pending, early)?;
+                inner.wake_tasks();
+                return Some(Ok((decision, Some(StoreFailure::Timeout.into()))));
+            }
+            Ok(ControlFlow::Break(decision)) => Ok((decision, None)),
+            Err(error) => Err(error),
+        };
+        let allowed = result.as_ref().is_ok_and(|(decision, _)| decision.allowed);
+        early.claim(allowed).then_some(result)
+    }
+
+    /// Plans a second pending check for the fallback decision, because the store call owns the first.
+    fn plan_again(
+        &self,
+        check: &IncomingCheck<'_>,
+    ) -> Result<ControlFlow<Decision, PendingCheck>, CheckError> {
+        let IncomingCheck { subjects, purpose, options, .. } = *check;
+        let policies = self.policies();
+        let now = self.0.clock.now();
+
+        match self.0.engine.plan_with(&policies, &self.secret(), now, subjects, purpose, options)? {
+            CheckPlan::Send(_, pending) => Ok(ControlFlow::Continue(pending)),
+            CheckPlan::Unmatched | CheckPlan::Unlimited => {
+                Ok(ControlFlow::Break(Decision::unlimited()))
+            }
+            CheckPlan::Replayed(decision) => Ok(ControlFlow::Break(*decision)),
+            CheckPlan::IdempotencyMismatch => Err(CheckError::IdempotencyMismatch),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The limiter, which connects the engine to the store. See `decide` for the check path.
+//! Drives the engine for each request, by running its commands against the store. See `decide` for the check path.
 
 use std::{
     sync::{

@@ -17,24 +17,17 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tidegate_core::policy::MAX_LABEL_BYTES;
 use tidegate_limiter::{
-    internal::{CallerId, RankBy},
-    queries::{
-        CallerUse, ClusterQueries, Export, ExportRow, ExportWindow, FleetStatus, LimitChoice,
-        MAX_TOP, QueryError, RegionChange, RegionsReport, SearchResult, TopCallers,
+    fleet::{
+        CallerUse, Export, ExportRow, ExportWindow, Fleet, FleetStatus, LimitChoice, MAX_TOP,
+        QueryError, RegionChange, RegionsReport, SearchResult, TopCallers,
     },
+    internal::{CallerId, RankBy},
 };
-use tidegate_listener::{
-    body::{self, MAX_BODY_BYTES},
-    problem::HttpProblem,
-    response,
-};
+use tidegate_listener::{problem::HttpProblem, response};
 use utoipa::ToSchema;
 
-use super::credit::credit;
-use crate::{
-    api::http::parse_body,
-    audit::{Actor, AuditEvent},
-};
+use super::{credit::credit, json_body::JsonBody};
+use crate::audit::{Actor, AuditEvent};
 
 /// Time allowed to flush a failed export's last line before aborting the connection.
 const LAST_LINE: Duration = Duration::from_millis(100);
@@ -81,7 +74,7 @@ struct SearchRequest {
     name: String,
 }
 
-pub(super) fn routes<S>(queries: ClusterQueries) -> Router<S> {
+pub(super) fn routes<S>(fleet: Fleet) -> Router<S> {
     Router::new()
         .route("/v1/top", get(top))
         .route("/v1/export", get(export))
@@ -95,7 +88,7 @@ pub(super) fn routes<S>(queries: ClusterQueries) -> Router<S> {
         .route("/v1/credit", post(credit))
         .route("/v1/cluster/regions", get(regions).post(change_regions))
         .merge(super::overrides::routes())
-        .with_state(queries)
+        .with_state(fleet)
 }
 
 /// List the cluster's regions.
@@ -103,8 +96,8 @@ pub(super) fn routes<S>(queries: ClusterQueries) -> Router<S> {
     get, path = "/v1/cluster/regions", tag = "operators",
     responses((status = 200, description = "The regions.", body = RegionsReport)),
 )]
-async fn regions(State(queries): State<ClusterQueries>) -> Result<Response, HttpProblem> {
-    to_response(queries.change_regions(None).await)
+async fn regions(State(fleet): State<Fleet>) -> Result<Response, HttpProblem> {
+    to_response(fleet.change_regions(None).await)
 }
 
 /// Advance a change of regions by one step.
@@ -119,14 +112,13 @@ async fn regions(State(queries): State<ClusterQueries>) -> Result<Response, Http
     ),
 )]
 async fn change_regions(
-    State(queries): State<ClusterQueries>,
+    State(fleet): State<Fleet>,
     Extension(actor): Extension<Actor>,
-    body: Body,
+    JsonBody(change): JsonBody<RegionChange>,
 ) -> Result<Response, HttpProblem> {
-    let change: RegionChange = parse_body(&body::read(body, MAX_BODY_BYTES).await?)?;
     let detail = json!(change).to_string();
     let event = AuditEvent { detail: Some(&detail), ..AuditEvent::new("change_regions") };
-    to_response(actor.track(&[event], queries.change_regions(Some(&change))).await)
+    to_response(actor.track(&[event], fleet.change_regions(Some(&change))).await)
 }
 
 fn read<T>(query: Result<Query<T>, QueryRejection>) -> Result<T, HttpProblem> {
@@ -167,7 +159,7 @@ fn to_response(result: Result<impl Serialize, QueryError>) -> Result<Response, H
     }))),
 )]
 async fn top(
-    State(queries): State<ClusterQueries>,
+    State(fleet): State<Fleet>,
     query: Result<Query<TopQuery>, QueryRejection>,
 ) -> Result<Response, HttpProblem> {
     let TopQuery { policy, limit, by, count } = read(query)?;
@@ -179,7 +171,7 @@ async fn top(
         ));
     }
     let choice = LimitChoice { policy: policy.as_deref(), limit: limit.as_deref() };
-    to_response(queries.top(choice, by, count).await)
+    to_response(fleet.top(choice, by, count).await)
 }
 
 /// Find callers by name.
@@ -189,14 +181,13 @@ async fn top(
     responses((status = 200, description = "The matching callers.", body = SearchResult)),
 )]
 async fn search(
-    State(queries): State<ClusterQueries>,
-    body: Body,
+    State(fleet): State<Fleet>,
+    JsonBody(SearchRequest { name }): JsonBody<SearchRequest>,
 ) -> Result<Response, HttpProblem> {
-    let SearchRequest { name } = parse_body(&body::read(body, MAX_BODY_BYTES).await?)?;
     if !(1..=MAX_LABEL_BYTES).contains(&name.len()) {
         return Err(HttpProblem::field("name", format!("expected 1 to {MAX_LABEL_BYTES} bytes")));
     }
-    to_response(queries.search(&name).await)
+    to_response(fleet.search(&name).await)
 }
 
 /// Read one caller's usage across all regions.
@@ -206,11 +197,11 @@ async fn search(
     responses((status = 200, description = "The usage.", body = CallerUse)),
 )]
 async fn caller(
-    State(queries): State<ClusterQueries>,
+    State(fleet): State<Fleet>,
     Path((policy, id)): Path<(String, String)>,
 ) -> Result<Response, HttpProblem> {
     let id = id.parse::<CallerId>().map_err(|error| HttpProblem::field("id", error.to_string()))?;
-    to_response(queries.caller(&policy, id).await)
+    to_response(fleet.caller(&policy, id).await)
 }
 
 /// Read the health of every region and node.
@@ -218,12 +209,12 @@ async fn caller(
     get, path = "/v1/cluster/status", tag = "operators",
     responses((status = 200, description = "The status, healthy or not, within 2 s.", body = FleetStatus)),
 )]
-async fn fleet_status(State(queries): State<ClusterQueries>) -> Response {
-    response::json(StatusCode::OK, &queries.fleet_status().await)
+async fn fleet_status(State(fleet): State<Fleet>) -> Response {
+    response::json(StatusCode::OK, &fleet.fleet_status().await)
 }
 
-async fn traffic(State(queries): State<ClusterQueries>) -> Response {
-    response::json(StatusCode::OK, &queries.traffic().await)
+async fn traffic(State(fleet): State<Fleet>) -> Response {
+    response::json(StatusCode::OK, &fleet.traffic().await)
 }
 
 /// Export every caller's usage.
@@ -242,14 +233,14 @@ async fn traffic(State(queries): State<ClusterQueries>) -> Response {
     ),
 )]
 async fn export(
-    State(queries): State<ClusterQueries>,
+    State(fleet): State<Fleet>,
     Extension(actor): Extension<Actor>,
     query: Result<Query<ExportQuery>, QueryRejection>,
 ) -> Result<Response, HttpProblem> {
     let ExportQuery { policy, limit, window, allow_missing } = read(query)?;
     let choice = LimitChoice { policy: policy.as_deref(), limit: limit.as_deref() };
     let export =
-        queries.export(choice, window, allow_missing).await.map_err(|error| problem(&error))?;
+        fleet.export(choice, window, allow_missing).await.map_err(|error| problem(&error))?;
     actor.record(&AuditEvent {
         policy: Some(export.policy_name()),
         limit: Some(export.limit_name()),

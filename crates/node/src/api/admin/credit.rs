@@ -11,7 +11,7 @@ use tidegate_core::{
     engine::CreditOutcome,
     policy::{Algorithm, MAX_QUOTA},
 };
-use tidegate_limiter::{internal::UtcTime, queries::ClusterQueries};
+use tidegate_limiter::{fleet::Fleet, internal::UtcTime};
 use tidegate_listener::{problem::HttpProblem, response};
 use utoipa::ToSchema;
 
@@ -83,7 +83,7 @@ struct CreditResponse<'a> {
     ),
 )]
 pub(super) async fn credit(
-    State(queries): State<ClusterQueries>,
+    State(fleet): State<Fleet>,
     Extension(actor): Extension<Actor>,
     request: Request,
 ) -> Result<Response, HttpProblem> {
@@ -94,11 +94,11 @@ pub(super) async fn credit(
     }
 
     let attributes = as_attributes(&attributes);
-    let policies = queries.limiter().policies();
+    let policies = fleet.limiter().policies();
     let resolver = Resolver {
-        queries: Some(&queries),
+        fleet: Some(&fleet),
         policies: &policies,
-        secret: queries.limiter().secret(),
+        secret: fleet.limiter().secret(),
         policy: policy.as_deref(),
         limit: limit.as_deref(),
     };
@@ -115,7 +115,7 @@ pub(super) async fn credit(
         return Err(ChoiceError::SeveralLimits(names.collect::<Vec<_>>().join(", ")).into());
     };
 
-    let pending = queries.limiter().credit(caller, limit, amount, idempotency_key.as_deref());
+    let pending = fleet.limiter().credit(caller, limit, amount, idempotency_key.as_deref());
     let granted = actor.track(&[audit_event("credit", target, Some(amount))], pending).await;
     let CreditOutcome { credit, quota, used, until } = granted.map_err(to_problem)?;
 

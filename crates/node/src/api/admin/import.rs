@@ -1,26 +1,17 @@
 //! `POST /v1/import`: one round of an import.
 
-use axum::{Extension, body::Body, extract::State, http::StatusCode, response::Response};
+use axum::{Extension, extract::State, http::StatusCode, response::Response};
 use serde::{Deserialize, Serialize};
-use tidegate_limiter::queries::{
-    ClusterQueries, ImportOutcome, ImportRow, LimitChoice, MAX_IMPORT_ROWS,
-};
-use tidegate_listener::{
-    body::{self, MAX_BATCH_BYTES},
-    problem::HttpProblem,
-    response,
-};
+use tidegate_limiter::fleet::{Fleet, ImportOutcome, ImportRow, LimitChoice, MAX_IMPORT_ROWS};
+use tidegate_listener::{body::MAX_BATCH_BYTES, problem::HttpProblem, response};
 use utoipa::ToSchema;
 
-use super::callers::problem;
-use crate::{
-    api::http::parse_body,
-    audit::{Actor, AuditEvent},
-};
+use super::{callers::problem, json_body::JsonBody};
+use crate::audit::{Actor, AuditEvent};
 
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct ImportRequest {
+pub(super) struct ImportRequest {
     /// The policy name. Required if there is more than one.
     policy: Option<String>,
     /// The limit name. Required if there is more than one.
@@ -51,17 +42,16 @@ struct ImportResult<'a> {
     ),
 )]
 pub(super) async fn import(
-    State(queries): State<ClusterQueries>,
+    State(fleet): State<Fleet>,
     Extension(actor): Extension<Actor>,
-    body: Body,
+    JsonBody(request): JsonBody<ImportRequest, MAX_BATCH_BYTES>,
 ) -> Result<Response, HttpProblem> {
-    let request: ImportRequest = parse_body(&body::read(body, MAX_BATCH_BYTES).await?)?;
     if request.rows.len() > MAX_IMPORT_ROWS {
         return Err(HttpProblem::field("rows", format!("expected at most {MAX_IMPORT_ROWS} rows")));
     }
 
     let choice = LimitChoice { policy: request.policy.as_deref(), limit: request.limit.as_deref() };
-    let plan = queries.plan_import(choice, &request.rows, request.dry_run).await;
+    let plan = fleet.plan_import(choice, &request.rows, request.dry_run).await;
     let plan = plan.map_err(|error| problem(&error))?;
 
     let mut events = Vec::new();
@@ -76,7 +66,7 @@ pub(super) async fn import(
             });
         }
     }
-    actor.track(&events, queries.apply_import(&plan)).await.map_err(|error| problem(&error))?;
+    actor.track(&events, fleet.apply_import(&plan)).await.map_err(|error| problem(&error))?;
 
     Ok(response::json(StatusCode::OK, &ImportResult { rows: &plan.rows }))
 }

@@ -18,7 +18,7 @@ use tidegate_core::{
 };
 use tidegate_limiter::{
     AdjustmentError,
-    queries::{ClusterQueries, ResolvedCaller},
+    fleet::{Fleet, ResolvedCaller},
     telemetry::{Metrics, MetricsSample},
 };
 use tidegate_listener::{
@@ -45,6 +45,7 @@ mod console;
 mod credit;
 mod faults;
 mod import;
+mod json_body;
 mod overrides;
 mod page;
 mod policies;
@@ -70,14 +71,14 @@ pub trait Admin: Send + Sync + 'static {
     /// The cluster as this node sees it.
     fn cluster(&self) -> ClusterView;
 
-    /// Resets each caller's usage of a limit; see [`ClusterQueries::reset`].
+    /// Resets each caller's usage of a limit; see [`Fleet::reset`].
     fn reset<'a>(
         &'a self,
         limits: &'a [(ResolvedCaller<'a>, &'a Limit)],
     ) -> BoxFuture<'a, Result<Vec<String>, AdjustmentError>>;
 
-    /// Lists and exports the callers of all regions; `None` without a limiter.
-    fn queries(&self) -> Option<ClusterQueries>;
+    /// The operations that span all regions; `None` without a limiter.
+    fn fleet(&self) -> Option<Fleet>;
 
     /// Returns the active policies.
     fn policies(&self) -> Arc<PolicySet>;
@@ -153,7 +154,7 @@ pub(super) fn document() -> utoipa::openapi::OpenApi {
 /// Builds the admin API for a listener bound to `address`.
 pub fn service(admin: Arc<dyn Admin>, address: IpAddr) -> HttpService {
     let guard = from_fn_with_state((Arc::clone(&admin), address), require_admin);
-    let router = admin.queries().map_or_else(Router::new, callers::routes);
+    let router = admin.fleet().map_or_else(Router::new, callers::routes);
     #[cfg(feature = "webhooks")]
     let router = router.merge(webhooks::routes());
     let router = router

@@ -2,7 +2,6 @@
 
 use axum::{
     Extension, Router,
-    body::Body,
     extract::State,
     http::StatusCode,
     response::Response,
@@ -11,27 +10,21 @@ use axum::{
 use serde::Deserialize;
 use serde_json::json;
 use tidegate_limiter::{
-    internal::CallerId,
-    queries::{
-        ClusterQueries, MAX_RESTORE_BYTES, Override, OverrideChange, OverrideEffect, OverrideList,
+    fleet::{
+        Fleet, MAX_RESTORE_BYTES, Override, OverrideChange, OverrideEffect, OverrideList,
         OverrideRequest, OverrideWrite, OverrideWriteError,
     },
+    internal::CallerId,
 };
-use tidegate_listener::{
-    body::{self, MAX_BODY_BYTES},
-    problem::HttpProblem,
-    response,
-};
+use tidegate_listener::{problem::HttpProblem, response};
 use utoipa::ToSchema;
 
-use crate::{
-    api::http::parse_body,
-    audit::{Actor, AuditEvent},
-};
+use super::json_body::JsonBody;
+use crate::audit::{Actor, AuditEvent};
 
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct OverrideRemoval {
+pub(super) struct OverrideRemoval {
     /// Instead of the other fields: the ID of one override.
     id: Option<CallerId>,
     /// The attribute that selects checks.
@@ -45,7 +38,7 @@ struct OverrideRemoval {
     block: bool,
 }
 
-pub(super) fn routes() -> Router<ClusterQueries> {
+pub(super) fn routes() -> Router<Fleet> {
     Router::new()
         .route("/v1/overrides", get(list_overrides).post(set_overrides))
         .route("/v1/overrides/remove", post(remove_overrides))
@@ -62,15 +55,13 @@ pub(super) fn routes() -> Router<ClusterQueries> {
         (status = 503, description = "The node has not loaded them yet."),
     ),
 )]
-pub(super) async fn list_overrides(
-    State(queries): State<ClusterQueries>,
-) -> Result<Response, HttpProblem> {
+pub(super) async fn list_overrides(State(fleet): State<Fleet>) -> Result<Response, HttpProblem> {
     // During an outage, the loaded overrides are the ones in force. But an empty list must not pass for a backup.
-    if queries.refresh_overrides().await.is_err() && !queries.has_loaded_overrides() {
+    if fleet.refresh_overrides().await.is_err() && !fleet.has_loaded_overrides() {
         let detail = "this node has not loaded the overrides from its store yet: use another node";
         return Err(HttpProblem::new(StatusCode::SERVICE_UNAVAILABLE, detail));
     }
-    Ok(response::json(StatusCode::OK, &OverrideList { overrides: queries.overrides() }))
+    Ok(response::json(StatusCode::OK, &OverrideList { overrides: fleet.overrides() }))
 }
 
 /// Block a caller, or set its tier or quotas, in all regions.
@@ -87,14 +78,13 @@ pub(super) async fn list_overrides(
     ),
 )]
 pub(super) async fn set_overrides(
-    State(queries): State<ClusterQueries>,
+    State(fleet): State<Fleet>,
     Extension(actor): Extension<Actor>,
-    body: Body,
+    JsonBody(request): JsonBody<OverrideRequest>,
 ) -> Result<Response, HttpProblem> {
-    let request: OverrideRequest = parse_body(&body::read(body, MAX_BODY_BYTES).await?)?;
-    queries.refresh_overrides().await.map_err(to_problem)?;
-    let overrides = queries.prepare_overrides(request).map_err(to_problem)?;
-    apply(&queries, &actor, OverrideWrite::Set, overrides).await
+    fleet.refresh_overrides().await.map_err(to_problem)?;
+    let overrides = fleet.prepare_overrides(request).map_err(to_problem)?;
+    apply(&fleet, &actor, OverrideWrite::Set, overrides).await
 }
 
 /// Remove run-time overrides in all regions.
@@ -108,12 +98,11 @@ pub(super) async fn set_overrides(
     ),
 )]
 pub(super) async fn remove_overrides(
-    State(queries): State<ClusterQueries>,
+    State(fleet): State<Fleet>,
     Extension(actor): Extension<Actor>,
-    body: Body,
+    JsonBody(request): JsonBody<OverrideRemoval>,
 ) -> Result<Response, HttpProblem> {
-    let request: OverrideRemoval = parse_body(&body::read(body, MAX_BODY_BYTES).await?)?;
-    queries.refresh_overrides().await.map_err(to_problem)?;
+    fleet.refresh_overrides().await.map_err(to_problem)?;
     let overrides = match request {
         OverrideRemoval {
             id: Some(id),
@@ -121,7 +110,7 @@ pub(super) async fn remove_overrides(
             value: None,
             policy: None,
             block: false,
-        } => queries.select_overrides(|entry| entry.id() == id),
+        } => fleet.select_overrides(|entry| entry.id() == id),
         OverrideRemoval {
             id: None,
             attribute: Some(attribute),
@@ -129,7 +118,7 @@ pub(super) async fn remove_overrides(
             policy,
             block,
         } => {
-            let mut found = queries.overrides_of(&attribute, &value, policy.as_deref());
+            let mut found = fleet.overrides_of(&attribute, &value, policy.as_deref());
             found.retain(|entry| !block || entry.effect == OverrideEffect::Block);
             found
         }
@@ -141,7 +130,7 @@ pub(super) async fn remove_overrides(
         let detail = "no run-time override matches: see `tidegate override list`";
         return Err(HttpProblem::new(StatusCode::NOT_FOUND, detail));
     }
-    apply(&queries, &actor, OverrideWrite::Remove, overrides).await
+    apply(&fleet, &actor, OverrideWrite::Remove, overrides).await
 }
 
 /// Restore run-time overrides from a backup.
@@ -158,19 +147,18 @@ pub(super) async fn remove_overrides(
     ),
 )]
 pub(super) async fn restore_overrides(
-    State(queries): State<ClusterQueries>,
+    State(fleet): State<Fleet>,
     Extension(actor): Extension<Actor>,
-    body: Body,
+    JsonBody(backup): JsonBody<OverrideList, MAX_RESTORE_BYTES>,
 ) -> Result<Response, HttpProblem> {
-    let backup: OverrideList = parse_body(&body::read(body, MAX_RESTORE_BYTES).await?)?;
-    queries.refresh_overrides().await.map_err(to_problem)?;
+    fleet.refresh_overrides().await.map_err(to_problem)?;
     let overrides = backup.overrides.into_iter().map(|listed| listed.entry).collect();
-    apply(&queries, &actor, OverrideWrite::Restore, overrides).await
+    apply(&fleet, &actor, OverrideWrite::Restore, overrides).await
 }
 
 /// Writes and audits the overrides.
 async fn apply(
-    queries: &ClusterQueries,
+    fleet: &Fleet,
     actor: &Actor,
     write: OverrideWrite,
     overrides: Vec<Override>,
@@ -186,7 +174,7 @@ async fn apply(
         let policy = entry.policy.as_deref();
         events.push(AuditEvent { policy, detail: Some(detail), ..AuditEvent::new(action) });
     }
-    let change = actor.track(&events, queries.write_overrides(write, overrides.clone())).await;
+    let change = actor.track(&events, fleet.write_overrides(write, overrides.clone())).await;
     Ok(response::json(StatusCode::OK, &change.map_err(to_problem)?))
 }
 

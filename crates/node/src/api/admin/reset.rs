@@ -1,30 +1,27 @@
 //! `POST /v1/reset`: resets a caller's usage.
 
-use axum::{Extension, body::Body, extract::State, http::StatusCode, response::Response};
+use axum::{Extension, extract::State, http::StatusCode, response::Response};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use tidegate_core::{check::PlanError, policy::PolicySet};
-use tidegate_limiter::queries::ClusterQueries;
-use tidegate_listener::{
-    body::{self, MAX_BODY_BYTES},
-    problem::HttpProblem,
-    response,
-};
+use tidegate_limiter::fleet::Fleet;
+use tidegate_listener::{problem::HttpProblem, response};
 use utoipa::ToSchema;
 
 use super::{
     Admin, AdminState,
+    json_body::JsonBody,
     selector::{Labels, Resolver, Selector, Target, as_attributes, audit_event, request_limits},
 };
 use crate::{
-    api::http::{errors::to_problem, json::LimitObject, parse_body},
+    api::http::{errors::to_problem, json::LimitObject},
     audit::Actor,
 };
 
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = CallerReset)]
-struct ResetRequest {
+pub(super) struct ResetRequest {
     /// Instead of `attributes`: the exact value of an attribute in `labels`.
     name: Option<String>,
     /// Instead of `attributes`: the caller's ID. Requires `policy`.
@@ -83,11 +80,9 @@ struct ResetLimit<'a> {
 pub(super) async fn reset(
     State(node): AdminState,
     Extension(actor): Extension<Actor>,
-    body: Body,
+    JsonBody(request): JsonBody<ResetRequest>,
 ) -> Result<Response, HttpProblem> {
-    let body = body::read(body, MAX_BODY_BYTES).await?;
-    let ResetRequest { name, id, attributes, request_limit, policy, limit, dry_run } =
-        parse_body(&body)?;
+    let ResetRequest { name, id, attributes, request_limit, policy, limit, dry_run } = request;
 
     let attributes = as_attributes(&attributes);
     let limits = request_limits(request_limit, &attributes)?;
@@ -98,9 +93,9 @@ pub(super) async fn reset(
             .map_err(|error| to_problem(PlanError::RequestLimit(error.into())))?;
         policies = PolicySet::new(resolved).into();
     }
-    let queries = node.queries();
+    let fleet = node.fleet();
     let resolver = Resolver {
-        queries: queries.as_ref(),
+        fleet: fleet.as_ref(),
         policies: &policies,
         secret: node.secret(),
         policy: policy.as_deref(),
@@ -127,9 +122,9 @@ async fn apply(
     actor: &Actor,
     targets: &[Target<'_>],
 ) -> Result<Vec<String>, HttpProblem> {
-    let queries = node.queries();
+    let fleet = node.fleet();
     let reads: Vec<_> =
-        targets.iter().map(|target| current_usage(queries.as_ref(), target)).collect();
+        targets.iter().map(|target| current_usage(fleet.as_ref(), target)).collect();
     let amounts = join_all(reads).await;
 
     let event = |(target, amount)| audit_event("reset", target, amount);
@@ -137,10 +132,7 @@ async fn apply(
     actor.track(&events, node.reset(targets)).await.map_err(to_problem)
 }
 
-async fn current_usage(
-    queries: Option<&ClusterQueries>,
-    (caller, limit): &Target<'_>,
-) -> Option<u64> {
-    let usage = queries?.usage_of(caller).await.ok()?;
+async fn current_usage(fleet: Option<&Fleet>, (caller, limit): &Target<'_>) -> Option<u64> {
+    let usage = fleet?.usage_of(caller).await.ok()?;
     usage.limits.iter().find(|entry| *entry.limit == *limit.name).map(|entry| entry.used)
 }

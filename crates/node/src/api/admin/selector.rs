@@ -12,8 +12,8 @@ use tidegate_core::{
 };
 use tidegate_limiter::{
     bounds::MAX_ATTRIBUTES,
+    fleet::{Fleet, ResolvedCaller},
     internal::CallerId,
-    queries::{ClusterQueries, ResolvedCaller},
 };
 use tidegate_listener::problem::HttpProblem;
 
@@ -89,7 +89,7 @@ pub(super) type Target<'a> = (ResolvedCaller<'a>, &'a Limit);
 
 /// Resolves selectors, optionally within one policy or limit.
 pub(super) struct Resolver<'a> {
-    pub(super) queries: Option<&'a ClusterQueries>,
+    pub(super) fleet: Option<&'a Fleet>,
     pub(super) policies: &'a PolicySet,
     pub(super) secret: Secret,
     pub(super) policy: Option<&'a str>,
@@ -168,8 +168,8 @@ impl<'a> Resolver<'a> {
         let mut callers = Vec::new();
         for candidate in &candidates {
             let mut caller = ResolvedCaller::from_request(candidate, attributes, &self.secret);
-            if let Some(queries) = self.queries {
-                queries.complete_caller(&mut caller).await;
+            if let Some(fleet) = self.fleet {
+                fleet.complete_caller(&mut caller).await;
             }
             callers.push(caller);
         }
@@ -219,11 +219,10 @@ impl<'a> Resolver<'a> {
         name: &str,
         filter: impl Fn(&Labels) -> bool + Send,
     ) -> Result<Matches<'a>, HttpProblem> {
-        let Some(queries) = self.queries.filter(|_| (1..=MAX_LABEL_BYTES).contains(&name.len()))
-        else {
+        let Some(fleet) = self.fleet.filter(|_| (1..=MAX_LABEL_BYTES).contains(&name.len())) else {
             return Ok(Matches::default());
         };
-        let mut found = queries.search_exact(name).await.map_err(|error| problem(&error))?;
+        let mut found = fleet.search_exact(name).await.map_err(|error| problem(&error))?;
         let policy =
             self.policy.map(|given| self.policies.named(given).map_or(given, |known| &known.name));
         found.callers.retain(|caller| {
@@ -249,10 +248,10 @@ impl<'a> Resolver<'a> {
         policy: &str,
         id: CallerId,
     ) -> Result<Option<ResolvedCaller<'a>>, HttpProblem> {
-        let Some((queries, policy)) = self.queries.zip(self.policies.named(policy)) else {
+        let Some((fleet, policy)) = self.fleet.zip(self.policies.named(policy)) else {
             return Ok(None);
         };
-        queries.stored_caller(policy, id.0).await.map_err(|error| problem(&error))
+        fleet.stored_caller(policy, id.0).await.map_err(|error| problem(&error))
     }
 
     /// Accepts matches only if they are one caller, possibly under several policies with the same key.

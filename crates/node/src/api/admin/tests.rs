@@ -46,7 +46,7 @@ fn injector() -> FaultInjector {
 }
 
 impl Admin for FakeAdmin {
-    fn queries(&self) -> Option<ClusterQueries> {
+    fn fleet(&self) -> Option<Fleet> {
         None
     }
 

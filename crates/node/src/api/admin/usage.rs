@@ -1,22 +1,19 @@
 //! `POST /v1/callers/usage`: a customer's usage under all its policies, for `tidegate usage` and the console.
 
-use axum::{body::Body, extract::State, http::StatusCode, response::Response};
+use axum::{extract::State, http::StatusCode, response::Response};
 use futures_util::future::try_join_all;
 use serde::{Deserialize, Serialize};
 use tidegate_core::policy::{Attributes, MAX_LABEL_BYTES, RequestLimit};
 use tidegate_limiter::{
     RateLimiter as _,
-    queries::{CallerUse, ClusterQueries, ResolvedCaller},
+    fleet::{CallerUse, Fleet, ResolvedCaller},
 };
-use tidegate_listener::{
-    body::{self, MAX_BODY_BYTES},
-    problem::HttpProblem,
-    response,
-};
+use tidegate_listener::{problem::HttpProblem, response};
 use utoipa::ToSchema;
 
 use super::{
     callers::problem,
+    json_body::JsonBody,
     selector::{
         Labels, Resolver, Selector, as_attributes, candidates, labels_agree, request_limits,
         tier_warning, unknown_caller,
@@ -25,7 +22,6 @@ use super::{
 use crate::api::http::{
     errors::to_problem,
     json::LimitObject,
-    parse_body,
     usage::{PolicyUsage, Usage},
 };
 
@@ -36,7 +32,7 @@ const MAX_INTACT_LABEL_BYTES: usize = MAX_LABEL_BYTES - 4;
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = CustomerQuery)]
-struct UsageRequest {
+pub(super) struct UsageRequest {
     /// Instead of `attributes`: the exact value of an attribute in `labels`.
     name: Option<String>,
     /// Instead of `attributes`: the caller's ID. Requires `policy`.
@@ -72,32 +68,31 @@ struct UsageResponse<'a> {
     responses((status = 200, description = "The usage, with warnings about unknown tiers or billing dates.", body = UsageResponse)),
 )]
 pub(super) async fn usage(
-    State(queries): State<ClusterQueries>,
-    body: Body,
+    State(fleet): State<Fleet>,
+    JsonBody(request): JsonBody<UsageRequest>,
 ) -> Result<Response, HttpProblem> {
-    let request: UsageRequest = parse_body(&body::read(body, MAX_BODY_BYTES).await?)?;
     let attributes = as_attributes(&request.attributes);
     let limits = request_limits(request.request_limit, &attributes)?;
     let selector = Selector::new(request.name.as_deref(), request.id.as_deref(), &attributes)?;
 
-    let policies = queries.limiter().policies();
+    let policies = fleet.limiter().policies();
     let resolver = Resolver {
-        queries: Some(&queries),
+        fleet: Some(&fleet),
         policies: &policies,
-        secret: queries.limiter().secret(),
+        secret: fleet.limiter().secret(),
         policy: request.policy.as_deref(),
         limit: None,
     };
     match selector {
         Selector::Attributes(attributes) => {
-            by_attributes(&queries, &resolver, attributes, &limits).await
+            by_attributes(&fleet, &resolver, attributes, &limits).await
         }
-        _ => by_profile(&queries, &resolver, selector).await,
+        _ => by_profile(&fleet, &resolver, selector).await,
     }
 }
 
 async fn by_attributes(
-    queries: &ClusterQueries,
+    fleet: &Fleet,
     resolver: &Resolver<'_>,
     attributes: &Attributes<'_>,
     limits: &[RequestLimit],
@@ -110,27 +105,27 @@ async fn by_attributes(
         }
 
         let mut caller = ResolvedCaller::from_request(&candidate, attributes, &resolver.secret);
-        queries.complete_caller(&mut caller).await;
+        fleet.complete_caller(&mut caller).await;
         callers.push(caller);
     }
 
     let named = resolver.stored(Selector::Attributes(attributes)).await?;
     callers.extend(named.callers);
     report.warnings.extend(named.incomplete);
-    respond(queries, report, &callers, attributes, limits).await
+    respond(fleet, report, &callers, attributes, limits).await
 }
 
 /// Reads the usage of the resolved callers, however they were selected.
 async fn respond(
-    queries: &ClusterQueries,
+    fleet: &Fleet,
     mut report: UsageResponse<'_>,
     callers: &[ResolvedCaller<'_>],
     attributes: &Attributes<'_>,
     limits: &[RequestLimit],
 ) -> Result<Response, HttpProblem> {
-    report.add_callers(queries, callers).await?;
+    report.add_callers(fleet, callers).await?;
 
-    let limiter = queries.limiter();
+    let limiter = fleet.limiter();
     let mut decision = match limiter.usage(attributes, limits).await {
         Ok(decision) => decision,
         Err(error) if callers.is_empty() || !limits.is_empty() => return Err(to_problem(error)),
@@ -154,7 +149,7 @@ async fn respond(
             verdict.limit().id.is_ad_hoc() || verdict.policy.name != caller.policy.name
         })
     });
-    let reads: Vec<_> = unread.iter().map(|caller| queries.local_verdicts(caller)).collect();
+    let reads: Vec<_> = unread.iter().map(|caller| fleet.local_verdicts(caller)).collect();
     let readings = try_join_all(reads).await.unwrap_or_else(|error| {
         report.warnings.push(format!("bans are not shown: the store {}", error.kind.summary()));
         Vec::new()
@@ -167,14 +162,14 @@ async fn respond(
             policies.push(PolicyUsage::new(caller.policy, with_bans, attributes));
         }
     }
-    let matched = Usage::new(queries.own_region(), &decision, attributes);
+    let matched = Usage::new(fleet.own_region(), &decision, attributes);
     policies.extend(matched.policies);
     let report = UsageResponse { region: Some(matched.region), policies: Some(policies), ..report };
     Ok(response::json(StatusCode::OK, &report))
 }
 
 async fn by_profile(
-    queries: &ClusterQueries,
+    fleet: &Fleet,
     resolver: &Resolver<'_>,
     selector: Selector<'_>,
 ) -> Result<Response, HttpProblem> {
@@ -210,20 +205,20 @@ async fn by_profile(
         if !is_found && !candidate.identity.is_empty() && callers.len() <= MAX_CALLERS {
             let mut caller =
                 ResolvedCaller::from_request(&candidate, &attributes, &resolver.secret);
-            queries.complete_caller(&mut caller).await;
+            fleet.complete_caller(&mut caller).await;
             callers.push(caller);
         }
     }
 
     let mut report = UsageResponse::default();
     report.warnings.extend(found.incomplete);
-    respond(queries, report, &callers, &attributes, &[]).await
+    respond(fleet, report, &callers, &attributes, &[]).await
 }
 
 impl UsageResponse<'_> {
     async fn add_callers(
         &mut self,
-        queries: &ClusterQueries,
+        fleet: &Fleet,
         callers: &[ResolvedCaller<'_>],
     ) -> Result<(), HttpProblem> {
         if callers.len() > MAX_CALLERS {
@@ -237,7 +232,7 @@ impl UsageResponse<'_> {
             callers.iter().filter(|caller| !caller.policy.limits.is_empty()).take(MAX_CALLERS)
         {
             self.warn_about_assumptions(caller);
-            reads.push(queries.usage_of(caller));
+            reads.push(fleet.usage_of(caller));
         }
         self.callers = try_join_all(reads).await.map_err(|error| problem(&error))?;
         self.callers.sort_by(|left, right| left.policy.cmp(&right.policy));

@@ -6,7 +6,7 @@ use anyhow::{Context as _, anyhow, bail};
 use csv::{Position, StringRecord};
 use serde::Deserialize;
 use serde_json::json;
-use tidegate_limiter::queries::{CallerQuota, ImportRow};
+use tidegate_limiter::fleet::{CallerQuota, ImportRow};
 
 use super::MAX_BATCH_BYTES;
 use crate::cli::export::{EXPORT_COLUMNS, needs_escape};

@@ -4,7 +4,7 @@ use std::{collections::HashMap, fmt::Write as _, iter, time::Duration};
 
 use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
-use tidegate_limiter::queries::{ImportOutcome, ImportStatus, MAX_IMPORT_ROWS, MatchedBy};
+use tidegate_limiter::fleet::{ImportOutcome, ImportStatus, MAX_IMPORT_ROWS, MatchedBy};
 use tokio::time::{Instant, sleep};
 
 use super::{

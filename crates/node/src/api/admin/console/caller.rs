@@ -4,19 +4,15 @@
 
 use std::collections::BTreeMap;
 
-use axum::{body::Body, extract::State, http::StatusCode, response::Response};
+use axum::{extract::State, http::StatusCode, response::Response};
 use serde::{Deserialize, Serialize};
 use tidegate_core::policy::{
     Attributes, Condition, ExplainedLimit, Limit, PolicyExplanation, ValuePattern,
 };
 use tidegate_limiter::bounds::{MAX_ATTRIBUTES, name_error};
-use tidegate_listener::{
-    body::{self, MAX_BODY_BYTES},
-    problem::HttpProblem,
-    response,
-};
+use tidegate_listener::{problem::HttpProblem, response};
 
-use crate::api::{admin::AdminState, http::parse_body};
+use crate::api::admin::{AdminState, json_body::JsonBody};
 
 /// The maximum number of policies explained in a response. Matching policies come first.
 const MAX_EXPLAINED: usize = 100;
@@ -25,7 +21,7 @@ const MAX_PATTERNS: usize = 8;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct CallerRequest {
+pub(super) struct CallerRequest {
     attributes: BTreeMap<String, String>,
 }
 
@@ -62,9 +58,10 @@ struct LimitSource<'a> {
 }
 
 /// Explains which policies match the attributes.
-pub(super) async fn look_up(State(node): AdminState, body: Body) -> Result<Response, HttpProblem> {
-    let body = body::read(body, MAX_BODY_BYTES).await?;
-    let CallerRequest { attributes } = parse_body(&body)?;
+pub(super) async fn look_up(
+    State(node): AdminState,
+    JsonBody(CallerRequest { attributes }): JsonBody<CallerRequest>,
+) -> Result<Response, HttpProblem> {
     if attributes.len() > MAX_ATTRIBUTES {
         let error = format!("a request has at most {MAX_ATTRIBUTES} attributes");
         return Err(HttpProblem::field("attributes", error));
