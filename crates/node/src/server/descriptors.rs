@@ -1,14 +1,13 @@
 //! Loads Envoy descriptors from a directory of YAML files, and reloads them atomically on change.
 
 use std::{
-    fs::{self, File},
-    io::{self, Read as _},
+    fs, io,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
 use tidegate_core::policy::{DescriptorDocument, Descriptors, PolicySet};
-use tidegate_limiter::{LimiterControl, telemetry::ReloadResult};
+use tidegate_limiter::{LimiterControl, config::read, telemetry::ReloadResult};
 use tidegate_system::{
     file_watch::FileWatch,
     reload_state::{ReloadState, keep_reloading},
@@ -60,8 +59,8 @@ fn read_documents(
             warn!("{} is not read: descriptor files need a .yaml extension", file.display());
             continue;
         }
-        let text =
-            text_of(&file).map_err(|error| DescriptorError::Read(file.clone(), error).to_string());
+        let text = read(&file, MAX_FILE_BYTES)
+            .map_err(|error| DescriptorError::Read(file.clone(), error).to_string());
         match text.and_then(|text| {
             DescriptorDocument::from_yaml(&text).map_err(|error| error.in_source(file.display()))
         }) {
@@ -96,15 +95,6 @@ fn files_in(path: &Path, ignore_dot_files: bool) -> io::Result<Vec<PathBuf>> {
     }
     files.sort();
     Ok(files)
-}
-
-fn text_of(file: &Path) -> io::Result<String> {
-    let mut text = String::new();
-    File::open(file)?.take(MAX_FILE_BYTES + 1).read_to_string(&mut text)?;
-    if text.len() as u64 > MAX_FILE_BYTES {
-        return Err(io::Error::other(format!("it has more than {MAX_FILE_BYTES} bytes")));
-    }
-    Ok(text)
 }
 
 /// Loads the configured descriptors, or an empty set if no directory is configured.

@@ -6,7 +6,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use ring::digest::{SHA256, digest};
 use tidegate_core::ids::NodeName;
 use tidegate_limiter::config::{
-    ConfigError, StoreBackend, Variables,
+    ConfigError, MAX_FILE_BYTES, StoreBackend, Variables,
     raw::{self, SpannedText},
     read,
 };
@@ -32,7 +32,7 @@ pub(super) fn config(
     names: &mut VariableNames,
 ) -> Option<NodeConfig> {
     let file = environment.path("TIDEGATE_CONFIG");
-    let text = match file.as_deref().map(read).transpose() {
+    let text = match file.as_deref().map(|file| read(file, MAX_FILE_BYTES)).transpose() {
         Ok(text) => text.unwrap_or_default(),
         Err(error) => {
             return environment.reject("TIDEGATE_CONFIG", format_args!("cannot be read: {error}"));
