@@ -17,7 +17,7 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from urllib.request import Request, urlopen
 
-from harness import JSON, Node, RedisCluster, cluster_settings, cpu_seconds, print_table, wait_for_peers
+from harness import JSON, Node, RedisCluster, cluster_settings, cpu_seconds, print_table, wait_for_peers, wait_until
 from redis_cost import MONTHLY, SLIDING, cpu_of, policy
 from traffic import CHECK, DEGRADED, REGIONS, SERVICE_TOKEN, CentralLimiter, Connections, Population
 from traffic import home_region, is_multi_region, send_paced
@@ -124,11 +124,7 @@ class Run(ExitStack):
         for node in self.nodes:
             node.signal(signal.SIGHUP)
 
-        deadline = time.monotonic() + 10
-        while any(now == old for now, old in zip(reloads(), before)):
-            if time.monotonic() > deadline:
-                raise SystemExit("a node did not reload its policies within 10 s")
-            time.sleep(0.05)
+        wait_until("the policies reload", lambda: all(now != old for now, old in zip(reloads(), before)), seconds=10)
 
     def metric(self, name, label=""):
         return sum(node.metric(name, label) for node in self.nodes)

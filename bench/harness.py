@@ -8,11 +8,15 @@ import os
 import signal
 import socket
 import subprocess
+import sys
 import time
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from urllib.request import urlopen
+
+sys.path.append(str(Path(__file__).resolve().parents[1] / "tests"))
+from testbed import free_port, is_listening, issue_certificate, run, wait_until
 
 SERVER_CORE, GENERATOR_CORE = 0, 1
 CONNECTIONS = 64
@@ -80,12 +84,6 @@ def sum_series(samples, name, label=""):
     return sum(float(one.split()[-1]) for one in samples.splitlines() if one.startswith(name) and label in one)
 
 
-def free_port():
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
-
-
 class Server:
     """A child process, pinned to a core, that listens on a port."""
 
@@ -97,11 +95,9 @@ class Server:
             stderr=log,
             env={**os.environ, "RUST_LOG": "warn"},
         )
-        deadline = time.monotonic() + 10
-        while not self.is_responding():
-            if self.process.poll() is not None or time.monotonic() > deadline:
-                raise SystemExit(f"{command[0]} does not listen on port {port}")
-            time.sleep(0.02)
+        wait_until(f"{command[0]} listens", lambda: is_listening(port) or self.process.poll() is not None, seconds=10)
+        if self.process.returncode is not None:
+            raise SystemExit(f"{command[0]} exited without listening on port {port}")
 
     @property
     def pid(self):
@@ -110,13 +106,6 @@ class Server:
     @property
     def url(self):
         return f"http://127.0.0.1:{self.port}"
-
-    def is_responding(self):
-        try:
-            socket.create_connection(("127.0.0.1", self.port), timeout=1).close()
-            return True
-        except OSError:
-            return False
 
     def pids(self):
         """The processes that serve, whose CPU time counts."""
@@ -180,14 +169,9 @@ class RedisCluster(RedisStore):
             bus = ["--cluster-enabled", "yes", "--cluster-port", free_port()]
             self.servers.append(Redis(home, *bus, core=core, wrapper=wrapper))
         addresses = [f"127.0.0.1:{server.port}" for server in self.servers]
-        create = ["redis-cli", "--cluster", "create", *addresses, "--cluster-yes"]
-        subprocess.run(create, check=True, stdout=subprocess.DEVNULL)
+        run("redis-cli", "--cluster", "create", *addresses, "--cluster-yes")
         self.url = f"redis-cluster://{addresses[0]}"
-        deadline = time.monotonic() + 30
-        while not all("cluster_state:ok" in reply for reply in self.query("cluster", "info")):
-            if time.monotonic() > deadline:
-                raise SystemExit("the Redis Cluster did not become ready")
-            time.sleep(0.1)
+        wait_until("Redis Cluster is up", lambda: all("cluster_state:ok" in one for one in self.query("cluster", "info")))
 
     def end(self):
         for server in self.servers:
@@ -206,7 +190,7 @@ class Node(Server):
             + (self.store(redis, http) if redis else store)
         )
         super().__init__(core, http, tidegate, "serve", "--config", config, *flags, log=log)
-        self.await_ready()
+        wait_until("a node is ready", lambda: self.get("/readyz"), seconds=10)
 
     @staticmethod
     def store(redis, http):
@@ -222,13 +206,6 @@ class Node(Server):
                 return reply.read().decode()
         except OSError:
             return None
-
-    def await_ready(self):
-        deadline = time.monotonic() + 10
-        while self.get("/readyz") is None:
-            if time.monotonic() > deadline:
-                raise SystemExit("a node did not become ready")
-            time.sleep(0.02)
 
     def scrape(self):
         samples = self.get("/metrics")
@@ -250,18 +227,13 @@ class Node(Server):
 
 def cluster_settings(tidegate, directory, regions):
     """Creates the certificates and secret for one node per entry of `regions`, and yields each node's `settings`."""
-
-    def certs(*arguments):
-        subprocess.run([tidegate, "certs", *arguments], check=True, capture_output=True, cwd=directory)
-
-    certs("ca", "--out", "ca")
     (directory / "secret").touch(mode=0o600)
     (directory / "secret").write_text("ab" * 16)
     addresses = [f"127.0.0.1:{free_port()}" for _ in regions]
     weights = ", ".join(f"{name} = 1" for name in dict.fromkeys(regions))
     for index, (region, address) in enumerate(zip(regions, addresses)):
         name = region if regions.count(region) == 1 else f"{region}-{index}"
-        certs("node", "--ca", "ca", "--region", region, "--node", name, "--out", name)
+        issue_certificate(tidegate, directory, region, name)
         yield (
             f'region = "{region}"\nnode = "{name}"\n[cluster]\nlisten = "{address}"\nseeds = {json.dumps(addresses)}\n'
             f'ca = "ca/ca.pem"\ncert = "{name}/node.pem"\nkey = "{name}/node.key"\nsecret_file = "secret"\n'
@@ -276,11 +248,7 @@ def wait_for_peers(nodes):
         is_syncing = node.metric("tidegate_anti_entropy_pending") or node.metric("tidegate_store_recovering")
         return node.metric("tidegate_peer_connected") == len(nodes) - 1 and not is_syncing
 
-    deadline = time.monotonic() + 60
-    while not all(map(is_settled, nodes)):
-        if time.monotonic() > deadline:
-            raise SystemExit("the nodes did not connect and synchronize within 60 s")
-        time.sleep(0.2)
+    wait_until("the nodes are synchronized", lambda: all(map(is_settled, nodes)), seconds=60, interval=0.2)
 
 
 def print_table(title, columns):

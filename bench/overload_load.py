@@ -13,6 +13,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import grpc_calls
+import harness
 from harness import Node, Redis, RedisCluster, cluster_settings, cpu_seconds, free_port, sum_series, wait_for_peers
 
 METERED_QUOTA = 1_000
@@ -256,8 +257,5 @@ def degraded_percent(*intervals):
 
 
 def wait_until(what, condition, seconds=30):
-    deadline = time.monotonic() + seconds
-    while not condition():
-        if time.monotonic() > deadline:
-            raise TimeoutError(f"gave up waiting until {what}")
-        time.sleep(0.2)
+    """Polls slowly, because the conditions add load to the nodes being measured."""
+    harness.wait_until(what, condition, seconds, interval=0.2)

@@ -17,7 +17,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from urllib.request import Request, urlopen
 
-from harness import GENERATOR_CORE, HERE, JSON, PLENTY, SERVER_CORE, cpu_seconds, free_port
+from harness import GENERATOR_CORE, HERE, JSON, PLENTY, SERVER_CORE, cpu_seconds, free_port, wait_until
 
 POLICY = f"""[[policy]]
 name = "api"
@@ -39,10 +39,7 @@ def program(name):
 
 def seconds_until(is_done):
     started = time.monotonic()
-    while not is_done():
-        if time.monotonic() - started > MAX_WAIT:
-            raise SystemExit(f"it did not happen within {MAX_WAIT} s")
-        time.sleep(0.005)
+    wait_until("the step completes", is_done, MAX_WAIT, interval=0.005)
     return time.monotonic() - started
 
 

@@ -8,8 +8,9 @@ import shlex
 import shutil
 import signal
 import subprocess
-import time
 from pathlib import Path
+
+from testbed import wait_until
 
 # Programs that scripts/internal/tools.sh has unpacked start from this folder.
 TOOLS = os.environ["TIDEGATE_TOOLS"]
@@ -117,12 +118,7 @@ class Containers:
 
     def wait_until(self, condition, name, seconds=20):
         """Waits until a condition holds. If it does not, the error has the log of the container `name`."""
-        end = time.monotonic() + seconds
-        while not (result := condition()):
-            if time.monotonic() > end:
-                raise AssertionError(f"{name} was not there within {seconds} s. Its log:\n{self.log(name)}")
-            time.sleep(0.1)
-        return result
+        return wait_until(f"{name} is ready", condition, seconds, interval=0.1, details=lambda: self.log(name))
 
     def get(self, name, url, query=""):
         """Fetches a URL from within a container's network. Returns an empty string on failure."""

@@ -9,7 +9,8 @@ import pods
 import test_chart
 import yaml
 from containers import run
-from processes import WithProcesses, free_ports
+from processes import WithProcesses
+from testbed import free_port
 
 TOKEN = "administrator"
 POLICIES = '[[policy]]\nname = "p"\nkey = ["k"]\n[[policy.limit]]\nname = "l"\nquota = {}\nwindow = "1m"\n'
@@ -20,7 +21,7 @@ UNVERIFIED = ssl._create_unverified_context()
 class Kubernetes(WithProcesses):
     def setUp(self):
         super().setUp()
-        etcd, peers, api = free_ports(3)
+        etcd, peers, api = free_port(), free_port(), free_port()
         etcd, self.url = f"http://127.0.0.1:{etcd}", f"https://127.0.0.1:{api}"
         (self.folder / "tokens").write_text(f"{TOKEN},admin,1,system:masters\n")
         run("openssl", "genrsa", "-out", self.folder / "key", "2048")

@@ -9,7 +9,8 @@ import time
 import unittest
 
 from image import DEPLOY, PROGRAM
-from processes import WithProcesses, free_ports
+from processes import WithProcesses
+from testbed import free_port
 
 PAGE = (DEPLOY / "../docs/recipes/gateways/traefik.md").read_text()
 DENIED = [200, 200, 200, 429]
@@ -60,7 +61,7 @@ SAME_REQUEST = [
 class Traefik(WithProcesses):
     def setUp(self):
         super().setUp()
-        ports = dict(zip(["8000", "8001", "8080", "8081", "9000", "9090"], free_ports(6)))
+        ports = {shown: free_port() for shown in ["8000", "8001", "8080", "8081", "9000", "9090"]}
         for name, text in re.findall(r"^`(\S+)`:\n\n```\w+\n(.*?)```", PAGE, re.DOTALL | re.MULTILINE):
             text = re.sub(r"(?<=127\.0\.0\.1:)\d+", lambda port: str(ports[port[0]]), text)
             (self.folder / name).write_text(text + BY_HEADERS * (name == "policies.toml"))

@@ -1,7 +1,6 @@
 """Fixtures for validating real nodes against the OpenAPI document."""
 
 import json
-import os
 import subprocess
 from contextlib import ExitStack
 
@@ -10,6 +9,7 @@ import requests
 import schemathesis
 from schemathesis.checks import not_a_server_error
 from schemathesis.specs.openapi import checks
+from testbed import PROGRAM, spawn
 
 TOKEN = "0123456789abcdef0123456789abcdef"
 CHECKS = [
@@ -45,24 +45,18 @@ def api(document):
 
 
 @pytest.fixture(scope="module")
-def spawn():
-    """Starts a process, which is killed after the module's tests."""
+def stack():
+    """Kills its processes after the module's tests."""
     with ExitStack() as stack:
-
-        def spawn(*command, **options):
-            process = stack.enter_context(subprocess.Popen(command, text=True, **options))
-            stack.callback(process.kill)
-            return process
-
-        yield spawn
+        yield stack
 
 
 @pytest.fixture(scope="module")
-def start_node(spawn):
+def start_node(stack):
     """Starts a node, and returns the URLs of its listeners when it accepts checks."""
 
     def start(*arguments):
-        node = spawn(os.environ["TIDEGATE"], *arguments, "--log-format", "json", stderr=subprocess.PIPE)
+        node = spawn(stack, PROGRAM, *arguments, "--log-format", "json", stderr=subprocess.PIPE, text=True)
         log, urls = [], {}
         for line in node.stderr:
             log.append(line)

@@ -2,15 +2,12 @@
 
 import hmac
 import json
-import os
-import socket
-import subprocess
-import time
 
 import jsonschema_rs
 import pytest
 import requests
 from conftest import CHECKS, TOKEN
+from testbed import PROGRAM, UDP, free_port, issue_certificate, start_redis, wait_until
 
 POLICIES = """
 [[policy]]
@@ -47,21 +44,6 @@ sender.github = {{ signature = "github", secrets_file = "token", deliver_to = "{
 CALLER = {"attributes": {"api_key": "k", "customer": "acme"}}
 
 
-def free_port(kind):
-    with socket.socket(type=kind) as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
-
-
-def eventually(read):
-    """Polls `read` until it returns a truthy value."""
-    deadline = time.monotonic() + 30
-    while not (result := read()):
-        assert time.monotonic() < deadline, "it did not happen within 30 s"
-        time.sleep(0.05)
-    return result
-
-
 @pytest.fixture(scope="module")
 def home(tmp_path_factory):
     home = tmp_path_factory.mktemp("cluster")
@@ -73,14 +55,9 @@ def home(tmp_path_factory):
 @pytest.fixture(scope="module")
 def eu(home, start_node):
     """The URLs for one region in a two-region cluster."""
-
-    def certs(arguments):
-        subprocess.run([os.environ["TIDEGATE"], "certs", *arguments.split()], cwd=home, check=True, capture_output=True)
-
-    certs("ca --out ca")
-    ports = [free_port(socket.SOCK_DGRAM) for _ in range(2)]
+    ports = [free_port(UDP) for _ in range(2)]
     for region, port, seed in zip(["us", "eu"], ports, reversed(ports)):
-        certs(f"region --ca ca --region {region} --out {region}")
+        issue_certificate(PROGRAM, home, region)
         (home / f"{region}.toml").write_text(NODE.format(region=region, port=port, seed=seed))
         urls = start_node("serve", "--config", home / f"{region}.toml", "--enable-faults")
     return urls
@@ -92,11 +69,10 @@ def url(eu):
 
 
 @pytest.fixture(scope="module")
-def hooks(home, eu, spawn, start_node):
+def hooks(home, eu, stack, start_node):
     """The URLs of a `tidegate webhook`."""
-    redis, port = free_port(socket.SOCK_STREAM), free_port(socket.SOCK_STREAM)
-    server = spawn("redis-server", "--port", str(redis), "--save", "", cwd=home, stdout=subprocess.PIPE)
-    assert any("Ready to accept" in line for line in server.stdout)
+    redis, port = free_port(), free_port()
+    start_redis(stack, home, redis)
     (home / "hooks.toml").write_text(WEBHOOKS.format(redis=redis, port=port, receiver=eu["http"]))
     return start_node("webhook", "--config", home / "hooks.toml") | {"webhook": f"http://127.0.0.1:{port}"}
 
@@ -119,15 +95,16 @@ def test_admin_responses_are_documented(api, document, home, eu, hooks):
 
     send("GET /healthz")
     send("GET /metrics")
-    eventually(lambda: send("GET /readyz").json()["peers"] == {"us": "connected"})
+    wait_until("us is connected", lambda: send("GET /readyz").json()["peers"] == {"us": "connected"})
     assert send("GET /v1/cluster").json()["regions"][0]["nodes"]
-    eventually(lambda: requests.post(f"{eu['http']}/v1/check", json=CALLER | {"cost": 3}).ok)
+    wait_until("a check passes", lambda: requests.post(f"{eu['http']}/v1/check", json=CALLER | {"cost": 3}).ok)
     assert send("GET /v1/cluster/regions").json()["regions"]
     send("POST /v1/cluster/regions", body={"add": [], "weights": {"eu": 1}, "remove": [], "force_remove": []})
 
     assert requests.post(f"{eu['http']}/v1/check", json=CALLER | {"cost": 9}).status_code == 429
     query = {"policy": "plan", "limit": "monthly"}
-    (top,) = eventually(lambda: send("GET /v1/top", query=query | {"by": "share", "count": 5}).json()["callers"])
+    top_query = query | {"by": "share", "count": 5}
+    (top,) = wait_until("the caller is listed", lambda: send("GET /v1/top", query=top_query).json()["callers"])
     assert send("GET /v1/callers/{policy}/{id}", path_parameters={"policy": "plan", "id": top["id"]}).json()["limits"]
     assert send("POST /v1/callers/search", body={"name": "acme"}).json()["callers"]
     assert send("POST /v1/callers/usage", body={"name": "acme"}).json()["callers"]
@@ -148,7 +125,7 @@ def test_admin_responses_are_documented(api, document, home, eu, hooks):
     send("POST /v1/overrides/restore", body={"overrides": []})
     assert send("POST /reset", body=CALLER | query | {"dry_run": False}).json()["limits"]
     (home / "policies.toml").write_text(POLICIES.replace("10", "100"))
-    eventually(lambda: send("GET /v1/policies").json()["canary"])
+    wait_until("a canary is pending", lambda: send("GET /v1/policies").json()["canary"])
     send("POST /v1/policies/canary/{command}", path_parameters={"command": "start"})
 
     send("PUT /v1/faults", body={"to": "us", "partition": False, "delay_ms": 1, "jitter_ms": 1, "loss": 0.01})
@@ -157,8 +134,8 @@ def test_admin_responses_are_documented(api, document, home, eu, hooks):
 
     signature = hmac.new(TOKEN.encode(), b"{}", "sha256").hexdigest()
     headers = {"X-GitHub-Delivery": "1", "X-Hub-Signature-256": f"sha256={signature}"}
-    eventually(lambda: requests.post(f"{hooks['webhook']}/webhooks/github", b"{}", headers=headers).ok)
-    eventually(lambda: (send("GET /v1/webhooks", node=hooks).json()[0]["queue"] or {}).get("failures"))
+    wait_until("a webhook is accepted", lambda: requests.post(f"{hooks['webhook']}/webhooks/github", b"{}", headers=headers).ok)
+    wait_until("its delivery fails", lambda: (send("GET /v1/webhooks", node=hooks).json()[0]["queue"] or {}).get("failures"))
     send("POST /v1/webhooks/{sender}/{command}", node=hooks, path_parameters={"sender": "github", "command": "discard"})
 
     assert called == {label for label, operation in operations.items() if "operators" in operation.tags}

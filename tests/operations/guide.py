@@ -5,21 +5,16 @@ import re
 import select
 import signal
 import subprocess
-from contextlib import suppress
-from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
+from testbed import ROOT, signal_group
+
 REDIS_PASSWORD = "initial-password"
 TIMEOUT_SECONDS = 120
 
 
-class Failure(Exception):
-    """A procedure did not work as the guide describes."""
-
-
 def expect(condition, message):
     if not condition:
-        raise Failure(message)
+        raise RuntimeError(message)
 
 
 def read_guide():
@@ -66,8 +61,7 @@ class Shell:
         self.run((ROOT / "tests/operations/hosts.sh").read_text())
 
     def kill(self):
-        with suppress(ProcessLookupError):
-            os.killpg(self.process.pid, signal.SIGKILL)
+        signal_group(self.process, signal.SIGKILL)
         self.process.wait()
 
     def run(self, *blocks):

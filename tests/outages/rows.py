@@ -7,8 +7,8 @@ import subprocess
 from functools import partial
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
-PROGRAM = Path(os.environ.get("TIDEGATE", ROOT / "target/debug/tidegate")).resolve()
+from testbed import PROGRAM, ROOT
+
 TOOLS = ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "tools"
 SERVICES = ROOT / "tests/outages/services"
 PYTHON = ROOT / "clients/python/.venv/bin/python"

@@ -9,7 +9,7 @@ from urllib.parse import urlencode
 
 from checker import BOOKED, EXPORT, Account
 from clients import attributes
-from cluster import ADMIN, require, wait_until
+from cluster import ADMIN, holds_within, require
 from history import REGIONS, Incident, Note, Reading, kind_of, round_of
 
 # How long the cluster may take to recover, in seconds.
@@ -39,10 +39,10 @@ def troubles(cluster):
 def recover(cluster, history, round):
     """Waits until all nodes are ready and connected, and `strict` serves again without any help."""
     require("the stores are healthy", lambda: all(store.is_whole() for store in cluster.stores.values()))
-    if not wait_until(lambda: all(map(serves_strict, cluster.nodes)), MAX_STRICT_DOWNTIME):
+    if not holds_within(lambda: all(map(serves_strict, cluster.nodes)), MAX_STRICT_DOWNTIME):
         reasons = {node.name: node.readiness()["reasons"] for node in cluster.nodes}
         history.add(Incident(round, f"strict still denies after {MAX_STRICT_DOWNTIME} s: {reasons}"))
-    if not wait_until(lambda: not troubles(cluster), RECOVERY):
+    if not holds_within(lambda: not troubles(cluster), RECOVERY):
         raise TimeoutError(f"the cluster has not recovered: {troubles(cluster)}")
 
 

@@ -15,12 +15,12 @@ import shutil
 import signal
 import subprocess
 import threading
-import time
 import tomllib
 
 from guide import REDIS_PASSWORD
 from history import REGIONS
 from network import ROUTER, run
+from testbed import wait_until
 
 HTTP, GRPC, ADMIN, RECEIVER = 8080, 8081, 9090, 3000
 # Client request timeout, in seconds.
@@ -50,23 +50,17 @@ class NotSent(OSError):
     """The node has not accepted the connection, so the request has had no effect."""
 
 
-def wait_until(condition, seconds):
-    """Waits until the condition holds, and returns whether it did in time. An error counts as not yet."""
-    deadline = time.monotonic() + seconds
-    while True:
-        try:
-            if condition():
-                return True
-        except (OSError, RuntimeError):
-            pass
-        if time.monotonic() > deadline:
-            return False
-        time.sleep(0.2)
-
-
 def require(what, condition, seconds=60):
-    if not wait_until(condition, seconds):
-        raise TimeoutError(f"timed out after {seconds} s waiting until {what}")
+    """Waits until the condition holds. An error counts as not yet."""
+    wait_until(what, condition, seconds, interval=0.2, retry_on=(OSError, RuntimeError))
+
+
+def holds_within(condition, seconds):
+    try:
+        require("the condition holds", condition, seconds)
+    except TimeoutError:
+        return False
+    return True
 
 
 class Process:
@@ -328,7 +322,7 @@ class Cluster:
             replace(directory / "policies.toml", text)
 
     def write_to_etcd(self, text):
-        return run("etcdctl", "--endpoints", f"{self.etcd.address}:2379", "put", "/soak/policies", script=text)
+        return run("etcdctl", "--endpoints", f"{self.etcd.address}:2379", "put", "/soak/policies", input=text)
 
     def set_up(self, policies):
         source = self.folder / "policies.toml"

@@ -16,7 +16,7 @@ from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
 
 import customer_checker
-from cluster import wait_until
+from cluster import holds_within
 from frontend import Frontend, recipe_block, substitute
 from history import GATEWAY, MIDDLEWARE, REGIONS, Bill, Customer, Downtime, Incident, LoggedUncertainty, Note, Request
 from network import number_of
@@ -222,7 +222,7 @@ class Customers:
             since = time.monotonic() - customer_checker.EPISODE_GAP
             return since > self.calendar.month_end and not customer_checker.has_denials_since(self.history, since)
 
-        wait_until(is_settled, customer_checker.RECOVERY + 2 * customer_checker.EPISODE_GAP)
+        holds_within(is_settled, customer_checker.RECOVERY + 2 * customer_checker.EPISODE_GAP)
         self.stopping.set()
         for thread in self.threads:
             thread.join()
@@ -232,7 +232,7 @@ class Customers:
             self.history.add(Bill("final export", self.export("previous") + self.export("current")))
             return not list(customer_checker.check_bill(self.history, "final export"))
 
-        if not wait_until(export_matches, convergence):
+        if not holds_within(export_matches, convergence):
             # If the command itself fails, let its error end the run.
             export_matches()
 

@@ -8,7 +8,7 @@ import time
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 
-from cluster import MAX_MEMORY, require, wait_until
+from cluster import MAX_MEMORY, holds_within, require
 from history import ENDS_NODE, EVICTS, LOSES_STORE, REGIONS, RESTARTS_STORE, Fault, Incident
 from network import number_of, subnet
 from watch import OVERFLOWS
@@ -193,7 +193,7 @@ class Injection:
         for node in nodes:
             node.start()
         # A node cannot become ready during some other faults.
-        wait_until(lambda: all(node.readiness()["ready"] for node in nodes), 10)
+        holds_within(lambda: all(node.readiness()["ready"] for node in nodes), 10)
 
     @fault("nodes")
     def node_killed(self):
@@ -276,7 +276,7 @@ class Injection:
         evicted, used = server.info("evicted_keys"), int(server.info("used_memory"))
         for percent in range(95, 0, -5):
             server.call("config", "set", "maxmemory", used * percent // 100)
-            if wait_until(lambda: server.info("evicted_keys") != evicted, 0.5):
+            if holds_within(lambda: server.info("evicted_keys") != evicted, 0.5):
                 break
         else:
             raise RuntimeError(f"{server.name} evicts nothing")

@@ -3,14 +3,14 @@
 import json
 import re
 import shutil
-import socket
 import subprocess
 from pathlib import Path
 
 from cluster import HTTP, require
 from network import number_of
+from testbed import ROOT, is_listening
 
-RECIPES = Path(__file__).resolve().parents[2] / "docs/recipes"
+RECIPES = ROOT / "docs/recipes"
 SERVICE = Path(__file__).resolve().parent / "drivers/service.mjs"
 
 
@@ -26,11 +26,6 @@ def substitute(text, replacements):
         if not count:
             raise ValueError(f"the recipe no longer contains {pattern!r}; update the soak test to match")
     return text
-
-
-def is_listening(port):
-    with socket.socket() as connection:
-        return connection.connect_ex(("127.0.0.1", port)) == 0
 
 
 class Frontend:

@@ -12,10 +12,11 @@ import os
 import random
 import select
 import struct
-import subprocess
 import time
+from functools import partial
 from pathlib import Path
 
+import testbed
 from history import REGIONS
 
 # The router's address, shared by the clients and the event receiver.
@@ -25,12 +26,8 @@ DISTANCES = {3: 0.040, 4: 0.090, 5: 0.075}
 # From linux/if_tun.h.
 TUNSETIFF, IFF_TUN, IFF_NO_PI = 0x400454CA, 0x0001, 0x1000
 
-
-def run(*command, script=None):
-    done = subprocess.run([str(word) for word in command], input=script, text=True, capture_output=True, check=False)
-    if done.returncode:
-        raise RuntimeError(f"{command}: {done.stdout}{done.stderr}")
-    return done.stdout
+# A command may have to wait out a fault.
+run = partial(testbed.run, timeout=None)
 
 
 def number_of(region):
@@ -60,7 +57,7 @@ class Network:
             "ip",
             "-batch",
             "-",
-            script="link set lo up\nlink set wan up txqueuelen 20000\nroute add default dev wan table 9",
+            input="link set lo up\nlink set wan up txqueuelen 20000\nroute add default dev wan table 9",
         )
         # Extra delay in seconds, indexed by source region. Up to half of it is jitter.
         self.delays = multiprocessing.RawArray("d", len(REGIONS) + 1)
@@ -68,14 +65,14 @@ class Network:
 
     def add_host(self, name, region):
         """Makes a host, and returns its first address. That one never changes."""
-        run("ip", "-batch", "-", script=f"""
+        run("ip", "-batch", "-", input=f"""
             netns add {name}
             link add {name} type veth peer name eth0 netns {name}
             address add {ROUTER} dev {name}
             link set {name} up
             rule add iif {name} to {subnet(region)} lookup main preference 1
             rule add iif {name} lookup 9 preference 2""")  # fmt: skip
-        run("ip", "-netns", name, "-batch", "-", script="link set lo up\nlink set eth0 up")
+        run("ip", "-netns", name, "-batch", "-", input="link set lo up\nlink set eth0 up")
         return self._add_address(name, region)
 
     def move(self, name, region):
