@@ -43,7 +43,9 @@ pub use request::{RequestLimit, RequestLimitError};
 pub use routes::CostRule;
 pub use row_table::{ClientRow, RowChange, RowTable};
 pub use rows::{InvalidRows, QuotaReader, RowError};
-pub use runtime::{MAX_RUNTIME_OVERRIDES, RuntimeOverride, RuntimeOverrideError, Selector};
+pub use runtime::{
+    BLOCKED_POLICY, MAX_RUNTIME_OVERRIDES, RuntimeOverride, RuntimeOverrideError, Selector,
+};
 pub use spec::{Counting, LimitSpec};
 pub use syntax::{
     MAX_ATTRIBUTE_BYTES, MAX_ATTRIBUTES, MAX_FILE_BYTES, MAX_LIMITS, MAX_NAME_CHARS, MAX_POLICIES,

@@ -213,11 +213,14 @@ impl PolicySet {
     }
 }
 
+/// The name that responses give as the policy of a blocked request to which no other limit applies.
+pub const BLOCKED_POLICY: &str = "(blocked)";
+
 /// Builds the policy that denies blocked requests to which no other limit applies.
 fn blocked_policy() -> Option<Arc<Policy>> {
     let window = Window::new(Micros::from_secs(60))?;
     let limit = Limit::ad_hoc("blocked", window, Algorithm::FixedWindow, Scope::Region);
-    Some(Arc::new(Policy::new("(blocked)", [Limit { quota: 0, ..limit }].into())))
+    Some(Arc::new(Policy::new(BLOCKED_POLICY, [Limit { quota: 0, ..limit }].into())))
 }
 
 impl Policy {

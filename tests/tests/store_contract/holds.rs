@@ -1,6 +1,6 @@
 //! Holds, concurrency limits and idempotency keys, on every store.
 
-use tidegate_core::store::{Idempotency, IdempotencyRecord, MAX_COUNT, MAX_HOLDS, RequestId};
+use tidegate_core::store::{Idempotency, IdempotencyRecord, MAX_HOLDS, RequestId};
 
 use super::*;
 
@@ -113,7 +113,7 @@ async fn reservations(s: &StoreFixture) {
 }
 
 async fn resets(s: &StoreFixture) {
-    let reset = |operation| Operation { op_kind: OpKind::refund(MAX_COUNT), ..operation };
+    let reset = |operation| Operation { op_kind: OpKind::Reset, ..operation };
     assert!(admitted(&s.outcome(vec![s.hold(60, 8, 1, LONG, OnExpiry::Refund)]).await));
     assert!(admitted(&s.outcome(vec![reset(s.charge(60, 5, 1, 10))]).await));
     assert!(admitted(&s.outcome(vec![s.charge(60, 5, 10, 10)]).await));

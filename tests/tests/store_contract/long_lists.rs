@@ -2,7 +2,7 @@
 
 use tidegate_core::{
     algorithm::{MAX_LOG_QUOTA, Rule, WindowBounds},
-    store::{AllocationRequest, MAX_COUNT, MAX_ENDED_HOLDS, MAX_HOLDS},
+    store::{AllocationRequest, MAX_ENDED_HOLDS, MAX_HOLDS},
 };
 use tidegate_tests::skewed_redis::SkewedRedis;
 
@@ -55,7 +55,7 @@ impl Traffic {
         };
         let amount = random.random_range(0..8);
         match random.random_range(0..if self.is_filling { 30 } else { 9 }) {
-            0 if random.random_bool(0.005) => OpKind::refund(MAX_COUNT),
+            0 if random.random_bool(0.005) => OpKind::Reset,
             0 if random.random_bool(0.02) => OpKind::refund(40 * amount + 1),
             0 if random.random_bool(0.3) => OpKind::Refresh,
             0 => OpKind::Confirm { hold },

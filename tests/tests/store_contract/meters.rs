@@ -3,8 +3,8 @@
 use tidegate_core::{
     algorithm::{Bucket, LimitStatus, Rule, WindowBounds},
     policy::AlgorithmKind,
-    store::MAX_COUNT,
     store::{Amounts, Idempotency, Progress, ProgressChange, RequestId, SavedOutcome},
+    store::{MAX_COUNT, Shortfall},
     time::Window,
 };
 use tidegate_tests::skewed_redis::SkewedRedis;
@@ -267,15 +267,17 @@ impl RandomCommands {
         let op_kind = match random.random_range(0..15) {
             0 => OpKind::Peek,
             1 => OpKind::Refresh,
-            2 if random.random_bool(0.1) => OpKind::refund(MAX_COUNT),
-            2 if random.random_bool(0.5) => OpKind::Refund { amount, intact_epoch: StoreEpoch(0) },
+            2 if random.random_bool(0.1) => OpKind::Reset,
+            2 if random.random_bool(0.5) => {
+                OpKind::Refund { amount, shortfall: Shortfall::UnlessLostSince(StoreEpoch(0)) }
+            }
             2 => OpKind::refund(amount),
             3 if random.random_bool(0.7) => {
                 OpKind::Settle { hold, keep: random.random_range(0..8) }
             }
             3 => OpKind::Confirm { hold },
             4 if random.random_bool(0.3) => {
-                OpKind::Refund { amount, intact_epoch: OpKind::IN_FULL }
+                OpKind::Refund { amount, shortfall: Shortfall::Forbidden }
             }
             5 => OpKind::Extend { hold, keep: random.random_range(0..8) },
             6 if random.random_bool(0.01) => {

@@ -2,7 +2,7 @@
 
 use tidegate_core::{
     algorithm::{Level, MeterState, Rule},
-    store::{Idempotency, Record, RecordTable, Records as _, RequestId},
+    store::{Idempotency, Record, RecordTable, Records as _, RequestId, Shortfall},
     time::ClusterTime,
 };
 
@@ -198,7 +198,8 @@ fn random_command(s: &StoreFixture, random: &mut Xoshiro256PlusPlus, base: u64) 
                     },
                     5 => OpKind::Refund {
                         amount: random.random_range(1..8),
-                        intact_epoch: StoreEpoch([0, u64::MAX][random.random_range(0..2)]),
+                        shortfall: [Shortfall::UnlessLostSince(StoreEpoch(0)), Shortfall::Allowed]
+                            [random.random_range(0..2)],
                     },
                     6 => OpKind::Settle { hold, keep: random.random_range(0..8) },
                     7 => OpKind::Confirm { hold },

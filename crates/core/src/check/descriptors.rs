@@ -7,9 +7,9 @@ use alloc::{boxed::Box, sync::Arc, vec::Vec};
 
 use super::{Decision, LimitVerdict, MatchedLimit};
 use crate::{
-    amount::MAX_COUNT,
     ids::{Caller, Secret},
     policy::{DescriptorEntry, DescriptorRule, Domain, Rate},
+    store::MAX_REFUND,
     time::Micros,
 };
 
@@ -18,7 +18,7 @@ use crate::{
 pub struct CallDescriptor<'a> {
     /// Its keys and values, in order.
     pub entries: Vec<DescriptorEntry<'a>>,
-    /// Up to [`MAX_COUNT`]. A cost of 0 passes while one unit is left.
+    /// Up to [`MAX_COUNT`](crate::amount::MAX_COUNT). A cost of 0 passes while one unit is left.
     pub cost: u64,
     /// Whether the cost is refunded. Such a descriptor always passes.
     pub is_refund: bool,
@@ -172,8 +172,7 @@ impl<'a> DescriptorCall<'a> {
         let policy = domain.policy_for(target.rate, target.may_deny())?;
         let caller = policy.stored_caller(caller);
         if target.is_refund && target.cost > 0 {
-            // The store would interpret `MAX_COUNT` as a reset.
-            let cost = core::mem::take(&mut target.cost).min(MAX_COUNT - 1);
+            let cost = core::mem::take(&mut target.cost).min(MAX_REFUND);
             merge(&mut self.refunds, MatchedLimit { policy: Arc::clone(&policy), caller, cost });
         }
         target.charge =
@@ -320,7 +319,7 @@ fn merge(limits: &mut Vec<MatchedLimit>, new: MatchedLimit) -> usize {
         return limits.len() - 1;
     };
     let known = &mut limits[index];
-    known.cost = known.cost.saturating_add(new.cost).min(MAX_COUNT - 1);
+    known.cost = known.cost.saturating_add(new.cost).min(MAX_REFUND);
     let leniency = |limit: &MatchedLimit| (limit.policy.shadow, limit.policy.limit(0).quota);
     if leniency(&new) < leniency(known) {
         known.policy = new.policy;

@@ -229,7 +229,7 @@ pub struct CheckLimits {
 impl CheckLimits {
     /// Wraps a single pre-matched limit, with windows aligned to `anchor`.
     pub fn of_matched(matched: &MatchedLimit, anchor: Option<Anchor>) -> Self {
-        Self { planned: [PlannedLimit { anchor, ..matched.plan() }].into(), has_matched: true }
+        Self { planned: [matched.plan().at_anchor(anchor)].into(), has_matched: true }
     }
 
     /// Finds all limits that apply to `subjects`.
@@ -467,28 +467,44 @@ pub(crate) struct PlannedLimit {
     pub(crate) cost: u64,
     pub(crate) key: Key,
     pub(crate) window_id: WindowId,
-    /// The caller's anchor, if the limit has `anchor` and the request has a date.
-    pub(crate) anchor: Option<Anchor>,
-    /// For an anchored limit, a later window that the record has already advanced to; otherwise 0.
-    pub(crate) required_window: WindowId,
-    /// Maximum usage after the request; see [`Operation::max_used`].
-    pub(crate) ceiling: u64,
+    pub(crate) period: BillingPeriod,
+    pub(crate) ceiling: Ceiling,
+    pub(crate) strict: StrictTerms,
     /// A hot caller's earlier denials, piggybacked on this operation.
     pub(crate) denied: u64,
-    /// As in [`Operation::shares_last`].
-    pub(crate) shares_last: Micros,
-    /// The region's share, if the limit is `strict` and the node is part of a cluster.
-    pub(crate) allocation: Option<AllocationRequest>,
-    /// Whether it is a `strict` limit that must not be spent, because a clock or the weights are wrong or unknown.
-    pub(crate) suspended: bool,
-    /// Whether the suspension is because the node has yet to read the weights from its store.
-    pub(crate) awaits_weights: bool,
-    /// Whether the cache shows the fixed window as exhausted. If so, the store denies even if it has lost the record.
-    pub(crate) is_spent: bool,
     /// Whether the store has no space for this ad hoc limit, so that the operation only reads its record.
     pub(crate) overflows: bool,
     /// The hold's terms, if the charge is held.
     pub(crate) hold: Option<HoldTerms>,
+}
+
+/// The inputs that select the window of a limit with `anchor`.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct BillingPeriod {
+    /// The caller's anchor, if the request has a date.
+    pub(crate) anchor: Option<Anchor>,
+    /// The earliest window that may be used, because the record has already advanced to it.
+    pub(crate) earliest: WindowId,
+}
+
+/// The bounds on a charge, which allow for usage that the store cannot see.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Ceiling {
+    /// As in [`Operation::max_used`].
+    pub(crate) units: u64,
+    /// As in [`Operation::shares_last`].
+    pub(crate) shares_last: Micros,
+    /// Whether the cache shows the fixed window as exhausted. If so, the store denies even if it has lost the record.
+    pub(crate) is_spent: bool,
+}
+
+/// The terms on which a `strict` limit may be spent. Empty for other limits.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct StrictTerms {
+    /// The region's share, if the node is part of a cluster.
+    pub(crate) allocation: Option<AllocationRequest>,
+    /// The reason to deny every charge, while a clock or the weights are wrong or unknown.
+    pub(crate) suspension: Option<Reason>,
 }
 
 impl PlannedLimit {
@@ -507,31 +523,31 @@ impl PlannedLimit {
             cost,
             key: Key { caller, limit: policy.limit(index).id },
             window_id: WindowId(0),
-            anchor: None,
-            required_window: WindowId(0),
-            ceiling: 0,
+            period: BillingPeriod::default(),
+            ceiling: Ceiling::default(),
+            strict: StrictTerms::default(),
             denied: 0,
-            shares_last: Micros::ZERO,
-            allocation: None,
-            suspended: false,
-            awaits_weights: false,
-            is_spent: false,
             overflows: false,
             hold: None,
         }
     }
 
+    pub(crate) const fn at_anchor(mut self, anchor: Option<Anchor>) -> Self {
+        self.period.anchor = anchor;
+        self
+    }
+
     /// Sets the anchor from the request. `policy` is the full active policy; the planned one may be a subset of it.
     #[inline]
     fn anchored_by(mut self, policy: &Policy, attributes: &Attributes<'_>) -> Self {
-        self.anchor = policy.anchor_of(self.limit(), attributes);
+        self.period.anchor = policy.anchor_of(self.limit(), attributes);
         self
     }
 
     /// Returns the limit's window, aligned to the caller's anchor.
     #[inline]
     pub(crate) fn window(&self) -> Window {
-        self.limit().window.at_anchor(self.anchor)
+        self.limit().window.at_anchor(self.period.anchor)
     }
 
     /// Adds a subject's limit. Subjects describe one request, so a key that they share is charged once: the largest
@@ -543,7 +559,7 @@ impl PlannedLimit {
         };
         same.subjects.push(subject);
         same.cost = same.cost.max(self.cost);
-        same.anchor = same.anchor.or(self.anchor);
+        same.period.anchor = same.period.anchor.or(self.period.anchor);
         if self.limit().quota < same.limit().quota {
             (same.policy, same.index) = (self.policy, self.index);
         }
@@ -561,7 +577,7 @@ impl PlannedLimit {
                 Some(policy) => (policy, 0),
                 None => policies.find(key.limit, *quota)?,
             };
-            Some(Self { anchor: *anchor, ..Self::new(policy, index, key.caller, false, 0) })
+            Some(Self::new(policy, index, key.caller, false, 0).at_anchor(*anchor))
         };
         reservation.charged.iter().filter_map(plan).collect()
     }
@@ -600,18 +616,10 @@ impl PlannedLimit {
 
     /// Returns this limit's charge in a reservation with the given units.
     pub(crate) fn charge(&self, units: &[String]) -> LimitCharge {
-        let key = self.key;
-        let window_id = self.window_id;
-        let cost = self.cost;
+        let Self { key, window_id, cost, period, .. } = *self;
+        let quota = self.base_limit().quota;
         let slot = slot_of(units, self.limit());
-        LimitCharge {
-            key,
-            window_id,
-            anchor: self.anchor,
-            cost,
-            quota: self.base_limit().quota,
-            slot,
-        }
+        LimitCharge { key, window_id, anchor: period.anchor, cost, quota, slot }
     }
 
     pub(crate) fn is_strict(&self) -> bool {
@@ -620,7 +628,7 @@ impl PlannedLimit {
 
     /// Whether the request is denied unless the region's allocation covers it.
     pub(crate) fn enforces_allocation(&self) -> bool {
-        self.allocation.is_some() && !self.policy.shadow
+        self.strict.allocation.is_some() && !self.policy.shadow
     }
 
     /// Builds the operation. The store applies it before `until` or not at all.
@@ -631,15 +639,15 @@ impl PlannedLimit {
         until: StoreTime,
     ) -> Operation {
         let limit = self.limit();
-        // A required window may not have begun by the caller's anchor.
-        let window = if self.window_id == self.required_window {
+        // The earliest window may not have begun by the caller's anchor.
+        let window = if self.window_id == self.period.earliest {
             limit.window.for_any_anchor()
         } else {
             self.window()
         };
         let bounds =
             WindowValidity::of(window, self.window_id, clock).with_retention(limit.is_strict());
-        let allocation = self.allocation.filter(|_| !self.suspended);
+        let allocation = self.strict.allocation.filter(|_| self.strict.suspension.is_none());
         let limit_kind = allocation.map_or_else(|| bounds.limit_kind(limit), LimitKind::Strict);
         let op_kind = match purpose {
             Purpose::Charge if self.overflows => OpKind::Charge { cost: 0, hold: None },
@@ -649,11 +657,12 @@ impl PlannedLimit {
             }
             Purpose::Report | Purpose::Usage => OpKind::Peek,
         };
+        let must_deny = self.strict.suspension.is_some() || self.ceiling.is_spent;
         Operation {
-            max_used: if self.suspended || self.is_spent { 0 } else { self.ceiling },
+            max_used: if must_deny { 0 } else { self.ceiling.units },
             quota: if limit.scope == Scope::Global { limit.quota } else { 0 },
             denied: self.denied,
-            shares_last: self.shares_last,
+            shares_last: self.ceiling.shares_last,
             // A two-phase commit holds other charges too.
             max_held: self.hold.map_or(MAX_COUNT, |_| self.max_held()),
             enforce: !self.policy.shadow,
@@ -691,7 +700,7 @@ impl PlannedLimit {
         let retry_after = match status {
             // Wait for a free hold slot, and also for the end of the window if the quota is exhausted.
             Some(LimitStatus { wait, .. }) if by_window => {
-                let is_full = used.saturating_add(self.needed()) > self.ceiling;
+                let is_full = used.saturating_add(self.needed()) > self.ceiling.units;
                 if is_full { wait.max(window_ends) } else { wait }
             }
             Some(LimitStatus { wait, .. }) if limit.algorithm == Algorithm::Concurrency => {
@@ -709,7 +718,7 @@ impl PlannedLimit {
             is_anonymous: self.is_anonymous,
             cost: self.cost,
             window_id: self.window_id,
-            anchor: self.anchor,
+            anchor: self.period.anchor,
             allowed,
             used,
             remaining: limit.capacity().saturating_sub(used),
@@ -754,7 +763,7 @@ impl PendingCheck {
     pub(crate) fn follow_periods(&mut self, newest: &[WindowId]) {
         for (plan, &newest) in self.planned.iter_mut().zip(newest) {
             if plan.window().is_anchored() && newest == plan.window_id.next() {
-                plan.required_window = newest;
+                plan.period.earliest = newest;
             }
         }
     }

@@ -14,7 +14,7 @@ use crate::{
     ids::LimitId,
     node_tables::{Change, Extent, Observation, RecordWindow, ReplySource},
     policy::{Algorithm, MAX_QUOTA},
-    store::{Entries, Entry, EpochTag, OperationReply, StoreCommand, StoreReply},
+    store::{Entries, Entry, OperationReply, StoreCommand, StoreReply},
     time::{ClusterTime, Micros, MonoTime},
 };
 
@@ -133,8 +133,7 @@ impl<G: GuardFamily> Credits<G> {
             }));
         };
         let window_id = plan.window().id_at(self.node.cluster_time(now));
-        let entry =
-            Entry::of_no_region(EpochTag(credit.number), window_id, credit.amount.min(MAX_QUOTA));
+        let entry = Entry::credit(credit.number, window_id, credit.amount.min(MAX_QUOTA));
         let record = RecordWindow { key: plan.key, spec, window_id };
         let until = plan.window().end(window_id);
         self.send(PendingCredit { record, entry, until, sent_at: now, is_read: false })

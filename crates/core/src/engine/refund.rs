@@ -22,7 +22,7 @@ use crate::{
     ids::{CallerHasher, Key, RequestIdHasher, Secret, StoreEpoch},
     node_tables::{CallTime, Extent, Observation, RecordWindow, ReplySource},
     policy::{Algorithm, Limit, PolicySet, Scope},
-    store::{Idempotency, OpKind, Operation, OperationReply, StoreCommand, StoreReply},
+    store::{Idempotency, OpKind, Operation, OperationReply, Shortfall, StoreCommand, StoreReply},
     time::{MonoTime, StoreTime, WindowId},
 };
 
@@ -101,12 +101,12 @@ impl<G: GuardFamily> Engine<G> {
             }
             kinds.push((limit.anchor.is_some(), current <= window_id));
             let plan = PlannedLimit { window_id, cost, ..plan.clone() };
-            let intact_epoch = self.refunds.intact_epoch(now, &plan);
+            let shortfall = self.refunds.shortfall(now, &plan);
+            let refund = OpKind::Refund { amount: cost, shortfall };
             operations.push(Operation {
-                op_kind: OpKind::Refund { amount: cost, intact_epoch },
                 enforce: !plan.policy.shadow,
                 newest_only: is_ahead,
-                ..self.refunds.operation(now, limit, plan.key, window_id, cost)
+                ..self.refunds.operation(now, limit, plan.key, window_id, refund)
             });
             refunded.push(plan);
         }
@@ -132,10 +132,10 @@ impl<G: GuardFamily> Engine<G> {
         let mut refunded = Vec::new();
         let mut operations = Vec::new();
         for matched @ MatchedLimit { policy, cost, .. } in limits {
-            let key = matched.key();
+            let refund = OpKind::refund(*cost);
             let limit = policy.limit(0);
             let window_id = limit.window.id_at(cluster);
-            operations.push(self.refunds.operation(now, limit, key, window_id, *cost));
+            operations.push(self.refunds.operation(now, limit, matched.key(), window_id, refund));
             refunded.push(PlannedLimit { window_id, cost: *cost, ..matched.plan() });
         }
         self.begin_refund(now, refunded, operations, None)
@@ -269,10 +269,10 @@ impl<G: GuardFamily> Refunds<G> {
         self.node.command_deadline(self.node.store_clock(now).1)
     }
 
-    /// The newest epoch in which a refund need not wait for lost usage, or 0 if there is none.
+    /// Decides whether a refund must wait for unwritten or lost usage.
     ///
     /// The first epoch that a node sees counts as intact, so that a brand-new store accepts every refund.
-    fn intact_epoch(&self, now: MonoTime, plan: &PlannedLimit) -> StoreEpoch {
+    fn shortfall(&self, now: MonoTime, plan: &PlannedLimit) -> Shortfall {
         let PlannedLimit { key, window_id, .. } = *plan;
         let cluster = self.node.cluster_time(now);
         let has_unwritten = self.node.spec_of(plan.limit()).is_some_and(|spec| {
@@ -280,23 +280,24 @@ impl<G: GuardFamily> Refunds<G> {
                 .with_shard(key, |shard| shard.unwritten.units(key, &spec, window_id, cluster) > 0)
         });
         if has_unwritten {
-            return OpKind::IN_FULL;
+            return Shortfall::Forbidden;
         }
 
         let shard = self.node.store_shard_of(key.caller);
-        self.node.epoch_of(shard).filter(|_| !self.node.has_new_epoch(shard)).unwrap_or_default()
+        let intact = self.node.epoch_of(shard).filter(|_| !self.node.has_new_epoch(shard));
+        Shortfall::UnlessLostSince(intact.unwrap_or_default())
     }
 
-    /// The store's operation for a refund.
+    /// The store's operation for a refund or a reset.
     pub(crate) fn operation(
         &self,
         now: MonoTime,
         limit: &Limit,
         key: Key,
         window_id: WindowId,
-        amount: u64,
+        op_kind: OpKind,
     ) -> Operation {
-        let operation = self.untimed_operation(now, limit, key, window_id, amount);
+        let operation = self.untimed_operation(now, limit, key, window_id, op_kind);
         Operation { not_after: operation.not_after.min(self.deadline(now)), ..operation }
     }
 
@@ -307,7 +308,7 @@ impl<G: GuardFamily> Refunds<G> {
         limit: &Limit,
         key: Key,
         window_id: WindowId,
-        amount: u64,
+        op_kind: OpKind,
     ) -> Operation {
         let (clock, _) = self.node.store_clock(now);
         let mut bounds =
@@ -327,7 +328,7 @@ impl<G: GuardFamily> Refunds<G> {
         }
         let limit_kind = bounds.limit_kind(limit);
         let quota = if limit.scope == Scope::Global { limit.quota } else { 0 };
-        Operation { quota, ..bounds.operation(key, limit_kind, OpKind::refund(amount)) }
+        Operation { quota, ..bounds.operation(key, limit_kind, op_kind) }
     }
 
     /// Invalidates the cached denials of a key that is being refunded.

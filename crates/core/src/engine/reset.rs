@@ -16,7 +16,7 @@ use crate::{
     node_tables::{CallTime, Change, Extent, Observation, RecordWindow, ReplySource},
     policy::{Algorithm, Limit, LimitSpec, PolicySet, Scope},
     store::{
-        Counts, Entries, Entry, MAX_COUNT, OpKind, Operation, OperationReply, StoreCommand,
+        BanTombstone, Counts, Entries, Entry, OpKind, Operation, OperationReply, StoreCommand,
         StoreReply,
     },
     time::{Anchor, ClusterTime, Micros, MonoTime, Window, WindowId},
@@ -143,7 +143,7 @@ impl Target {
         {
             let earliest = now + ban.reset - BAN_MARGIN;
             let latest = now + ban.reset.max(length) + BAN_MARGIN;
-            entries.merge(Entry::ban_tombstone(self.window_id, earliest, latest));
+            entries.merge(BanTombstone { ends: earliest..latest }.to_entry(self.window_id));
         }
 
         (!entries.is_empty()).then(|| Change::copy(self.key.caller, spec, self.window_id, &entries))
@@ -215,11 +215,11 @@ impl<G: GuardFamily> Resets<G> {
     }
 
     fn operation(&self, now: MonoTime, limit: &Limit, target: &Target) -> Operation {
-        let refund = self.refunds.operation(now, limit, target.key, target.window_id, MAX_COUNT);
         // A ban is only read here. Its tombstone lifts it, atomically with the remaining refunds.
-        let op_kind = if target.ban_length.is_some() { OpKind::Peek } else { refund.op_kind };
+        let op_kind = if target.ban_length.is_some() { OpKind::Peek } else { OpKind::Reset };
+        let operation = self.refunds.operation(now, limit, target.key, target.window_id, op_kind);
         // A quota of 0 keeps the one that the record has.
-        Operation { op_kind, quota: 0, ..refund }
+        Operation { quota: 0, ..operation }
     }
 
     /// Handles the result of a reset's command.

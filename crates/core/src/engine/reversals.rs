@@ -20,7 +20,7 @@ use crate::{
     node_tables::{CallTime, RecordWindow},
     policy::Counting,
     store::{
-        EpochTag, Idempotency, MAX_CALL_COST, MAX_COUNT, OpKind, Operation, RequestId,
+        EpochTag, Idempotency, MAX_CALL_COST, MAX_REFUND, OpKind, Operation, RequestId,
         StoreCommand, StoreReply, StoreShard,
     },
     store_guard::StoreFailure,
@@ -103,9 +103,7 @@ impl<G: GuardFamily> Reversals<G> {
             }
             let waiting = queue.waiting.entry(origin).or_default();
             let reversal = waiting.entry(slot).or_insert(Reversal { record, units: 0 });
-            // Stay below `MAX_COUNT`, because the store treats a refund of that amount as a reset of the caller's
-            // usage.
-            reversal.units = reversal.units.saturating_add(plan.cost).min(MAX_COUNT - 1);
+            reversal.units = reversal.units.saturating_add(plan.cost).min(MAX_REFUND);
         });
     }
 

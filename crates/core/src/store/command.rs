@@ -13,6 +13,9 @@ use crate::{
     time::{Micros, StoreTime, WindowId},
 };
 
+/// The largest amount of one refund that every store can encode.
+pub const MAX_REFUND: u64 = MAX_COUNT - 1;
+
 /// How a limit counts usage.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LimitKind {
@@ -53,6 +56,18 @@ impl LimitKind {
     }
 }
 
+/// Whether an enforced refund may return less than its amount. If not, it fails and can be retried.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Shortfall {
+    /// It may.
+    Allowed,
+    /// It may, except in the first [`RECOVERY_TIMEOUT`](super::RECOVERY_TIMEOUT) of an epoch later than this one, which
+    /// may have lost the charge.
+    UnlessLostSince(StoreEpoch),
+    /// It may not, nor may it take units that open reservations hold.
+    Forbidden,
+}
+
 /// The action that an operation performs on its record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OpKind {
@@ -79,12 +94,13 @@ pub enum OpKind {
     /// Refund a charge, up to the local region's usage. If the window does not match the store's clock or the record
     /// has advanced, the refund is skipped and the rest of the command still applies.
     Refund {
-        /// At least 1. [`MAX_COUNT`] resets the caller, including its reservations and concurrency slots.
+        /// 1 to [`MAX_REFUND`].
         amount: u64,
-        /// Later epochs may have lost the charge. For their first [`RECOVERY_TIMEOUT`](super::RECOVERY_TIMEOUT), an
-        /// enforced refund fails rather than falling short.
-        intact_epoch: StoreEpoch,
+        /// Applies if the usage is less than `amount`.
+        shortfall: Shortfall,
     },
+    /// Refund all local usage, and clear the meter, reservations and concurrency slots. Skipped like a refund.
+    Reset,
     /// Transfer unspent units of a `strict` limit to another region. Passes if access is open, even if no units are
     /// left.
     Transfer {
@@ -118,13 +134,9 @@ pub enum OpKind {
 }
 
 impl OpKind {
-    /// The `intact_epoch` of a refund that fails rather than falling short, however old the store's epoch is. No real
-    /// epoch has this value, and Lua represents it exactly.
-    pub const IN_FULL: StoreEpoch = StoreEpoch(1 << 52);
-
     /// A refund of up to `amount` that does not wait for lost usage to be restored.
     pub const fn refund(amount: u64) -> Self {
-        Self::Refund { amount, intact_epoch: StoreEpoch(u64::MAX) }
+        Self::Refund { amount, shortfall: Shortfall::Allowed }
     }
 
     /// Returns the terms of the hold that this creates, changes or ends.
@@ -139,6 +151,7 @@ impl OpKind {
             | Self::Merge
             | Self::Refresh
             | Self::Refund { .. }
+            | Self::Reset
             | Self::Transfer { .. } => None,
         }
     }
@@ -153,7 +166,7 @@ impl OpKind {
 
     /// Whether a window mismatch skips this operation instead of failing the command.
     pub(super) const fn may_be_skipped(&self) -> bool {
-        matches!(self, Self::Refund { .. })
+        matches!(self, Self::Refund { .. } | Self::Reset)
     }
 }
 

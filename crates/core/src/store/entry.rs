@@ -15,6 +15,27 @@ const LARGE_RECORD_ENTRIES: usize = 128;
 /// Redis takes about as long for this many entries as for a whole ordinary record.
 const ENTRIES_PER_LOAD_UNIT: usize = 16;
 
+/// A reset's record of the bans that it has lifted.
+pub(crate) struct BanTombstone {
+    /// Bans that end in this range are lifted.
+    pub(crate) ends: Range<ClusterTime>,
+}
+
+impl BanTombstone {
+    /// Encodes the start, rounded down to Unix seconds, as the tag, and the length in microseconds as the units.
+    pub(crate) fn to_entry(&self, window_id: WindowId) -> Entry {
+        let seconds = self.ends.start.0 / 1_000_000;
+        let length = self.ends.end.since(ClusterTime(seconds * 1_000_000));
+        Entry::of_no_region(EpochTag(seconds as u32), window_id, length.0)
+    }
+
+    /// Decodes a bucket's entry. Markers decode to a range in 1970, which lifts nothing.
+    pub(crate) fn from_entry(entry: &Entry) -> Option<Self> {
+        let from = ClusterTime(0) + Micros::from_secs(entry.epoch.0.into());
+        (!entry.has_region()).then(|| Self { ends: from..from + Micros(entry.counts.used) })
+    }
+}
+
 impl Default for Entry {
     fn default() -> Self {
         Self::new(RegionNumber::LOCAL, EpochTag::NONE, WindowId(0), Counts::default())
@@ -58,24 +79,13 @@ impl Entry {
         self.is_local() && self.epoch == epoch && !self.is_transfer()
     }
 
-    /// Creates an entry for the tokens that the local region returned to a bucket during `window_id`, from reservations
-    /// whose own windows had expired. It adds nothing to the window's total.
-    pub(crate) fn late_refunds(window_id: WindowId, units: u64) -> Self {
-        Self::new(
-            RegionNumber::LOCAL,
-            EpochTag::NONE,
-            window_id,
-            Counts { used: units, refunded: units },
-        )
-    }
-
     /// Whether it records a region's refunds to a bucket for expired windows, rather than usage.
     pub fn is_late_refund(&self) -> bool {
         self.epoch == EpochTag::NONE && self.has_region() && self.counts.refunded > 0
     }
 
     /// Creates an entry that belongs to [no region](RegionNumber::NONE). Entries with the same tag count once.
-    pub(crate) fn of_no_region(tag: EpochTag, window_id: WindowId, units: u64) -> Self {
+    fn of_no_region(tag: EpochTag, window_id: WindowId, units: u64) -> Self {
         Self::new(RegionNumber::NONE, tag, window_id, Counts { used: units, refunded: units })
     }
 
@@ -87,22 +97,14 @@ impl Entry {
         }
     }
 
-    /// A tombstone for the bans that end between two times. Its tag is the start of that range in Unix seconds, and
-    /// its units are the length in microseconds.
-    pub(crate) fn ban_tombstone(
-        window_id: WindowId,
-        from: ClusterTime,
-        until: ClusterTime,
-    ) -> Self {
-        let seconds = from.0 / 1_000_000;
-        let length = until.since(ClusterTime(seconds * 1_000_000));
-        Self::of_no_region(EpochTag(seconds as u32), window_id, length.0)
+    /// Creates the entry of a fixed window's credit. Credits with the same number count once.
+    pub(crate) fn credit(number: u32, window_id: WindowId, units: u64) -> Self {
+        Self::of_no_region(EpochTag(number), window_id, units)
     }
 
-    /// The range of a [tombstone](Self::ban_tombstone). A bucket's other entries have none, or one in 1970.
-    pub(crate) fn lifted_ban_ends(&self) -> Option<Range<ClusterTime>> {
-        let from = ClusterTime(0) + Micros::from_secs(self.epoch.0.into());
-        (!self.has_region()).then(|| from..from + Micros(self.counts.used))
+    /// Creates a placeholder for a ban, since caches and outboxes only accept records that have an entry.
+    pub(crate) fn ban_marker(window_id: WindowId) -> Self {
+        Self::of_no_region(EpochTag(1), window_id, 1)
     }
 
     /// Whether the entry belongs to a region.
@@ -141,7 +143,16 @@ impl Entries {
         self.credits(window_id).fold(0, |sum, entry| (sum + entry.counts.used).min(MAX_COUNT))
     }
 
-    /// The sum of all regions' [late refunds](Entry::late_refunds) in a window, at most [`MAX_COUNT`].
+    /// Adds tokens that the local region returned to a bucket during `window_id`, from reservations whose own windows
+    /// had expired. They are kept in an entry without an epoch, which adds nothing to the window's total.
+    pub(super) fn add_late_refund(&mut self, window_id: WindowId, units: u64) {
+        let entry = Entry::new(RegionNumber::LOCAL, EpochTag::NONE, window_id, Counts::default());
+        let known = self.find(&entry).map_or(0, |known| known.counts.refunded);
+        let total = (known + units).min(MAX_COUNT);
+        self.merge(Entry { counts: Counts { used: total, refunded: total }, ..entry });
+    }
+
+    /// The sum of all regions' [late refunds](Self::add_late_refund) in a window, at most [`MAX_COUNT`].
     pub(super) fn late_refunds(&self, window_id: WindowId) -> u64 {
         let entries = self.of(window_id).filter(|entry| entry.is_late_refund());
         entries.fold(0, |sum, entry| (sum + entry.counts.refunded).min(MAX_COUNT))

@@ -7,7 +7,7 @@ use hashbrown::HashMap;
 
 use super::OperationReply;
 use crate::{
-    amount::Amounts,
+    amount::{Amounts, MAX_COUNT},
     ids::{Caller, HoldId, RequestId},
     memory,
     sharding::mix,
@@ -19,7 +19,7 @@ use crate::{
 pub struct Idempotency {
     /// The request's ID.
     pub id: RequestId,
-    /// A fingerprint of the request, up to [`MAX_COUNT`](super::MAX_COUNT). The stored response is replayed only if it
+    /// A fingerprint of the request, up to [`MAX_COUNT`]. The stored response is replayed only if it
     /// matches.
     pub fingerprint: u64,
     /// An opaque number that is returned on replay.
@@ -86,6 +86,14 @@ pub struct ProgressChange {
     pub from: Option<Progress>,
     /// The new progress.
     pub to: Progress,
+}
+
+impl ProgressChange {
+    /// Creates a change that never applies, so that its command only reads the stored progress.
+    pub(crate) fn read_only(to: Progress) -> Self {
+        // No request keeps more than it has used, so the comparison always fails.
+        Self { from: Some(Progress { kept: MAX_COUNT.into(), ..Progress::default() }), to }
+    }
 }
 
 impl Progress {

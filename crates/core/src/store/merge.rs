@@ -7,8 +7,8 @@ use alloc::{boxed::Box, vec::Vec};
 use core::cmp::Ordering;
 
 use super::{
-    Entry, EpochTag, MAX_COUNT, Operation, OperationReply, Record, Records, StoreCommand,
-    StoreReply, TableFull,
+    BanTombstone, Entry, EpochTag, MAX_COUNT, Operation, OperationReply, Record, Records,
+    StoreCommand, StoreReply, TableFull,
 };
 use crate::{
     algorithm::{Level, LimitStatus, Rule},
@@ -149,8 +149,8 @@ impl Record {
         let window_start = ClusterTime(window_id.0.saturating_mul(window.length.0));
         let end = window_start + drained.since(window.starts);
 
-        let mut lifted = self.entries.all().iter().filter_map(Entry::lifted_ban_ends);
-        if lifted.any(|ends| ends.contains(&end)) {
+        let mut tombstones = self.entries.all().iter().filter_map(BanTombstone::from_entry);
+        if tombstones.any(|tombstone| tombstone.ends.contains(&end)) {
             self.reading(rule, now).clear();
         }
     }

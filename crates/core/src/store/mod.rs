@@ -19,8 +19,9 @@ pub use crate::{
     sharding::{STORE_SHARDS, StoreShard},
 };
 pub use coalesce::{CoalescedCommands, can_coalesce};
-pub use command::{LimitKind, OpKind, Operation, StoreCommand};
+pub use command::{LimitKind, MAX_REFUND, OpKind, Operation, Shortfall, StoreCommand};
 pub use cost::MAX_CALL_COST;
+pub(crate) use entry::BanTombstone;
 pub use escrow::{Access, AllocationState};
 pub use hold::{Hold, HoldStatus, HoldTerms, Holds, MAX_ENDED_HOLDS, OnExpiry};
 pub use idempotency::{Idempotency, IdempotencyRecord, Progress, ProgressChange, SavedOutcome};
@@ -78,7 +79,7 @@ pub struct OperationReply {
     pub denied: u64,
     /// The record's other entries across all windows, including transfers.
     pub entries: Entries,
-    /// Units refunded by an [`OpKind::Refund`]: the requested amount, capped at the usage.
+    /// Units refunded by a refund or a reset: the requested amount, capped at the usage.
     pub refund: u64,
     /// Set for [`LimitKind::Strict`], except in merges, skipped operations and stored responses.
     pub allocation: Option<AllocationState>,

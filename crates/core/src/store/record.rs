@@ -428,10 +428,7 @@ impl Record {
         let before = reading.used();
         reading.refund_hold(amount, hold.made);
         let freed = before - reading.used();
-
-        let known = self.entries.find(&Entry::late_refunds(window_id, 0));
-        let total = known.map_or(0, |entry| entry.counts.refunded) + freed;
-        self.entries.merge(Entry::late_refunds(window_id, total.min(MAX_COUNT)));
+        self.entries.add_late_refund(window_id, freed);
         true
     }
 }

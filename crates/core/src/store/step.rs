@@ -9,8 +9,8 @@ use core::mem;
 use super::{
     Access, AllocationRequest, AllocationState, Counts, EpochTag, Hold, HoldStatus, HoldTerms,
     Holds, Idempotency, IdempotencyRecord, LimitKind, MAX_COUNT, OnExpiry, OpKind, Operation,
-    OperationReply, RECOVERY_TIMEOUT, Record, RequestId, SavedOutcome, ShardState, StoreCommand,
-    StoreReply, merge::merge_all,
+    OperationReply, RECOVERY_TIMEOUT, Record, RequestId, SavedOutcome, ShardState, Shortfall,
+    StoreCommand, StoreReply, merge::merge_all,
 };
 use crate::{
     algorithm::{LimitStatus, Rule},
@@ -74,7 +74,7 @@ struct Outcome {
     moved: bool,
     /// The wait time, if only the store can determine it.
     wait: Option<Micros>,
-    /// Units that a [`OpKind::Refund`] has refunded.
+    /// Units that a refund or a reset has refunded.
     refund: u64,
 }
 
@@ -150,6 +150,10 @@ impl Record {
                 let refund = self.refund(operation.window_id, amount);
                 return Outcome { refund, ..Outcome::new(true) };
             }
+            OpKind::Reset => {
+                let refund = self.refund(operation.window_id, MAX_COUNT);
+                return Outcome { refund, ..Outcome::new(true) };
+            }
             OpKind::Peek => true,
             _ => false,
         };
@@ -184,7 +188,6 @@ impl Record {
     fn meter(&mut self, operation: &Operation, rule: &Rule, now: StoreTime) -> Outcome {
         let max_used = operation.max_used;
         let can_hold = self.can_hold(operation);
-        let mut is_cleared = false;
         let countable = MAX_COUNT.saturating_sub(self.counts_of(operation.window_id).used);
         let mut share_wait = None;
         if let OpKind::Charge { cost, .. } = operation.op_kind
@@ -216,13 +219,11 @@ impl Record {
                 reading.report(cost);
                 (true, cost, 0, Micros::ZERO)
             }
-            OpKind::Refund { amount, .. } => {
-                if amount == MAX_COUNT {
-                    // A reset also clears usage from earlier windows.
-                    reading.clear();
-                    is_cleared = true;
-                }
-                (true, 0, amount, Micros::ZERO)
+            OpKind::Refund { amount, .. } => (true, 0, amount, Micros::ZERO),
+            OpKind::Reset => {
+                // A reset also clears usage from earlier windows.
+                reading.clear();
+                (true, 0, MAX_COUNT, Micros::ZERO)
             }
             OpKind::Peek => (true, 0, 0, Micros::ZERO),
             _ => (false, 0, 0, Micros::ZERO),
@@ -243,7 +244,7 @@ impl Record {
             let drained = now + self.reading(rule, now).reset();
             self.expires = self.expires.max(drained);
         }
-        let moved = is_cleared || taken > 0 || given > 0;
+        let moved = operation.op_kind == OpKind::Reset || taken > 0 || given > 0;
         Outcome { moved, refund: given, ..Outcome::with_wait(passes, wait) }
     }
 
@@ -260,9 +261,7 @@ impl Record {
                     Outcome::with_wait(false, holds.wait(now, cost.max(1), operation.max_used))
                 }
             }
-            OpKind::Peek | OpKind::Refund { amount: MAX_COUNT, .. } => {
-                Outcome::with_wait(true, Micros::ZERO)
-            }
+            OpKind::Peek | OpKind::Reset => Outcome::with_wait(true, Micros::ZERO),
             _ => Outcome::with_wait(false, Micros::ZERO),
         }
     }
@@ -337,7 +336,7 @@ impl StagedWrite {
     fn empty_holds_if_reset(&mut self, operation: &Operation) -> bool {
         let record = &mut self.charged;
         let window_id = operation.window_id;
-        operation.op_kind == OpKind::refund(MAX_COUNT)
+        operation.op_kind == OpKind::Reset
             && record.counts_of(window_id).net() == 0
             && record
                 .holds
@@ -484,7 +483,7 @@ impl<'a> Transaction<'a> {
         let changed_something = |(operation, reply): (&Operation, &OperationReply)| {
             let may_do_nothing = matches!(
                 operation.op_kind,
-                OpKind::Refund { .. } | OpKind::Charge { cost: 0, hold: None }
+                OpKind::Refund { .. } | OpKind::Reset | OpKind::Charge { cost: 0, hold: None }
             );
             reply.passes && (reply.refund > 0 || !may_do_nothing)
         };
@@ -613,9 +612,7 @@ fn execute<R: Records>(
         }
     };
     let Outcome { passes, moved, wait, refund } = outcome;
-    let passes = passes
-        && !is_early_refund(operation, refund, epoch, now)
-        && !has_refunded_held_units(&staged.charged, operation);
+    let passes = passes && !is_early_refund(&staged.charged, operation, refund, epoch, now);
     staged.moved |= moved;
     // The expiry and the demand share deadline must persist even after a denial.
     staged.uncharged.expires = staged.charged.expires;
@@ -635,7 +632,7 @@ fn execute<R: Records>(
         OpKind::Settle { .. } | OpKind::Extend { .. } | OpKind::Confirm { .. } => {
             staged.moved |= passes;
         }
-        OpKind::Refund { .. } if passes => reply.refund = refund,
+        OpKind::Refund { .. } | OpKind::Reset if passes => reply.refund = refund,
         _ => {}
     }
     // The rest of the status is known when the command is decided.
@@ -644,30 +641,28 @@ fn execute<R: Records>(
     reply
 }
 
-/// Whether a refund that waits for its charge has taken units that open reservations still need for their own refunds.
-fn has_refunded_held_units(record: &Record, operation: &Operation) -> bool {
-    let OpKind::Refund { intact_epoch, .. } = operation.op_kind else { return false };
-    if !operation.enforce || intact_epoch != OpKind::IN_FULL {
-        return false;
-    }
-
-    let holds = record.holds().iter().filter(|hold| hold.window_id == operation.window_id);
-    let held = holds.map(|hold| hold.amount).fold(0, u64::saturating_add);
-    record.local_usage(operation.window_id) < held.min(MAX_COUNT)
-}
-
-/// Whether a refund fell short while nodes may still be writing its charge back.
-///
-/// This uses the epoch's age, because recovery can finish as soon as the `strict` records are back.
+/// Whether a refund must fail because nodes may still be writing its charge.
 fn is_early_refund(
+    record: &Record,
     operation: &Operation,
     refunded: u64,
     epoch: StoreEpoch,
     now: StoreTime,
 ) -> bool {
-    let OpKind::Refund { amount, intact_epoch } = operation.op_kind else { return false };
-    let may_lack_usage = epoch > intact_epoch && now.0.abs_diff(epoch.0) < RECOVERY_TIMEOUT.0;
-    operation.enforce && refunded < amount && (may_lack_usage || intact_epoch == OpKind::IN_FULL)
+    let OpKind::Refund { amount, shortfall } = operation.op_kind else { return false };
+    match shortfall {
+        Shortfall::UnlessLostSince(intact) if operation.enforce => {
+            // Use the epoch's age, because recovery can finish as soon as the `strict` records are back.
+            refunded < amount && epoch > intact && now.0.abs_diff(epoch.0) < RECOVERY_TIMEOUT.0
+        }
+        Shortfall::Forbidden if operation.enforce => {
+            // Open reservations still need their units for their own refunds.
+            let holds = record.holds().iter().filter(|hold| hold.window_id == operation.window_id);
+            let held = holds.map(|hold| hold.amount).fold(0, u64::saturating_add);
+            refunded < amount || record.local_usage(operation.window_id) < held.min(MAX_COUNT)
+        }
+        _ => false,
+    }
 }
 
 /// Fast path: applies a single simple charge to an existing record in place. Returns `None`, without side effects, if

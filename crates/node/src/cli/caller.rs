@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use hyper::Method;
 use serde_json::{Value, json};
+use tidegate_core::policy::BLOCKED_POLICY;
 use tidegate_system::{clock, sanitize::sanitize};
 
 use super::{
@@ -177,7 +178,7 @@ pub(super) fn key_text(key: &Value) -> Option<String> {
 /// One policy: its caller, and each limit on a line.
 fn policy_text(policy: &Value) -> String {
     // This built-in policy has no real limit to show.
-    if policy["policy"] == "(blocked)" {
+    if policy["policy"] == BLOCKED_POLICY {
         return "Blocked by a run-time override: see `tidegate override list`.\n".to_owned();
     }
     let key = key_text(&policy["key"]).map(|key| format!(", {key}")).unwrap_or_default();

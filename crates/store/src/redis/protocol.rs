@@ -5,8 +5,9 @@ use tidegate_core::{
     ids::{Key, StoreEpoch},
     store::{
         Access, AllocationRequest, AllocationState, Amounts, Counts, EpochTag, HoldStatus,
-        HoldTerms, Idempotency, IdempotencyRecord, Inherited, LimitKind, OnExpiry, OpKind,
-        Operation, OperationReply, Progress, Record, SavedOutcome, StoreCommand, StoreReply,
+        HoldTerms, Idempotency, IdempotencyRecord, Inherited, LimitKind, MAX_REFUND, OnExpiry,
+        OpKind, Operation, OperationReply, Progress, Record, SavedOutcome, Shortfall, StoreCommand,
+        StoreReply,
     },
     time::{Micros, StoreTime, WindowId},
 };
@@ -102,7 +103,9 @@ fn pack_operation(list: &mut Packer, index: u64, operation: &Operation) {
         OpKind::Report { cost } => (REPORT, cost),
         OpKind::Extend { keep, .. } => (EXTEND, keep),
         OpKind::Transfer { total, .. } => (TRANSFER, total),
-        OpKind::Refund { amount, .. } => (REFUND, amount),
+        OpKind::Refund { amount, .. } => (REFUND, amount.min(MAX_REFUND)),
+        // The script reads a refund of the largest count as a reset.
+        OpKind::Reset => (REFUND, MAX_COUNT),
         OpKind::Settle { keep, .. } => (SETTLE, keep),
         OpKind::Confirm { .. } => (CONFIRM, 0),
         OpKind::Merge => (MERGE, 0),
@@ -110,7 +113,10 @@ fn pack_operation(list: &mut Packer, index: u64, operation: &Operation) {
     };
     let max_used = match operation.op_kind {
         OpKind::Transfer { to, .. } => u64::from(to.0),
-        OpKind::Refund { intact_epoch, .. } => intact_epoch.0,
+        // A refund sends the newest intact epoch. No real epoch is `IN_FULL`, or later than `MAX_COUNT`.
+        OpKind::Refund { shortfall: Shortfall::UnlessLostSince(epoch), .. } => epoch.0,
+        OpKind::Refund { shortfall: Shortfall::Forbidden, .. } => IN_FULL,
+        OpKind::Refund { shortfall: Shortfall::Allowed, .. } | OpKind::Reset => MAX_COUNT,
         _ => operation.max_used,
     };
     let Operation { not_before, not_after, denied, shares_last, .. } = *operation;

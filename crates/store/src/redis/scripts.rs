@@ -188,11 +188,13 @@ script_constants! {
     MAX_EVENTS = 100_000;
     QUEUE_SECONDS = 345_600;
 
+    /// Stands for `Shortfall::Forbidden` in place of an epoch.
+    IN_FULL = 4_503_599_627_370_496;
+
     // Constants of the core.
     LOCAL_REGION = 0;
     NO_REGION = 4_294_967_295;
     RECOVERY_TIMEOUT = 25_000_000;
-    IN_FULL = 4_503_599_627_370_496;
     MAX_ENTRIES = 16_384;
     MAX_HOLDS = 1_000;
     MAX_ENDED_HOLDS = 16;
@@ -210,7 +212,6 @@ const _: () = assert!(
         && LOCAL_REGION == RegionNumber::LOCAL.0 as u64
         && NO_REGION == RegionNumber::NONE.0 as u64
         && RECOVERY_TIMEOUT == store::RECOVERY_TIMEOUT.0
-        && IN_FULL == store::OpKind::IN_FULL.0
         && MAX_ENTRIES == store::MAX_ENTRIES as u64
         && MAX_HOLDS == store::MAX_HOLDS as u64
         && MAX_ENDED_HOLDS == store::MAX_ENDED_HOLDS as u64

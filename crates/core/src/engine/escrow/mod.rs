@@ -65,13 +65,17 @@ impl<G: GuardFamily> Escrow<G> {
         entries: &'a Entries,
         peers: &'a PeerSnapshot,
     ) -> Option<Ledger<'a>> {
-        plan.allocation?;
-        Some(self.ledger(self.node.record_of(plan)?, entries, peers).with_anchor(plan.anchor))
+        plan.strict.allocation?;
+        Some(
+            self.ledger(self.node.record_of(plan)?, entries, peers).with_anchor(plan.period.anchor),
+        )
     }
 
     /// Verifies that the store admitted a charge only while open, and within the allocation (INV-13, INV-15).
     pub(super) fn is_within_allocation(&self, plan: &PlannedLimit, reply: &OperationReply) -> bool {
-        let Some((request, state)) = plan.allocation.zip(reply.allocation) else { return true };
+        let Some((request, state)) = plan.strict.allocation.zip(reply.allocation) else {
+            return true;
+        };
         if !reply.passes {
             return true;
         }

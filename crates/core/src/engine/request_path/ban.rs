@@ -5,7 +5,7 @@ use crate::{
     engine::{node::NodeState, store_sync::StoreSync},
     guard::GuardFamily,
     node_tables::{Change, TableShard},
-    store::{Entry, EpochTag, OperationReply},
+    store::{Entry, OperationReply},
     time::{ClusterTime, Micros, Window},
 };
 
@@ -43,8 +43,7 @@ pub(super) fn begin<G: GuardFamily>(
             && limits.iter().zip(replies).any(has_exceeded);
         let Some(spec) = node.spec_of(plan.limit()).filter(|_| is_due) else { continue };
         let Some(ttl) = plan.limit().ban.map(Window::nominal_length) else { continue };
-        // Caches and outboxes only accept records that have an entry.
-        let mark = [Entry::of_no_region(EpochTag(1), plan.window_id, 1)].into_iter().collect();
+        let mark = [Entry::ban_marker(plan.window_id)].into_iter().collect();
         let change = Change::copy(plan.key.caller, spec, plan.window_id, &mark);
         records.queue_for_all(Change { empty_at: now + ttl, ..change });
         limits[at].set_banned(ttl);

@@ -124,7 +124,7 @@ impl<G: GuardFamily> Engine<G> {
         // The denial may rest on outdated knowledge: the reply can reveal a credit or a refund.
         // A retry in another billing period sees that period's credits for the first time.
         let may_retry = !pending.is_retry
-            || pending.planned.iter().any(|plan| plan.window_id == plan.required_window);
+            || pending.planned.iter().any(|plan| plan.window_id == plan.period.earliest);
         let has_new_credit =
             self.apply_credits(&mut pending, &operations) && !admitted && may_retry;
         if has_new_credit || !self.confirm_spent(&pending, &mut operations) {
@@ -269,8 +269,12 @@ impl<G: GuardFamily> Engine<G> {
     ) -> bool {
         let adds_capacity = self.credits.apply_shown(pending, replies);
         for plan in &mut pending.planned {
-            if plan.allocation.is_some_and(|request| request.quota != plan.limit().capacity()) {
-                plan.allocation = Some(self.escrow.request(plan.limit(), plan.window_id));
+            if plan
+                .strict
+                .allocation
+                .is_some_and(|request| request.quota != plan.limit().capacity())
+            {
+                plan.strict.allocation = Some(self.escrow.request(plan.limit(), plan.window_id));
             }
         }
         adds_capacity
@@ -336,12 +340,13 @@ impl<G: GuardFamily> Engine<G> {
     /// For windows that the cache showed as spent, adds any usage the store has lost to its replies. Returns false if
     /// the store must decide again, because a refund freed capacity or the wait depends on reservations.
     fn confirm_spent(&self, pending: &PendingCheck, replies: &mut [OperationReply]) -> bool {
-        pending.planned.iter().zip(replies).filter(|(plan, _)| plan.is_spent).all(
+        pending.planned.iter().zip(replies).filter(|(plan, _)| plan.ceiling.is_spent).all(
             |(plan, reply)| {
                 let PlannedLimit { key, window_id, .. } = *plan;
                 let known = self.node.with_shard(key, |shard| shard.cache.total(&key, window_id));
                 reply.others += known.saturating_sub(reply.total());
-                reply.total().saturating_add(plan.needed()) > plan.ceiling && reply.holds.is_none()
+                reply.total().saturating_add(plan.needed()) > plan.ceiling.units
+                    && reply.holds.is_none()
             },
         )
     }
@@ -447,7 +452,7 @@ impl<G: GuardFamily> Engine<G> {
         reply: &OperationReply,
     ) {
         // A suspended limit denies regardless of usage, so its denials say nothing about demand.
-        if !reply.passes && !plan.suspended {
+        if !reply.passes && plan.strict.suspension.is_none() {
             self.records.track_denied_demand(now, plan, plan.window_id);
         }
         // A sibling may have sent the charge that a two-phase commit now rolls back.

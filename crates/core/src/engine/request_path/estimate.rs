@@ -39,7 +39,7 @@ impl<G: GuardFamily> Engine<G> {
         }
         if forecast.is_busy() || forecast.is_steady() && plan.limit().refill_time() < LONG_WINDOW {
             // The forecast tracks shifting demand, which the previous window's shares would throttle.
-            plan.shares_last = Micros::ZERO;
+            plan.ceiling.shares_last = Micros::ZERO;
         }
         // Only a cost that can be denied competes with other regions' requests.
         let Some(record) = shard.cache.get(&plan.key).filter(|_| is_forecast && plan.cost > 0)
@@ -52,12 +52,12 @@ impl<G: GuardFamily> Engine<G> {
             cluster,
             links: &links,
             reclaim_after: self.node.settings.reclaim_after,
-            anchor: plan.anchor,
+            anchor: plan.period.anchor,
             cost: plan.cost,
             entries: &record.entries,
             chance: (self.node.next_random() >> 11) as f64 / (1_u64 << 53) as f64,
         });
-        plan.ceiling = plan.ceiling.saturating_sub(kept);
+        plan.ceiling.units = plan.ceiling.units.saturating_sub(kept);
         // Fresher counts matter only shortly before the limit is reached.
         let soon = forecast.total_demand()
             * (3 * self.node.settings.gossip_interval.0 + 150_000) as f64
@@ -113,10 +113,10 @@ impl<G: GuardFamily> Engine<G> {
             if verdict.allowed || soon == Micros::ZERO || !verdict.has_capacity() {
                 continue;
             }
-            if verdict.used + plan.needed() > plan.ceiling {
+            if verdict.used + plan.needed() > plan.ceiling.units {
                 // The denial rests on a forecast, which other regions' counts will soon confirm or correct.
                 verdict.retry_after = verdict.retry_after.map(|wait| wait.min(soon));
-            } else if verdict.retry_after.is_some_and(|wait| wait <= plan.shares_last) {
+            } else if verdict.retry_after.is_some_and(|wait| wait <= plan.ceiling.shares_last) {
                 verdict.elsewhere = Some(UnitsElsewhere::Withheld);
             }
         }

@@ -10,7 +10,7 @@ use super::Engine;
 use crate::{
     check::{
         CheckLimits, CheckOptions, CheckSubject, Decision, PendingCheck, PlanError, Purpose,
-        plan::PlannedLimit,
+        Reason, plan::PlannedLimit,
     },
     guard::{Guard, GuardFamily},
     ids::Secret,
@@ -141,14 +141,15 @@ impl<G: GuardFamily> Engine<G> {
         // Read before the weights themselves, which may be loaded in between.
         let awaits_weights = has_strict && !self.node.regions.is_loaded();
         let suspended = charges && has_strict && (awaits_weights || self.escrow.is_suspended(now));
+        let reason =
+            if awaits_weights { Reason::StoreRecovering } else { Reason::StoreUnavailable };
         let has_fallen_back = self.has_fallen_back.load(Ordering::Relaxed);
         let attempt =
             Attempt { now, cluster, charges, is_retry: pending.is_retry, has_fallen_back };
 
         for plan in &mut pending.planned {
             self.plan_window(plan, cluster);
-            plan.suspended = suspended && plan.is_strict();
-            plan.awaits_weights = plan.suspended && awaits_weights;
+            plan.strict.suspension = (suspended && plan.is_strict()).then_some(reason);
             self.lower_ceiling(plan, attempt);
         }
 
@@ -170,10 +171,10 @@ impl<G: GuardFamily> Engine<G> {
                 shard.cache.entries(&plan.key, next).any(Entry::is_local)
             });
             if is_open && next <= window.for_any_anchor().id_at(now) {
-                plan.required_window = next;
+                plan.period.earliest = next;
             }
         }
-        by_date.max(plan.required_window)
+        by_date.max(plan.period.earliest)
     }
 
     /// Sets a limit's window, and its full quota and allocation in that window.
@@ -183,9 +184,9 @@ impl<G: GuardFamily> Engine<G> {
 
         // Credits raise the quota, so they come before everything that is derived from it.
         self.credits.apply_known(plan, is_same_window);
-        plan.ceiling =
+        plan.ceiling.units =
             if plan.policy.counts_unlimited() { MAX_COUNT } else { plan.limit().capacity() };
-        plan.allocation = (plan.is_strict() && self.node.regions.share_limits())
+        plan.strict.allocation = (plan.is_strict() && self.node.regions.share_limits())
             .then(|| self.escrow.request(plan.limit(), window_id));
     }
 
@@ -196,8 +197,8 @@ impl<G: GuardFamily> Engine<G> {
         let may_be_hot = charges && self.peers.has_any() && plan.limit().scope == Scope::Global;
         // A retry lets the store decide, because a refund may have outdated the cache.
         let may_be_spent = charges && !is_retry && self.can_cache_deny(plan);
-        plan.is_spent = false;
-        plan.shares_last =
+        plan.ceiling.is_spent = false;
+        plan.ceiling.shares_last =
             if may_be_hot { self.peers.shares_last(plan.limit()) } else { Micros::ZERO };
         let is_starting = charges && self.keeps_for_unmet_regions(plan.limit(), now);
         if !may_be_hot && !may_be_spent && !has_fallen_back && !is_starting {
@@ -209,21 +210,21 @@ impl<G: GuardFamily> Engine<G> {
             if let Some(spec) = self.node.spec_of(plan.limit()) {
                 // The store does not yet have the usage this node admitted during an outage.
                 let unwritten = shard.unwritten.units(plan.key, &spec, plan.window_id, cluster);
-                plan.ceiling = plan.ceiling.saturating_sub(unwritten);
-                plan.is_spent = may_be_spent && {
+                plan.ceiling.units = plan.ceiling.units.saturating_sub(unwritten);
+                plan.ceiling.is_spent = may_be_spent && {
                     let known = shard.cache.total(&plan.key, plan.window_id);
-                    known > 0 && known.saturating_add(plan.needed()) > plan.ceiling
+                    known > 0 && known.saturating_add(plan.needed()) > plan.ceiling.units
                 };
             }
 
             // The forecast and the headroom for unmet regions do not add up: the larger one applies.
-            let ceiling = plan.ceiling;
-            if may_be_hot && !plan.suspended {
+            let ceiling = plan.ceiling.units;
+            if may_be_hot && plan.strict.suspension.is_none() {
                 self.forecast(shard, plan, now, cluster, !is_retry);
             }
             if is_starting {
                 let kept = self.kept_for_unmet_regions(shard, plan, cluster);
-                plan.ceiling = plan.ceiling.min(ceiling.saturating_sub(kept));
+                plan.ceiling.units = plan.ceiling.units.min(ceiling.saturating_sub(kept));
             }
         });
     }
@@ -232,7 +233,7 @@ impl<G: GuardFamily> Engine<G> {
     fn can_cache_deny(&self, plan: &PlannedLimit) -> bool {
         self.node.settings.max_cached > 0
             && plan.limit().algorithm == Algorithm::FixedWindow
-            && plan.allocation.is_none()
+            && plan.strict.allocation.is_none()
             && !plan.policy.shadow
     }
 }

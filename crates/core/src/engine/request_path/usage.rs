@@ -29,7 +29,7 @@ impl<G: GuardFamily> Engine<G> {
         entries: &Entries,
         verdict: &mut LimitVerdict,
     ) {
-        let limit = &*plan.limit().at_anchor(plan.anchor);
+        let limit = &*plan.limit().at_anchor(plan.period.anchor);
         let window_id = plan.window_id;
         let cluster = self.node.cluster_time(now);
         let local = self.node.settings.incarnation.id.region.clone();

@@ -10,7 +10,7 @@ use crate::{
     ids::Key,
     node_tables::{Change, QuietRule, RecordWindow},
     policy::{LimitSpec, PolicySet},
-    store::{Entries, Entry, OnExpiry, Record, RecordPage},
+    store::{BanTombstone, Entries, Entry, OnExpiry, Record, RecordPage},
     time::{ClusterTime, Micros, MonoTime, StoreTime},
 };
 
@@ -78,7 +78,7 @@ impl<G: GuardFamily> StoreSync<G> {
         let window_id = spec.window.id_at(now);
         let renewed: Entries = entries
             .of(window_id.previous())
-            .filter(|entry| entry.lifted_ban_ends().is_some_and(|ends| ends.end > now))
+            .filter(|entry| BanTombstone::from_entry(entry).is_some_and(|ban| ban.ends.end > now))
             .map(|entry| Entry { window_id, ..*entry })
             .filter(|entry| entries.find(entry).is_none())
             .collect();

@@ -62,7 +62,7 @@ impl HandoffLimit {
             key: plan.key,
             quota: policy.limit(index).quota,
             request_limit: policy.of_request.as_deref().cloned(),
-            anchor_and_window: Anchor::pack(plan.anchor, unwritten.window_id.0),
+            anchor_and_window: Anchor::pack(plan.period.anchor, unwritten.window_id.0),
             slot,
             unwritten_units: unwritten.units,
         }
@@ -77,7 +77,7 @@ impl HandoffLimit {
 
         let (anchor, window_id) = Anchor::unpack(self.anchor_and_window);
         let plan = PlannedLimit::new(policy, index, self.key.caller, false, 0);
-        Some(PlannedLimit { anchor, window_id: WindowId(window_id), ..plan })
+        Some(PlannedLimit { window_id: WindowId(window_id), ..plan.at_anchor(anchor) })
     }
 }
 

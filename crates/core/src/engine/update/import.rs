@@ -65,10 +65,10 @@ impl<G: GuardFamily> Engine<G> {
         window_id: WindowId,
         version: u64,
     ) -> Result<(StoreCommand, PendingCheck), ImportFailure> {
-        let mut plan = PlannedLimit { anchor, ..limit.plan() };
+        let mut plan = limit.plan().at_anchor(anchor);
         if anchor.is_some() {
             // The exported period may have been opened ahead of the caller's date.
-            plan.required_window = window_id;
+            plan.period.earliest = window_id;
         }
         let mut pending = PendingCheck::new(purpose, [plan].into(), now);
         let mut command = self.build_command(&mut pending, now, None);
@@ -155,7 +155,7 @@ impl<G: GuardFamily> Engine<G> {
             *sum = sum.plus(entry.counts);
         }
 
-        let record = plan.allocation.and_then(|_| self.node.record_of(plan));
+        let record = plan.strict.allocation.and_then(|_| self.node.record_of(plan));
         let has_debt = record.is_some_and(|record| self.transfers.has_debt(now, record, reply));
         WindowUsage { regions, has_debt }
     }

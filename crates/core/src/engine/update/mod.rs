@@ -26,8 +26,8 @@ use crate::{
     ids::{Key, Secret, StoreEpoch},
     policy::{Algorithm, PolicySet, cost_in},
     store::{
-        Amounts, HoldTerms, Idempotency, LimitKind, MAX_COUNT, OnExpiry, OpKind, Operation,
-        Progress, ProgressChange, StoreCommand, StoreShard,
+        Amounts, HoldTerms, Idempotency, LimitKind, OnExpiry, OpKind, Operation, Progress,
+        ProgressChange, StoreCommand, StoreShard,
     },
     time::{Micros, MonoTime, StoreTime, WindowId},
 };
@@ -567,18 +567,17 @@ impl<G: GuardFamily> Engine<G> {
         let has_refunds = operations.iter().any(|op| matches!(op.op_kind, OpKind::Refund { .. }));
         part.refunded_in =
             has_refunds.then(|| self.node.epoch_of(part.store_shard).unwrap_or_default());
-        let from = if pending.reads_renewal || matches!(part.refund, RefundState::InDoubt(_)) {
-            // No request keeps more than it has used, so this compare-and-set always fails.
-            Some(Progress { kept: MAX_COUNT.into(), ..Progress::default() })
+        let change = if pending.reads_renewal || matches!(part.refund, RefundState::InDoubt(_)) {
+            ProgressChange::read_only(progress)
         } else {
-            part.stored
+            ProgressChange { from: part.stored, to: progress }
         };
 
         // Further commands must not count as new demand.
         part.check.is_retry = true;
         let command = StoreCommand {
             idempotency: Some(Idempotency { nonce: progress.used.get(0), ..pending.idempotency }),
-            progress: Some(Box::new(ProgressChange { from, to: progress })),
+            progress: Some(Box::new(change)),
             ..StoreCommand::new(operations)
         };
         UpdateStep::Send(command, pending)
@@ -595,15 +594,15 @@ impl<G: GuardFamily> Engine<G> {
         for (plan, report) in part.check.planned.iter_mut().zip(reports) {
             let window_id = pinned_window(windows, plan);
             // The request's date may name a billing period that the region has already left.
-            let is_superseded = window_id.next() == plan.required_window;
+            let is_superseded = window_id.next() == plan.period.earliest;
             if window_id >= plan.window_id || plan.cost == 0 || is_superseded {
                 continue;
             }
 
             if window_id.next() == plan.window_id {
                 plan.window_id = window_id;
-                plan.allocation =
-                    plan.allocation.map(|_| self.escrow.request(plan.limit(), window_id));
+                plan.strict.allocation =
+                    plan.strict.allocation.map(|_| self.escrow.request(plan.limit(), window_id));
                 report.window_id = window_id;
                 report.newest_only = false;
                 // The store evaluates this rule only in a record's newest window.

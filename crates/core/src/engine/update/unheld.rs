@@ -14,7 +14,7 @@ use crate::{
     engine::Engine,
     guard::GuardFamily,
     ids::StoreEpoch,
-    store::{Amounts, Idempotency, MAX_COUNT, OpKind, Operation, Progress},
+    store::{Amounts, Idempotency, MAX_REFUND, OpKind, Operation, Progress, Shortfall},
     time::{Micros, MonoTime, StoreTime},
 };
 
@@ -52,8 +52,7 @@ impl PendingUpdate {
         if !self.is_unheld() || !progress.is_final || self.known.is_final {
             return 0;
         }
-        // The largest amount would reset the caller.
-        charge.cost.saturating_sub(progress.kept.get(charge.slot)).min(MAX_COUNT - 1)
+        charge.cost.saturating_sub(progress.kept.get(charge.slot)).min(MAX_REFUND)
     }
 }
 
@@ -133,11 +132,11 @@ impl<G: GuardFamily> Engine<G> {
         let may_wait = part.short_since.is_none_or(|since| now.since(since) < MAX_CHARGE_DELAY);
         // Unlike a token, a refund does not show whether a shadow limit was charged.
         let expects_charge = !(pending.is_refund() && plan.policy.shadow);
+        let refund = OpKind::Refund { amount, shortfall: Shortfall::Forbidden };
         Some(Operation {
-            op_kind: OpKind::Refund { amount, intact_epoch: OpKind::IN_FULL },
             enforce: may_wait && expects_charge,
             newest_only,
-            ..self.refunds.untimed_operation(now, limit, charge.key, charge.window_id, amount)
+            ..self.refunds.untimed_operation(now, limit, charge.key, charge.window_id, refund)
         })
     }
 }

@@ -8,14 +8,14 @@ use tidegate_core::{
         CallerRefundResult, ImportFailure, PendingCallerRefund, Settlement, StoreResult,
         UpdateStep, WindowUsage,
     },
-    store::StoreCommand,
+    store::{MAX_REFUND, StoreCommand},
     store_guard::{CallTerms, Flow, LimitSet, StoreFailure},
     time::{Anchor, WindowId},
 };
 use tidegate_store::CallStatus;
 
 use super::Limiter;
-use crate::service::{RefundRequest, ReportRequest, SettleError, SettleRequest, bounds::MAX_COST};
+use crate::service::{RefundRequest, ReportRequest, SettleError, SettleRequest};
 
 impl Limiter {
     /// See [`RateLimiter::report`](crate::service::RateLimiter::report).
@@ -81,8 +81,7 @@ impl Limiter {
         let policies = self.policies();
         let secret = self.secret();
         let idempotency_key = idempotency_key.map(|key| (key, inner.idempotency_ttl));
-        // The largest amount would reset the caller.
-        let subject = CheckSubject { attributes, cost: cost.min(MAX_COST - 1) };
+        let subject = CheckSubject { attributes, cost: cost.min(MAX_REFUND) };
         let now = inner.clock.now();
         let options = CheckOptions { idempotency_key, limits, ..CheckOptions::default() };
         // Refunds are subject to the same bounds as checks.

@@ -63,7 +63,7 @@ impl<G: GuardFamily> Transfers<G> {
         awaits_units: bool,
         peers: &PeerSnapshot,
     ) -> Option<Micros> {
-        plan.allocation?;
+        plan.strict.allocation?;
         let entries = self.newest_entries(plan, reply);
         let ledger = self.escrow.ledger_of_plan(plan, &entries, peers)?;
         if ledger.debt() > 0 {

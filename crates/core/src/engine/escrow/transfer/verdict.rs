@@ -25,7 +25,9 @@ impl<G: GuardFamily> Transfers<G> {
         replies: &[OperationReply],
         limits: &mut [LimitVerdict],
     ) -> Option<Reason> {
-        let is_strict = |plan: &PlannedLimit| plan.suspended || plan.allocation.is_some();
+        let is_strict = |plan: &PlannedLimit| {
+            plan.strict.suspension.is_some() || plan.strict.allocation.is_some()
+        };
         if pending.purpose != Purpose::Charge || !pending.planned.iter().any(is_strict) {
             return None;
         }
@@ -35,7 +37,8 @@ impl<G: GuardFamily> Transfers<G> {
         // region by inventing keys.
         let is_affordable = |plan: &PlannedLimit| plan.needed() <= plan.limit().capacity();
         let can_pass = pending.planned.iter().zip(replies).all(|(plan, reply)| {
-            plan.policy.shadow || is_affordable(plan) && (reply.passes || plan.allocation.is_some())
+            plan.policy.shadow
+                || is_affordable(plan) && (reply.passes || plan.strict.allocation.is_some())
         });
         // If local units are all that is missing, every limit requests them now rather than one round trip at a time.
         let denying = || limits.iter().filter(|one| !one.allowed && !one.policy.shadow);
@@ -91,11 +94,6 @@ impl<G: GuardFamily> Transfers<G> {
 
 /// The reason why a `strict` limit denies all checks at the moment, if it does.
 fn unavailability(plan: &PlannedLimit, reply: &OperationReply) -> Option<Reason> {
-    if plan.awaits_weights {
-        return Some(Reason::StoreRecovering);
-    }
-    if plan.suspended {
-        return Some(Reason::StoreUnavailable);
-    }
-    (reply.allocation.is_some() && !is_open(reply)).then_some(Reason::StoreRecovering)
+    let is_closed = reply.allocation.is_some() && !is_open(reply);
+    plan.strict.suspension.or_else(|| is_closed.then_some(Reason::StoreRecovering))
 }

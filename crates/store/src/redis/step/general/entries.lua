@@ -6,7 +6,7 @@
 -- zero.
 local WINDOW_ID, REGION, EPOCH, USED, REFUNDED, DENIED, AT, GIVEN, RECIPIENT = 1, 2, 3, 4, 5, 6, 7, 8, 9
 
--- The epoch of an entry with late refunds: see `Entry::late_refunds`.
+-- The epoch of an entry with late refunds: see `Entries::add_late_refund`.
 local NO_EPOCH = 0
 
 local function net_of(entry)

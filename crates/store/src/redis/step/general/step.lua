@@ -43,7 +43,7 @@ local function decide(staged, operation)
     passes = passes and not may_lack_usage and operation.max_used ~= IN_FULL
   end
   if op_kind == REFUND and operation.enforce and operation.max_used == IN_FULL and record.holds then
-    -- `has_refunded_held_units`: open reservations still need their units for their own refunds.
+    -- `Shortfall::Forbidden`: open reservations still need their units for their own refunds.
     local used, given_back = counts_of(record, operation.window_id)
     local usage, held = max(used - given_back, 0), 0
     for _, entry in ipairs(record.entries) do
