@@ -132,7 +132,7 @@ async fn seed_epochs(redis: &RedisServer, epochs: u32) {
 }
 
 #[tokio::test]
-async fn a_year_of_epochs_is_written_back_replicated_and_exported() {
+async fn a_year_of_epochs_is_restored_replicated_and_exported() {
     let cluster = ClusterBuilder::new(&["eu", "us", "ap"], YEARLY).redis(1).start().await;
     let node = cluster.node("eu-0");
     assert!(node.check(&CALLER, 1).await.allowed);

@@ -89,7 +89,7 @@ async fn four_nodes_admit_exactly_the_limit_while_slots_move() {
     assert!(moves > 0, "all was spent before a slot began to move");
     let results = stop_when_spent(load).await;
     assert_eq!(results.degraded.0, 0);
-    // Each migration started a new epoch and a write-back, neither of which may change the counts.
+    // Each migration started a new epoch and a restore, neither of which may change the counts.
     redis.agree().await;
     for key in keys() {
         assert_eq!(results.admitted_of("/", &key), QUOTA, "{key}");

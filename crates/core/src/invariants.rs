@@ -24,7 +24,7 @@ pub enum Invariant {
     Forward,
     /// INV-10: a node's cluster time is not behind any time that it has received from its region.
     Together,
-    /// INV-11: the new epoch's record contains everything that was written back.
+    /// INV-11: the new epoch's record contains everything that was restored.
     Healed,
     /// INV-13: a region spends or transfers only units covered by its base share and incoming transfers.
     Covered,

@@ -1,7 +1,7 @@
 //! The bound of `strict`: usage never exceeds the quota by more than the lost writes that were still unrecovered.
 //!
 //! Regions charge, refund and transfer. The result of any write may reach any region late, repeatedly or never, which
-//! covers replication, write-back, anti-entropy and partitions. A store may be wiped or rolled back to any earlier
+//! covers replication, restore, anti-entropy and partitions. A store may be wiped or rolled back to any earlier
 //! write, and then reopens at once: the worst case of a recovery that times out.
 //!
 //! The model tracks lost writes by sequence number, independently of the entries that the store merges.

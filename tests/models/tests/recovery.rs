@@ -37,7 +37,7 @@ struct Node {
     cache: Entries,
     in_flight: Option<Reply>,
     /// The newest epoch that the node has seen, and written its cache into.
-    written_back: StoreEpoch,
+    restored: StoreEpoch,
     /// The latest epoch for which the other region has completed a resync.
     resynced: StoreEpoch,
     is_replacement: bool,
@@ -49,7 +49,7 @@ impl Node {
             region,
             cache: Entries::new(),
             in_flight: None,
-            written_back: StoreEpoch(1),
+            restored: StoreEpoch(1),
             resynced: StoreEpoch(1),
             is_replacement: false,
         }
@@ -73,8 +73,8 @@ impl State {
         self.nodes.iter().filter(move |node| node.region == region)
     }
 
-    fn is_written_back(&self, region: usize, epoch: StoreEpoch) -> bool {
-        self.nodes_of(region).all(|node| node.written_back >= epoch)
+    fn is_restored(&self, region: usize, epoch: StoreEpoch) -> bool {
+        self.nodes_of(region).all(|node| node.restored >= epoch)
     }
 
     fn is_recovered(&self) -> bool {
@@ -100,7 +100,7 @@ enum Event {
     Give(usize),
     HandleReply(usize),
     Replicate(usize),
-    WriteBack(usize),
+    Restore(usize),
     Resync(usize),
     Finish(usize),
     Replace(usize),
@@ -109,7 +109,7 @@ enum Event {
     FailOver,
 }
 
-const RECOVERY_EVENTS: [fn(usize) -> Event; 3] = [Event::WriteBack, Event::Resync, Event::Finish];
+const RECOVERY_EVENTS: [fn(usize) -> Event; 3] = [Event::Restore, Event::Resync, Event::Finish];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Bug {
@@ -118,8 +118,8 @@ enum Bug {
     SiblingsNotAwaited,
     /// A failover skips the resync even though a cache was lost.
     LostCacheIgnored,
-    /// A region serves a resync before its own write-back has finished.
-    PassBeforeWriteBack,
+    /// A region serves a resync before its own restore has finished.
+    PassBeforeRestore,
     /// A request to finish one epoch's recovery is applied to the next epoch.
     FinishIgnoresEpoch,
     /// Two recovering regions wait for each other.
@@ -151,15 +151,15 @@ impl RecoveryModel {
     }
 
     fn has_caches_back(&self, state: &State, node: &Node) -> bool {
-        state.is_written_back(node.region, node.written_back) || self.has(Bug::SiblingsNotAwaited)
+        state.is_restored(node.region, node.restored) || self.has(Bug::SiblingsNotAwaited)
     }
 
     fn serves_pass(&self, state: &State, region: usize) -> bool {
         let store = &state.stores[region];
         match self.bug {
-            Some(Bug::PassBeforeWriteBack) => true,
+            Some(Bug::PassBeforeRestore) => true,
             Some(Bug::NoPassWhileRecovering) => store.shard.recovery.is_none(),
-            _ => state.is_written_back(region, store.epoch),
+            _ => state.is_restored(region, store.epoch),
         }
     }
 
@@ -173,10 +173,10 @@ impl RecoveryModel {
         let has_all_caches = state.nodes_of(node.region).all(|node| !node.is_replacement);
         let caches_cover_loss =
             recovery.last_write.is_some() && (has_all_caches || self.has(Bug::LostCacheIgnored));
-        let is_current = node.written_back == store.epoch || self.has(Bug::FinishIgnoresEpoch);
+        let is_current = node.restored == store.epoch || self.has(Bug::FinishIgnoresEpoch);
         is_current
             && self.has_caches_back(state, node)
-            && (caches_cover_loss || node.resynced == node.written_back)
+            && (caches_cover_loss || node.resynced == node.restored)
     }
 
     fn is_enabled(&self, state: &State, event: Event) -> bool {
@@ -187,12 +187,12 @@ impl RecoveryModel {
             Event::Give(node) => self.nodes[node] == 0 && state.nodes[node].in_flight.is_none(),
             Event::HandleReply(node) => state.nodes[node].in_flight.is_some(),
             Event::Replicate(node) => !state.nodes[node].cache.is_empty(),
-            Event::WriteBack(node) => {
-                state.nodes[node].written_back < state.stores[self.nodes[node]].epoch
+            Event::Restore(node) => {
+                state.nodes[node].restored < state.stores[self.nodes[node]].epoch
             }
             Event::Resync(node) => {
                 let node = &state.nodes[node];
-                node.resynced < node.written_back
+                node.resynced < node.restored
                     && self.has_caches_back(state, node)
                     && self.serves_pass(state, 1 - node.region)
             }
@@ -210,7 +210,7 @@ impl RecoveryModel {
     fn handle_reply(&self, state: &mut State, node: usize) {
         let node = &mut state.nodes[node];
         let reply = node.in_flight.take().expect("the event is enabled");
-        if reply.epoch < node.written_back && !self.has(Bug::StaleReplyAccepted) {
+        if reply.epoch < node.restored && !self.has(Bug::StaleReplyAccepted) {
             return;
         }
 
@@ -269,16 +269,16 @@ impl Model for RecoveryModel {
                     cache.all().iter().filter(|entry| entry.region == region_number(*region));
                 next.stores[1 - region].merge(local);
             }
-            Event::WriteBack(node) => {
+            Event::Restore(node) => {
                 let node = &mut next.nodes[node];
                 let store = &mut next.stores[node.region];
                 store.merge(node.cache.all());
-                node.written_back = store.epoch;
+                node.restored = store.epoch;
             }
             Event::Resync(node) => {
                 let node = &mut next.nodes[node];
                 next.stores[node.region].merge(state.stores[1 - node.region].entries().all());
-                node.resynced = node.written_back;
+                node.resynced = node.restored;
             }
             Event::Finish(node) => {
                 next.stores[self.nodes[node]].shard.apply(&ShardChange::FinishRecovery);
@@ -372,7 +372,7 @@ fn injected_bugs_break_the_bound() {
     for bug in [Bug::StaleReplyAccepted, Bug::SiblingsNotAwaited, Bug::LostCacheIgnored] {
         refute(RecoveryModel { bug: Some(bug), ..ONE_LOSS }, BOUND);
     }
-    for bug in [Bug::PassBeforeWriteBack, Bug::FinishIgnoresEpoch] {
+    for bug in [Bug::PassBeforeRestore, Bug::FinishIgnoresEpoch] {
         refute(RecoveryModel { bug: Some(bug), ..TWO_WIPES }, BOUND);
     }
 }

@@ -138,10 +138,10 @@ impl Forger<'_> {
         let [stored, requested, confirmed] =
             [(); 3].map(|()| self.rng.one_in(2).then(|| self.rng.wide()));
         let unused_from = self.rng.one_in(2).then(|| self.time());
-        let write_back = (self.rng.narrow() as u16, self.epoch(), self.rng.one_in(2));
+        let restore = (self.rng.narrow() as u16, self.epoch(), self.rng.one_in(2));
 
         let [is_ready, awaits_resync] = [(); 2].map(|()| self.rng.one_in(2));
-        let store = (is_ready, awaits_resync, stored, unused_from, vec![write_back]);
+        let store = (is_ready, awaits_resync, stored, unused_from, vec![restore]);
         bytes((config, store, requested, confirmed))
     }
 

@@ -1,5 +1,5 @@
 //! The types of a check: subjects, matched limits, decisions and reservations. They do not depend on an engine,
-//! whose `request_path` module runs the check.
+//! whose `decide` module runs the check.
 
 pub use crate::policy::MAX_WAIT;
 pub use decision::{

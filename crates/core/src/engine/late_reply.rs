@@ -8,9 +8,9 @@
 use alloc::{collections::BTreeMap, vec::Vec};
 use core::{mem, sync::atomic::Ordering};
 
+use super::{Engine, PendingUsage, StoreResult};
 use crate::{
-    check::{Decision, PendingCheck, Purpose, Reason, TimeoutRace, plan::PlannedLimit},
-    engine::{Engine, PendingUsage, StoreResult, reservations::RECHECK_DELAY},
+    check::{Decision, PendingCheck, Purpose, Reason, TimeoutRace},
     guard::{Guard, GuardFamily},
     node_tables::UnwrittenSum,
     store::{OperationReply, StoreReply},
@@ -178,7 +178,7 @@ impl<G: GuardFamily> Engine<G> {
         } else {
             for (plan, reply) in pending.planned.iter().zip(replies) {
                 if reply.passes && plan.hold.is_none() && !plan.overflows {
-                    self.reversals.add(plan, reply.epoch);
+                    self.late_charges.add(plan, reply.epoch);
                 }
             }
         }
@@ -195,67 +195,18 @@ impl<G: GuardFamily> Engine<G> {
         }
     }
 
-    /// Accounts for a check that was decided without the store, once its call has ended. `passes` is `None` if the
-    /// client was denied.
-    pub(super) fn account_fallback(
-        &self,
-        now: MonoTime,
-        pending: &PendingCheck,
-        passes: Option<&[bool]>,
-        may_be_charged: bool,
-    ) {
-        let may_stay_charged = may_be_charged && !pending.is_refunded_on_expiry();
-        let is_queued =
-            passes.is_some_and(|passes| self.sums.add(now, pending, passes, may_stay_charged));
-
-        if may_stay_charged && !is_queued {
-            self.count_uncertain(&pending.planned);
-        }
-        if may_be_charged && !is_queued {
-            // Nothing else would replicate the charge, if there was one.
-            pending.planned.iter().for_each(|plan| self.records.refresh_limit(now, plan));
-        }
-        if let Some(reserve) = pending.reserve.filter(|_| may_be_charged) {
-            // The store may have created a hold that no client can settle, and an idle caller triggers no transaction
-            // to expire it.
-            let expired = now + reserve.ttl + RECHECK_DELAY;
-            pending.planned.iter().for_each(|plan| self.records.refresh_limit(expired, plan));
-        }
-    }
-
-    /// Counts the cost as uncertain under each limit that records usage.
-    pub(crate) fn count_uncertain(&self, planned: &[PlannedLimit]) {
-        for plan in planned.iter().filter(|plan| self.node.record_of(plan).is_some()) {
-            self.node.count_uncertain(plan.cost);
-        }
-    }
-
-    /// The growth of [`uncertain_units`](crate::engine::EngineStatus::uncertain_units) since the last call.
-    pub fn take_uncertain_units(&self) -> u64 {
-        let total = self.node.uncertain_units.load(Ordering::Relaxed);
-        total.saturating_sub(self.logged_uncertain_units.fetch_max(total, Ordering::Relaxed))
-    }
-
     /// Whether a late reply or a reversal is outstanding.
     pub(crate) fn is_reconciling(&self) -> bool {
-        self.late_checks.with(|checks| !checks.is_empty()) || self.reversals.has_work()
+        self.late_checks.with(|checks| !checks.is_empty()) || self.late_charges.has_work()
     }
 
     /// The units that the store has, or may have, charged to denied clients.
     pub(crate) fn pending_reversals(&self) -> Vec<PendingUsage> {
         let mut usage: Vec<_> = self.late_checks.with(|checks| {
             let denied = checks.values().filter(|check| check.passes.is_none());
-            denied
-                .flat_map(|check| &check.pending.planned)
-                .map(|plan| PendingUsage {
-                    key: plan.key,
-                    window_id: plan.window_id,
-                    units: plan.cost,
-                    in_doubt: true,
-                })
-                .collect()
+            denied.flat_map(|check| &check.pending.planned).map(|plan| plan.usage(true)).collect()
         });
-        usage.extend(self.reversals.pending());
+        usage.extend(self.late_charges.pending());
         usage
     }
 
@@ -264,6 +215,6 @@ impl<G: GuardFamily> Engine<G> {
         for check in self.late_checks.with(mem::take).values() {
             self.finish_late_check(now, check, Charged::Unknown);
         }
-        self.reversals.abandon();
+        self.late_charges.abandon();
     }
 }

@@ -1,4 +1,7 @@
 //! The engine: a sans-IO state machine containing all decision and replication logic.
+//!
+//! From top to bottom, its folders are `adjust`, `outage`, `decide`, `data_loss`, `replicate`, `escrow` and `state`.
+//! Each calls only those below it. The files beside them are entry points that span several folders.
 
 use alloc::{boxed::Box, sync::Arc};
 use core::sync::atomic::{AtomicBool, AtomicU64};
@@ -6,17 +9,14 @@ use core::sync::atomic::{AtomicBool, AtomicU64};
 use rand::Rng;
 
 use self::{
+    adjust::report_and_settle::queue::UpdateQueue,
+    data_loss::cache_restore::CacheRestore,
+    decide::{denial_cache::DenialCache, idempotency::LocalDecisions, reservations::Reservations},
     escrow::transfer::Transfers,
-    heal::Healing,
-    node::NodeState,
-    peers::Peers,
-    refund::Refunds,
-    request_path::{denials::Denials, idempotency::LocalDecisions, reconcile::LateChecks},
-    reservations::Reservations,
-    reversals::Reversals,
-    store_sync::StoreSync,
-    sums::SumWriter,
-    update::queue::UpdateQueue,
+    late_reply::LateChecks,
+    outage::{undo_late_charge::LateChargeRefunds, write_back::WriteBack},
+    replicate::StoreSync,
+    state::{node::NodeState, peers::Peers},
 };
 use crate::{
     guard::{Guard, GuardFamily},
@@ -26,56 +26,53 @@ use crate::{
     time::{ClusterTime, MonoTime, StoreTime},
 };
 
-pub use background::{PendingCall, StoreCall, StoreRequest, StoreResponse, StoreTask};
-pub use credit::{
-    Credit, CreditError, CreditOutcome, CreditStep, Credits, MAX_CREDITS, PendingCredit,
+pub use adjust::{
+    credit::{Credit, CreditError, CreditOutcome, CreditStep, Credits, MAX_CREDITS, PendingCredit},
+    import::{ImportFailure, WindowUsage},
+    refund::{CallerRefundResult, PendingCallerRefund},
+    report_and_settle::{
+        PendingUpdate, Settlement, UpdateError, UpdateStep,
+        queue::{MAX_UPDATES, UpdateStats},
+    },
+    reset::{CallerReset, PendingReset, ResetStep, Resets},
 };
-pub use escrow::Escrow;
-pub use handoff::{BacklogFull, PendingUsage, PendingWrite};
-pub use heal::HealStatus;
-pub use losses::{Loss, LossCause};
-pub use recovery::{RecoveryStatus, StoreRecovery};
-pub use refund::{CallerRefundResult, PendingCallerRefund};
-pub use request_path::{CheckPlan, complete::Completion};
-pub use reservations::{MAX_RESERVATIONS, ReserveStats};
-pub use reset::{CallerReset, PendingReset, ResetStep, Resets};
-pub use settings::{EngineSettings, InvalidSettings};
+pub use complete_check::Completion;
+pub use data_loss::{
+    cache_restore::HealStatus,
+    strict_recovery::{RecoveryStatus, StoreRecovery},
+};
+pub use decide::{
+    CheckPlan,
+    reservations::{MAX_RESERVATIONS, ReserveStats},
+};
+pub use escrow::{
+    Escrow,
+    weight_changes::{ConfigStatus, Weights},
+};
+pub use replicate::merge_queue::MergeStats;
+pub use shutdown_handoff::{BacklogFull, PendingWrite};
+pub use state::{
+    lost_usage::{Loss, LossCause, PendingUsage},
+    settings::{EngineSettings, InvalidSettings},
+};
 pub use status::{EngineStats, EngineStatus};
-pub use store_sync::merge_queue::MergeStats;
-pub use update::{
-    ImportFailure, MAX_UPDATES, PendingUpdate, Settlement, UpdateError, UpdateStats, UpdateStep,
-    WindowUsage,
-};
-pub use weights::{ConfigStatus, Weights};
+pub use store_calls::{PendingCall, StoreCall, StoreRequest, StoreResponse, StoreTask};
 
-mod background;
-#[cfg(test)]
-mod clock_tests;
-mod credit;
-mod current_regions;
+mod adjust;
+mod complete_check;
+mod data_loss;
+mod decide;
 mod escrow;
-mod gossip_pacing;
-mod handoff;
-mod heal;
-mod losses;
-mod node;
-mod peers;
-mod recovery;
-mod refund;
+mod late_reply;
+mod network;
+mod outage;
 mod replicate;
-mod request_path;
-mod reservations;
-mod reset;
-mod reversals;
-mod settings;
+mod shutdown_handoff;
+mod state;
 mod status;
-mod store_pacer;
-mod store_sync;
-mod sums;
+mod store_calls;
 #[cfg(test)]
 mod tests;
-mod update;
-mod weights;
 
 /// The store's reply to a command, or why there is none.
 pub type StoreResult = Result<StoreReply, StoreFailure>;
@@ -116,7 +113,7 @@ pub(crate) struct StepTime {
 /// # Lock order
 ///
 /// All methods take `&self`. Each component has its own lock (see [`GuardFamily`]), held for a short, bounded time.
-/// Locks must be acquired in this order: store tasks (recovery, healing, transfers, reservations, merges), replication,
+/// Locks must be acquired in this order: store tasks (recovery, restore, transfers, reservations, merges), replication,
 /// the replication view, one shard, the links, the clock, the regions. The simulator fails on any lock order inversion.
 pub struct Engine<G: GuardFamily> {
     node: Arc<NodeState<G>>,
@@ -125,15 +122,12 @@ pub struct Engine<G: GuardFamily> {
     escrow: Arc<Escrow<G>>,
     transfers: Arc<Transfers<G>>,
     records: Arc<StoreSync<G>>,
-    healing: Arc<Healing<G>>,
+    restore: CacheRestore<G>,
     recovery: StoreRecovery<G>,
     reservations: Reservations<G>,
-    denials: Arc<Denials<G>>,
-    refunds: Arc<Refunds<G>>,
-    resets: Resets<G>,
-    credits: Credits<G>,
-    sums: SumWriter<G>,
-    reversals: Reversals<G>,
+    denials: Arc<DenialCache<G>>,
+    sums: WriteBack<G>,
+    late_charges: LateChargeRefunds<G>,
     late_checks: G::GuardOf<LateChecks>,
     local_decisions: LocalDecisions<G>,
     updates: G::GuardOf<UpdateQueue>,
@@ -141,6 +135,8 @@ pub struct Engine<G: GuardFamily> {
     next_upkeep: G::GuardOf<MonoTime>,
     /// Whether a check was ever decided without the store. Until then, checks need not look for shares and sums.
     has_fallen_back: AtomicBool,
+    /// Whether a reply has ever shown a credit. Until then, checks need not look for one in the cache.
+    has_credits: AtomicBool,
     /// Checks that were retried in a different window.
     window_retries: AtomicU64,
     /// Uncertain units that have already been logged.
@@ -166,10 +162,9 @@ impl<G: GuardFamily> Engine<G> {
         let escrow = Arc::new(Escrow::new(node.clone(), peers.clone()));
         let transfers = Arc::new(Transfers::new(escrow.clone()));
         let records = Arc::new(StoreSync::new(node.clone(), peers.clone(), transfers.clone()));
-        let healing = Arc::new(Healing::new(node.clone(), records.clone()));
+        let restore = CacheRestore::new(node.clone(), records.clone());
         let reservations = Reservations::new(node.clone(), records.clone());
-        let denials = Arc::new(Denials::new(node.clone(), peers.clone(), records.clone()));
-        let refunds = Arc::new(Refunds::new(node.clone(), records.clone(), denials.clone()));
+        let denials = Arc::new(DenialCache::new(node.clone(), peers.clone(), records.clone()));
         Ok(Self {
             recovery: StoreRecovery::new(
                 node.clone(),
@@ -177,16 +172,15 @@ impl<G: GuardFamily> Engine<G> {
                 weights.clone(),
                 records.clone(),
             ),
-            resets: Resets::new(node.clone(), records.clone(), refunds.clone(), healing.clone()),
-            credits: Credits::new(node.clone(), records.clone(), healing.clone(), refunds.clone()),
-            sums: SumWriter::new(node.clone(), peers.clone(), records.clone()),
-            reversals: Reversals::new(node.clone(), records.clone(), refunds.clone()),
+            sums: WriteBack::new(node.clone(), peers.clone(), records.clone()),
+            late_charges: LateChargeRefunds::new(node.clone(), records.clone(), denials.clone()),
             late_checks: Guard::new(LateChecks::new()),
             local_decisions: LocalDecisions::new(),
             updates: Guard::new(UpdateQueue::default()),
             next_upkeep: Guard::new(now),
             has_fallen_back: AtomicBool::new(false),
             logged_uncertain_units: AtomicU64::new(0),
+            has_credits: AtomicBool::new(false),
             window_retries: AtomicU64::new(0),
             is_leaving: AtomicBool::new(false),
             node,
@@ -195,10 +189,9 @@ impl<G: GuardFamily> Engine<G> {
             escrow,
             transfers,
             records,
-            healing,
+            restore,
             reservations,
             denials,
-            refunds,
         })
     }
 
@@ -208,13 +201,13 @@ impl<G: GuardFamily> Engine<G> {
     }
 
     /// Grants credits.
-    pub const fn credits(&self) -> &Credits<G> {
-        &self.credits
+    pub const fn credits(&self) -> Credits<'_, G> {
+        Credits { engine: self }
     }
 
     /// Resets callers.
-    pub const fn resets(&self) -> &Resets<G> {
-        &self.resets
+    pub const fn resets(&self) -> Resets<'_, G> {
+        Resets { engine: self }
     }
 
     /// The regions that share `strict` limits, and their weights.
@@ -246,11 +239,5 @@ impl<G: GuardFamily> Engine<G> {
     /// store's clock against it.
     pub fn handle_machine_clock(&self, now: MonoTime, shows: ClusterTime) {
         self.node.clock.with(|clock| clock.handle_machine(now, shows));
-    }
-
-    /// Handles a reading of the region's store clock, made between `sent_at` and `now`. Every reply to a check has one.
-    /// If checks are rare, query the store once a second, since readings become outdated.
-    pub fn handle_store_clock(&self, sent_at: MonoTime, now: MonoTime, reading: StoreTime) {
-        self.node.clock.with(|clock| clock.handle_store(sent_at, now, reading));
     }
 }

@@ -91,7 +91,7 @@ impl<G: GuardFamily> Engine<G> {
     /// early.
     pub fn handle_timeout(&self, now: MonoTime) {
         let is_due = self.next_upkeep.with(|next| *next <= now);
-        let epoch = self.healing.status().epoch;
+        let epoch = self.restore.status().epoch;
         let is_leaving = self.is_leaving.load(Ordering::Relaxed);
         let is_quiet = self.peers.replication.with(|replication| {
             if is_due || is_leaving {

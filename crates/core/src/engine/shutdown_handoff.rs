@@ -7,12 +7,15 @@ use alloc::{boxed::Box, vec::Vec};
 
 use bincode::{Decode, Encode};
 
-use super::{Engine, sums::handoff::HandoffBatch, update::handoff::HandoffUpdate};
+use super::{
+    Engine, PendingUsage, adjust::report_and_settle::handoff::HandoffUpdate,
+    outage::write_back::handoff::HandoffBatch, state::lost_usage::total_units,
+};
 use crate::{
     guard::{Guard, GuardFamily},
-    ids::{Key, Secret},
+    ids::Secret,
     policy::PolicySet,
-    time::{MonoTime, WindowId},
+    time::MonoTime,
 };
 
 /// A write that waits for the store, in a form that any node of the region can resume.
@@ -25,31 +28,10 @@ enum Write {
     Update(Box<HandoffUpdate>),
 }
 
-/// The usage that a [`PendingWrite`] records for one caller and limit.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PendingUsage {
-    /// The caller and the limit.
-    pub key: Key,
-    /// The window in which the units were used.
-    pub window_id: WindowId,
-    /// The amount used. For a settlement, this is the usage since the last settlement that was written.
-    pub units: u64,
-    /// Whether the store may count them anyway, because a write got no reply or a reservation holds them.
-    pub in_doubt: bool,
-}
-
 /// The node has no capacity for more pending writes, and has adopted none of those offered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("too many writes are already waiting for the store")]
 pub struct BacklogFull;
-
-/// Adds up the matching usage. A write without new usage counts as one unit, because it may refund a reservation.
-pub(super) fn total_units(
-    usage: impl Iterator<Item = PendingUsage>,
-    wanted: &impl Fn(&PendingUsage) -> bool,
-) -> u64 {
-    usage.filter(wanted).map(|usage| usage.units.max(1)).fold(0, u64::saturating_add)
-}
 
 impl PendingWrite {
     /// The usage that is lost if this write never reaches the store.
@@ -72,7 +54,7 @@ impl<G: GuardFamily> Engine<G> {
     }
 
     /// Gives up on writes that no node has adopted, and returns the usage that is lost. Reserved units that now stay
-    /// charged although they were not used count as [uncertain](super::EngineStatus::uncertain_units).
+    /// charged although they were not used count as [uncertain](crate::engine::EngineStatus::uncertain_units).
     pub fn discard_pending(
         &self,
         policies: &PolicySet,

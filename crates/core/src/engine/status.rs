@@ -1,10 +1,11 @@
 //! The status of an engine, for operators, readiness and metrics.
 
 use alloc::{collections::BTreeMap, vec::Vec};
-use core::sync::atomic::Ordering;
+use core::{mem, sync::atomic::Ordering};
 
 use super::{
-    ConfigStatus, Engine, HealStatus, MergeStats, RecoveryStatus, ReserveStats, UpdateStats,
+    ConfigStatus, Engine, HealStatus, Loss, MergeStats, PendingUsage, RecoveryStatus, ReserveStats,
+    UpdateStats,
 };
 use crate::{
     clock::ClockStatus,
@@ -24,7 +25,7 @@ pub struct EngineStatus {
     pub clock: ClockStatus,
     /// The configuration of regions.
     pub config: ConfigStatus,
-    /// The store's epochs, and their healing.
+    /// The store's epochs, and their cache restores.
     pub heal: HealStatus,
     /// The store's recovery from a loss of data.
     pub recovery: RecoveryStatus,
@@ -88,7 +89,7 @@ impl<G: GuardFamily> Engine<G> {
         EngineStatus {
             clock: self.node.clock.with(|clock| clock.status(now)),
             config: self.weights.config_status(),
-            heal: self.healing.status(),
+            heal: self.restore.status(),
             recovery: self.recovery.status(),
             reservations: self.reservations.stats(),
             updates: self.updates.with(|updates| updates.stats()),
@@ -142,8 +143,26 @@ impl<G: GuardFamily> Engine<G> {
             memory.peers = replication.memory_bytes();
         });
         memory.peers += self.records.merges.with(|queue| queue.memory_bytes());
+        memory.peers += self.records.samples.with(|samples| samples.memory_bytes());
         stats.lost_units = self.node.losses.with(|losses| losses.by_limit.clone());
         stats.window_retries = self.window_retries.load(Ordering::Relaxed);
         stats
+    }
+
+    /// Returns the losses since the last call. They are already included in
+    /// [`lost_units`](crate::engine::EngineStatus::lost_units).
+    pub fn take_losses(&self) -> Vec<Loss> {
+        self.node.losses.with(|losses| mem::take(&mut losses.unlogged)).into_values().collect()
+    }
+
+    /// Adds usage that was dropped outside the engine to [`lost_units`](crate::engine::EngineStatus::lost_units).
+    pub fn count_lost(&self, lost: &[PendingUsage]) {
+        self.node.losses.with(|losses| lost.iter().for_each(|usage| losses.count(usage)));
+    }
+
+    /// The growth of [`uncertain_units`](crate::engine::EngineStatus::uncertain_units) since the last call.
+    pub fn take_uncertain_units(&self) -> u64 {
+        let total = self.node.uncertain_units.load(Ordering::Relaxed);
+        total.saturating_sub(self.logged_uncertain_units.fetch_max(total, Ordering::Relaxed))
     }
 }

@@ -1,21 +1,23 @@
-//! A single interface for all background store calls: healing, recovery, queued updates and sums, reservations,
+//! A single interface for all background store calls: restores, recovery, queued updates and sums, reservations,
 //! transfers, merges and anti-entropy.
 //!
 //! [`Engine::poll_store`] returns the next call that is due. The driver sends it to the store and passes the result to
 //! [`Engine::handle_store`]. Each task plans its own calls and handles their results, and the
-//! [pacer](super::store_pacer) tells it in which shards it may start one.
+//! [pacer](super::state::store_pacer) tells it in which shards it may start one.
 
 use alloc::boxed::Box;
 use core::sync::atomic::Ordering;
 
 use super::{
     Engine, PendingUpdate, StoreResult,
-    escrow::transfer::PendingTransfer,
-    heal::PendingHeal,
-    recovery::resync::{PendingResync, strict_limits},
-    store_pacer::{Lane, Pace},
-    store_sync::{merge_queue::PendingMerge, refresh::PendingRefresh},
-    sums::SumBatch,
+    data_loss::{
+        cache_restore::PendingRestore,
+        resync_other_region::{PendingResync, strict_limits},
+    },
+    escrow::transfer::give::PendingTransfer,
+    outage::write_back::SumBatch,
+    replicate::{merge_queue::PendingMerge, unseen_changes::PendingRefresh},
+    state::store_pacer::{Lane, Pace, SentCall},
 };
 use crate::{
     guard::{Guard, GuardFamily},
@@ -27,7 +29,7 @@ use crate::{
         StoreShard,
     },
     store_guard::{Flow, StoreFailure},
-    time::{IDLE_TICK, MonoTime, StoreTime},
+    time::{IDLE_TICK, MonoTime},
 };
 
 /// A background call to the store.
@@ -97,7 +99,7 @@ pub struct PendingCall {
 /// The state a task needs to handle the result of its call.
 #[derive(Debug)]
 enum TaskState {
-    Heal(PendingHeal),
+    Heal(PendingRestore),
     Recovery,
     Resync(PendingResync),
     Merge(PendingMerge),
@@ -137,13 +139,6 @@ impl TaskState {
     }
 }
 
-/// The earliest send time and the shard of a call, needed to interpret the epoch and clock reading in its response.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct SentCall {
-    pub(crate) sent_at: MonoTime,
-    pub(super) store_shard: StoreShard,
-}
-
 impl StoreCall {
     /// The scheduler queue that this call waits in.
     pub const fn flow(&self) -> Flow {
@@ -167,23 +162,6 @@ impl StoreCall {
 }
 
 impl StoreResponse {
-    const fn epoch(&self) -> StoreEpoch {
-        match self {
-            Self::Command(reply) => reply.epoch(),
-            Self::Shard(reply) => reply.epoch,
-            // Each record in a page carries its own epoch.
-            Self::Page(_) => StoreEpoch(0),
-        }
-    }
-
-    const fn clock(&self) -> Option<StoreTime> {
-        match self {
-            Self::Command(reply) => Some(reply.now()),
-            Self::Shard(reply) => Some(reply.now),
-            Self::Page(_) => None,
-        }
-    }
-
     /// Extracts a command reply, treating any other response as a failure.
     fn into_reply(self) -> StoreResult {
         match self {
@@ -200,44 +178,42 @@ impl<G: GuardFamily> Engine<G> {
     /// Call this until it returns `None`, without waiting for responses. It does a bounded amount of work and is safe
     /// to call early.
     pub fn poll_store(&self, policies: &PolicySet, now: MonoTime) -> Option<StoreCall> {
+        use StoreRequest::{Command, Page, Shard};
+
         if self.is_leaving.load(Ordering::Relaxed) {
             // Nobody would handle the result.
             return None;
         }
-        if let Some((command, pending)) = self.healing.poll(now) {
-            return Some(self.command_call(now, command, TaskState::Heal(pending)));
+        if let Some((command, pending)) = self.restore.poll(now) {
+            return Some(self.begin_call(now, Command(command), TaskState::Heal(pending)));
         }
         if let Some((store_shard, call)) = self.recovery.poll(now) {
-            let request = StoreRequest::Shard(store_shard, call);
+            let request = Shard(store_shard, call);
             return Some(self.begin_call(now, request, TaskState::Recovery));
         }
         if let Some((command, batch)) = self.sums.poll(now) {
-            return Some(self.command_call(now, command, TaskState::Sums(batch)));
+            return Some(self.begin_call(now, Command(command), TaskState::Sums(batch)));
         }
         // Updates follow the sums, which they may refund.
         if let Some((command, pending)) = self.poll_updates(now) {
-            return Some(self.command_call(now, command, TaskState::Update(pending)));
+            return Some(self.begin_call(now, Command(command), TaskState::Update(pending)));
         }
-        if let Some((command, id)) = self.reversals.poll(now) {
-            return Some(self.command_call(now, command, TaskState::Reversal(id)));
+        if let Some((command, id)) = self.late_charges.poll(now) {
+            return Some(self.begin_call(now, Command(command), TaskState::Reversal(id)));
         }
         self.reservations.refresh_expired(policies, now);
         if let Some((command, pending)) = self.records.poll_refresh(now) {
-            return Some(self.command_call(now, command, TaskState::Refresh(pending)));
+            return Some(self.begin_call(now, Command(command), TaskState::Refresh(pending)));
         }
         // These come last, since their number depends on other regions.
         if let Some((command, pending)) = self.transfers.poll(policies, now) {
-            return Some(self.command_call(now, command, TaskState::Transfer(pending)));
+            return Some(self.begin_call(now, Command(command), TaskState::Transfer(pending)));
         }
         if let Some((command, pending)) = self.records.poll_merges(policies, now) {
-            return Some(self.command_call(now, command, TaskState::Merge(pending)));
+            return Some(self.begin_call(now, Command(command), TaskState::Merge(pending)));
         }
         if let Some((request, pending)) = self.recovery.poll_resync(policies, now) {
-            return Some(self.begin_call(
-                now,
-                StoreRequest::Page(request),
-                TaskState::Resync(pending),
-            ));
+            return Some(self.begin_call(now, Page(request), TaskState::Resync(pending)));
         }
         let is_ready = self.node.is_ready(Lane::AntiEntropy, StoreShard::ALL, now);
         let (pass, cursor) = self.peers.replication.with(|replication| {
@@ -245,7 +221,7 @@ impl<G: GuardFamily> Engine<G> {
             let is_paused = replication.is_resync_awaited() && !strict_limits(policies).is_empty();
             replication.poll_anti_entropy(now, is_paused || !is_ready)
         })?;
-        let request = StoreRequest::Page(PageRequest { cursor, limit: None });
+        let request = Page(PageRequest { cursor, limit: None });
         Some(self.begin_call(now, request, TaskState::AntiEntropy(pass)))
     }
 
@@ -258,8 +234,13 @@ impl<G: GuardFamily> Engine<G> {
         result: Result<StoreResponse, StoreFailure>,
     ) {
         let PendingCall { sent, cost, state } = pending;
-        if let Ok(response) = &result {
-            self.track_reply(now, sent, response.epoch(), response.clock());
+        match &result {
+            Ok(StoreResponse::Command(reply)) => {
+                self.track_reply(now, sent, reply.epoch(), reply.now())
+            }
+            Ok(StoreResponse::Shard(reply)) => self.track_reply(now, sent, reply.epoch, reply.now),
+            // Each record in a page carries its own epoch.
+            Ok(StoreResponse::Page(_)) | Err(_) => {}
         }
 
         let mut ran_at = sent.sent_at;
@@ -270,21 +251,21 @@ impl<G: GuardFamily> Engine<G> {
             }
         }
         let time = || CallTime { ran_at, ..self.node.call_time(sent.sent_at, now) };
+        let page =
+            |result| if let Ok(StoreResponse::Page(page)) = result { Some(page) } else { None };
         let reply = |result: Result<StoreResponse, _>| result.and_then(StoreResponse::into_reply);
 
         let lane = state.lane();
         let default_pace = Pace::after(&result);
         let pace = match state {
-            TaskState::Heal(pending) => self.healing.handle(&pending, &reply(result)),
+            TaskState::Heal(pending) => self.restore.handle(&pending, &reply(result)),
             TaskState::Recovery => {
                 let reply =
                     if let Ok(StoreResponse::Shard(reply)) = result { Some(reply) } else { None };
                 self.recovery.handle(now, sent.store_shard, reply)
             }
             TaskState::Resync(pending) => {
-                let page =
-                    if let Ok(StoreResponse::Page(page)) = result { Some(page) } else { None };
-                self.recovery.handle_resync(policies, now, &pending, page);
+                self.recovery.handle_resync(policies, now, &pending, page(result));
                 default_pace
             }
             TaskState::Merge(pending) => {
@@ -297,16 +278,14 @@ impl<G: GuardFamily> Engine<G> {
                 self.records.handle_refreshed(time(), pending, &reply(result))
             }
             TaskState::Sums(batch) => self.sums.handle(time(), batch, &reply(result)),
-            TaskState::Reversal(id) => self.reversals.handle(time(), id, &reply(result)),
+            TaskState::Reversal(id) => self.late_charges.handle(time(), id, &reply(result)),
             TaskState::AntiEntropy(pass) => {
-                let page =
-                    if let Ok(StoreResponse::Page(page)) = result { Some(page) } else { None };
-                self.records.handle_page(policies, now, pass, page);
+                self.records.handle_page(policies, now, pass, page(result));
                 default_pace
             }
             TaskState::Update(pending) => self.handle_queued(now, pending, &reply(result)),
             TaskState::Transfer(pending) => {
-                let observe = |seen: &Observation<'_>| self.records.observe_if_current(seen);
+                let observe = |seen: &Observation<'_>| self.records.observe(seen, None);
                 self.transfers.handle(time(), &pending, &reply(result), observe);
                 // Failed transfers are dropped, and requesters repeat them at their own pace.
                 Pace::Continue
@@ -324,10 +303,10 @@ impl<G: GuardFamily> Engine<G> {
 
         // Work that the pacer holds back is not due. It waits for a response, or for the end of a backoff.
         let is_due = self.transfers.is_due(now)
-            || self.healing.is_due(now)
+            || self.restore.is_due(now)
             || self.is_update_due(now)
             || self.sums.is_due(now)
-            || self.reversals.is_due(now)
+            || self.late_charges.is_due(now)
             || self.records.is_merge_due(now);
         if is_due {
             return now;
@@ -366,13 +345,9 @@ impl<G: GuardFamily> Engine<G> {
         self.is_leaving.store(true, Ordering::Relaxed);
     }
 
-    /// Records the epoch that the store reported for a shard, and starts healing if it has advanced.
-    pub fn handle_epoch(&self, _now: MonoTime, store_shard: StoreShard, epoch: StoreEpoch) {
-        self.healing.handle_epoch(store_shard, epoch);
-    }
-
-    fn command_call(&self, now: MonoTime, command: StoreCommand, state: TaskState) -> StoreCall {
-        self.begin_call(now, StoreRequest::Command(command), state)
+    /// Records the epoch that the store reported for a shard, and starts a cache restore if it has advanced.
+    pub fn handle_epoch(&self, store_shard: StoreShard, epoch: StoreEpoch) {
+        self.restore.handle_epoch(store_shard, epoch);
     }
 
     fn begin_call(&self, now: MonoTime, request: StoreRequest, state: TaskState) -> StoreCall {
@@ -391,28 +366,6 @@ impl<G: GuardFamily> Engine<G> {
         self.node.pacer.with(|pacer| pacer.begin_call(state.lane(), store_shard, cost));
         let sent = SentCall { sent_at: now, store_shard };
         StoreCall { request, pending: PendingCall { sent, cost, state } }
-    }
-
-    /// Captures the metadata needed to track a command's reply.
-    pub(crate) fn sent_call(&self, now: MonoTime, command: &StoreCommand) -> SentCall {
-        let first = command.operations.first();
-        let store_shard =
-            first.map_or(StoreShard::ALL, |first| self.node.store_shard_of(first.key.caller));
-        SentCall { sent_at: now, store_shard }
-    }
-
-    /// Records the store's epoch and, if the response has one, its clock reading.
-    pub(crate) fn track_reply(
-        &self,
-        now: MonoTime,
-        sent: SentCall,
-        epoch: StoreEpoch,
-        reading: Option<StoreTime>,
-    ) {
-        self.healing.handle_epoch(sent.store_shard, epoch);
-        if let Some(reading) = reading {
-            self.node.clock.with(|clock| clock.handle_store(sent.sent_at, now, reading));
-        }
     }
 
     /// Drops unapplied changes and transfer requests from other regions. They resend their changes and repeat any

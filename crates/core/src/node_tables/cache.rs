@@ -1,6 +1,6 @@
 //! The node's record cache, populated from store replies.
 //!
-//! The cache is the source of changes for other regions, backs decisions while the store is down, and is written back
+//! The cache is the source of changes for other regions, backs decisions while the store is down, and is restored
 //! after data loss. When full, it evicts [fairly](FairTable) rather than denying callers. Among returning callers, it
 //! picks one that was not seen recently (CLOCK).
 
@@ -16,7 +16,7 @@ use crate::{
     time::{ClusterTime, Micros, MonoTime, WindowId},
 };
 
-/// Minimum interval between write-backs of a record, since the store may be full.
+/// Minimum interval between restores of a record, since the store may be full.
 const MIN_RESTORE_INTERVAL: Micros = Micros::from_millis(500);
 /// Delay before measuring an ended window's over-admission, to let its last changes arrive.
 const MEASURE_AFTER: Micros = Micros::from_secs(2);
@@ -171,14 +171,14 @@ impl CachedRecord {
             .any(is_lost)
     }
 
-    /// Whether a write-back is allowed now. If so, records it.
+    /// Whether a restore is allowed now. If so, records it.
     pub(super) fn may_restore(&mut self, now: MonoTime) -> bool {
         let may = self.restored_at.is_none_or(|at| now.since(at) >= MIN_RESTORE_INTERVAL);
         self.restored_at = if may { Some(now) } else { self.restored_at };
         may
     }
 
-    /// Copies for a write-back, oldest first. They include the previous window, which exports read.
+    /// Copies for a restore, oldest first. They include the previous window, which exports read.
     pub(super) fn copies(&self, caller: Caller, now: ClusterTime) -> impl Iterator<Item = Change> {
         let mut live =
             Change::copies(caller, self.spec, &self.entries, self.empty_at, now).peekable();
@@ -414,7 +414,7 @@ impl RecordCache {
         }
     }
 
-    /// The time of the newest `strict` reply that was evicted. A write-back restores all later ones.
+    /// The time of the newest `strict` reply that was evicted. A cache restore covers all later ones.
     pub(crate) const fn evicted_strict_at(&self) -> Option<MonoTime> {
         self.evicted_strict_at
     }

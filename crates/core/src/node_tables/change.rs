@@ -13,7 +13,7 @@ use crate::{
 /// Why entries are sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ChangeKind {
-    /// A resend for read repair, anti-entropy or a write-back. The usage may be of any age.
+    /// A resend for read repair, anti-entropy or a restore. The usage may be of any age.
     Copy,
     /// The entries have just changed.
     Fresh,
@@ -82,7 +82,7 @@ impl Change {
         self.empty_at > now || is_live && !self.entries.is_empty()
     }
 
-    /// The [load](Entries::load) of writing back one record, given the copies of its windows.
+    /// The [load](Entries::load) of restoring one record, given the copies of its windows.
     pub(crate) fn record_load(copies: &[Self]) -> usize {
         // Each merge reads the whole record.
         let excess: usize = copies.iter().map(|copy| copy.entries.load() - 1).sum();

@@ -28,7 +28,7 @@ pub(crate) enum ReplySource {
     Peek,
     /// A merge of recent remote usage, usually for a caller that this node never serves.
     Merge,
-    /// A merge from anti-entropy, read repair or a write-back, which says nothing about current demand.
+    /// A merge from anti-entropy, read repair or a restore, which says nothing about current demand.
     Repair,
     /// An operation that has changed no count, except by ending expired holds.
     Denial,
@@ -164,7 +164,7 @@ impl Observation<'_> {
     }
 
     /// Adds a new epoch's first usage to the cached level of a bucket that the store has lost. Neither level includes
-    /// the other, and the write-back would keep only the higher one. `record` must not include `current` yet.
+    /// the other, and the restore would keep only the higher one. `record` must not include `current` yet.
     fn add_to_lost_level(&self, record: &mut CachedRecord, current: &Entry) {
         let spec = &self.record.spec;
         let is_first = self.source != ReplySource::Peek && record.entries.find(current).is_none();
@@ -185,7 +185,7 @@ impl Observation<'_> {
             (self.reply.status, self.record.spec.counting)
         {
             let empty_at = cluster - now.since(ran_at) + status.reset;
-            // After a loss the store's level is too low, and the write-back needs the cached one.
+            // After a loss the store's level is too low, and the restore needs the cached one.
             record.empty_at = if is_lost { record.empty_at.max(empty_at) } else { empty_at };
         }
     }
@@ -196,7 +196,7 @@ impl Observation<'_> {
 pub(crate) struct FollowUp {
     /// Whether a change waits to be sent.
     pub(crate) has_unsent: bool,
-    /// Copies to write back because the store has lost them.
+    /// Copies to restore because the store has lost them.
     pub(crate) restore: Vec<Change>,
 }
 
@@ -256,7 +256,7 @@ impl TableShard {
         // A loss shows only in the difference between the cache and the reply, so look before merging them.
         let has_lost_level =
             record.epoch != current.epoch && record.empty_at > cluster && seen.is_unused();
-        // A late reply from the previous epoch has counts that the write-back may have passed already.
+        // A late reply from the previous epoch has counts that the restore may have passed already.
         let is_lost = seen.is_late(epoch)
             || has_lost_level
             || record.is_lost_in(reply, current, sent_at, cluster);
@@ -272,7 +272,7 @@ impl TableShard {
             record.spec = spec;
         }
 
-        // Schedule the write-back, the forecast and replication.
+        // Schedule the restore, the forecast and replication.
         let mut follow_up = FollowUp::default();
         if is_lost && record.may_restore(now) {
             follow_up.restore.extend(record.copies(key.caller, cluster));

@@ -20,7 +20,7 @@ const SLOW_PAGE: Micros = Micros::from_millis(1_250);
 const SLOW_PAUSE: Micros = Micros::from_secs(60);
 /// All nodes of a region learn of a loss within this time.
 const NOTICE: Micros = Micros::from_secs(3);
-/// Time after a loss by which nodes have usually written back their caches.
+/// Time after a loss by which nodes have usually restored their caches.
 const HEALED_AFTER: Micros = Micros::from_secs(4);
 
 /// How long a store must go without rejecting a merge before a fast pass is requested. Doubles from the minimum to the
@@ -167,7 +167,7 @@ impl AntiEntropy {
     pub(super) fn handle_local_loss(&mut self, now: MonoTime) {
         // A restored dump may contain counts that the last pass never saw and that its target regions have lost.
         self.repeat_recent(now, None);
-        // The same goes for the nodes' caches, which may be written back behind this pass's cursor.
+        // The same goes for the nodes' caches, which may be restored behind this pass's cursor.
         self.healed_at = Some(now + HEALED_AFTER);
     }
 

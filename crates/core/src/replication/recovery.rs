@@ -1,4 +1,4 @@
-//! Recovery messages: siblings report their write-backs, and regions request and confirm resyncs.
+//! Recovery messages: siblings report their restores, and regions request and confirm resyncs.
 
 use alloc::{sync::Arc, vec::Vec};
 use core::{cmp::Reverse, iter, mem};
@@ -9,7 +9,7 @@ use crate::{
     node_tables::Change,
     store::StoreShard,
     time::MonoTime,
-    wire::{RegionAnnouncement, StoreReport, WriteBack},
+    wire::{RegionAnnouncement, RestoreReport, StoreReport},
 };
 
 /// A peer's request for this region's `strict` records.
@@ -46,7 +46,7 @@ impl Replication {
     ) -> RegionAnnouncement {
         let mut store = self.store_report.clone();
         if peer.region != self.local_number {
-            store.written_back.clear();
+            store.restored.clear();
         }
 
         let is_asked = |id: &u64| {
@@ -76,25 +76,25 @@ impl Replication {
         self.sibling_lost_at
     }
 
-    /// This node and then its connected siblings, each with the write-back that it reports for a shard.
-    pub(crate) fn write_backs(
+    /// This node and then its connected siblings, each with the restore that it reports for a shard.
+    pub(crate) fn restores(
         &self,
         store_shard: StoreShard,
-    ) -> impl Iterator<Item = (&NodeId, Option<&WriteBack>)> {
+    ) -> impl Iterator<Item = (&NodeId, Option<&RestoreReport>)> {
         let siblings = self.peers_in(self.local_number).filter(|peer| peer.connected);
         let reports = siblings.map(|peer| (&peer.incarnation.id, peer.store_report()));
         iter::once((&self.local.id, Some(&self.store_report))).chain(reports).map(
             move |(node, report)| {
-                let mut write_backs = report.into_iter().flat_map(|report| &report.written_back);
-                (node, write_backs.find(|write_back| write_back.shard == store_shard.0))
+                let mut restores = report.into_iter().flat_map(|report| &report.restored);
+                (node, restores.find(|restore| restore.shard == store_shard.0))
             },
         )
     }
 
     /// Whether a sibling is recovering a shard in a later epoch than `known`.
     pub(crate) fn has_newer_epoch(&self, store_shard: StoreShard, known: StoreEpoch) -> bool {
-        self.write_backs(store_shard)
-            .any(|(_, write_back)| write_back.is_some_and(|newest| newest.epoch > known.0))
+        self.restores(store_shard)
+            .any(|(_, restore)| restore.is_some_and(|newest| newest.epoch > known.0))
     }
 
     /// Whether this node requests resyncs for its region: it is the oldest of those that reach the most regions.

@@ -140,12 +140,12 @@ pub(crate) struct StoreReport {
     /// Until `config` is agreed: no window that starts then or later was used under older weights.
     pub(crate) unused_from: Option<ClusterTime>,
     /// For siblings: the recovering shards that the node has written its cache back into.
-    pub(crate) written_back: Vec<WriteBack>,
+    pub(crate) restored: Vec<RestoreReport>,
 }
 
-/// A node's completed write-back into one epoch of a shard.
+/// A node's completed restore into one epoch of a shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct WriteBack {
+pub(crate) struct RestoreReport {
     pub(crate) shard: u16,
     pub(crate) epoch: u64,
     /// Whether its cache still had every `strict` write of its own that the shard may have lost.

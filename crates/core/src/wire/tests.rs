@@ -33,7 +33,7 @@ fn announcement() -> RegionAnnouncement {
             awaits_resync: false,
             config: Some(ConfigEpoch(11)),
             unused_from: Some(ClusterTime(12)),
-            written_back: vec![WriteBack { shard: 13, epoch: 14, is_cache_complete: true }],
+            restored: vec![RestoreReport { shard: 13, epoch: 14, is_cache_complete: true }],
         },
         resync_requested: Some(15),
         resync_confirmed: Some(16),

@@ -81,7 +81,7 @@ impl HealLog {
                 "the store returned stale data: a server that was replaced still receives calls"
             );
         }
-        // Write-back of a small cache can finish between two status polls.
+        // Restore of a small cache can finish between two status polls.
         if (before.running || status.epochs > before.epochs) && !status.running {
             let healed = status.healed - self.begun.healed;
             let left_out = status.left_out - self.begun.left_out;

@@ -78,7 +78,7 @@ impl StoreCaller<'_> {
         while !is_done() {
             if next_poll <= clock.now() {
                 for (shard, epoch) in store.epochs() {
-                    engine.handle_epoch(clock.now(), shard, epoch);
+                    engine.handle_epoch(shard, epoch);
                 }
                 next_poll = clock.now().next_tick(POLL_INTERVAL);
             }

@@ -105,7 +105,7 @@ impl ClusterQueries {
 
         let epochs = limiter.store().epochs();
         for &(shard, epoch) in &epochs {
-            limiter.engine().handle_epoch(limiter.clock().now(), shard, epoch);
+            limiter.engine().handle_epoch(shard, epoch);
         }
         Ok(epochs.into_iter().map(|(_, epoch)| epoch.0).collect())
     }

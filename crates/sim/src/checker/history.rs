@@ -99,7 +99,7 @@ pub(crate) struct EntryHistory {
 }
 
 impl EntryHistory {
-    /// Whether a write-back may miss acknowledged units. Replies carry totals, so any later write closes a gap.
+    /// Whether a cache restore may miss acknowledged units. Replies carry totals, so any later write closes a gap.
     pub(super) fn has_cache_gap(&self) -> bool {
         self.charged_at_gap.is_some_and(|charged| self.cached.iter().all(|seen| *seen <= charged))
     }

@@ -42,7 +42,7 @@ impl RegionLosses {
 
 /// Applies an observation to the history of the region that it concerns.
 ///
-/// Returns that region if this is a *cache gap*, after which a write-back may miss the writes made so far: a node has
+/// Returns that region if this is a *cache gap*, after which a restore may miss the writes made so far: a node has
 /// stopped, lost a sibling, missed a recovery or the reply to a transfer, or written to a replaced server, or caches are
 /// too small.
 pub(super) fn track(

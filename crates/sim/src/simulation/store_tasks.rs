@@ -73,7 +73,7 @@ impl Simulation<'_> {
             incarnation.guard.scheduler.handle_probe(took);
             // Backdate the call instead of delaying the reply, which is equivalent.
             incarnation.engine.handle_store_clock(MonoTime(mono.0 - took.0), mono, reading);
-            incarnation.engine.handle_epoch(mono, StoreShard::ALL, epoch);
+            incarnation.engine.handle_epoch(StoreShard::ALL, epoch);
         }
     }
 

@@ -4,17 +4,16 @@
 //! replicated, repaired and expired along with the counts, but the store ignores it when deciding. A node discovers it
 //! in a reply and then applies the limit with a larger quota, as it would for another tier.
 
-use alloc::sync::Arc;
-use core::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use core::sync::atomic::Ordering::Relaxed;
 
-use super::{StoreResult, heal::Healing, node::NodeState, refund::Refunds, store_sync::StoreSync};
 use crate::{
-    check::{CheckLimits, PendingCheck, Purpose, plan::PlannedLimit},
+    check::CheckLimits,
+    engine::{Engine, StoreResult},
     guard::GuardFamily,
     ids::LimitId,
     node_tables::{Change, Extent, Observation, RecordWindow, ReplySource},
     policy::{Algorithm, MAX_QUOTA},
-    store::{Entries, Entry, OperationReply, StoreCommand, StoreReply},
+    store::{Entries, Entry, StoreCommand, StoreReply},
     time::{ClusterTime, Micros, MonoTime},
 };
 
@@ -99,32 +98,19 @@ pub struct PendingCredit {
 }
 
 /// Grants credits, and applies them to checks.
-pub struct Credits<G: GuardFamily> {
-    node: Arc<NodeState<G>>,
-    records: Arc<StoreSync<G>>,
-    healing: Arc<Healing<G>>,
-    refunds: Arc<Refunds<G>>,
-    /// Whether a reply has ever shown a credit. Until then, checks need not look for one in the cache.
-    is_in_use: AtomicBool,
+pub struct Credits<'a, G: GuardFamily> {
+    pub(crate) engine: &'a Engine<G>,
 }
 
-impl<G: GuardFamily> Credits<G> {
-    pub(crate) const fn new(
-        node: Arc<NodeState<G>>,
-        records: Arc<StoreSync<G>>,
-        healing: Arc<Healing<G>>,
-        refunds: Arc<Refunds<G>>,
-    ) -> Self {
-        Self { node, records, healing, refunds, is_in_use: AtomicBool::new(false) }
-    }
-
+impl<G: GuardFamily> Credits<'_, G> {
     /// Starts granting a credit in the current window. `limits` are the limits that match a request from the caller.
     pub fn add(&self, now: MonoTime, limits: &CheckLimits, credit: Credit) -> CreditStep {
         let Some(plan) = limits.planned.iter().find(|plan| plan.key.limit == credit.limit) else {
             return CreditStep::Done(Err(CreditError::Unlimited));
         };
         let is_fixed = plan.limit().algorithm == Algorithm::FixedWindow;
-        let Some(spec) = self.node.spec_of(plan.limit()).filter(|_| plan.limit().takes_credit())
+        let Some(spec) =
+            self.engine.node.spec_of(plan.limit()).filter(|_| plan.limit().takes_credit())
         else {
             return CreditStep::Done(Err(if is_fixed {
                 CreditError::Blocked
@@ -132,7 +118,7 @@ impl<G: GuardFamily> Credits<G> {
                 CreditError::Algorithm
             }));
         };
-        let window_id = plan.window().id_at(self.node.cluster_time(now));
+        let window_id = plan.window().id_at(self.engine.node.cluster_time(now));
         let entry = Entry::credit(credit.number, window_id, credit.amount.min(MAX_QUOTA));
         let record = RecordWindow { key: plan.key, spec, window_id };
         let until = plan.window().end(window_id);
@@ -143,7 +129,8 @@ impl<G: GuardFamily> Credits<G> {
         let RecordWindow { key, spec, window_id } = pending.record;
         let entries: Entries = pending.is_read.then_some(pending.entry).into_iter().collect();
         let change = Change::copy(key.caller, spec, window_id, &entries);
-        let merge = self.records.merge_operation(&change, false, Micros::ZERO, pending.sent_at);
+        let merge =
+            self.engine.records.merge_operation(&change, false, Micros::ZERO, pending.sent_at);
         CreditStep::Send(StoreCommand::new([merge].into()), pending)
     }
 
@@ -161,7 +148,9 @@ impl<G: GuardFamily> Credits<G> {
         let Some(reply) = operations.first() else {
             return CreditStep::Done(Err(CreditError::NoReply));
         };
-        self.healing.handle_epoch(self.node.store_shard_of(record.key.caller), *epoch);
+        self.engine
+            .restore
+            .handle_epoch(self.engine.node.store_shard_of(record.key.caller), *epoch);
         let credits = || reply.entries.credits(record.window_id);
         match credits().find(|known| known.epoch == entry.epoch) {
             Some(known) if known.counts != entry.counts => {
@@ -175,46 +164,14 @@ impl<G: GuardFamily> Credits<G> {
             None => return self.send(PendingCredit { sent_at: now, is_read: true, ..pending }),
         }
         let source = ReplySource::Change(Extent::All);
-        let time = self.node.call_time(sent_at, now);
-        if !self.records.observe_if_current(&Observation { record, reply, source, time }) {
+        let time = self.engine.node.call_time(sent_at, now);
+        if !self.engine.records.observe(&Observation { record, reply, source, time }, None) {
             return CreditStep::Done(Err(CreditError::NoReply));
         }
-        self.refunds.end_denials(now, &record.key);
-        self.is_in_use.store(true, Relaxed);
+        self.engine.denials.track_refund(now, &record.key);
+        self.engine.has_credits.store(true, Relaxed);
         let credit = reply.entries.credit(record.window_id);
         let quota = record.spec.quota.saturating_add(credit).min(MAX_QUOTA);
         CreditStep::Done(Ok(CreditOutcome { credit, quota, used: reply.total(), until }))
-    }
-
-    /// Applies the cached credit to a plan. If `is_same_window`, a larger credit from an earlier reply is kept.
-    #[inline]
-    pub(super) fn apply_known(&self, plan: &mut PlannedLimit, is_same_window: bool) {
-        if self.is_in_use.load(Relaxed) && plan.limit().takes_credit() {
-            let cached = self
-                .node
-                .with_shard(plan.key, |shard| shard.cache.credit(&plan.key, plan.window_id));
-            plan.set_credit(cached.max(if is_same_window { plan.policy.credit() } else { 0 }));
-        }
-    }
-
-    /// Applies the credits found in replies. Returns whether one would let a denied check pass.
-    #[inline]
-    pub(super) fn apply_shown(
-        &self,
-        pending: &mut PendingCheck,
-        replies: &[OperationReply],
-    ) -> bool {
-        let mut adds_capacity = false;
-        for (plan, reply) in pending.planned.iter_mut().zip(replies) {
-            let credit = reply.entries.credit(plan.window_id);
-            if credit > plan.policy.credit() && plan.limit().takes_credit() {
-                self.is_in_use.store(true, Relaxed);
-                plan.set_credit(credit);
-                let has_capacity =
-                    reply.total().saturating_add(plan.needed()) <= plan.limit().quota;
-                adds_capacity |= !reply.passes && has_capacity;
-            }
-        }
-        adds_capacity && pending.purpose == Purpose::Charge
     }
 }

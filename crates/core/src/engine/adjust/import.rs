@@ -113,7 +113,7 @@ impl<G: GuardFamily> Engine<G> {
         }
 
         let reply = result.as_ref().map_err(|_| ImportFailure::Unconfirmed)?;
-        self.healing.handle_epoch(self.node.store_shard_of(plan.key.caller), reply.epoch());
+        self.restore.handle_epoch(self.node.store_shard_of(plan.key.caller), reply.epoch());
         self.handle_store_clock(pending.sent_at, now, reply.now());
         let replies = match reply {
             StoreReply::Done { admitted, operations, .. } if *admitted || !is_report => operations,

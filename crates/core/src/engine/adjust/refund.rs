@@ -3,25 +3,19 @@
 //! Refunds make each count a PN-counter. Any node accepts them. The store refunds at most what its own region has used,
 //! and the refund is replicated like any other change.
 //!
-//! A refund that the store cannot take yet is queued as an [update](super::update), unless a limit is `strict`.
+//! A refund that the store cannot take yet is queued as an [update](super::report_and_settle), unless a limit is `strict`.
 //!
 //! A refund does not move allocation: the refunded units stay in the region, unspent.
 
-use alloc::{sync::Arc, vec::Vec};
+use alloc::vec::Vec;
 
-use super::{
-    Engine, StoreResult, UpdateError, background::SentCall, node::NodeState,
-    request_path::denials::Denials, store_sync::StoreSync,
-};
+use super::report_and_settle::UpdateError;
 use crate::{
-    check::{
-        CheckLimits, CheckOptions, CheckSubject, MatchedLimit,
-        plan::{PlannedLimit, WindowValidity},
-    },
+    check::{CheckLimits, CheckOptions, CheckSubject, MatchedLimit, plan::PlannedLimit},
+    engine::{Engine, StoreResult, state::store_pacer::SentCall},
     guard::GuardFamily,
-    ids::{CallerHasher, Key, RequestIdHasher, Secret, StoreEpoch},
-    node_tables::{CallTime, Extent, Observation, RecordWindow, ReplySource},
-    policy::{Algorithm, Limit, PolicySet, Scope},
+    ids::{CallerHasher, RequestIdHasher, Secret, StoreEpoch},
+    policy::PolicySet,
     store::{Idempotency, OpKind, Operation, OperationReply, Shortfall, StoreCommand, StoreReply},
     time::{MonoTime, StoreTime, WindowId},
 };
@@ -101,12 +95,12 @@ impl<G: GuardFamily> Engine<G> {
             }
             kinds.push((limit.anchor.is_some(), current <= window_id));
             let plan = PlannedLimit { window_id, cost, ..plan.clone() };
-            let shortfall = self.refunds.shortfall(now, &plan);
+            let shortfall = self.shortfall(now, &plan);
             let refund = OpKind::Refund { amount: cost, shortfall };
             operations.push(Operation {
                 enforce: !plan.policy.shadow,
                 newest_only: is_ahead,
-                ..self.refunds.operation(now, limit, plan.key, window_id, refund)
+                ..self.refund_operation(now, limit, plan.key, window_id, refund)
             });
             refunded.push(plan);
         }
@@ -135,7 +129,7 @@ impl<G: GuardFamily> Engine<G> {
             let refund = OpKind::refund(*cost);
             let limit = policy.limit(0);
             let window_id = limit.window.id_at(cluster);
-            operations.push(self.refunds.operation(now, limit, matched.key(), window_id, refund));
+            operations.push(self.refund_operation(now, limit, matched.key(), window_id, refund));
             refunded.push(PlannedLimit { window_id, cost: *cost, ..matched.plan() });
         }
         self.begin_refund(now, refunded, operations, None)
@@ -145,9 +139,14 @@ impl<G: GuardFamily> Engine<G> {
         &self,
         now: MonoTime,
         planned: Vec<PlannedLimit>,
-        operations: Vec<Operation>,
+        mut operations: Vec<Operation>,
         idempotency: Option<Idempotency>,
     ) -> (StoreCommand, PendingCallerRefund) {
+        let deadline = self.refund_deadline(now);
+        for operation in &mut operations {
+            operation.not_after = operation.not_after.min(deadline);
+        }
+
         let idempotency = idempotency.unwrap_or_else(|| self.unkeyed_idempotency());
         let command = StoreCommand::idempotent(idempotency, operations);
         let shards = planned.iter().map(|plan| self.node.store_shard_of(plan.key.caller));
@@ -157,7 +156,7 @@ impl<G: GuardFamily> Engine<G> {
             epochs: shards.map(|shard| self.node.epoch_of(shard).unwrap_or_default()).collect(),
             planned,
             idempotency,
-            deadline: self.refunds.deadline(now),
+            deadline,
         };
         (command, pending)
     }
@@ -204,13 +203,13 @@ impl<G: GuardFamily> Engine<G> {
             pending.planned.iter().for_each(|plan| self.records.refresh_limit(now, plan));
         }
         let Ok(reply) = result else { return CallerRefundResult::NoReply };
-        self.track_reply(now, pending.sent, reply.epoch(), Some(reply.now()));
+        self.track_reply(now, pending.sent, reply.epoch(), reply.now());
         let (admitted, replies): (_, Vec<_>) = match reply {
             StoreReply::Done { admitted, operations, .. } => {
                 let time = self.node.call_time(pending.sent.sent_at, now);
                 for (plan, reply) in pending.planned.iter().zip(operations) {
                     if let Some(record) = self.node.record_of(plan) {
-                        self.refunds.observe(time, record, reply);
+                        self.denials.observe_refund(time, record, reply);
                     }
                 }
                 (*admitted, operations.iter().collect())
@@ -237,37 +236,6 @@ impl<G: GuardFamily> Engine<G> {
         }
         pending.stays_charged(replies.into_iter())
     }
-}
-
-/// Drops refunds for an ended window if the same ID is current under a limit of the other kind (anchored or not). A
-/// caller's anchored month can share its ID with the previous calendar month for weeks.
-fn retain_intended<T>(refunds: &mut Vec<T>, kinds: &[(bool, bool)]) {
-    let mut is_meant = kinds
-        .iter()
-        .map(|(is_anchored, is_running)| *is_running || !kinds.contains(&(!is_anchored, true)));
-    refunds.retain(|_| is_meant.next() == Some(true));
-}
-
-/// Builds refund operations and handles their replies.
-pub(crate) struct Refunds<G: GuardFamily> {
-    node: Arc<NodeState<G>>,
-    records: Arc<StoreSync<G>>,
-    denials: Arc<Denials<G>>,
-}
-
-impl<G: GuardFamily> Refunds<G> {
-    pub(crate) fn new(
-        node: Arc<NodeState<G>>,
-        records: Arc<StoreSync<G>>,
-        denials: Arc<Denials<G>>,
-    ) -> Self {
-        Self { node, records, denials }
-    }
-
-    /// The deadline of a refund that is planned now.
-    fn deadline(&self, now: MonoTime) -> StoreTime {
-        self.node.command_deadline(self.node.store_clock(now).1)
-    }
 
     /// Decides whether a refund must wait for unwritten or lost usage.
     ///
@@ -287,67 +255,15 @@ impl<G: GuardFamily> Refunds<G> {
         let intact = self.node.epoch_of(shard).filter(|_| !self.node.has_new_epoch(shard));
         Shortfall::UnlessLostSince(intact.unwrap_or_default())
     }
+}
 
-    /// The store's operation for a refund or a reset.
-    pub(crate) fn operation(
-        &self,
-        now: MonoTime,
-        limit: &Limit,
-        key: Key,
-        window_id: WindowId,
-        op_kind: OpKind,
-    ) -> Operation {
-        let operation = self.untimed_operation(now, limit, key, window_id, op_kind);
-        Operation { not_after: operation.not_after.min(self.deadline(now)), ..operation }
-    }
-
-    /// Like [`operation`](Self::operation), but valid for as long as the window accepts refunds.
-    pub(super) fn untimed_operation(
-        &self,
-        now: MonoTime,
-        limit: &Limit,
-        key: Key,
-        window_id: WindowId,
-        op_kind: OpKind,
-    ) -> Operation {
-        let (clock, _) = self.node.store_clock(now);
-        let mut bounds =
-            WindowValidity::of(limit.window, window_id, clock).with_retention(limit.is_strict());
-        // A charge still counts in the next window of a bucket or a sliding window. A log may have dropped it by then,
-        // and would refund the entry of another request.
-        let allows_late_refund = match limit.algorithm {
-            Algorithm::SlidingLog => false,
-            Algorithm::FixedWindow
-            | Algorithm::SlidingWindow
-            | Algorithm::TokenBucket(_)
-            | Algorithm::LeakyBucket(_)
-            | Algorithm::Concurrency => true,
-        };
-        if allows_late_refund {
-            bounds.not_after = WindowValidity::of(limit.window, window_id.next(), clock).not_after;
-        }
-        let limit_kind = bounds.limit_kind(limit);
-        let quota = if limit.scope == Scope::Global { limit.quota } else { 0 };
-        Operation { quota, ..bounds.operation(key, limit_kind, op_kind) }
-    }
-
-    /// Invalidates the cached denials of a key that is being refunded.
-    pub(crate) fn end_denials(&self, now: MonoTime, key: &Key) {
-        self.denials.track_refund(now, key);
-    }
-
-    /// Handles the reply to an operation that may have refunded units. Returns false if the reply is outdated.
-    pub(crate) fn observe(
-        &self,
-        time: CallTime,
-        record: RecordWindow,
-        reply: &OperationReply,
-    ) -> bool {
-        self.end_denials(time.now, &record.key);
-        let source = ReplySource::Change(Extent::Region);
-        !reply.passes
-            || self.records.observe_if_current(&Observation { record, reply, source, time })
-    }
+/// Drops refunds for an ended window if the same ID is current under a limit of the other kind (anchored or not). A
+/// caller's anchored month can share its ID with the previous calendar month for weeks.
+fn retain_intended<T>(refunds: &mut Vec<T>, kinds: &[(bool, bool)]) {
+    let mut is_meant = kinds
+        .iter()
+        .map(|(is_anchored, is_running)| *is_running || !kinds.contains(&(!is_anchored, true)));
+    refunds.retain(|_| is_meant.next() == Some(true));
 }
 
 /// The result of a client's refund.

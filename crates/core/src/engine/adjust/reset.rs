@@ -7,10 +7,10 @@
 //! Regional limits and bucket levels do not converge that way. Other regions repeat those resets on a best-effort
 //! message; see [`CallerReset::needs_message`].
 
-use alloc::{sync::Arc, vec::Vec};
+use alloc::vec::Vec;
 
-use super::{StoreResult, heal::Healing, node::NodeState, refund::Refunds, store_sync::StoreSync};
 use crate::{
+    engine::{Engine, StoreResult},
     guard::GuardFamily,
     ids::{Caller, Key, LimitId},
     node_tables::{CallTime, Change, Extent, Observation, RecordWindow, ReplySource},
@@ -151,23 +151,11 @@ impl Target {
 }
 
 /// Applies resets to the local store.
-pub struct Resets<G: GuardFamily> {
-    node: Arc<NodeState<G>>,
-    records: Arc<StoreSync<G>>,
-    refunds: Arc<Refunds<G>>,
-    healing: Arc<Healing<G>>,
+pub struct Resets<'a, G: GuardFamily> {
+    pub(crate) engine: &'a Engine<G>,
 }
 
-impl<G: GuardFamily> Resets<G> {
-    pub(crate) fn new(
-        node: Arc<NodeState<G>>,
-        records: Arc<StoreSync<G>>,
-        refunds: Arc<Refunds<G>>,
-        healing: Arc<Healing<G>>,
-    ) -> Self {
-        Self { node, records, refunds, healing }
-    }
-
+impl<G: GuardFamily> Resets<'_, G> {
     /// Starts to reset every version of a limit, and its ban. `is_origin` is false for another region's message.
     pub fn begin(
         &self,
@@ -176,7 +164,7 @@ impl<G: GuardFamily> Resets<G> {
         reset: CallerReset,
         is_origin: bool,
     ) -> ResetStep {
-        let cluster = self.node.cluster_time(now);
+        let cluster = self.engine.node.cluster_time(now);
         if cluster.since(reset.at) > MAX_RESET_AGE {
             return ResetStep::Failed;
         }
@@ -210,25 +198,27 @@ impl<G: GuardFamily> Resets<G> {
 
     /// Prefers the cached spec, since a reset does not know the caller's quota.
     fn spec(&self, key: Key, limit: &Limit) -> Option<LimitSpec> {
-        let cached = self.node.with_shard(key, |shard| Some(shard.cache.get(&key)?.spec));
-        self.node.spec_of(limit).map(|spec| cached.unwrap_or(spec))
+        let cached = self.engine.node.with_shard(key, |shard| Some(shard.cache.get(&key)?.spec));
+        self.engine.node.spec_of(limit).map(|spec| cached.unwrap_or(spec))
     }
 
     fn operation(&self, now: MonoTime, limit: &Limit, target: &Target) -> Operation {
         // A ban is only read here. Its tombstone lifts it, atomically with the remaining refunds.
         let op_kind = if target.ban_length.is_some() { OpKind::Peek } else { OpKind::Reset };
-        let operation = self.refunds.operation(now, limit, target.key, target.window_id, op_kind);
+        let operation =
+            self.engine.refund_operation(now, limit, target.key, target.window_id, op_kind);
+        let not_after = operation.not_after.min(self.engine.refund_deadline(now));
         // A quota of 0 keeps the one that the record has.
-        Operation { quota: 0, ..operation }
+        Operation { quota: 0, not_after, ..operation }
     }
 
     /// Handles the result of a reset's command.
     pub fn handle(&self, now: MonoTime, pending: PendingReset, result: &StoreResult) -> ResetStep {
         let PendingReset { phase, caller, sent_at } = pending;
-        let time = self.node.call_time(sent_at, now);
+        let time = self.engine.node.call_time(sent_at, now);
         let replies = match result {
             Ok(StoreReply::Done { operations, epoch, .. }) => {
-                self.healing.handle_epoch(self.node.store_shard_of(caller), *epoch);
+                self.engine.restore.handle_epoch(self.engine.node.store_shard_of(caller), *epoch);
                 &operations[..]
             }
             _ => &[],
@@ -251,10 +241,10 @@ impl<G: GuardFamily> Resets<G> {
         let mut confirmed = 0;
         for (target, reply) in targets.iter().zip(replies) {
             let refunded = target.record().filter(|_| target.ban_length.is_none());
-            let is_current =
-                refunded.is_none_or(|record| self.refunds.observe(time, record, reply));
+            let is_current = refunded
+                .is_none_or(|record| self.engine.denials.observe_refund(time, record, reply));
             if is_current && reply.passes {
-                self.refunds.end_denials(time.now, &target.key);
+                self.engine.denials.track_refund(time.now, &target.key);
                 changes.extend(target.change(reply, time.cluster));
                 confirmed += 1;
             }
@@ -263,14 +253,14 @@ impl<G: GuardFamily> Resets<G> {
         if confirmed < targets.len() {
             // The store may have applied refunds that no node has replicated.
             for record in targets.iter().filter_map(Target::record) {
-                self.records.refresh_at(time.now, record);
+                self.engine.records.refresh_at(time.now, record);
             }
             return ResetStep::Failed;
         }
 
-        let merges = changes
-            .iter()
-            .map(|change| self.records.merge_operation(change, false, Micros::ZERO, time.now));
+        let merges = changes.iter().map(|change| {
+            self.engine.records.merge_operation(change, false, Micros::ZERO, time.now)
+        });
         send(merges.collect(), Phase::Merge(changes), caller, time.now)
     }
 
@@ -284,14 +274,14 @@ impl<G: GuardFamily> Resets<G> {
         let mut step = ResetStep::Done;
         for (index, change) in changes.into_iter().enumerate() {
             let record = change.record();
-            self.refunds.end_denials(time.now, &record.key);
+            self.engine.denials.track_refund(time.now, &record.key);
 
             let is_merged = replies.get(index).is_some_and(|reply| {
-                self.records.observe_if_current(&Observation { record, reply, source, time })
+                self.engine.records.observe(&Observation { record, reply, source, time }, None)
             });
             if !is_merged {
                 // Merges are idempotent, so this one can finish in the background.
-                self.records.queue_for_all(change);
+                self.engine.records.queue_for_all(change);
                 step = ResetStep::Failed;
             }
         }

@@ -5,7 +5,7 @@
 
 use alloc::{collections::BTreeMap, vec::Vec};
 
-use super::shard::ShardTracker;
+use super::shard_progress::ShardTracker;
 use crate::{
     ids::{LimitId, RegionNumber},
     policy::PolicySet,
@@ -68,7 +68,7 @@ impl Resyncs {
         requests.retain(|request| self.passes.values().all(|pass| pass.request != *request));
 
         // If this store was lost too, the requester's data may survive only in this region's caches. Their
-        // write-back depends on no other region, so regions that recover together cannot deadlock.
+        // restore depends on no other region, so regions that recover together cannot deadlock.
         if shards.iter().all(ShardTracker::can_serve_resync) {
             for request in requests {
                 replication.begin_resync(request.region);

@@ -1,11 +1,11 @@
 //! A node's view of one shard of its store, and the pacing of its calls to it.
 
-use alloc::sync::Arc;
+use alloc::{sync::Arc, vec::Vec};
 
-use super::progress::Progress;
 use crate::{
-    ids::{ConfigEpoch, StoreEpoch},
+    ids::{ConfigEpoch, NodeId, RegionNumber, StoreEpoch},
     region_weights::Regions,
+    replication::Replication,
     store::{ShardCall, ShardChange, ShardReply, StoreShard},
     time::{Micros, MonoTime},
 };
@@ -29,7 +29,7 @@ pub(super) struct ShardTracker {
     pub(super) epoch: StoreEpoch,
     /// Set while recovery is unfinished.
     pub(super) progress: Option<Progress>,
-    /// The first resync request that this node made after the write-back.
+    /// The first resync request that this node made after the restore.
     pub(super) request: Option<u64>,
     /// Until when the shard is presumed to have no room for recovered records.
     pub(super) full_until: MonoTime,
@@ -90,7 +90,7 @@ impl ShardTracker {
 
     /// Whether the shard has everything that this region can contribute to another region's recovery.
     pub(super) fn can_serve_resync(&self) -> bool {
-        self.is_open() || self.progress.as_ref().is_some_and(Progress::is_written_back)
+        self.is_open() || self.progress.as_ref().is_some_and(Progress::is_restored)
     }
 
     /// The number of the stored configuration of regions.
@@ -174,5 +174,53 @@ impl ShardTracker {
         self.failures = MAX_FAILURES;
         // Merges for an unreachable shard are acknowledged and dropped, so a resync in progress proves nothing.
         self.request = None;
+    }
+}
+
+/// How far the recovery of one shard has come.
+#[derive(Debug)]
+pub(super) struct Progress {
+    /// Connected nodes of this region, this one included, that have not written their caches back.
+    pub(super) awaited_nodes: Vec<NodeId>,
+    /// Regions that have not completed a resync.
+    pub(super) awaited_regions: Vec<RegionNumber>,
+    /// Whether every lost write is still in the cache of a connected node.
+    caches_cover_loss: bool,
+}
+
+impl Progress {
+    /// Collects the reports of peers. `knows_all_writers` means that this node has been running since before the
+    /// loss, and has lost no sibling since.
+    pub(super) fn of(
+        shard: &ShardTracker,
+        knows_all_writers: bool,
+        now: MonoTime,
+        replication: &Replication,
+    ) -> Self {
+        let mut awaited_nodes = Vec::new();
+        let mut caches_cover_loss = knows_all_writers;
+        for (node, restore) in replication.restores(shard.store_shard) {
+            match restore.filter(|restore| restore.epoch == shard.epoch.0) {
+                Some(restore) => caches_cover_loss &= restore.is_cache_complete,
+                None => awaited_nodes.push(node.clone()),
+            }
+        }
+
+        let awaited_regions = replication.awaited_regions(now, shard.request);
+        Self { awaited_nodes, awaited_regions, caches_cover_loss }
+    }
+
+    /// Whether every surviving copy of the lost data is back in the store.
+    pub(super) const fn may_finish(&self) -> bool {
+        self.is_restored() && (self.caches_cover_loss || self.awaited_regions.is_empty())
+    }
+
+    pub(super) const fn is_restored(&self) -> bool {
+        self.awaited_nodes.is_empty()
+    }
+
+    /// Whether restore is complete but other regions still need to resync.
+    pub(super) const fn needs_resync(&self) -> bool {
+        self.is_restored() && !self.caches_cover_loss
     }
 }

@@ -3,7 +3,7 @@
 //! Each shard of the store recovers on its own, in these steps:
 //!
 //! 1. Every connected node of the region writes its cache back, and tells its siblings.
-//! 2. Unless the caches cover the loss, one node asks each other region for a [`resync`] of its `strict` records.
+//! 2. Unless the caches cover the loss, one node asks each other region for a resync of its `strict` records.
 //! 3. A node that sees both steps complete, and the weights stored, finishes the recovery.
 //!
 //! The store serves again after [`RECOVERY_TIMEOUT`](crate::store::RECOVERY_TIMEOUT) regardless, and the steps continue
@@ -11,31 +11,23 @@
 
 use alloc::{boxed::Box, collections::BTreeSet, sync::Arc, vec::Vec};
 
-use self::{
-    progress::Progress,
-    resync::{PendingResync, Resyncs},
-    shard::ShardTracker,
-};
 use super::{
-    Weights,
-    node::NodeState,
-    peers::Peers,
-    store_pacer::{Lane, Pace},
-    store_sync::StoreSync,
+    resync_other_region::{PendingResync, Resyncs},
+    shard_progress::{Progress, ShardTracker},
 };
 use crate::{
+    engine::{
+        NodeState, Peers, StoreSync, Weights,
+        state::store_pacer::{Lane, Pace},
+    },
     guard::{Guard, GuardFamily},
     ids::{NodeId, RegionNumber},
     policy::PolicySet,
     replication::Replication,
     store::{PageRequest, RecordPage, ShardCall, ShardChange, ShardReply, StoreShard},
     time::{IDLE_TICK, Micros, MonoTime},
-    wire::{StoreReport, WriteBack},
+    wire::{RestoreReport, StoreReport},
 };
-
-mod progress;
-pub(super) mod resync;
-mod shard;
 
 /// How long a node that has just started gives its siblings to connect.
 const JOIN_GRACE: Micros = Micros::from_secs(1);
@@ -90,7 +82,7 @@ pub struct StoreRecovery<G: GuardFamily> {
 }
 
 impl<G: GuardFamily> StoreRecovery<G> {
-    pub(super) fn new(
+    pub(crate) fn new(
         node: Arc<NodeState<G>>,
         peers: Arc<Peers<G>>,
         weights: Arc<Weights<G>>,
@@ -125,23 +117,23 @@ impl<G: GuardFamily> StoreRecovery<G> {
     }
 
     /// Reads the shards again soon, because a reply suggests that this node's view of them is outdated.
-    pub(super) fn refresh(&self) {
+    pub(crate) fn refresh(&self) {
         self.state.with(|state| state.shards.iter_mut().for_each(ShardTracker::refresh));
     }
 
     /// Makes a review due immediately, because a peer's report has changed.
-    pub(super) fn wake(&self) {
+    pub(crate) fn wake(&self) {
         self.state.with(|state| state.next_review = MonoTime(0));
         self.peers.pacing.want_store();
     }
 
     /// When to poll again.
-    pub(super) fn next_call(&self) -> MonoTime {
+    pub(crate) fn next_call(&self) -> MonoTime {
         self.state.with(|state| state.next_review)
     }
 
     /// The next shard call, if one is due.
-    pub(super) fn poll(&self, now: MonoTime) -> Option<(StoreShard, ShardCall)> {
+    pub(crate) fn poll(&self, now: MonoTime) -> Option<(StoreShard, ShardCall)> {
         self.state.with(|state| {
             self.follow_epochs(state);
             if state.next_review <= now {
@@ -152,7 +144,7 @@ impl<G: GuardFamily> StoreRecovery<G> {
     }
 
     /// Handles the reply to a shard call; `None` if the call failed.
-    pub(super) fn handle(
+    pub(crate) fn handle(
         &self,
         now: MonoTime,
         store_shard: StoreShard,
@@ -177,7 +169,7 @@ impl<G: GuardFamily> StoreRecovery<G> {
     }
 
     /// The next page to read for another region's resync, if one is due.
-    pub(super) fn poll_resync(
+    pub(crate) fn poll_resync(
         &self,
         policies: &PolicySet,
         now: MonoTime,
@@ -193,7 +185,7 @@ impl<G: GuardFamily> StoreRecovery<G> {
     }
 
     /// Handles a page of a resync; `None` if it could not be read.
-    pub(super) fn handle_resync(
+    pub(crate) fn handle_resync(
         &self,
         policies: &PolicySet,
         now: MonoTime,
@@ -214,13 +206,13 @@ impl<G: GuardFamily> StoreRecovery<G> {
     }
 
     /// Records that the whole store is unreachable.
-    pub(super) fn handle_store_down(&self) {
+    pub(crate) fn handle_store_down(&self) {
         self.state.with(|state| state.shards.iter_mut().for_each(ShardTracker::mark_unreachable));
     }
 
     /// Records that a shard had no room for `strict` records. They are acknowledged anyway, so this node withdraws its
-    /// write-back for a while, which makes the region request a new resync.
-    pub(super) fn handle_store_full(&self, now: MonoTime, store_shard: StoreShard) {
+    /// restore for a while, which makes the region request a new resync.
+    pub(crate) fn handle_store_full(&self, now: MonoTime, store_shard: StoreShard) {
         self.state.with(|state| {
             if let Some(shard) = state.shards.get_mut(store_shard.index())
                 && shard.is_unfinished()
@@ -232,7 +224,7 @@ impl<G: GuardFamily> StoreRecovery<G> {
     }
 
     /// Keeps peers informed while the store is unreachable, when [`poll`](Self::poll) is not called.
-    pub(super) fn handle_timeout(&self, now: MonoTime) {
+    pub(crate) fn handle_timeout(&self, now: MonoTime) {
         self.state.with(|state| {
             if state.shards.iter().any(ShardTracker::is_unreachable) {
                 self.publish(state, now);
@@ -337,8 +329,7 @@ impl<G: GuardFamily> StoreRecovery<G> {
         let is_ready = state.shards.iter().all(ShardTracker::was_read)
             && !state.shards.iter().all(ShardTracker::is_unreachable);
         let config = state.shards.iter().map(ShardTracker::config).min().flatten();
-        let written_back =
-            state.shards.iter().filter_map(|shard| self.write_back(shard, now)).collect();
+        let restored = state.shards.iter().filter_map(|shard| self.restore(shard, now)).collect();
 
         self.weights.update(now, |replication| {
             let regions = replication.configuration();
@@ -366,15 +357,15 @@ impl<G: GuardFamily> StoreRecovery<G> {
                 awaits_resync,
                 config,
                 unused_from,
-                written_back,
+                restored,
             });
             replication.try_agree() || has_changed
         });
     }
 
-    /// This node's write-back into a recovering shard, once it is complete.
-    fn write_back(&self, shard: &ShardTracker, now: MonoTime) -> Option<WriteBack> {
-        // A node that has only seen this epoch has nothing to write back.
+    /// This node's restore into a recovering shard, once it is complete.
+    fn restore(&self, shard: &ShardTracker, now: MonoTime) -> Option<RestoreReport> {
+        // A node that has only seen this epoch has nothing to restore.
         let is_restored = !self.node.has_new_epoch(shard.store_shard)
             || self.node.is_restored(shard.store_shard, shard.epoch);
         let is_complete = shard.is_unfinished()
@@ -388,7 +379,7 @@ impl<G: GuardFamily> StoreRecovery<G> {
 
         let is_cache_complete =
             self.loss_began(shard).is_some_and(|at| !self.has_evicted_since(shard.store_shard, at));
-        Some(WriteBack { shard: shard.store_shard.0, epoch: shard.epoch.0, is_cache_complete })
+        Some(RestoreReport { shard: shard.store_shard.0, epoch: shard.epoch.0, is_cache_complete })
     }
 
     /// The earliest time from which a shard may have lost writes, if that is recent.

@@ -2,7 +2,7 @@
 
 use crate::{
     check::{LimitVerdict, PendingCheck, Purpose, plan::PlannedLimit},
-    engine::{node::NodeState, store_sync::StoreSync},
+    engine::{NodeState, StoreSync},
     guard::GuardFamily,
     node_tables::{Change, TableShard},
     store::{Entry, OperationReply},
@@ -13,7 +13,7 @@ use crate::{
 ///
 /// A ban is merged rather than charged, so the higher level wins. Concurrent bans in several regions therefore do not
 /// add up.
-pub(super) fn begin<G: GuardFamily>(
+pub(crate) fn begin<G: GuardFamily>(
     node: &NodeState<G>,
     records: &StoreSync<G>,
     now: ClusterTime,
@@ -51,7 +51,7 @@ pub(super) fn begin<G: GuardFamily>(
 }
 
 /// The time left on a ban, according to the node's cache.
-pub(super) fn cached<G: GuardFamily>(
+pub(crate) fn cached<G: GuardFamily>(
     node: &NodeState<G>,
     plan: &PlannedLimit,
     now: ClusterTime,

@@ -10,11 +10,11 @@ use crate::{
     check::{
         Decision, LimitVerdict, MAX_LIMITS, PendingCheck, Purpose, Reason, plan::PlannedLimit,
     },
-    engine::{node::NodeState, peers::Peers, store_sync::StoreSync},
+    engine::{NodeState, Peers, StoreSync},
     guard::{Guard, GuardFamily},
     ids::{Caller, Key},
     key_table::KeyTable,
-    node_tables::{CallTime, TableShard},
+    node_tables::{CallTime, Extent, Observation, RecordWindow, ReplySource, TableShard},
     policy::Algorithm,
     sharding::{key_hash, shard_of},
     store::OperationReply,
@@ -56,7 +56,7 @@ impl CachedDenial {
 }
 
 /// Caches store denials for callers who flood this node.
-pub(crate) struct Denials<G: GuardFamily> {
+pub(crate) struct DenialCache<G: GuardFamily> {
     node: Arc<NodeState<G>>,
     peers: Arc<Peers<G>>,
     records: Arc<StoreSync<G>>,
@@ -68,7 +68,7 @@ pub(crate) struct Denials<G: GuardFamily> {
     refunded_at: Box<[AtomicU64]>,
 }
 
-impl<G: GuardFamily> Denials<G> {
+impl<G: GuardFamily> DenialCache<G> {
     pub(crate) fn new(
         node: Arc<NodeState<G>>,
         peers: Arc<Peers<G>>,
@@ -98,7 +98,7 @@ impl<G: GuardFamily> Denials<G> {
 
     /// Returns the cached denial for a check, if any. A hit counts as demand, just like a store denial.
     #[inline]
-    pub(super) fn recall(&self, now: MonoTime, pending: &PendingCheck) -> Option<Box<Decision>> {
+    pub(crate) fn recall(&self, now: MonoTime, pending: &PendingCheck) -> Option<Box<Decision>> {
         if now.0 >= self.until.load(Relaxed) {
             return None;
         }
@@ -137,7 +137,7 @@ impl<G: GuardFamily> Denials<G> {
     }
 
     /// Records a store denial, and caches it if the caller is flooding this node.
-    pub(super) fn remember(
+    pub(crate) fn remember(
         &self,
         time: CallTime,
         pending: &PendingCheck,
@@ -224,6 +224,18 @@ impl<G: GuardFamily> Denials<G> {
             ttl = ttl.min(if is_hot { wait.divided_by(2) } else { wait });
         }
         Some(ttl)
+    }
+
+    /// Handles the reply to an operation that may have refunded units. Returns false if the reply is outdated.
+    pub(crate) fn observe_refund(
+        &self,
+        time: CallTime,
+        record: RecordWindow,
+        reply: &OperationReply,
+    ) -> bool {
+        self.track_refund(time.now, &record.key);
+        let source = ReplySource::Change(Extent::Region);
+        !reply.passes || self.records.observe(&Observation { record, reply, source, time }, None)
     }
 }
 

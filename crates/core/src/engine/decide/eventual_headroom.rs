@@ -21,7 +21,7 @@ const LONG_WINDOW: Micros = Micros::from_secs(60);
 impl<G: GuardFamily> Engine<G> {
     /// For a hot key, records the request and lowers the ceiling by other regions' expected usage. `is_new` is false on
     /// a retry.
-    pub(super) fn forecast(
+    pub(crate) fn forecast(
         &self,
         shard: &mut TableShard,
         plan: &mut PlannedLimit,
@@ -75,7 +75,7 @@ impl<G: GuardFamily> Engine<G> {
             && limit.is_eventual()
             && limit.algorithm.is_window_counter()
             && limit.window.nominal_length() <= self.node.settings.reclaim_after
-            && !self.node.regions.is_one()
+            && self.node.regions.count() != 1
     }
 
     /// Units reserved for configured regions that have not sent a frame and may be partitioned: their base shares minus

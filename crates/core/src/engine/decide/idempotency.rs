@@ -3,6 +3,7 @@
 
 use alloc::boxed::Box;
 
+use super::CheckPlan;
 use crate::{
     check::{CheckSubject, Decision, PendingCheck, Purpose},
     guard::{Guard, GuardFamily},
@@ -23,7 +24,7 @@ const SWEEP_SLOTS: u32 = 4;
 
 /// One shard of cached decisions, keyed by request ID.
 #[derive(Debug, Default)]
-pub(super) struct DecisionTable {
+pub(crate) struct DecisionTable {
     decided: FairTable<RequestId, LocalDecision>,
 }
 
@@ -48,17 +49,9 @@ impl DecisionTable {
         self.decided.get(id).filter(|decided| now < decided.until)
     }
 
-    pub(super) fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         self.decided.memory_bytes(|decided| memory::of_vec(&decided.decision.limits))
     }
-}
-
-/// The result of finding an idempotency key in the local cache.
-pub(super) enum LocalLookup {
-    /// The key was used for the same request.
-    Same(Decision),
-    /// The key was used for a different request.
-    Other,
 }
 
 /// This node's fallback decisions for requests with an idempotency key.
@@ -82,7 +75,7 @@ impl<G: GuardFamily> LocalDecisions<G> {
 
     /// Decides a check by calling `respond`, or replays the earlier decision for its idempotency key. Denials charge
     /// nothing and are not cached, so a retry may reach the store.
-    pub(super) fn decide_idempotently(
+    pub(crate) fn decide_idempotently(
         &self,
         now: MonoTime,
         pending: &PendingCheck,
@@ -109,11 +102,13 @@ impl<G: GuardFamily> LocalDecisions<G> {
         })
     }
 
-    pub(super) fn find(&self, now: MonoTime, idempotency: &Idempotency) -> Option<LocalLookup> {
+    pub(crate) fn find(&self, now: MonoTime, idempotency: &Idempotency) -> Option<CheckPlan> {
         self.part_of(&idempotency.id).with(|table| {
             let known = table.recall(now, &idempotency.id)?;
-            let same = known.fingerprint == idempotency.fingerprint;
-            Some(if same { LocalLookup::Same(known.decision.clone()) } else { LocalLookup::Other })
+            if known.fingerprint != idempotency.fingerprint {
+                return Some(CheckPlan::IdempotencyMismatch);
+            }
+            Some(CheckPlan::Replayed(Box::new(known.decision.clone())))
         })
     }
 }

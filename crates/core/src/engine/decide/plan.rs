@@ -1,48 +1,20 @@
-//! The request path: how the engine applies its state to a [check](crate::check), before and after the store call.
-//!
-//! This file turns the matching limits into one store command, and [`complete`] turns the reply into a decision.
+//! The first half of a [check](crate::check): the matching limits become one store command.
 
-use alloc::boxed::Box;
 use core::{mem, sync::atomic::Ordering};
 
-use self::idempotency::{LocalLookup, idempotency_of};
-use super::Engine;
+use super::{CheckPlan, idempotency::idempotency_of};
 use crate::{
     check::{
-        CheckLimits, CheckOptions, CheckSubject, Decision, PendingCheck, PlanError, Purpose,
-        Reason, plan::PlannedLimit,
+        CheckLimits, CheckOptions, CheckSubject, PendingCheck, PlanError, Purpose, Reason,
+        plan::PlannedLimit,
     },
+    engine::Engine,
     guard::{Guard, GuardFamily},
     ids::Secret,
     policy::{Algorithm, PolicySet, Scope},
     store::{Entry, Idempotency, MAX_COUNT, StoreCommand},
     time::{ClusterTime, Micros, MonoTime, StoreTime, WindowId},
 };
-
-mod ban;
-pub(crate) mod complete;
-pub(crate) mod denials;
-mod estimate;
-mod fallback;
-pub(crate) mod idempotency;
-mod overflow;
-pub(crate) mod reconcile;
-mod usage;
-
-/// The result of planning a check.
-#[derive(Debug)]
-pub enum CheckPlan {
-    /// No policy applies: the request passes without a store call.
-    Unmatched,
-    /// A tier or an override has lifted every limit that would apply: the request passes without a store call.
-    Unlimited,
-    /// Send the command to the store, then call [`Engine::complete`].
-    Send(StoreCommand, PendingCheck),
-    /// An earlier decision is replayed: a fallback decision for this idempotency key, or a cached denial.
-    Replayed(Box<Decision>),
-    /// The idempotency key was already used for a different request.
-    IdempotencyMismatch,
-}
 
 /// The conditions that all limits of one command are planned under.
 #[derive(Clone, Copy)]
@@ -102,12 +74,8 @@ impl<G: GuardFamily> Engine<G> {
             let idempotency =
                 idempotency_of(name, ttl, nonce.0, secret, subjects, options.costs, &pending);
             pending.idempotency = Some(idempotency);
-            match self.local_decisions.find(now, &idempotency) {
-                Some(LocalLookup::Same(decision)) => {
-                    return CheckPlan::Replayed(Box::new(decision));
-                }
-                Some(LocalLookup::Other) => return CheckPlan::IdempotencyMismatch,
-                None => {}
+            if let Some(known) = self.local_decisions.find(now, &idempotency) {
+                return known;
             }
         }
         if let Some(denial) = self.denials.recall(now, &pending) {
@@ -124,7 +92,7 @@ impl<G: GuardFamily> Engine<G> {
     /// Builds the command for the windows that are current at `now`. `reading` is the newest reading of the store's clock.
     ///
     /// Commands have a deadline, so that the store does not apply one long after its client has stopped waiting.
-    pub(super) fn build_command(
+    pub(crate) fn build_command(
         &self,
         pending: &mut PendingCheck,
         now: MonoTime,
@@ -162,7 +130,7 @@ impl<G: GuardFamily> Engine<G> {
     /// The caller's current window. A billing period never goes back: once the region has opened the next one, that
     /// applies whatever the request's date. The store enforces this. The cache saves a retry, and covers outages.
     #[inline]
-    pub(super) fn current_window(&self, plan: &mut PlannedLimit, now: ClusterTime) -> WindowId {
+    pub(crate) fn current_window(&self, plan: &mut PlannedLimit, now: ClusterTime) -> WindowId {
         let window = plan.window();
         let by_date = window.id_at(now);
         if window.is_anchored() {
@@ -183,7 +151,7 @@ impl<G: GuardFamily> Engine<G> {
         let is_same_window = mem::replace(&mut plan.window_id, window_id) == window_id;
 
         // Credits raise the quota, so they come before everything that is derived from it.
-        self.credits.apply_known(plan, is_same_window);
+        self.apply_cached_credit(plan, is_same_window);
         plan.ceiling.units =
             if plan.policy.counts_unlimited() { MAX_COUNT } else { plan.limit().capacity() };
         plan.strict.allocation = (plan.is_strict() && self.node.regions.share_limits())
@@ -235,5 +203,16 @@ impl<G: GuardFamily> Engine<G> {
             && plan.limit().algorithm == Algorithm::FixedWindow
             && plan.strict.allocation.is_none()
             && !plan.policy.shadow
+    }
+
+    /// Applies the cached credit to a plan. If `is_same_window`, a larger credit from an earlier reply is kept.
+    #[inline]
+    fn apply_cached_credit(&self, plan: &mut PlannedLimit, is_same_window: bool) {
+        if self.has_credits.load(Ordering::Relaxed) && plan.limit().takes_credit() {
+            let cached = self
+                .node
+                .with_shard(plan.key, |shard| shard.cache.credit(&plan.key, plan.window_id));
+            plan.set_credit(cached.max(if is_same_window { plan.policy.credit() } else { 0 }));
+        }
     }
 }

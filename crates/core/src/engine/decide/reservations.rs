@@ -12,9 +12,9 @@ use alloc::{
     vec::Vec,
 };
 
-use super::{node::NodeState, store_sync::StoreSync};
 use crate::{
     check::{PendingCheck, Reservation, ReservationTerms, plan::PlannedLimit, units::units_of},
+    engine::{NodeState, StoreSync, replicate::unseen_changes::RECHECK_DELAY},
     guard::{Guard, GuardFamily},
     ids::Key,
     memory,
@@ -25,8 +25,6 @@ use crate::{
 
 /// The maximum number of reservations a node tracks. Anti-entropy expires the rest if their callers stay idle.
 pub const MAX_RESERVATIONS: usize = 65_536;
-/// The delay between a reservation's expiry and its refresh, to allow for clock skew.
-pub(crate) const RECHECK_DELAY: Micros = Micros::from_millis(500);
 /// How long a store remembers a settlement after the reservation's expiry.
 pub(crate) const SETTLEMENT_RETENTION: Micros = Micros::from_secs(900);
 /// Settlements of reservations with at most this TTL are retained only this long. Clients that use leases settle so
@@ -57,13 +55,6 @@ struct OpenReservation {
     reservation: Reservation,
     /// When the reservation expires, including known renewals.
     due: MonoTime,
-}
-
-impl OpenReservation {
-    /// Whether its expiry refunds counts.
-    const fn is_refunded(&self) -> bool {
-        !self.reservation.charge_on_expiry
-    }
 }
 
 impl OpenReservations {
@@ -117,9 +108,10 @@ impl<G: GuardFamily> Reservations<G> {
     }
 
     /// The keys of the reservations that are refunded when they expire.
-    pub(super) fn refunding_keys(&self) -> Vec<Key> {
+    pub(crate) fn refunding_keys(&self) -> Vec<Key> {
         self.open.with(|reserved| {
-            let refunding = reserved.by_id.values().filter(|open| open.is_refunded());
+            let refunding =
+                reserved.by_id.values().filter(|open| !open.reservation.charge_on_expiry);
             refunding.flat_map(|open| &open.reservation.charged).map(|charge| charge.key).collect()
         })
     }
@@ -204,7 +196,7 @@ impl<G: GuardFamily> Reservations<G> {
     }
 
     /// Refreshes the records of expired reservations.
-    pub(super) fn refresh_expired(&self, policies: &PolicySet, now: MonoTime) {
+    pub(crate) fn refresh_expired(&self, policies: &PolicySet, now: MonoTime) {
         let expired = self.open.with(|reserved| {
             if reserved.by_id.is_empty() || now < reserved.next_poll {
                 return Vec::new();
@@ -212,7 +204,7 @@ impl<G: GuardFamily> Reservations<G> {
             reserved.next_poll = now + POLL_INTERVAL;
             reserved.take_expired(now)
         });
-        for open in expired.iter().filter(|open| open.is_refunded()) {
+        for open in expired.iter().filter(|open| !open.reservation.charge_on_expiry) {
             for mut plan in PlannedLimit::of_reservation(policies, &open.reservation) {
                 let charge = open.reservation.charged.iter().find(|charge| charge.key == plan.key);
                 plan.window_id = charge.map_or(plan.window_id, |charge| charge.window_id);
@@ -222,7 +214,7 @@ impl<G: GuardFamily> Reservations<G> {
     }
 
     /// When the next call about reservations may be due; `None` while there are no reservations.
-    pub(super) fn next_call(&self) -> Option<MonoTime> {
+    pub(crate) fn next_call(&self) -> Option<MonoTime> {
         self.open.with(|reserved| (!reserved.by_id.is_empty()).then_some(reserved.next_poll))
     }
 }

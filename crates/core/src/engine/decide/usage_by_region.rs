@@ -22,7 +22,7 @@ const MIN_RATE_SPAN: Micros = Micros::from_millis(100);
 
 impl<G: GuardFamily> Engine<G> {
     /// Adds the counts of each region to a verdict, from all entries of its record.
-    pub(super) fn add_regions(
+    pub(crate) fn add_regions(
         &self,
         now: MonoTime,
         plan: &PlannedLimit,

@@ -4,7 +4,7 @@ use alloc::sync::Arc;
 
 use crate::{
     check::AllocationUsage,
-    engine::peers::PeerSnapshot,
+    engine::state::peers::PeerSnapshot,
     forecast::RegionLink,
     ids::RegionNumber,
     node_tables::RecordWindow,

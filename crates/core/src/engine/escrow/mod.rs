@@ -1,16 +1,15 @@
-//! The node's side of `strict` limits, which are bounded counters (escrow).
+//! How much of a `strict` quota may this region spend? [`Escrow`] computes its share, [`ledger`] derives every region's
+//! balance from a record, and [`transfer`] moves unspent units to where they are needed.
 //!
-//! The store enforces the region's allocation. [`Escrow`] tells it the region's share of each quota, [`ledger`] derives
-//! every region's balance from a record, and [`transfer`] moves unspent units to where they are needed.
+//! - **State:** pending transfers, claims, debts and proposed weights.
+//! - **Invariant:** a region admits and gives away only units that it holds, which its store enforces.
+//! - **May call:** `state`.
 
 use alloc::{collections::BTreeMap, sync::Arc};
 use core::sync::atomic::Ordering;
 
 use self::ledger::Ledger;
-use super::{
-    node::NodeState,
-    peers::{PeerSnapshot, Peers},
-};
+use super::{NodeState, Peers, state::peers::PeerSnapshot};
 use crate::{
     check::{AllocationUsage, LimitVerdict, PendingCheck, plan::PlannedLimit},
     guard::{Guard, GuardFamily},
@@ -24,6 +23,7 @@ use crate::{
 
 mod ledger;
 pub(crate) mod transfer;
+pub(crate) mod weight_changes;
 
 /// The `Retry-After` of a denial whose cause may end at any moment, such as a recovery.
 pub(crate) const RETRY_SOON: Micros = Micros::from_secs(1);
@@ -40,7 +40,7 @@ impl<G: GuardFamily> Escrow<G> {
     }
 
     /// The local region's share of a limit, for a store operation.
-    pub(super) fn request(&self, limit: &Limit, window_id: WindowId) -> AllocationRequest {
+    pub(crate) fn request(&self, limit: &Limit, window_id: WindowId) -> AllocationRequest {
         self.share_of(limit.quota, limit.window.start(window_id))
     }
 
@@ -72,7 +72,7 @@ impl<G: GuardFamily> Escrow<G> {
     }
 
     /// Verifies that the store admitted a charge only while open, and within the allocation (INV-13, INV-15).
-    pub(super) fn is_within_allocation(&self, plan: &PlannedLimit, reply: &OperationReply) -> bool {
+    pub(crate) fn is_within_allocation(&self, plan: &PlannedLimit, reply: &OperationReply) -> bool {
         let Some((request, state)) = plan.strict.allocation.zip(reply.allocation) else {
             return true;
         };
@@ -87,7 +87,7 @@ impl<G: GuardFamily> Escrow<G> {
     }
 
     /// Adds the region's allocations to the verdicts of a usage query.
-    pub(super) fn add_allocations(
+    pub(crate) fn add_allocations(
         &self,
         now: MonoTime,
         pending: &PendingCheck,
@@ -135,10 +135,10 @@ impl<G: GuardFamily> Escrow<G> {
     /// Whether `strict` limits deny everything because the store's clock differs from the other regions' by more than
     /// [`EngineSettings::max_clock_skew`](crate::engine::EngineSettings::max_clock_skew), a peer has contradictory weights,
     /// or the weights omit this region.
-    pub(super) fn is_suspended(&self, now: MonoTime) -> bool {
+    pub(crate) fn is_suspended(&self, now: MonoTime) -> bool {
         self.peers.is_misconfigured.load(Ordering::Relaxed)
             // A single region has no other clocks to agree with.
-            || !(self.node.regions.is_one() || self.node.clock.with(|clock| clock.is_trusted(now)))
+            || !(self.node.regions.count() == 1 || self.node.clock.with(|clock| clock.is_trusted(now)))
     }
 }
 

@@ -4,12 +4,12 @@
 //! proposal ─► coordinator's store ─► all nodes ─► their stores ─► agreed by any node
 //! ```
 //!
-//! [Recovery](super::recovery) makes the store calls, because the weights are part of each shard's state.
+//! [Recovery](crate::engine::StoreRecovery) makes the store calls, because the weights are part of each shard's state.
 
 use alloc::{sync::Arc, vec::Vec};
 
-use super::{node::NodeState, peers::Peers};
 use crate::{
+    engine::{NodeState, Peers},
     guard::{Guard, GuardFamily},
     ids::{ConfigEpoch, NodeId, RegionName, RegionNumber},
     region_weights::{RegionWeights, Regions},
@@ -46,7 +46,7 @@ pub struct Weights<G: GuardFamily> {
 }
 
 impl<G: GuardFamily> Weights<G> {
-    pub(super) fn new(node: Arc<NodeState<G>>, peers: Arc<Peers<G>>) -> Self {
+    pub(crate) fn new(node: Arc<NodeState<G>>, peers: Arc<Peers<G>>) -> Self {
         Self { node, peers, proposal: Guard::new(None) }
     }
 
@@ -108,13 +108,13 @@ impl<G: GuardFamily> Weights<G> {
     }
 
     /// The proposal that is waiting for the store, if any.
-    pub(super) fn proposal(&self, now: MonoTime) -> Option<Arc<Regions>> {
+    pub(crate) fn proposal(&self, now: MonoTime) -> Option<Arc<Regions>> {
         let (regions, expires) = self.proposal.with(|proposal| proposal.clone())?;
         (now < expires && regions.epoch() > self.regions().epoch()).then_some(regions)
     }
 
     /// Runs `change`, and publishes the result to checks and peers if it returns true.
-    pub(super) fn update(&self, now: MonoTime, change: impl FnOnce(&mut Replication) -> bool) {
+    pub(crate) fn update(&self, now: MonoTime, change: impl FnOnce(&mut Replication) -> bool) {
         self.peers.replication.with(|replication| {
             if change(replication) {
                 self.peers.refresh_view(now, replication);
@@ -124,7 +124,7 @@ impl<G: GuardFamily> Weights<G> {
     }
 
     /// A time from which no window has been used yet. `None` while the clock may be wrong.
-    pub(super) fn unused_from(&self, now: MonoTime) -> Option<ClusterTime> {
+    pub(crate) fn unused_from(&self, now: MonoTime) -> Option<ClusterTime> {
         let regions = self.regions();
         let is_other =
             |region: &RegionNumber| *region != self.node.local_region && !regions.has_left(*region);

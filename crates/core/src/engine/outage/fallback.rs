@@ -3,19 +3,19 @@
 use alloc::{boxed::Box, vec::Vec};
 use core::sync::atomic::Ordering;
 
-use super::ban;
 use crate::{
     algorithm::{Level, LimitStatus, sliding_window::still_counts},
     check::{
-        Decision, LimitVerdict, PendingCheck, Purpose, Reason,
+        Decision, LimitVerdict, PendingCheck, Purpose, Reason, Reservation,
         plan::{self, PlannedLimit},
+        units::units_of,
     },
-    engine::{Engine, escrow::RETRY_SOON},
+    engine::{Engine, decide::ban, escrow::RETRY_SOON, replicate::unseen_changes::RECHECK_DELAY},
     guard::{Guard, GuardFamily},
     node_tables::{FallbackRequest, TableShard},
     policy::{Algorithm, OnStoreFailure},
     store::MAX_COUNT,
-    time::{ClusterTime, Micros, MonoTime, WindowId},
+    time::{ClusterTime, Micros, MonoTime, StoreTime, WindowId},
 };
 
 /// The maximum `Retry-After` of a fallback denial.
@@ -66,7 +66,7 @@ impl<G: GuardFamily> Engine<G> {
 
     /// Decides without the store. For a charge, `commit` gets the limits that passed, or `None` after a denial. If it
     /// returns false, the decision is withdrawn.
-    pub(super) fn decide_fallback(
+    pub(crate) fn decide_fallback(
         &self,
         now: MonoTime,
         pending: &PendingCheck,
@@ -101,7 +101,7 @@ impl<G: GuardFamily> Engine<G> {
             .iter()
             .zip(&passes)
             .map(|(plan, passes)| self.fallback_verdict(now, cluster, plan, nodes, *passes));
-        let mut limits = self.with_other_regions(now, pending, verdicts.collect());
+        let mut limits = self.with_other_regions(now, verdicts.collect());
         let with_regions = pending.planned.iter().filter(|_| pending.purpose == Purpose::Usage);
         for (plan, verdict) in with_regions.zip(&mut limits) {
             let cached = |shard: &mut TableShard| Some(shard.cache.get(&plan.key)?.entries.clone());
@@ -156,7 +156,7 @@ impl<G: GuardFamily> Engine<G> {
     }
 
     /// Estimates a limit's status from the cache and this node's share.
-    pub(super) fn fallback_verdict(
+    pub(crate) fn fallback_verdict(
         &self,
         now: MonoTime,
         cluster: ClusterTime,
@@ -215,7 +215,7 @@ impl<G: GuardFamily> Engine<G> {
         }
     }
 
-    pub(super) fn fallback_request(
+    pub(crate) fn fallback_request(
         &self,
         now: MonoTime,
         plan: &PlannedLimit,
@@ -280,6 +280,67 @@ impl<G: GuardFamily> Engine<G> {
             | Algorithm::Concurrency => 0,
         };
         limit.capacity().saturating_sub(counts)
+    }
+
+    /// Accounts for a check that was decided without the store, once its call has ended. `passes` is `None` if the
+    /// client was denied.
+    pub(crate) fn account_fallback(
+        &self,
+        now: MonoTime,
+        pending: &PendingCheck,
+        passes: Option<&[bool]>,
+        may_be_charged: bool,
+    ) {
+        let may_stay_charged = may_be_charged && !pending.is_refunded_on_expiry();
+        let is_queued =
+            passes.is_some_and(|passes| self.sums.add(now, pending, passes, may_stay_charged));
+
+        if may_stay_charged && !is_queued {
+            self.count_uncertain(&pending.planned);
+        }
+        if may_be_charged && !is_queued {
+            // Nothing else would replicate the charge, if there was one.
+            pending.planned.iter().for_each(|plan| self.records.refresh_limit(now, plan));
+        }
+        if let Some(reserve) = pending.reserve.filter(|_| may_be_charged) {
+            // The store may have created a hold that no client can settle, and an idle caller triggers no transaction
+            // to expire it.
+            let expired = now + reserve.ttl + RECHECK_DELAY;
+            pending.planned.iter().for_each(|plan| self.records.refresh_limit(expired, plan));
+        }
+    }
+
+    /// Counts the cost as uncertain under each limit that records usage.
+    pub(crate) fn count_uncertain(&self, planned: &[PlannedLimit]) {
+        for plan in planned.iter().filter(|plan| self.node.record_of(plan).is_some()) {
+            self.node.count_uncertain(plan.cost);
+        }
+    }
+
+    /// Returns a reservation for the costs of `planned`, unless there are no limits.
+    pub(crate) fn unheld_reservation(
+        &self,
+        now: MonoTime,
+        planned: &[PlannedLimit],
+        ttl: Micros,
+    ) -> Option<Reservation> {
+        let units = units_of(planned);
+        let charged = planned.iter().map(|plan| plan.charge(&units)).collect();
+        let limits = planned.iter().filter_map(|plan| plan.policy.of_request.as_deref());
+        (!planned.is_empty()).then(|| Reservation {
+            unheld_in: Some(self.node.local_region),
+            charge_on_expiry: true,
+            limits: limits.cloned().collect(),
+            units,
+            // A new ID, because a late reply may show a hold under the check's ID, which the node settles itself.
+            ..Reservation::new(self.node.hold_id(), self.estimated_store_time(now), ttl, charged)
+        })
+    }
+
+    /// Falls back on cluster time if the node has never reached its store.
+    pub(crate) fn estimated_store_time(&self, now: MonoTime) -> StoreTime {
+        let (offset, store_time) = self.node.store_clock(now);
+        store_time.unwrap_or_else(|| offset.store_time_of(self.node.cluster_time(now)))
     }
 }
 

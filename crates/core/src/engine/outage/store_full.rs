@@ -7,7 +7,10 @@ use alloc::vec;
 use core::mem;
 
 use crate::{
-    check::{Decision, PendingCheck, Purpose, Reason, plan, plan::PlannedLimit},
+    check::{
+        Decision, PendingCheck, Purpose, Reason,
+        plan::{self, PlannedLimit},
+    },
     engine::Engine,
     guard::GuardFamily,
     time::MonoTime,
@@ -15,7 +18,7 @@ use crate::{
 
 impl<G: GuardFamily> Engine<G> {
     /// Marks the ad hoc limits of a check that a full store has rejected. Returns false if a retry cannot help.
-    pub(super) fn mark_overflow(&self, now: MonoTime, pending: &mut PendingCheck) -> bool {
+    pub(crate) fn mark_overflow(&self, now: MonoTime, pending: &mut PendingCheck) -> bool {
         let has_configured = pending.planned.iter().any(|plan| !plan.key.limit.is_ad_hoc());
         if pending.purpose != Purpose::Charge || !has_configured {
             return false;
@@ -44,14 +47,14 @@ impl<G: GuardFamily> Engine<G> {
     }
 
     /// Takes the overflowing limits' cost from this node's fallback shares, so that concurrent checks see it.
-    pub(super) fn take_overflow_shares(&self, now: MonoTime, pending: &PendingCheck) {
+    pub(crate) fn take_overflow_shares(&self, now: MonoTime, pending: &PendingCheck) {
         if let Some(overflow) = subset(pending, |plan| plan.overflows) {
             self.charge_fallback(now, self.node.cluster_time(now), &overflow);
         }
     }
 
     /// Returns the shares that were taken for the duration of a store call.
-    pub(super) fn release_overflow_shares(&self, now: MonoTime, pending: &PendingCheck) {
+    pub(crate) fn release_overflow_shares(&self, now: MonoTime, pending: &PendingCheck) {
         for plan in pending.planned.iter().filter(|plan| plan.overflows) {
             let request = self.fallback_request(now, plan, self.peers.live_nodes());
             self.node.with_shard(plan.key, |shard| shard.degraded.release(&request));
@@ -59,7 +62,7 @@ impl<G: GuardFamily> Engine<G> {
     }
 
     /// Accounts for the overflowing limits of an admitted check, and marks its decision as degraded.
-    pub(super) fn charge_overflow(
+    pub(crate) fn charge_overflow(
         &self,
         now: MonoTime,
         pending: &PendingCheck,
@@ -84,7 +87,7 @@ impl<G: GuardFamily> Engine<G> {
 
     /// Queues the overflowing limits' usage, which is either written or reported as lost. Returns false if there are
     /// no such limits.
-    pub(super) fn queue_overflow(&self, now: MonoTime, pending: &PendingCheck) -> bool {
+    pub(crate) fn queue_overflow(&self, now: MonoTime, pending: &PendingCheck) -> bool {
         let Some(overflow) = subset(pending, |plan| plan.overflows) else { return false };
         let passes = vec![true; overflow.planned.len()];
         self.account_fallback(now, &overflow, Some(&passes), false);

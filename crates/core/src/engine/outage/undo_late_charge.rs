@@ -6,15 +6,12 @@
 use alloc::{collections::BTreeMap, sync::Arc, vec::Vec};
 use core::mem;
 
-use super::{
-    DueCommand, PendingUsage, StoreResult,
-    node::NodeState,
-    refund::Refunds,
-    store_pacer::{Lane, Pace, ReadyShards},
-    store_sync::StoreSync,
-};
 use crate::{
     check::plan::PlannedLimit,
+    engine::{
+        DenialCache, DueCommand, NodeState, PendingUsage, StoreResult, StoreSync,
+        state::store_pacer::{Lane, Pace, ReadyShards},
+    },
     guard::{Guard, GuardFamily},
     ids::Key,
     node_tables::{CallTime, RecordWindow},
@@ -73,20 +70,20 @@ impl ReversalQueue {
 }
 
 /// Sends reversals to the store in batches.
-pub(crate) struct Reversals<G: GuardFamily> {
+pub(crate) struct LateChargeRefunds<G: GuardFamily> {
     node: Arc<NodeState<G>>,
     records: Arc<StoreSync<G>>,
-    refunds: Arc<Refunds<G>>,
+    denials: Arc<DenialCache<G>>,
     queue: G::GuardOf<ReversalQueue>,
 }
 
-impl<G: GuardFamily> Reversals<G> {
+impl<G: GuardFamily> LateChargeRefunds<G> {
     pub(crate) fn new(
         node: Arc<NodeState<G>>,
         records: Arc<StoreSync<G>>,
-        refunds: Arc<Refunds<G>>,
+        denials: Arc<DenialCache<G>>,
     ) -> Self {
-        Self { node, records, refunds, queue: Guard::new(ReversalQueue::default()) }
+        Self { node, records, denials, queue: Guard::new(ReversalQueue::default()) }
     }
 
     /// Queues a refund of the cost that the store charged to a limit in `epoch`.
@@ -221,7 +218,7 @@ impl<G: GuardFamily> Reversals<G> {
         match result {
             Ok(StoreReply::Done { operations, .. }) => {
                 for (reversal, reply) in reversals.iter().zip(operations) {
-                    let is_current = self.refunds.observe(time, reversal.record, reply);
+                    let is_current = self.denials.observe_refund(time, reversal.record, reply);
                     let refunded = if is_current { reply.refund } else { 0 };
                     self.node.count_uncertain(reversal.units.saturating_sub(refunded));
                 }
@@ -229,7 +226,7 @@ impl<G: GuardFamily> Reversals<G> {
             // An earlier attempt succeeded, but its counts have not been cached or replicated.
             Ok(StoreReply::Repeated { .. }) => {
                 for Reversal { record, .. } in reversals {
-                    self.refunds.end_denials(time.now, &record.key);
+                    self.denials.track_refund(time.now, &record.key);
                     self.records.refresh_at(time.now, record);
                 }
             }

@@ -2,10 +2,9 @@
 
 use alloc::vec::Vec;
 
-use super::StoreSync;
+use super::{StoreSync, unseen_changes::RECHECK_DELAY};
 use crate::{
     algorithm::MeterReading,
-    engine::reservations::RECHECK_DELAY,
     guard::{Guard, GuardFamily},
     ids::Key,
     node_tables::{Change, QuietRule, RecordWindow},

@@ -8,9 +8,11 @@
 use alloc::{collections::BTreeMap, vec::Vec};
 use core::iter;
 
-use super::merge::WeightSamples;
 use crate::{
-    engine::{DueCommand, store_pacer::Pace},
+    engine::{
+        DueCommand,
+        state::store_pacer::{LimitClass, MergeClass, MergeSource, Pace},
+    },
     ids::{Incarnation, Key, RegionNumber},
     limit_queue::LimitQueue,
     node_tables::{Change, ChangeKind},
@@ -43,29 +45,6 @@ pub(super) enum MergeReason {
 
 type QueuedMerge = (Change, MergeReason);
 
-/// Merges that may share a command. Each class is queued and paced separately.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct MergeClass {
-    limits: LimitClass,
-    source: Source,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum LimitClass {
-    Strict,
-    Eventual,
-    /// A nearly full store rejects these, and with them their whole command.
-    AdHoc,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Source {
-    /// This node, so no sender would repeat the change.
-    Local,
-    Fresh,
-    Copy,
-}
-
 impl MergeClass {
     fn of(change: &Change, reason: MergeReason) -> Self {
         let limits = match change.spec {
@@ -74,9 +53,9 @@ impl MergeClass {
             _ => LimitClass::Eventual,
         };
         let source = match (reason, change.kind) {
-            (MergeReason::Lost | MergeReason::ForAll, _) => Source::Local,
-            (MergeReason::Received { .. }, ChangeKind::Fresh) => Source::Fresh,
-            (MergeReason::Received { .. }, ChangeKind::Copy) => Source::Copy,
+            (MergeReason::Lost | MergeReason::ForAll, _) => MergeSource::Local,
+            (MergeReason::Received { .. }, ChangeKind::Fresh) => MergeSource::Fresh,
+            (MergeReason::Received { .. }, ChangeKind::Copy) => MergeSource::Copy,
         };
         Self { limits, source }
     }
@@ -88,8 +67,8 @@ impl MergeClass {
     pub(crate) const fn flow(self) -> Flow {
         match self.source {
             _ if self.is_strict() => Flow::Recovery,
-            Source::Local | Source::Fresh => Flow::Replication,
-            Source::Copy => Flow::Backlog,
+            MergeSource::Local | MergeSource::Fresh => Flow::Replication,
+            MergeSource::Copy => Flow::Backlog,
         }
     }
 }
@@ -153,14 +132,13 @@ pub(crate) struct MergeQueue {
     outages: BTreeMap<StoreShard, (MonoTime, MonoTime)>,
     /// When a command last succeeded.
     merged_at: MonoTime,
-    in_flight: usize,
+    pub(super) in_flight: usize,
     /// The expected load of a stored record. Even a change of one entry makes Redis read all of them.
     record_load: u32,
     frames: BTreeMap<u64, OpenFrame>,
     /// The sum of the entries in `frames`.
     frame_entries: usize,
     receipts: u64,
-    pub(super) samples: WeightSamples,
     pub(super) stats: MergeStats,
 }
 
@@ -187,7 +165,7 @@ impl MergeQueue {
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {
-        self.len() * (size_of::<QueuedMerge>() + size_of::<Entry>()) + self.samples.memory_bytes()
+        self.len() * (size_of::<QueuedMerge>() + size_of::<Entry>())
     }
 
     /// Whether a change's limit has too few merges in a backlog to be the reason for a full queue.
@@ -247,7 +225,7 @@ impl MergeQueue {
     pub(crate) fn drop_received(&mut self) {
         self.frames.clear();
         self.frame_entries = 0;
-        self.waiting.retain(|(class, _), _| class.source == Source::Local);
+        self.waiting.retain(|(class, _), _| class.source == MergeSource::Local);
     }
 
     /// The most urgent backlog that may start a call.
@@ -287,11 +265,6 @@ impl MergeQueue {
         self.in_flight += merges.len();
         let (class, store_shard) = id;
         Some((StoreCommand::new(operations), PendingMerge { class, cost, store_shard, merges }))
-    }
-
-    /// Records that a command is no longer in flight.
-    pub(super) const fn release(&mut self, pending: &PendingMerge) {
-        self.in_flight -= pending.merges.len();
     }
 
     pub(super) fn handle_merged(
@@ -365,7 +338,8 @@ impl MergeQueue {
 
         // A frame takes many commands. If each failure cost its acknowledgement, it would be merged over and over.
         let is_lasting = now.since(since) >= GIVE_UP_AFTER;
-        if class.source == Source::Local || !is_lasting && failure != StoreFailure::Unreadable {
+        if class.source == MergeSource::Local || !is_lasting && failure != StoreFailure::Unreadable
+        {
             self.retry(id, merges);
             return Resolution::unacknowledged(Pace::BackOff);
         }

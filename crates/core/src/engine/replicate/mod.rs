@@ -1,34 +1,23 @@
-//! Keeps the local store and other regions in sync.
+//! How do counts get from the local store to other regions, and back? [`observe`] is the way out, and [`merge`] the way
+//! in. The other modules deliver changes that those two have missed.
 //!
-//! Every store reply is cached here, and its change is replicated. [`merge`] applies remote changes, [`refresh`]
-//! rereads records that changed without a reply, and [`anti_entropy`] scans all records.
+//! - **State:** the changes to merge, and the records to read again.
+//! - **Invariant:** a frame is acknowledged only once its changes are merged, unusable, or left to anti-entropy.
+//! - **May call:** `escrow` and `state`.
 
 use alloc::sync::Arc;
-use core::sync::atomic::{AtomicU64, Ordering};
+use core::sync::atomic::AtomicU64;
 
-use self::{
-    merge_queue::{MergeQueue, MergeReason},
-    refresh::RefreshQueue,
-};
-use super::{escrow::transfer::Transfers, node::NodeState, peers::Peers};
-use crate::{
-    check::plan::PlannedLimit,
-    guard::{Guard, GuardFamily},
-    node_tables::{Observation, RecordWindow, ReplySource},
-    policy::Limit,
-    store::{Entry, EpochTag},
-    time::{Micros, MonoTime, WindowId},
-};
+use self::{merge_queue::MergeQueue, read_repair::WeightSamples, unseen_changes::RefreshQueue};
+use super::{NodeState, Peers, Transfers};
+use crate::guard::{Guard, GuardFamily};
 
 mod anti_entropy;
 mod merge;
 pub(crate) mod merge_queue;
-pub(crate) mod refresh;
-
-/// The usage at which a key's demand starts being tracked. For small limits, a quarter of the quota is enough.
-const MIN_HOT_USAGE: u64 = 8;
-/// The greatest age of another region's counts in normal operation.
-const MAX_STALENESS: Micros = Micros::from_millis(500);
+mod observe;
+mod read_repair;
+pub(crate) mod unseen_changes;
 
 /// Processes store replies and changes from other regions.
 pub(crate) struct StoreSync<G: GuardFamily> {
@@ -36,6 +25,7 @@ pub(crate) struct StoreSync<G: GuardFamily> {
     peers: Arc<Peers<G>>,
     transfers: Arc<Transfers<G>>,
     pub(crate) merges: G::GuardOf<MergeQueue>,
+    pub(crate) samples: G::GuardOf<WeightSamples>,
     pub(crate) refreshes: G::GuardOf<RefreshQueue>,
     /// The number of replies that showed a record with the maximum number of entries.
     pub(crate) full_records: AtomicU64,
@@ -49,118 +39,12 @@ impl<G: GuardFamily> StoreSync<G> {
     ) -> Self {
         Self {
             merges: Guard::new(MergeQueue::default()),
+            samples: Guard::new(WeightSamples::default()),
             refreshes: Guard::new(RefreshQueue::default()),
             full_records: AtomicU64::new(0),
             node,
             peers,
             transfers,
         }
-    }
-
-    /// Counts a denied request as demand in window `id`, if other regions base their decisions on it.
-    pub(super) fn track_denied_demand(&self, now: MonoTime, plan: &PlannedLimit, id: WindowId) {
-        // A request that can never pass is not demand, so no region needs to reserve units for it.
-        if plan.cost == 0 || plan.cost > plan.limit().capacity() {
-            return;
-        }
-        let is_steady = self.node.with_shard(plan.key, |shard| {
-            let forecast = shard.hot_keys.touch(&plan.key, now)?;
-            forecast.handle_denial(now, plan.cost);
-            Some(forecast.is_steady())
-        });
-        // A steady caller's denials piggyback on its next check. After a burst, there may be no further check in the
-        // window.
-        if is_steady != Some(true)
-            && self.peers.shares_last(plan.limit()) > Micros::ZERO
-            && let Some(spec) = self.node.spec_of(plan.limit())
-        {
-            let record = RecordWindow { key: plan.key, spec, window_id: id };
-            self.report_denials(now, record, if is_steady.is_some() { 0 } else { plan.cost });
-        }
-    }
-
-    /// Handles a reply for one record. `limit` is set if the reply is for a client request.
-    ///
-    /// Returns false and ignores the reply if it concerns a `strict` record in an epoch that has ended. The region may
-    /// already have recovered without that write, so the node must neither admit a request nor announce a transfer.
-    pub(super) fn observe(&self, seen: &Observation<'_>, limit: Option<&Limit>) -> bool {
-        if seen.reply.entries.is_full(seen.record.window_id) {
-            self.full_records.fetch_add(1, Ordering::Relaxed);
-        }
-        if self.node.settings.max_cached == 0 {
-            return true;
-        }
-        let (RecordWindow { key, spec, .. }, now) = (seen.record, seen.time.now);
-        let store_shard = self.node.store_shard_of(key.caller);
-        let has_peers = self.peers.has_any();
-        let may_be_hot =
-            has_peers && !matches!(seen.source, ReplySource::Peek | ReplySource::Repair);
-        let hot_window = if may_be_hot { self.hot_window(seen, limit) } else { None };
-
-        let follow_up = self.node.with_shard(key, |shard| {
-            // Read under the lock: either the new epoch is visible, or its write-back has yet to scan this shard.
-            let epoch = self.node.epoch_of(store_shard).map(EpochTag::of);
-            if spec.is_strict() && seen.is_late(epoch) {
-                return None;
-            }
-            if let Some(length) = hot_window {
-                shard.hot_keys.watch(&key, spec, length, now);
-            }
-            // Changes made before the first connection reach no outbox, but make this node request anti-entropy.
-            Some(shard.observe(seen, epoch, has_peers || self.node.settings.expects_peers))
-        });
-        let Some(follow_up) = follow_up else {
-            if matches!(seen.source, ReplySource::Change(_)) {
-                // If the write has survived, the other regions still need it.
-                self.refresh_at(now, seen.record);
-            }
-            return false;
-        };
-
-        if follow_up.has_unsent {
-            self.peers.track_change(now);
-        }
-        if !follow_up.restore.is_empty() {
-            self.merges.with(|queue| {
-                for change in follow_up.restore {
-                    queue.push(store_shard, change, MergeReason::Lost);
-                }
-            });
-            self.peers.pacing.want_store();
-        }
-        true
-    }
-
-    /// Like [`observe`](Self::observe), for the reply to a background call.
-    pub(crate) fn observe_if_current(&self, seen: &Observation<'_>) -> bool {
-        self.observe(seen, None)
-    }
-
-    /// Returns the limit's window length if a reply shows that the key needs a forecast. Most keys never do.
-    fn hot_window(&self, seen: &Observation<'_>, limit: Option<&Limit>) -> Option<Micros> {
-        let (RecordWindow { spec, window_id, .. }, reply) = (seen.record, seen.reply);
-        let capacity = limit.map_or(spec.quota, Limit::capacity);
-        let length = limit.map_or(spec.window, |limit| limit.window).nominal_length();
-        let used = reply.status.map_or(reply.total(), |status| status.used);
-        let is_hot = if spec.is_strict() {
-            let has_transfers = reply.entries.of(window_id).any(Entry::is_transfer);
-            let elapsed = seen.time.cluster.since(spec.window.start(window_id));
-            let is_busy = MAX_STALENESS.times(used) >= elapsed;
-            let may_run_out =
-                3 * self.node.regions.count() as u64 * (reply.local_usage(window_id) + 1)
-                    >= capacity;
-            has_transfers
-                || used >= MIN_HOT_USAGE.min(capacity / 4).max(1) && (is_busy || may_run_out)
-        } else {
-            // A forecast only helps if, at the limit's maximum rate, at least one unit can be in flight between
-            // regions.
-            let may_be_in_flight =
-                u128::from(spec.quota) * u128::from(MAX_STALENESS.0) >= u128::from(length.0);
-            limit.is_some_and(Limit::is_eventual)
-                && may_be_in_flight
-                && used >= (capacity / 4).max(1)
-                && reply.entries.all().iter().any(|entry| !entry.is_local())
-        };
-        is_hot.then_some(length)
     }
 }

@@ -10,24 +10,21 @@ use alloc::{collections::BTreeMap, vec::Vec};
 use super::StoreSync;
 use crate::{
     check::plan::PlannedLimit,
-    engine::{
-        DueCommand, StoreResult,
-        reservations::RECHECK_DELAY,
-        store_pacer::{Lane, Pace},
-    },
+    engine::{DueCommand, state::store_pacer::Lane},
     guard::{Guard, GuardFamily},
     ids::{Key, LimitId},
     limit_queue::LimitQueue,
     memory,
-    node_tables::{CallTime, Extent, Observation, RecordWindow, ReplySource},
+    node_tables::RecordWindow,
     policy::LimitSpec,
     store::{
-        MAX_CALL_COST, MAX_COUNT, OpKind, Operation, StoreCommand, StoreReply, StoreShard,
-        TwoPhaseCommit,
+        MAX_CALL_COST, MAX_COUNT, OpKind, Operation, StoreCommand, StoreShard, TwoPhaseCommit,
     },
-    store_guard::StoreFailure,
     time::{Micros, MonoTime, WindowId},
 };
+
+/// The delay between a reservation's expiry and its refresh, to allow for clock skew.
+pub(crate) const RECHECK_DELAY: Micros = Micros::from_millis(500);
 
 /// The maximum number of queued refreshes.
 const MAX_WAITING: usize = 65_536;
@@ -41,14 +38,14 @@ const MAX_DENIALS_TICK: Micros = Micros::from_secs(5);
 
 /// The records of a command.
 #[derive(Debug)]
-pub(crate) struct PendingRefresh(Vec<(RecordWindow, Refresh)>);
+pub(crate) struct PendingRefresh(pub(super) Vec<(RecordWindow, Refresh)>);
 
 /// The refresh of one record.
 #[derive(Debug, Clone, Copy)]
-struct Refresh {
+pub(super) struct Refresh {
     spec: LimitSpec,
     /// Whether counts may have changed. If not, the refresh only reports denials, and losing it needs no anti-entropy.
-    has_counts: bool,
+    pub(super) has_counts: bool,
     denied: u64,
 }
 
@@ -60,7 +57,7 @@ pub(crate) struct RefreshQueue {
     due: BTreeMap<StoreShard, LimitQueue<(RecordWindow, Refresh)>>,
     /// The number of scheduled or due refreshes of each limit.
     lengths: BTreeMap<LimitId, usize>,
-    calls: usize,
+    pub(super) calls: usize,
 }
 
 impl RefreshQueue {
@@ -203,38 +200,5 @@ impl<G: GuardFamily> StoreSync<G> {
             *denied = denied.saturating_add(of_forecast).min(MAX_COUNT);
         }
         Some((StoreCommand::new(operations), PendingRefresh(records)))
-    }
-
-    /// Handles the result of a refresh command.
-    pub(crate) fn handle_refreshed(
-        &self,
-        time: CallTime,
-        pending: PendingRefresh,
-        result: &StoreResult,
-    ) -> Pace {
-        let mut pace = Pace::Continue;
-        self.refreshes.with(|queue| queue.calls -= 1);
-        let is_over =
-            |of: RecordWindow| of.window_id.next() < of.spec.window.latest().id_at(time.cluster);
-        for (at, (record, Refresh { has_counts, .. })) in pending.0.into_iter().enumerate() {
-            match result {
-                Ok(StoreReply::Done { operations, .. }) => {
-                    let Some(reply) = operations.get(at) else { continue };
-                    if !reply.passes {
-                        // More holds have expired than one operation can release.
-                        self.refresh_at(time.now, record);
-                    }
-                    let source = ReplySource::Change(Extent::Region);
-                    self.observe_if_current(&Observation { record, reply, source, time });
-                }
-                Err(StoreFailure::Record | StoreFailure::Full) | Ok(_) => {}
-                Err(_) if !has_counts || is_over(record) => {}
-                Err(_) => {
-                    self.refresh_at(time.now, record);
-                    pace = Pace::BackOff;
-                }
-            }
-        }
-        pace
     }
 }

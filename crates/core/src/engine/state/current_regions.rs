@@ -18,7 +18,7 @@ pub(crate) struct CurrentRegions<G: GuardFamily> {
 }
 
 impl<G: GuardFamily> CurrentRegions<G> {
-    pub(super) fn new(regions: Regions) -> Self {
+    pub(crate) fn new(regions: Regions) -> Self {
         Self {
             count: AtomicUsize::new(regions.iter().count()),
             share_limits: regions.share_limits(),
@@ -31,7 +31,7 @@ impl<G: GuardFamily> CurrentRegions<G> {
         self.regions.with(|regions| Arc::clone(regions))
     }
 
-    pub(super) fn set(&self, new: &Arc<Regions>) {
+    pub(crate) fn set(&self, new: &Arc<Regions>) {
         self.regions.with(|regions| regions.clone_from(new));
         self.count.store(new.iter().count(), Ordering::Relaxed);
     }
@@ -42,18 +42,13 @@ impl<G: GuardFamily> CurrentRegions<G> {
         self.is_loaded.load(Ordering::Acquire)
     }
 
-    pub(super) fn set_loaded(&self, is_loaded: bool) {
+    pub(crate) fn set_loaded(&self, is_loaded: bool) {
         self.is_loaded.store(is_loaded, Ordering::Release);
     }
 
     /// The number of participating regions, at least 1.
     pub(crate) fn count(&self) -> usize {
         self.count.load(Ordering::Relaxed)
-    }
-
-    /// Whether there is no other region.
-    pub(crate) fn is_one(&self) -> bool {
-        self.count() == 1
     }
 
     /// Whether the node's settings name regions that share `strict` limits. That never changes while it runs.

@@ -1,12 +1,12 @@
 //! Usage that this node has dropped, kept until it is logged.
 
 use alloc::{collections::BTreeMap, vec::Vec};
-use core::mem;
 
-use super::{Engine, PendingUsage};
 use crate::{
-    guard::{Guard, GuardFamily},
-    ids::LimitId,
+    check::plan::PlannedLimit,
+    ids::{Key, LimitId},
+    node_tables::UnwrittenSum,
+    time::WindowId,
 };
 
 /// The number of [`Loss`]es beyond which further limits are grouped together.
@@ -15,6 +15,39 @@ const MAX_GROUPS: usize = 64;
 const MAX_RECORDS: usize = 100;
 /// The number of limits whose lost units are counted separately.
 const MAX_COUNTED_LIMITS: usize = 4_096;
+
+/// The usage that a pending write records for one caller and limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PendingUsage {
+    /// The caller and the limit.
+    pub key: Key,
+    /// The window in which the units were used.
+    pub window_id: WindowId,
+    /// The amount used. For a settlement, this is the usage since the last settlement that was written.
+    pub units: u64,
+    /// Whether the store may count them anyway, because a write got no reply or a reservation holds them.
+    pub in_doubt: bool,
+}
+
+/// Adds up the matching usage. A write without new usage counts as one unit, because it may refund a reservation.
+pub(crate) fn total_units(
+    usage: impl Iterator<Item = PendingUsage>,
+    wanted: &impl Fn(&PendingUsage) -> bool,
+) -> u64 {
+    usage.filter(wanted).map(|usage| usage.units.max(1)).fold(0, u64::saturating_add)
+}
+
+impl PlannedLimit {
+    pub(crate) const fn usage(&self, in_doubt: bool) -> PendingUsage {
+        PendingUsage { key: self.key, window_id: self.window_id, units: self.cost, in_doubt }
+    }
+}
+
+impl UnwrittenSum {
+    pub(crate) const fn usage(&self, in_doubt: bool) -> PendingUsage {
+        PendingUsage { key: self.key, window_id: self.window_id, units: self.units, in_doubt }
+    }
+}
 
 /// The reason why usage never reached the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
@@ -42,15 +75,15 @@ pub struct Loss {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Losses {
+pub(crate) struct LostUsage {
     /// Units lost since the node started.
-    pub(super) total: u64,
-    pub(super) by_limit: BTreeMap<Option<LimitId>, u64>,
-    unlogged: BTreeMap<(LossCause, Option<LimitId>), Loss>,
+    pub(crate) total: u64,
+    pub(crate) by_limit: BTreeMap<Option<LimitId>, u64>,
+    pub(crate) unlogged: BTreeMap<(LossCause, Option<LimitId>), Loss>,
 }
 
-impl Losses {
-    fn count(&mut self, usage: &PendingUsage) {
+impl LostUsage {
+    pub(crate) fn count(&mut self, usage: &PendingUsage) {
         self.total = self.total.saturating_add(usage.units);
 
         let limit = Some(usage.key.limit).filter(|limit| {
@@ -75,18 +108,5 @@ impl Losses {
         if loss.records.len() < MAX_RECORDS {
             loss.records.push(usage);
         }
-    }
-}
-
-impl<G: GuardFamily> Engine<G> {
-    /// Returns the losses since the last call. They are already included in
-    /// [`lost_units`](super::EngineStatus::lost_units).
-    pub fn take_losses(&self) -> Vec<Loss> {
-        self.node.losses.with(|losses| mem::take(&mut losses.unlogged)).into_values().collect()
-    }
-
-    /// Adds usage that was dropped outside the engine to [`lost_units`](super::EngineStatus::lost_units).
-    pub fn count_lost(&self, lost: &[PendingUsage]) {
-        self.node.losses.with(|losses| lost.iter().for_each(|usage| losses.count(usage)));
     }
 }

@@ -4,9 +4,9 @@ use alloc::{boxed::Box, collections::BTreeMap};
 use core::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use super::{
-    EngineSettings, LossCause, PendingUsage,
     current_regions::CurrentRegions,
-    losses::Losses,
+    lost_usage::{LossCause, LostUsage, PendingUsage},
+    settings::EngineSettings,
     store_pacer::{Lane, ReadyShards, StorePacer},
 };
 use crate::{
@@ -22,7 +22,7 @@ use crate::{
     time::{ClusterTime, Micros, MonoTime, StoreTime},
 };
 
-/// A shard's newest epoch, or 0 before the first. Checks read it without locking, and it is written under the healing
+/// A shard's newest epoch, or 0 before the first. Checks read it without locking, and it is written under the restore
 /// lock.
 #[derive(Debug, Default)]
 pub(crate) struct ShardEpoch {
@@ -47,10 +47,10 @@ pub(crate) struct NodeState<G: GuardFamily> {
     /// The number of violations of each invariant.
     pub(crate) broken: G::GuardOf<BTreeMap<Invariant, u64>>,
     /// No other lock is taken while this one is held.
-    pub(crate) losses: G::GuardOf<Losses>,
+    pub(crate) losses: G::GuardOf<LostUsage>,
     /// No other lock is taken while this one is held.
     pub(crate) pacer: G::GuardOf<StorePacer>,
-    /// See [`EngineStatus::uncertain_units`](super::EngineStatus::uncertain_units).
+    /// See [`EngineStatus::uncertain_units`](crate::engine::EngineStatus::uncertain_units).
     pub(crate) uncertain_units: AtomicU64,
     /// State of the pseudo-random generator for decisions.
     random: AtomicU64,
@@ -72,7 +72,7 @@ impl<G: GuardFamily> NodeState<G> {
             clock: Guard::new(HybridClock::new(now, clock, settings.max_clock_skew)),
             epochs: (0..settings.store_shards).map(|_| ShardEpoch::default()).collect(),
             broken: Guard::new(BTreeMap::new()),
-            losses: Guard::new(Losses::default()),
+            losses: Guard::new(LostUsage::default()),
             pacer: Guard::new(StorePacer::new(settings.store_shards)),
             uncertain_units: AtomicU64::new(0),
             random: AtomicU64::new(seed),

@@ -5,7 +5,7 @@ use core::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use rand::Rng;
 
-use super::{EngineSettings, gossip_pacing::GossipPacing, node::NodeState};
+use super::{gossip_pacing::GossipPacing, node::NodeState, settings::EngineSettings};
 use crate::{
     forecast::RegionLink,
     guard::{Guard, GuardFamily},

@@ -5,7 +5,6 @@
 
 use alloc::{collections::BTreeMap, vec::Vec};
 
-use super::{background::SentCall, store_sync::merge_queue::MergeClass};
 use crate::{
     store::{MAX_CALL_COST, StoreShard},
     store_guard::Flow,
@@ -36,6 +35,36 @@ pub(crate) enum Lane {
     AntiEntropy,
     Update,
     Transfer,
+}
+
+/// The earliest send time and the shard of a call, needed to interpret the epoch and clock reading in its response.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct SentCall {
+    pub(crate) sent_at: MonoTime,
+    pub(crate) store_shard: StoreShard,
+}
+
+/// Merges that may share a command. Each class is queued and paced separately.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct MergeClass {
+    pub(crate) limits: LimitClass,
+    pub(crate) source: MergeSource,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum LimitClass {
+    Strict,
+    Eventual,
+    /// A nearly full store rejects these, and with them their whole command.
+    AdHoc,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum MergeSource {
+    /// This node, so no sender would repeat the change.
+    Local,
+    Fresh,
+    Copy,
 }
 
 /// How a lane proceeds after a call.

@@ -186,7 +186,7 @@ fn long_ban_survives_marker_expiry_and_data_loss() {
     }
     assert!(!world.ask(0, "k", 1));
 
-    // This check reaches the empty store before the write-back does.
+    // This check reaches the empty store before the restore does.
     world.wipe(EU);
     world.check(0, 1);
     world.run(3_000);

@@ -1,4 +1,4 @@
-//! Healing of stores that have lost data.
+//! CacheRestore of stores that have lost data.
 use super::{checks::rejecting, *};
 use crate::{
     store::{Counts, MAX_CALL_COST, OpKind, OperationReply},
@@ -15,7 +15,7 @@ fn alone(names: &[String]) -> World {
 #[test]
 fn healing_starts_on_every_epoch_after_the_first() {
     let mut world = alone(&names(1));
-    let status = |world: &World| world.nodes[0].healing.status();
+    let status = |world: &World| world.nodes[0].restore.status();
     assert_eq!((status(&world).epoch, status(&world).running), (Some(StoreEpoch(1)), false));
     world.wipe(EU);
     assert!(world.ask(0, "other", 1));
@@ -27,7 +27,7 @@ fn siblings_heal_global_and_regional_limits_from_their_caches() {
     let mut world = World::new(&[EU, EU]);
     assert!(world.ask(0, "k", 10) && world.ask(1, "k", 15));
     world.wipe(EU);
-    // Usage recorded in the new epoch before the write-back is not lost.
+    // Usage recorded in the new epoch before the restore is not lost.
     assert!(world.ask(0, "k", 5));
     world.run(500);
     (0..2).for_each(|at| world.restart(at));
@@ -36,7 +36,7 @@ fn siblings_heal_global_and_regional_limits_from_their_caches() {
 }
 
 #[test]
-fn write_back_restores_the_previous_window() {
+fn cache_restore_covers_the_previous_window() {
     for algorithm in ["fixed-window", "sliding-window", "token-bucket"] {
         let limit =
             format!("quota = 100\nscope = 'region'\nwindow = '1h'\nalgorithm = '{algorithm}'");
@@ -97,7 +97,7 @@ fn stale_replica_counts_in_a_new_entry() {
 }
 
 #[test]
-fn writes_back_evicted_record() {
+fn restores_evicted_record() {
     let mut world = alone(&names(1));
     world.run(10);
     world.stores[EU] = RecordTable::new(100, StoreEpoch(1));
@@ -118,7 +118,7 @@ fn counts_late_reply_from_previous_epoch() {
     assert!(world.complete(0, pending, late).allowed);
     world.run(200);
     assert_eq!(
-        (world.used_everywhere(), world.nodes[0].healing.status().stale_replies),
+        (world.used_everywhere(), world.nodes[0].restore.status().stale_replies),
         (vec![15; 2], 1)
     );
 }
@@ -169,7 +169,7 @@ fn bad_record_does_not_block_healing() {
     world.wipe(EU);
     let bad = world.key("key-0", 0);
     world.run_with(10_000, |call| rejecting(bad, call));
-    let status = world.nodes[0].healing.status();
+    let status = world.nodes[0].restore.status();
     assert_eq!((status.running, status.left_out), (false, 1));
     assert!(names[1..].iter().all(|name| world.stored(EU, name) == 3));
     // The next reply for that record reveals the loss.
@@ -190,7 +190,7 @@ fn skips_record_only_after_repeated_rejections() {
         world.run_with(ms, |_| Fate::Failed(failure));
         world.run(1_000);
         assert_eq!(
-            (world.stored(EU, "key-0"), world.nodes[0].healing.status().running),
+            (world.stored(EU, "key-0"), world.nodes[0].restore.status().running),
             (healed, false),
             "{failure:?}"
         );
@@ -281,12 +281,12 @@ fn no_double_spend_after_losing_store_and_nodes() {
 }
 
 #[test]
-fn a_write_back_that_the_store_skips_is_retried() {
+fn a_restore_that_the_store_skips_is_retried() {
     let mut world = strict(false);
     world.wipe(EU);
     let engine = &world.nodes[0];
     let epoch = world.stores[EU].epoch();
-    engine.handle_epoch(world.now, StoreShard::ALL, epoch);
+    engine.handle_epoch(StoreShard::ALL, epoch);
     let call = engine.poll_store(&world.policies, world.now).expect("due");
     assert_eq!(call.flow(), Flow::Recovery);
     assert!(
@@ -308,7 +308,7 @@ fn a_write_back_that_the_store_skips_is_retried() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
-    /// INV-11: healing restores everything in the cache, despite any failures and repeated data loss.
+    /// INV-11: a restore covers everything in the cache, despite any failures and repeated data loss.
     #[test]
     fn healing_restores_all_cached_usage(
         steps in prop::collection::vec((0_usize..40, 1_u64..4, 0_u8..10), 1..60),
@@ -325,7 +325,7 @@ proptest! {
             }
         }
         world.run(3_000);
-        prop_assert!(!world.nodes[0].healing.status().running);
+        prop_assert!(!world.nodes[0].restore.status().running);
         prop_assert_eq!(names.iter().map(|name| world.stored(EU, name)).collect::<Vec<_>>(), admitted);
     }
 }

@@ -126,7 +126,7 @@ fn a_reversal_is_not_sent_to_a_store_that_has_lost_data() {
     let mut world = strict_regions();
     world.check_late(4, &CheckOptions::default(), Fate::Done);
     world.wipe(EU);
-    world.nodes[0].handle_epoch(world.now, StoreShard::ALL, world.stores[EU].epoch());
+    world.nodes[0].handle_epoch(StoreShard::ALL, world.stores[EU].epoch());
     world.run(2_000);
     assert_eq!((world.stored(EU, "k"), world.uncertain_units()), (4, 4));
 }

@@ -142,7 +142,7 @@ fn an_outage_does_not_speed_up_the_refill() {
 }
 
 #[test]
-fn write_back_adds_to_usage_that_reached_the_empty_store_first() {
+fn restore_adds_to_usage_that_reached_the_empty_store_first() {
     let mut world = World::of(&bucket("100s"), &[EU]);
     world.run(5_000);
     assert!(world.ask(0, "k", 50));

@@ -29,8 +29,10 @@ use crate::{
 mod anchor;
 mod audit;
 mod bans;
+mod cache_restore;
 mod calendar;
 mod checks;
+mod clock;
 mod credits;
 mod customers;
 mod denials;
@@ -38,7 +40,6 @@ mod early_answer;
 mod flood;
 mod global_buckets;
 mod handoff;
-mod heal;
 mod hostile;
 mod idle;
 mod meters;
@@ -354,7 +355,7 @@ impl World {
         if is_down {
             engine.drop_received();
         } else if timers.probe <= now {
-            engine.handle_epoch(now, StoreShard::ALL, store.epoch());
+            engine.handle_epoch(StoreShard::ALL, store.epoch());
             engine.handle_store_clock(now, now, wall(now));
             timers.probe = now.next_tick(IDLE_TICK);
         }

@@ -57,7 +57,7 @@ impl World {
 
         self.now += Micros::from_millis(50);
         self.call_store(0, &mut |_| Fate::Done);
-        self.nodes[1].handle_epoch(self.now, StoreShard::ALL, self.stores[US].epoch());
+        self.nodes[1].handle_epoch(StoreShard::ALL, self.stores[US].epoch());
         for call in self.due_calls(1) {
             match call.flow() {
                 Flow::Recovery => self.finish_call(1, call),

@@ -152,7 +152,7 @@ fn a_release_includes_the_previous_sliding_window() {
 }
 
 #[test]
-fn a_write_back_restores_held_usage_without_replicating_it() {
+fn a_cache_restore_covers_held_usage_without_replicating_it() {
     let mut world = World::busy(&hourly());
     assert_eq!(world.charge_and_replicate(BUSY, 10), 0);
     world.wipe(EU);

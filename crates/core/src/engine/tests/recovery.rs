@@ -258,7 +258,7 @@ fn resync_into_a_full_store_is_repeated() {
 }
 
 #[test]
-fn write_back_into_a_full_store_skips_no_strict_record() {
+fn restore_into_a_full_store_skips_no_strict_record() {
     let mut world = cluster();
     assert!(world.ask(0, "k", 1));
     let replica = world.stores[EU].clone();
@@ -279,7 +279,7 @@ fn write_back_into_a_full_store_skips_no_strict_record() {
 }
 
 #[test]
-fn regions_that_recover_together_write_back_before_they_serve_resyncs() {
+fn regions_that_recover_together_restore_before_they_serve_resyncs() {
     let mut world = cluster();
     assert!(world.ask(0, "k", 3));
     world.run(200);

@@ -80,7 +80,7 @@ impl ClusterStore {
 
     fn look(&self, at: usize) {
         for store_shard in self.store_shards_of(at) {
-            self.engine.handle_epoch(self.now, store_shard, self.servers[at].0.epoch());
+            self.engine.handle_epoch(store_shard, self.servers[at].0.epoch());
         }
     }
 
@@ -90,7 +90,7 @@ impl ClusterStore {
             .map(|store_shard| StoreShard(store_shard as u16))
     }
 
-    /// Runs healing for `steps` steps. `fate` decides each command's outcome by server.
+    /// Runs the restore for `steps` steps. `fate` decides each command's outcome by server.
     fn heal(&mut self, steps: u64, mut fate: impl FnMut(usize) -> Fate) {
         for _ in 0..steps {
             while let Some(StoreCall { request, pending }) =
@@ -131,18 +131,18 @@ fn heals_only_shards_with_a_new_epoch() {
         for name in &names {
             assert!(cluster.ask(name, 3).0.allowed);
         }
-        assert_eq!(cluster.engine.healing.status().epochs, 0, "the first epochs begin no walk");
+        assert_eq!(cluster.engine.restore.status().epochs, 0, "the first epochs begin no walk");
         cluster.wipe(1);
         let lost = names.iter().filter(|name| cluster.is_at(name, 1)).count();
         assert!((20..90).contains(&lost), "{lost}");
-        let status = cluster.engine.healing.status();
+        let status = cluster.engine.restore.status();
         assert_eq!((status.epochs as usize, status.scans), (store_shards / 4, store_shards / 4));
         let mut commands = [0; SERVERS];
         cluster.heal(600, |at| {
             commands[at] += 1;
             Fate::Done
         });
-        let status = cluster.engine.healing.status();
+        let status = cluster.engine.restore.status();
         assert!(!status.running, "{store_shards}: {status:?}");
         assert_eq!(status.healed as usize, 2 * lost, "two limits");
         assert!(commands[1] > 0 && commands.iter().sum::<u32>() == commands[1], "{commands:?}");
@@ -161,7 +161,7 @@ fn failing_shards_do_not_block_healing_of_others() {
     cluster.wipe(0);
     cluster.wipe(1);
     cluster.heal(500, |at| if at == 0 { Fate::Failed(StoreFailure::Rejected) } else { Fate::Done });
-    let status = cluster.engine.healing.status();
+    let status = cluster.engine.restore.status();
     let left = cluster.store_shards_of(0).filter(|store_shard| {
         names.iter().any(|name| {
             cluster.engine.node.store_shard_of(cluster.key(name, 0).caller) == *store_shard
@@ -172,7 +172,7 @@ fn failing_shards_do_not_block_healing_of_others() {
         assert_eq!(cluster.stored(name), if cluster.is_at(name, 0) { 0 } else { 3 });
     }
     cluster.heal(600, |_| Fate::Done);
-    assert!(!cluster.engine.healing.status().running);
+    assert!(!cluster.engine.restore.status().running);
     assert!(names.iter().all(|name| cluster.stored(name) == 3));
 }
 
@@ -224,7 +224,7 @@ proptest! {
             cluster.wipe(at);
         }
         cluster.heal(1_500, |_| Fate::Done);
-        prop_assert!(!cluster.engine.healing.status().running);
+        prop_assert!(!cluster.engine.restore.status().running);
         prop_assert_eq!(names.iter().map(|name| cluster.stored(name)).collect::<Vec<_>>(), admitted);
     }
 }
@@ -261,7 +261,7 @@ fn only_the_shard_with_a_new_epoch_recovers() {
     }
     assert!(cluster.engine.recovery.status().is_serving());
     tables[7].begin_epoch(StoreEpoch(2), wall(cluster.now));
-    cluster.engine.handle_epoch(cluster.now, StoreShard(7), StoreEpoch(2));
+    cluster.engine.handle_epoch(StoreShard(7), StoreEpoch(2));
     assert_eq!(run(&mut cluster, &mut tables), ([StoreShard(7)].into(), 1));
     for _ in 0..3 {
         run(&mut cluster, &mut tables);

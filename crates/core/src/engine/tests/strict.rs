@@ -48,7 +48,7 @@ fn without(region: usize) -> impl Fn(usize, usize) -> bool {
 }
 
 #[test]
-fn write_back_restores_forgotten_transfers() {
+fn cache_restore_covers_forgotten_transfers() {
     let mut world = spent_in_us();
     world.wipe(EU);
     world.run_partitioned(26_000, without(EU));
@@ -116,7 +116,7 @@ fn a_late_reply_from_a_replaced_store_admits_and_charges_nothing() {
 }
 
 #[test]
-fn write_back_restores_a_charge_whose_first_reply_was_lost() {
+fn cache_restore_covers_a_charge_whose_first_reply_was_lost() {
     let mut world = hourly();
     let (command, mut pending) = world.plan(EU, 30, &named("once"));
     let _lost = world.apply(EU, &command);

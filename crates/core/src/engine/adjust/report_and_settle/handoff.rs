@@ -1,16 +1,16 @@
-//! Moves queued reports and settlements between nodes, for [handoff](crate::engine::handoff).
+//! Moves queued reports and settlements between nodes, for [handoff](crate::engine::shutdown_handoff).
 
 use alloc::{string::String, vec::Vec};
 
 use bincode::{Decode, Encode};
 
-use super::{PendingUpdate, UpdatePart, queue::UpdateQueue, unheld::RefundState};
+use super::{PendingUpdate, RefundState, UpdatePart, queue::UpdateQueue};
 use crate::{
     check::{
         Reservation,
         plan::{MAX_CALL_LIMITS, PlannedLimit},
     },
-    engine::{Engine, PendingUsage, sums::BATCH_RETENTION},
+    engine::{Engine, PendingUsage, outage::write_back::BATCH_RETENTION},
     guard::{Guard, GuardFamily},
     ids::{Caller, Key, Secret, StoreEpoch},
     policy::{Algorithm, PolicySet, RequestLimit},

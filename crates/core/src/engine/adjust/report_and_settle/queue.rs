@@ -6,14 +6,13 @@ use alloc::{
     vec::Vec,
 };
 
-use super::{PendingUpdate, UpdateError, UpdatePart, UpdateStep};
+use super::{PendingUpdate, UpdateError, UpdatePart};
 use crate::{
     check::plan::PlannedLimit,
     engine::{
-        DueCommand, Engine, PendingUsage,
-        store_pacer::{Lane, MAX_QUEUE_TIME, ReadyShards},
+        PendingUsage,
+        state::store_pacer::{MAX_QUEUE_TIME, ReadyShards},
     },
-    guard::{Guard, GuardFamily},
     ids::LimitId,
     limit_queue::LimitQueue,
     memory,
@@ -51,12 +50,12 @@ struct RecentUpdate {
 pub(crate) struct UpdateQueue {
     waiting: BTreeMap<RequestId, Box<PendingUpdate>>,
     /// The order of `waiting` in each shard. A request keeps its position if a later update takes it over.
-    order: BTreeMap<StoreShard, LimitQueue<RequestId>>,
+    pub(super) order: BTreeMap<StoreShard, LimitQueue<RequestId>>,
     /// The requests in `order`.
     ordered: BTreeSet<RequestId>,
     /// The usage of updates that have left `waiting` for a store call, by [`Progress::writer`].
     in_flight: BTreeMap<u64, Vec<PendingUsage>>,
-    calls: usize,
+    pub(super) calls: usize,
     dropped: u64,
     recent: BTreeMap<RequestId, RecentUpdate>,
     /// The keys of `recent`, the oldest first.
@@ -167,7 +166,7 @@ impl UpdateQueue {
     }
 
     /// Removes the next update for a ready shard.
-    fn take_next(&mut self, ready: &ReadyShards) -> Option<Box<PendingUpdate>> {
+    pub(super) fn take_next(&mut self, ready: &ReadyShards) -> Option<Box<PendingUpdate>> {
         loop {
             let store_shard = ready.first_in(&self.order)?;
             let order = self.order.get_mut(&store_shard)?;
@@ -217,10 +216,6 @@ impl UpdateQueue {
         first.queued = Some(first.goal);
     }
 
-    pub(super) const fn end_call(&mut self) {
-        self.calls = self.calls.saturating_sub(1);
-    }
-
     pub(super) fn record_dropped(&mut self, pending: &PendingUpdate) {
         self.in_flight.remove(&pending.goal.writer);
         self.dropped += 1;
@@ -234,7 +229,7 @@ impl PendingUpdate {
     }
 
     /// How long its next command may wait in the scheduler. It must not outlast the key that makes a retry safe.
-    fn max_queue_time(&self, now: MonoTime) -> Micros {
+    pub(super) fn max_queue_time(&self, now: MonoTime) -> Micros {
         let part = &self.parts[self.written];
         let ttl = self.idempotency.ttl;
         if ttl == Micros::ZERO || self.may_charge_twice(now) {
@@ -251,33 +246,4 @@ impl PendingUpdate {
 /// Orders the progress of one request from earlier to later.
 fn order(progress: Progress) -> (bool, u64) {
     (progress.is_final, progress.used.sum())
-}
-
-impl<G: GuardFamily> Engine<G> {
-    pub(crate) fn is_update_due(&self, now: MonoTime) -> bool {
-        let ready = self.node.ready_shards(Lane::Update, now);
-        self.updates.with(|updates| ready.first_in(&updates.order).is_some())
-    }
-
-    /// The next command of a waiting update, if one is due.
-    pub(crate) fn poll_updates(&self, now: MonoTime) -> DueCommand<Box<PendingUpdate>> {
-        let ready = self.node.ready_shards(Lane::Update, now);
-        let pending = self.updates.with(|updates| {
-            let mut pending = updates.take_next(&ready)?;
-            updates.calls += 1;
-            if !pending.is_unanswered() {
-                // A later update may have overtaken it.
-                updates.recall(now, &mut pending);
-            }
-            Some(pending)
-        })?;
-
-        // No client is waiting, so the deadline counts from the latest time at which the command may be sent.
-        let (_, store_time) = self.node.store_clock(now);
-        let sent_by = store_time.map(|time| time + pending.max_queue_time(now));
-        match self.continue_update(now, pending, sent_by) {
-            UpdateStep::Send(command, pending) => Some((command, pending)),
-            UpdateStep::Done(_) => unreachable!("a waiting update has a part that is not written"),
-        }
-    }
 }

@@ -2,12 +2,13 @@
 
 use alloc::{boxed::Box, vec::Vec};
 
-use super::{PendingUpdate, UpdateError, UpdateStep, queue::MAX_WAIT, unheld::RefundState};
+use super::{PendingUpdate, RefundState, UpdateError, UpdateStep, queue::MAX_WAIT};
 use crate::{
     check::Reason,
     engine::{
-        Engine, LossCause, StepTime, StoreResult, request_path::idempotency::aged_to,
-        reservations::SHORT_TTL, store_pacer::Pace,
+        Engine, LossCause, StepTime, StoreResult,
+        decide::{idempotency::aged_to, reservations::SHORT_TTL},
+        state::store_pacer::Pace,
     },
     guard::{Guard, GuardFamily},
     node_tables::RecordWindow,
@@ -74,7 +75,7 @@ impl<G: GuardFamily> Engine<G> {
         mut pending: Box<PendingUpdate>,
         result: &StoreResult,
     ) -> Pace {
-        self.updates.with(|updates| updates.end_call());
+        self.updates.with(|updates| updates.calls = updates.calls.saturating_sub(1));
         let was_short = pending.is_short();
         match self.next_move(now, &mut pending, result) {
             NextMove::Continue if pending.written == pending.parts.len() => {
@@ -95,14 +96,6 @@ impl<G: GuardFamily> Engine<G> {
             NextMove::Fail(_) => self.drop_update(LossCause::Rejected, &pending),
         }
         Pace::Continue
-    }
-
-    /// Gives up on an update. Usage is lost only if a client was told that it had been queued.
-    pub(super) fn drop_update(&self, cause: LossCause, pending: &PendingUpdate) {
-        if pending.queued.is_some() {
-            self.node.record_lost(cause, pending.unwritten());
-            self.updates.with(|updates| updates.record_dropped(pending));
-        }
     }
 
     fn next_move(
@@ -128,7 +121,7 @@ impl<G: GuardFamily> Engine<G> {
             }
         };
         let step = StepTime { at: reply.now(), epoch: reply.epoch() };
-        self.healing.handle_epoch(part.store_shard, step.epoch);
+        self.restore.handle_epoch(part.store_shard, step.epoch);
         self.handle_store_clock(part.check.sent_at, now, step.at);
         if let RefundState::InDoubt(epoch) = part.refund {
             part.refund =
@@ -198,7 +191,7 @@ impl<G: GuardFamily> Engine<G> {
                     part.plan_of(hold.key).and_then(|plan| self.node.record_of(plan))
                 {
                     let record = RecordWindow { window_id: hold.window_id, ..record };
-                    self.refunds.observe(time, record, reply);
+                    self.denials.observe_refund(time, record, reply);
                 }
             }
             return self.finish_part(now, pending, step, pending.next_progress(), of_limits);
@@ -284,13 +277,6 @@ impl<G: GuardFamily> Engine<G> {
 }
 
 impl PendingUpdate {
-    /// Restarts the reservation's TTL.
-    pub(super) fn renew(&mut self, at: StoreTime) {
-        if let Some(reservation) = &self.reservation {
-            self.ends = self.ends.max(at + reservation.renews_for());
-        }
-    }
-
     /// Classifies the required holds that the store did not find; `None` if it found them all.
     fn missing_holds(&self, replies: &[OperationReply]) -> Option<MissingHolds> {
         let part = &self.parts[self.written];

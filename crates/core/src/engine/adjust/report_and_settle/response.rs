@@ -16,7 +16,7 @@ use crate::{
 impl<G: GuardFamily> Engine<G> {
     /// Returns each limit's verdict on one more unit after a part is written. Requests transfers if an allocation runs
     /// short.
-    pub(super) fn verdicts_after(
+    pub(crate) fn verdicts_after(
         &self,
         now: MonoTime,
         check: &mut PendingCheck,
@@ -28,7 +28,7 @@ impl<G: GuardFamily> Engine<G> {
         let each = || check.planned.iter().zip(replies);
         // Build them as denials, so that they include a retry delay.
         let verdicts = each().map(|(plan, reply)| plan.verdict_from(false, reply, peers.cluster));
-        let mut verdicts = self.with_other_regions(now, check, verdicts.collect());
+        let mut verdicts = self.with_other_regions(now, verdicts.collect());
         for ((plan, reply), verdict) in each().zip(&mut verdicts) {
             if reply.allocation.is_none_or(|state| state.access == Access::Open) {
                 self.transfers.request(plan, reply, false, &peers);
@@ -103,6 +103,14 @@ impl<G: GuardFamily> Engine<G> {
             updates.put_back(pending);
         });
         Ok(response)
+    }
+
+    /// Gives up on an update. Usage is lost only if a client was told that it had been queued.
+    pub(super) fn drop_update(&self, cause: LossCause, pending: &PendingUpdate) {
+        if pending.queued.is_some() {
+            self.node.record_lost(cause, pending.unwritten());
+            self.updates.with(|updates| updates.record_dropped(pending));
+        }
     }
 }
 

@@ -6,37 +6,19 @@
 //! A hold shows that the charge has arrived and is not refunded yet. Without one, a refund waits for enough usage, and
 //! is resent only while the store would remember an earlier attempt.
 
-use alloc::vec::Vec;
-
-use super::{PendingUpdate, UpdateError};
+use super::{PendingUpdate, RefundState};
 use crate::{
-    check::{LimitCharge, Reservation, plan::PlannedLimit, units::units_of},
+    check::LimitCharge,
     engine::Engine,
     guard::GuardFamily,
-    ids::StoreEpoch,
-    store::{Amounts, Idempotency, MAX_REFUND, OpKind, Operation, Progress, Shortfall},
-    time::{Micros, MonoTime, StoreTime},
+    store::{MAX_REFUND, OpKind, Operation, Progress, Shortfall},
+    time::{Micros, MonoTime},
 };
 
 /// How long a refund waits for its charge, which may be buffered at another node. It then refunds whatever is there.
 const MAX_CHARGE_DELAY: Micros = Micros::from_secs(30);
 
-/// Whether the refunds of an update's part may be sent.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum RefundState {
-    /// The store has not applied them, or would recognize a duplicate.
-    Ready,
-    /// They may have run in this epoch or a later one, so the next command only reads the stored progress.
-    InDoubt(StoreEpoch),
-    /// They may have run, and the store can no longer tell.
-    Abandoned,
-}
-
 impl PendingUpdate {
-    pub(super) fn is_unheld(&self) -> bool {
-        self.reservation.as_ref().is_some_and(|open| open.unheld_in.is_some())
-    }
-
     /// Whether this is the refund of an ordinary check.
     pub(super) fn is_refund(&self) -> bool {
         self.is_unheld() && self.reservation.as_ref().is_some_and(|open| open.ttl == Micros::ZERO)
@@ -57,57 +39,12 @@ impl PendingUpdate {
 }
 
 impl<G: GuardFamily> Engine<G> {
-    /// Returns a reservation for the costs of `planned`, unless there are no limits.
-    pub(crate) fn unheld_reservation(
-        &self,
-        now: MonoTime,
-        planned: &[PlannedLimit],
-        ttl: Micros,
-    ) -> Option<Reservation> {
-        let units = units_of(planned);
-        let charged = planned.iter().map(|plan| plan.charge(&units)).collect();
-        let limits = planned.iter().filter_map(|plan| plan.policy.of_request.as_deref());
-        (!planned.is_empty()).then(|| Reservation {
-            unheld_in: Some(self.node.local_region),
-            charge_on_expiry: true,
-            limits: limits.cloned().collect(),
-            units,
-            // A new ID, because a late reply may show a hold under the check's ID, which the node settles itself.
-            ..Reservation::new(self.node.hold_id(), self.estimated_store_time(now), ttl, charged)
-        })
-    }
-
-    /// Falls back on cluster time if the node has never reached its store.
-    pub(super) fn estimated_store_time(&self, now: MonoTime) -> StoreTime {
-        let (offset, store_time) = self.node.store_clock(now);
-        store_time.unwrap_or_else(|| offset.store_time_of(self.node.cluster_time(now)))
-    }
-
     /// Whether an unheld reservation has expired or belongs to another region. The store cannot tell without a hold.
     pub(super) fn is_unheld_expired(&self, now: MonoTime, pending: &PendingUpdate) -> bool {
         let region = pending.reservation.as_ref().and_then(|open| open.unheld_in);
         region.filter(|_| !pending.is_refund()).is_some_and(|region| {
             region != self.node.local_region || self.estimated_store_time(now) >= pending.ends
         })
-    }
-
-    /// Queues a refund of the costs of `planned`. If it may have run, `sent_in` has each limit's epoch at that time.
-    pub(crate) fn queue_refund(
-        &self,
-        now: MonoTime,
-        planned: Vec<PlannedLimit>,
-        idempotency: Idempotency,
-        sent_in: &[StoreEpoch],
-    ) -> Result<(), UpdateError> {
-        let reservation = self.unheld_reservation(now, &planned, Micros::ZERO);
-        let mut pending = self.pending_update(now, idempotency, planned, &[], reservation);
-        for (key, epoch) in pending.keys.iter().zip(sent_in) {
-            for part in pending.parts.iter_mut().filter(|part| part.plan_of(*key).is_some()) {
-                part.is_unanswered = true;
-                part.refund = RefundState::InDoubt(*epoch);
-            }
-        }
-        self.queue_step(now, self.begin_update(now, pending, Amounts::default(), true))
     }
 
     /// The operation that refunds the unused part of an unheld charge, if one is due and safe to send.
@@ -136,7 +73,7 @@ impl<G: GuardFamily> Engine<G> {
         Some(Operation {
             enforce: may_wait && expects_charge,
             newest_only,
-            ..self.refunds.untimed_operation(now, limit, charge.key, charge.window_id, refund)
+            ..self.refund_operation(now, limit, charge.key, charge.window_id, refund)
         })
     }
 }

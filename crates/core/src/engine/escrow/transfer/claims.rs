@@ -6,7 +6,7 @@
 //!
 //! Any node may receive a competing request, so a node announces its claims to its siblings.
 
-use super::{Transfers, request::retry_after};
+use super::{Transfers, retry_after};
 use crate::{
     guard::{Guard, GuardFamily},
     key_table::KeyTable,

@@ -4,7 +4,7 @@ use alloc::vec::Vec;
 
 use super::stocks::{Stock, seconds};
 use crate::{
-    engine::escrow::Ledger,
+    engine::escrow::ledger::Ledger,
     forecast::{Forecast, RegionLink},
     ids::RegionNumber,
     time::{ClusterTime, Micros},

@@ -15,8 +15,8 @@ use crate::{
     clock::HybridClock,
     engine::{
         DueCommand, StoreResult,
-        escrow::{Ledger, is_current, is_open},
-        store_pacer::{Lane, MAX_QUEUE_TIME},
+        escrow::{is_current, is_open, ledger::Ledger},
+        state::store_pacer::{Lane, MAX_QUEUE_TIME},
     },
     guard::{Guard, GuardFamily},
     ids::RegionNumber,

@@ -10,23 +10,35 @@
 
 use alloc::sync::Arc;
 
-pub(crate) use self::give::PendingTransfer;
 use self::{claims::Claims, give::PendingTasks, rechecks::Rechecks};
 use super::Escrow;
 use crate::{
-    engine::{node::NodeState, peers::Peers},
+    engine::{NodeState, Peers},
     guard::{Guard, GuardFamily},
-    time::MonoTime,
+    time::{Micros, MonoTime},
 };
 
 mod claims;
 mod estimate;
 mod follow;
-mod give;
+pub(crate) mod give;
 mod rechecks;
 mod request;
 mod stocks;
 mod verdict;
+
+/// The time that a giver needs to call its store and send a frame.
+const HANDLING_TIME: Micros = Micros::from_millis(10);
+
+/// How long a transfer takes over a link with this one-way delay.
+fn transfer_time(delay: Micros) -> Micros {
+    delay.times(2) + HANDLING_TIME
+}
+
+/// How long a denied check waits for a transfer. A margin for jitter and busy stores makes one retry enough.
+fn retry_after(delay: Micros) -> Micros {
+    transfer_time(delay) + delay.divided_by(2) + HANDLING_TIME.times(3)
+}
 
 /// Requests units from other regions, and gives units to them.
 pub(crate) struct Transfers<G: GuardFamily> {

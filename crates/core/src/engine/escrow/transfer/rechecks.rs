@@ -9,8 +9,8 @@ use alloc::{collections::BTreeMap, vec::Vec};
 use super::Transfers;
 use crate::{
     engine::{
-        escrow::{Ledger, is_current},
-        store_pacer::MAX_QUEUE_TIME,
+        escrow::{is_current, ledger::Ledger},
+        state::store_pacer::MAX_QUEUE_TIME,
     },
     guard::{Guard, GuardFamily},
     ids::Key,
@@ -85,7 +85,7 @@ impl Rechecks {
         due.iter().map(|recheck| recheck.record).collect()
     }
 
-    fn back_off(&mut self, read_at: MonoTime, record: RecordWindow) {
+    pub(super) fn back_off(&mut self, read_at: MonoTime, record: RecordWindow) {
         if let Some(recheck) = self.records.get_mut(&(record.key, record.window_id)) {
             recheck.backoff = recheck.backoff.times(2).min(MAX_BACKOFF);
             recheck.due = read_at + recheck.backoff;
@@ -147,14 +147,5 @@ impl<G: GuardFamily> Transfers<G> {
             self.rechecks.with(|rechecks| rechecks.schedule(now, visible_at, record));
         self.peers.pacing.want_store();
         is_scheduled
-    }
-
-    /// Requests the debt that a recheck has found, or finishes the recheck if there is none to collect.
-    pub(super) fn handle_recheck(&self, read_at: MonoTime, ledger: &Ledger<'_>) {
-        if !ledger.has_collectible_debt() {
-            self.rechecks.with(|rechecks| rechecks.finish(read_at, ledger.record));
-        } else if self.request_debt(ledger).is_some() {
-            self.rechecks.with(|rechecks| rechecks.back_off(read_at, ledger.record));
-        }
     }
 }

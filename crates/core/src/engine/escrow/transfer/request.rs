@@ -3,39 +3,29 @@
 use alloc::vec::Vec;
 
 use super::{
-    Transfers,
+    HANDLING_TIME, Transfers,
     estimate::Reach,
     follow::{CallerNeed, Giver, HORIZON},
+    retry_after,
     stocks::{Need, Stock, is_low, units_for_debt, units_to_request},
+    transfer_time,
 };
 use crate::{
     check::plan::PlannedLimit,
-    engine::{escrow::Ledger, peers::PeerSnapshot},
+    engine::{escrow::ledger::Ledger, state::peers::PeerSnapshot},
     forecast::Forecast,
     guard::{Guard, GuardFamily},
     ids::RegionNumber,
     node_tables::{RecordWindow, entries_of},
     replication::TransferRequest,
     store::{Entries, MAX_COUNT, OperationReply},
-    time::Micros,
+    time::{Micros, MonoTime},
 };
 
 /// The minimum interval between urgent requests for one key.
 const MIN_REQUEST_INTERVAL: Micros = Micros::from_millis(10);
-/// The time that a giver needs to call its store and send a frame.
-const HANDLING_TIME: Micros = Micros::from_millis(10);
 /// The largest burst of denials that is assumed for a key without a forecast.
 const MAX_UNTRACKED_BURST: u64 = 32;
-
-/// How long a transfer takes over a link with this one-way delay.
-fn transfer_time(delay: Micros) -> Micros {
-    delay.times(2) + HANDLING_TIME
-}
-
-/// How long a denied check waits for a transfer. A margin for jitter and busy stores makes one retry enough.
-pub(super) fn retry_after(delay: Micros) -> Micros {
-    transfer_time(delay) + delay.divided_by(2) + HANDLING_TIME.times(3)
-}
 
 /// The transfers to request for one key.
 struct WantedTransfers {
@@ -109,7 +99,7 @@ impl<G: GuardFamily> Transfers<G> {
 
     /// Requests the units that the region has overspent, so that others do not spend them too. Returns how long they
     /// will take, or `None` if no reachable region has any.
-    pub(super) fn request_debt(&self, ledger: &Ledger<'_>) -> Option<Micros> {
+    fn request_debt(&self, ledger: &Ledger<'_>) -> Option<Micros> {
         let others = ledger.remote_stocks(None, Reach::Likely, true);
         let amounts = units_for_debt(ledger.debt(), &others);
         if amounts.is_empty() {
@@ -170,6 +160,15 @@ impl<G: GuardFamily> Transfers<G> {
             }
         });
         self.peers.pacing.want_frames();
+    }
+
+    /// Requests the debt that a recheck has found, or finishes the recheck if there is none to collect.
+    pub(super) fn handle_recheck(&self, read_at: MonoTime, ledger: &Ledger<'_>) {
+        if !ledger.has_collectible_debt() {
+            self.rechecks.with(|rechecks| rechecks.finish(read_at, ledger.record));
+        } else if self.request_debt(ledger).is_some() {
+            self.rechecks.with(|rechecks| rechecks.back_off(read_at, ledger.record));
+        }
     }
 }
 

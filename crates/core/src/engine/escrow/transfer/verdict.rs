@@ -5,7 +5,7 @@ use crate::{
     check::{LimitVerdict, PendingCheck, Purpose, Reason, UnitsElsewhere, plan::PlannedLimit},
     engine::{
         escrow::{RETRY_SOON, is_open},
-        peers::PeerSnapshot,
+        state::peers::PeerSnapshot,
     },
     guard::GuardFamily,
     store::OperationReply,

@@ -1,11 +1,11 @@
-//! Moves batches of sums between nodes, for [handoff](crate::engine::handoff).
+//! Moves batches of sums between nodes, for [handoff](crate::engine::shutdown_handoff).
 
 use alloc::vec::Vec;
 use core::mem;
 
 use bincode::{Decode, Encode};
 
-use super::{MAX_OPERATIONS, SumBatch, SumWriter};
+use super::{MAX_OPERATIONS, SumBatch, WriteBack};
 use crate::{
     check::plan::MAX_CALL_LIMITS,
     engine::PendingUsage,
@@ -93,17 +93,11 @@ impl HandoffBatch {
         let sums: Vec<_> = self.sums.iter().map(|sum| sum.restore(now)).collect::<Option<_>>()?;
         let Self { idempotency, in_doubt, .. } = *self;
         let is_valid = (1..=MAX_CALL_LIMITS).contains(&sums.len());
-        is_valid.then_some(SumBatch {
-            idempotency,
-            sums,
-            stored: None,
-            in_doubt: in_doubt.then_some(adopted_at),
-            deadline: None,
-        })
+        is_valid.then_some(SumBatch::new(idempotency, sums, in_doubt.then_some(adopted_at)))
     }
 }
 
-impl<G: GuardFamily> SumWriter<G> {
+impl<G: GuardFamily> WriteBack<G> {
     /// Removes all sums, and returns those that are still retained and that the store is not known to have.
     pub(crate) fn take_pending(&self, now: MonoTime) -> Vec<HandoffBatch> {
         let cluster = self.node.cluster_time(now);

@@ -1,4 +1,4 @@
-//! Writes the usage that this node admitted while its store was unavailable.
+//! Write-back: writes the usage that this node admitted while its store was unavailable.
 //!
 //! Each batch is retried under one idempotency key until the store responds, so it counts exactly once unless the store
 //! loses the key. A batch is only finished once its counts are cached, since a failover may lose them.
@@ -9,16 +9,15 @@ use alloc::{
     vec::Vec,
 };
 
-use super::{
-    DueCommand, LossCause, PendingUsage, StoreResult,
-    handoff::total_units,
-    node::NodeState,
-    peers::Peers,
-    store_pacer::{Lane, MAX_QUEUE_TIME, Pace, ReadyShards},
-    store_sync::StoreSync,
-};
 use crate::{
     check::{PendingCheck, plan::PlannedLimit},
+    engine::{
+        DueCommand, LossCause, NodeState, Peers, PendingUsage, StoreResult, StoreSync,
+        state::{
+            lost_usage::total_units,
+            store_pacer::{Lane, MAX_QUEUE_TIME, Pace, ReadyShards},
+        },
+    },
     guard::{Guard, GuardFamily},
     ids::StoreEpoch,
     memory,
@@ -31,8 +30,8 @@ use crate::{
     time::{ClusterTime, Micros, MonoTime, StoreTime},
 };
 
-pub(super) mod handoff;
-mod turn;
+pub(crate) mod handoff;
+mod round_robin;
 
 /// The maximum number of sums per command, which each cost at least 1.
 const MAX_OPERATIONS: usize = MAX_CALL_COST as usize;
@@ -41,7 +40,7 @@ const MAX_TURNS: usize = 32;
 /// The maximum number of checks queued under their own idempotency keys. Further ones count as uncertain.
 const MAX_KEYED_BATCHES: usize = 4_096;
 /// How long the store remembers a batch.
-pub(super) const BATCH_RETENTION: Micros = Micros::from_secs(600);
+pub(crate) const BATCH_RETENTION: Micros = Micros::from_secs(600);
 
 /// Sums for one store shard, written atomically.
 #[derive(Debug)]
@@ -77,13 +76,11 @@ enum BatchStep {
     Send(Option<StoredBatch>),
 }
 
-impl UnwrittenSum {
-    pub(super) const fn usage(&self, in_doubt: bool) -> PendingUsage {
-        PendingUsage { key: self.key, window_id: self.window_id, units: self.units, in_doubt }
-    }
-}
-
 impl SumBatch {
+    fn new(idempotency: Idempotency, sums: Vec<UnwrittenSum>, in_doubt: Option<MonoTime>) -> Self {
+        Self { idempotency, sums, stored: None, in_doubt, deadline: None }
+    }
+
     /// Whether a client's retry replays the stored response, which then needs exactly one operation per limit.
     const fn has_client_key(&self) -> bool {
         self.idempotency.fingerprint != 0
@@ -116,15 +113,15 @@ impl SumBatch {
 
 /// The batches that wait for the store.
 #[derive(Debug, Default)]
-pub(crate) struct SumQueue {
+pub(crate) struct WriteBackQueue {
     batches: VecDeque<SumBatch>,
     /// The store shards that may have unbatched sums.
-    unbatched: BTreeMap<StoreShard, turn::Turn>,
+    unbatched: BTreeMap<StoreShard, round_robin::RoundRobin>,
     last_batched: Option<StoreShard>,
     calls: usize,
 }
 
-impl SumQueue {
+impl WriteBackQueue {
     /// Whether anything is not written yet.
     pub(crate) fn has_work(&self) -> bool {
         !self.unbatched.is_empty() || self.calls > 0 || !self.batches.is_empty()
@@ -144,20 +141,20 @@ impl SumQueue {
 }
 
 /// Writes sums of admissions in batches.
-pub(crate) struct SumWriter<G: GuardFamily> {
+pub(crate) struct WriteBack<G: GuardFamily> {
     node: Arc<NodeState<G>>,
     peers: Arc<Peers<G>>,
     records: Arc<StoreSync<G>>,
-    pub(crate) queue: G::GuardOf<SumQueue>,
+    pub(crate) queue: G::GuardOf<WriteBackQueue>,
 }
 
-impl<G: GuardFamily> SumWriter<G> {
+impl<G: GuardFamily> WriteBack<G> {
     pub(crate) fn new(
         node: Arc<NodeState<G>>,
         peers: Arc<Peers<G>>,
         records: Arc<StoreSync<G>>,
     ) -> Self {
-        Self { queue: Guard::new(SumQueue::default()), node, peers, records }
+        Self { queue: Guard::new(WriteBackQueue::default()), node, peers, records }
     }
 
     /// The units that an admitted check adds to the limits that it `passes`.
@@ -219,13 +216,7 @@ impl<G: GuardFamily> SumWriter<G> {
             });
             match idempotency {
                 Some(idempotency) if !sums.is_empty() => {
-                    let batch = SumBatch {
-                        idempotency,
-                        sums,
-                        stored: None,
-                        in_doubt: Some(pending.sent_at),
-                        deadline: None,
-                    };
+                    let batch = SumBatch::new(idempotency, sums, Some(pending.sent_at));
                     queue.batches.push_back(batch);
                 }
                 _ => {
@@ -246,7 +237,7 @@ impl<G: GuardFamily> SumWriter<G> {
     }
 
     /// The position of the first batch for a ready shard.
-    fn next_batch(&self, queue: &SumQueue, ready: &ReadyShards) -> Option<usize> {
+    fn next_batch(&self, queue: &WriteBackQueue, ready: &ReadyShards) -> Option<usize> {
         if ready.is_empty() {
             return None;
         }
@@ -374,7 +365,7 @@ impl<G: GuardFamily> SumWriter<G> {
     }
 
     /// Makes batches of the sums whose turn it is in a store shard.
-    fn begin_batches(&self, queue: &mut SumQueue, store_shard: StoreShard, now: MonoTime) {
+    fn begin_batches(&self, queue: &mut WriteBackQueue, store_shard: StoreShard, now: MonoTime) {
         let cluster = self.node.cluster_time(now);
         let indices = store_shard.shards(self.node.epochs.len(), self.node.shards.len());
         let tables: Vec<_> = indices.map(|index| &self.node.shards[index]).collect();
@@ -405,7 +396,7 @@ impl<G: GuardFamily> SumWriter<G> {
 
     fn batch_of(&self, sums: &[UnwrittenSum]) -> SumBatch {
         let idempotency = self.node.random_idempotency(BATCH_RETENTION);
-        SumBatch { idempotency, sums: sums.to_vec(), stored: None, in_doubt: None, deadline: None }
+        SumBatch::new(idempotency, sums.to_vec(), None)
     }
 
     /// Handles the result of a command that writes sums.

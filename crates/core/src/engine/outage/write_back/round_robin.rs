@@ -11,14 +11,14 @@ use crate::{
 
 /// A position in the round robin.
 #[derive(Debug, Default)]
-pub(super) struct Turn {
+pub(super) struct RoundRobin {
     /// The limit that was served last in this round.
     limit: Option<LimitId>,
     /// The table shard at which every limit starts in this round.
     shard: usize,
 }
 
-impl Turn {
+impl RoundRobin {
     /// Takes `count` sums, or all that are waiting if there are fewer.
     pub(super) fn take(
         &mut self,

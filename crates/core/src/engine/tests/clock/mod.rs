@@ -9,9 +9,10 @@ mod escrow;
 mod long_windows;
 mod meters;
 
-use super::{tests::respond, *};
+use super::respond;
 use crate::{
     check::{CheckSubject, Decision, Purpose},
+    engine::*,
     guard::OneThread,
     ids::{Boot, NodeId, RegionName, RegionNumber, Secret, StoreEpoch},
     policy::{Attributes, PolicySet},

@@ -1,0 +1,12 @@
+//! How does usage change outside a check? Clients report, settle and refund, and operators reset, credit and import.
+//!
+//! - **State:** the updates that wait for the store, and the progress of recent ones.
+//! - **Invariant:** counters only grow, so adjustments replicate like charges.
+//! - **May call:** every other folder.
+
+pub(crate) mod credit;
+pub(crate) mod import;
+pub(crate) mod refund;
+mod refund_operation;
+pub(crate) mod report_and_settle;
+pub(crate) mod reset;

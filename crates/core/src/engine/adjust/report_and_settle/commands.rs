@@ -1,0 +1,429 @@
+//! Starts reports, settlements and queued refunds, and builds their store commands.
+
+use alloc::{boxed::Box, string::String, vec::Vec};
+
+use super::{PendingUpdate, RefundState, UpdateError, UpdatePart, UpdateStep, pinned_window};
+use crate::{
+    algorithm::Rule,
+    check::{
+        CheckLimits, CheckOptions, CheckSubject, LimitCharge, MatchedLimit, PendingCheck,
+        PlanError, Purpose, Reason, Reservation,
+        plan::{PlannedLimit, WindowValidity},
+        units::{slot_of, units_of},
+    },
+    engine::{
+        DueCommand, Engine,
+        decide::{
+            idempotency::idempotency_of,
+            reservations::{SETTLEMENT_RETENTION, SHORT_TTL},
+        },
+        state::store_pacer::Lane,
+    },
+    guard::{Guard, GuardFamily},
+    ids::{Key, Secret, StoreEpoch},
+    policy::{Algorithm, PolicySet, cost_in},
+    store::{
+        Amounts, HoldTerms, Idempotency, LimitKind, OnExpiry, OpKind, Operation, Progress,
+        ProgressChange, StoreCommand,
+    },
+    time::{Micros, MonoTime, StoreTime, WindowId},
+};
+
+/// How long the store remembers a report or refund without an idempotency key, so that its node can send it again.
+const UNKEYED_TTL: Micros = Micros::from_secs(60);
+
+impl<G: GuardFamily> Engine<G> {
+    /// Starts a report, which charges the subject's cost or per-unit costs to every matching limit, even beyond its
+    /// quota.
+    pub fn report(
+        &self,
+        policies: &PolicySet,
+        secret: &Secret,
+        now: MonoTime,
+        subject: CheckSubject<'_>,
+        options: &CheckOptions<'_>,
+    ) -> Result<UpdateStep, PlanError> {
+        let mut planned = CheckLimits::find(policies, secret, &[subject], options)?.planned;
+        planned.retain(|plan| !plan.policy.is_ban());
+        if !options.costs.is_empty() {
+            // One policy may limit tokens and parallel calls, and the call has ended when its tokens are known.
+            planned.retain(|plan| plan.limit().algorithm != Algorithm::Concurrency);
+        }
+        if let Some(plan) =
+            planned.iter().find(|plan| plan.limit().algorithm == Algorithm::Concurrency)
+        {
+            return Err(PlanError::ReportOnConcurrencyLimit { limit: plan.limit().name.clone() });
+        }
+        let units = units_of(&planned);
+        let used = Amounts::from_fn(|slot| match slot.checked_sub(1) {
+            None => subject.cost,
+            Some(at) => units.get(at).and_then(|unit| cost_in(options.costs, unit)).unwrap_or(0),
+        });
+        let check = PendingCheck::new(Purpose::Report, planned, now);
+        let idempotency = match options.idempotency_key {
+            Some((name, ttl)) => {
+                idempotency_of(name, ttl, 0, secret, &[subject], options.costs, &check)
+            }
+            None => self.unkeyed_idempotency(),
+        };
+        let mut pending = self.pending_update(now, idempotency, check.planned, &units, None);
+        pending.is_repeatable = options.idempotency_key.is_some();
+        Ok(self.begin_update(now, pending, used, true))
+    }
+
+    /// A key for a request whose client sent none. A store without a timeout loses no reply, and need not keep it.
+    pub(crate) fn unkeyed_idempotency(&self) -> Idempotency {
+        self.node.random_idempotency(
+            self.node.settings.max_call_time.map_or(Micros::ZERO, |_| UNKEYED_TTL),
+        )
+    }
+
+    /// Starts a report of `cost` to each of these limits.
+    ///
+    /// The store keeps no idempotency record, since denied clients trigger these reports and could fill it. A report
+    /// whose reply is lost therefore cannot be retried, and counts as uncertain.
+    pub fn report_matched(&self, now: MonoTime, limits: &[MatchedLimit], cost: u64) -> UpdateStep {
+        let planned = limits.iter().map(MatchedLimit::plan).collect();
+        let mut pending = self.pending_update(
+            now,
+            self.node.random_idempotency(Micros::ZERO),
+            planned,
+            &[],
+            None,
+        );
+        pending.is_repeatable = false;
+        self.begin_update(now, pending, cost.into(), true)
+    }
+
+    /// Starts a settlement for a request that has used `actual` units so far, which may be more or less than it
+    /// reserved. Unless `is_final` is set, the reservation stays open and its TTL restarts.
+    pub fn settle(
+        &self,
+        policies: &PolicySet,
+        now: MonoTime,
+        reservation: Reservation,
+        actual: impl Into<Amounts>,
+        is_final: bool,
+    ) -> UpdateStep {
+        let planned = PlannedLimit::of_reservation(policies, &reservation);
+        self.begin_settlement(now, planned, reservation, actual.into(), is_final)
+    }
+
+    /// Queues the final settlement of a reservation whose token never reached its client. The estimate stays charged
+    /// only if the client `was_admitted`.
+    pub(crate) fn settle_unclaimed(
+        &self,
+        now: MonoTime,
+        check: &PendingCheck,
+        reservation: Reservation,
+        was_admitted: bool,
+    ) -> Result<(), UpdateError> {
+        let planned = check
+            .planned
+            .iter()
+            .filter(|plan| reservation.charged.iter().any(|charge| charge.key == plan.key))
+            .map(|plan| PlannedLimit { hold: None, denied: 0, ..plan.clone() })
+            .collect();
+        let actual = if was_admitted { reservation.reserved() } else { Amounts::default() };
+
+        self.queue_step(now, self.begin_settlement(now, planned, reservation, actual, true))
+    }
+
+    /// Queues an update instead of sending its first command. Fails if the queue is full.
+    pub fn queue_step(&self, now: MonoTime, step: UpdateStep) -> Result<(), UpdateError> {
+        match step {
+            UpdateStep::Send(_, pending) => {
+                self.queue_update(now, pending, Reason::StoreUnavailable)
+            }
+            UpdateStep::Done(result) => result,
+        }
+        .map(drop)
+    }
+
+    fn begin_settlement(
+        &self,
+        now: MonoTime,
+        planned: Vec<PlannedLimit>,
+        reservation: Reservation,
+        actual: Amounts,
+        is_final: bool,
+    ) -> UpdateStep {
+        let is_held = |charge: &LimitCharge| actual.get(charge.slot) <= charge.cost;
+        let is_simple =
+            is_final && reservation.unheld_in.is_none() && reservation.charged.iter().all(is_held);
+        let kept = if is_simple && reservation.ttl <= SHORT_TTL {
+            SHORT_TTL
+        } else {
+            SETTLEMENT_RETENTION
+        };
+        // Middleware releases a slot for every request, so these records must not pile up.
+        let is_slot = |plan: &PlannedLimit| plan.limit().algorithm == Algorithm::Concurrency;
+        let is_release = is_simple && planned.iter().all(is_slot);
+        let ttl = if is_release { SHORT_TTL } else { reservation.renews_for() + kept };
+        let idempotency = reservation.idempotency(ttl);
+        let mut pending = self.pending_update(now, idempotency, planned, &[], Some(reservation));
+        if self.is_unheld_expired(now, &pending) {
+            // The token may predate a renewal, which the stored progress would show.
+            pending.reads_renewal = true;
+            pending.goal = Progress { used: actual, is_final, ..Progress::default() };
+            return self.continue_update(now, pending, None);
+        }
+        self.begin_update(now, pending, actual, is_final)
+    }
+
+    /// Creates a pending update with no goal yet. `units` applies to reports only, since a reservation has its own
+    /// slots.
+    pub(super) fn pending_update(
+        &self,
+        now: MonoTime,
+        idempotency: Idempotency,
+        mut planned: Vec<PlannedLimit>,
+        units: &[String],
+        reservation: Option<Reservation>,
+    ) -> Box<PendingUpdate> {
+        let holds = reservation.as_ref().map_or(&[][..], |reservation| &reservation.charged);
+        let keys: Vec<Key> =
+            holds.iter().map(|hold| hold.key).chain(planned.iter().map(|plan| plan.key)).collect();
+        let mut parts: Vec<UpdatePart> = Vec::new();
+        for store_shard in keys.iter().map(|key| self.node.store_shard_of(key.caller)) {
+            if parts.iter().any(|part| part.store_shard == store_shard) {
+                continue;
+            }
+            let is_here = |key: Key| self.node.store_shard_of(key.caller) == store_shard;
+            let planned: Vec<_> = planned.extract_if(.., |plan| is_here(plan.key)).collect();
+            let slots = planned.iter().map(|plan| match &reservation {
+                Some(reservation) => reservation.slot_of(plan.key),
+                None => slot_of(units, plan.limit()),
+            });
+            parts.push(UpdatePart {
+                store_shard,
+                slots: slots.collect(),
+                check: PendingCheck::new(Purpose::Report, planned, now),
+                holds: holds.iter().copied().filter(|hold| is_here(hold.key)).collect(),
+                stored: None,
+                is_read: false,
+                kept_without_hold: None,
+                skips_empty_holds: false,
+                is_unanswered: false,
+                unanswered_at_age: Micros::ZERO,
+                uncertain_units: 0,
+                refund: RefundState::Ready,
+                refunded_in: None,
+                short_since: None,
+                result: Default::default(),
+            });
+        }
+        let ends = reservation.as_ref().map(|open| open.ends.max(open.renewed_until));
+        Box::new(PendingUpdate {
+            idempotency,
+            is_repeatable: true,
+            goal: Progress::default(),
+            known: reservation.as_ref().map(Reservation::progress).unwrap_or_default(),
+            ends: ends.unwrap_or_default(),
+            reads_renewal: false,
+            reservation,
+            arrived: now,
+            age_on_arrival: Micros::ZERO,
+            queued: None,
+            windows: Vec::new(),
+            keys,
+            parts,
+            written: 0,
+            tries: 0,
+        })
+    }
+
+    pub(super) fn begin_update(
+        &self,
+        now: MonoTime,
+        mut pending: Box<PendingUpdate>,
+        used: Amounts,
+        is_final: bool,
+    ) -> UpdateStep {
+        self.updates.with(|updates| updates.recall(now, &mut pending));
+        if self.is_unheld_expired(now, &pending) {
+            return UpdateStep::Done(Err(UpdateError::Expired));
+        }
+        let known = pending.known;
+        let writer = self.node.hold_id().0;
+        pending.goal = if known.is_final {
+            Progress { writer, ..known }
+        } else {
+            Progress { used, kept: Amounts::default(), is_final, writer }
+        };
+        for part in &mut pending.parts {
+            part.stored = (known.used.sum() > 0 && !known.is_final).then_some(known);
+        }
+        // Do not overtake a queued update, which may have a write to account for.
+        if let Some(earlier) = self.updates.with(|updates| updates.take_earlier(&pending)) {
+            let later = core::mem::replace(&mut pending, earlier);
+            pending.absorb(&later);
+        }
+        self.continue_update(now, pending, None)
+    }
+
+    /// Returns the next part's command, or the response once all parts are written. The command's deadline counts from
+    /// `reading`, if that is ahead of the store's estimated clock.
+    pub(super) fn continue_update(
+        &self,
+        now: MonoTime,
+        mut pending: Box<PendingUpdate>,
+        reading: Option<StoreTime>,
+    ) -> UpdateStep {
+        if pending.written == pending.parts.len() {
+            return UpdateStep::Done(Ok(self.finish_update(now, *pending)));
+        }
+        pending.tries += 1;
+        let progress = pending.next_progress();
+        let mut operations = self.hold_operations(now, &pending, progress);
+        let may_charge_twice = pending.may_charge_twice(now);
+        let is_refund = pending.is_refund();
+        let part = &mut pending.parts[pending.written];
+        part.set_costs(progress, pending.known);
+        part.uncertain_units = if may_charge_twice { part.take_costs() } else { 0 };
+        let mut reports = self.build_command(&mut part.check, now, reading).operations;
+        self.backdate(part, &pending.windows, &mut reports);
+        // A client that retries a refund replays this response, and expects one reply per limit.
+        if !is_refund {
+            operations.append(&mut reports);
+        }
+
+        let has_refunds = operations.iter().any(|op| matches!(op.op_kind, OpKind::Refund { .. }));
+        part.refunded_in =
+            has_refunds.then(|| self.node.epoch_of(part.store_shard).unwrap_or_default());
+        let change = if pending.reads_renewal || matches!(part.refund, RefundState::InDoubt(_)) {
+            ProgressChange::read_only(progress)
+        } else {
+            ProgressChange { from: part.stored, to: progress }
+        };
+
+        // Further commands must not count as new demand.
+        part.check.is_retry = true;
+        let command = StoreCommand {
+            idempotency: Some(Idempotency { nonce: progress.used.get(0), ..pending.idempotency }),
+            progress: Some(Box::new(change)),
+            ..StoreCommand::new(operations)
+        };
+        UpdateStep::Send(command, pending)
+    }
+
+    /// Moves reports back to the windows in which they were queued. Removes the usage of windows that are no longer
+    /// retained, which nothing could read.
+    fn backdate(
+        &self,
+        part: &mut UpdatePart,
+        windows: &[(Key, WindowId)],
+        reports: &mut [Operation],
+    ) {
+        for (plan, report) in part.check.planned.iter_mut().zip(reports) {
+            let window_id = pinned_window(windows, plan);
+            // The request's date may name a billing period that the region has already left.
+            let is_superseded = window_id.next() == plan.period.earliest;
+            if window_id >= plan.window_id || plan.cost == 0 || is_superseded {
+                continue;
+            }
+
+            if window_id.next() == plan.window_id {
+                plan.window_id = window_id;
+                plan.strict.allocation =
+                    plan.strict.allocation.map(|_| self.escrow.request(plan.limit(), window_id));
+                report.window_id = window_id;
+                report.newest_only = false;
+                // The store evaluates this rule only in a record's newest window.
+                if report.limit_kind.rule().is_some_and(Rule::needs_previous_window) {
+                    report.limit_kind = LimitKind::Count;
+                }
+            } else if plan.limit().bucket().is_none() {
+                // A bucket is still charged, because its level can outlast many windows.
+                plan.cost = 0;
+                report.op_kind = OpKind::Report { cost: 0 };
+            }
+        }
+    }
+
+    /// The operations that end or extend the holds of the next part.
+    fn hold_operations(
+        &self,
+        now: MonoTime,
+        pending: &PendingUpdate,
+        progress: Progress,
+    ) -> Vec<Operation> {
+        let Some(reservation) = &pending.reservation else { return Vec::new() };
+        let part = &pending.parts[pending.written];
+        let kept_before = part.stored.unwrap_or_default().kept;
+        let id = reservation.id;
+        let ttl = reservation.renews_for();
+        let hold = HoldTerms { id, ttl, on_expiry: OnExpiry::Refund };
+        let operation = |charge: &LimitCharge| {
+            if let Some(refund) = self.unheld_refund(now, pending, charge, progress) {
+                return refund;
+            }
+            let plan = part.plan_of(charge.key);
+            let keep = progress.kept.get(charge.slot).saturating_sub(kept_before.get(charge.slot));
+            let op_kind = match plan.filter(|_| part.is_slot(charge.key)) {
+                _ if progress.is_final => OpKind::Settle { hold, keep },
+                None => OpKind::Extend { hold, keep },
+                // A slot stays held, renewed for at most its limit's window length.
+                Some(place) => {
+                    let ttl = hold.ttl.min(place.limit().window.nominal_length());
+                    OpKind::Extend { hold: HoldTerms { ttl, ..hold }, keep: 0 }
+                }
+            };
+            let LimitCharge { key, window_id, .. } = *charge;
+            let clock = self.node.clock.with(|clock| clock.store_offset(now));
+            // The limit may no longer exist.
+            let limit_kind = plan.map_or(LimitKind::Count, |plan| {
+                WindowValidity::of(plan.limit().window, window_id, clock).limit_kind(plan.limit())
+            });
+            let enforce = pending.needs_hold(key);
+            Operation { enforce, ..Operation::new(key, window_id, limit_kind, op_kind) }
+        };
+        part.holds.iter().map(operation).collect()
+    }
+
+    /// Queues a refund of the costs of `planned`. If it may have run, `sent_in` has each limit's epoch at that time.
+    pub(crate) fn queue_refund(
+        &self,
+        now: MonoTime,
+        planned: Vec<PlannedLimit>,
+        idempotency: Idempotency,
+        sent_in: &[StoreEpoch],
+    ) -> Result<(), UpdateError> {
+        let reservation = self.unheld_reservation(now, &planned, Micros::ZERO);
+        let mut pending = self.pending_update(now, idempotency, planned, &[], reservation);
+        for (key, epoch) in pending.keys.iter().zip(sent_in) {
+            for part in pending.parts.iter_mut().filter(|part| part.plan_of(*key).is_some()) {
+                part.is_unanswered = true;
+                part.refund = RefundState::InDoubt(*epoch);
+            }
+        }
+        self.queue_step(now, self.begin_update(now, pending, Amounts::default(), true))
+    }
+
+    pub(crate) fn is_update_due(&self, now: MonoTime) -> bool {
+        let ready = self.node.ready_shards(Lane::Update, now);
+        self.updates.with(|updates| ready.first_in(&updates.order).is_some())
+    }
+
+    /// The next command of a waiting update, if one is due.
+    pub(crate) fn poll_updates(&self, now: MonoTime) -> DueCommand<Box<PendingUpdate>> {
+        let ready = self.node.ready_shards(Lane::Update, now);
+        let pending = self.updates.with(|updates| {
+            let mut pending = updates.take_next(&ready)?;
+            updates.calls += 1;
+            if !pending.is_unanswered() {
+                // A later update may have overtaken it.
+                updates.recall(now, &mut pending);
+            }
+            Some(pending)
+        })?;
+
+        // No client is waiting, so the deadline counts from the latest time at which the command may be sent.
+        let (_, store_time) = self.node.store_clock(now);
+        let sent_by = store_time.map(|time| time + pending.max_queue_time(now));
+        match self.continue_update(now, pending, sent_by) {
+            UpdateStep::Send(command, pending) => Some((command, pending)),
+            UpdateStep::Done(_) => unreachable!("a waiting update has a part that is not written"),
+        }
+    }
+}

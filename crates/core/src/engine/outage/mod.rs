@@ -1,0 +1,11 @@
+//! What happens while the store is down, slow or full? [`fallback`] decides without it, and [`write_back`] later writes
+//! the usage that was admitted.
+//!
+//! - **State:** the charges and refunds that the store has not confirmed.
+//! - **Invariant:** admitted usage is written once while its window is retained, or counted as lost or uncertain.
+//! - **May call:** `decide` and the folders below it.
+
+mod fallback;
+mod store_full;
+pub(crate) mod undo_late_charge;
+pub(crate) mod write_back;
