@@ -1,0 +1,228 @@
+//! Moves queued reports and settlements between nodes, for [handoff](crate::engine::shutdown_handoff).
+
+use alloc::{string::String, vec::Vec};
+
+use bincode::{Decode, Encode};
+
+use super::{PendingUpdate, RefundState, UpdatePart, queue::UpdateQueue};
+use crate::{
+    check::{
+        Reservation,
+        plan::{MAX_CALL_LIMITS, PlannedLimit},
+    },
+    engine::{Engine, PendingUsage, outage::write_back::BATCH_RETENTION},
+    guard::{Guard, GuardFamily},
+    ids::{Caller, Key, Secret, StoreEpoch},
+    policy::{Algorithm, PolicySet, RequestLimit},
+    store::{Amounts, Idempotency, MAX_COUNT, Progress},
+    time::{Anchor, ClusterTime, MonoTime, StoreTime, WindowId},
+};
+
+/// A [`PendingUpdate`] in transit.
+#[derive(Debug, Clone, Encode, Decode)]
+pub(crate) struct HandoffUpdate {
+    idempotency: Idempotency,
+    is_repeatable: bool,
+    reservation_token: Option<String>,
+    goal: Progress,
+    known: Progress,
+    ends: StoreTime,
+    arrived: ClusterTime,
+    limits: Vec<HandoffLimit>,
+    parts: Vec<HandoffPart>,
+}
+
+/// Enough of a [`PlannedLimit`] to find it in another node's policies.
+#[derive(Debug, Clone, Encode, Decode)]
+struct HandoffLimit {
+    key: Key,
+    quota: u64,
+    request_limit: Option<RequestLimit>,
+    /// As written by [`Anchor::pack`].
+    anchor_and_window: u64,
+    slot: usize,
+    unwritten_units: u64,
+}
+
+/// The state of an [`UpdatePart`].
+#[derive(Debug, Clone, Encode, Decode)]
+struct HandoffPart {
+    /// Any of its callers, which identifies the shard.
+    caller: Caller,
+    stored: Option<Progress>,
+    kept_without_hold: Option<Amounts>,
+    is_unanswered: bool,
+    is_written: bool,
+}
+
+impl HandoffLimit {
+    fn new(plan: &PlannedLimit, slot: usize, unwritten: PendingUsage) -> Self {
+        let (policy, index) = plan.policy.without_credit(plan.index);
+        Self {
+            key: plan.key,
+            quota: policy.limit(index).quota,
+            request_limit: policy.of_request.as_deref().cloned(),
+            anchor_and_window: Anchor::pack(plan.period.anchor, unwritten.window_id.0),
+            slot,
+            unwritten_units: unwritten.units,
+        }
+    }
+
+    fn resolve(&self, policies: &PolicySet) -> Option<PlannedLimit> {
+        let requested = self.request_limit.as_ref().and_then(|limit| policies.resolve_again(limit));
+        let (policy, index) = match &requested {
+            Some(policy) if policy.limit(0).id == self.key.limit => (policy, 0),
+            _ => policies.find(self.key.limit, self.quota)?,
+        };
+
+        let (anchor, window_id) = Anchor::unpack(self.anchor_and_window);
+        let plan = PlannedLimit::new(policy, index, self.key.caller, false, 0);
+        Some(PlannedLimit { window_id: WindowId(window_id), ..plan.at_anchor(anchor) })
+    }
+}
+
+impl HandoffPart {
+    fn new(part: &UpdatePart, is_written: bool) -> Option<Self> {
+        let held = part.holds.first().map(|hold| hold.key);
+        let key = held.or(part.check.planned.first().map(|plan| plan.key))?;
+        let UpdatePart { stored, kept_without_hold, is_unanswered, .. } = *part;
+        let is_unanswered = is_unanswered || part.refund != RefundState::Ready;
+        Some(Self { caller: key.caller, stored, kept_without_hold, is_unanswered, is_written })
+    }
+}
+
+impl HandoffUpdate {
+    fn new(pending: &PendingUpdate, secret: &Secret, arrived: ClusterTime) -> Self {
+        let PendingUpdate { mut idempotency, is_repeatable, goal, known, ends, .. } = *pending;
+        // Two nodes may adopt it, and the store must still remember the first write when the second arrives.
+        idempotency.ttl = idempotency.ttl.max(BATCH_RETENTION);
+
+        let mut limits = Vec::new();
+        let mut parts = Vec::new();
+        for (index, part) in pending.parts.iter().enumerate() {
+            let plans = part.check.planned.iter().zip(&part.slots).zip(pending.unwritten_in(part));
+            limits.extend(plans.map(|((plan, slot), usage)| HandoffLimit::new(plan, *slot, usage)));
+            parts.extend(HandoffPart::new(part, index < pending.written));
+        }
+
+        Self {
+            idempotency,
+            is_repeatable,
+            reservation_token: pending.reservation.as_ref().map(|open| open.to_token(secret)),
+            goal,
+            known,
+            ends,
+            arrived,
+            limits,
+            parts,
+        }
+    }
+
+    pub(crate) fn usage(&self) -> Vec<PendingUsage> {
+        let in_doubt =
+            self.reservation_token.is_some() || self.parts.iter().any(|part| part.is_unanswered);
+        let usage = |limit: &HandoffLimit| PendingUsage {
+            key: limit.key,
+            window_id: WindowId(Anchor::unpack(limit.anchor_and_window).1),
+            units: limit.unwritten_units,
+            in_doubt,
+        };
+        self.limits.iter().map(usage).collect()
+    }
+
+    /// The reserved units that only this settlement would refund, summed over its limits.
+    pub(crate) fn pending_refund(&self, policies: &PolicySet, secret: &Secret) -> u64 {
+        let token = self.reservation_token.as_deref().filter(|_| self.goal.is_final);
+        let reservation = token.and_then(|token| Reservation::from_token(token, secret));
+        let Some(reservation) = reservation.filter(|open| open.charge_on_expiry) else { return 0 };
+
+        let is_slot = |key: Key| {
+            let limit = policies.limit(key.limit);
+            limit.is_some_and(|(_, limit)| limit.algorithm == Algorithm::Concurrency)
+        };
+        let holds = reservation.charged.iter().filter(|hold| !is_slot(hold.key));
+        holds
+            .map(|hold| hold.cost.saturating_sub(self.goal.used.get(hold.slot)))
+            .fold(0, u64::saturating_add)
+    }
+
+    fn is_within_bounds(&self) -> bool {
+        let stored = self.parts.iter().filter_map(|part| part.stored);
+        let mut amounts = stored
+            .chain([self.goal, self.known])
+            .flat_map(|progress| [progress.used, progress.kept])
+            .chain(self.parts.iter().filter_map(|part| part.kept_without_hold))
+            .flat_map(|amounts| amounts.0);
+        self.limits.len() <= MAX_CALL_LIMITS && amounts.all(|amount| amount <= MAX_COUNT)
+    }
+}
+
+impl<G: GuardFamily> Engine<G> {
+    pub(crate) fn take_updates(&self, secret: &Secret, now: MonoTime) -> Vec<HandoffUpdate> {
+        let cluster = self.node.cluster_time(now);
+        let pending_updates = self.updates.with(UpdateQueue::take_all);
+        pending_updates
+            .map(|pending| HandoffUpdate::new(&pending, secret, cluster - pending.age(now)))
+            .collect()
+    }
+
+    /// Queues another node's update. Returns the usage that this node cannot write.
+    pub(crate) fn adopt_update(
+        &self,
+        policies: &PolicySet,
+        secret: &Secret,
+        now: MonoTime,
+        handoff: &HandoffUpdate,
+    ) -> Vec<PendingUsage> {
+        let mut lost = handoff.usage();
+        let token = handoff.reservation_token.as_deref();
+        let reservation = token.and_then(|token| Reservation::from_token(token, secret));
+        if reservation.is_some() != token.is_some() || !handoff.is_within_bounds() {
+            return lost;
+        }
+
+        let planned: Vec<_> =
+            handoff.limits.iter().filter_map(|limit| limit.resolve(policies)).collect();
+        lost.retain(|usage| planned.iter().all(|plan| plan.key != usage.key));
+
+        let mut pending = self.pending_update(now, handoff.idempotency, planned, &[], reservation);
+        pending.is_repeatable = handoff.is_repeatable;
+        pending.goal = handoff.goal;
+        pending.queued = Some(handoff.goal);
+        pending.known = handoff.known;
+        pending.ends = handoff.ends;
+        pending.age_on_arrival = self.node.cluster_time(now).since(handoff.arrived);
+        pending.pin_windows();
+        self.restore_parts(&mut pending, handoff);
+
+        if pending.written < pending.parts.len() {
+            self.updates.with(|updates| updates.put_first(pending));
+        }
+        lost
+    }
+
+    fn restore_parts(&self, pending: &mut PendingUpdate, handoff: &HandoffUpdate) {
+        let may_refund = pending.is_unheld() && pending.goal.is_final;
+        for (index, part) in pending.parts.iter_mut().enumerate() {
+            for (plan, slot) in part.check.planned.iter().zip(&mut part.slots) {
+                let limit = handoff.limits.iter().find(|limit| limit.key == plan.key);
+                *slot = limit.map_or(0, |limit| limit.slot);
+            }
+
+            let is_same =
+                |state: &&HandoffPart| self.node.store_shard_of(state.caller) == part.store_shard;
+            let Some(state) = handoff.parts.iter().find(is_same) else { continue };
+            part.stored = state.stored;
+            part.kept_without_hold = state.kept_without_hold;
+            part.is_unanswered = state.is_unanswered;
+            if may_refund && state.is_unanswered {
+                // The epoch of that attempt is not handed off.
+                part.refund = RefundState::InDoubt(StoreEpoch(0));
+            }
+            if state.is_written && pending.written == index {
+                part.result.0 = state.stored.unwrap_or_default();
+                pending.written += 1;
+            }
+        }
+    }
+}

@@ -1,0 +1,310 @@
+//! Updates record usage that is only known after the fact: reports, settlements and queued refunds.
+//!
+//! The store keeps each request's [`Progress`], which commands advance by compare-and-set, charging only the
+//! difference. Updates can therefore be retried on any node and applied in any order.
+//!
+//! An update cannot be denied, so it needs no two-phase commit: each store server gets its own command. Updates are
+//! queued while the store is unavailable.
+
+use alloc::{boxed::Box, string::String, vec::Vec};
+
+use crate::{
+    check::{Decision, LimitCharge, LimitVerdict, PendingCheck, Reservation, plan::PlannedLimit},
+    engine::PendingUsage,
+    ids::{Key, StoreEpoch},
+    policy::Algorithm,
+    store::{Amounts, Idempotency, Progress, StoreCommand, StoreShard},
+    time::{Micros, MonoTime, StoreTime, WindowId},
+};
+
+mod commands;
+pub(crate) mod handoff;
+pub(crate) mod queue;
+mod reply;
+mod response;
+mod without_hold;
+
+/// The next step of a report or settlement.
+#[derive(Debug)]
+pub enum UpdateStep {
+    /// Send the command to the store, then call [`Engine::handle_update`](crate::engine::Engine::handle_update).
+    Send(StoreCommand, Box<PendingUpdate>),
+    /// Return this result to the client.
+    Done(Result<Box<Settlement>, UpdateError>),
+}
+
+/// The result of a report or settlement.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Settlement {
+    /// Units that stay charged for the request so far.
+    pub charged: u64,
+    /// The amount that stays charged in each of the reservation's named units.
+    pub costs: Vec<(String, u64)>,
+    /// The state of the limits after the update. It is `allowed` if capacity remains and `degraded` if the update was
+    /// queued. It includes the reservation if that is still open.
+    pub decision: Decision,
+}
+
+impl Settlement {
+    /// Returns a settlement without named units, for test doubles.
+    #[doc(hidden)]
+    pub const fn new(charged: u64, decision: Decision) -> Self {
+        Self { charged, costs: Vec::new(), decision }
+    }
+}
+
+/// Why a report or a settlement was not accepted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UpdateError {
+    /// The reservation has expired, or belongs to another region.
+    Expired,
+    /// The idempotency key was already used for a different request.
+    IdempotencyMismatch,
+    /// The node's update queue is full.
+    Full,
+}
+
+/// An update in flight. Hand it back with the store's result exactly once.
+#[derive(Debug)]
+#[must_use = "an update is counted only once the pending call is completed"]
+pub struct PendingUpdate {
+    idempotency: Idempotency,
+    /// Whether the client can repeat it under the same ID.
+    is_repeatable: bool,
+    reservation: Option<Reservation>,
+    /// The progress that the client sent. Each part computes its own `kept`.
+    goal: Progress,
+    /// The progress that was charged before, as far as the node knows. The store may have lost it.
+    known: Progress,
+    /// The latest known end of the reservation.
+    ends: StoreTime,
+    /// Whether the command in flight only reads when the reservation was last renewed.
+    reads_renewal: bool,
+    arrived: MonoTime,
+    /// How long it had already waited at other nodes, if it was handed off.
+    age_on_arrival: Micros,
+    /// The latest goal that was queued and acknowledged to the client.
+    queued: Option<Progress>,
+    /// The windows in which its latest usage was queued. Empty until then.
+    windows: Vec<(Key, WindowId)>,
+    /// The keys in response order.
+    keys: Vec<Key>,
+    parts: Vec<UpdatePart>,
+    /// How many parts are written.
+    written: usize,
+    /// Attempts at the next part since the update last left the queue.
+    tries: u8,
+}
+
+/// The limits of an update whose records are on one server.
+#[derive(Debug)]
+struct UpdatePart {
+    store_shard: StoreShard,
+    check: PendingCheck,
+    /// The slot for each limit in the check.
+    slots: Vec<usize>,
+    /// The reservation's charges, including those of limits that no longer exist.
+    holds: Vec<LimitCharge>,
+    /// The progress that the store is expected to have.
+    stored: Option<Progress>,
+    /// Whether the store has confirmed `stored`.
+    is_read: bool,
+    /// If the store no longer has the holds, the held units that stay charged.
+    kept_without_hold: Option<Amounts>,
+    /// Set once the reservation is known to be open although the store has evicted an empty hold.
+    skips_empty_holds: bool,
+    /// Whether a command got no reply. If the store applied it, no node has seen the result.
+    is_unanswered: bool,
+    /// The update's age when the first such command was built. Zero if that happened at another node.
+    unanswered_at_age: Micros,
+    /// Units that the last command left out, because they may have been charged already.
+    uncertain_units: u64,
+    refund: RefundState,
+    /// If the last command has refunds, the newest epoch known when it was built.
+    refunded_in: Option<StoreEpoch>,
+    /// When the store first had too little usage for the refunds.
+    short_since: Option<MonoTime>,
+    /// The progress and the verdicts, once it is written.
+    result: (Progress, Vec<LimitVerdict>),
+}
+
+/// Whether the refunds of an update's part may be sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RefundState {
+    /// The store has not applied them, or would recognize a duplicate.
+    Ready,
+    /// They may have run in this epoch or a later one, so the next command only reads the stored progress.
+    InDoubt(StoreEpoch),
+    /// They may have run, and the store can no longer tell.
+    Abandoned,
+}
+
+impl UpdatePart {
+    fn plan_of(&self, key: Key) -> Option<&PlannedLimit> {
+        self.check.planned.iter().find(|plan| plan.key == key)
+    }
+
+    fn is_slot(&self, key: Key) -> bool {
+        self.plan_of(key).is_some_and(|plan| plan.limit().algorithm == Algorithm::Concurrency)
+    }
+
+    /// Whether a hold has nothing to refund: its estimate was 0, or partial settlements have used it up.
+    fn is_empty_hold(&self, key: Key) -> bool {
+        // A concurrency slot stays taken, however much the request has used.
+        let kept = self.stored.filter(|_| !self.is_slot(key)).unwrap_or_default().kept;
+        self.holds.iter().any(|hold| hold.key == key && hold.cost <= kept.get(hold.slot))
+    }
+
+    /// Sets each limit's cost to zero, and returns their previous sum.
+    fn take_costs(&mut self) -> u64 {
+        self.check.planned.iter_mut().map(|plan| core::mem::take(&mut plan.cost)).sum()
+    }
+
+    /// Sets each limit's cost to the usage beyond the reservation that has not been charged yet.
+    fn set_costs(&mut self, progress: Progress, known: Progress) {
+        let stored = self.stored.unwrap_or_default();
+        for (plan, &slot) in self.check.planned.iter_mut().zip(&self.slots) {
+            let reserved = reserved_of(&self.holds, plan.key);
+            let beyond = |progress: Progress| {
+                progress.used.get(slot).saturating_sub(progress.kept.get(slot).min(reserved))
+            };
+            plan.cost = match plan.limit().algorithm {
+                Algorithm::Concurrency => 0,
+                _ => beyond(progress).saturating_sub(beyond(stored).max(beyond(known))),
+            };
+        }
+    }
+}
+
+fn pinned_window(windows: &[(Key, WindowId)], plan: &PlannedLimit) -> WindowId {
+    windows.iter().find(|(key, _)| *key == plan.key).map_or(plan.window_id, |(_, id)| *id)
+}
+
+fn reserved_of(holds: &[LimitCharge], key: Key) -> u64 {
+    holds.iter().find(|hold| hold.key == key).map_or(0, |hold| hold.cost)
+}
+
+impl PendingUpdate {
+    fn reserved(&self) -> Amounts {
+        self.reservation.as_ref().map(Reservation::reserved).unwrap_or_default()
+    }
+
+    /// Records the planned windows, so that the usage counts in them however long it waits.
+    fn pin_windows(&mut self) {
+        if self.windows.is_empty() {
+            let plans = self.parts.iter().flat_map(|part| &part.check.planned);
+            self.windows = plans.map(|plan| (plan.key, plan.window_id)).collect();
+        }
+    }
+
+    /// For each limit of a part, the usage that was acknowledged to the client but is not written.
+    fn unwritten_in(&self, part: &UpdatePart) -> impl Iterator<Item = PendingUsage> {
+        let acknowledged = self.queued.unwrap_or_default().used;
+        let written = self.known.used.max(part.stored.unwrap_or_default().used);
+        part.check.planned.iter().zip(&part.slots).map(move |(plan, &slot)| PendingUsage {
+            key: plan.key,
+            window_id: pinned_window(&self.windows, plan),
+            units: match plan.limit().algorithm {
+                Algorithm::Concurrency => 0,
+                _ => acknowledged.get(slot).saturating_sub(written.get(slot)),
+            },
+            in_doubt: part.is_unanswered || self.reservation.is_some(),
+        })
+    }
+
+    fn unwritten(&self) -> impl Iterator<Item = PendingUsage> {
+        self.parts[self.written..].iter().flat_map(|part| self.unwritten_in(part))
+    }
+
+    /// Its unwritten usage, and an empty entry for each window in which it may refund a hold.
+    fn pending(&self) -> impl Iterator<Item = PendingUsage> {
+        let holds = self.parts[self.written..].iter().flat_map(|part| &part.holds);
+        self.unwritten().chain(holds.map(|&LimitCharge { key, window_id, .. }| PendingUsage {
+            key,
+            window_id,
+            units: 0,
+            in_doubt: true,
+        }))
+    }
+
+    /// The time since the client sent it.
+    fn age(&self, now: MonoTime) -> Micros {
+        now.since(self.arrived) + self.age_on_arrival
+    }
+
+    /// Takes over the goal of another update of the same request.
+    fn absorb(&mut self, other: &Self) {
+        let latest = self.arrived.max(other.arrived);
+        if other.age(latest) > self.age(latest) {
+            self.arrived = other.arrived;
+            self.age_on_arrival = other.age_on_arrival;
+        }
+        self.ends = self.ends.max(other.ends);
+        if !self.goal.is_final {
+            let used = self.goal.used.max(other.goal.used);
+            if used != self.goal.used {
+                self.windows.clone_from(&other.windows);
+            }
+            self.goal.used = used;
+            self.goal.is_final = other.goal.is_final;
+            self.written = 0;
+        }
+        if !self.is_unanswered() && other.known.used.sum() > self.known.used.sum() {
+            self.known = other.known;
+        }
+    }
+
+    /// Whether the store may have applied the next part without replying, and forgotten its key since.
+    fn may_charge_twice(&self, now: MonoTime) -> bool {
+        let part = &self.parts[self.written];
+        part.is_unanswered && self.age(now) >= part.unanswered_at_age + self.idempotency.ttl
+    }
+
+    fn is_unanswered(&self) -> bool {
+        self.parts.iter().any(|part| part.is_unanswered)
+    }
+
+    /// The progress that the next part's command will store. Usage only grows, so a late update cannot roll it back.
+    fn next_progress(&self) -> Progress {
+        let part = &self.parts[self.written];
+        let used = self.goal.used.max(self.known.used).max(part.stored.unwrap_or_default().used);
+        let kept = part.kept_without_hold.unwrap_or(used.min(self.reserved()));
+        Progress { used, kept, ..self.goal }
+    }
+
+    /// Whether a command fails without this hold. A slot may expire before the rest of its reservation.
+    fn needs_hold(&self, key: Key) -> bool {
+        let part = &self.parts[self.written];
+        if self.is_unheld()
+            || part.kept_without_hold.is_some()
+            || (part.skips_empty_holds && part.is_empty_hold(key))
+        {
+            return false;
+        }
+        if !part.is_slot(key) {
+            return true;
+        }
+
+        // A reservation that holds only concurrency slots expires when its last slot does.
+        let window =
+            |part: &UpdatePart, key| Some(part.plan_of(key)?.limit().window.nominal_length());
+        let own_window = window(part, key);
+        self.parts.iter().all(|part| {
+            part.holds
+                .iter()
+                .all(|hold| part.is_slot(hold.key) && window(part, hold.key) <= own_window)
+        })
+    }
+
+    /// Restarts the reservation's TTL.
+    fn renew(&mut self, at: StoreTime) {
+        if let Some(reservation) = &self.reservation {
+            self.ends = self.ends.max(at + reservation.renews_for());
+        }
+    }
+
+    fn is_unheld(&self) -> bool {
+        self.reservation.as_ref().is_some_and(|open| open.unheld_in.is_some())
+    }
+}

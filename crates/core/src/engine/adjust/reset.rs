@@ -1,0 +1,297 @@
+//! Resets: refunds of all the usage that one region has seen of a caller, in a named window.
+//!
+//! A reset takes two store calls. The first refunds the local usage and reads the record. The second merges the other
+//! regions' entries back with `refunded` raised to `used`, along with a tombstone for any ban. Both replicate like any
+//! other change, so a reset that arrives late, twice, or together with another one never refunds later usage.
+//!
+//! Regional limits and bucket levels do not converge that way. Other regions repeat those resets on a best-effort
+//! message; see [`CallerReset::needs_message`].
+
+use alloc::vec::Vec;
+
+use crate::{
+    engine::{Engine, StoreResult},
+    guard::GuardFamily,
+    ids::{Caller, Key, LimitId},
+    node_tables::{CallTime, Change, Extent, Observation, RecordWindow, ReplySource},
+    policy::{Algorithm, Limit, LimitSpec, PolicySet, Scope},
+    store::{
+        BanTombstone, Counts, Entries, Entry, OpKind, Operation, OperationReply, StoreCommand,
+        StoreReply,
+    },
+    time::{Anchor, ClusterTime, Micros, MonoTime, Window, WindowId},
+};
+
+/// An older reset is not applied, since it would refund later usage.
+const MAX_RESET_AGE: Micros = Micros::from_secs(5);
+/// Copies of a ban end at slightly different times, and a region may ban the caller again before the refunds arrive.
+const BAN_MARGIN: Micros = Micros::from_secs(1);
+
+/// A request to reset one caller under one limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CallerReset {
+    /// When it was requested. Together with `anchor`, this names the window.
+    pub at: ClusterTime,
+    /// The caller.
+    pub caller: Caller,
+    /// The limit.
+    pub limit: LimitId,
+    /// The caller's billing date, if the limit has `anchor`.
+    pub anchor: Option<Anchor>,
+}
+
+impl CallerReset {
+    /// Whether other regions must repeat this reset, because replication does not carry all of it.
+    pub fn needs_message(&self, policies: &PolicySet) -> bool {
+        let policies = &*policies.for_key(self.key(), None);
+        policies.versions_of_limit(self.limit).any(|limit| !converges(policies, limit))
+    }
+
+    const fn key(&self) -> Key {
+        Key { caller: self.caller, limit: self.limit }
+    }
+
+    /// The windows to refund, newest first.
+    fn windows(&self, limit: &Limit, now: ClusterTime) -> Vec<WindowId> {
+        let current = limit.window.id_at(now);
+        let named = limit.window.id_at(self.at.min(now));
+        let mut windows: Vec<_> = match limit.algorithm {
+            Algorithm::FixedWindow => [named].into(),
+            Algorithm::SlidingWindow => [named, named.previous()].into(),
+            // Levels, logs and slots span windows, and are cleared as a whole.
+            Algorithm::SlidingLog
+            | Algorithm::TokenBucket(_)
+            | Algorithm::LeakyBucket(_)
+            | Algorithm::Concurrency => [current].into(),
+        };
+        windows.retain(|window_id| *window_id >= current.previous());
+        windows
+    }
+}
+
+/// Whether replication alone resets a limit in the other regions.
+fn converges(policies: &PolicySet, limit: &Limit) -> bool {
+    let is_window = limit.algorithm.is_window_counter();
+    limit.scope == Scope::Global && (is_window || ban_length(policies, limit).is_some())
+}
+
+/// The length of new bans, if `limit` is a ban's bucket.
+fn ban_length(policies: &PolicySet, limit: &Limit) -> Option<Micros> {
+    let (policy, _) = policies.limit(limit.id)?;
+    policy.ban_length(limit).map(Window::nominal_length)
+}
+
+/// The next step of a reset.
+#[derive(Debug)]
+#[must_use = "a reset is replicated only once the pending call is completed"]
+pub enum ResetStep {
+    /// Send the command to the store, and pass the result to [`Resets::handle`].
+    Send(StoreCommand, PendingReset),
+    /// The local store has the whole reset.
+    Done,
+    /// The reset is too old, or the store did not confirm all of it.
+    Failed,
+}
+
+/// A reset's pending store call.
+#[derive(Debug)]
+pub struct PendingReset {
+    phase: Phase,
+    caller: Caller,
+    sent_at: MonoTime,
+}
+
+#[derive(Debug)]
+enum Phase {
+    Refund(Vec<Target>),
+    Merge(Vec<Change>),
+}
+
+/// One window of one record that a reset covers.
+#[derive(Debug)]
+struct Target {
+    key: Key,
+    window_id: WindowId,
+    /// `None` for a concurrency limit.
+    spec: Option<LimitSpec>,
+    ban_length: Option<Micros>,
+    has_events: bool,
+    /// Whether the region that received the request writes this record's entries instead.
+    is_merged_elsewhere: bool,
+}
+
+impl Target {
+    fn record(&self) -> Option<RecordWindow> {
+        Some(RecordWindow { key: self.key, spec: self.spec?, window_id: self.window_id })
+    }
+
+    /// The merge that completes the reset, given the reply to its first call.
+    fn change(&self, reply: &OperationReply, now: ClusterTime) -> Option<Change> {
+        let spec = self.spec.filter(|_| !self.is_merged_elsewhere)?;
+        let mut entries = Entries::new();
+
+        for entry in reply.entries.of(self.window_id).filter(|entry| entry.counts.net() > 0) {
+            let counts = Counts { refunded: entry.counts.used, ..entry.counts };
+            entries.merge(Entry { counts, ..*entry });
+        }
+        if self.has_events {
+            let generation = reply.entries.reset_generation(self.window_id) + 1;
+            entries.merge(Entry::reset_marker(self.window_id, generation));
+        }
+        if let Some(length) = self.ban_length
+            && let Some(ban) = reply.status.filter(|status| status.used > 0)
+        {
+            let earliest = now + ban.reset - BAN_MARGIN;
+            let latest = now + ban.reset.max(length) + BAN_MARGIN;
+            entries.merge(BanTombstone { ends: earliest..latest }.to_entry(self.window_id));
+        }
+
+        (!entries.is_empty()).then(|| Change::copy(self.key.caller, spec, self.window_id, &entries))
+    }
+}
+
+/// Applies resets to the local store.
+pub struct Resets<'a, G: GuardFamily> {
+    pub(crate) engine: &'a Engine<G>,
+}
+
+impl<G: GuardFamily> Resets<'_, G> {
+    /// Starts to reset every version of a limit, and its ban. `is_origin` is false for another region's message.
+    pub fn begin(
+        &self,
+        policies: &PolicySet,
+        now: MonoTime,
+        reset: CallerReset,
+        is_origin: bool,
+    ) -> ResetStep {
+        let cluster = self.engine.node.cluster_time(now);
+        if cluster.since(reset.at) > MAX_RESET_AGE {
+            return ResetStep::Failed;
+        }
+
+        let policies = &*policies.for_key(reset.key(), None);
+        let mut operations = Vec::new();
+        let mut targets = Vec::<Target>::new();
+        for limit in policies.versions_of_limit(reset.limit) {
+            let key = Key { caller: reset.caller, limit: limit.id };
+            let is_planned = targets.iter().any(|target| target.key == key);
+            if is_planned || (!is_origin && converges(policies, limit)) {
+                continue;
+            }
+
+            let limit = &*limit.at_anchor(reset.anchor);
+            for window_id in reset.windows(limit, cluster) {
+                let target = Target {
+                    key,
+                    window_id,
+                    spec: self.spec(key, limit),
+                    ban_length: ban_length(policies, limit),
+                    has_events: !limit.notify.is_empty(),
+                    is_merged_elsewhere: !is_origin && limit.scope == Scope::Global,
+                };
+                operations.push(self.operation(now, limit, &target));
+                targets.push(target);
+            }
+        }
+        send(operations, Phase::Refund(targets), reset.caller, now)
+    }
+
+    /// Prefers the cached spec, since a reset does not know the caller's quota.
+    fn spec(&self, key: Key, limit: &Limit) -> Option<LimitSpec> {
+        let cached = self.engine.node.with_shard(key, |shard| Some(shard.cache.get(&key)?.spec));
+        self.engine.node.spec_of(limit).map(|spec| cached.unwrap_or(spec))
+    }
+
+    fn operation(&self, now: MonoTime, limit: &Limit, target: &Target) -> Operation {
+        // A ban is only read here. Its tombstone lifts it, atomically with the remaining refunds.
+        let op_kind = if target.ban_length.is_some() { OpKind::Peek } else { OpKind::Reset };
+        let operation =
+            self.engine.refund_operation(now, limit, target.key, target.window_id, op_kind);
+        let not_after = operation.not_after.min(self.engine.refund_deadline(now));
+        // A quota of 0 keeps the one that the record has.
+        Operation { quota: 0, not_after, ..operation }
+    }
+
+    /// Handles the result of a reset's command.
+    pub fn handle(&self, now: MonoTime, pending: PendingReset, result: &StoreResult) -> ResetStep {
+        let PendingReset { phase, caller, sent_at } = pending;
+        let time = self.engine.node.call_time(sent_at, now);
+        let replies = match result {
+            Ok(StoreReply::Done { operations, epoch, .. }) => {
+                self.engine.restore.handle_epoch(self.engine.node.store_shard_of(caller), *epoch);
+                &operations[..]
+            }
+            _ => &[],
+        };
+
+        match phase {
+            Phase::Refund(targets) => self.handle_refunds(time, caller, &targets, replies),
+            Phase::Merge(changes) => self.handle_merges(time, changes, replies),
+        }
+    }
+
+    fn handle_refunds(
+        &self,
+        time: CallTime,
+        caller: Caller,
+        targets: &[Target],
+        replies: &[OperationReply],
+    ) -> ResetStep {
+        let mut changes = Vec::new();
+        let mut confirmed = 0;
+        for (target, reply) in targets.iter().zip(replies) {
+            let refunded = target.record().filter(|_| target.ban_length.is_none());
+            let is_current = refunded
+                .is_none_or(|record| self.engine.denials.observe_refund(time, record, reply));
+            if is_current && reply.passes {
+                self.engine.denials.track_refund(time.now, &target.key);
+                changes.extend(target.change(reply, time.cluster));
+                confirmed += 1;
+            }
+        }
+
+        if confirmed < targets.len() {
+            // The store may have applied refunds that no node has replicated.
+            for record in targets.iter().filter_map(Target::record) {
+                self.engine.records.refresh_at(time.now, record);
+            }
+            return ResetStep::Failed;
+        }
+
+        let merges = changes.iter().map(|change| {
+            self.engine.records.merge_operation(change, false, Micros::ZERO, time.now)
+        });
+        send(merges.collect(), Phase::Merge(changes), caller, time.now)
+    }
+
+    fn handle_merges(
+        &self,
+        time: CallTime,
+        changes: Vec<Change>,
+        replies: &[OperationReply],
+    ) -> ResetStep {
+        let source = ReplySource::Change(Extent::All);
+        let mut step = ResetStep::Done;
+        for (index, change) in changes.into_iter().enumerate() {
+            let record = change.record();
+            self.engine.denials.track_refund(time.now, &record.key);
+
+            let is_merged = replies.get(index).is_some_and(|reply| {
+                self.engine.records.observe(&Observation { record, reply, source, time }, None)
+            });
+            if !is_merged {
+                // Merges are idempotent, so this one can finish in the background.
+                self.engine.records.queue_for_all(change);
+                step = ResetStep::Failed;
+            }
+        }
+        step
+    }
+}
+
+fn send(operations: Vec<Operation>, phase: Phase, caller: Caller, sent_at: MonoTime) -> ResetStep {
+    if operations.is_empty() {
+        return ResetStep::Done;
+    }
+    ResetStep::Send(StoreCommand::new(operations), PendingReset { phase, caller, sent_at })
+}

@@ -1,0 +1,61 @@
+//! Bans callers who exceed a limit with `ban`, and enforces cached bans during store outages.
+
+use crate::{
+    check::{LimitVerdict, PendingCheck, Purpose, plan::PlannedLimit},
+    engine::{NodeState, StoreSync},
+    guard::GuardFamily,
+    node_tables::{Change, TableShard},
+    store::{Entry, OperationReply},
+    time::{ClusterTime, Micros, Window},
+};
+
+/// Starts any bans that a store reply triggers, and turns their verdicts into denials.
+///
+/// A ban is merged rather than charged, so the higher level wins. Concurrent bans in several regions therefore do not
+/// add up.
+pub(crate) fn begin<G: GuardFamily>(
+    node: &NodeState<G>,
+    records: &StoreSync<G>,
+    now: ClusterTime,
+    (pending, replies): (&PendingCheck, &[OperationReply]),
+    limits: &mut [LimitVerdict],
+) {
+    for (at, plan) in pending.planned.iter().enumerate().filter(|(_, plan)| plan.policy.is_ban()) {
+        let has_exceeded = |(verdict, reply): (&LimitVerdict, &OperationReply)| {
+            // Exclude reservations, which are mostly refunded. Those in other regions look like usage, so exclude
+            // remote usage too if the caller is reserving.
+            let held = reply.holds.as_ref().map_or(0, |holds| holds.amount)
+                + pending.reserve.map_or(0, |_| reply.others);
+            let needed = verdict.cost.max(1);
+            let capacity = verdict.limit().capacity();
+            let is_used_up = verdict.used.saturating_sub(held) + needed > capacity;
+            let could_pass = needed <= capacity;
+            let (policy, _) = verdict.policy.without_credit(verdict.index);
+            !verdict.allowed
+                && is_used_up
+                && could_pass
+                && limits[at].is_ban_of(verdict)
+                && policy.may_start_ban(verdict.limit())
+        };
+        // An active ban denies the check but is not extended.
+        let is_due = pending.purpose == Purpose::Charge
+            && limits[at].allowed
+            && limits.iter().zip(replies).any(has_exceeded);
+        let Some(spec) = node.spec_of(plan.limit()).filter(|_| is_due) else { continue };
+        let Some(ttl) = plan.limit().ban.map(Window::nominal_length) else { continue };
+        let mark = [Entry::ban_marker(plan.window_id)].into_iter().collect();
+        let change = Change::copy(plan.key.caller, spec, plan.window_id, &mark);
+        records.queue_for_all(Change { empty_at: now + ttl, ..change });
+        limits[at].set_banned(ttl);
+    }
+}
+
+/// The time left on a ban, according to the node's cache.
+pub(crate) fn cached<G: GuardFamily>(
+    node: &NodeState<G>,
+    plan: &PlannedLimit,
+    now: ClusterTime,
+) -> Micros {
+    let ends = |shard: &mut TableShard| shard.cache.get(&plan.key).map(|record| record.empty_at);
+    node.with_shard(plan.key, ends).map_or(Micros::ZERO, |ends| ends.since(now))
+}

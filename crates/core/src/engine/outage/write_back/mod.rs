@@ -1,0 +1,445 @@
+//! Write-back: writes the usage that this node admitted while its store was unavailable.
+//!
+//! Each batch is retried under one idempotency key until the store responds, so it counts exactly once unless the store
+//! loses the key. A batch is only finished once its counts are cached, since a failover may lose them.
+
+use alloc::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+    vec::Vec,
+};
+
+use crate::{
+    check::{PendingCheck, plan::PlannedLimit},
+    engine::{
+        DueCommand, LossCause, NodeState, Peers, PendingUsage, StoreResult, StoreSync,
+        state::{
+            lost_usage::total_units,
+            store_pacer::{Lane, MAX_QUEUE_TIME, Pace, ReadyShards},
+        },
+    },
+    guard::{Guard, GuardFamily},
+    ids::StoreEpoch,
+    memory,
+    node_tables::{CallTime, Extent, Observation, ReplySource, UnwrittenSum},
+    store::{
+        Idempotency, LimitKind, MAX_CALL_COST, OpKind, Operation, StoreCommand, StoreReply,
+        StoreShard,
+    },
+    store_guard::StoreFailure,
+    time::{ClusterTime, Micros, MonoTime, StoreTime},
+};
+
+pub(crate) mod handoff;
+mod round_robin;
+
+/// The maximum number of sums per command, which each cost at least 1.
+const MAX_OPERATIONS: usize = MAX_CALL_COST as usize;
+/// How many commands' worth of expired sums one poll may discard.
+const MAX_TURNS: usize = 32;
+/// The maximum number of checks queued under their own idempotency keys. Further ones count as uncertain.
+const MAX_KEYED_BATCHES: usize = 4_096;
+/// How long the store remembers a batch.
+pub(crate) const BATCH_RETENTION: Micros = Micros::from_secs(600);
+
+/// Sums for one store shard, written atomically.
+#[derive(Debug)]
+pub(crate) struct SumBatch {
+    idempotency: Idempotency,
+    sums: Vec<UnwrittenSum>,
+    /// Set if the store reported a duplicate. That reply has no counts, so the next command reads them.
+    stored: Option<StoredBatch>,
+    /// The first time that the store may have applied it without replying.
+    in_doubt: Option<MonoTime>,
+    /// From this time on, the store must reject the current attempt, since it may have forgotten an earlier one.
+    deadline: Option<StoreTime>,
+}
+
+/// The epoch in which the store confirmed a batch, and when its idempotency key expires.
+#[derive(Debug, Clone, Copy)]
+struct StoredBatch {
+    epoch: StoreEpoch,
+    expires: StoreTime,
+}
+
+/// The action to take after a batch's command.
+#[derive(Debug, Clone, Copy)]
+enum BatchStep {
+    End,
+    /// The store rejected the batch's only sum.
+    Lose,
+    /// Nothing was written. Split the batch so that one bad record does not block the rest.
+    Split,
+    /// Resend the same command after a pause.
+    Retry,
+    /// Switch between writing and reading back, and send immediately.
+    Send(Option<StoredBatch>),
+}
+
+impl SumBatch {
+    fn new(idempotency: Idempotency, sums: Vec<UnwrittenSum>, in_doubt: Option<MonoTime>) -> Self {
+        Self { idempotency, sums, stored: None, in_doubt, deadline: None }
+    }
+
+    /// Whether a client's retry replays the stored response, which then needs exactly one operation per limit.
+    const fn has_client_key(&self) -> bool {
+        self.idempotency.fingerprint != 0
+    }
+
+    fn next_after(&self, result: &StoreResult) -> BatchStep {
+        // A store in a new epoch may have lost the batch. Resending is safe until the idempotency key expires.
+        let may_be_lost = |reply: &StoreReply| {
+            self.stored
+                .is_some_and(|local| local.epoch != reply.epoch() && reply.now() < local.expires)
+        };
+        match result {
+            Ok(StoreReply::Repeated { epoch, first, .. }) => {
+                let expires = first.at + self.idempotency.ttl;
+                BatchStep::Send(Some(StoredBatch { epoch: *epoch, expires }))
+            }
+            Ok(reply) if may_be_lost(reply) => BatchStep::Send(None),
+            Ok(StoreReply::Done { .. }) => BatchStep::End,
+            // Splitting would write the sums again under new keys.
+            Ok(reply) if self.deadline.is_some_and(|at| at <= reply.now()) => BatchStep::Retry,
+            Ok(_) | Err(StoreFailure::Record | StoreFailure::Full) => match self.stored {
+                Some(_) => BatchStep::End,
+                None if self.sums.len() == 1 => BatchStep::Lose,
+                None => BatchStep::Split,
+            },
+            Err(_) => BatchStep::Retry,
+        }
+    }
+}
+
+/// The batches that wait for the store.
+#[derive(Debug, Default)]
+pub(crate) struct WriteBackQueue {
+    batches: VecDeque<SumBatch>,
+    /// The store shards that may have unbatched sums.
+    unbatched: BTreeMap<StoreShard, round_robin::RoundRobin>,
+    last_batched: Option<StoreShard>,
+    calls: usize,
+}
+
+impl WriteBackQueue {
+    /// Whether anything is not written yet.
+    pub(crate) fn has_work(&self) -> bool {
+        !self.unbatched.is_empty() || self.calls > 0 || !self.batches.is_empty()
+    }
+
+    /// Picks a ready shard round robin. Expired sums make no calls, so the pacer would never end their shard's turn.
+    fn next_unbatched(&mut self, ready: &ReadyShards) -> Option<StoreShard> {
+        let shards = self.unbatched.keys().copied().filter(|shard| ready.contains(*shard));
+        self.last_batched = Some(shards.min_by_key(|shard| Some(*shard) <= self.last_batched)?);
+        self.last_batched
+    }
+
+    pub(crate) fn memory_bytes(&self) -> usize {
+        memory::of_queue(&self.batches)
+            + self.batches.iter().map(|batch| memory::of_vec(&batch.sums)).sum::<usize>()
+    }
+}
+
+/// Writes sums of admissions in batches.
+pub(crate) struct WriteBack<G: GuardFamily> {
+    node: Arc<NodeState<G>>,
+    peers: Arc<Peers<G>>,
+    records: Arc<StoreSync<G>>,
+    pub(crate) queue: G::GuardOf<WriteBackQueue>,
+}
+
+impl<G: GuardFamily> WriteBack<G> {
+    pub(crate) fn new(
+        node: Arc<NodeState<G>>,
+        peers: Arc<Peers<G>>,
+        records: Arc<StoreSync<G>>,
+    ) -> Self {
+        Self { queue: Guard::new(WriteBackQueue::default()), node, peers, records }
+    }
+
+    /// The units that an admitted check adds to the limits that it `passes`.
+    pub(crate) fn of_check(
+        &self,
+        cluster: ClusterTime,
+        pending: &PendingCheck,
+        passes: &[bool],
+    ) -> Vec<UnwrittenSum> {
+        let nodes = self.peers.live_nodes();
+        let sums = pending.planned.iter().zip(passes).filter_map(|(plan, passes)| {
+            let spec =
+                self.node.spec_of(plan.limit()).filter(|spec| *passes && !spec.is_strict())?;
+            let key = plan.key;
+            let window_id = plan.window_id;
+            let units = plan.cost;
+            let sum = UnwrittenSum { key, spec, window_id, units, empty_at: cluster, nodes };
+            (units > 0).then_some(sum)
+        });
+        sums.collect()
+    }
+
+    /// Queues the units of a check that was admitted without the store. If it `may_be_charged` already, they can only
+    /// be written under its idempotency key. Returns false if that is impossible.
+    pub(crate) fn add(
+        &self,
+        now: MonoTime,
+        pending: &PendingCheck,
+        passes: &[bool],
+        may_be_charged: bool,
+    ) -> bool {
+        let cluster = self.node.cluster_time(now);
+        let mut sums = self.of_check(cluster, pending, passes);
+        // The batch can stand in for the check only if it has all its charges and starts with the same key on the same
+        // server.
+        let store_shard = |plan: &PlannedLimit| self.node.store_shard_of(plan.key.caller);
+        let is_one_step = sums.len() == pending.planned.iter().filter(|plan| plan.cost > 0).count()
+            && pending.planned.first().is_some_and(|first| first.cost > 0)
+            && pending
+                .planned
+                .windows(2)
+                .all(|pair| store_shard(&pair[0]) == store_shard(&pair[1]));
+        // A client that retries a reservation expects a hold, which a batch does not make.
+        let is_repeated = may_be_charged && is_one_step && pending.reserve.is_none();
+        self.queue.with(|queue| {
+            let idempotency = pending
+                .idempotency
+                .filter(|_| is_repeated && queue.batches.len() < MAX_KEYED_BATCHES);
+            if may_be_charged && idempotency.is_none() {
+                return false;
+            }
+
+            sums.retain_mut(|sum| {
+                let has_capacity = self.node.add_unwritten(sum, idempotency.is_some(), cluster);
+                if !has_capacity {
+                    self.node.record_lost(LossCause::Overflow, [sum.usage(idempotency.is_some())]);
+                }
+                has_capacity
+            });
+            match idempotency {
+                Some(idempotency) if !sums.is_empty() => {
+                    let batch = SumBatch::new(idempotency, sums, Some(pending.sent_at));
+                    queue.batches.push_back(batch);
+                }
+                _ => {
+                    for sum in &sums {
+                        queue.unbatched.entry(self.store_shard_of(sum)).or_default();
+                    }
+                }
+            }
+            true
+        })
+    }
+
+    pub(crate) fn is_due(&self, now: MonoTime) -> bool {
+        let ready = self.node.ready_shards(Lane::Sums, now);
+        self.queue.with(|queue| {
+            ready.first_in(&queue.unbatched).is_some() || self.next_batch(queue, &ready).is_some()
+        })
+    }
+
+    /// The position of the first batch for a ready shard.
+    fn next_batch(&self, queue: &WriteBackQueue, ready: &ReadyShards) -> Option<usize> {
+        if ready.is_empty() {
+            return None;
+        }
+        queue.batches.iter().position(|batch| ready.contains(self.store_shard_of(&batch.sums[0])))
+    }
+
+    /// The next command that writes sums, if one is due.
+    pub(crate) fn poll(&self, now: MonoTime) -> DueCommand<SumBatch> {
+        let ready = self.node.ready_shards(Lane::Sums, now);
+        let mut batch = self.queue.with(|queue| {
+            let index = self.next_batch(queue, &ready).or_else(|| {
+                let end = queue.batches.len();
+                for _ in 0..MAX_TURNS {
+                    let store_shard = queue.next_unbatched(&ready)?;
+                    self.begin_batches(queue, store_shard, now);
+                    if queue.batches.len() > end {
+                        return self.next_batch(queue, &ready);
+                    }
+                }
+                None
+            })?;
+            queue.calls += 1;
+            queue.batches.remove(index)
+        })?;
+
+        batch.deadline = None;
+        if batch.stored.is_none() {
+            if let Some(since) = batch.in_doubt {
+                // The store must still have the key when the command leaves the scheduler.
+                let time_left = (since + batch.idempotency.ttl).since(now);
+                let margin = MAX_QUEUE_TIME.min(batch.idempotency.ttl.divided_by(2));
+                if time_left <= margin {
+                    self.drop_uncertain(&mut batch.sums);
+                } else if let (_, Some(store_time)) = self.node.store_clock(now) {
+                    batch.deadline = Some(store_time + time_left - margin.divided_by(2));
+                }
+            }
+            let cluster = self.node.cluster_time(now);
+            self.drop_expired(&mut batch.sums, cluster);
+        }
+        Some((self.command(&batch, now), batch))
+    }
+
+    fn command(&self, batch: &SumBatch, now: MonoTime) -> StoreCommand {
+        // The previous window accepts no more requests, but its usage may still count.
+        let not_before = StoreTime(0);
+        let not_after = batch.deadline.unwrap_or(StoreTime(u64::MAX));
+        let operation = |sum: &UnwrittenSum, op_kind| Operation {
+            not_before,
+            not_after,
+            ..self.node.operation_on(sum.record(), op_kind, now)
+        };
+        if batch.stored.is_some() {
+            let reads = batch.sums.iter().map(|sum| operation(sum, OpKind::Refresh)).collect();
+            return StoreCommand::new(reads);
+        }
+
+        let cluster = self.node.cluster_time(now);
+        let mut writes = Vec::new();
+        let mut drained = Vec::new();
+        for sum in &batch.sums {
+            // Drained units are only counted. Adding them to a bucket's level would lock the caller out.
+            let count_only = |cost| Operation {
+                limit_kind: LimitKind::Count,
+                ..operation(sum, OpKind::Report { cost })
+            };
+            let level = if sum.is_bucket() { sum.level(cluster) } else { sum.units };
+            writes.push(if sum.units == 0 {
+                // An expired sum keeps its position, because the store finds the batch by its first key.
+                operation(sum, OpKind::Refresh)
+            } else if level == 0 {
+                count_only(sum.units)
+            } else if level == sum.units || batch.has_client_key() {
+                operation(sum, OpKind::Report { cost: sum.units })
+            } else {
+                drained.push(count_only(sum.units - level));
+                operation(sum, OpKind::Report { cost: level })
+            });
+        }
+        writes.append(&mut drained);
+        if batch.has_client_key() {
+            StoreCommand::idempotent(batch.idempotency, writes)
+        } else {
+            StoreCommand::without_response(batch.idempotency, writes)
+        }
+    }
+
+    /// Removes units that cannot be retried safely: the store may have applied them, and forgotten their key since.
+    fn drop_uncertain(&self, sums: &mut [UnwrittenSum]) {
+        for sum in sums {
+            self.node.count_uncertain(sum.units);
+            self.node.with_shard(sum.key, |shard| shard.unwritten.finish(sum));
+            sum.units = 0;
+        }
+    }
+
+    /// Removes the units whose window is no longer retained, since no decision or export could read them. A bucket's
+    /// remaining level moves to the current window instead.
+    fn drop_expired(&self, sums: &mut [UnwrittenSum], now: ClusterTime) {
+        for sum in sums.iter_mut().filter(|sum| !sum.is_retained(now)) {
+            let expired = UnwrittenSum { units: sum.units - sum.level(now), ..*sum };
+            self.node.with_shard(sum.key, |shard| shard.unwritten.finish(&expired));
+
+            sum.units -= expired.units;
+            if sum.units > 0 {
+                sum.window_id = sum.spec.window.id_at(now);
+            }
+        }
+    }
+
+    /// The matching units that are waiting or in flight.
+    pub(crate) fn pending_usage(&self, wanted: &impl Fn(&PendingUsage) -> bool) -> u64 {
+        let shards = self.node.shards.iter().map(|shard| {
+            shard.with(|shard| {
+                total_units(shard.unwritten.iter().map(|sum| sum.usage(false)), wanted)
+            })
+        });
+        let in_tables = shards.fold(0, u64::saturating_add);
+
+        // A full table does not list adopted batches.
+        self.queue.with(|queue| {
+            let batched = queue.batches.iter().flat_map(|batch| &batch.sums);
+            total_units(batched.map(|sum| sum.usage(false)), wanted).max(in_tables)
+        })
+    }
+
+    /// Makes batches of the sums whose turn it is in a store shard.
+    fn begin_batches(&self, queue: &mut WriteBackQueue, store_shard: StoreShard, now: MonoTime) {
+        let cluster = self.node.cluster_time(now);
+        let indices = store_shard.shards(self.node.epochs.len(), self.node.shards.len());
+        let tables: Vec<_> = indices.map(|index| &self.node.shards[index]).collect();
+        let turn = queue.unbatched.entry(store_shard).or_default();
+        let mut sums = turn.take(&tables, MAX_OPERATIONS, cluster);
+        if sums.len() < MAX_OPERATIONS {
+            queue.unbatched.remove(&store_shard);
+        }
+        self.drop_expired(&mut sums, cluster);
+        for over in sums.extract_if(.., |sum| sum.units == 0) {
+            self.node.with_shard(over.key, |shard| shard.unwritten.finish(&over));
+        }
+        // A record's windows must be written in order.
+        sums.sort_by_key(|sum| (self.store_shard_of(sum), sum.window_id));
+        for shard_sums in sums.chunk_by(|a, b| self.store_shard_of(a) == self.store_shard_of(b)) {
+            let whole = self.batch_of(shard_sums);
+            // The slack keeps the cost of its idempotency key from splitting a batch of plain sums.
+            let max_cost = MAX_CALL_COST + MAX_CALL_COST / 8;
+            let parts = self.command(&whole, now).cost().div_ceil(max_cost) as usize;
+            let chunks = shard_sums.chunks(shard_sums.len().div_ceil(parts));
+            queue.batches.extend(chunks.map(|sums| self.batch_of(sums)));
+        }
+    }
+
+    fn store_shard_of(&self, sum: &UnwrittenSum) -> StoreShard {
+        self.node.store_shard_of(sum.key.caller)
+    }
+
+    fn batch_of(&self, sums: &[UnwrittenSum]) -> SumBatch {
+        let idempotency = self.node.random_idempotency(BATCH_RETENTION);
+        SumBatch::new(idempotency, sums.to_vec(), None)
+    }
+
+    /// Handles the result of a command that writes sums.
+    pub(crate) fn handle(&self, time: CallTime, mut batch: SumBatch, result: &StoreResult) -> Pace {
+        let now = time.now;
+        if result.as_ref().is_err_and(|failure| !failure.was_not_applied()) {
+            batch.in_doubt.get_or_insert(time.sent_at);
+        }
+
+        let next = batch.next_after(result);
+        if matches!(next, BatchStep::End | BatchStep::Lose) {
+            // Counts that were read back may have been charged in an earlier epoch.
+            let extent = batch.stored.map_or(Extent::Present, |_| Extent::Region);
+            for (at, sum) in batch.sums.iter().enumerate() {
+                let record = sum.record();
+                match result {
+                    Ok(StoreReply::Done { operations, .. }) if at < operations.len() => {
+                        let reply = &operations[at];
+                        let source = ReplySource::Change(extent);
+                        self.records.observe(&Observation { record, reply, source, time }, None);
+                    }
+                    _ => self.records.refresh_at(now, record),
+                }
+                self.node.with_shard(sum.key, |shard| shard.unwritten.finish(sum));
+            }
+        }
+        self.queue.with(|queue| {
+            queue.calls -= 1;
+            match next {
+                BatchStep::End => {}
+                BatchStep::Lose => {
+                    self.node.record_lost(
+                        LossCause::Rejected,
+                        [batch.sums[0].usage(batch.in_doubt.is_some())],
+                    );
+                }
+                BatchStep::Split => {
+                    queue.batches.extend(batch.sums.chunks(1).map(|one| self.batch_of(one)));
+                }
+                BatchStep::Retry => queue.batches.push_back(batch),
+                BatchStep::Send(stored) => queue.batches.push_front(SumBatch { stored, ..batch }),
+            }
+        });
+        if matches!(next, BatchStep::Retry) { Pace::BackOff } else { Pace::Continue }
+    }
+}

@@ -1,0 +1,209 @@
+//! Batches remote changes and lost entries into the store.
+
+use alloc::vec::Vec;
+use core::mem;
+
+use super::{
+    StoreSync,
+    merge_queue::{MergeReason, PendingMerge, Resolution},
+};
+use crate::{
+    algorithm::Level,
+    engine::{
+        DueCommand, StoreResult,
+        state::store_pacer::{Lane, Pace},
+    },
+    guard::{Guard, GuardFamily},
+    ids::LimitId,
+    node_tables::{CallTime, Change, ChangeKind, Extent, Observation, ReplySource},
+    policy::{Counting, LimitSpec, PolicySet},
+    replication::ReceivedChanges,
+    store::{Entries, Entry, Merge, OpKind, Operation, OperationReply, StoreReply},
+    store_guard::StoreFailure,
+    time::{Micros, MonoTime, WindowId},
+};
+
+/// The maximum age of the usage in a fresh change.
+const FRESH_SPAN: Micros = Micros::from_secs(2);
+
+/// Joins the pieces that the sender has split large changes into. Each would make the store read the whole record.
+fn reassemble(changes: &mut Vec<Change>) {
+    let identity = |change: &Change| (change.caller, change.spec, change.window_id, change.kind);
+    changes.dedup_by(|piece, whole| {
+        let is_continuation = identity(piece) == identity(whole);
+        if is_continuation {
+            whole.absorb(piece);
+        }
+        is_continuation
+    });
+}
+
+impl<G: GuardFamily> StoreSync<G> {
+    /// Queues the changes received in a frame.
+    pub(crate) fn queue_merges(&self, mut received: ReceivedChanges) {
+        if let (Some(number), true) = (received.number, received.changes.is_empty()) {
+            self.peers
+                .replication
+                .with(|replication| replication.acknowledge(&received.from, number));
+            return;
+        }
+
+        reassemble(&mut received.changes);
+        self.merges.with(|queue| queue.push_frame(received, self.node.epochs.len()));
+        self.peers.pacing.want_store();
+    }
+
+    /// Queues a local change to be merged into the store and then sent to all regions.
+    pub(crate) fn queue_for_all(&self, change: Change) {
+        let store_shard = self.node.store_shard_of(change.caller);
+        self.merges.with(|queue| queue.push(store_shard, change, MergeReason::ForAll));
+        self.peers.pacing.want_store();
+    }
+
+    /// Builds the operation that merges a change. `is_recent` is set if its new usage was just admitted. `wait` is how
+    /// long it will take to reach the store.
+    pub(crate) fn merge_operation(
+        &self,
+        change: &Change,
+        is_recent: bool,
+        wait: Micros,
+        now: MonoTime,
+    ) -> Operation {
+        let cluster = self.node.cluster_time(now);
+        // The sender's level has drained since it admitted that usage, but must still cover it.
+        let empty_at = if is_recent {
+            change.empty_at.max(cluster - FRESH_SPAN) + FRESH_SPAN
+        } else {
+            // The higher level wins, so an outdated one would take back tokens that were refilled during the wait.
+            change.empty_at - wait
+        };
+        let level =
+            change.spec.bucket().map(|bucket| Level::lasting(&bucket, empty_at.since(cluster)));
+        let merge = Merge { entries: change.entries.all().to_vec(), level, is_recent };
+        self.node.operation_on(change.record(), OpKind::Merge, now).merging(merge)
+    }
+
+    pub(crate) fn is_merge_due(&self, now: MonoTime) -> bool {
+        let is_ready = |class, shard| self.node.is_ready(Lane::Merge(class), shard, now);
+        self.merges.with(|queue| queue.next_backlog(is_ready).is_some())
+    }
+
+    /// The next command of merges, if one is due.
+    pub(crate) fn poll_merges(
+        &self,
+        policies: &PolicySet,
+        now: MonoTime,
+    ) -> DueCommand<PendingMerge> {
+        let is_ready = |class, shard| self.node.is_ready(Lane::Merge(class), shard, now);
+        let (class, shard) = self.merges.with(|queue| queue.next_backlog(is_ready))?;
+        let wait = self.node.pacer.with(|pacer| pacer.expected_wait(class.flow(), shard, now));
+
+        let operation = |(change, reason): &mut (Change, MergeReason)| {
+            let found = policies.limit(change.spec.limit);
+            let known = found.map(|(_, limit)| self.node.spec_of(limit));
+            let is_alike = |local: LimitSpec| {
+                let is_counted_alike =
+                    mem::discriminant(&local.counting) == mem::discriminant(&change.spec.counting);
+                local.window == change.spec.window
+                    && local.scope == change.spec.scope
+                    && is_counted_alike
+            };
+            if known.is_some_and(|local| !local.is_some_and(is_alike)) {
+                // A limit's ID implies its spec. Windows of a different length would evict the correct ones.
+                let spec = LimitSpec { quota: 0, counting: Counting::FixedWindow, ..change.spec };
+                *change = Change::copy(change.caller, spec, WindowId(0), &Entries::new());
+            }
+            // A ban has a level but no usage.
+            let is_recent = change.kind == ChangeKind::Fresh
+                && change.spec.limit != LimitId::AD_HOC_BAN
+                && found.is_none_or(|(policy, _)| !policy.is_ban())
+                && !matches!(reason, MergeReason::Received { is_backlog: true, .. });
+            // An overestimate must not shorten a ban at its origin, where no other copy could correct it.
+            let wait = if *reason == MergeReason::ForAll { Micros::ZERO } else { wait };
+            self.merge_operation(change, is_recent, wait, now)
+        };
+
+        self.merges.with(|queue| queue.take((class, shard), operation))
+    }
+
+    /// Handles the reply to one merge. Returns false if it is [outdated](Self::observe).
+    fn observe_merge(
+        &self,
+        time: CallTime,
+        change: &Change,
+        reason: MergeReason,
+        reply: &OperationReply,
+    ) -> bool {
+        let source = match (reason, change.kind) {
+            (MergeReason::ForAll, _) => ReplySource::Change(Extent::All),
+            (_, ChangeKind::Fresh) => ReplySource::Merge,
+            (_, ChangeKind::Copy) => ReplySource::Repair,
+        };
+        let record = change.record();
+        let is_current = self.observe(&Observation { record, reply, source, time }, None);
+
+        // A copy may carry an outdated quota and so feign a debt. It matters only if it restores an earlier epoch.
+        let is_restored = |entry: &Entry| entry.is_local() && entry.epoch != reply.epoch;
+        let may_reveal_debt =
+            change.kind == ChangeKind::Fresh || change.entries.all().iter().any(is_restored);
+        if is_current && record.spec.is_strict() && may_reveal_debt {
+            self.transfers.detect_debt(time.now, record, reply);
+        }
+        is_current
+    }
+
+    /// Handles the result of a merge command.
+    pub(crate) fn handle_merged(
+        &self,
+        time: CallTime,
+        pending: PendingMerge,
+        result: &StoreResult,
+    ) -> Pace {
+        let now = time.now;
+        let replies = match result {
+            Ok(StoreReply::Done { operations, .. }) if operations.len() == pending.merges.len() => {
+                &operations[..]
+            }
+            _ => &[],
+        };
+        self.observe_merges(time, &pending.merges, replies);
+
+        let is_cached = |key| self.node.with_shard(key, |shard| shard.cache.get(&key).is_some());
+        let Resolution { acknowledged, needs_anti_entropy, pace } = self.merges.with(|queue| {
+            queue.in_flight -= pending.merges.len();
+            match result {
+                Ok(_) if !replies.is_empty() => queue.handle_merged(now, pending, replies),
+                Ok(_) => queue.handle_failure(now, pending, StoreFailure::Unreadable),
+                Err(StoreFailure::Record) => queue.handle_bad_record(pending),
+                Err(StoreFailure::Full) => queue.handle_full(pending, is_cached),
+                Err(failure) => queue.handle_failure(now, pending, *failure),
+            }
+        });
+
+        self.peers.replication.with(|replication| {
+            acknowledged.iter().for_each(|(from, number)| replication.acknowledge(from, *number));
+            if needs_anti_entropy {
+                replication.handle_rejected_merge(now);
+            }
+        });
+        self.peers.track_change(now);
+        pace
+    }
+
+    /// Caches the merged records, and repairs the senders that are behind.
+    fn observe_merges(
+        &self,
+        time: CallTime,
+        merges: &[(Change, MergeReason)],
+        replies: &[OperationReply],
+    ) {
+        let mut is_current = true;
+        for ((change, reason), reply) in merges.iter().zip(replies) {
+            is_current &= self.observe_merge(time, change, *reason, reply);
+        }
+        // A replaced server may show `strict` entries that its successor never had. They must not spread.
+        if is_current {
+            self.read_repair(time, merges, replies);
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! Handoff: a stopping node passes the writes that its store has not taken to another node of its region.
+//!
+//! Every write keeps its idempotency key. The store therefore applies it once, even if an earlier attempt succeeded
+//! without a reply, or if two nodes adopt it because an acknowledgement was lost.
+
+use alloc::{boxed::Box, vec::Vec};
+
+use bincode::{Decode, Encode};
+
+use super::{
+    Engine, PendingUsage, adjust::report_and_settle::handoff::HandoffUpdate,
+    outage::write_back::handoff::HandoffBatch, state::lost_usage::total_units,
+};
+use crate::{
+    guard::{Guard, GuardFamily},
+    ids::Secret,
+    policy::PolicySet,
+    time::MonoTime,
+};
+
+/// A write that waits for the store, in a form that any node of the region can resume.
+#[derive(Debug, Clone, Encode, Decode)]
+pub struct PendingWrite(Write);
+
+#[derive(Debug, Clone, Encode, Decode)]
+enum Write {
+    Sums(HandoffBatch),
+    Update(Box<HandoffUpdate>),
+}
+
+/// The node has no capacity for more pending writes, and has adopted none of those offered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("too many writes are already waiting for the store")]
+pub struct BacklogFull;
+
+impl PendingWrite {
+    /// The usage that is lost if this write never reaches the store.
+    pub fn usage(&self) -> Vec<PendingUsage> {
+        match &self.0 {
+            Write::Sums(batch) => batch.usage(),
+            Write::Update(update) => update.usage(),
+        }
+    }
+}
+
+impl<G: GuardFamily> Engine<G> {
+    /// Removes all writes that are waiting for the store. Complete any calls in flight first, or their writes are
+    /// missed.
+    pub fn take_pending(&self, secret: &Secret, now: MonoTime) -> Vec<PendingWrite> {
+        self.abandon_reconciliation(now);
+        let sums = self.sums.take_pending(now).into_iter().map(Write::Sums);
+        let updates = self.take_updates(secret, now).into_iter().map(Box::new).map(Write::Update);
+        sums.chain(updates).map(PendingWrite).collect()
+    }
+
+    /// Gives up on writes that no node has adopted, and returns the usage that is lost. Reserved units that now stay
+    /// charged although they were not used count as [uncertain](crate::engine::EngineStatus::uncertain_units).
+    pub fn discard_pending(
+        &self,
+        policies: &PolicySet,
+        secret: &Secret,
+        writes: &[PendingWrite],
+    ) -> Vec<PendingUsage> {
+        for write in writes {
+            if let Write::Update(update) = &write.0 {
+                self.node.count_uncertain(update.pending_refund(policies, secret));
+            }
+        }
+        writes.iter().flat_map(PendingWrite::usage).collect()
+    }
+
+    /// Queues the writes of another node of this region. Returns the usage that this node cannot write, because it
+    /// does not know the limit or the write is invalid.
+    ///
+    /// # Errors
+    ///
+    /// If they do not all fit into the queues.
+    pub fn adopt_pending(
+        &self,
+        policies: &PolicySet,
+        secret: &Secret,
+        now: MonoTime,
+        writes: &[PendingWrite],
+    ) -> Result<Vec<PendingUsage>, BacklogFull> {
+        let batches = writes.iter().filter(|write| matches!(write.0, Write::Sums(_))).count();
+        let updates = writes.len() - batches;
+        if !self.sums.can_adopt(batches) || !self.updates.with(|queue| queue.can_adopt(updates)) {
+            return Err(BacklogFull);
+        }
+
+        // Checks must take the adopted sums into account from now on.
+        self.has_fallen_back.store(true, core::sync::atomic::Ordering::Relaxed);
+        let mut lost = Vec::new();
+        for write in writes {
+            lost.extend(match &write.0 {
+                Write::Sums(batch) => self.sums.adopt(now, batch),
+                Write::Update(update) => self.adopt_update(policies, secret, now, update),
+            });
+        }
+        Ok(lost)
+    }
+
+    /// The matching units that clients were told about, but that the store has not confirmed. It is 0 only if no
+    /// pending write can change a matching count. This scans all pending writes.
+    pub fn pending_usage(&self, wanted: impl Fn(&PendingUsage) -> bool) -> u64 {
+        let reversals = total_units(self.pending_reversals().into_iter(), &wanted);
+        let sums = self.sums.pending_usage(&wanted);
+        sums.saturating_add(reversals)
+            .saturating_add(self.updates.with(|queue| total_units(queue.pending(), &wanted)))
+    }
+}
