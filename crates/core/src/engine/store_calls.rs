@@ -10,14 +10,11 @@ use core::sync::atomic::Ordering;
 
 use super::{
     Engine, PendingUpdate, StoreResult,
-    data_loss::{
-        cache_restore::PendingRestore,
-        resync_other_region::{PendingResync, strict_limits},
-    },
+    data_loss::resync_other_region::{PendingResync, strict_limits},
     escrow::transfer::give::PendingTransfer,
     outage::write_back::SumBatch,
     replicate::{merge_queue::PendingMerge, unseen_changes::PendingRefresh},
-    state::store_pacer::{Lane, Pace, SentCall},
+    state::store_pacer::{Lane, MergeClass, Pace, SentCall},
 };
 use crate::{
     guard::{Guard, GuardFamily},
@@ -99,7 +96,6 @@ pub struct PendingCall {
 /// The state a task needs to handle the result of its call.
 #[derive(Debug)]
 enum TaskState {
-    Heal(PendingRestore),
     Recovery,
     Resync(PendingResync),
     Merge(PendingMerge),
@@ -116,16 +112,14 @@ impl TaskState {
     const fn flow(&self) -> Flow {
         match self {
             Self::Merge(pending) => pending.class.flow(),
-            Self::Heal(pending) if pending.is_strict() => Flow::Recovery,
             Self::Recovery | Self::Resync(_) | Self::Transfer(_) => Flow::Recovery,
             Self::Refresh(_) | Self::Reversal(_) | Self::Update(_) => Flow::Replication,
-            Self::Heal(_) | Self::Sums(_) | Self::AntiEntropy(_) => Flow::Backlog,
+            Self::Sums(_) | Self::AntiEntropy(_) => Flow::Backlog,
         }
     }
 
     const fn lane(&self) -> Lane {
         match self {
-            Self::Heal(_) => Lane::Heal,
             Self::Recovery => Lane::Recovery,
             Self::Resync(_) => Lane::Resync,
             Self::Merge(pending) => Lane::Merge(pending.class),
@@ -147,8 +141,8 @@ impl StoreCall {
 
     /// Returns the task that issued this call.
     pub const fn task(&self) -> StoreTask {
-        match self.pending.state {
-            TaskState::Heal(_) => StoreTask::Heal,
+        match &self.pending.state {
+            TaskState::Merge(pending) if pending.class.is_restore() => StoreTask::Heal,
             TaskState::Recovery => StoreTask::Recovery,
             TaskState::Merge(_) => StoreTask::Merge,
             TaskState::Refresh(_) => StoreTask::Refresh,
@@ -184,8 +178,11 @@ impl<G: GuardFamily> Engine<G> {
             // Nobody would handle the result.
             return None;
         }
-        if let Some((command, pending)) = self.restore.poll(now) {
-            return Some(self.begin_call(now, Command(command), TaskState::Heal(pending)));
+        self.restore.advance(now);
+        if let Some((command, pending)) =
+            self.records.poll_merges(policies, now, MergeClass::is_restore)
+        {
+            return Some(self.begin_call(now, Command(command), TaskState::Merge(pending)));
         }
         if let Some((store_shard, call)) = self.recovery.poll(now) {
             let request = Shard(store_shard, call);
@@ -209,7 +206,7 @@ impl<G: GuardFamily> Engine<G> {
         if let Some((command, pending)) = self.transfers.poll(policies, now) {
             return Some(self.begin_call(now, Command(command), TaskState::Transfer(pending)));
         }
-        if let Some((command, pending)) = self.records.poll_merges(policies, now) {
+        if let Some((command, pending)) = self.records.poll_merges(policies, now, |_| true) {
             return Some(self.begin_call(now, Command(command), TaskState::Merge(pending)));
         }
         if let Some((request, pending)) = self.recovery.poll_resync(policies, now) {
@@ -258,7 +255,6 @@ impl<G: GuardFamily> Engine<G> {
         let lane = state.lane();
         let default_pace = Pace::after(&result);
         let pace = match state {
-            TaskState::Heal(pending) => self.restore.handle(&pending, &reply(result)),
             TaskState::Recovery => {
                 let reply =
                     if let Ok(StoreResponse::Shard(reply)) = result { Some(reply) } else { None };
@@ -303,7 +299,7 @@ impl<G: GuardFamily> Engine<G> {
 
         // Work that the pacer holds back is not due. It waits for a response, or for the end of a backoff.
         let is_due = self.transfers.is_due(now)
-            || self.restore.is_due(now)
+            || self.restore.is_due()
             || self.is_update_due(now)
             || self.sums.is_due(now)
             || self.late_charges.is_due(now)

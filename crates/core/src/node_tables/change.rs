@@ -82,13 +82,6 @@ impl Change {
         self.empty_at > now || is_live && !self.entries.is_empty()
     }
 
-    /// The [load](Entries::load) of restoring one record, given the copies of its windows.
-    pub(crate) fn record_load(copies: &[Self]) -> usize {
-        // Each merge reads the whole record.
-        let excess: usize = copies.iter().map(|copy| copy.entries.load() - 1).sum();
-        1 + excess * copies.len()
-    }
-
     /// Keeps the first `count` entries, and returns a change with the rest.
     pub(crate) fn split_off(&mut self, count: usize) -> Self {
         Self { entries: self.entries.split_off(count), ..*self }

@@ -1,4 +1,4 @@
-//! Batches remote changes and lost entries into the store.
+//! The writer of all background merges: remote changes, lost entries and restored records.
 
 use alloc::vec::Vec;
 use core::mem;
@@ -11,10 +11,11 @@ use crate::{
     algorithm::Level,
     engine::{
         DueCommand, StoreResult,
-        state::store_pacer::{Lane, Pace},
+        state::store_pacer::{Lane, MergeClass, Pace},
     },
     guard::{Guard, GuardFamily},
-    ids::LimitId,
+    ids::{LimitId, StoreEpoch},
+    invariants::Invariant,
     node_tables::{CallTime, Change, ChangeKind, Extent, Observation, ReplySource},
     policy::{Counting, LimitSpec, PolicySet},
     replication::ReceivedChanges,
@@ -88,13 +89,15 @@ impl<G: GuardFamily> StoreSync<G> {
         self.merges.with(|queue| queue.next_backlog(is_ready).is_some())
     }
 
-    /// The next command of merges, if one is due.
+    /// The next command of merges in a wanted class, if one is due.
     pub(crate) fn poll_merges(
         &self,
         policies: &PolicySet,
         now: MonoTime,
+        is_wanted: fn(MergeClass) -> bool,
     ) -> DueCommand<PendingMerge> {
-        let is_ready = |class, shard| self.node.is_ready(Lane::Merge(class), shard, now);
+        let is_ready =
+            |class, shard| is_wanted(class) && self.node.is_ready(Lane::Merge(class), shard, now);
         let (class, shard) = self.merges.with(|queue| queue.next_backlog(is_ready))?;
         let wait = self.node.pacer.with(|pacer| pacer.expected_wait(class.flow(), shard, now));
 
@@ -160,23 +163,28 @@ impl<G: GuardFamily> StoreSync<G> {
         result: &StoreResult,
     ) -> Pace {
         let now = time.now;
-        let replies = match result {
+        let epoch = result.as_ref().ok().map(StoreReply::epoch);
+        let mut result = match result {
             Ok(StoreReply::Done { operations, .. }) if operations.len() == pending.merges.len() => {
-                &operations[..]
+                Ok(&operations[..])
             }
-            _ => &[],
+            Ok(_) => Err(StoreFailure::Unreadable),
+            Err(failure) => Err(*failure),
         };
-        self.observe_merges(time, &pending.merges, replies);
+        if pending.class.is_restore() {
+            result = self.verify_restore(&pending, epoch, result);
+        } else if let Ok(replies) = result {
+            self.observe_merges(time, &pending.merges, replies);
+        }
 
         let is_cached = |key| self.node.with_shard(key, |shard| shard.cache.get(&key).is_some());
         let Resolution { acknowledged, needs_anti_entropy, pace } = self.merges.with(|queue| {
             queue.in_flight -= pending.merges.len();
             match result {
-                Ok(_) if !replies.is_empty() => queue.handle_merged(now, pending, replies),
-                Ok(_) => queue.handle_failure(now, pending, StoreFailure::Unreadable),
+                Ok(replies) => queue.handle_merged(now, pending, replies),
                 Err(StoreFailure::Record) => queue.handle_bad_record(pending),
                 Err(StoreFailure::Full) => queue.handle_full(pending, is_cached),
-                Err(failure) => queue.handle_failure(now, pending, *failure),
+                Err(failure) => queue.handle_failure(now, pending, failure),
             }
         });
 
@@ -188,6 +196,29 @@ impl<G: GuardFamily> StoreSync<G> {
         });
         self.peers.track_change(now);
         pace
+    }
+
+    /// Turns a restore's result into a failure unless the newest epoch now has all its records (INV-11).
+    fn verify_restore<'a>(
+        &self,
+        pending: &PendingMerge,
+        epoch: Option<StoreEpoch>,
+        result: Result<&'a [OperationReply], StoreFailure>,
+    ) -> Result<&'a [OperationReply], StoreFailure> {
+        let is_applied = |replies: &[OperationReply]| {
+            self.node.check_invariant(Invariant::Healed, replies.iter().all(|reply| reply.passes))
+        };
+        let is_strict = pending.class.is_strict();
+        match result {
+            Ok(_) if epoch != self.node.epoch_of(pending.store_shard) => {
+                Err(StoreFailure::Rejected)
+            }
+            Ok(replies) if !is_applied(replies) => Err(StoreFailure::Rejected),
+            // Checks may be able to use such a record later, so recovery must not finish without a `strict` one.
+            Err(StoreFailure::Full) if is_strict => Err(StoreFailure::Rejected),
+            Err(StoreFailure::Unreadable) if !is_strict => Err(StoreFailure::Record),
+            other => other,
+        }
     }
 
     /// Caches the merged records, and repairs the senders that are behind.

@@ -41,6 +41,15 @@ pub(super) enum MergeReason {
     Lost,
     /// This node reset or banned the caller, and must tell all regions.
     ForAll,
+    /// The store has started a new epoch.
+    Restore(RestorePass),
+}
+
+/// One pass of a cache restore: either the `strict` records of a shard, or all its others.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct RestorePass {
+    pub(crate) store_shard: StoreShard,
+    pub(crate) is_strict: bool,
 }
 
 type QueuedMerge = (Change, MergeReason);
@@ -53,6 +62,7 @@ impl MergeClass {
             _ => LimitClass::Eventual,
         };
         let source = match (reason, change.kind) {
+            (MergeReason::Restore(_), _) => MergeSource::Cache,
             (MergeReason::Lost | MergeReason::ForAll, _) => MergeSource::Local,
             (MergeReason::Received { .. }, ChangeKind::Fresh) => MergeSource::Fresh,
             (MergeReason::Received { .. }, ChangeKind::Copy) => MergeSource::Copy,
@@ -64,11 +74,15 @@ impl MergeClass {
         matches!(self.limits, LimitClass::Strict)
     }
 
+    pub(crate) const fn is_restore(self) -> bool {
+        matches!(self.source, MergeSource::Cache)
+    }
+
     pub(crate) const fn flow(self) -> Flow {
         match self.source {
             _ if self.is_strict() => Flow::Recovery,
             MergeSource::Local | MergeSource::Fresh => Flow::Replication,
-            MergeSource::Copy => Flow::Backlog,
+            MergeSource::Cache | MergeSource::Copy => Flow::Backlog,
         }
     }
 }
@@ -79,7 +93,7 @@ pub(crate) struct PendingMerge {
     pub(crate) class: MergeClass,
     /// The command's cost, allowing for the size of the stored records.
     pub(crate) cost: u32,
-    store_shard: StoreShard,
+    pub(super) store_shard: StoreShard,
     pub(super) merges: Vec<QueuedMerge>,
 }
 
@@ -139,6 +153,11 @@ pub(crate) struct MergeQueue {
     /// The sum of the entries in `frames`.
     frame_entries: usize,
     receipts: u64,
+    /// The merges of each restore pass that are queued or in flight.
+    restoring: BTreeMap<RestorePass, usize>,
+    /// Cached records that the store has merged and rejected. They are left out of the totals in `stats`.
+    pub(crate) restored: u64,
+    pub(crate) not_restored: u64,
     pub(super) stats: MergeStats,
 }
 
@@ -192,6 +211,21 @@ impl MergeQueue {
         }
     }
 
+    /// Queues the copies of a cached record. The caller limits how many are [unmerged](Self::unmerged).
+    pub(crate) fn push_restored(&mut self, pass: RestorePass, copies: Vec<Change>) {
+        *self.restoring.entry(pass).or_default() += copies.len();
+        let reason = MergeReason::Restore(pass);
+        for copy in copies {
+            let id = (MergeClass::of(&copy, reason), pass.store_shard);
+            self.waiting.entry(id).or_default().merges.push_back(copy.spec.limit, (copy, reason));
+        }
+    }
+
+    /// The number of a pass's merges that are queued or in flight.
+    pub(crate) fn unmerged(&self, pass: RestorePass) -> usize {
+        self.restoring.get(&pass).copied().unwrap_or(0)
+    }
+
     /// Queues the changes of a frame. It is not acknowledged unless all of them fit.
     pub(super) fn push_frame(&mut self, received: ReceivedChanges, store_shards: usize) {
         let ReceivedChanges { from, mut number, is_backlog, mut changes } = received;
@@ -225,7 +259,7 @@ impl MergeQueue {
     pub(crate) fn drop_received(&mut self) {
         self.frames.clear();
         self.frame_entries = 0;
-        self.waiting.retain(|(class, _), _| class.source == MergeSource::Local);
+        self.waiting.retain(|(class, _), _| !class.source.is_remote());
     }
 
     /// The most urgent backlog that may start a call.
@@ -279,7 +313,9 @@ impl MergeQueue {
 
         self.merged_at = now;
         self.outages.remove(&pending.store_shard);
-        self.stats.merged += pending.merges.len() as u64;
+        let total =
+            if pending.class.is_restore() { &mut self.restored } else { &mut self.stats.merged };
+        *total += pending.merges.len() as u64;
         self.complete(pending.merges, false)
     }
 
@@ -338,8 +374,7 @@ impl MergeQueue {
 
         // A frame takes many commands. If each failure cost its acknowledgement, it would be merged over and over.
         let is_lasting = now.since(since) >= GIVE_UP_AFTER;
-        if class.source == MergeSource::Local || !is_lasting && failure != StoreFailure::Unreadable
-        {
+        if !class.source.is_remote() || !is_lasting && failure != StoreFailure::Unreadable {
             self.retry(id, merges);
             return Resolution::unacknowledged(Pace::BackOff);
         }
@@ -374,12 +409,18 @@ impl MergeQueue {
 
     /// Acknowledges merges that the store has not applied.
     fn abandon(&mut self, merges: Vec<QueuedMerge>, needs_anti_entropy: bool) -> Resolution {
-        self.stats.rejected += merges.len() as u64;
+        match merges.first() {
+            Some((_, MergeReason::Restore(_))) => self.not_restored += merges.len() as u64,
+            _ => self.stats.rejected += merges.len() as u64,
+        }
         self.complete(merges, needs_anti_entropy)
     }
 
     /// Marks a merge as finished. Returns the frame to acknowledge if this was its last change.
     fn finish(&mut self, reason: MergeReason, is_merged: bool) -> Option<(Incarnation, u64)> {
+        if let MergeReason::Restore(pass) = reason {
+            self.restoring.entry(pass).and_modify(|unmerged| *unmerged -= 1);
+        }
         let MergeReason::Received { receipt, .. } = reason else { return None };
         let frame = self.frames.get_mut(&receipt)?;
         frame.left -= 1;

@@ -25,7 +25,6 @@ const MAX_EXPECTED_WAIT: Micros = Micros::from_secs(1);
 /// A kind of background work. Each is paced separately in each shard, so that none can block another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Lane {
-    Heal,
     Recovery,
     Resync,
     Merge(MergeClass),
@@ -61,10 +60,18 @@ pub(crate) enum LimitClass {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum MergeSource {
-    /// This node, so no sender would repeat the change.
+    /// This node's cache, which is being restored.
+    Cache,
     Local,
     Fresh,
     Copy,
+}
+
+impl MergeSource {
+    /// Whether another region would send a dropped change again.
+    pub(crate) const fn is_remote(self) -> bool {
+        matches!(self, Self::Fresh | Self::Copy)
+    }
 }
 
 /// How a lane proceeds after a call.

@@ -1,4 +1,4 @@
-//! CacheRestore of stores that have lost data.
+//! Restoring the cache into stores that have lost data.
 use super::{checks::rejecting, *};
 use crate::{
     store::{Counts, MAX_CALL_COST, OpKind, OperationReply},
@@ -179,7 +179,7 @@ fn bad_record_does_not_block_healing() {
 }
 
 #[test]
-fn skips_record_only_after_repeated_rejections() {
+fn skips_only_a_damaged_record() {
     for (failure, ms, healed) in [
         (StoreFailure::Timeout, 20_000, 3),
         (StoreFailure::Record, 2_000, 0),
