@@ -233,7 +233,7 @@ impl<G: GuardFamily> Engine<G> {
         let PendingCall { sent, cost, state } = pending;
         match &result {
             Ok(StoreResponse::Command(reply)) => {
-                self.track_reply(now, sent, reply.epoch(), reply.now())
+                self.track_reply(now, sent, reply.epoch(), reply.now());
             }
             Ok(StoreResponse::Shard(reply)) => self.track_reply(now, sent, reply.epoch, reply.now),
             // Each record in a page carries its own epoch.
