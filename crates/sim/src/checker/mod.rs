@@ -82,6 +82,11 @@ impl EntryId {
     pub(crate) const fn usage(region: usize, epoch: EpochTag) -> Self {
         Self { region, epoch, recipient: None }
     }
+
+    /// Whether the entry holds refunds for expired windows, rather than usage.
+    pub(crate) fn is_late_refund(self) -> bool {
+        self.epoch == EpochTag::NONE
+    }
 }
 
 impl Display for EntryId {

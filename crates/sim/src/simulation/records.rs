@@ -156,7 +156,7 @@ impl Simulation<'_> {
         }
         self.read_entries(now, region, server, key);
         let late_refunds: &Vec<_> =
-            &self.entries.extract_if(.., |entry| entry.id.epoch == EpochTag::NONE).collect();
+            &self.entries.extract_if(.., |entry| entry.id.is_late_refund()).collect();
         let entries = &self.entries;
         let time = self.store_time(region, now);
         self.checkers.observe(

@@ -152,7 +152,7 @@ impl<G: GuardFamily> Credits<'_, G> {
             .restore
             .handle_epoch(self.engine.node.store_shard_of(record.key.caller), *epoch);
         let credits = || reply.entries.credits(record.window_id);
-        match credits().find(|known| known.epoch == entry.epoch) {
+        match credits().find(|known| known.name() == entry.name()) {
             Some(known) if known.counts != entry.counts => {
                 return CreditStep::Done(Err(CreditError::IdempotencyMismatch));
             }
