@@ -265,7 +265,9 @@ impl<G: GuardFamily> Engine<G> {
                 default_pace
             }
             TaskState::Merge(pending) => {
-                if matches!(result, Err(StoreFailure::Full)) && pending.class.is_strict() {
+                // A restore is retried until it fits, so it leaves no gap.
+                let may_leave_gap = pending.class.is_strict() && !pending.class.is_restore();
+                if may_leave_gap && matches!(result, Err(StoreFailure::Full)) {
                     self.recovery.handle_store_full(now, sent.store_shard);
                 }
                 self.records.handle_merged(time(), pending, &reply(result))
