@@ -170,6 +170,22 @@ async fn validates_a_csv_and_collects_its_strict_debts() {
 }
 
 #[tokio::test]
+async fn restores_both_periods_of_a_moved_billing_date() {
+    let cluster = start().await;
+    let later_first = "customer,since,used\nacme,2026-03-01,7\nacme,2026-03-31,30\n";
+
+    // On the last day of a month, all billing dates select the same period.
+    let today = time::OffsetDateTime::now_utc().date();
+    let (code, expected) = if today.next_day().unwrap().day() == 1 {
+        (2, "duplicate")
+    } else {
+        (0, "imported 2 rows, added 37 units")
+    };
+    let output = import(&cluster, " --limit billing", later_first, code).await;
+    assert!(output.contains(expected), "{output}");
+}
+
+#[tokio::test]
 async fn overlapping_imports_count_once() {
     let cluster = start_healthy(ClusterBuilder::new(&REGIONS, POLICIES).redis(2)).await;
 
