@@ -5,7 +5,7 @@
 #   docker build -f deploy/Dockerfile -t tidegate-ratelimit --target ratelimit .
 
 # Pin a digest for reproducible builds. The base image needs Rust and Debian's libraries.
-ARG BASE=rust:1-bookworm
+ARG BASE=docker.io/library/rust:1-bookworm
 FROM ${BASE} AS build
 RUN cargo install --locked --features cli cargo-about@0.9.3
 WORKDIR /src

@@ -28,7 +28,7 @@ class Project:
         self.services = project["services"]
         self.volumes = project["volumes"]
         self.containers = containers
-        self.files = image.build(containers.directory)
+        self.image = image.unpack(containers.directory)
 
     def up(self, name):
         """Starts a service, after those that have to end before."""
@@ -39,13 +39,13 @@ class Project:
                 assert self.up(before).wait(timeout=20) == 0, self.containers.log(before)
 
         ours = service["image"] == "tidegate"
-        program = image.ENTRYPOINT if ours else OTHER_IMAGES[service["image"].split(":")[0]]
-        command = program + service.get("command", image.COMMAND if ours else [])
+        program = self.image.entrypoint if ours else OTHER_IMAGES[service["image"].split(":")[0]]
+        command = program + service.get("command", self.image.command if ours else [])
         return self.containers.start(
             name,
-            self.files if ours else None,
+            self.image.files if ours else None,
             service.get("entrypoint", command),
-            user=image.USER if ours else "0:0",
+            user=self.image.user if ours else "0:0",
             environment={"PATH": "/usr/local/bin:/usr/bin", **service.get("environment", {})},
             volumes=[self.volume(text, ours) for text in service.get("volumes", [])],
             hosts=self.hosts(service),
@@ -63,7 +63,7 @@ class Project:
         path = self.containers.directory / f"volume-{source}"
         if not path.exists():
             # A new volume is populated from the image's contents at that path.
-            begin = f"{self.files}{target}"
+            begin = f"{self.image.files}{target}"
             if ours and Path(begin).exists():
                 run("cp", "--archive", begin, str(path))
             else:

@@ -1,36 +1,38 @@
 """The container image: what is in it, and whether it runs unprivileged on a read-only file system."""
 
+import json
 import tempfile
 import unittest
 from pathlib import Path
 
 import image
-from containers import Containers
+from containers import Containers, run
 
 FILES = r"""
 /bin/ratelimit
 /etc/(group|nsswitch\.conf|passwd|ssl/certs/ca-certificates\.crt|tidegate/(node|policies)\.toml)
 /lib.*/(ld-linux.*|lib(c|gcc_s|m))\.so\.[0-9]+
 /usr/local/bin/tidegate
-/usr/share/doc/(tidegate/LICENSE-(APACHE|MIT)|(libc6|libgcc-s1)/copyright)
+/usr/share/doc/(tidegate/(LICENSE-(APACHE|MIT)|THIRD-PARTY-LICENSES\.txt)|(libc6|libgcc-s1)/copyright)
 """.split()
 
 
 class Image(unittest.TestCase):
     def test_it_runs_as_it_is(self):
         with tempfile.TemporaryDirectory() as directory, Containers(directory) as containers:
-            files = image.build(directory)
+            node = image.unpack(directory)
+            files = node.files
             for file in files.rglob("*"):
                 if file.is_file():
                     self.assertRegex(f"/{file.relative_to(files)}", f"^({'|'.join(FILES)})$")
 
             def start(name, command):
                 return containers.start(
-                    name, files, image.ENTRYPOINT + command, user=image.USER, read_only=True, hosts=containers.addresses
+                    name, files, node.entrypoint + command, user=node.user, read_only=True, hosts=containers.addresses
                 )
 
             containers.plug_in("node")
-            start("node", image.COMMAND)
+            start("node", node.command)
             containers.wait_until(lambda: containers.get("node", "localhost:9090/readyz"), "node")
 
             # Another container finds it by its name.
@@ -39,8 +41,14 @@ class Image(unittest.TestCase):
             self.assertEqual(containers.stop("node"), 0, containers.log("node"))
 
     def test_it_replaces_the_image_of_ratelimit(self):
-        """With the command, the user and the read-only file system that Envoy Gateway sets, on the default ports."""
+        self.check_ratelimit("ratelimit")
+
+    def test_it_runs_with_the_command_and_user_of_envoy_gateway(self):
+        self.check_ratelimit("runtime", ["/bin/ratelimit"], "65534:65534")
+
+    def check_ratelimit(self, stage, command=None, user=None):
         with tempfile.TemporaryDirectory() as directory, Containers(directory) as containers:
+            limiter = image.unpack(directory, stage)
             descriptors = Path(directory) / "descriptors"
             descriptors.mkdir()
             limit = "{key: user, rate_limit: {unit: year, requests_per_unit: 7}}"
@@ -49,9 +57,9 @@ class Image(unittest.TestCase):
             containers.start("redis", None, ["redis-server", "--protected-mode", "no", "--save", ""])
             containers.start(
                 "limiter",
-                image.build(directory),
-                ["/bin/ratelimit"],
-                user="65534:65534",
+                limiter.files,
+                command or limiter.entrypoint + limiter.command,
+                user=user or limiter.user,
                 read_only=True,
                 hosts=containers.addresses,
                 volumes=[(descriptors, "/data/ratelimit/config", False)],
@@ -67,4 +75,8 @@ class Image(unittest.TestCase):
             containers.wait_until(lambda: containers.get("redis", f"{address}:8080/healthcheck"), "limiter")
             self.assertIn("edge.user", containers.get("redis", f"{address}:6070/rlconfig"))
             self.assertIn("ratelimit_service_", containers.get("redis", f"{address}:9090/metrics"))
+
+            request = {"domain": "edge", "descriptors": [{"entries": [{"key": "user", "value": "ada"}]}], "hits_addend": 4}
+            check = containers.beside("redis", "curl", "--silent", "--data", json.dumps(request), f"{address}:8080/json")
+            self.assertEqual([json.loads(run(*check))["overallCode"] for _ in range(2)], ["OK", "OVER_LIMIT"])
             self.assertEqual(containers.stop("limiter"), 0, containers.log("limiter"))
