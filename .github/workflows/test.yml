@@ -13,6 +13,10 @@ jobs:
   test:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [clusters, simulations, integrations]
     # The tests unpack Debian's packages, and make network namespaces as root.
     container:
       image: rust:1-bookworm
@@ -32,7 +36,7 @@ jobs:
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: ./.github/actions/cached-rust
         with:
-          key: test
+          key: test-${{ matrix.part }}
       - run: cargo install --locked --root target/tools/nextest cargo-nextest@0.9.143
       - run: echo "$PWD/target/tools/nextest/bin" >>"$GITHUB_PATH"
-      - run: .ci/run
+      - run: .ci/run ${{ matrix.part }}
