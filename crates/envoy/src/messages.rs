@@ -3,18 +3,20 @@
 //! Generated from the files in `proto`, with the service names and field numbers of [Envoy's
 //! API](https://www.envoyproxy.io/docs/envoy/latest/api-v3/service/service). Client-controlled strings are represented
 //! as bytes, because they may be invalid UTF-8.
+//!
+//! After editing those files or upgrading prost, run `cargo run -p tidegate-envoy-codegen`.
 
 #![allow(missing_docs, unused_qualifications, clippy::module_inception, reason = "generated code")]
 
 /// Both services as an encoded `FileDescriptorSet`, for reflection.
-pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!("generated/descriptors.bin");
 
 /// The service called by Envoy's `ext_authz` filter.
 pub mod authorization {
     /// The path of its only method.
     pub const CHECK: &str = "/envoy.service.auth.v3.Authorization/Check";
 
-    include!(concat!(env!("OUT_DIR"), "/envoy.service.auth.v3.rs"));
+    include!("generated/envoy.service.auth.v3.rs");
 }
 
 /// The service called by Envoy's `ratelimit` filter.
@@ -23,7 +25,7 @@ pub mod rate_limit {
     pub const SHOULD_RATE_LIMIT: &str =
         "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
 
-    include!(concat!(env!("OUT_DIR"), "/envoy.service.ratelimit.v3.rs"));
+    include!("generated/envoy.service.ratelimit.v3.rs");
 }
 
 /// xDS messages for receiving descriptors from a management server.
@@ -35,5 +37,5 @@ pub mod xds {
     pub const RATE_LIMIT_CONFIG: &str =
         "type.googleapis.com/ratelimit.config.ratelimit.v3.RateLimitConfig";
 
-    include!(concat!(env!("OUT_DIR"), "/xds.rs"));
+    include!("generated/xds.rs");
 }
