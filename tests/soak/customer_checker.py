@@ -22,7 +22,7 @@ ENFORCED = "an exhausted quota is enforced"
 
 NODES_PER_REGION = 2
 # All durations are in seconds.
-# Time to reuse a recovered node (recipes/gateways/README.md#several-nodes, clients/README.md#timeouts-and-failover).
+# Time to reuse a recovered node (reference/integrations.md#gateway-failover, clients/README.md#timeouts-and-failover).
 FAILBACK = {GATEWAY: 2, MIDDLEWARE: 1}
 # A shorter request cannot have reached the client's timeout of 1 s, even if the timer fired early.
 MIN_TIMEOUT = 0.9
@@ -132,7 +132,7 @@ class Statement:
         return request.end - request.begin >= MIN_TIMEOUT or any(not fault.planned for fault in faults)
 
     def last_attempt(self, request):
-        """Applies the table in recipes/who-uses-what.md#when-an-export-can-differ."""
+        """Applies the table in reference/billing-accuracy.md#when-an-export-can-differ."""
         served = int(request.is_served)
         if MIDDLEWARE in request.unchecked:
             return 0, 1, "failed open"
