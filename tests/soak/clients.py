@@ -33,13 +33,16 @@ def result_of_denial(operation):
 class Client:
     """Sends sequential requests to a region's nodes for one round."""
 
-    def __init__(self, cluster, history, round, region, random):
+    def __init__(self, cluster, history, round, slowdown, region, random):
         self.cluster, self.history, self.round, self.region, self.random = cluster, history, round, region, random
+        self.slowdown = slowdown
         self.begun = time.monotonic()
 
     def account(self, kind):
         """Accounts are active for ten seconds: long enough to see faults, short enough to audit exactly."""
-        return f"{kind}-{self.round}-{int(time.monotonic() - self.begun) + self.random.randrange(10)}"
+        number = int(time.monotonic() - self.begun) + self.random.randrange(10)
+        # Slower clients share fewer accounts, so that they still exhaust their quotas.
+        return f"{kind}-{self.round}-{number // self.slowdown}"
 
     def operation(self, account, call, amount, request=None, client="", **more):
         request = request or str(next(REQUEST_NUMBERS))
@@ -156,7 +159,8 @@ class HttpClient(Client):
     def press_a_rate(self):
         """The regions together send about twice what this `strict` limit allows."""
         account = f"window-{self.round}-0"
-        self.send(self.operation(account, "check", 1), PATHS["check"], {"attributes": attributes(account)})
+        body = {"attributes": attributes(account), "cost": self.slowdown}
+        self.send(self.operation(account, "check", self.slowdown), PATHS["check"], body)
 
     def try_other_limits(self):
         account = f"{self.random.choice(['mixed', 'meters'])}-{self.round}-0"

@@ -66,9 +66,6 @@ def holds_within(condition, seconds):
 class Process:
     """A program on a host of its own. Its output goes to `<name>.log`."""
 
-    # In production, Redis and the nodes would not compete with their clients for a core.
-    niceness = 0
-
     def __init__(self, cluster, name, region):
         self.name, self.region = name, region
         self.address = cluster.network.add_host(name, region)
@@ -82,7 +79,6 @@ class Process:
         with open(self.log, "a") as log:
             variables = [f"{name}={value}" for name, value in self.environment.items()]
             command = ["ip", "netns", "exec", self.name, "env", *variables, *map(str, self.command)]
-            command = ["nice", "-n", str(self.niceness), *command]
             self.child = subprocess.Popen(command, cwd=self.folder, stdout=log, stderr=log)
 
     def end(self, how=signal.SIGKILL):
@@ -96,7 +92,6 @@ class Process:
 
 
 class Redis(Process):
-    niceness = -15
     credentials = ("-a", REDIS_PASSWORD, "--no-auth-warning")
 
     def __init__(self, cluster, name, region, settings=REDIS_SETTINGS, *options):
@@ -143,8 +138,8 @@ class Sentinel(Redis):
 class SingleStore:
     """One Redis with an append-only file."""
 
-    def __init__(self, cluster, region):
-        self.servers = [Redis(cluster, f"{region}-redis", region)]
+    def __init__(self, cluster, region, name=None):
+        self.servers = [Redis(cluster, f"{name or region}-redis", region)]
         self.url = f"redis://:{REDIS_PASSWORD}@{self.servers[0].address}:6379"
 
     def primaries(self):
@@ -198,8 +193,6 @@ class SentinelStore:
 
 
 class Node(Process):
-    niceness = -5
-
     def __init__(self, cluster, name, region):
         super().__init__(cluster, name, region)
         cluster.network.move(name, region)
@@ -302,9 +295,9 @@ class Cluster:
     def nodes_in(self, region):
         return [node for node in self.nodes if node.region == region]
 
-    def admin(self, *arguments):
+    def admin(self, *arguments, node=None):
         """Runs an admin command, and returns its output."""
-        url = f"http://{self.nodes[0].address}:{ADMIN}"
+        url = f"http://{(node or self.nodes[0]).address}:{ADMIN}"
         return run(self.program, *arguments, "--url", url, "--token-file", self.files / "admin-token")
 
     def read_token(self, name):

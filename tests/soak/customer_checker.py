@@ -41,6 +41,11 @@ NODE_STARTUP = 15
 # A run that continues this long after a month ends has had several chances to invoice it.
 INVOICE_DEADLINE = 240
 
+# The documented exceptions add up to far more than runs need, so a bill must also be within this share of its requests.
+MAX_BILL_ERROR = 0.01
+# Smaller bills count as this many requests, since a single uncertain request could exceed that share.
+MIN_BILL_SIZE = 500
+
 DATA_LOSSES = (LOSES_STORE, EVICTS)
 # Faults that keep a region's nodes from using their store without restarting it.
 STORE_OUTAGES = ("redis paused", "redis full", "node cut from its store", "region isolated and flooded")
@@ -185,6 +190,12 @@ class Statement:
         renewal = self.customer.renewal or math.inf
         return [request for request in self.requests if request.is_served and (request.end >= renewal) == period]
 
+    def bill_error(self, period, used):
+        """Returns a bill's relative distance from the requests served. Those that failed open need not be billed."""
+        served = [charge for charge in self.charges if charge.request.is_served and period in charge.periods]
+        checked = sum(charge.periods == {period} and MIDDLEWARE not in charge.request.unchecked for charge in served)
+        return max(0, checked - used, used - len(served)) / max(checked, MIN_BILL_SIZE)
+
     def denials_below(self, share):
         """Returns the requests that were denied while less than this share of the quota can have been used."""
         reached = {period: self.earliest_time_at(share, period) for period in self.periods}
@@ -312,17 +323,25 @@ class Statement:
             if not low <= used <= high:
                 yield f"shows {used} in {region} for periods {sorted(selection)}; expected {low} to {high}"
 
+        for period in periods:
+            used = sum(row["used"] for row in rows if row["period"] == period)
+            if (error := self.bill_error(period, used)) > MAX_BILL_ERROR:
+                yield f"shows {used} for period {period}, which is off by {error:.2%}; the limit is {MAX_BILL_ERROR:.0%}"
+
 
 def disrupts_a_region(fault):
     return bool(fault.regions) and fault.name not in HARMLESS
+
+
+def is_store_outage(fault):
+    return fault.effect in (RESTARTS_STORE, *DATA_LOSSES) or fault.name in STORE_OUTAGES
 
 
 def can_cause(fault, denial):
     if denial.reason == "quota_elsewhere":
         # Customers cannot see which region holds the units.
         return disrupts_a_region(fault) and fault.name not in SINGLE_NODE
-    is_store_outage = fault.effect in (RESTARTS_STORE, *DATA_LOSSES) or fault.name in STORE_OUTAGES
-    return is_store_outage and denial.region in fault.regions
+    return is_store_outage(fault) and denial.region in fault.regions
 
 
 def statements(history):
@@ -427,7 +446,7 @@ def print_bills(history, billed):
     rows = history.bills["final export"].rows if "final export" in history.bills else []
     exported = {(row["customer"], row["period"]): row["used"] for row in rows}
 
-    columns = ("quota", "served", "checked", "exported", "min", "max")
+    columns = ("quota", "served", "checked", "exported", "min", "max", "error")
     print(f"\n{'customer and period':<30}", *(f"{column:>9}" for column in columns))
     for statement in billed:
         customer = statement.customer
@@ -439,7 +458,8 @@ def print_bills(history, billed):
 
             checked = sum(MIDDLEWARE not in request.unchecked for request in served)
             values = (customer.quota, len(served), checked, used, *statement.bounds({period}))
-            print(f"{f'{customer.name} {period}':<30}", *(f"{value:>9,}" for value in values))
+            error = statement.bill_error(period, used)
+            print(f"{f'{customer.name} {period}':<30}", *(f"{value:>9,}" for value in values), f"{error:>9.2%}")
 
 
 def report(history):

@@ -10,6 +10,8 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 
 REGIONS = ("eu", "us", "ap")
+# A fourth region, which joins and is retired during one round.
+RETIRED_REGION = "sa"
 # The time to live of every reservation.
 RESERVATION_MS = 3_000
 # Operation outcomes. A failed operation had no effect. An unknown one may take effect even after it
@@ -191,6 +193,23 @@ class Bill:
 
 
 @dataclass(slots=True)
+class Probe:
+    """A check whose decision is known in advance."""
+
+    round: int
+    kind: str
+    region: str
+    node: str
+    time: float
+    # The quota that the current overrides give the caller. A block is a quota of 0.
+    expected_quota: int | None = None
+    # `None` if the node returned no decision.
+    allowed: bool | None = None
+    quota: int | None = None
+    reason: str | None = None
+
+
+@dataclass(slots=True)
 class Note:
     """Context for diagnosing a run afterwards. The checkers ignore it."""
 
@@ -201,7 +220,7 @@ class Note:
 
 ACCOUNT_ENTRIES = (Limit, Operation, Fault, Uncertainty, Reading, Event, Incident)
 CUSTOMER_ENTRIES = (Customer, Request, Downtime, LoggedUncertainty, Bill)
-TYPES = {entry.__name__: entry for entry in (*ACCOUNT_ENTRIES, *CUSTOMER_ENTRIES, Note)}
+TYPES = {entry.__name__: entry for entry in (*ACCOUNT_ENTRIES, *CUSTOMER_ENTRIES, Probe, Note)}
 
 
 def kind_of(account):
@@ -229,6 +248,8 @@ class History:
         self.downtimes = defaultdict(list)  # by region
         self.logged_uncertainties = []
         self.bills = {}  # by name
+        self.probes = defaultdict(list)  # by kind
+        self.degraded_seconds = set()  # each node and whole second with a degraded response
         self._file = file
         self._lock = threading.Lock()
 
@@ -251,6 +272,8 @@ class History:
                     self.limits[entry.kind].append(entry)
                 case Operation():
                     self.operations[entry.account].append(entry)
+                    if entry.degraded:
+                        self.degraded_seconds.add((entry.client, int(entry.end)))
                 case Fault():
                     self.faults[entry.round].append(entry)
                 case Uncertainty():
@@ -269,6 +292,8 @@ class History:
                     self.downtimes[entry.region].append(entry)
                 case LoggedUncertainty():
                     self.logged_uncertainties.append(entry)
+                case Probe():
+                    self.probes[entry.kind].append(entry)
                 case Bill():
                     self.bills[entry.name] = entry
             if self._file:

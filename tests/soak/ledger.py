@@ -6,6 +6,7 @@ Every amount beyond the obvious one is an exception that docs/how-it-works/proof
 
 import math
 from collections import defaultdict
+from dataclasses import replace
 
 from history import DONE, ENDS_NODE, EVICTS, FAILED, LOSES_STORE, RESERVATION_MS, RESTARTS_STORE, UNKNOWN, kind_of
 
@@ -15,7 +16,7 @@ FAILS_OPEN = ("plan",)
 STORE_TIMEOUT = 0.03
 # How long a node may take to read a record again, in seconds. Its breaker may be open.
 REREAD = 5
-# Seconds after a data loss during which the store rejects a refund that would fall short.
+# Seconds after a data loss during which a refund that would fall short is queued or rejected.
 RECOVERY_TIMEOUT = 25
 # A fault of this many seconds can make a recovery run into its 25 s timeout, given the time to reconnect.
 LONG_FAULT = 15
@@ -181,7 +182,21 @@ def refunded_units(refunds, risks):
     """Returns the possible totals of a refund and its retries."""
     sent = [call for call in refunds if call.result != FAILED]
     amounts = {call.amount - (call.unrefunded if risks.may_fall_short(call) else 0) for call in sent}
-    return set().union(*(sums([amounts] * times) for times in times_counted(refunds, risks)))
+    # Unlike a degraded check, a queued refund is written under its key, so it counts once across nodes.
+    counts = times_counted([replace(call, degraded=False) for call in sent], risks)
+
+    if queued := [call for call in sent if call.degraded]:
+        if risks.may_forget(sent):
+            counts |= set(range(1, len(sent) + 1))
+        # A queued refund is lost in a crash. After a new epoch, its node may also give up and report it as uncertain.
+        may_be_dropped = risks.may_be_unreconciled if risks.new_epochs else risks.may_crash_after
+        if all(call.degraded and may_be_dropped(call) for call in sent if call.result == DONE):
+            counts |= {0}
+        for call in queued if risks.losses else []:
+            shortfalls = (replace(call, amount=units) for units in range(1, call.amount))
+            amounts |= {call.amount - each.amount for each in shortfalls if risks.may_be_unreconciled(each)}
+
+    return set().union(*(sums([amounts] * times) for times in counts))
 
 
 def left_by_request(calls, risks):

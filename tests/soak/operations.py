@@ -17,9 +17,11 @@ from history import ENDS_NODE, LOSES_STORE, REGIONS, RESTARTS_STORE, Fault
 from network import run
 
 # A round has at most one of these, because the checker must tolerate more when they are combined.
-DISRUPTIVE = ("restore", "redis_move", "region_reboot", "planned_failover", "ca_rotation")
+DISRUPTIVE = ("restore", "redis_move", "region_reboot", "planned_failover", "ca_rotation", "flood", "retirement")
 ONLINE = ("backup", "certificate_rotation", "token_rotation", "policy_rename")
 OPERATIONS = (*DISRUPTIVE, *ONLINE)
+# A retired region's name cannot be reused at once, and one retirement affects all later rounds.
+ONCE = ("retirement",)
 # The guide's commands for restoring and moving Redis assume a single server.
 STANDALONE_REGION = "us"
 SENTINEL_REGION = "eu"
@@ -107,8 +109,9 @@ class Hosts:
 class Operator:
     """Runs the operations in `names` in random order."""
 
-    def __init__(self, cluster, history, random, names):
+    def __init__(self, cluster, history, prober, random, names):
         self.cluster = cluster
+        self.prober = prober
         self.random = random
         self.names = names
         self.never_run = set(names)
@@ -130,6 +133,9 @@ class Operator:
         for group in (ONLINE, DISRUPTIVE):
             if choices := tuple(name for name in group if name in self.names):
                 name = self.draw(choices)
+                if name in ONCE and name not in self.never_run:
+                    continue
+
                 time.sleep(self.random.uniform(1, 2))
                 getattr(self, name)()
                 self.shell.run("wait_until_healthy")
@@ -209,6 +215,16 @@ class Operator:
             require("a replica is promoted", lambda: store.primaries() != [old])
             # Nodes poll Sentinel about once per second.
             time.sleep(2)
+
+    def flood(self):
+        """Runs without concurrent faults, so that nothing else can excuse harm to other callers."""
+        node = self.random.choice(self.cluster.nodes_in(self.draw(REGIONS)))
+        with self.hosts.recording("flood", detail=node.name):
+            self.prober.flood(node)
+
+    def retirement(self):
+        with self.hosts.recording("region added and retired"):
+            self.prober.retire_region()
 
     def certificate_rotation(self):
         loaded = 'tidegate_certificate_reload_total{result="loaded"}'

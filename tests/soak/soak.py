@@ -12,6 +12,7 @@ Meanwhile, long-lived customers send requests through nginx and Express, and the
 
 import argparse
 import itertools
+import os
 import random
 import shutil
 import sys
@@ -24,6 +25,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import customer_checker
+import probe_checker
 from audit import Auditor, recover
 from checker import BOOKED, Account, check, check_incidents
 from clients import Driver, HttpClient, LibraryClient, Receiver
@@ -33,6 +35,7 @@ from faults import DECKS, Injection, Postponed
 from history import DONE, FAILED, REGIONS, UNKNOWN, History, Incident, Limit, Note, kind_of, round_of
 from network import Network
 from operations import OPERATIONS, STANDALONE_REGION, Operator
+from probes import Prober
 from watch import MAX_GROWTH, MAX_LEVEL_GROWTH, RARE_STATES, Watch, fill_tables
 
 POLICIES = (Path(__file__).parent / "policies.toml").read_text()
@@ -45,6 +48,8 @@ OPERATION_INTERVAL = 4
 # Run lengths in seconds. A LONG run includes every operation and must reach every rare state.
 # A VERY_LONG one must also show stable memory.
 LONG, VERY_LONG = 600, 1_800
+# Nodes and stores share the CPU with their clients, and time out constantly if the load saturates it.
+DEFAULT_SLOWDOWN = 1 if len(os.sched_getaffinity(0)) >= 4 else 3
 
 
 class Soak:
@@ -73,7 +78,8 @@ class Soak:
         self.lessees = [Driver("Rust", self.cluster, self.cluster.nodes_in(region), arguments) for region in REGIONS]
         self.watch = Watch(self.cluster, history)
         self.auditor = Auditor(self.cluster, history, self.fork(), arguments.convergence)
-        self.operator = Operator(self.cluster, history, self.fork(), self.selected(OPERATIONS))
+        self.prober = Prober(self.cluster, history, self.fork())
+        self.operator = Operator(self.cluster, history, self.prober, self.fork(), self.selected(OPERATIONS))
         # The faults remaining in each deck, so that all of them occur before any repeats.
         self.cards = {deck: [] for deck in DECKS}
         self.round = 0
@@ -106,6 +112,7 @@ class Soak:
 
         self.history.add(Note("final audit", {"seed": self.arguments.seed, "spared": spared.name}, time.monotonic()))
         self.customers.finish(self.arguments.convergence)
+        self.prober.finish()
         # Regional limits are not replicated, so a later store loss may erase them.
         accounts = [name for name in self.judged_accounts() if kind_of(name) != "local"]
         # New readings must not replace those that have shown a finding.
@@ -131,6 +138,7 @@ class Soak:
             faults.result()
 
     def play_round(self):
+        self.prober.start_round(self.round)
         stop, end = threading.Event(), time.monotonic() + ROUND
         with ThreadPoolExecutor(100) as pool:
             load = [pool.submit(repeat, action, pause, stop) for action, pause in self.clients()]
@@ -159,16 +167,18 @@ class Soak:
 
     def clients(self):
         """Yields each client's action, and the pause between calls in seconds."""
-        common = (self.cluster, self.history, self.round)
+        slowdown = self.arguments.slowdown
+        common = (self.cluster, self.history, self.round, slowdown)
+        yield self.prober.probe_overrides, 0.1
         for region in REGIONS:
-            yield HttpClient(*common, region, self.fork()).use_a_plan, 0.15
+            yield HttpClient(*common, region, self.fork()).use_a_plan, 0.15 * slowdown
             yield HttpClient(*common, region, self.fork()).use_up_a_plan, 8
-            yield HttpClient(*common, region, self.fork()).press_a_rate, 0.05
-            yield HttpClient(*common, region, self.fork()).try_other_limits, 0.3
+            yield HttpClient(*common, region, self.fork()).press_a_rate, 0.05 * slowdown
+            yield HttpClient(*common, region, self.fork()).try_other_limits, 0.3 * slowdown
             for _ in range(3):
-                yield HttpClient(*common, region, self.fork()).spend_money, 0.15
+                yield HttpClient(*common, region, self.fork()).spend_money, 0.15 * slowdown
         for driver in self.drivers:
-            yield LibraryClient(driver, *common, driver.region, self.fork()).use_the_library, 0.25
+            yield LibraryClient(driver, *common, driver.region, self.fork()).use_the_library, 0.25 * slowdown
         for driver in self.lessees:
             yield LibraryClient(driver, *common, driver.region, self.fork()).use_leases, 0.2
 
@@ -239,6 +249,7 @@ def report(soak, findings):
         for name, values in memory.items():
             print(f"{name:<40}" + "".join(f"{value:>10.1f}" for value in values))
     customer_checker.report(history)
+    probe_checker.report(history)
     print(f"\n{len(findings)} findings{', by violated guarantee' if findings else ''}")
     for promise, group in itertools.groupby(sorted(findings), key=lambda finding: finding.promise):
         group = list(group)
@@ -256,6 +267,9 @@ def main():
         "--store-timeout", type=int, metavar="MS", help="raise the store timeout, for debug builds"
     )
     parser.add_argument("--convergence", type=int, default=90, metavar="SECONDS", help="time allowed to converge")
+    parser.add_argument(
+        "--slowdown", type=int, choices=range(1, 7), default=DEFAULT_SLOWDOWN, help="divides the API clients' rate"
+    )
     parser.add_argument("--memory", action="store_true", help="expire accounts, and check memory instead of totals")
     parser.add_argument("--tidegate", type=Path, required=True, help="the node binary")
     for name in ("--rust-driver", "--go-driver", "--folder"):
@@ -280,6 +294,7 @@ def main():
         soak.close()
         findings = check_incidents(soak.history) if arguments.memory else check(soak.history)
         findings += customer_checker.check(soak.history)
+        findings += probe_checker.check(soak.history)
         report(soak, findings)
     return bool(findings)
 

@@ -164,6 +164,12 @@ class CheckerTest(unittest.TestCase):
 
         self.assertEqual((allowed(end=2.9), allowed(end=3.1)), ([2], [2, 6]))
 
+    def test_degraded_node_knows_only_the_keys_that_it_admitted_without_the_store(self):
+        for degraded, expected in ((False, set()), (True, {checker.CHARGED_ONCE})):
+            story = Story("plan").call("check", "a", 3, degraded=degraded)
+            story.call("check", "a", 3, UNKNOWN, reason="limit", degraded=True)
+            self.assertEqual(story.broken(3), expected)
+
     def test_retry_of_admitted_request_is_not_denied(self):
         story = Story().call("check", "a", 3).call("check", "a", 3, FAILED, reason="limit")
         self.assertEqual(story.broken(3), {checker.CHARGED_ONCE})
@@ -201,6 +207,20 @@ class CheckerTest(unittest.TestCase):
         story = Story().call("check", "a", 3).call("check", "b", 5).call("refund", "a", 3).call("refund", "a", 3)
         self.assertEqual(story.allowed(), [5])
         self.assertIn(checker.REFUNDED_ONCE, story.broken(2))
+
+    def test_only_a_queued_refund_is_lost_in_a_crash(self):
+        def refunded(kind="money", end=1.1):
+            return Story(kind).call("check", "a", 3).call("refund", "a", 3, end=end)
+
+        self.assertEqual(refunded().fault(ENDS_NODE).allowed(), [0, 3])
+        self.assertEqual(refunded().fault(ENDS_NODE, planned=True).allowed(), [0])
+        self.assertEqual(refunded(end=1.01).fault(ENDS_NODE).allowed(), [0])
+        self.assertEqual(refunded("strict").fault(ENDS_NODE).allowed(), [0])
+
+    def test_a_refund_queued_by_two_nodes_counts_once(self):
+        story = Story().call("check", "a", 3).call("check", "b", 5)
+        story.call("refund", "a", 3, end=2.1).call("refund", "a", 3, end=3.1, client="eu-1")
+        self.assertEqual(story.allowed(), [5])
 
     def test_a_partial_refund_needs_a_stale_primary_or_a_late_restore(self):
         for two_primaries, end, expected in ((False, 3, [0]), (True, 3, [1]), (False, 30, [1])):

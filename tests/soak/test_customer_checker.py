@@ -157,6 +157,11 @@ class Exports(unittest.TestCase):
         self.assertEqual(valid_totals(*pending, LoggedUncertainty("eu", 1, 15)), [3, 4])
         self.assertEqual(valid_totals(*pending, LoggedUncertainty("us", 9, 15), LoggedUncertainty("eu", 9, 99)), [4])
 
+    def test_exceptions_excuse_at_most_one_percent(self):
+        uncertain = [fault(EVICTS, 10, 20), *[timed_out(15)] * 999]
+        for used, expected in ((989, {BILLED}), (990, set()), (1_010, set()), (1_011, {BILLED})):
+            self.assertEqual(violations(*uncertain, rows=[row(used)]), expected)
+
     def test_retry_adds_at_most_one_charge(self):
         self.assertEqual(valid_totals(timed_out(5)), [2, 3])
 

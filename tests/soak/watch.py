@@ -8,11 +8,13 @@ import time
 from history import Uncertainty
 
 OVERFLOWS = "tidegate_outbox_dropped_total"
+SHED = "tidegate_shed_checks_total"
 # The counters that show each rare state.
 RARE_STATES = {
     "changes sent by anti-entropy": "tidegate_anti_entropy_changes_total",
     "read repairs": "tidegate_read_repairs_total",
     "changes that overflowed an outbox": OVERFLOWS,
+    "shed checks": SHED,
     "checks that passed after a wait": 'tidegate_waited_checks_total{result="allowed"}',
 }
 INVARIANTS = "tidegate_broken_invariants_total"
