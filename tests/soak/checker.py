@@ -75,7 +75,6 @@ class Account:
             region: Risks(self.faults, region, history.uncertainties[region], history.logged_uncertainties)
             for region in REGIONS
         }
-        self.degraded_seconds = history.degraded_seconds
         self.operations = [self.reconcile(call) for call in history.operations[name]]
         self.is_booked = kind_of(name) in BOOKED
         # The account's possible usage totals, by region.
@@ -91,25 +90,12 @@ class Account:
 
     def reconcile(self, call):
         """A check that was denied without the store must cost nothing, unless its node had no way to undo the charge."""
-        if call.call == "refund":
-            return replace(call, degraded=self.may_be_queued(call))
         if not is_denied_without_store(call):
             return call
 
         risks = self.risks[call.region]
         may_lose_undo = any(call.begin < fault.end for fault in risks.new_epochs)
         return replace(call, result=UNKNOWN if may_lose_undo or risks.may_be_unreconciled(call) else FAILED)
-
-    def may_be_queued(self, refund):
-        """Whether a node may have queued a refund. Its response does not say, so this needs a sign of store trouble."""
-        if refund.result != DONE or refund.unrefunded or kind_of(self.name) == "strict":
-            return False
-
-        is_slow = refund.end - refund.begin > ledger.STORE_TIMEOUT
-        is_degraded = any((refund.client, int(refund.end) + offset) in self.degraded_seconds for offset in (-1, 0, 1))
-        losses = self.risks[refund.region].losses
-        may_await_charge = any(loss.begin < refund.end < loss.end + ledger.RECOVERY_TIMEOUT for loss in losses)
-        return is_slow or is_degraded or may_await_charge
 
     def operations_in(self, region):
         return [operation for operation in self.operations if operation.region == region]

@@ -249,7 +249,6 @@ class History:
         self.logged_uncertainties = []
         self.bills = {}  # by name
         self.probes = defaultdict(list)  # by kind
-        self.degraded_seconds = set()  # each node and whole second with a degraded response
         self._file = file
         self._lock = threading.Lock()
 
@@ -272,8 +271,6 @@ class History:
                     self.limits[entry.kind].append(entry)
                 case Operation():
                     self.operations[entry.account].append(entry)
-                    if entry.degraded:
-                        self.degraded_seconds.add((entry.client, int(entry.end)))
                 case Fault():
                     self.faults[entry.round].append(entry)
                 case Uncertainty():

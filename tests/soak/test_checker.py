@@ -209,17 +209,16 @@ class CheckerTest(unittest.TestCase):
         self.assertIn(checker.REFUNDED_ONCE, story.broken(2))
 
     def test_only_a_queued_refund_is_lost_in_a_crash(self):
-        def refunded(kind="money", end=1.1):
-            return Story(kind).call("check", "a", 3).call("refund", "a", 3, end=end)
+        def refunded(degraded=True):
+            return Story().call("check", "a", 3).call("refund", "a", 3, degraded=degraded)
 
         self.assertEqual(refunded().fault(ENDS_NODE).allowed(), [0, 3])
         self.assertEqual(refunded().fault(ENDS_NODE, planned=True).allowed(), [0])
-        self.assertEqual(refunded(end=1.01).fault(ENDS_NODE).allowed(), [0])
-        self.assertEqual(refunded("strict").fault(ENDS_NODE).allowed(), [0])
+        self.assertEqual(refunded(degraded=False).fault(ENDS_NODE).allowed(), [0])
 
     def test_a_refund_queued_by_two_nodes_counts_once(self):
         story = Story().call("check", "a", 3).call("check", "b", 5)
-        story.call("refund", "a", 3, end=2.1).call("refund", "a", 3, end=3.1, client="eu-1")
+        story.call("refund", "a", 3, degraded=True).call("refund", "a", 3, degraded=True, client="eu-1")
         self.assertEqual(story.allowed(), [5])
 
     def test_a_partial_refund_needs_a_stale_primary_or_a_late_restore(self):

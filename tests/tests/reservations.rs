@@ -172,7 +172,7 @@ async fn refunds_late_in_a_window_can_be_spent_again() {
             let body =
                 json!({ "attributes": of, "cost": cost, "window_id": check.limits[0].window_id });
             let refunded = post(node, "/v1/refund", &[], &body).await.json();
-            let expected = json!({ "settled": true, "charged": charged });
+            let expected = json!({ "settled": true, "charged": charged, "degraded": false });
             assert_eq!((refunded, remaining().await), (expected, Some(10)), "{algorithm}");
         }
         let reserved = post(node, "/v1/reserve", &[], &reserving(&route, 5, 60_000)).await.json();

@@ -50,7 +50,8 @@ pub use builder::LimiterBuilder;
 pub use error::{LimiterError, TaskError};
 pub use service::{
     AdjustmentError, BatchError, CheckError, CheckRequest, FailedCheck, Limiter, RateLimiter,
-    RefundRequest, ReportRequest, ResetTarget, SettleError, SettleRequest, UsageError, bounds,
+    Refund, RefundRequest, ReportRequest, ResetTarget, SettleError, SettleRequest, UsageError,
+    bounds,
 };
 pub use tasks::LimiterTasks;
 #[doc(inline)]

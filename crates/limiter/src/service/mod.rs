@@ -258,6 +258,15 @@ impl<'a> SettleRequest<'a> {
     }
 }
 
+/// The result of a [`RefundRequest`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Refund {
+    /// The part of the cost that was not refunded.
+    pub charged: u64,
+    /// Whether the refund is only queued on this node, where a crash would lose it.
+    pub degraded: bool,
+}
+
 /// Refunds the charge of an admitted check.
 #[derive(Debug, Clone, Copy)]
 #[must_use]
@@ -381,7 +390,7 @@ pub trait RateLimiter: Send + Sync + 'static {
         request: SettleRequest<'_>,
     ) -> impl Future<Output = Result<Settlement, SettleError>> + Send;
 
-    /// Refunds a check, and returns the part of `cost` that stays charged: 0 after a full or queued refund.
+    /// Refunds a check, or queues the refund if the store cannot apply it yet.
     ///
     /// # Errors
     ///
@@ -390,7 +399,7 @@ pub trait RateLimiter: Send + Sync + 'static {
     fn refund(
         &self,
         request: RefundRequest<'_>,
-    ) -> impl Future<Output = Result<u64, SettleError>> + Send;
+    ) -> impl Future<Output = Result<Refund, SettleError>> + Send;
 
     /// Resets a caller's usage of a limit and lifts its ban. Expose this only to trusted services.
     ///

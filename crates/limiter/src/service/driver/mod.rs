@@ -32,8 +32,8 @@ use tokio::sync::Notify;
 
 use super::{
     AdjustmentError, BatchError, CheckError, CheckRequest, DescriptorRequest, FailedCheck,
-    RateLimiter, RefundRequest, ReportRequest, ResetTarget, SettleError, SettleRequest, UsageError,
-    batch, bounds::RESERVE_MILLIS,
+    RateLimiter, Refund, RefundRequest, ReportRequest, ResetTarget, SettleError, SettleRequest,
+    UsageError, batch, bounds::RESERVE_MILLIS,
 };
 use crate::{callers::CallerTables, telemetry::Metrics};
 
@@ -471,7 +471,7 @@ impl RateLimiter for Limiter {
         self.settle_reservation(request).await
     }
 
-    async fn refund(&self, request: RefundRequest<'_>) -> Result<u64, SettleError> {
+    async fn refund(&self, request: RefundRequest<'_>) -> Result<Refund, SettleError> {
         self.refund_caller(request).await
     }
 

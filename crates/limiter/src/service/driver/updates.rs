@@ -15,7 +15,7 @@ use tidegate_core::{
 use tidegate_store::CallStatus;
 
 use super::Limiter;
-use crate::service::{RefundRequest, ReportRequest, SettleError, SettleRequest};
+use crate::service::{Refund, RefundRequest, ReportRequest, SettleError, SettleRequest};
 
 impl Limiter {
     /// See [`RateLimiter::report`](crate::service::RateLimiter::report).
@@ -75,7 +75,7 @@ impl Limiter {
     pub(super) async fn refund_caller(
         &self,
         request: RefundRequest<'_>,
-    ) -> Result<u64, SettleError> {
+    ) -> Result<Refund, SettleError> {
         let RefundRequest { attributes, cost, window, limits, idempotency_key } = request;
         let inner = &self.0;
         let policies = self.policies();
@@ -89,11 +89,14 @@ impl Limiter {
         let planned =
             inner.engine.plan_caller_refund(&policies, &secret, now, &subject, window, &options);
         let (command, pending) = planned.ok_or(SettleError::NotFound)?;
+        let excess = cost - subject.cost;
         match self.run_refund(command, pending).await {
             CallerRefundResult::NoReply if idempotency_key.is_none() => Err(SettleError::Uncertain),
             CallerRefundResult::NoReply => Err(SettleError::StoreUnavailable),
-            CallerRefundResult::Charged(charged) => Ok(charged + (cost - subject.cost)),
-            CallerRefundResult::Queued => Ok(cost - subject.cost),
+            CallerRefundResult::Charged(charged) => {
+                Ok(Refund { charged: charged + excess, degraded: false })
+            }
+            CallerRefundResult::Queued => Ok(Refund { charged: excess, degraded: true }),
             CallerRefundResult::Unknown => Err(SettleError::NotFound),
             CallerRefundResult::IdempotencyMismatch => Err(SettleError::IdempotencyMismatch),
         }

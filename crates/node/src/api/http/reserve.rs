@@ -14,7 +14,7 @@ use tidegate_core::{
     time::WindowId,
 };
 use tidegate_limiter::{
-    CheckRequest, RateLimiter, RefundRequest, ReportRequest, SettleError, SettleRequest,
+    CheckRequest, RateLimiter, Refund, RefundRequest, ReportRequest, SettleError, SettleRequest,
     bounds::{COST_EXPECTED, RESERVE_MILLIS, is_cost},
     telemetry::TraceSpan,
 };
@@ -92,6 +92,8 @@ pub(super) struct ChargedBody {
     settled: bool,
     /// The part of the cost that was not refunded.
     charged: u64,
+    /// Whether the refund is only queued on the node, where a crash would lose it.
+    degraded: bool,
 }
 
 /// Reserve an estimated cost.
@@ -239,13 +241,17 @@ pub(crate) async fn refund<L: RateLimiter>(
     let refund = RefundRequest::new(&attributes, cost, WindowId(window_id))
         .limits(&limits)
         .idempotency_key(key.as_deref());
-    let charged = traced(trace, SPAN, api.refund(&actor, refund)).await?;
-    Ok(response::json(StatusCode::OK, &ChargedBody { settled: true, charged }))
+    let Refund { charged, degraded } = traced(trace, SPAN, api.refund(&actor, refund)).await?;
+    Ok(response::json(StatusCode::OK, &ChargedBody { settled: true, charged, degraded }))
 }
 
 impl<L: RateLimiter> Api<L> {
     /// Refunds a check, with one audit line per matching policy, since each has its own ID for the caller.
-    async fn refund(&self, actor: &Actor, request: RefundRequest<'_>) -> Result<u64, SettleError> {
+    async fn refund(
+        &self,
+        actor: &Actor,
+        request: RefundRequest<'_>,
+    ) -> Result<Refund, SettleError> {
         let RefundRequest { attributes, cost, window, .. } = request;
         let policies = self.limiter.policies();
         let secret = self.limiter.secret();

@@ -15,8 +15,8 @@ use tidegate_core::{
     time::{Micros, Window, WindowId},
 };
 use tidegate_limiter::{
-    BatchError, CheckError, CheckRequest, FailedCheck, RateLimiter, RefundRequest, ReportRequest,
-    SettleError, SettleRequest, UsageError, internal::DescriptorRequest,
+    BatchError, CheckError, CheckRequest, FailedCheck, RateLimiter, Refund, RefundRequest,
+    ReportRequest, SettleError, SettleRequest, UsageError, internal::DescriptorRequest,
 };
 use tidegate_listener::{
     HttpService,
@@ -146,11 +146,11 @@ impl RateLimiter for FakeLimiter {
         Ok(Settlement::new(self.settles.clone()?, (self.decide)(&[], 0)?))
     }
 
-    async fn refund(&self, request: RefundRequest<'_>) -> Result<u64, SettleError> {
+    async fn refund(&self, request: RefundRequest<'_>) -> Result<Refund, SettleError> {
         self.remember(request.attributes, request.cost);
         let refund = format!("{} {:?}", request.window.0, request.idempotency_key);
         self.settled.lock().push((refund, request.cost));
-        self.settles.clone()
+        Ok(Refund { charged: self.settles.clone()?, degraded: false })
     }
 
     async fn usage(
