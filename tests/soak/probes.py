@@ -12,13 +12,14 @@ from concurrent.futures import ThreadPoolExecutor
 from cluster import HTTP, Node, SingleStore, require
 from frontend import substitute
 from guide import expect
-from history import RETIRED_REGION, Bill, Note, Probe
+from history import RETIRED_REGION, Bill, Incident, Note, Probe
 from network import run
 from probe_checker import BYSTANDER, DEFAULT_QUOTA, INHERITED, OVERRIDDEN, OVERRIDE_COST, RETIRED
 from watch import SHED
 
 # Seconds for an override to reach every node of a healthy cluster. Nodes poll at least once a second.
 PROPAGATION = 2
+OVERRIDE_ATTEMPTS = 5
 FLOOD_SECONDS = 8
 # A faster machine needs more connections before it sheds.
 FLOOD_CONNECTIONS = (128, 256, 512, 1_024, 4_096)
@@ -80,8 +81,20 @@ class Prober:
         time.sleep(PROPAGATION)
 
     def override(self, action, caller, *options):
+        """Retries after a 503, since a single store timeout causes one."""
         node = self.cluster.nodes[self.round % len(self.cluster.nodes)]
-        self.cluster.admin("override", action, f"caller={caller}", *options, node=node)
+        for attempt in range(1, OVERRIDE_ATTEMPTS + 1):
+            try:
+                self.cluster.admin("override", action, f"caller={caller}", *options, node=node)
+                return
+            except RuntimeError as error:
+                # An unconfirmed removal may have taken effect. The probes verify that.
+                if attempt > 1 and action == "remove" and "404 Not Found" in str(error):
+                    return
+                if attempt == OVERRIDE_ATTEMPTS or "503 Service Unavailable" not in str(error):
+                    raise
+                self.history.add(Note("override retried", {"error": str(error)}, time.monotonic()))
+                time.sleep(1)
 
     def probe_overrides(self):
         caller = self.random.choice(list(self.quotas))
@@ -107,7 +120,7 @@ class Prober:
             self.history.add(Note("flood", json.loads(bench.result()), time.monotonic()))
             if shed_flood_checks(node) >= shed_before + MIN_SHED_CHECKS:
                 return
-        raise RuntimeError(f"{node.name} shed too few checks at {connections} connections")
+        self.history.add(Incident(self.round, f"{node.name} shed too few checks at {connections} connections"))
 
     def retire_region(self):
         """Adds a region, spends part of its `strict` share, and force-removes it. A survivor then spends the rest."""
