@@ -108,7 +108,7 @@ impl<'a> Customer<'a> {
                 (0..=1, _) => self.reserve(amount).await?,
                 (2..=3, _) if !self.reservations.is_empty() => self.settle(amount).await?,
                 (4, _) if !self.reservations.is_empty() => self.settle(0).await?,
-                (5..=6, _) if !self.charges.is_empty() => self.refund().await?,
+                (5..=6, _) if !self.charges.is_empty() => self.refund(redis).await?,
                 (7, Redis::Up) => self.credit(amount).await?,
                 // The guarantees exclude a reset while a degraded reservation is open.
                 (8, Redis::Up) if !self.reservations.iter().any(|open| open.is_degraded) => {
@@ -188,10 +188,13 @@ impl<'a> Customer<'a> {
         Ok(())
     }
 
-    async fn refund(&mut self) -> Outcome {
+    async fn refund(&mut self, redis: Redis) -> Outcome {
         let index = self.rng.random_range(0..self.charges.len());
         let Charge { period, cost } = self.charges.remove(index);
-        self.post("refund", json!({ "cost": cost, "window_id": period })).await?;
+        let refund = self.post("refund", json!({ "cost": cost, "window_id": period })).await?;
+        ensure(redis == Redis::Up || refund["degraded"] == true, || {
+            format!("not degraded: {refund}")
+        })?;
         self.bill(period).used -= cost;
         Ok(())
     }

@@ -50,8 +50,8 @@ pub use builder::LimiterBuilder;
 pub use error::{LimiterError, TaskError};
 pub use service::{
     AdjustmentError, BatchError, CheckError, CheckRequest, FailedCheck, Limiter, RateLimiter,
-    Refund, RefundRequest, ReportRequest, ResetTarget, SettleError, SettleRequest, UsageError,
-    bounds,
+    RefundOutcome, RefundRequest, ReportRequest, ResetTarget, SettleError, SettleRequest,
+    UsageError, bounds,
 };
 pub use tasks::LimiterTasks;
 #[doc(inline)]

@@ -87,7 +87,10 @@ pub(crate) async fn run(
     if agreed.is_ok() {
         let _ = time::timeout_at(deadline, wait_until_available(store)).await;
         let _ = time::timeout(MAX_STRICT_WAIT, wait_for_strict(limiter)).await;
-        let _ = time::timeout_at(deadline, progress.overrides_loaded.cancelled()).await;
+        // A store that connected late has used up the deadline, and serving without overrides admits blocked callers.
+        if store.is_reachable() {
+            let _ = time::timeout(MAX_START, progress.overrides_loaded.cancelled()).await;
+        }
         progress.due.cancel();
     }
     keep_secret(limiter, store, config).await;

@@ -260,7 +260,7 @@ impl<'a> SettleRequest<'a> {
 
 /// The result of a [`RefundRequest`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Refund {
+pub struct RefundOutcome {
     /// The part of the cost that was not refunded.
     pub charged: u64,
     /// Whether the refund is only queued on this node, where a crash would lose it.
@@ -399,7 +399,7 @@ pub trait RateLimiter: Send + Sync + 'static {
     fn refund(
         &self,
         request: RefundRequest<'_>,
-    ) -> impl Future<Output = Result<Refund, SettleError>> + Send;
+    ) -> impl Future<Output = Result<RefundOutcome, SettleError>> + Send;
 
     /// Resets a caller's usage of a limit and lifts its ban. Expose this only to trusted services.
     ///

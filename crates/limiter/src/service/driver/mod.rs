@@ -32,8 +32,8 @@ use tokio::sync::Notify;
 
 use super::{
     AdjustmentError, BatchError, CheckError, CheckRequest, DescriptorRequest, FailedCheck,
-    RateLimiter, Refund, RefundRequest, ReportRequest, ResetTarget, SettleError, SettleRequest,
-    UsageError, batch, bounds::RESERVE_MILLIS,
+    RateLimiter, RefundOutcome, RefundRequest, ReportRequest, ResetTarget, SettleError,
+    SettleRequest, UsageError, batch, bounds::RESERVE_MILLIS,
 };
 use crate::{callers::CallerTables, telemetry::Metrics};
 
@@ -471,7 +471,7 @@ impl RateLimiter for Limiter {
         self.settle_reservation(request).await
     }
 
-    async fn refund(&self, request: RefundRequest<'_>) -> Result<Refund, SettleError> {
+    async fn refund(&self, request: RefundRequest<'_>) -> Result<RefundOutcome, SettleError> {
         self.refund_caller(request).await
     }
 

@@ -15,7 +15,7 @@ use tidegate_core::{
 use tidegate_store::CallStatus;
 
 use super::Limiter;
-use crate::service::{Refund, RefundRequest, ReportRequest, SettleError, SettleRequest};
+use crate::service::{RefundOutcome, RefundRequest, ReportRequest, SettleError, SettleRequest};
 
 impl Limiter {
     /// See [`RateLimiter::report`](crate::service::RateLimiter::report).
@@ -75,7 +75,7 @@ impl Limiter {
     pub(super) async fn refund_caller(
         &self,
         request: RefundRequest<'_>,
-    ) -> Result<Refund, SettleError> {
+    ) -> Result<RefundOutcome, SettleError> {
         let RefundRequest { attributes, cost, window, limits, idempotency_key } = request;
         let inner = &self.0;
         let policies = self.policies();
@@ -94,9 +94,9 @@ impl Limiter {
             CallerRefundResult::NoReply if idempotency_key.is_none() => Err(SettleError::Uncertain),
             CallerRefundResult::NoReply => Err(SettleError::StoreUnavailable),
             CallerRefundResult::Charged(charged) => {
-                Ok(Refund { charged: charged + excess, degraded: false })
+                Ok(RefundOutcome { charged: charged + excess, degraded: false })
             }
-            CallerRefundResult::Queued => Ok(Refund { charged: excess, degraded: true }),
+            CallerRefundResult::Queued => Ok(RefundOutcome { charged: excess, degraded: true }),
             CallerRefundResult::Unknown => Err(SettleError::NotFound),
             CallerRefundResult::IdempotencyMismatch => Err(SettleError::IdempotencyMismatch),
         }

@@ -14,7 +14,8 @@ use tidegate_core::{
     time::WindowId,
 };
 use tidegate_limiter::{
-    CheckRequest, RateLimiter, Refund, RefundRequest, ReportRequest, SettleError, SettleRequest,
+    CheckRequest, RateLimiter, RefundOutcome, RefundRequest, ReportRequest, SettleError,
+    SettleRequest,
     bounds::{COST_EXPECTED, RESERVE_MILLIS, is_cost},
     telemetry::TraceSpan,
 };
@@ -241,7 +242,8 @@ pub(crate) async fn refund<L: RateLimiter>(
     let refund = RefundRequest::new(&attributes, cost, WindowId(window_id))
         .limits(&limits)
         .idempotency_key(key.as_deref());
-    let Refund { charged, degraded } = traced(trace, SPAN, api.refund(&actor, refund)).await?;
+    let RefundOutcome { charged, degraded } =
+        traced(trace, SPAN, api.refund(&actor, refund)).await?;
     Ok(response::json(StatusCode::OK, &ChargedBody { settled: true, charged, degraded }))
 }
 
@@ -251,7 +253,7 @@ impl<L: RateLimiter> Api<L> {
         &self,
         actor: &Actor,
         request: RefundRequest<'_>,
-    ) -> Result<Refund, SettleError> {
+    ) -> Result<RefundOutcome, SettleError> {
         let RefundRequest { attributes, cost, window, .. } = request;
         let policies = self.limiter.policies();
         let secret = self.limiter.secret();

@@ -15,7 +15,7 @@ use tidegate_core::{
     time::{Micros, Window, WindowId},
 };
 use tidegate_limiter::{
-    BatchError, CheckError, CheckRequest, FailedCheck, RateLimiter, Refund, RefundRequest,
+    BatchError, CheckError, CheckRequest, FailedCheck, RateLimiter, RefundOutcome, RefundRequest,
     ReportRequest, SettleError, SettleRequest, UsageError, internal::DescriptorRequest,
 };
 use tidegate_listener::{
@@ -146,11 +146,11 @@ impl RateLimiter for FakeLimiter {
         Ok(Settlement::new(self.settles.clone()?, (self.decide)(&[], 0)?))
     }
 
-    async fn refund(&self, request: RefundRequest<'_>) -> Result<Refund, SettleError> {
+    async fn refund(&self, request: RefundRequest<'_>) -> Result<RefundOutcome, SettleError> {
         self.remember(request.attributes, request.cost);
         let refund = format!("{} {:?}", request.window.0, request.idempotency_key);
         self.settled.lock().push((refund, request.cost));
-        Ok(Refund { charged: self.settles.clone()?, degraded: false })
+        Ok(RefundOutcome { charged: self.settles.clone()?, degraded: false })
     }
 
     async fn usage(
