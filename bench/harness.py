@@ -27,6 +27,8 @@ TICKS = os.sysconf("SC_CLK_TCK")
 HERE = Path(__file__).resolve().parent
 # A quota that is never exhausted, so that all requests cost the same.
 PLENTY = 1_000_000_000
+# An unpacked `redis-server` is a shell script, so Valgrind must follow its `exec`.
+VALGRIND = ["valgrind", "--quiet", "--trace-children=yes"]
 
 
 @dataclass(frozen=True)

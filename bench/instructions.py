@@ -17,7 +17,7 @@ from contextlib import ExitStack, closing
 from http.client import HTTPConnection
 from pathlib import Path
 
-from harness import JSON, Node, Redis, cluster_settings, print_table, wait_for_peers
+from harness import JSON, VALGRIND, Node, Redis, cluster_settings, print_table, wait_for_peers
 
 MINIMAL_SCRIPT = "local n = redis.call('INCR', KEYS[1]) if n == 1 then redis.call('PEXPIRE', KEYS[1], 3600000) end return n"
 CALLERS = 32
@@ -93,7 +93,7 @@ class Profiler(ExitStack):
     def start(self, program, names):
         self.directory = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="tidegate-bench-")))
         (self.directory / "policies.toml").write_text("".join(POLICY.format(*limit) for limit in LIMITS.items()))
-        callgrind = ["valgrind", "--quiet", "--tool=callgrind", "--toggle-collect=evalGenericCommand"]
+        callgrind = [*VALGRIND, "--tool=callgrind", "--toggle-collect=evalGenericCommand"]
         callgrind += ["--dump-before=echoCommand", f"--callgrind-out-file={self.directory}/profile"]
         self.redis = self.own(Redis(self.directory, wrapper=callgrind))
         stores = [self.redis, *(self.own(Redis(self.directory)) for _ in names[1:])]

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import grpc_calls
 import harness
-from harness import Node, Redis, RedisCluster, cluster_settings, cpu_seconds, free_port, sum_series, wait_for_peers
+from harness import VALGRIND, Node, Redis, RedisCluster, cluster_settings, cpu_seconds, free_port, sum_series, wait_for_peers
 
 METERED_QUOTA = 1_000
 POLICIES = """
@@ -42,7 +42,7 @@ labels = ["api_key"]
 limit = [{{ name = "month", quota = {metered_quota}, window = "month" }}]
 """
 ALL_CORES = os.sched_getaffinity(0)
-SLOWDOWN = ["valgrind", "--tool=none", "--quiet"]
+SLOWDOWN = [*VALGRIND, "--tool=none"]
 # An open loop has enough connections to keep its rate while responses take this long: twice a check's deadline.
 MAX_RESPONSE_SECONDS = 0.2
 MAX_CONNECTIONS = 9_000
