@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use hyper::Method;
 use serde_json::json;
 use tidegate_tests::{
     SOON,
@@ -461,4 +462,51 @@ async fn sentinels_replace_a_lost_primary() {
     first.kill().unwrap();
     region.wait_for_degraded(1).await;
     region.settle_after_stops(1, "sentinels' primary is killed, its replica promoted", began).await;
+}
+
+#[tokio::test]
+async fn retries_at_other_nodes_during_an_outage_count_once() {
+    let policies = r#"
+        [[policy]]
+        name = "plan"
+        key = ["api_key"]
+        limit = [
+            { name = "rate", quota = 100, window = "1m", algorithm = "token-bucket" },
+            { name = "tokens", quota = 100, window = "1m", algorithm = "sliding-log", unit = "tokens" },
+            { name = "billed", quota = 100, window = "400d", ban = "1h" },
+        ]
+    "#;
+    let mut redis = RedisServer::start().await.unwrap();
+    let store = redis_store(&redis.url(), "");
+    let cluster = ClusterBuilder::new(&["eu"], policies).store("eu", 3, &store).start().await;
+    cluster.wait_for_stores().await;
+    let body = json!({ "attributes": { "api_key": "k" }, "cost": 7 }).to_string();
+    let check = async |node| {
+        let key = [("Idempotency-Key", "order-1")];
+        let response =
+            cluster.node(node).request(Method::POST, "/v1/check", &key, body.clone()).await;
+        assert_eq!(response.status, 200, "{}", response.text());
+        response.json()
+    };
+
+    redis.shut_down().await;
+    for node in ["eu-0", "eu-1"] {
+        // After this, the node knows that its next check never reached Redis.
+        cluster.node(node).check(&[("api_key", "other")], 1).await;
+        assert_eq!(check(node).await["degraded"], true);
+    }
+    redis.restart().await.unwrap();
+
+    let counts_once = async || {
+        for node in cluster.nodes() {
+            let pending = node.metric("tidegate_pending_write_backs").await?;
+            ensure(pending == 0.0, || format!("{pending} writes are pending"))?;
+        }
+        let limits = cluster.node("eu-2").usages(&[("api_key", "k")]).await?;
+        ensure(limits[2]["used"] == 7, || format!("{limits:?}"))
+    };
+    eventually(SOON, "both attempts are written back as one", &counts_once).await;
+    check("eu-2").await;
+    eventually(SOON, "a later retry adds nothing", &counts_once).await;
+    cluster.stop().await;
 }

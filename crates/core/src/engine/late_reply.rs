@@ -84,7 +84,8 @@ impl<G: GuardFamily> Engine<G> {
             if !early.claim(passes.is_some()) {
                 return false;
             }
-            in_flight.retain_mut(|sum| self.node.add_unwritten(sum, true, cluster));
+            in_flight
+                .retain_mut(|sum| sum.units > 0 && self.node.add_unwritten(sum, true, cluster));
             let passes = passes.map(<[bool]>::to_vec);
             checks.insert(early.id(), LateCheck { pending, passes, in_flight });
             true

@@ -125,3 +125,75 @@ fn unconfirmed_writes_are_not_repeated_after_their_keys_expire() {
     assert_eq!(world.nodes[0].status(world.now).uncertain_units, 6);
     assert_eq!(pending(&world), 0);
 }
+
+/// Sends a check with this idempotency key while the store is down.
+fn check_in_outage(world: &mut World, at: usize, cost: u64, key: &str) -> bool {
+    world.down = Some(EU);
+    let decision = world.check_with(at, cost, &named(key));
+    world.down = None;
+    assert!(decision.degraded);
+    decision.allowed
+}
+
+fn two_nodes(limit: &str) -> World {
+    let mut world = World::of(&policy("on_store_failure = 'degrade'", limit), &[EU, EU]);
+    world.run(4_000);
+    world
+}
+
+#[test]
+fn a_retry_at_another_node_counts_once_whichever_attempt_misses_the_store() {
+    let bucket =
+        "[[policy.limit]]\nname = 'b'\nquota = 99\nwindow = '1m'\nalgorithm = 'token-bucket'";
+    let free = "[[policy.limit]]\nname = 'f'\nquota = 99\nwindow = '1m'\nunit = 'tokens'";
+    for more in ["", "ban = '1h'", bucket, free] {
+        for outages in [[false, true], [true, false], [true, true]] {
+            for pause_ms in [0, 2_000] {
+                let mut world = two_nodes(&format!("quota = 100\nwindow = '1h'\n{more}"));
+                for (at, is_outage) in outages.into_iter().enumerate() {
+                    world.down = is_outage.then_some(EU);
+                    assert!(world.check_with(at, 4, &named("a")).allowed);
+                    world.down = None;
+                    world.run(pause_ms);
+                }
+
+                world.run(2_000);
+                assert_eq!(world.stored(EU, "k"), 4, "{more}, {outages:?}, {pause_ms} ms");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_key_that_is_reused_during_an_outage_loses_no_usage() {
+    let mut world = two_nodes("quota = 100\nwindow = '1h'");
+    assert!(world.check_with(0, 1, &named("a")).allowed);
+    assert!(check_in_outage(&mut world, 1, 4, "a"));
+
+    world.run(2_000);
+    assert_eq!(world.stored(EU, "k"), 5);
+}
+
+#[test]
+fn a_bucket_refills_during_an_outage_when_checks_have_keys() {
+    let mut world = two_nodes("quota = 10\nwindow = '1m'\nalgorithm = 'token-bucket'");
+    for key in names(5) {
+        assert!(check_in_outage(&mut world, 0, 5, &key));
+        world.now += Micros::from_secs(150);
+    }
+}
+
+#[test]
+fn a_backlog_of_checks_with_keys_takes_a_bounded_number_of_calls() {
+    let mut world = two_nodes("quota = 10000\nwindow = '1h'");
+    for key in names(3_000) {
+        assert!(check_in_outage(&mut world, 0, 1, &key));
+    }
+
+    let mut calls = 0;
+    world.run_with(10_000, |call| {
+        calls += u32::from(call.task() == StoreTask::Sums);
+        Fate::Done
+    });
+    assert_eq!((world.stored(EU, "k"), calls), (3_000, 1_025));
+}

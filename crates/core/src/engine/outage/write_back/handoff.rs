@@ -143,7 +143,7 @@ impl<G: GuardFamily> WriteBack<G> {
         let Some(batch) = pending.restore(now, cluster) else { return pending.usage() };
 
         // The table only informs `degrade`: the batch is written even if the table is full.
-        for mut sum in batch.sums.iter().copied() {
+        for mut sum in batch.sums.iter().copied().filter(|sum| sum.units > 0) {
             if sum.has_level() {
                 // Batched units do not drain, so they would fill the token bucket for the rest of the outage.
                 sum.units = 0;

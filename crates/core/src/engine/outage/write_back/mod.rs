@@ -37,8 +37,10 @@ mod round_robin;
 const MAX_OPERATIONS: usize = MAX_CALL_COST as usize;
 /// How many commands' worth of expired sums one poll may discard.
 const MAX_TURNS: usize = 32;
-/// The maximum number of checks queued under their own idempotency keys. Further ones count as uncertain.
-const MAX_KEYED_BATCHES: usize = 4_096;
+/// The maximum number of checks queued under their own idempotency keys. Each takes a call, so further ones are summed.
+const MAX_KEYED_BATCHES: usize = 1_024;
+/// The same limit for checks that the store may have charged. Further ones count as uncertain.
+const MAX_BATCHES_IN_DOUBT: usize = MAX_KEYED_BATCHES + 4_096;
 /// How long the store remembers a batch.
 pub(crate) const BATCH_RETENTION: Micros = Micros::from_secs(600);
 
@@ -99,6 +101,8 @@ impl SumBatch {
             }
             Ok(reply) if may_be_lost(reply) => BatchStep::Send(None),
             Ok(StoreReply::Done { .. }) => BatchStep::End,
+            // The client has used its key for another request too, but this one was admitted.
+            Ok(StoreReply::IdempotencyMismatch { .. }) => BatchStep::Split,
             // Splitting would write the sums again under new keys.
             Ok(reply) if self.deadline.is_some_and(|at| at <= reply.now()) => BatchStep::Retry,
             Ok(_) | Err(StoreFailure::Record | StoreFailure::Full) => match self.stored {
@@ -157,7 +161,7 @@ impl<G: GuardFamily> WriteBack<G> {
         Self { queue: Guard::new(WriteBackQueue::default()), node, peers, records }
     }
 
-    /// The units that an admitted check adds to the limits that it `passes`.
+    /// The units that an admitted check adds to each limit. They are zero unless it `passes` that limit.
     pub(crate) fn of_check(
         &self,
         cluster: ClusterTime,
@@ -166,19 +170,27 @@ impl<G: GuardFamily> WriteBack<G> {
     ) -> Vec<UnwrittenSum> {
         let nodes = self.peers.live_nodes();
         let sums = pending.planned.iter().zip(passes).filter_map(|(plan, passes)| {
-            let spec =
-                self.node.spec_of(plan.limit()).filter(|spec| *passes && !spec.is_strict())?;
-            let key = plan.key;
-            let window_id = plan.window_id;
-            let units = plan.cost;
-            let sum = UnwrittenSum { key, spec, window_id, units, empty_at: cluster, nodes };
-            (units > 0).then_some(sum)
+            let spec = self.node.spec_of(plan.limit()).filter(|spec| !spec.is_strict())?;
+            let PlannedLimit { key, window_id, cost, .. } = *plan;
+            let units = if *passes { cost } else { 0 };
+            Some(UnwrittenSum { key, spec, window_id, units, empty_at: cluster, nodes })
         });
         sums.collect()
     }
 
-    /// Queues the units of a check that was admitted without the store. If it `may_be_charged` already, they can only
-    /// be written under its idempotency key. Returns false if that is impossible.
+    /// Whether a batch of these sums can stand in for the check, so that either is a retry of the other.
+    fn can_stand_in(&self, sums: &[UnwrittenSum], pending: &PendingCheck) -> bool {
+        let is_one_shard = sums
+            .windows(2)
+            .all(|pair| self.store_shard_of(&pair[0]) == self.store_shard_of(&pair[1]));
+        // A client that retries a reservation expects a hold, which a batch does not make.
+        sums.len() == pending.planned.len() && is_one_shard && pending.reserve.is_none()
+    }
+
+    /// Queues the units of a check that was admitted without the store. They are written under the check's idempotency
+    /// key if possible, since another node may charge the same request.
+    ///
+    /// If the check `may_be_charged` already, there is no other safe way to write them. Returns false if it fails.
     pub(crate) fn add(
         &self,
         now: MonoTime,
@@ -188,42 +200,32 @@ impl<G: GuardFamily> WriteBack<G> {
     ) -> bool {
         let cluster = self.node.cluster_time(now);
         let mut sums = self.of_check(cluster, pending, passes);
-        // The batch can stand in for the check only if it has all its charges and starts with the same key on the same
-        // server.
-        let store_shard = |plan: &PlannedLimit| self.node.store_shard_of(plan.key.caller);
-        let is_one_step = sums.len() == pending.planned.iter().filter(|plan| plan.cost > 0).count()
-            && pending.planned.first().is_some_and(|first| first.cost > 0)
-            && pending
-                .planned
-                .windows(2)
-                .all(|pair| store_shard(&pair[0]) == store_shard(&pair[1]));
-        // A client that retries a reservation expects a hold, which a batch does not make.
-        let is_repeated = may_be_charged && is_one_step && pending.reserve.is_none();
+        let idempotency = pending.idempotency.filter(|_| self.can_stand_in(&sums, pending));
+        let max_batches = if may_be_charged { MAX_BATCHES_IN_DOUBT } else { MAX_KEYED_BATCHES };
+
         self.queue.with(|queue| {
-            let idempotency = pending
-                .idempotency
-                .filter(|_| is_repeated && queue.batches.len() < MAX_KEYED_BATCHES);
+            let idempotency = idempotency.filter(|_| queue.batches.len() < max_batches);
             if may_be_charged && idempotency.is_none() {
                 return false;
             }
 
-            sums.retain_mut(|sum| {
-                let has_capacity = self.node.add_unwritten(sum, idempotency.is_some(), cluster);
-                if !has_capacity {
-                    self.node.record_lost(LossCause::Overflow, [sum.usage(idempotency.is_some())]);
+            for sum in sums.iter_mut().filter(|sum| sum.units > 0) {
+                // Batched units do not drain, so they would fill a bucket for the rest of the outage.
+                let is_batched = idempotency.is_some() && (may_be_charged || !sum.is_bucket());
+                if !self.node.add_unwritten(sum, is_batched, cluster) {
+                    self.node.record_lost(LossCause::Overflow, [sum.usage(may_be_charged)]);
+                    sum.units = 0;
+                } else if !is_batched {
+                    queue.unbatched.entry(self.store_shard_of(sum)).or_default();
+                    sum.units = 0;
                 }
-                has_capacity
-            });
-            match idempotency {
-                Some(idempotency) if !sums.is_empty() => {
-                    let batch = SumBatch::new(idempotency, sums, Some(pending.sent_at));
-                    queue.batches.push_back(batch);
-                }
-                _ => {
-                    for sum in &sums {
-                        queue.unbatched.entry(self.store_shard_of(sum)).or_default();
-                    }
-                }
+            }
+
+            if let Some(idempotency) = idempotency
+                && sums.iter().any(|sum| sum.units > 0)
+            {
+                let in_doubt = may_be_charged.then_some(pending.sent_at);
+                queue.batches.push_back(SumBatch::new(idempotency, sums, in_doubt));
             }
             true
         })
@@ -306,7 +308,7 @@ impl<G: GuardFamily> WriteBack<G> {
             };
             let level = if sum.is_bucket() { sum.level(cluster) } else { sum.units };
             writes.push(if sum.units == 0 {
-                // An expired sum keeps its position, because the store finds the batch by its first key.
+                // An empty sum keeps its position, because the store finds the batch by its first key.
                 operation(sum, OpKind::Refresh)
             } else if level == 0 {
                 count_only(sum.units)
@@ -402,7 +404,8 @@ impl<G: GuardFamily> WriteBack<G> {
     /// Handles the result of a command that writes sums.
     pub(crate) fn handle(&self, time: CallTime, mut batch: SumBatch, result: &StoreResult) -> Pace {
         let now = time.now;
-        if result.as_ref().is_err_and(|failure| !failure.was_not_applied()) {
+        let is_unanswered = result.as_ref().is_err_and(|failure| !failure.was_not_applied());
+        if is_unanswered {
             batch.in_doubt.get_or_insert(time.sent_at);
         }
 
@@ -434,7 +437,12 @@ impl<G: GuardFamily> WriteBack<G> {
                     );
                 }
                 BatchStep::Split => {
+                    batch.sums.retain(|sum| sum.units > 0);
                     queue.batches.extend(batch.sums.chunks(1).map(|one| self.batch_of(one)));
+                }
+                // Taking turns would leave every check in doubt, to be dropped when its key expires.
+                BatchStep::Retry if is_unanswered && batch.has_client_key() => {
+                    queue.batches.push_front(batch);
                 }
                 BatchStep::Retry => queue.batches.push_back(batch),
                 BatchStep::Send(stored) => queue.batches.push_front(SumBatch { stored, ..batch }),
