@@ -37,9 +37,9 @@ mod round_robin;
 const MAX_OPERATIONS: usize = MAX_CALL_COST as usize;
 /// How many commands' worth of expired sums one poll may discard.
 const MAX_TURNS: usize = 32;
-/// The maximum number of checks queued under their own idempotency keys. Each takes a call, so further ones are summed.
+/// The maximum number of checks queued under their own idempotency keys. Each takes a call, so any more are summed.
 const MAX_KEYED_BATCHES: usize = 1_024;
-/// The same limit for checks that the store may have charged. Further ones count as uncertain.
+/// The queue length beyond which a check that the store may have charged counts as uncertain.
 const MAX_BATCHES_IN_DOUBT: usize = MAX_KEYED_BATCHES + 4_096;
 /// How long the store remembers a batch.
 pub(crate) const BATCH_RETENTION: Micros = Micros::from_secs(600);
@@ -190,7 +190,8 @@ impl<G: GuardFamily> WriteBack<G> {
     /// Queues the units of a check that was admitted without the store. They are written under the check's idempotency
     /// key if possible, since another node may charge the same request.
     ///
-    /// If the check `may_be_charged` already, there is no other safe way to write them. Returns false if it fails.
+    /// If the check `may_be_charged` already, there is no other safe way to write them. Returns false if the key
+    /// cannot be used for such a check.
     pub(crate) fn add(
         &self,
         now: MonoTime,
