@@ -60,8 +60,13 @@ class HttpConnection:
         self.keys = keys
 
     def send(self, _calls):
-        body = b'{"attributes":{"route":"/public","api_key":"%s"}}' % next(self.keys)
-        self.socket.sendall(b"POST /v1/check HTTP/1.1\r\nHost: node\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
+        key = next(self.keys)
+        body = b'{"attributes":{"route":"/public","api_key":"%s"}}' % key
+        headers = b"Host: node\r\nContent-Length: %d\r\n%s" % (len(body), self.extra_headers(key))
+        self.socket.sendall(b"POST /v1/check HTTP/1.1\r\n%s\r\n%s" % (headers, body))
+
+    def extra_headers(self, _key):
+        return b""
 
     def receive(self):
         """Returns the numbers of answered and of degraded checks. The node writes each response in one piece."""
@@ -69,6 +74,11 @@ class HttpConnection:
         if not response.startswith(b"HTTP/1.1 "):
             raise SystemExit(f"unexpected response: {response}")
         return 1, b'"degraded":false' not in response
+
+
+class IdempotentConnection(HttpConnection):
+    def extra_headers(self, key):
+        return b"Idempotency-Key: %s\r\n" % key
 
 
 class GrpcConnection(grpc_calls.Connection):
@@ -182,7 +192,8 @@ class Deployment(ExitStack):
     @contextmanager
     def load(self, connections=None, rate=None):
         """Runs a closed loop over `connections` (streams, with gRPC), or an open loop at `rate`."""
-        protocol = GrpcConnection if self.arguments.grpc else HttpConnection
+        http = IdempotentConnection if self.arguments.idempotent else HttpConnection
+        protocol = GrpcConnection if self.arguments.grpc else http
         ports = [node.load_port for node in self.nodes]
         concurrency = connections or min(MAX_CONNECTIONS, int(rate * MAX_RESPONSE_SECONDS) + 1)
         cores = (ALL_CORES - self.cores) or ALL_CORES

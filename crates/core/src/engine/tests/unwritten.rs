@@ -197,3 +197,22 @@ fn a_backlog_of_checks_with_keys_takes_a_bounded_number_of_calls() {
     });
     assert_eq!((world.stored(EU, "k"), calls), (3_000, 1_025));
 }
+
+#[test]
+fn checks_with_keys_do_not_starve_other_usage() {
+    let mut world = two_nodes("quota = 10000\nwindow = '1h'");
+    for key in names(100) {
+        assert!(check_in_outage(&mut world, 0, 1, &key));
+    }
+    world.down = Some(EU);
+    assert!(world.ask(0, "bystander", 5));
+    world.down = None;
+
+    // As in a flood, the store never catches up with the queued checks.
+    let mut calls = 0;
+    world.run_with(2_000, |call| {
+        calls += u32::from(call.task() == StoreTask::Sums);
+        if calls <= 10 { Fate::Done } else { Fate::Failed(StoreFailure::Rejected) }
+    });
+    assert_eq!((world.stored(EU, "k"), world.stored(EU, "bystander")), (9, 5));
+}

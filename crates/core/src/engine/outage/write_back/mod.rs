@@ -393,6 +393,16 @@ impl<G: GuardFamily> WriteBack<G> {
         }
     }
 
+    /// Gives a shard's unbatched sums the next turn. They otherwise wait for the queue to empty, which never happens
+    /// while a flood of checks with idempotency keys refills it.
+    fn yield_to_unbatched(&self, queue: &mut WriteBackQueue, shard: StoreShard, now: MonoTime) {
+        if queue.unbatched.contains_key(&shard) {
+            let queued = queue.batches.len();
+            self.begin_batches(queue, shard, now);
+            queue.batches.rotate_left(queued);
+        }
+    }
+
     fn store_shard_of(&self, sum: &UnwrittenSum) -> StoreShard {
         self.node.store_shard_of(sum.key.caller)
     }
@@ -429,6 +439,9 @@ impl<G: GuardFamily> WriteBack<G> {
         }
         self.queue.with(|queue| {
             queue.calls -= 1;
+            if batch.has_client_key() && result.is_ok() {
+                self.yield_to_unbatched(queue, self.store_shard_of(&batch.sums[0]), now);
+            }
             match next {
                 BatchStep::End => {}
                 BatchStep::Lose => {
