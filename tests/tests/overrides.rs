@@ -82,6 +82,21 @@ async fn blocks_survive_a_partition_a_lost_region_and_an_outage() {
 }
 
 #[tokio::test]
+async fn a_single_region_keeps_its_blocks_when_nodes_restart_during_an_outage() {
+    let mut cluster = ClusterBuilder::new(&["eu"], POLICIES).redis(2).start().await;
+    run(cluster.node("eu-0"), "set api_key=leaked --block", 0).await;
+    wait_for_block(cluster.node("eu-1"), "leaked", true).await;
+
+    cluster.kill_redis("eu").await;
+    for name in ["eu-0", "eu-1"] {
+        cluster.stop_node(name).await;
+        cluster.spawn(name);
+        cluster.node(name).accepts(SOON).await;
+        wait_for_block(cluster.node(name), "leaked", true).await;
+    }
+}
+
+#[tokio::test]
 async fn overrides_expire_separately_and_survive_reloads_and_restores() {
     let mut cluster = ClusterBuilder::new(&["eu"], POLICIES).start().await;
     let node = cluster.node("eu-0");

@@ -4,7 +4,7 @@
 //! change, refills a wiped store and repairs a partition. Writes are also pushed, so that the operator learns which
 //! regions have them.
 
-use std::{mem, slice, time::Duration};
+use std::{mem, time::Duration};
 
 use futures_util::{TryStreamExt as _, future::join_all, stream};
 use parking_lot::Mutex;
@@ -15,7 +15,7 @@ use tidegate_core::{
 };
 use tidegate_store::{StoreError, directory::OVERRIDE_PAGES};
 use tidegate_system::log_throttle::LogThrottle;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 use super::{
@@ -94,19 +94,19 @@ impl Fleet {
         }
     }
 
-    /// Polls the other regions. Never returns.
+    /// Polls its peers. Never returns.
     pub(crate) async fn pull_overrides(&self) {
         // The store may have been wiped, so the first pull starts as soon as a peer connects.
         let connected = async {
-            while self.other_regions().iter().all(|region| self.peers_in(region).is_empty()) {
+            while self.regions_to_pull().iter().all(|region| self.peers_in(region).is_empty()) {
                 sleep(START_INTERVAL).await;
             }
         };
-        let _ = tokio::time::timeout(PULL_INTERVAL, connected).await;
+        let _ = timeout(PULL_INTERVAL, connected).await;
 
         loop {
             let pulls: Vec<_> = self
-                .other_regions()
+                .regions_to_pull()
                 .into_iter()
                 .map(|region| self.pull_override_pages(region))
                 .collect();
@@ -115,14 +115,15 @@ impl Fleet {
         }
     }
 
+    /// Siblings normally sync through their store, but a node that starts during an outage has to ask them.
+    fn regions_to_pull(&self) -> Vec<String> {
+        if self.has_loaded_overrides() { self.other_regions() } else { self.regions() }
+    }
+
     /// Fetches the pages that differ from one region's, without pauses.
     async fn pull_override_pages(&self, region: String) {
         for _ in 0..OVERRIDE_PAGES.div_ceil(MAX_PULLED_PAGES) {
-            let query = RegionQuery::OverridePages(self.overrides.lock().digests.clone());
-            let mut responses = self
-                .gather::<Vec<(usize, Page)>>(slice::from_ref(&region), &query, PULL_TIMEOUT)
-                .await;
-            let Some((_, pages)) = responses.responded.pop() else { break };
+            let Some(pages) = self.request_override_pages(&region).await else { break };
             let is_last = pages.len() < MAX_PULLED_PAGES;
             for (index, theirs) in pages {
                 self.overrides.lock().update(index, |page| page.merge(theirs));
@@ -132,6 +133,19 @@ impl Fleet {
                 break;
             }
         }
+    }
+
+    /// Asks one random node of a region. Returns `None` if it does not respond.
+    async fn request_override_pages(&self, region: &str) -> Option<Vec<(usize, Page)>> {
+        let query = RegionQuery::OverridePages(self.overrides.lock().digests.clone());
+        if region == self.own_region() {
+            let sibling = self.peers_in(region).pop()?;
+            let response = timeout(PULL_TIMEOUT, self.send(&sibling, region, &query)).await.ok()?;
+            return codec::decode(&response.ok()?);
+        }
+
+        let mut responses = self.gather(&[region.to_owned()], &query, PULL_TIMEOUT).await;
+        responses.responded.pop().map(|(_, pages)| pages)
     }
 
     /// Returns pages that differ from a peer's. They are chosen at random, so that none starves.
