@@ -76,7 +76,8 @@ async fn admitted_labels_survive_the_loss_of_a_region() {
     cluster.stop().await;
 }
 
-/// One round trip per policy and slice, with pauses of the same length, would take 100 s.
+/// One round trip per policy and slice, with pauses of the same length, would take 100 s. Backing off because a third
+/// region's store is down would take even longer.
 #[tokio::test]
 async fn a_wiped_store_soon_regains_all_labels_from_a_distant_region() {
     const CALLERS: usize = 25;
@@ -86,7 +87,9 @@ async fn a_wiped_store_soon_regains_all_labels_from_a_distant_region() {
              limit = [{{ name = 'quota', quota = 1_000, window = '400d' }}]\n"
         )
     });
-    let cluster = ClusterBuilder::new(&["eu", "us"], &policies.concat()).redis(1).start().await;
+    let mut cluster =
+        ClusterBuilder::new(&["eu", "us", "ap"], &policies.concat()).redis(1).start().await;
+    cluster.redis_mut("ap").kill().expect("Redis is running");
     let eu_has_all_labels = async || {
         let stored = content(cluster.redis("eu")).await.matches("tenant-").count();
         ensure(stored == CALLERS * policies.len(), || format!("{stored} labels"))

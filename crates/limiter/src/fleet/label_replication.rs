@@ -10,7 +10,7 @@ use std::{
 };
 
 use bincode::{Decode, Encode};
-use futures_util::{StreamExt as _, stream};
+use futures_util::{StreamExt as _, future::join_all, stream};
 use tidegate_core::{
     ids::{Caller, Key, LimitId},
     policy::Scope,
@@ -28,7 +28,7 @@ use crate::{
 /// A batch must fit into one request to a peer.
 const MAX_BATCH_BYTES: usize = 3 * MAX_HISTORY_BYTES;
 const MAX_BATCHES_IN_FLIGHT: usize = 4;
-const MAX_DIFFS_IN_FLIGHT: usize = 4;
+const MAX_DIFFS_IN_FLIGHT: usize = 8;
 const PUSH_TIMEOUT: Duration = Duration::from_secs(1);
 const DIFF_TIMEOUT: Duration = Duration::from_secs(20);
 /// The number of hashes in a slice's digest. With ten million callers, each covers about 150.
@@ -53,7 +53,8 @@ pub(crate) enum ProfileQuery {
 /// The outcome of comparing profiles with the other regions.
 #[derive(Default)]
 struct Repair {
-    has_differences: bool,
+    /// Whether only some regions responded.
+    is_partial: bool,
     /// Time spent on the local store, as opposed to waiting for other regions.
     store_time: Duration,
 }
@@ -99,6 +100,7 @@ impl Fleet {
         let mut slice: u8 = rand::random();
         let mut last_state = None;
         let mut urgent_slices = 0_usize;
+        let mut untried_slices = 0_usize;
         let mut due = Instant::now();
         loop {
             // A new epoch may mean lost data, and a region that reconnects may have changes that were never pushed.
@@ -107,6 +109,7 @@ impl Fleet {
             if state != last_state {
                 last_state = state;
                 urgent_slices = CallerSlice::COUNT;
+                untried_slices = CallerSlice::COUNT;
             }
             if regions.is_empty() || urgent_slices == 0 && Instant::now() < due {
                 time::sleep(TICK).await;
@@ -117,23 +120,27 @@ impl Fleet {
             slice = slice.wrapping_add(1);
             let result = self.repair_slice(&regions, slice).await;
             let nodes = 1 + self.peers_in(self.own_region()).len() as u32;
-            let mut pause = started.elapsed().min(TICK) * nodes;
-            due = Instant::now() + (pause * PAUSE_FACTOR).max(TICK);
-            urgent_slices = urgent_slices.saturating_sub(1);
+            let region_time = started.elapsed().min(TICK) * nodes;
+            due = Instant::now() + (region_time * PAUSE_FACTOR).max(TICK);
+            let is_complete = result.as_ref().is_ok_and(|repair| !repair.is_partial);
+            urgent_slices =
+                if is_complete { urgent_slices.saturating_sub(1) } else { CallerSlice::COUNT };
 
-            match result {
-                // Until the pass ends, another region may hold the only copy. Pause just enough to protect the store.
-                Ok(repair) if repair.has_differences => {
-                    pause = pause.min(repair.store_time * nodes);
+            // Until every slice has been tried, a region that does respond may hold the only copy. Pause just enough
+            // to protect the store.
+            let backoff = region_time * 10 + TICK;
+            let pause = match result {
+                Ok(repair) if repair.is_partial && untried_slices == 0 => backoff,
+                Ok(repair) => {
+                    untried_slices = untried_slices.saturating_sub(1);
+                    region_time.min(repair.store_time * nodes)
                 }
-                Ok(_) => {}
                 Err(error) => {
                     // Other tasks report stores and regions that are down.
                     debug!("could not compare labels with other regions: {error}");
-                    urgent_slices = CallerSlice::COUNT;
-                    pause = pause * 10 + TICK;
+                    backoff
                 }
-            }
+            };
             time::sleep(pause).await;
         }
     }
@@ -181,17 +188,14 @@ impl Fleet {
 
     /// Compares several policies at a time, because each takes a round trip to the farthest region.
     async fn repair_slice(&self, regions: &[String], slice: u8) -> Result<Repair, RegionError> {
-        let policies = self.replicated_policies().into_iter();
-        let repairs: Vec<_> =
-            policies.map(|policy| self.repair_policy(regions, policy, slice)).collect();
-        let results: Vec<_> =
-            stream::iter(repairs).buffer_unordered(MAX_DIFFS_IN_FLIGHT).collect().await;
-
+        let policies: Vec<_> = self.replicated_policies().into_iter().collect();
         let mut total = Repair::default();
-        for result in results {
-            let repair = result?;
-            total.has_differences |= repair.has_differences;
-            total.store_time += repair.store_time;
+        for chunk in policies.chunks(MAX_DIFFS_IN_FLIGHT) {
+            let repairs = chunk.iter().map(|policy| self.repair_policy(regions, *policy, slice));
+            let repairs: Vec<_> = join_all(repairs).await.into_iter().collect::<Result<_, _>>()?;
+            total.is_partial |= repairs.iter().any(|repair| repair.is_partial);
+            total.store_time +=
+                repairs.iter().map(|repair| repair.store_time).max().unwrap_or_default();
         }
         Ok(total)
     }
@@ -213,12 +217,14 @@ impl Fleet {
         for (_, batch) in &responses.responded {
             self.merge_profiles(batch).await?;
         }
-        if let Some((_, error)) = responses.missing.pop() {
+        if responses.responded.is_empty()
+            && let Some((_, error)) = responses.missing.pop()
+        {
             return Err(RegionError::Remote(error));
         }
 
         Ok(Repair {
-            has_differences: responses.responded.iter().any(|(_, batch)| !batch.is_empty()),
+            is_partial: !responses.missing.is_empty(),
             store_time: read_time + merge_started.elapsed(),
         })
     }
