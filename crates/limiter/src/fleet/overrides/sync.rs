@@ -96,28 +96,30 @@ impl Fleet {
 
     /// Polls its peers. Never returns.
     pub(crate) async fn pull_overrides(&self) {
+        // Siblings normally sync through their store, but a node that starts during an outage has to ask them.
+        let own_region =
+            || Vec::from_iter((!self.has_loaded_overrides()).then(|| self.own_region().to_owned()));
+        tokio::join!(
+            self.pull_overrides_from(own_region),
+            self.pull_overrides_from(|| self.other_regions())
+        );
+    }
+
+    async fn pull_overrides_from(&self, regions: impl Fn() -> Vec<String> + Sync) {
         // The store may have been wiped, so the first pull starts as soon as a peer connects.
         let connected = async {
-            while self.regions_to_pull().iter().all(|region| self.peers_in(region).is_empty()) {
+            while regions().iter().all(|region| self.peers_in(region).is_empty()) {
                 sleep(START_INTERVAL).await;
             }
         };
         let _ = timeout(PULL_INTERVAL, connected).await;
 
         loop {
-            let pulls: Vec<_> = self
-                .regions_to_pull()
-                .into_iter()
-                .map(|region| self.pull_override_pages(region))
-                .collect();
+            let pulls: Vec<_> =
+                regions().into_iter().map(|region| self.pull_override_pages(region)).collect();
             join_all(pulls).await;
             sleep(PULL_INTERVAL).await;
         }
-    }
-
-    /// Siblings normally sync through their store, but a node that starts during an outage has to ask them.
-    fn regions_to_pull(&self) -> Vec<String> {
-        if self.has_loaded_overrides() { self.other_regions() } else { self.regions() }
     }
 
     /// Fetches the pages that differ from one region's, without pauses.
