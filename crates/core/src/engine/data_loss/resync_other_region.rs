@@ -10,6 +10,7 @@ use crate::{
     ids::{LimitId, RegionNumber},
     policy::PolicySet,
     replication::{Replication, ResyncRequest},
+    sharding::ShardSet,
     store::PageRequest,
     time::MonoTime,
 };
@@ -19,6 +20,7 @@ use crate::{
 pub(crate) struct PendingResync {
     pass: u64,
     pub(super) region: RegionNumber,
+    pub(super) shards: ShardSet,
 }
 
 #[derive(Debug)]
@@ -112,7 +114,7 @@ impl Resyncs {
                 pass.stage = Stage::Reading;
                 return Some((
                     PageRequest { cursor: pass.cursor, limit },
-                    PendingResync { pass: *id, region },
+                    PendingResync { pass: *id, region, shards: pass.request.shards },
                 ));
             }
         }
