@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use tidegate_core::{
     algorithm::{Bucket, Level, Rule, WindowBounds},
-    store::{MAX_HOLDS, Record},
+    store::{MAX_HOLDS, Record, Shortfall},
     time::Window,
 };
 
@@ -75,6 +75,16 @@ async fn checks_decide_by_the_total(s: &StoreFixture) {
     let refund = Operation { op_kind: OpKind::refund(9), ..s.charge(2, 5, 0, 0) };
     let refunded = s.reply(refund).await;
     assert_eq!((refunded.refund, refunded.total()), (6, 4));
+
+    // An earlier epoch's usage is not refunded while it may be stale.
+    s.reply(s.merge(3, &[entry(RegionNumber::LOCAL, 1, 5, 0)])).await;
+    s.reply(s.charge(3, 5, 2, 10)).await;
+    let forever = Micros(1 << 52);
+    for (amount, restore_time, left) in [(3, forever, 7), (2, forever, 5), (3, Micros::ZERO, 2)] {
+        let op_kind = OpKind::Refund { amount, shortfall: Shortfall::Allowed, restore_time };
+        s.reply(Operation { op_kind, ..s.charge(3, 5, 0, 0) }).await;
+        assert_eq!(s.used(3, 5).await, left);
+    }
 }
 
 async fn merges_commute_and_are_idempotent(s: &StoreFixture) {

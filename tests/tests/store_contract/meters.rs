@@ -268,17 +268,21 @@ impl RandomCommands {
             0 => OpKind::Peek,
             1 => OpKind::Refresh,
             2 if random.random_bool(0.1) => OpKind::Reset,
-            2 if random.random_bool(0.5) => {
-                OpKind::Refund { amount, shortfall: Shortfall::UnlessLostSince(StoreEpoch(0)) }
-            }
+            2 if random.random_bool(0.5) => OpKind::Refund {
+                amount,
+                shortfall: Shortfall::UnlessLostSince(StoreEpoch(0)),
+                restore_time: Micros::ZERO,
+            },
             2 => OpKind::refund(amount),
             3 if random.random_bool(0.7) => {
                 OpKind::Settle { hold, keep: random.random_range(0..8) }
             }
             3 => OpKind::Confirm { hold },
-            4 if random.random_bool(0.3) => {
-                OpKind::Refund { amount, shortfall: Shortfall::Forbidden }
-            }
+            4 if random.random_bool(0.3) => OpKind::Refund {
+                amount,
+                shortfall: Shortfall::Forbidden,
+                restore_time: Micros(1 << 52),
+            },
             5 => OpKind::Extend { hold, keep: random.random_range(0..8) },
             6 if random.random_bool(0.01) => {
                 OpKind::Report { cost: random.random_range(0..1 << 48) }

@@ -200,6 +200,7 @@ fn random_command(s: &StoreFixture, random: &mut Xoshiro256PlusPlus, base: u64) 
                         amount: random.random_range(1..8),
                         shortfall: [Shortfall::UnlessLostSince(StoreEpoch(0)), Shortfall::Allowed]
                             [random.random_range(0..2)],
+                        restore_time: [Micros::ZERO, Micros(1 << 52)][random.random_range(0..2)],
                     },
                     6 => OpKind::Settle { hold, keep: random.random_range(0..8) },
                     7 => OpKind::Confirm { hold },

@@ -98,6 +98,9 @@ pub enum OpKind {
         amount: u64,
         /// Applies if the usage is less than `amount`.
         shortfall: Shortfall,
+        /// Until the epoch is this old, an enforced refund fails if it needs an earlier epoch's usage. That entry may
+        /// be stale, and restoring it keeps the larger of two refund totals, which would erase this refund.
+        restore_time: Micros,
     },
     /// Refund all local usage, and clear the meter, reservations and concurrency slots. Skipped like a refund.
     Reset,
@@ -136,7 +139,7 @@ pub enum OpKind {
 impl OpKind {
     /// A refund of up to `amount` that does not wait for lost usage to be restored.
     pub const fn refund(amount: u64) -> Self {
-        Self::Refund { amount, shortfall: Shortfall::Allowed }
+        Self::Refund { amount, shortfall: Shortfall::Allowed, restore_time: Micros::ZERO }
     }
 
     /// Returns the terms of the hold that this creates, changes or ends.

@@ -594,6 +594,7 @@ fn execute<R: Records>(
     staged.charged.expires = staged.uncharged.expires;
     let access =
         operation.limit_kind.allocation().map(|request| records.shard_state().access(request, now));
+    let max_refund = max_refund_of(&staged.charged, operation, epoch, now);
     let outcome = match (operation.op_kind, &operation.limit_kind) {
         (OpKind::Settle { hold, keep }, _) => {
             Outcome::new(staged.charged.settle(operation, &hold, keep, now, epoch))
@@ -612,7 +613,9 @@ fn execute<R: Records>(
         }
     };
     let Outcome { passes, moved, wait, refund } = outcome;
-    let passes = passes && !is_early_refund(&staged.charged, operation, refund, epoch, now);
+    let passes = passes
+        && refund <= max_refund
+        && !is_early_refund(&staged.charged, operation, refund, epoch, now);
     staged.moved |= moved;
     // The expiry and the demand share deadline must persist even after a denial.
     staged.uncharged.expires = staged.charged.expires;
@@ -641,6 +644,13 @@ fn execute<R: Records>(
     reply
 }
 
+/// The most that a refund may return without changing an entry that nodes may still be restoring.
+fn max_refund_of(record: &Record, operation: &Operation, epoch: StoreEpoch, now: StoreTime) -> u64 {
+    let OpKind::Refund { restore_time, .. } = operation.op_kind else { return u64::MAX };
+    let must_wait = operation.enforce && now.0.abs_diff(epoch.0) < restore_time.0;
+    if must_wait { record.counts_in(operation.window_id).net() } else { u64::MAX }
+}
+
 /// Whether a refund must fail because nodes may still be writing its charge.
 fn is_early_refund(
     record: &Record,
@@ -649,7 +659,7 @@ fn is_early_refund(
     epoch: StoreEpoch,
     now: StoreTime,
 ) -> bool {
-    let OpKind::Refund { amount, shortfall } = operation.op_kind else { return false };
+    let OpKind::Refund { amount, shortfall, .. } = operation.op_kind else { return false };
     match shortfall {
         Shortfall::UnlessLostSince(intact) if operation.enforce => {
             // Use the epoch's age, because recovery can finish as soon as the `strict` records are back.

@@ -119,7 +119,12 @@ fn pack_operation(list: &mut Packer, index: u64, operation: &Operation) {
         OpKind::Refund { shortfall: Shortfall::Allowed, .. } | OpKind::Reset => MAX_COUNT,
         _ => operation.max_used,
     };
-    let Operation { not_before, not_after, denied, shares_last, .. } = *operation;
+    let shares_last = match operation.op_kind {
+        OpKind::Refund { restore_time, .. } => restore_time,
+        OpKind::Reset => Micros::ZERO,
+        _ => operation.shares_last,
+    };
+    let Operation { not_before, not_after, denied, .. } = *operation;
     let tail =
         [amount, not_before.0, not_after.0, max_used, flags(operation), denied, shares_last.0];
     let hold = operation.op_kind.hold();

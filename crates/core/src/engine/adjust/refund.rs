@@ -16,7 +16,10 @@ use crate::{
     guard::GuardFamily,
     ids::{CallerHasher, RequestIdHasher, Secret, StoreEpoch},
     policy::PolicySet,
-    store::{Idempotency, OpKind, Operation, OperationReply, Shortfall, StoreCommand, StoreReply},
+    store::{
+        Idempotency, OpKind, Operation, OperationReply, Shortfall, StoreCommand, StoreReply,
+        StoreShard,
+    },
     time::{MonoTime, StoreTime, WindowId},
 };
 
@@ -96,11 +99,10 @@ impl<G: GuardFamily> Engine<G> {
             kinds.push((limit.anchor.is_some(), current <= window_id));
             let plan = PlannedLimit { window_id, cost, ..plan.clone() };
             let shortfall = self.shortfall(now, &plan);
-            let refund = OpKind::Refund { amount: cost, shortfall };
             operations.push(Operation {
                 enforce: !plan.policy.shadow,
                 newest_only: is_ahead,
-                ..self.refund_operation(now, limit, plan.key, window_id, refund)
+                ..self.retryable_refund(now, &plan, window_id, cost, shortfall)
             });
             refunded.push(plan);
         }
@@ -172,13 +174,16 @@ impl<G: GuardFamily> Engine<G> {
         let outcome = self.refund_outcome(now, &pending, result);
         let is_unanswered = result.as_ref().is_err_and(|failure| !failure.was_not_applied());
         if outcome == CallerRefundResult::NoReply && pending.can_queue() {
-            // One shard may have applied its part before another failed.
-            let is_elsewhere = |plan: &PlannedLimit| {
-                self.node.store_shard_of(plan.key.caller) != pending.sent.store_shard
+            let sent_in = |(plan, epoch): (&PlannedLimit, &StoreEpoch)| {
+                let shard = self.node.store_shard_of(plan.key.caller);
+                let is_partial = result
+                    .as_ref()
+                    .is_ok_and(|reply| self.may_have_applied_part(&pending, reply, shard));
+                (is_unanswered || is_partial).then_some((plan.key, *epoch))
             };
-            let is_partial = result.is_ok() && pending.planned.iter().any(is_elsewhere);
-            let sent_in = if is_unanswered || is_partial { &pending.epochs[..] } else { &[] };
-            match self.queue_refund(now, pending.planned.clone(), pending.idempotency, sent_in) {
+            let sent_in: Vec<_> =
+                pending.planned.iter().zip(&pending.epochs).filter_map(sent_in).collect();
+            match self.queue_refund(now, pending.planned.clone(), pending.idempotency, &sent_in) {
                 Ok(()) => return CallerRefundResult::Queued,
                 Err(UpdateError::IdempotencyMismatch) => {
                     return CallerRefundResult::IdempotencyMismatch;
@@ -190,6 +195,21 @@ impl<G: GuardFamily> Engine<G> {
             self.count_uncertain(&pending.planned);
         }
         outcome
+    }
+
+    /// Whether a shard may have applied its part of a refund that failed elsewhere.
+    fn may_have_applied_part(
+        &self,
+        pending: &PendingCallerRefund,
+        reply: &StoreReply,
+        shard: StoreShard,
+    ) -> bool {
+        let is_here = |plan: &PlannedLimit| self.node.store_shard_of(plan.key.caller) == shard;
+        if pending.planned.iter().all(is_here) {
+            return false;
+        }
+        let StoreReply::Done { admitted: false, operations, .. } = reply else { return true };
+        pending.planned.iter().zip(operations).all(|(plan, reply)| reply.passes || !is_here(plan))
     }
 
     fn refund_outcome(

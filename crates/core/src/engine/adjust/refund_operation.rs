@@ -1,14 +1,17 @@
 //! The store operation that refunds, resets and settlements without a hold have in common.
 
 use crate::{
-    check::plan::WindowValidity,
+    check::plan::{PlannedLimit, WindowValidity},
     engine::Engine,
     guard::GuardFamily,
     ids::Key,
     policy::{Algorithm, Limit, Scope},
-    store::{OpKind, Operation},
-    time::{MonoTime, StoreTime, WindowId},
+    store::{OpKind, Operation, Shortfall},
+    time::{Micros, MonoTime, StoreTime, WindowId},
 };
+
+/// A refund whose window closes this soon no longer waits for a restore, since it would be lost altogether.
+const CLOSING_MARGIN: Micros = Micros::from_secs(5);
 
 impl<G: GuardFamily> Engine<G> {
     /// Builds a refund that is valid for as long as the window accepts refunds.
@@ -39,6 +42,26 @@ impl<G: GuardFamily> Engine<G> {
         let limit_kind = bounds.limit_kind(limit);
         let quota = if limit.scope == Scope::Global { limit.quota } else { 0 };
         Operation { quota, ..bounds.operation(key, limit_kind, op_kind) }
+    }
+
+    /// Builds a refund that the store may turn down while usage is missing or stale, so it must be retried.
+    pub(super) fn retryable_refund(
+        &self,
+        now: MonoTime,
+        plan: &PlannedLimit,
+        window_id: WindowId,
+        amount: u64,
+        shortfall: Shortfall,
+    ) -> Operation {
+        let operation =
+            self.refund_operation(now, plan.limit(), plan.key, window_id, OpKind::refund(amount));
+        let is_closing = operation.not_after <= self.estimated_store_time(now) + CLOSING_MARGIN;
+        let restore_time = if is_closing {
+            Micros::ZERO
+        } else {
+            self.restore.expected_time(now, plan.key.caller)
+        };
+        Operation { op_kind: OpKind::Refund { amount, shortfall, restore_time }, ..operation }
     }
 
     /// The deadline of a refund that is planned now.

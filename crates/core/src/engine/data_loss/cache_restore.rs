@@ -16,8 +16,8 @@ use crate::{
     guard::{Guard, GuardFamily},
     ids::{Caller, StoreEpoch},
     policy::LimitSpec,
-    store::StoreShard,
-    time::MonoTime,
+    store::{RECOVERY_TIMEOUT, StoreShard},
+    time::{Micros, MonoTime},
 };
 
 /// A pass pauses while this many of its merges are queued or in flight.
@@ -25,6 +25,11 @@ const MAX_UNMERGED: usize = 256;
 
 /// Table entries that one call of [`CacheRestore::advance`] examines.
 const MAX_SLOTS: u32 = 4_096;
+
+/// The least time allowed for siblings to notice a new epoch and restore their caches.
+const MIN_RESTORE_TIME: Micros = Micros::from_secs(5);
+/// How much later than this node they are expected to finish.
+const SIBLING_LAG: Micros = Micros::from_secs(2);
 
 /// The status of a store's epochs and their cache restores.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -58,6 +63,8 @@ struct RestoreCursor {
 struct RestoreProgress {
     status: HealStatus,
     scans: BTreeMap<StoreShard, RestoreCursor>,
+    /// When each shard's last scan ended.
+    ended: BTreeMap<StoreShard, MonoTime>,
 }
 
 /// Restores this node's records into a store that has begun a new epoch.
@@ -80,6 +87,17 @@ impl<G: GuardFamily> CacheRestore<G> {
             let scans = progress.scans.len();
             HealStatus { running: scans > 0, scans, healed, left_out, ..progress.status }
         })
+    }
+
+    /// How far into an epoch a caller's records may still be stale. Siblings report only their `strict` records, but
+    /// their caches are about as large as this node's.
+    pub(crate) fn expected_time(&self, now: MonoTime, caller: Caller) -> Micros {
+        let store_shard = self.node.store_shard_of(caller);
+        let is_running = self.progress.with(|progress| {
+            progress.scans.contains_key(&store_shard)
+                || progress.ended.get(&store_shard).is_some_and(|at| now.since(*at) < SIBLING_LAG)
+        });
+        if is_running { RECOVERY_TIMEOUT } else { MIN_RESTORE_TIME }
     }
 
     /// Records the epoch that the store reported for a shard. A newer epoch starts a scan of that shard, replacing any
@@ -125,6 +143,7 @@ impl<G: GuardFamily> CacheRestore<G> {
                     *scan = self.start(RestorePass { store_shard, is_strict: false }, scan.epoch);
                 } else {
                     progress.scans.remove(&store_shard);
+                    progress.ended.insert(store_shard, now);
                 }
             }
         });

@@ -62,7 +62,8 @@ fn spent_window_stays_spent_across_data_loss_until_refunded() {
     world.wipe(EU);
     let denial = world.check(0, 1);
     assert_eq!((denial.allowed, denial.degraded, denial.limits[0].used), (false, false, 10));
-    world.run(500);
+    // A refund of restored usage is queued for the first five seconds.
+    world.run(5_000);
     world.refund(1, 1);
     assert!(world.ask(0, "k", 1) && !world.ask(0, "k", 1));
     assert_eq!(world.stored(EU, "k"), 10);

@@ -2,7 +2,7 @@
 use super::*;
 use crate::{
     engine::CallerRefundResult::{Charged, Queued},
-    store::{RECOVERY_TIMEOUT, TwoPhaseStep},
+    store::{OpKind, RECOVERY_TIMEOUT, TwoPhaseStep},
 };
 
 fn world() -> World {
@@ -233,4 +233,66 @@ fn refunds_without_a_charge_do_not_delay_the_backlog() {
 
     world.run(1_000);
     assert_eq!(world.used(0, "k"), 3);
+}
+
+#[test]
+fn refund_after_a_failover_is_not_hidden_by_one_that_the_replica_missed() {
+    for (first_node, restore_ms) in [(0, 0), (2, 0), (2, 10_000)] {
+        let mut world = world();
+        assert!(world.ask(0, "k", 40));
+        let replica = world.stores[EU].clone();
+        assert_eq!(world.refund(first_node, 11), Charged(0));
+        world.fail_over(EU, replica);
+        assert_eq!(world.refund(0, 2), Queued);
+
+        world.run_with(restore_ms, |call| match &call.request {
+            StoreRequest::Command(command) if command.operations[0].op_kind == OpKind::Merge => {
+                Fate::Failed(StoreFailure::Timeout)
+            }
+            _ => Fate::Done,
+        });
+        world.run(7_000);
+        assert_eq!(world.used_everywhere(), [27; 3]);
+    }
+}
+
+#[test]
+fn refund_in_a_short_window_does_not_wait_for_a_restore() {
+    let mut world = World::of(&global(100, "eventual", "window = '1s'"), &[EU]);
+    let second = world.check(0, 40).limits[0].window_id;
+    world.fail_over(EU, world.stores[EU].clone());
+    assert_eq!(world.refund_in(0, 2, second, None), Some(Charged(0)));
+}
+
+#[test]
+fn queued_refund_waits_again_after_a_second_data_loss() {
+    let mut world = World::of(&global(100, "eventual", "window = '1h'"), &[EU, EU]);
+    assert!(world.ask(1, "k", 40));
+    world.run(1_000);
+    world.wipe(EU);
+    assert_eq!(world.refund(0, 2), Queued);
+    world.run(1_000);
+    world.down = Some(EU);
+    world.run(35_000);
+
+    world.wipe(EU);
+    world.down = None;
+    world.run(8_000);
+    assert_eq!(world.used(0, "k"), 38);
+}
+
+#[test]
+fn refund_that_several_shards_reject_after_a_failover_is_resent() {
+    let all = "[[policy]]\nname = 'all'\nkey = []\nlimit = [{ name = 'all', quota = 100, window = '1h' }]";
+    let policies = format!("{}\n{all}", global(100, "eventual", "window = '1h'"));
+    let mut world = World::tuned(&policies, &[EU], |settings| settings.store_shards = 1_024);
+    assert!(world.ask(0, "k", 50));
+    world.fail_over(EU, world.stores[EU].clone());
+
+    let (command, pending) = plan_refund(&world, 10);
+    let reply = world.apply_in_two_phases(&command);
+    assert_eq!(world.nodes[0].handle_caller_refund(world.now, pending, &Ok(reply)), Queued);
+    world.run(8_000);
+    assert_eq!(world.used(0, "k"), 40);
+    assert_eq!(world.nodes[0].status(world.now).uncertain_units, 0);
 }

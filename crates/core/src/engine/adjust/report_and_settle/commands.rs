@@ -381,17 +381,17 @@ impl<G: GuardFamily> Engine<G> {
         part.holds.iter().map(operation).collect()
     }
 
-    /// Queues a refund of the costs of `planned`. If it may have run, `sent_in` has each limit's epoch at that time.
+    /// Queues a refund of the costs of `planned`. `sent_in` has the keys where it may have run, with their epochs then.
     pub(crate) fn queue_refund(
         &self,
         now: MonoTime,
         planned: Vec<PlannedLimit>,
         idempotency: Idempotency,
-        sent_in: &[StoreEpoch],
+        sent_in: &[(Key, StoreEpoch)],
     ) -> Result<(), UpdateError> {
         let reservation = self.unheld_reservation(now, &planned, Micros::ZERO);
         let mut pending = self.pending_update(now, idempotency, planned, &[], reservation);
-        for (key, epoch) in pending.keys.iter().zip(sent_in) {
+        for (key, epoch) in sent_in {
             for part in pending.parts.iter_mut().filter(|part| part.plan_of(*key).is_some()) {
                 part.is_unanswered = true;
                 part.refund = RefundState::InDoubt(*epoch);

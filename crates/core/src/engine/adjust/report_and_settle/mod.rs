@@ -124,7 +124,8 @@ struct UpdatePart {
     /// If the last command has refunds, the newest epoch known when it was built.
     refunded_in: Option<StoreEpoch>,
     /// When the store first had too little usage for the refunds.
-    short_since: Option<MonoTime>,
+    /// A later epoch restarts the wait.
+    short_since: Option<(MonoTime, StoreEpoch)>,
     /// The progress and the verdicts, once it is written.
     result: (Progress, Vec<LimitVerdict>),
 }

@@ -200,7 +200,10 @@ impl<G: GuardFamily> Engine<G> {
             return pending.handle_missing_holds(now, step, missing);
         }
         // Reports always pass, so a refund has arrived before its charge.
-        pending.parts[pending.written].short_since.get_or_insert(now);
+        let short_since = &mut pending.parts[pending.written].short_since;
+        if short_since.is_none_or(|(_, epoch)| epoch < step.epoch) {
+            *short_since = Some((now, step.epoch));
+        }
         NextMove::Queue(Reason::StoreUnavailable)
     }
 

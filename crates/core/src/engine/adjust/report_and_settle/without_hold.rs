@@ -11,7 +11,7 @@ use crate::{
     check::LimitCharge,
     engine::Engine,
     guard::GuardFamily,
-    store::{MAX_REFUND, OpKind, Operation, Progress, Shortfall},
+    store::{MAX_REFUND, Operation, Progress, Shortfall},
     time::{Micros, MonoTime},
 };
 
@@ -66,14 +66,15 @@ impl<G: GuardFamily> Engine<G> {
         // The billing period may be ahead of the request's date, but a refund must not open it.
         let newest_only = limit.window.is_anchored()
             && charge.window_id > plan.window().id_at(self.node.cluster_time(now));
-        let may_wait = part.short_since.is_none_or(|since| now.since(since) < MAX_CHARGE_DELAY);
+        let may_wait = part.short_since.is_none_or(|(since, epoch)| {
+            now.since(since) < MAX_CHARGE_DELAY || self.node.is_superseded(charge.key, epoch)
+        });
         // Unlike a token, a refund does not show whether a shadow limit was charged.
         let expects_charge = !(pending.is_refund() && plan.policy.shadow);
-        let refund = OpKind::Refund { amount, shortfall: Shortfall::Forbidden };
         Some(Operation {
             enforce: may_wait && expects_charge,
             newest_only,
-            ..self.refund_operation(now, limit, charge.key, charge.window_id, refund)
+            ..self.retryable_refund(now, plan, charge.window_id, amount, Shortfall::Forbidden)
         })
     }
 }

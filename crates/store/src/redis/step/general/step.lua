@@ -32,11 +32,20 @@ local function short_list(first)
   return {first, nil, nil, nil, nil, nil, nil, nil}
 end
 
+-- Mirrors `max_refund_of`. A refund's `restore_time` arrives in place of `shares_last`.
+local function max_refund_of(record, operation)
+  if math.abs(now - epoch) >= operation.shares_last then return math.huge end
+  local used, refunded = counts_of(record, operation.window_id)
+  return max(used - refunded, 0)
+end
+
 -- Applies an operation to its staged write and records the result. Returns whether anything changed.
 local function decide(staged, operation)
   local record, op_kind, amount = staged.record, operation.op_kind, operation.amount
+  local max_refund = op_kind == REFUND and operation.enforce and max_refund_of(record, operation)
   local passes, refunded, wait = execute(staged, operation)
   staged.has_passed = staged.has_passed or passes
+  if max_refund and refunded > max_refund then passes = false end
   if op_kind == REFUND and operation.enforce and refunded < amount then
     -- `is_early_refund`: nodes may still be writing the charge back.
     local may_lack_usage = epoch > operation.max_used and math.abs(now - epoch) < RECOVERY_TIMEOUT
