@@ -52,27 +52,6 @@ impl StoreShard {
     }
 }
 
-/// The callers of some store shards, with one bit for each of [`STORE_SHARDS`]. It means the same in every region,
-/// whether or not that region's store is sharded.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, bincode::Encode, bincode::Decode)]
-pub(crate) struct ShardSet(u16);
-
-const _: () = assert!(STORE_SHARDS == u16::BITS as usize);
-
-impl ShardSet {
-    pub(crate) const ALL: Self = Self(u16::MAX);
-
-    /// The smallest set that covers `shards`, in a store that has `count` of them.
-    pub(crate) fn covering(shards: impl IntoIterator<Item = StoreShard>, count: usize) -> Self {
-        let indices = shards.into_iter().flat_map(|shard| shard.shards(count, STORE_SHARDS));
-        Self(indices.fold(0, |bits, index| bits | 1 << index))
-    }
-
-    pub(crate) const fn contains(self, caller: Caller) -> bool {
-        self.0 & 1 << shard_of(caller, STORE_SHARDS) != 0
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::vec::Vec;
@@ -82,14 +61,6 @@ mod tests {
     use super::*;
 
     proptest! {
-        #[test]
-        fn shard_set_contains_exactly_its_shards_callers(callers: [[u64; 2]; 2], bits in 0_u32..=4) {
-            let shards = callers.map(|caller| StoreShard::of(Caller(caller), 1 << bits));
-            let set = ShardSet::covering([shards[0]], 1 << bits);
-            prop_assert!(set.contains(Caller(callers[0])));
-            prop_assert_eq!(set.contains(Caller(callers[1])), shards[0] == shards[1]);
-        }
-
         #[test]
         fn store_shard_covers_its_callers_engine_shards(caller: [u64; 2], store_shards in 0_u32..=10, shards in 0_u32..=10) {
             let caller = Caller(caller);

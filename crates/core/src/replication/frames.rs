@@ -142,7 +142,6 @@ impl Replication {
                     self.handle_announcement(from, header, announcement, clock);
                 }
                 Section::Regions(theirs) => self.receive_regions(region, &theirs, clock.cluster),
-                Section::ResyncScope(scope) => self.handle_resync_scope(from, scope),
                 Section::Node(report) => self.handle_report(now, from, report),
                 Section::Clock(reading) => {
                     if let Some(peer) = self.peers.get_mut(from) {
@@ -282,7 +281,6 @@ impl Replication {
         if self.regions.share_limits() {
             // Order matters: a starting node needs the configuration before it acts on the announcement.
             sections.extend(self.regions_for(peer));
-            sections.extend(self.resync_request.map(Section::ResyncScope));
             sections.push(Section::Region(self.announcement_for(peer, now)));
         }
         sections

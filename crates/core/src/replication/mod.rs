@@ -17,7 +17,7 @@ use crate::{
     memory,
     region_weights::Regions,
     time::{IDLE_TICK, Micros, MonoTime},
-    wire::{FrameError, ResyncScope, StoreReport},
+    wire::{FrameError, StoreReport},
 };
 
 use anti_entropy::{AntiEntropy, AntiEntropyRequests};
@@ -143,7 +143,7 @@ pub(crate) struct Replication {
     quarantine: NodeQuarantine,
     store_report: StoreReport,
     /// The resync that this node is waiting for.
-    resync_request: Option<ResyncScope>,
+    resync_request: Option<u64>,
     sibling_lost_at: Option<MonoTime>,
     has_announcement_changed: bool,
     /// Other regions' transfer requests.

@@ -7,7 +7,7 @@ use crate::{
     memory,
     region_weights::ConfigSummary,
     time::{Micros, MonoTime},
-    wire::{Echo, FrameHeader, NodeReport, RegionAnnouncement, ResyncScope, Section, StoreReport},
+    wire::{Echo, FrameHeader, NodeReport, RegionAnnouncement, Section, StoreReport},
 };
 
 /// A running peer is never silent for this long: it sends a frame every second.
@@ -115,7 +115,6 @@ pub(super) struct ReplicationPeer {
     pub(super) announcement: Option<RegionAnnouncement>,
     /// The latest resync request that this node has served for the peer.
     pub(super) resync_confirmed: Option<u64>,
-    pub(super) resync_scope: Option<ResyncScope>,
     /// The peer's latest status report.
     pub(super) report: Option<NodeReport>,
     /// Transfer requests that the next frame carries.
@@ -145,7 +144,6 @@ impl ReplicationPeer {
             last_clock: None,
             announcement: None,
             resync_confirmed: None,
-            resync_scope: None,
             report: None,
             requests: Vec::new(),
             acknowledgements: Vec::new(),

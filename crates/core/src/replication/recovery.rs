@@ -7,17 +7,15 @@ use super::{Replication, outbox::Traffic, peer::ReplicationPeer};
 use crate::{
     ids::{Incarnation, NodeId, RegionNumber, StoreEpoch},
     node_tables::Change,
-    sharding::ShardSet,
     store::StoreShard,
     time::MonoTime,
-    wire::{RegionAnnouncement, RestoreReport, ResyncScope, StoreReport},
+    wire::{RegionAnnouncement, RestoreReport, StoreReport},
 };
 
 /// A peer's request for this region's `strict` records.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ResyncRequest {
     pub(crate) region: RegionNumber,
-    pub(crate) shards: ShardSet,
     from: Incarnation,
     id: u64,
 }
@@ -58,7 +56,7 @@ impl Replication {
         RegionAnnouncement {
             configured: self.config_summary(),
             store,
-            resync_requested: self.resync_request.map(|scope| scope.request).filter(is_asked),
+            resync_requested: self.resync_request.filter(is_asked),
             resync_confirmed: peer.resync_confirmed,
         }
     }
@@ -118,8 +116,8 @@ impl Replication {
     }
 
     /// Sets or withdraws this node's resync request, and returns whether it changed.
-    pub(crate) fn request_resync(&mut self, scope: Option<ResyncScope>) -> bool {
-        let has_changed = mem::replace(&mut self.resync_request, scope) != scope;
+    pub(crate) fn request_resync(&mut self, id: Option<u64>) -> bool {
+        let has_changed = mem::replace(&mut self.resync_request, id) != id;
         self.is_report_due |= has_changed;
         has_changed
     }
@@ -138,7 +136,7 @@ impl Replication {
 
     /// Whether every region that this node still waits for has a node to ask.
     pub(crate) fn can_resync_finish(&self, now: MonoTime) -> bool {
-        let awaited = self.awaited_regions(now, self.resync_request.map(|scope| scope.request));
+        let awaited = self.awaited_regions(now, self.resync_request);
         awaited.into_iter().all(|region| self.resync_source(now, region).is_some())
     }
 
@@ -170,25 +168,13 @@ impl Replication {
         self.store_report.awaits_resync || reports.any(|report| report.awaits_resync)
     }
 
-    /// Keeps the first scope of a peer's newest request. It can only shrink, since another shard needs a new request.
-    pub(super) fn handle_resync_scope(&mut self, from: &NodeId, scope: ResyncScope) {
-        if let Some(peer) = self.peers.get_mut(from)
-            && peer.resync_scope.is_none_or(|known| known.request < scope.request)
-        {
-            peer.resync_scope = Some(scope);
-        }
-    }
-
     /// The unconfirmed requests of peers. A relay acknowledges changes before they are merged, so they need a direct route.
     pub(crate) fn resync_requests(&self, now: MonoTime) -> Vec<ResyncRequest> {
         let direct = self.destinations.iter().filter(|(_, to)| !to.is_relayed());
         let peers = direct.flat_map(|(region, _)| self.responsive_peers(now, *region));
         let request = |peer: &ReplicationPeer| {
-            let id = peer.pending_resync()?;
-            let scope = peer.resync_scope.filter(|scope| scope.request == id);
             Some(ResyncRequest {
-                id,
-                shards: scope.map_or(ShardSet::ALL, |scope| scope.shards),
+                id: peer.pending_resync()?,
                 region: peer.region,
                 from: peer.incarnation.clone(),
             })

@@ -12,7 +12,6 @@ use crate::{
     clock::ClockSnapshot,
     ids::ConfigEpoch,
     region_weights::{ConfigSummary, Regions},
-    sharding::ShardSet,
     time::{ClusterTime, Micros, MonoTime},
 };
 
@@ -29,7 +28,6 @@ const KIND_NODE: u8 = 4;
 const KIND_REGION: u8 = 5;
 const KIND_TRANSFER_REQUEST: u8 = 6;
 const KIND_REGIONS: u8 = 7;
-const KIND_RESYNC_SCOPE: u8 = 8;
 
 /// The resolution of timestamps.
 const STAMP_UNIT: Micros = Micros::new(100);
@@ -130,14 +128,6 @@ pub(crate) struct RegionAnnouncement {
     pub(crate) resync_confirmed: Option<u64>,
 }
 
-/// Narrows a resync to the shards that are recovering. A receiver that ignores it sends all records, which is safe.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct ResyncScope {
-    /// As in [`RegionAnnouncement::resync_requested`].
-    pub(crate) request: u64,
-    pub(crate) shards: ShardSet,
-}
-
 /// A node's view of its store.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 pub(crate) struct StoreReport {
@@ -175,7 +165,6 @@ pub(crate) enum Section {
     TransferRequest(WireRequest),
     /// The stored region configuration, sent to a peer that reports a different one.
     Regions(Regions),
-    ResyncScope(ResyncScope),
 }
 
 /// A decoded frame.
@@ -265,7 +254,6 @@ impl Section {
             Self::Region(reading) => (KIND_REGION, codec::encode(reading, to)),
             Self::TransferRequest(request) => (KIND_TRANSFER_REQUEST, codec::encode(request, to)),
             Self::Regions(regions) => (KIND_REGIONS, codec::encode(&regions.to_text(), to)),
-            Self::ResyncScope(scope) => (KIND_RESYNC_SCOPE, codec::encode(scope, to)),
         };
         kind
     }
@@ -283,7 +271,6 @@ impl Section {
                 let text: String = codec::decode_all(payload)?;
                 Self::Regions(Regions::from_text(&text).ok_or(FrameError::Malformed)?)
             }
-            KIND_RESYNC_SCOPE => Self::ResyncScope(codec::decode_all(payload)?),
             _ => return Ok(None),
         }))
     }

@@ -12,8 +12,8 @@ pub(crate) use changes::{ChangeWriter, MAX_CHANGES, WireLimit, read_changes};
 pub use codec::MAX_FRAME_BYTES;
 pub use frame::FrameError;
 pub(crate) use frame::{
-    Echo, Frame, FrameHeader, LinkReport, NodeReport, RegionAnnouncement, RestoreReport,
-    ResyncScope, Section, StoreReport, WireRequest, stamp_of,
+    Echo, Frame, FrameHeader, LinkReport, NodeReport, RegionAnnouncement, RestoreReport, Section,
+    StoreReport, WireRequest, stamp_of,
 };
 pub use hello::{Hello, HelloError};
 

@@ -12,7 +12,6 @@ use crate::{
     ids::{Caller, LimitId, RegionNumber},
     node_tables::{Change, ChangeKind},
     policy::{Counting, LimitSpec, Scope},
-    sharding::ShardSet,
     store::{Counts, Entries, Entry, EpochTag, MAX_COUNT},
     time::{CalendarUnit, ClusterTime, Micros, MonoTime, Window, WindowId, Zone},
 };
@@ -146,10 +145,6 @@ fn section() -> impl Strategy<Value = Section> {
                 Section::TransferRequest(WireRequest { caller, limit, total, unit, denied })
             }
         ),
-        any::<u64>().prop_map(|request| Section::ResyncScope(ResyncScope {
-            request,
-            shards: ShardSet::ALL
-        })),
         any::<[Option<u64>; 2]>().prop_map(|[resync_requested, resync_confirmed]| {
             Section::Region(RegionAnnouncement {
                 resync_requested,

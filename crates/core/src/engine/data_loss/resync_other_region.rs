@@ -10,7 +10,6 @@ use crate::{
     ids::{LimitId, RegionNumber},
     policy::PolicySet,
     replication::{Replication, ResyncRequest},
-    sharding::ShardSet,
     store::PageRequest,
     time::MonoTime,
 };
@@ -20,7 +19,6 @@ use crate::{
 pub(crate) struct PendingResync {
     pass: u64,
     pub(super) region: RegionNumber,
-    pub(super) shards: ShardSet,
 }
 
 #[derive(Debug)]
@@ -114,7 +112,7 @@ impl Resyncs {
                 pass.stage = Stage::Reading;
                 return Some((
                     PageRequest { cursor: pass.cursor, limit },
-                    PendingResync { pass: *id, region, shards: pass.request.shards },
+                    PendingResync { pass: *id, region },
                 ));
             }
         }

@@ -24,10 +24,9 @@ use crate::{
     ids::{NodeId, RegionNumber},
     policy::PolicySet,
     replication::Replication,
-    sharding::ShardSet,
     store::{PageRequest, RecordPage, ShardCall, ShardChange, ShardReply, StoreShard},
     time::{IDLE_TICK, Micros, MonoTime},
-    wire::{RestoreReport, ResyncScope, StoreReport},
+    wire::{RestoreReport, StoreReport},
 };
 
 /// How long a node that has just started gives its siblings to connect.
@@ -193,12 +192,11 @@ impl<G: GuardFamily> StoreRecovery<G> {
         pending: &PendingResync,
         page: Option<RecordPage>,
     ) {
-        let Some(RecordPage { mut records, next }) = page else {
+        let Some(RecordPage { records, next }) = page else {
             self.state.with(|state| state.resyncs.handle_failure(pending));
             return self.refresh();
         };
 
-        records.retain(|(key, _)| pending.shards.contains(key.caller));
         let changes = self.records.page_changes(policies, now, records);
         self.peers
             .replication
@@ -312,11 +310,7 @@ impl<G: GuardFamily> StoreRecovery<G> {
                 state.last_request = next_request;
             }
         }
-
-        let waiting = state.shards.iter().filter(|shard| shard.request.is_some());
-        let request = waiting.clone().filter_map(|shard| shard.request).max();
-        let shards = ShardSet::covering(waiting.map(|shard| shard.store_shard), state.shards.len());
-        replication.request_resync(request.map(|request| ResyncScope { request, shards }))
+        replication.request_resync(state.shards.iter().filter_map(|shard| shard.request).max())
     }
 
     /// Lets checks use the weights once the store has had its say. The file's weights are only a last resort.

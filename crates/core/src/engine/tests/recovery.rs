@@ -1,10 +1,7 @@
 //! Recovery of `strict` limits after a store has lost data, and the weights that it has to relearn.
 
 use super::*;
-use crate::{
-    ids::ConfigEpoch,
-    store::{PageRequest, STORE_SHARDS},
-};
+use crate::{ids::ConfigEpoch, store::STORE_SHARDS};
 
 const QUOTA: u64 = 90;
 const SHARE: u64 = QUOTA / 3;
@@ -316,27 +313,6 @@ fn unreachable_shard_delays_no_other() {
 
     world.run(1_000);
     assert!(status(&world, 0).is_serving());
-}
-
-#[test]
-fn resync_sends_only_the_recovering_shards() {
-    let mut world = cluster_with("window = '1h'", |settings| settings.store_shards = STORE_SHARDS);
-    let names: Vec<_> = (0..100).map(|number| format!("k{number}")).collect();
-    assert!(names.iter().all(|name| world.ask(0, name, 1)));
-    world.run(10_000);
-
-    // Only the first shard starts a new epoch.
-    let healthy = world.shards.clone();
-    lose_eu(&mut world);
-    world.shards = healthy;
-    await_recovery(&mut world, 3_000, |_, _| true);
-
-    let records = world.stores[EU].read_page(PageRequest::default(), wall(world.now)).records;
-    assert!(!records.is_empty());
-    for key in names.iter().map(|name| world.key(name, 0)) {
-        let is_recovering = StoreShard::of(key.caller, STORE_SHARDS) == StoreShard(0);
-        assert_eq!(records.iter().any(|(sent, _)| *sent == key), is_recovering);
-    }
 }
 
 #[test]
