@@ -2,41 +2,53 @@
 //! weighs more, it is sent back in full, since the sender cannot detect entries lost to eviction or a stale snapshot.
 //! If the difference may be usage that this region has [held back](QuietRule), the record goes to all regions.
 
-use alloc::{boxed::Box, vec::Vec};
+use alloc::vec::Vec;
 
 use super::{StoreSync, merge_queue::MergeReason};
 use crate::{
+    fair_table::{FairTable, Standing},
     guard::{Guard, GuardFamily},
     ids::Key,
     node_tables::{CallTime, Change, ChangeKind, QuietRule, entries_of, local_entries},
-    sharding::key_hash,
     store::{Entry, OperationReply},
     time::{ClusterTime, Micros, MonoTime, WindowId},
 };
 
 /// A region that lacks a change this old has missed it. Newer changes may still be in flight.
 const SETTLED_AFTER: Micros = Micros::from_secs(1);
-/// The number of weight samples kept for read repair.
-const WEIGHTS: usize = 4_096;
+/// How long a sample is compared with later changes.
+const SAMPLE_TTL: Micros = Micros::from_secs(3);
+/// The maximum number of keys with a sample.
+const MAX_SAMPLES: usize = 16_384;
+/// The slots that each insertion searches for expired samples.
+const SWEEP_SLOTS: u32 = 4;
 
 /// A key's weight in the local store at a point in time.
 #[derive(Debug, Clone, Copy)]
 struct WeightSample {
-    key: Key,
     window_id: WindowId,
     weight: u64,
     at: MonoTime,
 }
 
+impl WeightSample {
+    fn is_expired(&self, now: MonoTime) -> bool {
+        now.since(self.at) >= SAMPLE_TTL
+    }
+}
+
 /// Recent weights, which tell a lost change from one that is still in flight.
+///
+/// A busy key must keep its sample, or each of its changes triggers a repair. Repairs can overtake fresh changes, and
+/// a bucket does not add repaired usage to its level.
 #[derive(Debug, Default)]
 pub(crate) struct WeightSamples {
-    weights: Box<[Option<WeightSample>]>,
+    samples: FairTable<Key, WeightSample>,
 }
 
 impl WeightSamples {
     pub(crate) fn memory_bytes(&self) -> usize {
-        size_of_val(&*self.weights)
+        self.samples.allocation_size()
     }
 
     /// Whether the sender of a change has missed something, if this store now has `weight`.
@@ -45,22 +57,31 @@ impl WeightSamples {
         if weight <= change.weight {
             return false;
         }
-        if self.weights.is_empty() {
-            self.weights = alloc::vec![None; WEIGHTS].into();
-        }
-        let key = change.key();
+
         let window_id = change.window_id;
-        let slot = &mut self.weights[key_hash(&key) as usize % WEIGHTS];
+        let latest = WeightSample { window_id, weight, at: now };
+        let Some(slot) = self.samples.mark(&change.key(), Standing::Returning) else {
+            self.insert(change.key(), latest);
+            return true;
+        };
+
         // A caller that is busy in several regions always has changes on the way.
-        let earlier = slot
-            .filter(|sample| sample.key == key && now.since(sample.at) < SETTLED_AFTER.times(3));
+        let earlier = Some(*slot).filter(|sample| !sample.is_expired(now));
         // A caller can be quiet again in each window, so a recent repair of an earlier one must not delay the release.
         let earlier = earlier.filter(|sample| !is_held || sample.window_id >= window_id);
         if earlier.is_some_and(|sample| now.since(sample.at) < SETTLED_AFTER) {
             return false;
         }
-        *slot = Some(WeightSample { key, window_id, weight, at: now });
+        *slot = latest;
         earlier.is_none_or(|sample| sample.window_id == window_id && change.weight < sample.weight)
+    }
+
+    fn insert(&mut self, key: Key, sample: WeightSample) {
+        self.samples.sweep_slots(SWEEP_SLOTS, |_, other| other.is_expired(sample.at));
+        if self.samples.len() >= MAX_SAMPLES {
+            self.samples.evict(|_| 0);
+        }
+        self.samples.insert_unique(&key, key.limit, Standing::New, sample);
     }
 }
 
@@ -125,4 +146,48 @@ fn repair(change: &Change, reply: &OperationReply, now: ClusterTime) -> Vec<Chan
     let entries = entries_of(change.window_id, reply);
     let empty_at = reply.status.map_or(ClusterTime(0), |status| now + status.reset);
     Change::copies(change.caller, change.spec, &entries, empty_at, now).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        ids::{Caller, LimitId},
+        policy::{Counting, LimitSpec, Scope},
+        store::Entries,
+        time::Window,
+    };
+
+    /// Whether a change triggers a repair, if its sender is one unit behind.
+    fn repairs(samples: &mut WeightSamples, caller: u64, limit: u32) -> bool {
+        let spec = LimitSpec {
+            limit: LimitId(limit),
+            window: Window::new(Micros::from_secs(60)).expect("in range"),
+            scope: Scope::Global,
+            quota: 9,
+            counting: Counting::FixedWindow,
+        };
+        let change = Change::copy(Caller([caller, 0]), spec, WindowId(1), &Entries::new());
+        samples.has_missed(&change, 1, false, MonoTime(0))
+    }
+
+    #[test]
+    fn busy_keys_do_not_displace_each_other() {
+        let mut samples = WeightSamples::default();
+        let keys = || (0..1_000).flat_map(|caller| (10..20).map(move |limit| (caller, limit)));
+
+        assert!(keys().all(|(caller, limit)| repairs(&mut samples, caller, limit)));
+        assert!(!keys().any(|(caller, limit)| repairs(&mut samples, caller, limit)));
+    }
+
+    #[test]
+    fn busy_key_keeps_its_sample_during_a_flood() {
+        let mut samples = WeightSamples::default();
+        assert!(repairs(&mut samples, 0, 10) && !repairs(&mut samples, 0, 10));
+
+        assert!((1..40_000).all(|caller| repairs(&mut samples, caller, 10)));
+
+        assert!(!repairs(&mut samples, 0, 10));
+        assert_eq!(samples.samples.len(), MAX_SAMPLES);
+    }
 }
