@@ -31,7 +31,7 @@ struct FallbackShare {
     taken: u64,
     /// When the share was last charged.
     at: MonoTime,
-    /// When the window will have ended and any token bucket drained.
+    /// When its usage stops counting.
     ends: ClusterTime,
     /// The state of a token bucket as of `at`.
     bucket: Option<BucketShare>,
@@ -272,7 +272,12 @@ impl FallbackShares {
         })
     }
 
-    /// Ends a key's share after a store reply, unless it was used within the last `settle`.
+    /// A window's usage according to its share, or 0 if it has none. Not for token buckets.
+    pub(crate) fn usage(&self, key: Key, window_id: WindowId) -> u64 {
+        self.shares.get(&(key, window_id)).map_or(0, |share| share.base.saturating_add(share.taken))
+    }
+
+    /// Ends a key's shares after a store reply, except those used within the last `settle`.
     pub(crate) fn handle_reply(
         &mut self,
         now: MonoTime,
@@ -284,10 +289,12 @@ impl FallbackShares {
         if self.shares.is_empty() {
             return;
         }
-        let record = share_key(key, window_id, has_bucket);
         let is_over = |share: &FallbackShare| now.since(share.at) >= settle;
-        if self.shares.get(&record).is_some_and(is_over) {
-            self.shares.remove(&record);
+        for window_id in [window_id.previous(), window_id] {
+            let record = share_key(key, window_id, has_bucket);
+            if self.shares.get(&record).is_some_and(is_over) {
+                self.shares.remove(&record);
+            }
         }
     }
 

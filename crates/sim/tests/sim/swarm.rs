@@ -70,6 +70,10 @@ fn regression_seeds_pass() {
         ("swarm-meters.toml", 17_988_228_173_262),
         // The checker considered an expired window live, because the only running node had started with an older clock.
         ("strict.toml", 17_988_228_174_836),
+        // With a full store, a degraded sliding window forgot its previous window.
+        ("swarm-meters.toml", 17_989_494_652_846),
+        // Two limits displaced each other's read repair samples, and the constant repairs hid usage from a bucket.
+        ("swarm-meters.toml", 17_989_494_653_068),
     ] {
         assert_scenarios_pass(file, seed..seed + 1);
     }

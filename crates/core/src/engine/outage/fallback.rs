@@ -235,8 +235,9 @@ impl<G: GuardFamily> Engine<G> {
             let before = self.known_usage(shard, plan, window_id.previous(), cluster);
             (before, cached.saturating_add(unwritten))
         });
-        // A bucket's share also records which unwritten units have drained. They count in the next window too.
-        let last_window = if bucket.is_some() { window_id.next() } else { window_id };
+        // Except in a fixed window, the units that a share records count in the next window too.
+        let is_fixed = plan.limit().algorithm == Algorithm::FixedWindow;
+        let last_window = if is_fixed { window_id } else { window_id.next() };
         FallbackRequest {
             key,
             window_id,
@@ -268,7 +269,14 @@ impl<G: GuardFamily> Engine<G> {
     fn fallback_ceiling(&self, plan: &PlannedLimit, now: MonoTime) -> u64 {
         let limit = plan.limit();
         let cluster = self.node.cluster_time(now);
-        let before = || self.usage_in(plan, plan.window_id.previous(), cluster);
+        let previous = plan.window_id.previous();
+        let before = || {
+            self.node.with_shard(plan.key, |shard| {
+                // Only the share remembers admissions that a full store has rejected.
+                let admitted = shard.degraded.usage(plan.key, previous).min(MAX_COUNT);
+                self.known_usage(shard, plan, previous, cluster).max(admitted)
+            })
+        };
         let counts = match limit.algorithm {
             Algorithm::SlidingWindow => {
                 still_counts(before(), limit.window.nominal_length(), cluster)

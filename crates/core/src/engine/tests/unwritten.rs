@@ -216,3 +216,26 @@ fn checks_with_keys_do_not_starve_other_usage() {
     });
     assert_eq!((world.stored(EU, "k"), world.stored(EU, "bystander")), (9, 5));
 }
+
+#[test]
+fn usage_that_a_full_store_rejects_still_counts_in_the_next_window() {
+    for algorithm in ["sliding-window", "sliding-log"] {
+        let limit =
+            format!("quota = 10\nwindow = '1h'\nalgorithm = '{algorithm}'\nscope = 'region'");
+        let mut world = World::of(&policy("on_store_failure = 'degrade'", &limit), &[EU]);
+        world.run(1_000);
+        world.now += Micros::from_secs(3_000);
+        assert!(check_in_outage(&mut world, 0, 10, "a"));
+        world.run_with(1_000, |_| Fate::Failed(StoreFailure::Full));
+        assert_eq!(pending(&world), 0);
+
+        // Long enough for expired shares to be removed.
+        world.now += Micros::from_secs(900);
+        world.run(5_000);
+        assert!(!check_in_outage(&mut world, 0, 5, "b"), "{algorithm}");
+
+        // Once the store decides again, only its usage counts.
+        assert!(world.ask(0, "k", 1));
+        assert!(check_in_outage(&mut world, 0, 5, "c"), "{algorithm}");
+    }
+}
