@@ -10,7 +10,7 @@
 //! A share ends only once the store has replied for the key and the nodes have had time to write their usage. Otherwise
 //! a flapping store would hand every node a fresh share each time.
 
-use super::{FairTable, Standing};
+use super::{FairTable, Standing, UnwrittenSum};
 use crate::{
     algorithm::{Bucket, Level, LimitStatus},
     ids::Key,
@@ -29,6 +29,8 @@ struct FallbackShare {
     /// The region's known usage when the share was first used.
     base: u64,
     taken: u64,
+    /// Admitted units that could not be queued, or that the store rejected.
+    lost: u64,
     /// When the share was last charged.
     at: MonoTime,
     /// When its usage stops counting.
@@ -97,6 +99,10 @@ pub(crate) struct FallbackRequest {
 }
 
 impl FallbackShare {
+    const fn new(base: u64, at: MonoTime, ends: ClusterTime) -> Self {
+        Self { base, taken: 0, lost: 0, at, ends, bucket: None }
+    }
+
     /// Returns the bucket's state at `at`. `used` and `before` are the known usage in `window` and the previous one.
     fn bucket_at(
         &self,
@@ -181,8 +187,7 @@ impl FallbackShares {
     ) -> bool {
         let FallbackRequest { ends, cost, ceiling, nodes, bucket, .. } = *wanted;
         let known = self.shares.get(&wanted.share_key()).copied();
-        let mut share =
-            known.unwrap_or(FallbackShare { base: used, taken: 0, at, ends, bucket: None });
+        let mut share = known.unwrap_or(FallbackShare::new(used, at, ends));
         let mut has_capacity = true;
         if let Some((bucket, before)) = bucket {
             let mut state =
@@ -262,7 +267,7 @@ impl FallbackShares {
         used: u64,
     ) -> Option<LimitStatus> {
         let (bucket, before) = wanted.bucket?;
-        let unknown = FallbackShare { base: used, taken: 0, at, ends: wanted.ends, bucket: None };
+        let unknown = FallbackShare::new(used, at, wanted.ends);
         let share = self.shares.get(&wanted.share_key()).unwrap_or(&unknown);
         let level = share.bucket_at(at, bucket, before, wanted.window_id, wanted.level, used).level;
         Some(LimitStatus {
@@ -272,9 +277,16 @@ impl FallbackShares {
         })
     }
 
-    /// A window's usage according to its share, or 0 if it has none. Not for token buckets.
-    pub(crate) fn usage(&self, key: Key, window_id: WindowId) -> u64 {
-        self.shares.get(&(key, window_id)).map_or(0, |share| share.base.saturating_add(share.taken))
+    /// Keeps counting admitted units that will never reach the store. A token bucket's share has them in its level.
+    pub(crate) fn track_lost(&mut self, sum: &UnwrittenSum) {
+        if let Some(share) = self.shares.get_mut(&(sum.key, sum.window_id)) {
+            share.lost = share.lost.saturating_add(sum.units);
+        }
+    }
+
+    /// The units in a window that only its share remembers.
+    pub(crate) fn lost(&self, key: Key, window_id: WindowId) -> u64 {
+        self.shares.get(&(key, window_id)).map_or(0, |share| share.lost)
     }
 
     /// Ends a key's shares after a store reply, except those used within the last `settle`.

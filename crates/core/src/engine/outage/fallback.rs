@@ -43,7 +43,7 @@ impl<G: GuardFamily> Engine<G> {
             .unwrap_or_else(|| unreachable!("the decision is always committed"))
     }
 
-    /// A key's known usage in a window: cached plus unwritten.
+    /// A key's known usage in a window: cached, unwritten or lost.
     fn known_usage(
         &self,
         shard: &TableShard,
@@ -56,7 +56,8 @@ impl<G: GuardFamily> Engine<G> {
         let spec = self.node.spec_of(plan.limit()).filter(|_| has_sum);
         let unwritten =
             spec.map_or(0, |spec| shard.unwritten.units(plan.key, &spec, window_id, now));
-        shard.cache.total(&plan.key, window_id).saturating_add(unwritten).min(MAX_COUNT)
+        let local = unwritten.saturating_add(shard.degraded.lost(plan.key, window_id));
+        shard.cache.total(&plan.key, window_id).saturating_add(local).min(MAX_COUNT)
     }
 
     /// Locks the key's shard and returns its known usage.
@@ -269,14 +270,7 @@ impl<G: GuardFamily> Engine<G> {
     fn fallback_ceiling(&self, plan: &PlannedLimit, now: MonoTime) -> u64 {
         let limit = plan.limit();
         let cluster = self.node.cluster_time(now);
-        let previous = plan.window_id.previous();
-        let before = || {
-            self.node.with_shard(plan.key, |shard| {
-                // Only the share remembers admissions that a full store has rejected.
-                let admitted = shard.degraded.usage(plan.key, previous).min(MAX_COUNT);
-                self.known_usage(shard, plan, previous, cluster).max(admitted)
-            })
-        };
+        let before = || self.usage_in(plan, plan.window_id.previous(), cluster);
         let counts = match limit.algorithm {
             Algorithm::SlidingWindow => {
                 still_counts(before(), limit.window.nominal_length(), cluster)

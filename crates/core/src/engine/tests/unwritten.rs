@@ -239,3 +239,15 @@ fn usage_that_a_full_store_rejects_still_counts_in_the_next_window() {
         assert!(check_in_outage(&mut world, 0, 5, "c"), "{algorithm}");
     }
 }
+
+#[test]
+fn refunded_fallback_usage_does_not_count_in_the_next_window() {
+    let mut world = two_nodes("quota = 10\nwindow = '1h'\nalgorithm = 'sliding-window'");
+    assert!(check_in_outage(&mut world, 0, 5, "a"));
+    world.run(500);
+    world.refund(0, 5).expect("accepted");
+
+    world.now += Micros::from_secs(3_600);
+    world.run(4_000);
+    assert!(check_in_outage(&mut world, 0, 5, "b"));
+}

@@ -215,6 +215,7 @@ impl<G: GuardFamily> WriteBack<G> {
                 let is_batched = idempotency.is_some() && (may_be_charged || !sum.is_bucket());
                 if !self.node.add_unwritten(sum, is_batched, cluster) {
                     self.node.record_lost(LossCause::Overflow, [sum.usage(may_be_charged)]);
+                    self.node.with_shard(sum.key, |shard| shard.degraded.track_lost(sum));
                     sum.units = 0;
                 } else if !is_batched {
                     queue.unbatched.entry(self.store_shard_of(sum)).or_default();
@@ -434,7 +435,12 @@ impl<G: GuardFamily> WriteBack<G> {
                     }
                     _ => self.records.refresh_at(now, record),
                 }
-                self.node.with_shard(sum.key, |shard| shard.unwritten.finish(sum));
+                self.node.with_shard(sum.key, |shard| {
+                    shard.unwritten.finish(sum);
+                    if matches!(next, BatchStep::Lose) {
+                        shard.degraded.track_lost(sum);
+                    }
+                });
             }
         }
         self.queue.with(|queue| {
