@@ -10,10 +10,11 @@
 //! A share ends only once the store has replied for the key and the nodes have had time to write their usage. Otherwise
 //! a flapping store would hand every node a fresh share each time.
 
-use super::{FairTable, Standing, UnwrittenSum};
+use super::{FairTable, ReplySource, Standing, UnwrittenSum};
 use crate::{
     algorithm::{Bucket, Level, LimitStatus},
     ids::Key,
+    policy::Counting,
     time::{ClusterTime, Micros, MonoTime, StoreTime, WindowId},
 };
 
@@ -229,7 +230,7 @@ impl FallbackShares {
             self.shares.sweep_slots(EVICTION_SWEEP_SLOTS, |_, share| share.ends <= now);
         }
         if self.shares.len() >= self.max_shares {
-            // The evicted caller's unwritten sum still counts against its next share.
+            // The evicted caller's unwritten usage still counts against its next share, but its lost usage does not.
             self.shares.evict(|_| 0);
         }
         let standing = if share.base > 0 { Standing::Returning } else { Standing::New };
@@ -279,8 +280,10 @@ impl FallbackShares {
 
     /// Keeps counting admitted units that will never reach the store. A token bucket's share has them in its level.
     pub(crate) fn track_lost(&mut self, sum: &UnwrittenSum) {
-        if let Some(share) = self.shares.get_mut(&(sum.key, sum.window_id)) {
-            share.lost = share.lost.saturating_add(sum.units);
+        let Some(share) = self.shares.get_mut(&(sum.key, sum.window_id)) else { return };
+        share.lost = share.lost.saturating_add(sum.units);
+        if matches!(sum.spec.counting, Counting::SlidingWindow | Counting::SlidingLog) {
+            share.ends = sum.spec.window.latest().end(sum.window_id.next());
         }
     }
 
@@ -293,6 +296,7 @@ impl FallbackShares {
     pub(crate) fn handle_reply(
         &mut self,
         now: MonoTime,
+        source: ReplySource,
         key: Key,
         window_id: WindowId,
         has_bucket: bool,
@@ -301,7 +305,11 @@ impl FallbackShares {
         if self.shares.is_empty() {
             return;
         }
-        let is_over = |share: &FallbackShare| now.since(share.at) >= settle;
+
+        // A full store still replies to checks that charge nothing, so only a charge shows that it has space again.
+        let has_space = matches!(source, ReplySource::Change(_));
+        let is_over =
+            |share: &FallbackShare| now.since(share.at) >= settle && (share.lost == 0 || has_space);
         for window_id in [window_id.previous(), window_id] {
             let record = share_key(key, window_id, has_bucket);
             if self.shares.get(&record).is_some_and(is_over) {
@@ -371,6 +379,7 @@ mod tests {
         let key = wanted(KEY, 1, 1).key;
         degraded.handle_reply(
             MonoTime(at * 1_000_000),
+            ReplySource::Denial,
             key,
             WindowId(7),
             false,

@@ -244,8 +244,9 @@ impl<G: GuardFamily> Engine<G> {
         if source != ReplySource::Peek && self.has_fallen_back.load(Ordering::Relaxed) {
             // The store is back, so the share that this node used without it can be retired.
             let settle = SETTLE.max(self.node.settings.gossip_interval.times(SETTLE_PERIODS));
+            let has_bucket = limit.bucket().is_some();
             self.node.with_shard(key, |shard| {
-                shard.degraded.handle_reply(now, key, window_id, limit.bucket().is_some(), settle);
+                shard.degraded.handle_reply(now, source, key, window_id, has_bucket, settle);
             });
         }
 

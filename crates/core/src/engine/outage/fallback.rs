@@ -236,9 +236,8 @@ impl<G: GuardFamily> Engine<G> {
             let before = self.known_usage(shard, plan, window_id.previous(), cluster);
             (before, cached.saturating_add(unwritten))
         });
-        // Except in a fixed window, the units that a share records count in the next window too.
-        let is_fixed = plan.limit().algorithm == Algorithm::FixedWindow;
-        let last_window = if is_fixed { window_id } else { window_id.next() };
+        // A bucket's share also records which unwritten units have drained. They count in the next window too.
+        let last_window = if bucket.is_some() { window_id.next() } else { window_id };
         FallbackRequest {
             key,
             window_id,

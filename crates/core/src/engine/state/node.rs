@@ -121,6 +121,9 @@ impl<G: GuardFamily> NodeState<G> {
         self.with_shard(sum.key, |shard| {
             let evicted = shard.unwritten.evict_for(sum, now);
             self.record_lost(LossCause::Overflow, evicted.iter().map(|sum| sum.usage(false)));
+            for sum in &evicted {
+                shard.degraded.track_lost(sum);
+            }
 
             let stored_empty_at = shard.cache.get(&sum.key).map(|record| record.empty_at);
             shard.unwritten.add(sum, is_sending, stored_empty_at, now)

@@ -234,9 +234,13 @@ fn usage_that_a_full_store_rejects_still_counts_in_the_next_window() {
         world.run(5_000);
         assert!(!check_in_outage(&mut world, 0, 5, "b"), "{algorithm}");
 
-        // Once the store decides again, only its usage counts.
+        // A full store can reply to a check that is free.
+        assert!(world.ask(0, "k", 0));
+        assert!(!check_in_outage(&mut world, 0, 5, "c"), "{algorithm}");
+
+        // Once the store accepts charges again, only its usage counts.
         assert!(world.ask(0, "k", 1));
-        assert!(check_in_outage(&mut world, 0, 5, "c"), "{algorithm}");
+        assert!(check_in_outage(&mut world, 0, 5, "d"), "{algorithm}");
     }
 }
 
@@ -245,7 +249,7 @@ fn refunded_fallback_usage_does_not_count_in_the_next_window() {
     let mut world = two_nodes("quota = 10\nwindow = '1h'\nalgorithm = 'sliding-window'");
     assert!(check_in_outage(&mut world, 0, 5, "a"));
     world.run(500);
-    world.refund(0, 5).expect("accepted");
+    assert_eq!(world.refund(0, 5), CallerRefundResult::Charged(0));
 
     world.now += Micros::from_secs(3_600);
     world.run(4_000);
