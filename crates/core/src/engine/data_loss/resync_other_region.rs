@@ -69,7 +69,7 @@ impl Resyncs {
 
         // If this store was lost too, the requester's data may survive only in this region's caches. Their
         // restore depends on no other region, so regions that recover together cannot deadlock.
-        if shards.iter().all(ShardTracker::can_serve_resync) {
+        if shards.iter().all(ShardTracker::is_restored) {
             for request in requests {
                 replication.begin_resync(request.region);
                 self.last_pass += 1;

@@ -88,9 +88,14 @@ impl ShardTracker {
         self.is_unfinished() && self.is_open()
     }
 
-    /// Whether the shard has everything that this region can contribute to another region's recovery.
-    pub(super) fn can_serve_resync(&self) -> bool {
+    /// Whether the shard is known to have everything that survives in this region.
+    pub(super) fn is_restored(&self) -> bool {
         self.is_open() || self.progress.as_ref().is_some_and(Progress::is_restored)
+    }
+
+    /// Whether the shard needs a resync that this node has not requested yet.
+    pub(super) fn needs_request(&self) -> bool {
+        self.request.is_none() && self.progress.as_ref().is_some_and(Progress::needs_resync)
     }
 
     /// The number of the stored configuration of regions.

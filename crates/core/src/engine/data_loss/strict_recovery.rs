@@ -285,7 +285,6 @@ impl<G: GuardFamily> StoreRecovery<G> {
         replication: &mut Replication,
     ) -> bool {
         let stable_since = replication.sibling_lost_at().unwrap_or(self.node.began);
-        let next_request = state.last_request + 1;
         let is_clock_trusted = self.node.clock.with(|clock| clock.is_trusted(now));
         for shard in &mut state.shards {
             if replication.has_newer_epoch(shard.store_shard, shard.epoch) {
@@ -304,13 +303,24 @@ impl<G: GuardFamily> StoreRecovery<G> {
             if !shard.progress.as_ref().is_some_and(Progress::needs_resync) {
                 // A node that is behind may acknowledge records without merging them into this epoch.
                 shard.request = None;
-            } else if shard.request.is_none() && is_clock_trusted && replication.leads_recovery(now)
-            {
+            }
+        }
+
+        // Each request restarts the resync, and a starting node may discover its shards' losses one by one.
+        let is_early = self.is_joining(now) && !state.shards.iter().all(ShardTracker::is_restored);
+        if is_clock_trusted && !is_early && replication.leads_recovery(now) {
+            let next_request = state.last_request + 1;
+            for shard in state.shards.iter_mut().filter(|shard| shard.needs_request()) {
                 shard.request = Some(next_request);
                 state.last_request = next_request;
             }
         }
         replication.request_resync(state.shards.iter().filter_map(|shard| shard.request).max())
+    }
+
+    /// Whether this node has just started, and may still be connecting to its peers and its shards.
+    fn is_joining(&self, now: MonoTime) -> bool {
+        now.since(self.node.began) < JOIN_GRACE.times(2)
     }
 
     /// Lets checks use the weights once the store has had its say. The file's weights are only a last resort.
@@ -346,7 +356,7 @@ impl<G: GuardFamily> StoreRecovery<G> {
             };
 
             // A node that has just started is about to make its request.
-            let is_joining = now.since(self.node.began) < JOIN_GRACE.times(2);
+            let is_joining = self.is_joining(now);
             let is_waiting =
                 |shard: &ShardTracker| shard.may_deny() && (is_joining || shard.request.is_some());
             let awaits_resync = state.shards.iter().any(is_waiting)

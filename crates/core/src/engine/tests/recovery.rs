@@ -316,6 +316,32 @@ fn unreachable_shard_delays_no_other() {
 }
 
 #[test]
+fn new_nodes_request_one_resync_for_shards_that_connect_one_by_one() {
+    let mut world = cluster_with("window = '1h'", |settings| settings.store_shards = STORE_SHARDS);
+    assert!(world.ask(0, "k", 1));
+    world.run(10_000);
+    lose_eu(&mut world);
+
+    // Behind a proxy, each shard first waits for the heartbeat of a running node.
+    let mut pages = 0;
+    for (ms, connected) in [(1_200, 5), (200, 10), (400, STORE_SHARDS)] {
+        world.run_with(ms, |call| match &call.request {
+            StoreRequest::Shard(shard, _) if shard.index() >= connected => {
+                Fate::Failed(StoreFailure::Unreachable)
+            }
+            StoreRequest::Page(page) => {
+                pages += usize::from(page.limit.is_some());
+                Fate::Done
+            }
+            _ => Fate::Done,
+        });
+    }
+
+    assert!(status(&world, 0).is_serving());
+    assert_eq!(pages, 2, "one from each other region");
+}
+
+#[test]
 fn node_with_links_leads_recovery() {
     let mut world = cluster();
     lose_eu(&mut world);
