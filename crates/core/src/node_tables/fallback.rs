@@ -292,7 +292,8 @@ impl FallbackShares {
         self.shares.get(&(key, window_id)).map_or(0, |share| share.lost)
     }
 
-    /// Ends a key's shares after a store reply, except those used within the last `settle`.
+    /// Ends a key's shares after a store reply, except those used within the last `settle`. A share with lost usage
+    /// ends only after a charge.
     pub(crate) fn handle_reply(
         &mut self,
         now: MonoTime,
