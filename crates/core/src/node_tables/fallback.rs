@@ -27,7 +27,7 @@ const SWEEP_INTERVAL: Micros = Micros::from_secs(60);
 /// A node's share of a key in one window, and how much of it is taken.
 #[derive(Debug, Clone, Copy)]
 struct FallbackShare {
-    /// The region's known usage when the share was first used.
+    /// The region's known usage when the first unit was taken.
     base: u64,
     taken: u64,
     /// Admitted units that could not be queued, or that the store rejected.
@@ -207,6 +207,9 @@ impl FallbackShares {
             share.bucket = Some(state);
             share.ends = ends.max(now + state.level.reset(&bucket, node_time(at)));
         } else {
+            if share.taken == 0 {
+                share.base = used;
+            }
             let part = ceiling.saturating_sub(share.base).div_ceil(nodes.max(1));
             let needed = cost.max(1);
             if share.taken.saturating_add(needed) > part || used.saturating_add(needed) > ceiling {
@@ -285,6 +288,19 @@ impl FallbackShares {
         if matches!(sum.spec.counting, Counting::SlidingWindow | Counting::SlidingLog) {
             share.ends = sum.spec.window.latest().end(sum.window_id.next());
         }
+    }
+
+    /// [Tracks](Self::track_lost) units that the store rejected. Their share may have ended while they waited, and is
+    /// then recreated if there is room.
+    pub(crate) fn track_rejected(&mut self, at: MonoTime, sum: &UnwrittenSum) {
+        let key = (sum.key, sum.window_id);
+        let has_ended = !sum.is_bucket() && self.shares.get(&key).is_none();
+        if has_ended && self.shares.len() < self.max_shares {
+            let ends = sum.spec.window.latest().end(sum.window_id);
+            let share = FallbackShare::new(0, at, ends);
+            self.shares.insert_unique(&key, sum.key.limit, Standing::New, share);
+        }
+        self.track_lost(sum);
     }
 
     /// The units in a window that only its share remembers.

@@ -4,6 +4,8 @@ use super::*;
 use crate::engine::LossCause;
 
 const ALGORITHMS: [&str; 3] = ["fixed-window", "sliding-window", "token-bucket"];
+/// The time from the start until ten minutes before the end of [`HOUR`].
+const LATE_IN_THE_HOUR: Micros = Micros::from_secs(1_200);
 
 fn queue(world: &World, step: UpdateStep) {
     let UpdateStep::Send(_, pending) = step else { panic!("{step:?}") };
@@ -224,8 +226,9 @@ fn usage_that_a_full_store_rejects_still_counts_in_the_next_window() {
             format!("quota = 10\nwindow = '1h'\nalgorithm = '{algorithm}'\nscope = 'region'");
         let mut world = World::of(&policy("on_store_failure = 'degrade'", &limit), &[EU]);
         world.run(1_000);
-        world.now += Micros::from_secs(3_000);
+        world.now += LATE_IN_THE_HOUR;
         assert!(check_in_outage(&mut world, 0, 10, "a"));
+        assert_eq!(pending(&world), 10);
         world.run_with(1_000, |_| Fate::Failed(StoreFailure::Full));
         assert_eq!(pending(&world), 0);
 
@@ -242,6 +245,46 @@ fn usage_that_a_full_store_rejects_still_counts_in_the_next_window() {
         assert!(world.ask(0, "k", 1));
         assert!(check_in_outage(&mut world, 0, 5, "d"), "{algorithm}");
     }
+}
+
+#[test]
+fn usage_that_is_rejected_after_its_share_has_ended_still_counts() {
+    for share_expires in [true, false] {
+        let limit = "quota = 10\nwindow = '1h'\nalgorithm = 'sliding-window'\nscope = 'region'";
+        let mut world = World::of(&policy("on_store_failure = 'degrade'", limit), &[EU]);
+        world.run(1_000);
+        world.now += LATE_IN_THE_HOUR;
+        assert!(check_in_outage(&mut world, 0, 9, "a"));
+
+        world.run_with(5_000, |_| Fate::Failed(StoreFailure::Rejected));
+        if share_expires {
+            world.now += Micros::from_secs(900);
+            world.run_with(5_000, |_| Fate::Failed(StoreFailure::Rejected));
+        } else {
+            // The store replies to a check before write-back reaches the key.
+            assert!(world.ask(0, "k", 0));
+        }
+        assert_eq!(pending(&world), 9);
+        world.run_with(5_000, |_| Fate::Failed(StoreFailure::Full));
+        assert_eq!(pending(&world), 0);
+
+        assert!(!check_in_outage(&mut world, 0, 5, "b"), "share expires: {share_expires}");
+    }
+}
+
+#[test]
+fn a_recreated_share_is_a_part_of_what_remains() {
+    let mut world = two_nodes("quota = 20\nwindow = '1h'\nscope = 'region'");
+    for key in ["a", "b", "c", "d"] {
+        assert!(check_in_outage(&mut world, 0, 2, key));
+    }
+    world.run_with(5_000, |_| Fate::Failed(StoreFailure::Rejected));
+    assert!(world.ask(0, "k", 0));
+    world.run_with(5_000, |_| Fate::Failed(StoreFailure::Full));
+    assert_eq!(pending(&world), 0);
+
+    assert!(!check_in_outage(&mut world, 0, 7, "e"), "6 of the remaining 12 are its share");
+    assert!(check_in_outage(&mut world, 0, 6, "f"));
 }
 
 #[test]

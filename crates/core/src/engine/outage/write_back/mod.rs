@@ -438,7 +438,7 @@ impl<G: GuardFamily> WriteBack<G> {
                 self.node.with_shard(sum.key, |shard| {
                     shard.unwritten.finish(sum);
                     if matches!(next, BatchStep::Lose) {
-                        shard.degraded.track_lost(sum);
+                        shard.degraded.track_rejected(now, sum);
                     }
                 });
             }
