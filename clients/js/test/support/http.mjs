@@ -26,7 +26,9 @@ export async function listen(t, server) {
   const sockets = [];
   server.on("connection", (socket) => sockets.push(socket));
   t.after(() => {
-    server.close();
+    // Clients keep probing a node that is gone, so its port must not be reassigned to another test's server.
+    server.unref().removeAllListeners("connection");
+    server.on("connection", (socket) => socket.destroy());
     for (const socket of sockets) socket.destroy();
   });
   await once(server.listen(0, "127.0.0.1"), "listening");
