@@ -11,7 +11,7 @@ use alloc::{
     sync::Arc,
     vec::Vec,
 };
-use core::iter;
+use core::{iter, mem};
 
 use hashbrown::{HashMap, hash_map};
 
@@ -30,6 +30,9 @@ const MAX_FRAMES: usize = 256;
 const INITIAL_WINDOW: usize = 8 * MAX_CHANGES;
 /// A receiver that takes this much longer than a round trip to acknowledge has a backlog.
 const BACKLOG: Micros = Micros::from_millis(250);
+/// The normal acknowledgement latency during a resync, when all regions send a burst at once, often over connections
+/// in slow start. Treating that as congestion would leave the recovering store idle while it denies checks.
+const RESYNC_LATENCY: Micros = Micros::from_secs(1);
 /// Maximum retransmission backoff, unless acknowledgements have been slower than this.
 const MAX_RESEND_AFTER: Micros = Micros::from_secs(1);
 /// Bounds on the number of timed-out frames tracked, and on the delay learned from their late acknowledgements.
@@ -228,7 +231,7 @@ impl Outbox {
     /// Whether any resync change is unacknowledged.
     pub(super) fn has_resync(&self) -> bool {
         !self.queues[Traffic::Resync as usize].waiting.is_empty()
-            || self.frames.iter().any(|frame| frame.traffic == Traffic::Resync)
+            || self.in_flight.keys().any(|(traffic, _)| *traffic == Traffic::Resync)
     }
 
     /// Whether a frame may be sent now.
@@ -329,15 +332,21 @@ impl Outbox {
         let decayed =
             if index == Some(0) { Micros(self.ack_delay.0 * 7 / 8) } else { self.ack_delay };
         self.ack_delay = took.max(decayed);
-        let is_late = now.since(oldest) > round + BACKLOG;
+        let is_late = now.since(oldest) > self.expected_latency(round) + BACKLOG;
         let window = if is_late { self.window.saturating_sub(count) } else { self.window + count };
         self.window = window.clamp(MAX_CHANGES, 2 * self.max_changes.max(MAX_CHANGES));
         self.timeouts = 0;
         self.unanswered = self.frames.back().map(|newest| newest.sent);
     }
 
+    /// How long an acknowledgement may take without indicating congestion.
+    fn expected_latency(&self, round: Micros) -> Micros {
+        if self.has_resync() { round.max(RESYNC_LATENCY) } else { round }
+    }
+
     /// Returns the oldest frame's retransmission deadline. `round` is a round trip plus a gossip period.
     pub(super) fn resend_at(&self, round: Micros) -> Option<MonoTime> {
+        let round = self.expected_latency(round);
         // A few consecutive losses can be chance. More suggest a partition, so back off.
         let backoff =
             round.times(1 << self.timeouts.saturating_sub(2).min(5)).min(MAX_RESEND_AFTER);
@@ -385,6 +394,8 @@ impl Outbox {
     /// Undoes the effect of past timeouts on the window and the retransmission delay. The outbox still counts as
     /// [failing](Self::is_failing) until an acknowledgement arrives.
     pub(super) fn reset_backoff(&mut self) {
+        // The frames in flight may be lost too, and each of their timeouts would halve the window again.
+        mem::take(&mut self.frames).into_iter().for_each(|frame| self.requeue(frame));
         self.timeouts = self.timeouts.min(1);
         self.window = self.window.max(INITIAL_WINDOW);
     }
@@ -406,6 +417,8 @@ impl Outbox {
 
 #[cfg(test)]
 mod tests {
+    use core::ops::Range;
+
     use super::*;
     use crate::{
         ids::{Caller, RegionNumber},
@@ -414,34 +427,84 @@ mod tests {
         time::Window,
     };
 
-    #[test]
-    fn drains_despite_a_slow_receiver() {
+    const ROUND: Micros = Micros::from_millis(100);
+
+    fn receiver() -> NodeId {
+        NodeId::new("us", "us-0").unwrap()
+    }
+
+    /// Queues one change for each caller.
+    fn push(outbox: &mut Outbox, traffic: Traffic, callers: Range<usize>) {
         let window = Window::new(Micros::from_secs(60)).unwrap();
         let counting = Counting::FixedWindow;
         let spec =
             LimitSpec { limit: LimitId(1), window, scope: Scope::Global, quota: 9, counting };
-        let entry = Entry::new(
-            RegionNumber::LOCAL,
-            EpochTag(1),
-            WindowId(0),
-            Counts { used: 1, refunded: 0 },
-        );
-        let change =
-            Change::copy(Caller([1, 2]), spec, WindowId(0), &[entry].into_iter().collect());
+        let counts = Counts { used: 1, refunded: 0 };
+        let entry = Entry::new(RegionNumber::LOCAL, EpochTag(1), WindowId(0), counts);
+        let entries = [entry].into_iter().collect();
+
+        for caller in callers {
+            let change = Change::copy(Caller([caller as u64, 0]), spec, WindowId(0), &entries);
+            outbox.push(traffic, Arc::new(change), false);
+        }
+    }
+
+    fn send_frame(outbox: &mut Outbox, number: u64, now: MonoTime) {
+        let mut writer = ChangeWriter::new(RegionNumber(1), RegionNumber(2), ClusterTime(0));
+        outbox.fill(&mut writer, number, &receiver(), now, ClusterTime(0));
+    }
+
+    #[test]
+    fn drains_despite_a_slow_receiver() {
         let mut outbox = Outbox::new(16);
-        let to = NodeId::new("us", "us-0").unwrap();
-        outbox.push(Traffic::Live, Arc::new(change), false);
+        push(&mut outbox, Traffic::Live, 0..1);
         // Each step lasts one round, and frames are numbered by step.
-        let round = Micros::from_millis(100);
         for step in 0..100_u64 {
-            let now = MonoTime(0) + round.times(step);
-            outbox.handle_timeout(now, round);
-            let mut writer = ChangeWriter::new(RegionNumber(1), RegionNumber(2), ClusterTime(0));
-            outbox.fill(&mut writer, step, &to, now, ClusterTime(0));
+            let now = MonoTime(0) + ROUND.times(step);
+            outbox.handle_timeout(now, ROUND);
+            send_frame(&mut outbox, step, now);
             if let Some(number) = step.checked_sub(30) {
-                outbox.handle_acknowledged(now, number, &to, round);
+                outbox.handle_acknowledged(now, number, &receiver(), ROUND);
             }
         }
         assert_eq!((outbox.len(), outbox.is_failing()), (0, false));
+    }
+
+    #[test]
+    fn frames_lost_in_an_outage_do_not_shrink_the_window_afterwards() {
+        let mut outbox = Outbox::new(65_536);
+        let mut now = MonoTime(0);
+        for step in 0..20 {
+            now += ROUND;
+            outbox.handle_timeout(now, ROUND);
+            push(&mut outbox, Traffic::Live, step..step + 1);
+            send_frame(&mut outbox, step as u64, now);
+        }
+
+        outbox.reset_backoff();
+        outbox.handle_timeout(now + ROUND, ROUND);
+        assert_eq!((outbox.window, outbox.len()), (INITIAL_WINDOW, 20));
+    }
+
+    #[test]
+    fn resync_frames_may_take_several_rounds() {
+        let mut outbox = Outbox::new(65_536);
+        push(&mut outbox, Traffic::Resync, 0..2 * MAX_CHANGES);
+        (1..=2).for_each(|number| send_frame(&mut outbox, number, MonoTime(0)));
+
+        let now = MonoTime(0) + ROUND.times(8);
+        assert!(!outbox.handle_timeout(now, ROUND));
+        outbox.handle_acknowledged(now, 2, &receiver(), ROUND);
+        assert!(outbox.window > INITIAL_WINDOW);
+
+        assert!(outbox.handle_timeout(now + RESYNC_LATENCY, ROUND), "the first frame was lost");
+    }
+
+    #[test]
+    fn live_frames_time_out_after_about_one_round() {
+        let mut outbox = Outbox::new(16);
+        push(&mut outbox, Traffic::Live, 0..1);
+        send_frame(&mut outbox, 1, MonoTime(0));
+        assert!(outbox.handle_timeout(MonoTime(0) + ROUND.times(2), ROUND));
     }
 }
