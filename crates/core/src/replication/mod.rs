@@ -142,6 +142,8 @@ pub(crate) struct Replication {
     clocks: RegionClocks,
     quarantine: NodeQuarantine,
     store_report: StoreReport,
+    /// Whether the store has every change that this node has acknowledged.
+    is_lossless: bool,
     /// The resync that this node is waiting for.
     resync_request: Option<u64>,
     sibling_lost_at: Option<MonoTime>,
@@ -185,6 +187,7 @@ impl Replication {
             clocks: RegionClocks::default(),
             quarantine: NodeQuarantine::default(),
             store_report: StoreReport::default(),
+            is_lossless: true,
             resync_request: None,
             sibling_lost_at: None,
             has_announcement_changed: false,

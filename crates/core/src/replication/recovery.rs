@@ -5,7 +5,7 @@ use core::{cmp::Reverse, iter, mem};
 
 use super::{Replication, outbox::Traffic, peer::ReplicationPeer};
 use crate::{
-    ids::{Incarnation, NodeId, RegionNumber, StoreEpoch},
+    ids::{Incarnation, RegionNumber, StoreEpoch},
     node_tables::Change,
     store::StoreShard,
     time::MonoTime,
@@ -27,9 +27,10 @@ impl Replication {
     }
 
     /// Updates the report for peers, and returns whether it changed.
-    pub(crate) fn set_store_report(&mut self, report: StoreReport) -> bool {
+    pub(crate) fn set_store_report(&mut self, report: StoreReport, is_lossless: bool) -> bool {
         let has_changed = self.store_report != report;
         self.store_report = report;
+        self.is_lossless = is_lossless;
         self.is_report_due |= has_changed;
         has_changed
     }
@@ -76,14 +77,22 @@ impl Replication {
         self.sibling_lost_at
     }
 
+    /// Whether a node may have acknowledged changes that the store does not have. This is presumed of every node but a
+    /// connected peer that says otherwise, or has yet to report.
+    pub(crate) fn may_have_lost_changes(&self, node: &Incarnation) -> bool {
+        let peer =
+            self.peers.get(&node.id).filter(|peer| peer.connected && peer.incarnation == *node);
+        peer.is_none_or(|peer| peer.announcement.is_some() && !peer.is_lossless)
+    }
+
     /// This node and then its connected siblings, each with the restore that it reports for a shard.
     pub(crate) fn restores(
         &self,
         store_shard: StoreShard,
-    ) -> impl Iterator<Item = (&NodeId, Option<&RestoreReport>)> {
+    ) -> impl Iterator<Item = (&Incarnation, Option<&RestoreReport>)> {
         let siblings = self.peers_in(self.local_number).filter(|peer| peer.connected);
-        let reports = siblings.map(|peer| (&peer.incarnation.id, peer.store_report()));
-        iter::once((&self.local.id, Some(&self.store_report))).chain(reports).map(
+        let reports = siblings.map(|peer| (&peer.incarnation, peer.store_report()));
+        iter::once((&self.local, Some(&self.store_report))).chain(reports).map(
             move |(node, report)| {
                 let mut restores = report.into_iter().flat_map(|report| &report.restored);
                 (node, restores.find(|restore| restore.shard == store_shard.0))

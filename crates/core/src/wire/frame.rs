@@ -28,6 +28,7 @@ const KIND_NODE: u8 = 4;
 const KIND_REGION: u8 = 5;
 const KIND_TRANSFER_REQUEST: u8 = 6;
 const KIND_REGIONS: u8 = 7;
+const KIND_LOSSLESS: u8 = 8;
 
 /// The resolution of timestamps.
 const STAMP_UNIT: Micros = Micros::new(100);
@@ -165,6 +166,9 @@ pub(crate) enum Section {
     TransferRequest(WireRequest),
     /// The stored region configuration, sent to a peer that reports a different one.
     Regions(Regions),
+    /// For siblings, after [`Region`](Self::Region): the sender has merged every change that it ever acknowledged, and
+    /// has seen only one epoch of each shard.
+    Lossless,
 }
 
 /// A decoded frame.
@@ -254,6 +258,7 @@ impl Section {
             Self::Region(reading) => (KIND_REGION, codec::encode(reading, to)),
             Self::TransferRequest(request) => (KIND_TRANSFER_REQUEST, codec::encode(request, to)),
             Self::Regions(regions) => (KIND_REGIONS, codec::encode(&regions.to_text(), to)),
+            Self::Lossless => (KIND_LOSSLESS, ()),
         };
         kind
     }
@@ -271,6 +276,7 @@ impl Section {
                 let text: String = codec::decode_all(payload)?;
                 Self::Regions(Regions::from_text(&text).ok_or(FrameError::Malformed)?)
             }
+            KIND_LOSSLESS => codec::decode_all(payload).map(|()| Self::Lossless)?,
             _ => return Ok(None),
         }))
     }

@@ -145,6 +145,7 @@ fn section() -> impl Strategy<Value = Section> {
                 Section::TransferRequest(WireRequest { caller, limit, total, unit, denied })
             }
         ),
+        Just(Section::Lossless),
         any::<[Option<u64>; 2]>().prop_map(|[resync_requested, resync_confirmed]| {
             Section::Region(RegionAnnouncement {
                 resync_requested,

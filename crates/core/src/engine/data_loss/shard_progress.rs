@@ -3,13 +3,15 @@
 use alloc::{sync::Arc, vec::Vec};
 
 use crate::{
-    ids::{ConfigEpoch, NodeId, RegionNumber, StoreEpoch},
+    ids::{ConfigEpoch, Incarnation, RegionNumber, StoreEpoch},
     region_weights::Regions,
     replication::Replication,
     store::{ShardCall, ShardChange, ShardReply, StoreShard},
     time::{Micros, MonoTime},
 };
 
+/// How long a node that has just started gives its siblings to connect.
+pub(super) const JOIN_GRACE: Micros = Micros::from_secs(1);
 /// The time between reads of a shard that denies checks.
 const RECOVERING_INTERVAL: Micros = Micros::from_millis(100);
 /// The time between reads once recovery has timed out.
@@ -186,9 +188,13 @@ impl ShardTracker {
 #[derive(Debug)]
 pub(super) struct Progress {
     /// Connected nodes of this region, this one included, that have not written their caches back.
-    pub(super) awaited_nodes: Vec<NodeId>,
+    pub(super) awaited_nodes: Vec<Incarnation>,
     /// Regions that have not completed a resync.
     pub(super) awaited_regions: Vec<RegionNumber>,
+    /// Whether a node may have acknowledged part of a resync without merging it into this epoch.
+    may_have_gap: bool,
+    /// Whether this node has been running for long enough to have met its siblings.
+    knows_siblings: bool,
     /// Whether every lost write is still in the cache of a connected node.
     caches_cover_loss: bool,
 }
@@ -199,6 +205,7 @@ impl Progress {
     pub(super) fn of(
         shard: &ShardTracker,
         knows_all_writers: bool,
+        uptime: Micros,
         now: MonoTime,
         replication: &Replication,
     ) -> Self {
@@ -211,8 +218,16 @@ impl Progress {
             }
         }
 
-        let awaited_regions = replication.awaited_regions(now, shard.request);
-        Self { awaited_nodes, awaited_regions, caches_cover_loss }
+        // A node stops being awaited when it reports its restore or leaves, and either can reveal a loss.
+        let awaited_before = shard.progress.iter().flat_map(|last| &last.awaited_nodes);
+        let may_have_gap = awaited_before
+            .chain(&awaited_nodes)
+            .any(|node| replication.may_have_lost_changes(node));
+
+        let request = shard.request.filter(|_| !may_have_gap);
+        let awaited_regions = replication.awaited_regions(now, request);
+        let knows_siblings = uptime >= JOIN_GRACE;
+        Self { awaited_nodes, awaited_regions, may_have_gap, knows_siblings, caches_cover_loss }
     }
 
     /// Whether every surviving copy of the lost data is back in the store.
@@ -221,11 +236,16 @@ impl Progress {
     }
 
     pub(super) const fn is_restored(&self) -> bool {
-        self.awaited_nodes.is_empty()
+        self.knows_siblings && self.awaited_nodes.is_empty()
     }
 
     /// Whether restore is complete but other regions still need to resync.
     pub(super) const fn needs_resync(&self) -> bool {
         self.is_restored() && !self.caches_cover_loss
+    }
+
+    /// Whether a resync that was already requested is unnecessary, or has to start over.
+    pub(super) const fn cancels_resync(&self) -> bool {
+        self.caches_cover_loss || self.may_have_gap
     }
 }

@@ -13,7 +13,7 @@ use alloc::{boxed::Box, collections::BTreeSet, sync::Arc, vec::Vec};
 
 use super::{
     resync_other_region::{PendingResync, Resyncs},
-    shard_progress::{Progress, ShardTracker},
+    shard_progress::{JOIN_GRACE, Progress, ShardTracker},
 };
 use crate::{
     engine::{
@@ -29,8 +29,6 @@ use crate::{
     wire::{RestoreReport, StoreReport},
 };
 
-/// How long a node that has just started gives its siblings to connect.
-const JOIN_GRACE: Micros = Micros::from_secs(1);
 /// The pause before a resync is repeated because the store was full.
 const FULL_BACKOFF: Micros = Micros::from_secs(2);
 /// How often progress is reviewed while a region is waiting for this node.
@@ -109,7 +107,7 @@ impl<G: GuardFamily> StoreRecovery<G> {
                 is_loaded: self.node.regions.is_loaded(),
                 recovering: state.shards.iter().filter(|shard| shard.may_deny()).count(),
                 incomplete: state.shards.iter().filter(|shard| shard.has_timed_out()).count(),
-                awaited_nodes: nodes.into_iter().cloned().collect(),
+                awaited_nodes: nodes.into_iter().map(|node| node.id.clone()).collect(),
                 awaited_regions: regions.into_iter().copied().collect(),
                 timeouts: state.timeouts,
             }
@@ -285,6 +283,7 @@ impl<G: GuardFamily> StoreRecovery<G> {
         replication: &mut Replication,
     ) -> bool {
         let stable_since = replication.sibling_lost_at().unwrap_or(self.node.began);
+        let uptime = now.since(self.node.began);
         let is_clock_trusted = self.node.clock.with(|clock| clock.is_trusted(now));
         for shard in &mut state.shards {
             if replication.has_newer_epoch(shard.store_shard, shard.epoch) {
@@ -299,9 +298,8 @@ impl<G: GuardFamily> StoreRecovery<G> {
             let knows_all_writers = self.loss_began(shard).is_some_and(|at| stable_since < at);
             shard.progress = shard
                 .is_unfinished()
-                .then(|| Progress::of(shard, knows_all_writers, now, replication));
-            if !shard.progress.as_ref().is_some_and(Progress::needs_resync) {
-                // A node that is behind may acknowledge records without merging them into this epoch.
+                .then(|| Progress::of(shard, knows_all_writers, uptime, now, replication));
+            if shard.progress.as_ref().is_none_or(Progress::cancels_resync) {
                 shard.request = None;
             }
         }
@@ -340,6 +338,7 @@ impl<G: GuardFamily> StoreRecovery<G> {
             && !state.shards.iter().all(ShardTracker::is_unreachable);
         let config = state.shards.iter().map(ShardTracker::config).min().flatten();
         let restored = state.shards.iter().filter_map(|shard| self.restore(shard, now)).collect();
+        let is_lossless = self.is_lossless();
 
         self.weights.update(now, |replication| {
             let regions = replication.configuration();
@@ -362,13 +361,8 @@ impl<G: GuardFamily> StoreRecovery<G> {
             let awaits_resync = state.shards.iter().any(is_waiting)
                 && (is_joining || replication.can_resync_finish(now));
 
-            let has_changed = replication.set_store_report(StoreReport {
-                is_ready,
-                awaits_resync,
-                config,
-                unused_from,
-                restored,
-            });
+            let report = StoreReport { is_ready, awaits_resync, config, unused_from, restored };
+            let has_changed = replication.set_store_report(report, is_lossless);
             replication.try_agree() || has_changed
         });
     }
@@ -381,7 +375,7 @@ impl<G: GuardFamily> StoreRecovery<G> {
         let is_complete = shard.is_unfinished()
             && !shard.is_unreachable()
             && now >= shard.full_until
-            && now.since(self.node.began) >= JOIN_GRACE
+            && (now.since(self.node.began) >= JOIN_GRACE || self.is_lossless())
             && is_restored;
         if !is_complete {
             return None;
@@ -390,6 +384,13 @@ impl<G: GuardFamily> StoreRecovery<G> {
         let is_cache_complete =
             self.loss_began(shard).is_some_and(|at| !self.has_evicted_since(shard.store_shard, at));
         Some(RestoreReport { shard: shard.store_shard.0, epoch: shard.epoch.0, is_cache_complete })
+    }
+
+    /// Whether this node has merged every change that it acknowledged, and has seen only one epoch of each shard.
+    fn is_lossless(&self) -> bool {
+        let mut shards = (0..self.node.epochs.len() as u16).map(StoreShard);
+        !shards.any(|shard| self.node.has_new_epoch(shard))
+            && self.records.merges.with(|queue| queue.stats().rejected == 0)
     }
 
     /// The earliest time from which a shard may have lost writes, if that is recent.

@@ -213,6 +213,8 @@ struct World {
     shards: BTreeMap<(usize, StoreShard), RecordTable>,
     /// The region whose store is unreachable.
     down: Option<usize>,
+    /// A node that cannot reach its store, while its siblings can.
+    without_store: Option<usize>,
     /// The node that is killed, until it is restarted.
     dead: Option<usize>,
 }
@@ -249,6 +251,7 @@ impl World {
             stores: [(); 3].map(|()| RecordTable::new(100_000, StoreEpoch(1))),
             shards: BTreeMap::new(),
             down: None,
+            without_store: None,
             dead: None,
         }
     }
@@ -345,13 +348,17 @@ impl World {
         }
     }
 
+    fn is_store_down(&self, at: usize) -> bool {
+        self.down == Some(self.homes[at]) || self.without_store == Some(at)
+    }
+
     /// Probes a node's store, and makes the background calls that are due.
     fn call_store(&mut self, at: usize, fate: &mut dyn FnMut(&StoreCall) -> Fate) {
         let now = self.now;
+        let is_down = self.is_store_down(at);
         let engine = &self.nodes[at];
         let timers = &mut self.timers[at];
         let store = &mut self.stores[self.homes[at]];
-        let is_down = self.down == Some(self.homes[at]);
         if is_down {
             engine.drop_received();
         } else if timers.probe <= now {
@@ -359,7 +366,8 @@ impl World {
             engine.handle_store_clock(now, now, wall(now));
             timers.probe = now.next_tick(IDLE_TICK);
         }
-        if engine.wants_store() || timers.store <= now {
+        // Like the server, a node that has lost its connection does not poll.
+        if self.without_store != Some(at) && (engine.wants_store() || timers.store <= now) {
             while let Some(call) = engine.poll_store(&self.policies, now) {
                 let fate =
                     if is_down { Fate::Failed(StoreFailure::Unreachable) } else { fate(&call) };
@@ -409,7 +417,7 @@ impl World {
     /// Sends a command to a node's store.
     fn apply(&mut self, at: usize, command: &StoreCommand) -> StoreResult {
         let home = self.homes[at];
-        let fate = if self.down == Some(home) {
+        let fate = if self.is_store_down(at) {
             Fate::Failed(StoreFailure::Unreachable)
         } else {
             Fate::Done

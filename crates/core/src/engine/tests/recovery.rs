@@ -88,6 +88,22 @@ fn lost_with_many_callers() -> (World, Vec<String>) {
     (world, callers)
 }
 
+/// Advances time, but keeps every scan from getting past its first page. Returns how many resyncs began.
+fn stall_resyncs(world: &mut World, ms: u64) -> usize {
+    let mut begun = 0;
+    world.run_with(ms, |call| match call.request {
+        StoreRequest::Page(page) if page.limit.is_none() || page.cursor > 0 => {
+            Fate::Failed(StoreFailure::Timeout)
+        }
+        StoreRequest::Page(_) => {
+            begun += 1;
+            Fate::Done
+        }
+        _ => Fate::Done,
+    });
+    begun
+}
+
 #[test]
 fn wiped_region_relearns_what_it_gave_from_a_third_region() {
     let mut world = cluster();
@@ -339,6 +355,70 @@ fn new_nodes_request_one_resync_for_shards_that_connect_one_by_one() {
 
     assert!(status(&world, 0).is_serving());
     assert_eq!(pages, 2, "one from each other region");
+}
+
+#[test]
+fn starting_siblings_neither_restart_nor_delay_a_resync() {
+    let (mut world, callers) = lost_with_many_callers();
+    assert_eq!(stall_resyncs(&mut world, 2_500), 2, "one from each other region");
+
+    for uptime_ms in [1_500, 300, 200] {
+        world.restart(1);
+        world.without_store = Some(1);
+        assert_eq!(stall_resyncs(&mut world, 200), 0);
+        world.without_store = None;
+        assert_eq!(stall_resyncs(&mut world, uptime_ms), 0);
+    }
+
+    await_recovery(&mut world, 500, |_, _| true);
+    assert!(callers.iter().all(|caller| world.stored(EU, caller) == 2));
+}
+
+#[test]
+fn starting_sibling_that_may_have_lost_records_repeats_a_confirmed_resync() {
+    let causes: [fn(&mut World); 3] = [
+        |world| world.kill(1),
+        |world| world.restart(1),
+        // It was connected to a replaced primary.
+        |world| world.nodes[1].handle_epoch(StoreShard::ALL, StoreEpoch(1)),
+    ];
+    for (index, cause) in causes.into_iter().enumerate() {
+        let (mut world, _) = lost_with_many_callers();
+        stall_resyncs(&mut world, 2_500);
+        world.restart(1);
+        world.without_store = Some(1);
+        world.run(5_000);
+        assert_eq!(status(&world, 0).awaited_regions, []);
+
+        cause(&mut world);
+        world.without_store = None;
+        assert_eq!(stall_resyncs(&mut world, 3_000), 2, "cause {index}");
+        assert_eq!(status(&world, 0).recovering, 1);
+    }
+}
+
+#[test]
+fn records_that_a_starting_sibling_drops_are_sent_again() {
+    let (mut world, callers) = lost_with_many_callers();
+    stall_resyncs(&mut world, 2_500);
+    world.restart(1);
+
+    // Only the sibling's merges are rejected, and before it has read the shard.
+    for _ in 0..300 {
+        world.without_store = None;
+        world.call_store(1, &mut |call| match call.task() {
+            StoreTask::Merge => Fate::Failed(StoreFailure::Full),
+            _ => Fate::Failed(StoreFailure::Timeout),
+        });
+        world.without_store = Some(1);
+        world.run(10);
+    }
+    assert!(world.nodes[1].records.merges.with(|queue| queue.stats().rejected) > 0);
+
+    world.without_store = None;
+    assert_eq!(stall_resyncs(&mut world, 3_000), 2);
+    await_recovery(&mut world, 2_000, |_, _| true);
+    assert!(callers.iter().all(|caller| world.stored(EU, caller) == 2));
 }
 
 #[test]
