@@ -142,7 +142,7 @@ pub(crate) struct Replication {
     clocks: RegionClocks,
     quarantine: NodeQuarantine,
     store_report: StoreReport,
-    /// Whether the store has every change that this node has acknowledged.
+    /// Whether to tell siblings that the store has every change that this node has acknowledged.
     is_lossless: bool,
     /// The resync that this node is waiting for.
     resync_request: Option<u64>,

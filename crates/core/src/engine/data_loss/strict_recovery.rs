@@ -338,7 +338,9 @@ impl<G: GuardFamily> StoreRecovery<G> {
             && !state.shards.iter().all(ShardTracker::is_unreachable);
         let config = state.shards.iter().map(ShardTracker::config).min().flatten();
         let restored = state.shards.iter().filter_map(|shard| self.restore(shard, now)).collect();
-        let is_lossless = self.is_lossless();
+        // Siblings need this only during a recovery, so it costs no bytes otherwise.
+        let may_be_awaited = !is_ready || state.shards.iter().any(ShardTracker::is_unfinished);
+        let is_lossless = may_be_awaited && self.is_lossless();
 
         self.weights.update(now, |replication| {
             let regions = replication.configuration();
