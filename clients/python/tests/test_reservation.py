@@ -136,6 +136,8 @@ def test_a_reservation_that_is_cancelled_before_its_scope_is_refunded(play, requ
             await asyncio.to_thread(wait_until, lambda: node.requests)
         task.cancel()
         await asyncio.to_thread(wait_until, lambda: len(node.requests) == 2)
+        # A refund is sent again if the loop ends before its response arrives.
+        await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
 
     asyncio.run(main())
     assert [request.path for request in node.requests] == ["/v1/reserve", "/v1/refund"]
