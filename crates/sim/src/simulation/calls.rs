@@ -3,7 +3,7 @@
 use tidegate_core::{
     check::{Decision, PendingCheck, TimeoutRace},
     engine::{Completion, StoreResult},
-    store::{LimitKind, OpKind, StoreCommand, StoreReply, StoreShard},
+    store::{EpochTag, LimitKind, OpKind, StoreCommand, StoreReply, StoreShard},
     store_guard::{CallTerms, Job, StoreFailure},
 };
 
@@ -160,7 +160,12 @@ impl Simulation<'_> {
         let is_admitted = decision.allowed && !decision.degraded;
         let keys = self.subjects.keys_of(request.spec.subject(), region).zip(&decision.limits);
         for ((key, verdict), &(epoch, counts, total)) in keys.zip(&self.replies) {
-            if is_admitted && verdict.allowed && self.subjects.keys[key].has_counts() {
+            let limit = &self.subjects.keys[key];
+            // A node ignores a `strict` reply from an ended epoch. Only an enforced limit then denies the request.
+            let is_ignored = limit.is_strict()
+                && !limit.enforced
+                && self.known_epoch(now, request) != Some(epoch);
+            if is_admitted && verdict.allowed && limit.has_counts() && !is_ignored {
                 let entry = StoredEntry {
                     window_id: verdict.window_id,
                     id: EntryId::usage(region, epoch),
@@ -169,6 +174,12 @@ impl Simulation<'_> {
                 self.checkers.observe(now, &Observation::Cached { incarnation, key, entry, total });
             }
         }
+    }
+
+    /// The newest epoch that a request's node has seen.
+    fn known_epoch(&self, now: SimTime, request: &Request) -> Option<EpochTag> {
+        let living = self.nodes[request.node].living(request.incarnation)?;
+        living.engine.status(living.mono(now)).heal.epoch.map(EpochTag::of)
     }
 
     /// Passes a result to the engine. A command with a mismatched window is retried once within the same deadline.

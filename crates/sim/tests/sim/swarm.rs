@@ -74,6 +74,8 @@ fn regression_seeds_pass() {
         ("swarm-meters.toml", 17_989_494_652_846),
         // Two limits displaced each other's read repair samples, and the constant repairs hid usage from a bucket.
         ("swarm-meters.toml", 17_989_494_653_068),
+        // The simulator took a shadow limit's reply from an ended epoch to be cached.
+        ("swarm.toml", 17_989_970_760_420),
     ] {
         assert_scenarios_pass(file, seed..seed + 1);
     }
