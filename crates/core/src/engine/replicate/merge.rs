@@ -174,7 +174,12 @@ impl<G: GuardFamily> StoreSync<G> {
         if pending.class.is_restore() {
             result = self.verify_restore(&pending, epoch, result);
         } else if let Ok(replies) = result {
-            self.observe_merges(time, &pending.merges, replies);
+            if pending.class.is_strict() && epoch < self.node.epoch_of(pending.store_shard) {
+                // A replaced primary has these records. Acknowledging them could end a resync with a gap (INV-8).
+                result = Err(StoreFailure::Rejected);
+            } else {
+                self.observe_merges(time, &pending.merges, replies);
+            }
         }
 
         let is_cached = |key| self.node.with_shard(key, |shard| shard.cache.get(&key).is_some());

@@ -422,6 +422,34 @@ fn records_that_a_starting_sibling_drops_are_sent_again() {
 }
 
 #[test]
+fn records_that_a_starting_sibling_merges_into_a_replaced_primary_are_merged_again() {
+    let (mut world, callers) = lost_with_many_callers();
+    stall_resyncs(&mut world, 2_500);
+    world.restart(1);
+    world.without_store = Some(1);
+
+    // The first epoch that the sibling sees is the new one, so it has no reason to report a loss.
+    world.nodes[1].handle_epoch(StoreShard::ALL, world.stores[EU].epoch());
+    let mut replaced = RecordTable::new(100_000, StoreEpoch(1));
+    for _ in 0..300 {
+        let (sibling, now) = (&world.nodes[1], world.now);
+        while let Some(call) = sibling.poll_store(&world.policies, now) {
+            let result = match call.task() {
+                StoreTask::Merge => Ok(respond(&mut replaced, &call.request, wall(now))),
+                _ => Err(StoreFailure::Timeout),
+            };
+            sibling.handle_store(&world.policies, now, call.pending, result);
+        }
+        world.run(10);
+    }
+    assert!(world.nodes[1].restore.status().stale_replies > 0);
+
+    world.without_store = None;
+    await_recovery(&mut world, 5_000, |_, _| true);
+    assert!(callers.iter().all(|caller| world.stored(EU, caller) == 2));
+}
+
+#[test]
 fn node_with_links_leads_recovery() {
     let mut world = cluster();
     lose_eu(&mut world);
