@@ -67,7 +67,11 @@ impl<G: GuardFamily> Engine<G> {
             Ok(StoreReply::WrongWindow { now: reading, newest, .. }) => {
                 self.complete_wrong_window(now, pending, reading, &newest)
             }
-            Err(StoreFailure::Full) if self.mark_overflow(now, &mut pending) => {
+            Err(StoreFailure::Full) if pending.can_overflow() => {
+                if let Some(denial) = self.deny_overflow(now, &pending) {
+                    return Completion::Decided(denial);
+                }
+                pending.mark_overflow();
                 self.retry(now, pending, None)
             }
             Err(failure) => {

@@ -4,7 +4,7 @@
 //! retried without writing its ad hoc limits, and `on_store_failure` applies to those alone.
 
 use alloc::vec;
-use core::mem;
+use core::{mem, sync::atomic::Ordering};
 
 use crate::{
     check::{
@@ -13,37 +13,55 @@ use crate::{
     },
     engine::Engine,
     guard::GuardFamily,
+    store_guard::StoreFailure,
     time::MonoTime,
 };
 
-impl<G: GuardFamily> Engine<G> {
-    /// Marks the ad hoc limits of a check that a full store has rejected. Returns false if a retry cannot help.
-    pub(crate) fn mark_overflow(&self, now: MonoTime, pending: &mut PendingCheck) -> bool {
-        let has_configured = pending.planned.iter().any(|plan| !plan.key.limit.is_ad_hoc());
-        if pending.purpose != Purpose::Charge || !has_configured {
-            return false;
+impl PendingCheck {
+    /// Whether a check that a full store has rejected could succeed without writing its ad hoc limits.
+    pub(crate) fn can_overflow(&self) -> bool {
+        self.purpose == Purpose::Charge
+            && self.planned.iter().any(|plan| !plan.key.limit.is_ad_hoc())
+            && self.planned.iter().any(may_overflow)
+    }
+
+    /// Marks the ad hoc limits, so that a retry only reads them.
+    pub(crate) fn mark_overflow(&mut self) {
+        for plan in self.planned.iter_mut().filter(|plan| may_overflow(plan)) {
+            plan.overflows = true;
+            plan.hold = None;
+            // Piggybacked denials could create a record too.
+            plan.denied = 0;
         }
+    }
+}
 
-        let may_overflow = |plan: &PlannedLimit| {
-            plan.key.limit.is_ad_hoc() && !plan.overflows && (plan.cost > 0 || plan.hold.is_some())
-        };
-        let Some(ad_hoc) = subset(pending, may_overflow) else { return false };
-
+impl<G: GuardFamily> Engine<G> {
+    /// Denies a check if `on_store_failure` does not admit the ad hoc limits that the store has no space for.
+    pub(crate) fn deny_overflow(&self, now: MonoTime, pending: &PendingCheck) -> Option<Decision> {
         // A dry run: the decision is withdrawn, because the configured limits may still deny the check.
+        let ad_hoc = subset(pending, may_overflow)?;
         let mut is_allowed = false;
         self.decide_fallback(now, &ad_hoc, Reason::StoreUnavailable, |passes| {
             is_allowed = passes.is_some();
             false
         });
         if is_allowed {
-            for plan in pending.planned.iter_mut().filter(|plan| may_overflow(plan)) {
-                plan.overflows = true;
-                plan.hold = None;
-                // Piggybacked denials could create a record too.
-                plan.denied = 0;
-            }
+            return None;
         }
-        is_allowed
+
+        // A concurrent check may have returned its share since. Only the store may then admit this one.
+        self.has_fallen_back.store(true, Ordering::Relaxed);
+        let commit_denial = |passes: Option<&[bool]>| {
+            if passes.is_none() {
+                let may_be_charged = pending.may_be_charged(StoreFailure::Full);
+                self.account_fallback(now, pending, None, may_be_charged);
+            }
+            passes.is_none()
+        };
+        self.local_decisions.decide_idempotently(now, pending, || {
+            self.decide_fallback(now, pending, Reason::StoreUnavailable, commit_denial)
+        })
     }
 
     /// Takes the overflowing limits' cost from this node's fallback shares, so that concurrent checks see it.
@@ -93,6 +111,11 @@ impl<G: GuardFamily> Engine<G> {
         self.account_fallback(now, &overflow, Some(&passes), false);
         true
     }
+}
+
+/// Whether this is an ad hoc limit that the check still writes.
+fn may_overflow(plan: &PlannedLimit) -> bool {
+    plan.key.limit.is_ad_hoc() && !plan.overflows && (plan.cost > 0 || plan.hold.is_some())
 }
 
 /// A plain check of only the selected limits, or `None` if there are none.
