@@ -241,13 +241,17 @@ def other_requests(profiler, region):
 
 def first_checks_in_epoch(profiler, region):
     """Gives the records an old epoch tag, as a failover does to those that no node has cached. See value.lua."""
-    retag = """for _, hash in ipairs(redis.call('KEYS', '*}???????????')) do
-      for _, field in ipairs(redis.call('HKEYS', hash)) do
-        local value = #field == 16 and not tonumber(field) and redis.call('HGET', hash, field)
-        if value then redis.call('HSET', hash, field, value:sub(1, 11) .. 'old!' .. value:sub(16, 29) .. '\\0\\0\\0' .. value:sub(33, 38)) end
-      end
+    script = """for _, field in ipairs(redis.call('HKEYS', KEYS[1])) do
+      local value = #field == 16 and not tonumber(field) and redis.call('HGET', KEYS[1], field)
+      if value then redis.call('HSET', KEYS[1], field, value:sub(1, 11) .. 'old!' .. value:sub(16, 29) .. '\\0\\0\\0' .. value:sub(33, 38)) end
     end"""
-    cost = profiler.measure(region.check, before_round=lambda: profiler.redis.query("eval", retag, "0"))
+
+    def retag():
+        # One hash per call, for the same reason as in `fill_hashes`.
+        for name in profiler.redis.query("keys", "*}???????????")[0].split():
+            profiler.redis.query("eval", script, "1", name)
+
+    cost = profiler.measure(region.check, before_round=retag)
     yield "first check after a new epoch", cost
 
 
