@@ -51,7 +51,7 @@ OPERATION_INTERVAL = 4
 LONG, VERY_LONG = 600, 1_800
 # Gossip remembers each stopped node for 20 minutes, so memory cannot level off before then. That must
 # fit in the first third of a `--memory` run, which is not judged.
-LEVEL = 3 * 1_200
+MIN_MEMORY_RUN = 3 * 1_200
 # Nodes and stores share the CPU with their clients, and time out constantly if the load saturates it.
 DEFAULT_SLOWDOWN = 1 if len(os.sched_getaffinity(0)) >= 4 else 3
 
@@ -286,8 +286,8 @@ def main():
     arguments = parser.parse_args()
     if arguments.seconds < 1:
         parser.error(f"{arguments.seconds} seconds are too few; give 1 or more")
-    if arguments.memory and arguments.seconds < LEVEL:
-        parser.error(f"{arguments.seconds} seconds are too few to judge memory; give {LEVEL} or more")
+    if arguments.memory and arguments.seconds < MIN_MEMORY_RUN:
+        parser.error(f"{arguments.seconds} seconds are too few to judge memory; give {MIN_MEMORY_RUN} or more")
     # Clear the directory only after validation, so that a typo does not delete the previous
     # history.
     shutil.rmtree(arguments.folder, ignore_errors=True)
