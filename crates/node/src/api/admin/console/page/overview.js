@@ -9,111 +9,100 @@ import { webhooksSection } from "./webhooks.js";
 
 const MAX_PROBLEM_ROWS = 8;
 
-// How each `kind` is presented. The order, the details and the action come from the node.
+const STATES = { critical: "bad", error: "warn", transient: "wait" };
+
+// How each `kind` is presented. The order, the severity, the details and the action come from the node.
 const PROBLEMS = {
   store: {
-    state: "bad",
     title: "The store is failing",
     effect: "Policies fall back to `on_store_failure` until it recovers",
   },
-  mismatch: { state: "bad", title: "Node settings do not match", effect: "Usage is miscounted until this is fixed" },
+  mismatch: { title: "Node settings do not match", effect: "Usage is miscounted until this is fixed" },
   duplicate_name: {
-    state: "bad",
     title: "Two nodes have the same name",
     effect: "Other nodes do not receive the counts of one of them",
   },
   unreachable_region: {
-    state: "bad",
     effect: "If it is still serving traffic, global `eventual` limits may be exceeded",
   },
   silent_region: {
-    state: "bad",
     title: "Replication is interrupted",
     effect:
       "Each side keeps deciding, without the other's counts. Global limits that are `eventual` may be exceeded",
   },
   limits_closed: {
-    state: "bad",
     title: "Strict limits are suspended",
     effect: "A node cannot determine its region's share, so it denies even callers within their quota",
   },
   quarantine: {
-    state: "warn",
     title: "A node is in quarantine",
     effect: "Its counts are being ignored",
   },
   rejected_file: {
-    state: "warn",
     title: "A file was rejected",
     effect: "The node keeps using the last valid one",
   },
   certificate: {
-    state: "bad",
     title: "A node's certificate has expired",
-    effect: "Other nodes reject it, so it cannot replicate",
+    effect: "Other nodes or clients cannot connect to it",
   },
   policy_source: {
-    state: "warn",
     title: "The policy source needs attention",
     effect: "The last good policies remain active",
   },
   rolled_back: {
-    state: "warn",
     title: "New policies were rolled back",
     effect: "The previous policies apply to all callers again",
   },
   webhooks: {
-    state: "warn",
     title: "Webhooks need attention",
     effect: "Some deliveries are delayed or need manual action",
   },
   events: {
-    state: "warn",
     title: "Events are not being delivered",
     effect: "Callers reach their `notify` thresholds without a warning",
   },
   policy_drift: {
-    state: "warn",
     title: "Nodes have different policies",
     effect: "They may decide the same request differently",
   },
   unreachable_node: {
-    state: "warn",
     title: "A node is unreachable",
     effect: "Other nodes in its region are still responding",
   },
   overload: {
-    state: "warn",
     title: "Checks are being shed",
     effect: "The store is up, but some checks are decided without it",
   },
   store_memory: {
-    state: "warn",
     title: "The store is short of memory",
     effect: "New callers may not be counted",
   },
   unreadable_data: {
-    state: "warn",
     title: "Stored data is unreadable",
     effect: "It is left as it is, and operations that need it fail",
   },
   disk: {
-    state: "warn",
     title: "A node cannot write to its disk",
     effect: "Checks still work, but a restart may lose usage",
   },
+  orphaned_usage: {
+    title: "Billed usage is orphaned",
+    effect: "No export is final until the policies keep or discard it",
+  },
+  gossip_size: {
+    title: "The cluster is outgrowing gossip",
+    effect: "Nodes may stop learning about each other",
+  },
   recovering: {
-    state: "wait",
     title: "The store is recovering",
     effect: "Strict limits deny requests until lost counts are restored, for at most 25 s",
   },
   starting: {
-    state: "wait",
     title: "A node is starting",
     effect: "It is not ready for checks yet",
   },
   stopping: {
-    state: "wait",
     title: "A node is stopping",
     effect: "Clients should use another node",
   },
@@ -140,10 +129,10 @@ export function drawOverview(status, fleet, failure) {
 }
 
 function describe(problem) {
-  const { kind, region } = problem;
-  const known = PROBLEMS[kind] ?? { state: "warn", title: "A node has a problem", effect: "See below" };
+  const { kind, region, severity } = problem;
+  const known = PROBLEMS[kind] ?? { title: "A node has a problem", effect: "See below" };
   const title = kind === "unreachable_region" ? `Region ${region} is unreachable` : `${known.title} in ${region}`;
-  return { ...problem, ...known, title, summary: known.title };
+  return { ...problem, ...known, state: STATES[severity], title, summary: known.title };
 }
 
 /** Names every region that has the most severe kind of problem. */
