@@ -1,4 +1,5 @@
-# Alerts for Tidegate, for Prometheus 2.42 and later. docs/reference/runbook.md has a section for each.
+# Alerts for Tidegate, for Prometheus 2.42 and later. docs/reference/runbook.md has an entry for each alert and
+# each `kind`.
 #
 # Prometheus scrapes `listen.admin` of each node in a job `tidegate`, and gives each target two labels:
 # `tidegate_region` and `tidegate_node`.
@@ -40,17 +41,87 @@ groups:
             or label_replace(
               tidegate_listener_certificate_expiry_timestamp_seconds, "certificate", "listen.cert", "", ""
             ) - time()
+      # The problems that each node has now. Few series are left, which keeps the next rule cheap.
+      - record: tidegate:problem:active
+        expr: tidegate_problem == 1
+      # For how many of the last 15 minutes a node has had a problem, until 5 minutes after its end. Unlike `for`, this
+      # adds up a flapping problem. It is per node, so the brief problems of a rolling restart do not add up.
+      - record: tidegate:problem:minutes
+        expr: count_over_time(tidegate:problem:active[15m:15s]) / 4 and last_over_time(tidegate:problem:active[5m])
+
+  - name: tidegate-problems
+    rules:
+      - alert: TidegateCritical
+        expr: |
+          max by (tidegate_region, kind) (
+            tidegate:problem:minutes{severity="critical", kind!="silent_region"} > 2
+            or tidegate:problem:minutes{kind="recovering"} > 2
+            # One rejected request keeps this up for two minutes.
+            or tidegate:problem:minutes{kind="capacity"} > 5
+            # The first quarantine lasts for 30 seconds only.
+            or max_over_time(tidegate_problem{kind="quarantine"}[10m]) == 1
+            # Regions that restart in turn add up, so page early only if a single one was disconnected for that long.
+            or tidegate:problem:minutes{kind="silent_region"} > 10
+            or tidegate:problem:minutes{kind="silent_region"} > 2
+              and on (tidegate_region, tidegate_node) count_over_time((tidegate_region_connected == 0)[15m:15s]) / 4 > 2
+            # Scrapes miss most short bursts of overload, so also look for those that keep recurring.
+            or label_replace(
+              count_over_time((sum by (tidegate_region) (increase(tidegate_shed_checks_total[2m])) > 100)[4m:15s]) / 4 > 3,
+              "kind", "overload", "", ""
+            )
+          )
+        labels:
+          severity: page
+        annotations:
+          summary: Region {{ $labels.tidegate_region }} has a critical problem ({{ $labels.kind }})
+          description: >-
+            Limits are not enforced, or requests are wrongly denied. `tidegate status` names the nodes, the cause and the
+            remedy. Read the runbook before you restart a node, which can lose usage.
+          runbook_url: docs/reference/runbook.md#{{ $labels.kind }}
+
+      - alert: TidegateError
+        expr: |
+          max by (tidegate_region, kind) (
+            tidegate:problem:minutes{severity="error", kind!="policy_drift"} > 5
+            # Policies differ during every rollout.
+            or tidegate:problem:minutes{kind="policy_drift"} > 10
+            # One failed write is enough.
+            or max_over_time(tidegate_problem{kind="disk"}[10m]) == 1
+          )
+        labels:
+          severity: ticket
+        annotations:
+          summary: Region {{ $labels.tidegate_region }} has an error ({{ $labels.kind }})
+          description: >-
+            Checks work, but something else has failed. `tidegate status` names the nodes, the cause and the remedy.
+          runbook_url: docs/reference/runbook.md#{{ $labels.kind }}
+
+      - alert: TidegateWarning
+        expr: |
+          max by (tidegate_region, kind) (
+            # A stray request causes a warning of two minutes. Some services hide Redis's settings, which no operator
+            # can change.
+            tidegate:problem:minutes{severity="warning", kind!~"capacity|store_settings_unknown"} > 5
+            # These have done their damage, however briefly they last.
+            or max_over_time(tidegate_problem{kind=~"bug|dropped_telemetry|incomplete_recovery"}[10m]) == 1
+          )
+        labels:
+          severity: ticket
+        annotations:
+          summary: Region {{ $labels.tidegate_region }} has a warning ({{ $labels.kind }})
+          description: >-
+            The nodes are healthy, but limits may not work as intended. `tidegate status` has the cause and the remedy.
+          runbook_url: docs/reference/runbook.md#{{ $labels.kind }}
 
   - name: tidegate-nodes
     rules:
       - alert: TidegateRegionDown
         # `last_over_time` also finds a region that has no targets left, for an hour. While Redis is down, no node is
-        # ready either, and TidegateStoreDown fires instead.
+        # ready either, and TidegateCritical fires instead.
         expr: |
           0 * last_over_time(tidegate:ready:ratio[1h])
             unless tidegate:ready:ratio > 0
-            unless on (tidegate_region) tidegate_breaker_state == 2
-            unless on (tidegate_region) tidegate_store_rejects_writes == 1
+            unless on (tidegate_region) tidegate_problem{kind="store"} == 1
         for: 2m
         labels:
           severity: page
@@ -63,11 +134,10 @@ groups:
           runbook_url: docs/reference/runbook.md#tidegateregiondown
 
       - alert: TidegateNodeDown
-        # As above, a node that cannot use Redis is left to TidegateStoreDown.
+        # As above, a node that cannot use Redis is left to TidegateCritical.
         expr: |
           (tidegate_ready or up{job="tidegate"}) == 0
-            unless tidegate_breaker_state == 2
-            unless tidegate_store_rejects_writes == 1
+            unless ignoring (kind, severity) tidegate_problem{kind="store"} == 1
         for: 5m
         labels:
           severity: ticket
@@ -104,109 +174,17 @@ groups:
             with the store latency on the dashboard. Usually Redis is slow or far away, or the nodes need more CPU.
           runbook_url: docs/reference/runbook.md#tidegatechecksslow
 
-      - alert: TidegateOverloaded
-        # The value is the share of shed checks for which the node was the bottleneck. As a label, a changing bottleneck
-        # would restart `for`.
-        expr: |
-          sum by (tidegate_region, policy) (increase(tidegate_shed_checks_total{bottleneck="node"}[2m]))
-            / (sum by (tidegate_region, policy) (increase(tidegate_shed_checks_total[2m])) > 100)
-        for: 3m
-        labels:
-          severity: page
-        annotations:
-          summary: Region {{ $labels.tidegate_region }} is shedding checks under policy "{{ $labels.policy }}"
-          description: >-
-            {{ if gt $value 0.5 }}The nodes are the bottleneck: add nodes or CPU{{ else }}Redis is the bottleneck: add
-            Redis capacity{{ end }}, or block the flood upstream. Shed checks follow `on_store_failure`.
-          runbook_url: docs/reference/runbook.md#tidegateoverloaded
-
-      - alert: TidegateLogLinesDropped
-        expr: increase(tidegate_log_lines_dropped_total[15m]) > 0
-        labels:
-          severity: ticket
-        annotations:
-          summary: Node {{ $labels.tidegate_node }} is dropping log lines
-          description: >-
-            Checks are unaffected, but the audit log may have gaps. Check the collector that reads the node's standard
-            error.
-          runbook_url: docs/reference/runbook.md#tidegateloglinesdropped
-
-      - alert: TidegateClientsRejected
-        expr: |
-          sum by (tidegate_region) (increase(tidegate_http_connections_rejected_total{listener="http"}[5m]))
-            + sum by (tidegate_region) (increase(tidegate_http_bodies_rejected_total[5m])) > 0
-        for: 5m
-        labels:
-          severity: page
-        annotations:
-          summary: Nodes in region {{ $labels.tidegate_region }} are rejecting clients
-          description: >-
-            {{ $value | humanize }} connections or requests got a 503 instead of a decision in the last 5 minutes. The
-            nodes have reached their limit on connections or request bodies. Add nodes, or raise
-            `listen.max_connections`.
-          runbook_url: docs/reference/runbook.md#tidegateclientsrejected
-
-      - alert: TidegateTableFull
-        expr: |
-          sum by (tidegate_region) (increase(tidegate_store_errors_total{kind="full"}[5m]))
-            + sum by (tidegate_region) (increase(tidegate_merges_total{result="rejected"}[5m])) > 0
-        for: 5m
-        labels:
-          severity: page
-        annotations:
-          summary: The store in region {{ $labels.tidegate_region }} has no capacity for new callers
-          description: >-
-            New callers are decided by `on_store_failure`, and their usage in other regions is not counted. Existing
-            callers are unaffected. Look for a policy whose key is a client-controlled value.
-          runbook_url: docs/reference/runbook.md#tidegatetablefull
-
-      - alert: TidegateBrokenInvariant
-        expr: sum by (invariant) (increase(tidegate_broken_invariants_total[1h])) > 0
-        labels:
-          severity: ticket
-        annotations:
-          summary: Tidegate has a bug ({{ $labels.invariant }})
-          description: >-
-            A node detected an invariant violation and decided {{ $value | humanize }} checks without the store. Please
-            report this, and include the node's log line about the invariant.
-          runbook_url: docs/reference/runbook.md#tidegatebrokeninvariant
-
-  - name: tidegate-store
-    rules:
-      - alert: TidegateStoreDown
-        # 0 is closed, 1 half-open, 2 open. Averaging also catches a flapping breaker.
-        expr: |
-          max by (tidegate_region) (avg_over_time(tidegate_breaker_state[5m])) > 0.5
-            or max by (tidegate_region) (tidegate_store_rejects_writes) == 1
-        for: 2m
-        labels:
-          severity: page
-        annotations:
-          summary: Redis in region {{ $labels.tidegate_region }} is unreachable, too slow or rejecting writes
-          description: >-
-            `strict` limits are denying all requests. Other limits follow `on_store_failure` and may over-admit. Check
-            that Redis is running, responsive and writable. /readyz on a node shows the error.
-          runbook_url: docs/reference/runbook.md#tidegatestoredown
-
       - alert: TidegateStoreFilling
-        expr: max by (tidegate_region, cause, policy) (tidegate_store_pressure) == 1
-        for: 1m
-        labels:
-          severity: ticket
-        annotations:
-          summary: >-
-            The store in region {{ $labels.tidegate_region }} is short of memory ({{ $labels.cause }}), and policy
-            {{ $labels.policy }} takes the most space
-          description: >-
-            The largest policies may accept no new callers. After a flood of invented keys, run `tidegate store free`.
-            Otherwise raise `maxmemory` or `store.max_records`.
-          runbook_url: docs/reference/runbook.md#tidegatestorefilling
-
-      - alert: TidegateStoreFilling
-        # Nearly full, or full within half an hour at the pace of the last ten minutes.
+        # Nearly full, or full within half an hour at the pace of the last ten minutes. A Redis that evicts is normally
+        # full, so it counts only while the nodes report that their own data is filling it.
         expr: |
-          tidegate:store_fill:ratio > 0.95
-            or tidegate:store_fill:ratio > 0.5 and predict_linear(tidegate:store_fill:ratio[10m], 1800) > 1
+          (
+            tidegate:store_fill:ratio > 0.95
+              or tidegate:store_fill:ratio > 0.5 and predict_linear(tidegate:store_fill:ratio[10m], 1800) > 1
+          ) unless on (tidegate_region) (
+            tidegate_store_warning{kind="eviction"} == 1
+              unless on (tidegate_region) tidegate_problem{kind="store_memory"} == 1
+          )
         for: 1m
         labels:
           severity: page
@@ -217,42 +195,21 @@ groups:
             callers of all regions. Raise `maxmemory` or `store.max_records`. `tidegate status` names the largest policy.
           runbook_url: docs/reference/runbook.md#tidegatestorefilling
 
-      - alert: TidegateStoreSettings
-        # Proxies and some managed services hide their settings, which an operator cannot change.
-        expr: max by (tidegate_region, kind) (tidegate_store_warning{kind!="settings_unknown"}) == 1
-        for: 5m
-        labels:
-          severity: ticket
-        annotations:
-          summary: Redis in region {{ $labels.tidegate_region }} has a risky setting ({{ $labels.kind }})
-          description: >-
-            {{ if eq $labels.kind "read_only_after_failover" }}After a failover, Redis will reject writes and `strict`
-            limits will deny every request.{{ else }}Redis can lose counts, and customers can then spend that usage again,
-            even under `strict` limits.{{ end }} `tidegate store check` names the setting to change.
-          runbook_url: docs/reference/runbook.md#tidegatestoresettings
-
-      - alert: TidegateWrongStore
-        expr: max by (tidegate_region) (tidegate_store_rejected + tidegate_store_split) > 0
-        for: 1m
+      - alert: TidegateCertificateExpiring
+        # A short-lived certificate is always in its last day, so it must also be overdue for renewal.
+        expr: |
+          tidegate:certificate_left:seconds < 86400
+            and on (tidegate_region, tidegate_node) tidegate_problem{kind=~"certificate|certificate_expiring"} == 1
+        for: 10m
         labels:
           severity: page
         annotations:
-          summary: Nodes of region {{ $labels.tidegate_region }} use the wrong Redis
+          summary: A certificate of node {{ $labels.tidegate_node }} expires in {{ $value | humanizeDuration }}
           description: >-
-            Either their Redis belongs to another region or cluster secret, so they reject it and are not ready, or the
-            region uses two stores and may exceed its limits. /readyz names the setting to correct.
-          runbook_url: docs/reference/runbook.md#tidegatewrongstore
-
-      - alert: TidegateSnapshotFailed
-        expr: increase(tidegate_store_snapshots_total{result="failed"}[15m]) > 0
-        labels:
-          severity: ticket
-        annotations:
-          summary: Node {{ $labels.tidegate_node }} cannot save its counts
-          description: >-
-            If it restarts now, customers can spend their quotas again. Check that the snapshot's directory exists
-            and is writable, and that the disk is not full. The node's logs show the error.
-          runbook_url: docs/reference/runbook.md#tidegatesnapshotfailed
+            Once it expires, {{ if eq $labels.certificate "cluster.cert" }}peers will reject this node, which may
+            partition its region{{ else }}clients will be unable to connect{{ end }}. Replace the
+            `{{ $labels.certificate }}` file. The node reloads it without a restart.
+          runbook_url: docs/reference/runbook.md#tidegatecertificateexpiring
 
   - name: tidegate-limits
     rules:
@@ -277,33 +234,6 @@ groups:
             any node's console, or with `tidegate top --by denied --policy {{ $labels.policy }} --limit
             {{ $labels.limit }}`. Both require `labels` in the policy. If the policies changed recently, roll them back.
           runbook_url: docs/reference/runbook.md#tidegatehighdenialrate
-
-      - alert: TidegateStrictLimitsUnavailable
-        expr: |
-          max by (tidegate_region) (tidegate_store_recovering + tidegate_strict_suspended) > 0
-            and on (tidegate_region) tidegate_allocation_units
-        for: 2m
-        labels:
-          severity: page
-        annotations:
-          summary: Region {{ $labels.tidegate_region }} is denying all requests under `strict` limits
-          description: >-
-            Customers are denied although they have quota left. A clock or the region weights are wrong, or Redis keeps
-            losing data. /readyz on a node has the reason.
-          runbook_url: docs/reference/runbook.md#tidegatestrictlimitsunavailable
-
-      - alert: TidegateRecoveryIncomplete
-        expr: |
-          max by (tidegate_region) (increase(tidegate_recovery_timeouts_total[1h])) > 0
-            and on (tidegate_region) tidegate_allocation_units
-        labels:
-          severity: ticket
-        annotations:
-          summary: Region {{ $labels.tidegate_region }} resumed `strict` limits without all of its counts
-          description: >-
-            Redis lost data, and a node or region did not send its copy in time. Until it does, customers can spend the
-            lost usage again. The nodes' logs say who was missing.
-          runbook_url: docs/reference/runbook.md#tidegaterecoveryincomplete
 
       - alert: TidegateStrictLimitExceeded
         # Only `strict` limits have an allocation.
@@ -335,228 +265,3 @@ groups:
             In the last day, {{ $value | humanizePercentage }} of admitted usage was over the quota. Under 1% is normal
             for `eventual`. Check for a partition between regions. For a hard cap, use `strict`.
           runbook_url: docs/reference/runbook.md#tidegatelimitexceeded
-
-  - name: tidegate-regions
-    rules:
-      - alert: TidegateRegionPartitioned
-        expr: max by (tidegate_region, region) (tidegate_region_connected) == 0
-        for: 2m
-        labels:
-          severity: page
-        annotations:
-          summary: Region {{ $labels.tidegate_region }} is not receiving counts from region {{ $labels.region }}
-          description: >-
-            Customers who use both regions can spend their quota in each, and `strict` limits may deny requests early.
-            Check that region {{ $labels.region }} is up and that UDP traffic between the regions is not blocked.
-          runbook_url: docs/reference/runbook.md#tidegateregionpartitioned
-
-      - alert: TidegateSecretsDiffer
-        expr: min(tidegate_secrets_agree) == 0
-        for: 5m
-        labels:
-          severity: page
-        annotations:
-          summary: Nodes have different cluster secrets or CAs
-          description: >-
-            They reject each other's connections, so a customer can spend a global quota once per secret. The logs
-            identify the nodes. Give them all the same `cluster.secret_file` and `cluster.ca`, if any, and restart them.
-          runbook_url: docs/reference/runbook.md#tidegatesecretsdiffer
-
-      - alert: TidegatePoliciesDiffer
-        expr: min(tidegate_policies_agree) == 0
-        for: 10m
-        labels:
-          severity: ticket
-        annotations:
-          summary: Nodes have different policies
-          description: >-
-            A customer's limits depend on which node handles the request. /readyz lists the nodes. Usually a new policy
-            file has not reached all of them.
-          runbook_url: docs/reference/runbook.md#tidegatepoliciesdiffer
-
-      - alert: TidegatePeerQuarantined
-        # The first quarantine lasts for 30 seconds only.
-        expr: max by (region, node) (max_over_time(tidegate_peer_quarantined[10m])) == 1
-        labels:
-          severity: page
-        annotations:
-          summary: Node {{ $labels.node }} of region {{ $labels.region }} sent impossible counts
-          description: >-
-            Either it is running a different release, or its certificate is compromised. Other nodes have quarantined it
-            temporarily. If you do not recognize the node, or it was not just upgraded, revoke its certificate.
-          runbook_url: docs/reference/runbook.md#tidegatepeerquarantined
-
-      - alert: TidegateClockSkew
-        expr: max by (tidegate_region) (tidegate_clock_alarm) == 1
-        for: 2m
-        labels:
-          severity: ticket
-        annotations:
-          summary: The Redis clock in region {{ $labels.tidegate_region }} is skewed
-          description: >-
-            {{ with printf "tidegate_clock_skew_seconds{tidegate_region='%s'}" $labels.tidegate_region | query }}It is
-            {{ . | first | value | humanizeDuration }} ahead of the other regions. {{ end }}In a cluster, the region
-            denies all requests under `strict` limits until this is fixed. Synchronize the Redis host's clock with NTP.
-          runbook_url: docs/reference/runbook.md#tidegateclockskew
-
-  - name: tidegate-files
-    rules:
-      - alert: TidegateFileRejected
-        expr: |
-          label_replace(tidegate_policy_reload_ok, "file", "policies", "", "") == 0
-            or label_replace(tidegate_certificate_reload_ok, "file", "certificates", "", "") == 0
-            or label_replace(tidegate_token_key_reload_ok, "file", "tokens or JWT keys", "", "") == 0
-        for: 1m
-        labels:
-          severity: ticket
-        annotations:
-          summary: Node {{ $labels.tidegate_node }} has rejected new {{ $labels.file }}
-          description: >-
-            The previous version remains in effect. Nodes cannot start with the new file, so do not restart any until it
-            is fixed. `curl {{ $labels.instance }}/readyz` shows the file, line and error.
-          runbook_url: docs/reference/runbook.md#tidegatefilerejected
-
-      - alert: TidegateBilledUsageOrphaned
-        expr: max(tidegate_billed_usage_orphaned) == 1
-        for: 10m
-        labels:
-          severity: ticket
-        annotations:
-          summary: The policies no longer count some billed usage
-          description: >-
-            No export is final, and the usage is lost when its window can no longer be exported. `tidegate status` names
-            the count. Restore its limit, or discard it.
-          runbook_url: docs/reference/runbook.md#tidegatebilledusageorphaned
-
-      - alert: TidegatePolicySourceDown
-        expr: min by (tidegate_region, source) (tidegate_policy_source_up) == 0
-        for: 10m
-        labels:
-          severity: ticket
-        annotations:
-          summary: Region {{ $labels.tidegate_region }} cannot read its policies from {{ $labels.source }}
-          description: >-
-            The last good policies stay in force, so changes have no effect there. A node can only start if it has its
-            `policies.cache`. /readyz has the error.
-          runbook_url: docs/reference/runbook.md#tidegatepolicysourcedown
-
-      - alert: TidegatePolicyRowsIgnored
-        expr: max(tidegate_policy_rows_ignored) > 0
-        for: 10m
-        labels:
-          severity: ticket
-        annotations:
-          summary: Ignoring {{ $value }} invalid rows in the clients table
-          description: >-
-            These clients get the default quotas, even if their row should block them. /readyz lists the first invalid
-            rows and their errors.
-          runbook_url: docs/reference/runbook.md#tidegatepolicyrowsignored
-
-      - alert: TidegateCanaryRolledBack
-        expr: max(tidegate_canary_rolled_back) == 1
-        labels:
-          severity: ticket
-        annotations:
-          summary: New policies were rolled back
-          description: >-
-            The previous policies are in effect, but the source still has the new ones. Fix the source before a node
-            starts without its cache. `tidegate policy canary status` shows the reason.
-          runbook_url: docs/reference/runbook.md#tidegatecanaryrolledback
-
-      - alert: TidegateCertificateExpiring
-        expr: tidegate:certificate_left:seconds < 14 * 86400
-        for: 10m
-        labels:
-          severity: ticket
-        annotations: &certificate
-          summary: A certificate of node {{ $labels.tidegate_node }} expires in {{ $value | humanizeDuration }}
-          description: >-
-            Once it expires, {{ if eq $labels.certificate "cluster.cert" }}peers will reject this node, which may
-            partition its region{{ else }}clients will be unable to connect{{ end }}. Replace the
-            `{{ $labels.certificate }}` file. The node reloads it without a restart.
-          runbook_url: docs/reference/runbook.md#tidegatecertificateexpiring
-
-      - alert: TidegateCertificateExpiring
-        expr: tidegate:certificate_left:seconds < 86400
-        for: 10m
-        labels:
-          severity: page
-        annotations: *certificate
-
-  - name: tidegate-webhooks
-    rules:
-      - alert: TidegateEventsNotDelivered
-        # A busy queue is rarely empty. It is healthy while events leave it and no attempt fails.
-        expr: |
-          max by (tidegate_region) (tidegate_events_waiting) > 0
-          and (
-            sum by (tidegate_region) (increase(tidegate_events_total{result=~"failed|dropped"}[5m])) > 0
-            or sum by (tidegate_region) (increase(tidegate_events_total{result="delivered"}[5m])) == 0
-          )
-        for: 15m
-        labels:
-          severity: ticket
-        annotations:
-          summary: "{{ $value }} events in region {{ $labels.tidegate_region }} are awaiting delivery"
-          description: >-
-            The receiver at `notify.url` is down or rejects them, so callers reach their thresholds without a warning.
-            The console of a node there shows the last error. Events are dropped after three days.
-          runbook_url: docs/reference/runbook.md#tidegateeventsnotdelivered
-
-      - alert: TidegateTrafficWarning
-        # A warning lasts for two minutes, so one stray request does not fire this.
-        expr: max by (tidegate_region, kind) (tidegate_traffic_warning) == 1
-        for: 5m
-        labels:
-          severity: ticket
-        annotations:
-          summary: Checks in region {{ $labels.tidegate_region }} point to a misconfiguration ({{ $labels.kind }})
-          description: >-
-            Requests are rejected, or counted under the wrong caller or quota. `tidegate status` explains the fault and
-            its fix.
-          runbook_url: docs/reference/runbook.md#tidegatetrafficwarning
-
-      - alert: TidegateMissingKey
-        expr: sum by (tidegate_region, policy) (rate(tidegate_anonymous_requests_total[5m])) > 0
-        for: 10m
-        labels:
-          severity: ticket
-        annotations:
-          summary: Checks in region {{ $labels.tidegate_region }} lack the key of policy {{ $labels.policy }}
-          description: >-
-            A billed policy rejects these checks. Under any other they share one quota, so one caller can exhaust it for
-            the others. Send the attribute, add a fallback to `key`, or exclude these checks with `match`.
-          runbook_url: docs/reference/runbook.md#tidegatemissingkey
-
-      - alert: TidegateGatewayCannotHonorLimit
-        expr: sum by (tidegate_region) (rate(tidegate_unsupported_gateway_checks_total[5m])) > 0
-        labels:
-          severity: ticket
-        annotations:
-          summary: A gateway in region {{ $labels.tidegate_region }} checks a shaper or a concurrency limit
-          description: >-
-            Gateways can neither delay requests nor release slots. The node's log names the limit. Enforce it in
-            middleware instead.
-          runbook_url: docs/reference/runbook.md#tidegategatewaycannothonorlimit
-
-      - alert: TidegateWebhooksDelayed
-        expr: max by (tidegate_region, sender) (tidegate_webhook_oldest_seconds) > 900
-        for: 1m
-        labels:
-          severity: ticket
-        annotations:
-          summary: Webhooks from {{ $labels.sender }} have been queued for {{ $value | humanizeDuration }}
-          description: >-
-            The receiver is down, or webhooks are arriving faster than their policy allows. They fail after
-            `webhook.max_age`, and a full queue rejects new ones.
-          runbook_url: docs/reference/runbook.md#tidegatewebhooksdelayed
-
-      - alert: TidegateWebhooksFailed
-        expr: max by (tidegate_region, sender) (tidegate_webhook_failed) > 0
-        labels:
-          severity: ticket
-        annotations:
-          summary: "{{ $value }} webhooks from {{ $labels.sender }} have failed"
-          description: >-
-            The receiver has rejected them, or they have waited too long. They are kept until you retry or discard them.
-          runbook_url: docs/reference/runbook.md#tidegatewebhooksfailed

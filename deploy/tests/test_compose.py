@@ -109,7 +109,7 @@ class Compose(unittest.TestCase):
 
             # Prometheus has loaded the alerts, and reaches all nodes.
             containers.wait_until(
-                lambda: "TidegateStoreDown" in containers.get("prometheus", "localhost:9090/api/v1/rules"), "prometheus"
+                lambda: "TidegateCritical" in containers.get("prometheus", "localhost:9090/api/v1/rules"), "prometheus"
             )
             nodes = "query=count(up{job='tidegate', tidegate_region=~'eu|us|ap'} == 1)"
             containers.wait_until(

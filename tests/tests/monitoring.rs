@@ -1,8 +1,7 @@
 //! A real Prometheus scrapes a real cluster. Every dashboard query must return data, and each alert in
 //! `deploy/prometheus/alerts.yaml` must fire for its fault.
 //!
-//! `deploy/prometheus/alerts.test.yaml` covers the rest: broken invariants, dropped logs, policy sources, canaries and
-//! webhooks. It also checks that nothing fires during a rolling restart.
+//! `deploy/prometheus/alerts.test.yaml` covers how long each alert waits, and that none fires during a rolling restart.
 
 use std::{fs, path::Path, time::Duration};
 
@@ -71,7 +70,16 @@ consistency = "strict"
 "#;
 
 /// Rule edits, in addition to zeroing `for`, that keep the test from waiting for minutes.
-const SHORTER: [(&str, &str); 2] = [("[5m]", "[10s]"), ("ready:ratio offset 15m", "ready:ratio")];
+const SHORTER: [(&str, &str); 3] = [
+    ("[5m]", "[10s]"),
+    ("ready:ratio offset 15m", "ready:ratio"),
+    // One sample of a problem counts as an hour.
+    ("[15m:15s]) / 4", "[2s:500ms]) * 60"),
+];
+
+const CRITICAL: &str = "TidegateCritical";
+const ERROR: &str = "TidegateError";
+const WARNING: &str = "TidegateWarning";
 
 /// The snapshot directory of the `alone` node.
 const SNAPSHOTS: &str = "snapshots";
@@ -210,6 +218,28 @@ impl Fixture {
         self.fires_in(&self.prometheus, name, labels, fault, since).await
     }
 
+    /// Waits until an alert fires for a kind of problem in a region, and links to that kind.
+    async fn reports(
+        &self,
+        name: &'static str,
+        region: &str,
+        kind: &str,
+        fault: &'static str,
+        since: Instant,
+    ) {
+        let labels = [("tidegate_region", region), ("kind", kind)];
+        let alert = self.fires(name, &labels, fault, since).await;
+        assert_eq!(alert.annotations["runbook_url"], format!("docs/reference/runbook.md#{kind}"));
+    }
+
+    /// Waits until a query has a result. This tells apart the faults that share a kind.
+    async fn measures(&self, query: &str) {
+        eventually(SOON, query, async || {
+            ensure(!self.prometheus.query(query).await?.is_empty(), String::new)
+        })
+        .await;
+    }
+
     async fn fires_in(
         &self,
         prometheus: &Prometheus,
@@ -240,7 +270,7 @@ impl Fixture {
             // Checks really are slow on a busy machine.
             firing.retain(|alert| alert.name != "TidegateChecksSlow");
             // Test servers run without persistence.
-            firing.retain(|alert| alert.labels["kind"] != "no_persistence");
+            firing.retain(|alert| alert.labels["kind"] != "store_settings");
             ensure(rules.len() == 5 && firing.is_empty(), || format!("{rules:?}, {firing:?}"))
         })
         .await;
@@ -288,9 +318,8 @@ impl Fixture {
         let since = Instant::now();
         let set = ["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"];
         self.eu_redis.command::<()>(&set).await.expect("it is set");
-        let eu = [("tidegate_region", "eu"), ("kind", "eviction")];
-        let fault = "Redis gets `allkeys-lru`";
-        self.fires("TidegateStoreSettings", &eu, fault, since).await;
+        self.measures(r#"tidegate_store_warning{tidegate_region="eu",kind="eviction"} == 1"#).await;
+        self.reports(WARNING, "eu", "store_settings", "Redis gets `allkeys-lru`", since).await;
         let status = self.eu.node.request_admin(hyper::Method::GET, "/v1/status", "").await;
         let warnings = status.expect("it responds").json()["warnings"].to_string();
         assert!(warnings.contains("noeviction"), "{warnings}");
@@ -309,18 +338,17 @@ impl Fixture {
         let used: u64 = used.expect("it is there").parse().expect("a number");
         let max = (used * 10 / 9).to_string();
         redis.command::<()>(&["CONFIG", "SET", "maxmemory", &max]).await.expect("it is set");
-        let us = [("tidegate_region", "us"), ("severity", "ticket")];
-        self.fires("TidegateStoreFilling", &us, "Redis uses 90 % of its memory", since).await;
+        let fault = "Redis suddenly uses 90 % of its memory";
+        self.reports(ERROR, "us", "store_memory", fault, since).await;
+        self.fires("TidegateStoreFilling", &[("tidegate_region", "us")], fault, since).await;
     }
 
     async fn a_gateway_checks_a_shaper_without_its_key(&self) {
         let since = Instant::now();
         self.eu.node.request(hyper::Method::GET, "/v1/authorize/shaped", &[], String::new()).await;
 
-        self.fires("TidegateMissingKey", &[("policy", "shaped")], "a check lacks its key", since)
-            .await;
-        self.fires("TidegateGatewayCannotHonorLimit", &[], "a gateway checks a shaper", since)
-            .await;
+        self.reports(WARNING, "eu", "missing_key", "a check lacks its key", since).await;
+        self.reports(WARNING, "eu", "ineffective_policy", "a gateway checks a shaper", since).await;
         self.eu.process.wait_for_log("lack this policy's key").await;
         self.eu.process.wait_for_log("cannot delay").await;
     }
@@ -329,8 +357,7 @@ impl Fixture {
         let since = Instant::now();
         let forwarded = [("X-Forwarded-For", "192.0.2.1")];
         self.eu.node.request(hyper::Method::GET, "/v1/authorize/free", &forwarded, "").await;
-        let labels = [("tidegate_region", "eu"), ("kind", "untrusted_gateway")];
-        self.fires("TidegateTrafficWarning", &labels, "a gateway is not trusted", since).await;
+        self.reports(WARNING, "eu", "untrusted_gateway", "a gateway is not trusted", since).await;
     }
 
     async fn a_clock_is_wrong(&self) {
@@ -338,31 +365,26 @@ impl Fixture {
         self.us_redis.set_ahead(400).await;
         // The node learns the store's time from replies to its calls.
         self.us.node.spend(&API, 1).await;
-        let us = [("tidegate_region", "us")];
-        let alert = self.fires("TidegateClockSkew", &us, "a clock is set by 400 s", since).await;
-        let text = alert.annotations["description"].to_string();
-        assert!(text.contains("It is 6m"), "{text}");
+        self.reports(WARNING, "us", "clock_skew", "a clock is set by 400 s", since).await;
+        self.measures(r#"tidegate_clock_skew_seconds{tidegate_region="us"} >= 360 < 420"#).await;
     }
 
-    /// Injects an invalid policy file, divergent policies on one node, and a 12-hour certificate.
+    /// Injects an invalid policy file, divergent policies on one node, and a certificate in its last hour.
     async fn files_are_wrong(&self) {
         let since = Instant::now();
         self.site.write("sa.toml", "nonsense = ");
         let ca = self.site.home().join("ca");
-        self.eu_spec.make_short_certificate(&ca, Duration::from_secs(12 * 3600));
-        let labels = [("tidegate_node", "sa-0"), ("file", "policies")];
-        self.fires("TidegateFileRejected", &labels, "a policy file has a mistake", since).await;
-        for severity in ["ticket", "page"] {
-            let labels = [("tidegate_node", "eu-0"), ("severity", severity)];
-            let fault = "a certificate for 12 hours";
-            self.fires("TidegateCertificateExpiring", &labels, fault, since).await;
-        }
+        self.eu_spec.make_short_certificate(&ca, Duration::from_secs(3600));
+        self.reports(ERROR, "sa", "rejected_file", "a policy file has a mistake", since).await;
+        let fault = "a certificate has an hour left";
+        self.reports(WARNING, "eu", "certificate_expiring", fault, since).await;
+        self.fires("TidegateCertificateExpiring", &[("tidegate_node", "eu-0")], fault, since).await;
         let since = Instant::now();
         let policies = fs::read_to_string(self.site.home().join("policies.toml"));
         let policies = policies.expect("it is there").replace("quota = 10\n", "quota = 11\n");
         self.site.write("sa.toml", &policies);
         let fault = "one node gets another policy file";
-        self.fires("TidegatePoliciesDiffer", &[], fault, since).await;
+        self.fires(ERROR, &[("kind", "policy_drift")], fault, since).await;
     }
 
     /// Starts one `us` node on `eu`'s Redis and another with the wrong secret.
@@ -375,13 +397,14 @@ impl Fixture {
         let spec = self.site.spec("us", "us-2");
         let config = config(&self.site, &spec, &[&self.eu_spec], "kind = \"memory\"");
         let outsider = self.site.serve(&spec, &config.replace("\"secret\"", "\"other-secret\""));
-        self.fires("TidegateSecretsDiffer", &[], "a node starts with another secret", since).await;
+        self.measures("tidegate_secrets_agree == 0").await;
+        self.reports(CRITICAL, "eu", "mismatch", "a node starts with another secret", since).await;
         let fault = "a node starts with the Redis of another region";
         // Only the new node reports the rejection, and the fixture's Prometheus doesn't scrape it.
         let prometheus =
             Prometheus::start(self.site.home(), self.site.port(), &[&node.node], &rules()).await;
-        let us = [("tidegate_region", "us")];
-        self.fires_in(&prometheus, "TidegateWrongStore", &us, fault, since).await;
+        let us = [("tidegate_region", "us"), ("kind", "store")];
+        self.fires_in(&prometheus, CRITICAL, &us, fault, since).await;
         [node, outsider]
     }
 
@@ -401,9 +424,7 @@ impl Fixture {
             stream.write_all(&frame).await.expect("it is read");
             stream.finish().expect("it is open");
         }
-        let labels = [("region", "us"), ("node", "us-9")];
-        self.fires("TidegatePeerQuarantined", &labels, "a peer sends impossible counts", since)
-            .await;
+        self.reports(CRITICAL, "eu", "quarantine", "a peer sends impossible counts", since).await;
     }
 
     async fn a_redis_hangs(&self) {
@@ -414,27 +435,34 @@ impl Fixture {
         }
         let sa = [("tidegate_region", "sa")];
         let fault = "Redis is paused (SIGSTOP)";
-        self.fires("TidegateStoreDown", &sa, fault, since).await;
+        self.reports(CRITICAL, "sa", "store", fault, since).await;
         self.fires("TidegateChecksSlow", &sa, fault, since).await;
     }
 
     /// Floods the low-capacity node with callers and connections.
     async fn a_node_is_full(&self) {
-        let alone = [("tidegate_region", "alone")];
         let since = Instant::now();
         let check = |key: String| json!({ "attributes": { "route": "/api", "api_key": key } });
         let many: Vec<_> = (0..500).map(|key| check(key.to_string())).collect();
         assert_eq!(self.alone.node.batch(&json!(many)).await.status, 200);
-        self.fires("TidegateStoreFilling", &alone, "500 callers, and room for 64", since).await;
-        self.fires("TidegateTableFull", &alone, "500 callers, and room for 64", since).await;
+        let fault = "500 callers, and room for 64";
+        self.reports(ERROR, "alone", "store_memory", fault, since).await;
+        self.reports(CRITICAL, "alone", "capacity", fault, since).await;
 
-        let since = Instant::now();
         let mut open = Vec::new();
         for _ in 0..8 {
             open.push(TcpStream::connect(&self.alone.node.http).await.expect("it is accepted"));
         }
-        let fault = "8 connections, and room for 4";
-        self.fires("TidegateClientsRejected", &alone, fault, since).await;
+        // The alert is already firing, so look for the second problem of its kind.
+        eventually(SOON, "the node reports rejected connections", async || {
+            let response = self.alone.node.request_admin(hyper::Method::GET, "/readyz", "").await;
+            let problems = response.map_err(|error| error.to_string())?.json()["problems"].clone();
+            let is_reported = problems.as_array().into_iter().flatten().any(|problem| {
+                problem["kind"] == "capacity" && problem.to_string().contains("max_connections")
+            });
+            ensure(is_reported, || problems.to_string())
+        })
+        .await;
         drop(open);
     }
 
@@ -442,9 +470,8 @@ impl Fixture {
         let since = Instant::now();
         let dir = self.site.home().join(SNAPSHOTS);
         fs::rename(&dir, dir.with_extension("gone")).expect("it is there");
-        let alone = [("tidegate_region", "alone")];
         let fault = "the folder of the snapshots is gone";
-        self.fires("TidegateSnapshotFailed", &alone, fault, since).await;
+        self.reports(ERROR, "alone", "disk", fault, since).await;
     }
 
     /// Bursts an eventual limit in two regions at once, so that most requests are denied.
@@ -495,8 +522,8 @@ impl Fixture {
         let fault = "the only node of a region is killed";
         self.fires("TidegateRegionDown", &region, fault, since).await;
         self.fires("TidegateNodeDown", &region, fault, since).await;
-        let seen = [("tidegate_region", "eu"), ("region", "ap")];
-        self.fires("TidegateRegionPartitioned", &seen, fault, since).await;
+        self.measures(r#"tidegate_region_connected{tidegate_region="eu",region="ap"} == 0"#).await;
+        self.reports(CRITICAL, "eu", "silent_region", fault, since).await;
 
         let since = Instant::now();
         let spec = TestNodeSpec { cluster: self.site.port(), ..ap.spec };
@@ -508,8 +535,8 @@ impl Fixture {
         assert_eq!(denial.headers["ratelimit"], "\"quota\";r=0;t=1");
 
         let fault = "the node returns empty and partitioned";
-        self.fires("TidegateStrictLimitsUnavailable", &region, fault, since).await;
-        self.fires("TidegateRecoveryIncomplete", &region, fault, since).await;
+        self.reports(CRITICAL, "ap", "recovering", fault, since).await;
+        self.reports(WARNING, "ap", "incomplete_recovery", fault, since).await;
         assert!(ap.node.check(&PAID, 1).await.allowed);
         eventually(SOON, "the log names the missing regions", async || {
             let log = ap.process.log();
@@ -589,19 +616,7 @@ async fn every_alert_fires_for_its_fault_and_the_dashboard_has_data() {
     }
     let rules = project_file("deploy/prometheus/alerts.yaml");
     let alerts = rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: "));
-    let tested_elsewhere = [
-        "TidegateOverloaded",
-        "TidegateLogLinesDropped",
-        "TidegateBrokenInvariant",
-        "TidegateBilledUsageOrphaned",
-        "TidegatePolicySourceDown",
-        "TidegatePolicyRowsIgnored",
-        "TidegateCanaryRolledBack",
-        "TidegateEventsNotDelivered",
-        "TidegateWebhooksDelayed",
-        "TidegateWebhooksFailed",
-    ];
-    for alert in alerts.filter(|alert| !tested_elsewhere.contains(alert)) {
+    for alert in alerts {
         assert!(fired.iter().any(|(name, ..)| name == alert), "{alert} has no fault in this test");
     }
 }
@@ -620,9 +635,10 @@ async fn different_secrets_fire_with_derived_certificates() {
     let _us_node = serve(&us, &eu, "\"other-secret\"");
     let prometheus = Prometheus::start(site.home(), site.port(), &[&eu_node.node], &rules()).await;
 
-    eventually(SOON, "TidegateSecretsDiffer fires", async || {
+    eventually(SOON, "the mismatch pages", async || {
         let firing = prometheus.firing().await?;
-        let has_fired = firing.iter().any(|alert| alert.name == "TidegateSecretsDiffer");
+        let has_fired =
+            firing.iter().any(|alert| alert.name == CRITICAL && alert.labels["kind"] == "mismatch");
         ensure(has_fired, || format!("{firing:?}"))
     })
     .await;
@@ -656,15 +672,17 @@ async fn overload_names_its_policy_and_is_not_an_outage() {
 
         ensure(has_overload().await, || "the status has no overload".into())?;
         let firing = prometheus.firing().await?;
-        let has_fired = firing.iter().any(|alert| alert.name == "TidegateOverloaded");
+        let has_fired =
+            firing.iter().any(|alert| alert.name == CRITICAL && alert.labels["kind"] == "overload");
         ensure(has_fired, || format!("{firing:?}"))?;
         Ok(firing)
     })
     .await;
     for alert in &firing {
-        assert_ne!(alert.name, "TidegateStoreDown");
-        assert!(alert.name != "TidegateOverloaded" || alert.labels["policy"] == "api", "{alert:?}");
+        assert_ne!(alert.labels["kind"], "store");
     }
+    let shed = prometheus.query("sum by (policy) (tidegate_shed_checks_total) > 0").await.unwrap();
+    assert!(matches!(&shed[..], [series] if series["metric"]["policy"] == "api"), "{shed:?}");
     assert_eq!(node.readyz().await.unwrap().0, 200);
     served.process.wait_for_log(r#"shedding checks under policy "api", and"#).await;
 
