@@ -33,6 +33,13 @@ match = { customer = "*" }
 key = ["customer"]
 labels = ["customer"]
 limit = [{ name = "quota", quota = 10, window = "400d" }]
+
+[[policy]]
+name = "plan"
+match = { subscriber = "*" }
+key = ["subscriber"]
+labels = ["subscriber"]
+limit = [{ name = "quota", quota = 1_000_000, window = "400d", billed = true }]
 "#;
 const TOKEN: &str = "the-token-of-a-service-that-reports";
 const LOGIN_RECIPE: &str = include_str!("../../docs/recipes/logins.md");
@@ -207,29 +214,118 @@ async fn a_flood_leaves_other_policies_their_memory_in_every_region() {
     cluster.stop().await;
 }
 
+/// The TTLs of the stored idempotency keys, in seconds.
+async fn key_ttls(redis: &RedisServer) -> Vec<u64> {
+    const SCRIPT: &str = "local ttls = {}
+        for _, key in ipairs(redis.call('KEYS', '*')) do
+            local ttl = redis.call('TTL', key)
+            if ttl >= 0 and redis.call('TYPE', key).ok == 'string' then ttls[#ttls + 1] = ttl end
+        end
+        return ttls";
+    redis.command(&["EVAL", SCRIPT, "0"]).await.expect("Redis responds")
+}
+
 #[tokio::test]
-async fn a_flood_of_idempotency_keys_costs_only_its_own_policy_its_keys() {
+async fn a_busy_customers_idempotency_keys_expire_early_and_no_others() {
     let cluster = start(&["eu"]).await;
-    let node = cluster.node("eu-0");
-    let send = async |key: &str, attributes: Value| {
-        let decision =
-            post(node, &[("idempotency-key", key)], json!({ "attributes": attributes })).await;
-        assert!(decision["allowed"] == true && decision["degraded"] == false, "{decision}");
+    let (node, redis) = (cluster.node("eu-0"), cluster.redis("eu"));
+    let send = async |key: &str, customer: &str| {
+        let body = json!({ "attributes": { "subscriber": customer } });
+        let decision = post(node, &[("idempotency-key", key)], body).await;
+        assert!(decision["allowed"] == true, "{decision}");
         decision["remaining"].clone()
     };
-    send("first", json!({ "visitor": "flood" })).await;
-    leave_free(cluster.redis("eu"), 700_000).await;
+    let kept_for_an_hour =
+        async || key_ttls(redis).await.iter().filter(|ttl| **ttl > 3_400).count();
+    send("first", "busy").await;
+    // Space for 2,600 keys.
+    leave_free(redis, 700_000).await;
+    eventually(SOON, "the node knows the limit", async || {
+        let max = node.metric("tidegate_store_max_bytes").await?;
+        ensure(max < 1e7, || max.to_string())
+    })
+    .await;
 
-    // Twice as many as would fit.
-    for key in 0..5_000 {
-        send(&key.to_string(), json!({ "visitor": "flood" })).await;
+    for key in 0..1_800 {
+        send(&key.to_string(), "busy").await;
     }
+    let kept = kept_for_an_hour().await;
+    assert!((500..1_600).contains(&kept), "{kept}");
     assert!(node.metric("tidegate_ignored_idempotency_keys_total").await.unwrap() > 0.0);
 
-    let login = json!({ "route": "/login", "ip": "203.0.113.9", "user": "ada" });
-    for (key, attributes) in [("order", json!({ "customer": "acme" })), ("login", login)] {
-        assert_eq!(send(key, attributes.clone()).await, send(key, attributes).await);
+    // A shortened key still makes a retry safe.
+    assert_eq!(send("order", "busy").await, send("order", "busy").await);
+    assert_eq!(kept_for_an_hour().await, kept);
+    assert_eq!(send("order", "quiet").await, send("order", "quiet").await);
+    assert_eq!(kept_for_an_hour().await, kept + 1);
+
+    // A key that is written back is not shortened.
+    configure(redis, "min-replicas-to-write", "1").await;
+    eventually(SOON, "the node stops using Redis", async || {
+        let decision = node.check(&[("visitor", "regular")], 1).await;
+        ensure(decision.degraded, || format!("{decision:?}"))
+    })
+    .await;
+    send("during the outage", "busy").await;
+    configure(redis, "min-replicas-to-write", "0").await;
+    eventually(SOON, "the key is written back", async || {
+        let now = kept_for_an_hour().await;
+        ensure(now == kept + 2, || format!("{now} after {kept}"))
+    })
+    .await;
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_full_cache_of_another_application_has_space_for_callers() {
+    let cluster = start(&["eu"]).await;
+    let (node, redis) = (cluster.node("eu-0"), cluster.redis("eu"));
+    let host = info(redis, "total_system_memory").await;
+    assert_eq!(node.metric("tidegate_store_max_bytes").await, Ok(host as f64));
+
+    configure(redis, "maxmemory-policy", "volatile-lru").await;
+    configure(redis, "maxmemory", "32000000").await;
+    let page = "x".repeat(50_000);
+    for key in 0..800 {
+        redis.command::<()>(&["SET", &format!("page:{key}"), &page, "EX", "600"]).await.unwrap();
     }
+    wait_for_status(node, "has evicted keys").await;
+
+    for first in (0..8_000).step_by(250) {
+        let check = |n: usize| json!({ "attributes": { "visitor": n.to_string() } });
+        let response = node.batch(&(first..first + 250).map(check).collect()).await.json();
+        let results = response["results"].as_array().expect("results");
+        assert!(results.iter().all(|result| result["degraded"] == false), "{response}");
+    }
+    let (is_healthy, status) = run(node, "status").await;
+    assert!(is_healthy, "{status}");
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_flood_of_an_evicting_redis_spares_other_policies() {
+    let cluster = start(&["eu"]).await;
+    let (node, redis) = (cluster.node("eu-0"), cluster.redis("eu"));
+    let login = |user| [("route", "/login"), ("ip", "203.0.113.9"), ("user", user)];
+    assert_eq!(admitted(node, &[("customer", "old")], 4).await, 4);
+    assert_eq!(admitted(node, &login("ada"), 2).await, 2);
+    configure(redis, "maxmemory-policy", "volatile-lru").await;
+    configure(redis, "maxmemory", "12000000").await;
+    flood(node).await;
+
+    assert_eq!(admitted(node, &login("ada"), 7).await, 3);
+    assert_eq!(admitted(node, &login("bob"), 7).await, 5);
+    assert_eq!(admitted(node, &[("customer", "old")], 7).await, 6);
+    assert_eq!(bills(node).await["old"], 10);
+
+    // Callers are refused, so this is a problem even on a Redis that evicts.
+    eventually(SOON * 2, "the status names the flooded policy", async || {
+        let (is_healthy, status) = run(node, "status").await;
+        ensure(!is_healthy && status.contains("\"anonymous\" takes the most space"), || {
+            status.clone()
+        })
+    })
+    .await;
     cluster.stop().await;
 }
 

@@ -27,8 +27,12 @@ async fn reports_results_and_removes_only_its_own_keys() {
     let password = format!(">{PASSWORD}");
     let user = ["ACL", "SETUSER", "limiter", "on", &password, "~shop:*", "+@all"];
     redis.command::<()>(&user).await.unwrap();
-    redis.command::<()>(&["SET", "shop:{0}epoch", "of a node"]).await.unwrap();
     let url = format!("redis://limiter:{PASSWORD}@127.0.0.1:{}", redis.port());
+
+    // `serve` refuses billed limits on this server, until a node has used the namespace.
+    let (code, text) = check(&[&url, "--namespace", "shop"]).await;
+    assert!(code == 0 && text.contains("except billed ones"), "{text}");
+    redis.command::<()>(&["SET", "shop:{0}epoch", "of a node"]).await.unwrap();
 
     let (code, text) = check(&[&url, "--namespace", "shop"]).await;
     assert!(code == 0 && text.contains("round trip") && !text.contains("NO "), "{text}");
@@ -38,7 +42,7 @@ async fn reports_results_and_removes_only_its_own_keys() {
 
     redis.command::<()>(&["CONFIG", "SET", "maxmemory-policy", "volatile-lru"]).await.unwrap();
     let (code, text) = check(&[&url, "--namespace", "shop"]).await;
-    assert!(code == 0 && text.contains("ok  strict"), "{text}");
+    assert!(code == 0 && text.contains("ok  strict") && text.contains("All limits work"), "{text}");
     assert!(text.contains("!!  settings") && text.contains("maxmemory-policy"), "{text}");
 
     let (code, text) = check(&[&url.replace("redis:", "rides:")]).await;

@@ -25,11 +25,24 @@ pub(crate) async fn check(
     config: &LimiterConfig,
     policies: &PolicySet,
 ) -> Result<(), LimiterError> {
-    let StoreBackend::Redis(redis) = &config.store else { return Ok(()) };
     let Some((policy, limit)) = policies.billed_limits().next() else { return Ok(()) };
+    if refuses_billed_limits(config).await? {
+        let (policy, limit) = (policy.name.to_string(), limit.name.to_string());
+        return Err(LimiterError::VolatileStore { policy, limit });
+    }
+    Ok(())
+}
+
+/// Whether a node with this configuration would refuse to start with a billed limit.
+///
+/// # Errors
+///
+/// Fails if a file that the store's settings refer to cannot be read.
+pub async fn refuses_billed_limits(config: &LimiterConfig) -> Result<bool, LimiterError> {
+    let StoreBackend::Redis(redis) = &config.store else { return Ok(false) };
     let has_other_regions = config.regions().is_some_and(|all| all.present_names().count() > 1);
     if redis.allow_volatile || has_other_regions || state::has_seen_store(config) {
-        return Ok(());
+        return Ok(false);
     }
 
     let mut settings = redis.settings()?;
@@ -38,9 +51,5 @@ pub(crate) async fn check(
         RedisStore::is_unused_and_volatile(settings, config.store_claim(), SystemClock::start());
     // The node's own store logs the same connection events.
     let survey = Box::pin(survey).with_subscriber(NoSubscriber::new());
-    if time::timeout(MAX_WAIT, survey).await == Ok(true) {
-        let (policy, limit) = (policy.name.to_string(), limit.name.to_string());
-        return Err(LimiterError::VolatileStore { policy, limit });
-    }
-    Ok(())
+    Ok(time::timeout(MAX_WAIT, survey).await == Ok(true))
 }

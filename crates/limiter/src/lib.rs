@@ -67,6 +67,7 @@ pub mod internal {
         background::round_trip::{MAX_CALL, connect_and_measure},
         builder::PreparedLimiter,
         callers::{CallerId, EventData, ParseCallerIdError, RankBy, ThresholdEvent, UtcTime},
+        durability::refuses_billed_limits,
         network::ClusterNetwork,
         resume::check_state_directory,
         service::{CanaryCounts, DescriptorRequest, LimiterSettings},

@@ -1,5 +1,7 @@
 //! Store utilization, for alerting before it runs out of capacity.
 
+use crate::space::FREE_MULTIPLE;
+
 /// How full a store is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StoreFill {
@@ -9,6 +11,8 @@ pub enum StoreFill {
         used: u64,
         /// `maxmemory`, or the host's total memory if that is unset.
         max: u64,
+        /// Whether Redis evicts keys at `max`. Being full is normal then.
+        evicts: bool,
     },
     /// The records of the memory store.
     Records {
@@ -27,23 +31,29 @@ impl StoreFill {
             value.trim().parse().ok().filter(|bytes: &u64| *bytes > 0)
         };
         let max = bytes("maxmemory:").or_else(|| bytes("total_system_memory:"))?;
-        Some(Self::Bytes { used: bytes("used_memory:")?, max })
+        let policy = info.lines().find_map(|line| line.strip_prefix("maxmemory_policy:"));
+        let evicts =
+            bytes("maxmemory:").is_some() && policy.is_some_and(|it| it.trim() != "noeviction");
+        Some(Self::Bytes { used: bytes("used_memory:")?, max, evicts })
     }
 
-    /// Whether 70% is in use, which is shortly before the largest policy can run out of space.
+    /// Whether 70% is in use, which is shortly before the largest policy can run out of space. A Redis that evicts is
+    /// never nearly full.
     pub fn is_nearly_full(self) -> bool {
-        self.ratio() >= 0.7
+        !matches!(self, Self::Bytes { evicts: true, .. }) && self.ratio() >= 0.7
     }
 
-    /// The bytes or records that are left.
-    pub(super) const fn free(self) -> u64 {
-        let (Self::Bytes { used, max } | Self::Records { used, max }) = self;
-        max.saturating_sub(used)
+    /// The bytes or records that are left. A Redis that evicts can always make space, and counts as having enough for a
+    /// policy to take three quarters of it.
+    pub(super) fn free(self) -> u64 {
+        let (Self::Bytes { used, max, .. } | Self::Records { used, max }) = self;
+        let evicts = matches!(self, Self::Bytes { evicts: true, .. });
+        max.saturating_sub(used).max(if evicts { max / (FREE_MULTIPLE + 1) } else { 0 })
     }
 
     /// The fraction in use, from 0 to 1.
     pub(super) fn ratio(self) -> f64 {
-        let (Self::Bytes { used, max } | Self::Records { used, max }) = self;
+        let (Self::Bytes { used, max, .. } | Self::Records { used, max }) = self;
         used as f64 / max as f64
     }
 }
@@ -57,9 +67,13 @@ mod tests {
         let fill = |max: &str| {
             StoreFill::of_redis(&format!("used_memory_rss:9\r\nused_memory:7\r\n{max}"))
         };
-        let bytes = |max| Some(StoreFill::Bytes { used: 7, max });
+        let bytes = |max| Some(StoreFill::Bytes { used: 7, max, evicts: false });
         assert_eq!(fill("total_system_memory:100\r\nmaxmemory:10\r\n"), bytes(10));
         assert_eq!(fill("total_system_memory:100\r\nmaxmemory:0\r\n"), bytes(100));
         assert_eq!(fill("maxmemory:0\r\n"), None);
+        // Without a limit, Redis never evicts.
+        let unlimited =
+            "total_system_memory:100\r\nmaxmemory:0\r\nmaxmemory_policy:volatile-lru\r\n";
+        assert_eq!(fill(unlimited), bytes(100));
     }
 }

@@ -25,7 +25,7 @@ pub use redis::{
     LoginError, LoginFileError, LuaScript, RedisSettings, RedisStore, RedisTlsConnector, RedisUrl,
     ServerFindings, SideConnection, StaticScript, UrlError, hash_tag,
 };
-pub use space::Evictions;
+pub use space::{Evictions, KeyShares};
 pub use throttled_log::ThrottledLog;
 pub use warning::StoreWarning;
 

@@ -1,20 +1,18 @@
 //! How policies share a store's memory.
 //!
-//! A [group](LimitId::group) of limits accepts new callers while it takes less than three times the memory that is still
+//! A [group](tidegate_core::ids::LimitId::group) of limits accepts new callers while it takes less than three times the memory that is still
 //! free. A lone flood therefore stops at three quarters of the store, two stop at three sevenths each, and a small policy
 //! finds space until almost none is left. This is the dynamic threshold of shared-memory switches (Choudhury and Hahne,
 //! "Dynamic Queue Length Thresholds for Shared-Memory Packet Switches", 1998).
+//!
+//! A Redis that evicts is normally full, so at least a quarter of it counts as free.
 //!
 //! The groups of policies with `billed` or `strict` limits are *protected*: they always accept callers.
 
 use std::{collections::BTreeSet, sync::Arc};
 
 use arc_swap::ArcSwap;
-use tidegate_core::{
-    ids::{Caller, LimitId},
-    policy::PolicySet,
-    time::StoreTime,
-};
+use tidegate_core::{ids::Caller, policy::PolicySet, time::StoreTime};
 
 use crate::{Store, StoreError, StoreFill};
 
@@ -33,6 +31,17 @@ impl ProtectedGroups {
     pub(crate) fn all(&self) -> Arc<BTreeSet<u32>> {
         self.0.load_full()
     }
+}
+
+/// How many idempotency keys may have their full lifetime.
+#[derive(Debug, Clone, Copy)]
+pub struct KeyShares {
+    /// Of one caller: as many as fit in what is free on its server.
+    pub caller: u64,
+    /// Of callers whose keys are all on that server, because their first limit is a shared one.
+    pub server: u64,
+    /// Of one policy, on all servers.
+    pub policy: u64,
 }
 
 /// What tells an export whether a store's records are complete.
@@ -61,23 +70,30 @@ impl Store {
         self.protected_groups().0.store(Arc::new(groups));
     }
 
-    /// Whether a limit belongs to one of those policies.
-    pub fn is_protected(&self, limit: LimitId) -> bool {
-        self.protected_groups().contains(limit.group())
-    }
-
-    /// How many idempotency keys a policy may have, judging by the part of the store that has this caller. `None` unless
-    /// that is [nearly full](StoreFill::is_nearly_full).
-    pub fn max_idempotency_keys(&self, caller: Caller) -> Option<u64> {
+    /// The shares of idempotency keys, judging by the part of the store that has this caller. They are unlimited until
+    /// that is half full.
+    pub fn key_shares(&self, caller: Caller) -> KeyShares {
         /// The memory that Redis needs for one.
         const KEY_BYTES: u64 = 265;
 
-        let (fill, parts) = match self {
-            Self::Memory(memory) => memory.fill_around(caller),
-            Self::Redis(redis) => redis.fill_around(caller)?,
+        let around = match self {
+            Self::Memory(memory) => Some(memory.fill_around(caller)),
+            Self::Redis(redis) => redis.fill_around(caller),
         };
-        let size = if matches!(fill, StoreFill::Bytes { .. }) { KEY_BYTES } else { 1 };
-        fill.is_nearly_full().then(|| FREE_MULTIPLE * fill.free() * parts / size)
+        let Some((fill, parts)) = around.filter(|(fill, _)| fill.ratio() >= 0.5) else {
+            return KeyShares { caller: u64::MAX, server: u64::MAX, policy: u64::MAX };
+        };
+        let free =
+            fill.free() / if matches!(fill, StoreFill::Bytes { .. }) { KEY_BYTES } else { 1 };
+        let server = FREE_MULTIPLE * free;
+        KeyShares { caller: free, server, policy: server * parts }
+    }
+
+    /// Whether a policy of this [size](Self::size_of_group) has four fifths of its share of a Redis that evicts, where
+    /// the memory in use does not show that.
+    pub fn is_share_nearly_used(&self, size: u64) -> bool {
+        let Self::Redis(redis) = self else { return false };
+        redis.share_when_evicting().is_some_and(|share| size >= share / 5 * 4)
     }
 
     /// Estimates how much a group takes: bytes of Redis, or records of the memory store.

@@ -873,6 +873,8 @@ pub struct PendingCheck {
     pub(crate) reserve: Option<ReservationTerms>,
     /// Set if the check has an idempotency key.
     pub(crate) idempotency: Option<Idempotency>,
+    /// The lifetime of that key before it was shortened. Zero if it was not.
+    pub(crate) full_key_ttl: Micros,
     /// Whether an earlier attempt got no reply. The store may have applied it without any node counting it.
     pub(crate) unanswered: bool,
     /// Set if the client may get a decision before the store replies.
@@ -894,6 +896,7 @@ impl PendingCheck {
             is_retry: false,
             reserve: None,
             idempotency: None,
+            full_key_ttl: Micros::ZERO,
             unanswered: false,
             early: None,
             is_derived: false,

@@ -46,7 +46,7 @@ impl fmt::Display for StorePressure {
         f.write_str(if self.has_evicted {
             "Redis has evicted keys within the last hour"
         } else {
-            "the store is nearly full, so its largest policies may accept no new callers or idempotency keys"
+            "the store is nearly full, so its largest policies may accept no new callers"
         })?;
         let remedy = "raise `maxmemory` or `store.max_records`";
         let Some(policy) = &self.largest_policy else { return write!(f, ": {remedy}") };
@@ -78,7 +78,12 @@ pub(crate) async fn watch(limiter: &Limiter, pressure: &Mutex<Option<StorePressu
         let has_evicted =
             store.last_eviction().is_some_and(|at| now.since(at) < EVICTION_RETENTION);
         let is_nearly_full = store.fill().is_some_and(StoreFill::is_nearly_full);
-        if !has_evicted && !is_nearly_full {
+        // A Redis that evicts is normally full, so only the largest policy's size tells whether callers are refused.
+        let may_refuse = match store.fill() {
+            Some(StoreFill::Bytes { used, max, evicts: true }) => used > max / 2,
+            _ => false,
+        };
+        if !has_evicted && !is_nearly_full && !may_refuse {
             if pressure.lock().take().is_some() {
                 info!("the store has enough memory again");
             }
@@ -89,20 +94,23 @@ pub(crate) async fn watch(limiter: &Limiter, pressure: &Mutex<Option<StorePressu
             groups.entry(policy.id.to_string()).or_default().extend(groups_of(policy));
         }
         // Other problems report a store that fails.
-        let Ok(largest_policy) = largest_of(store, &groups).await else { continue };
+        let Ok((size, largest_policy)) = largest_of(store, &groups).await else { continue };
+        let is_nearly_full = is_nearly_full || store.is_share_nearly_used(size);
         let current = StorePressure { has_evicted, is_nearly_full, largest_policy };
-        if pressure.lock().replace(current.clone()).as_ref() != Some(&current) {
+        if !has_evicted && !is_nearly_full {
+            pressure.lock().take();
+        } else if pressure.lock().replace(current.clone()).as_ref() != Some(&current) {
             warn!("{current}");
         }
         time::sleep(MEASUREMENT_INTERVAL).await;
     }
 }
 
-/// The policy whose groups take the most space.
+/// The most space that the groups of a policy take, and that policy.
 async fn largest_of(
     store: &Store,
     policies: &BTreeMap<String, BTreeSet<u32>>,
-) -> Result<Option<String>, StoreError> {
+) -> Result<(u64, Option<String>), StoreError> {
     let mut largest = (0, None);
     for (policy, groups) in policies {
         let mut size = 0;
@@ -113,5 +121,5 @@ async fn largest_of(
             largest = (size, Some(policy.clone()));
         }
     }
-    Ok(largest.1)
+    Ok(largest)
 }

@@ -194,7 +194,7 @@ impl LimiterControl {
             }),
         );
         match self.limiter.store().fill() {
-            Some(StoreFill::Bytes { used, max }) => {
+            Some(StoreFill::Bytes { used, max, .. }) => {
                 out.gauge("tidegate_store_used_bytes", "Redis memory usage", used);
                 out.gauge("tidegate_store_max_bytes", "Redis memory limit", max);
             }

@@ -63,6 +63,12 @@ pub(crate) async fn check(args: &StoreCheck) -> Result<Exit, CliError> {
     }
 
     let (summary, exit) = match report.working_limits() {
+        // Most deployments have no billed limits, so this is no failure.
+        WorkingLimits::All if report.refuses_billed_limits => (
+            "Limits work, except billed ones: a new deployment in a single region refuses to start with them. \
+             Set `appendonly yes` in Redis, or `store.allow_volatile = true`.",
+            Exit::Done,
+        ),
         WorkingLimits::All => ("All limits work.", Exit::Done),
         WorkingLimits::Some => ("Some limits do not work.", Exit::No),
         WorkingLimits::None => ("No limit works.", Exit::Unreachable),

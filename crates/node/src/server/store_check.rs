@@ -13,7 +13,7 @@ use tidegate_core::{
 use tidegate_limiter::{
     CheckError, CheckRequest, Limiter, LimiterError, RateLimiter as _,
     config::StoreBackend,
-    internal::{LimiterSettings, MAX_CALL, connect_and_measure},
+    internal::{LimiterSettings, MAX_CALL, connect_and_measure, refuses_billed_limits},
     telemetry::Metrics,
 };
 use tidegate_store::{RedisStore, Store, StoreClaim, StoreError, StoreWarning};
@@ -103,8 +103,10 @@ pub struct StoreFinding {
 pub struct StoreReport {
     /// One finding per probe. Probing stops early if basic checks fail.
     pub findings: Vec<StoreFinding>,
-    /// Settings that put counts at risk. All limits work despite them.
+    /// Settings that put counts at risk.
     pub warnings: Vec<StoreWarning>,
+    /// Whether a node would refuse to start with a billed limit, because a crash of this store would lose it.
+    pub refuses_billed_limits: bool,
 }
 
 impl StoreReport {
@@ -223,6 +225,8 @@ impl Probes<'_> {
         report.add("lost counts", Limits::Some, Ok(self.losses().to_owned()));
         report.add("strict", Limits::Some, self.recovery_state().await);
         report.warnings = self.store.warnings();
+        report.refuses_billed_limits = report.warnings.contains(&StoreWarning::NoPersistence)
+            && refuses_billed_limits(&self.config.limiter).await.is_ok_and(|refuses| refuses);
         #[cfg(feature = "webhooks")]
         report.add("webhooks", Limits::All, self.webhooks().await);
         // Runs last because it takes one round trip per shard.

@@ -95,6 +95,16 @@ impl RedisStore {
         })
     }
 
+    /// The bytes that a group may take, if a server evicts.
+    pub(crate) fn share_when_evicting(&self) -> Option<u64> {
+        let evicts = |shard: &StoreShard| {
+            let memory = *self.shards[shard.index()].memory.lock();
+            memory.is_some_and(|it| matches!(it.fill, StoreFill::Bytes { evicts: true, .. }))
+        };
+        let shards = self.all_shards().filter(evicts);
+        shards.map(|shard| self.allowance_of_hash(shard) * PARTS).min()
+    }
+
     /// The fill of a caller's server, and the number of servers if all were like it.
     pub(crate) fn fill_around(&self, caller: Caller) -> Option<(StoreFill, u64)> {
         let shard = StoreShard::of(caller, self.shards.len());

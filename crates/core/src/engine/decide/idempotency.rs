@@ -2,6 +2,7 @@
 //! store, since they are recorded nowhere else.
 
 use alloc::boxed::Box;
+use core::mem;
 
 use super::CheckPlan;
 use crate::{
@@ -11,7 +12,7 @@ use crate::{
     memory,
     node_tables::{FairTable, Standing},
     policy::Costs,
-    store::{Idempotency, IdempotencyRecord, RequestId},
+    store::{Idempotency, IdempotencyRecord, RequestId, StoreCommand},
     time::{Micros, MonoTime, StoreTime},
 };
 
@@ -21,6 +22,21 @@ const MAX_LOCAL_DECISIONS: usize = 8_192;
 const SHARDS: usize = 64;
 /// The slots that each lookup searches for expired decisions.
 const SWEEP_SLOTS: u32 = 4;
+
+impl PendingCheck {
+    /// Has the store remember this check's key only for `ttl`. Call this before sending its `command`.
+    pub fn shorten_key(&mut self, command: &mut StoreCommand, ttl: Micros) {
+        if let Some(idempotency) = &mut self.idempotency {
+            self.full_key_ttl = mem::replace(&mut idempotency.ttl, ttl);
+            command.idempotency = self.idempotency;
+        }
+    }
+
+    /// The check's key with its full lifetime, for a decision that the store has not made.
+    pub(crate) fn full_idempotency(&self) -> Option<Idempotency> {
+        self.idempotency.map(|key| Idempotency { ttl: key.ttl.max(self.full_key_ttl), ..key })
+    }
+}
 
 /// One shard of cached decisions, keyed by request ID.
 #[derive(Debug, Default)]
@@ -81,7 +97,7 @@ impl<G: GuardFamily> LocalDecisions<G> {
         pending: &PendingCheck,
         respond: impl FnOnce() -> Option<Decision>,
     ) -> Option<Decision> {
-        let idempotency = pending.idempotency.filter(|_| pending.purpose == Purpose::Charge);
+        let idempotency = pending.full_idempotency().filter(|_| pending.purpose == Purpose::Charge);
         let Some(idempotency) = idempotency else { return respond() };
         // Holding the lock gives concurrent requests with the same key the same decision.
         self.part_of(&idempotency.id).with(|table| {

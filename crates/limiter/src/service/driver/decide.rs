@@ -1,6 +1,11 @@
 //! The check path: plan, run one store transaction, complete. The fallback for a missed deadline comes last.
 
-use std::{ops::ControlFlow, pin::pin, sync::Arc, time::Duration};
+use std::{
+    ops::ControlFlow,
+    pin::pin,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use parking_lot::Mutex;
 use tidegate_core::{
@@ -11,7 +16,7 @@ use tidegate_core::{
     ids::Secret,
     store::{StoreCommand, StoreReply, can_coalesce},
     store_guard::{CallTerms, Deadline, Flow, StoreFailure},
-    time::MonoTime,
+    time::{Micros, MonoTime},
 };
 use tidegate_store::{CallStatus, Store, StoreError};
 use tokio::time::{self, Instant};
@@ -82,6 +87,7 @@ impl Limiter {
         batch: Option<&ShedFlows>,
         deadline: Deadline,
         early: &TimeoutRace,
+        key_ttl: &OnceLock<Micros>,
     ) -> Result<CheckOutcome, CheckError> {
         let decided = |decision| Ok(CheckOutcome::Decided(Ok(decision)));
         let inner = &self.0;
@@ -95,6 +101,9 @@ impl Limiter {
             ControlFlow::Break(decision) => return decided(decision),
             ControlFlow::Continue(call) => call,
         };
+        if let Some(idempotency) = &command.idempotency {
+            key_ttl.get_or_init(|| idempotency.ttl);
+        }
         // The span ends when the store responds or the client gets a fallback decision.
         let _waiting = check.span.and_then(|span| span::of_store(span, &inner.store));
         pending.allow_early_decision(early.clone());
@@ -138,7 +147,7 @@ impl Limiter {
 
         error!("a check failed unexpectedly; falling back to on_store_failure");
         let error = StoreError::new(StoreFailure::Broken, "a check broke".into());
-        decided(match self.plan_again(check)? {
+        decided(match self.plan_again(check, key_ttl)? {
             ControlFlow::Continue(pending) => inner.without_store(pending, error),
             ControlFlow::Break(decision) => (decision, None),
         })
@@ -156,12 +165,12 @@ impl Limiter {
         if let Some(limit) = limits.undated.filter(|_| purpose == Purpose::Charge) {
             inner.metrics.missing_anchor(limit);
         }
-        let idempotency_key =
-            options.idempotency_key.filter(|_| inner.has_space_for_key(now, &limits));
-        let options = &CheckOptions { idempotency_key, ..*options };
         let plan = inner.engine.plan_limits(limits, secret, now, subjects, purpose, options);
         let decision = match plan {
-            CheckPlan::Send(command, pending) if self.has_started() => {
+            CheckPlan::Send(mut command, mut pending) if self.has_started() => {
+                if command.idempotency.is_some() && purpose == Purpose::Charge {
+                    inner.budget_key(now, &mut command, &mut pending);
+                }
                 return Ok(ControlFlow::Continue((command, pending)));
             }
             CheckPlan::Send(command, pending) => {
@@ -282,16 +291,16 @@ impl Limiter {
         batch: Option<&ShedFlows>,
         deadline: Duration,
     ) -> Result<LimiterDecision, CheckError> {
-        let early = TimeoutRace::default();
+        let (early, key_ttl) = (TimeoutRace::default(), OnceLock::new());
         let deadline = self.0.deadline_from(check.now, deadline);
-        let deciding = self.decide_by_redis(check, batch, deadline, &early);
+        let deciding = self.decide_by_redis(check, batch, deadline, &early, &key_ttl);
         let mut deciding = pin!(deciding);
         let mut deadline = self.0.clock.timer_at(deadline.reply_by);
         let outcome = loop {
             if let Ok(outcome) = time::timeout_at(deadline, deciding.as_mut()).await {
                 break outcome?;
             }
-            if let Some(result) = self.decide_early(check, &early) {
+            if let Some(result) = self.decide_early(check, &early, &key_ttl) {
                 self.0.metrics.store_failed(StoreFailure::Timeout);
                 return result;
             }
@@ -301,7 +310,7 @@ impl Limiter {
         match outcome {
             CheckOutcome::Decided(result) => result,
             CheckOutcome::TimedOut(_guard) => {
-                self.decide_early(check, &early).expect("the guard holds back the reply")
+                self.decide_early(check, &early, &key_ttl).expect("the guard holds back the reply")
             }
         }
     }
@@ -312,9 +321,10 @@ impl Limiter {
         &self,
         check: &IncomingCheck<'_>,
         early: &TimeoutRace,
+        key_ttl: &OnceLock<Micros>,
     ) -> Option<Result<LimiterDecision, CheckError>> {
         let inner = &self.0;
-        let result = match self.plan_again(check) {
+        let result = match self.plan_again(check, key_ttl) {
             Ok(ControlFlow::Continue(pending)) => {
                 let decision = inner.engine.decide_early(inner.clock.now(), &pending, early)?;
                 inner.wake_tasks();
@@ -327,17 +337,24 @@ impl Limiter {
         early.claim(allowed).then_some(result)
     }
 
-    /// Plans a second pending check for the fallback decision, because the store call owns the first.
+    /// Plans a second pending check for the fallback decision, because the store call owns the first. `key_ttl` is the
+    /// lifetime with which that has sent its idempotency key.
     fn plan_again(
         &self,
         check: &IncomingCheck<'_>,
+        key_ttl: &OnceLock<Micros>,
     ) -> Result<ControlFlow<Decision, PendingCheck>, CheckError> {
         let IncomingCheck { subjects, purpose, options, .. } = *check;
         let policies = self.policies();
         let now = self.0.clock.now();
 
         match self.0.engine.plan_with(&policies, &self.secret(), now, subjects, purpose, options)? {
-            CheckPlan::Send(_, pending) => Ok(ControlFlow::Continue(pending)),
+            CheckPlan::Send(mut command, mut pending) => {
+                if let Some(ttl) = key_ttl.get() {
+                    pending.shorten_key(&mut command, *ttl);
+                }
+                Ok(ControlFlow::Continue(pending))
+            }
             CheckPlan::Unmatched | CheckPlan::Unlimited => {
                 Ok(ControlFlow::Break(Decision::unlimited()))
             }

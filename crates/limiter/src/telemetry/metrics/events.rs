@@ -57,7 +57,7 @@ pub(crate) struct EventCounters {
     /// Checks that no policy applied to.
     pub(crate) unmatched: Counter,
     /// Checks whose idempotency key did not fit in the store.
-    pub(crate) ignored_keys: Counter,
+    pub(crate) shortened_keys: Counter,
     /// Checks that shared one call to the store (request coalescing).
     pub(crate) coalesced: Counter,
     /// Checks under a `wait` that needed units from another region, by whether they were allowed.
@@ -141,8 +141,8 @@ impl EventCounters {
         );
         out.counter(
             "tidegate_ignored_idempotency_keys",
-            "Checks whose idempotency key was ignored, because their policy's keys have filled their share of the store",
-            self.ignored_keys.get(),
+            "Checks whose idempotency key is ignored before `store.idempotency_ttl` has passed, because the store is short of memory",
+            self.shortened_keys.get(),
         );
         out.counter(
             "tidegate_coalesced_checks",

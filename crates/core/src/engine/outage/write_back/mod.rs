@@ -244,7 +244,10 @@ impl<G: GuardFamily> WriteBack<G> {
     ) -> bool {
         let cluster = self.node.cluster_time(now);
         let mut sums = self.of_check(cluster, pending, passes);
-        let idempotency = pending.idempotency.filter(|_| self.can_stand_in(&sums, pending));
+        // If the store has charged the check, it keeps the key only as long as that command said.
+        let idempotency =
+            if may_be_charged { pending.idempotency } else { pending.full_idempotency() };
+        let idempotency = idempotency.filter(|_| self.can_stand_in(&sums, pending));
         let max_batches = if may_be_charged { MAX_BATCHES_IN_DOUBT } else { MAX_KEYED_BATCHES };
 
         self.queue.with(|queue| {
