@@ -3,7 +3,7 @@
 //! Each key is restricted to its own algorithm family, so a public key can never be used as an HMAC secret.
 
 use jsonwebtoken::{
-    Algorithm, AlgorithmFamily, DecodingKey, DecodingKeyKind, Header, Validation,
+    Algorithm, AlgorithmFamily, DecodingKey, DecodingKeyKind,
     jwk::{AlgorithmParameters, Jwk, PublicKeyUse},
 };
 use serde::Deserialize;
@@ -13,10 +13,9 @@ use x509_parser::{
     public_key::PublicKey, x509::SubjectPublicKeyInfo,
 };
 
+use super::token::{SignedToken, algorithm_named};
 use crate::config::JwtConfig;
 
-/// The tolerated clock skew between the issuer and this node.
-pub(super) const LEEWAY_SECONDS: u64 = 60;
 /// The maximum number of keys per file. Keys without a `kid` are tried in turn.
 const MAX_KEYS: usize = 32;
 /// The minimum RSA modulus size, in bytes (2048 bits).
@@ -63,19 +62,19 @@ pub enum KeyError {
     WeakSecret(usize),
 }
 
-/// A key and the validation rules for its tokens.
+/// A key and the algorithms that it may be used with.
 pub(super) struct VerificationKey {
     /// The key ID (`kid`). A key without one is tried for every token.
     id: Option<String>,
     pub(super) key: DecodingKey,
-    pub(super) validation: Validation,
+    algorithms: Vec<Algorithm>,
 }
 
 impl VerificationKey {
-    /// Whether a token with this header may be signed by this key.
-    pub(super) fn is_for(&self, header: &Header) -> bool {
-        let is_named = self.id.is_none() || self.id == header.kid;
-        is_named && self.validation.algorithms.contains(&header.alg)
+    /// Whether a token may be signed by this key.
+    pub(super) fn is_for(&self, token: &SignedToken<'_>) -> bool {
+        let is_named = self.id.is_none() || self.id == token.key_id;
+        is_named && self.algorithms.contains(&token.algorithm)
     }
 }
 
@@ -123,8 +122,7 @@ pub(super) fn parse(
         });
         if !algorithms.is_empty() {
             check_strength(&found.key)?;
-            let validation = validation(algorithms, settings);
-            keys.push(VerificationKey { id: found.id, key: found.key, validation });
+            keys.push(VerificationKey { id: found.id, key: found.key, algorithms });
         }
     }
     if keys.is_empty() {
@@ -153,13 +151,13 @@ fn jwks_keys(content: &[u8]) -> Result<Vec<FileKey>, KeyError> {
     })?;
     let mut keys = Vec::new();
     for (index, value) in file.keys.into_iter().enumerate() {
+        let algorithm = value["alg"].as_str().map(|name| algorithm_named(name).ok_or(()));
+        let Ok(algorithm) = algorithm.transpose() else { continue };
         let Ok(jwk) = serde_json::from_value::<Jwk>(value) else { continue };
         let is_unknown = matches!(jwk.algorithm, AlgorithmParameters::Other(_));
         if is_unknown || jwk.common.public_key_use == Some(PublicKeyUse::Encryption) {
             continue;
         }
-        let algorithm = jwk.common.key_algorithm.map(|name| name.to_string().parse::<Algorithm>());
-        let Ok(algorithm) = algorithm.transpose() else { continue };
         let key = DecodingKey::from_jwk(&jwk).map_err(|_| KeyError::InvalidBase64(index + 1))?;
         let key = match key.kind() {
             DecodingKeyKind::RsaModulusExponent { n, e } => rsa_key(n, e),
@@ -245,26 +243,4 @@ fn check_strength(key: &DecodingKey) -> Result<(), KeyError> {
         }
         _ => Ok(()),
     }
-}
-
-/// Builds the claim validation rules.
-fn validation(algorithms: Vec<Algorithm>, settings: &JwtConfig) -> Validation {
-    let mut validation = Validation {
-        algorithms,
-        leeway: LEEWAY_SECONDS,
-        validate_nbf: true,
-        ..Validation::default()
-    };
-    let mut required = vec!["exp"];
-    if let Some(issuer) = &settings.issuer {
-        validation.set_issuer(&[issuer]);
-        required.push("iss");
-    }
-    validation.validate_aud = settings.audience.is_some();
-    if let Some(audience) = &settings.audience {
-        validation.set_audience(&[audience]);
-        required.push("aud");
-    }
-    validation.set_required_spec_claims(&required);
-    validation
 }

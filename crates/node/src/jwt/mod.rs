@@ -8,20 +8,18 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use jsonwebtoken::{
-    decode, decode_header,
-    errors::{Error, ErrorKind},
-};
 use serde_json::Value;
 use tidegate_system::clock;
 
 use crate::config::JwtConfig;
 
 use cache::{CachedToken, TokenCache};
-use keys::{LEEWAY_SECONDS, VerificationKey};
+use keys::VerificationKey;
+use token::SignedToken;
 
 pub use keys::KeyError;
 pub(crate) use spelling::{is_noncanonical, token_in};
+pub(crate) use token::algorithm_named;
 
 mod cache;
 mod keys;
@@ -31,6 +29,7 @@ mod spelling;
 pub(crate) mod test_tokens;
 #[cfg(test)]
 mod tests;
+mod token;
 
 /// The maximum key file size.
 const MAX_FILE_BYTES: u64 = 1 << 20;
@@ -76,22 +75,6 @@ pub enum TokenError {
     /// The audience does not match.
     #[error("its `aud` is not `identity.jwt.audience`")]
     WrongAudience,
-}
-
-impl From<Error> for TokenError {
-    fn from(error: Error) -> Self {
-        match error.kind() {
-            ErrorKind::ExpiredSignature => Self::Expired,
-            ErrorKind::ImmatureSignature => Self::NotYetValid,
-            ErrorKind::InvalidSignature => Self::WrongSignature,
-            ErrorKind::MissingRequiredClaim(_) | ErrorKind::InvalidClaimFormat(_) => {
-                Self::MissingClaim
-            }
-            ErrorKind::InvalidIssuer => Self::WrongIssuer,
-            ErrorKind::InvalidAudience => Self::WrongAudience,
-            _ => Self::Malformed,
-        }
-    }
 }
 
 /// Verifies tokens against a reloadable key file.
@@ -141,10 +124,10 @@ impl TokenVerifier {
         let values = match key_set.cache.get(fingerprint, now) {
             Some(values) => values,
             None => {
-                let claims = key_set.verified_claims(token)?;
+                let claims = key_set.signed_claims(token)?;
+                let valid_until = token::validate(&claims, &self.settings, now)?;
                 let texts = self.settings.claims.iter().map(|it| text_of(&claims, &it.claim));
                 let values: Arc<[_]> = texts.collect();
-                let valid_until = expiry(&claims).saturating_add(LEEWAY_SECONDS);
                 key_set
                     .cache
                     .insert(fingerprint, CachedToken { valid_until, values: values.clone() });
@@ -166,18 +149,12 @@ impl KeySet {
         Ok(Self { content, keys, cache: TokenCache::new(rand::random()) })
     }
 
-    /// Validates the signature, validity period, issuer and audience, and returns the claims.
-    fn verified_claims(&self, token: &str) -> Result<Value, TokenError> {
-        let header = decode_header(token)?;
-        // Names extensions that a reader must understand (RFC 7515, 4.1.11). None are supported.
-        if header.crit.is_some() {
-            return Err(TokenError::Malformed);
-        }
+    /// Verifies the signature, and returns the claims.
+    fn signed_claims(&self, token: &str) -> Result<Value, TokenError> {
+        let token = SignedToken::parse(token).ok_or(TokenError::Malformed)?;
         let mut result = Err(TokenError::UnknownKey);
-        for key in self.keys.iter().filter(|key| key.is_for(&header)) {
-            result = decode(token, &key.key, &key.validation)
-                .map(|token| token.claims)
-                .map_err(TokenError::from);
+        for key in self.keys.iter().filter(|key| key.is_for(&token)) {
+            result = token.claims_signed_by(&key.key);
             // Keys without a `kid` are tried one after the other.
             if result != Err(TokenError::WrongSignature) {
                 break;
@@ -195,11 +172,6 @@ fn read(path: &Path) -> Result<Vec<u8>, KeyFileError> {
         return Err(KeyFileError::TooLarge(path.into()));
     }
     Ok(content)
-}
-
-/// When a verified token expires, in seconds since 1970.
-fn expiry(claims: &Value) -> u64 {
-    claims["exp"].as_f64().unwrap_or_default().round() as u64
 }
 
 /// The value of a claim as text; `None` if it is missing, empty, or neither text, number nor boolean.

@@ -43,7 +43,7 @@ impl TestKey {
         let pair = match algorithm {
             "ES256" => KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256),
             "ES384" => KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384),
-            "EdDSA" => KeyPair::generate_for(&PKCS_ED25519),
+            "EdDSA" | "Ed25519" => KeyPair::generate_for(&PKCS_ED25519),
             _ => KeyPair::try_from(RSA_KEY),
         };
         Self { algorithm, pair: pair.unwrap() }
@@ -69,7 +69,7 @@ impl TestKey {
         match self.algorithm {
             "ES256" => on_curve("P-256"),
             "ES384" => on_curve("P-384"),
-            "EdDSA" => {
+            "EdDSA" | "Ed25519" => {
                 json!({"kty": "OKP", "kid": id, "crv": "Ed25519", "x": base64url(public)})
             }
             _ => {
@@ -90,7 +90,7 @@ impl TestKey {
         let padding: &dyn signature::RsaEncoding = match self.algorithm {
             "ES256" => return by_curve(&signature::ECDSA_P256_SHA256_FIXED_SIGNING),
             "ES384" => return by_curve(&signature::ECDSA_P384_SHA384_FIXED_SIGNING),
-            "EdDSA" => {
+            "EdDSA" | "Ed25519" => {
                 let pair = Ed25519KeyPair::from_pkcs8_maybe_unchecked(key).unwrap();
                 return pair.sign(message).as_ref().to_vec();
             }

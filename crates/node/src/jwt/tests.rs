@@ -86,6 +86,28 @@ fn verifies_every_algorithm() {
     assert_eq!(JwtTest::new(jwks(&[secret]), |_| {}).user(&hs256(ANN)).as_deref(), Ok("user=ann"));
 }
 
+#[test]
+fn both_names_of_ed25519_are_one_algorithm() {
+    const NAMES: [&str; 2] = ["Ed25519", "EdDSA"];
+    let mut key = TestKey::new("Ed25519");
+    for (in_key, in_setting) in NAMES.into_iter().flat_map(|a| NAMES.map(|b| (a, b))) {
+        let mut jwk = key.public_jwk("k");
+        jwk["alg"] = in_key.into();
+        let config = format!("[identity.jwt]\nkeys = 'keys'\nalgorithms = ['{in_setting}']");
+        let config = crate::config::NodeConfig::parse(&config, Path::new("")).unwrap();
+        let algorithms = config.identity.jwt.unwrap().algorithms;
+        let test = JwtTest::new(jwks(&[jwk]), |settings| settings.algorithms = algorithms);
+
+        for in_token in NAMES {
+            key.algorithm = in_token;
+            assert_eq!(test.user(&key.token("k", ANN)).as_deref(), Ok("user=ann"));
+            assert_eq!(test.user(&key.token("k", r#"{"exp":1}"#)), Err(TokenError::Expired));
+            let forged = TestKey::new(in_token).token("k", ANN);
+            assert_eq!(test.user(&forged), Err(TokenError::WrongSignature));
+        }
+    }
+}
+
 /// Some issuers publish their keys as certificates.
 #[test]
 fn accepts_certificate_and_rejects_private_key() {

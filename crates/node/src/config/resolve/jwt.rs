@@ -5,7 +5,10 @@ use tidegate_limiter::config::{Resolver, raw::SpannedText};
 use toml::Spanned;
 
 use super::identity::HeaderPurpose;
-use crate::config::{AttributeClaim, JwtConfig, raw::JwtTable};
+use crate::{
+    config::{AttributeClaim, JwtConfig, raw::JwtTable},
+    jwt::algorithm_named,
+};
 
 /// The default token header.
 const HEADER: &str = "Authorization";
@@ -71,10 +74,10 @@ pub(super) fn read_jwt(
 
 fn read_algorithms(resolver: &mut Resolver<'_>, written: &[SpannedText]) -> Option<Vec<Algorithm>> {
     const EXPECTED: &str = "is not supported: write HS256, HS384, HS512, RS256, RS384, RS512, PS256, PS384, PS512, \
-                            ES256, ES384 or EdDSA";
+                            ES256, ES384, Ed25519 or EdDSA";
     let algorithms = written.iter().map(|name| {
-        let algorithm = name.get_ref().parse();
-        let algorithm = algorithm.map_err(|_| format!("{:?} {EXPECTED}", name.get_ref()));
+        let algorithm = algorithm_named(name.get_ref());
+        let algorithm = algorithm.ok_or_else(|| format!("{:?} {EXPECTED}", name.get_ref()));
         resolver.taken("identity.jwt.algorithms", name, algorithm)
     });
     // All names are read first, so that every problem is recorded.
