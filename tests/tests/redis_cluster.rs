@@ -332,3 +332,35 @@ async fn non_cluster_server_keeps_node_unready() {
     .await;
     served.stop().await;
 }
+
+/// In each case, the server can be reached in only one of the two ways that it announces.
+#[tokio::test]
+async fn dials_the_preferred_endpoint() {
+    for (preferred, address, name, permission) in [
+        ("hostname", "127.0.0.9", "localhost", "+cluster|slots"),
+        ("ip", "127.0.0.1", "127.0.0.9", "+cluster|slots"),
+        ("hostname", "127.0.0.1", "127.0.0.9", "-cluster|slots"),
+    ] {
+        // Such a host name is a loopback address on which the server does not listen, and needs no DNS.
+        let options = format!(
+            "--cluster-preferred-endpoint-type {preferred} --cluster-announce-ip {address} \
+             --cluster-announce-hostname {name}"
+        );
+        let redis = RedisCluster::start_with(1, 0, &options.split(' ').collect::<Vec<_>>()).await;
+        redis.command::<()>(0, &["ACL", "SETUSER", "default", permission]).await;
+        let site = Site::new(POLICIES);
+        let spec = site.spec("eu", "eu-0");
+        let store = store_with_long_timeout(&redis.url());
+        let served = site.serve(&spec, &site.config_alone(&spec, &store));
+        served.node.ready(SOON).await;
+
+        // The policy fails closed, so only Redis can allow a check.
+        eventually(SOON, &options, async || {
+            let headers = [("X-API-Key", "k")];
+            let response = served.node.request(Method::GET, "/v1/authorize", &headers, "").await;
+            ensure(response.status == 200, || served.process.log())
+        })
+        .await;
+        served.stop().await;
+    }
+}

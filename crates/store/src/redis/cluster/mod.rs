@@ -26,6 +26,7 @@ pub(super) use slot_map::{SLOTS, slot_of};
 
 mod monitor;
 mod redirect;
+mod report;
 mod slot_map;
 
 /// The maximum number of attempts per command. Two redirections are normal during a slot migration; later attempts back

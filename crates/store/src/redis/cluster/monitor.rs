@@ -12,7 +12,8 @@ use tracing::warn;
 
 use super::{
     super::{RedisStore, address::ServerLocator, probe::PROBE_EVERY},
-    Address, ClusterRouter, RedisConnection, Routes, Server, SlotMap, StoreError,
+    Address, ClusterRouter, Routes, Server, SlotMap, StoreError,
+    report::{ClusterReport, QUERY_TIMEOUT},
     slot_map::MAX_PRIMARIES,
 };
 
@@ -22,8 +23,6 @@ const POLLS_PER_QUERY: u32 = 4;
 const QUERY_INTERVAL: Duration = Duration::from_millis(20);
 /// The number of servers to query at once. A partitioned server reports a stale map, which the others correct.
 const MAX_QUERIED: usize = 3;
-/// The connect and response timeout for each server.
-const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A primary that needs probes.
 type NewPrimary = (Address, Arc<Server>);
@@ -54,6 +53,7 @@ impl ClusterRouter {
         every.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut looks = 0_u32;
         let mut logged = None;
+        let mut named = false;
         loop {
             let is_woken = tokio::select! {
                 () = self.stale.notified() => true,
@@ -63,7 +63,7 @@ impl ClusterRouter {
             if !is_woken && self.is_whole() && !looks.is_multiple_of(POLLS_PER_QUERY) {
                 continue;
             }
-            match self.fetch_slot_map(looks as usize).await {
+            match self.fetch_slot_map(looks as usize, &mut named).await {
                 Ok(map) => {
                     self.last_error.store(None);
                     logged = None;
@@ -86,8 +86,9 @@ impl ClusterRouter {
         routes.map.uncovered() == 0 && routes.primaries.iter().all(|p| p.is_reachable())
     }
 
-    /// Queries a few connected servers, falling back to the seeds if none responds.
-    async fn fetch_slot_map(&self, turn: usize) -> Result<SlotMap, StoreError> {
+    /// Queries a few connected servers, falling back to the seeds if none responds. `named` tracks whether servers are
+    /// dialed by host name.
+    async fn fetch_slot_map(&self, turn: usize, named: &mut bool) -> Result<SlotMap, StoreError> {
         let routes = self.routes.load_full();
         let links =
             routes.map.primaries.iter().zip(&routes.primaries).filter_map(|(primary, server)| {
@@ -97,10 +98,16 @@ impl ClusterRouter {
         let first = turn.checked_rem(links.len()).unwrap_or(0);
         let queries = links.iter().cycle().skip(first).take(MAX_QUERIED.min(links.len()));
         let queries: Vec<_> = queries
-            .map(|(address, link)| nodes((*address).clone(), link.connection.clone()))
+            .map(|(address, link)| {
+                ClusterReport::query(
+                    (*address).clone(),
+                    link.connection.clone(),
+                    self.seeds.are_named(),
+                )
+            })
             .collect();
         let reports: Vec<_> = join_all(queries).await.into_iter().flatten().collect();
-        if let Some(map) = SlotMap::merged(&reports, self.seeds.are_named()) {
+        if let Some(map) = merge(reports, named) {
             return Ok(map);
         }
         let seeds = self.seeds.addresses.iter();
@@ -108,16 +115,16 @@ impl ClusterRouter {
         let (reports, errors): (Vec<_>, Vec<_>) =
             join_all(queries).await.into_iter().partition(Result::is_ok);
         let reports: Vec<_> = reports.into_iter().flatten().collect();
-        SlotMap::merged(&reports, self.seeds.are_named()).ok_or_else(|| {
+        merge(reports, named).ok_or_else(|| {
             StoreError::without_connection(errors.into_iter().filter_map(Result::err))
         })
     }
 
     /// Queries a seed server from the URL over a dedicated connection.
-    async fn query_seed(&self, host: &str, port: u16) -> Result<(Address, String), StoreError> {
+    async fn query_seed(&self, host: &str, port: u16) -> Result<ClusterReport, StoreError> {
         let query = async {
             let connection = self.seeds.server(host, port).connect(0, QUERY_TIMEOUT).await?;
-            nodes(Address::new(host, port), connection).await
+            ClusterReport::query(Address::new(host, port), connection, self.seeds.are_named()).await
         };
         query.await.map_err(|mut error| {
             if error.kind == StoreFailure::Rejected {
@@ -159,14 +166,13 @@ impl ClusterRouter {
     }
 }
 
-/// Runs `CLUSTER NODES` and returns the server's address with the output.
-async fn nodes(
-    address: Address,
-    mut connection: RedisConnection,
-) -> Result<(Address, String), StoreError> {
-    let mut query = redis::cmd("CLUSTER");
-    let response =
-        time::timeout(QUERY_TIMEOUT, query.arg("NODES").query_async(&mut connection)).await;
-    let response = response.map_err(|_| StoreFailure::Timeout)?;
-    Ok((address, response.map_err(|error| StoreError::from_redis(&error))?))
+/// Merges the reports. `named` follows their preference only if they agree, so that it does not flap while the servers
+/// are reconfigured one by one.
+fn merge(reports: Vec<ClusterReport>, named: &mut bool) -> Option<SlotMap> {
+    let preferred = reports.first()?.prefers_names;
+    if reports.iter().all(|report| report.prefers_names == preferred) {
+        *named = preferred;
+    }
+    let reports: Vec<_> = reports.into_iter().map(|it| (it.sent_by, it.nodes)).collect();
+    SlotMap::merged(&reports, *named)
 }

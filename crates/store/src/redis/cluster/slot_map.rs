@@ -111,16 +111,24 @@ impl<'a> NodeLine<'a> {
             headroom = headroom.saturating_sub(range.len());
             fits
         });
-        let (address, more) = endpoint.split_once(',').unwrap_or((endpoint, ""));
-        let by_address = Address::parse(address.split('@').next()?, sent_by)?;
-        let name = more.split(',').next().filter(|name| is_host(name));
-        let by_name = name.map(|name| Address::new(name, by_address.port));
+        let by_address = Address::parse(endpoint.split(['@', ',']).next()?, sent_by)?;
+        let by_name = host_name(endpoint).map(|name| Address::new(name, by_address.port));
         let server = match by_name {
             Some(name) if named => PrimaryServer { address: name, alias: Some(by_address) },
             alias => PrimaryServer { address: by_address, alias },
         };
         Some(Self { id, server, epoch, slots: slots.collect() })
     }
+}
+
+/// The host name in `ip:port@bus,hostname`.
+fn host_name(endpoint: &str) -> Option<&str> {
+    endpoint.split(',').nth(1).filter(|name| is_host(name))
+}
+
+/// The host names that servers announce in the output of `CLUSTER NODES`.
+pub(super) fn host_names(nodes: &str) -> impl Iterator<Item = &str> {
+    nodes.lines().filter_map(|line| host_name(line.split_ascii_whitespace().nth(1)?))
 }
 
 impl SlotMap {
