@@ -12,7 +12,11 @@ use std::{
     time::Duration,
 };
 
-use axum::{Router, extract::State, http::HeaderMap};
+use axum::{
+    Router,
+    extract::{DefaultBodyLimit, State},
+    http::HeaderMap,
+};
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use futures_util::future::join_all;
 use hyper::{Method, StatusCode};
@@ -146,8 +150,14 @@ impl Fixture {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let receiver_port = listener.local_addr().expect("it is bound").port();
         tokio::spawn(
-            axum::serve(listener, Router::new().fallback(receive).with_state(receiver.clone()))
-                .into_future(),
+            axum::serve(
+                listener,
+                Router::new()
+                    .fallback(receive)
+                    .layer(DefaultBodyLimit::disable())
+                    .with_state(receiver.clone()),
+            )
+            .into_future(),
         );
         let store = redis_store(&redis.url(), "timeout = '2s'\nbreaker.p95 = 'off'");
         (Self { site, store, receiver, receiver_port, client: HttpClient::default() }, redis)
@@ -527,6 +537,41 @@ async fn a_queue_is_bounded_in_number_age_and_size() {
     .await;
     assert!(!fixture.receiver.taken.lock().contains(&"github-0".into()));
     assert_eq!(fixture.post(node.spec.cluster, "github", 0, SECRET).await, 202);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn forwards_the_largest_delivery_from_github() {
+    const LARGEST: usize = 25 << 20;
+    let (fixture, _redis) = Fixture::new("policy = []").await;
+    let node = fixture.start("one", &format!("max_body_bytes = {LARGEST}")).await;
+
+    let body = "x".repeat(LARGEST);
+    assert_eq!(fixture.post_body(node.spec.cluster, "github", "github-1", body, SECRET).await, 202);
+
+    // The receiver verifies the signature, so the body is whole.
+    fixture.wait_for_deliveries(&[1]).await;
+    assert_eq!(node.wait_for_queue(0, 0).await["bytes"], 0);
+    assert_eq!(fixture.receiver.attempts.load(Relaxed), 1);
+}
+
+#[tokio::test]
+async fn the_age_of_a_queue_follows_its_first_delivery() {
+    let (fixture, _redis) = Fixture::new("policy = []").await;
+    let node = fixture.start("one", "").await;
+    let post = async |number| fixture.post(node.spec.cluster, "github", number, SECRET).await;
+    let reject =
+        |end| *fixture.receiver.rejects.lock() = Some((end, StatusCode::SERVICE_UNAVAILABLE));
+    let age = async || node.wait_for_queue(1, 0).await["oldest_ms"].as_u64().expect("a number");
+
+    reject("");
+    assert_eq!(post(1).await, 202);
+    eventually(SOON, "it ages", async || ensure(age().await > 1_000, String::new)).await;
+
+    let since = Instant::now();
+    assert_eq!(post(2).await, 202);
+    node.wait_for_queue(2, 0).await;
+    reject("2");
+    assert!(u128::from(age().await) <= since.elapsed().as_millis() + 1);
 }
 
 #[tokio::test]

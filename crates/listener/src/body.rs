@@ -284,7 +284,8 @@ async fn whole(
     max_bytes: usize,
 ) -> Result<RequestBody<'_>, HttpProblem> {
     let announced = body.size_hint().lower();
-    if announced > MAX_DRAINED_BYTES as u64 {
+    let max_read = max_bytes.max(MAX_DRAINED_BYTES);
+    if announced > max_read as u64 {
         return Err(too_large(max_bytes));
     }
     let mut permit = (announced <= max_bytes as u64).then(|| bodies.permit(max_bytes));
@@ -299,7 +300,7 @@ async fn whole(
         })?;
         let Ok(data) = frame.into_data() else { continue };
         seen = seen.saturating_add(data.len());
-        if seen > MAX_DRAINED_BYTES {
+        if seen > max_read {
             break;
         }
         let is_end = body.is_end_stream();

@@ -4,8 +4,8 @@ use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use axum::http::Uri;
 
-/// The largest value of `webhook.max_body_bytes`.
-pub const MAX_WEBHOOK_BYTES: usize = 8 << 20;
+/// The largest value of `webhook.max_body_bytes`. It covers GitHub's cap of 25 MB.
+pub const MAX_WEBHOOK_BYTES: usize = 25 << 20;
 
 /// The `[webhook]` settings. All limits apply per sender.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -10,6 +10,7 @@
 --   until    no attempt starts before this time
 --   owner    if ordered, the node that leases the whole queue up to `until`
 --   suspect  if ordered, a head delivery that keeps failing; the next attempt probes with another
+--   oldest   the first position in `waiting` when a status last read it
 local waiting, failed, ids, state, reasons, due, progress = unpack(KEYS)
 
 local MAX_REASONS = 10
@@ -284,15 +285,30 @@ function operations.release_failed(most, retries)
   return math.min(BATCH, most)
 end
 
+-- Every node asks for this once a second, and reading an entry copies its whole body, so the position is remembered.
+local function oldest_position()
+  local known = redis.call('HGET', state, 'oldest')
+  -- The sizes differ if an operator has deleted entries by hand.
+  if known and redis.call('ZSCORE', due, known) and redis.call('ZCARD', due) == redis.call('XLEN', waiting) then
+    return known
+  end
+  local entry = first(waiting)
+  if entry then
+    -- The status must not fail on a server that refuses writes.
+    redis.pcall('HSET', state, 'oldest', entry[1])
+  end
+  return entry and entry[1]
+end
+
 function operations.status()
   -- Many hosted services forbid INFO in scripts.
   local persistence = redis.pcall('INFO', 'persistence')
-  local oldest = first(waiting)
+  local oldest = oldest_position()
   return {
     redis.call('XLEN', waiting),
     redis.call('XLEN', failed),
     number('bytes'),
-    oldest and age(oldest[1]) or 0,
+    oldest and age(oldest) or 0,
     redis.call('HGET', state, 'error'),
     redis.call('LRANGE', reasons, 0, -1),
     type(persistence) == 'string' and tonumber(string.match(persistence, 'aof_enabled:(%d)') or '') or false,
