@@ -455,6 +455,51 @@ fn setup_trusts_the_gateway_and_adds_no_policy() {
 }
 
 #[test]
+fn setup_refuses_policies_that_never_match_the_gateway() {
+    let setup = |kind: &str, matches: &[&str]| {
+        let home = tempfile::tempdir().expect("a folder");
+        let dir = home.path().display();
+        let policy = |(number, conditions)| {
+            format!(
+                "[[policy]]\nname = 'p{number}'\nmatch = {{ {conditions} }}\nkey = ['ip']\n\
+                 limit = [{{ name = 'l', quota = 1000, window = '1m' }}]\n"
+            )
+        };
+        let policies: String = matches.iter().enumerate().map(policy).collect();
+        fs::write(home.path().join("given.toml"), policies).expect("writes");
+        let line = format!(
+            "setup --out {dir}/out --redis redis://r --policies {dir}/given.toml --gateway {kind}=10.0.9.1 eu=10.0.0.1"
+        );
+        let output = run(&line.split(' ').collect::<Vec<_>>());
+        let settings = fs::read_to_string(home.path().join("out/eu/node.toml")).ok();
+        if settings.is_some() {
+            let check = run(&["serve", "--check", "--config", &format!("{dir}/out/eu/node.toml")]);
+            assert_eq!(code(&check), Some(0), "{check:?}");
+        }
+        (code(&output), stderr(&output), settings)
+    };
+
+    let for_applications = ["route = '/a', tier = 'pro'", "user = '**'"];
+    for kind in ["nginx", "envoy", "haproxy", "caddy", "traefik"] {
+        let (code, error, settings) = setup(kind, &for_applications);
+        assert_eq!((code, settings), (Some(2), None), "{error}");
+        for part in [r#""p0" needs the attribute `tier`"#, "`user`", "Remove that attribute"] {
+            assert!(error.contains(part), "{error}");
+        }
+    }
+    for (kind, matches) in [
+        ("nginx", &["user = '**'", "route = '/login', method = 'POST'"][..]),
+        ("nginx", &["user = { not = '**' }"]),
+        ("envoy", &["domain = 'shop', team = '*'"]),
+    ] {
+        let (code, error, _) = setup(kind, matches);
+        assert_eq!((code, error.as_str()), (Some(0), ""), "{matches:?}");
+    }
+    let (_, error, settings) = setup("kong", &for_applications);
+    assert!(settings.expect(&error).contains(r#"tier = "X-Tier""#));
+}
+
+#[test]
 fn setup_preserves_files_and_rejects_conflicts() {
     let home = tempfile::tempdir().expect("a folder");
     let out = home.path().join("cluster");

@@ -3,8 +3,19 @@
 use std::{net::IpAddr, str::FromStr};
 
 use anyhow::{Context as _, anyhow, bail};
-use serde_json::{Value, json};
-use tidegate_core::policy::IpNetwork;
+use serde_json::json;
+use tidegate_core::policy::{IpNetwork, Policy, PolicySet};
+
+/// The attributes that every gateway's recipe sends.
+const ATTRIBUTES: [&str; 4] = ["api_key", "ip", "method", "route"];
+/// The further attributes that Kong's plugin takes from the consumer, with their headers.
+const KONG_HEADERS: [(&str, &str); 5] = [
+    ("user", "X-User-ID"),
+    ("tenant", "X-Tenant-ID"),
+    ("tier", "X-Tier"),
+    ("customer", "X-Customer"),
+    ("billing_date", "X-Billing-Date"),
+];
 
 /// The value of `--gateway`.
 #[derive(Debug, Clone)]
@@ -20,15 +31,57 @@ impl Gateway {
         self.kind == "nginx"
     }
 
-    /// The settings under `[identity]`. Their JSON is valid in both TOML and YAML.
-    pub(super) fn identity(&self) -> Vec<(&'static str, Value)> {
+    /// The attributes that this gateway sends beyond [`ATTRIBUTES`], with their headers.
+    fn own_headers(&self) -> &'static [(&'static str, &'static str)] {
+        if self.kind == "kong" { &KONG_HEADERS } else { &[] }
+    }
+
+    /// The settings under `[identity]`, in TOML if `assign` is ` = `, or in YAML if it is `: `.
+    pub(super) fn identity(&self, assign: &str) -> Vec<String> {
         let networks: Vec<_> = self.networks.iter().map(ToString::to_string).collect();
-        let mut settings =
-            vec![("trusted_proxies", json!(networks)), ("decode_slashes", json!(true))];
+        let mut settings = vec![
+            format!("trusted_proxies{assign}{}", json!(networks)),
+            format!("decode_slashes{assign}true"),
+        ];
         if let Some([route, method]) = self.headers {
-            settings.extend([("route_header", json!(route)), ("method_header", json!(method))]);
+            settings.push(format!("route_header{assign}\"{route}\""));
+            settings.push(format!("method_header{assign}\"{method}\""));
+        }
+        let entry = |(attribute, header): &(&str, &str)| format!("{attribute}{assign}\"{header}\"");
+        let headers: Vec<_> = self.own_headers().iter().map(entry).collect();
+        if !headers.is_empty() {
+            settings.push(format!("headers{assign}{{ {} }}", headers.join(", ")));
         }
         settings
+    }
+
+    /// Says why none of the policies could match this gateway's checks. One is enough: the rest may be for applications.
+    pub(super) fn mismatch(&self, policies: &PolicySet) -> Option<String> {
+        let kind = &self.kind;
+        let sent = ATTRIBUTES.into_iter().chain(self.own_headers().iter().map(|(name, _)| *name));
+        let sent: Vec<_> = sent.collect();
+        let reason = |policy: &Policy| {
+            let required = policy.matches.iter().filter(|condition| !condition.negated);
+            let mut required = required.map(|condition| &*condition.attribute);
+            // Envoy's rate limit filter sends a domain, and whichever entries its routes list.
+            if kind == "envoy" && required.clone().any(|name| name == "domain") {
+                return None;
+            }
+            let missing = required.find(|name| !sent.contains(name))?;
+            Some(format!("  policy \"{}\" needs the attribute `{missing}`\n", policy.name))
+        };
+        let reasons: String =
+            policies.policies.iter().map(|it| reason(it)).collect::<Option<_>>()?;
+
+        // A file without policies limits nothing on purpose.
+        (!reasons.is_empty()).then(|| {
+            format!(
+                "no policy could match a check from {kind}, which sends only {}:\n{reasons}\
+                 Remove that attribute from `match`, or add a policy for all visitors, with key = [\"ip\"]. To send more \
+                 attributes, omit --gateway and write [identity] with `headers` or `jwt` yourself.",
+                sent.join(", ")
+            )
+        })
     }
 }
 

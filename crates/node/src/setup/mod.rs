@@ -61,7 +61,7 @@ pub(crate) struct Setup {
     #[arg(long, value_name = "FILE")]
     policies: Option<PathBuf>,
     /// The kind of gateway, and the addresses or networks that it connects from: nginx=10.0.1.5,10.0.2.0/28. The kinds
-    /// are nginx, envoy, haproxy, kong, caddy and traefik.
+    /// are nginx, envoy, haproxy, kong, caddy and traefik. At least one policy must be able to match its checks.
     #[arg(long, value_name = "KIND=ADDRESSES")]
     gateway: Option<Gateway>,
     /// Generate Helm values and a Kubernetes Secret instead of files for hosts.
@@ -197,7 +197,14 @@ fn read_policies(args: &Setup) -> Result<String, CliError> {
         let lines: Vec<_> = errors.iter().map(|one| one.in_source(path.display())).collect();
         CliError::usage(lines.join("\n"))
     })?;
-    for warning in policies.warnings(true).into_iter().chain(adapter_warning(&policies)) {
+    let mismatch = args.gateway.as_ref().and_then(|gateway| gateway.mismatch(&policies));
+    // A later region must take the cluster's policies, and the others may have been given more attributes since.
+    if let (Some(reason), None) = (&mismatch, &earlier) {
+        return Err(CliError::usage(format_args!("{}: {reason}", path.display())));
+    }
+
+    let warnings = policies.warnings(true).into_iter().chain(adapter_warning(&policies));
+    for warning in warnings.chain(mismatch) {
         print_error(&format_args!("warning: {}: {warning}", path.display()));
     }
     let mut limits = policies.policies.iter().flat_map(|policy| &policy.limits);

@@ -49,8 +49,8 @@ impl RegionFiles<'_> {
     /// The `[identity]` table under `heading`, or nothing if there is no gateway.
     fn identity(&self, heading: &str, indent: &str, assign: &str) -> String {
         let Some(gateway) = self.gateway else { return String::new() };
-        let line = |(name, value)| format!("{indent}{name}{assign}{value}\n");
-        format!("{heading}\n{}", gateway.identity().into_iter().map(line).collect::<String>())
+        let line = |setting| format!("{indent}{setting}\n");
+        format!("{heading}\n{}", gateway.identity(assign).into_iter().map(line).collect::<String>())
     }
 
     /// The files to copy to the region's nodes.
