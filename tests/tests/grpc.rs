@@ -297,6 +297,41 @@ async fn waits_for_frozen_store_until_grpc_deadline() {
 }
 
 #[tokio::test]
+async fn gateways_take_no_concurrency_slots() {
+    let site = Site::new(
+        "[[policy]]\nname = 'p'\nkey = ['user']\nlimit = [\
+         { name = 'slots', algorithm = 'concurrency', quota = 1, window = '1h' },\
+         { name = 'rate', quota = 100, window = '400d' }]",
+    );
+    let redis = RedisServer::start().await.expect("redis-server");
+    for store in [MEMORY.to_owned(), tidegate_tests::site::store_with_long_timeout(&redis.url())] {
+        let (served, port) = serve(&site, "deadline = '5s'", &store).await;
+        served.node.ready(SOON).await;
+        let channel = Channel::to(port).await;
+        let through_gateways = async || {
+            let headers = [("X-User-ID", "ann")];
+            let http = served.node.request(hyper::Method::GET, "/v1/authorize/a", &headers, "");
+            let grpc =
+                channel.check(&[descriptor("user", "ann", Some(1))]).await.expect("a response");
+            [http.await.status == 200, grpc.overall_code == i32::from(Passes)]
+        };
+
+        for _ in 0..3 {
+            assert_eq!(through_gateways().await, [true; 2]);
+        }
+        let usages = served.node.usages(&[("user", "ann")]).await.expect("a response");
+        assert_eq!([&usages[0]["used"], &usages[1]["used"]], [0, 6]);
+
+        // An application gets the only slot.
+        let body = r#"{"attributes":{"user":"ann"}}"#;
+        let check = served.node.request(hyper::Method::POST, "/v1/check", &[], body).await;
+        assert_eq!(check.status, 200);
+        assert_eq!(through_gateways().await, [false; 2]);
+        served.stop().await;
+    }
+}
+
+#[tokio::test]
 async fn serves_reflection_and_health() {
     let site = Site::new(POLICIES);
     let (node, port) = serve(&site, "", MEMORY).await;

@@ -128,6 +128,8 @@ pub struct CheckOptions<'a> {
     pub reserve: Option<ReservationTerms>,
     /// How long the concurrency slots of a plain check last unless they are renewed, if that is less than their window.
     pub slot_ttl: Option<Micros>,
+    /// Concurrency limits still need a free slot, but none is taken. For senders that cannot release it.
+    pub takes_no_slots: bool,
     /// The request's cost per unit, shared by all subjects. Each amount is at most [`MAX_COUNT`].
     pub costs: &'a Costs<'a>,
     /// Limits that come with the request.
@@ -351,6 +353,12 @@ impl CheckLimits {
         if let Some(plan) = self.planned.iter().find(|plan| plan.lacks_date()) {
             let limit = Limit { id: plan.limit().configured_id(), ..plan.limit().clone() };
             return Err(PlanError::missing_date(&limit));
+        }
+
+        if options.takes_no_slots {
+            let is_slot =
+                |plan: &&mut PlannedLimit| plan.limit().algorithm == Algorithm::Concurrency;
+            self.planned.iter_mut().filter(is_slot).for_each(|plan| plan.cost = 0);
         }
 
         // Hidden limits come last, so that a decision's verdicts have the same indices as their plans.

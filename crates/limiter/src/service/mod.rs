@@ -60,6 +60,9 @@ pub struct CheckRequest<'a> {
     /// Frees the check's concurrency slots after this long, unless a partial settlement renews them. By default, and at
     /// most, they last for their limit's window.
     pub slot_ttl: Option<Duration>,
+    /// Takes no concurrency slots, because the sender could not release them.
+    #[doc(hidden)]
+    pub takes_no_slots: bool,
     /// Limits supplied with this request. Accept them only from trusted sources.
     pub limits: &'a [RequestLimit],
     /// Whether the cost may be one that Envoy reports after the response.
@@ -84,6 +87,7 @@ impl<'a> CheckRequest<'a> {
             reserve: None,
             charge_on_expiry: false,
             slot_ttl: None,
+            takes_no_slots: false,
             is_from_envoy: false,
             limits: &[],
             trace: None,
@@ -128,6 +132,11 @@ impl<'a> CheckRequest<'a> {
     /// Sets [`slot_ttl`](field@Self::slot_ttl).
     pub fn slot_ttl(self, slot_ttl: impl Into<Option<Duration>>) -> Self {
         Self { slot_ttl: slot_ttl.into(), ..self }
+    }
+
+    #[doc(hidden)]
+    pub const fn without_slots(self) -> Self {
+        Self { takes_no_slots: true, ..self }
     }
 
     #[doc(hidden)]

@@ -14,9 +14,9 @@ use tidegate_limiter::config::{
 };
 use toml::Spanned;
 
-const JWT_ALGORITHMS: [&str; 12] = [
-    "RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "EdDSA", "HS256",
-    "HS384", "HS512",
+const JWT_ALGORITHMS: [&str; 13] = [
+    "RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "Ed25519", "EdDSA",
+    "HS256", "HS384", "HS512",
 ];
 
 // Neither this nor the store may have `Debug`: the URL may hold a password.
@@ -94,9 +94,9 @@ pub(super) struct WebhookTable {
     /// The address that receives webhooks.
     #[schemars(with = "syntax::SocketAddress")]
     pub(super) listen: SpannedText,
-    /// The maximum body size, in bytes.
+    /// The maximum body size, in bytes. GitHub sends up to 25 MB.
     #[schemars(with = "Option<u64>")]
-    #[schemars(range(min = 1_024, max = 8_388_608))]
+    #[schemars(range(min = 1_024, max = 26_214_400))]
     #[schemars(extend("default" = 1_048_576))]
     pub(super) max_body_bytes: Option<Spanned<u64>>,
     /// The maximum number of pending and failed deliveries.
@@ -383,9 +383,9 @@ pub(super) struct IdentityTable {
     /// The status code for denials, for gateways that do not forward a 429.
     #[schemars(with = "Option<u64>", range(min = 400, max = 499), extend("default" = 429))]
     pub(super) deny_status: Option<Spanned<u64>>,
-    /// Attributes and their headers, such as `{ tier = "X-Plan" }`, or `{ ip = "CF-Connecting-IP" }` behind a CDN. By
-    /// default, `api_key`, `user` and `tenant` come from `X-API-Key`, `X-User-ID` and `X-Tenant-ID`. Clients can forge
-    /// them, so your gateway must set or verify each.
+    /// Attributes and their headers, such as `{ tier = "X-Plan" }`, or `{ ip = "CF-Connecting-IP" }` behind a CDN.
+    /// `{ ip = "Forwarded" }` reads RFC 7239's header. By default, `api_key`, `user` and `tenant` come from `X-API-Key`,
+    /// `X-User-ID` and `X-Tenant-ID`. Clients can forge them, so your gateway must set or verify each.
     #[serde(default)]
     #[schemars(with = "BTreeMap<String, syntax::HeaderName>")]
     pub(super) headers: BTreeMap<String, SpannedText>,

@@ -348,6 +348,7 @@ impl Limiter {
             idempotency_key,
             reserve,
             slot_ttl: request.slot_ttl.map(clock::span),
+            takes_no_slots: request.takes_no_slots,
             costs: request.costs,
             limits: request.limits,
             matched: &[],

@@ -183,6 +183,7 @@ impl<L: RateLimiter> RateLimitService<L> {
         let check = CheckRequest::new(first.attributes, first.cost)
             .further(further)
             .envoy()
+            .without_slots()
             .deadline(deadline)
             .trace(trace);
         match self.http.limiter.check(check).await {

@@ -6,13 +6,13 @@ use tidegate_core::{
     check::Decision,
     policy::{Algorithm, IpNetwork},
 };
-use tidegate_limiter::telemetry::{Metrics, TokenResult, TrafficFault};
-use tidegate_listener::{UNIX_PEER, problem::HttpProblem, request::HeaderList};
+use tidegate_limiter::telemetry::{HeaderMeaning, Metrics, TokenResult, TrafficFault};
+use tidegate_listener::{UNIX_PEER, problem::HttpProblem};
 use tidegate_system::{clock::SystemClock, log_throttle::LogThrottle};
 use tracing::warn;
 
 use super::{
-    client_address::{FORWARDED_FOR, client_address},
+    client_address::{FORWARDED, FORWARDED_FOR, address_in_forwarded, client_address},
     header_reader::HeaderReader,
     path, readings,
 };
@@ -81,27 +81,56 @@ impl Gateway {
         mem::take(&mut headers.errors).or_else_ok(())
     }
 
-    /// The address of the client, as far as trusted proxies report it.
-    pub(super) fn client_address(&self, peer: IpAddr, headers: &HeaderList<'_>) -> IpAddr {
-        if headers.values(FORWARDED_FOR).next().is_some() && !self.settings.trusts(peer) {
-            self.report_untrusted(peer, "X-Forwarded-For");
+    /// Counts and logs a chain of addresses that a gateway sends without being trusted.
+    pub(super) fn report_if_untrusted(&self, peer: IpAddr, headers: &HeaderReader<'_>) {
+        let is_named = self.settings.ip_header.as_ref().is_some_and(|it| headers.is_present(it));
+        if !is_named
+            && !self.settings.trusts(peer)
+            && let Some(header) =
+                ["X-Forwarded-For", FORWARDED].into_iter().find(|it| headers.is_present(it))
+        {
+            self.report_untrusted(peer, header);
         }
-        client_address(peer, headers, |proxy| self.settings.trusts(proxy))
+    }
+
+    /// The address of the client, as far as trusted proxies report it.
+    pub(super) fn client_address(&self, peer: IpAddr, headers: &mut HeaderReader<'_>) -> IpAddr {
+        if let Some(address) = self.address_in_header(peer, headers) {
+            return address;
+        }
+
+        // Ignoring `Forwarded` would pool all visitors. Falling back to it would hide that each of them can still choose
+        // an address with `X-Forwarded-For`, which such a proxy passes through.
+        if !headers.is_present(FORWARDED_FOR)
+            && headers.is_present(FORWARDED)
+            && self.settings.trusts(peer)
+        {
+            let message = "came from a trusted proxy without X-Forwarded-For: if the proxy writes it, set \
+                           `identity.headers.ip = \"Forwarded\"`, or else make the proxy send X-Forwarded-For";
+            headers.add_ambiguous(FORWARDED, HeaderMeaning::Identity, message);
+        }
+        client_address(peer, headers.list, |proxy| self.settings.trusts(proxy))
     }
 
     /// The address in the header that `identity.headers.ip` names, if the request has it and `peer` may send it.
-    pub(super) fn address_in_header(
-        &self,
-        peer: IpAddr,
-        headers: &mut HeaderReader<'_>,
-    ) -> Option<IpAddr> {
+    fn address_in_header(&self, peer: IpAddr, headers: &mut HeaderReader<'_>) -> Option<IpAddr> {
         let header = self.settings.ip_header.as_deref().filter(|name| headers.is_present(name))?;
         // Without a list of proxies, the header is trusted like all others in `identity.headers`.
         if !self.settings.trusted_proxies.is_empty() && !self.settings.trusts(peer) {
             self.report_untrusted(peer, header);
             return None;
         }
-        headers.address(header)
+        if !header.eq_ignore_ascii_case(FORWARDED) {
+            return headers.address(header);
+        }
+
+        let address = address_in_forwarded(headers.list, |proxy| self.settings.trusts(proxy));
+        if address.is_none() {
+            let message =
+                "needs one `for` with an IP address, and no backslash, from each trusted proxy";
+            headers.add_ambiguous(header, HeaderMeaning::Identity, message);
+        }
+        address
     }
 
     /// Counts and logs that a header with an address is ignored.
@@ -145,7 +174,7 @@ impl Gateway {
             let problem = if limit.shapes() {
                 "a gateway cannot delay requests, so this shaper lets its whole burst through at once"
             } else if limit.algorithm == Algorithm::Concurrency {
-                "a gateway cannot release slots, so each request counts against this concurrency limit for its whole window"
+                "a gateway cannot release slots, so its requests take none of this concurrency limit"
             } else {
                 continue;
             };

@@ -39,7 +39,7 @@ impl<'a> EscapedHeaders<'a> {
 
 /// Reads a request's headers and collects errors. Errors never echo header values.
 pub(super) struct HeaderReader<'a> {
-    headers: &'a HeaderList<'a>,
+    pub(super) list: &'a HeaderList<'a>,
     pub(super) errors: FieldErrors,
     /// The role of the first ambiguous header.
     pub(super) ambiguous: Option<HeaderMeaning>,
@@ -48,18 +48,18 @@ pub(super) struct HeaderReader<'a> {
 impl<'a> HeaderReader<'a> {
     /// The values must be UTF-8: see [`EscapedHeaders`].
     pub(super) fn new(headers: &'a HeaderList<'a>) -> Self {
-        Self { headers, errors: FieldErrors::default(), ambiguous: None }
+        Self { list: headers, errors: FieldErrors::default(), ambiguous: None }
     }
 
     /// Whether a header is there and not empty.
     pub(super) fn is_present(&self, header: &str) -> bool {
         // A gateway may append its value after an empty one sent by the client.
-        self.headers.values(header).any(|value| !value.is_empty())
+        self.list.values(header).any(|value| !value.is_empty())
     }
 
     /// Reads a header that may appear at most once. An empty header counts as absent.
     pub(super) fn value(&mut self, header: &str, meaning: HeaderMeaning) -> Option<&'a str> {
-        let mut values = self.headers.values(header);
+        let mut values = self.list.values(header);
         let value = values.next()?;
         if values.next().is_some() {
             self.add_ambiguous(header, meaning, "given twice, so its value is ambiguous");

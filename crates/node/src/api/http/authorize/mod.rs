@@ -90,14 +90,14 @@ pub(super) async fn handle<L: RateLimiter>(
     let mut original =
         OriginalRequest::read(&mut headers, &api.gateway.settings, path, request.method);
     original.ip = request.peer.map(|peer| {
-        let named = api.gateway.address_in_header(peer, &mut headers);
-        named.unwrap_or_else(|| api.gateway.client_address(peer, &request.headers))
+        api.gateway.report_if_untrusted(peer, &headers);
+        api.gateway.client_address(peer, &mut headers)
     });
     let is_grpc = grpc_denial::is_grpc(&original.method, &request.headers);
     let pairs = read_attributes(api, headers, original)?;
     let attributes = borrowed(&pairs);
     let trace = api.trace(&request.headers);
-    let check = CheckRequest::new(&attributes, 1).trace(trace.as_ref());
+    let check = CheckRequest::new(&attributes, 1).without_slots().trace(trace.as_ref());
     Ok(respond(api, &api.limiter.check(check).await.map_err(to_problem)?, is_grpc))
 }
 
@@ -118,12 +118,10 @@ pub(crate) async fn respond_to_client<L: RateLimiter>(
     deadline: Duration,
     trace: Option<&TraceSpan>,
 ) -> Result<RawResponse, HttpProblem> {
-    let is_trusted = |proxy| api.gateway.settings.trusts(proxy);
-    let forwarded = || client_address::client_address(request.peer, &request.headers, is_trusted);
     let escaped = EscapedHeaders::of(&request.headers);
     let escaped = escaped.as_ref().map(EscapedHeaders::list);
     let mut headers = HeaderReader::new(escaped.as_ref().unwrap_or(&request.headers));
-    let ip = api.gateway.address_in_header(request.peer, &mut headers).unwrap_or_else(forwarded);
+    let ip = api.gateway.client_address(request.peer, &mut headers);
     let original = OriginalRequest {
         route: Some(api.gateway.route_of(request.uri)),
         other_routes: api.gateway.other_routes(request.uri),
@@ -133,7 +131,7 @@ pub(crate) async fn respond_to_client<L: RateLimiter>(
     let is_grpc = grpc_denial::is_grpc(&original.method, &request.headers);
     let pairs = read_attributes(api, headers, original)?;
     let attributes = borrowed(&pairs);
-    let check = CheckRequest::new(&attributes, 1).trace(trace).deadline(deadline);
+    let check = CheckRequest::new(&attributes, 1).without_slots().trace(trace).deadline(deadline);
     Ok(respond(api, &api.limiter.check(check).await.map_err(to_problem)?, is_grpc))
 }
 

@@ -392,6 +392,32 @@ async fn reads_address_from_cdn_header() {
 }
 
 #[tokio::test]
+async fn forwarded_neither_pools_visitors_nor_lets_them_choose() {
+    let only = || ask("/v1/authorize/x").header("Forwarded", "for=6.6.6.6, for=198.51.100.7");
+    let both = || only().header("X-Forwarded-For", "203.0.113.9");
+    let trusting =
+        |more| GatewayTest::new(admitted(), &format!("trusted_proxies = ['192.0.2.0/24']\n{more}"));
+
+    let node = trusting("");
+    assert_eq!(node.wrong_headers(only()).await, ["Forwarded"]);
+    assert_eq!(node.attribute("ip", both()).await.as_deref(), Some("203.0.113.9"));
+
+    let node = trusting("headers.ip = 'X-Real-IP'");
+    let named = only().header("X-Real-IP", "203.0.113.1");
+    assert_eq!(node.attribute("ip", named).await.as_deref(), Some("203.0.113.1"));
+
+    let node = trusting("headers.ip = 'Forwarded'");
+    for request in [only(), both()] {
+        assert_eq!(node.attribute("ip", request).await.as_deref(), Some("198.51.100.7"));
+    }
+    assert_eq!(node.wrong_headers(both().header("Forwarded", "for=unknown")).await, ["Forwarded"]);
+
+    let node = GatewayTest::new(admitted(), "");
+    assert_eq!(node.attribute("ip", only()).await.as_deref(), Some(PEER));
+    assert_eq!(node.counter("tidegate_untrusted_forwarded_total"), 1);
+}
+
+#[tokio::test]
 async fn only_denials_have_body_and_reason() {
     let reply = GatewayTest::new(admitted(), "").send(PEER, ask("/v1/authorize/x")).await;
     assert_eq!((reply.status.as_u16(), &*reply.body), (200, ""));
