@@ -223,3 +223,22 @@ async fn snapshot_blocks_the_first_check_after_a_restart() {
     let served = site.serve_ready(&spec, &config).await;
     assert!(is_blocked(&served.node, "leaked").await);
 }
+
+#[tokio::test]
+async fn a_block_and_its_removal_reach_every_node_while_redis_is_full() {
+    let cluster = ClusterBuilder::new(&["eu"], POLICIES).redis(2).start().await;
+    cluster.redis("eu").command::<()>(&["CONFIG", "SET", "maxmemory", "1"]).await.unwrap();
+    for node in cluster.nodes() {
+        eventually(SOON, "the circuit breaker opens", async || {
+            is_blocked(node, "flood").await;
+            let state = node.metric("tidegate_breaker_state").await?;
+            ensure(state == 2.0, || state.to_string())
+        })
+        .await;
+    }
+
+    run(cluster.node("eu-0"), "set api_key=flood --block", 0).await;
+    wait_for_block(cluster.node("eu-1"), "flood", true).await;
+    run(cluster.node("eu-1"), "remove api_key=flood", 0).await;
+    wait_for_block(cluster.node("eu-0"), "flood", false).await;
+}

@@ -164,6 +164,9 @@ function operations.swap_override_page(pages, index, expected, digest, bytes)
   if select(2, read_digests(pages)) then return redis.error_reply('TIDEGATE record has an unreadable field "digests"') end
   local before, stored, after = split_digests(pages, index)
   if stored ~= expected then return 0 end
+  -- A block is how operators stop the flood that has filled Redis, and the pages are bounded. When out of memory, Redis
+  -- still permits a deletion, and then any later write in the script.
+  redis.call('HDEL', KEYS[2], 'none')
   redis.call('HSET', KEYS[2], index, bytes, 'digests', before .. digest .. after)
   return 1
 end
