@@ -37,6 +37,60 @@ fn exit_code_says_whether_the_policies_differ() {
 }
 
 #[test]
+fn renaming_a_limit_changes_no_tier() {
+    let site = Site::new(&policies(40, 10, 50));
+    let renamed = policies(40, 10, 50)
+        .replace("name = 'all'", "name = 'total', id = 'all'")
+        .replace("quota.all", "quota.total");
+
+    let (_, response, _) = plan(&site, &renamed, &[]);
+    let changes = ["policy \"api\" changes", "  limit \"all\" is renamed to \"total\""];
+    assert_eq!(response, json!({ "changes": changes, "warnings": [] }));
+}
+
+#[test]
+fn warns_about_what_checks_must_send() {
+    let old = "[[policy]]\nname = 'api'\nkey = ['user']\nlabels = ['user']\n\
+        limit = [{ name = 'l', quota = 9, window = 'month', unit = 'tokens', billed = false }]\n";
+    let billed = old.replace("false", "true");
+    let anchored = old.replace("unit =", "anchor = 'since', unit =");
+    let added = |settings: &str| {
+        format!(
+            "{old}[[policy]]\nname = 'more'\n{settings}\nlimit = [{{ name = 'l', quota = 1, window = '1h' }}]"
+        )
+    };
+    let in_shadow = anchored.replace("key =", "shadow = true\nkey =");
+    let cases: [(&str, String, &[&str]); 11] = [
+        (old, anchored.clone(), &["without a billing date in `since` will be rejected"]),
+        (&anchored, anchored.replace("= 9", "= 8"), &[]),
+        (old, in_shadow, &[]),
+        (old, billed.clone(), &["checks without `user` will be rejected"]),
+        (&billed, billed.replace("= 9", "= 8"), &[]),
+        (old, old.replace("tokens", "bytes"), &["\"bytes\" is new", "unit \"tokens\" any more"]),
+        (old, added("key = ['tenant']"), &["attribute `tenant`"]),
+        (old, added("key = ['user']\nmatch.plan = 'free'"), &["attribute `plan`"]),
+        (old, added("key = ['id']\nmatch.route = '/items/{id}'"), &["attribute `route`"]),
+        (old, added("key = ['tenant']\nshadow = true"), &[]),
+        (old, added("key = ['user']"), &[]),
+    ];
+    for (old, new, expected) in cases {
+        let (_, response, _) = plan(&Site::new(old), &new, &[]);
+        let warnings = response["warnings"].as_array().unwrap().iter().filter_map(Value::as_str);
+        let found: Vec<_> = warnings.filter(|text| text.contains("checks ")).collect();
+        assert_eq!(found.len(), expected.len(), "{new}\n{found:?}");
+        for (text, expected) in found.iter().zip(expected) {
+            assert!(text.contains(expected), "{text}");
+            assert!(
+                response["changes"]
+                    .as_array()
+                    .unwrap()
+                    .contains(&json!(format!("warning: {text}")))
+            );
+        }
+    }
+}
+
+#[test]
 fn renaming_a_tier_warns_about_its_rows() {
     let site = Site::new(&policies(40, 10, 50));
     let rows = site.write("rows.csv", "policy,client,tier,quotas\napi,ann,gold,\n");

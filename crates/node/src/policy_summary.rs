@@ -16,8 +16,8 @@ const MAX_OUTLINE_LINES: usize = 10;
 /// Formatted values by setting name.
 type SettingTexts = BTreeMap<String, String>;
 
-/// One line for each policy that differs, followed by indented lines for what differs in it. Warnings about
-/// changes that reset usage come last.
+/// One line for each policy that differs, followed by indented lines for what differs in it. The [`warnings`] come
+/// last.
 pub fn changes(old: &PolicySet, new: &PolicySet) -> Vec<String> {
     let mut lines = Vec::new();
     for policy in old.policies.iter().filter(|policy| new.by_id(&policy.id).is_none()) {
@@ -45,11 +45,16 @@ pub fn changes(old: &PolicySet, new: &PolicySet) -> Vec<String> {
     lines.extend(
         before.difference(after).map(|name| format!("\"{name}\" is removed from `discard`")),
     );
-    lines.extend(old.reset_warnings(new).iter().map(|warning| format!("warning: {warning}")));
+    lines.extend(warnings(old, new).iter().map(|warning| format!("warning: {warning}")));
     if lines.is_empty() && old.hash != new.hash {
         lines.push("the order of the policies changes".into());
     }
     lines
+}
+
+/// Warnings about what a change requires of checks, and about usage that it resets.
+pub fn warnings(old: &PolicySet, new: &PolicySet) -> Vec<String> {
+    [old.requirement_warnings(new), old.reset_warnings(new)].concat()
 }
 
 /// A shortened [`changes`] that is safe to expose without authentication. Omits conditions, which may identify callers.
@@ -208,7 +213,9 @@ fn quotas_text(policy: &Policy, quotas: &Adjustments) -> String {
             Adjustment::Unlimited => format!("{} unlimited", limit.name),
             Adjustment::Quota(own) => {
                 let own = policy.limit(own as usize);
-                let is_scaled = limit.with_quota(own.quota).is_ok_and(|scaled| scaled == *own);
+                let is_scaled = limit
+                    .with_quota(own.quota)
+                    .is_ok_and(|scaled| scaled.capacity() == own.capacity());
                 let burst =
                     if is_scaled { String::new() } else { format!(" (burst {})", own.capacity()) };
                 format!("{} {}{burst}", limit.name, own.quota)

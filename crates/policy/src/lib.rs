@@ -95,6 +95,7 @@ mod patterns;
 mod precedence;
 mod quotas;
 mod request;
+mod requirements;
 mod routes;
 mod row_table;
 mod rows;

@@ -22,7 +22,8 @@ pub(crate) fn run(args: &Plan) -> Result<Exit, CliError> {
         .then(|| format!("nodes reject this if there is usage: {}", old.refusal(&new, &dropped)));
 
     if args.json {
-        let warnings: Vec<_> = old.reset_warnings(&new).into_iter().chain(refusal).collect();
+        let warnings: Vec<_> =
+            policy_summary::warnings(&old, &new).into_iter().chain(refusal).collect();
         output::json(&json!({ "changes": changes, "warnings": warnings }));
     } else if changes.is_empty() {
         output::line("The policies are equivalent.");
