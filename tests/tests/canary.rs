@@ -159,7 +159,7 @@ async fn preexisting_denials_do_not_stop_rollout() {
     // The real count of the greedy caller stops at 90, and would never reach the old quota.
     assert_eq!((node.spend(&exhausted, 50).await, node.spend(&greedy, 150).await), (0, 90));
     let counts = json!({
-        "requests": 208, "denied_new": 110, "denied_old": 100, "callers": 10, "callers_harmed": 1,
+        "requests": 208, "denied_new": 110, "rejected": 0, "denied_old": 100, "callers": 10, "callers_harmed": 1,
     });
     eventually(SOON, "another region has the counts", async || {
         let canary = canary(fixture.node(2)).await;
@@ -192,7 +192,7 @@ async fn a_blocked_key_cannot_roll_back_its_block() {
     assert_eq!(node.spend(&[("api_key", "stolen")], 50).await, 0);
     assert!(node.check(&[("api_key", "honest")], 1).await.allowed);
     let counts = json!({
-        "requests": 1, "denied_new": 0, "denied_old": 0, "callers": 1, "callers_harmed": 0,
+        "requests": 1, "denied_new": 0, "rejected": 0, "denied_old": 0, "callers": 1, "callers_harmed": 0,
     });
     eventually(SOON, "only the honest caller counts", async || {
         let canary = canary(node).await;

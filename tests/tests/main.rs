@@ -13,6 +13,7 @@ mod budgets;
 mod calendar;
 mod callers;
 mod canary;
+mod canary_rejections;
 mod certificates;
 mod clients;
 mod coalesce;

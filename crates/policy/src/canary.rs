@@ -9,7 +9,7 @@ use super::{
     Algorithm, Attributes, Condition, Consistency, Limit, MAX_QUOTA, MatchBudget, Override, Policy,
     PolicySet, QuotaSource, ValuePattern,
 };
-use tidegate_model::ids::{CallerHasher, LimitId, Secret};
+use tidegate_model::ids::{Caller, CallerHasher, LimitId, Secret};
 
 /// A share of 100%, in millionths.
 pub const SHARE_ALL: u32 = 1_000_000;
@@ -66,6 +66,40 @@ impl PolicySet {
         let added = new.policies.iter().filter(|policy| self.by_id(&policy.id).is_none());
         both.extend(added.map(|policy| version(policy, policy, true)));
         Self::with_parts(both, Arc::clone(&self.descriptors), Arc::clone(&new.discards))
+    }
+
+    /// The old and the new policies of a canary, each applied to all callers. `None` if there is no canary.
+    pub fn canary_versions(&self) -> Option<[Self; 2]> {
+        let version = |is_new| {
+            let policies = self.policies.iter().filter_map(|policy| match &policy.cohort {
+                None => Some(Arc::clone(policy)),
+                Some(cohort) => (cohort.is_new == is_new)
+                    .then(|| Arc::new(Policy { cohort: None, ..Policy::clone(policy) })),
+            });
+            self.with_policies(policies.collect())
+        };
+        self.policies.iter().any(|policy| policy.is_in_canary()).then(|| [false, true].map(version))
+    }
+
+    /// Identifies the sender of a request that a canary's new policies reject, and says whether it is in the share.
+    ///
+    /// The request may lack their key, and its senders must not pass for one caller. So any enforced policy of either
+    /// version may identify it, although changed ones come first.
+    pub fn canary_caller(
+        &self,
+        secret: &Secret,
+        attributes: &Attributes<'_>,
+    ) -> Option<(Caller, bool)> {
+        let (changed, cohort) =
+            self.policies.iter().find_map(|policy| Some((policy, policy.cohort.as_deref()?)))?;
+        let mut budget = MatchBudget::ENFORCED;
+        let candidates = self.candidates(attributes).map(|index| &self.policies[index]);
+        let policy = candidates
+            .filter(|policy| !policy.shadow && policy.fits(attributes, &mut budget))
+            .min_by_key(|policy| (policy.identity(attributes).is_empty(), !policy.is_in_canary()))
+            .unwrap_or(changed);
+        let cohort = Cohort { keyed_by: Arc::clone(policy), ..cohort.clone() };
+        Some((policy.caller(secret, attributes), cohort.is_in_share(attributes)))
     }
 
     /// The first policy with this name or `id`.
@@ -264,6 +298,11 @@ mod tests {
                 prop_assert_eq!(quotas(&both, &attributes), [1, 2, 3]);
             }
             prop_assert_eq!(both.explain(&attributes).len(), 3);
+
+            let versions = both.canary_versions().expect("a canary");
+            prop_assert_eq!(versions.map(|one| quotas(&one, &attributes)), [[1, 2, 3], [1, 20, 40]]);
+            let (_, is_in_share) = both.canary_caller(&Secret([1; 16]), &attributes).expect("a canary");
+            prop_assert_eq!(is_in_share, both.replaced_by_canary(&attributes).is_some());
         }
     }
 

@@ -55,9 +55,9 @@ fn text(status: &PolicyStatus) -> String {
     if canary.state == CanaryState::Running {
         let counts = canary.counts;
         lines.push(format!(
-            "so far:   of {} requests, the new policies denied {}, and the old ones would have denied {}. \
-             {} of {} callers had more denials",
-            counts.requests, counts.denied_new, counts.denied_old, counts.callers_harmed, counts.callers
+            "so far:   of {} requests, the new policies denied {} ({} as invalid), and the old ones would have \
+             denied {}. {} of {} callers had more denials",
+            counts.requests, counts.denied_new, counts.rejected, counts.denied_old, counts.callers_harmed, counts.callers
         ));
     }
     lines.join("\n")

@@ -242,8 +242,8 @@ pub(super) struct CanaryTable {
     /// How long each step lasts: `1s` to `24h`.
     #[schemars(with = "Option<syntax::Duration>", extend("default" = "10m"))]
     pub(super) step_duration: Option<SpannedText>,
-    /// The share of the canary's callers that may be denied more often than under the old policies. Above it, all nodes
-    /// roll back.
+    /// The share of the canary's callers that may be denied or rejected more often than under the old policies. Above
+    /// it, all nodes roll back.
     #[schemars(with = "Option<syntax::Percentage>", extend("default" = "5%"))]
     pub(super) max_denied_increase: Option<SpannedText>,
     /// `automatic`, or `manual` to wait for `tidegate policy canary start`.

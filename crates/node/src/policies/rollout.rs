@@ -307,7 +307,8 @@ impl Rollout {
 ///
 /// Counting callers instead of requests keeps one busy caller from dominating the result.
 fn is_harmful(counts: CanaryCounts, config: &CanaryConfig) -> bool {
-    let additional = counts.denied_new.saturating_sub(counts.denied_old);
+    // Denials that the change spares other callers do not make up for rejections.
+    let additional = counts.denied_new.saturating_sub(counts.denied_old).max(counts.rejected);
     let tolerated = u128::from(counts.callers) * u128::from(config.max_denied_increase);
     additional >= MIN_ADDITIONAL_DENIALS
         && u128::from(counts.callers_harmed) * u128::from(SHARE_ALL) > tolerated
@@ -352,7 +353,7 @@ mod tests {
     fn counts(requests: u64, denied_old: u64, denied_new: u64) -> CanaryCounts {
         let callers = requests;
         let callers_harmed = denied_new - denied_old;
-        CanaryCounts { requests, denied_new, denied_old, callers, callers_harmed }
+        CanaryCounts { requests, denied_new, rejected: 0, denied_old, callers, callers_harmed }
     }
 
     #[test]
@@ -365,6 +366,16 @@ mod tests {
             rollout.handle_tick(2, counted, &[], &CONFIG);
             assert_eq!(state(&rollout).0, expected);
             assert_eq!(rollout.canary.unwrap().all.callers, 50);
+        }
+    }
+
+    #[test]
+    fn fewer_denials_do_not_offset_rejections() {
+        for (rejected, expected) in [(9, Running), (10, RolledBack)] {
+            let mut rollout = node(&CONFIG);
+            let counted = CanaryCounts { rejected, denied_old: 50, ..counts(100, 0, rejected) };
+            rollout.handle_tick(1, counted, &[], &CONFIG);
+            assert_eq!(state(&rollout).0, expected);
         }
     }
 

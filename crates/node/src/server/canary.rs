@@ -76,15 +76,26 @@ fn summary(canary: &Canary, config: &CanaryConfig) -> String {
         (CanaryState::RolledBack, None) => "an operator has rolled back the new policies".into(),
         (CanaryState::RolledBack, Some(harm)) => format!(
             "the new policies were rolled back at {share} of callers. They denied {} of {} requests, and the old \
-             ones would have denied {}. {} of {} callers had more denials, and `max_denied_increase` allows {}",
+             ones would have denied {}. {} of {} callers had more denials, and `max_denied_increase` allows {}{}",
             percent(harm.denied_new, harm.requests),
             harm.requests,
             percent(harm.denied_old, harm.requests),
             harm.callers_harmed,
             harm.callers,
             percent(config.max_denied_increase.into(), SHARE_ALL.into()),
+            rejections(harm.rejected),
         ),
     }
+}
+
+fn rejections(count: u64) -> String {
+    if count == 0 {
+        return String::new();
+    }
+    format!(
+        ". The denials include {count} requests that only the new policies reject as invalid: `tidegate policy plan` \
+         shows what they need"
+    )
 }
 
 /// `12.5 %`, with two decimals at most.

@@ -2,6 +2,8 @@
 //!
 //! The real counters can't show this, because they stop at the new quota. Instead, each affected request is checked
 //! again in the background against copies of the old limits, which have separate counters.
+//!
+//! A request that only the new policies reject as invalid counts as a new denial. Finding that out needs no store.
 
 use std::{
     collections::HashMap,
@@ -13,11 +15,15 @@ use std::{
     },
 };
 
+use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tidegate_core::{
-    check::{CheckSubject, Decision, LimitVerdict, MatchedLimit},
-    ids::{Caller, Secret},
+    check::{
+        CheckLimits, CheckOptions, CheckSubject, Decision, LimitVerdict, MatchedLimit, Purpose,
+        Reservation,
+    },
+    ids::{Caller, Key, Secret},
     policy::{Algorithm, Costs, Limit, MatchBudget, Policy, PolicySet},
 };
 use tokio::sync::Semaphore;
@@ -36,8 +42,10 @@ const MAX_CALLERS: usize = 65_536;
 pub struct CanaryCounts {
     /// Requests compared under both versions.
     pub requests: u64,
-    /// Requests that the new policies denied.
+    /// Requests that the new policies denied or rejected.
     pub denied_new: u64,
+    /// Those of `denied_new` that are invalid only under the new policies, such as checks without a billing date.
+    pub rejected: u64,
     /// Requests that the old policies would have denied.
     pub denied_old: u64,
     /// Distinct callers, counted once per changed policy and node.
@@ -53,6 +61,7 @@ impl Add for CanaryCounts {
         Self {
             requests: self.requests.saturating_add(more.requests),
             denied_new: self.denied_new.saturating_add(more.denied_new),
+            rejected: self.rejected.saturating_add(more.rejected),
             denied_old: self.denied_old.saturating_add(more.denied_old),
             callers: self.callers.saturating_add(more.callers),
             callers_harmed: self.callers_harmed.saturating_add(more.callers_harmed),
@@ -89,12 +98,19 @@ impl CanaryTally {
         }
         counts.callers = additional_denials.len() as u64;
     }
+
+    fn count_rejected(&mut self, caller: Caller) {
+        self.counts.rejected += 1;
+        self.count(&HashMap::from([(caller, true)]), true, false);
+    }
 }
 
 /// The state of the comparison.
 pub(super) struct CanaryComparison {
     /// Whether a canary is active. This is the only field that checks read otherwise.
     is_on: AtomicBool,
+    /// The old and the new policies, as they would apply to all callers.
+    versions: ArcSwapOption<[PolicySet; 2]>,
     permits: Arc<Semaphore>,
     tally: Mutex<CanaryTally>,
 }
@@ -102,13 +118,20 @@ pub(super) struct CanaryComparison {
 impl CanaryComparison {
     pub(super) fn new(policies: &PolicySet) -> Self {
         let permits = Arc::new(Semaphore::new(MAX_COMPARISONS));
-        let comparison = Self { is_on: false.into(), permits, tally: Mutex::default() };
+        let comparison = Self {
+            is_on: false.into(),
+            versions: ArcSwapOption::empty(),
+            permits,
+            tally: Mutex::default(),
+        };
         comparison.follow(policies);
         comparison
     }
 
     pub(super) fn follow(&self, policies: &PolicySet) {
-        self.is_on.store(policies.policies.iter().any(|policy| policy.is_in_canary()), Relaxed);
+        let versions = policies.canary_versions();
+        self.is_on.store(versions.is_some(), Relaxed);
+        self.versions.store(versions.map(Arc::new));
     }
 
     pub(super) fn is_on(&self) -> bool {
@@ -132,6 +155,60 @@ impl Limiter {
         let mut tally = self.0.canary.tally.lock();
         tally.additional_denials = HashMap::new();
         tally.counts = CanaryCounts { callers: 0, callers_harmed: 0, ..tally.counts };
+    }
+
+    /// Counts a check or a report if the new policies reject it and the old ones do not. Returns whether it did.
+    ///
+    /// Call it also if the request has not failed: while a canary runs, the units of both versions are accepted.
+    pub(super) fn count_if_newly_rejected(
+        &self,
+        subjects: &[CheckSubject<'_>],
+        options: &CheckOptions<'_>,
+        purpose: Purpose,
+        has_failed: bool,
+    ) -> bool {
+        let canary = &self.0.canary;
+        let versions = canary.versions.load();
+        let Some([old, new]) = versions.as_deref() else { return false };
+        if !has_failed && options.costs.iter().all(|(unit, _)| new.check_unit(unit).is_ok()) {
+            return false;
+        }
+        // Rejections are shed like other comparisons, or they would be overrepresented.
+        let Ok(_permit) = canary.permits.try_acquire() else { return false };
+
+        let secret = self.secret();
+        let rejects = |policies: &PolicySet| {
+            // Only the policies in force are told the time, which expires overrides.
+            policies.set_time(self.cluster_time());
+            is_rejected(policies, &secret, subjects, options, purpose)
+        };
+        if rejects(old) || !rejects(new) {
+            return false;
+        }
+
+        // Failures to come are sampled by the share, since the callers that they are compared with are too.
+        let policies = self.policies();
+        let caller =
+            subjects.first().and_then(|one| policies.canary_caller(&secret, one.attributes));
+        let Some((caller, _)) = caller.filter(|(_, is_in_share)| has_failed || *is_in_share) else {
+            return false;
+        };
+        canary.tally.lock().count_rejected(caller);
+        true
+    }
+
+    /// Counts a settlement that will be rejected once the old policies are gone, because only they know its unit.
+    pub(super) fn count_if_unit_is_dropped(&self, reservation: &Reservation, costs: &Costs<'_>) {
+        let canary = &self.0.canary;
+        let versions = canary.versions.load();
+        let Some([old, new]) = versions.as_deref() else { return };
+        let rejects = |policies| reservation.usage_of(policies, None, costs, true).is_err();
+        if let Some(charge) = reservation.charged.first()
+            && rejects(new)
+            && !rejects(old)
+        {
+            canary.tally.lock().count_rejected(charge.key.caller);
+        }
     }
 
     /// Counts a check, if the canary has changed its policies.
@@ -173,6 +250,24 @@ impl Limiter {
             }
         });
     }
+}
+
+/// Whether these policies reject a check or a report as invalid.
+fn is_rejected(
+    policies: &PolicySet,
+    secret: &Secret,
+    subjects: &[CheckSubject<'_>],
+    options: &CheckOptions<'_>,
+    purpose: Purpose,
+) -> bool {
+    let Ok(limits) = CheckLimits::find(policies, secret, subjects, options) else { return true };
+    // A concurrency limit cannot count past usage.
+    let is_concurrency = |key: &Key| {
+        policies
+            .limit(key.limit)
+            .is_some_and(|(_, limit)| limit.algorithm == Algorithm::Concurrency)
+    };
+    purpose == Purpose::Report && options.costs.is_empty() && limits.keys().any(is_concurrency)
 }
 
 fn denies(verdict: &LimitVerdict) -> bool {

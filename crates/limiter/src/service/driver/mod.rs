@@ -379,12 +379,17 @@ impl Limiter {
         }
         if let Err(CheckError::Plan(error)) = result {
             self.record_plan_error(error);
+            self.count_if_newly_rejected(check.subjects, check.options, check.purpose, true);
         }
         let Ok((decision, _)) = result else { return };
         inner.metrics.observe(decision, clock::duration(ended.since(check.now)));
         self.record_callers(decision, check.subjects, true, ended);
         let is_blocked = !decision.allowed && decision.limits.is_empty();
-        if inner.canary.is_on() && request.limits.is_empty() && !is_blocked {
+        if inner.canary.is_on()
+            && !is_blocked
+            && !self.count_if_newly_rejected(check.subjects, check.options, check.purpose, false)
+            && request.limits.is_empty()
+        {
             self.compare_with_old(check.subjects, request.costs, decision);
         }
     }
@@ -488,6 +493,14 @@ impl RateLimiter for Limiter {
             for check in &batch.failed {
                 if let CheckError::Plan(error) = &check.error {
                     self.record_plan_error(error);
+                    let request = &requests[check.index];
+                    let options = self.options_of(request);
+                    self.count_if_newly_rejected(
+                        &request.subjects(),
+                        &options,
+                        Purpose::Charge,
+                        true,
+                    );
                 }
             }
         })?;

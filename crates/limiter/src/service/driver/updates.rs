@@ -25,10 +25,9 @@ impl Limiter {
         let idempotency_key = idempotency_key.map(|key| (key, inner.idempotency_ttl));
         let options = CheckOptions { idempotency_key, costs, limits, ..CheckOptions::default() };
         let subject = CheckSubject { attributes, cost };
-        let first = inner
-            .engine
-            .report(&policies, &secret, inner.clock.now(), subject, &options)
-            .inspect_err(|error| self.record_plan_error(error))?;
+        let first = inner.engine.report(&policies, &secret, inner.clock.now(), subject, &options);
+        self.count_if_newly_rejected(&[subject], &options, Purpose::Report, first.is_err());
+        let first = first.inspect_err(|error| self.record_plan_error(error))?;
         let mut response = self.run_update("report", first).await?;
         inner.metrics.observe_report(&response.decision);
         let ended = inner.clock.now();
@@ -68,6 +67,7 @@ impl Limiter {
             return Err(PlanError::WrongCosts(message.into()).into());
         }
         let mut actual = reservation.usage_of(&policies, actual, costs, is_final)?;
+        self.count_if_unit_is_dropped(&reservation, costs);
         // An excess is a report, and only gateways may report any amount.
         reservation.caps_debt = !is_gateway;
         if !is_gateway {
