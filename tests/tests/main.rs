@@ -64,6 +64,7 @@ mod reload_under_load;
 mod rename;
 mod reservations;
 mod restarts;
+mod routes;
 mod saas_plans;
 mod secret;
 mod sentinel;

@@ -53,7 +53,7 @@ async fn reports_results_and_removes_only_its_own_keys() {
 #[tokio::test]
 async fn flags_timeouts_too_short_for_distant_proxy() {
     let redis = RedisServer::start().await.unwrap();
-    let site = Site::new("");
+    let site = Site::new("policy = []");
     let proxy = Forwarder::start(redis.port()).await.unwrap();
     proxy.delay(Duration::from_millis(25));
     let url = format!("redis-proxy://127.0.0.1:{}", proxy.port());

@@ -600,7 +600,7 @@ async fn a_queue_drains_after_redis_was_full_and_its_first_entry_was_deleted() {
 
 #[tokio::test]
 async fn an_unreadable_delivery_is_kept_whole_and_blocks_nothing() {
-    let (fixture, redis) = Fixture::new("").await;
+    let (fixture, redis) = Fixture::new("policy = []").await;
     redis.command::<()>(&["XADD", WAITING, "*", "version", "2"]).await.unwrap();
     let node = fixture.start("one", "").await;
     assert_eq!(fixture.post(node.spec.cluster, "github", 1, SECRET).await, 202);
@@ -616,7 +616,7 @@ async fn an_unreadable_delivery_is_kept_whole_and_blocks_nothing() {
 #[tokio::test]
 async fn an_unreadable_record_of_attempts_is_reported() {
     const PROGRESS: &str = "tidegate:webhook:github:progress";
-    let (fixture, redis) = Fixture::new("").await;
+    let (fixture, redis) = Fixture::new("policy = []").await;
     let position: String = redis.command(&["XADD", WAITING, "*", "id", "1"]).await.unwrap();
     redis.command::<()>(&["HSET", PROGRESS, &position, "other"]).await.unwrap();
     let node = fixture.start("one", "").await;

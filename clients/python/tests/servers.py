@@ -50,7 +50,7 @@ def base_port():
 
 
 @contextmanager
-def real_node(folder, policies="", http="127.0.0.1:0", listen=""):
+def real_node(folder, policies="policy = []", http="127.0.0.1:0", listen=""):
     """Yields a node's address and process."""
     (folder / "policies.toml").write_text(policies)
     (folder / "node.toml").write_text(

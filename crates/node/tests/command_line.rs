@@ -240,7 +240,7 @@ fn policy_check_rejects_directory_without_policies() {
 fn dev_names_the_port_that_is_in_use() {
     let home = tempfile::tempdir().expect("a directory");
     let policies = home.path().join("policies.toml");
-    fs::write(&policies, "").expect("writes");
+    fs::write(&policies, "policy = []").expect("writes");
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     // The second region's HTTP port is ten above the base.
     let port = listener.local_addr().expect("bound").port();
@@ -265,7 +265,7 @@ fn dev_rejects_missing_policy_file() {
 fn dev_rejects_invalid_redis_url_before_starting() {
     let home = tempfile::tempdir().expect("a directory");
     let policies = home.path().join("policies.toml");
-    fs::write(&policies, "").expect("writes");
+    fs::write(&policies, "policy = []").expect("writes");
     let policies = policies.display().to_string();
     // Retry in case a port happens to be in use.
     let message = (0..5).map(|_| {

@@ -1,9 +1,12 @@
 //! Explains what the policies mean for one request, for operators.
 
-use alloc::vec::Vec;
+use alloc::{borrow::Cow, vec::Vec};
 use core::fmt;
 
-use super::{Attributes, Condition, Limit, MatchBudget, Policy, PolicySet, RuntimeOverride, Until};
+use super::{
+    Attributes, Condition, FoldedRoute, Limit, MatchBudget, Policy, PolicySet, RuntimeOverride,
+    Until,
+};
 
 /// How one policy applies to a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -14,7 +17,7 @@ pub struct PolicyExplanation<'a> {
     pub failed: Vec<&'a Condition>,
     /// The attributes that name the caller; empty if the request has none of them, or if the policy counts all requests
     /// together.
-    pub identity: Vec<(&'a str, &'a str)>,
+    pub identity: Vec<(&'a str, Cow<'a, str>)>,
     /// The tier in force, if any.
     pub tier: Option<&'a str>,
     /// The factor by which a cost rule multiplies the request's cost, or 1.
@@ -77,8 +80,10 @@ impl PolicySet {
 
 impl Policy {
     fn explain<'a>(&'a self, attributes: &Attributes<'a>) -> PolicyExplanation<'a> {
-        let failed = self.matches.iter().filter(|condition| !condition.applies_to(attributes));
         let mut budget = MatchBudget::unlimited();
+        let route = FoldedRoute::of(attributes);
+        let failed = self.matches.iter().filter(|one| !one.covers(attributes, &route, &mut budget));
+        let failed = failed.collect();
         let sources = self.quota_sources(attributes, &mut budget);
         let limits = self.limits.iter().enumerate().map(|(index, limit)| {
             let (applied, source) = sources.resolve(index);
@@ -86,7 +91,7 @@ impl Policy {
         });
         PolicyExplanation {
             policy: self,
-            failed: failed.collect(),
+            failed,
             identity: self.identity(attributes),
             tier: sources.tier.map(|tier| &*tier.name),
             cost: self.cost_factor(attributes, &mut budget),

@@ -40,14 +40,14 @@ impl Policy {
 
     #[inline]
     fn add_value(&self, hasher: &mut CallerHasher, name: &str, attributes: &Attributes<'_>) {
-        let value = self.value_of(attributes, name).unwrap_or_default();
+        let value = self.key_value(attributes, name).unwrap_or_default();
         let KeyPrefix { ipv4, ipv6 } = self.key_prefix;
         let counted = if name == "ip" {
-            counted_address(value, ipv4, ipv6.unwrap_or(self.ipv6_prefix))
+            counted_address(&value, ipv4, ipv6.unwrap_or(self.ipv6_prefix))
         } else {
             None
         };
-        hasher.add(counted.as_deref().unwrap_or(value));
+        hasher.add(counted.as_deref().unwrap_or(&value));
     }
 
     /// The hasher after the policy's `id` and the first attribute name of an alternative.

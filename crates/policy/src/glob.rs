@@ -1,14 +1,15 @@
 //! Globs for attribute values. `*` matches any run of characters except `/`, `**` matches any run, `?` matches one
-//! character, and `\` escapes the next one. Matching is case-sensitive and covers the whole value.
+//! character, and `\` escapes the next one. In a route, `{name}` is the same as `*`. Matching is case-sensitive and
+//! covers the whole value.
 //!
 //! The matcher simulates an NFA: it reads the value once, tracking the set of reachable pattern positions. Even for
 //! hostile input, it takes O(value length × pattern length) steps and never allocates. A [`MatchBudget`] bounds the
 //! total across all patterns.
 
-use alloc::{boxed::Box, string::String, vec::Vec};
+use alloc::{boxed::Box, format, string::String, vec::Vec};
 use core::fmt;
 
-use super::{MatchBudget, canonical_value};
+use super::{MatchBudget, canonical_value, folding::lower_case};
 
 /// The longest pattern, in bytes. Values may be longer.
 pub const MAX_GLOB_BYTES: usize = 512;
@@ -63,6 +64,12 @@ pub(super) fn parameter_name(segment: &str) -> Option<&str> {
     segment.strip_prefix('{')?.strip_suffix('}')
 }
 
+/// Whether `{name}` is a parameter of a route.
+pub(super) fn is_parameter_name(name: &str) -> bool {
+    let is_allowed = |c: char| c.is_alphanumeric() || matches!(c, '_' | '-' | '.');
+    !name.is_empty() && !name.ends_with('.') && name.chars().all(is_allowed)
+}
+
 /// The lower case of a character, as one character so that `?` still matches it.
 pub(super) fn fold_case(c: char) -> char {
     c.to_lowercase().next().unwrap_or(c)
@@ -71,10 +78,14 @@ pub(super) fn fold_case(c: char) -> char {
 impl Glob {
     /// Compiles a pattern.
     pub fn parse(source: &str) -> Result<Self, GlobError> {
+        Self::compile(source, false)
+    }
+
+    fn compile(source: &str, has_parameters: bool) -> Result<Self, GlobError> {
         if source.len() > MAX_GLOB_BYTES {
             return Err(GlobError::TooLong(source.len()));
         }
-        let tokens = tokens(source)?;
+        let tokens = tokens(source, has_parameters)?;
         let is_wild = |token: &Token| !matches!(token, Token::Char(_));
         let first = tokens.iter().position(is_wild).unwrap_or(tokens.len());
         let end = tokens.iter().rposition(is_wild).map_or(tokens.len(), |last| last + 1);
@@ -86,18 +97,28 @@ impl Glob {
         })
     }
 
-    /// Compiles a pattern for the values of an attribute. For `route`, it ignores a trailing slash.
+    /// Compiles a pattern for the values of an attribute. A `route` may have parameters, and ignores a trailing slash.
     pub(super) fn for_attribute(name: &str, source: &str) -> Result<Self, GlobError> {
-        Ok(Self { source: source.into(), ..Self::parse(canonical_value(name, source))? })
+        let compiled = Self::compile(canonical_value(name, source), name == "route")?;
+        Ok(Self { source: source.into(), ..compiled })
     }
 
-    /// Compiles a route pattern in which `{name}` matches any one segment.
-    pub(super) fn with_parameters(source: &str) -> Result<Self, GlobError> {
-        let segments: Vec<_> = source
-            .split('/')
-            .map(|one| if parameter_name(one).is_some() { "*" } else { one })
-            .collect();
-        Ok(Self { source: source.into(), ..Self::for_attribute("route", &segments.join("/"))? })
+    /// This route pattern for paths in [lower case](lower_case).
+    pub(super) fn for_folded_routes(&self) -> Self {
+        let lower = Self::for_attribute("route", &lower_case(&self.source));
+        // A few letters are longer in lower case, and might exceed the length limit.
+        lower.map_or_else(|_| self.clone(), |lower| Self { source: self.source.clone(), ..lower })
+    }
+
+    /// This route pattern as gateways spell its paths, if it has characters that they percent-encode.
+    pub(super) fn percent_encoded(&self) -> Option<Self> {
+        let encode = |byte: u8| match byte {
+            b' ' | b'|' | 0x80.. => format!("%{byte:02X}"),
+            plain => char::from(plain).into(),
+        };
+        let encoded: String = self.source.bytes().map(encode).collect();
+        let is_new = self.source.starts_with(['/', '*']) && encoded != *self.source;
+        is_new.then(|| Self::for_attribute("route", &encoded).ok())?
     }
 
     /// The pattern as it was written.
@@ -263,23 +284,29 @@ fn text(tokens: &[Token]) -> Box<str> {
 }
 
 /// Tokenizes a pattern, collapsing consecutive stars.
-fn tokens(source: &str) -> Result<Vec<Token>, GlobError> {
+fn tokens(source: &str, has_parameters: bool) -> Result<Vec<Token>, GlobError> {
     let mut tokens = Vec::new();
-    let mut chars = source.chars().peekable();
+    let mut chars = source.chars();
     while let Some(c) = chars.next() {
         let token = match c {
             '\\' => Token::Char(chars.next().ok_or(GlobError::OpenEscape)?),
             '?' => Token::One,
-            '*' => {
-                let mut stars = 1;
-                while chars.next_if_eq(&'*').is_some() {
-                    stars += 1;
+            '*' if chars.as_str().starts_with('*') => Token::Any,
+            '*' => Token::Run,
+            '{' if has_parameters => match chars.as_str().split_once('}') {
+                Some((name, rest)) if is_parameter_name(name) => {
+                    chars = rest.chars();
+                    Token::Run
                 }
-                if stars == 1 { Token::Run } else { Token::Any }
-            }
+                _ => Token::Char(c),
+            },
             plain => Token::Char(plain),
         };
-        tokens.push(token);
+        match (tokens.last_mut(), token) {
+            (Some(Token::Run | Token::Any), Token::Run) => {}
+            (Some(last @ (Token::Run | Token::Any)), Token::Any) => *last = Token::Any,
+            _ => tokens.push(token),
+        }
     }
     if tokens.ends_with(&[Token::Char('/'), Token::Any]) {
         tokens.truncate(tokens.len() - 2);

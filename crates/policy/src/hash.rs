@@ -29,6 +29,8 @@ fn policy(hash: CallerHasher, policy: &Arc<Policy>) -> CallerHasher {
         matches,
         key,
         key_prefix,
+        // It follows from the limits.
+        has_billed_key: _,
         labels,
         parameters,
         costs,

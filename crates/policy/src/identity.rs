@@ -264,7 +264,7 @@ mod tests {
             ("'quota'", "'cap'", "to \"cap\" resets usage. To keep it, set id = \"quota\""),
             ("'api'", "'api'\nid = 'v2'", "`id` resets"),
             ("'quota'", "'quota'\nid = 'v2'", "`id` resets"),
-            (ORIGINAL, "", "removing it resets"),
+            (ORIGINAL, "policy = []", "removing it resets"),
             ("'user'", "'ip'", "`key` resets"),
             ("'month'", "'1d'\nalgorithm = 'token-bucket'", "`window` and `algorithm` resets"),
             ("'month'", "'month'\ntime_zone = 'Europe/Zurich'", "`time_zone` resets"),

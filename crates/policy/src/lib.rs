@@ -9,7 +9,7 @@ extern crate alloc;
 #[cfg(feature = "parse")]
 extern crate std;
 
-use alloc::{boxed::Box, collections::BTreeSet, sync::Arc, vec::Vec};
+use alloc::{borrow::Cow, boxed::Box, collections::BTreeSet, sync::Arc, vec::Vec};
 
 use tidegate_model::{
     algorithm::{Bucket, Rule, WindowBounds},
@@ -32,6 +32,7 @@ pub use discard::BilledCount;
 pub use enforcement::Enforcement;
 pub use error::PolicyError;
 pub use explain::{ExplainedLimit, PolicyExplanation, QuotaSource};
+pub use folding::{FoldedRoute, lower_case};
 pub use glob::{Glob, GlobError, MAX_GLOB_BYTES};
 pub use labels::{MAX_LABEL_BYTES, MAX_LABELS};
 #[cfg(feature = "parse")]
@@ -80,6 +81,7 @@ mod enforcement;
 mod error;
 mod explain;
 mod fingerprint;
+mod folding;
 mod glob;
 mod hash;
 mod identity;
@@ -311,6 +313,8 @@ pub struct Policy {
     pub key: Vec<Vec<Box<str>>>,
     /// By how much of an address `ip` in the key identifies a caller.
     pub key_prefix: KeyPrefix,
+    /// Whether the key identifies billed counts. It is then never folded, since stored usage would lose its caller.
+    has_billed_key: bool,
     /// The attributes by which lists, exports and events name a caller. If there are none, no name is stored.
     pub labels: Vec<Box<str>>,
     /// The path segments that `key` and `labels` refer to.
@@ -385,6 +389,7 @@ impl Policy {
             matches: Vec::new(),
             key: Vec::new(),
             key_prefix: KeyPrefix::DEFAULT,
+            has_billed_key: false,
             labels: Vec::new(),
             parameters: Vec::new(),
             costs: Vec::new(),
@@ -412,21 +417,27 @@ impl Policy {
 
     /// Whether the policy applies to a request.
     pub fn applies_to(&self, attributes: &Attributes<'_>) -> bool {
-        self.applies_within(attributes, &mut MatchBudget::unlimited())
+        self.applies_within(attributes, &FoldedRoute::of(attributes), &mut MatchBudget::unlimited())
     }
 
     /// Like [`applies_to`](Self::applies_to), but it stops when the budget is spent.
-    pub fn applies_within(&self, attributes: &Attributes<'_>, budget: &mut MatchBudget) -> bool {
+    pub fn applies_within(
+        &self,
+        attributes: &Attributes<'_>,
+        route: &FoldedRoute<'_>,
+        budget: &mut MatchBudget,
+    ) -> bool {
         // Each canary policy hashes the caller. Hashing about 8 bytes costs one step.
         let hashing = || attributes.iter().map(|(_, value)| value.len() / 8).sum::<usize>();
-        self.fits(attributes, budget)
+        self.matches.iter().all(|condition| condition.covers(attributes, route, budget))
             && (self.cohort.is_none() || budget.spend(hashing()))
             && self.is_for_caller(attributes)
     }
 
     /// Whether a request satisfies all conditions.
     fn fits(&self, attributes: &Attributes<'_>, budget: &mut MatchBudget) -> bool {
-        self.matches.iter().all(|condition| condition.applies_within(attributes, budget))
+        let route = FoldedRoute::within(attributes, budget);
+        self.matches.iter().all(|condition| condition.covers(attributes, &route, budget))
     }
 
     /// Whether this version of the policy applies to the request's caller. Always true outside a canary.
@@ -492,9 +503,9 @@ impl Policy {
     }
 
     /// The attributes that name the caller of a request; empty where none of `key` is present.
-    pub fn identity<'a>(&'a self, attributes: &Attributes<'a>) -> Vec<(&'a str, &'a str)> {
+    pub fn identity<'a>(&'a self, attributes: &Attributes<'a>) -> Vec<(&'a str, Cow<'a, str>)> {
         let names = self.names(self.alternative(attributes)).iter();
-        names.filter_map(|name| Some((&**name, self.value_of(attributes, name)?))).collect()
+        names.filter_map(|name| Some((&**name, self.key_value(attributes, name)?))).collect()
     }
 
     /// Whether a request has none of the attributes that would name its caller. All such requests count together.
@@ -699,12 +710,12 @@ impl PolicySet {
         attributes: &'a Attributes<'_>,
     ) -> impl Iterator<Item = &'a Arc<Policy>> {
         let candidates = self.candidates(attributes).map(move |index| &self.policies[index]);
-        let mut budget = MatchBudget::SHADOW;
+        let (route, mut budget) = (FoldedRoute::of(attributes), MatchBudget::SHADOW);
         candidates.filter(move |policy| {
             if !policy.shadow {
-                return policy.applies_to(attributes);
+                return policy.applies_within(attributes, &route, &mut MatchBudget::unlimited());
             }
-            let applies = policy.applies_within(attributes, &mut budget);
+            let applies = policy.applies_within(attributes, &route, &mut budget);
             if applies {
                 // Callers go on to find the overrides, without a budget.
                 policy.quota_sources(attributes, &mut budget);
@@ -718,7 +729,7 @@ impl PolicySet {
     pub fn candidates(&self, attributes: &Attributes<'_>) -> impl Iterator<Item = usize> + use<> {
         let (few, indexed) = match self.policies.len() {
             few @ ..=MAX_UNINDEXED_POLICIES => (few, Vec::new()),
-            _ => (0, self.index.candidates(attributes)),
+            _ => (0, self.index.candidates(attributes, &FoldedRoute::of(attributes))),
         };
         (0..few).chain(indexed.into_iter().map(|index| index as usize))
     }

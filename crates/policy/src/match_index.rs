@@ -8,8 +8,8 @@ use alloc::{boxed::Box, vec::Vec};
 use hashbrown::HashMap;
 
 use super::{
-    Attributes, Condition, IpNetwork, ValuePattern, canonical_value, network::NetworkMap,
-    parse_address,
+    Attributes, Condition, FoldedRoute, IpNetwork, ValuePattern, canonical_value,
+    network::NetworkMap, parse_address,
 };
 
 /// A longer list has an index of its own, and is tried for every request.
@@ -71,21 +71,22 @@ impl MatchIndex {
         index
     }
 
-    /// Passes `visit` the lists of tables that may apply to a request. Every table that applies is in at least one.
+    /// Passes `visit` the lists of tables that may apply to a request, with its own route or one of `folded_paths`. Every
+    /// table that applies is in at least one.
     #[inline]
-    pub(super) fn visit(&self, attributes: &Attributes<'_>, mut visit: impl FnMut(&[u32])) {
+    pub(super) fn visit<'a>(
+        &self,
+        attributes: &Attributes<'_>,
+        folded_paths: impl IntoIterator<Item = &'a str>,
+        mut visit: impl FnMut(&[u32]),
+    ) {
         for (name, value) in attributes.iter().filter(|_| !self.by_attribute.is_empty()) {
             let Some(values) = self.by_attribute.get(*name) else { continue };
-            let value = canonical_value(name, value);
-            let lengths = values.prefix_lengths.iter().take_while(|length| **length <= value.len());
-            let by_prefix =
-                lengths.filter_map(|length| values.by_prefix.get(value.get(..*length)?));
-            by_prefix.chain(values.by_whole.get(value)).for_each(|positions| visit(positions));
-            if !values.by_network.is_empty()
-                && let Some(address) = parse_address(value)
-            {
-                values.by_network.covering(address.into()).for_each(&mut visit);
-            }
+            values.visit(canonical_value(name, value), &mut visit);
+        }
+        for path in folded_paths {
+            let Some(values) = self.by_attribute.get("route") else { break };
+            values.visit(path, &mut visit);
         }
         visit(&self.others);
     }
@@ -121,9 +122,15 @@ impl MatchIndex {
     }
 
     /// The tables that may apply to a request, each once and in ascending order.
-    pub(super) fn candidates(&self, attributes: &Attributes<'_>) -> Positions {
+    pub(super) fn candidates(
+        &self,
+        attributes: &Attributes<'_>,
+        route: &FoldedRoute<'_>,
+    ) -> Positions {
         let mut candidates = Positions::new();
-        self.visit(attributes, |positions| candidates.extend_from_slice(positions));
+        self.visit(attributes, route.other_paths(), |positions| {
+            candidates.extend_from_slice(positions)
+        });
         candidates.sort();
         candidates.dedup();
         candidates
@@ -131,6 +138,19 @@ impl MatchIndex {
 }
 
 impl ValueIndex {
+    /// Passes `visit` the lists that a value finds.
+    #[inline]
+    fn visit(&self, value: &str, visit: &mut impl FnMut(&[u32])) {
+        let lengths = self.prefix_lengths.iter().take_while(|length| **length <= value.len());
+        let by_prefix = lengths.filter_map(|length| self.by_prefix.get(value.get(..*length)?));
+        by_prefix.chain(self.by_whole.get(value)).for_each(|positions| visit(positions));
+        if !self.by_network.is_empty()
+            && let Some(address) = parse_address(value)
+        {
+            self.by_network.covering(address.into()).for_each(visit);
+        }
+    }
+
     /// Lists a table under a term. Tables are added in ascending order.
     fn add(&mut self, term: IndexTerm<'_>, position: u32) {
         let positions = match term {
@@ -149,7 +169,7 @@ impl ValueIndex {
     }
 }
 
-/// Returns one term per pattern, or `None` if the condition cannot be indexed.
+/// Returns one term per pattern and per folded pattern, or `None` if the condition cannot be indexed.
 fn terms<'a>(condition: &'a Condition) -> Option<Vec<IndexTerm<'a>>> {
     if condition.negated
         || condition.patterns.ignores_case()
@@ -165,7 +185,8 @@ fn terms<'a>(condition: &'a Condition) -> Option<Vec<IndexTerm<'a>>> {
         },
         ValuePattern::Network(network) => Some(IndexTerm::Network(*network)),
     };
-    condition.patterns.iter().map(term).collect()
+    let folded = condition.patterns.folded().map_or(&[][..], |folded| folded);
+    condition.patterns.iter().chain(folded).map(term).collect()
 }
 
 #[cfg(test)]
@@ -240,6 +261,6 @@ mod tests {
         let index = MatchIndex::new(tables.iter().map(|table| &table[..]));
         let request = [("method", "GET"), ("route", "/v17/orders"), ("tenant", "t700")];
         // Table 42 is listed under its method, since more tables have its route. `/v1` is a prefix of `/v17`.
-        assert_eq!(index.candidates(&request), [0, 1, 17, 42, 700]);
+        assert_eq!(index.candidates(&request, &FoldedRoute::of(&request)), [0, 1, 17, 42, 700]);
     }
 }

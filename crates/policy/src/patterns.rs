@@ -9,7 +9,9 @@ use ipnet::IpNet;
 use prefix_trie::joint::JointPrefixSet;
 use tidegate_model::ids::{CallerHasher, Secret};
 
-use super::{Glob, IpNetwork, MatchBudget, glob::fold_case, network::parse_address};
+use super::{
+    Glob, IpNetwork, MatchBudget, folding::Reading, glob::fold_case, network::parse_address,
+};
 
 /// Trying this many patterns one by one is faster than an index.
 const MAX_UNINDEXED: usize = 4;
@@ -63,6 +65,29 @@ struct PatternList {
     fingerprint: u64,
     index: Option<Box<PatternIndex>>,
     short_value_steps: u64,
+    /// Set for route patterns that do not suit folded paths as they are.
+    folded: Option<FoldedPatterns>,
+}
+
+/// Route patterns in lower case.
+struct FoldedPatterns {
+    all: Patterns,
+    /// Those that contain `;`.
+    with_parameters: Vec<Glob>,
+}
+
+impl FoldedPatterns {
+    fn new(patterns: &[ValuePattern]) -> Option<Self> {
+        let globs = || patterns.iter().filter_map(ValuePattern::glob);
+        let folded: Vec<_> = globs().map(Glob::for_folded_routes).collect();
+        let with_parameters: Vec<_> =
+            folded.iter().filter(|glob| glob.as_str().contains(';')).cloned().collect();
+        if with_parameters.is_empty() && globs().eq(&folded) {
+            return None;
+        }
+        let all = Patterns::new(folded.into_iter().map(ValuePattern::Glob).collect(), false, None);
+        Some(Self { all, with_parameters })
+    }
 }
 
 /// The patterns of a long list, by kind.
@@ -78,7 +103,25 @@ struct PatternIndex {
 
 impl Patterns {
     /// Compiles patterns. `name` is that of the list that they come from, if any.
-    pub fn new(mut all: Vec<ValuePattern>, ignores_case: bool, name: Option<&str>) -> Self {
+    pub fn new(all: Vec<ValuePattern>, ignores_case: bool, name: Option<&str>) -> Self {
+        Self::for_attribute("", all, ignores_case, name)
+    }
+
+    /// Like [`new`](Self::new), but patterns for `route` also get their percent-encoded and folded forms.
+    pub(super) fn for_attribute(
+        attribute: &str,
+        mut all: Vec<ValuePattern>,
+        ignores_case: bool,
+        name: Option<&str>,
+    ) -> Self {
+        let mut folded = None;
+        if attribute == "route" {
+            let encoded = all.iter().filter_map(|pattern| pattern.glob()?.percent_encoded());
+            let encoded: Vec<_> = encoded.map(ValuePattern::Glob).collect();
+            all.extend(encoded);
+            folded = FoldedPatterns::new(&all);
+        }
+
         let mut hasher = CallerHasher::new(&Secret([0; 16])).number(ignores_case.into());
         for pattern in &mut all {
             match pattern {
@@ -108,6 +151,7 @@ impl Patterns {
             fingerprint,
             index,
             short_value_steps,
+            folded,
         }))
     }
 
@@ -146,6 +190,21 @@ impl Patterns {
             Some(index) => index.matches(value, budget),
             None => self.iter().any(|pattern| pattern.matches(value, budget)),
         }
+    }
+
+    /// The patterns for folded paths, unless these serve for them too.
+    #[inline]
+    pub(super) fn folded(&self) -> Option<&Self> {
+        self.0.folded.as_ref().map(|folded| &folded.all)
+    }
+
+    /// Whether any pattern matches a folded path. Unreliable once the budget is spent.
+    pub(super) fn matches_folded(&self, reading: Reading<'_>, budget: &mut MatchBudget) -> bool {
+        let Some(folded) = &self.0.folded else { return self.matches(reading.path, budget) };
+        folded.all.matches(reading.path, budget)
+            || reading.with_parameters.is_some_and(|path| {
+                folded.with_parameters.iter().any(|glob| glob.matches_within(path, budget))
+            })
     }
 
     /// Whether every value that matches `narrow` certainly matches one of these patterns.

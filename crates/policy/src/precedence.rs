@@ -1,12 +1,14 @@
 //! The precedence rule, applied per limit: any block, then run-time overrides, file overrides, the database row, the
 //! tier and the default. A raise then lifts the result to at least its own quota. The tier's `overage` applies
 //! to whichever quota wins, except a block.
+//!
+//! Each reading of a [folded route](super::folding) is resolved on its own, and the smallest quota applies.
 
 use alloc::vec::Vec;
 
 use super::{
-    Adjustment, Adjustments, Attributes, Enforcement, Limit, MAX_QUOTA, MatchBudget, Policy,
-    QuotaSource, Tier, Until,
+    Adjustment, Adjustments, Attributes, Enforcement, FoldedRoute, Limit, MAX_QUOTA, MatchBudget,
+    Policy, QuotaSource, Tier, Until, folding::Reading,
 };
 
 /// How many overrides that end one after another a retry time allows for.
@@ -23,6 +25,8 @@ pub(super) struct QuotaSources<'a> {
     is_tier_assigned: bool,
     /// When the first of these sources ends.
     first_end: Until,
+    /// The sources under each folded reading of the route, if overrides could tell them apart.
+    folded: Vec<Self>,
 }
 
 const fn is_raise(source: QuotaSource<'_>) -> bool {
@@ -34,6 +38,21 @@ impl<'a> QuotaSources<'a> {
     /// unlimited, along with the source of its quota.
     #[inline]
     pub(super) fn resolve(&self, index: usize) -> (Option<usize>, QuotaSource<'a>) {
+        let as_sent = self.resolve_reading(index);
+        if self.folded.is_empty() {
+            return as_sent;
+        }
+        let size = |applied: Option<usize>| {
+            let limit = applied.map(|at| self.policy.limit(at));
+            limit.map_or((u64::MAX, u64::MAX), |limit| (limit.ceiling(), limit.quota))
+        };
+        let folded = self.folded.iter().map(|sources| sources.resolve_reading(index));
+        folded
+            .fold(as_sent, |least, other| if size(other.0) < size(least.0) { other } else { least })
+    }
+
+    #[inline]
+    fn resolve_reading(&self, index: usize) -> (Option<usize>, QuotaSource<'a>) {
         let (applied, source) = self.resolve_quota(index);
         let Some(at) = applied.filter(|_| self.allows_overage(index)) else {
             return (applied, source);
@@ -111,6 +130,7 @@ impl<'a> QuotaSources<'a> {
     pub(super) fn outranks_request(&self, index: usize) -> bool {
         let (applied, source) = self.resolve_without_raises(index);
         self.is_tier_assigned
+            || self.resolve(index).0 != self.resolve_reading(index).0
             || self.least_quota(index) > MAX_QUOTA
             || !matches!(source, QuotaSource::Limit | QuotaSource::Tier(_))
             || applied.is_some_and(|applied| self.policy.limit(applied).quota == 0)
@@ -135,16 +155,39 @@ impl Policy {
         now: Until,
         budget: &mut MatchBudget,
     ) -> QuotaSources<'_> {
+        let mut sources = self.sources_of_reading(attributes, None, now, budget);
+        if self.overrides.select_routes || self.has_runtime_override_on_path() {
+            let route = FoldedRoute::within(attributes, budget);
+            let may_differ = !route.is_unchanged() || self.overrides.have_folded_patterns;
+            for reading in route.readings().filter(|_| may_differ) {
+                let folded = self.sources_of_reading(attributes, Some(reading), now, budget);
+                sources.first_end = sources.first_end.min(folded.first_end);
+                sources.folded.push(folded);
+            }
+        }
+        sources
+    }
+
+    #[inline]
+    fn sources_of_reading(
+        &self,
+        attributes: &Attributes<'_>,
+        reading: Option<Reading<'_>>,
+        now: Until,
+        budget: &mut MatchBudget,
+    ) -> QuotaSources<'_> {
         let mut overrides = Vec::new();
         let mut assigned = None;
         let mut first_end = Until::NEVER;
-        for (entry, terms) in self.runtime_matches(attributes, now, budget) {
+        for (entry, terms) in
+            self.runtime_matches(attributes, reading.map(|it| it.path), now, budget)
+        {
             overrides.push((&terms.quotas, QuotaSource::Runtime(entry)));
             assigned = assigned.or(terms.tier);
             first_end = first_end.min(entry.until);
         }
         if !self.overrides.is_empty() {
-            for (index, entry) in self.overrides.matching(attributes, now, budget) {
+            for (index, entry) in self.overrides.matching(attributes, reading, now, budget) {
                 overrides.push((&entry.quotas, QuotaSource::Override(index + 1)));
                 first_end = first_end.min(entry.until);
             }
@@ -159,6 +202,7 @@ impl Policy {
             tier: assigned.map(|index| &self.tiers[index]).or_else(|| self.tier(attributes)),
             is_tier_assigned: assigned.is_some(),
             first_end: row_end.map_or(first_end, |end| end.min(first_end)),
+            folded: Vec::new(),
         }
     }
 

@@ -183,6 +183,7 @@ impl Policy {
             shadow: self.shadow,
             max_reserve: self.max_reserve,
             key_prefix: self.key_prefix,
+            has_billed_key: self.has_billed_key,
             ipv6_prefix: self.ipv6_prefix,
             ..self.derive([limit].into())
         }

@@ -1,9 +1,11 @@
 //! What a policy derives from a request's route: the path segments that identify the caller, and the cost.
 
-use alloc::{boxed::Box, vec::Vec};
+use alloc::{borrow::Cow, boxed::Box, vec::Vec};
 
 use super::{
-    Algorithm, Attributes, Condition, Limit, MatchBudget, Policy, attribute, glob::parameter_name,
+    Algorithm, Attributes, Condition, FoldedRoute, Limit, MatchBudget, Policy, attribute,
+    folding::{Reading, without_parameters},
+    glob::parameter_name,
 };
 use tidegate_model::amount::MAX_COUNT;
 
@@ -39,25 +41,58 @@ impl Policy {
             .or_else(|| attribute(attributes, name))
     }
 
+    /// The value by which a name in `key` identifies a caller: a route is folded, and a path parameter loses its `;`
+    /// parameters. It keeps its case, since IDs often differ in nothing else.
+    #[inline]
+    pub(super) fn key_value<'a>(
+        &self,
+        attributes: &Attributes<'a>,
+        name: &str,
+    ) -> Option<Cow<'a, str>> {
+        let value = self.value_of(attributes, name)?;
+        Some(if self.has_billed_key {
+            value.into()
+        } else if self.has_path_parameter(name) {
+            without_parameters(value).into()
+        } else if name == "route" {
+            FoldedRoute::new(value).into_path().unwrap_or(Cow::Borrowed(value))
+        } else {
+            value.into()
+        })
+    }
+
     /// Makes this policy identify callers by the same attributes and path parameters as `other`.
     pub fn copy_key_from(&mut self, other: &Self) {
         self.key.clone_from(&other.key);
         self.key_prefix = other.key_prefix;
+        self.has_billed_key = other.has_billed_key;
         self.parameters.clone_from(&other.parameters);
     }
 
     /// The values of the path parameters that `key` and `labels` use.
-    pub fn path_values<'a>(&self, attributes: &Attributes<'a>) -> Vec<&'a str> {
-        self.parameters.iter().filter_map(|one| self.value_of(attributes, &one.name)).collect()
+    pub fn path_values<'a>(&self, attributes: &Attributes<'a>) -> Vec<Cow<'a, str>> {
+        self.parameters.iter().filter_map(|one| self.key_value(attributes, &one.name)).collect()
     }
 
-    /// The amount of the first cost rule that matches a request, or 1. Unreliable once the budget is spent.
+    /// The amount of the first cost rule that matches a request, or 1. Of the readings of a folded route, the most
+    /// expensive counts. Unreliable once the budget is spent.
     #[inline]
     pub fn cost_factor(&self, attributes: &Attributes<'_>, budget: &mut MatchBudget) -> u32 {
-        let rule = self.costs.iter().find(|rule| {
-            rule.matches.iter().all(|condition| condition.applies_within(attributes, budget))
-        });
-        rule.map_or(1, |rule| rule.amount)
+        if self.costs.is_empty() {
+            return 1;
+        }
+        let route = FoldedRoute::within(attributes, budget);
+        let mut conditions = self.costs.iter().flat_map(|rule| &rule.matches);
+        let may_differ =
+            !route.is_unchanged() || conditions.any(|one| one.patterns.folded().is_some());
+        let mut amount = |reading: Option<Reading<'_>>| {
+            let rule = self.costs.iter().find(|rule| {
+                rule.matches.iter().all(|one| one.applies_as(attributes, reading, budget))
+            });
+            rule.map_or(1, |rule| rule.amount)
+        };
+        let as_sent = amount(None);
+        route.readings().filter(|_| may_differ).map(Some).map(amount).fold(as_sent, u32::max)
     }
 }
 

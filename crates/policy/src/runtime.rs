@@ -8,9 +8,10 @@ use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use hashbrown::HashMap;
 
 use super::{
-    Attributes, IPV6_PREFIX, IpNetwork, Limit, MatchBudget, Policy, PolicySet, RowError, Until,
-    canonical_value, counted_address, error::QuotedText, network::NetworkMap, parse_address,
-    quotas::Terms, suggest::choices,
+    Attributes, FoldedRoute, IPV6_PREFIX, IpNetwork, Limit, MatchBudget, Policy, PolicySet,
+    RowError, Until, canonical_value, counted_address, error::QuotedText,
+    folding::without_parameters, network::NetworkMap, parse_address, quotas::Terms,
+    suggest::choices,
 };
 use tidegate_model::{
     ids::{CallerHasher, Secret},
@@ -153,6 +154,7 @@ impl OverrideTable {
         }
         indices.retain(|index| now < self.entries[*index].until);
         indices.sort_unstable();
+        indices.dedup();
         indices
     }
 }
@@ -288,8 +290,9 @@ impl PolicySet {
     #[inline]
     pub fn global_blocks(&self, attributes: &Attributes<'_>) -> Vec<&RuntimeOverride> {
         let Some(table) = &self.blocks else { return Vec::new() };
-        let indices =
-            table.find(attributes.iter().copied(), self.time.now(), &mut MatchBudget::unlimited());
+        let route = FoldedRoute::of(attributes);
+        let all = attributes.iter().copied().chain(route.other_paths().map(|path| ("route", path)));
+        let indices = table.find(all, self.time.now(), &mut MatchBudget::unlimited());
         indices
             .into_iter()
             .map(|index| &table.entries[index])
@@ -299,11 +302,21 @@ impl PolicySet {
 }
 
 impl Policy {
-    /// Returns the unexpired run-time overrides that match a request, in order of precedence.
+    /// Whether a run-time override may select a route or a path parameter.
+    #[inline]
+    pub(super) fn has_runtime_override_on_path(&self) -> bool {
+        self.runtime.as_deref().is_some_and(|runtime| {
+            !self.parameters.is_empty() || runtime.table.index.contains_key("route")
+        })
+    }
+
+    /// Returns the unexpired run-time overrides that match a request, in order of precedence. Hashes cannot be folded,
+    /// so those of a folded path come in addition to those of the route as it was sent.
     #[inline]
     pub(super) fn runtime_matches(
         &self,
         attributes: &Attributes<'_>,
+        folded_path: Option<&str>,
         now: Until,
         budget: &mut MatchBudget,
     ) -> Vec<(&RuntimeOverride, &Terms)> {
@@ -315,7 +328,10 @@ impl Policy {
         // A path parameter hides an attribute of the same name, which a client might set through a header.
         let visible = attributes.iter().copied().filter(|(name, _)| !self.has_path_parameter(name));
 
-        let indices = table.find(visible.chain(parameters), now, budget).into_iter();
+        let bare = parameters.clone().map(|(name, value)| (name, without_parameters(value)));
+        let folded = folded_path.map(|path| bare.chain([("route", path)])).into_iter().flatten();
+
+        let indices = table.find(visible.chain(parameters).chain(folded), now, budget).into_iter();
         indices
             .filter_map(|index| Some((&table.entries[index], runtime.terms.get(&index)?)))
             .collect()
@@ -323,12 +339,18 @@ impl Policy {
 
     /// The unexpired run-time blocks under this policy that match a request.
     pub fn blocks(&self, attributes: &Attributes<'_>) -> Vec<&RuntimeOverride> {
-        let matches = self.runtime_matches(
-            attributes,
-            self.overrides.time.now(),
-            &mut MatchBudget::unlimited(),
-        );
-        matches.into_iter().map(|(entry, _)| entry).filter(|entry| entry.block).collect()
+        let (now, route) = (self.overrides.time.now(), FoldedRoute::of(attributes));
+        let mut blocks: Vec<&RuntimeOverride> = Vec::new();
+        for path in route.other_paths().map(Some).chain([None]) {
+            for (entry, _) in
+                self.runtime_matches(attributes, path, now, &mut MatchBudget::unlimited())
+            {
+                if entry.block && !blocks.contains(&entry) {
+                    blocks.push(entry);
+                }
+            }
+        }
+        blocks
     }
 
     /// Whether `key` or `labels` takes this attribute from the path.

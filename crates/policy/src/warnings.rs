@@ -227,7 +227,7 @@ fn unreachable_overrides(policy: &Policy) -> Vec<String> {
         let sample: Vec<_> = entry.matches.iter().filter_map(sample_attribute).collect();
         let sample: Vec<_> = sample.iter().map(|(name, value)| (*name, value.as_str())).collect();
         let mut covering: Vec<usize> = Vec::new();
-        index.visit(&sample, |others| {
+        index.visit(&sample, [], |others| {
             let others = others.iter().take(MAX_COMPARISONS).map(|other| *other as usize);
             covering.extend(others.filter(|other| covers(overrides[*other], entry)));
         });
@@ -304,7 +304,7 @@ pub fn likely_attribute<'a>(name: &str, known: &[&'a str]) -> Option<&'a str> {
     usual.and_then(|usual| nearest(usual, known)).or_else(|| nearest(plain, known))
 }
 
-/// Warns if a pattern is written for another tool, so that it matches only itself.
+/// Warns if a pattern may be written for another tool. Those that certainly are do not load.
 fn foreign_syntax(condition: &Condition) -> Option<String> {
     const REGEX_PARTS: [&str; 11] =
         [".*", ".+", "(?", "|", "\\d", "\\w", "\\b", "\\.", "[0-9", "[a-z", "[^"];
@@ -318,8 +318,6 @@ fn foreign_syntax(condition: &Condition) -> Option<String> {
         };
         let advice = if text.starts_with(['^', '~']) || text.ends_with('$') || REGEX_PARTS.iter().any(is_regex) {
             "looks like a regular expression, but patterns have only the wildcards `*`, `**` and `?`"
-        } else if &*condition.attribute == "route" && text.contains("/:") {
-            "has a parameter, which only matches routes that middleware sends as templates: write `*` for any segment"
         } else if text.trim() != text {
             "begins or ends with whitespace, which gateways remove"
         } else {

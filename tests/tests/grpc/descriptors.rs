@@ -20,7 +20,7 @@ descriptors:
 
 /// A site with these descriptors, and without a policy.
 fn site_with(descriptors: &str) -> Site {
-    let site = Site::new("");
+    let site = Site::new("policy = []");
     fs::create_dir(site.home().join("descriptors")).expect("a folder can be made");
     site.write("descriptors/shop.yaml", descriptors);
     site

@@ -14,8 +14,8 @@ use crate::{
     clock::StoreClockOffset,
     ids::{Caller, Key, LimitId, Secret},
     policy::{
-        Algorithm, Attributes, CheckBudget, Costs, Limit, OnStoreFailure, Policy, PolicySet,
-        RequestLimit, RequestLimitError, Scope,
+        Algorithm, Attributes, CheckBudget, Costs, FoldedRoute, Limit, OnStoreFailure, Policy,
+        PolicySet, RequestLimit, RequestLimitError, Scope,
     },
     store::{
         AllocationRequest, HoldId, HoldTerms, Idempotency, LimitKind, MAX_COUNT, MAX_UNITS, OpKind,
@@ -412,10 +412,11 @@ impl CheckLimits {
             undated: None,
         };
         let mut has_matched = false;
+        let route = FoldedRoute::of(attributes);
         for policy in policies.candidates(attributes).map(|position| &policies.policies[position]) {
             // Shadow policies have a separate budget, so that they can never fail a check.
             let budget = if policy.shadow { &mut budgets.shadow } else { &mut budgets.enforced };
-            if budget.is_spent() || !policy.applies_within(attributes, budget) {
+            if budget.is_spent() || !policy.applies_within(attributes, &route, budget) {
                 continue;
             }
             let limits = policy.limits_within(attributes, budget);

@@ -59,7 +59,7 @@ impl<'a> ResolvedCaller<'a> {
             labels: explained
                 .identity
                 .iter()
-                .map(|&(name, value)| (name.into(), value.into()))
+                .map(|(name, value)| ((*name).into(), (**value).into()))
                 .collect(),
             assumes_default_tier: !policy.tiers.is_empty() && !has_tier && uses_defaults,
             attributes: attributes

@@ -91,11 +91,12 @@ pub(super) fn choose_among<'a>(
 /// Whether this request's counter is shared with other callers, in which case the policy must be named explicitly.
 fn is_shared<'a>(policy: &'a Policy, attributes: &Attributes<'a>) -> bool {
     let identity = policy.identity(attributes);
-    let is_of_request = |(name, _): &(&str, &str)| matches!(*name, "route" | "method" | "tier");
-    let is_personal = |(name, _): &(&str, &str)| matches!(*name, "api_key" | "user");
+    let is_of_request = |name: &str| matches!(name, "route" | "method" | "tier");
+    let is_personal = |name: &str| matches!(name, "api_key" | "user");
     // If an API key or user is given, any other attribute identifies a group, such as an organization.
-    identity.iter().all(is_of_request)
-        || (attributes.iter().any(is_personal) && !identity.iter().any(is_personal))
+    identity.iter().all(|(name, _)| is_of_request(name))
+        || (attributes.iter().any(|(name, _)| is_personal(name))
+            && !identity.iter().any(|(name, _)| is_personal(name)))
 }
 
 /// Like [`choose`], but requires exactly one limit.

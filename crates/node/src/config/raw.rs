@@ -374,7 +374,8 @@ pub(super) struct IdentityTable {
     /// `X-Original-Method` and `X-Forwarded-Method`.
     #[schemars(with = "Option<syntax::HeaderName>")]
     pub(super) method_header: Option<SpannedText>,
-    /// Treats `/LOGIN` and `/login` as the same route. Routes in policies must then be lowercase.
+    /// Converts paths from gateways to lower case. Limits cover other cases anyway, but this extends exemptions,
+    /// overrides and billed keys to them. The routes of exemptions and overrides must then be lowercase.
     #[schemars(extend("default" = false))]
     pub(super) ignore_case: Option<bool>,
     /// Treats `/%2Flogin` and `/login` as the same route. Enable this if your service decodes `%2F` before routing.

@@ -30,15 +30,4 @@ pub enum LoadError {
         "{0} has no policy file: check `policies.source`, or add one. For no limits, write policy = [] into it"
     )]
     NoDocuments(String),
-    /// The source lost all its policies without saying `policy = []`.
-    #[error(
-        "{address} has no policy, but {active} are in force. The file may have been read while it was being \
-         written: write a new file, then rename it into place. To remove all limits, write policy = []"
-    )]
-    Emptied {
-        /// The source, without credentials.
-        address: String,
-        /// The number of policies currently enforced.
-        active: usize,
-    },
 }

@@ -2,14 +2,11 @@
 
 use std::fmt::Display;
 
-use tidegate_core::policy::{PolicySet, ValuePattern};
+use tidegate_core::policy::PolicySet;
 use tracing::warn;
 
 use super::LoadError;
-use crate::config::{IdentityConfig, NodeConfig, forgetfulness};
-
-/// Caps route warnings, since a generated file may have thousands of routes.
-const MAX_ROUTE_WARNINGS: usize = 100;
+use crate::config::{NodeConfig, forgetfulness};
 
 /// Adapts valid policies to this node's configuration and logs any warnings.
 ///
@@ -55,50 +52,8 @@ pub(crate) fn adapt(
     if !rejections.is_empty() {
         return Err(LoadError::Invalid(rejections));
     }
-    for warning in policies
-        .warnings(config.limiter.may_have_other_regions())
-        .into_iter()
-        .chain(unreachable_routes(&policies, &config.identity))
-    {
+    for warning in policies.warnings(config.limiter.may_have_other_regions()) {
         warn!("{source}: {warning}");
     }
     Ok(policies)
-}
-
-/// Warns about routes that can never match after `[identity]` normalization.
-fn unreachable_routes(policies: &PolicySet, identity: &IdentityConfig) -> Vec<String> {
-    let mut warnings = Vec::new();
-    for policy in &policies.policies {
-        let conditions = policy.matches.iter().filter(|one| &*one.attribute == "route");
-        for pattern in conditions.flat_map(|condition| condition.patterns.iter()) {
-            let ValuePattern::Glob(glob) = pattern else { continue };
-            let route = glob.to_string();
-            if identity.ignore_case && route.contains(|c: char| c.is_ascii_uppercase()) {
-                warnings.push(format!(
-                    "policy \"{}\": no gateway request can match {route:?}, because `identity.ignore_case` is set: \
-                     write it in lower case",
-                    policy.name
-                ));
-            }
-        }
-    }
-    warnings.truncate(MAX_ROUTE_WARNINGS);
-    warnings
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn warns_about_uppercase_routes_with_ignore_case() {
-        let file = "[[policy]]\nname = 'a'\nmatch = { route = { in = ['/Reset', '/login/', '/', '/a/**'] } }\n\
-                    key = []\nlimit = [{ name = 'l', quota = 1, window = '1s' }]";
-        let policies = PolicySet::parse(file).unwrap();
-        let usual = IdentityConfig::default();
-        assert_eq!(unreachable_routes(&policies, &usual), [""; 0]);
-        let lax = IdentityConfig { ignore_case: true, ..usual };
-        let warnings = unreachable_routes(&policies, &lax);
-        assert!(matches!(&warnings[..], [case] if case.contains("/Reset")));
-    }
 }

@@ -109,11 +109,6 @@ impl PolicyTexts {
     pub fn with_rows(self, table: &str, csv: impl Read) -> Result<Self, CsvError> {
         Ok(Self { clients: Some(ClientTable::from_csv(table, csv)?), ..self })
     }
-
-    /// Whether a document declares `policy = []`, marking an empty set as intentional.
-    pub(crate) fn declares_policies(&self) -> bool {
-        self.documents.iter().any(|document| PolicyFile::declares_policies(&document.text))
-    }
 }
 
 /// Finds limit ID collisions across documents, which would make limits share counters.

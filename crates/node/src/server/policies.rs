@@ -124,10 +124,9 @@ impl InitialPolicies {
             Some(rollout)
         });
         let outage = outage_of(&read, config);
-        let in_force = cached.as_ref().map(|rollout| &*rollout.current().set);
         let new =
             read.map_err(|error| outage.clone().map_or(error, SourceError::Unreachable).into());
-        let new = new.and_then(validate).and_then(|new| reject_emptied(new, in_force, config));
+        let new = new.and_then(validate);
         // The store is not open yet. The first reload asks it, and applies the source if nothing is lost.
         let new = new.and_then(|new| match &cached {
             Some(rollout) => billed_usage::reject_any_drop(rollout, &new).map(|()| new),
@@ -291,8 +290,6 @@ impl NodePolicies {
             read => read.map_err(LoadError::from),
         };
         let new = new.and_then(|texts| validate(texts, &self.config, &self.node));
-        let new =
-            new.and_then(|new| reject_emptied(new, Some(&rollout.current().set), &self.config));
         let new = new.and_then(|new| {
             match self.config.canary {
                 // The old policies count on until the promotion, so any count may have usage by then.
@@ -360,6 +357,9 @@ fn validate(
     config: &PolicyConfig,
     node: &NodeConfig,
 ) -> Result<PolicyVersion, LoadError> {
+    if texts.documents.is_empty() {
+        return Err(LoadError::NoDocuments(config.source.to_string()));
+    }
     let set = node_rules::adapt(texts.validate()?, &config.source, node)?;
     Ok(PolicyVersion {
         id: set.hash.clone(),
@@ -367,27 +367,6 @@ fn validate(
         set: set.into(),
         loaded_at_ms: clock::unix_millis(),
     })
-}
-
-/// Rejects an update that removes all policies without declaring `policy = []`, since the source is probably
-/// half-written or wiped.
-///
-/// If no policies are active yet, an empty file is accepted. A source with no documents is always rejected, since its
-/// address is probably wrong.
-fn reject_emptied(
-    new: PolicyVersion,
-    in_force: Option<&PolicySet>,
-    config: &PolicyConfig,
-) -> Result<PolicyVersion, LoadError> {
-    let source = &config.source;
-    let in_force = in_force.map_or(0, |set| set.policies.len());
-    if new.texts.documents.is_empty() {
-        return Err(LoadError::NoDocuments(source.to_string()));
-    }
-    if new.set.policies.is_empty() && in_force > 0 && !new.texts.declares_policies() {
-        return Err(LoadError::Emptied { address: source.to_string(), active: in_force });
-    }
-    Ok(new)
 }
 
 fn outage_of(read: &Result<PolicyTexts, SourceError>, config: &PolicyConfig) -> Option<String> {
@@ -518,27 +497,24 @@ mod tests {
     use super::*;
     use crate::{policies::PolicyDocument, server::tests::config};
 
-    const ONE: &str = "[[policy]]\nname = \"a\"\nkey = []\n[[policy.limit]]\nname = \"l\"\nquota = 1\nwindow = \"1h\"\n";
-
     #[test]
     fn rejects_emptied_file_unless_explicit() {
         let home = tempfile::tempdir().unwrap();
         let node = config(home.path(), "eu", None, "");
         let config = PolicyConfig::of_file("p.toml".into());
-        let in_force = PolicySet::parse(ONE).unwrap();
-        let read = |texts: &[&str], in_force| {
+        let read = |texts: &[&str]| {
             let document =
                 |text: &&str| PolicyDocument { name: "p.toml".into(), text: (*text).into() };
             let texts = texts.iter().map(document).collect::<Vec<_>>().into();
-            reject_emptied(validate(texts, &config, &node).unwrap(), in_force, &config)
+            validate(texts, &config, &node)
         };
         for emptied in ["", "\n", "# policies\n"] {
-            let error = read(&[emptied], Some(&in_force)).unwrap_err().to_string();
-            assert!(error.starts_with("p.toml") && error.contains("policy = []"), "{error}");
-            // With no active policies to lose, a node can start from an empty file.
-            assert!(read(&[emptied], None).is_ok());
+            for texts in [&[emptied][..], &["policy = []", emptied]] {
+                let error = read(texts).unwrap_err().to_string();
+                assert!(error.starts_with("p.toml") && error.contains("policy = []"), "{error}");
+            }
         }
-        assert!(read(&[], None).is_err());
-        assert!(read(&["policy = []\n"], Some(&in_force)).unwrap().set.policies.is_empty());
+        assert!(read(&[]).is_err());
+        assert!(read(&["policy = []\n"]).unwrap().set.policies.is_empty());
     }
 }

@@ -9,6 +9,7 @@ use toml::Spanned;
 use super::{
     Text,
     diagnostics::{Errors, Invalid, invalid},
+    foreign_syntax,
     tables::{Lists, MATCHER_SYNTAX, Map, Matcher, MatcherTable, OneOrMany},
     values,
 };
@@ -57,7 +58,7 @@ impl<'a> ConditionCompiler<'a> {
             Matcher::Pattern(text) => {
                 let patterns =
                     patterns(attribute, &[Text::new(matcher.span(), text.clone())], errors);
-                return Ok((false, Patterns::new(patterns, false, None)));
+                return Ok((false, Patterns::for_attribute(attribute, patterns, false, None)));
             }
         };
         let patterns = match (r#in, not, in_list, not_in_list) {
@@ -66,7 +67,12 @@ impl<'a> ConditionCompiler<'a> {
                 if texts.is_empty() {
                     return Err(invalid(list, "is an empty list: name at least one pattern"));
                 }
-                Patterns::new(patterns(attribute, &texts, errors), *ignore_case, None)
+                Patterns::for_attribute(
+                    attribute,
+                    patterns(attribute, &texts, errors),
+                    *ignore_case,
+                    None,
+                )
             }
             (None, None, Some(name), None) | (None, None, None, Some(name)) => {
                 self.list(name, attribute, *ignore_case, errors)?
@@ -105,7 +111,8 @@ impl<'a> ConditionCompiler<'a> {
             return Err(invalid(texts, "is an empty list: name at least one pattern"));
         }
         let compile = || {
-            Patterns::new(
+            Patterns::for_attribute(
+                attribute,
                 patterns(attribute, texts.get_ref(), errors),
                 ignore_case,
                 Some(name.get_ref()),
@@ -136,8 +143,11 @@ fn pattern(attribute: &str, text: &Text) -> Result<ValuePattern, Invalid> {
             })?;
             Ok(ValuePattern::Network(address.into()))
         }
-        Err(IpNetworkError::Form) => Glob::for_attribute(attribute, written)
-            .map(ValuePattern::Glob)
-            .map_err(|error| invalid(text, error)),
+        Err(IpNetworkError::Form) => {
+            let glob =
+                Glob::for_attribute(attribute, written).map_err(|error| invalid(text, error))?;
+            foreign_syntax::check(attribute, written).map_err(|error| invalid(text, error))?;
+            Ok(ValuePattern::Glob(glob))
+        }
     }
 }

@@ -26,6 +26,7 @@ mod adjustments;
 mod conditions;
 mod diagnostics;
 mod domain;
+mod foreign_syntax;
 mod limit;
 mod nesting;
 mod parameters;
@@ -63,6 +64,7 @@ impl PolicyFile {
 
         let source = Source::new(text);
         let root = parse_toml(&source).map_err(|error| [error])?;
+        let declares_policies = root.get_ref().contains_key("policy");
         let file = FileTable::deserialize(Deserializer::from(root))
             .map_err(|error| [source.decoding_error(&error)])?;
 
@@ -85,16 +87,16 @@ impl PolicyFile {
             discards.push((name.get_ref().as_str().into(), source.line_of(name)));
         }
 
-        if errors.count() == 0 {
-            Ok(Self { policies, discards })
-        } else {
-            Err(source.locate(errors))
+        if errors.count() > 0 {
+            return Err(source.locate(errors));
         }
-    }
-
-    /// Whether the text has the key `policy`. This tells a deliberate `policy = []` from a truncated file.
-    pub fn declares_policies(text: &str) -> bool {
-        parse_toml(&Source::new(text)).is_ok_and(|root| root.get_ref().contains_key("policy"))
+        // A failed template or a file that is still being written must not lift any limits.
+        if !declares_policies {
+            let message = "the file has no policy: add a [[policy]], or write policy = [] for none. To replace a \
+                           file that a node reads, write a new one and rename it into place";
+            return Err([PolicyError::at(1, message.into())].into());
+        }
+        Ok(Self { policies, discards })
     }
 }
 

@@ -2,11 +2,7 @@
 
 use alloc::{boxed::Box, vec::Vec};
 
-use crate::{
-    Condition, Glob, Patterns, Policy, ValuePattern,
-    glob::{GlobError, parameter_name},
-    routes::PathParameter,
-};
+use crate::{Policy, glob::parameter_name, routes::PathParameter};
 
 /// Why a policy's path parameters are invalid.
 #[derive(Debug, thiserror::Error)]
@@ -19,13 +15,9 @@ pub(super) enum ParameterError {
         "{{{name}}} must not follow `**` or `?`, which can match a slash: write `*` for each segment"
     )]
     AfterWildcard { name: Box<str> },
-    #[error("{0}")]
-    Pattern(GlobError),
 }
 
-/// Finds the path parameters that `key` and `labels` use, and turns parameters into wildcards.
-///
-/// If the key uses none, braces stay literal, because middleware sends templates such as `/users/{id}` as routes.
+/// Finds the path parameters that `key` and `labels` use. If the key uses none, labels remain attributes.
 pub(super) fn bind(policy: &mut Policy) -> Result<(), ParameterError> {
     let routes = policy.matches.iter().filter(|one| &*one.attribute == "route" && !one.negated);
     let patterns = routes.flat_map(|condition| condition.patterns.iter());
@@ -51,17 +43,6 @@ pub(super) fn bind(policy: &mut Policy) -> Result<(), ParameterError> {
             }
         }
         policy.parameters.push(PathParameter { name: name.clone(), position });
-    }
-
-    let of_costs = policy.costs.iter_mut().flat_map(|rule| &mut rule.matches);
-    let routes = policy.matches.iter_mut().chain(of_costs).filter(|one| &*one.attribute == "route");
-    for Condition { patterns, .. } in routes {
-        let bound = patterns.iter().map(|pattern| match pattern.glob() {
-            Some(glob) => Glob::with_parameters(glob.as_str()).map(ValuePattern::Glob),
-            None => Ok(pattern.clone()),
-        });
-        let bound = bound.collect::<Result<_, _>>().map_err(ParameterError::Pattern)?;
-        *patterns = Patterns::new(bound, patterns.ignores_case(), patterns.name());
     }
     Ok(())
 }
@@ -96,11 +77,6 @@ mod tests {
         assert_eq!(caller("/c/7", ""), caller("/c/7/pins", "forged"));
         assert_eq!(caller("/c/7", ""), caller("/c/{channel}", "7"));
         assert_ne!(caller("/c/7", ""), caller("/c/8", ""));
-    }
-
-    #[test]
-    fn braces_are_literal_unless_the_key_uses_them() {
-        assert!(!parse("'/users/{id}'", "ip").unwrap().applies_to(&[("route", "/users/me")]));
     }
 
     #[test]

@@ -42,8 +42,8 @@ pub(super) type Lists = BTreeMap<String, Spanned<Vec<Text>>>;
 #[serde(deny_unknown_fields, expecting = "a table")]
 #[schemars(title = "Tidegate policies")]
 pub(super) struct FileTable {
-    /// The policies, one `[[policy]]` table each. A request is subject to every policy that matches it. Use `policy =
-    /// []` to define none.
+    /// The policies, one `[[policy]]` table each. A request is subject to every policy that matches it. A file without
+    /// any must say `policy = []`.
     #[serde(default)]
     #[schemars(with = "Vec<PolicyTable>", length(max = MAX_POLICIES))]
     pub(super) policy: Vec<Spanned<PolicyTable>>,

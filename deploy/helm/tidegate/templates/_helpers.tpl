@@ -119,7 +119,7 @@ spec:
 node.toml: |
   {{- include "tidegate.nodeFile" . | trim | nindent 2 }}
 policies.toml: |
-  {{- .Values.policies | trim | nindent 2 }}
+  {{- .Values.policies | trim | default "policy = []" | nindent 2 }}
 {{- end }}
 
 {{/* Rejects conflicting values. The schema only validates them individually. */}}

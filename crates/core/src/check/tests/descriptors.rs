@@ -195,7 +195,11 @@ impl CheckHarness {
             &DescriptorSettings::default(),
         );
         let policies = PolicySet::default().with_descriptors(trees.expect("it is valid").into());
-        Self { policies, store: RecordTable::new(1_000, StoreEpoch(1)), ..Self::new(&[]) }
+        Self {
+            policies,
+            store: RecordTable::new(1_000, StoreEpoch(1)),
+            ..Self::new(&["policy = []".into()])
+        }
     }
 
     fn finish_update(&mut self, mut step: UpdateStep) {

@@ -362,7 +362,11 @@ impl Resolver<'_> {
             return Err(RowError::UnknownTier { tier: tier.into(), similar: similar.into() });
         }
 
-        match self.policy.identity(attributes).into_iter().find(|(_, value)| value.trim() != *value)
+        match self
+            .policy
+            .identity(attributes)
+            .into_iter()
+            .find(|(_, value)| value.trim() != &**value)
         {
             Some((name, _)) => Err(RowError::Whitespace { name: name.into() }),
             None => Ok(()),

@@ -6,7 +6,10 @@ use std::{cmp::Reverse, collections::BTreeSet};
 
 use tidegate_core::{
     ids::{Caller, CallerHasher},
-    policy::{IpNetwork, IpNetworkError, MAX_RUNTIME_OVERRIDES, PolicySet, Until, parse_address},
+    policy::{
+        IpNetwork, IpNetworkError, MAX_RUNTIME_OVERRIDES, PolicySet, Until, lower_case,
+        parse_address,
+    },
     store_guard::StoreFailure,
 };
 
@@ -131,11 +134,17 @@ impl Fleet {
     ) -> Vec<Override> {
         let network =
             value.parse::<IpNetwork>().ok().filter(|_| attribute == "ip").map(|it| it.to_string());
-        let hash = self.override_hash(attribute, network.as_deref().unwrap_or(value));
+        // Stored overrides may predate escapes and folding, so the value also counts as it is given.
+        let given = self.override_hash(attribute, network.as_deref().unwrap_or(value));
+        let [of_others, of_block] = [false, true].map(|is_block| {
+            self.override_hash(attribute, &selected_value(attribute, value, is_block))
+        });
         let policy = policy.map(|name| policy_id(&self.limiter().policies(), name));
         self.select_overrides(|entry| {
+            let selected =
+                if entry.effect == OverrideEffect::Block { &of_block } else { &of_others };
             entry.attribute == attribute
-                && entry.hash == hash
+                && (entry.hash == given || entry.hash == *selected)
                 && (policy.is_none() || entry.policy == policy)
         })
     }
@@ -172,7 +181,10 @@ impl Fleet {
             )));
         }
         let network = self.check_value(&attribute, &value, block)?;
-        let value = network.map_or(value, |network| network.to_string());
+        let value = network.map_or_else(
+            || selected_value(&attribute, &value, block),
+            |network| network.to_string(),
+        );
         if ttl_seconds == Some(0) {
             return Err(invalid("an override must last at least one second"));
         }
@@ -319,10 +331,12 @@ impl Fleet {
         if attribute.trim() != attribute || value.trim() != value {
             return Err(invalid("remove the whitespace around the attribute and its value"));
         }
-        if value == "*" || (attribute == "route" && value.ends_with('*')) {
-            return Err(invalid(
-                "a run-time override matches one exact value: for a wildcard, use an override in the policy file",
-            ));
+        let is_unescaped = |(at, _): &(usize, &str)| !value[..*at].ends_with('\\');
+        if let Some((_, wildcard)) = value.match_indices(wildcards(attribute)).find(is_unescaped) {
+            return Err(invalid(format!(
+                "a run-time override matches one exact value: for a wildcard, use an override in the policy file, where \
+                 a quota of 0 blocks. If the value itself contains `{wildcard}`, write `\\{wildcard}`"
+            )));
         }
         if attribute != "ip" || parse_address(value).is_some() {
             return Ok(None);
@@ -419,4 +433,17 @@ impl Fleet {
     fn override_time(&self) -> UtcTime {
         self.limiter().cluster_time().into()
     }
+}
+
+/// The characters that begin a wildcard in a policy file's pattern for this attribute, other than `?`.
+fn wildcards(attribute: &str) -> &'static [char] {
+    if attribute == "route" { &['*', '{'] } else { &['*'] }
+}
+
+/// The value that an override is stored under. A blocked path is in lower case, where checks in any case find it.
+fn selected_value(attribute: &str, value: &str, is_block: bool) -> String {
+    let unescape = |value: String, c: &char| value.replace(&format!("\\{c}"), &c.to_string());
+    let value = wildcards(attribute).iter().fold(value.to_owned(), unescape);
+    let is_path = attribute == "route" && value.starts_with('/');
+    if is_block && is_path { lower_case(&value) } else { value }
 }

@@ -1,6 +1,6 @@
 //! `/v1/usage`: how much a caller has used, without charging anything.
 
-use std::sync::Arc;
+use std::{borrow::Cow, sync::Arc};
 
 use axum::{
     extract::{Request, State},
@@ -61,7 +61,7 @@ pub(in crate::api) struct PolicyUsage<'a> {
     /// The attributes that identify the caller.
     #[serde(serialize_with = "as_object")]
     #[schema(value_type = BTreeMap<String, String>)]
-    key: Vec<(&'a str, &'a str)>,
+    key: Vec<(&'a str, Cow<'a, str>)>,
     limits: Vec<LimitUsage<'a>>,
 }
 

@@ -113,8 +113,7 @@ fn an_override_sets_a_burst() {
 #[test]
 fn warns_of_regular_expressions_and_shared_counts() {
     for (key, rest, expected) in [
-        ("['ip']", "match.agent = '^curl/.*'", Some("regular expression")),
-        ("['ip']", "match.route = '/v1/(a|b)'", Some("regular expression")),
+        ("['ip']", "match.agent = 'curl/[0-9]'", Some("regular expression")),
         ("['ip']", "match.route = '/favicon.*'", None),
         ("['api_key']", "", Some("without \"api_key\"")),
         ("[['tenant', 'route']]", "match.tenant.not = 'a'", Some("without \"tenant\"")),

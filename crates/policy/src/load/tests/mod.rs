@@ -23,6 +23,7 @@ use tidegate_model::{
 mod calendar;
 mod matching;
 mod plans;
+mod routes;
 
 const EXAMPLE: &str = include_str!("../../../../../config/policies.example.toml");
 
@@ -119,8 +120,8 @@ fn keys_are_alternatives_of_one_or_more_attributes() {
 }
 
 #[test]
-fn accepts_an_empty_file() {
-    let set = PolicySet::parse("# nothing yet\n").expect("right");
+fn accepts_an_empty_list_of_policies() {
+    let set = PolicySet::parse("policy = []\n").expect("right");
     assert_eq!(set, PolicySet::default());
     assert_eq!(set.hash.len(), 16);
 }

@@ -94,7 +94,7 @@ fn explanations_name_where_a_quota_comes_from() {
     let explained = policies.explain(&[("tenant", "acme"), ("tier", "premium"), ("route", "/x")]);
     assert_eq!(explained[0].failed.len(), 1);
     assert_eq!(&*explained[0].failed[0].attribute, "route");
-    assert_eq!(explained[0].identity, [("tenant", "acme")]);
+    assert_eq!(explained[0].identity, [("tenant", "acme".into())]);
     let [burst, hourly] = &explained[0].limits[..] else { panic!("two limits") };
     assert_eq!(burst.source, QuotaSource::Tier("premium"));
     assert_eq!((hourly.source, hourly.applied), (QuotaSource::Override(1), None));
@@ -232,7 +232,7 @@ fn a_trailing_slash_never_matters() {
         for route in ["/login", "/login/", "/login//", "/login%0A"] {
             let request = [("route", route)];
             assert_eq!(set.matching(&request).count(), 1, "{pattern} {route}");
-            assert_eq!(set.policies[0].identity(&request), [("route", "/login")]);
+            assert_eq!(set.policies[0].identity(&request), [("route", "/login".into())]);
         }
         assert_eq!(set.matching(&[("route", "/")]).count(), 0, "{pattern}");
     }

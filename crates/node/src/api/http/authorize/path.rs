@@ -23,6 +23,18 @@ pub(super) fn with_slashes_decoded(path: &str) -> String {
     path.replace("%2F", "/").replace("%2f", "/")
 }
 
+/// Removes the `;` parameters of segments that a servlet container then resolves, as in `/a/..;x/b` and `/;x/b`.
+/// Policies ignore all other parameters by themselves.
+pub(super) fn with_detours_exposed(path: &str) -> String {
+    let last = path.matches('/').count();
+    let segments = path.split('/').enumerate().map(|(at, segment)| match segment.split_once(';') {
+        Some(("", _)) if at < last => "",
+        Some((name, _)) if matches!(&*canonical_encoding(name), "." | "..") => name,
+        _ => segment,
+    });
+    segments.collect::<Vec<_>>().join("/")
+}
+
 /// Converts a route to lower case, if the settings ignore case.
 pub(super) fn folded<'a>(mut route: Cow<'a, str>, settings: &IdentityConfig) -> Cow<'a, str> {
     if settings.ignore_case && route.bytes().any(|byte| byte.is_ascii_uppercase()) {

@@ -6,7 +6,7 @@
 
 use std::{borrow::Cow, collections::BTreeSet};
 
-use tidegate_core::policy::{MatchBudget, Policy, PolicySet};
+use tidegate_core::policy::{FoldedRoute, MatchBudget, Policy, PolicySet};
 
 use super::path::{self, path_of};
 use crate::{
@@ -14,7 +14,7 @@ use crate::{
     config::IdentityConfig,
 };
 
-/// The maximum length of an ambiguous path. Each of its up to 12 interpretations has to be built and matched.
+/// The maximum length of an ambiguous path. Each of its up to 24 interpretations has to be built and matched.
 const MAX_AMBIGUOUS_BYTES: usize = 2 << 10;
 
 /// An ambiguous path that cannot be resolved safely.
@@ -36,7 +36,7 @@ pub(crate) enum AmbiguousRoute {
 pub(crate) fn other_routes(uri: &str, settings: &IdentityConfig) -> Vec<String> {
     let path = path_of(uri);
     let is_unclear = |at: usize| match &path.as_bytes()[at..] {
-        [b'\\', ..] | [b'/', b'.', ..] | [b'%', b'2', b'e' | b'E', ..] => true,
+        [b'\\', ..] | [b'/', b'.' | b';', ..] | [b'%', b'2', b'e' | b'E', ..] => true,
         [b'%', b'2', b'f' | b'F', ..] => settings.decode_slashes,
         _ => false,
     };
@@ -45,14 +45,19 @@ pub(crate) fn other_routes(uri: &str, settings: &IdentityConfig) -> Vec<String> 
     }
     if path.len() > MAX_AMBIGUOUS_BYTES {
         let has_slash = settings.decode_slashes && (path.contains("%2f") || path.contains("%2F"));
-        let is_ambiguous =
-            has_slash || path.contains('\\') || has_dot_segment(&path::unresolved(path));
+        let is_ambiguous = has_slash
+            || path.contains('\\')
+            || has_dot_segment(&path::unresolved(path))
+            || path::with_detours_exposed(path) != path;
         // `choose_route` rejects a route this long, so skip building its interpretations.
         return Vec::from_iter(is_ambiguous.then(|| path.to_owned()));
     }
     let mut spellings = vec![path.to_owned(), path.replace('\\', "/")];
     if settings.decode_slashes {
         spellings.extend(spellings.clone().iter().map(|path| path::with_slashes_decoded(path)));
+    }
+    if path.contains(';') {
+        spellings.extend(spellings.clone().iter().map(|path| path::with_detours_exposed(path)));
     }
     let readings = spellings.iter().flat_map(|path| {
         [path::normalized(path), path::unresolved(path), path::resolved_before_merging(path)]
@@ -84,11 +89,12 @@ pub(crate) fn choose_route(
     let mut limits_of = |route: &str| {
         let mut attributes: Vec<(&str, &str)> = borrowed(pairs);
         attributes[index].1 = route;
+        let folded = FoldedRoute::of(&attributes);
         let mut limits = BTreeSet::new();
         for number in policies.candidates(&attributes) {
             let policy = &policies.policies[number];
             // A policy in shadow mode must never cause a rejection.
-            if !policy.shadow && policy.applies_within(&attributes, budget) {
+            if !policy.shadow && policy.applies_within(&attributes, &folded, budget) {
                 let segments = policy.path_values(&attributes).join("/");
                 let factor = policy.cost_factor(&attributes, budget);
                 let indices = policy.limits_within(&attributes, budget);
@@ -164,9 +170,12 @@ mod tests {
             ("/login", "/login\\#", "/login/"),
             ("/api/login", "/api//../login", "/api/login"),
             ("/api/search/*", "/api/search/.", "/api/search/."),
+            ("/login", "/x/..;a/login", "/login"),
+            ("/login", "/;a/LOGIN", "/LOGIN"),
             // The default interpretation is kept if it covers all policies.
             ("/login", "/x/../login", "/login"),
             ("/login", "/%2Flogin", "/login"),
+            ("/app", "/app/;jsessionid=1", "/app/;jsessionid=1"),
             ("/api/**", "/api/a/../b?c=..", "/api/b"),
         ] {
             assert_eq!(route(&[pattern], ONE_CALLER, uri).as_deref(), Ok(counted), "{uri}");
