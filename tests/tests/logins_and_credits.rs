@@ -3,7 +3,11 @@
 use hyper::Method;
 use serde_json::{Value, json};
 use tidegate_tests::{
-    SOON, cluster::ClusterBuilder, ensure, eventually, http::HttpResponse, node::NodeClient,
+    SOON,
+    cluster::{Cluster, ClusterBuilder},
+    ensure, eventually,
+    http::HttpResponse,
+    node::NodeClient,
 };
 
 use crate::callers::command;
@@ -39,6 +43,137 @@ async fn wait_for(node: &NodeClient, caller: &[(&str, &str)], is_match: impl Fn(
         ensure(is_match(&usage), || usage.to_string())
     })
     .await;
+}
+
+/// Starts three nodes of one region with the login recipe, a prepaid plan and a billed one.
+async fn start_recipe() -> Cluster {
+    const RECIPE: &str = include_str!("../../docs/recipes/logins.md");
+    const PLANS: &str = r#"
+[[policy]]
+name = "prepaid"
+match = { account = "**" }
+key = ["account"]
+limit = [{ name = "credit", quota = 10, window = "400d", consistency = "strict" }]
+
+[[policy]]
+name = "metered"
+match = { customer = "**" }
+key = ["customer"]
+labels = ["customer"]
+limit = [{ name = "calls", quota = 1000, window = "400d", billed = true }]
+"#;
+    let logins = RECIPE.split("```toml\n").nth(1).and_then(|rest| rest.split("```").next());
+    // No window may end during a test.
+    let policies = logins.expect("the recipe has policies").replace("15m", "400d") + PLANS;
+    let mut cluster = ClusterBuilder::new(&["eu"], &policies).redis(3).prepare().await;
+    cluster.site().write("token", TOKEN);
+    cluster.configure(|_, config| config.replace("[listen]\n", "[listen]\ntoken_file = 'token'\n"));
+    cluster.start_all().await;
+    cluster.wait_for_siblings("eu").await;
+    cluster.wait_until_recovered().await;
+    cluster
+}
+
+async fn post(node: &NodeClient, path: &str, key: Option<&str>, body: Value) -> HttpResponse {
+    let bearer = format!("Bearer {TOKEN}");
+    let mut headers = vec![("authorization", &*bearer)];
+    headers.extend(key.map(|key| ("idempotency-key", key)));
+    node.request(Method::POST, path, &headers, body.to_string()).await
+}
+
+/// Sends a check, which must pass, to one node and its refund to another. Returns the check's response.
+async fn check_and_refund(nodes: [&NodeClient; 2], attributes: Value, key: Option<&str>) -> Value {
+    let check = post(nodes[0], "/v1/check", None, json!({ "attributes": attributes })).await.json();
+    assert_eq!(check["allowed"], true, "{attributes}: {check}");
+    let body = json!({ "attributes": attributes, "window_id": check["limits"][0]["window_id"] });
+    let refund = post(nodes[1], "/v1/refund", key, body).await;
+    assert_eq!((refund.status, &refund.json()["charged"]), (200, &json!(0)));
+    check
+}
+
+/// Logs in 30 times from one address, with a typo before every fifth login. The check, the refund and the reset go to
+/// all combinations of nodes. Returns whether any check was decided without Redis.
+async fn log_in_repeatedly(nodes: &[&NodeClient], ip: &str, is_keyed: bool) -> bool {
+    let mut is_degraded = false;
+    for n in 0..30 {
+        if n % 5 == 0 {
+            assert!(nodes[n % 3].check(&login(ip, "ada"), 1).await.allowed, "{ip}: typo {n}");
+        }
+        let attributes = json!({ "route": "/login", "ip": ip, "user": "ada" });
+        let key = is_keyed.then(|| format!("{ip}-{n}"));
+        let check = check_and_refund([nodes[n % 3], nodes[n / 3 % 3]], attributes, key.as_deref());
+        is_degraded |= check.await["degraded"] == true;
+        reset(nodes[n / 9 % 3], TOKEN, ip, "ada", "guesses").await;
+    }
+    is_degraded
+}
+
+/// Counts the guesses that an address gets at one account and at all, while it logs in to its own between them.
+async fn count_guesses(nodes: &[&NodeClient], ip: &str) -> (u64, u64) {
+    let mut at_one = 0;
+    for node in nodes {
+        at_one += node.spend(&login(ip, "victim"), 6).await;
+    }
+    for n in 0..9 {
+        let own = json!({ "route": "/login", "ip": ip, "user": "mallory" });
+        check_and_refund([nodes[n % 3], nodes[n / 3]], own, None).await;
+        reset(nodes[n % 3], TOKEN, ip, "mallory", "guesses").await;
+    }
+    let mut at_all = at_one;
+    for n in 0..45 {
+        at_one += nodes[n % 3].spend(&login(ip, "victim"), 1).await;
+        at_all += nodes[n % 3].spend(&login(ip, &n.to_string()), 1).await;
+    }
+    (at_one, at_all)
+}
+
+#[tokio::test]
+async fn logins_work_without_redis_whichever_node_gets_the_refund_or_reset() {
+    let mut cluster = start_recipe().await;
+    cluster.redis_mut("eu").shut_down().await;
+    let nodes = cluster.nodes_in("eu");
+    for node in &nodes {
+        eventually(SOON, "the node misses Redis", async || {
+            let decision = node.check(&[("account", "probe")], 1).await;
+            ensure(decision.degraded, || format!("{decision:?}"))
+        })
+        .await;
+    }
+
+    log_in_repeatedly(&nodes, "198.51.100.1", false).await;
+    log_in_repeatedly(&nodes, "198.51.100.2", true).await;
+    // Each node admits a third of 5 and of 20, rounded up.
+    assert_eq!(count_guesses(&nodes, "203.0.113.9").await, (6, 21));
+
+    // A refund lowers a bill once, even if all nodes have usage and its key is repeated.
+    let acme = json!({ "customer": "acme" });
+    for node in &nodes {
+        assert_eq!(node.spend(&[("customer", "acme")], 4).await, 4);
+    }
+    check_and_refund([nodes[0], nodes[1]], acme.clone(), None).await;
+    let check = check_and_refund([nodes[1], nodes[2]], acme.clone(), Some("once")).await;
+    for node in &nodes {
+        let body = json!({ "attributes": acme, "window_id": check["limits"][0]["window_id"] });
+        assert_eq!(post(node, "/v1/refund", Some("once"), body).await.status, 200);
+    }
+
+    cluster.redis_mut("eu").restart().await.expect("Redis starts");
+    let nodes = cluster.nodes_in("eu");
+    eventually(SOON, "all queues are empty", async || {
+        for node in &nodes {
+            for series in ["tidegate_pending_write_backs", "tidegate_reports_queued"] {
+                let pending = node.metric(series).await?;
+                ensure(pending == 0.0, || format!("{series} is {pending}"))?;
+            }
+        }
+        Ok(())
+    })
+    .await;
+    assert_eq!(nodes[0].used(&[("customer", "acme")]).await, Ok(12));
+    for (ip, failures) in [("198.51.100.1", 6), ("198.51.100.2", 6), ("203.0.113.9", 21)] {
+        assert_eq!(nodes[0].used(&login(ip, "any")).await, Ok(failures), "{ip}");
+    }
+    cluster.stop().await;
 }
 
 #[tokio::test]

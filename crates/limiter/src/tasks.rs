@@ -207,6 +207,7 @@ async fn run_maintenance(
             mismatch::watch(limiter, network, &control.mismatches),
             policy_drift::watch(limiter, network, membership.watch()),
             fleet.serve(transport),
+            fleet.call_siblings(),
             fleet.enroll_region(),
             fleet.watch_registrations(),
             fleet.track_gaps(),

@@ -194,7 +194,13 @@ impl Directory<'_> {
         bytes: Vec<u8>,
         ttl: Micros,
     ) -> Result<Option<Vec<u8>>, StoreError> {
-        let ledger = Annotation { key: GAP_LEDGER, ttl, bytes: bytes.into(), replaces: expected };
+        let ledger = Annotation {
+            key: GAP_LEDGER,
+            ttl,
+            bytes: bytes.into(),
+            replaces: expected,
+            is_optional: false,
+        };
         Ok(self.write_annotations(&[ledger]).await?.pop().flatten())
     }
 
@@ -205,7 +211,13 @@ impl Directory<'_> {
         bytes: Vec<u8>,
         ttl: Micros,
     ) -> Result<Option<Vec<u8>>, StoreError> {
-        let list = Annotation { key: BILLED_COUNTS, ttl, bytes: bytes.into(), replaces: expected };
+        let list = Annotation {
+            key: BILLED_COUNTS,
+            ttl,
+            bytes: bytes.into(),
+            replaces: expected,
+            is_optional: false,
+        };
         Ok(self.write_annotations(&[list]).await?.pop().flatten())
     }
 

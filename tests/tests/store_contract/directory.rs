@@ -19,7 +19,7 @@ fn caller(number: u64) -> Caller {
 
 fn annotation(number: u64, ttl: Micros, text: &str) -> Annotation {
     let key = Key { caller: caller(number), limit: NAMES };
-    Annotation { key, ttl, bytes: text.as_bytes().into(), replaces: Vec::new() }
+    Annotation { key, ttl, bytes: text.as_bytes().into(), replaces: Vec::new(), is_optional: false }
 }
 
 #[tokio::test]

@@ -57,6 +57,7 @@ async fn an_export_deletes_expired_names() {
         ttl: Micros::from_secs(seconds),
         bytes: [b'n'].into(),
         replaces: Vec::new(),
+        is_optional: false,
     };
     directory.write_annotations(&[(0, 3_000), (3, 60)].map(annotation)).await.expect("written");
     let fields = async || redis.command::<u64>(&["HLEN", "test:{0}00000000000"]).await;

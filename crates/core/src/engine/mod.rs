@@ -32,6 +32,7 @@ pub use adjust::{
     reset::{CallerReset, PendingReset, ResetStep, Resets},
     update::{
         PendingUpdate, Settlement, UpdateError, UpdateStep,
+        forward::{TakenRefund, UnappliedRefund},
         queue::{MAX_UPDATES, UpdateStats},
     },
 };

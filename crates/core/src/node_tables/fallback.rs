@@ -10,7 +10,7 @@
 //! A share ends only once the store has replied for the key and the nodes have had time to write their usage. Otherwise
 //! a flapping store would hand every node a fresh share each time.
 
-use super::{FairTable, ReplySource, Standing, UnwrittenSum};
+use super::{FairTable, RecordWindow, ReplySource, Standing, UnwrittenSum};
 use crate::{
     algorithm::{Bucket, Level, LimitStatus},
     ids::Key,
@@ -178,6 +178,10 @@ fn share_key(key: Key, window_id: WindowId, has_bucket: bool) -> (Key, WindowId)
     (key, if has_bucket { WindowId(0) } else { window_id })
 }
 
+fn share_of(record: &RecordWindow) -> (Key, WindowId) {
+    share_key(record.key, record.window_id, matches!(record.spec.counting, Counting::Bucket { .. }))
+}
+
 /// The node's shares of keys for which the store did not reply.
 #[derive(Debug, Default)]
 pub(crate) struct FallbackShares {
@@ -296,9 +300,10 @@ impl FallbackShares {
         })
     }
 
-    /// Keeps counting admitted units that will never reach the store. A token bucket's share has them in its level.
+    /// Keeps counting admitted units that will never reach the store.
     pub(crate) fn track_lost(&mut self, sum: &UnwrittenSum) {
-        let Some(share) = self.shares.get_mut(&(sum.key, sum.window_id)) else { return };
+        let key = share_key(sum.key, sum.window_id, sum.is_bucket());
+        let Some(share) = self.shares.get_mut(&key) else { return };
         share.lost = share.lost.saturating_add(sum.units);
         if matches!(sum.spec.counting, Counting::SlidingWindow | Counting::SlidingLog) {
             share.ends = sum.spec.window.end(sum.window_id.next());
@@ -327,9 +332,34 @@ impl FallbackShares {
         usage: u64,
     ) -> u64 {
         self.shares.get(&share_key(key, window_id, has_bucket)).map_or(usage, |share| {
-            let more = share.lost.saturating_add(share.reserved);
-            usage.saturating_add(more).saturating_sub(share.refunded)
+            // A token bucket has its lost units in its level, where they drain.
+            let lost = if has_bucket { 0 } else { share.lost };
+            usage.saturating_add(lost).saturating_add(share.reserved).saturating_sub(share.refunded)
         })
+    }
+
+    /// Adds a record's lost units to its `unwritten` ones, and deducts its queued refunds.
+    pub(super) fn unstored(&self, record: &RecordWindow, unwritten: u64) -> u64 {
+        self.shares.get(&share_of(record)).map_or(unwritten, |share| {
+            unwritten.saturating_add(share.lost).saturating_sub(share.refunded)
+        })
+    }
+
+    /// Deducts up to `units` from a record's lost units, and returns how many it has deducted.
+    pub(super) fn cancel_lost(&mut self, record: &RecordWindow, units: u64) -> u64 {
+        let Some(share) = self.shares.get_mut(&share_of(record)) else { return 0 };
+        let cancelled = units.min(share.lost);
+        share.lost -= cancelled;
+        cancelled
+    }
+
+    /// Returns the units that a reset has cancelled to the share. A token bucket starts again at the known level.
+    pub(crate) fn reset(&mut self, record: &RecordWindow, cancelled: u64) {
+        if let Some(share) = self.shares.get_mut(&share_of(record)).filter(|_| cancelled > 0) {
+            share.base = share.base.saturating_sub(cancelled.saturating_sub(share.taken));
+            share.taken = share.taken.saturating_sub(cancelled);
+            share.bucket = None;
+        }
     }
 
     /// The usage that a window's share began with, plus what it has admitted. Returns 0 if there is no share.

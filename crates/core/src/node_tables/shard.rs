@@ -230,6 +230,19 @@ impl TableShard {
             + self.unwritten.memory_bytes()
     }
 
+    /// A record's *unstored* usage: the unwritten and lost units, which only this node knows, minus its queued refunds.
+    pub(crate) fn unstored(&self, record: &RecordWindow, now: ClusterTime) -> u64 {
+        let unwritten = self.unwritten.units(record.key, &record.spec, record.window_id, now);
+        self.degraded.unstored(record, unwritten)
+    }
+
+    /// Cancels up to `units` of unstored usage, except what is being written. Returns how many it has cancelled.
+    pub(crate) fn cancel(&mut self, record: &RecordWindow, units: u64, now: ClusterTime) -> u64 {
+        let RecordWindow { key, spec, window_id } = *record;
+        let unwritten = self.unwritten.cancel(key, &spec, window_id, units, now);
+        unwritten + self.degraded.cancel_lost(record, units - unwritten)
+    }
+
     /// Merges a reply into the cache. `epoch` is the newest epoch of the record's store. Changes are queued only if
     /// `has_peers` is set.
     pub(crate) fn observe(

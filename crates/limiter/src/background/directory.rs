@@ -130,7 +130,7 @@ impl DirectoryWriter<'_> {
                 let now = self.limiter.cluster_time();
                 let is_billed = chunk.iter().any(|(key, _)| names.is_billed(key.limit));
                 let flow = if is_billed { Flow::BilledLabels } else { Flow::Directory };
-                match store_histories(directory, chunk, Origin::Local, flow, now).await {
+                match store_histories(directory, names, chunk, Origin::Local, flow, now).await {
                     Ok(changes) => names.replicate(changes),
                     Err(error) => {
                         result = Err(error);
@@ -245,7 +245,13 @@ impl DirectoryWriter<'_> {
         for (key, bytes) in keys.into_iter().zip(stored) {
             let Some(replaces) = bytes else { continue };
             let bytes = replaces.as_slice().into();
-            extended.push(Annotation { key, ttl: DENIALS_KEPT, bytes, replaces });
+            extended.push(Annotation {
+                key,
+                ttl: DENIALS_KEPT,
+                bytes,
+                replaces,
+                is_optional: true,
+            });
         }
         directory.write_annotations(&extended).await.map(drop)
     }

@@ -17,7 +17,7 @@ use tidegate_core::{
 };
 use tidegate_store::{Directory, StoreError, directory::Annotation};
 
-use super::{Profile, Version, is_in_key};
+use super::{NameCache, Profile, Version, is_in_key};
 use crate::codec;
 
 /// Beyond this size, the oldest entries are dropped. Normally, those belong to limits that no longer exist.
@@ -270,8 +270,10 @@ pub(crate) enum Origin {
 /// Merges histories into the store, and returns those that changed. After an error, it is safe to retry.
 ///
 /// A stored history that cannot be read stays as it is. Its update is returned too, so that other regions get it.
+/// So is a new history that the store has no space for, which never happens to those of billed policies.
 pub(crate) async fn store_histories(
     directory: Directory<'_>,
+    names: &NameCache,
     updates: &[HistoryUpdate],
     origin: Origin,
     flow: Flow,
@@ -291,6 +293,7 @@ pub(crate) async fn store_histories(
             ttl,
             bytes: merged.encode().into(),
             replaces,
+            is_optional: !names.is_billed(key.limit),
         })
     };
 

@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 use bincode::{Decode, Encode};
 use futures_util::future::{join, join_all};
 use tidegate_core::{
-    engine::{PendingUsage, PendingWrite},
+    engine::{PendingUsage, PendingWrite, TakenRefund, UnappliedRefund},
     ids::Incarnation,
     time::{ClusterTime, Micros},
 };
@@ -79,6 +79,12 @@ pub(crate) struct HeldHints {
 }
 
 impl Fleet {
+    /// Takes over a sibling's refund, unless this node has already handed off the charge.
+    pub(crate) fn accept_refund(&self, refund: &UnappliedRefund) -> TakenRefund {
+        let held = self.hints.lock();
+        if held.is_stopping { TakenRefund::new() } else { self.limiter().take_refund(refund) }
+    }
+
     /// Adopts a hint for the local region, or holds one for another region.
     pub(crate) fn accept_hint(&self, hint: &Hint) -> Result<(), RegionError> {
         // Locked throughout, so that nothing is adopted after `hand_off` has emptied the queues.

@@ -263,12 +263,14 @@ impl Fleet {
             unpack(batch).filter(|(key, _)| replicated.contains(&key.limit.0)).collect();
 
         let directory = self.limiter().store().directory();
+        let names = &self.limiter().callers().names;
         let mut changes = 0;
         for chunk in updates.chunks(MAX_UPDATES) {
             let now = self.limiter().cluster_time();
-            changes += store_histories(directory, chunk, Origin::Remote, Flow::Directory, now)
-                .await?
-                .len();
+            changes +=
+                store_histories(directory, names, chunk, Origin::Remote, Flow::Directory, now)
+                    .await?
+                    .len();
         }
         Ok(changes)
     }

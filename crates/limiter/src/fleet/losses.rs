@@ -107,7 +107,13 @@ impl Fleet {
             let mut list = Losses::decode(&stored).ok_or(RegionError::UnreadableLosses)?;
             list.merge(&next.0, limiter.cluster_time());
             let bytes = list.encode().into();
-            let change = Annotation { key: LOSS_LIST, ttl: RETENTION, bytes, replaces: stored };
+            let change = Annotation {
+                key: LOSS_LIST,
+                ttl: RETENTION,
+                bytes,
+                replaces: stored,
+                is_optional: false,
+            };
             match limiter.store().directory().write_annotations(&[change]).await?.pop().flatten() {
                 Some(changed) => stored = changed,
                 None => {

@@ -55,6 +55,7 @@ mod resets;
 mod review;
 mod rpc;
 mod threshold_events;
+mod unstored;
 
 /// Maximum concurrent exports per node.
 const MAX_EXPORTS: usize = 2;

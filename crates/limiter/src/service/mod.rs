@@ -15,6 +15,7 @@ use tidegate_core::{
 
 use crate::telemetry::TraceSpan;
 
+pub(crate) use driver::SiblingCall;
 pub use driver::{CanaryCounts, Limiter, LimiterSettings};
 pub use error::{AdjustmentError, BatchError, CheckError, FailedCheck, SettleError, UsageError};
 

@@ -105,7 +105,13 @@ impl MemoryDirectory {
         for annotation in annotations {
             let stored = self.annotation(&annotation.key).unwrap_or_default();
             let matches = stored == annotation.replaces;
+            // The last quarter is for the labels of bills, and for marks.
+            let is_dropped = annotation.is_optional
+                && stored.is_empty()
+                && self.annotations[CallerSlice::of(annotation.key.caller).0].lock().len()
+                    >= self.annotations_per_slice * 3 / 4;
             is_full |= matches
+                && !is_dropped
                 && !self.put(annotation.key, now + annotation.ttl, Arc::clone(&annotation.bytes));
             conflicts.push((!matches).then_some(stored));
         }

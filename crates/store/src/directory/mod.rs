@@ -80,6 +80,8 @@ pub struct Annotation {
     pub bytes: Arc<[u8]>,
     /// The expected current value. Empty if the key must not exist.
     pub replaces: Vec<u8>,
+    /// Whether a new key is silently dropped once its group has filled its share of the store.
+    pub is_optional: bool,
 }
 
 /// How scores enter a ranking.

@@ -27,11 +27,13 @@ local function read_stored(hash, caller)
   return UNREADABLE
 end
 
--- Compare-and-swap. Returns the stored bytes if they differ from `replaces`, or cannot be read.
-local function write_annotation(expiries, hash, caller, ttl, bytes, replaces)
+-- Compare-and-swap. Returns the stored bytes if they differ from `replaces`, or cannot be read. A new annotation is
+-- dropped if its hash would exceed the `allowance`.
+local function write_annotation(expiries, hash, caller, ttl, bytes, replaces, allowance)
   local found = read_stored(hash, caller)
   local stored = bytes_of(found) or ''
   if stored ~= replaces or stored == UNREADABLE then return stored end
+  if allowance and not found and not has_space(hash, caller, ANNOTATION_START + #bytes, allowance) then return end
 
   local stored_expiry = found and expiry_of(found) or 0
   local expiry = max(ceil((now_ms + ttl) / 1000), stored_expiry)
@@ -40,15 +42,15 @@ local function write_annotation(expiries, hash, caller, ttl, bytes, replaces)
   if period > ceil(stored_expiry / PERIOD_SECONDS) then keep_part(hash, caller, period * PERIOD_SECONDS, nil, expiries) end
 end
 
--- Each annotation is four values in MessagePack: caller, TTL, bytes, and the bytes it replaces. KEYS[2] is the list of
--- expiries, and each annotation's hash is the next key.
+-- Each annotation is five values in MessagePack: caller, TTL, bytes, the bytes it replaces, and the allowance. KEYS[2] is
+-- the list of expiries, and each annotation's hash is the next key.
 function operations.write_annotations(stream)
   local offset, conflicts = 0, {}
   while offset >= 0 do
-    local caller, ttl, bytes, replaces
-    offset, caller, ttl, bytes, replaces = cmsgpack.unpack_limit(stream, 4, offset)
+    local caller, ttl, bytes, replaces, allowance
+    offset, caller, ttl, bytes, replaces, allowance = cmsgpack.unpack_limit(stream, 5, offset)
     local index = #conflicts + 1
-    conflicts[index] = write_annotation(KEYS[2], KEYS[2 + index], caller, ttl, bytes, replaces) or false
+    conflicts[index] = write_annotation(KEYS[2], KEYS[2 + index], caller, ttl, bytes, replaces, allowance) or false
   end
   return conflicts
 end

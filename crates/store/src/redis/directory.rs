@@ -152,9 +152,10 @@ impl RedisStore {
         annotations: &[Annotation],
     ) -> Result<Vec<Option<Vec<u8>>>, StoreError> {
         let write = async |(shard, indices): (StoreShard, Vec<usize>)| {
+            let allowance = self.allowance_of_hash(shard);
             let mut stream = Packer::with_capacity(96 * indices.len());
             let mut hashes = vec![self.shards[shard.index()].names.expiries.clone().into()];
-            for Annotation { key, ttl, bytes, replaces } in
+            for Annotation { key, ttl, bytes, replaces, is_optional } in
                 indices.iter().map(|index| &annotations[*index])
             {
                 hashes.push(self.hash_of(key));
@@ -162,6 +163,7 @@ impl RedisStore {
                 stream.numbers(&[ttl.as_millis_ceil()]);
                 stream.bytes(bytes);
                 stream.bytes(replaces);
+                stream.numbers(&[if *is_optional { allowance } else { u64::MAX }]);
             }
             let job = Job::script(shard, flow, script_cost(&hashes));
             let arguments = ("write_annotations", stream.into_bytes());

@@ -205,6 +205,31 @@ impl<G: GuardFamily> Resets<'_, G> {
         send(operations, Phase::Refund(targets), reset.caller, now)
     }
 
+    /// Cancels the caller's usage that this node has admitted and the store does not have, which a reset there misses.
+    ///
+    /// Billed usage stays, so that a reset which the store has not confirmed never changes a bill.
+    pub fn cancel_unstored(&self, policies: &PolicySet, now: MonoTime, reset: CallerReset) {
+        let cluster = self.engine.node.cluster_time(now);
+        if cluster.since(reset.at) > MAX_RESET_AGE {
+            return;
+        }
+
+        let policies = &*policies.for_key(reset.key(), None);
+        for limit in reset.limits(policies).filter(|limit| !policies.is_billed(limit.id)) {
+            let key = limit.key(reset.caller, reset.anchor);
+            let Some(spec) = self.spec(key, limit) else { continue };
+            for window_id in reset.windows(limit, cluster) {
+                let record = RecordWindow { key, spec, window_id };
+                self.engine.node.with_shard(key, |shard| {
+                    // Units that a queued refund waits for must stay, or it would take later usage instead.
+                    let cancelled =
+                        shard.cancel(&record, shard.unstored(&record, cluster), cluster);
+                    shard.degraded.reset(&record, cancelled);
+                });
+            }
+        }
+    }
+
     /// Prefers the cached spec, since a reset does not know the caller's quota.
     fn spec(&self, key: Key, limit: &Limit) -> Option<LimitSpec> {
         let cached = self.engine.node.with_shard(key, |shard| Some(shard.cache.get(&key)?.spec));

@@ -281,6 +281,7 @@ impl LimitStore<'_> {
         let limiter = self.fleet.limiter();
         let stored = store_histories(
             limiter.store().directory(),
+            &limiter.callers().names,
             &updates,
             Origin::Local,
             Flow::Directory,

@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use rand::seq::SliceRandom as _;
 use tidegate_cluster::transport::{PeerRequest, Transport};
 use tidegate_core::{
-    engine::CallerReset,
+    engine::{CallerReset, UnappliedRefund},
     ids::{Caller, Incarnation},
     policy::BilledCount,
 };
@@ -111,6 +111,12 @@ pub(crate) enum RegionQuery {
     NodeAlternatives(BilledCount),
     /// The billed counts that its store lists.
     ListedCounts,
+    /// How much of a refund the responding node's unstored usage covers.
+    CoveredUnits(UnappliedRefund),
+    /// A refund for the responding node to take over.
+    TakeRefund(UnappliedRefund),
+    /// A reset of the responding node's unstored usage.
+    CancelUnstored(CallerReset),
 }
 
 /// The responses of regions, by their names.
@@ -322,6 +328,14 @@ impl Fleet {
                 codec::encode(&self.limiter().policies().alternatives_to(count))
             }
             RegionQuery::ListedCounts => codec::encode(&self.listed_counts().await?),
+            RegionQuery::CoveredUnits(refund) => {
+                codec::encode(&self.limiter().covered_units(refund))
+            }
+            RegionQuery::TakeRefund(refund) => codec::encode(&self.accept_refund(refund)),
+            RegionQuery::CancelUnstored(reset) => {
+                self.limiter().cancel_unstored(*reset);
+                codec::encode(&())
+            }
             RegionQuery::Traffic => codec::encode(&self.local_traffic().await),
             RegionQuery::NodeTraffic => codec::encode(&self.node_traffic()),
         })

@@ -2,7 +2,7 @@
 
 use std::{
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -42,6 +42,7 @@ use coalesce::CheckCoalescer;
 use decide::{IncomingCheck, ShedFlows};
 use key_budget::KeyCounts;
 use reset::UnsentResets;
+pub(crate) use unstored::SiblingCall;
 
 pub use canary::CanaryCounts;
 
@@ -59,6 +60,7 @@ mod span;
 #[cfg(test)]
 mod tests;
 mod uncancellable;
+mod unstored;
 mod updates;
 mod wait;
 mod webhook;
@@ -105,6 +107,7 @@ struct LimiterInner {
     deadline: Duration,
     callers: CallerTables,
     unsent_resets: UnsentResets,
+    sibling_calls: OnceLock<tokio::sync::mpsc::Sender<SiblingCall>>,
     canary: CanaryComparison,
     /// Coalesces checks of the same records (single-flight).
     coalescer: CheckCoalescer,
@@ -156,6 +159,7 @@ impl Limiter {
             deadline: settings.deadline,
             callers,
             unsent_resets: UnsentResets::default(),
+            sibling_calls: OnceLock::new(),
             coalescer: CheckCoalescer::default(),
             known_callers: KnownCallers::new(known_caller_sets),
             turnstile: Turnstile::default(),

@@ -7,6 +7,7 @@ use tidegate_core::{
     engine::{CallerReset, Credit, CreditError, CreditOutcome, CreditStep, ResetStep},
     ids::{CallerHasher, Secret},
     policy::Limit,
+    store::StoreReply,
 };
 use tokio::sync::{Mutex, mpsc};
 
@@ -120,25 +121,39 @@ impl Limiter {
         // The task finishes the reset even if the client disconnects.
         let task = tokio::spawn(async move {
             // A call that crosses a window boundary can fail on a healthy store.
-            if limiter.try_reset(reset, is_origin).await.is_ok() {
-                return Ok(());
+            let mut result = limiter.try_reset(reset, is_origin).await;
+            if result.is_err() {
+                result = limiter.try_reset(reset, is_origin).await;
             }
-            limiter.try_reset(reset, is_origin).await
+            // The store is down or may have refused the caller, whom the nodes then count themselves.
+            if result != Ok(true) {
+                limiter.cancel_in_region(reset).await;
+            }
+            result.map(drop)
         });
         task.await.unwrap_or(Err(AdjustmentError::NotReset))
     }
 
-    async fn try_reset(&self, reset: CallerReset, is_origin: bool) -> Result<(), AdjustmentError> {
+    /// Returns whether the store has ever charged the caller in the current window.
+    async fn try_reset(
+        &self,
+        reset: CallerReset,
+        is_origin: bool,
+    ) -> Result<bool, AdjustmentError> {
+        let mut is_stored = false;
         let policies = self.policies();
         let resets = self.0.engine.resets();
         let mut step = resets.begin(&policies, self.0.clock.now(), reset, is_origin);
         loop {
             let (command, pending) = match step {
                 ResetStep::Send(command, pending) => (command, pending),
-                ResetStep::Done => return Ok(()),
+                ResetStep::Done => return Ok(is_stored),
                 ResetStep::Failed => return Err(AdjustmentError::NotReset),
             };
             let result = self.call_if_started("refund", &command).await;
+            if let Ok(StoreReply::Done { operations, .. }) = &result {
+                is_stored |= operations.first().is_some_and(|reply| reply.counts.used > 0);
+            }
             step = resets.handle(self.0.clock.now(), pending, &result);
             self.0.wake_tasks();
         }

@@ -187,7 +187,10 @@ impl Limiter {
                     pending.skip_refused(&error.refused);
                 }
                 let result = result.map_err(|error| error.kind);
-                step = inner.engine.handle_update(inner.clock.now(), pending, &result);
+                // The reply's arrival time calibrates the store's clock, so it must not include the forwarding.
+                let now = inner.clock.now();
+                limiter.forward_refund(&mut pending, &result).await;
+                step = inner.engine.handle_update(now, pending, &result);
                 inner.wake_tasks();
             }
         });

@@ -52,3 +52,12 @@ local function keep_part(hash, caller, expiry, list, expiries)
   end
   redis.call('HSET', hash, '', cmsgpack.pack(lives_until, cursor) .. string.rep(' ', PADDING_BYTES))
 end
+
+-- Whether a hash stays within `max_bytes` with a new caller, whose value has this `size`.
+local function has_space(hash, caller, size, max_bytes)
+  local fields = redis.call('HLEN', hash)
+  if fields == 0 or HASH_OVERHEAD + fields * (size + FIELD_OVERHEAD) <= max_bytes then return true end
+  -- Only new callers purge a hash, so a full one would stay full.
+  keep_part(hash, caller, 0)
+  return false
+end

@@ -7,12 +7,7 @@ end
 
 -- Whether a hash accepts a new caller, whose value has this `size`.
 local function accepts_caller(hash, caller, size)
-  if is_protected(hash) then return true end
-  local fields = redis.call('HLEN', hash)
-  if fields == 0 or HASH_OVERHEAD + fields * (size + FIELD_OVERHEAD) <= allowance then return true end
-  -- Only new callers purge a hash, so a full one would stay full.
-  keep_part(hash, caller, 0)
-  return false
+  return is_protected(hash) or has_space(hash, caller, size, allowance)
 end
 
 -- Writes a value. `stored_expiry` is 0 if it is new.

@@ -7,7 +7,7 @@ use crate::{
     check::{LimitVerdict, Reason, plan::PlannedLimit},
     engine::Engine,
     guard::GuardFamily,
-    node_tables::FallbackRequest,
+    node_tables::{FallbackRequest, RecordWindow},
     policy::Algorithm,
     store::Progress,
     time::MonoTime,
@@ -96,7 +96,7 @@ impl<G: GuardFamily> Engine<G> {
 
     /// Frees a plan's cost, and returns the part of it that waits for the store.
     ///
-    /// With `may_cancel`, the cost is first deducted from unwritten usage, and the plan keeps the rest. Neither then has to
+    /// With `may_cancel`, the cost is first deducted from unstored usage, and the plan keeps the rest. Neither then has to
     /// be written, so a long outage does not fill the queue.
     fn free_refunded(
         &self,
@@ -105,6 +105,7 @@ impl<G: GuardFamily> Engine<G> {
         may_cancel: bool,
     ) -> Option<FallbackRequest> {
         let spec = self.node.spec_of(plan).filter(|_| plan.cost > 0 && !plan.is_strict())?;
+        let record = RecordWindow { key: plan.key, spec, window_id: plan.window_id };
         let cluster = self.node.cluster_time(now);
         let request = self.fallback_request(now, plan, self.peers.live_nodes());
 
@@ -112,13 +113,12 @@ impl<G: GuardFamily> Engine<G> {
             let used = self.known_usage(shard, plan, plan.window_id, cluster);
             let mut cancelled = 0;
             if may_cancel {
-                cancelled =
-                    shard.unwritten.cancel(plan.key, &spec, plan.window_id, plan.cost, cluster);
+                cancelled = shard.cancel(&record, plan.cost, cluster);
                 plan.cost -= cancelled;
             }
 
             // A refund of more than the caller has used must not raise its quota.
-            let freed = FallbackRequest { cost: request.cost.min(used), ..request };
+            let freed = FallbackRequest { cost: request.cost.min(used).max(cancelled), ..request };
             let queued = freed.cost.saturating_sub(cancelled);
             shard.degraded.refund(now, cluster, &freed, used, queued);
             (queued > 0).then_some(FallbackRequest { cost: queued, ..request })

@@ -40,15 +40,15 @@ pub(crate) struct HandoffUpdate {
 
 /// Enough of a [`PlannedLimit`] to find it in another node's policies.
 #[derive(Debug, Clone, Encode, Decode)]
-struct HandoffLimit {
-    key: Key,
+pub(super) struct HandoffLimit {
+    pub(super) key: Key,
     quota: u64,
     request_limit: Option<RequestLimit>,
     window_id: WindowId,
     slot: usize,
     unwritten_units: u64,
     /// The units to refund, if the update is a refund.
-    cost: u64,
+    pub(super) cost: u64,
 }
 
 /// The state of an [`UpdatePart`].
@@ -64,7 +64,7 @@ struct HandoffPart {
 }
 
 impl HandoffLimit {
-    fn new(plan: &PlannedLimit, slot: usize, unwritten: PendingUsage) -> Self {
+    pub(super) fn new(plan: &PlannedLimit, slot: usize, unwritten: PendingUsage) -> Self {
         let (policy, index) = plan.policy.without_credit(plan.index);
         Self {
             key: plan.key,
@@ -77,7 +77,7 @@ impl HandoffLimit {
         }
     }
 
-    fn resolve(&self, policies: &PolicySet) -> Option<PlannedLimit> {
+    pub(super) fn resolve(&self, policies: &PolicySet) -> Option<PlannedLimit> {
         let requested = self.request_limit.as_ref().and_then(|limit| policies.resolve_again(limit));
         let (policy, index) = match &requested {
             Some(policy) if policy.limit(0).id == self.key.limit => (policy, 0),

@@ -20,6 +20,7 @@ use crate::{
 
 mod allowance;
 mod commands;
+pub(crate) mod forward;
 pub(crate) mod handoff;
 pub(crate) mod queue;
 mod refund;

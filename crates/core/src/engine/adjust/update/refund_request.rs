@@ -107,7 +107,7 @@ impl<G: GuardFamily> Engine<G> {
         self.begin_refund(now, planned, None)
     }
 
-    fn begin_refund(
+    pub(super) fn begin_refund(
         &self,
         now: MonoTime,
         planned: Vec<PlannedLimit>,

@@ -80,6 +80,10 @@ impl<G: GuardFamily> Engine<G> {
         mut pending: Box<PendingUpdate>,
         reason: Reason,
     ) -> Result<Box<Settlement>, UpdateError> {
+        if pending.is_refund && pending.queued.is_none() && pending.refund_due() == 0 {
+            // It has been forwarded, so a full queue must not make the client repeat it.
+            return Ok(pending.to_settlement(Vec::new(), Some(reason)));
+        }
         self.updates
             .with(|updates| updates.check_capacity(&pending))
             .inspect_err(|_| self.drop_update(LossCause::Rejected, &pending))?;

@@ -78,6 +78,15 @@ local function make_merge()
     return min(sum, MAX_COUNT)
   end
 
+  -- Fails if a stored caller's new ban does not fit. A flood could otherwise fill its share with callers, and then get
+  -- them all banned. Bans may take twice the share, so that a policy which has just filled it still bans.
+  local function require_space_for_ban(key, size)
+    local hash, value = KEYS[key], values[key]
+    if not is_protected(hash) and not has_space(hash, value.caller, #value.bytes + size, 2 * allowance) then
+      error('NOSPACE' .. value.caller, 0)
+    end
+  end
+
   -- Applies a merge, and returns its result.
   local function merge(operation)
     local key, _, window_id, expires, address, quota, entries, limit_kind, parameters, sent = unpack(operation)
@@ -113,6 +122,10 @@ local function make_merge()
     local form = stored_form(record)
     if not is_empty(record) then grow(key, form.bytes) end
     require_space()
+    -- A ban is a bucket whose entries belong to no region.
+    if not record.found and limit_kind == BUCKET and entries[1] and entries[1][REGION] == NO_REGION then
+      require_space_for_ban(key, #form.bytes)
+    end
     -- Meters contain a timestamp, so their bytes change on every merge.
     if record.found and (growth == 0 or form.bytes == record.found.bytes) then list_part(KEYS[key], KEYS[2]) end
     put(record, form)
