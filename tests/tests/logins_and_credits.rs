@@ -63,8 +63,9 @@ labels = ["customer"]
 limit = [{ name = "calls", quota = 1000, window = "400d", billed = true }]
 "#;
     let logins = RECIPE.split("```toml\n").nth(1).and_then(|rest| rest.split("```").next());
-    // No window may end during a test.
-    let policies = logins.expect("the recipe has policies").replace("15m", "400d") + PLANS;
+    // No window may end during a test, but a long one with labels is billed by default.
+    let logins = logins.expect("the recipe has policies").replace("15m", "400d");
+    let policies = logins.replace("ban = ", "billed = false\nban = ") + PLANS;
     let mut cluster = ClusterBuilder::new(&["eu"], &policies).redis(3).prepare().await;
     cluster.site().write("token", TOKEN);
     cluster.configure(|_, config| config.replace("[listen]\n", "[listen]\ntoken_file = 'token'\n"));
@@ -173,6 +174,42 @@ async fn logins_work_without_redis_whichever_node_gets_the_refund_or_reset() {
     for (ip, failures) in [("198.51.100.1", 6), ("198.51.100.2", 6), ("203.0.113.9", 21)] {
         assert_eq!(nodes[0].used(&login(ip, "any")).await, Ok(failures), "{ip}");
     }
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_flood_of_logins_denies_neither_prepaid_customers_nor_the_right_password() {
+    let cluster = start_recipe().await;
+    let nodes = cluster.nodes_in("eu");
+    for first in (0..12_000).step_by(250) {
+        let attempt = |n: usize| json!({ "attributes": { "route": "/login", "ip": n.to_string(), "user": "root" } });
+        nodes[1].batch(&(first..first + 250).map(attempt).collect()).await;
+    }
+    let redis = cluster.redis("eu");
+    let info: String = redis.command(&["INFO", "memory"]).await.expect("Redis responds");
+    let used = info.lines().find_map(|line| line.strip_prefix("used_memory:"));
+    let max = used.and_then(|used| used.parse::<u64>().ok()).expect("a number") + 1_500_000;
+    let max = max.to_string();
+    redis.command::<()>(&["CONFIG", "SET", "maxmemory", &max]).await.expect("Redis responds");
+
+    // These addresses are long, so that their labels alone would fill Redis.
+    for first in (0..4_000).step_by(250) {
+        let attempt = |n: usize| json!({ "attributes": { "route": "/login", "ip": format!("{n:0>250}"), "user": "root" } });
+        nodes[1].batch(&(first..first + 250).map(attempt).collect()).await;
+        let decision = nodes[0].check(&[("account", &first.to_string())], 1).await;
+        assert!(decision.allowed, "after {first} attempts: {decision:?}");
+    }
+
+    let mut is_any_refused = false;
+    for user in 0..4 {
+        let ip = format!("198.51.100.{user}");
+        is_any_refused |= log_in_repeatedly(&nodes, &ip, user % 2 == 1).await;
+
+        let (at_one, at_all) = count_guesses(&nodes, &format!("203.0.113.{user}")).await;
+        assert!((5..=6).contains(&at_one) && (20..=21).contains(&at_all), "{at_one}, {at_all}");
+    }
+    assert!(is_any_refused, "the flood has not filled its share");
+    assert_eq!(nodes[2].spend(&[("account", "new")], 11).await, 10);
     cluster.stop().await;
 }
 
