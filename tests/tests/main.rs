@@ -54,6 +54,7 @@ mod poison;
 mod policy_plan;
 mod policy_sources;
 mod prepaid_plan;
+mod problems;
 mod ratelimit;
 mod redis_cluster;
 mod redis_login;

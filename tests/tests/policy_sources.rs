@@ -137,7 +137,8 @@ async fn directory_loads_as_one_policy_set() {
             fixture.site.write("policies.d/a.toml", &policy("api", 2));
             fixture.has_quota(2, "a write to the folder").await;
             fixture.site.write("policies.d/b.toml", &policy("api", 3));
-            fixture.reports(&["b.toml:2", "a.toml:2"]).await;
+            fixture.reports(&["b.toml:2"]).await;
+            fixture.running.process.wait_for_log("a.toml:2").await;
             fixture.has_quota(2, "a conflict").await;
             fs::remove_file(dir.join("a.toml")).unwrap();
             fixture.has_quota(3, "the end of the conflict").await;
@@ -169,7 +170,8 @@ async fn survives_invalid_frozen_and_restarted_etcd() {
             })
             .await;
             etcd.put("/t/b", &policy("api", 9)).await;
-            fixture.reports(&["/t/b:2", "/t/a:2"]).await;
+            fixture.reports(&["/t/b:2"]).await;
+            fixture.running.process.wait_for_log("/t/a:2").await;
             etcd.put("/t/b", "policy = []").await;
 
             child::pause(etcd.process.pid());
@@ -213,7 +215,9 @@ async fn survives_invalid_frozen_and_restarted_postgres() {
             }
             // An invalid row doesn't block the others.
             postgres.execute("INSERT INTO rate_limits VALUES ('api', 'odd', 'gold', NULL)").await;
-            fixture.reports(&["table rate_limits", "odd", "policy.tier.gold"]).await;
+            fixture.reports(&["invalid rows are ignored, 1 in total"]).await;
+            let log = fixture.running.process.wait_for_log("table rate_limits").await;
+            assert!(log.contains("odd") && log.contains("policy.tier.gold"), "{log}");
             postgres.execute(&format!("{} WHERE client = 'load'", set(6))).await;
             fixture.has_quota(6, "a write beside a wrong row").await;
 

@@ -19,7 +19,7 @@ use tokio::{
 };
 use tonic::{Code, Request, Status};
 use tonic_prost::ProstCodec;
-use tracing::{error, info, warn};
+use tracing::{error, info};
 
 use crate::{
     rate_limit::rate_limit::Unit,
@@ -62,6 +62,8 @@ pub struct XdsClient {
     pub xds: XdsConfig,
     /// Called with the documents in each response.
     pub activate: LoadDescriptors,
+    /// Called with the reason when the server is lost or sends nonsense, and with `None` once descriptors have loaded.
+    pub on_outage: Box<dyn Fn(Option<String>) + Send + Sync>,
     /// Becomes true with the first valid response.
     pub has_loaded: watch::Sender<bool>,
 }
@@ -76,11 +78,11 @@ impl XdsClient {
             if began.elapsed() > MAX_PAUSE {
                 pause = MIN_PAUSE;
             }
-            warn!(
+            (self.on_outage)(Some(format!(
                 "cannot receive descriptors from {} (CONFIG_GRPC_XDS_SERVER_URL), keeping the current ones: {}",
                 self.xds.server,
                 grpc_client::describe(&status)
-            );
+            )));
             time::sleep(pause.mul_f64(rand::random_range(0.5..1.0))).await;
             pause = MAX_PAUSE.min(2 * pause);
         }
@@ -126,6 +128,7 @@ impl XdsClient {
                 info!(version = sanitize(&version_info), "received descriptors over xDS");
                 (request.version_info, request.error_detail, rejected) = (version_info, None, None);
                 self.has_loaded.send_replace(true);
+                (self.on_outage)(None);
             }
             send(&request).await?;
         }
@@ -137,8 +140,12 @@ impl XdsClient {
         let client = Arc::clone(self);
         let load = move || {
             let documents: Result<Vec<_>, _> = resources.iter().map(document).collect();
-            let documents =
-                documents.inspect_err(|error| error!("descriptors not reloaded: {error}"))?;
+            let documents = documents.inspect_err(|error| {
+                error!("descriptors not reloaded: {error}");
+                let text =
+                    "the xDS server has sent invalid descriptors, which the node's log describes";
+                (client.on_outage)(Some(text.to_owned()));
+            })?;
             (client.activate)(&documents)
         };
         task::spawn_blocking(load).await?

@@ -107,7 +107,8 @@ impl LimiterBuilder {
             cluster.remove_own_seeds(address);
         }
         durability::check(&self.config, &self.policies).await?;
-        let late_measurement = round_trip::adapt_timeouts(&mut self.config).await?;
+        let late_measurement =
+            round_trip::adapt_timeouts(&mut self.config, &self.metrics.problems).await?;
         Ok(PreparedLimiter { parts: self, advertise, late_measurement })
     }
 }

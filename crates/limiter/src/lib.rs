@@ -57,14 +57,18 @@ pub use tasks::LimiterTasks;
 #[doc(inline)]
 pub use {
     config::{ConfigError, ConfigProblem, LimiterConfig},
-    control::{LimiterControl, NodeProblem, ProblemKind},
+    control::LimiterControl,
+    telemetry::{NodeProblem, ProblemKind, Severity},
 };
 
 /// Shared with the Tidegate server. Like everything marked `#[doc(hidden)]`, this is not part of the public API.
 #[doc(hidden)]
 pub mod internal {
     pub use crate::{
-        background::round_trip::{MAX_CALL, connect_and_measure},
+        background::{
+            certificates::expiry_problem,
+            round_trip::{MAX_CALL, connect_and_measure},
+        },
         builder::PreparedLimiter,
         callers::{CallerId, EventData, ParseCallerIdError, RankBy, ThresholdEvent, UtcTime},
         durability::refuses_billed_limits,

@@ -8,10 +8,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     background::{
-        advertise, clocks, departed, directory, heal, invariants, legacy_usage, lost_usage,
-        mismatch, overload, policy_drift, regions, replication::ReplicationDriver,
-        round_trip::LateMeasurement, siblings, start, store_calls, store_pressure, store_warnings,
-        strict, traffic_warnings, until,
+        advertise, clocks, departed, directory, heal, legacy_usage, lost_usage, mismatch, overload,
+        regions, replication::ReplicationDriver, round_trip::LateMeasurement, siblings, start,
+        store_calls, store_pressure, traffic_warnings, until,
     },
     control::LimiterControl,
     error::{LimiterError, TaskError},
@@ -169,13 +168,12 @@ async fn run_maintenance(
             limiter.store().maintain(),
             clocks::watch(limiter),
             heal::watch(limiter),
-            store_warnings::watch(limiter),
             store_pressure::watch(limiter, &control.store_pressure),
             traffic_warnings::watch(limiter, &control.traffic_warnings),
-            invariants::watch(limiter),
+            control.log_problems(),
             legacy_usage::keep_reading(limiter),
-            lost_usage::watch(limiter, &control.has_lost_usage),
-            overload::watch(limiter, &control.overload),
+            lost_usage::watch(limiter),
+            overload::watch(limiter),
             regions::watch(limiter, config, network),
             fleet.keep_reviewing(),
             fleet.keep_checkpointing(),
@@ -186,7 +184,6 @@ async fn run_maintenance(
             fleet.watch_overrides(),
             Box::pin(fleet.watch_billed_counts()),
             fleet.watch_store_outage(),
-            strict::watch(limiter),
             until::keep_time(limiter),
         );
     };
@@ -201,11 +198,10 @@ async fn run_maintenance(
         };
         tokio::join!(
             siblings::run_sibling_discovery(limiter, membership, transport.advertised()),
-            advertise::watch(cluster, transport.advertised()),
+            advertise::watch(cluster, transport.advertised(), control.board()),
             certificates,
             departed::forget(limiter, network),
             mismatch::watch(limiter, network, &control.mismatches),
-            policy_drift::watch(limiter, network, membership.watch()),
             fleet.serve(transport),
             fleet.call_siblings(),
             fleet.enroll_region(),
@@ -217,12 +213,12 @@ async fn run_maintenance(
     };
     let advice = async {
         if let Some(measurement) = late_measurement {
-            measurement.advise(limiter.store()).await;
+            measurement.advise(limiter.store(), control.board()).await;
         }
     };
     let snapshots = async {
         if let Some(snapshots) = &control.snapshots {
-            snapshots.keep_writing(limiter, &control.disk_problem).await;
+            snapshots.keep_writing(limiter).await;
         }
     };
     tokio::join!(Box::pin(of_store), Box::pin(of_cluster), advice, snapshots);

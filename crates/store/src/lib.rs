@@ -208,6 +208,11 @@ impl Store {
         self.redis().map(RedisStore::warnings).unwrap_or_default()
     }
 
+    /// The setting whose file has new credentials or certificates that do not work, while the old ones stay in use.
+    pub fn unusable_credentials(&self) -> Option<&'static str> {
+        self.redis()?.unusable_credentials()
+    }
+
     /// The store's utilization, or `None` if Redis has not reported it.
     pub fn fill(&self) -> Option<StoreFill> {
         match self {

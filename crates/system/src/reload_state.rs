@@ -12,26 +12,48 @@ use crate::file_watch::FileWatch;
 #[derive(Debug)]
 pub struct ReloadState {
     what: &'static str,
-    /// Why it was rejected, if it was.
-    rejected: Mutex<Option<String>>,
+    rejection: Mutex<Option<Rejection>>,
+}
+
+#[derive(Debug)]
+struct Rejection {
+    /// It may quote the file, which may hold secrets, so only the log gets it.
+    error: String,
+    /// The part that anyone may see.
+    public: String,
 }
 
 impl ReloadState {
     /// Creates a state with no error. `what` names the reloaded resource, such as "policies".
     pub const fn new(what: &'static str) -> Self {
-        Self { what, rejected: Mutex::new(None) }
+        Self { what, rejection: Mutex::new(None) }
     }
 
     /// Records a successful reload.
     pub fn accept(&self) {
-        if self.rejected.lock().take().is_some() {
-            info!("{} are valid again and have been applied", self.what);
-        }
+        *self.rejection.lock() = None;
     }
 
-    /// Records a failed reload. `error` has one error per line.
+    /// Records and logs a failed reload. Of `error`, only a leading `file:line: ` becomes public.
     pub fn reject(&self, error: &str) {
-        *self.rejected.lock() = Some(self.reason_of(error));
+        let has_line = |place: &&str| {
+            place.rsplit_once(':').is_some_and(|(_, line)| line.parse::<usize>().is_ok())
+        };
+        let public = match error.split_once(": ").map(|(place, _)| place).filter(has_line) {
+            Some(place) => format!("{place} has an error, which the node's log describes"),
+            None => "the node's log has the error".to_owned(),
+        };
+        self.set(error, public);
+    }
+
+    /// Records and logs a failed reload, with a `reason` that is public because it quotes no value from a file.
+    pub fn refuse(&self, reason: &str) {
+        self.set(reason, reason.lines().next().unwrap_or_default().to_owned());
+    }
+
+    fn set(&self, error: &str, public: String) {
+        error!("{} not reloaded, the old ones stay in force: {error}", self.what);
+        *self.rejection.lock() = Some(Rejection { error: error.to_owned(), public });
     }
 
     /// Records and logs a reload result, where `Ok(true)` means that something changed.
@@ -43,37 +65,25 @@ impl ReloadState {
                 }
                 self.accept();
             }
-            Err(error) => {
-                error!("{} not reloaded, the old ones stay in force: {error}", self.what);
-                self.reject(&error.to_string());
-            }
+            Err(error) => self.reject(&error.to_string()),
         }
     }
 
     /// Whether the last reload was rejected for the same reason.
     pub fn has_rejected(&self, error: &str) -> bool {
-        self.reason() == Some(self.reason_of(error))
-    }
-
-    fn reason_of(&self, error: &str) -> String {
-        let mut errors = error.lines();
-        let first = errors.next().unwrap_or_default();
-        let more = match errors.count() {
-            0 => String::new(),
-            more => format!(" (and {more} more, see the log)"),
-        };
-        let what = self.what;
-        format!("{what} were not reloaded, the old ones stay in force: {first}{more}")
+        self.rejection.lock().as_ref().is_some_and(|last| last.error == error)
     }
 
     /// Whether the last reload was accepted.
     pub fn is_ok(&self) -> bool {
-        self.rejected.lock().is_none()
+        self.rejection.lock().is_none()
     }
 
-    /// Returns why the last reload failed, if it did.
+    /// Returns why the last reload failed, if it did, in words that anyone may see.
     pub fn reason(&self) -> Option<String> {
-        self.rejected.lock().clone()
+        let rejection = self.rejection.lock();
+        let (what, public) = (self.what, &rejection.as_ref()?.public);
+        Some(format!("{what} were not reloaded, the old ones stay in force: {public}"))
     }
 }
 
@@ -106,15 +116,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reports_first_error_until_reload_succeeds() {
+    fn shows_only_the_place_of_an_error_until_a_reload_succeeds() {
         let state = ReloadState::new("policies");
         assert!(state.is_ok() && state.reason().is_none());
-        state.reject("p.toml:3: one");
-        assert!(state.reason().is_some_and(|reason| reason.ends_with("force: p.toml:3: one")));
-        state.reject("p.toml:3: one\np.toml:4: two\np.toml:5: three");
-        let reason = state.reason().expect("it was rejected");
-        assert!(reason.ends_with("p.toml:3: one (and 2 more, see the log)"), "{reason}");
-        assert!(!state.is_ok());
+        for (error, shown) in [
+            ("p.toml:3: found \"KEY\"\np.toml:4: KEY", "force: p.toml:3 has an error"),
+            ("found \"KEY:3\": wrong", "force: the node's log"),
+            ("KEY", "force: the node's log"),
+        ] {
+            state.reject(error);
+            let reason = state.reason().expect("it was rejected");
+            assert!(reason.contains(shown) && !reason.contains("KEY"), "{reason}");
+            assert!(!state.is_ok() && state.has_rejected(error));
+        }
         state.accept();
         assert!(state.is_ok() && state.reason().is_none());
     }

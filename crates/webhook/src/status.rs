@@ -67,6 +67,7 @@ impl Webhooks {
     /// Returns current problems, each ending with a suggested fix.
     pub fn problems(&self) -> Vec<String> {
         const NEARLY_FULL: f64 = 0.9;
+        const LONG_WAIT_MS: u64 = 15 * 60_000;
         let all = self.status();
         let mut problems = Vec::new();
         for SenderStatus { sender, queue, fullness } in &all {
@@ -74,6 +75,10 @@ impl Webhooks {
             if let Some(error) = &queue.error {
                 problems.push(format!(
                     "deliveries from {sender} are delayed ({error}): check the receiver in `deliver_to`"
+                ));
+            } else if queue.oldest_ms > LONG_WAIT_MS {
+                problems.push(format!(
+                    "deliveries from {sender} have been queued for over 15 minutes: raise their limit"
                 ));
             }
             if *fullness >= NEARLY_FULL {

@@ -20,6 +20,22 @@ const MAX_NAME_CHARS: usize = 64;
 /// Entries per B-tree node. Occupancy cannot be observed, but averages two thirds.
 const NODE: usize = 11;
 
+/// chitchat puts a digest of all incarnations into one message of at most 65,507 bytes, and panics if it does not fit.
+/// This leaves time to react.
+const LARGE_DIGEST: usize = 65_507 / 8 * 7;
+
+/// Whether the digest has outgrown a message, or soon will.
+pub(super) fn has_large_digest(chitchat: &Chitchat) -> bool {
+    let omitted: BTreeSet<_> = chitchat.scheduled_for_deletion_nodes().collect();
+    digest_bytes(chitchat.node_states().keys().filter(|id| !omitted.contains(id))) > LARGE_DIGEST
+}
+
+fn digest_bytes<'a>(ids: impl Iterator<Item = &'a ChitchatId>) -> usize {
+    /// The length of the name, the generation, the IPv6 alias, and three counters.
+    const ENTRY: usize = 2 + 8 + 19 + 3 * 8;
+    ids.map(|id| ENTRY + id.node_id.len()).sum()
+}
+
 /// The size of chitchat's state.
 #[derive(Debug, Default)]
 pub(super) struct GossipSize {
@@ -93,7 +109,7 @@ impl GossipSize {
 
 #[cfg(test)]
 mod tests {
-    use tidegate_core::ids::MAX_NAME_BYTES;
+    use tidegate_core::ids::{MAX_NAME_BYTES, NodeId};
 
     use super::*;
     use crate::membership::{
@@ -141,6 +157,20 @@ mod tests {
             metadata.iter().map(|(key, value)| key.len() + value.len() + 14).sum::<usize>();
         let of_run = of_run + name.len() + 50;
         assert!(of_run * MAX_MEMBERS <= super::super::message::MAX_UNPACKED * 3 / 4, "{of_run}");
+    }
+
+    #[test]
+    fn a_digest_has_no_space_for_400_long_names() {
+        use chitchat::Serializable as _;
+
+        let digest = |nodes, name: &str| {
+            let alias = crate::membership::alias_of(&NodeId::new(name, name).unwrap());
+            let id = ChitchatId::new(format!("{name}/{name}"), 1, alias);
+            assert_eq!(digest_bytes([&id].into_iter()), id.serialized_len() + 3 * 8);
+            digest_bytes(std::iter::repeat_n(&id, nodes))
+        };
+        assert!(digest(400, &"n".repeat(MAX_NAME_BYTES)) > 65_507);
+        assert!(digest(800, "eu-west") < LARGE_DIGEST);
     }
 
     #[test]

@@ -45,7 +45,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::transport::Transport;
 
 use aliases::alias_of;
-use gossip_size::{GossipOverflow, GossipSize};
+use gossip_size::{GossipOverflow, GossipSize, has_large_digest};
 use member_table::MemberTable;
 #[cfg(any(test, feature = "fuzzing"))]
 pub use message::fuzz as fuzz_message;
@@ -76,6 +76,8 @@ const FORGOTTEN_AFTER: Duration = Duration::from_secs(1200);
 const TOMBSTONE_TTL: Duration = Duration::from_secs(3600);
 /// How often to gossip with nodes that chitchat does not select itself.
 const EXTRA_GOSSIP_INTERVAL: Duration = Duration::from_secs(1);
+/// How long seeds have to respond before they are reported.
+const SEED_GRACE: Duration = Duration::from_secs(10);
 /// Initial backoff before restarting the gossip task. Doubles on repeated crashes.
 const RESTART_PAUSE: Duration = Duration::from_millis(200);
 /// Maximum restart backoff, and the uptime after which it resets. At this rate, generations wrap around long after the
@@ -173,12 +175,24 @@ pub struct Member {
     pub metadata: NodeMetadata,
 }
 
+/// The faults that gossip has noticed since it started.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct GossipHealth {
+    /// The configured seeds that have never responded, and are no known node's address.
+    pub silent_seeds: Vec<String>,
+    /// How often the list of nodes was found to be too large for a message, or nearly so.
+    pub oversized_digests: u64,
+    /// How often gossip has been restarted for another reason.
+    pub crashes: u64,
+}
+
 /// The members of the cluster, this node included. Dropping it ends the gossip.
 pub struct Membership {
     members: watch::Receiver<Vec<Member>>,
     metadata: watch::Sender<NodeMetadata>,
     hints: Arc<Mutex<Hints>>,
     bytes: Arc<AtomicU64>,
+    health: Arc<Mutex<GossipHealth>>,
     task: AbortOnDropHandle<()>,
 }
 
@@ -203,7 +217,10 @@ impl Membership {
         let (metadata_sender, metadata) = watch::channel(config.metadata.clone());
         let bytes = Arc::<AtomicU64>::default();
         let hints = Arc::<Mutex<Hints>>::default();
+        let health = Arc::<Mutex<GossipHealth>>::default();
         let gossip = Gossip {
+            started_at: Instant::now(),
+            health: Arc::clone(&health),
             seeds,
             roster: MemberTable::new(config.regions.clone()),
             connected: Vec::new(),
@@ -215,7 +232,7 @@ impl Membership {
             bytes: Arc::clone(&bytes),
         };
         let task = AbortOnDropHandle::new(tokio::spawn(gossip.supervise()));
-        Ok(Self { members, metadata: metadata_sender, hints, bytes, task })
+        Ok(Self { members, metadata: metadata_sender, hints, bytes, health, task })
     }
 
     /// Returns the members, including this node, sorted by name. Briefly empty at startup.
@@ -231,6 +248,11 @@ impl Membership {
     /// Returns the last measured size of gossip state in bytes, excluding allocator overhead.
     pub fn memory_bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the faults that gossip has noticed.
+    pub fn health(&self) -> GossipHealth {
+        self.health.lock().clone()
     }
 
     /// Changes what this node announces.
@@ -271,6 +293,8 @@ struct Gossip {
     members: watch::Sender<Vec<Member>>,
     /// The memory that chitchat uses, in bytes.
     bytes: Arc<AtomicU64>,
+    started_at: Instant,
+    health: Arc<Mutex<GossipHealth>>,
 }
 
 /// Why chitchat has ended.
@@ -296,12 +320,19 @@ impl Gossip {
                     // `follow` also calls into chitchat, which may panic.
                     let followed = AssertUnwindSafe(self.follow(&handle)).catch_unwind().await;
                     let ended = followed.unwrap_or_else(|_| GossipEnd::Died("it panicked".into()));
+                    let has_outgrown = handle.0.with_chitchat(|it| has_large_digest(it)).await;
                     drop(handle);
                     self.bytes.store(0, Ordering::Relaxed);
                     let reason = sanitize(&ended.to_string());
                     tracing::warn!("gossip stopped; restarting: {reason}");
                     let whose = self.network.current_sender.take();
-                    if let (GossipEnd::Died(_), Some(peer)) = (ended, whose) {
+                    // Any message crashes a chitchat whose digest does not fit, so its sender is not blamed.
+                    if has_outgrown {
+                        self.health.lock().oversized_digests += 1;
+                    } else {
+                        self.health.lock().crashes += 1;
+                    }
+                    if let (GossipEnd::Died(_), Some(peer), false) = (ended, whose, has_outgrown) {
                         tracing::warn!(%peer, "gossip crashed on a message from this peer");
                         self.network.transport.report_unreadable(peer).await;
                     }
@@ -361,6 +392,7 @@ impl Gossip {
                         self.network.taken.reset();
                         let held = GossipSize::of(chitchat);
                         self.bytes.store(held.bytes(), Ordering::Relaxed);
+                        self.health.lock().oversized_digests += u64::from(has_large_digest(chitchat));
                         // Don't publish members from oversized state.
                         held.exceeded_limit().map_or(Ok(()), Err)?;
                         self.network.witness.update(Instant::now(), chitchat);
@@ -422,7 +454,17 @@ impl Gossip {
         let mut wanted = self.seeds.addresses();
         wanted.extend(dialled.iter().map(|member| member.address));
         wanted.extend(&self.hints.lock().siblings);
-        transport.keep_dialled(wanted);
+        transport.keep_dialled(wanted.iter().copied());
+
+        // A name that was resolved a moment ago has not been dialled yet.
+        let is_known = |address| {
+            members.iter().any(|member| member.address == address)
+                || (wanted.contains(&address) && !transport.is_waiting_for(address))
+        };
+        let silent = self.seeds.silent(is_known);
+        if self.started_at.elapsed() > SEED_GRACE {
+            self.health.lock().silent_seeds = silent;
+        }
     }
 
     /// Publishes the members, and keeps them dialled. Returns whether they or their connections have changed.

@@ -23,6 +23,8 @@ const MAX_LEARNED: usize = 2 * MAX_REGIONS;
 /// The configured seeds and the addresses that other regions announce, each as `host:port`.
 pub(super) struct GossipSeeds {
     configured: BTreeSet<String>,
+    /// The configured seeds that have never responded.
+    silent: BTreeSet<String>,
     learned: BTreeSet<String>,
     found: Arc<Mutex<ResolvedSeeds>>,
 }
@@ -36,8 +38,13 @@ impl GossipSeeds {
         if let Some(seed) = seeds.iter().find(|seed| !has_port(seed)) {
             return Err(MembershipError::Seed(seed.clone()));
         }
-        let configured = seeds.iter().cloned().collect();
-        Ok(Self { configured, learned: BTreeSet::new(), found: Arc::default() })
+        let configured: BTreeSet<_> = seeds.iter().cloned().collect();
+        Ok(Self {
+            silent: configured.clone(),
+            configured,
+            learned: BTreeSet::new(),
+            found: Arc::default(),
+        })
     }
 
     /// Replaces the addresses of other regions. New names are resolved at once.
@@ -61,6 +68,16 @@ impl GossipSeeds {
         for name in seeds.filter(|seed| seed.parse::<SocketAddr>().is_err()) {
             tokio::spawn(look_up(name.clone(), self.found.clone()));
         }
+    }
+
+    /// Returns the configured seeds none of whose addresses has ever been `is_known`.
+    pub(super) fn silent(&mut self, is_known: impl Fn(SocketAddr) -> bool) -> Vec<String> {
+        let found = self.found.lock();
+        self.silent.retain(|seed| {
+            let resolved = found.get(seed).into_iter().flatten().copied();
+            !seed.parse().into_iter().chain(resolved).any(&is_known)
+        });
+        self.silent.iter().cloned().collect()
     }
 
     /// The addresses of all seeds, as far as they are known.

@@ -373,6 +373,8 @@ fn gossip_of(
 ) -> (Gossip, watch::Receiver<Vec<Member>>) {
     let (members, published) = watch::channel(Vec::new());
     let gossip = Gossip {
+        started_at: Instant::now(),
+        health: Arc::default(),
         seeds: GossipSeeds::new(&config.seeds).unwrap(),
         roster,
         connected: Vec::new(),

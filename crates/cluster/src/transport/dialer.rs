@@ -74,6 +74,11 @@ impl Dialer {
         }
     }
 
+    /// Whether the address has turned out to lead to this node, or is not dialled for another reason.
+    pub(super) fn skips(&self, address: SocketAddr) -> bool {
+        self.tasks.get(&address).is_none_or(AbortOnDropHandle::is_finished)
+    }
+
     /// Stops dialing permanently.
     pub(super) fn close(&mut self) {
         self.closed = true;

@@ -352,6 +352,11 @@ impl Transport {
         self.inner.kept.lock().set(&self.inner, &addresses);
     }
 
+    /// Whether a [dialled](Self::keep_dialled) address has no connection, and is not this node's own.
+    pub fn is_waiting_for(&self, address: SocketAddr) -> bool {
+        !self.inner.kept.lock().skips(address) && !self.inner.registry.is_reachable(address)
+    }
+
     /// Sets the region of each address that a member advertises; replaces the previous list.
     pub fn set_regions<'a>(&self, members: impl IntoIterator<Item = (SocketAddr, &'a RegionName)>) {
         let mut regions = HashMap::new();

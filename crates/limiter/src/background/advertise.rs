@@ -14,6 +14,7 @@ use tracing::warn;
 
 use crate::config::{ClusterConfig, NodeAddress};
 use crate::error::LimiterError;
+use crate::telemetry::{ProblemBoard, ProblemKind};
 
 /// How long to retry DNS at startup. In Kubernetes, a pod's name appears a few seconds after it starts.
 const MAX_START: Duration = Duration::from_secs(30);
@@ -32,13 +33,7 @@ pub(crate) async fn address(cluster: &ClusterConfig) -> Result<SocketAddr, Limit
     let mut is_logged = false;
     loop {
         let error = match look_up(name, cluster.listen).await {
-            Ok(addresses) => {
-                let address = addresses[0];
-                if address.ip().is_loopback() && !cluster.listen.ip().is_loopback() {
-                    warn!(%name, %address, "`cluster.advertise` is a loopback address: nodes on other hosts cannot connect to it");
-                }
-                return Ok(address);
-            }
+            Ok(addresses) => return Ok(addresses[0]),
             Err(error) => error,
         };
         if Instant::now() >= last_attempt {
@@ -52,20 +47,23 @@ pub(crate) async fn address(cluster: &ClusterConfig) -> Result<SocketAddr, Limit
     }
 }
 
-/// Warns when the hostname stops resolving to the advertised address. Runs forever, unless an IP address is configured.
-pub(crate) async fn watch(cluster: &ClusterConfig, advertised: SocketAddr) {
+/// Reports a hostname that leads other nodes astray. Runs forever, unless an IP address is configured.
+pub(crate) async fn watch(cluster: &ClusterConfig, advertised: SocketAddr, board: &ProblemBoard) {
     let NodeAddress::Name(name) = &cluster.advertise else { return };
-    let mut is_logged = false;
+    if advertised.ip().is_loopback() && !cluster.listen.ip().is_loopback() {
+        let text = "`cluster.advertise` is a loopback address, so nodes on other hosts cannot connect to it: name an \
+                    address that they reach";
+        return board.set(ProblemKind::ClusterSettings, Some(text.to_owned()));
+    }
+
     loop {
         time::sleep(DNS_REFRESH_INTERVAL).await;
         // Ignore DNS failures.
         let Ok(addresses) = look_up(name, cluster.listen).await else { continue };
+        let text = "`cluster.advertise` now resolves to a different address, so new nodes cannot connect to it: \
+                    restart this node";
         let has_moved = !addresses.contains(&advertised);
-        if has_moved && !is_logged {
-            let now = addresses[0];
-            warn!(%name, %advertised, %now, "`cluster.advertise` now resolves to a different address: restart this node, or new nodes cannot connect to it");
-        }
-        is_logged = has_moved;
+        board.set(ProblemKind::ClusterSettings, has_moved.then(|| text.to_owned()));
     }
 }
 

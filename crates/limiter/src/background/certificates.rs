@@ -8,18 +8,17 @@ use tidegate_system::{
     file_watch::FileWatch,
     reload_state::{ReloadState, keep_reloading},
 };
-use tokio::{sync::watch, time};
-use tracing::{error, warn};
+use tokio::sync::watch;
 
-use crate::{config::CertificateFiles, network::ClusterNetwork, telemetry::Metrics};
+use crate::{
+    config::CertificateFiles,
+    network::ClusterNetwork,
+    telemetry::{Metrics, NodeProblem, ProblemKind},
+};
 
-/// How often the certificate's expiry is checked.
-const REMINDER_INTERVAL: Duration = Duration::from_secs(3600);
-/// Warn during the last 1/`EXPIRY_WARNING_DIVISOR` of a certificate's lifetime.
+/// Warn during the last 1/`EXPIRY_WARNING_DIVISOR` of a certificate's lifetime, but at most [`MAX_NOTICE`] ahead.
 const EXPIRY_WARNING_DIVISOR: u32 = 10;
-const EXPIRED: &str =
-    "the certificate in `cluster.cert` has expired, and peers reject its new connections";
-const REMEDY: &str = "make another with `tidegate certs region` or `node`; no restart is needed";
+const MAX_NOTICE: Duration = Duration::from_secs(30 * 86_400);
 
 /// Keeps the certificate for other nodes up to date.
 pub(crate) struct PeerCertificate {
@@ -42,16 +41,7 @@ impl PeerCertificate {
         let watch = FileWatch::new(&[&files.ca, &files.cert, &files.key]);
         let files = files.clone();
         let this = Arc::clone(self);
-        let remind = async {
-            loop {
-                warn_if_expiring(&self.network);
-                time::sleep(REMINDER_INTERVAL).await;
-            }
-        };
-        tokio::select! {
-            () = keep_reloading(watch, self.requests.subscribe(), move || this.reload(&files)) => {}
-            () = remind => {}
-        }
+        keep_reloading(watch, self.requests.subscribe(), move || this.reload(&files)).await;
     }
 
     fn replace(&self, files: &CertificateFiles) -> Result<bool, Box<dyn std::error::Error>> {
@@ -64,36 +54,29 @@ impl PeerCertificate {
         let replaced = self.replace(files);
         self.state.record(&replaced);
         self.metrics.certificates_reloaded(&replaced);
-        if matches!(replaced, Ok(true)) {
-            warn_if_expiring(&self.network);
-        }
     }
 }
 
-/// Returns a message for the operator if the node's certificate has expired.
-pub(crate) fn expiry_problem(network: &ClusterNetwork) -> Option<String> {
-    let has_expired = end(network.validity()?, clock::unix_time()) == CertificateExpiry::Past;
-    has_expired.then(|| format!("{EXPIRED}: {REMEDY}"))
-}
-
-fn warn_if_expiring(network: &ClusterNetwork) {
-    let Some(validity) = network.validity() else { return };
-    match end(validity, clock::unix_time()) {
-        CertificateExpiry::Far => {}
-        CertificateExpiry::Near(left) => {
-            let hours = left.as_secs() / 3600;
-            warn!(hours, "the certificate in `cluster.cert` expires soon: {REMEDY}");
+/// Returns a problem if the certificate in `setting` has expired, or soon will.
+pub fn expiry_problem(setting: &str, validity: Validity) -> Option<NodeProblem> {
+    let (kind, state) = match end(validity, clock::unix_time()) {
+        CertificateExpiry::Far => return None,
+        CertificateExpiry::Near => (ProblemKind::CertificateExpiring, "expires soon"),
+        CertificateExpiry::Past => {
+            (ProblemKind::Certificate, "has expired, so new connections fail")
         }
-        CertificateExpiry::Past => error!("{EXPIRED}: {REMEDY}"),
-    }
+    };
+    let text = format!(
+        "the certificate in `{setting}` {state}: replace it, with `tidegate certs` or your own CA; no restart is needed"
+    );
+    Some(NodeProblem::new(kind, text))
 }
 
 /// How close a certificate is to its expiry.
 #[derive(Debug, PartialEq, Eq)]
 enum CertificateExpiry {
     Far,
-    /// In the last tenth of its validity period, with this much time left.
-    Near(Duration),
+    Near,
     Past,
 }
 
@@ -101,7 +84,9 @@ fn end(validity: Validity, now: Duration) -> CertificateExpiry {
     let lifetime = validity.not_after.saturating_sub(validity.not_before);
     match validity.not_after.checked_sub(now) {
         None => CertificateExpiry::Past,
-        Some(left) if left <= lifetime / EXPIRY_WARNING_DIVISOR => CertificateExpiry::Near(left),
+        Some(left) if left <= MAX_NOTICE.min(lifetime / EXPIRY_WARNING_DIVISOR) => {
+            CertificateExpiry::Near
+        }
         Some(_) => CertificateExpiry::Far,
     }
 }
@@ -116,8 +101,8 @@ mod tests {
         let validity = Validity { not_before: at(1_000), not_after: at(2_000) };
         assert_eq!(end(validity, at(0)), CertificateExpiry::Far);
         assert_eq!(end(validity, at(1_899)), CertificateExpiry::Far);
-        assert_eq!(end(validity, at(1_900)), CertificateExpiry::Near(at(100)));
-        assert_eq!(end(validity, at(2_000)), CertificateExpiry::Near(at(0)));
+        assert_eq!(end(validity, at(1_900)), CertificateExpiry::Near);
+        assert_eq!(end(validity, at(2_000)), CertificateExpiry::Near);
         assert_eq!(end(validity, at(2_001)), CertificateExpiry::Past);
     }
 }

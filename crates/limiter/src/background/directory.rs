@@ -13,11 +13,11 @@ use tidegate_store::{
     Store, StoreError,
     directory::{Annotation, CallerSlice, MAX_RANKED, Scoring},
 };
-use tidegate_system::{clock, log_throttle::LogThrottle};
+use tidegate_system::clock;
 use tokio::time;
 use tokio_util::sync::CancellationToken;
-use tracing::warn;
 
+use super::write_failures::WriteFailures;
 use crate::{
     callers::{
         HistoryUpdate, LimitScores, MAX_UPDATES, Origin, RankBy, Score, denials, name_key,
@@ -38,7 +38,7 @@ const TICK: Duration = Duration::from_secs(1);
 
 /// Runs until `stop`, then allows up to one second for a final flush.
 pub(crate) async fn run(limiter: &Limiter, stop: &CancellationToken) {
-    let writer = DirectoryWriter { limiter, stop, failures: LogThrottle::default() };
+    let writer = DirectoryWriter { limiter, stop, failures: WriteFailures::default() };
     tokio::select! {
         _ = async { tokio::join!(writer.names(), writer.scores()) } => {}
         () = async { stop.cancelled().await; time::sleep(TICK).await } => {}
@@ -48,7 +48,7 @@ pub(crate) async fn run(limiter: &Limiter, stop: &CancellationToken) {
 struct DirectoryWriter<'a> {
     limiter: &'a Limiter,
     stop: &'a CancellationToken,
-    failures: LogThrottle,
+    failures: WriteFailures,
 }
 
 /// The lowest scores in each limit's usage rankings, and when those cached values expire.
@@ -61,12 +61,7 @@ impl DirectoryWriter<'_> {
     }
 
     fn log(&self, what: &str, error: &StoreError) {
-        // Other tasks report a store that is down.
-        if self.limiter.store().is_reachable()
-            && let Some(times) = self.failures.take_count(self.limiter.clock().now())
-        {
-            warn!(times, "failed to store {what}: {error}");
-        }
+        self.failures.report(self.limiter, &format!("store {what}"), error);
     }
 
     async fn names(&self) {

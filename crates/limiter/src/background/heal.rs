@@ -1,8 +1,8 @@
-//! Logs new store epochs, recovery progress, and records that have accumulated too many epochs.
+//! Logs new store epochs and recovery progress.
 
 use std::time::Duration;
 
-use tidegate_core::{engine::HealStatus, store::MAX_ENTRIES};
+use tidegate_core::engine::HealStatus;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
@@ -12,8 +12,6 @@ use crate::service::Limiter;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long responses from the previous epoch may still be in flight.
 const IN_FLIGHT_GRACE: Duration = Duration::from_secs(1);
-/// The minimum time between two warnings about full records.
-const FULL_RECORD_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Never returns.
 pub(crate) async fn watch(limiter: &Limiter) {
@@ -21,9 +19,7 @@ pub(crate) async fn watch(limiter: &Limiter) {
     let mut every = tidegate_system::clock::ticks(POLL_INTERVAL);
     loop {
         every.tick().await;
-        let status = limiter.status();
-        log.log_status(status.heal);
-        log.log_full_records(status.full_records);
+        log.log_status(limiter.status().heal);
     }
 }
 
@@ -37,28 +33,9 @@ struct HealLog {
     began_at: Option<Instant>,
     /// Whether a stale response has been logged in this epoch.
     has_logged_old: bool,
-    /// The count and the time of the last warning about full records.
-    full_records: u64,
-    warned_at: Option<Instant>,
 }
 
 impl HealLog {
-    fn log_full_records(&mut self, total: u64) {
-        let is_due = self.warned_at.is_none_or(|at| at.elapsed() >= FULL_RECORD_INTERVAL);
-        if total == self.full_records || !is_due {
-            return;
-        }
-
-        warn!(
-            operations = total - self.full_records,
-            max_entries = MAX_ENTRIES,
-            "a caller's record is full, so usage after further Redis restarts may not be counted: restart Redis less \
-             often, or use a shorter window"
-        );
-        self.full_records = total;
-        self.warned_at = Some(Instant::now());
-    }
-
     fn log_status(&mut self, status: HealStatus) {
         let before = std::mem::replace(&mut self.status, status);
         let Some(epoch) = status.epoch else { return };

@@ -12,9 +12,11 @@ use tidegate_core::{
 };
 use tidegate_store::{StoreError, directory::CallerSlice};
 use tidegate_system::clock;
-use tracing::warn;
 
-use crate::service::Limiter;
+use crate::{
+    service::Limiter,
+    telemetry::{ProblemBoard, ProblemKind},
+};
 
 /// How soon a new limit is read, and a failed read repeated.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -90,11 +92,12 @@ async fn read(
         let all = records.iter().map(|(caller, record)| (*caller, record.legacy_entries()));
         callers.extend(all.filter(still_counts));
         if callers.len() > MAX_CALLERS {
-            warn!(
-                limit = &*limit.name,
-                "more than {MAX_CALLERS} callers have unlimited usage from 0.5: until the window ends, checks omit \
-                 that usage for the others. Exports are complete"
+            let text = format!(
+                "more than {MAX_CALLERS} callers have unlimited usage of limit {} from 0.5, and checks omit it for the \
+                 others. Exports are complete: wait for the window to end",
+                limit.name
             );
+            limiter.metrics().problems.raise(ProblemKind::LostUsage, text, ProblemBoard::ONE_OFF);
             callers.truncate(MAX_CALLERS);
             break;
         }

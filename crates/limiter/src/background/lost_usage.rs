@@ -3,15 +3,13 @@
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
-    mem,
-    sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
 
 use tidegate_core::{
     engine::{LossCause, PendingUsage, PendingWrite},
     ids::LimitId,
-    policy::PolicySet,
+    policy::{Limit, PolicySet, Scope},
     time::{ClusterTime, Micros},
 };
 use tracing::{error, warn};
@@ -19,6 +17,7 @@ use tracing::{error, warn};
 use crate::{
     callers::{CallerId, Losses, losses::Span},
     service::Limiter,
+    telemetry::{ProblemBoard, ProblemKind},
 };
 
 /// Maximum number of detail lines logged per loss.
@@ -27,29 +26,13 @@ const MAX_LINES: usize = 1_000;
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// How long before the end of a snapshot its first record may have been copied.
 const MAX_SNAPSHOT_TIME: Micros = Micros::from_secs(10);
-/// How long the status reports a loss.
-const WARNING_RETENTION: Micros = Micros::from_secs(3_600);
 
-/// The status's warning after a loss.
-pub(crate) const WARNING: &str = "a node has dropped usage within the last hour, so exports may be too low: its log \
-                                  lists the callers under `usage lost`";
-
-/// Logs the usage that the engine drops, and keeps `has_lost_usage` current. Never returns.
-pub(crate) async fn watch(limiter: &Limiter, has_lost_usage: &AtomicBool) {
+/// Logs the usage that the engine drops. Never returns.
+pub(crate) async fn watch(limiter: &Limiter) {
     let mut ticks = tidegate_system::clock::ticks(LOG_INTERVAL);
-    let mut known_units = 0;
-    let mut lost_at = None;
     loop {
         ticks.tick().await;
         log_engine_losses(limiter);
-
-        let now = limiter.clock().now();
-        let units = limiter.status().lost_units;
-        if units > mem::replace(&mut known_units, units) {
-            lost_at = Some(now);
-        }
-        let is_recent = lost_at.is_some_and(|at| now.since(at) < WARNING_RETENTION);
-        has_lost_usage.store(is_recent, Ordering::Relaxed);
     }
 }
 
@@ -100,13 +83,27 @@ pub(crate) fn remember(limiter: &Limiter, losses: &Losses) {
     limiter.callers().losses.lock().merge(losses, limiter.cluster_time());
 }
 
+/// Remembers writes that the store has lost, and reports them if they may be missing from an export.
+pub(crate) fn remember_store_loss(limiter: &Limiter, loss: &Losses) {
+    remember(limiter, loss);
+
+    let is_lost = |limit: &Limit| limit.scope != Scope::Global || !loss.unreplicated.is_empty();
+    let policies = limiter.policies();
+    let exported = policies.with_domains().filter(|policy| !policy.labels.is_empty());
+    if exported.flat_map(|policy| &policy.limits).any(is_lost) {
+        let text = "the store has lost usage within the last hour, so exports of those windows fail: import your last \
+                    export";
+        limiter.metrics().problems.raise(ProblemKind::LostUsage, text, ProblemBoard::ONE_OFF);
+    }
+}
+
 /// Remembers that the memory store has lost what it admitted after the snapshot that it finished at `saved_at`.
 pub(crate) fn remember_crash(limiter: &Limiter, saved_at: ClusterTime, has_other_regions: bool) {
     warn!(
         "the snapshot is not from a clean stop, so exports fail unless another region has the usage since then"
     );
     let lost = Span { from: saved_at - MAX_SNAPSHOT_TIME, until: limiter.cluster_time() };
-    remember(limiter, &Losses::of_store(lost, lost.from, has_other_regions));
+    remember_store_loss(limiter, &Losses::of_store(lost, lost.from, has_other_regions));
 }
 
 /// Remembers the records that could be exported. Unless `is_listed`, other callers of their limits are affected too.

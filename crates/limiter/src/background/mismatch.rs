@@ -9,9 +9,7 @@ use tidegate_core::{
     time::{Micros, MonoTime},
 };
 use tokio::time::Duration;
-use tracing::{info, warn};
 
-use super::policy_drift::listed;
 use crate::{network::ClusterNetwork, service::Limiter};
 
 /// How often members are compared with this node.
@@ -58,36 +56,25 @@ impl Mismatches {
     }
 }
 
-/// Announces this node's store, compares members with this node, and logs when a mismatch begins and ends.
-/// Never returns.
+/// Announces this node's store, and compares members with this node. Never returns.
 pub(crate) async fn watch(
     limiter: &Limiter,
     network: &ClusterNetwork,
     mismatches: &Mutex<Mismatches>,
 ) {
     let mut every = tidegate_system::clock::ticks(COMPARE_INTERVAL);
-    let mut was_split = false;
     loop {
         every.tick().await;
         let incarnation = limiter.engine().incarnation();
         let store = limiter.store().identity(incarnation).unwrap_or_default();
         network.announce(|metadata| metadata.store.clone_from(&store));
 
-        let mut mismatches = mismatches.lock();
-        mismatches.update(limiter.clock().now(), &incarnation.id, &store, &network.members());
-        let nodes: Vec<_> = mismatches.reported().map(ToString::to_string).collect();
-
-        let is_split = !nodes.is_empty();
-        if is_split && !was_split {
-            warn!(
-                nodes = listed(&nodes),
-                "nodes of this region use a different store from this node, so limits may be exceeded: give all \
-                 nodes of a region the same store.url and store.namespace"
-            );
-        } else if was_split && !is_split {
-            info!("all live nodes of this region use the same store again");
-        }
-        was_split = is_split;
+        mismatches.lock().update(
+            limiter.clock().now(),
+            &incarnation.id,
+            &store,
+            &network.members(),
+        );
     }
 }
 

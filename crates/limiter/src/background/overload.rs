@@ -5,13 +5,14 @@
 
 use std::{cmp::Reverse, time::Duration};
 
-use parking_lot::Mutex;
 use tidegate_core::time::Micros;
-use tidegate_system::{clock, log_throttle::LogThrottle};
+use tidegate_system::clock;
 use tokio::runtime::{Handle, RuntimeMetrics};
-use tracing::{info, warn};
 
-use crate::{service::Limiter, telemetry::Bottleneck};
+use crate::{
+    service::Limiter,
+    telemetry::{Bottleneck, ProblemKind},
+};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long overload is reported after the last shed check, so that the status does not flap between bursts.
@@ -23,10 +24,10 @@ const MAX_NAMED_POLICIES: usize = 5;
 /// The number of pending writes above which a stopping node may not have time for them all.
 const LARGE_BACKLOG: usize = 5_000;
 
-/// Keeps `problem` current, and logs it. Never returns.
-pub(crate) async fn watch(limiter: &Limiter, problem: &Mutex<Option<String>>) {
+/// Never returns.
+pub(crate) async fn watch(limiter: &Limiter) {
     let runtime = Handle::current().metrics();
-    let throttle = LogThrottle::default();
+    let board = &limiter.metrics().problems;
     let mut ticks = clock::ticks(SAMPLE_INTERVAL);
     let mut last_shed_at = limiter.clock().now();
     loop {
@@ -39,14 +40,10 @@ pub(crate) async fn watch(limiter: &Limiter, problem: &Mutex<Option<String>>) {
 
         let shed = limiter.metrics().shed.attribute(bottleneck);
         if !shed.is_empty() {
-            let text = describe(shed, bottleneck);
-            if throttle.take_count(now).is_some() {
-                warn!("{text}");
-            }
-            *problem.lock() = Some(text);
+            board.set(ProblemKind::Overload, Some(describe(shed, bottleneck)));
             last_shed_at = now;
-        } else if now.since(last_shed_at) >= PROBLEM_RETENTION && problem.lock().take().is_some() {
-            info!("the overload has ended: no checks are being shed");
+        } else if now.since(last_shed_at) >= PROBLEM_RETENTION {
+            board.set(ProblemKind::Overload, None);
         }
     }
 }

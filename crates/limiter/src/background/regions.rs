@@ -7,7 +7,7 @@ use tidegate_core::{
     ids::{ConfigEpoch, RegionNumber},
     region_weights::Regions,
 };
-use tracing::{info, warn};
+use tracing::info;
 
 use crate::{config::LimiterConfig, network::ClusterNetwork, service::Limiter};
 
@@ -26,7 +26,7 @@ pub(crate) async fn watch(limiter: &Limiter, config: &LimiterConfig, network: &C
         let status = limiter.engine().weights().config_status();
         if *status.regions.weights() != logged {
             logged = status.regions.weights().clone();
-            log_regions(&status.regions, in_settings);
+            info!("the regions are {}", as_setting(&status.regions));
         }
         membership.set_regions(Regions::clone(&status.regions));
         log_progress(&status, &known);
@@ -40,22 +40,7 @@ pub(crate) fn as_setting(regions: &Regions) -> String {
     format!("{{ {} }}", regions.present_names().map(entry).collect::<Vec<_>>().join(", "))
 }
 
-fn log_regions(now: &Regions, in_settings: &Regions) {
-    let regions = as_setting(now);
-    if now.weights() == in_settings.weights() {
-        info!("the regions are {regions}");
-    } else {
-        warn!(
-            "the regions are {regions}, according to the stores. `cluster.regions` differs: correct it, since regions \
-             that lose all their stores are reinitialized from it. Only `tidegate cluster regions` changes the regions"
-        );
-    }
-}
-
 fn log_progress(now: &ConfigStatus, before: &ConfigStatus) {
-    for node in now.otherwise.iter().filter(|node| !before.otherwise.contains(node)) {
-        warn!(%node, "a node has other regions or weights than this one: see `tidegate ready`");
-    }
     let epoch = now.regions.epoch();
     let has_changed = (epoch, &now.missing) != (before.regions.epoch(), &before.missing);
     if epoch == ConfigEpoch(0) || !has_changed {

@@ -6,11 +6,12 @@ use tidegate_core::{store_guard::StoreFailure, time::Micros};
 use tidegate_store::{RedisSettings, Store, StoreClaim, StoreError};
 use tidegate_system::clock::SystemClock;
 use tokio::time::{self, Instant};
-use tracing::{info, instrument::WithSubscriber as _, subscriber::NoSubscriber, warn};
+use tracing::{info, instrument::WithSubscriber as _, subscriber::NoSubscriber};
 
 use crate::{
     config::{LimiterConfig, MAX_ROUND_TRIP, StoreBackend, Timeouts},
     error::LimiterError,
+    telemetry::{ProblemBoard, ProblemKind},
 };
 
 /// Deadline for a measurement, including connection setup.
@@ -38,6 +39,7 @@ pub(crate) struct LateMeasurement {
 /// Scales the default timeouts to the Redis round-trip time, and warns about any that are too short.
 pub(crate) async fn adapt_timeouts(
     config: &mut LimiterConfig,
+    board: &ProblemBoard,
 ) -> Result<Option<LateMeasurement>, LimiterError> {
     let (StoreBackend::Redis(redis), Some(timeouts)) = (&config.store, config.timeouts()) else {
         return Ok(None);
@@ -59,30 +61,31 @@ pub(crate) async fn adapt_timeouts(
             round_trip.as_millis()
         );
     }
-    warn_if_short(fitted, round_trip);
+    warn_if_short(fitted, round_trip, board);
     Ok(None)
 }
 
 impl LateMeasurement {
     /// Measures once the store is reachable, and warns if the timeouts are too short.
-    pub(crate) async fn advise(self, store: &Store) {
+    pub(crate) async fn advise(self, store: &Store, board: &ProblemBoard) {
         loop {
             time::sleep(RETRY_INTERVAL).await;
             if store.is_reachable()
                 && let Some(round_trip) = measure(&self.settings, &self.claim).await
             {
-                return warn_if_short(self.timeouts, round_trip);
+                return warn_if_short(self.timeouts, round_trip, board);
             }
         }
     }
 }
 
-fn warn_if_short(timeouts: Timeouts, round_trip: Duration) {
+fn warn_if_short(timeouts: Timeouts, round_trip: Duration, board: &ProblemBoard) {
     if let Some(advice) = timeouts.advice(round_trip) {
-        warn!(
+        let text = format!(
             "redis is {} ms away, so checks may time out and fall back to on_store_failure: set {advice}",
             round_trip.as_millis()
         );
+        board.set(ProblemKind::StoreSettings, Some(text));
     }
 }
 

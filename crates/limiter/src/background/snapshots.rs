@@ -15,7 +15,10 @@ use tokio::{
 };
 use tracing::{info, warn};
 
-use crate::{config::SnapshotConfig, error::LimiterError, service::Limiter, state::disk_problem};
+use crate::{
+    config::SnapshotConfig, error::LimiterError, service::Limiter, state::disk_problem,
+    telemetry::ProblemKind,
+};
 
 /// Writes the snapshots of the memory store.
 pub(crate) struct Snapshots {
@@ -71,29 +74,15 @@ impl Snapshots {
     }
 
     /// Writes snapshots regularly, for as long as it is polled. The first is written at once, so that a path that
-    /// cannot be written to is logged at the start.
-    pub(crate) async fn keep_writing(
-        self: &Arc<Self>,
-        limiter: &Limiter,
-        problem: &Mutex<Option<String>>,
-    ) {
-        let path = self.config.path.display();
+    /// cannot be written to is reported at the start.
+    pub(crate) async fn keep_writing(self: &Arc<Self>, limiter: &Limiter) {
         let mut every = time::interval(self.config.every);
         every.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             every.tick().await;
             let result = self.write(limiter).await;
-            let failure = result.as_ref().err().map(|error| disk_problem(&self.config.path, error));
-            let has_failed = std::mem::replace(&mut *problem.lock(), failure).is_some();
-            if let (Err(error), false) = (&result, has_failed) {
-                warn!(
-                    %path, %error,
-                    "failed to write the store snapshot (`store.snapshot`); after a restart, the node \
-                     loads the last one that was written"
-                );
-            } else if has_failed && result.is_ok() {
-                info!(%path, "store snapshots are being written again");
-            }
+            let failure = result.err().map(|error| disk_problem(&self.config.path, &error));
+            limiter.metrics().problems.set(ProblemKind::Disk, failure);
         }
     }
 

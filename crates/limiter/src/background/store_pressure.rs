@@ -11,7 +11,6 @@ use tidegate_core::{ids::LimitId, policy::Policy, time::Micros};
 use tidegate_store::{Store, StoreError, StoreFill};
 use tidegate_system::clock;
 use tokio::time;
-use tracing::{info, warn};
 
 use crate::{callers::names_of, service::Limiter};
 
@@ -65,7 +64,7 @@ pub(crate) fn groups_of(policy: &Policy) -> BTreeSet<u32> {
     groups
 }
 
-/// Keeps `pressure` current, and logs it. Never returns.
+/// Keeps `pressure` current. Never returns.
 pub(crate) async fn watch(limiter: &Limiter, pressure: &Mutex<Option<StorePressure>>) {
     let store = limiter.store();
     // A policy that is removed during a flood still takes its space, so this keeps those that the node has run.
@@ -84,9 +83,7 @@ pub(crate) async fn watch(limiter: &Limiter, pressure: &Mutex<Option<StorePressu
             _ => false,
         };
         if !has_evicted && !is_nearly_full && !may_refuse {
-            if pressure.lock().take().is_some() {
-                info!("the store has enough memory again");
-            }
+            *pressure.lock() = None;
             continue;
         }
 
@@ -97,11 +94,7 @@ pub(crate) async fn watch(limiter: &Limiter, pressure: &Mutex<Option<StorePressu
         let Ok((size, largest_policy)) = largest_of(store, &groups).await else { continue };
         let is_nearly_full = is_nearly_full || store.is_share_nearly_used(size);
         let current = StorePressure { has_evicted, is_nearly_full, largest_policy };
-        if !has_evicted && !is_nearly_full {
-            pressure.lock().take();
-        } else if pressure.lock().replace(current.clone()).as_ref() != Some(&current) {
-            warn!("{current}");
-        }
+        *pressure.lock() = (has_evicted || is_nearly_full).then_some(current);
         time::sleep(MEASUREMENT_INTERVAL).await;
     }
 }

@@ -1,42 +1,57 @@
-//! Explains and logs why `strict` limits are unavailable, and how each recovery ended.
-
-use std::time::Duration;
+//! Explains why `strict` limits deny requests within their quota, or may admit more.
 
 use tidegate_core::{
     engine::EngineStatus, ids::RegionNumber, policy::Limit, store::RECOVERY_TIMEOUT,
 };
-use tracing::{info, warn};
 
 use super::regions::as_setting;
-use crate::service::Limiter;
+use crate::{service::Limiter, telemetry::ProblemKind};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
-
-/// An outage of `strict` limits, with its explanation for operators.
-#[derive(PartialEq, Eq)]
-pub(crate) enum StrictOutage {
-    /// Ends without intervention.
-    Recovering(String),
-    /// Persists until an operator corrects a clock or the region list.
-    Suspended(String),
+/// Adds the problems of `strict` limits.
+pub(crate) fn report(
+    limiter: &Limiter,
+    status: &EngineStatus,
+    add: &mut impl FnMut(ProblemKind, String),
+) {
+    if !has_strict_limits(limiter) {
+        return;
+    }
+    if status.recovery.incomplete > 0 {
+        let text = format!(
+            "recovery timed out, so lost `strict` usage can be spent again: restore the connection to {}",
+            awaited(status)
+        );
+        add(ProblemKind::IncompleteRecovery, text);
+    }
+    if let Some(limit) = stranded_limit(limiter, status) {
+        let text = format!(
+            "no region can inherit the force-removed regions' shares of `strict` limit {limit}, so callers get less \
+             than their quota until its window ends: raise the quota to compensate"
+        );
+        add(ProblemKind::StrandedQuota, text);
+    }
+    if let Some((kind, text)) = outage(limiter, status) {
+        add(kind, text);
+    }
 }
 
 /// Why `strict` limits deny requests that are within their quota. An unreachable store is reported separately.
-pub(crate) fn outage(limiter: &Limiter, status: &EngineStatus) -> Option<StrictOutage> {
+pub(super) fn outage(limiter: &Limiter, status: &EngineStatus) -> Option<(ProblemKind, String)> {
     if !has_strict_limits(limiter) || !limiter.store().is_reachable() {
         return None;
     }
     if let Some(cause) = suspension_cause(limiter, status) {
         let text = format!("`strict` limits deny all requests {cause}");
-        return Some(StrictOutage::Suspended(text));
+        return Some((ProblemKind::LimitsClosed, text));
     }
 
     (!status.recovery.is_serving()).then(|| {
-        StrictOutage::Recovering(format!(
+        let text = format!(
             "`strict` limits are paused for up to {} s while the store recovers its counts; waiting for {}",
             RECOVERY_TIMEOUT.as_secs_ceil(),
             awaited(status)
-        ))
+        );
+        (ProblemKind::Recovering, text)
     })
 }
 
@@ -97,66 +112,12 @@ fn awaited(status: &EngineStatus) -> String {
     if names.is_empty() { "this node".to_owned() } else { names.join(", ") }
 }
 
-/// Logs when `strict` limits stop and resume. Never returns.
-pub(crate) async fn watch(limiter: &Limiter) {
-    let mut log = AvailabilityLog::default();
-    let mut ticks = tidegate_system::clock::ticks(POLL_INTERVAL);
-    loop {
-        ticks.tick().await;
-        if limiter.has_started() && limiter.store().is_reachable() && has_strict_limits(limiter) {
-            let status = limiter.status();
-            log.update_timeout(&status);
-            log.update_outage(outage(limiter, &status));
-        }
-    }
-}
-
-/// The state that was last logged.
-#[derive(Default)]
-struct AvailabilityLog {
-    outage: Option<StrictOutage>,
-    is_incomplete: bool,
-}
-
-impl AvailabilityLog {
-    fn update_timeout(&mut self, status: &EngineStatus) {
-        if status.recovery.incomplete > 0 && !self.is_incomplete {
-            self.is_incomplete = true;
-            warn!(
-                missing = awaited(status),
-                "recovery timed out: `strict` limits resume, and lost usage can be spent again until the missing \
-                 counts arrive"
-            );
-        } else if self.is_incomplete && status.recovery.incomplete == 0 {
-            self.is_incomplete = false;
-            // Otherwise a new recovery has replaced the incomplete one.
-            if status.recovery.is_serving() {
-                info!("recovery is complete: the missing counts have arrived");
-            }
-        }
-    }
-
-    fn update_outage(&mut self, outage: Option<StrictOutage>) {
-        if outage == self.outage {
-            return;
-        }
-        match &outage {
-            // Every new cluster starts with a recovery. A real loss has its own warning.
-            Some(StrictOutage::Recovering(text)) => info!("{text}"),
-            Some(StrictOutage::Suspended(text)) => warn!("{text}"),
-            None => info!("`strict` limits admit requests again"),
-        }
-        self.outage = outage;
-    }
-}
-
-/// A warning while `strict` limits serve from a store whose recovery has timed out.
-pub(crate) fn incomplete_recovery(limiter: &Limiter) -> Option<String> {
-    let status = limiter.status();
-    (status.recovery.incomplete > 0 && has_strict_limits(limiter)).then(|| {
-        format!(
-            "recovery timed out, so lost `strict` usage can be spent again: restore the connection to {}",
-            awaited(&status)
-        )
-    })
+/// A limit in whose current window no region inherits the shares of force-removed regions.
+fn stranded_limit(limiter: &Limiter, status: &EngineStatus) -> Option<String> {
+    let (policies, now) = (limiter.policies(), limiter.cluster_time());
+    let limit = policies.with_domains().flat_map(|policy| &policy.limits).find(|limit| {
+        let start = || limit.window.start(limit.window.oldest_running_at(now));
+        limit.is_strict() && status.config.regions.has_stranded_shares(start())
+    })?;
+    Some(limit.name.to_string())
 }

@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeMap, sync::atomic::Ordering::Relaxed};
 
-use crate::telemetry::TrafficFault;
+use crate::telemetry::{ProblemKind, TrafficFault};
 use tidegate_cluster::{
     membership::Membership,
     transport::{Transport, TransportStats},
@@ -55,6 +55,7 @@ impl LimiterControl {
             );
         }
         add_status(&mut out, &status);
+        self.add_problems(&mut out);
         self.add_agreement(&mut out);
         add_checks(&mut out, &stats, &status);
         self.add_lost_units(&mut out, &stats);
@@ -67,6 +68,18 @@ impl LimiterControl {
         self.add_callers(&mut out);
         self.add_memory(&mut out, &stats, &transport);
         out
+    }
+
+    fn add_problems(&self, out: &mut MetricsSample) {
+        let problems = self.diagnose();
+        out.gauges(
+            "tidegate_problem",
+            "Whether this node has a problem of this kind (1) or not (0). /readyz describes it",
+            ProblemKind::ALL.iter().map(|kind| {
+                let labels = [("kind", kind.name()), ("severity", kind.severity().name())];
+                (labels, problems.iter().any(|problem| problem.kind == *kind))
+            }),
+        );
     }
 
     /// Whether nodes have the same policies and secret, and use the right stores.
@@ -172,7 +185,7 @@ impl LimiterControl {
             "Whether Redis responds but rejects writes (1) or not (0)",
             rejects_writes,
         );
-        let has_orphans = self.orphaned_usage.lock().is_some();
+        let has_orphans = self.board().is_set(ProblemKind::OrphanedUsage);
         out.gauge(
             "tidegate_billed_usage_orphaned",
             "Whether the store has billed usage that no running node's policies count (1) or not (0)",
@@ -182,7 +195,7 @@ impl LimiterControl {
         out.gauges(
             "tidegate_traffic_warning",
             "Whether the requests of the last two minutes show a fault of this kind (1) or not (0)",
-            TrafficFault::ALL.iter().map(|kind| ([("kind", kind.name())], faults.contains(kind))),
+            TrafficFault::ALL.iter().map(|it| ([("kind", it.kind().name())], faults.contains(it))),
         );
         let pressure = self.store_pressure.lock().clone();
         out.gauges(

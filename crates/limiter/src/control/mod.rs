@@ -1,12 +1,8 @@
 //! A running limiter's status, and the changes that operators can make.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
-    mem,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    collections::BTreeMap,
+    sync::{Arc, OnceLock, atomic::Ordering},
 };
 
 use parking_lot::Mutex;
@@ -14,26 +10,26 @@ use tidegate_cluster::faults::FaultInjector;
 use tidegate_core::policy::{PolicySet, RuntimeOverride};
 use tidegate_store::StoreError;
 use tidegate_system::reload_state::ReloadState;
-use tracing::warn;
 
 use crate::{
     background::{
-        certificates::PeerCertificate, lost_usage, mismatch::Mismatches, overload,
-        snapshots::Snapshots, start::StartProgress, store_pressure::StorePressure, strict,
+        certificates::PeerCertificate, mismatch::Mismatches, snapshots::Snapshots,
+        start::StartProgress, store_pressure::StorePressure,
     },
     config::LimiterConfig,
     network::ClusterNetwork,
     service::Limiter,
     state::StateDirectory,
-    telemetry::TrafficFault,
+    telemetry::{ProblemKind, TrafficFault},
 };
+use problems::ProblemSource;
 
-pub use views::{
-    ClusterView, ConnectionState, NodeProblem, NodeView, ProblemKind, Readiness, RemoteRegionView,
-};
+pub use views::{ClusterView, ConnectionState, NodeView, Readiness, RemoteRegionView};
 
 mod cluster;
 mod metrics;
+mod peer_problems;
+mod problem_log;
 mod problems;
 mod views;
 
@@ -47,17 +43,10 @@ pub struct LimiterControl {
     /// Released when the limiter has stopped, so that another one can start on it.
     pub(crate) state: Mutex<Option<StateDirectory>>,
     pub(crate) snapshots: Option<Arc<Snapshots>>,
-    /// Why the latest checkpoint or snapshot could not be written.
-    pub(crate) disk_problem: Mutex<Option<String>>,
-    /// Describes the billed usage that the policies neither keep nor discard.
-    pub(crate) orphaned_usage: Mutex<Option<String>>,
+    problem_source: OnceLock<ProblemSource>,
     /// The result of the last [`change_policies`](Self::change_policies).
     policy_change: ReloadState,
     pub(crate) mismatches: Mutex<Mismatches>,
-    /// A description of the overload, while checks are being shed.
-    pub(crate) overload: Mutex<Option<String>>,
-    /// Whether the node has dropped usage recently.
-    pub(crate) has_lost_usage: AtomicBool,
     /// Set while the store is short of memory.
     pub(crate) store_pressure: Mutex<Option<StorePressure>>,
     /// Why the store has rejected this node's latest registration, which is the one write that even an idle node makes.
@@ -75,8 +64,6 @@ struct PolicyInputs {
     base: Arc<PolicySet>,
     /// In order of precedence.
     overrides: Vec<RuntimeOverride>,
-    /// Why overrides were last skipped, so that each reason is logged only when it appears.
-    problems: BTreeSet<String>,
 }
 
 impl LimiterControl {
@@ -92,7 +79,6 @@ impl LimiterControl {
             policy_inputs: Mutex::new(PolicyInputs {
                 base: limiter.policies(),
                 overrides: Vec::new(),
-                problems: BTreeSet::new(),
             }),
             certificate: PeerCertificate::new(Arc::clone(&network), Arc::clone(limiter.metrics())),
             limiter,
@@ -100,14 +86,11 @@ impl LimiterControl {
             network,
             state: Mutex::new(state),
             snapshots,
-            disk_problem: Mutex::default(),
-            orphaned_usage: Mutex::default(),
+            problem_source: OnceLock::new(),
             policy_change: ReloadState::new("policies"),
             faults,
             progress: StartProgress::default(),
             mismatches: Mutex::default(),
-            overload: Mutex::default(),
-            has_lost_usage: AtomicBool::default(),
             store_pressure: Mutex::default(),
             write_rejection: Mutex::default(),
             unreadable_overrides: Mutex::default(),
@@ -172,7 +155,7 @@ impl LimiterControl {
                 self.policy_change.accept();
                 return new;
             }
-            self.policy_change.record(&Err(old.refusal(&new, &dropped)));
+            self.policy_change.refuse(&old.refusal(&new, &dropped));
             old.clone()
         })
     }
@@ -184,7 +167,7 @@ impl LimiterControl {
         let policies = Arc::new(change(&inputs.base));
         inputs.base = Arc::clone(&policies);
         // Apply before announcing, since a new hash triggers a comparison with the active policies.
-        self.activate(&mut inputs);
+        self.activate(&inputs);
         self.network.announce(|metadata| metadata.policy_hash = policies.hash.to_string());
         policies.hash.clone()
     }
@@ -199,41 +182,21 @@ impl LimiterControl {
     pub(crate) fn set_overrides(&self, overrides: Vec<RuntimeOverride>) {
         let mut inputs = self.policy_inputs.lock();
         inputs.overrides = overrides;
-        self.activate(&mut inputs);
+        self.activate(&inputs);
     }
 
-    fn activate(&self, PolicyInputs { base, overrides, problems }: &mut PolicyInputs) {
-        let logged = mem::take(problems);
+    fn activate(&self, PolicyInputs { base, overrides }: &PolicyInputs) {
+        let mut problem = None;
         if overrides.is_empty() {
-            return self.limiter.set_policies(Arc::clone(base));
+            self.limiter.set_policies(Arc::clone(base));
+        } else {
+            let secret = self.limiter.secret();
+            let (policies, skipped) = base.with_runtime_overrides(&secret, overrides);
+            let text = "some run-time overrides have no effect: see `tidegate override list`";
+            problem = (!skipped.is_empty()).then(|| text.to_owned());
+            self.limiter.set_policies(Arc::new(policies));
         }
-        let (policies, skipped) = base.with_runtime_overrides(&self.limiter.secret(), overrides);
-        problems.extend(skipped.iter().map(|(_, error)| error.to_string()));
-        if let Some(error) = problems.difference(&logged).next() {
-            warn!(count = skipped.len(), %error, "some run-time overrides have no effect: see `tidegate override list`");
-        }
-        self.limiter.set_policies(Arc::new(policies));
-    }
-
-    /// Returns warnings about risky Redis settings, incomplete recovery, stranded quota, and recent evictions, losses
-    /// and traffic, each with its impact and fix. These do not make the node unhealthy.
-    pub fn warnings(&self) -> Vec<String> {
-        let settings = self.limiter.store().warnings();
-        let recovery = strict::incomplete_recovery(&self.limiter);
-        let backlog = overload::backlog_warning(&self.limiter);
-        let stranded = crate::background::store_warnings::stranded_quota(&self.limiter);
-        let evictions = self.store_pressure.lock().clone().filter(|it| !it.is_nearly_full);
-        let has_lost_usage = self.has_lost_usage.load(Ordering::Relaxed);
-        settings
-            .iter()
-            .map(ToString::to_string)
-            .chain(recovery)
-            .chain(backlog)
-            .chain(stranded)
-            .chain(evictions.map(|it| it.to_string()))
-            .chain(has_lost_usage.then(|| lost_usage::WARNING.to_owned()))
-            .chain(self.traffic_warnings.lock().iter().map(ToString::to_string))
-            .collect()
+        self.board().set(ProblemKind::IneffectivePolicy, problem);
     }
 
     /// Schedules a reload of the `[cluster]` certificates. Changed files are also reloaded automatically.

@@ -1,21 +1,89 @@
-//! Diagnoses problems with a limiter, its store and its cluster.
+//! Collects the one list of a node's problems.
 
-use std::collections::BTreeSet;
+use tidegate_core::{
+    engine::EngineStatus,
+    store_guard::{StoreFailure, breaker::BreakerState},
+};
+use tidegate_store::{StoreFill, StoreWarning};
 
-use tidegate_cluster::transport::Transport;
-use tidegate_core::{store_guard::StoreFailure, store_guard::breaker::BreakerState, time::Micros};
-
-use super::{ConnectionState, LimiterControl, NodeProblem, ProblemKind};
-use crate::background::{
-    certificates,
-    policy_drift::{self, DriftedNode},
-    strict::{self, StrictOutage},
+use super::LimiterControl;
+use crate::{
+    background::{certificates, overload, strict},
+    telemetry::{NodeProblem, ProblemBoard, ProblemKind},
 };
 
-/// A region that acknowledges nothing for this long is partitioned or has lost its store.
-const MAX_UNANSWERED: Micros = Micros::from_secs(3);
+/// Adds the problems of the process around a limiter to the limiter's.
+pub(super) type ProblemSource = Box<dyn Fn(&mut Vec<NodeProblem>) + Send + Sync>;
 
 impl LimiterControl {
+    /// Returns the current problems that make the limiter unhealthy, most severe first.
+    pub fn problems(&self) -> Vec<NodeProblem> {
+        self.diagnose().into_iter().filter(|problem| !problem.is_warning()).collect()
+    }
+
+    /// Returns the texts of the problems that leave the limiter healthy.
+    pub fn warnings(&self) -> Vec<String> {
+        let warnings = self.diagnose().into_iter().filter(NodeProblem::is_warning);
+        warnings.map(|warning| warning.text).collect()
+    }
+
+    /// Returns all current problems, including warnings, most severe first.
+    pub fn diagnose(&self) -> Vec<NodeProblem> {
+        let status = self.limiter.status();
+        self.track_counters(&status);
+        let mut problems = self.board().current();
+
+        // A failing store makes a node start late and shed checks, so it is the more useful explanation.
+        let outage = self.store_outage();
+        let is_starting = !self.limiter.has_started();
+        if outage.is_some() || is_starting {
+            problems.retain(|problem| problem.kind != ProblemKind::Overload);
+        }
+        let mut add = |kind, text| problems.push(NodeProblem::new(kind, text));
+        match outage {
+            Some(text) => add(ProblemKind::Store, text),
+            None if is_starting => {
+                add(ProblemKind::Starting, "the node is connecting to its seeds".to_owned());
+            }
+            None => {}
+        }
+
+        self.report_store(&mut add);
+        self.report_peers(&status, &mut add);
+        strict::report(&self.limiter, &status, &mut add);
+        for fault in self.traffic_warnings.lock().iter() {
+            add(fault.kind(), fault.to_string());
+        }
+        for text in self.certificate.state.reason().into_iter().chain(self.policy_change.reason()) {
+            add(ProblemKind::RejectedFile, text);
+        }
+        let validity = self.network.validity();
+        problems.extend(validity.and_then(|it| certificates::expiry_problem("cluster.cert", it)));
+        if let Some(source) = self.problem_source.get() {
+            source(&mut problems);
+        }
+
+        // Several pages or fields of a store may have the same problem.
+        problems.sort();
+        problems.dedup();
+        problems
+    }
+
+    /// Extends the list to the whole process. Only the first call has an effect.
+    #[doc(hidden)]
+    pub fn set_problem_source(
+        &self,
+        source: impl Fn(&mut Vec<NodeProblem>) + Send + Sync + 'static,
+    ) {
+        self.problem_source.get_or_init(|| Box::new(source));
+    }
+
+    /// Where tasks and requests report the problems that only they can see.
+    #[doc(hidden)]
+    pub fn board(&self) -> &ProblemBoard {
+        &self.limiter.metrics().problems
+    }
+
     /// The store state, as reported by `/readyz`.
     #[doc(hidden)]
     pub fn store_state(&self) -> &'static str {
@@ -28,77 +96,68 @@ impl LimiterControl {
         }
     }
 
-    /// Returns the current problems, with messages for operators.
-    pub fn problems(&self) -> Vec<NodeProblem> {
-        let store = self.limiter.store();
-        let is_reachable = store.is_reachable();
-        let mut problems = Vec::new();
-        let mut add = |kind, text| problems.push(NodeProblem { kind, text });
+    /// Reports the failures that only a rising counter reveals.
+    fn track_counters(&self, status: &EngineStatus) {
+        let one_off = |kind, total, text| {
+            self.board().track(kind, total, text, ProblemBoard::ONE_OFF);
+        };
+        one_off(
+            ProblemKind::LostUsage,
+            status.lost_units,
+            "a node has dropped usage within the last hour, so exports may be too low: its log lists the callers \
+             under `usage lost`",
+        );
+        one_off(
+            ProblemKind::LostUsage,
+            status.full_records,
+            "a caller's record is full, so usage after further Redis restarts may not be counted: restart Redis less \
+             often, or use a shorter window",
+        );
+        one_off(
+            ProblemKind::Bug,
+            status.broken.values().sum(),
+            "an invariant was broken, and checks were decided without the store: report this, with the labels of \
+             tidegate_broken_invariants_total",
+        );
 
-        // Startup waits for the store, so a store problem is the more useful explanation.
-        if let Some(reason) = self.store_problem(is_reachable) {
-            add(ProblemKind::Store, reason);
-        } else if !self.limiter.has_started() {
-            add(ProblemKind::Starting, "the node is connecting to its seeds".to_owned());
-        } else if let Some(reason) = self.overload.lock().clone() {
-            add(ProblemKind::Overload, reason);
-        }
-        // A partial outage does not make the node unready, since most callers are served.
-        for reason in store.unavailable().into_iter().filter(|_| is_reachable) {
-            add(ProblemKind::Store, reason);
-        }
-        // Past evictions are only a warning, or they would block the operator's procedures for an hour after the fix.
-        if let Some(pressure) = self.store_pressure.lock().as_ref().filter(|it| it.is_nearly_full) {
-            add(ProblemKind::StoreMemory, pressure.to_string());
-        }
-        // Several pages or fields may have the same cause.
-        let mut unreadable = BTreeSet::from_iter(store.unreadable());
-        unreadable.extend(self.unreadable_overrides.lock().values().cloned());
-        for reason in unreadable {
-            add(ProblemKind::UnreadableData, reason);
-        }
-
-        let status = self.limiter.status();
-        for (node, left) in &status.quarantined {
-            let seconds = left.as_secs_ceil();
-            let reason = format!(
-                "{node} is quarantined for another {seconds} s: it reported impossible values"
+        self.board().track(
+            ProblemKind::LostUsage,
+            status.uncertain_units,
+            "Redis has not replied to some checks, so their usage is uncertain: check its latency and `store.timeout`",
+            ProblemBoard::RECURRING,
+        );
+        self.board().track(
+            ProblemKind::LostUsage,
+            self.limiter.metrics().envoy.lost_reports.get(),
+            "the node is at capacity, and drops the charges for denied Envoy calls: add nodes",
+            ProblemBoard::RECURRING,
+        );
+        self.board().track(
+            ProblemKind::Capacity,
+            self.limiter.metrics().store_errors(StoreFailure::Full),
+            "the store has no space for new callers, so `on_store_failure` decides their checks: look for a key that \
+             clients can make up, or raise `maxmemory` or `store.max_records`",
+            ProblemBoard::RECURRING,
+        );
+        // An outage rejects merges too, and has its own problem.
+        if self.limiter.store().fill().is_some_and(StoreFill::is_nearly_full) {
+            self.board().track(
+                ProblemKind::Capacity,
+                status.merges.rejected,
+                "the store has no space for other regions' counts, so global limits may be exceeded: raise \
+                 `maxmemory` or `store.max_records`",
+                ProblemBoard::RECURRING,
             );
-            add(ProblemKind::Quarantine, reason);
         }
-        self.report_peer_conflicts(&mut add);
-        if let Some(reason) = self.disk_problem.lock().clone() {
-            add(ProblemKind::Disk, reason);
-        }
-        if let Some(reason) = self.orphaned_usage.lock().clone() {
-            add(ProblemKind::OrphanedUsage, reason);
-        }
-
-        match strict::outage(&self.limiter, &status) {
-            Some(StrictOutage::Recovering(text)) => add(ProblemKind::Recovering, text),
-            Some(StrictOutage::Suspended(text)) => add(ProblemKind::LimitsClosed, text),
-            None => {}
-        }
-        for reason in self.certificate.state.reason().into_iter().chain(self.policy_change.reason())
-        {
-            add(ProblemKind::RejectedFile, reason);
-        }
-        if let Some(reason) = certificates::expiry_problem(&self.network) {
-            add(ProblemKind::Certificate, reason);
-        }
-        for (_, reason) in self.silent_regions() {
-            add(ProblemKind::SilentRegion, reason);
-        }
-        problems
     }
 
     /// Explains why the store as a whole cannot serve checks, if it cannot.
-    fn store_problem(&self, is_reachable: bool) -> Option<String> {
+    fn store_outage(&self) -> Option<String> {
         let store = self.limiter.store();
         if let Some(rejection) = store.rejection() {
             return Some(format!("this node rejects its store: {}", rejection.detail));
         }
-        if !is_reachable {
+        if !store.is_reachable() {
             return Some(match store.last_error() {
                 // The server has responded, so its own message says more than a hint about the URL.
                 Some(error) if error.kind == StoreFailure::Rejected => error.to_string(),
@@ -123,79 +182,41 @@ impl LimiterControl {
         })
     }
 
-    /// Reports peers whose name, policies, secret or store conflict with this node's.
-    fn report_peer_conflicts(&self, mut add: impl FnMut(ProblemKind, String)) {
-        let transport = self.network.transport();
-
-        // The node stays ready, because starting a copy of it must not stop the original.
-        if let Some(peer) = transport.and_then(Transport::rejected_as_duplicate) {
-            let name = &self.limiter.engine().incarnation().id;
-            let reason = format!(
-                "{peer} rejects this node, because another process runs as {name} (the log has its address): give \
-                 each its own `node`, or stop one"
-            );
-            add(ProblemKind::DuplicateName, reason);
+    /// Reports the problems of a store that may still serve checks.
+    fn report_store(&self, add: &mut impl FnMut(ProblemKind, String)) {
+        let store = self.limiter.store();
+        // A partial outage does not make the node unready, since most callers are served.
+        for text in store.unavailable().into_iter().filter(|_| store.is_reachable()) {
+            add(ProblemKind::Store, text);
+        }
+        let overrides = self.unreadable_overrides.lock().clone();
+        for text in store.unreadable().into_iter().chain(overrides.into_values()) {
+            add(ProblemKind::UnreadableData, text);
         }
 
-        // It stays ready here too, or rolling out a policy file would make every node unready.
-        let policy_hash = &self.limiter.policies().hash;
-        for DriftedNode { node, hash } in policy_drift::current(&self.limiter, &self.network) {
-            let reason = format!(
-                "{node} has different policies (hash {hash}) from this node ({policy_hash}): give both the same \
-                 policies, descriptors and [envoy] settings"
-            );
-            add(ProblemKind::PolicyDrift, reason);
+        // Past evictions are only a warning, or they would block the operator's procedures for an hour after the fix.
+        if let Some(pressure) = &*self.store_pressure.lock() {
+            let is_full = pressure.is_nearly_full;
+            let kind = if is_full { ProblemKind::StoreMemory } else { ProblemKind::Evictions };
+            add(kind, pressure.to_string());
+        }
+        if let Some(text) = overload::backlog_warning(&self.limiter) {
+            add(ProblemKind::WriteBacklog, text);
         }
 
-        if let Some(peer) = transport.and_then(Transport::other_secret_at) {
-            let reason = format!(
-                "the node at {peer} has a different secret, so the two do not connect: give both the same \
-                 `cluster.secret_file`, or check `cluster.seeds` if it belongs to another installation"
+        for warning in store.warnings() {
+            let kind = match warning {
+                StoreWarning::SettingsUnknown => ProblemKind::StoreSettingsUnknown,
+                _ => ProblemKind::StoreSettings,
+            };
+            add(kind, warning.to_string());
+        }
+        if let Some(setting) = store.unusable_credentials() {
+            let text = format!(
+                "the new credentials in `{setting}` do not work, so the node could not restart: see its log, and \
+                 correct the file"
             );
-            add(ProblemKind::Mismatch, reason);
+            add(ProblemKind::StoreSettings, text);
         }
-        if let Some(peer) = transport.and_then(Transport::other_authority_at) {
-            let reason = format!(
-                "the node at {peer} has a different secret or CA, so the two do not connect: give both the same \
-                 `cluster.secret_file` and `cluster.ca`, or check `cluster.seeds` if it belongs to another installation"
-            );
-            add(ProblemKind::Mismatch, reason);
-        }
-        for node in self.mismatches.lock().reported() {
-            let reason = format!(
-                "{node} is in this region, but uses a different store from this node: give both the same \
-                 `store.url` and `store.namespace`"
-            );
-            add(ProblemKind::Mismatch, reason);
-        }
-    }
-
-    /// The regions that this node cannot replicate with, each with a message for operators.
-    pub(crate) fn silent_regions(&self) -> Vec<(String, String)> {
-        let mut problems = Vec::new();
-        let peers = self.region_states();
-        let silent = peers.iter().filter(|(_, state)| **state != ConnectionState::Connected);
-        // Gossip still lists removed regions when a node starts.
-        let present = self.present_regions();
-        let is_expected =
-            |region: &str| present.is_empty() || present.iter().any(|name| name.as_str() == region);
-        for (region, _) in silent.filter(|(region, _)| is_expected(region)) {
-            let reason = format!(
-                "no counts arrive from region {region}: check that its nodes run, and that UDP gets through to \
-                 `cluster.listen` on both sides"
-            );
-            problems.push((region.clone(), reason));
-        }
-        for region in self.limiter.engine().other_regions(self.limiter.clock().now()) {
-            let is_connected = peers.get(region.name.as_str()) == Some(&ConnectionState::Connected);
-            if is_connected && region.unanswered > MAX_UNANSWERED {
-                let reason = format!(
-                    "region {} does not acknowledge this node's counts: check its store, and /readyz on its nodes",
-                    region.name
-                );
-                problems.push((region.name.to_string(), reason));
-            }
-        }
-        problems
     }
 }

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use bincode::{Decode, Encode};
 use serde::Serialize;
+
+use crate::telemetry::NodeProblem;
 
 /// The state of a connection, from best to worst. `half_open` means silent for 3 s, and `indirect` means reachable
 /// only through other nodes.
@@ -34,71 +35,10 @@ pub struct Readiness {
     pub sync: String,
     /// The other regions. They never make a node unready.
     pub peers: BTreeMap<String, ConnectionState>,
-    /// Human-readable problems. A ready node can have some too.
+    /// The texts of the `problems` that are not warnings. A ready node can have some too.
     pub reasons: Vec<String>,
-}
-
-/// A problem that a node has detected in itself or the cluster.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Encode, Decode)]
-pub struct NodeProblem {
-    /// The problem's category.
-    pub kind: ProblemKind,
-    /// A description and suggested fix, as in the `reasons` of `/readyz`.
-    pub text: String,
-}
-
-/// The category of a problem. More severe ones sort first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Encode, Decode)]
-#[serde(rename_all = "snake_case")]
-#[non_exhaustive]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub enum ProblemKind {
-    /// All or part of the store is unavailable.
-    Store,
-    /// Another node's secret or store does not match this node's.
-    Mismatch,
-    /// Another process runs under this node's name.
-    DuplicateName,
-    /// The node's certificate has expired.
-    Certificate,
-    /// No node of a region responds to the fleet status query.
-    UnreachableRegion,
-    /// No counts arrive from another region, or it acknowledges none.
-    SilentRegion,
-    /// `strict` limits are suspended until an operator corrects a clock or the list of regions.
-    LimitsClosed,
-    /// A node does not respond to the fleet status query, and did not shut down cleanly.
-    UnreachableNode,
-    /// The store is up, but checks are being shed because it or the node is saturated.
-    Overload,
-    /// The store is nearly full, or has evicted keys.
-    StoreMemory,
-    /// The store has data that this node cannot read, and leaves as it is.
-    UnreadableData,
-    /// The node cannot write its state directory or snapshot, so a restart would lose usage.
-    Disk,
-    /// The store has billed usage that the policies neither keep nor discard, so no export is final.
-    OrphanedUsage,
-    /// A peer is in quarantine.
-    Quarantine,
-    /// The last reload of a file was rejected.
-    RejectedFile,
-    /// The policy source is unavailable or has invalid rows, or the policy cache cannot be written.
-    PolicySource,
-    /// The source has policies whose canary was rolled back.
-    RolledBack,
-    /// Webhook deliveries are delayed, failing or at risk of being lost.
-    Webhooks,
-    /// `notify` threshold events are not being delivered.
-    Events,
-    /// Another node is running different policies.
-    PolicyDrift,
-    /// `strict` limits are paused while the store recovers lost counts. This ends without intervention.
-    Recovering,
-    /// The node is starting.
-    Starting,
-    /// The node is stopping.
-    Stopping,
+    /// The node's problems, most severe first.
+    pub problems: Vec<NodeProblem>,
 }
 
 /// `/v1/cluster`: the cluster as this node sees it.

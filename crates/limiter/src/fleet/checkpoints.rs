@@ -8,10 +8,10 @@ use tokio::{
     task,
     time::{self, Instant},
 };
-use tracing::{info, warn};
+use tracing::info;
 
 use super::{Checkpoint, Fleet, Hint, gaps::Ending};
-use crate::{config::StoreBackend, state::disk_problem};
+use crate::{config::StoreBackend, state::disk_problem, telemetry::ProblemKind};
 
 /// The pause between checkpoints. After one that took longer, the pause is as long as it took.
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -143,12 +143,7 @@ impl Fleet {
         let result = write.await.unwrap_or_else(|error| Err(io::Error::other(error)));
 
         let problem = result.as_ref().err().map(|error| disk_problem(&path, error));
-        let previous = std::mem::replace(&mut *self.control.disk_problem.lock(), problem.clone());
-        match (previous, problem) {
-            (None, Some(problem)) => warn!("{problem}"),
-            (Some(_), None) => info!("the state directory can be written again"),
-            _ => {}
-        }
+        self.control.board().set(ProblemKind::Disk, problem);
         result.unwrap_or(false)
     }
 }

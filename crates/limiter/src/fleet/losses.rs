@@ -162,7 +162,7 @@ impl Fleet {
             );
             let lost = Span { from: ClusterTime(from.0), until: ClusterTime(until.0) };
             let loss = Losses::of_store(lost, ClusterTime(known.latest), known.is_replicated);
-            lost_usage::remember(limiter, &loss);
+            lost_usage::remember_store_loss(limiter, &loss);
         }
         Ok(())
     }

@@ -11,10 +11,13 @@ use tidegate_core::{
 };
 use tidegate_system::clock;
 use tokio::time::{self, Instant};
-use tracing::{debug, error, info, warn};
+use tracing::debug;
 
 use super::{Fleet, RegionError, rpc::RegionQuery};
-use crate::codec;
+use crate::{
+    codec,
+    telemetry::{ProblemBoard, ProblemKind},
+};
 
 const VERSION: u8 = 1;
 /// The longest window can be exported until twice its length has passed.
@@ -164,9 +167,11 @@ impl Fleet {
                 return Ok(());
             }
             if list != before && bytes > MAX_LIST_BYTES {
-                warn!(
-                    listed = list.len(),
-                    "there are too many billed limits to list, so a start could drop the others unnoticed"
+                let text = "there are too many billed limits to list, so a start could drop the others unnoticed: use fewer";
+                self.control.board().raise(
+                    ProblemKind::BackgroundWrites,
+                    text,
+                    ProblemBoard::ONE_OFF,
                 );
             }
 
@@ -214,13 +219,7 @@ impl Fleet {
                 policies.discard_advice(orphans),
             )
         });
-        let mut reported = self.control.orphaned_usage.lock();
-        match &problem {
-            _ if problem == *reported => {}
-            Some(problem) => error!("{problem}"),
-            None => info!("the policies account for all billed usage again"),
-        }
-        *reported = problem;
+        self.control.board().set(ProblemKind::OrphanedUsage, problem);
     }
 }
 

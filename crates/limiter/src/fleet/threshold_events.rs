@@ -23,6 +23,7 @@ use tracing::warn;
 
 use super::{Fleet, rpc::RegionQuery};
 use crate::{
+    background::write_failures::WriteFailures,
     callers::{Crossing, Profile, name_key, reached},
     codec,
 };
@@ -120,7 +121,7 @@ impl Fleet {
     /// Turns crossings into events until `stop`, and then drains the queue for up to a second.
     pub(crate) async fn raise_events(&self, stop: &CancellationToken) {
         let thresholds = &self.limiter().callers().thresholds;
-        let failures = LogThrottle::default();
+        let failures = WriteFailures::default();
         let outages = Outages::default();
 
         let first_attempts = async {
@@ -179,7 +180,7 @@ impl Fleet {
     async fn process_crossings(
         &self,
         mut batch: Vec<Crossing>,
-        failures: &LogThrottle,
+        failures: &WriteFailures,
         outages: &Outages,
     ) -> bool {
         let limiter = self.limiter();
@@ -212,12 +213,7 @@ impl Fleet {
 
         confirmed.retain(|crossing| crossing.level() > 0);
         if let Err(error) = self.queue_events(&mut confirmed).await {
-            // Other tasks report a store that is down.
-            if limiter.store().is_reachable()
-                && let Some(times) = failures.take_count(limiter.clock().now())
-            {
-                warn!(times, "cannot queue threshold events, retrying: {error}");
-            }
+            failures.report(limiter, "queue threshold events", &error);
             confirmed.into_iter().for_each(|crossing| thresholds.retry(crossing));
             return false;
         }

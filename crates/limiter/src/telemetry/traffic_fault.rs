@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use super::ProblemKind;
+
 /// A misconfiguration that is inferred from traffic. Anyone who can send a request can cause one, so they are only
 /// warnings, and their texts quote nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,13 +23,13 @@ impl TrafficFault {
     pub const ALL: [Self; 4] =
         [Self::UntrustedGateway, Self::UnknownTier, Self::InvalidCheck, Self::WrongToken];
 
-    /// A stable identifier for metric labels.
-    pub const fn name(self) -> &'static str {
+    /// The problem that it points to.
+    pub const fn kind(self) -> ProblemKind {
         match self {
-            Self::UntrustedGateway => "untrusted_gateway",
-            Self::UnknownTier => "unknown_tier",
-            Self::InvalidCheck => "invalid_checks",
-            Self::WrongToken => "wrong_token",
+            Self::UntrustedGateway => ProblemKind::UntrustedGateway,
+            Self::UnknownTier => ProblemKind::UnknownTier,
+            Self::InvalidCheck => ProblemKind::InvalidChecks,
+            Self::WrongToken => ProblemKind::WrongToken,
         }
     }
 }

@@ -63,9 +63,10 @@ fn findings(fleet: &Value) -> Vec<String> {
         let nodes: Vec<_> = items(&problem["nodes"]).iter().map(text_of).collect();
         let nodes = if nodes.is_empty() { "no nodes".to_owned() } else { nodes.join(", ") };
         lines.push(format!(
-            "problem in {} ({nodes}): {}",
+            "problem in {} ({nodes}): {} [{}]",
             text_of(&problem["region"]),
-            text_of(&problem["text"])
+            text_of(&problem["text"]),
+            text_of(&problem["kind"])
         ));
         lines.push(format!("  action: {}", text_of(&problem["action"])));
     }

@@ -80,7 +80,7 @@ impl fmt::Display for IgnoredRows {
     }
 }
 
-/// Elides the middle of a client name, which may be an API key, since errors appear in logs and `/readyz`.
+/// Elides the middle of a client name, which may be an API key, since errors appear in logs.
 fn abridged(client: &str) -> String {
     const MAX_WHOLE: usize = 15;
     const END: usize = 4;

@@ -30,16 +30,6 @@ pub(super) struct CallerAddresses {
     pub(super) webhook: Option<super::ReservedAddress>,
 }
 
-impl CallerAddresses {
-    /// Whether descriptors come from a management server.
-    pub(super) fn has_xds(&self) -> bool {
-        #[cfg(feature = "envoy")]
-        return self.ratelimit.as_ref().is_some_and(super::envoy::RatelimitParts::has_xds);
-        #[cfg(not(feature = "envoy"))]
-        false
-    }
-}
-
 /// Runs until `stopped` is set and in-flight requests complete, or until a listener fails.
 pub(super) async fn serve(
     addresses: CallerAddresses,

@@ -13,7 +13,7 @@ use tidegate_system::{
     reload_state::{ReloadState, keep_reloading},
 };
 use tokio::sync::watch;
-use tracing::{error, info, warn};
+use tracing::{info, warn};
 
 use crate::config::{EnvoyConfig, NodeConfig};
 
@@ -177,7 +177,6 @@ impl NodeDescriptors {
     }
 
     fn reject(&self, error: &DescriptorError) {
-        error!("descriptors not reloaded, the old ones stay in force:\n{error}");
         self.reload.reject(&error.to_string());
         self.control.limiter().metrics().envoy.count_load(ReloadResult::Rejected);
         self.control.limiter().metrics().policies_reloaded(ReloadResult::Rejected);

@@ -14,7 +14,7 @@ use tidegate_envoy::{
     rate_limit::{RateLimitRequest, RateLimitResponse},
     xds_client::XdsClient,
 };
-use tidegate_limiter::Limiter;
+use tidegate_limiter::{Limiter, ProblemKind};
 use tidegate_listener::connections;
 use tidegate_system::client_tls::tls_config;
 use tokio::{net::TcpListener, sync::watch, task::JoinSet, time};
@@ -96,11 +96,6 @@ impl RatelimitParts {
         Ok(Self { ports: RatelimitPorts::bind(&process).await?, process, config: config.clone() })
     }
 
-    /// Whether descriptors come from a management server.
-    pub(super) const fn has_xds(&self) -> bool {
-        self.process.xds.is_some()
-    }
-
     /// Spawns the HTTP servers and xDS client on `servers`. Returns the health check once the node can accept calls.
     pub(super) async fn start(
         self,
@@ -127,9 +122,13 @@ impl RatelimitParts {
             let is_optional = xds.is_optional;
             let (has_loaded, loaded) = watch::channel(false);
             let descriptors = Arc::clone(&status.descriptors);
+            let control = Arc::clone(&status.control);
             let client = Arc::new(XdsClient {
                 xds,
                 activate: Box::new(move |documents| Ok(descriptors.activate(documents)?)),
+                on_outage: Box::new(move |text| {
+                    control.board().set(ProblemKind::PolicySource, text)
+                }),
                 has_loaded,
             });
             let stop = until(stopped.clone());

@@ -56,6 +56,7 @@ mod listeners;
 mod metrics;
 mod parts;
 mod policies;
+mod problems;
 mod reload;
 mod status;
 mod store_check;
@@ -175,7 +176,7 @@ impl Server {
                 config.listen.token.clone(),
             ),
         });
-        status.report_to_fleet();
+        status.report_problems();
         let tracer = options
             .traces
             .map(|settings| Tracer::new(settings, &own.id, &metrics, limiter.clock()));
@@ -240,11 +241,6 @@ impl Server {
             http = %addresses.http.shown()?, admin = %admin.local_addr()?, store = ?limiter.store(),
             policy_hash = %limiter.policies().hash, time_zones = DATA_VERSION, "started"
         );
-        if config.policies.is_none() && config.envoy.dir.is_none() && !addresses.has_xds() {
-            warn!(
-                "there is no policy, so every request is allowed: name a policy file in `policies`"
-            );
-        }
         let (stop_http, http_stopped) = watch::channel(false);
         let (stop_admin, admin_stopped) = watch::channel(false);
         let api = Api {

@@ -21,7 +21,7 @@ use tidegate_system::{
     reload_state::{ReloadState, run_blocking},
 };
 use tokio::{sync::watch, time};
-use tracing::{error, info, warn};
+use tracing::{info, warn};
 
 use super::{billed_usage, canary};
 use crate::{
@@ -182,8 +182,12 @@ impl PolicyState {
         set
     }
 
+    /// Anyone may see this, and a client's name may be an API key.
     fn ignored_rows_text(&self) -> Option<String> {
-        (self.ignored_rows.count > 0).then(|| self.ignored_rows.to_string())
+        let count = self.ignored_rows.count;
+        (count > 0).then(|| {
+            format!("invalid rows are ignored, {count} in total, and the node's log lists them")
+        })
     }
 }
 
@@ -271,11 +275,7 @@ impl NodePolicies {
     /// Handles the result of a read. Client rows are applied even if the policies are invalid.
     fn handle_read(&self, mut read: Result<PolicyTexts, SourceError>, cause: ReadCause) {
         let outage = outage_of(&read, &self.config);
-        match (std::mem::replace(&mut self.state.lock().outage, outage.clone()), &outage) {
-            (None, Some(reason)) => warn!("{reason}. The last good policies stay in force"),
-            (Some(_), None) => info!("the policy source is reachable again"),
-            _ => {}
-        }
+        self.state.lock().outage.clone_from(&outage);
         if outage.is_some() {
             return;
         }
@@ -299,7 +299,7 @@ impl NodePolicies {
             Ok(new)
         });
         self.needs_recheck.store(matches!(new, Err(LoadError::MayDropUsage(_))), Ordering::Relaxed);
-        match new.map_err(|error| error.to_string()) {
+        match new {
             Ok(new) => {
                 let hash = new.set.hash.clone();
                 for warning in rollout.current().set.reset_warnings(&new.set) {
@@ -320,10 +320,15 @@ impl NodePolicies {
                 }
             }
             // Already reported.
-            Err(error) if cause != ReadCause::Signal && self.reload.has_rejected(&error) => {}
+            Err(error)
+                if cause != ReadCause::Signal && self.reload.has_rejected(&error.to_string()) => {}
             Err(error) => {
-                error!("policies not reloaded, the old ones stay in force:\n{error}");
-                self.reload.reject(&error);
+                match error {
+                    LoadError::Invalid(_) | LoadError::Source(_) => {
+                        self.reload.reject(&error.to_string())
+                    }
+                    _ => self.reload.refuse(&error.to_string()),
+                }
                 self.control.limiter().metrics().policies_reloaded(ReloadResult::Rejected);
             }
         }
@@ -376,12 +381,10 @@ fn outage_of(read: &Result<PolicyTexts, SourceError>, config: &PolicyConfig) -> 
 
 /// Writes the cache, returning an error message on failure. The policies stay active either way.
 fn write_cache(path: Option<&Path>, rollout: &Rollout) -> Option<String> {
-    let reason = cache_failure(path?, &cache::write(path?, rollout).err()?);
-    warn!("{reason}");
-    Some(reason)
+    Some(cache_failure(path?, &cache::write(path?, rollout).err()?))
 }
 
-/// Writes the row cache, returning an error message on failure. Does not log, since rows may change constantly.
+/// Writes the row cache, returning an error message on failure.
 fn write_rows(file: Option<&mut RowCache>, table: Option<&ClientTable>) -> Option<String> {
     let file = file?;
     let error = file.write(&table?.rows).err()?;

@@ -112,7 +112,7 @@ mod tests {
             task::yield_now().await;
         }
         let reasons = status.ready().reasons.join("\n");
-        assert!(reasons.contains("keys: this file has a secret of 5 bytes"), "{reasons}");
+        assert!(reasons.contains("JWT keys were not reloaded"), "{reasons}");
         let token = hs256(r#"{"sub":"ann","exp":9999999999}"#);
         let tokens = status.token_keys.verifier.as_ref().unwrap();
         assert_eq!(tokens.verify(&token), Ok(vec![("user", "ann".to_owned())]));

@@ -23,7 +23,7 @@ use super::{
     policies::NodePolicies,
     reload::{ListenerCertificate, TokenFile, TokenKeys},
 };
-use crate::api::admin::{Admin, ClusterView, NodeProblem, PolicyControl, ProblemKind, Readiness};
+use crate::api::admin::{Admin, ClusterView, NodeProblem, PolicyControl, Readiness};
 
 /// The parts of a node that `listen.admin` reads.
 pub(super) struct NodeStatus {
@@ -49,15 +49,6 @@ pub(super) struct NodeStatus {
 }
 
 impl NodeStatus {
-    /// Includes this node's problems and warnings in the fleet status.
-    pub(super) fn report_to_fleet(self: &Arc<Self>) {
-        // A strong reference would form a cycle through `fleet`.
-        let node = Arc::downgrade(self);
-        self.fleet.set_problem_source(move || {
-            node.upgrade().map(|node| (node.problems(), node.warnings())).unwrap_or_default()
-        });
-    }
-
     /// Delivers the events of `notify` thresholds, if the node has a receiver for them. Never returns.
     pub(super) async fn deliver_events(&self) {
         #[cfg(feature = "webhooks")]
@@ -65,23 +56,6 @@ impl NodeStatus {
             notifier.run(self.control.limiter()).await;
         }
         std::future::pending::<()>().await;
-    }
-
-    /// Warns about thresholds without a receiver. Limits are still enforced, so the node stays healthy.
-    fn event_warning(&self) -> Option<String> {
-        #[cfg(feature = "webhooks")]
-        if self.notifier.is_some() {
-            return None;
-        }
-        let policies = self.policies();
-        let mut limits = policies.policies.iter().flat_map(|policy| &policy.limits);
-        let reason = |limit: &Limit| {
-            format!(
-                "limit \"{}\" has `notify`, but no events are sent: set `notify.url`",
-                limit.name
-            )
-        };
-        limits.find(|limit| !limit.notify.is_empty()).map(reason)
     }
 }
 
@@ -93,58 +67,21 @@ impl Admin for NodeStatus {
         Box::pin(self.fleet.reset(limits))
     }
 
-    fn warnings(&self) -> Vec<String> {
-        self.control.warnings().into_iter().chain(self.event_warning()).collect()
-    }
-
     fn ready(&self) -> Readiness {
+        let problems = self.problems();
+        let reasons = problems.iter().filter(|problem| !problem.is_warning());
         Readiness {
             ready: self.gate.is_ready(),
             store: self.control.store_state().to_owned(),
             sync: if self.control.limiter().has_started() { "done" } else { "running" }.to_owned(),
             peers: self.control.region_states(),
-            reasons: self.problems().into_iter().map(|problem| problem.text).collect(),
+            reasons: reasons.map(|problem| problem.text.clone()).collect(),
+            problems,
         }
     }
 
     fn problems(&self) -> Vec<NodeProblem> {
-        let mut problems = self.control.problems();
-        let delays_start = |problem: &NodeProblem| {
-            matches!(problem.kind, ProblemKind::Store | ProblemKind::Starting)
-        };
-        if !self.gate.has_opened() && !problems.iter().any(delays_start) {
-            let text = "`listen.http` is about to open".to_owned();
-            problems.insert(0, NodeProblem { kind: ProblemKind::Starting, text });
-        }
-        let mut add = |kind, text| problems.push(NodeProblem { kind, text });
-        let reloads = [
-            &self.descriptors.reload,
-            &self.certificate.state,
-            &self.token_keys.reload,
-            &self.admin_token.reload,
-            &self.read_token.reload,
-            &self.service_token.reload,
-            &self.check_token.reload,
-        ];
-        let reloads = self.policies.iter().map(|policies| &policies.reload).chain(reloads);
-        for reason in reloads.filter_map(|reload| reload.reason()) {
-            add(ProblemKind::RejectedFile, reason);
-        }
-        for (kind, reason) in self.policies.iter().flat_map(|policies| policies.problems()) {
-            add(kind, reason);
-        }
-        #[cfg(feature = "webhooks")]
-        for reason in self.webhooks.iter().flat_map(|webhooks| webhooks.problems()) {
-            add(ProblemKind::Webhooks, reason);
-        }
-        #[cfg(feature = "webhooks")]
-        for reason in self.notifier.iter().flat_map(Notifier::problems) {
-            add(ProblemKind::Events, reason);
-        }
-        if self.gate.is_draining() {
-            add(ProblemKind::Stopping, "the node is stopping".to_owned());
-        }
-        problems
+        self.control.diagnose()
     }
 
     fn cluster(&self) -> ClusterView {

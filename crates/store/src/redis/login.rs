@@ -205,12 +205,22 @@ impl RedisLogin {
         let read = read.unwrap_or_else(|error| Err(error.into()));
         let read = read.map_err(|error| error.to_string());
         let before = self.history.read_error.swap(read.clone().err().map(Arc::new));
+        if self.history.failed.load().as_deref() != read.as_ref().ok() {
+            self.history.failed.store(None);
+        }
         read.unwrap_or_else(|reason| {
             if before.as_deref() != Some(&reason) {
                 warn!(%reason, "the redis credentials file is ignored; the last login stays in use");
             }
             self.last_good()
         })
+    }
+
+    /// Whether the files cannot be read, or have new credentials that no server has accepted.
+    pub(super) fn has_unusable_files(&self) -> bool {
+        let failed = self.history.failed.load();
+        self.history.read_error.load().is_some()
+            || failed.as_deref().is_some_and(|failed| *failed != self.last_good())
     }
 
     /// The most recent credentials that a server accepted, falling back to those loaded at startup.

@@ -535,6 +535,13 @@ impl RedisStore {
         summary.into_iter().collect()
     }
 
+    pub(crate) fn unusable_credentials(&self) -> Option<&'static str> {
+        let RedisSettings { url, tls, .. } = &self.settings;
+        let has_bad_files = tls.as_ref().is_some_and(RedisTlsConnector::has_rejected_files);
+        let login = url.login.has_unusable_files().then(|| url.login.setting());
+        login.or_else(|| has_bad_files.then_some("[store]"))
+    }
+
     /// The risky settings of its servers, sorted and without duplicates.
     pub fn warnings(&self) -> Vec<StoreWarning> {
         let servers = self.servers();

@@ -106,6 +106,11 @@ impl RedisTlsConnector {
         self
     }
 
+    /// Whether the files were invalid at the last connection.
+    pub(super) fn has_rejected_files(&self) -> bool {
+        !self.files.state.is_ok()
+    }
+
     pub(super) async fn handshake(
         &self,
         host: &str,

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, OnceLock},
+    sync::Arc,
     time::Duration,
 };
 
@@ -19,7 +19,7 @@ use super::{
     Fleet,
     rpc::{RegionQuery, read},
 };
-use crate::control::{NodeProblem, ProblemKind};
+use crate::telemetry::{NodeProblem, ProblemKind, Severity};
 use replaced::{Liveness, ReplacedNodes};
 
 mod replaced;
@@ -44,7 +44,7 @@ pub struct FleetStatus {
     pub regions: Vec<RegionStatus>,
     /// Up to 100 problems, most severe first.
     pub problems: Vec<FleetProblem>,
-    /// Up to 100 risks that cause no denials, each prefixed with its region.
+    /// Up to 100 warnings, each with its region in front and its kind in brackets.
     pub warnings: Vec<String>,
     #[serde(skip)]
     pub(super) replaced: ReplacedNodes,
@@ -85,8 +85,10 @@ pub struct NodeStatus {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct FleetProblem {
-    /// The category.
+    /// The category, which has an entry in the runbook.
     pub kind: ProblemKind,
+    /// How much it matters.
+    pub severity: Severity,
     /// The affected region.
     pub region: String,
     /// The affected nodes. Empty if the region has none.
@@ -97,12 +99,9 @@ pub struct FleetProblem {
     pub action: String,
 }
 
-type ProblemSource = Box<dyn Fn() -> (Vec<NodeProblem>, Vec<String>) + Send + Sync>;
-
 #[derive(Default)]
 pub(crate) struct HealthState {
     liveness: parking_lot::Mutex<Liveness>,
-    problem_source: OnceLock<ProblemSource>,
     cache: Mutex<Option<(MonoTime, Arc<FleetStatus>)>>,
 }
 
@@ -129,7 +128,7 @@ struct NodeReport {
     problems: Vec<NodeProblem>,
     /// The region that each replication problem is about, and its text.
     silent_regions: Vec<(String, String)>,
-    warnings: Vec<String>,
+    warnings: Vec<NodeProblem>,
 }
 
 /// The merged observations of one or more nodes.
@@ -171,15 +170,6 @@ impl Fleet {
         status
     }
 
-    /// Reports the problems and warnings of the whole process, rather than only the limiter's. Only the first
-    /// call has an effect.
-    pub fn set_problem_source(
-        &self,
-        source: impl Fn() -> (Vec<NodeProblem>, Vec<String>) + Send + Sync + 'static,
-    ) {
-        self.health.problem_source.get_or_init(|| Box::new(source));
-    }
-
     async fn query_health(&self, region: &str) -> Option<HealthReport> {
         if region == self.own_region() {
             return Some(self.region_health().await);
@@ -210,11 +200,10 @@ impl Fleet {
     }
 
     pub(crate) fn node_health(&self) -> HealthReport {
-        let source = self.health.problem_source.get();
-        let (mut problems, warnings) = source
-            .map_or_else(|| (self.control.problems(), self.control.warnings()), |source| source());
-        problems.sort_by_key(|problem| problem.kind);
+        let (mut warnings, mut problems): (Vec<_>, Vec<_>) =
+            self.control.diagnose().into_iter().partition(NodeProblem::is_warning);
         problems.truncate(MAX_NODE_PROBLEMS);
+        warnings.truncate(MAX_NODE_PROBLEMS);
 
         let incarnation = self.limiter().engine().incarnation();
         let requests = self.limiter().metrics().all_requests();
@@ -296,7 +285,7 @@ impl HealthReport {
                 |node: &mut NodeStatus| replaced.contains_key(&format!("{region}/{}", node.node));
             for NodeStatus { node, .. } in nodes.extract_if(.., is_replaced) {
                 warnings.insert(format!(
-                    "region {region}: node {node} stopped without a clean shutdown, and is presumed replaced"
+                    "region {region}: node {node} stopped without a clean shutdown, and is presumed replaced [unreachable_node]"
                 ));
             }
         }
@@ -308,7 +297,9 @@ impl HealthReport {
 
         for node in &self.nodes {
             warnings.extend(
-                node.warnings.iter().map(|text| format!("region {}: {text}", node.id.region)),
+                node.warnings.iter().map(|it| {
+                    format!("region {}: {} [{}]", node.id.region, it.text, it.kind.name())
+                }),
             );
         }
         let warnings = warnings.into_iter().take(MAX_FLEET_PROBLEMS).collect();
@@ -357,11 +348,7 @@ impl HealthReport {
         }
 
         let groups = affected.into_iter();
-        groups
-            .map(|((region, problem), nodes)| {
-                FleetProblem::new(problem.kind, &problem.text, region, nodes)
-            })
-            .collect()
+        groups.map(|((region, problem), nodes)| FleetProblem::new(problem, region, nodes)).collect()
     }
 }
 
@@ -376,58 +363,18 @@ fn reachability_problem(status: &RegionStatus) -> Option<FleetProblem> {
     } else {
         (ProblemKind::UnreachableNode, "no response and no clean shutdown")
     };
-    Some(FleetProblem::new(kind, text, &status.region, names))
+    Some(FleetProblem::new(&NodeProblem::new(kind, text), &status.region, names))
 }
 
 impl FleetProblem {
-    fn new(kind: ProblemKind, message: &str, region: &str, nodes: BTreeSet<String>) -> Self {
-        let (text, action) = match standard_action(kind) {
-            Some(action) => (message, action),
-            None => message.rsplit_once(": ").unwrap_or((message, "check the node's log")),
-        };
+    fn new(problem: &NodeProblem, region: &str, nodes: BTreeSet<String>) -> Self {
         Self {
-            kind,
+            kind: problem.kind,
+            severity: problem.severity,
             region: region.to_owned(),
             nodes: nodes.into_iter().collect(),
-            text: text.to_owned(),
-            action: action.to_owned(),
+            text: problem.symptom().to_owned(),
+            action: problem.remedy.clone(),
         }
     }
-}
-
-/// The next step for a kind of problem, or `None` if its messages end with a more specific one.
-const fn standard_action(kind: ProblemKind) -> Option<&'static str> {
-    Some(match kind {
-        ProblemKind::UnreachableRegion => {
-            "start the region's nodes, or restore UDP connectivity to their `cluster.listen`"
-        }
-        ProblemKind::UnreachableNode => {
-            "check that the node runs, and that UDP gets through between it and its siblings; a replaced node becomes a warning within a minute"
-        }
-        ProblemKind::Store => {
-            "check the region's Redis with `tidegate store check --config node.toml`"
-        }
-        ProblemKind::Disk => "free space on that disk, or correct the directory's permissions",
-        ProblemKind::LimitsClosed => "correct the clock or the list of regions",
-        ProblemKind::Certificate => "issue a new certificate with `tidegate certs`",
-        ProblemKind::Quarantine => "find out who is using the quarantined node's certificate",
-        ProblemKind::UnreadableData => {
-            "run the release that wrote it, restore it from a dump, or remove it with `redis-cli`: see \"Stored data is unreadable\" in the runbook"
-        }
-        ProblemKind::RejectedFile => "correct the file",
-        ProblemKind::PolicySource => "check the policy source and its cache",
-        ProblemKind::RolledBack => "correct the policies in their source",
-        ProblemKind::Events => "check `[notify]` and its receiver",
-        ProblemKind::Recovering | ProblemKind::Starting | ProblemKind::Stopping => {
-            "wait, and check the node's log if this takes more than a minute"
-        }
-        ProblemKind::Mismatch
-        | ProblemKind::DuplicateName
-        | ProblemKind::SilentRegion
-        | ProblemKind::PolicyDrift
-        | ProblemKind::Overload
-        | ProblemKind::StoreMemory
-        | ProblemKind::OrphanedUsage
-        | ProblemKind::Webhooks => return None,
-    })
 }

@@ -21,7 +21,7 @@ use super::{
     barrier::{self, BARRIER_TIMEOUT, Barrier, NodeOutcome},
     rpc::RegionQuery,
 };
-use crate::{callers::CallerId, control::ProblemKind};
+use crate::{callers::CallerId, telemetry::ProblemKind};
 use region::{Reading, Write};
 use row::{Resolver, Target};
 

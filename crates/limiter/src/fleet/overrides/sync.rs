@@ -20,15 +20,14 @@ use tidegate_store::{
     StoreError,
     directory::{OVERRIDE_PAGES, UNKNOWN_DIGEST},
 };
-use tidegate_system::log_throttle::LogThrottle;
 use tokio::time::{sleep, timeout};
-use tracing::warn;
 
 use super::{
     Override, OverrideEffect,
     page::{Entry, Page},
 };
 use crate::{
+    background::write_failures::WriteFailures,
     codec,
     fleet::{Fleet, rpc::RegionQuery},
 };
@@ -83,17 +82,12 @@ impl Fleet {
             sleep(START_INTERVAL).await;
         }
 
-        let failures = LogThrottle::default();
+        let failures = WriteFailures::default();
         // Damage does not change a page's digest, so each round also reads one page in full.
         for audited in (0..OVERRIDE_PAGES).cycle() {
             if let Err(error) = self.sync_overrides(&[audited]).await {
                 limiter.metrics().events.override_sync_failures.inc();
-                // An outage has its own log lines.
-                if limiter.store().is_reachable()
-                    && let Some(times) = failures.take_count(limiter.clock().now())
-                {
-                    warn!(times, %error, "cannot sync run-time overrides; the loaded ones stay in force");
-                }
+                failures.report(limiter, "sync run-time overrides", &error);
             } else {
                 self.control.progress.overrides_loaded.cancel();
             }

@@ -5,11 +5,13 @@ use std::sync::Arc;
 
 use tidegate_core::{
     check::{CheckSubject, Decision, LimitVerdict, PlanError},
+    policy::Policy,
     time::MonoTime,
 };
 use tracing::warn;
 
 use super::Limiter;
+use crate::telemetry::{ProblemBoard, ProblemKind};
 
 /// How many names of attributes a node remembers.
 const MAX_NAMES: usize = 64;
@@ -54,7 +56,7 @@ impl Limiter {
             let is_new = |own: &&[LimitVerdict]| !seen.iter().any(|other| is_same(other, &own[0]));
             for own in verdicts.chunk_by(is_same).filter(is_new) {
                 if own[0].is_anonymous {
-                    self.log_missing_key(&own[0], now);
+                    self.report_missing_key(&own[0].policy, "all share one quota", now);
                 }
                 if !own[0].policy.tiers.is_empty() {
                     self.record_tier(&own[0], subjects, now);
@@ -67,20 +69,24 @@ impl Limiter {
     pub(super) fn record_plan_error(&self, error: &PlanError) {
         match error {
             PlanError::MissingDate { id, .. } => self.0.metrics.missing_anchor(*id),
-            PlanError::MissingKey { id, .. } => self.0.metrics.missing_key(*id),
+            PlanError::MissingKey { id, .. } => {
+                self.0.metrics.missing_key(*id);
+                if let Some((policy, _)) = self.0.policies.load().limit(*id) {
+                    self.report_missing_key(policy, "are rejected", self.clock().now());
+                }
+            }
             _ => {}
         }
     }
 
-    fn log_missing_key(&self, verdict: &LimitVerdict, now: MonoTime) {
-        if let Some(times) = self.0.missing_keys.take_count(now) {
-            warn!(
-                policy = &*verdict.policy.name,
-                key = ?verdict.policy.key,
-                times,
-                "checks lack this policy's key, so they all share one quota: send the attribute, add a fallback such \
-                 as \"ip\" to `key`, or exclude these checks with `match`"
+    fn report_missing_key(&self, policy: &Policy, effect: &str, now: MonoTime) {
+        if self.0.missing_keys.take_count(now).is_some() {
+            let text = format!(
+                "policy \"{}\": checks lack this policy's key, so they {effect}: send the attribute, add a fallback \
+                 such as \"ip\" to `key`, or exclude these checks with `match`",
+                policy.name
             );
+            self.0.metrics.problems.raise(ProblemKind::MissingKey, text, ProblemBoard::RECURRING);
         }
     }
 

@@ -104,6 +104,11 @@ impl Metrics {
         self.events.tokens[result as usize].inc();
     }
 
+    /// How many token verifications have had this result.
+    pub(crate) fn tokens(&self, result: TokenResult) -> u64 {
+        self.events.tokens[result as usize].get()
+    }
+
     /// The counter of spans with this result.
     pub fn spans(&self, result: SpanResult) -> Counter {
         self.events.spans[result as usize].clone()
@@ -114,6 +119,12 @@ impl Metrics {
         if let Some(index) = StoreFailure::ALL.iter().position(|kind| *kind == failure) {
             self.events.store_errors[index].inc();
         }
+    }
+
+    /// How many store calls have failed in this way.
+    pub(crate) fn store_errors(&self, failure: StoreFailure) -> u64 {
+        let index = StoreFailure::ALL.iter().position(|kind| *kind == failure);
+        index.map_or(0, |index| self.events.store_errors[index].get())
     }
 
     /// Counts a reload of the policies.

@@ -18,7 +18,7 @@ use tidegate_core::{
     policy::{Algorithm, OnStoreFailure, Policy, PolicySet},
 };
 
-use super::sample::MetricsSample;
+use super::{ProblemBoard, sample::MetricsSample};
 use events::EventCounters;
 use shed::ShedChecks;
 use traffic::RequestCounters;
@@ -76,6 +76,8 @@ fn counted_limits(policy: &Policy) -> impl Iterator<Item = (LimitId, &str)> {
 pub struct Metrics {
     /// The metrics of Envoy's rate-limit service.
     pub envoy: EnvoyMetrics,
+    /// The problems that tasks and requests have reported.
+    pub problems: ProblemBoard,
     pub(crate) events: EventCounters,
     pub(crate) shed: ShedChecks,
     registry: Registry,
@@ -157,6 +159,7 @@ impl Metrics {
         // The library appends `_total` to the names of counters.
         Self {
             envoy: EnvoyMetrics::default(),
+            problems: ProblemBoard::default(),
             events: EventCounters::default(),
             shed: ShedChecks::default(),
             degraded: declare(

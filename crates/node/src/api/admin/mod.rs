@@ -33,8 +33,9 @@ use utoipa::OpenApi;
 use super::openapi;
 use crate::audit::Actor;
 
-pub use tidegate_limiter::control::{
-    ClusterView, ConnectionState, NodeProblem, NodeView, ProblemKind, Readiness, RemoteRegionView,
+pub use tidegate_limiter::{
+    NodeProblem, ProblemKind,
+    control::{ClusterView, ConnectionState, NodeView, Readiness, RemoteRegionView},
 };
 
 pub use policies::{CanaryView, PolicyControl, PolicyStatus, VersionView};
@@ -62,11 +63,8 @@ pub trait Admin: Send + Sync + 'static {
     /// Whether checks should be sent here.
     fn ready(&self) -> Readiness;
 
-    /// Returns the `reasons` of [`Admin::ready`], each with its kind.
+    /// Returns the node's problems, including warnings.
     fn problems(&self) -> Vec<NodeProblem>;
-
-    /// Risks that cause no denials, such as an eviction policy in Redis.
-    fn warnings(&self) -> Vec<String>;
 
     /// The cluster as this node sees it.
     fn cluster(&self) -> ClusterView;
@@ -235,7 +233,8 @@ async fn healthz() -> &'static str {
     get, path = "/readyz", operation_id = "readiness", tag = "operators",
     responses(
         (status = 200, description = "Ready.", body = Readiness, example = json!({
-            "ready": true, "store": "ok", "sync": "done", "peers": {"us": "connected"}, "reasons": []
+            "ready": true, "store": "ok", "sync": "done", "peers": {"us": "connected"}, "reasons": [],
+            "problems": []
         })),
         (status = 503, description = "Not ready.", body = Readiness),
     ),

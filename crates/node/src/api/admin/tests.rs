@@ -68,12 +68,9 @@ impl Admin for FakeAdmin {
         Box::pin(async { Ok(Vec::new()) })
     }
 
-    fn warnings(&self) -> Vec<String> {
-        Vec::new()
-    }
-
     fn ready(&self) -> Readiness {
         Readiness {
+            problems: Vec::new(),
             ready: !self.unready,
             store: "ok".into(),
             sync: "done".into(),
@@ -114,7 +111,7 @@ impl Admin for FakeAdmin {
     }
 
     fn problems(&self) -> Vec<NodeProblem> {
-        vec![NodeProblem { kind: ProblemKind::SilentRegion, text: "no counts".into() }]
+        vec![NodeProblem::new(ProblemKind::SilentRegion, "no counts")]
     }
 
     fn policies(&self) -> Arc<PolicySet> {
@@ -184,7 +181,7 @@ async fn health_is_independent_of_readiness() {
     assert_eq!(reply.status, 200);
     let expected = concat!(
         r#"{"ready":true,"store":"ok","sync":"done","#,
-        r#""peers":{"ap":"missing","us":"connected"},"reasons":[]}"#
+        r#""peers":{"ap":"missing","us":"connected"},"reasons":[],"problems":[]}"#
     );
     assert_eq!(reply.body, expected);
 }

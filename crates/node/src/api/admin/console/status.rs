@@ -55,10 +55,12 @@ pub(super) async fn status(State(node): AdminState) -> Response {
             window_ms: limit.window.nominal_length().as_millis(),
         })
     });
+    let (warnings, problems): (Vec<_>, Vec<_>) =
+        node.problems().into_iter().partition(NodeProblem::is_warning);
     let status = NodeStatus {
         cluster: node.cluster(),
-        problems: node.problems().into_iter().take(MAX_PROBLEMS).collect(),
-        warnings: node.warnings(),
+        problems: problems.into_iter().take(MAX_PROBLEMS).collect(),
+        warnings: warnings.into_iter().map(|warning| warning.text).collect(),
         listed: listed.collect(),
         attributes: attribute_names(&in_force),
         release: node.policy_control().map(PolicyControl::status),

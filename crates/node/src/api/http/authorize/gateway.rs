@@ -6,7 +6,9 @@ use tidegate_core::{
     check::Decision,
     policy::{Algorithm, IpNetwork},
 };
-use tidegate_limiter::telemetry::{HeaderMeaning, Metrics, TokenResult, TrafficFault};
+use tidegate_limiter::telemetry::{
+    HeaderMeaning, Metrics, ProblemBoard, ProblemKind, TokenResult, TrafficFault,
+};
 use tidegate_listener::{UNIX_PEER, problem::HttpProblem};
 use tidegate_system::{clock::SystemClock, log_throttle::LogThrottle};
 use tracing::warn;
@@ -167,7 +169,7 @@ impl Gateway {
         attributes
     }
 
-    /// Counts and logs limits that a gateway cannot enforce by simply allowing or denying.
+    /// Counts and reports limits that a gateway cannot enforce by simply allowing or denying.
     pub(crate) fn report_unsupported(&self, decision: &Decision) {
         for verdict in &decision.limits {
             let limit = verdict.limit();
@@ -180,25 +182,26 @@ impl Gateway {
             };
 
             self.metrics.unsupported_by_gateway();
-            if let Some(times) = self.unsupported.take_count(self.clock.now()) {
-                warn!(
-                    policy = &*verdict.policy.name,
-                    limit = &*limit.name,
-                    times,
-                    "{problem}: enforce it in middleware, with a `match` that excludes the gateway's checks"
-                );
+            if self.unsupported.take_count(self.clock.now()).is_some() {
+                self.report_ineffective(format!(
+                    "policy \"{}\", limit \"{}\": {problem}: enforce it in middleware, with a `match` that excludes \
+                     the gateway's checks",
+                    verdict.policy.name, limit.name
+                ));
             }
         }
     }
 
-    /// Logs that `deny_status` in a query has no effect.
-    pub(super) fn log_deny_status(&self) {
-        if let Some(times) = self.deny_status.take_count(self.clock.now()) {
-            warn!(
-                times,
-                "ignored `deny_status` in the query of /v1/authorize, since a client may have written it: set \
-                 identity.deny_status instead"
-            );
+    /// Reports that `deny_status` in a query has no effect.
+    pub(super) fn report_deny_status(&self) {
+        if self.deny_status.take_count(self.clock.now()).is_some() {
+            let text = "ignored `deny_status` in the query of /v1/authorize, since a client may have written it: set \
+                        identity.deny_status instead";
+            self.report_ineffective(text.to_owned());
         }
+    }
+
+    fn report_ineffective(&self, text: String) {
+        self.metrics.problems.raise(ProblemKind::IneffectivePolicy, text, ProblemBoard::RECURRING);
     }
 }

@@ -81,7 +81,7 @@ pub(super) async fn handle<L: RateLimiter>(
     request: &RawRequest<'_>,
 ) -> Result<RawResponse, HttpProblem> {
     if !request.query.is_empty() && query::has_name(request.query, "deny_status") {
-        api.gateway.log_deny_status();
+        api.gateway.report_deny_status();
     }
     let escaped = EscapedHeaders::of(&request.headers);
     let escaped = escaped.as_ref().map(EscapedHeaders::list);
