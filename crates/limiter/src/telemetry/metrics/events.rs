@@ -187,7 +187,7 @@ impl EventCounters {
         );
         out.counter(
             "tidegate_untrusted_forwarded",
-            "Requests whose X-Forwarded-For was ignored because the peer is not in identity.trusted_proxies",
+            "Requests whose X-Forwarded-For or Forwarded was ignored because the peer is not in identity.trusted_proxies",
             self.traffic_faults[TrafficFault::UntrustedGateway as usize].get(),
         );
         out.counter(
