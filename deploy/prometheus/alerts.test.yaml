@@ -567,3 +567,19 @@ tests:
         eval_time: 6m
         exp_samples:
           - {labels: '{alertname="TidegateLimitExceeded", severity="ticket"}', value: 1}
+
+  - name: checks match no policy on every node of a region, and on one node of another
+    interval: 30s
+    input_series:
+      - {series: 'up{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x200'}
+      - {series: 'tidegate_problem{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",kind="unmatched_checks",severity="warning"}', values: '1x200'}
+      - {series: 'tidegate_problem{job="tidegate",tidegate_region="us",tidegate_node="us-0",kind="unmatched_checks",severity="warning"}', values: '1x200'}
+      - {series: 'tidegate_problem{job="tidegate",tidegate_region="us",tidegate_node="us-1",kind="unmatched_checks",severity="warning"}', values: '0x200'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 55m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 65m
+        exp_samples:
+          - {labels: '{alertname="TidegateWarning", severity="ticket", kind="unmatched_checks"}', value: 1}

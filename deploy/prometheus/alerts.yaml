@@ -101,7 +101,10 @@ groups:
           max by (tidegate_region, kind) (
             # A stray request causes a warning of two minutes. Some services hide Redis's settings, which no operator
             # can change.
-            tidegate:problem:minutes{severity="warning", kind!~"capacity|store_settings_unknown"} > 5
+            tidegate:problem:minutes{severity="warning", kind!~"capacity|store_settings_unknown|unmatched_checks"} > 5
+            # After a restart, a node may wait long for a check of a rare route. So it takes an hour, and every node.
+            or min by (tidegate_region, kind) (min_over_time(tidegate_problem{kind="unmatched_checks"}[1h])) == 1
+              and on (tidegate_region) tidegate:problem:active{kind="unmatched_checks"} offset 1h
             # These have done their damage, however briefly they last.
             or max_over_time(tidegate_problem{kind=~"bug|dropped_telemetry|incomplete_recovery"}[10m]) == 1
           )

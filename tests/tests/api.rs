@@ -324,7 +324,8 @@ async fn operators_see_the_cluster_metrics_and_faults() {
     assert_eq!((&view["agree"], &us["region"]), (&json!(true), &json!("us")));
     let (status, ready) = eu.readyz().await.unwrap();
     let expected = json!({
-        "ready": true, "store": "ok", "sync": "done", "peers": { "us": "connected" }, "reasons": []
+        "ready": true, "store": "ok", "sync": "done", "peers": { "us": "connected" }, "reasons": [],
+        "problems": []
     });
     assert_eq!((status, ready), (200, expected));
 

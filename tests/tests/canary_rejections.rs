@@ -21,9 +21,13 @@ const MONTHLY: &str = "[[policy.limit]]\nname = 'monthly'\nquota = 1_000\nwindow
 
 /// Starts a node with `OLD` and `TOKENS`, and then a canary of `new` for all callers.
 async fn roll_out(new: &str) -> Cluster {
+    roll_out_to("100%", new).await
+}
+
+async fn roll_out_to(share: &str, new: &str) -> Cluster {
     let mut cluster = ClusterBuilder::new(&["eu"], &format!("{OLD}{TOKENS}")).prepare().await;
     fs::write(cluster.policies().with_file_name("token"), TOKEN).expect("written");
-    let settings = "{ source = 'file:policies.toml', canary.share = '100%' }";
+    let settings = &format!("{{ source = 'file:policies.toml', canary.share = '{share}' }}");
     cluster.configure(|_, config| {
         let config = config.replace("[listen]", "[listen]\ntoken_file = 'token'");
         config.replace("\"policies.toml\"", settings)
@@ -93,6 +97,23 @@ async fn a_missing_billing_date_or_key_rolls_back_but_malformed_requests_do_not(
         assert!(canary["changes"].to_string().contains("will be rejected"), "{canary}");
         send_ten(node, &json!({}), 200).await;
     }
+}
+
+#[tokio::test]
+async fn a_missing_key_rolls_back_in_the_first_step() {
+    let billed = "[[policy]]\nname = 'bill'\nkey = ['customer']\nlabels = ['customer']\n\
+        limit = [{ name = 'l', quota = 1_000, window = 'month' }]\n";
+    let cluster = roll_out_to("10%", &format!("{OLD}{billed}{TOKENS}")).await;
+    let node = cluster.node("eu-0");
+    for caller in 0..400 {
+        node.check_raw(&[("api_key", &caller.to_string())], 1).await;
+    }
+    eventually(SOON, "a rollback", async || {
+        let status = node.request_admin(Method::GET, "/v1/policies", "").await.unwrap().json();
+        let canary = &status["canary"];
+        ensure(canary["state"] == "rolled_back" && canary["share"] == 0.1, || canary.to_string())
+    })
+    .await;
 }
 
 #[tokio::test]

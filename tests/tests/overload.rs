@@ -207,8 +207,12 @@ async fn full_memory_store_applies_on_store_failure_to_new_keys() {
         node.metric(r#"tidegate_store_errors_total{kind="full"}"#).await,
         Ok(f64::from(full))
     );
-    let log = served.process.wait_for_log("store.max_records").await;
-    assert_eq!(log.matches("store.max_records").count(), 1, "one line for all of them: {log}");
+    let log = served.process.wait_for_log("no space for new callers").await;
+    assert_eq!(
+        log.matches("no space for new callers").count(),
+        1,
+        "one line for all of them: {log}"
+    );
     assert_eq!(node.readyz().await.unwrap().0, 200);
     served.stop().await;
 }

@@ -30,7 +30,9 @@ async fn reports(served: &TestNode, kind: &str, text: &str) -> Option<i32> {
         ensure(status == 200 && is_listed, || ready.to_string())
     })
     .await;
-    node.metric_reaches(&format!("tidegate_problem{{kind=\"{kind}\""), 1.0).await;
+    let (metrics, series) = (node.metrics().await, format!("tidegate_problem{{kind=\"{kind}\","));
+    let is_set = |line: &str| line.starts_with(&series) && line.ends_with(" 1");
+    assert!(metrics.expect("it responds").lines().any(is_set), "{kind}");
     wait_for_line(served, "problem started", kind).await;
 
     eventually(SOON, "the status names the kind", async || {

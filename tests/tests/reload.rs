@@ -252,7 +252,7 @@ async fn reports_policy_mismatch_until_resolved() {
     for (served, others) in nodes.iter().zip([odd, even, odd]) {
         eventually(SOON, "the differing nodes are named", async || {
             let log = served.process.log();
-            ensure(log.contains("have different policies from this node"), || log)?;
+            ensure(log.contains("has different policies"), || log)?;
             reports_differing(&served.node, others).await
         })
         .await;
@@ -267,10 +267,8 @@ async fn reports_policy_mismatch_until_resolved() {
         .await;
         eventually(SOON, "its log has a line for the start and for the end", async || {
             let log = served.process.log();
-            let times = ["have different policies from this node", "have the same policies again"]
-                .map(|line| log.matches(line).count());
-            // A busy machine may consider a node dead in between.
-            ensure(times[0] > 0 && times[0] == times[1], || format!("{times:?} in\n{log}"))
+            let last = log.lines().rfind(|line| line.contains("policy_drift"));
+            ensure(last.is_some_and(|line| line.contains("problem ended")), || log.clone())
         })
         .await;
     }

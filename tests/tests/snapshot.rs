@@ -138,7 +138,7 @@ async fn write_failure_is_reported_and_checks_continue() {
         ensure(failed >= 1.0, || format!("{failed}"))
     })
     .await;
-    served.process.wait_for_log("write the store snapshot (`store.snapshot`)").await;
+    served.process.wait_for_log("so a restart may lose usage").await;
     assert_eq!(served.node.spend(&CALLER, 5).await, 5);
     served.stop().await;
 }

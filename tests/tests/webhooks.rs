@@ -341,7 +341,7 @@ async fn storm(ordered: bool) {
 #[tokio::test]
 async fn a_restricted_server_queues_and_retries_deliveries() {
     let redis = RedisServer::start_restricted().await.expect("it starts");
-    let (fixture, _redis) = Fixture::on(redis, "").await;
+    let (fixture, _redis) = Fixture::on(redis, "policy = []").await;
     let node = fixture.start("one", "").await;
     *fixture.receiver.rejects.lock() = Some(("-0", StatusCode::SERVICE_UNAVAILABLE));
     let post = async |number| fixture.post(node.spec.cluster, "github", number, SECRET).await;

@@ -103,7 +103,7 @@ struct WatchedConnection {
 pub struct ConnectionStats {
     /// Connections currently open.
     pub open: u64,
-    /// Total connections rejected at the connection limit.
+    /// Total connections rejected at the limit on connections or open files.
     pub rejected: u64,
     /// Total connections closed because of a slow request head, unread responses or idle eviction.
     pub stalled: u64,
@@ -282,7 +282,7 @@ pub async fn serve(
                 connections.inspect();
                 continue;
             }
-            accepted = accept(&listener, clock, &errors) => accepted,
+            accepted = accept(&listener, clock, &errors, &connections.rejected) => accepted,
         };
         let Some(permit) = connections.take_permit().await else {
             connections.rejected.fetch_add(1, Relaxed);
@@ -325,6 +325,7 @@ async fn accept(
     listener: &Listener,
     clock: SystemClock,
     errors: &LogThrottle,
+    rejected: &AtomicU64,
 ) -> (AcceptedStream, IpAddr) {
     loop {
         match listener.accept().await {
@@ -332,6 +333,7 @@ async fn accept(
             // One client that went away before it was accepted.
             Err(error) if matches!(error.kind(), ConnectionAborted | ConnectionReset) => {}
             Err(error) => {
+                rejected.fetch_add(1, Relaxed);
                 if errors.take_count(clock.now()).is_some() {
                     tracing::error!(%error, "cannot accept connections: check the file descriptor limit (`ulimit -n`)");
                 }

@@ -5,7 +5,7 @@ use tidegate_model::{
     time::{Micros, Window},
 };
 
-use super::{Algorithm, Attributes, Limit, Policy, PolicySet};
+use super::{Algorithm, Attributes, Limit, MatchBudget, Policy, PolicySet};
 
 /// The shortest window that is billed by default.
 const MIN_DEFAULT_WINDOW: Micros = Micros::from_secs(86_400);
@@ -44,6 +44,14 @@ impl PolicySet {
     /// Whether a limit is billed. During a canary, one billed version is enough.
     pub fn is_billed(&self, id: LimitId) -> bool {
         self.versions_of_limit(id).any(|limit| limit.billed)
+    }
+
+    /// Whether a request matches a billed policy, but has none of its keys.
+    pub fn lacks_billed_key(&self, attributes: &Attributes<'_>) -> bool {
+        let mut budget = MatchBudget::ENFORCED;
+        self.billed_limits().any(|(policy, _)| {
+            policy.identity(attributes).is_empty() && policy.fits(attributes, &mut budget)
+        })
     }
 
     /// The billed limits, with their policies. A limit appears twice during a canary.

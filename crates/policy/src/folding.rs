@@ -55,8 +55,8 @@ impl<'a> FoldedRoute<'a> {
         }
         let lower = lower_case(route);
         let bare = lower.contains(';').then(|| {
-            let segments: Vec<_> = lower.split('/').map(without_parameters).collect();
-            canonical_value("route", &segments.join("/")).into()
+            let path = segments(&lower).map(without_parameters).collect::<Vec<_>>().join("/");
+            canonical_value("route", if path.is_empty() { "/" } else { &path }).into()
         });
         Self { lower: Some(if lower == route { route.into() } else { lower.into() }), bare }
     }
@@ -89,6 +89,11 @@ impl<'a> FoldedRoute<'a> {
     pub(super) fn into_path(self) -> Option<Cow<'a, str>> {
         self.bare.map(Cow::Owned).or(self.lower)
     }
+}
+
+/// The segments of a path. One of nothing but parameters vanishes, since servlet containers merge its slashes.
+pub(super) fn segments(path: &str) -> impl Iterator<Item = &str> {
+    path.split('/').filter(|segment| !segment.starts_with(';'))
 }
 
 /// A path segment up to its first `;`.

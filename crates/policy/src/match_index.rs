@@ -129,7 +129,7 @@ impl MatchIndex {
     ) -> Positions {
         let mut candidates = Positions::new();
         self.visit(attributes, route.other_paths(), |positions| {
-            candidates.extend_from_slice(positions)
+            candidates.extend_from_slice(positions);
         });
         candidates.sort();
         candidates.dedup();

@@ -4,7 +4,7 @@ use alloc::{borrow::Cow, boxed::Box, vec::Vec};
 
 use super::{
     Algorithm, Attributes, Condition, FoldedRoute, Limit, MatchBudget, Policy, attribute,
-    folding::{Reading, without_parameters},
+    folding::{Reading, segments, without_parameters},
     glob::parameter_name,
 };
 use tidegate_model::amount::MAX_COUNT;
@@ -33,9 +33,7 @@ impl Policy {
     pub(super) fn value_of<'a>(&self, attributes: &Attributes<'a>, name: &str) -> Option<&'a str> {
         let parameter = self.parameters.iter().find(|parameter| *parameter.name == *name);
         parameter
-            .and_then(|parameter| {
-                attribute(attributes, "route")?.split('/').nth(parameter.position)
-            })
+            .and_then(|parameter| segments(attribute(attributes, "route")?).nth(parameter.position))
             // Middleware may send the route's template, with the value as an attribute.
             .filter(|segment| parameter_name(segment) != Some(name))
             .or_else(|| attribute(attributes, name))

@@ -208,6 +208,11 @@ impl Store {
         self.redis().map(RedisStore::warnings).unwrap_or_default()
     }
 
+    /// How many calls have charged, although one of their other writes failed.
+    pub fn partial_failures(&self) -> u64 {
+        self.redis().map_or(0, RedisStore::partial_failures)
+    }
+
     /// The setting whose file has new credentials or certificates that do not work, while the old ones stay in use.
     pub fn unusable_credentials(&self) -> Option<&'static str> {
         self.redis()?.unusable_credentials()

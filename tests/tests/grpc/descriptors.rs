@@ -230,7 +230,7 @@ async fn config_map_reloads_atomically_and_keeps_counters() {
     publish("..2", &[("shop.yaml", &raised), ("new.yaml", "domain: new\ndescriptor: []")]);
     eventually(SOON, "the mistake is shown", async || {
         let ready = node.node.readyz().await?.1.to_string();
-        ensure(ready.contains("new.yaml:2: field"), || ready)
+        ensure(ready.contains("new.yaml:2 has an error"), || ready)
     })
     .await;
     // Reloading the policies must not drop the descriptors.

@@ -12,7 +12,12 @@ use tidegate_system::clock;
 use tokio::time;
 use tracing::{debug, info, warn};
 
-use crate::{error::TaskError, network::ClusterNetwork, service::Limiter};
+use crate::{
+    error::TaskError,
+    network::ClusterNetwork,
+    service::Limiter,
+    telemetry::{ProblemBoard, ProblemKind},
+};
 
 /// How many events are handled before frames are sent.
 const EVENT_BATCH_SIZE: usize = 64;
@@ -106,10 +111,12 @@ impl ReplicationDriver {
                 TransportEvent::Connected(peer) => match engine.handle_connected(now, &peer) {
                     Ok(()) => info!(%peer, "connected"),
                     Err(reason) => {
-                        warn!(
-                            %peer, %reason,
-                            "connected, but the peer was rejected: the connection is closed and retried later"
+                        let text = format!(
+                            "{} is rejected ({reason}): run fewer nodes or regions",
+                            peer.id
                         );
+                        let board = &self.limiter.metrics().problems;
+                        board.raise(ProblemKind::Capacity, text, ProblemBoard::RECURRING);
                         // Capacity may free up, but the engine only reconsiders a peer when it reconnects.
                         if let Some(transport) = self.network.transport() {
                             let cause = "there is no room for this peer";

@@ -28,6 +28,8 @@ const MAX_OTHER_SERVERS: Duration = Duration::from_millis(200);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How often a node that has started without a measurement tries again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause after a measurement that was too slow, since Redis may only have been busy.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A measurement to retry after startup. Timeouts are fixed by then, so it can only produce a warning.
 pub(crate) struct LateMeasurement {
@@ -61,32 +63,38 @@ pub(crate) async fn adapt_timeouts(
             round_trip.as_millis()
         );
     }
-    warn_if_short(fitted, round_trip, board);
-    Ok(None)
+    let is_short = report(fitted, round_trip, board);
+    Ok(is_short.then_some(LateMeasurement { settings, claim, timeouts: fitted }))
 }
 
 impl LateMeasurement {
-    /// Measures once the store is reachable, and warns if the timeouts are too short.
+    /// Measures once the store is reachable, and again for as long as the timeouts are too short.
     pub(crate) async fn advise(self, store: &Store, board: &ProblemBoard) {
         loop {
             time::sleep(RETRY_INTERVAL).await;
             if store.is_reachable()
                 && let Some(round_trip) = measure(&self.settings, &self.claim).await
             {
-                return warn_if_short(self.timeouts, round_trip, board);
+                if !report(self.timeouts, round_trip, board) {
+                    return;
+                }
+                time::sleep(RECHECK_INTERVAL).await;
             }
         }
     }
 }
 
-fn warn_if_short(timeouts: Timeouts, round_trip: Duration, board: &ProblemBoard) {
-    if let Some(advice) = timeouts.advice(round_trip) {
-        let text = format!(
+/// Returns whether the timeouts are too short, which is a problem until a measurement says otherwise.
+fn report(timeouts: Timeouts, round_trip: Duration, board: &ProblemBoard) -> bool {
+    let advice = timeouts.advice(round_trip);
+    let text = advice.as_ref().map(|advice| {
+        format!(
             "redis is {} ms away, so checks may time out and fall back to on_store_failure: set {advice}",
             round_trip.as_millis()
-        );
-        board.set(ProblemKind::StoreSettings, Some(text));
-    }
+        )
+    });
+    board.set(ProblemKind::StoreSettings, text);
+    advice.is_some()
 }
 
 /// Measures on a connection of its own. It logs nothing, since the node's store reports the same events.

@@ -263,6 +263,8 @@ pub(crate) type HistoryUpdate = (Key, Arc<[u8]>);
 pub(crate) enum Origin {
     /// This node. Most updates only confirm what is stored, and are neither written nor replicated.
     Local,
+    /// An import. Like a local update, but the operator has asked for it, so it is stored whatever its policy's share.
+    Import,
     /// Another region. Timestamps are merged too, so that the regions' digests converge.
     Remote,
 }
@@ -284,7 +286,7 @@ pub(crate) async fn store_histories(
         merged.merge(stored.clone());
 
         let is_redundant = match origin {
-            Origin::Local => merged.equals_ignoring_time(&stored),
+            Origin::Local | Origin::Import => merged.equals_ignoring_time(&stored),
             Origin::Remote => merged == stored,
         };
         let ttl = merged.expires().since(now).min(Window::MAX.times(3));
@@ -293,7 +295,7 @@ pub(crate) async fn store_histories(
             ttl,
             bytes: merged.encode().into(),
             replaces,
-            is_optional: !names.is_billed(key.limit),
+            is_optional: !matches!(origin, Origin::Import) && !names.is_billed(key.limit),
         })
     };
 

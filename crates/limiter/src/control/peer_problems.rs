@@ -67,10 +67,11 @@ impl LimiterControl {
         let GossipHealth { silent_seeds, oversized_digests, crashes } = membership.health();
 
         // With a list of regions, a missing one is reported by name, and one seed that responds is enough.
-        if self.present_regions().is_empty() {
+        let seeds = self.config.cluster.as_ref().map_or(0, |cluster| cluster.seeds.len());
+        if self.present_regions().is_empty() || silent_seeds.len() == seeds {
             for seed in silent_seeds {
                 let text = format!(
-                    "seed {seed} has never responded, so limits are not shared with its region: check that UDP gets \
+                    "seed {seed} has never responded, so limits may not be shared with it: check that UDP gets \
                      through to it, or remove it from `cluster.seeds`"
                 );
                 add(ProblemKind::SilentSeed, text);

@@ -139,6 +139,19 @@ impl LimiterControl {
              clients can make up, or raise `maxmemory` or `store.max_records`",
             ProblemBoard::RECURRING,
         );
+        self.board().track(
+            ProblemKind::Evictions,
+            self.limiter.metrics().events.shortened_keys.get(),
+            "idempotency keys of busy callers expire early, so late retries can be charged twice: raise `maxmemory`, or \
+             lower `store.idempotency_ttl`",
+            ProblemBoard::RECURRING,
+        );
+        self.board().track(
+            ProblemKind::BackgroundWrites,
+            self.limiter.store().partial_failures(),
+            "usage is charged, but accompanying writes such as expiries fail: the node's log has the store's error",
+            ProblemBoard::RECURRING,
+        );
         // An outage rejects merges too, and has its own problem.
         if self.limiter.store().fill().is_some_and(StoreFill::is_nearly_full) {
             self.board().track(

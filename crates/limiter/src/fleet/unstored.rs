@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream, stream::FuturesUnordered};
+use tidegate_cluster::transport::RequestError;
 use tidegate_core::engine::{TakenRefund, UnappliedRefund};
 use tokio::time::timeout;
 
 use super::{
     Fleet,
-    rpc::{RegionQuery, read},
+    rpc::{RegionError, RegionQuery, read},
 };
 use crate::service::SiblingCall;
 
@@ -68,6 +69,12 @@ impl Fleet {
         let Some(holder) = holder else { return Some(TakenRefund::new()) };
 
         let query = RegionQuery::TakeRefund(refund);
-        read(&timeout(FORWARD_TIMEOUT, self.send(holder, region, &query)).await.ok()?.ok()?).ok()
+        match timeout(FORWARD_TIMEOUT, self.send(holder, region, &query)).await.ok()? {
+            // It was never sent, so this node can still queue it.
+            Err(RegionError::Request(RequestError::Disconnected | RequestError::Open(_))) => {
+                Some(TakenRefund::new())
+            }
+            response => read(&response.ok()?).ok(),
+        }
     }
 }

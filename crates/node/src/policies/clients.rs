@@ -66,7 +66,7 @@ impl ClientTable {
 }
 
 /// Invalid rows in the client table. The affected clients are treated as having no row.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct IgnoredRows {
     /// The number of invalid rows.
     pub count: u64,

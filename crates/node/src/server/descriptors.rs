@@ -3,7 +3,10 @@
 use std::{
     fs, io,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use tidegate_core::policy::{DescriptorDocument, Descriptors, PolicySet};
@@ -125,9 +128,6 @@ fn validate(
 }
 
 fn log_warnings(descriptors: &Descriptors) {
-    if descriptors.is_empty() {
-        warn!("there are no descriptors, so none of their limits applies");
-    }
     descriptors.warnings().iter().for_each(|warning| warn!("{warning}"));
 }
 
@@ -136,11 +136,32 @@ pub(super) struct NodeDescriptors {
     config: NodeConfig,
     control: Arc<LimiterControl>,
     pub(super) reload: ReloadState,
+    /// Whether the directory had entries that are not read, at the last reload.
+    has_unread_files: AtomicBool,
 }
 
 impl NodeDescriptors {
     pub(super) fn new(config: NodeConfig, control: Arc<LimiterControl>) -> Arc<Self> {
-        Arc::new(Self { config, control, reload: ReloadState::new("descriptors") })
+        Arc::new(Self {
+            config,
+            control,
+            reload: ReloadState::new("descriptors"),
+            has_unread_files: AtomicBool::default(),
+        })
+    }
+
+    /// Explains why limits in the descriptor directory may have no effect.
+    pub(super) fn problem(&self) -> Option<String> {
+        self.config.envoy.dir.as_ref()?;
+        let text = if self.has_unread_files.load(Ordering::Relaxed) {
+            "the descriptor directory has subdirectories or files without .yaml, which are not read: move or rename \
+             those that the node's log names"
+        } else if self.control.limiter().policies().descriptors.is_empty() {
+            "there are no descriptors, so none of their limits applies: add a file to their directory"
+        } else {
+            return None;
+        };
+        Some(text.to_owned())
     }
 
     /// Activates `(source name, document)` pairs if all of them are valid.
@@ -194,9 +215,14 @@ impl NodeDescriptors {
             files.retain(|file| *file == listed || is_yaml(file));
             Some(files)
         });
-        let reload = move || match read_documents(&dir, &self.config.envoy) {
-            Ok(documents) => drop(self.activate(&documents)),
-            Err(errors) => self.reject(&errors),
+        let reload = move || {
+            let entries = files_in(&dir, ignore_dot_files).unwrap_or_default();
+            let is_unread = |file: &PathBuf| *file != dir && (file.is_dir() || !is_yaml(file));
+            self.has_unread_files.store(entries.iter().any(is_unread), Ordering::Relaxed);
+            match read_documents(&dir, &self.config.envoy) {
+                Ok(documents) => drop(self.activate(&documents)),
+                Err(errors) => self.reject(&errors),
+            }
         };
         keep_reloading(files, requests, reload).await;
     }

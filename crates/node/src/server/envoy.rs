@@ -127,7 +127,7 @@ impl RatelimitParts {
                 xds,
                 activate: Box::new(move |documents| Ok(descriptors.activate(documents)?)),
                 on_outage: Box::new(move |text| {
-                    control.board().set(ProblemKind::PolicySource, text)
+                    control.board().set(ProblemKind::PolicySource, text);
                 }),
                 has_loaded,
             });

@@ -175,7 +175,7 @@ impl PolicyState {
             ignored = each.find(|rows| rows.count > 0).unwrap_or_default();
         }
         // A busy table must not repeat the warning with each change.
-        if ignored.count > self.ignored_rows.count {
+        if ignored.count > 0 && ignored != self.ignored_rows {
             warn!("{ignored}");
         }
         self.ignored_rows = ignored;
@@ -325,7 +325,7 @@ impl NodePolicies {
             Err(error) => {
                 match error {
                     LoadError::Invalid(_) | LoadError::Source(_) => {
-                        self.reload.reject(&error.to_string())
+                        self.reload.reject(&error.to_string());
                     }
                     _ => self.reload.refuse(&error.to_string()),
                 }

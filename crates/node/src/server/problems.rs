@@ -57,7 +57,13 @@ impl NodeStatus {
         for (kind, reason) in self.policies.iter().flat_map(|policies| policies.problems()) {
             add(kind, reason);
         }
-        for reason in self.missing_policies().into_iter().chain(self.missing_receiver()) {
+        for reason in self
+            .descriptors
+            .problem()
+            .or_else(|| self.missing_policies())
+            .into_iter()
+            .chain(self.missing_receiver())
+        {
             add(ProblemKind::IneffectivePolicy, reason);
         }
 

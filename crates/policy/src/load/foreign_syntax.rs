@@ -21,13 +21,21 @@ pub(super) fn check(attribute: &str, text: &str) -> Result<(), String> {
              anything, and {{ in = [\"/a\", \"/b\"] }} for alternatives. Put `\\` before a character that is meant literally"
         ));
     }
-    if is_path && text.split('/').any(|segment| parameter(segment).is_some()) {
-        let correct = |segment: &str| parameter(segment).unwrap_or_else(|| segment.into());
+    if is_path && text.split('/').any(|segment| corrected(segment).is_some()) {
+        let correct = |segment: &str| corrected(segment).unwrap_or_else(|| segment.into());
         let correct = text.split('/').map(correct).collect::<Vec<_>>().join("/");
         return Err(format!(
             "{shown} has a parameter in another framework's syntax: write {}, or put `\\` before a character that is \
              meant literally",
             QuotedText(&correct)
+        ));
+    }
+
+    let is_parameter = |rest: &str| rest.split_once('}').is_some_and(|it| is_parameter_name(it.0));
+    if is_path && !without_escapes(text).split('{').skip(1).all(is_parameter) {
+        return Err(format!(
+            "{shown} has a brace that is no parameter: write {{name}} for one segment, `**` for anything, or `\\{{` \
+             for the character"
         ));
     }
     Ok(())
@@ -66,6 +74,28 @@ fn without_escapes(text: &str) -> String {
     let mut chars = text.chars();
     let next = || chars.next().map(|c| if c == '\\' { chars.next().map_or(c, |_| '_') } else { c });
     core::iter::from_fn(next).collect()
+}
+
+/// The correct form of a segment that has a foreign parameter, alone or as in `<id>.json`, `:id.json` and `:from-:to`.
+fn corrected(segment: &str) -> Option<String> {
+    let rest = |rest: &str| corrected(rest).unwrap_or_else(|| rest.into());
+    if let Some((before, inner)) = segment.split_once('<')
+        && let Some((inner, after)) = inner.split_once('>')
+        && !before.ends_with('\\')
+    {
+        return Some(format!("{before}{}{}", parameter(&format!("<{inner}>"))?, rest(after)));
+    }
+
+    let is_word = |c: char| c.is_alphanumeric() || c == '_';
+    if let Some(body) = segment.strip_prefix(':')
+        && let (name, after) = body.split_at(body.find(|c| !is_word(c)).unwrap_or(body.len()))
+        && !name.is_empty()
+        && (after.starts_with("-:") || (after.starts_with('.') && !after.ends_with('.')))
+    {
+        let (separator, after) = after.split_at(1);
+        return Some(format!("{{{name}}}{separator}{}", rest(after)));
+    }
+    parameter(segment)
 }
 
 /// The correct form of a segment such as `<int:id>`, `:id`, `[id]`, `{id:int}` or `{*rest}`.

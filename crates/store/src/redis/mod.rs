@@ -535,6 +535,11 @@ impl RedisStore {
         summary.into_iter().collect()
     }
 
+    pub(crate) fn partial_failures(&self) -> u64 {
+        let servers = self.servers();
+        servers.iter().map(|it| it.partial_failures.load(Ordering::Relaxed)).sum()
+    }
+
     pub(crate) fn unusable_credentials(&self) -> Option<&'static str> {
         let RedisSettings { url, tls, .. } = &self.settings;
         let has_bad_files = tls.as_ref().is_some_and(RedisTlsConnector::has_rejected_files);

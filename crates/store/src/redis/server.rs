@@ -5,7 +5,7 @@
 
 use std::sync::{
     Arc,
-    atomic::{AtomicBool, Ordering},
+    atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
 use arc_swap::ArcSwapOption;
@@ -34,6 +34,8 @@ pub(super) struct Server {
     /// The error that showed a missing permission since the last probe, although its call succeeded.
     revoked_permission: ArcSwapOption<StoreError>,
     faults: LogThrottle,
+    /// The calls that have charged, although one of their other writes failed.
+    pub(super) partial_failures: AtomicU64,
     /// The metadata reported by `INFO`. Empty before the first probe.
     pub(super) status: Mutex<ServerStatus>,
     /// Wakes the probe task when the server is retired, or lacks a permission.
@@ -50,6 +52,7 @@ impl Server {
             last_error: ArcSwapOption::empty(),
             revoked_permission: ArcSwapOption::empty(),
             faults: LogThrottle::default(),
+            partial_failures: AtomicU64::default(),
             status: Mutex::default(),
             wake: Notify::new(),
             retired: AtomicBool::new(false),
@@ -96,7 +99,10 @@ impl Server {
         if fault.is_permission_denied() {
             self.revoked_permission.store(Some(Arc::new(fault)));
             self.wake.notify_one();
-        } else if let Some(times) = self.faults.take_count(now) {
+            return;
+        }
+        self.partial_failures.fetch_add(1, Ordering::Relaxed);
+        if let Some(times) = self.faults.take_count(now) {
             warn!(times, "usage was charged, but an accompanying write failed: {fault}");
         }
     }

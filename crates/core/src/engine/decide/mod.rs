@@ -22,6 +22,10 @@ mod usage_by_region;
 
 /// The result of planning a check.
 #[derive(Debug)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "nearly every plan is a `Send`, so a box would only cost time"
+)]
 pub enum CheckPlan {
     /// No policy applies: the request passes without a store call.
     Unmatched,

@@ -283,7 +283,7 @@ impl LimitStore<'_> {
             limiter.store().directory(),
             &limiter.callers().names,
             &updates,
-            Origin::Local,
+            Origin::Import,
             Flow::Directory,
             now,
         );

@@ -331,11 +331,15 @@ impl Fleet {
         if attribute.trim() != attribute || value.trim() != value {
             return Err(invalid("remove the whitespace around the attribute and its value"));
         }
-        let is_unescaped = |(at, _): &(usize, &str)| !value[..*at].ends_with('\\');
+        // A colon is ordinary within a segment, as in `/items:batchGet`.
+        let is_unescaped = |(at, found): &(usize, &str)| match *found {
+            ":" => value[..*at].ends_with('/'),
+            _ => !value[..*at].ends_with('\\'),
+        };
         if let Some((_, wildcard)) = value.match_indices(wildcards(attribute)).find(is_unescaped) {
             return Err(invalid(format!(
-                "a run-time override matches one exact value: for a wildcard, use an override in the policy file, where \
-                 a quota of 0 blocks. If the value itself contains `{wildcard}`, write `\\{wildcard}`"
+                "a run-time override matches one exact value: for a wildcard, write a [[policy.override]] in the \
+                 policy file, where a quota of 0 blocks, or give `ip` as a network. If the value itself contains `{wildcard}`, write `\\{wildcard}`"
             )));
         }
         if attribute != "ip" || parse_address(value).is_some() {
@@ -435,9 +439,9 @@ impl Fleet {
     }
 }
 
-/// The characters that begin a wildcard in a policy file's pattern for this attribute, other than `?`.
+/// The characters that begin a wildcard in a pattern for this attribute, here or in web frameworks, other than `?`.
 fn wildcards(attribute: &str) -> &'static [char] {
-    if attribute == "route" { &['*', '{'] } else { &['*'] }
+    if attribute == "route" { &['*', '{', '<', ':'] } else { &['*'] }
 }
 
 /// The value that an override is stored under. A blocked path is in lower case, where checks in any case find it.

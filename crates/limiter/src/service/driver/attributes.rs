@@ -82,9 +82,15 @@ impl Limiter {
     fn report_missing_key(&self, policy: &Policy, effect: &str, now: MonoTime) {
         if self.0.missing_keys.take_count(now).is_some() {
             let text = format!(
-                "policy \"{}\": checks lack this policy's key, so they {effect}: send the attribute, add a fallback \
-                 such as \"ip\" to `key`, or exclude these checks with `match`",
-                policy.name
+                "policy \"{}\": in the last two minutes, checks lack this policy's key ({}), so they {effect}: send \
+                 the attribute, add a fallback such as \"ip\" to `key`, or exclude these checks with `match`",
+                policy.name,
+                policy
+                    .key
+                    .iter()
+                    .map(|names| names.join(" and "))
+                    .collect::<Vec<_>>()
+                    .join(", or "),
             );
             self.0.metrics.problems.raise(ProblemKind::MissingKey, text, ProblemBoard::RECURRING);
         }

@@ -170,7 +170,10 @@ impl Limiter {
         let canary = &self.0.canary;
         let versions = canary.versions.load();
         let Some([old, new]) = versions.as_deref() else { return false };
-        if !has_failed && options.costs.iter().all(|(unit, _)| new.check_unit(unit).is_ok()) {
+        // Requests without a key are one caller to the cohorts, so they would all begin to fail at once.
+        let lacks_key = subjects.iter().any(|subject| new.lacks_billed_key(subject.attributes));
+        let knows_units = options.costs.iter().all(|(unit, _)| new.check_unit(unit).is_ok());
+        if !has_failed && !lacks_key && knows_units {
             return false;
         }
         // Rejections are shed like other comparisons, or they would be overrepresented.
@@ -190,7 +193,8 @@ impl Limiter {
         let policies = self.policies();
         let caller =
             subjects.first().and_then(|one| policies.canary_caller(&secret, one.attributes));
-        let Some((caller, _)) = caller.filter(|(_, is_in_share)| has_failed || *is_in_share) else {
+        let is_sampled = has_failed && !lacks_key;
+        let Some((caller, _)) = caller.filter(|(_, is_in_share)| is_sampled || *is_in_share) else {
             return false;
         };
         canary.tally.lock().count_rejected(caller);

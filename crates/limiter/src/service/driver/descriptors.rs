@@ -28,7 +28,7 @@ impl Limiter {
             if !policies.policies.is_empty() {
                 return Ok(None);
             }
-            inner.metrics.events.unmatched.inc();
+            inner.metrics.observe_unmatched();
             let statuses = vec![DescriptorStatus::NoLimit; request.descriptors.len()];
             return Ok(Some(DescriptorDecision { is_over: false, statuses }));
         };
@@ -36,7 +36,7 @@ impl Limiter {
         let secret = self.secret();
         let call = DescriptorCall::new(domain, &secret, request.descriptors)?;
         if call.charges().is_empty() {
-            inner.metrics.events.unmatched.inc();
+            inner.metrics.observe_unmatched();
             return Ok(Some(call.respond(&Decision::unlimited(), false)));
         }
         let started = inner.clock.now();

@@ -152,7 +152,7 @@ impl EventCounters {
         );
         out.counter(
             "tidegate_ignored_idempotency_keys",
-            "Checks whose idempotency key is ignored before `store.idempotency_ttl` has passed, because the store is short of memory",
+            "Checks whose idempotency key is ignored before store.idempotency_ttl has passed, because the store is short of memory",
             self.shortened_keys.get(),
         );
         out.counter(

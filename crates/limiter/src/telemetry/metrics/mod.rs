@@ -246,6 +246,12 @@ impl Metrics {
         }
     }
 
+    /// Counts a call that matches no descriptor, and so gets no decision to [observe](Self::observe).
+    pub(crate) fn observe_unmatched(&self) {
+        self.events.unmatched.inc();
+        self.all_requests.allowed.inc();
+    }
+
     /// Counts a report to ad hoc limits as an allowed request. Adapters send these instead of checks when only their
     /// library knows the quota, so the verdicts mean nothing. Other reports follow a check that was already counted.
     pub(crate) fn observe_report(&self, decision: &Decision) {

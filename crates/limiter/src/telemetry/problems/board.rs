@@ -61,7 +61,7 @@ impl ProblemBoard {
     }
 
     /// The conditions, and the events that have not expired.
-    pub(crate) fn current(&self) -> Vec<NodeProblem> {
+    pub fn current(&self) -> Vec<NodeProblem> {
         let now = Instant::now();
         let mut problems = Vec::new();
         for (kind, Reports { condition, events, .. }) in self.0.lock().iter_mut() {

@@ -136,7 +136,7 @@ kinds! {
     WriteBacklog = "write_backlog", Warning, None;
     /// The store is up, but rejects labels, events or overrides.
     BackgroundWrites = "background_writes", Warning, None;
-    /// Redis has evicted keys recently.
+    /// Redis has evicted keys recently, or idempotency keys expire early.
     Evictions = "evictions", Warning, None;
     /// A setting of Redis puts counts at risk, or the node's timeouts or credentials do not suit it.
     StoreSettings = "store_settings", Warning, None;

@@ -333,7 +333,12 @@ async fn status_lists_attribute_names_without_values() {
     let reply = get(&front(FakeAdmin::default()), "/v1/status").await;
     let status = reply.json();
     assert_eq!(status["attributes"], json!(["ip", "api_key", "route", "tenant", "tier"]));
-    assert_eq!(status["problems"], json!([{"kind": "silent_region", "text": "no counts"}]));
+    assert_eq!(
+        status["problems"],
+        json!([{
+            "severity": "critical", "kind": "silent_region", "text": "no counts", "remedy": "check the node's log",
+        }])
+    );
     assert_eq!(status["listed"][1]["limit"], "daily");
     assert!(!reply.body.contains("acme"));
 }

@@ -28,7 +28,7 @@ fn a_policy_covers_the_paths_that_services_treat_alike() {
     for (matcher, covered, others) in [
         (
             "'/login'",
-            &["/LOGIN", "/login;x", "/Login/;a=1", "/login;"][..],
+            &["/LOGIN", "/login;x", "/Login/;a=1", "/login;", "/;/;x/login"][..],
             &["/logins", "/x;/login"][..],
         ),
         ("'/api/getUser'", &["/api/getUser", "/api/getuser", "/API;v=1/GETUSER"], &["/api"]),
@@ -136,12 +136,28 @@ fn run_time_overrides_follow_the_same_rule() {
 }
 
 #[test]
+fn empty_segments_with_parameters_make_no_new_caller() {
+    for key in ["route", "id"] {
+        let set = parse(&format!("key = ['{key}']\nmatch.route = '/u/{{id}}/**'"));
+        let caller = |route| set.policies[0].caller(&SECRET, &[("route", route)]);
+        for route in ["/;x/u/7/a", "/u/;/;/7/a", "/u/7/;/a"] {
+            assert_eq!(set.matching(&[("route", route)]).count(), 1, "{route}");
+            assert_eq!(caller(route), caller("/u/7/a"), "{key} {route}");
+        }
+    }
+}
+
+#[test]
 fn foreign_patterns_are_rejected_with_their_correct_form() {
     for (condition, expected) in [
         ("route = '/u/<int:id>/<path:rest>'", "write \"/u/{id}/**\""),
         ("route = '/u/:id/x'", "write \"/u/{id}/x\""),
         ("route = '/u/[id]/[...rest]'", "write \"/u/{id}/**\""),
         ("route = '/u/{id:[0-9]+}/{*rest}'", "write \"/u/{id}/**\""),
+        ("route = '/u/n-<int:id>.json'", "write \"/u/n-{id}.json\""),
+        ("route = '/u/:id.json/:from-:to'", "write \"/u/{id}.json/{from}-{to}\""),
+        ("route = '/u{/:id}'", "no parameter"),
+        ("route = '/v1/{name=projects/*}'", "no parameter"),
         ("route = '^/api'", "regular expression"),
         ("route = '/api/.*'", "regular expression"),
         (r"route = '/u/\d+'", "regular expression"),

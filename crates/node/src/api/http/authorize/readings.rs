@@ -171,10 +171,10 @@ mod tests {
             ("/api/login", "/api//../login", "/api/login"),
             ("/api/search/*", "/api/search/.", "/api/search/."),
             ("/login", "/x/..;a/login", "/login"),
-            ("/login", "/;a/LOGIN", "/LOGIN"),
             // The default interpretation is kept if it covers all policies.
             ("/login", "/x/../login", "/login"),
             ("/login", "/%2Flogin", "/login"),
+            ("/login", "/;a/LOGIN", "/;a/LOGIN"),
             ("/app", "/app/;jsessionid=1", "/app/;jsessionid=1"),
             ("/api/**", "/api/a/../b?c=..", "/api/b"),
         ] {

@@ -247,14 +247,13 @@ async fn normalizes_route() {
 /// `/login?deny_status=418`, where the gateway appends the client's query.
 #[tokio::test]
 async fn client_cannot_choose_deny_status() {
-    let log = CapturedLog::start();
     let node = GatewayTest::new(denied(), "");
     let request = || ask("/v1/authorize/login?a=b&deny_status=418");
     assert_eq!(node.send(PEER, request()).await.status, 429);
     assert_eq!(node.send(PEER, request()).await.status, 429);
-    let lines = log.lines();
-    assert_eq!(lines.len(), 1, "{lines:?}");
-    assert!(lines[0].contains("set identity.deny_status instead"), "{lines:?}");
+    let problems = node.metrics.problems.current();
+    assert_eq!(problems.len(), 1, "{problems:?}");
+    assert_eq!(problems[0].remedy, "set identity.deny_status instead");
 
     let node = GatewayTest::new(denied(), "deny_status = 403");
     let reply = node.send(PEER, request()).await;
