@@ -375,7 +375,7 @@ impl Fixture {
         self.site.write("sa.toml", "nonsense = ");
         let ca = self.site.home().join("ca");
         self.eu_spec.make_short_certificate(&ca, Duration::from_secs(3600));
-        self.reports(ERROR, "sa", "rejected_file", "a policy file has a mistake", since).await;
+        self.reports(ERROR, "sa", "rejected_file", "a policy file is not valid", since).await;
         let fault = "a certificate has an hour left";
         self.reports(WARNING, "eu", "certificate_expiring", fault, since).await;
         self.fires("TidegateCertificateExpiring", &[("tidegate_node", "eu-0")], fault, since).await;

@@ -50,7 +50,7 @@ impl Policy {
         !self.key.is_empty() && self.limits.iter().any(|limit| limit.billed)
     }
 
-    /// What this policy needs and `old` did not. `known` has the attributes that any old policy uses.
+    /// Lists the requirements of this policy that `old` lacks. `known` has the attributes that any old policy uses.
     fn new_requirements(&self, old: Option<&Self>, known: &BTreeSet<&str>) -> Vec<String> {
         let mut texts = Vec::new();
         texts.extend(self.attribute_names().difference(known).map(|name| {

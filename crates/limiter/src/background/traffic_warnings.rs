@@ -62,7 +62,7 @@ impl Sample {
     }
 }
 
-/// Explains the checks since `earlier` that have matched no policy, if they look like a mistake.
+/// Explains the checks since `earlier` that have matched no policy, if they suggest a misconfiguration.
 fn unmatched_problem(
     limiter: &Limiter,
     now: Sample,

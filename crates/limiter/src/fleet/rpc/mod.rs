@@ -107,7 +107,7 @@ pub(crate) enum RegionQuery {
     Orphans,
     /// The billed counts that any of its nodes may use instead of this one.
     RegionAlternatives(BilledCount),
-    /// The same for the responding node.
+    /// The billed counts that the responding node may use instead of this one.
     NodeAlternatives(BilledCount),
     /// The billed counts that its store lists.
     ListedCounts,

@@ -54,7 +54,7 @@ impl UnappliedRefund {
 }
 
 impl PendingUpdate {
-    /// What the store's `result` leaves of a refund, if that is certain. Call this before handing back the result.
+    /// Returns the part of a refund that the store's `result` has not applied, if that is certain. Call this before handing back the result.
     pub fn unapplied_refund(&self, result: &StoreResult) -> Option<UnappliedRefund> {
         let part = &self.parts[self.written];
         // An earlier attempt may have been applied, or have freed allowance already.

@@ -7,7 +7,7 @@ use tidegate_listener::request::HeaderList;
 
 /// The chain of client and proxy addresses, in one or more header lines. Each proxy appends its peer.
 pub(super) const FORWARDED_FOR: &str = "x-forwarded-for";
-/// The same chain as RFC 7239 writes it: `for=192.0.2.1;proto=https, for="[2001:db8::1]:443"`.
+/// The chain of proxies in the format of RFC 7239: `for=192.0.2.1;proto=https, for="[2001:db8::1]:443"`.
 pub(super) const FORWARDED: &str = "Forwarded";
 
 /// Returns the client's address by walking `X-Forwarded-For` from the right while the hops are trusted. Entries further
