@@ -23,12 +23,14 @@
 //!     Engine::new(EngineSettings::new(incarnation), now, ClusterTime(clock), random)?;
 //! let mut store = RecordTable::new(1_000, StoreEpoch(1));
 //!
-//! // Ann sends a request that costs 30: plan it, apply it to the store, and complete it.
+//! // Ann sends a request that costs 30: match it, plan it, apply it to the store, and complete it.
 //! let ann = CheckSubject { attributes: &[("user", "ann")], cost: 30 };
-//! let plan = engine.plan(&policies, &Secret([7; 16]), now, &[ann], Purpose::Charge)?;
+//! let (secret, options) = (Secret([7; 16]), CheckOptions::default());
+//! let limits = CheckLimits::find(&policies, &secret, &[ann], &options)?;
+//! let plan = engine.plan(limits, &secret, now, &[ann], Purpose::Charge, &options);
 //! let CheckPlan::Send(command, pending) = plan else { panic!("a policy applies") };
 //! let reply = store.apply(&command, StoreTime(clock))?;
-//! let Completion::Decided(decision) = engine.complete(now, pending, Ok(reply)) else { panic!() };
+//! let Completion::Decided(decision) = engine.complete(now, pending, Ok(reply), &[]) else { panic!() };
 //! assert!(decision.allowed);
 //! assert_eq!(decision.limits[0].used, 30);
 //! # Ok::<(), Box<dyn std::error::Error>>(())
@@ -36,7 +38,7 @@
 //!
 //! # How a check runs
 //!
-//! 1. [`engine::Engine::plan`] turns the matching policies into a [`store::StoreCommand`].
+//! 1. [`engine::Engine::plan`] turns the matching limits into a [`store::StoreCommand`].
 //! 2. The regional store applies the command atomically, using [`store::step`] or its Lua port. Its records hold the
 //!    counts of all regions.
 //! 3. [`engine::Engine::complete`] turns the reply into a [`check::Decision`], and queues the change for replication.

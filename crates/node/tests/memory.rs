@@ -6,7 +6,7 @@ use std::{env, os::unix::process::CommandExt as _, process::Command};
 
 use rand::{SeedableRng as _, rngs::StdRng};
 use tidegate_core::{
-    check::{CheckSubject, PendingCheck, Purpose},
+    check::{CheckLimits, CheckOptions, CheckSubject, PendingCheck, Purpose},
     engine::{
         CheckPlan, Completion, Engine, EngineSettings, StoreCall, StoreRequest, StoreResponse,
     },
@@ -44,7 +44,17 @@ fn plan(
     let key = format!("key-{key}");
     let attributes = [("api_key", key.as_str()), ("route", "/api/orders")];
     let subjects = [CheckSubject { attributes: &attributes, cost: 1 }];
-    let plan = engine.plan(policies, &Secret([7; 16]), MonoTime(0), &subjects, Purpose::Charge);
+    let plan = CheckLimits::find(policies, &Secret([7; 16]), &subjects, &CheckOptions::default())
+        .map(|limits| {
+            engine.plan(
+                limits,
+                &Secret([7; 16]),
+                MonoTime(0),
+                &subjects,
+                Purpose::Charge,
+                &CheckOptions::default(),
+            )
+        });
     match plan.expect("a good request") {
         CheckPlan::Send(command, pending) => (command, pending),
         other => panic!("nothing to ask: {other:?}"),
@@ -64,7 +74,7 @@ fn admit(engine: &Engine<OneThread>, policies: &PolicySet, key: usize) {
         epoch: StoreEpoch(START.0),
         operations: operations.collect(),
     };
-    let completion = engine.complete(MonoTime(0), pending, Ok(reply));
+    let completion = engine.complete(MonoTime(0), pending, Ok(reply), &[]);
     assert!(matches!(completion, Completion::Decided(_)), "the clocks agree");
 }
 
@@ -124,7 +134,7 @@ fn strict_records_and_keys_in_demand_count_what_the_allocator_counts() {
         for key in 0..10_000 {
             let (command, pending) = plan(&engine, &policies, key);
             let reply = table.apply(&command, StoreTime(START.0)).expect("there is room");
-            let _ = engine.complete(MonoTime(0), pending, Ok(reply));
+            let _ = engine.complete(MonoTime(0), pending, Ok(reply), &[]);
         }
     });
     assert_eq!(table.len(), 10_000);

@@ -1,7 +1,7 @@
 //! A simulated node. Each incarnation has its own engine and clock.
 
 use tidegate_core::{
-    check::{CheckOptions, CheckSubject, Purpose, WaitQueue},
+    check::{CheckLimits, CheckOptions, CheckSubject, Purpose, WaitQueue},
     engine::{CheckPlan, Engine, EngineSettings},
     ids::{Boot, Incarnation, NodeId},
     policy::{MAX_ATTRIBUTES, PolicySet},
@@ -195,8 +195,10 @@ impl NodeIncarnation {
         let options = &CheckOptions { costs: &costs, ..*options };
         let check = [CheckSubject { attributes, cost }];
         let policies = subject.isolated.as_deref().unwrap_or(policies);
-        self.engine
-            .plan_with(policies, &SECRET, self.mono(now), &check, Purpose::Charge, options)
+        CheckLimits::find(policies, &SECRET, &check, options)
+            .map(|limits| {
+                self.engine.plan(limits, &SECRET, self.mono(now), &check, Purpose::Charge, options)
+            })
             .expect("the scenario was checked for subjects that meet too many limits")
     }
 }

@@ -421,7 +421,7 @@ mod tests {
 
     use rand::{SeedableRng as _, rngs::StdRng};
     use tidegate_core::{
-        check::{CheckSubject, Purpose},
+        check::{CheckLimits, CheckOptions, CheckSubject, Purpose},
         engine::{CheckPlan, Completion, Engine, EngineSettings},
         ids::{Boot, Incarnation, NodeId, Secret},
         policy::PolicySet,
@@ -453,14 +453,28 @@ mod tests {
         let check = || {
             let subject = CheckSubject { attributes: &[("api_key", "k")], cost: 1 };
             let now = clock.now();
-            let planned =
-                engine.plan(&policies, &Secret([7; 16]), now, &[subject], Purpose::Charge);
+            let planned = CheckLimits::find(
+                &policies,
+                &Secret([7; 16]),
+                &[subject],
+                &CheckOptions::default(),
+            )
+            .map(|limits| {
+                engine.plan(
+                    limits,
+                    &Secret([7; 16]),
+                    now,
+                    &[subject],
+                    Purpose::Charge,
+                    &CheckOptions::default(),
+                )
+            });
             let Ok(CheckPlan::Send(mut command, mut pending)) = planned else {
                 panic!("{planned:?}")
             };
             loop {
                 let reply = store.apply(&command).unwrap();
-                match engine.complete(clock.now(), pending, Ok(reply)) {
+                match engine.complete(clock.now(), pending, Ok(reply), &[]) {
                     Completion::Decided(decision) => break decision.limits[0].clone(),
                     Completion::Retry(again, with) => (command, pending) = (again, with),
                     Completion::IdempotencyMismatch => unreachable!("the request has no name"),

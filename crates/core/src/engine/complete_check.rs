@@ -28,18 +28,10 @@ pub enum Completion {
 
 impl<G: GuardFamily> Engine<G> {
     /// Turns the result of a store call into a decision. Usage admitted without the store is written later (INV-1).
+    ///
+    /// If the store is full, `refused` has the new callers that it has no space for, provided that the others would have
+    /// fit. Otherwise it is empty.
     pub fn complete(
-        &self,
-        now: MonoTime,
-        pending: PendingCheck,
-        result: StoreResult,
-    ) -> Completion {
-        self.complete_with(now, pending, result, &[])
-    }
-
-    /// Like [`complete`](Self::complete). If the store is full, `refused` has the new callers that it has no space for,
-    /// provided that the others would have fit.
-    pub fn complete_with(
         &self,
         now: MonoTime,
         mut pending: PendingCheck,

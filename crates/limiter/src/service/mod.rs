@@ -2,7 +2,7 @@
 //!
 //! A protocol validates a request against [`bounds`], calls [`RateLimiter`], and translates the result.
 
-use std::{future::Future, iter, ops::Deref, sync::Arc, time::Duration};
+use std::{future::Future, sync::Arc, time::Duration};
 
 use tidegate_core::{
     check::{
@@ -44,9 +44,6 @@ pub struct CheckRequest<'a> {
     pub cost: u64,
     /// The costs for limits with a `unit`, by name: up to 16. An omitted unit costs 0.
     pub costs: &'a Costs<'a>,
-    /// Additional subjects, up to [`bounds::MAX_SUBJECTS`] in total. All are charged atomically.
-    #[doc(hidden)]
-    pub further: &'a [CheckSubject<'a>],
     /// How long the check may wait for the store, capped by the configured `listen.deadline`.
     pub deadline: Option<Duration>,
     /// Whether the check may wait for a transfer from another region. If false, a check that would wait fails with
@@ -66,9 +63,6 @@ pub struct CheckRequest<'a> {
     pub takes_no_slots: bool,
     /// Limits supplied with this request. Accept them only from trusted sources.
     pub limits: &'a [RequestLimit],
-    /// Whether the cost may be one that Envoy reports after the response.
-    #[doc(hidden)]
-    pub is_from_envoy: bool,
     /// The parent span, if the request is traced.
     #[doc(hidden)]
     pub trace: Option<&'a TraceSpan>,
@@ -81,7 +75,6 @@ impl<'a> CheckRequest<'a> {
             attributes,
             cost,
             costs: &[],
-            further: &[],
             deadline: None,
             may_wait: true,
             idempotency_key: None,
@@ -89,7 +82,6 @@ impl<'a> CheckRequest<'a> {
             charge_on_expiry: false,
             slot_ttl: None,
             takes_no_slots: false,
-            is_from_envoy: false,
             limits: &[],
             trace: None,
         }
@@ -141,50 +133,17 @@ impl<'a> CheckRequest<'a> {
     }
 
     #[doc(hidden)]
-    pub const fn envoy(self) -> Self {
-        Self { is_from_envoy: true, ..self }
-    }
-
-    #[doc(hidden)]
-    pub const fn further(self, further: &'a [CheckSubject<'a>]) -> Self {
-        Self { further, ..self }
-    }
-
-    #[doc(hidden)]
     pub fn trace(self, trace: impl Into<Option<&'a TraceSpan>>) -> Self {
         Self { trace: trace.into(), ..self }
     }
 
-    fn subjects(&self) -> Subjects<'a> {
-        let first = CheckSubject { attributes: self.attributes, cost: self.cost };
-        match self.further {
-            [] => Subjects::One([first]),
-            further => {
-                Subjects::Several(iter::once(first).chain(further.iter().copied()).collect())
-            }
-        }
+    const fn subject(&self) -> [CheckSubject<'a>; 1] {
+        [CheckSubject { attributes: self.attributes, cost: self.cost }]
     }
 
     /// Begins the span of the check, if it is traced.
     fn begin_span(&self) -> Option<TraceSpan> {
         self.trace?.begin("rate_limit.check")
-    }
-}
-
-/// The subjects of a check. Avoids allocating in the common single-subject case.
-enum Subjects<'a> {
-    One([CheckSubject<'a>; 1]),
-    Several(Vec<CheckSubject<'a>>),
-}
-
-impl<'a> Deref for Subjects<'a> {
-    type Target = [CheckSubject<'a>];
-
-    fn deref(&self) -> &Self::Target {
-        match self {
-            Self::One(only) => only,
-            Self::Several(all) => all,
-        }
     }
 }
 
@@ -397,6 +356,15 @@ pub trait RateLimiter: Send + Sync + 'static {
     fn has_foreign_store(&self) -> bool {
         false
     }
+
+    /// Decides an Envoy call by the policies. Its `subjects`, up to [`bounds::MAX_SUBJECTS`], are charged atomically in
+    /// place of the request's own.
+    #[doc(hidden)]
+    fn check_subjects(
+        &self,
+        request: CheckRequest<'_>,
+        subjects: &[CheckSubject<'_>],
+    ) -> impl Future<Output = Result<Decision, CheckError>> + Send;
 
     /// Decides a call using its domain's descriptors. Returns `None` if the domain has none and policies apply instead.
     #[doc(hidden)]

@@ -127,7 +127,7 @@ impl Simulation<'_> {
             return;
         };
         let is_charged = matches!(result, Ok(StoreReply::Done { admitted: true, .. }));
-        incarnation.engine.complete(incarnation.mono(now), pending_check, result);
+        incarnation.engine.complete(incarnation.mono(now), pending_check, result, &[]);
         if is_charged {
             self.show_late_charge(now, &request, decision);
         }
@@ -224,7 +224,7 @@ impl Simulation<'_> {
                 .extend(operations.iter().map(|reply| (reply.epoch, reply.counts, reply.total())));
         }
         let is_uncertain = is_unknown && !pending_check.is_refunded_on_expiry();
-        match incarnation.engine.complete(mono, pending_check, response) {
+        match incarnation.engine.complete(mono, pending_check, response, &[]) {
             Completion::Decided(decision) => {
                 self.show_cached(now, &request, &decision);
                 self.decide(now, request, store, is_charged, &decision);

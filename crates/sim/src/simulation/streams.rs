@@ -168,7 +168,7 @@ impl Simulation<'_> {
             let result = self.run_command(now, node, &command);
             store_denied = matches!(result, Ok(StoreReply::Done { admitted: false, .. }));
             let incarnation = self.nodes[node].incarnation.as_ref()?;
-            next = incarnation.engine.complete(incarnation.mono(now), pending_check, result);
+            next = incarnation.engine.complete(incarnation.mono(now), pending_check, result, &[]);
         }
         let Completion::Decided(decision) = next else { return None };
         let incarnation = self.nodes[node].incarnation.as_ref()?.number;

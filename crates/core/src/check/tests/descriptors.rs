@@ -228,14 +228,15 @@ impl CheckHarness {
             self.finish_update(refund);
         }
         let options = CheckOptions { matched: call.charges(), ..CheckOptions::default() };
-        let decision =
-            match self.engine.plan_with(&policies, &SECRET, now, &[], Purpose::Charge, &options) {
-                Ok(CheckPlan::Send(command, pending)) => {
-                    let reply = self.store.apply(&command, NOW).expect("room");
-                    self.complete(pending, Ok(reply))
-                }
-                _ => plan::decision(true, Vec::new(), None),
-            };
+        let decision = match CheckLimits::find(&policies, &SECRET, &[], &options)
+            .map(|limits| self.engine.plan(limits, &SECRET, now, &[], Purpose::Charge, &options))
+        {
+            Ok(CheckPlan::Send(command, pending)) => {
+                let reply = self.store.apply(&command, NOW).expect("room");
+                self.complete(pending, Ok(reply))
+            }
+            _ => plan::decision(true, Vec::new(), None),
+        };
         for limit in uncharged_limits(call.charges(), &decision, count_denied) {
             self.finish_update(self.engine.report_matched(
                 now,

@@ -65,7 +65,18 @@ impl CheckHarness {
             .zip(subjects)
             .map(|(attributes, (_, _, cost))| CheckSubject { attributes, cost: *cost })
             .collect();
-        self.engine.plan(&self.policies, &SECRET, MonoTime(0), &subjects, Purpose::Charge)
+        CheckLimits::find(&self.policies, &SECRET, &subjects, &CheckOptions::default()).map(
+            |limits| {
+                self.engine.plan(
+                    limits,
+                    &SECRET,
+                    MonoTime(0),
+                    &subjects,
+                    Purpose::Charge,
+                    &CheckOptions::default(),
+                )
+            },
+        )
     }
 
     /// Checks subjects, each a user, the policies that apply, and a cost.
@@ -83,7 +94,7 @@ impl CheckHarness {
     }
 
     fn complete(&self, pending: PendingCheck, outcome: StoreResult) -> Decision {
-        match self.engine.complete(MonoTime(0), pending, outcome) {
+        match self.engine.complete(MonoTime(0), pending, outcome, &[]) {
             Completion::Decided(decision) => decision,
             other => panic!("the clocks agree, and it has no name: {other:?}"),
         }
@@ -241,7 +252,7 @@ fn second_wrong_window_counts_as_store_failure() {
         let epoch = StoreEpoch(1);
         Ok(StoreReply::WrongWindow { now: NOW, epoch, newest })
     };
-    let Completion::Retry(_, pending) = bench.engine.complete(MonoTime(0), pending, relabel())
+    let Completion::Retry(_, pending) = bench.engine.complete(MonoTime(0), pending, relabel(), &[])
     else {
         panic!("decided without a label that fits")
     };

@@ -5,13 +5,12 @@ use core::{mem, sync::atomic::Ordering};
 use super::{CheckPlan, idempotency::idempotency_of};
 use crate::{
     check::{
-        CheckLimits, CheckOptions, CheckSubject, PendingCheck, PlanError, Purpose, Reason,
-        plan::PlannedLimit,
+        CheckLimits, CheckOptions, CheckSubject, PendingCheck, Purpose, Reason, plan::PlannedLimit,
     },
     engine::Engine,
     guard::{Guard, GuardFamily},
     ids::Secret,
-    policy::{Algorithm, PolicySet, Scope},
+    policy::{Algorithm, Scope},
     store::{Idempotency, StoreCommand},
     time::{ClusterTime, Micros, MonoTime, StoreTime},
 };
@@ -28,34 +27,9 @@ struct Attempt {
 }
 
 impl<G: GuardFamily> Engine<G> {
-    /// Plans one all-or-nothing command over every limit of every policy that applies to a subject.
+    /// Plans one all-or-nothing command over the limits that [`CheckLimits::find`] has found, with the same secret,
+    /// subjects and options.
     pub fn plan(
-        &self,
-        policies: &PolicySet,
-        secret: &Secret,
-        now: MonoTime,
-        subjects: &[CheckSubject<'_>],
-        purpose: Purpose,
-    ) -> Result<CheckPlan, PlanError> {
-        self.plan_with(policies, secret, now, subjects, purpose, &CheckOptions::default())
-    }
-
-    /// Like [`plan`](Self::plan), with options, which matter only for a charge.
-    pub fn plan_with(
-        &self,
-        policies: &PolicySet,
-        secret: &Secret,
-        now: MonoTime,
-        subjects: &[CheckSubject<'_>],
-        purpose: Purpose,
-        options: &CheckOptions<'_>,
-    ) -> Result<CheckPlan, PlanError> {
-        let limits = CheckLimits::find(policies, secret, subjects, options)?;
-        Ok(self.plan_limits(limits, secret, now, subjects, purpose, options))
-    }
-
-    /// Plans the command for limits that [`CheckLimits::find`] has found, with the same secret, subjects and options.
-    pub fn plan_limits(
         &self,
         CheckLimits { planned, has_matched, .. }: CheckLimits,
         secret: &Secret,

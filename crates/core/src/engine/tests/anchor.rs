@@ -27,14 +27,9 @@ impl World {
         options: &CheckOptions<'_>,
     ) -> Decision {
         let subject = [CheckSubject { attributes: &[("api_key", "k"), ("since", date)], cost }];
-        let plan = self.nodes[at].plan_with(
-            &self.policies,
-            &SECRET,
-            self.now,
-            &subject,
-            Purpose::Charge,
-            options,
-        );
+        let plan = CheckLimits::find(&self.policies, &SECRET, &subject, options).map(|limits| {
+            self.nodes[at].plan(limits, &SECRET, self.now, &subject, Purpose::Charge, options)
+        });
         self.decide(at, plan.expect("planned"))
     }
 
@@ -168,14 +163,9 @@ fn retry_with_another_date_is_not_charged_again() {
     assert!(world.check_since(0, LATE, 1, &named("a")).allowed);
 
     let subject = [CheckSubject { attributes: &[("api_key", "k"), ("since", LATER)], cost: 1 }];
-    let plan = world.nodes[0].plan_with(
-        &world.policies,
-        &SECRET,
-        world.now,
-        &subject,
-        Purpose::Charge,
-        &named("a"),
-    );
+    let plan = CheckLimits::find(&world.policies, &SECRET, &subject, &named("a")).map(|limits| {
+        world.nodes[0].plan(limits, &SECRET, world.now, &subject, Purpose::Charge, &named("a"))
+    });
     let Ok(CheckPlan::Send(command, _)) = plan else { panic!("{plan:?}") };
     assert!(matches!(world.apply(0, &command), Ok(StoreReply::IdempotencyMismatch { .. })));
 }

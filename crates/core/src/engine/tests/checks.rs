@@ -209,7 +209,7 @@ fn skewed_node_retries_with_store_clock() {
         let (command, pending) = world.plan(0, 1, &CheckOptions::default());
         let result = world.apply(0, &command);
         let Completion::Retry(command, pending) =
-            world.nodes[0].complete(world.now, pending, result)
+            world.nodes[0].complete(world.now, pending, result, &[])
         else {
             panic!("decided in the wrong window")
         };
@@ -236,7 +236,7 @@ fn store_skips_command_past_its_deadline() {
     let (command, pending) = world.plan(0, 1, &CheckOptions::default());
     let reply = late(&mut world, &command, 30);
     // If the store's clock is ahead of the estimate, the client is still waiting, so the check is retried.
-    let Completion::Retry(command, _) = world.nodes[0].complete(world.now, pending, Ok(reply))
+    let Completion::Retry(command, _) = world.nodes[0].complete(world.now, pending, Ok(reply), &[])
     else {
         panic!("it was carried out")
     };

@@ -8,8 +8,8 @@ use rand::{SeedableRng, rngs::Xoshiro256PlusPlus};
 use super::*;
 use crate::{
     check::{
-        CheckOptions, CheckSubject, Decision, PendingCheck, Purpose, Reason, Reservation,
-        ReservationTerms,
+        CheckLimits, CheckOptions, CheckSubject, Decision, PendingCheck, Purpose, Reason,
+        Reservation, ReservationTerms,
     },
     clock::HybridClock,
     guard::OneThread,
@@ -397,8 +397,10 @@ impl World {
         options: &CheckOptions<'_>,
     ) -> CheckPlan {
         let subject = [CheckSubject { attributes: &[("api_key", key)], cost }];
-        self.nodes[at]
-            .plan_with(&self.policies, &SECRET, self.now, &subject, purpose, options)
+        CheckLimits::find(&self.policies, &SECRET, &subject, options)
+            .map(|limits| {
+                self.nodes[at].plan(limits, &SECRET, self.now, &subject, purpose, options)
+            })
             .expect("planned")
     }
 
@@ -460,7 +462,7 @@ impl World {
     }
 
     fn complete(&self, at: usize, pending: PendingCheck, result: StoreResult) -> Decision {
-        match self.nodes[at].complete(self.now, pending, result) {
+        match self.nodes[at].complete(self.now, pending, result, &[]) {
             Completion::Decided(decision) => decision,
             other => panic!("{other:?}"),
         }
@@ -470,7 +472,7 @@ impl World {
         match plan {
             CheckPlan::Send(command, pending) => {
                 let result = self.apply(at, &command);
-                match self.nodes[at].complete(self.now, pending, result) {
+                match self.nodes[at].complete(self.now, pending, result, &[]) {
                     Completion::Decided(decision) => decision,
                     Completion::Retry(again, same) => self.decide(at, CheckPlan::Send(again, same)),
                     Completion::IdempotencyMismatch => panic!("the key was used before"),

@@ -210,7 +210,7 @@ fn an_idempotency_key_is_charged_once_at_any_node() {
     let (command, pending) = world.plan(0, 4, &named("a"));
     let result = world.apply(0, &command);
     assert!(matches!(
-        world.nodes[0].complete(world.now, pending, result),
+        world.nodes[0].complete(world.now, pending, result, &[]),
         Completion::IdempotencyMismatch
     ));
     world.run(200);
@@ -463,7 +463,7 @@ fn reservation_cannot_escape_a_cost_rule() {
     let options = world.reserving(0);
     for (route, is_valid) in [("/search", false), ("/other", true)] {
         let subject = CheckSubject { attributes: &[("route", route)], cost: 1 };
-        let found = crate::check::CheckLimits::find(&policies, &SECRET, &[subject], &options);
+        let found = CheckLimits::find(&policies, &SECRET, &[subject], &options);
         assert_eq!(found.is_ok(), is_valid, "{route}");
     }
 }

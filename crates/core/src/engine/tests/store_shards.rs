@@ -56,13 +56,23 @@ impl ClusterStore {
     fn ask(&mut self, name: &str, cost: u64) -> (Decision, u32) {
         let attributes = &[("api_key", name)];
         let subject = [CheckSubject { attributes, cost }];
-        let plan = self.engine.plan(&self.policies, &SECRET, self.now, &subject, Purpose::Charge);
+        let plan = CheckLimits::find(&self.policies, &SECRET, &subject, &CheckOptions::default())
+            .map(|limits| {
+                self.engine.plan(
+                    limits,
+                    &SECRET,
+                    self.now,
+                    &subject,
+                    Purpose::Charge,
+                    &CheckOptions::default(),
+                )
+            });
         let CheckPlan::Send(mut command, mut pending) = plan.expect("planned") else {
             panic!("no room")
         };
         for asked in 1.. {
             let outcome = Ok(self.apply(&command));
-            match self.engine.complete(self.now, pending, outcome) {
+            match self.engine.complete(self.now, pending, outcome, &[]) {
                 Completion::Decided(decision) => return (decision, asked),
                 Completion::Retry(again, same) => (command, pending) = (again, same),
                 Completion::IdempotencyMismatch => panic!("it has no name"),

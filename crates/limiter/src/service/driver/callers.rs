@@ -10,7 +10,10 @@ use tidegate_store::StoreError;
 use tidegate_system::clock;
 use tokio::time;
 
-use super::{Limiter, decide::IncomingCheck};
+use super::{
+    Limiter,
+    check::{IncomingCheck, Outcome},
+};
 use crate::callers::{CallerTables, DecidedRequest};
 
 /// Maximum attempts for a peek, which is shed before checks under load.
@@ -78,10 +81,11 @@ impl Limiter {
         let mut attempt = 1;
         loop {
             let now = self.0.clock.now();
-            let purpose = Purpose::Usage;
-            let check = IncomingCheck { now, subjects: &[], purpose, options, span: None };
-            let result = self.decide(&check, None, self.0.deadline).await;
-            match result.expect("matched limits need no policy, and have no idempotency key") {
+            let mut check = IncomingCheck::new(now, self.0.deadline, &[], Purpose::Usage, options);
+            let result = self.run_check(&mut check, None).await;
+            let Outcome { decision, store_error } =
+                result.expect("matched limits need no policy, and have no idempotency key");
+            match (decision, store_error) {
                 (decision, Some(failure)) if decision.degraded && attempt == MAX_PEEKS => {
                     return Err(failure);
                 }

@@ -28,7 +28,7 @@ use tidegate_core::{
 };
 use tokio::sync::Semaphore;
 
-use super::Limiter;
+use super::{Limiter, check::Outcome};
 
 /// Maximum in-flight comparison checks. Requests beyond this are not compared.
 const MAX_COMPARISONS: usize = 256;
@@ -247,7 +247,7 @@ impl Limiter {
         tokio::spawn(async move {
             let _permit = permit;
             let inner = &limiter.0;
-            if let (old, None) =
+            if let Outcome { decision: old, store_error: None } =
                 limiter.check_matched(&baseline.undecided, inner.deadline, None).await
             {
                 inner.canary.tally.lock().count(&callers, is_denied_new, !old.allowed);

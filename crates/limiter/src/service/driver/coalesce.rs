@@ -10,7 +10,7 @@ use hashbrown::{HashMap, hash_map::Entry};
 use parking_lot::Mutex;
 use tidegate_core::{
     check::PendingCheck,
-    engine::{Completion, StoreResult},
+    engine::StoreResult,
     ids::Key,
     policy::PolicySet,
     store::{CoalescedCommands, StoreCommand, StoreReply, can_coalesce},
@@ -21,9 +21,9 @@ use tokio::{runtime::Handle, sync::oneshot, task::yield_now};
 
 use super::{
     LimiterInner,
-    decide::{CheckOutcome, NOT_CHARGED},
+    check::EndedCall,
+    late::{CallEnd, Handback, NOT_CHARGED},
 };
-use crate::service::CheckError;
 
 /// Number of lock shards.
 const SHARDS: usize = 64;
@@ -34,6 +34,18 @@ const MAX_KINDS: usize = 4;
 
 /// A first record and a flow. Checks of different flows must not queue behind each other, even if they share a record.
 type GroupKey = (Key, Flow);
+
+/// Tells sets of policies apart, since a call applies the lowest quota of its checks.
+///
+/// It is the set's address, which costs no reference count. A later set can reuse it only after two more changes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct PolicyVersion(usize);
+
+impl PolicyVersion {
+    pub(super) fn of(policies: &Arc<PolicySet>) -> Self {
+        Self(Arc::as_ptr(policies).addr())
+    }
+}
 
 /// Coalesces checks by their first record (single-flight).
 pub(super) struct CheckCoalescer {
@@ -55,7 +67,7 @@ struct KeyQueue {
 struct CheckBatch {
     commands: CoalescedCommands<BatchedCheck>,
     /// The policies that they were planned with.
-    policies: Arc<PolicySet>,
+    policies: PolicyVersion,
 }
 
 struct BatchedCheck {
@@ -65,10 +77,10 @@ struct BatchedCheck {
 }
 
 /// The response channel for a batched check, or `None` after it has timed out.
-struct Client(Option<oneshot::Sender<CheckOutcome>>);
+struct Client(Option<oneshot::Sender<CallEnd>>);
 
 impl Client {
-    fn respond(self, outcome: CheckOutcome) {
+    fn respond(self, outcome: CallEnd) {
         // The check still counts if the client has gone away.
         if let Some(sender) = self.0 {
             let _ = sender.send(outcome);
@@ -81,7 +93,7 @@ pub(super) enum CoalesceRole {
     /// Calls the store now. Other checks queue until its slot is dropped.
     Leader(CallSlot, StoreCommand, PendingCheck),
     /// Shares a call with other checks, and receives its result on this channel.
-    Follower(oneshot::Receiver<CheckOutcome>),
+    Follower(oneshot::Receiver<CallEnd>),
     /// Calls the store now, without coalescing.
     Alone(StoreCommand, PendingCheck),
 }
@@ -109,7 +121,7 @@ impl CheckCoalescer {
 /// Chooses the role of a check. Its command must allow coalescing, and its records must be on one server.
 pub(super) fn join(
     inner: &Arc<LimiterInner>,
-    policies: &Arc<PolicySet>,
+    policies: PolicyVersion,
     command: StoreCommand,
     pending: PendingCheck,
     terms: CallTerms,
@@ -140,7 +152,7 @@ impl KeyQueue {
     /// Adds a check to the batch of its kind, unless there are too many kinds or checks.
     fn enqueue(
         &mut self,
-        policies: &Arc<PolicySet>,
+        policies: PolicyVersion,
         command: StoreCommand,
         member: BatchedCheck,
     ) -> Result<(), Box<(StoreCommand, BatchedCheck)>> {
@@ -150,7 +162,7 @@ impl KeyQueue {
             return Err(next);
         }
         for waiting in &mut self.waiting {
-            if Arc::ptr_eq(&waiting.policies, policies) {
+            if waiting.policies == policies {
                 let (command, member) = *next;
                 match waiting.commands.join(command, member) {
                     Ok(()) => return Ok(()),
@@ -163,7 +175,7 @@ impl KeyQueue {
         }
         let (command, member) = *next;
         let commands = CoalescedCommands::new(command, member, self.denied);
-        self.waiting.push_back(CheckBatch { commands, policies: Arc::clone(policies) });
+        self.waiting.push_back(CheckBatch { commands, policies });
         Ok(())
     }
 }
@@ -199,15 +211,13 @@ impl CallSlot {
     /// Runs the leader's own check at the store.
     pub(super) async fn run_one(
         mut self,
-        op: &'static str,
         command: StoreCommand,
         pending: PendingCheck,
         terms: CallTerms,
-    ) -> CheckOutcome {
-        let outcome = self.inner.run_check(op, command, pending, terms).await;
-        self.denied =
-            matches!(&outcome, CheckOutcome::Decided(Ok((decision, _))) if !decision.allowed);
-        outcome
+    ) -> CallEnd {
+        let end = Arc::clone(&self.inner).send_alone("check", command, pending, terms).await;
+        self.denied = matches!(&end, CallEnd::Ended(call) if call.is_denied());
+        end
     }
 
     /// Sends batches until the queue is empty.
@@ -233,7 +243,7 @@ impl CallSlot {
         while !commands.is_empty() {
             // Checks that got a fallback decision are already counted, and must not be charged again.
             for member in commands.remove_if(|member| member.pending.has_response()) {
-                self.conclude(&policies, member, Err(NOT_CHARGED.into()));
+                self.hand_back(member, Err(NOT_CHARGED.into()));
             }
             let Some(command) = commands.next_command() else { break };
             // The call is worth making for as long as any client waits.
@@ -245,18 +255,18 @@ impl CallSlot {
             // Only the checks that the call included are in doubt.
             if status.error().is_some_and(|error| !error.kind.was_not_applied()) {
                 for member in commands.take_unsent() {
-                    self.conclude(&policies, member, Err(NOT_CHARGED.into()));
+                    self.hand_back(member, Err(NOT_CHARGED.into()));
                 }
             }
             match status {
                 CallStatus::Finished(Ok(reply)) => {
                     for (member, reply) in split_reply(&mut commands, &reply) {
-                        self.conclude(&policies, member, Ok(reply));
+                        self.hand_back(member, Ok(reply));
                     }
                 }
                 CallStatus::Finished(Err(failure)) => {
                     for member in commands.abandon() {
-                        self.conclude(&policies, member, Err(failure.clone()));
+                        self.hand_back(member, Err(failure.clone()));
                     }
                 }
                 CallStatus::TimedOut(reply) => return self.time_out(commands, reply),
@@ -264,7 +274,7 @@ impl CallSlot {
         }
         self.denied = commands.was_denied();
         for (command, member) in commands.rest() {
-            self.requeue(&policies, command, member);
+            self.requeue(policies, command, member);
         }
     }
 
@@ -276,32 +286,18 @@ impl CallSlot {
             complete_late_batch(inner, commands, result);
         });
         for client in clients {
-            client.respond(CheckOutcome::TimedOut(guard.clone()));
+            client.respond(CallEnd::TimedOut(guard.clone()));
         }
     }
 
-    /// Completes one batched check, requeuing it if its window did not match the store's.
-    fn conclude(
-        &self,
-        policies: &Arc<PolicySet>,
-        BatchedCheck { pending, terms, client }: BatchedCheck,
-        reply: Result<StoreReply, StoreError>,
-    ) {
-        match self.inner.conclude(self.inner.clock.now(), pending, reply) {
-            (Completion::Decided(decision), failure) => {
-                client.respond(CheckOutcome::Decided(Ok((decision, failure))));
-            }
-            (Completion::Retry(command, pending), _) => {
-                self.requeue(policies, command, BatchedCheck { pending, terms, client });
-            }
-            (Completion::IdempotencyMismatch, _) => {
-                client.respond(CheckOutcome::Decided(Err(CheckError::IdempotencyMismatch)));
-            }
-        }
+    /// Hands one batched check back to its client, with its part of the reply.
+    fn hand_back(&self, member: BatchedCheck, result: Result<StoreReply, StoreError>) {
+        let call = EndedCall { pending: member.pending, result, at: self.inner.clock.now() };
+        member.client.respond(CallEnd::Ended(Handback::new(Arc::clone(&self.inner), call)));
     }
 
     /// Queues a check for the next call, or runs it alone if no batch can take it.
-    fn requeue(&self, policies: &Arc<PolicySet>, command: StoreCommand, member: BatchedCheck) {
+    fn requeue(&self, policies: PolicyVersion, command: StoreCommand, member: BatchedCheck) {
         let waits = {
             let mut groups = self.inner.coalescer.shard(&self.key).lock();
             groups.entry(self.key).or_default().enqueue(policies, command, member)
@@ -310,7 +306,7 @@ impl CallSlot {
             let (command, BatchedCheck { pending, terms, client }) = *apart;
             let inner = Arc::clone(&self.inner);
             tokio::spawn(async move {
-                client.respond(inner.run_check("check", command, pending, terms).await);
+                client.respond(inner.send_alone("check", command, pending, terms).await);
             });
         }
     }

@@ -4,15 +4,19 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tidegate_core::check::{
-    CheckOptions, Decision, DescriptorCall, DescriptorDecision, DescriptorStatus, MatchedLimit,
-    OverrideError, Purpose, uncharged_limits,
+    CheckOptions, CheckSubject, Decision, DescriptorCall, DescriptorDecision, DescriptorStatus,
+    MatchedLimit, OverrideError, Purpose, uncharged_costs, uncharged_limits,
 };
 use tidegate_system::clock;
 use tokio::time::timeout;
 
-use super::{Limiter, LimiterDecision, decide::IncomingCheck, span};
+use super::{
+    Limiter,
+    check::{IncomingCheck, Outcome},
+    span,
+};
 use crate::{
-    service::{DescriptorRequest, SettleError},
+    service::{CheckError, CheckRequest, DescriptorRequest, SettleError},
     telemetry::TraceSpan,
 };
 
@@ -76,6 +80,27 @@ impl Limiter {
         Ok(Some(response))
     }
 
+    /// See [`RateLimiter::check_subjects`](crate::service::RateLimiter::check_subjects).
+    pub(super) async fn decide_subjects(
+        &self,
+        request: CheckRequest<'_>,
+        subjects: &[CheckSubject<'_>],
+    ) -> Result<Decision, CheckError> {
+        let (now, span, options) =
+            (self.0.clock.now(), request.begin_span(), self.options_of(&request));
+        let mut check = self.incoming(now, &request, subjects, &options, span.as_ref());
+        let decision = self.run_check(&mut check, None).await?.decision;
+
+        // Envoy sends some costs after the response, when a denial can no longer prevent them.
+        let uncharged = uncharged_costs(&decision);
+        if !uncharged.is_empty() {
+            let spent = clock::duration(self.0.clock.now().since(check.now));
+            let time_left = check.deadline.saturating_sub(spent);
+            Box::pin(self.report_within(uncharged, decision.degraded, time_left)).await;
+        }
+        Ok(decision)
+    }
+
     async fn refund_matched(&self, refunds: &[MatchedLimit]) {
         let inner = &self.0;
         let first = inner.engine.refund_matched(inner.clock.now(), refunds);
@@ -91,12 +116,11 @@ impl Limiter {
         charges: &[MatchedLimit],
         deadline: Duration,
         span: Option<&TraceSpan>,
-    ) -> LimiterDecision {
+    ) -> Outcome {
         let now = self.0.clock.now();
         let options = CheckOptions { matched: charges, ..CheckOptions::default() };
-        let check =
-            IncomingCheck { now, subjects: &[], purpose: Purpose::Charge, options: &options, span };
-        let result = self.decide(&check, None, deadline).await;
+        let check = IncomingCheck::new(now, deadline, &[], Purpose::Charge, &options);
+        let result = self.run_check(&mut IncomingCheck { span, ..check }, None).await;
         if let Some(span) = span {
             span::describe(span, &self.secret(), &[], &result);
         }
@@ -112,7 +136,7 @@ impl Limiter {
         span: Option<TraceSpan>,
     ) -> Decision {
         let started = self.0.clock.now();
-        let (decision, _) = self.check_matched(charges, deadline, span.as_ref()).await;
+        let Outcome { decision, .. } = self.check_matched(charges, deadline, span.as_ref()).await;
         let uncharged = uncharged_limits(charges, &decision, count_denied);
         let spent = clock::duration(self.0.clock.now().since(started));
         self.report_within(uncharged, decision.degraded, deadline.saturating_sub(spent)).await;
@@ -120,7 +144,7 @@ impl Limiter {
     }
 
     /// Reports costs that a check has not charged. The report may outlive `time_left`.
-    pub(super) async fn report_within(
+    async fn report_within(
         &self,
         uncharged: Vec<MatchedLimit>,
         is_degraded: bool,

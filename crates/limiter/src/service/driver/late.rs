@@ -1,15 +1,62 @@
-//! Calls that outlive their deadline.
+//! Calls that outlive their deadline or their client.
 //!
 //! A timeout releases the client, but only the reply tells us whether Redis applied the call, so it stays pending until
 //! then. Late calls hold no coalescing slot, and so cannot delay a failover. The scheduler bounds their number.
 
 use std::sync::Arc;
 
-use tidegate_core::engine::StoreResult;
+use tidegate_core::{
+    check::PendingCheck,
+    engine::{Completion, StoreResult},
+    store::StoreReply,
+    store_guard::StoreFailure,
+};
 use tidegate_store::LateReply;
 use tokio::sync::oneshot;
 
-use super::LimiterInner;
+use super::{LimiterInner, check::EndedCall};
+
+/// The failure used for a check that was definitely not charged but has no error of its own.
+pub(super) const NOT_CHARGED: StoreFailure = StoreFailure::Unreachable;
+
+/// How a call to Redis has ended for its client.
+pub(super) enum CallEnd {
+    Ended(Handback),
+    /// The client needs a fallback decision, while the pending check awaits the late reply.
+    TimedOut(LateReplyGuard),
+}
+
+/// An ended call on its way back to its client. If that has gone, dropping this completes the check, so that a charge
+/// is still counted.
+pub(super) struct Handback {
+    inner: Arc<LimiterInner>,
+    call: Option<EndedCall>,
+}
+
+impl Handback {
+    pub(super) const fn new(inner: Arc<LimiterInner>, call: EndedCall) -> Self {
+        Self { inner, call: Some(call) }
+    }
+
+    /// Whether the store has denied the check.
+    pub(super) fn is_denied(&self) -> bool {
+        let reply = self.call.as_ref().and_then(|call| call.result.as_ref().ok());
+        matches!(reply, Some(StoreReply::Done { admitted: false, .. }))
+    }
+
+    #[inline]
+    pub(super) fn take(mut self) -> EndedCall {
+        self.call.take().expect("only this method and the drop take it")
+    }
+}
+
+impl Drop for Handback {
+    fn drop(&mut self) {
+        if let Some(call) = self.call.take() {
+            self.inner.give_up_retry(self.inner.complete_call(call).0);
+        }
+    }
+}
 
 /// Holds back a late reply until all clones are dropped, so that clients get their fallback decisions first.
 #[derive(Clone)]
@@ -33,5 +80,18 @@ impl LimiterInner {
             inner.wake_tasks();
         });
         LateReplyGuard { _release: Arc::new(release) }
+    }
+
+    /// Completes a check whose client no longer waits.
+    pub(super) fn complete_late(&self, pending: PendingCheck, result: StoreResult) {
+        self.give_up_retry(self.engine.complete(self.clock.now(), pending, result, &[]));
+    }
+
+    /// Ends a check that needs another call, which would serve no one.
+    fn give_up_retry(&self, completion: Completion) {
+        if let Completion::Retry(_, pending) = completion {
+            self.engine.complete(self.clock.now(), pending, Err(NOT_CHARGED), &[]);
+            self.wake_tasks();
+        }
     }
 }

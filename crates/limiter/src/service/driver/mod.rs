@@ -1,4 +1,4 @@
-//! Drives the engine for each request, by running its commands against the store. See `decide` for the check path.
+//! Drives the engine for each request, by running its commands against the store. See `check` for the check path.
 
 use std::{
     sync::{
@@ -12,12 +12,12 @@ use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use tidegate_core::{
     check::{
-        CheckLimits, CheckOptions, CheckSubject, Decision, DescriptorDecision, OverrideError,
-        Purpose, Reservation, ReservationTerms, WaitQueue, uncharged_costs,
+        CheckOptions, CheckSubject, Decision, DescriptorDecision, OverrideError, Purpose,
+        Reservation, ReservationTerms, WaitQueue,
     },
     engine::{Engine, EngineStatus, Settlement},
     ids::Secret,
-    policy::{Attributes, CheckBudget, PolicySet, RequestLimit},
+    policy::{Attributes, PolicySet, RequestLimit},
     store::{StoreCommand, StoreReply},
     store_guard::{CallTerms, Deadline, Flow, KnownCallers},
     time::{Micros, MonoTime},
@@ -31,30 +31,35 @@ use tidegate_system::{
 use tokio::sync::Notify;
 
 use super::{
-    AdjustmentError, BatchError, CheckError, CheckRequest, DescriptorRequest, FailedCheck,
-    RateLimiter, RefundOutcome, RefundRequest, ReportRequest, ResetTarget, SettleError,
-    SettleRequest, UsageError, batch, bounds::RESERVE_MILLIS, turnstile::Turnstile,
+    AdjustmentError, BatchError, CheckError, CheckRequest, DescriptorRequest, RateLimiter,
+    RefundOutcome, RefundRequest, ReportRequest, ResetTarget, SettleError, SettleRequest,
+    UsageError, bounds::RESERVE_MILLIS, turnstile::Turnstile,
 };
-use crate::{callers::CallerTables, telemetry::Metrics};
+use crate::{
+    callers::CallerTables,
+    telemetry::{Metrics, TraceSpan},
+};
 
 use canary::CanaryComparison;
+use check::{IncomingCheck, Outcome};
 use coalesce::CheckCoalescer;
-use decide::{IncomingCheck, ShedFlows};
 use key_budget::KeyCounts;
+use redis_call::ShedFlows;
 use reset::UnsentResets;
 pub(crate) use unstored::SiblingCall;
 
 pub use canary::CanaryCounts;
 
 mod attributes;
+mod batch;
 mod callers;
 mod canary;
+mod check;
 mod coalesce;
-mod decide;
 mod descriptors;
-mod in_memory;
 mod key_budget;
 mod late;
+mod redis_call;
 mod reset;
 mod span;
 #[cfg(test)]
@@ -84,9 +89,6 @@ pub struct LimiterSettings {
 /// Create one with [`Limiter::builder`], and call it through [`RateLimiter`].
 #[derive(Clone)]
 pub struct Limiter(Arc<LimiterInner>);
-
-/// A decision, with the store error if it is a fallback.
-type LimiterDecision = (Decision, Option<StoreError>);
 
 struct LimiterInner {
     engine: Arc<Engine<Mutexes>>,
@@ -279,63 +281,31 @@ impl Limiter {
         self.0.call(op, command, CallTerms::background(flow)).await.0.into_result()
     }
 
-    /// Decides a check and records the result. `batch` is shared by the checks of one batch.
-    async fn check_with(
+    /// Runs a client's request. `batch` is shared by the checks of one batch.
+    async fn check_request(
         &self,
         request: CheckRequest<'_>,
         batch: Option<&ShedFlows>,
     ) -> Result<Decision, CheckError> {
-        let inner = &self.0;
-        let span = request.begin_span();
-        let mut check = IncomingCheck {
-            now: inner.clock.now(),
-            subjects: &request.subjects(),
-            purpose: Purpose::Charge,
-            options: &self.options_of(&request),
-            span: span.as_ref(),
-        };
-        let deadline = self.deadline_of(&request);
-        let decided = match self.blocked(&check) {
-            Some(denial) => Ok(denial),
-            None => self.decide(&check, batch, deadline).await,
-        };
-        let mut result = match decided {
-            Ok(denial) if denial.0.may_wait() && !request.may_wait => Err(CheckError::WouldWait),
-            // A batch has a single response, so one waiting check would delay all the others.
-            Ok(denial) if denial.0.may_wait() && batch.is_none() => {
-                Box::pin(self.wait_for_units(&mut check, denial, request.deadline)).await
-            }
-            result => result,
-        };
-        let ended = inner.clock.now();
-        self.conclude(&request, &check, &mut result, ended);
-        if request.is_from_envoy
-            && let Ok((decision, _)) = &result
-        {
-            let time_left = deadline.saturating_sub(clock::duration(ended.since(check.now)));
-            let uncharged = uncharged_costs(decision);
-            if !uncharged.is_empty() {
-                Box::pin(self.report_within(uncharged, decision.degraded, time_left)).await;
-            }
-        }
-        // A batch waits once, or its waits would add up.
-        if batch.is_none()
-            && let Ok((decision, _)) = &result
-        {
-            self.wait_for_labels([decision], check.now, deadline).await;
-        }
-        result.map(|(decision, _)| decision)
+        let (span, subject, options) =
+            (request.begin_span(), request.subject(), self.options_of(&request));
+        let check = self.incoming(self.0.clock.now(), &request, &subject, &options, span.as_ref());
+        Ok(self.run_check(&mut IncomingCheck { batch, ..check }, None).await?.decision)
     }
 
-    /// Denies a check that a block without a policy matches.
+    /// The check for a client's request that has arrived at `now`.
     #[inline]
-    fn blocked(&self, check: &IncomingCheck<'_>) -> Option<LimiterDecision> {
-        let now = || self.0.engine.cluster_time(check.now);
-        Some((Decision::of_global_blocks(&self.0.policies.load(), check.subjects, now)?, None))
-    }
-
-    fn deadline_of(&self, request: &CheckRequest<'_>) -> Duration {
-        request.deadline.map_or(self.0.deadline, |own| own.min(self.0.deadline))
+    fn incoming<'a>(
+        &self,
+        now: MonoTime,
+        request: &'a CheckRequest<'a>,
+        subjects: &'a [CheckSubject<'a>],
+        options: &'a CheckOptions<'a>,
+        span: Option<&'a TraceSpan>,
+    ) -> IncomingCheck<'a> {
+        let deadline = request.deadline.map_or(self.0.deadline, |own| own.min(self.0.deadline));
+        let check = IncomingCheck::new(now, deadline, subjects, Purpose::Charge, options);
+        IncomingCheck { span, request: Some(request), ..check }
     }
 
     /// Converts a request to the engine's options.
@@ -357,44 +327,6 @@ impl Limiter {
             limits: request.limits,
             matched: &[],
             allow_anonymous: false,
-        }
-    }
-
-    /// Completes the retry times of a denial, and records the result of a check in its span, the metrics, the caller
-    /// tables and the canary.
-    fn conclude(
-        &self,
-        request: &CheckRequest<'_>,
-        check: &IncomingCheck<'_>,
-        result: &mut Result<LimiterDecision, CheckError>,
-        ended: MonoTime,
-    ) {
-        let inner = &self.0;
-        if let Ok((decision, _)) = result
-            && !decision.allowed
-        {
-            let now = inner.engine.cluster_time(ended);
-            decision.account_for_overrides(&inner.policies.load(), check.subjects, now);
-        }
-        let result = &*result;
-        self.record_attribute_names(check.subjects);
-        if let Some(span) = check.span {
-            span::describe(span, &self.secret(), request.attributes, result);
-        }
-        if let Err(CheckError::Plan(error)) = result {
-            self.record_plan_error(error);
-            self.count_if_newly_rejected(check.subjects, check.options, check.purpose, true);
-        }
-        let Ok((decision, _)) = result else { return };
-        inner.metrics.observe(decision, clock::duration(ended.since(check.now)));
-        self.record_callers(decision, check.subjects, true, ended);
-        let is_blocked = !decision.allowed && decision.limits.is_empty();
-        if inner.canary.is_on()
-            && !is_blocked
-            && !self.count_if_newly_rejected(check.subjects, check.options, check.purpose, false)
-            && request.limits.is_empty()
-        {
-            self.compare_with_old(check.subjects, request.costs, decision);
         }
     }
 }
@@ -439,42 +371,6 @@ impl LimiterInner {
     }
 }
 
-/// Matches every check in a batch. Returns their limits and matching step counts, or all planning errors.
-/// A blocked check needs no limits, so its errors do not count.
-async fn limits_of_batch(
-    policies: &PolicySet,
-    secret: &Secret,
-    requests: &[CheckRequest<'_>],
-) -> Result<(Vec<Option<CheckLimits>>, Vec<u64>), BatchError> {
-    let mut steps = Vec::with_capacity(requests.len());
-    let mut all_limits = Vec::with_capacity(requests.len());
-    let mut failed = Vec::new();
-    for (index, request) in requests.iter().enumerate() {
-        if request.idempotency_key.is_some() {
-            failed.push(FailedCheck { index, error: CheckError::IdempotencyKeyInBatch });
-            continue;
-        }
-        let options = CheckOptions {
-            costs: request.costs,
-            limits: request.limits,
-            ..CheckOptions::default()
-        };
-        let mut budget = CheckBudget::default();
-        let subjects = request.subjects();
-        let is_blocked = || {
-            subjects.iter().any(|subject| !policies.global_blocks(subject.attributes).is_empty())
-        };
-        match CheckLimits::find_within(policies, secret, &subjects, &options, &mut budget) {
-            Ok(limits) => all_limits.push(Some(limits)),
-            Err(_) if is_blocked() => all_limits.push(None),
-            Err(error) => failed.push(FailedCheck { index, error: error.into() }),
-        }
-        steps.push(budget.steps_taken());
-        batch::yield_for_steps(budget.steps_taken()).await;
-    }
-    if failed.is_empty() { Ok((all_limits, steps)) } else { Err(BatchError { failed }) }
-}
-
 impl RateLimiter for Limiter {
     fn policies(&self) -> Arc<PolicySet> {
         Self::policies(self)
@@ -484,56 +380,22 @@ impl RateLimiter for Limiter {
         &self,
         request: CheckRequest<'_>,
     ) -> impl Future<Output = Result<Decision, CheckError>> + Send {
-        self.check_with(request, None)
+        self.check_request(request, None)
     }
 
-    async fn check_batch(
+    fn check_batch(
         &self,
         requests: &[CheckRequest<'_>],
-    ) -> Result<Vec<Decision>, BatchError> {
-        let secret = self.secret();
-        let matched = limits_of_batch(&self.policies(), &secret, requests).await;
-        let (limits, steps) = matched.inspect_err(|batch| {
-            for check in &batch.failed {
-                if let CheckError::Plan(error) = &check.error {
-                    self.record_plan_error(error);
-                    let request = &requests[check.index];
-                    let options = self.options_of(request);
-                    self.count_if_newly_rejected(
-                        &request.subjects(),
-                        &options,
-                        Purpose::Charge,
-                        true,
-                    );
-                }
-            }
-        })?;
-        let results = if let Store::Memory(store) = &*self.0.store {
-            self.check_batch_in_memory(store, &secret, requests, limits).await
-        } else {
-            let callers = |index: usize| {
-                limits[index].iter().flat_map(CheckLimits::keys).map(|key| key.caller).collect()
-            };
-            let shed = &ShedFlows::default();
-            let check = |index: usize| {
-                let request = requests[index];
-                let steps = steps[index];
-                async move {
-                    self.0.turnstile.pass(1).await;
-                    // The check is matched again.
-                    batch::yield_for_steps(steps).await;
-                    self.check_with(request, Some(shed)).await
-                }
-            };
-            batch::run_in_order(requests.len(), callers, check).await
-        };
-        let in_batch = |index, error| BatchError { failed: vec![FailedCheck { index, error }] };
-        let results = results.into_iter().enumerate();
-        let decisions: Vec<_> = results
-            .map(|(index, result)| result.map_err(|error| in_batch(index, error)))
-            .collect::<Result<_, _>>()?;
-        self.wait_for_labels(&decisions, self.0.clock.now(), self.0.deadline).await;
-        Ok(decisions)
+    ) -> impl Future<Output = Result<Vec<Decision>, BatchError>> + Send {
+        self.run_batch(requests)
+    }
+
+    fn check_subjects(
+        &self,
+        request: CheckRequest<'_>,
+        subjects: &[CheckSubject<'_>],
+    ) -> impl Future<Output = Result<Decision, CheckError>> + Send {
+        self.decide_subjects(request, subjects)
     }
 
     async fn wait_for_turn(&self, checks: usize) {
@@ -586,10 +448,10 @@ impl RateLimiter for Limiter {
         let options = CheckOptions { limits, allow_anonymous: true, ..CheckOptions::default() };
         let subjects = &[CheckSubject { attributes, cost: 1 }];
         let now = self.0.clock.now();
-        let purpose = Purpose::Usage;
-        let check = IncomingCheck { now, subjects, purpose, options: &options, span: None };
-        let reading = self.decide(&check, None, self.0.deadline);
-        let (decision, failure) = reading.await.map_err(|error| match error {
+        let mut check =
+            IncomingCheck::new(now, self.0.deadline, subjects, Purpose::Usage, &options);
+        let reading = self.run_check(&mut check, None).await;
+        let Outcome { decision, store_error } = reading.map_err(|error| match error {
             CheckError::Plan(error) => error,
             CheckError::IdempotencyMismatch
             | CheckError::IdempotencyKeyInBatch
@@ -597,7 +459,7 @@ impl RateLimiter for Limiter {
                 unreachable!("it has no idempotency key, and never waits")
             }
         })?;
-        match failure.filter(|_| decision.degraded) {
+        match store_error.filter(|_| decision.degraded) {
             None => Ok(decision),
             Some(failure) => {
                 self.0.failure_log.track_usage_failure(self.0.clock.now(), &failure);

@@ -7,7 +7,7 @@ use tidegate_core::{
 };
 use tidegate_store::Store;
 
-use super::LimiterDecision;
+use super::check::Outcome;
 use crate::{service::CheckError, telemetry::TraceSpan};
 
 /// Starts the span for a check's store call, which includes any coalescing delay.
@@ -22,22 +22,22 @@ pub(super) fn describe(
     span: &TraceSpan,
     secret: &Secret,
     attributes: &Attributes<'_>,
-    result: &Result<LimiterDecision, CheckError>,
+    result: &Result<Outcome, CheckError>,
 ) {
     if let Some(tenant) = attribute(attributes, "tenant") {
         let fingerprint = CallerHasher::new(secret).part("tenant.id").part(tenant).finish();
         span.set("tenant.id", format!("{:016x}", fingerprint.0[0]));
     }
     let status = match result {
-        Ok((decision, _)) => status(decision),
+        Ok(outcome) => status(&outcome.decision),
         Err(_) => "error",
     };
     span.set("rate_limit.status", status);
     if status == "error" {
         span.fail();
     }
-    let Ok((decision, failure)) = result else { return };
-    if let Some(failure) = failure {
+    let Ok(Outcome { decision, store_error }) = result else { return };
+    if let Some(failure) = store_error {
         span.set("error.type", failure.kind.name());
     }
     if let Some(verdict) = decision.binding.and_then(|binding| decision.limits.get(binding)) {

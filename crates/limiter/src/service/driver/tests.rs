@@ -9,7 +9,7 @@ use tidegate_core::{
 };
 use tidegate_store::MemoryStore;
 
-use super::*;
+use super::{batch::limits_of_batch, *};
 
 /// A started limiter. Each user may send 3 an hour; 18 limits apply to the route `/crowded`.
 fn limiter() -> Limiter {

@@ -35,6 +35,6 @@ impl Limiter {
         if limits.is_empty() {
             return Decision::unlimited();
         }
-        self.check_matched(&limits, self.0.deadline, None).await.0
+        self.check_matched(&limits, self.0.deadline, None).await.decision
     }
 }

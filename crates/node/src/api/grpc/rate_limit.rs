@@ -179,14 +179,12 @@ impl<L: RateLimiter> RateLimitService<L> {
             .zip(costs)
             .map(|(attributes, cost)| CheckSubject { attributes, cost })
             .collect();
-        let (first, further) = subjects.split_first().expect("a valid request has a descriptor");
+        let first = subjects.first().expect("a valid request has a descriptor");
         let check = CheckRequest::new(first.attributes, first.cost)
-            .further(further)
-            .envoy()
             .without_slots()
             .deadline(deadline)
             .trace(trace);
-        match self.http.limiter.check(check).await {
+        match self.http.limiter.check_subjects(check, &subjects).await {
             Ok(decision) => {
                 self.http.gateway.report_unsupported(&decision);
                 Ok(to_message(&decision, subjects.len()))

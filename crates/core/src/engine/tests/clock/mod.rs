@@ -11,7 +11,7 @@ mod meters;
 
 use super::respond;
 use crate::{
-    check::{CheckSubject, Decision, Purpose},
+    check::{CheckLimits, CheckOptions, CheckSubject, Decision, Purpose},
     engine::*,
     guard::OneThread,
     ids::{Boot, NodeId, RegionName, RegionNumber, Secret, StoreEpoch},
@@ -266,11 +266,21 @@ impl World {
         let SkewedNode { engine, region, .. } = &self.nodes[at];
         let time = self.store_time(*region);
         let subject = [CheckSubject { attributes, cost }];
-        let plan = engine.plan(&self.policies, &SECRET, mono, &subject, Purpose::Charge);
+        let plan = CheckLimits::find(&self.policies, &SECRET, &subject, &CheckOptions::default())
+            .map(|limits| {
+                engine.plan(
+                    limits,
+                    &SECRET,
+                    mono,
+                    &subject,
+                    Purpose::Charge,
+                    &CheckOptions::default(),
+                )
+            });
         let Ok(CheckPlan::Send(mut command, mut pending)) = plan else { panic!("{plan:?}") };
         loop {
             let reply = self.stores[*region].table.apply(&command, time).expect("room");
-            match engine.complete(mono, pending, Ok(reply)) {
+            match engine.complete(mono, pending, Ok(reply), &[]) {
                 Completion::Decided(decision) => return decision,
                 Completion::Retry(again, same) => (command, pending) = (again, same),
                 Completion::IdempotencyMismatch => panic!("it has no name"),
@@ -284,9 +294,19 @@ impl World {
         let attributes: &Attributes<'_> = &[("route", route), ("api_key", "k")];
         let engine = &self.nodes[at].engine;
         let subject = [CheckSubject { attributes, cost: 1 }];
-        let plan = engine.plan(&self.policies, &SECRET, mono, &subject, Purpose::Charge);
+        let plan = CheckLimits::find(&self.policies, &SECRET, &subject, &CheckOptions::default())
+            .map(|limits| {
+                engine.plan(
+                    limits,
+                    &SECRET,
+                    mono,
+                    &subject,
+                    Purpose::Charge,
+                    &CheckOptions::default(),
+                )
+            });
         let Ok(CheckPlan::Send(_, pending)) = plan else { panic!("{plan:?}") };
-        let completion = engine.complete(mono, pending, Err(StoreFailure::Record));
+        let completion = engine.complete(mono, pending, Err(StoreFailure::Record), &[]);
         let Completion::Decided(decision) = completion else { panic!("{completion:?}") };
         assert!(decision.allowed && decision.degraded);
     }

@@ -123,6 +123,14 @@ impl RateLimiter for FakeLimiter {
         Ok(decisions)
     }
 
+    async fn check_subjects(
+        &self,
+        request: CheckRequest<'_>,
+        _: &[tidegate_core::check::CheckSubject<'_>],
+    ) -> Result<Decision, CheckError> {
+        self.check(request).await
+    }
+
     async fn check_descriptors(
         &self,
         _: DescriptorRequest<'_>,

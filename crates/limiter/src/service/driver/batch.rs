@@ -1,0 +1,132 @@
+//! Batches: all checks are matched before any is charged, and those of one caller run in order.
+
+use tidegate_core::{
+    check::{CheckLimits, CheckOptions, Decision, Purpose},
+    ids::Secret,
+    policy::{CheckBudget, PolicySet},
+};
+use tidegate_store::Store;
+use tokio::task::yield_now;
+
+use super::{Limiter, check::IncomingCheck, redis_call::ShedFlows};
+use crate::service::{BatchError, CheckError, CheckRequest, FailedCheck, batch};
+
+impl Limiter {
+    /// See [`RateLimiter::check_batch`](crate::service::RateLimiter::check_batch).
+    pub(super) async fn run_batch(
+        &self,
+        requests: &[CheckRequest<'_>],
+    ) -> Result<Vec<Decision>, BatchError> {
+        let matched = limits_of_batch(&self.policies(), &self.secret(), requests).await;
+        let (limits, steps) =
+            matched.inspect_err(|error| self.record_rejections(requests, error))?;
+        let results = match &*self.0.store {
+            Store::Memory(_) => self.run_in_turn(requests, limits).await,
+            Store::Redis(_) => self.run_concurrently(requests, &limits, &steps).await,
+        };
+
+        let in_batch = |index, error| BatchError { failed: vec![FailedCheck { index, error }] };
+        let results = results.into_iter().enumerate();
+        let decisions: Vec<_> = results
+            .map(|(index, result)| result.map_err(|error| in_batch(index, error)))
+            .collect::<Result<_, _>>()?;
+        // A batch waits once, or its waits would add up.
+        self.wait_for_labels(&decisions, self.0.clock.now(), self.0.deadline).await;
+        Ok(decisions)
+    }
+
+    fn record_rejections(&self, requests: &[CheckRequest<'_>], error: &BatchError) {
+        for check in &error.failed {
+            if let CheckError::Plan(error) = &check.error {
+                self.record_plan_error(error);
+                let request = &requests[check.index];
+                let options = self.options_of(request);
+                self.count_if_newly_rejected(&request.subject(), &options, Purpose::Charge, true);
+            }
+        }
+    }
+
+    /// Decides one check after another, since the memory store replies at once. `limits` has one entry per request.
+    async fn run_in_turn(
+        &self,
+        requests: &[CheckRequest<'_>],
+        limits: Vec<Option<CheckLimits>>,
+    ) -> Vec<Result<Decision, CheckError>> {
+        let batch = Some(&ShedFlows::default());
+        let mut limits = limits.into_iter();
+        let mut results = Vec::with_capacity(requests.len());
+        for group in requests.chunks(batch::CHECKS_PER_YIELD) {
+            if !results.is_empty() {
+                yield_now().await;
+            }
+            let mut now = self.0.clock.now();
+            for (request, limits) in group.iter().zip(&mut limits) {
+                let (span, subject, options) =
+                    (request.begin_span(), request.subject(), self.options_of(request));
+                let check = self.incoming(now, request, &subject, &options, span.as_ref());
+                let mut check = IncomingCheck { batch, ..check };
+                let result = self.run_check(&mut check, limits).await;
+                results.push(result.map(|outcome| outcome.decision));
+                // One reading of the clock ends this check, and begins the next.
+                now = check.ended.unwrap_or(now);
+            }
+        }
+        results
+    }
+
+    /// Decides the checks of different callers concurrently.
+    async fn run_concurrently(
+        &self,
+        requests: &[CheckRequest<'_>],
+        limits: &[Option<CheckLimits>],
+        steps: &[u64],
+    ) -> Vec<Result<Decision, CheckError>> {
+        let callers = |index: usize| {
+            limits[index].iter().flat_map(CheckLimits::keys).map(|key| key.caller).collect()
+        };
+        let shed = &ShedFlows::default();
+        let check = |index: usize| async move {
+            self.0.turnstile.pass(1).await;
+            // The check is matched again.
+            batch::yield_for_steps(steps[index]).await;
+            self.check_request(requests[index], Some(shed)).await
+        };
+        batch::run_in_order(requests.len(), callers, check).await
+    }
+}
+
+/// Matches every check in a batch. Returns their limits and matching step counts, or all planning errors.
+/// A blocked check needs no limits, so its errors do not count.
+pub(super) async fn limits_of_batch(
+    policies: &PolicySet,
+    secret: &Secret,
+    requests: &[CheckRequest<'_>],
+) -> Result<(Vec<Option<CheckLimits>>, Vec<u64>), BatchError> {
+    let mut steps = Vec::with_capacity(requests.len());
+    let mut all_limits = Vec::with_capacity(requests.len());
+    let mut failed = Vec::new();
+    for (index, request) in requests.iter().enumerate() {
+        if request.idempotency_key.is_some() {
+            failed.push(FailedCheck { index, error: CheckError::IdempotencyKeyInBatch });
+            continue;
+        }
+        let options = CheckOptions {
+            costs: request.costs,
+            limits: request.limits,
+            ..CheckOptions::default()
+        };
+        let mut budget = CheckBudget::default();
+        let subjects = request.subject();
+        let is_blocked = || {
+            subjects.iter().any(|subject| !policies.global_blocks(subject.attributes).is_empty())
+        };
+        match CheckLimits::find_within(policies, secret, &subjects, &options, &mut budget) {
+            Ok(limits) => all_limits.push(Some(limits)),
+            Err(_) if is_blocked() => all_limits.push(None),
+            Err(error) => failed.push(FailedCheck { index, error: error.into() }),
+        }
+        steps.push(budget.steps_taken());
+        batch::yield_for_steps(budget.steps_taken()).await;
+    }
+    if failed.is_empty() { Ok((all_limits, steps)) } else { Err(BatchError { failed }) }
+}

@@ -1,0 +1,208 @@
+//! A check's call to Redis, and its timeout.
+//!
+//! Redis may charge a check whose client has stopped waiting, so the call owns the pending check and outlives the
+//! request. If it ends in time, it hands the pending check back. Otherwise it [completes it late](super::late).
+
+use std::{ops::ControlFlow, pin::pin, sync::Arc};
+
+use parking_lot::Mutex;
+use tidegate_core::{
+    check::{CheckLimits, PendingCheck, Purpose, TimeoutRace},
+    engine::CheckPlan,
+    policy::PolicySet,
+    store::{StoreCommand, can_coalesce},
+    store_guard::{CallTerms, Flow, StoreFailure},
+    time::Micros,
+};
+use tidegate_store::{CallStatus, StoreError};
+use tokio::time;
+use tracing::error;
+
+use super::{
+    Limiter, LimiterInner,
+    check::{EndedCall, IncomingCheck, Outcome, without_call},
+    coalesce::{self, CoalesceRole, PolicyVersion},
+    late::{CallEnd, Handback},
+    uncancellable::Uncancellable,
+};
+use crate::service::CheckError;
+
+/// The flows in which a check of a batch has been shed. Later checks in them are shed at once, since a batch has one
+/// response and their waits would add up.
+pub(super) type ShedFlows = Mutex<Vec<Flow>>;
+
+/// The state that a check's calls to Redis share.
+pub(super) struct RedisCall {
+    policies: PolicyVersion,
+    /// The queue that it waits in. Classifying it twice would make a new caller look like a known one.
+    flow: Option<Flow>,
+}
+
+impl RedisCall {
+    #[inline]
+    pub(super) fn planned_with(policies: &Arc<PolicySet>) -> Self {
+        Self { policies: PolicyVersion::of(policies), flow: None }
+    }
+
+    /// Sends a command, and returns its call if that ends by the deadline. If not, `on_store_failure` decides.
+    pub(super) async fn run(
+        &mut self,
+        limiter: &Limiter,
+        check: &IncomingCheck<'_>,
+        command: StoreCommand,
+        mut pending: PendingCheck,
+    ) -> ControlFlow<Result<Outcome, CheckError>, EndedCall> {
+        let inner = &limiter.0;
+        let flow = *self.flow.get_or_insert_with(|| inner.known_callers.classify(&command));
+        if check.batch.is_some_and(|shed| shed.lock().contains(&flow)) {
+            return ControlFlow::Continue(inner.fail(pending, StoreFailure::Overload.into()));
+        }
+
+        let deadline = inner.deadline_from(check.now, check.deadline);
+        let key_ttl = command.idempotency.map(|key| key.ttl);
+        let race = TimeoutRace::default();
+        pending.allow_early_decision(race.clone());
+        let terms = CallTerms { flow, deadline: Some(deadline) };
+        // Dropping this lets the call complete the check, so it must outlive the fallback decision below.
+        let sending = pin!(self.send(inner, check, command, pending, terms));
+
+        let _guard = match time::timeout_at(inner.clock.timer_at(deadline.reply_by), sending).await
+        {
+            Ok(Some(CallEnd::Ended(handback))) => {
+                let call = handback.take();
+                let is_shed =
+                    call.result.as_ref().is_err_and(|it| it.kind == StoreFailure::Overload);
+                if let Some(shed) = check.batch.filter(|_| is_shed) {
+                    shed.lock().push(flow);
+                }
+                return ControlFlow::Continue(call);
+            }
+            // The call's own timeout has expired.
+            Ok(Some(CallEnd::TimedOut(guard))) => Some(guard),
+            // The check's deadline has passed first, as while the call is queued.
+            Err(_) => {
+                inner.metrics.store_failed(StoreFailure::Timeout);
+                None
+            }
+            // The call has panicked, and lost the pending check.
+            Ok(None) => {
+                error!("a check failed unexpectedly; falling back to on_store_failure");
+                let error = StoreError::new(StoreFailure::Broken, "a check broke".into());
+                return limiter.plan_again(check, key_ttl).map_continue(|it| inner.fail(it, error));
+            }
+        };
+        ControlFlow::Break(limiter.decide_early(check, &race, key_ttl))
+    }
+
+    /// Sends a command alone, or with other checks of the same records. Returns `None` if the call panics.
+    async fn send(
+        &self,
+        inner: &Arc<LimiterInner>,
+        check: &IncomingCheck<'_>,
+        command: StoreCommand,
+        pending: PendingCheck,
+        terms: CallTerms,
+    ) -> Option<CallEnd> {
+        let coalesces = check.purpose == Purpose::Charge
+            && inner.store.is_single_shard(&command)
+            && can_coalesce(&command);
+        let role = if coalesces {
+            coalesce::join(inner, self.policies, command, pending, terms)
+        } else {
+            CoalesceRole::Alone(command, pending)
+        };
+
+        match role {
+            CoalesceRole::Follower(response) => response.await.ok(),
+            CoalesceRole::Leader(slot, command, pending) => {
+                Uncancellable::new(slot.run_one(command, pending, terms)).await
+            }
+            CoalesceRole::Alone(command, pending) => {
+                Uncancellable::new(Arc::clone(inner).send_alone(
+                    check.op(),
+                    command,
+                    pending,
+                    terms,
+                ))
+                .await
+            }
+        }
+    }
+}
+
+impl Limiter {
+    /// Applies `on_store_failure` while the call is still in flight.
+    fn decide_early(
+        &self,
+        check: &IncomingCheck<'_>,
+        race: &TimeoutRace,
+        key_ttl: Option<Micros>,
+    ) -> Result<Outcome, CheckError> {
+        let inner = &self.0;
+        match self.plan_again(check, key_ttl) {
+            ControlFlow::Continue(pending) => {
+                let decision = inner.engine.decide_early(inner.clock.now(), &pending, race);
+                let decision = decision.expect("nothing completes a check while its client waits");
+                inner.wake_tasks();
+                Ok(Outcome { decision, store_error: Some(StoreFailure::Timeout.into()) })
+            }
+            // The policies have changed meanwhile, or the node has a decision for this request by now.
+            ControlFlow::Break(result) => {
+                race.claim(result.as_ref().is_ok_and(|outcome| outcome.decision.allowed));
+                result
+            }
+        }
+    }
+
+    /// Plans a second pending check for the fallback decision, because the store call owns the first, and must complete
+    /// it exactly once. `key_ttl` is the lifetime with which that has sent its idempotency key.
+    fn plan_again(
+        &self,
+        check: &IncomingCheck<'_>,
+        key_ttl: Option<Micros>,
+    ) -> ControlFlow<Result<Outcome, CheckError>, PendingCheck> {
+        let IncomingCheck { subjects, purpose, options, .. } = *check;
+        let (secret, now) = (self.secret(), self.0.clock.now());
+        let limits = match CheckLimits::find(&self.policies(), &secret, subjects, options) {
+            Ok(limits) => limits,
+            Err(error) => return ControlFlow::Break(Err(error.into())),
+        };
+
+        let plan = self.0.engine.plan(limits, &secret, now, subjects, purpose, options);
+        let CheckPlan::Send(mut command, mut pending) = plan else {
+            return ControlFlow::Break(without_call(plan));
+        };
+        if let Some(ttl) = key_ttl {
+            pending.shorten_key(&mut command, ttl);
+        }
+        ControlFlow::Continue(pending)
+    }
+}
+
+impl LimiterInner {
+    /// Sends one check's command.
+    pub(super) async fn send_alone(
+        self: Arc<Self>,
+        op: &'static str,
+        command: StoreCommand,
+        mut pending: PendingCheck,
+        terms: CallTerms,
+    ) -> CallEnd {
+        loop {
+            let (status, at) = self.call(op, &command, terms).await;
+            let result = match status {
+                CallStatus::Finished(result) => result,
+                CallStatus::TimedOut(reply) => {
+                    let complete = |inner: &Self, result| inner.complete_late(pending, result);
+                    return CallEnd::TimedOut(self.on_late_reply(reply, complete));
+                }
+            };
+
+            // A check with an idempotency key may be sent again.
+            let is_reply_lost = result.as_ref().is_err_and(|error| !error.kind.was_not_applied());
+            if !(is_reply_lost && pending.try_resend()) {
+                return CallEnd::Ended(Handback::new(self, EndedCall { pending, result, at }));
+            }
+        }
+    }
+}
