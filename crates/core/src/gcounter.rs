@@ -87,7 +87,9 @@ impl EpochTag {
     }
 }
 
-/// One region's usage of a key, or its transfers to one recipient, in one epoch and one window.
+/// One region's usage of a key, in one epoch and one window.
+///
+/// Transfers, credits, resets and bans are packed into the same fields. [`decode`](Self::decode) an entry to read them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Entry {
     /// The region. A store and its nodes refer to their region as [`RegionNumber::LOCAL`].

@@ -252,3 +252,17 @@ fn a_share_is_found_in_a_few_calls() {
         assert!(calls <= 12, "{calls} calls for a share of {share}");
     }
 }
+
+#[test]
+fn a_reset_is_no_demand() {
+    // This region alone had the previous window's demand, so its share is everything.
+    let mut table = RecordTable::new(10, StoreEpoch(1));
+    let before = Operation { window_id: WindowId(4), denied: 90, ..charge(0, 0, 60) };
+    let entries = vec![EntryKind::Reset { generation: 90 }.encode(WindowId(4))];
+    for operation in [before.clone().merging(Merge { entries, ..Merge::default() }), before] {
+        table.apply(&StoreCommand::new(vec![operation]), NOW).expect("room");
+    }
+    let sprayed = Operation { quota: 60, shares_last: LENGTH, ..charge(0, 1, 60) };
+    let (replies, _) = ask(&mut table, &vec![StoreCommand::new(vec![sprayed]); 60], false);
+    assert!(reported(&replies).iter().all(|(admitted, _)| *admitted));
+}

@@ -33,7 +33,8 @@ impl Record {
             return None;
         }
         let [current, previous] = self.local_entries();
-        let before = || self.entries.of(previous.window_id).chain([&previous]);
+        let of_regions = self.entries.of(previous.window_id).filter(|entry| entry.has_region());
+        let before = || of_regions.clone().chain([&previous]);
         // Use floats to match the Lua script. They are exact below 2^53.
         let demand = |entry: &Entry| entry.counts.net() as f64 + entry.denied as f64;
         let all: f64 = before().map(demand).sum();

@@ -1,5 +1,7 @@
-//! The kinds of entries that a record keeps in its [G-counter](crate::gcounter): usage, transfers, credits, reset
-//! markers and ban tombstones. They all merge by the same rule, so they all replicate the same way.
+//! The kinds of entries that a record keeps in its [G-counter](crate::gcounter).
+//!
+//! All kinds are packed into the fields of an [`Entry`], so that they merge by one rule and replicate one way. Stores and
+//! frames hold that packed form. [`EntryKind::encode`] and [`Entry::decode`] are the only Rust code that knows it.
 
 use core::ops::Range;
 
@@ -15,24 +17,102 @@ const LARGE_RECORD_ENTRIES: usize = 128;
 /// Redis takes about as long for this many entries as for a whole ordinary record.
 const ENTRIES_PER_LOAD_UNIT: usize = 16;
 
-/// A reset's record of the bans that it has lifted.
-pub(crate) struct BanTombstone {
-    /// Bans that end in this range are lifted.
-    pub(crate) ends: Range<ClusterTime>,
+/// The tag of a ban's marker. As the start of lifted bans, it would be in 1970.
+const BAN_TAG: EpochTag = EpochTag(1);
+
+/// The meaning of an [`Entry`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum EntryKind {
+    /// A region's usage in one epoch of its store.
+    Usage {
+        /// The region that admitted it.
+        region: RegionNumber,
+        /// The epoch of that region's store.
+        epoch: EpochTag,
+        /// The units charged and refunded.
+        counts: Counts,
+        /// As in [`Entry::denied`].
+        denied: u64,
+        /// As in [`Entry::at`].
+        at: ClusterTime,
+    },
+    /// The total of a `strict` quota that one region has given to another, in one epoch of its store.
+    Transfer {
+        /// The giver.
+        from: RegionNumber,
+        /// The epoch of the giver's store.
+        epoch: EpochTag,
+        /// The recipient.
+        to: RegionNumber,
+        /// The total.
+        units: u64,
+    },
+    /// Tokens that a region has returned to a bucket, from reservations whose own windows had expired.
+    LateRefund {
+        /// The region that returned them.
+        region: RegionNumber,
+        /// The total, which adds nothing to the window's usage.
+        units: u64,
+    },
+    /// Units granted on top of a fixed window's quota.
+    Credit {
+        /// Credits with the same number count once.
+        number: u32,
+        /// The units granted.
+        units: u64,
+    },
+    /// The resets of a window, tracked only for limits with `notify`.
+    Reset {
+        /// How many there have been. Concurrent resets count once.
+        generation: u64,
+    },
+    /// A placeholder for a ban, since caches and outboxes only accept records that have an entry.
+    Ban,
+    /// A reset's record of the bans that it has lifted.
+    LiftedBans {
+        /// Bans that end in this range are lifted. Encoding rounds its start down to a second.
+        ends: Range<ClusterTime>,
+    },
 }
 
-impl BanTombstone {
-    /// Encodes the start, rounded down to Unix seconds, as the tag, and the length in microseconds as the units.
-    pub(crate) fn to_entry(&self, window_id: WindowId) -> Entry {
-        let seconds = self.ends.start.0 / 1_000_000;
-        let length = self.ends.end.since(ClusterTime(seconds * 1_000_000));
-        Entry::of_no_region(EpochTag(seconds as u32), window_id, length.0)
-    }
+/// The kind of record that an entry is in. A credit and a ban look alike, so decoding needs it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RecordKind {
+    /// It may have credits.
+    Window,
+    /// It may have bans.
+    Bucket,
+}
 
-    /// Decodes a bucket's entry. Markers decode to a range in 1970, which lifts nothing.
-    pub(crate) fn from_entry(entry: &Entry) -> Option<Self> {
-        let from = ClusterTime(0) + Micros::from_secs(entry.epoch.0.into());
-        (!entry.has_region()).then(|| Self { ends: from..from + Micros(entry.counts.used) })
+impl EntryKind {
+    /// Packs it into an entry of a window.
+    #[inline]
+    pub fn encode(self, window_id: WindowId) -> Entry {
+        // Units that are refunded at once merge like any count, but add nothing to the usage.
+        let without_usage = |region, tag, units| {
+            Entry::new(region, tag, window_id, Counts { used: units, refunded: units })
+        };
+        let nobody = RegionNumber::NONE;
+        match self {
+            Self::Usage { region, epoch, counts, denied, at } => {
+                Entry { denied, at, ..Entry::new(region, epoch, window_id, counts) }
+            }
+            Self::Transfer { from, epoch, to, units } => {
+                Entry { recipient: to, given: units, ..without_usage(from, epoch, 0) }
+            }
+            Self::LateRefund { region, units } => without_usage(region, EpochTag::NONE, units),
+            Self::Credit { number, units } => without_usage(nobody, EpochTag(number), units),
+            Self::Reset { generation } => {
+                let denied = generation.min(MAX_COUNT);
+                Entry { denied, ..without_usage(nobody, EpochTag::NONE, 0) }
+            }
+            Self::Ban => without_usage(nobody, BAN_TAG, 1),
+            Self::LiftedBans { ends } => {
+                let seconds = ends.start.0 / 1_000_000;
+                let length = ends.end.since(ClusterTime(seconds * 1_000_000));
+                without_usage(nobody, EpochTag(seconds as u32), length.0)
+            }
+        }
     }
 }
 
@@ -58,7 +138,7 @@ impl Entry {
         }
     }
 
-    /// Creates an entry for the total that `from` has transferred to `to` in one epoch of its store.
+    /// Creates a [transfer](EntryKind::Transfer).
     pub fn transfer(
         from: RegionNumber,
         epoch: EpochTag,
@@ -66,7 +146,33 @@ impl Entry {
         window_id: WindowId,
         units: u64,
     ) -> Self {
-        Self { recipient: to, given: units, ..Self::new(from, epoch, window_id, Counts::default()) }
+        EntryKind::Transfer { from, epoch, to, units }.encode(window_id)
+    }
+
+    /// Unpacks what [`EntryKind::encode`] has packed.
+    #[inline]
+    pub fn decode(&self, record: RecordKind) -> EntryKind {
+        let Self { region, epoch, recipient, counts, denied, at, given, .. } = *self;
+        if self.is_transfer() {
+            return EntryKind::Transfer { from: region, epoch, to: recipient, units: given };
+        }
+        if self.has_region() {
+            // No store counts usage without an epoch.
+            return if epoch == EpochTag::NONE && counts.refunded > 0 {
+                EntryKind::LateRefund { region, units: counts.refunded }
+            } else {
+                EntryKind::Usage { region, epoch, counts, denied, at }
+            };
+        }
+        match record {
+            _ if counts.used == 0 => EntryKind::Reset { generation: denied },
+            RecordKind::Window => EntryKind::Credit { number: epoch.0, units: counts.used },
+            RecordKind::Bucket if epoch == BAN_TAG => EntryKind::Ban,
+            RecordKind::Bucket => {
+                let start = ClusterTime(0) + Micros::from_secs(epoch.0.into());
+                EntryKind::LiftedBans { ends: start..start + Micros(counts.used) }
+            }
+        }
     }
 
     /// Whether it records a transfer rather than usage or a credit.
@@ -79,37 +185,9 @@ impl Entry {
         self.is_local() && self.epoch == epoch && !self.is_transfer()
     }
 
-    /// Whether it records a region's refunds to a bucket for expired windows, rather than usage.
+    /// Whether it is a [late refund](EntryKind::LateRefund).
     pub fn is_late_refund(&self) -> bool {
-        self.epoch == EpochTag::NONE && self.has_region() && self.counts.refunded > 0
-    }
-
-    /// Creates an entry that belongs to [no region](RegionNumber::NONE). Entries with the same tag count once.
-    fn of_no_region(tag: EpochTag, window_id: WindowId, units: u64) -> Self {
-        Self::new(RegionNumber::NONE, tag, window_id, Counts { used: units, refunded: units })
-    }
-
-    /// Records a window's [reset generation](Entries::reset_generation), in a field that is neither usage nor credit.
-    pub(crate) fn reset_marker(window_id: WindowId, generation: u64) -> Self {
-        Self {
-            denied: generation.min(MAX_COUNT),
-            ..Self::of_no_region(EpochTag::NONE, window_id, 0)
-        }
-    }
-
-    /// Creates the entry of a fixed window's credit. Credits with the same number count once.
-    pub(crate) fn credit(number: u32, window_id: WindowId, units: u64) -> Self {
-        Self::of_no_region(EpochTag(number), window_id, units)
-    }
-
-    /// The number and the units of a [credit](Entries::credits).
-    pub const fn as_credit(&self) -> (u32, u64) {
-        (self.epoch.0, self.counts.used)
-    }
-
-    /// Creates a placeholder for a ban, since caches and outboxes only accept records that have an entry.
-    pub(crate) fn ban_marker(window_id: WindowId) -> Self {
-        Self::of_no_region(EpochTag(1), window_id, 1)
+        matches!(self.decode(RecordKind::Bucket), EntryKind::LateRefund { .. })
     }
 
     /// Whether the entry belongs to a region.
@@ -138,34 +216,56 @@ impl Entry {
 }
 
 impl Entries {
-    /// The entries of a fixed window's credits.
-    pub fn credits(&self, window_id: WindowId) -> impl Iterator<Item = &Entry> {
-        self.of(window_id).filter(|entry| !entry.has_region() && entry.counts.used > 0)
+    /// The number and the units of each of a fixed window's credits.
+    pub fn credits(&self, window_id: WindowId) -> impl Iterator<Item = (u32, u64)> {
+        self.of(window_id).filter_map(|entry| match entry.decode(RecordKind::Window) {
+            EntryKind::Credit { number, units } => Some((number, units)),
+            _ => None,
+        })
     }
 
     /// The sum of a fixed window's credits, at most [`MAX_COUNT`].
     pub fn credit(&self, window_id: WindowId) -> u64 {
-        self.credits(window_id).fold(0, |sum, entry| (sum + entry.counts.used).min(MAX_COUNT))
+        self.credits(window_id).fold(0, |sum, (_, units)| (sum + units).min(MAX_COUNT))
     }
 
-    /// Adds tokens that the local region returned to a bucket during `window_id`, from reservations whose own windows
-    /// had expired. They are kept in an entry without an epoch, which adds nothing to the window's total.
+    /// The ranges in which the bans of a bucket end that resets have lifted, each with its window.
+    pub(crate) fn lifted_bans(&self) -> impl Iterator<Item = (WindowId, Range<ClusterTime>)> {
+        self.all().iter().filter_map(|entry| match entry.decode(RecordKind::Bucket) {
+            EntryKind::LiftedBans { ends } => Some((entry.window_id, ends)),
+            _ => None,
+        })
+    }
+
+    /// Adds to the local region's [late refunds](EntryKind::LateRefund) during `window_id`.
     pub(super) fn add_late_refund(&mut self, window_id: WindowId, units: u64) {
-        let entry = Entry::new(RegionNumber::LOCAL, EpochTag::NONE, window_id, Counts::default());
-        let known = self.find(&entry).map_or(0, |known| known.counts.refunded);
-        let total = (known + units).min(MAX_COUNT);
-        self.merge(Entry { counts: Counts { used: total, refunded: total }, ..entry });
+        let region = RegionNumber::LOCAL;
+        let known = self.late_refunds_by_region(window_id).find(|(of, _)| *of == region);
+        let units = (known.map_or(0, |(_, units)| units) + units).min(MAX_COUNT);
+        self.merge(EntryKind::LateRefund { region, units }.encode(window_id));
     }
 
-    /// The sum of all regions' [late refunds](Self::add_late_refund) in a window, at most [`MAX_COUNT`].
+    /// The sum of all regions' late refunds in a window, at most [`MAX_COUNT`].
     pub(super) fn late_refunds(&self, window_id: WindowId) -> u64 {
-        let entries = self.of(window_id).filter(|entry| entry.is_late_refund());
-        entries.fold(0, |sum, entry| (sum + entry.counts.refunded).min(MAX_COUNT))
+        self.late_refunds_by_region(window_id)
+            .fold(0, |sum, (_, units)| (sum + units).min(MAX_COUNT))
     }
 
-    /// Returns the number of resets in a window, tracked only for limits with `notify`. Concurrent resets count once.
+    fn late_refunds_by_region(
+        &self,
+        window_id: WindowId,
+    ) -> impl Iterator<Item = (RegionNumber, u64)> {
+        self.of(window_id).filter_map(|entry| match entry.decode(RecordKind::Bucket) {
+            EntryKind::LateRefund { region, units } => Some((region, units)),
+            _ => None,
+        })
+    }
+
+    /// The [generation](EntryKind::Reset) of a window's resets.
     pub fn reset_generation(&self, window_id: WindowId) -> u64 {
-        self.find(&Entry::reset_marker(window_id, 0)).map_or(0, |marker| marker.denied)
+        // A credit with the number 0 has the same name, and would hide it from `decode`.
+        let marker = self.find(&EntryKind::Reset { generation: 0 }.encode(window_id));
+        marker.map_or(0, |marker| marker.denied)
     }
 
     /// Returns one region's net usage in a window, over all epochs.
@@ -204,5 +304,55 @@ impl Entries {
     pub(crate) fn memory_bytes(&self) -> usize {
         // Use the length rather than the capacity, so that a clone has the same size.
         size_of_val(self.all())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn every_kind_is_decoded_as_it_was_encoded(
+            units in 1..=MAX_COUNT,
+            number in 1..=u32::MAX,
+            seconds in 1_600_000_000..4_000_000_000_u64,
+        ) {
+            let (region, epoch, to) = (RegionNumber(7), EpochTag(number), RegionNumber(8));
+            let counts = Counts { used: units, refunded: units / 2 };
+            let start = ClusterTime(seconds * 1_000_000);
+            let common = [
+                EntryKind::Usage { region, epoch, counts, denied: units, at: start },
+                EntryKind::Transfer { from: region, epoch, to, units },
+                EntryKind::LateRefund { region, units },
+                EntryKind::Reset { generation: units },
+            ];
+            let of_windows = [EntryKind::Credit { number, units }];
+            let of_buckets = [EntryKind::Ban, EntryKind::LiftedBans { ends: start..start + Micros(units) }];
+
+            for (record, own) in [(RecordKind::Window, &of_windows[..]), (RecordKind::Bucket, &of_buckets)] {
+                for kind in common.iter().chain(own) {
+                    let entry = kind.clone().encode(WindowId(3));
+                    prop_assert!(entry.is_sound());
+                    prop_assert_eq!(&entry.decode(record), kind);
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn the_packed_form_is_that_of_stored_records() {
+        let fields = |kind: EntryKind| {
+            let Entry { region, epoch, counts, denied, .. } = kind.encode(WindowId(3));
+            assert_eq!((region, counts.net()), (RegionNumber::NONE, 0));
+            (epoch.0, counts.used, denied)
+        };
+        assert_eq!(fields(EntryKind::Credit { number: 9, units: 50 }), (9, 50, 0));
+        assert_eq!(fields(EntryKind::Reset { generation: 2 }), (0, 0, 2));
+        assert_eq!(fields(EntryKind::Ban), (1, 1, 0));
+        let ends = ClusterTime(7_500_000)..ClusterTime(9_000_000);
+        assert_eq!(fields(EntryKind::LiftedBans { ends }), (7, 2_000_000, 0));
     }
 }

@@ -7,8 +7,8 @@ use alloc::{boxed::Box, vec::Vec};
 use core::cmp::Ordering;
 
 use super::{
-    BanTombstone, Entry, EpochTag, MAX_COUNT, Operation, OperationReply, Record, Records,
-    StoreCommand, StoreReply, TableFull,
+    Entry, EpochTag, MAX_COUNT, Operation, OperationReply, Record, Records, StoreCommand,
+    StoreReply, TableFull,
 };
 use crate::{
     algorithm::{Level, LimitStatus, Rule},
@@ -149,8 +149,7 @@ impl Record {
         let window_start = ClusterTime(window_id.0.saturating_mul(window.length.0));
         let end = window_start + drained.since(window.starts);
 
-        let mut tombstones = self.entries.all().iter().filter_map(BanTombstone::from_entry);
-        if tombstones.any(|tombstone| tombstone.ends.contains(&end)) {
+        if self.entries.lifted_bans().any(|(_, ends)| ends.contains(&end)) {
             self.reading(rule, now).clear();
         }
     }

@@ -23,7 +23,7 @@ pub use crate::{
 pub use coalesce::{CoalescedCommands, can_coalesce};
 pub use command::{LimitKind, OpKind, Operation, Shortfall, StoreCommand};
 pub use cost::MAX_CALL_COST;
-pub(crate) use entry::BanTombstone;
+pub use entry::{EntryKind, RecordKind};
 pub use escrow::{Access, AllocationState};
 pub use hold::{Hold, HoldStatus, HoldTerms, Holds, LAPSED_RETENTION, MAX_ENDED_HOLDS, OnExpiry};
 pub use idempotency::{Idempotency, IdempotencyRecord, Progress, ProgressChange, SavedOutcome};

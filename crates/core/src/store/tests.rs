@@ -330,7 +330,7 @@ fn a_full_window_still_accepts_local_entries_and_credits() {
     assert!(entries.is_full(window_id) && !entries.is_full(window_id.next()));
 
     entries.merge(usage(RegionNumber::LOCAL, 1));
-    entries.merge(Entry::credit(1, window_id, 500));
+    entries.merge(EntryKind::Credit { number: 1, units: 500 }.encode(window_id));
     assert_eq!(entries.net(window_id), MAX_ENTRIES as u64 + 1);
     assert_eq!(entries.credit(window_id), 500);
     assert_eq!(entries.all().iter().copied().collect::<Entries>(), entries);

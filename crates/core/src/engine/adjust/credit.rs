@@ -13,7 +13,7 @@ use crate::{
     ids::LimitId,
     node_tables::{Change, Extent, Observation, RecordWindow, ReplySource},
     policy::{Algorithm, MAX_QUOTA},
-    store::{Entries, Entry, StoreCommand, StoreReply},
+    store::{Entries, EntryKind, StoreCommand, StoreReply},
     time::{ClusterTime, Micros, MonoTime},
 };
 
@@ -77,7 +77,6 @@ pub enum CreditError {
 
 /// The next step in granting a credit.
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "credits are rare")]
 pub enum CreditStep {
     /// Send the command to the store, then call [`Credits::handle`].
     Send(StoreCommand, PendingCredit),
@@ -90,7 +89,8 @@ pub enum CreditStep {
 #[must_use = "a credit is replicated only if this is passed to `Credits::handle`"]
 pub struct PendingCredit {
     record: RecordWindow,
-    entry: Entry,
+    number: u32,
+    units: u64,
     /// The quota without credits.
     quota: u64,
     until: ClusterTime,
@@ -121,16 +121,26 @@ impl<G: GuardFamily> Credits<'_, G> {
             }));
         };
         let window_id = plan.window().id_at(self.engine.node.cluster_time(now));
-        let entry = Entry::credit(credit.number, window_id, credit.amount.min(MAX_QUOTA));
+        let (number, units) = (credit.number, credit.amount.min(MAX_QUOTA));
         let record = RecordWindow { key: plan.key, spec, window_id };
         let until = plan.window().end(window_id);
         let quota = plan.limit().quota;
-        self.send(PendingCredit { record, entry, quota, until, sent_at: now, is_read: false })
+        self.send(PendingCredit {
+            record,
+            number,
+            units,
+            quota,
+            until,
+            sent_at: now,
+            is_read: false,
+        })
     }
 
     fn send(&self, pending: PendingCredit) -> CreditStep {
         let RecordWindow { key, spec, window_id } = pending.record;
-        let entries: Entries = pending.is_read.then_some(pending.entry).into_iter().collect();
+        let entry =
+            EntryKind::Credit { number: pending.number, units: pending.units }.encode(window_id);
+        let entries: Entries = pending.is_read.then_some(entry).into_iter().collect();
         let change = Change::copy(key.caller, spec, window_id, &entries);
         let merge =
             self.engine.records.merge_operation(&change, false, Micros::ZERO, pending.sent_at);
@@ -144,7 +154,7 @@ impl<G: GuardFamily> Credits<'_, G> {
         pending: PendingCredit,
         result: &StoreResult,
     ) -> CreditStep {
-        let PendingCredit { record, entry, quota, until, sent_at, is_read } = pending;
+        let PendingCredit { record, number, units, quota, until, sent_at, is_read } = pending;
         let Ok(StoreReply::Done { operations, epoch, .. }) = result else {
             return CreditStep::Done(Err(CreditError::NoReply));
         };
@@ -155,8 +165,8 @@ impl<G: GuardFamily> Credits<'_, G> {
             .restore
             .handle_epoch(self.engine.node.store_shard_of(record.key.caller), *epoch);
         let credits = || reply.entries.credits(record.window_id);
-        match credits().find(|known| known.name() == entry.name()) {
-            Some(known) if known.counts != entry.counts => {
+        match credits().find(|(known, _)| *known == number) {
+            Some((_, known)) if known != units => {
                 return CreditStep::Done(Err(CreditError::IdempotencyMismatch));
             }
             // A repeated credit is sent to other regions again, since its first reply may have been lost.

@@ -16,8 +16,7 @@ use crate::{
     ids::{CallerHasher, RegionNumber, RequestId, Secret},
     node_tables::entries_of,
     store::{
-        Counts, Entry, Idempotency, OperationReply, Progress, ProgressChange, StoreCommand,
-        StoreReply,
+        Counts, Idempotency, OperationReply, Progress, ProgressChange, StoreCommand, StoreReply,
     },
     time::{Micros, MonoTime, WindowId},
 };
@@ -154,7 +153,7 @@ impl<G: GuardFamily> Engine<G> {
 
         let record = plan.strict.allocation.and_then(|_| self.node.record_of(plan));
         let has_debt = record.is_some_and(|record| self.transfers.has_debt(now, record, reply));
-        let credits = entries.credits(plan.window_id).map(Entry::as_credit).collect();
+        let credits = entries.credits(plan.window_id).collect();
         WindowUsage { regions, credits, has_debt }
     }
 }

@@ -18,7 +18,7 @@ use crate::{
     node_tables::{CallTime, Change, Extent, Observation, RecordWindow, ReplySource},
     policy::{Algorithm, Limit, LimitSpec, PolicySet, Scope},
     store::{
-        BanTombstone, Counts, Entries, Entry, OpKind, Operation, OperationReply, StoreCommand,
+        Counts, Entries, Entry, EntryKind, OpKind, Operation, OperationReply, StoreCommand,
         StoreReply,
     },
     time::{Anchor, ClusterTime, Micros, MonoTime, Window, WindowId},
@@ -146,14 +146,14 @@ impl Target {
         }
         if self.has_events {
             let generation = reply.entries.reset_generation(self.window_id) + 1;
-            entries.merge(Entry::reset_marker(self.window_id, generation));
+            entries.merge(EntryKind::Reset { generation }.encode(self.window_id));
         }
         if let Some(length) = self.ban_length
             && let Some(ban) = reply.status.filter(|status| status.used > 0)
         {
             let earliest = now + ban.reset - BAN_MARGIN;
             let latest = now + ban.reset.max(length) + BAN_MARGIN;
-            entries.merge(BanTombstone { ends: earliest..latest }.to_entry(self.window_id));
+            entries.merge(EntryKind::LiftedBans { ends: earliest..latest }.encode(self.window_id));
         }
 
         (!entries.is_empty()).then(|| Change::copy(self.key.caller, spec, self.window_id, &entries))

@@ -5,7 +5,7 @@ use crate::{
     engine::{NodeState, StoreSync},
     guard::GuardFamily,
     node_tables::{Change, TableShard},
-    store::{Entry, OperationReply},
+    store::{EntryKind, OperationReply},
     time::{ClusterTime, Micros, Window},
 };
 
@@ -49,7 +49,7 @@ pub(crate) fn begin<G: GuardFamily>(
             && limits.iter().zip(replies).any(has_exceeded);
         let Some(spec) = node.spec_of(plan).filter(|_| is_due) else { continue };
         let Some(ttl) = plan.limit().ban.map(Window::nominal_length) else { continue };
-        let mark = [Entry::ban_marker(plan.window_id)].into_iter().collect();
+        let mark = [EntryKind::Ban.encode(plan.window_id)].into_iter().collect();
         let change = Change::copy(plan.key.caller, spec, plan.window_id, &mark);
         records.queue_for_all(Change { empty_at: now + ttl, ..change });
         limits[at].set_banned(ttl);

@@ -9,7 +9,7 @@ use crate::{
     ids::Key,
     node_tables::{Change, QuietRule, RecordWindow},
     policy::{LimitSpec, PolicySet},
-    store::{BanTombstone, Entries, Entry, OnExpiry, Record, RecordPage},
+    store::{Entries, EntryKind, OnExpiry, Record, RecordPage},
     time::{ClusterTime, Micros, MonoTime, StoreTime},
 };
 
@@ -81,9 +81,9 @@ impl<G: GuardFamily> StoreSync<G> {
     fn renew_tombstones(&self, key: Key, spec: LimitSpec, entries: &Entries, now: ClusterTime) {
         let window_id = spec.window.id_at(now);
         let renewed: Entries = entries
-            .of(window_id.previous())
-            .filter(|entry| BanTombstone::from_entry(entry).is_some_and(|ban| ban.ends.end > now))
-            .map(|entry| Entry { window_id, ..*entry })
+            .lifted_bans()
+            .filter(|(of, ends)| *of == window_id.previous() && ends.end > now)
+            .map(|(_, ends)| EntryKind::LiftedBans { ends }.encode(window_id))
             .filter(|entry| entries.find(entry).is_none())
             .collect();
         if !renewed.is_empty() {

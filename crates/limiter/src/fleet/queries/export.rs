@@ -20,7 +20,7 @@ use tidegate_core::{
     check::MatchedLimit,
     ids::{Caller, CallerHasher, LimitId, RegionName, RegionNumber, Secret},
     policy::{Algorithm, BilledCount, Limit, Policy, PolicySet, Scope},
-    store::{Counts, Entry, MAX_ENDED_HOLDS, MAX_HOLDS, Record},
+    store::{Counts, EntryKind, MAX_ENDED_HOLDS, MAX_HOLDS, Record, RecordKind},
     time::{CalendarUnit, ClusterTime, Micros, Window, WindowId},
 };
 use tidegate_store::directory::CallerSlice;
@@ -239,15 +239,16 @@ impl SliceEntry {
     ) -> Self {
         let entries =
             record.local_entries().into_iter().chain(record.entries.all().iter().copied());
-        let counts = entries
-            .filter(|entry| entry.window_id == window_id && entry.counts.used > 0)
-            .filter(|entry| entry.has_region() && !entry.is_late_refund())
-            .map(|entry| SliceCount {
-                region: if entry.is_local() { local.0 } else { entry.region.0 },
-                epoch: entry.epoch.0,
-                used: entry.counts.used,
-                refunded: entry.counts.refunded,
-            });
+        let in_window = entries.filter(|entry| entry.window_id == window_id);
+        let counts = in_window.filter_map(|entry| match entry.decode(RecordKind::Window) {
+            EntryKind::Usage { region, epoch, counts, .. } if counts.used > 0 => Some(SliceCount {
+                region: if entry.is_local() { local.0 } else { region.0 },
+                epoch: epoch.0,
+                used: counts.used,
+                refunded: counts.refunded,
+            }),
+            _ => None,
+        });
 
         let holds = record.holds.iter().flat_map(|holds| holds.all());
         let open = holds.filter(|hold| hold.window_id == window_id && !hold.has_lapsed());
@@ -255,7 +256,7 @@ impl SliceEntry {
             caller: *caller,
             is_unlimited,
             counts: counts.collect(),
-            credits: record.entries.credits(window_id).map(Entry::as_credit).collect(),
+            credits: record.entries.credits(window_id).collect(),
             reserved: open.map(|hold| hold.amount).reduce(u64::saturating_add),
         }
     }

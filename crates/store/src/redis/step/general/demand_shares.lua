@@ -10,7 +10,7 @@ local function share_wait(record, operation, used)
   local all, own, denied, local_usage = 0, 0, record.previous_denied, record.used - record.refunded
   for _, entry in ipairs(record.entries) do
     local is_local = entry[REGION] == LOCAL_REGION
-    if entry[WINDOW_ID] == record.window_id - 1 then
+    if entry[WINDOW_ID] == record.window_id - 1 and entry[REGION] ~= NO_REGION then
       local demand = net_of(entry) + (entry[DENIED] or 0)
       all, own, denied = all + demand, is_local and own + demand or own, denied + (entry[DENIED] or 0)
     elseif entry[WINDOW_ID] == record.window_id and is_local then
