@@ -4,6 +4,13 @@
 -- Annotations are stored and purged like values. Each has a kind, an expiry in seconds, and a payload.
 -- A ranking is a sorted set with negated scores, so that the highest comes first.
 -- The queue is a sorted set of events, scored by due time.
+--#include clock.lua
+--#include claim.lua
+local max, floor, ceil = math.max, math.floor, math.ceil
+--#include value.lua
+--#include part.lua
+--#include step/parts.lua
+
 local ANNOTATION_HEAD, ANNOTATION_START = '>BI4', 6
 local now_ms, operations = floor(now / 1000), {}
 

@@ -20,7 +20,8 @@ use super::{
     protocol::{OPERATION_BYTES, level_numbers, limit_kind_of, pack_limit_kind},
     record::compact_entry,
     scripts::{
-        COUNT, MAX_COMPACT_COUNT, MAX_COMPACT_NUMBER, MAX_COMPACT_WINDOW_ID, OUTCOME_VERSION,
+        COUNT, FLAG_DEMAND_CAP, FLAG_ENFORCE, MAX_COMPACT_COUNT, MAX_COMPACT_NUMBER,
+        MAX_COMPACT_WINDOW_ID, OUTCOME_VERSION,
     },
     value::{self, ValueId},
 };
@@ -140,7 +141,8 @@ pub(super) fn pack_terms(
     let OpKind::Charge { cost, .. } = charge.op_kind else {
         unreachable!("only charges have terms")
     };
-    let flags = u64::from(charge.enforce) + 2 * u64::from(charge.shares_last > Micros::ZERO);
+    let flags = FLAG_ENFORCE * u64::from(charge.enforce)
+        + FLAG_DEMAND_CAP * u64::from(charge.shares_last > Micros::ZERO);
 
     let stamp = epoch.and_then(|epoch| value::stamp(charge, epoch));
     stream.bytes(stamp.as_ref().map_or(&[], |stamp| stamp));

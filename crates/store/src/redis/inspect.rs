@@ -244,11 +244,12 @@ fn lacks(permissions: &[String]) -> StoreError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::redis::scripts::{STEP_SCRIPT, UPKEEP_SCRIPT};
+    use crate::redis::scripts::{STEP_SCRIPT, UPKEEP_SCRIPT, assemble};
 
     #[test]
     fn inspection_covers_all_script_commands() {
-        let calls = [STEP_SCRIPT, UPKEEP_SCRIPT].map(|script| script.split("call('").skip(1));
+        let scripts = [STEP_SCRIPT, UPKEEP_SCRIPT].map(assemble);
+        let calls = scripts.each_ref().map(|script| script.split("call('").skip(1));
         let mut called: Vec<_> =
             calls.into_iter().flatten().filter_map(|call| call.split('\'').next()).collect();
         called.sort_unstable();

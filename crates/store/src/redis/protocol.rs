@@ -91,7 +91,8 @@ fn pack_head(list: &mut Packer, index: u64, op_kind: u64, operation: &Operation,
 
 /// Packs `enforce` and `accepts_lapsed` into one number, since the script pays for every value that it decodes.
 fn flags(operation: &Operation) -> u64 {
-    u64::from(operation.enforce) + 2 * u64::from(operation.accepts_lapsed)
+    FLAG_ENFORCE * u64::from(operation.enforce)
+        + FLAG_ACCEPTS_LAPSED * u64::from(operation.accepts_lapsed)
 }
 
 fn pack_operation(list: &mut Packer, index: u64, operation: &Operation) {

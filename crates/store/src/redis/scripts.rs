@@ -8,13 +8,12 @@ use tidegate_core::{
 
 use super::script::{LuaScript, StaticScript};
 
-pub(super) static STEP: StaticScript =
-    StaticScript::new(|| LuaScript::new(with_numbers(STEP_SCRIPT)));
+pub(super) static STEP: StaticScript = StaticScript::new(|| LuaScript::new(assemble(STEP_SCRIPT)));
 pub(super) static UPKEEP: StaticScript =
-    StaticScript::new(|| LuaScript::new(with_numbers(UPKEEP_SCRIPT)));
+    StaticScript::new(|| LuaScript::new(assemble(UPKEEP_SCRIPT)));
 
 pub(super) static DIRECTORY: StaticScript =
-    StaticScript::new(|| LuaScript::new(with_numbers(DIRECTORY_SCRIPT)));
+    StaticScript::new(|| LuaScript::new(assemble(DIRECTORY_SCRIPT)));
 
 /// The cost of reading a page of records or annotations, in plain charges.
 pub(super) const PAGE_COST: u32 = 128;
@@ -25,76 +24,69 @@ pub(super) const fn script_cost(keys: &[Vec<u8>]) -> u32 {
 }
 
 /// The script that applies commands: a Lua port of the core's `step`.
-pub(super) const STEP_SCRIPT: &str = concat!(
-    include_str!("clock.lua"),
-    include_str!("step/arguments.lua"),
-    include_str!("marker.lua"),
-    include_str!("step/epoch.lua"),
-    include_str!("value.lua"),
-    include_str!("part.lua"),
-    include_str!("step/parts.lua"),
-    include_str!("step/values.lua"),
-    include_str!("step/write_value.lua"),
-    include_str!("step/terms.lua"),
-    "local function make_charge_record()\n",
-    include_str!("step/extended.lua"),
-    include_str!("step/sliding_window.lua"),
-    include_str!("step/response.lua"),
-    include_str!("step/charge_record.lua"),
-    "end\n",
-    include_str!("step/charge_value.lua"),
-    "local function make_general()\n",
-    include_str!("step/sliding_window.lua"),
-    include_str!("step/general/bucket.lua"),
-    include_str!("pages.lua"),
-    include_str!("step/general/entries.lua"),
-    include_str!("step/general/records.lua"),
-    include_str!("step/general/lists.lua"),
-    include_str!("step/general/sliding_window.lua"),
-    include_str!("step/general/sliding_log.lua"),
-    include_str!("step/general/meters.lua"),
-    include_str!("step/general/counts.lua"),
-    include_str!("step/general/demand_shares.lua"),
-    include_str!("step/general/holds.lua"),
-    include_str!("step/general/merge.lua"),
-    include_str!("step/general/reservations.lua"),
-    include_str!("step/general/escrow.lua"),
-    include_str!("step/general/staged_writes.lua"),
-    include_str!("step/general/idempotency.lua"),
-    include_str!("step/general/operations.lua"),
-    include_str!("step/general/reports.lua"),
-    include_str!("step/general/step.lua"),
-    "end\n",
-    include_str!("step/any.lua"),
-    include_str!("step/charges.lua"),
-    include_str!("step/merges.lua"),
-    include_str!("step/call.lua"),
-);
-
+pub(super) const STEP_SCRIPT: &str = include_str!("step.lua");
 /// The script for markers, pages of records and memory.
-pub(super) const UPKEEP_SCRIPT: &str = concat!(
-    include_str!("clock.lua"),
-    include_str!("claim.lua"),
-    include_str!("value.lua"),
-    include_str!("part.lua"),
-    include_str!("pages.lua"),
-    include_str!("marker.lua"),
-    include_str!("upkeep.lua"),
-    include_str!("space.lua"),
-    include_str!("unreadable.lua"),
-    "return operations[ARGV[2]](unpack(ARGV, 3))\n",
-);
-
+pub(super) const UPKEEP_SCRIPT: &str = include_str!("upkeep.lua");
 /// The script for annotations, rankings and events.
-const DIRECTORY_SCRIPT: &str = concat!(
-    include_str!("clock.lua"),
-    include_str!("claim.lua"),
-    "local max, floor, ceil = math.max, math.floor, math.ceil\n",
-    include_str!("value.lua"),
-    include_str!("part.lua"),
-    include_str!("step/parts.lua"),
-    include_str!("directory.lua")
-);
+const DIRECTORY_SCRIPT: &str = include_str!("directory.lua");
+
+macro_rules! files {
+    ($($path:literal,)*) => { &[$(($path, include_str!($path))),*] };
+}
+
+/// The files that a script may include, by path.
+const FRAGMENTS: &[(&str, &str)] = files![
+    "claim.lua",
+    "clock.lua",
+    "marker.lua",
+    "pages.lua",
+    "part.lua",
+    "space.lua",
+    "step/any.lua",
+    "step/arguments.lua",
+    "step/charge_record.lua",
+    "step/charge_value.lua",
+    "step/charges.lua",
+    "step/epoch.lua",
+    "step/extended.lua",
+    "step/finish.lua",
+    "step/general/bucket.lua",
+    "step/general/counts.lua",
+    "step/general/demand_shares.lua",
+    "step/general/entries.lua",
+    "step/general/escrow.lua",
+    "step/general/holds.lua",
+    "step/general/idempotency.lua",
+    "step/general/lists.lua",
+    "step/general/merge.lua",
+    "step/general/meters.lua",
+    "step/general/operations.lua",
+    "step/general/records.lua",
+    "step/general/reports.lua",
+    "step/general/reservations.lua",
+    "step/general/sliding_log.lua",
+    "step/general/sliding_window.lua",
+    "step/general/staged_writes.lua",
+    "step/general/step.lua",
+    "step/merges.lua",
+    "step/parts.lua",
+    "step/response.lua",
+    "step/sliding_window.lua",
+    "step/terms.lua",
+    "step/values.lua",
+    "step/write_value.lua",
+    "unreadable.lua",
+    "value.lua",
+];
+
+/// Returns a script as Redis runs it, with each line `--#include PATH` replaced by that file. Redis has no `require`.
+pub(super) fn assemble(script: &str) -> String {
+    let expanded = script.split_inclusive('\n').map(|line| {
+        let Some(path) = line.trim().strip_prefix("--#include ") else { return line };
+        FRAGMENTS.iter().find(|(known, _)| *known == path).expect("it is listed in FRAGMENTS").1
+    });
+    with_numbers(&expanded.collect::<String>())
+}
 
 /// Replaces the names of [`NUMBERS`] by their values, unless they begin a string. As local variables, they would cost
 /// each call a quarter of its time: Lua allocates every outer variable that a function uses.
@@ -153,6 +145,14 @@ script_constants! {
     SHORTFALL_ALLOWED = 0;
     SHORTFALL_UNLESS_LOST = 1;
     SHORTFALL_FORBIDDEN = 2;
+
+    // The bits of a charge's flags, and of an operation's. The scripts test them by arithmetic, which is cheaper than
+    // a call of `bit.band`, and relies on there being two.
+    FLAG_ENFORCE = 1;
+    /// The high bit of a fast-path charge.
+    FLAG_DEMAND_CAP = 2;
+    /// The high bit of a general operation.
+    FLAG_ACCEPTS_LAPSED = 2;
 
     // Reply codes, in addition to 1 for admitted and 0 for denied.
     WRONG_WINDOW = 2;
@@ -287,7 +287,7 @@ mod tests {
             ("inspect.lua", include_str!("inspect.lua")),
         ];
         for (name, script) in scripts {
-            fs::write(directory.path().join(name), with_numbers(script)).unwrap();
+            fs::write(directory.path().join(name), assemble(script)).unwrap();
         }
 
         let output = Command::new("luacheck")

@@ -1,6 +1,12 @@
 -- Shard maintenance operations. ARGV[2] names the operation, and KEYS[1] is the shard's marker.
 -- They are scripts rather than plain commands because proxies route a script by its first key.
 -- See step/parts.lua for the hashes of values, and step/epoch.lua for the marker.
+--#include clock.lua
+--#include claim.lua
+--#include value.lua
+--#include part.lua
+--#include pages.lua
+--#include marker.lua
 local marker, operations = KEYS[1], {}
 
 -- Returns the claim in KEYS[2], the marker of another namespace: '' if that has no valid one, and nil if it is missing.
@@ -155,3 +161,8 @@ end
 function operations.remove(kept)
   return redis.call('DEL', unpack(KEYS, kept + 1))
 end
+
+--#include space.lua
+--#include unreadable.lua
+
+return operations[ARGV[2]](unpack(ARGV, 3))

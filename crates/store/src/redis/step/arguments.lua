@@ -1,5 +1,4 @@
--- Applies commands of many callers, each by itself: a Lua port of `step` in crates/core/src/store/step.rs.
--- A differential test compares the two. ../scripts.rs joins the files, and replaces shared constants by their values.
+-- The step script's arguments and reply.
 --
 -- KEYS     the marker, the list of hashes, the keys of the fast-path charges and merges in their order, the keys of the
 --          other commands, the list of expiries if any group is protected (parts.lua), and perhaps the clock
@@ -19,7 +18,7 @@
 -- All of these are values in MessagePack, which Redis and the node handle faster than one argument for each number.
 -- A window ID is the number of a window. Times are microseconds, and yes and no are 1 and 0. All numbers stay below 2^53,
 -- where Lua's doubles count exactly. A command reads everything before its first write, so that an error leaves nothing
--- half done. Lua creates all functions again in each call, so rare ones are made on demand.
+-- half done.
 local known_run_id, node, newest_epoch, completed_calls, expected_start, claim, may_claim, allowance, protected_groups,
   other_commands = cmsgpack.unpack(ARGV[1])
 -- Locals are cheaper to look up than globals.

@@ -85,7 +85,7 @@ local function charge_record(records, terms, is_denied, stamp, expiry, used, pre
   if extended then
     refunded, others, total_before = extended.refunded, extended.others, extended.total_before
     local was_short = extended.denied_before > 0 and total_before + extended.denied_before > terms[TERM_QUOTA]
-    if terms[TERM_FLAGS] >= 2 and was_short or needed > MAX_FAST_COUNT then fall_back() end
+    if terms[TERM_FLAGS] >= FLAG_DEMAND_CAP and was_short or needed > MAX_FAST_COUNT then fall_back() end
   elseif limit_kind ~= BUCKET and limit_kind ~= STRICT or response then
     for at = first_entry, #tail, ENTRY_BYTES do
       local entry_window_id, entry_used = unpack_bytes('>I5xxxxxxxxI3', tail, at)
@@ -112,7 +112,7 @@ local function charge_record(records, terms, is_denied, stamp, expiry, used, pre
     passes = fits_allocation(terms, used + needed, tail, extended)
   else
     -- Demand shares need the general step. They apply to a bucket only after denials.
-    if terms[TERM_FLAGS] >= 2 and total_before > terms[TERM_QUOTA] then fall_back() end
+    if terms[TERM_FLAGS] >= FLAG_DEMAND_CAP and total_before > terms[TERM_QUOTA] then fall_back() end
     local total = used - refunded + others
     -- Far below the limit, the weight of the window before does not matter.
     if limit_kind == SLIDING_WINDOW and total + total_before + needed > max_used then
@@ -123,7 +123,8 @@ local function charge_record(records, terms, is_denied, stamp, expiry, used, pre
   end
   if passes then used = used + cost end
 
-  local admits = passes or terms[TERM_FLAGS] % 2 == 0
+  -- A limit that is not enforced lets its command pass anyway.
+  local admits = passes or terms[TERM_FLAGS] % FLAG_DEMAND_CAP ~= FLAG_ENFORCE
   if response and passes then
     add_to_response(terms, cost, used, refunded, others, total_before, units)
   elseif response and admits then
@@ -155,5 +156,3 @@ local function charge_record(records, terms, is_denied, stamp, expiry, used, pre
   local head = pack(RECORD_HEAD, kind, window_id, present_tag, quota, terms[TERM_NAME], expiry, #tail, used, previous)
   return admits, records .. head .. tail, expiry
 end
-
-return charge_record

@@ -37,7 +37,8 @@ local function charge_all(stream, first_key)
     if key < last_key then
       next_offset, verdict = charge(key + 1, last_key, index + 1, verdict, read_values(stream, 2, next_offset))
     elseif refused and verdict then
-      error()
+      -- Unwind before any value is written. The loop below reports the refused callers.
+      error('no space')
     end
     if admitted and not verdict then
       -- The command is denied after all, so its charges are taken back before they are written.

@@ -3,7 +3,7 @@
 --
 -- STAMP       the stamp that the record typically has afterwards, or false
 -- SAFE_USAGE  a record without a tail passes if both of its windows together have less usage than this
--- FLAGS       1 for `enforce`, plus 2 if demand shares may apply
+-- FLAGS       FLAG_ENFORCE, plus FLAG_DEMAND_CAP if demand shares may apply
 -- POSITION    the charge's position in its command, if its response is saved
 -- PARAMETERS  the list that belongs to its LIMIT_KIND, or 0
 --

@@ -10,10 +10,10 @@ local function operation_of(list)
   local operation = {
     key = key, address = address, id = KEYS[key] .. address, op_kind = op_kind, window_id = window_id, expires = expires,
     quota = quota, amount = amount,
-    is_valid = not_before <= now and now < not_after, max_used = max_used, enforce = flags % 2 == 1, denied = denied,
+    is_valid = not_before <= now and now < not_after, max_used = max_used, denied = denied,
     shares_last = shares_last, limit_kind = limit_kind or COUNT, rule = limit_kind and rule_of(limit_kind, parameters),
     request = limit_kind == STRICT and parameters, access = limit_kind == STRICT and access_of(parameters[3], parameters[4]),
-    terms = false, accepts_lapsed = flags >= 2,
+    terms = false, enforce = flags % FLAG_ACCEPTS_LAPSED == FLAG_ENFORCE, accepts_lapsed = flags >= FLAG_ACCEPTS_LAPSED,
     changes_hold = op_kind == SETTLE or op_kind == EXTEND or op_kind == CONFIRM or op_kind == REFRESH,
   }
   if op_kind == REFUND then

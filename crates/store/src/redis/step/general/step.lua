@@ -9,7 +9,7 @@
 --            denied, shares_last}, and unless it is a COUNT without terms: kind, its parameters, perhaps terms;
 --            or a string (reports.lua)
 -- address    the caller of a value, followed by the name of a record in it
--- flags      1 for `enforce`, plus 2 for `accepts_lapsed`
+-- flags      FLAG_ENFORCE, plus FLAG_ACCEPTS_LAPSED
 -- terms      of a hold: {ID, TTL, on expiry, max_held}; of a refund: {restore_time, shortfall, perhaps the intact epoch};
 --            of a transfer: {recipient}
 -- merge      {index into KEYS, MERGE, window ID, expires, address, quota, entries}, and of a bucket or a log: kind, its
@@ -211,5 +211,3 @@ local function step(command)
   if idempotency then remember(idempotency, saved_outcome, has_changed, writes > earlier_writes) end
   return result
 end
-
-return step

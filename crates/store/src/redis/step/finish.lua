@@ -1,10 +1,4 @@
--- The script's entry point.
-local key = FIRST_HASH
-if ARGV[2] ~= '' then key = charge_all(ARGV[2], key) end
-if merge_all then merge_all(ARGV[3], key) end
-for i = 1, #other_commands do results[#results + 1] = run_general(other_commands[i]) end
-
--- The marker is written last of all.
+-- Ends a call. The marker is written last of all, and counts the calls of each node that have written.
 if new_marker then
   local reply = redis.pcall('DEL', KEYS[1])
   if type(reply) == 'table' then
@@ -13,6 +7,7 @@ if new_marker then
   end
   redis.call('HSET', KEYS[1], unpack(new_marker))
 end
+
 local has_written = writes > 0
 if has_written then
   redis.call('HSET', KEYS[1], node, pack('>dd', calls + 1, now))
@@ -30,6 +25,7 @@ if has_written and calls == 0 then
     if is_node and unpack_bytes('>d', fields[i + 1], 9) + CALL_RETENTION < now then redis.pcall('HDEL', KEYS[1], fields[i]) end
   end
 end
+
 results[1], results[2], results[3] = has_written and calls + 1 or 0, now, epoch
 local fault = results.fault
 if fault then results[#results + 1], results.fault = type(fault) == 'table' and fault.err or tostring(fault), nil end

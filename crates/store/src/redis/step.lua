@@ -1,0 +1,73 @@
+-- Applies commands of many callers, each by itself: a Lua port of `step` in crates/core/src/store/step.rs.
+-- A differential test compares the two.
+--
+-- This file is the outline. scripts.rs replaces each `#include` by that file, and the names of shared constants by their
+-- values. A file sees the local variables of those before it.
+--
+-- There are two paths. The general one can apply any command, and follows the Rust code. The fast one decides plain
+-- charges and merges on the stored bytes, and trades clarity for instructions: it uses lists instead of named fields,
+-- inlines common cases, and raises an error to leave anything unusual to the general path.
+
+-- Read the time and the arguments. Find the store's epoch, or begin a new one if data may be lost.
+--#include clock.lua
+--#include step/arguments.lua
+--#include marker.lua
+--#include step/epoch.lua
+
+-- Read and write values. Each holds all records of one caller.
+--#include value.lua
+--#include part.lua
+--#include step/parts.lua
+--#include step/values.lua
+--#include step/write_value.lua
+
+-- Decide the fast path's charges to one value. Lua creates every function again in each call, so those that most calls
+-- do not need are made on demand.
+--#include step/terms.lua
+local function make_charge_record()
+  --#include step/extended.lua
+  --#include step/sliding_window.lua
+  --#include step/response.lua
+  --#include step/charge_record.lua
+  return charge_record
+end
+--#include step/charge_value.lua
+
+-- The general path.
+local function make_general()
+  --#include step/sliding_window.lua
+  --#include step/general/bucket.lua
+  --#include pages.lua
+  --#include step/general/entries.lua
+  --#include step/general/records.lua
+  --#include step/general/lists.lua
+  --#include step/general/sliding_window.lua
+  --#include step/general/sliding_log.lua
+  --#include step/general/meters.lua
+  --#include step/general/counts.lua
+  --#include step/general/demand_shares.lua
+  --#include step/general/holds.lua
+  --#include step/general/merge.lua
+  --#include step/general/reservations.lua
+  --#include step/general/escrow.lua
+  --#include step/general/staged_writes.lua
+  --#include step/general/idempotency.lua
+  --#include step/general/operations.lua
+  --#include step/general/reports.lua
+  --#include step/general/step.lua
+  return step
+end
+--#include step/any.lua
+
+-- The fast path's loops over a call's commands.
+--#include step/charges.lua
+--#include step/merges.lua
+
+-- Run the call: its charges, its merges, and then all other commands.
+local key = FIRST_HASH
+if ARGV[2] ~= '' then key = charge_all(ARGV[2], key) end
+if merge_all then merge_all(ARGV[3], key) end
+for i = 1, #other_commands do results[#results + 1] = run_general(other_commands[i]) end
+
+-- Count the call in the marker, and return the results.
+--#include step/finish.lua
