@@ -85,16 +85,16 @@ fn differences(old: &Policy, new: &Policy) -> Vec<String> {
         renames.push(format!("name: {} → {}", old.name, new.name));
     }
     // Compare under the new names, so that a renamed limit does not appear as removed and added.
-    let mut old = old.clone();
-    for limit in &mut old.limits {
+    let mut renamed = old.clone();
+    for (index, limit) in old.limits.iter().enumerate() {
         let successor = new.limits.iter().find(|other| other.stable_id() == limit.stable_id());
         if let Some(Limit { name, .. }) = successor.filter(|other| other.name != limit.name) {
             renames.push(format!("limit \"{}\" is renamed to \"{name}\"", limit.name));
-            limit.name.clone_from(name);
+            renamed.rename_limit(index, name);
         }
     }
 
-    let (before, after) = (settings(&old), settings(new));
+    let (before, after) = (settings(&renamed), settings(new));
     let names: BTreeSet<_> = before.keys().chain(after.keys()).collect();
     let line = |name: &String| match (before.get(name), after.get(name)) {
         (Some(before), Some(after)) if before != after => {

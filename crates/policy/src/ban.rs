@@ -6,7 +6,10 @@
 
 use alloc::{sync::Arc, vec::Vec};
 
-use super::{Algorithm, Consistency, Enforcement, Limit, OnStoreFailure, Policy, PolicySet};
+use super::{
+    Algorithm, Consistency, Enforcement, Limit, OnStoreFailure, Origin, Policy, PolicyDefinition,
+    PolicySet,
+};
 use tidegate_model::{
     algorithm::Bucket,
     ids::LimitId,
@@ -23,7 +26,7 @@ const DRAIN_PERIOD: Micros = Micros::from_secs(3_600);
 impl Policy {
     /// Whether this is a companion policy that holds another policy's bans.
     pub const fn is_ban(&self) -> bool {
-        self.is_ban
+        matches!(self.origin, Origin::Bans)
     }
 
     /// The policy with a bucket for each limit that has `ban`. A bucket has the name and the `ban` of its limit.
@@ -41,20 +44,26 @@ impl Policy {
     /// The length of new bans, if `limit` is a ban's bucket. Labels and rankings must last that long, whatever the
     /// bucket's window is.
     pub fn ban_length(&self, limit: &Limit) -> Option<Window> {
-        limit.ban.filter(|_| self.is_ban)
+        limit.ban.filter(|_| self.is_ban())
     }
 
     /// Adds the policy of its bans, if it has any.
     pub(super) fn with_bans(self) -> Self {
         let limits: Vec<_> = self.limits.iter().filter_map(|one| one.ban_bucket(&self)).collect();
         let is_open = self.on_store_failure == OnStoreFailure::Open;
-        let bans = (!limits.is_empty()).then(|| Self {
-            labels: self.labels.clone(),
-            shadow: self.shadow,
-            // With `closed`, the limit itself already denies the request.
-            on_store_failure: if is_open { OnStoreFailure::Open } else { OnStoreFailure::Degrade },
-            is_ban: true,
-            ..self.derive(limits)
+        let bans = (!limits.is_empty()).then(|| {
+            let definition = PolicyDefinition {
+                labels: self.labels.clone(),
+                shadow: self.shadow,
+                // With `closed`, the limit itself already denies the request.
+                on_store_failure: if is_open {
+                    OnStoreFailure::Open
+                } else {
+                    OnStoreFailure::Degrade
+                },
+                ..self.namesake(limits)
+            };
+            Self { origin: Origin::Bans, ..definition.into() }
         });
         Self { bans: bans.map(Arc::new), ..self }
     }
@@ -63,7 +72,7 @@ impl Policy {
 impl PolicySet {
     /// Whether `id` is a ban's bucket.
     pub fn is_ban(&self, id: LimitId) -> bool {
-        self.limit(id).is_some_and(|(policy, _)| policy.is_ban)
+        self.limit(id).is_some_and(|(policy, _)| policy.is_ban())
     }
 
     /// The bucket of a limit's bans, if any version of the limit has `ban`. Resetting it keeps the limit's usage.

@@ -6,8 +6,8 @@
 use alloc::{boxed::Box, string::ToString, sync::Arc, vec::Vec};
 
 use super::{
-    Algorithm, Attributes, Condition, Consistency, Limit, MAX_QUOTA, MatchBudget, Override, Policy,
-    PolicySet, QuotaSource, ValuePattern,
+    Algorithm, Attributes, Condition, Consistency, Limit, MAX_QUOTA, MatchBudget, Origin, Override,
+    Policy, PolicySet, QuotaSource, ValuePattern,
 };
 use tidegate_model::ids::{Caller, CallerHasher, LimitId, Secret};
 
@@ -51,7 +51,7 @@ impl PolicySet {
         let version = |policy: &Policy, keyed_by: &Arc<Policy>, is_new| {
             let cohort =
                 Cohort { is_new, share, keyed_by: Arc::clone(keyed_by), salt: salt.into() };
-            Arc::new(Policy { cohort: Some(cohort.into()), ..policy.clone() })
+            Arc::new(Policy { origin: Origin::Canary(cohort.into()), ..policy.clone() })
         };
         let mut both = Vec::new();
         for old in &self.policies {
@@ -71,10 +71,11 @@ impl PolicySet {
     /// The old and the new policies of a canary, each applied to all callers. `None` if there is no canary.
     pub fn canary_versions(&self) -> Option<[Self; 2]> {
         let version = |is_new| {
-            let policies = self.policies.iter().filter_map(|policy| match &policy.cohort {
+            let policies = self.policies.iter().filter_map(|policy| match policy.cohort() {
                 None => Some(Arc::clone(policy)),
-                Some(cohort) => (cohort.is_new == is_new)
-                    .then(|| Arc::new(Policy { cohort: None, ..Policy::clone(policy) })),
+                Some(cohort) => (cohort.is_new == is_new).then(|| {
+                    Arc::new(Policy { origin: Origin::Definition, ..Policy::clone(policy) })
+                }),
             });
             self.with_policies(policies.collect())
         };
@@ -91,7 +92,7 @@ impl PolicySet {
         attributes: &Attributes<'_>,
     ) -> Option<(Caller, bool)> {
         let (changed, cohort) =
-            self.policies.iter().find_map(|policy| Some((policy, policy.cohort.as_deref()?)))?;
+            self.policies.iter().find_map(|policy| Some((policy, policy.cohort()?)))?;
         let mut budget = MatchBudget::ENFORCED;
         let candidates = self.candidates(attributes).map(|index| &self.policies[index]);
         let policy = candidates
@@ -126,7 +127,7 @@ impl PolicySet {
         // The check has tried the same candidates within its budget.
         let mut budget = MatchBudget::unlimited();
         for policy in self.candidates(attributes).map(|index| &self.policies[index]) {
-            let Some(cohort) = &policy.cohort else { continue };
+            let Some(cohort) = policy.cohort() else { continue };
             if !policy.shadow
                 && policy.fits(attributes, &mut budget)
                 && cohort.is_in_share(attributes)
@@ -147,12 +148,11 @@ impl PolicySet {
         index: usize,
         attributes: &Attributes<'_>,
     ) -> bool {
-        if !new.cohort.as_ref().is_some_and(|cohort| cohort.is_new) || !new.applies_to(attributes) {
+        if !new.cohort().is_some_and(|cohort| cohort.is_new) || !new.applies_to(attributes) {
             return false;
         }
-        let old = self
-            .by_id(&new.id)
-            .filter(|first| first.cohort.as_ref().is_some_and(|cohort| !cohort.is_new));
+        let old =
+            self.by_id(&new.id).filter(|first| first.cohort().is_some_and(|cohort| !cohort.is_new));
         if old.is_none() && new.names_callers(&new.matches) {
             return true;
         }
@@ -184,7 +184,7 @@ impl PolicySet {
             // Cloning clears the memoized values, which describe the old limits.
             let mut policy = Policy::clone(&policy);
             let adjusted = policy.adjusted.iter_mut().map(|adjusted| &mut adjusted.limit);
-            for limit in policy.limits.iter_mut().chain(adjusted) {
+            for limit in policy.definition.limits.iter_mut().chain(adjusted) {
                 limit.consistency = Consistency::Eventual;
                 if limit.algorithm == Algorithm::Concurrency && limit.quota > 0 {
                     (limit.algorithm, limit.quota) = (Algorithm::FixedWindow, MAX_QUOTA);
@@ -200,13 +200,21 @@ impl PolicySet {
 impl Policy {
     /// Whether this is the old or the new version of a policy that a canary changes.
     pub const fn is_in_canary(&self) -> bool {
-        self.cohort.is_some()
+        matches!(self.origin, Origin::Canary(_))
+    }
+
+    #[inline]
+    pub(super) fn cohort(&self) -> Option<&Cohort> {
+        match &self.origin {
+            Origin::Canary(cohort) => Some(cohort),
+            _ => None,
+        }
     }
 
     /// Whether exceeding `limit` starts a ban. Both versions in a canary share their bans, and a rollback does not lift
     /// them, so a limit that the canary changes enforces existing bans, but starts none until it is promoted.
     pub fn may_start_ban(&self, limit: &Limit) -> bool {
-        let Some(cohort) = &self.cohort else { return true };
+        let Some(cohort) = self.cohort() else { return true };
         let terms = |policy: &Self| {
             let found =
                 policy.limits.iter().find(|other| other.stable_id() == limit.stable_id())?;

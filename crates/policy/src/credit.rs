@@ -2,7 +2,7 @@
 
 use alloc::{boxed::Box, sync::Arc};
 
-use super::{Algorithm, Limit, MAX_QUOTA, Policy};
+use super::{Algorithm, Limit, MAX_QUOTA, Origin, Policy};
 
 /// The limit that a credit has raised.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,20 +21,28 @@ impl Limit {
 }
 
 impl Policy {
+    #[inline]
+    fn credited(&self) -> Option<&CreditedLimit> {
+        match &self.origin {
+            Origin::Credit(credited) => Some(credited),
+            _ => None,
+        }
+    }
+
     /// The number of units that a credit added to this policy's only limit, or 0.
     pub fn credit(&self) -> u64 {
-        self.credited.as_ref().map_or(0, |credited| credited.units)
+        self.credited().map_or(0, |credited| credited.units)
     }
 
     /// The policy that this one was derived from for a credit, or else this one.
     pub(super) fn uncredited(&self) -> &Self {
-        self.credited.as_ref().map_or(self, |credited| &*credited.policy)
+        self.credited().map_or(self, |credited| &*credited.policy)
     }
 
     /// The policy and the index of a limit without its credit.
     #[inline]
     pub fn without_credit(self: &Arc<Self>, index: usize) -> (&Arc<Self>, usize) {
-        self.credited.as_ref().map_or((self, index), |usual| (&usual.policy, usual.index))
+        self.credited().map_or((self, index), |usual| (&usual.policy, usual.index))
     }
 
     /// Returns the policy and index of a limit with a credit of `units`, replacing any previous credit.
@@ -46,8 +54,11 @@ impl Policy {
         }
         let quota = limit.quota.saturating_add(units).min(MAX_QUOTA);
         let raised = Self {
-            of_request: usual.of_request.clone(),
-            credited: Some(Box::new(CreditedLimit { policy: Arc::clone(usual), index, units })),
+            origin: Origin::Credit(Box::new(CreditedLimit {
+                policy: Arc::clone(usual),
+                index,
+                units,
+            })),
             ..usual.with_limit(Limit { quota, ..limit.clone() })
         };
         (Arc::new(raised), 0)

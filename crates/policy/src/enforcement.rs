@@ -121,12 +121,12 @@ impl Policy {
     /// Whether responses omit the limit at an index: it is a ban's bucket, or only counts an unlimited caller.
     #[inline]
     pub fn hides(&self, index: usize) -> bool {
-        self.is_ban || self.limit(index).is_unlimited()
+        self.is_ban() || self.limit(index).is_unlimited()
     }
 
     /// Whether the limit at an index has a quota from a tier, an override or a request.
     pub fn is_adjusted(&self, index: usize) -> bool {
-        self.without_variant(index) >= self.limits.len() || self.of_request.is_some()
+        self.without_variant(index) >= self.limits.len() || self.of_request().is_some()
     }
 
     /// A policy with only one limit, as it applies to a caller with this quota. `None` means unlimited.
@@ -146,7 +146,9 @@ impl Policy {
     /// Allows overage under the policy of a [request limit](super::RequestLimit).
     pub fn with_overage(self: Arc<Self>) -> Arc<Self> {
         let limits = self.limits.iter().map(Limit::with_overage).collect();
-        Arc::new(Self { limits, ..Arc::unwrap_or_clone(self) })
+        let mut policy = Arc::unwrap_or_clone(self);
+        policy.definition.limits = limits;
+        Arc::new(policy)
     }
 
     /// Returns the policy and index of a limit with the quota and [ceiling](Limit::ceiling) that a reservation was made
@@ -235,6 +237,6 @@ impl Policy {
 
     #[inline]
     pub(super) const fn first_variant(&self) -> usize {
-        self.limits.len() + self.adjusted.len()
+        self.definition.limits.len() + self.adjusted.len()
     }
 }

@@ -76,7 +76,8 @@ mod tests {
     fn cached_prefix_does_not_change_fingerprints() {
         let mut policy = Policy::new("p", Vec::new());
         let key = [&["user", "ip"][..], &["api_key"]];
-        policy.key = key.map(|names| names.iter().map(|name| (*name).into()).collect()).into();
+        policy.definition.key =
+            key.map(|names| names.iter().map(|name| (*name).into()).collect()).into();
         let cases = [
             (&[("ip", "::1"), ("user", "ann")][..], &["p", "user", "ann", "ip", "::/64"][..]),
             (&[("api_key", "k"), ("user", "ann")], &["p", "api_key", "k"]),

@@ -2,7 +2,9 @@
 
 use alloc::{boxed::Box, collections::BTreeSet, format, sync::Arc};
 
-use super::{Adjustment, Adjustments, Condition, Descriptors, Limit, Policy, Until};
+use super::{
+    Adjustment, Adjustments, Condition, Descriptors, Limit, Policy, PolicyDefinition, Until,
+};
 use tidegate_model::ids::{CallerHasher, Secret};
 
 /// Hashes everything that affects decisions into 16 hex digits.
@@ -23,39 +25,25 @@ pub(super) fn of(
 }
 
 fn policy(hash: CallerHasher, policy: &Arc<Policy>) -> CallerHasher {
-    let Policy {
+    // Rows and run-time overrides are left out: nodes read them at different times, which would look like drift.
+    let Policy { definition, parameters, ipv6_prefix, .. } = &**policy;
+    let PolicyDefinition {
         name,
         id,
         matches,
         key,
         key_prefix,
-        // It follows from the limits.
-        has_billed_key: _,
         labels,
-        parameters,
         costs,
         on_store_failure,
         shadow,
         max_reserve,
         cost_after_response,
         request_limits,
-        of_request: _,
         limits,
         tiers,
         overrides,
-        // Nodes read each row update at different times, so a busy table would look like drift.
-        rows: _,
-        runtime: _,
-        // Tiers and overrides refer to these.
-        adjusted: _,
-        variants: _,
-        bans: _,
-        is_ban: _,
-        credited: _,
-        ipv6_prefix,
-        cohort,
-        common_starts: _,
-    } = &**policy;
+    } = definition;
     let mut hash = hash.part(name).part(on_store_failure.as_str());
     hash = hash.part(if *shadow { "shadow" } else { "enforced" }).number(u64::from(*ipv6_prefix));
     hash = hash.number((*request_limits).into()).number(max_reserve.map_or(0, u64::from));
@@ -70,7 +58,7 @@ fn policy(hash: CallerHasher, policy: &Arc<Policy>) -> CallerHasher {
     for rule in costs {
         hash = conditions(hash.part("cost"), &rule.matches).number(rule.amount.into());
     }
-    if let Some(cohort) = cohort {
+    if let Some(cohort) = policy.cohort() {
         hash = hash.part(if cohort.is_new { "new" } else { "old" }).number(cohort.share.into());
     }
     hash = conditions(hash, matches).part(&format!("{key_prefix}")).count(key.len());

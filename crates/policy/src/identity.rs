@@ -62,10 +62,15 @@ impl Policy {
         ids.flat_map(|id| [id.group(), id.unlimited().group()]).collect()
     }
 
+    /// Changes the name of one of its [limits](super::PolicyDefinition::limits), which keeps its ID.
+    pub fn rename_limit(&mut self, index: usize, name: &str) {
+        self.definition.limits[index].name = name.into();
+    }
+
     /// A policy with this one's name and `id`, default settings, and the given limits.
     #[must_use]
     pub fn derive(&self, limits: Vec<Limit>) -> Self {
-        Self { id: self.id.clone(), ..Self::new(&self.name, limits) }
+        self.namesake(limits).into()
     }
 }
 
@@ -241,7 +246,7 @@ mod tests {
                 ..RequestLimit::default()
             };
             let resolved = new.resolve_limits(&CALLER, &[limit]).unwrap().remove(0);
-            let settled = old.resolve_again(resolved.of_request.as_ref().unwrap()).unwrap();
+            let settled = old.resolve_again(resolved.of_request().unwrap()).unwrap();
             assert_eq!(resolved.limits[0].id, settled.limits[0].id, "{name}");
         }
     }

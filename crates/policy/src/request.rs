@@ -14,8 +14,9 @@ use alloc::{
 use bincode::{Decode, Encode};
 
 use super::{
-    Algorithm, Attributes, Limit, MAX_QUOTA, MatchBudget, Policy, PolicySet, Scope,
-    algorithms::regional_only_reason, error::QuotedText, suggest::choices, syntax::check_name,
+    Algorithm, Attributes, Limit, MAX_QUOTA, MatchBudget, Origin, Policy, PolicyDefinition,
+    PolicySet, Scope, algorithms::regional_only_reason, error::QuotedText, suggest::choices,
+    syntax::check_name,
 };
 use tidegate_model::{
     algorithm::Bucket,
@@ -163,29 +164,36 @@ impl Policy {
             name: limit.stable_id().into(),
             ..wanted.clone()
         };
-        let policy =
-            Self { of_request: Some(source.into()), ..self.with_limit(wanted.with_burst(limit)?) };
+        let mut policy = Self {
+            origin: Origin::Request(source.into()),
+            ..self.with_limit(wanted.with_burst(limit)?)
+        };
         if !spec.id.is_ad_hoc() {
             // The ban of a configured limit is planned with its own policy.
             return Ok(Arc::new(policy));
         }
         // Rankings and exports cover only configured limits.
-        Ok(Arc::new(Self { labels: Vec::new(), ..policy }.with_bans()))
+        policy.definition.labels.clear();
+        Ok(Arc::new(policy.with_bans()))
     }
 
     /// A policy with this one's settings and callers, and one limit.
-    pub(super) fn with_limit(&self, limit: Limit) -> Self {
-        Self {
+    #[must_use]
+    pub fn with_limit(&self, limit: Limit) -> Self {
+        let definition = PolicyDefinition {
             key: self.key.clone(),
-            parameters: self.parameters.clone(),
+            key_prefix: self.key_prefix,
             labels: self.labels.clone(),
             on_store_failure: self.on_store_failure,
             shadow: self.shadow,
             max_reserve: self.max_reserve,
-            key_prefix: self.key_prefix,
+            ..self.namesake([limit].into())
+        };
+        Self {
+            parameters: self.parameters.clone(),
             has_billed_key: self.has_billed_key,
             ipv6_prefix: self.ipv6_prefix,
-            ..self.derive([limit].into())
+            ..definition.into()
         }
     }
 }

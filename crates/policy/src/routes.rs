@@ -59,14 +59,6 @@ impl Policy {
         })
     }
 
-    /// Makes this policy identify callers by the same attributes and path parameters as `other`.
-    pub fn copy_key_from(&mut self, other: &Self) {
-        self.key.clone_from(&other.key);
-        self.key_prefix = other.key_prefix;
-        self.has_billed_key = other.has_billed_key;
-        self.parameters.clone_from(&other.parameters);
-    }
-
     /// The values of the path parameters that `key` and `labels` use.
     pub fn path_values<'a>(&self, attributes: &Attributes<'a>) -> Vec<Cow<'a, str>> {
         self.parameters.iter().filter_map(|one| self.key_value(attributes, &one.name)).collect()

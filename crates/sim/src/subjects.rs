@@ -151,13 +151,7 @@ fn isolate(policies: &PolicySet, attributes: &Attributes<'_>, name: &str) -> Box
     let isolated = policies.matching(attributes).filter_map(|policy| {
         let mut limits = policy.limits_for(attributes).map(|index| policy.limit(index));
         let limit = limits.find(|limit| format!("{}/{}", policy.name, limit.name) == name)?;
-
-        let mut isolated = policy.derive(vec![limit.clone()]);
-        isolated.copy_key_from(policy);
-        isolated.labels.clone_from(&policy.labels);
-        isolated.shadow = policy.shadow;
-        isolated.on_store_failure = policy.on_store_failure;
-        Some(isolated.into())
+        Some(policy.with_limit(limit.clone()).into())
     });
     Box::new(PolicySet::new(isolated.collect()))
 }

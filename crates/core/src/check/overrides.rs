@@ -71,7 +71,7 @@ impl Decision {
             let (policy, _) = verdict.policy.without_credit(verdict.index);
             // The policy of a request's own limit has no overrides.
             let whole = policy
-                .of_request
+                .of_request()
                 .as_ref()
                 .and_then(|_| policies.by_id(&policy.id))
                 .unwrap_or(policy);
@@ -84,7 +84,7 @@ impl Decision {
                 block.matches.record(now);
             }
 
-            let wait = match policy.of_request {
+            let wait = match policy.of_request() {
                 Some(_) => remaining(&blocks, now),
                 None => wait_for_override(verdict, subject.attributes, now),
             };

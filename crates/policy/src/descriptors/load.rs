@@ -14,7 +14,7 @@ use super::{
     Descriptors, Domain, DomainSettings, policy_name,
     validate::{Trees, Validator},
 };
-use crate::{AdjustedLimit, Limit, Policy, PolicyError, error::QuotedText};
+use crate::{AdjustedLimit, Limit, Policy, PolicyDefinition, PolicyError, error::QuotedText};
 use tidegate_model::ids::{CallerHasher, Secret};
 
 impl Descriptors {
@@ -68,17 +68,17 @@ impl Domain {
                 rule.and_then(|rule| Some((rule.rate?, !rule.is_shadow && !rule.is_quota))),
             );
         });
-        let mut whole = Policy {
+        let mut whole = Policy::from(PolicyDefinition {
             on_store_failure: settings.on_store_failure,
-            ..Policy::new(&policy_name(&name), Vec::new())
-        };
+            ..PolicyDefinition::new(&policy_name(&name), Vec::new())
+        });
         let mut by_rate = hashbrown::HashMap::new();
         // The largest quota of each window comes first, and stands for the limit.
         for (rate, denies) in rates.into_iter().rev() {
             let policy = settings.policy(&name, rate, denies).expect("a year is a valid window");
             let mut limit = policy.limit(0).clone();
             if whole.limits.last().is_none_or(|last| last.id != limit.id) {
-                whole.limits.push(limit.clone());
+                whole.definition.limits.push(limit.clone());
                 // A descriptor can supply any quota, and counts from peers are only trusted up to the largest one.
                 limit = Limit { quota: u32::MAX.into(), ..limit };
             }

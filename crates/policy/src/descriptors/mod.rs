@@ -8,7 +8,8 @@
 use alloc::{boxed::Box, collections::BTreeMap, format, string::String, sync::Arc, vec::Vec};
 
 use super::{
-    Algorithm, Consistency, Enforcement, Limit, OnStoreFailure, Policy, Scope, identity::limit_id,
+    Algorithm, Consistency, Enforcement, Limit, OnStoreFailure, Policy, PolicyDefinition, Scope,
+    identity::limit_id,
 };
 use tidegate_model::{
     ids::{Caller, CallerHasher, LimitId, Secret},
@@ -248,7 +249,7 @@ impl Domain {
             return Some(Arc::clone(policy));
         }
         let mut policy = self.settings.policy(&self.name, rate, denies)?;
-        let limit = &mut policy.limits[0];
+        let limit = &mut policy.definition.limits[0];
         let is_known = self.policy.limits.iter().any(|known| known.id == limit.id);
         if !is_known && limit.is_eventual() {
             // Anti-entropy cannot find this window in the tree.
@@ -289,8 +290,8 @@ impl DomainSettings {
             enforcement: Enforcement::Deny,
             id,
         };
-        let policy = Policy::new(&policy_name(domain), [limit].into());
-        Some(Policy { on_store_failure, shadow: !denies, ..policy })
+        let policy = PolicyDefinition::new(&policy_name(domain), [limit].into());
+        Some(PolicyDefinition { on_store_failure, shadow: !denies, ..policy }.into())
     }
 }
 

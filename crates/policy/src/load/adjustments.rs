@@ -32,7 +32,7 @@ pub(super) fn apply(
 
     let tables = errors.at_most(MAX_OVERRIDES, &table.r#override);
     let overrides = tables.iter().map(|table| builder.build_override(table, conditions, errors));
-    builder.policy.overrides = Overrides::new(overrides.collect());
+    builder.policy.definition.overrides = Overrides::new(overrides.collect());
 }
 
 /// Builds each adjusted limit once, however many overrides have the same quota.
@@ -59,7 +59,7 @@ impl<'a> Builder<'a> {
             let overage: BTreeSet<_> =
                 names.filter_map(|name| errors.check(self.overage_index(name, &quotas))).collect();
             let overage = overage.into_iter().collect();
-            self.policy.tiers.push(Tier { name: name.into(), quotas, overage });
+            self.policy.definition.tiers.push(Tier { name: name.into(), quotas, overage });
         }
     }
 
@@ -199,7 +199,7 @@ impl<'a> Builder<'a> {
             return Ok(Adjustment::Quota(*position));
         }
 
-        let Policy { limits, adjusted, .. } = &mut *self.policy;
+        let (limits, adjusted) = (&self.policy.definition.limits, &mut self.policy.adjusted);
         let limit = limits[index].with_quota_and_burst(quota, burst)?;
         let position = (limits.len() + adjusted.len()) as u32;
         adjusted.push(AdjustedLimit { limit, tier: tier.into() });

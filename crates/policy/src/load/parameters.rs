@@ -19,7 +19,8 @@ pub(super) enum ParameterError {
 
 /// Finds the path parameters that `key` and `labels` use. If the key uses none, labels remain attributes.
 pub(super) fn bind(policy: &mut Policy) -> Result<(), ParameterError> {
-    let routes = policy.matches.iter().filter(|one| &*one.attribute == "route" && !one.negated);
+    let routes =
+        policy.definition.matches.iter().filter(|one| &*one.attribute == "route" && !one.negated);
     let patterns = routes.flat_map(|condition| condition.patterns.iter());
     let patterns: Vec<&str> =
         patterns.filter_map(|pattern| Some(pattern.glob()?.as_str())).collect();
@@ -28,7 +29,7 @@ pub(super) fn bind(policy: &mut Policy) -> Result<(), ParameterError> {
         return Ok(());
     }
 
-    for name in policy.key.iter().flatten().chain(&policy.labels) {
+    for name in policy.definition.key.iter().flatten().chain(&policy.definition.labels) {
         let Some(position) = find(name) else { continue };
         for pattern in &patterns {
             if position_in(pattern, name) != Some(position) {

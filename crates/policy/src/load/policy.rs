@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     AdjustedLimit, CostRule, KeyPrefix, Limit, MAX_ATTRIBUTES, MAX_LABELS, MAX_LIMITS,
-    OnStoreFailure, Policy, error::QuotedText,
+    OnStoreFailure, Policy, PolicyDefinition, error::QuotedText,
 };
 
 /// Validates the policies of one file, and tracks what must be unique among them.
@@ -45,7 +45,7 @@ impl<'a> Validator<'a> {
     ) -> Option<Policy> {
         let table = spanned.get_ref();
         let id = errors.check(self.policy_names.claim(&table.name, table.id.as_ref(), self.source));
-        let mut policy = table.without_limits(&mut self.conditions, errors);
+        let mut policy = Policy::from(table.without_limits(&mut self.conditions, errors));
         if let Some(matches) = &table.r#match {
             errors.check(
                 parameters::bind(&mut policy).map_err(|error| invalid(matches, format!("{error}"))),
@@ -53,7 +53,7 @@ impl<'a> Validator<'a> {
         }
 
         let errors_before = errors.count();
-        policy.limits = self.limits(table, &policy, id.as_deref(), errors);
+        policy.definition.limits = self.limits(table, &policy, id.as_deref(), errors);
         policy.has_billed_key = policy.limits.iter().any(|limit| limit.billed);
         // An invalid limit is left out, so every tier that names it would be reported too.
         if id.is_none() || errors.count() > errors_before {
@@ -65,7 +65,7 @@ impl<'a> Validator<'a> {
         adjustments::apply(table, &mut policy, &mut self.conditions, errors);
         if policy.request_limits {
             let largest = |limit: &Limit| AdjustedLimit { limit: limit.largest(), tier: "".into() };
-            policy.adjusted.extend(policy.limits.iter().map(largest));
+            policy.adjusted.extend(policy.definition.limits.iter().map(largest));
         }
         Some(policy.with_variants().with_bans())
     }
@@ -133,12 +133,12 @@ impl PolicyTable {
         &self,
         conditions: &mut ConditionCompiler<'_>,
         errors: &mut Errors,
-    ) -> Policy {
+    ) -> PolicyDefinition {
         let mut prefix = None;
         let key = errors.at_most(MAX_ATTRIBUTES, &self.key);
         let key = key.iter().map(|names| key_alternative(names, &mut prefix, errors)).collect();
         let failure_mode = errors.check(values::on_store_failure(self.on_store_failure.as_ref()));
-        Policy {
+        PolicyDefinition {
             id: self.id.as_ref().unwrap_or(&self.name).get_ref().as_str().into(),
             matches: self
                 .r#match
@@ -157,7 +157,7 @@ impl PolicyTable {
                 .and_then(|text| errors.check(values::percent(text))),
             cost_after_response: self.cost_after_response,
             request_limits: self.request_limits,
-            ..Policy::new(self.name.get_ref(), Vec::new())
+            ..PolicyDefinition::new(self.name.get_ref(), Vec::new())
         }
     }
 

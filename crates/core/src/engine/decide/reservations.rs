@@ -184,7 +184,7 @@ impl<G: GuardFamily> Reservations<G> {
             *estimate = plan.cost.max(*estimate);
         }
         let charged: Vec<_> = held.map(charge).collect();
-        let limits = pending.planned.iter().filter_map(|plan| plan.policy.of_request.as_deref());
+        let limits = pending.planned.iter().filter_map(|plan| plan.policy.of_request());
         let made = (!charged.is_empty()).then(|| Reservation::new(id, at, ttl, charged))?;
         let billed_in = is_billed.then_some(self.node.local_region);
         Some(Reservation {

@@ -368,7 +368,7 @@ impl<G: GuardFamily> Engine<G> {
     ) -> Option<Reservation> {
         let units = units_of(planned);
         let charged = planned.iter().map(|plan| plan.charge(&units)).collect();
-        let limits = planned.iter().filter_map(|plan| plan.policy.of_request.as_deref());
+        let limits = planned.iter().filter_map(|plan| plan.policy.of_request());
         let is_billed = planned.iter().any(|plan| plan.limit().billed);
         (!planned.is_empty()).then(|| Reservation {
             billed_in: is_billed.then_some(self.node.local_region),

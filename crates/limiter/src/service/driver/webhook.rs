@@ -27,9 +27,9 @@ impl Limiter {
         for policy in policies.matching(&attributes).filter(is_for_webhooks) {
             let caller = policy.caller(&secret, &attributes);
             for index in policy.limits_for(&attributes) {
-                let mut alone = policy.derive(vec![policy.limit(index).clone()]);
+                let mut alone = policy.namesake(vec![policy.limit(index).clone()]);
                 (alone.shadow, alone.on_store_failure) = (policy.shadow, policy.on_store_failure);
-                limits.push(MatchedLimit { policy: Arc::new(alone), caller, cost: 1 });
+                limits.push(MatchedLimit { policy: Arc::new(alone.into()), caller, cost: 1 });
             }
         }
         if limits.is_empty() {

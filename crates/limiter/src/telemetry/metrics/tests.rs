@@ -28,13 +28,13 @@ fn policies(names: &[(&str, bool)]) -> PolicySet {
             enforcement: Enforcement::Deny,
             id: LimitId::of(&[name, "hourly"]),
         };
-        let mut policy = Policy::new(name, vec![limit]);
+        let mut policy = tidegate_core::policy::PolicyDefinition::new(name, vec![limit]);
         policy.key = vec![vec!["api_key".into()]];
         policy.shadow = *shadow;
         if *shadow {
             policy.on_store_failure = OnStoreFailure::Open;
         }
-        Arc::new(policy)
+        Arc::new(Policy::from(policy))
     };
     let policies: Vec<_> = names.iter().map(policy).collect();
     let mut set = PolicySet::new(policies);

@@ -69,7 +69,7 @@ impl HandoffLimit {
         Self {
             key: plan.key,
             quota: policy.limit(index).quota,
-            request_limit: policy.of_request.as_deref().cloned(),
+            request_limit: policy.of_request().cloned(),
             window_id: unwritten.window_id,
             slot,
             unwritten_units: unwritten.units,

@@ -221,9 +221,9 @@ fn limit(name: &str, quota: u64, window: Micros, scope: Scope) -> Limit {
 }
 
 fn policy(name: &str, limits: Vec<Limit>) -> Arc<Policy> {
-    let mut policy = Policy::new(name, limits);
+    let mut policy = tidegate_core::policy::PolicyDefinition::new(name, limits);
     policy.key = vec![vec!["api_key".into()], vec!["user".into()]];
-    Arc::new(policy)
+    Arc::new(policy.into())
 }
 
 /// The policy of the contract's examples: `burst` 10 a second, `hourly` 5000 an hour.

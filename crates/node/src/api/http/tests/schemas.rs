@@ -15,9 +15,9 @@ fn with_every_optional_field(mut decision: Decision) -> Decision {
     let mut delayed = verdict(&policy("smooth", vec![shaper.clone()]), 0, 1, Micros(1_500));
     delayed.delay = Some(Micros(2_500));
 
-    let mut trial = Policy::new("trial", vec![shaper]);
+    let mut trial = tidegate_core::policy::PolicyDefinition::new("trial", vec![shaper]);
     trial.shadow = true;
-    let mut shadowed = verdict(&Arc::new(trial), 0, 10, Micros(1_500));
+    let mut shadowed = verdict(&Arc::new(trial.into()), 0, 10, Micros(1_500));
     shadowed.allowed = false;
     shadowed.delay = Some(Micros(9_500));
 
