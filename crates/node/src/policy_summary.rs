@@ -110,7 +110,7 @@ fn differences(old: &Policy, new: &Policy) -> Vec<String> {
         let names = policy.overrides.iter().map(override_name);
         names.filter(|name| other.contains_key(name)).collect::<Vec<_>>()
     };
-    if order(&old, &after) != order(new, &before) {
+    if order(old, &after) != order(new, &before) {
         lines.push("the order of the overrides changes".into());
     }
     lines

@@ -2,10 +2,7 @@
 
 use alloc::vec::Vec;
 
-use super::{
-    Decision, LimitVerdict, PendingCheck, Reason,
-    plan::{self, PlannedLimit},
-};
+use super::{Decision, LimitVerdict, PendingCheck, Reason, plan::PlannedLimit, verdicts};
 use crate::store::OperationReply;
 
 /// Builds the decision for a check that the store denied, capping retry delays at the expiry of the blocking holds.
@@ -34,7 +31,7 @@ pub(crate) fn with_holds(
             _ => Some(usual),
         };
     }
-    let mut decision = plan::decision(false, limits, None);
+    let mut decision = verdicts::decision(false, limits, None);
     if let (Some(at), Some(Reason::Limit)) = (decision.binding, decision.reason) {
         let cap = exceeded_cap(&pending.planned[at], &replies[at], &decision.limits[at]);
         decision.reason = cap.or(decision.reason);

@@ -9,9 +9,12 @@ pub use descriptors::{
     CallDescriptor, DescriptorCall, DescriptorDecision, DescriptorStatus, DescriptorUsage,
     OverrideError, uncharged_costs, uncharged_limits,
 };
-pub use plan::{
-    CheckLimits, CheckOptions, CheckSubject, MAX_CALL_LIMITS, MAX_LIMITS, MatchedLimit,
-    PendingCheck, PlanError, Purpose, ReservationTerms,
+pub use error::PlanError;
+pub use matching::CheckLimits;
+pub use pending::PendingCheck;
+pub use request::{
+    CheckOptions, CheckSubject, MAX_CALL_LIMITS, MAX_LIMITS, MatchedLimit, Purpose,
+    ReservationTerms,
 };
 pub use reservation::{LimitCharge, MAX_TOKEN_CHARS, Reservation};
 pub use timeout_race::TimeoutRace;
@@ -21,11 +24,17 @@ mod ban;
 mod decision;
 pub(crate) mod denial;
 mod descriptors;
+mod error;
+mod matching;
 mod overrides;
+mod pending;
 pub(crate) mod plan;
+mod request;
 mod reservation;
 #[cfg(test)]
 mod tests;
 mod timeout_race;
 pub(crate) mod units;
+pub(crate) mod verdicts;
 mod wait;
+pub(crate) mod window;

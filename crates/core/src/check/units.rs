@@ -5,10 +5,7 @@ use alloc::{
     vec::Vec,
 };
 
-use super::{
-    CheckLimits, PlanError, Reservation,
-    plan::{MAX_UNLIMITED_COST, PlannedLimit},
-};
+use super::{CheckLimits, PlanError, Reservation, plan::PlannedLimit, request::MAX_UNLIMITED_COST};
 use crate::{
     amount::{Amounts, MAX_COUNT, MAX_UNITS},
     policy::{Algorithm, Costs, Limit, PolicySet, cost_in},

@@ -5,7 +5,7 @@ use core::sync::atomic::Ordering;
 
 use super::{Engine, LossCause, StepTime, StoreResult, decide::idempotency::aged_to};
 use crate::{
-    check::{Decision, PendingCheck, Purpose, Reason, TimeoutRace, plan},
+    check::{Decision, PendingCheck, Purpose, Reason, TimeoutRace, plan, verdicts},
     guard::{Guard, GuardFamily},
     ids::Caller,
     node_tables::CallTime,
@@ -59,7 +59,7 @@ impl<G: GuardFamily> Engine<G> {
             self.reconcile(now, &pending, was_admitted, &result);
             // Nobody waits for this decision, so it needs no verdicts.
             let reason = Some(Reason::StoreUnavailable);
-            return Completion::Decided(plan::decision(was_admitted, Vec::new(), reason));
+            return Completion::Decided(verdicts::decision(was_admitted, Vec::new(), reason));
         }
 
         match result {

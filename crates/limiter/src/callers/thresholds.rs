@@ -2,7 +2,7 @@
 //!
 //! Every check above a threshold submits a *crossing*, and the store queues its event once (level-triggered). So the
 //! caller's next check makes up for a killed node, and for usage from another region. A crossing may include open
-//! reservations: `fleet/threshold_events.rs` confirms it against settled usage.
+//! reservations: `fleet/usage/threshold_events.rs` confirms it against settled usage.
 
 use std::{
     collections::{BTreeMap, VecDeque},

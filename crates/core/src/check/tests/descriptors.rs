@@ -235,7 +235,7 @@ impl CheckHarness {
                 let reply = self.store.apply(&command, NOW).expect("room");
                 self.complete(pending, Ok(reply))
             }
-            _ => plan::decision(true, Vec::new(), None),
+            _ => verdicts::decision(true, Vec::new(), None),
         };
         for limit in uncharged_limits(call.charges(), &decision, count_denied) {
             self.finish_update(self.engine.report_matched(

@@ -1,7 +1,7 @@
 //! The store operation that refunds and resets have in common.
 
 use crate::{
-    check::plan::WindowValidity,
+    check::window::WindowValidity,
     engine::Engine,
     guard::GuardFamily,
     ids::Key,

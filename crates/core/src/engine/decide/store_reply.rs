@@ -6,8 +6,8 @@ use core::sync::atomic::Ordering;
 use super::ban;
 use crate::{
     check::{
-        Decision, LimitVerdict, PendingCheck, Purpose, RecordUsage, denial,
-        plan::{self, PlannedLimit},
+        Decision, LimitVerdict, PendingCheck, Purpose, RecordUsage, denial, plan::PlannedLimit,
+        verdicts,
     },
     engine::{Engine, state::store_pacer::SentCall},
     guard::{Guard, GuardFamily},
@@ -148,12 +148,12 @@ impl<G: GuardFamily> Engine<G> {
             ban::begin(&self.node, &self.records, cluster, (pending, replies), &mut limits);
         }
         if admitted {
-            return plan::decision(true, limits, None);
+            return verdicts::decision(true, limits, None);
         }
         self.explain_estimates(pending, &mut limits);
         let decision = match failure {
             // The store is recovering or `strict` is suspended. The decision must show that the caller is not at fault.
-            Some(_) => plan::decision(false, limits, failure),
+            Some(_) => verdicts::decision(false, limits, failure),
             None => denial::with_holds(pending, replies, limits),
         };
         self.denials.remember(time, pending, replies, &decision);
@@ -340,7 +340,7 @@ impl<G: GuardFamily> Engine<G> {
         let verdicts =
             each.map(|(plan, op)| plan.verdict(op.passes, op.total(), op.status, cluster));
         let limits = self.with_other_regions(now, verdicts.collect());
-        Decision { reservation, ..plan::decision(first.response.admitted, limits, None) }
+        Decision { reservation, ..verdicts::decision(first.response.admitted, limits, None) }
     }
 
     /// Captures the metadata needed to track a command's reply.

@@ -6,9 +6,8 @@ use core::sync::atomic::Ordering;
 use crate::{
     algorithm::{Level, LimitStatus, sliding_window::still_counts},
     check::{
-        Decision, LimitVerdict, PendingCheck, Purpose, Reason, Reservation,
-        plan::{self, PlannedLimit},
-        units::units_of,
+        Decision, LimitVerdict, PendingCheck, Purpose, Reason, Reservation, plan::PlannedLimit,
+        units::units_of, verdicts,
     },
     engine::{
         Engine, LossCause, decide::ban, escrow::RETRY_SOON,
@@ -83,7 +82,7 @@ impl<G: GuardFamily> Engine<G> {
         let cluster = self.node.cluster_time(now);
 
         let mut taken = Vec::new();
-        let (admitted, passes) = plan::decide_without_store(&pending.planned, |plan| {
+        let (admitted, passes) = verdicts::decide_without_store(&pending.planned, |plan| {
             self.take_fallback_share(now, cluster, plan, nodes, &mut taken)
         });
 
@@ -123,7 +122,7 @@ impl<G: GuardFamily> Engine<G> {
             self.degraded_reservation(now, &held, terms.id, terms.ttl).map(Box::new)
         });
         let mut decision =
-            Decision { reservation, ..plan::decision(admitted, limits, Some(reason)) };
+            Decision { reservation, ..verdicts::decision(admitted, limits, Some(reason)) };
         if !admitted {
             decision.reason = over_limit_reason(&decision).or(decision.reason);
         }
@@ -389,7 +388,7 @@ impl<G: GuardFamily> Engine<G> {
 /// The reason for a fallback denial that is due to a block or the caller's usage, or `None` if only the outage is to blame.
 fn over_limit_reason(decision: &Decision) -> Option<Reason> {
     let verdict = decision.limits.get(decision.binding?)?;
-    let reason = plan::denial_reason(verdict, &decision.hidden);
+    let reason = verdicts::denial_reason(verdict, &decision.hidden);
     let knows_usage = decision.reason == Some(Reason::StoreUnavailable)
         && verdict.policy.on_store_failure == OnStoreFailure::Degrade
         && !verdict.limit().is_strict();

@@ -8,7 +8,7 @@ use alloc::{vec, vec::Vec};
 use core::{mem, sync::atomic::Ordering};
 
 use crate::{
-    check::{Decision, PendingCheck, Purpose, Reason, plan},
+    check::{Decision, PendingCheck, Purpose, Reason, verdicts},
     engine::Engine,
     guard::GuardFamily,
     ids::Caller,
@@ -114,7 +114,7 @@ impl<G: GuardFamily> Engine<G> {
                 *verdict = self.fallback_verdict(now, cluster, plan, nodes, true);
             }
         }
-        *decision = plan::decision(true, limits, Some(Reason::StoreUnavailable));
+        *decision = verdicts::decision(true, limits, Some(Reason::StoreUnavailable));
     }
 
     /// Accounts for the overflowing limits of a check that the store has admitted. Returns false if there are none.

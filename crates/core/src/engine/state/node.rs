@@ -10,7 +10,7 @@ use super::{
     store_pacer::{Lane, ReadyShards, StorePacer},
 };
 use crate::{
-    check::plan::{PlannedLimit, WindowValidity},
+    check::{plan::PlannedLimit, window::WindowValidity},
     clock::{HybridClock, StoreClockOffset},
     guard::{Guard, GuardFamily},
     ids::{Caller, Key, RegionNumber, StoreEpoch},

@@ -7,7 +7,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::Limiter;
 
-/// A request for the other nodes of this region, which `fleet/unstored.rs` sends.
+/// A request for the other nodes of this region, which `fleet/usage/unstored.rs` sends.
 pub(crate) enum SiblingCall {
     /// Forwards a refund to the node that covers most of it, if that is more than `covered_here`. There is no response
     /// if the outcome is unknown.

@@ -10,8 +10,9 @@ use crate::{
     check::{
         CheckLimits, CheckOptions, CheckSubject, LimitCharge, MatchedLimit, PendingCheck,
         PlanError, Purpose, Reason, Reservation,
-        plan::{PlannedLimit, WindowValidity},
+        plan::PlannedLimit,
         units::{slot_of, units_of},
+        window::WindowValidity,
     },
     engine::{
         DueCommand, Engine,

@@ -9,7 +9,7 @@ use bincode::{Decode, Encode};
 
 use super::{PendingUpdate, handoff::HandoffLimit};
 use crate::{
-    check::plan::{MAX_CALL_LIMITS, PlannedLimit},
+    check::{MAX_CALL_LIMITS, plan::PlannedLimit},
     engine::{Engine, StoreResult},
     guard::GuardFamily,
     ids::Key,

@@ -6,10 +6,7 @@ use bincode::{Decode, Encode};
 
 use super::{PendingUpdate, RefundState, UpdatePart, queue::UpdateQueue};
 use crate::{
-    check::{
-        Reservation,
-        plan::{MAX_CALL_LIMITS, PlannedLimit},
-    },
+    check::{MAX_CALL_LIMITS, Reservation, plan::PlannedLimit},
     engine::{Engine, PendingUsage, outage::write_back::retention_of},
     guard::{Guard, GuardFamily},
     ids::{Caller, Key, Secret, StoreEpoch},

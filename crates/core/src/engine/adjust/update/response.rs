@@ -4,7 +4,7 @@ use alloc::{boxed::Box, vec::Vec};
 
 use super::{PendingUpdate, Settlement, UpdateError, reserved_of};
 use crate::{
-    check::{Decision, LimitVerdict, PendingCheck, Reason, Reservation, plan},
+    check::{Decision, LimitVerdict, PendingCheck, Reason, Reservation, verdicts},
     engine::{Engine, LossCause},
     guard::{Guard, GuardFamily},
     policy::Algorithm,
@@ -163,7 +163,7 @@ impl PendingUpdate {
         let decision = Decision {
             degraded: reason.is_some(),
             reservation: open.map(renewed).map(Box::new),
-            ..plan::decision(allowed, verdicts, reason)
+            ..verdicts::decision(allowed, verdicts, reason)
         };
         let charged = used.max(self.known.kept);
         let costs = self.reservation.as_ref().map(|made| made.by_unit(charged)).unwrap_or_default();

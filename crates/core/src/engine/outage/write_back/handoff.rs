@@ -7,7 +7,7 @@ use bincode::{Decode, Encode};
 
 use super::{MAX_OPERATIONS, SumBatch, WriteBack, retention_of};
 use crate::{
-    check::plan::MAX_CALL_LIMITS,
+    check::MAX_CALL_LIMITS,
     engine::PendingUsage,
     guard::{Guard, GuardFamily},
     ids::Caller,

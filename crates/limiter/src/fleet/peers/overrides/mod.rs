@@ -1,0 +1,451 @@
+//! Run-time overrides: validation and writes.
+//!
+//! Every node holds the whole set, so checks never wait for it. `page` defines how copies merge, and `sync` when.
+
+use std::{cmp::Reverse, collections::BTreeSet};
+
+use tidegate_core::{
+    ids::{Caller, CallerHasher},
+    policy::{
+        IpNetwork, IpNetworkError, MAX_RUNTIME_OVERRIDES, PolicySet, Until, lower_case,
+        parse_address,
+    },
+    store_guard::StoreFailure,
+};
+
+use super::override_set::{Entry, Page};
+use crate::{
+    callers::{CallerId, UtcTime},
+    codec,
+    fleet::Fleet,
+};
+
+pub use super::override_set::{
+    ListedOverride, Override, OverrideChange, OverrideEffect, OverrideList, OverrideRequest,
+    OverrideWriteError,
+};
+use activity::Activity;
+pub(crate) use sync::Replica;
+
+mod activity;
+mod sync;
+
+/// The largest request that restores overrides, in bytes. Its writes fit in one message to a peer.
+pub const MAX_RESTORE_BYTES: usize = 48 << 10;
+const MAX_NOTE_BYTES: usize = 256;
+const MAX_OVERRIDE_BYTES: usize = 2_048;
+const MICROS_PER_SECOND: u64 = 1_000_000;
+/// How far in the future a restored override may be dated, in microseconds.
+const MAX_CLOCK_SKEW: u64 = 60 * MICROS_PER_SECOND;
+
+const OTHER_SECRET: &str =
+    "its value was hashed with another secret: use the original secret, or set the override again";
+
+/// The ways to write an override.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OverrideWrite {
+    /// Replaces the overrides of the same subject that it outlasts, and covers the others until it ends.
+    Set,
+    /// Removes it.
+    Remove,
+    /// Keeps its original time, so that later changes and removals win.
+    Restore,
+}
+
+fn invalid(message: impl Into<String>) -> OverrideWriteError {
+    OverrideWriteError::Invalid(message.into())
+}
+
+/// Whether `old` would never apply again after `new`.
+fn outlasts(new: &Override, old: &Override) -> bool {
+    new.expiry().unwrap_or(Until::NEVER) >= old.expiry().unwrap_or(Until::NEVER)
+}
+
+/// Overrides refer to a policy by its ID, which survives a rename.
+fn policy_id(policies: &PolicySet, name: &str) -> String {
+    policies.named(name).map_or(name, |policy| &*policy.id).to_owned()
+}
+
+impl Fleet {
+    /// Lists the unexpired overrides that this node has loaded, the newest first, with the matches on all nodes.
+    pub async fn overrides(&self) -> OverrideList {
+        let mut entries = self.select_overrides(|_| true);
+        entries.sort_by_key(|entry| Reverse(entry.updated.0));
+        let is_block = |entry: &&Override| entry.effect == OverrideEffect::Block;
+        let blocks: Vec<_> = entries.iter().filter(is_block).map(|entry| entry.id().0).collect();
+        let (activity, missing_regions) = self.activity(&blocks).await;
+
+        let policies = self.control.base_policies();
+        let mut overrides = self.with_override_status(entries);
+        for listed in &mut overrides {
+            listed.warning = activity.warning(&listed.entry, &policies);
+            let (checks, last) = activity.matches.get(&listed.id.0).copied().unzip();
+            listed.matches = is_block(&&listed.entry).then(|| checks.unwrap_or(0));
+            listed.last_match = last.map(UtcTime);
+        }
+        OverrideList { overrides, missing_regions }
+    }
+
+    /// Whether this node has read the overrides from its store since it started.
+    pub fn has_loaded_overrides(&self) -> bool {
+        self.control.progress.overrides_loaded.is_cancelled()
+    }
+
+    /// Loads the latest overrides from the store. Call it before preparing a write.
+    ///
+    /// # Errors
+    ///
+    /// If the store is unavailable.
+    pub async fn refresh_overrides(&self) -> Result<(), OverrideWriteError> {
+        if !self.limiter().has_started() {
+            return Err(OverrideWriteError::Unavailable(StoreFailure::Unreachable.into()));
+        }
+        self.sync_overrides(&[]).await.map_err(OverrideWriteError::Unavailable)
+    }
+
+    /// Checks that no overrides are hidden from this node, so that an absent one does not exist.
+    ///
+    /// # Errors
+    ///
+    /// If a stored page is unreadable, and the node has no copy of it.
+    pub fn require_all_overrides(&self) -> Result<(), OverrideWriteError> {
+        let replica = self.overrides.lock();
+        let is_empty = |index: &usize| replica.pages[*index] == Page::default();
+        let empty: Vec<_> = (0..replica.pages.len()).filter(is_empty).collect();
+        self.require_readable(&empty).map_err(OverrideWriteError::Unreadable)
+    }
+
+    /// Returns the unexpired overrides that pass `filter`.
+    pub fn select_overrides(&self, filter: impl Fn(&Override) -> bool) -> Vec<Override> {
+        let now = self.override_time();
+        let replica = self.overrides.lock();
+        let live = replica.pages.iter().flat_map(|page| page.live(now));
+        live.filter(|(_, entry)| filter(entry)).map(|(_, entry)| entry.clone()).collect()
+    }
+
+    /// Returns the overrides of an attribute value, under one policy or all.
+    pub fn overrides_of(
+        &self,
+        attribute: &str,
+        value: &str,
+        policy: Option<&str>,
+    ) -> Vec<Override> {
+        let network =
+            value.parse::<IpNetwork>().ok().filter(|_| attribute == "ip").map(|it| it.to_string());
+        // Stored overrides may predate escapes and folding, so the value also counts as it is given.
+        let given = self.override_hash(attribute, network.as_deref().unwrap_or(value));
+        let [of_others, of_block] = [false, true].map(|is_block| {
+            self.override_hash(attribute, &selected_value(attribute, value, is_block))
+        });
+        let policy = policy.map(|name| policy_id(&self.limiter().policies(), name));
+        self.select_overrides(|entry| {
+            let selected =
+                if entry.effect == OverrideEffect::Block { &of_block } else { &of_others };
+            entry.attribute == attribute
+                && (entry.hash == given || entry.hash == *selected)
+                && (policy.is_none() || entry.policy == policy)
+        })
+    }
+
+    /// Turns a request into one override per effect, without writing them.
+    ///
+    /// # Errors
+    ///
+    /// If the request is contradictory, has a value that cannot match, or names an unknown policy, limit or tier.
+    pub fn prepare_overrides(
+        &self,
+        request: OverrideRequest,
+    ) -> Result<Vec<Override>, OverrideWriteError> {
+        let OverrideRequest {
+            attribute,
+            value,
+            policy,
+            block,
+            tier,
+            quotas,
+            at_least,
+            ttl_seconds,
+            note,
+        } = request;
+        if block == (tier.is_some() || !quotas.is_empty() || !at_least.is_empty()) {
+            return Err(invalid("an override either blocks, or sets a tier or quotas"));
+        }
+        if attribute.is_empty() || value.is_empty() {
+            return Err(invalid("the attribute and its value must not be empty"));
+        }
+        if let Some(limit) = quotas.keys().find(|limit| at_least.contains_key(*limit)) {
+            return Err(invalid(format!(
+                "limit \"{limit}\" has both a quota and a raise: give only one"
+            )));
+        }
+        let network = self.check_value(&attribute, &value, block)?;
+        let value = network.map_or_else(
+            || selected_value(&attribute, &value, block),
+            |network| network.to_string(),
+        );
+        if ttl_seconds == Some(0) {
+            return Err(invalid("an override must last at least one second"));
+        }
+
+        let policies = self.control.base_policies();
+        let policy = policy.map(|name| policy_id(&policies, &name));
+        let is_label = policies
+            .policies
+            .iter()
+            .filter(|one| policy.as_deref().is_none_or(|id| *id == *one.id))
+            .any(|one| one.labels.iter().any(|label| **label == *attribute));
+        let now = self.override_time();
+        let start = now.0.div_ceil(MICROS_PER_SECOND);
+        let template = Override {
+            hash: self.override_hash(&attribute, &value),
+            secret_id: self.override_secret_id(),
+            attribute,
+            value: (is_label || network.is_some()).then_some(value),
+            policy,
+            effect: OverrideEffect::Block,
+            until: ttl_seconds.map(|ttl| UtcTime((start + u64::from(ttl)) * MICROS_PER_SECOND)),
+            note,
+            updated: now,
+        };
+
+        let entries: Vec<_> = quotas
+            .into_iter()
+            .map(|(limit, quota)| OverrideEffect::Quota { limit, quota })
+            .chain(
+                at_least.into_iter().map(|(limit, quota)| OverrideEffect::Raise { limit, quota }),
+            )
+            .chain(tier.map(OverrideEffect::Tier))
+            .chain(block.then_some(OverrideEffect::Block))
+            .map(|effect| Override { effect, ..template.clone() })
+            .collect();
+        for rule in entries.iter().filter_map(Override::to_rule) {
+            policies.validate_override(&rule).map_err(|error| invalid(error.to_string()))?;
+        }
+        Ok(entries)
+    }
+
+    /// Writes overrides to this node, its store and the other regions.
+    ///
+    /// # Errors
+    ///
+    /// Every error but [`OverrideWriteError::Unconfirmed`] leaves the overrides unchanged.
+    pub async fn write_overrides(
+        &self,
+        write: OverrideWrite,
+        mut overrides: Vec<Override>,
+    ) -> Result<OverrideChange, OverrideWriteError> {
+        if write != OverrideWrite::Remove {
+            overrides.iter().try_for_each(|entry| self.check_storable(entry))?;
+        }
+        let warnings = if write == OverrideWrite::Set {
+            self.override_warnings(&overrides, &Box::pin(self.activity(&[])).await.0)
+        } else {
+            Vec::new()
+        };
+
+        // A write may also remove earlier overrides of its subject, which are in other pages.
+        let earlier =
+            self.select_overrides(|old| overrides.iter().any(|new| old.has_subject_of(new)));
+        let pages: Vec<_> =
+            overrides.iter().chain(&earlier).map(|one| Page::index_of(one.id().0)).collect();
+        self.sync_overrides(&pages).await.map_err(OverrideWriteError::Unavailable)?;
+        self.require_readable(&pages).map_err(OverrideWriteError::Unreadable)?;
+
+        let entries = self.write_replica(write, &mut overrides)?;
+        self.sync_overrides(&[]).await.map_err(OverrideWriteError::Unconfirmed)?;
+        let missing_regions = Box::pin(self.push_overrides(entries)).await;
+        Ok(OverrideChange {
+            overrides: self.with_override_status(overrides),
+            missing_regions,
+            warnings,
+        })
+    }
+
+    /// Returns the entries that were written, and keeps only their overrides.
+    fn write_replica(
+        &self,
+        write: OverrideWrite,
+        overrides: &mut Vec<Override>,
+    ) -> Result<Vec<(Caller, Entry)>, OverrideWriteError> {
+        let now = self.override_time();
+        let mut replica = self.overrides.lock();
+        let mut entries = Vec::new();
+        overrides.retain_mut(|one| {
+            let id = one.id().0;
+            let live = replica.pages.iter().flat_map(|page| page.live(now));
+            let earlier: Vec<_> = live
+                .filter(|(_, old)| write == OverrideWrite::Set && old.has_subject_of(one))
+                .collect();
+            let page = replica.page_of(id);
+            if write != OverrideWrite::Restore {
+                // The newest takes precedence, whatever the clocks of the nodes that wrote them.
+                let after =
+                    earlier.iter().map(|(old, _)| replica.page_of(*old).next_version(*old, now).0);
+                one.updated = UtcTime(after.fold(page.next_version(id, now).0, u64::max));
+            }
+            for (old, _) in earlier.iter().filter(|(old, entry)| *old != id && outlasts(one, entry))
+            {
+                entries.push((*old, Entry::Removed(one.updated)));
+            }
+            let entry = match write {
+                OverrideWrite::Remove => Entry::Removed(one.updated),
+                OverrideWrite::Set | OverrideWrite::Restore => Entry::Live(Box::new(one.clone())),
+            };
+            let is_accepted = !one.has_expired(now) && page.accepts(id, &entry);
+            entries.extend(is_accepted.then_some((id, entry)));
+            is_accepted
+        });
+
+        let mut ids: BTreeSet<_> =
+            replica.pages.iter().flat_map(|page| page.live(now)).map(|(id, _)| id).collect();
+        // Concurrent writes in several regions can exceed the bound. Existing overrides must stay editable then.
+        let allowed = ids.len().max(MAX_RUNTIME_OVERRIDES);
+        for (id, entry) in &entries {
+            match entry {
+                Entry::Live(_) => ids.insert(*id),
+                Entry::Removed(_) => ids.remove(id),
+            };
+        }
+        if ids.len() > allowed {
+            return Err(OverrideWriteError::Full);
+        }
+
+        for (id, entry) in &entries {
+            replica.update(Page::index_of(*id), |page| {
+                page.insert(*id, entry.clone());
+                page.compact(now);
+            });
+        }
+        Ok(entries)
+    }
+
+    /// Checks that a value can match, and returns it as a network if a block names one.
+    fn check_value(
+        &self,
+        attribute: &str,
+        value: &str,
+        is_block: bool,
+    ) -> Result<Option<IpNetwork>, OverrideWriteError> {
+        if attribute.trim() != attribute || value.trim() != value {
+            return Err(invalid("remove the whitespace around the attribute and its value"));
+        }
+        // A colon is ordinary within a segment, as in `/items:batchGet`.
+        let is_unescaped = |(at, found): &(usize, &str)| match *found {
+            ":" => value[..*at].ends_with('/'),
+            _ => !value[..*at].ends_with('\\'),
+        };
+        if let Some((_, wildcard)) = value.match_indices(wildcards(attribute)).find(is_unescaped) {
+            return Err(invalid(format!(
+                "a run-time override matches one exact value: for a wildcard, write a [[policy.override]] in the \
+                 policy file, where a quota of 0 blocks, or give `ip` as a network. If the value itself contains `{wildcard}`, write `\\{wildcard}`"
+            )));
+        }
+        if attribute != "ip" || parse_address(value).is_some() {
+            return Ok(None);
+        }
+
+        // The prefix under which an IPv6 address is counted stands for that address.
+        let is_counted = || {
+            let (address, _) = value.split_once('/').unwrap_or_default();
+            self.override_hash(attribute, address) == self.override_hash(attribute, value)
+        };
+        match value.parse() {
+            Ok(network) if is_block => Ok(Some(network)),
+            Ok(_) if is_counted() => Ok(None),
+            Ok(_) => Err(invalid(
+                "only a block can name a network: for its quotas, use an override in the policy file",
+            )),
+            Err(IpNetworkError::Form) => {
+                Err(invalid("`ip` must be an address, or a network such as 192.0.2.0/24"))
+            }
+            Err(error) => Err(invalid(format!("`ip` is {error}"))),
+        }
+    }
+
+    /// Returns warnings about the overrides of one request. Call it before writing them.
+    fn override_warnings(&self, overrides: &[Override], activity: &Activity) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for new in overrides {
+            for old in self.select_overrides(|old| old.has_subject_of(new)) {
+                let expiry =
+                    old.expiry().map_or_else(|| "never".to_owned(), |until| until.to_string());
+                let what = if outlasts(new, &old) {
+                    "replaced an earlier override"
+                } else {
+                    "an earlier override applies again when this one ends"
+                };
+                warnings.push(format!("{what}: {}, expires {expiry}", old.effect));
+            }
+        }
+        let policies = self.control.base_policies();
+        warnings.extend(overrides.first().and_then(|entry| activity.warning(entry, &policies)));
+        warnings
+    }
+
+    fn check_storable(&self, entry: &Override) -> Result<(), OverrideWriteError> {
+        let problem = if entry.note.as_ref().is_some_and(|note| note.len() > MAX_NOTE_BYTES) {
+            format!("its note is longer than {MAX_NOTE_BYTES} bytes")
+        } else if codec::encode(entry).len() > MAX_OVERRIDE_BYTES {
+            format!("it is larger than {MAX_OVERRIDE_BYTES} bytes")
+        } else if entry.to_rule().is_none() {
+            "its `hash` is not 32 hex digits".to_owned()
+        } else if entry.updated.0 > self.override_time().0 + MAX_CLOCK_SKEW {
+            "its `updated` time is in the future".to_owned()
+        } else if entry.secret_id != self.override_secret_id() {
+            OTHER_SECRET.to_owned()
+        } else {
+            return Ok(());
+        };
+        Err(invalid(format!("cannot store override {}: {problem}", entry.id())))
+    }
+
+    fn with_override_status(&self, entries: Vec<Override>) -> Vec<ListedOverride> {
+        // One pass for all, because validation clones the policies.
+        let (rules, entries): (Vec<_>, Vec<_>) =
+            entries.into_iter().filter_map(|entry| Some((entry.to_rule()?, entry))).unzip();
+        let (_, errors) =
+            self.control.base_policies().with_runtime_overrides(&self.limiter().secret(), &rules);
+
+        let secret_id = self.override_secret_id();
+        let list = |entry: Override| ListedOverride {
+            id: entry.id(),
+            problem: (entry.secret_id != secret_id).then(|| OTHER_SECRET.to_owned()),
+            warning: None,
+            matches: None,
+            last_match: None,
+            entry,
+        };
+        let mut listed: Vec<_> = entries.into_iter().map(list).collect();
+        for (index, error) in errors {
+            listed[index].problem = Some(error.to_string());
+        }
+        listed
+    }
+
+    fn override_hash(&self, attribute: &str, value: &str) -> String {
+        let limiter = self.limiter();
+        let selector = limiter.policies().selector(&limiter.secret(), attribute, value);
+        CallerId(Caller(selector.hash)).to_string()
+    }
+
+    fn override_secret_id(&self) -> u32 {
+        CallerHasher::new(&self.limiter().secret()).part("override secret").finish().0[0] as u32
+    }
+
+    fn override_time(&self) -> UtcTime {
+        self.limiter().cluster_time().into()
+    }
+}
+
+/// The characters that begin a wildcard in a pattern for this attribute, here or in web frameworks, other than `?`.
+fn wildcards(attribute: &str) -> &'static [char] {
+    if attribute == "route" { &['*', '{', '<', ':'] } else { &['*'] }
+}
+
+/// The value that an override is stored under. A blocked path is in lower case, where checks in any case find it.
+fn selected_value(attribute: &str, value: &str, is_block: bool) -> String {
+    let unescape = |value: String, c: &char| value.replace(&format!("\\{c}"), &c.to_string());
+    let value = wildcards(attribute).iter().fold(value.to_owned(), unescape);
+    let is_path = attribute == "route" && value.starts_with('/');
+    if is_block && is_path { lower_case(&value) } else { value }
+}

@@ -1,0 +1,122 @@
+//! Deletes a policy's usage in all regions, to free the memory that a flood has taken.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use serde::Serialize;
+use tidegate_core::{
+    ids::LimitId,
+    policy::{BilledCount, Policy},
+};
+
+use crate::{
+    background::store_pressure::{REQUEST_LIMITS, groups_of},
+    fleet::{
+        Fleet, QueryError,
+        peers::{error::RegionError, messages::RegionQuery},
+    },
+};
+
+/// Enough for tens of millions of callers.
+const FREE_TIMEOUT: Duration = Duration::from_secs(120);
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
+const LIST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The result of freeing a policy's memory.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct FreedMemory {
+    /// How many entries each region has deleted. A caller has one or a few.
+    pub deleted: BTreeMap<String, u64>,
+}
+
+impl Fleet {
+    /// Deletes the counts, bans, reservations and labels of the policy with this name or `id`, in every region.
+    ///
+    /// # Errors
+    ///
+    /// Without `force`, fails if the policy has a `billed` or `strict` limit, a store lists a billed count of it, or it
+    /// is not loaded and so may have had them.
+    /// Also fails if a region is missing, which would copy its counts back.
+    pub async fn free_policy(&self, name: &str, force: bool) -> Result<FreedMemory, QueryError> {
+        let loaded = self.groups_to_free(name, force)?;
+        if !force {
+            self.require_no_listed_count(name).await?;
+        }
+        let is_loaded = loaded.is_some();
+        let groups =
+            loaded.unwrap_or_else(|| Vec::from_iter(groups_of(&Policy::new(name, Vec::new()))));
+        let regions = self.regions();
+        let query = RegionQuery::Free(groups);
+        let deleted = self.gather(&regions, &query, FREE_TIMEOUT).await.require_all()?;
+        if !is_loaded && deleted.iter().all(|(_, count)| *count == 0) {
+            return Err(QueryError::NotFound(format!(
+                "there is no policy \"{name}\", and nothing is stored under that id: check the name"
+            )));
+        }
+        Ok(FreedMemory { deleted: deleted.into_iter().collect() })
+    }
+
+    /// Returns `None` if the policy is not loaded.
+    fn groups_to_free(&self, name: &str, force: bool) -> Result<Option<Vec<u32>>, QueryError> {
+        if name == REQUEST_LIMITS {
+            return Ok(Some(vec![LimitId::AD_HOC.group()]));
+        }
+        let policies = self.limiter().policies();
+        let versions: Vec<_> = policies.with_domains().filter(|it| it.is_known_as(name)).collect();
+        if versions.is_empty() {
+            let message = format!(
+                "there is no policy \"{name}\": check the name. If it has been removed, set `force` to delete what is \
+                 stored under its id. That erases any bills, and leaves `strict` counts to expire"
+            );
+            return force.then_some(None).ok_or(QueryError::NotFound(message));
+        }
+        if !force && versions.iter().any(|policy| policy.is_protected()) {
+            return Err(QueryError::Unsupported(format!(
+                "policy \"{name}\" has a `billed` or `strict` limit, so this would erase bills and renew spent \
+                 quotas: export its usage first, and then set `force`"
+            )));
+        }
+        Ok(Some(versions.into_iter().flat_map(|policy| groups_of(policy)).collect()))
+    }
+
+    /// Fails if the policy has a billed count that this node does not define: an orphan, or one of other nodes.
+    async fn require_no_listed_count(&self, name: &str) -> Result<(), QueryError> {
+        let (regions, query) = (self.regions(), RegionQuery::ListedCounts);
+        let lists = self.gather::<BTreeSet<BilledCount>>(&regions, &query, LIST_TIMEOUT).await;
+        let mut counts = lists.require_all()?.into_iter().flat_map(|(_, list)| list);
+
+        let policies = self.limiter().policies();
+        let listed = counts.find(|count| {
+            policies.with_domains().any(|it| it.is_known_as(name) && *it.id == *count.policy_id())
+        });
+        listed.map_or(Ok(()), |count| {
+            Err(QueryError::Unsupported(format!(
+                "policy \"{name}\" still has the billed count {}, so this would erase bills: restore that limit and \
+                 export its usage first, and then set `force`",
+                count.name()
+            )))
+        })
+    }
+
+    /// Deletes groups in this region's store, and returns the number of their entries.
+    pub(crate) async fn free_groups(&self, groups: &[u32]) -> Result<u64, RegionError> {
+        // What the nodes have queued while the store was full would fill it again.
+        self.discard_unwritten(groups);
+        self.ask_siblings::<()>(&RegionQuery::NodeDiscard(groups.to_vec()), DISCARD_TIMEOUT).await;
+
+        let mut deleted = 0;
+        for group in groups {
+            deleted += self.limiter().store().remove_group(*group).await?;
+        }
+        Ok(deleted)
+    }
+
+    pub(crate) fn discard_unwritten(&self, groups: &[u32]) {
+        let limiter = self.limiter();
+        limiter.engine().discard_unwritten(limiter.clock().now(), groups);
+        limiter.callers().names.discard(groups);
+    }
+}

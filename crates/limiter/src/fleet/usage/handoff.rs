@@ -1,0 +1,348 @@
+//! Hinted handoff of the writes that a stopping node could not get into its store.
+//!
+//! A sibling adopts them into its own queues. Failing that, a node of another region holds them as *hints*, and
+//! returns them once a node of their region is back. Writes are idempotent, so a hint may be delivered twice, and also be
+//! resumed from the node's [checkpoint](super::checkpoints).
+
+use std::{collections::BTreeMap, mem, time::Duration};
+
+use futures_util::future::{join, join_all};
+use tidegate_core::{
+    engine::{PendingUsage, PendingWrite, TakenRefund, UnappliedRefund},
+    ids::Incarnation,
+    time::Micros,
+};
+use tidegate_system::clock;
+use tokio::time::{Instant, timeout, timeout_at};
+use tracing::{info, warn};
+
+use crate::{
+    background::lost_usage,
+    codec,
+    fleet::{
+        Fleet,
+        peers::{
+            error::RegionError,
+            messages::{Ending, Hint, RegionQuery},
+            routing::read,
+        },
+    },
+};
+
+/// The hint size. Each hint must fit in one request.
+const MAX_HINT_BYTES: usize = 48_000;
+/// The total size of the hints that a node holds for other regions.
+const MAX_HELD_BYTES: usize = 64 << 20;
+/// How long a hint waits for its region to return.
+const HINT_TTL: Micros = Micros::from_secs(86_400);
+const MAX_HINTS_IN_FLIGHT: usize = 8;
+/// How long a peer may take before the next one is tried.
+const PEER_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a stopping node waits for its store to remove its gap.
+const LEDGER_TIMEOUT: Duration = Duration::from_millis(500);
+const RETURN_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The hints that this node is responsible for.
+#[derive(Debug, Default)]
+pub(crate) struct HeldHints {
+    by_id: BTreeMap<u128, Hint>,
+    pub(crate) is_stopping: bool,
+}
+
+impl Hint {
+    pub(crate) fn is_for(&self, region: &str) -> bool {
+        self.region == region
+    }
+
+    pub(crate) fn has_writes(&self) -> bool {
+        self.verdicts.is_empty()
+    }
+
+    fn pending_writes(&self) -> Vec<PendingWrite> {
+        codec::decode(&self.writes).unwrap_or_default()
+    }
+
+    fn usage(&self) -> Vec<PendingUsage> {
+        self.pending_writes().iter().flat_map(PendingWrite::usage).collect()
+    }
+
+    fn size(&self) -> usize {
+        size_of::<Self>() + self.region.len() + self.writes.len()
+    }
+}
+
+impl Fleet {
+    /// Takes over a sibling's refund, unless this node has already handed off the charge.
+    pub(crate) fn accept_refund(&self, refund: &UnappliedRefund) -> TakenRefund {
+        let held = self.hints.lock();
+        if held.is_stopping { TakenRefund::new() } else { self.limiter().take_refund(refund) }
+    }
+
+    /// Adopts a hint for the local region, or holds one for another region.
+    pub(crate) fn accept_hint(&self, hint: &Hint) -> Result<(), RegionError> {
+        // Locked throughout, so that nothing is adopted after `hand_off` has emptied the queues.
+        let mut held = self.hints.lock();
+        if held.is_stopping {
+            return Err(RegionError::Stopping);
+        }
+        if hint.region == self.own_region() {
+            return self.adopt(hint);
+        }
+
+        if held.by_id.values().chain([hint]).map(Hint::size).sum::<usize>() > MAX_HELD_BYTES {
+            return Err(RegionError::HintsFull);
+        }
+        held.by_id.insert(hint.id, hint.clone());
+        Ok(())
+    }
+
+    fn adopt(&self, hint: &Hint) -> Result<(), RegionError> {
+        let limiter = self.limiter();
+        let writes: Vec<PendingWrite> = read(&hint.writes)?;
+        let lost = limiter.engine().adopt_pending(
+            &limiter.policies(),
+            &limiter.secret(),
+            limiter.clock().now(),
+            &writes,
+        )?;
+
+        self.add_verdicts(hint.verdicts.iter().cloned());
+        limiter.wake_store_calls();
+        lost_usage::report(
+            limiter,
+            lost,
+            "a stopped node had limits or windows unknown to this one",
+        );
+        Ok(())
+    }
+
+    pub(crate) fn hold_hints(&self, hints: Vec<Hint>) {
+        self.hints.lock().by_id.extend(hints.into_iter().map(|hint| (hint.id, hint)));
+    }
+
+    pub(crate) fn held_hints(&self) -> Vec<Hint> {
+        self.hints.lock().by_id.values().cloned().collect()
+    }
+
+    /// Queues the hints for the local region that came from a checkpoint, as far as the queues have capacity.
+    fn adopt_held_hints(&self) {
+        let region = self.own_region();
+        self.hints.lock().by_id.retain(|_, hint| !hint.is_for(region) || self.adopt(hint).is_err());
+    }
+
+    /// The matching units that no store has confirmed: this node's, and those that it holds for other regions.
+    pub(crate) fn pending_usage(&self, wanted: impl Fn(&PendingUsage) -> bool) -> u64 {
+        let hints = self.hints_by_region();
+        let held = hints.values().flatten().flat_map(Hint::usage).filter(&wanted);
+        let local = self.limiter().engine().pending_usage(&wanted);
+        // A settlement without new usage may still refund its reservation.
+        held.map(|usage| usage.units.max(1)).fold(local, u64::saturating_add)
+    }
+
+    /// Returns held hints to their regions, and expires those that have waited too long. Never returns.
+    pub(crate) async fn return_hints(&self) {
+        // By then, the store has usually told the time, which decides whether a saved write is still valid.
+        self.control.started().await;
+        let mut ticks = clock::ticks(RETURN_INTERVAL);
+        loop {
+            ticks.tick().await;
+            self.adopt_held_hints();
+            for (region, hints) in self.hints_by_region() {
+                self.deliver(hints, self.peers_in(&region)).await;
+            }
+
+            let now = self.limiter().cluster_time();
+            let is_expired = |hint: &Hint| now.since(hint.created) > HINT_TTL;
+            self.discard_hints(is_expired, "none of its nodes took it back within a day");
+        }
+    }
+
+    /// Saves this node's pending writes and held hints, and hands them to peers until `deadline`.
+    ///
+    /// Returns the copies that belong in its last checkpoint, because no sibling has them on disk.
+    pub(crate) async fn hand_off(&self, deadline: Instant) -> Vec<Hint> {
+        self.hints.lock().is_stopping = true;
+        self.hold_pending_writes();
+        lost_usage::log_engine_losses(self.limiter());
+        let copies = self.held_hints();
+        let is_local = |hint: &Hint| hint.is_for(self.own_region());
+
+        let handoff = async {
+            // An open gap is all that would tell exports of a loss that only this node knows of.
+            let _ = timeout(LEDGER_TIMEOUT, self.record_losses()).await;
+            let may_close_gap = !self.has_unrecorded_losses();
+            let has_closed_gap = may_close_gap
+                && !copies.iter().any(is_local)
+                && matches!(timeout(LEDGER_TIMEOUT, self.update_ledger(false)).await, Ok(Ok(())))
+                && self.pending_verdicts().is_empty();
+
+            let mut receivers = self.deliver_all().await;
+            // Until a peer has all of the writes, only this node's next start can close its gap.
+            if may_close_gap && !has_closed_gap && !self.held_hints().iter().any(is_local) {
+                self.hold_hints(vec![self.closing_hint()]);
+                receivers.extend(self.deliver_all().await);
+            }
+
+            // The next start would close this process's gap, although another region may never return the usage.
+            if receivers.iter().any(|peer| peer.id.region.as_str() != self.own_region()) {
+                return false;
+            }
+            receivers.sort();
+            receivers.dedup();
+            let saved = join_all(receivers.iter().map(|peer| self.request_checkpoint(peer))).await;
+            saved.into_iter().all(|is_saved| is_saved)
+        };
+
+        // Both at once, since the process may be killed while it waits for either a peer or the disk.
+        let (_, siblings_have_saved) =
+            join(self.final_checkpoint(copies.clone()), timeout_at(deadline, handoff)).await;
+        if siblings_have_saved == Ok(true) { Vec::new() } else { copies }
+    }
+
+    /// Saves what is left after the [handoff](Self::hand_off), or else reports it as lost.
+    pub(crate) async fn save_or_discard(&self, mut copies: Vec<Hint>) {
+        // A store call can outlive the response to its check, and fail only now.
+        self.hold_pending_writes();
+        let held = self.held_hints();
+        copies.retain(|copy| held.iter().all(|hint| hint.id != copy.id));
+        // The checkpoint has the verdicts in its own field.
+        let is_closing = |hint: &Hint| !hint.has_writes() && hint.is_for(self.own_region());
+        copies.extend(held.into_iter().filter(|hint| !is_closing(hint)));
+
+        let units = copies
+            .iter()
+            .flat_map(Hint::usage)
+            .map(|usage| usage.units)
+            .fold(0, u64::saturating_add);
+        if !self.final_checkpoint(copies).await {
+            self.discard_hints(
+                |_| true,
+                "this node is stopping, and no store or peer confirmed it",
+            );
+            let callers = self.limiter().callers().names.unwritten().len();
+            if callers > 0 {
+                warn!(callers, "no store or peer confirmed some labels, so exports may lack them");
+            }
+        } else if units > 0 {
+            warn!(
+                units,
+                "saved pending usage in the state directory: start this node again within a day, and before its next window ends"
+            );
+        }
+        lost_usage::log_engine_losses(self.limiter());
+    }
+
+    fn hold_pending_writes(&self) {
+        let limiter = self.limiter();
+        let writes = limiter.engine().take_pending(&limiter.secret(), limiter.clock().now());
+        self.hold_hints(self.pack(writes));
+    }
+
+    /// Offers all held hints to peers, those of their own region first. Returns the peers that took any.
+    async fn deliver_all(&self) -> Vec<Incarnation> {
+        let deliveries = self.hints_by_region().into_iter().map(|(home, hints)| {
+            let mut regions = self.regions();
+            regions.sort_by_key(|region| *region != home);
+            self.deliver(hints, regions.iter().flat_map(|region| self.peers_in(region)).collect())
+        });
+        join_all(deliveries).await.concat()
+    }
+
+    async fn request_checkpoint(&self, peer: &Incarnation) -> bool {
+        let response = self.send(peer, peer.id.region.as_str(), &RegionQuery::Checkpoint).await;
+        response.and_then(|bytes| read(&bytes)).unwrap_or(false)
+    }
+
+    /// Tells the region that this process has handed over everything.
+    fn closing_hint(&self) -> Hint {
+        let mut verdicts = self.pending_verdicts();
+        verdicts.push(self.own_verdict(Ending::HandedOver));
+        Hint { verdicts, ..self.new_hint(&[]) }
+    }
+
+    fn new_hint(&self, writes: &[PendingWrite]) -> Hint {
+        Hint {
+            id: rand::random(),
+            region: self.own_region().to_owned(),
+            created: self.limiter().cluster_time(),
+            writes: codec::encode(&writes).into(),
+            verdicts: Vec::new(),
+        }
+    }
+
+    pub(crate) fn pack(&self, pending: Vec<PendingWrite>) -> Vec<Hint> {
+        let mut hints = Vec::new();
+        let mut writes = Vec::new();
+        let mut bytes = 0;
+        for write in pending {
+            let size = codec::encode(&write).len();
+            if bytes + size > MAX_HINT_BYTES {
+                hints.push(self.new_hint(&mem::take(&mut writes)));
+                bytes = 0;
+            }
+            writes.push(write);
+            bytes += size;
+        }
+        if !writes.is_empty() {
+            hints.push(self.new_hint(&writes));
+        }
+        hints
+    }
+
+    fn hints_by_region(&self) -> BTreeMap<String, Vec<Hint>> {
+        let mut regions: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for hint in self.hints.lock().by_id.values() {
+            regions.entry(hint.region.clone()).or_default().push(hint.clone());
+        }
+        regions
+    }
+
+    /// Offers hints to each peer in turn, and returns those that took any. A hint stays held until it is acknowledged,
+    /// so this is cancel safe.
+    async fn deliver(&self, mut hints: Vec<Hint>, peers: Vec<Incarnation>) -> Vec<Incarnation> {
+        let mut receivers = Vec::new();
+        for peer in peers {
+            let offered = hints.len();
+            match self.send_hints(&peer, &hints).await {
+                Ok(()) if hints.iter().any(Hint::has_writes) => {
+                    info!(%peer, "handed off pending usage");
+                }
+                Ok(()) => {}
+                Err(reason) => warn!(%peer, %reason, "a peer did not take all pending usage"),
+            }
+
+            hints.retain(|hint| self.hints.lock().by_id.contains_key(&hint.id));
+            receivers.extend((hints.len() < offered).then_some(peer));
+            if hints.is_empty() {
+                break;
+            }
+        }
+        receivers
+    }
+
+    async fn send_hints(&self, peer: &Incarnation, hints: &[Hint]) -> Result<(), RegionError> {
+        for chunk in hints.chunks(MAX_HINTS_IN_FLIGHT) {
+            let results = join_all(chunk.iter().map(|hint| self.send_hint(peer, hint))).await;
+            results.into_iter().collect::<Result<(), _>>()?;
+        }
+        Ok(())
+    }
+
+    async fn send_hint(&self, peer: &Incarnation, hint: &Hint) -> Result<(), RegionError> {
+        let query = RegionQuery::Handoff(hint.clone());
+        let response = timeout(PEER_TIMEOUT, self.send(peer, peer.id.region.as_str(), &query));
+        response.await.map_err(|_| RegionError::HandoffTimedOut)??;
+        self.hints.lock().by_id.remove(&hint.id);
+        Ok(())
+    }
+
+    fn discard_hints(&self, is_lost: impl Fn(&Hint) -> bool, reason: &str) {
+        for (region, mut hints) in self.hints_by_region() {
+            hints
+                .retain(|hint| is_lost(hint) && self.hints.lock().by_id.remove(&hint.id).is_some());
+            let reason = format!("it belongs to region {region}, but {reason}");
+            let writes: Vec<_> = hints.iter().flat_map(Hint::pending_writes).collect();
+            lost_usage::discard(self.limiter(), &writes, &reason);
+        }
+    }
+}

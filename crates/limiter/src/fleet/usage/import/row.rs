@@ -1,0 +1,497 @@
+//! Validates a row, and resolves it to a caller, a window and a quota.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use tidegate_core::{
+    ids::{Caller, Secret},
+    policy::{
+        Algorithm, Attributes, Limit, MAX_LABEL_BYTES, MAX_QUOTA, Policy, PolicySet, Scope,
+        attribute,
+    },
+    time::{Anchor, ClusterTime, Window, WindowId},
+};
+
+use super::{ImportOutcome, ImportStatus};
+use crate::{
+    callers::{CallerId, Profile},
+    fleet::{
+        CallerQuota, LimitChoice, QueryError,
+        peers::messages::CallerWindow,
+        usage::{
+            choice::choose_name,
+            queries::export::{id_fingerprint, unexportable_reason},
+        },
+    },
+};
+
+/// A label of this many bytes may have been truncated at a character boundary.
+const MIN_TRUNCATED_BYTES: usize = MAX_LABEL_BYTES - 3;
+
+/// A row to import: an exported row, or only attributes and usage.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ImportRow {
+    /// The caller's ID in the exporting cluster.
+    pub id: Option<CallerId>,
+    /// The caller's labels, and any other attributes of its requests. Also accepted as `labels`.
+    #[serde(alias = "labels")]
+    pub attributes: Option<BTreeMap<String, String>>,
+    /// The usage to reach, in units.
+    pub used: u64,
+    /// The usage of each region.
+    #[serde(default)]
+    pub regions: BTreeMap<String, u64>,
+    /// The start of the window, in RFC 3339. Without it, the row belongs to the current window.
+    pub window_start: Option<String>,
+    /// The end of the window, in RFC 3339.
+    pub window_end: Option<String>,
+    /// The exported window's ID. It is needed only if the bounds fit several billing days.
+    pub window_id: Option<u64>,
+    /// The name or `id` of the exported policy.
+    pub policy: Option<String>,
+    /// The name or `id` of the exported limit.
+    pub limit: Option<String>,
+    /// The caller's quota, without credits.
+    pub quota: Option<CallerQuota>,
+    /// The sum of `credits`, which is only verified.
+    pub credit: Option<u64>,
+    /// The units of each credit, as exported.
+    #[serde(default)]
+    pub credits: BTreeMap<String, u64>,
+    /// The part of each region's usage that open reservations held. It is not imported.
+    #[serde(default)]
+    pub reserved: BTreeMap<String, u64>,
+    /// The export's fingerprint. It must be this deployment's, unless `attributes` identify the caller.
+    pub fingerprint: Option<String>,
+}
+
+impl ImportRow {
+    /// Returns the row without its open reservations, because nothing could settle an imported estimate.
+    pub(super) fn settled(&self) -> Self {
+        let mut row = self.clone();
+        for (region, units) in std::mem::take(&mut row.reserved) {
+            row.used = row.used.saturating_sub(units);
+            row.regions.entry(region).and_modify(|used| *used = used.saturating_sub(units));
+        }
+        row
+    }
+
+    /// Whether an operator wrote the row. Exported rows repeat what requests sent, including any typos.
+    const fn is_migration(&self) -> bool {
+        self.id.is_none() && self.window_start.is_none()
+    }
+}
+
+/// How a row's caller was identified. `rehashed` means that its attributes hash to a different `id` here.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub enum MatchedBy {
+    /// By its key attributes.
+    Attributes,
+    /// By its key attributes, which hash to another ID here: the cluster secret or the policy's identity differs.
+    Rehashed,
+    /// By its ID alone, which only the row's `fingerprint` can verify.
+    Id,
+}
+
+/// The reason that a row cannot be imported.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum RowError {
+    #[error("a row with an `id` needs its `window_start`")]
+    MissingWindow,
+    #[error(
+        "its `id` was hashed with another secret or policy `id`, so it matches no caller: restore those, or add the \
+         policy's `key` attributes to the row"
+    )]
+    ForeignId,
+    #[error(
+        "its `id` cannot be verified: add the export's `fingerprint`, or the policy's `key` attributes"
+    )]
+    MissingFingerprint,
+    #[error("its window has not started yet: check `window_start` and the clocks")]
+    FutureWindow,
+    #[error(
+        "it was exported from {policy}/{limit}, not {target}: import each limit from its own file"
+    )]
+    OtherLimit { policy: String, limit: String, target: String },
+    #[error("`used` must be at most {MAX_QUOTA}")]
+    UsageTooLarge,
+    #[error("the limit is regional, so `used` must equal the sum of the regions")]
+    SumMismatch,
+    #[error("the limit is regional, and there is no region `{region}`: change it to one of {}", known.join(", "))]
+    UnknownRegion { region: String, known: Vec<String> },
+    #[error("policy `{policy}` does not use column `{name}`: remove it, or rename it to one of {}", known.join(", "))]
+    UnknownColumn { policy: String, name: String, known: Vec<String> },
+    #[error(
+        "unknown tier `{tier}`: change it to `{similar}`, or leave it empty for the default quota"
+    )]
+    UnknownTier { tier: String, similar: String },
+    #[error("`{name}` has leading or trailing whitespace: remove the whitespace")]
+    Whitespace { name: String },
+    #[error("it names no caller: add a value for `{}`", keys.join("`, or `"))]
+    MissingKey { keys: Vec<String> },
+    #[error("`{name}` must be the billing date, such as 2026-03-17")]
+    InvalidAnchor { name: String },
+    #[error("its billing day is unknown: add its `window_end`, or the billing date as `{name}`")]
+    MissingAnchor { name: String },
+    #[error(
+        "its window fits both 28 and 29 February: add the billing date to its labels as `{name}`"
+    )]
+    AmbiguousAnchor { name: String },
+    #[error(
+        "`credits` must be as exported from a fixed window with this limit's scope, in regions that exist, and must \
+         add up to `credit`. To add a credit, use `tidegate credit`"
+    )]
+    InvalidCredits,
+    #[error("its window is not a window of limit `{limit}`: check --policy and --limit")]
+    UnknownWindow { limit: String },
+    #[error("`{field}` must be a time such as 2027-03-01T00:00:00Z")]
+    InvalidTime { field: &'static str },
+}
+
+/// A credit to restore.
+#[derive(Debug)]
+pub(super) struct RowCredit<'a> {
+    /// `None` for a global limit.
+    pub(super) region: Option<&'a str>,
+    pub(super) number: u32,
+    pub(super) units: u64,
+}
+
+/// A valid row.
+#[derive(Debug)]
+pub(super) struct Target<'a> {
+    pub(super) row: &'a ImportRow,
+    pub(super) record: CallerWindow,
+    /// As in [`ImportOutcome::Valid`].
+    pub(super) public_window_id: u64,
+    pub(super) credits: Vec<RowCredit<'a>>,
+    pub(super) matched_by: MatchedBy,
+    pub(super) has_ended: bool,
+    /// The labels to store, if any.
+    pub(super) labels: Option<Vec<(String, String)>>,
+}
+
+impl Target<'_> {
+    /// Whether this is a migration row whose labels, quota or anchor differ from the stored ones.
+    pub(super) fn corrects(&self, limit: &Limit, stored: &Profile) -> bool {
+        self.row.is_migration()
+            && (self.labels.as_ref() != Some(&stored.labels)
+                || self.record.quota != stored.quota(limit)
+                || self.record.anchor != stored.anchor(limit))
+    }
+
+    pub(super) fn outcome(&self, status: ImportStatus, added: u64) -> ImportOutcome {
+        ImportOutcome::Valid {
+            id: CallerId(self.record.caller()),
+            window_id: self.public_window_id,
+            matched_by: self.matched_by,
+            status,
+            added,
+        }
+    }
+}
+
+/// Finds the limit to import into. Unlike in an export, its policy needs no labels.
+pub(super) fn choose_limit<'a>(
+    policies: &'a PolicySet,
+    choice: LimitChoice<'_>,
+) -> Result<(&'a Policy, &'a Limit), QueryError> {
+    let names = policies.policies.iter().map(|policy| &*policy.name);
+    let name = match choice.policy {
+        Some(given) if policies.named(given).is_some() => given,
+        given => choice.policy_name(policies).or_else(|_| choose_name("policy", given, names))?,
+    };
+    let policy = policies.named(name).expect("the name was checked");
+
+    let find = |name: &str| policy.limits.iter().find(|limit| limit.is_known_as(name));
+    let name = match choice.limit {
+        Some(given) if find(given).is_some() => given,
+        given => choose_name("limit", given, policy.limits.iter().map(|limit| &*limit.name))?,
+    };
+    let limit = find(name).expect("the name was checked");
+
+    if !limit.algorithm.is_window_counter() {
+        return Err(QueryError::Unsupported(format!(
+            "a {} limit cannot be restored from a window's total: choose a fixed or sliding window",
+            limit.algorithm.as_str()
+        )));
+    }
+    // Teams often migrate in shadow mode, so only a canary is an obstacle.
+    match unexportable_reason(policies, policy, limit).filter(|_| policy.is_in_canary()) {
+        Some(reason) => Err(QueryError::Unsupported(reason)),
+        None => Ok((policy, limit)),
+    }
+}
+
+/// Resolves rows against one limit.
+pub(super) struct Resolver<'a> {
+    pub(super) policies: &'a PolicySet,
+    pub(super) policy: &'a Policy,
+    pub(super) limit: &'a Limit,
+    pub(super) regions: &'a [String],
+    pub(super) secret: Secret,
+    pub(super) now: ClusterTime,
+}
+
+impl Resolver<'_> {
+    pub(super) fn resolve<'r>(&self, row: &'r ImportRow) -> Result<Target<'r>, RowError> {
+        let attributes: Vec<_> =
+            row.attributes.iter().flatten().map(|(name, value)| (&**name, &**value)).collect();
+        self.check_origin(row)?;
+        self.check_usage(row)?;
+        if row.is_migration() {
+            self.check_columns(&attributes)?;
+            self.check_values(&attributes)?;
+        }
+
+        let (caller, matched_by) = self.caller(row, &attributes)?;
+        let (window, window_id) = match &row.window_start {
+            Some(start) => self.exported_window(start, row, &attributes)?,
+            None if row.id.is_some() => {
+                return Err(RowError::MissingWindow);
+            }
+            None => self.current_window(&attributes)?,
+        };
+        let current = window.id_at(self.now);
+        if window_id > current {
+            return Err(RowError::FutureWindow);
+        }
+
+        let labels = self.policy.shown(&attributes).filter(|(_, value)| !value.is_empty());
+        let labels: Vec<_> =
+            labels.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+        let quota = self.quota(row, &attributes);
+        Ok(Target {
+            row,
+            record: CallerWindow {
+                caller: caller.to_bytes(),
+                window_id: window_id.0,
+                anchor: window.anchor(),
+                quota,
+            },
+            public_window_id: window.public_id(window_id),
+            credits: self.credits(row).ok_or(RowError::InvalidCredits)?,
+            matched_by,
+            has_ended: window_id < current,
+            labels: (!labels.is_empty()).then_some(labels),
+        })
+    }
+
+    /// Rejects an export from a different limit that still exists. A missing limit may have been renamed to this one.
+    fn check_origin(&self, row: &ImportRow) -> Result<(), RowError> {
+        let (Some(policy), Some(limit)) = (&row.policy, &row.limit) else { return Ok(()) };
+        let mut limits = self.policies.named(policy).into_iter().flat_map(|policy| &policy.limits);
+        if limits.any(|origin| origin.is_known_as(limit) && origin.id != self.limit.id) {
+            return Err(RowError::OtherLimit {
+                policy: policy.clone(),
+                limit: limit.clone(),
+                target: format!("{}/{}", self.policy.name, self.limit.name),
+            });
+        }
+        Ok(())
+    }
+
+    fn check_usage(&self, row: &ImportRow) -> Result<(), RowError> {
+        if row.used > MAX_QUOTA {
+            return Err(RowError::UsageTooLarge);
+        }
+        if self.limit.scope == Scope::Global || row.regions.is_empty() {
+            return Ok(());
+        }
+
+        if row.regions.values().copied().fold(0, u64::saturating_add) != row.used {
+            return Err(RowError::SumMismatch);
+        }
+        match row.regions.keys().find(|region| !self.regions.contains(region)) {
+            Some(region) => Err(RowError::UnknownRegion {
+                region: region.clone(),
+                known: self.regions.to_vec(),
+            }),
+            None => Ok(()),
+        }
+    }
+
+    /// Parses a row's credits, or returns `None` if they do not suit the limit.
+    fn credits<'r>(&self, row: &'r ImportRow) -> Option<Vec<RowCredit<'r>>> {
+        let total = row.credits.values().copied().fold(0, u64::saturating_add);
+        if row.credit.is_some_and(|credit| credit != total) {
+            return None;
+        }
+
+        let parse = |(key, &units): (&'r String, &u64)| {
+            let (region, number) =
+                key.split_once('/').map_or((None, &**key), |(a, b)| (Some(a), b));
+            let has_scope = match region {
+                Some(region) => {
+                    self.limit.scope == Scope::Region
+                        && self.regions.iter().any(|one| one == region)
+                }
+                None => self.limit.scope == Scope::Global,
+            };
+            let is_valid = has_scope
+                && self.limit.algorithm == Algorithm::FixedWindow
+                && (1..=MAX_QUOTA).contains(&units);
+            let number = u32::from_str_radix(number, 16).ok().filter(|_| is_valid)?;
+            Some(RowCredit { region, number, units })
+        };
+        row.credits.iter().map(parse).collect()
+    }
+
+    fn check_columns(&self, attributes: &Attributes<'_>) -> Result<(), RowError> {
+        let policy = self.policy;
+        let overrides = policy.overrides.iter().flat_map(|entry| &entry.matches);
+        let matched = policy.matches.iter().chain(overrides).map(|condition| &*condition.attribute);
+        let anchors = policy.limits.iter().filter_map(|limit| limit.anchor.as_deref());
+        let tier = (!policy.tiers.is_empty()).then_some("tier");
+        let named = policy.key.iter().flatten().chain(&policy.labels).map(|name| &**name);
+        let known: BTreeSet<_> = named.chain(tier).chain(anchors).chain(matched).collect();
+
+        let unknown = attributes.iter().find(|(name, _)| !known.contains(name));
+        let Some((name, _)) = unknown else { return Ok(()) };
+        Err(RowError::UnknownColumn {
+            policy: policy.name.to_string(),
+            name: (*name).to_owned(),
+            known: known.into_iter().map(str::to_owned).collect(),
+        })
+    }
+
+    fn check_values(&self, attributes: &Attributes<'_>) -> Result<(), RowError> {
+        // An unknown tier is valid unless it looks like a typo: `free` often just means the default quota.
+        if let Some(tier) = self.policies.unknown_tier(self.policy, attributes)
+            && let Some(similar) = self.policy.tier_like(tier)
+        {
+            return Err(RowError::UnknownTier { tier: tier.into(), similar: similar.into() });
+        }
+
+        match self
+            .policy
+            .identity(attributes)
+            .into_iter()
+            .find(|(_, value)| value.trim() != &**value)
+        {
+            Some((name, _)) => Err(RowError::Whitespace { name: name.into() }),
+            None => Ok(()),
+        }
+    }
+
+    fn caller(
+        &self,
+        row: &ImportRow,
+        attributes: &Attributes<'_>,
+    ) -> Result<(Caller, MatchedBy), RowError> {
+        let hashed = self.policy.caller(&self.secret, attributes);
+        // The IDs of 0.4 used the bits that now hold the anchor.
+        match row.id.map(|id| id.0.without_anchor()) {
+            Some(id) if id == hashed => Ok((hashed, MatchedBy::Attributes)),
+            Some(_) if self.labels_determine_key(attributes) => Ok((hashed, MatchedBy::Rehashed)),
+            Some(id) => match &row.fingerprint {
+                None => Err(RowError::MissingFingerprint),
+                Some(found) if *found != id_fingerprint(&self.secret, self.policy) => {
+                    Err(RowError::ForeignId)
+                }
+                Some(_) => Ok((id, MatchedBy::Id)),
+            },
+            None if self.policy.is_anonymous(attributes) => {
+                let keys: Vec<_> =
+                    self.policy.key.iter().map(|names| names.join("` and `")).collect();
+                Err(RowError::MissingKey { keys })
+            }
+            None => Ok((hashed, MatchedBy::Attributes)),
+        }
+    }
+
+    /// Whether exported labels contain the whole key. A key alternative that is not exported may have taken precedence.
+    fn labels_determine_key(&self, labels: &Attributes<'_>) -> bool {
+        let length = |name: &str| attribute(labels, name).map_or(0, str::len);
+        for names in &self.policy.key {
+            if names.iter().all(|name| length(name) > 0) {
+                return names.iter().all(|name| length(name) < MIN_TRUNCATED_BYTES);
+            }
+            let was_absent =
+                names.iter().any(|name| length(name) == 0 && self.policy.labels.contains(name));
+            if !was_absent {
+                return false;
+            }
+        }
+        self.policy.key.is_empty()
+    }
+
+    fn current_window(&self, attributes: &Attributes<'_>) -> Result<(Window, WindowId), RowError> {
+        let anchor = self.policy.anchor_of(self.limit, attributes);
+        if let Some(name) = self.limit.anchor.as_ref().filter(|_| anchor.is_none()) {
+            return Err(RowError::InvalidAnchor { name: name.to_string() });
+        }
+        let window = self.limit.window.at_anchor(anchor);
+        Ok((window, window.id_at(self.now)))
+    }
+
+    /// Finds the window with the row's bounds. They imply the billing day, which the exports of 0.4 do not state.
+    fn exported_window(
+        &self,
+        start: &str,
+        row: &ImportRow,
+        attributes: &Attributes<'_>,
+    ) -> Result<(Window, WindowId), RowError> {
+        let start = parse_time("window_start", start)?;
+        let end = row.window_end.as_ref().map(|end| parse_time("window_end", end)).transpose()?;
+        let windows = self.limit.window;
+
+        let stated = row.window_id.and_then(|id| windows.with_public_id(id)?.0.anchor());
+        let mut anchors =
+            Vec::from_iter(stated.into_iter().chain(self.policy.anchor_of(self.limit, attributes)));
+        let stated_count = anchors.len();
+        match &self.limit.anchor {
+            Some(_) if end.is_some() => {
+                anchors.extend(
+                    (1..=12)
+                        .flat_map(|month| (1..=31).filter_map(move |day| Anchor::new(month, day))),
+                );
+            }
+            Some(name) if anchors.is_empty() => {
+                return Err(RowError::MissingAnchor { name: name.to_string() });
+            }
+            _ => {}
+        }
+
+        let anchored = anchors.into_iter().map(|anchor| windows.at_anchor(Some(anchor)));
+        let mut fitting = anchored
+            .chain((!windows.is_anchored()).then_some(windows))
+            .map(|window| (window, window.id_at(start)))
+            .enumerate()
+            .filter(|&(_, (window, id))| {
+                window.start(id) == start && end.is_none_or(|end| window.end(id) == end)
+            });
+        let (index, (window, id)) = fitting
+            .next()
+            .ok_or_else(|| RowError::UnknownWindow { limit: self.limit.name.to_string() })?;
+
+        // Between leap years, two yearly anchors give the same bounds. Each has its own count, so a guess could lose usage.
+        if let Some(name) = &self.limit.anchor
+            && index >= stated_count
+            && fitting.any(|(_, (other, _))| other.anchor() != window.anchor())
+        {
+            return Err(RowError::AmbiguousAnchor { name: name.to_string() });
+        }
+        Ok((window, id))
+    }
+
+    /// The caller's quota, or `None` if it is unlimited. The row's own value covers tiers that are not labels.
+    fn quota(&self, row: &ImportRow, attributes: &Attributes<'_>) -> Option<u64> {
+        let mut applying = self.policy.limits_for(attributes);
+        let index = applying.find(|index| self.policy.limit(*index).id == self.limit.id)?;
+        match row.quota.filter(|_| !self.policy.is_adjusted(index)) {
+            Some(CallerQuota::Unlimited) => None,
+            Some(CallerQuota::Units(units)) => Some(units.min(MAX_QUOTA)),
+            None => Some(self.policy.limit(index).quota),
+        }
+    }
+}
+
+fn parse_time(field: &'static str, text: &str) -> Result<ClusterTime, RowError> {
+    let time = text.parse::<jiff::Timestamp>().ok();
+    let micros = time.and_then(|time| u64::try_from(time.as_microsecond()).ok());
+    micros.map(ClusterTime).ok_or(RowError::InvalidTime { field })
+}

@@ -1,0 +1,19 @@
+//! Operations that read, move or protect callers' usage across nodes.
+
+mod barrier;
+mod billed_usage;
+pub(super) mod checkpoint_file;
+pub(super) mod checkpoints;
+pub(super) mod choice;
+pub(super) mod free;
+pub(super) mod gaps;
+pub(super) mod handoff;
+pub(super) mod import;
+mod label_replication;
+pub(super) mod losses;
+mod orphans;
+pub(super) mod queries;
+mod resets;
+mod review;
+mod threshold_events;
+mod unstored;

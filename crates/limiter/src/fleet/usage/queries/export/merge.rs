@@ -1,0 +1,185 @@
+//! Merges the regions' slices into rows.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    sync::Arc,
+};
+
+use bincode::Decode;
+use futures_util::{StreamExt as _, TryStreamExt as _};
+use hashbrown::HashMap;
+use tidegate_core::{
+    ids::{Caller, RegionName, RegionNumber},
+    policy::{Algorithm, BilledCount, Scope},
+    store::Counts,
+};
+
+use super::{
+    CallerQuota, ExportJob, ExportRow, id_fingerprint,
+    region::{SliceCount, SliceEntry, SliceResponse},
+};
+use crate::callers::{CallerId, Period, ProfileHistory, losses::Span};
+
+/// What all regions know about one record's window.
+#[derive(Default)]
+struct MergedRecord {
+    /// By region, epoch and whether the caller was unlimited.
+    counts: BTreeMap<(u32, u32, bool), Counts>,
+    /// As in [`ExportRow::credits`].
+    credits: BTreeMap<String, u64>,
+    /// By region.
+    reserved: BTreeMap<u32, u64>,
+}
+
+type Profiles = HashMap<Caller, ProfileHistory>;
+
+fn merge_profiles(responses: &[(String, SliceResponse)]) -> Profiles {
+    let mut profiles = Profiles::new();
+    for (caller, bytes) in responses.iter().flat_map(|(_, response)| &response.profiles) {
+        profiles
+            .entry(*caller)
+            .or_default()
+            .merge(ProfileHistory::decode(bytes).unwrap_or_default());
+    }
+    profiles
+}
+
+impl ExportJob {
+    /// Returns regions that have usage but are unknown to gossip. With `cluster.regions` set, such regions were removed
+    /// and are not reported.
+    pub(super) fn unknown_regions(
+        &self,
+        responses: &[(String, SliceResponse)],
+    ) -> Vec<(String, String)> {
+        if !self.fleet.control.present_regions().is_empty() {
+            return Vec::new();
+        }
+        let names = self.region_names();
+        let counts =
+            responses.iter().flat_map(|(_, one)| &one.entries).flat_map(|entry| &entry.counts);
+        let unknown: BTreeSet<_> =
+            counts.map(|count| count.region).filter(|one| !names.contains_key(one)).collect();
+        let reason = "it has usage, but is unknown to this node: set `cluster.regions`";
+        unknown
+            .into_iter()
+            .map(|region| (RegionNumber(region).placeholder_name(), reason.to_owned()))
+            .collect()
+    }
+
+    /// The names of the regions, by their numbers.
+    fn region_names(&self) -> HashMap<u32, Arc<str>> {
+        let known = self
+            .regions
+            .iter()
+            .chain(&self.missing)
+            .chain(&self.removed)
+            .filter_map(|name| RegionName::new(name).ok());
+        known.map(|name| (RegionNumber::of(&name).0, name.as_str().into())).collect()
+    }
+
+    /// Merges the regions' entries as replication would.
+    fn merge(&self, responses: Vec<(String, SliceResponse)>) -> BTreeMap<Caller, MergedRecord> {
+        // Other algorithms use the entries of credits for bans and markers.
+        let has_credits = self.limit.algorithm == Algorithm::FixedWindow;
+        let mut records: BTreeMap<_, MergedRecord> = BTreeMap::new();
+        for (name, response) in responses {
+            let prefix = if self.limit.scope == Scope::Region { name + "/" } else { String::new() };
+            for SliceEntry { caller, is_unlimited, counts, credits, reserved } in response.entries {
+                let record = records.entry(caller).or_default();
+                for SliceCount { region, epoch, used, refunded } in counts {
+                    let known = record.counts.entry((region, epoch, is_unlimited)).or_default();
+                    *known = known.max(Counts { used, refunded: refunded.min(used) });
+                }
+                for (number, units) in credits.into_iter().filter(|_| has_credits) {
+                    let known = record.credits.entry(format!("{prefix}{number:08x}")).or_default();
+                    *known = units.max(*known);
+                }
+                if let Some(units) = reserved {
+                    let known = record.reserved.entry(response.region).or_default();
+                    *known = known.saturating_add(units);
+                }
+            }
+        }
+        records
+    }
+
+    /// Builds a row for each caller that has or had usage, or has credits.
+    pub(super) fn rows(
+        &self,
+        slice: u8,
+        responses: Vec<(String, SliceResponse)>,
+    ) -> VecDeque<ExportRow> {
+        let profiles = merge_profiles(&responses);
+        let names = self.region_names();
+        // A region's counts remain after it is removed from the cluster.
+        let name_of = |region: u32| {
+            let placeholder = || RegionNumber(region).placeholder_name().into();
+            names.get(&region).cloned().unwrap_or_else(placeholder)
+        };
+        let policy_id: Arc<str> = (*self.policy.id).into();
+        let limit_id: Arc<str> = self.limit.stable_id().into();
+        let fingerprint = id_fingerprint(&self.fleet.limiter().secret(), &self.policy);
+        let count_id = BilledCount::new(&self.policy, &self.limit).name();
+
+        let mut records = self.merge(responses);
+        for caller in self.dropped_callers(slice) {
+            records.entry(caller).or_default();
+        }
+
+        let mut rows = VecDeque::new();
+        for (stored, MergedRecord { counts, credits, reserved }) in records {
+            let mut regions = BTreeMap::<_, u64>::new();
+            for ((region, ..), counts) in counts.into_iter().filter(|(_, counts)| counts.net() > 0)
+            {
+                let used = regions.entry(name_of(region)).or_default();
+                *used = used.saturating_add(counts.net());
+            }
+            let held =
+                reserved.iter().filter(|(_, units)| **units > 0).filter_map(|(region, units)| {
+                    let (name, used) = regions.get_key_value(&name_of(*region))?;
+                    Some((Arc::clone(name), *units.min(used)))
+                });
+
+            let caller = stored.without_anchor();
+            let window = stored.align(self.limit.window);
+            let window_id = self.id_in(window);
+            let period = Period { limit: self.limit.id, anchor: window.anchor(), window_id };
+            let history = profiles.get(&caller);
+            let (profile, quota) = history.and_then(|it| it.bill(&self.limit, period)).unzip();
+            let has_loss = self.losses.affects(stored, Span::of(window, window_id));
+            let is_incomplete = has_loss || self.is_split;
+            // Usage that was refunded in full keeps its row. A check that was denied and rolled back has no labels.
+            let was_admitted =
+                profile.is_some() || history.is_some_and(ProfileHistory::has_only_reports);
+            if regions.is_empty() && credits.is_empty() && !was_admitted && !has_loss {
+                continue;
+            }
+            let profile = profile.or_else(|| history?.name(&self.policy));
+
+            rows.push_back(ExportRow {
+                id: CallerId(caller),
+                labels: profile.map(|profile| profile.shown_by(&self.policy)),
+                used: regions.values().copied().fold(0, u64::saturating_add),
+                reserved: held.collect(),
+                regions,
+                window_start: window.start(window_id).into(),
+                window_end: window.end(window_id).into(),
+                missing_regions: self.missing.clone(),
+                window_id: window.public_id(window_id),
+                policy: Arc::clone(&policy_id),
+                limit: Arc::clone(&limit_id),
+                quota: quota.map(|quota| quota.map_or(CallerQuota::Unlimited, CallerQuota::Units)),
+                credit: credits.values().copied().fold(0, u64::saturating_add),
+                credits,
+                is_final: self.is_closed(window, window_id)
+                    && reserved.is_empty()
+                    && self.orphans.is_empty()
+                    && !is_incomplete,
+                is_incomplete,
+                fingerprint: fingerprint.clone(),
+                count_id: count_id.clone(),
+            });
+        }
+        rows
+    }
+}

@@ -1,0 +1,192 @@
+//! One region's part of an export: reading a slice of its store.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use bincode::{Decode, Encode};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use tidegate_core::{
+    check::MatchedLimit,
+    ids::{Caller, LimitId, RegionNumber},
+    policy::{Limit, Policy},
+    store::{EntryKind, MAX_ENDED_HOLDS, MAX_HOLDS, Record, RecordKind},
+    time::{ClusterTime, WindowId},
+};
+use tidegate_store::directory::CallerSlice;
+
+use crate::{
+    callers::{ProfileHistory, name_key},
+    fleet::{
+        Fleet,
+        peers::{error::RegionError, messages::SliceQuery},
+        usage::queries::caller::{MAX_READS, find_limit},
+    },
+};
+
+/// What may have made the records of a region's store incomplete.
+#[derive(Debug, Encode, Decode)]
+pub(crate) struct StoreHistory {
+    /// Each shard's epoch and server. A scan may skip records if either changes.
+    pub(super) version: (Vec<u64>, Vec<String>),
+    /// When Redis last evicted a key, in microseconds of its clock, or 0.
+    pub(super) evicted_at: u64,
+    /// When Redis last may have evicted a key without a TTL, such as those of protected policies, or 0.
+    pub(super) evicted_any_at: u64,
+}
+
+/// One region's response.
+#[derive(Debug, Default, Encode, Decode)]
+pub(crate) struct SliceResponse {
+    /// The number of the responding region.
+    pub(super) region: u32,
+    pub(super) entries: Vec<SliceEntry>,
+    /// Encoded profiles by caller.
+    pub(super) profiles: Vec<(Caller, Vec<u8>)>,
+}
+
+/// One record's entries in the exported window.
+#[derive(Debug, Encode, Decode)]
+pub(super) struct SliceEntry {
+    /// As in the record's key, which includes the anchor.
+    pub(super) caller: Caller,
+    pub(super) is_unlimited: bool,
+    pub(super) counts: Vec<SliceCount>,
+    /// The number and the units of each credit.
+    pub(super) credits: Vec<(u32, u64)>,
+    /// The units that this region's open reservations hold, if there are any. A reservation may hold none.
+    pub(super) reserved: Option<u64>,
+}
+
+impl SliceEntry {
+    /// Reads one window of a record in the region `local`.
+    pub(super) fn new(
+        (caller, record): &(Caller, Record),
+        is_unlimited: bool,
+        window_id: WindowId,
+        local: RegionNumber,
+    ) -> Self {
+        let entries =
+            record.local_entries().into_iter().chain(record.entries.all().iter().copied());
+        let in_window = entries.filter(|entry| entry.window_id == window_id);
+        let counts = in_window.filter_map(|entry| match entry.decode(RecordKind::Window) {
+            EntryKind::Usage { region, epoch, counts, .. } if counts.used > 0 => Some(SliceCount {
+                region: if entry.is_local() { local.0 } else { region.0 },
+                epoch: epoch.0,
+                used: counts.used,
+                refunded: counts.refunded,
+            }),
+            _ => None,
+        });
+
+        let holds = record.holds.iter().flat_map(|holds| holds.all());
+        let open = holds.filter(|hold| hold.window_id == window_id && !hold.has_lapsed());
+        Self {
+            caller: *caller,
+            is_unlimited,
+            counts: counts.collect(),
+            credits: record.entries.credits(window_id).collect(),
+            reserved: open.map(|hold| hold.amount).reduce(u64::saturating_add),
+        }
+    }
+
+    pub(super) const fn is_empty(&self) -> bool {
+        self.counts.is_empty() && self.credits.is_empty() && self.reserved.is_none()
+    }
+}
+
+/// One region's usage in one epoch.
+#[derive(Debug, Encode, Decode)]
+pub(super) struct SliceCount {
+    pub(super) region: u32,
+    pub(super) epoch: u32,
+    pub(super) used: u64,
+    pub(super) refunded: u64,
+}
+
+impl Fleet {
+    pub(crate) async fn store_history(&self) -> Result<StoreHistory, RegionError> {
+        let epochs = self.read_epochs().await?;
+        let evictions = self.limiter().store().read_evictions().await?;
+        Ok(StoreHistory {
+            version: (epochs, evictions.servers),
+            evicted_at: evictions.last.0,
+            evicted_any_at: evictions.last_unsafe.0,
+        })
+    }
+
+    /// Reads a slice of this region's store.
+    pub(crate) async fn local_slice(
+        &self,
+        query: &SliceQuery,
+    ) -> Result<SliceResponse, RegionError> {
+        // A region with different policies may have counted under a different limit ID.
+        let policies = self.limiter().policies();
+        let limit = find_limit(&policies, query.limit)?;
+        let _guard = self.reading.lock().await;
+        let directory = self.limiter().store().directory();
+        let slice = CallerSlice::new(query.slice.into());
+        let local = RegionNumber::of(&self.control.config().id.region);
+
+        let mut entries = Vec::new();
+        for (id, is_unlimited) in [(limit.1.id, false), (limit.1.id.unlimited(), true)] {
+            for record in self.records_without_expired_holds(limit, id, slice).await? {
+                let window = record.0.align(limit.1.window);
+                let window_id = query.window.id_in(window, ClusterTime(query.began));
+                entries.push(SliceEntry::new(&record, is_unlimited, window_id, local));
+            }
+        }
+        entries.retain(|entry| !entry.is_empty());
+
+        let callers = entries.iter().map(|entry| entry.caller).chain(query.dropped.iter().copied());
+        let callers: BTreeSet<_> = callers.map(Caller::without_anchor).collect();
+        let keys: Vec<_> = callers.iter().map(|caller| name_key(&query.policy, *caller)).collect();
+        let annotations = callers.into_iter().zip(directory.annotations(&keys).await?);
+        let profiles: Vec<_> =
+            annotations.filter_map(|(caller, note)| Some((caller, note?))).collect();
+        // A row without its labels would be billed to nobody.
+        for (caller, bytes) in &profiles {
+            ProfileHistory::from_store(directory, name_key(&query.policy, *caller), bytes)?;
+        }
+        Ok(SliceResponse { region: local.0, entries, profiles })
+    }
+
+    /// Reads a slice's records after releasing expired holds. The store only refunds them when the record is next
+    /// touched, and a caller that never returns must not be billed for them.
+    async fn records_without_expired_holds(
+        &self,
+        (policy, limit): (&Policy, &Limit),
+        id: LimitId,
+        slice: CallerSlice,
+    ) -> Result<Vec<(Caller, Record)>, RegionError> {
+        let directory = self.limiter().store().directory();
+        let read = async || directory.records(id, slice).await.map_err(RegionError::Store);
+        let now = self.limiter().cluster_time();
+        let mut before = Vec::new();
+        // Each transaction releases a limited number of holds. Rereading the slice costs far more, so double the
+        // transactions each round.
+        for round in 0..=MAX_HOLDS.div_ceil(MAX_ENDED_HOLDS).ilog2() {
+            let records = read().await?;
+            let first_expired = |(caller, record): &(Caller, Record)| {
+                let hold = record.holds.as_ref()?.all().first()?;
+                (hold.ends.0 <= now.0).then_some((*caller, hold.id))
+            };
+            let expired: Vec<_> = records.iter().filter_map(first_expired).collect();
+            // Stop without progress, too: the store's clock may not have reached the expiry yet.
+            if expired.is_empty() || expired == before {
+                return Ok(records);
+            }
+            // Reading a record releases its expired holds.
+            let counter = if id == limit.id { limit.clone() } else { limit.second_counter() };
+            let policy = Arc::new(policy.derive(vec![counter]));
+            let peek = async |caller| {
+                let matched = MatchedLimit { policy: Arc::clone(&policy), caller, cost: 1 };
+                self.limiter().peek(&[matched]).await.map(drop)
+            };
+            for _ in 0..1 << round {
+                let peeks: Vec<_> = expired.iter().map(|(caller, _)| peek(*caller)).collect();
+                stream::iter(peeks).buffer_unordered(MAX_READS).try_collect::<()>().await?;
+            }
+            before = expired;
+        }
+        read().await
+    }
+}
