@@ -14,6 +14,7 @@ pub mod config;
 #[doc(hidden)]
 pub mod fuzzing;
 pub mod jwt;
+mod jwt_algorithm;
 pub mod memory;
 pub mod policies;
 pub mod policy_summary;

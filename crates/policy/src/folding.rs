@@ -5,7 +5,7 @@
 
 use alloc::{borrow::Cow, string::String, vec::Vec};
 
-use super::{Attributes, MatchBudget, attribute, canonical_value, glob::fold_case};
+use super::{Attributes, MatchBudget, attribute, canonical_value};
 
 /// The bytes that folding handles per step of a [`MatchBudget`], if it changes nothing and otherwise.
 const BYTES_PER_STEP: (usize, usize) = (8, 2);
@@ -99,6 +99,11 @@ pub(super) fn segments(path: &str) -> impl Iterator<Item = &str> {
 /// A path segment up to its first `;`.
 pub(super) fn without_parameters(segment: &str) -> &str {
     segment.split_once(';').map_or(segment, |(name, _)| name)
+}
+
+/// The lower case of a character, as one character so that `?` still matches it.
+pub(super) fn fold_case(c: char) -> char {
+    c.to_lowercase().next().unwrap_or(c)
 }
 
 /// A path or a route pattern in lower case. Characters beyond ASCII are percent-decoded, since they have a case too.

@@ -9,7 +9,10 @@
 use alloc::{boxed::Box, format, string::String, vec::Vec};
 use core::fmt;
 
-use super::{MatchBudget, canonical_value, folding::lower_case};
+use crate::{
+    MatchBudget, canonical_value,
+    folding::{fold_case, lower_case},
+};
 
 /// The longest pattern, in bytes. Values may be longer.
 pub const MAX_GLOB_BYTES: usize = 512;
@@ -68,11 +71,6 @@ pub(super) fn parameter_name(segment: &str) -> Option<&str> {
 pub(super) fn is_parameter_name(name: &str) -> bool {
     let is_allowed = |c: char| c.is_alphanumeric() || matches!(c, '_' | '-' | '.');
     !name.is_empty() && !name.ends_with('.') && name.chars().all(is_allowed)
-}
-
-/// The lower case of a character, as one character so that `?` still matches it.
-pub(super) fn fold_case(c: char) -> char {
-    c.to_lowercase().next().unwrap_or(c)
 }
 
 impl Glob {

@@ -9,8 +9,10 @@ use ipnet::IpNet;
 use prefix_trie::joint::JointPrefixSet;
 use tidegate_model::ids::{CallerHasher, Secret};
 
-use super::{
-    Glob, IpNetwork, MatchBudget, folding::Reading, glob::fold_case, network::parse_address,
+use crate::{
+    Glob, IpNetwork, MatchBudget,
+    folding::{Reading, fold_case},
+    network::parse_address,
 };
 
 /// Trying this many patterns one by one is faster than an index.

@@ -1,6 +1,7 @@
 //! Store utilization, for alerting before it runs out of capacity.
 
-use crate::space::FREE_MULTIPLE;
+/// How much a group may take, as a multiple of what is free.
+pub(crate) const FREE_MULTIPLE: u64 = 3;
 
 /// How full a store is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

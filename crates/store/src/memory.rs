@@ -17,10 +17,11 @@ use tidegate_core::{
 use tidegate_system::clock::SystemClock;
 use tokio::{task, time};
 
-use super::{
+use crate::{
     StoreError, StoreFill,
     directory::{CallerSlice, MemoryDirectory},
-    space::{FREE_MULTIPLE, ProtectedGroups},
+    fill::FREE_MULTIPLE,
+    space::ProtectedGroups,
 };
 
 /// Locks, one for each slice of the callers.

@@ -14,10 +14,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use arc_swap::ArcSwap;
 use tidegate_core::{ids::Caller, policy::PolicySet, time::StoreTime};
 
-use crate::{Store, StoreError, StoreFill};
-
-/// How much a group may take, as a multiple of what is free.
-pub(crate) const FREE_MULTIPLE: u64 = 3;
+use crate::{Store, StoreError, StoreFill, fill::FREE_MULTIPLE};
 
 /// The protected groups of the active policies.
 #[derive(Debug, Default)]

@@ -13,8 +13,8 @@ use x509_parser::{
     public_key::PublicKey, x509::SubjectPublicKeyInfo,
 };
 
-use super::token::{SignedToken, algorithm_named};
-use crate::config::JwtConfig;
+use super::token::SignedToken;
+use crate::{config::JwtConfig, jwt_algorithm::algorithm_named};
 
 /// The maximum number of keys per file. Keys without a `kid` are tried in turn.
 const MAX_KEYS: usize = 32;

@@ -19,7 +19,6 @@ use token::SignedToken;
 
 pub use keys::KeyError;
 pub(crate) use spelling::{is_noncanonical, token_in};
-pub(crate) use token::algorithm_named;
 
 mod cache;
 mod keys;

@@ -6,16 +6,10 @@ use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::Value;
 
 use super::TokenError;
-use crate::config::JwtConfig;
+use crate::{config::JwtConfig, jwt_algorithm::algorithm_named};
 
 /// The tolerated clock skew between the issuer and this node.
 const LEEWAY_SECONDS: u64 = 60;
-
-/// Looks up an algorithm by its name in a token, a JWK or a setting.
-pub(crate) fn algorithm_named(name: &str) -> Option<Algorithm> {
-    // RFC 9864 names EdDSA by its curve, and no other curve is supported here.
-    if name == "Ed25519" { Some(Algorithm::EdDSA) } else { name.parse().ok() }
-}
 
 #[derive(Deserialize)]
 struct Header {

@@ -146,7 +146,9 @@ fn pattern(attribute: &str, text: &Text) -> Result<ValuePattern, Invalid> {
         Err(IpNetworkError::Form) => {
             let glob =
                 Glob::for_attribute(attribute, written).map_err(|error| invalid(text, error))?;
-            foreign_syntax::check(attribute, written).map_err(|error| invalid(text, error))?;
+            if let Some(objection) = foreign_syntax::objection(attribute, written) {
+                return Err(invalid(text, objection));
+            }
             Ok(ValuePattern::Glob(glob))
         }
     }

@@ -5,18 +5,18 @@ use alloc::{format, string::String, vec::Vec};
 use crate::{error::QuotedText, glob::is_parameter_name};
 
 /// Says why a pattern cannot match what its author meant, and how to write it.
-pub(super) fn check(attribute: &str, text: &str) -> Result<(), String> {
+pub(super) fn objection(attribute: &str, text: &str) -> Option<String> {
     let shown = QuotedText(text);
     if attribute == "method" && text.contains(['|', ',']) {
         let names = text.split(|c: char| !c.is_ascii_alphabetic()).filter(|name| !name.is_empty());
         let names: Vec<_> = names.collect();
-        return Err(format!("{shown} names several methods: write {{ in = {names:?} }}"));
+        return Some(format!("{shown} names several methods: write {{ in = {names:?} }}"));
     }
 
     // A service may also name its routes freely, as in `Orders[create]`.
     let is_path = attribute == "route" && text.starts_with(['/', '*', '^', '~']);
     if is_regex(text) || (is_path && is_path_regex(text)) {
-        return Err(format!(
+        return Some(format!(
             "{shown} looks like a regular expression or a list: write `*` or {{name}} for one segment, `**` for \
              anything, and {{ in = [\"/a\", \"/b\"] }} for alternatives. Put `\\` before a character that is meant literally"
         ));
@@ -24,7 +24,7 @@ pub(super) fn check(attribute: &str, text: &str) -> Result<(), String> {
     if is_path && text.split('/').any(|segment| corrected(segment).is_some()) {
         let correct = |segment: &str| corrected(segment).unwrap_or_else(|| segment.into());
         let correct = text.split('/').map(correct).collect::<Vec<_>>().join("/");
-        return Err(format!(
+        return Some(format!(
             "{shown} has a parameter in another framework's syntax: write {}, or put `\\` before a character that is \
              meant literally",
             QuotedText(&correct)
@@ -33,12 +33,12 @@ pub(super) fn check(attribute: &str, text: &str) -> Result<(), String> {
 
     let is_parameter = |rest: &str| rest.split_once('}').is_some_and(|it| is_parameter_name(it.0));
     if is_path && !without_escapes(text).split('{').skip(1).all(is_parameter) {
-        return Err(format!(
+        return Some(format!(
             "{shown} has a brace that is no parameter: write {{name}} for one segment, `**` for anything, or `\\{{` \
              for the character"
         ));
     }
-    Ok(())
+    None
 }
 
 /// Whether the text is a regular expression, whatever the attribute. Values such as `auth0|123` and `.*` are not.

@@ -25,7 +25,7 @@ use super::{
     scripts::{PAGE_COST, UPKEEP},
     server::Server,
 };
-use crate::{StoreFill, space::FREE_MULTIPLE};
+use crate::{StoreFill, fill::FREE_MULTIPLE};
 
 /// The allowance on a server that reports no memory limit: 4 GiB for a group, or over 20 million callers.
 const DEFAULT_ALLOWANCE: u64 = 1 << 20;

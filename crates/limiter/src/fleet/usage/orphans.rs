@@ -36,7 +36,7 @@ const TICK: Duration = Duration::from_millis(250);
 const REVIEW_INTERVAL: Duration = Duration::from_secs(5);
 const INTERVAL_PER_NODE: Duration = Duration::from_millis(100);
 /// How often the list's lifetime is renewed, and the usage of known orphans is looked for again.
-const RENEW_INTERVAL: Duration = Duration::from_secs(60);
+const RELIST_INTERVAL: Duration = Duration::from_secs(60);
 /// How long other nodes get to connect, or to update the list, before a count is reported.
 const GRACE: Duration = Duration::from_secs(2);
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -111,7 +111,7 @@ impl Fleet {
             let nodes = self.control.network().members().len() as u32;
             review_at = Instant::now() + REVIEW_INTERVAL + INTERVAL_PER_NODE * nodes;
             if renews {
-                renew_at = now + RENEW_INTERVAL;
+                renew_at = now + RELIST_INTERVAL;
             }
         }
     }

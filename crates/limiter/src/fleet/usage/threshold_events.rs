@@ -36,7 +36,7 @@ const BATCH_SIZE: usize = 128;
 /// Reads share the store's call limit with checks.
 const MAX_CONCURRENT_READS: usize = 16;
 const REGION_TIMEOUT: Duration = Duration::from_secs(2);
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const CONFIRM_INTERVAL: Duration = Duration::from_secs(1);
 /// Every check resubmits an unconfirmed crossing. This pause limits the reads that a busy caller can cause.
 const UNCONFIRMED_PAUSE: Duration = Duration::from_millis(250);
 /// How long events wait for an unreachable region.
@@ -135,7 +135,7 @@ impl Fleet {
         let retries = async {
             loop {
                 thresholds.has_retries.notified().await;
-                time::sleep(RETRY_INTERVAL).await;
+                time::sleep(CONFIRM_INTERVAL).await;
                 for batch in thresholds.take_retries().chunks(BATCH_SIZE) {
                     self.process_crossings(batch.to_vec(), &failures, &outages).await;
                     time::sleep(UNCONFIRMED_PAUSE).await;
@@ -144,7 +144,7 @@ impl Fleet {
         };
         let shutdown = async {
             stop.run_until_cancelled(Box::pin(retries)).await;
-            time::sleep(RETRY_INTERVAL).await;
+            time::sleep(CONFIRM_INTERVAL).await;
         };
         tokio::select! {
             () = Box::pin(first_attempts) => {}
@@ -323,7 +323,7 @@ impl Fleet {
             if handled < batch.len() {
                 // The queue is full, and every check above a threshold would try again.
                 crossings.iter().for_each(|crossing| thresholds.defer(crossing));
-                time::sleep(RETRY_INTERVAL).await;
+                time::sleep(CONFIRM_INTERVAL).await;
                 break;
             }
         }

@@ -7,7 +7,7 @@ use toml::Spanned;
 use super::identity::HeaderPurpose;
 use crate::{
     config::{AttributeClaim, JwtConfig, raw::JwtTable},
-    jwt::algorithm_named,
+    jwt_algorithm::algorithm_named,
 };
 
 /// The default token header.

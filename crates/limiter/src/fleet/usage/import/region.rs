@@ -23,7 +23,7 @@ use crate::{
             error::RegionError,
             messages::{CallerWindow, ReadQuery, Write, WriteQuery},
         },
-        usage::queries::caller::find_limit,
+        usage::queries::round::find_limit,
     },
     service::AdjustmentError,
 };

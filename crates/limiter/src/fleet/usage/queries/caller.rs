@@ -18,6 +18,7 @@ use tidegate_core::{
 };
 use tidegate_store::directory::MAX_RANKED;
 
+use super::round::{ROUND_TIMEOUT, find_limit};
 use crate::{
     callers::{CallerId, Period, Profile, ProfileHistory, RankBy, name_key},
     fleet::{
@@ -27,8 +28,6 @@ use crate::{
     },
 };
 
-/// Timeout for one round of region queries. Listing top callers takes two rounds.
-pub(crate) const ROUND_TIMEOUT: Duration = Duration::from_millis(950);
 /// Maximum number of callers per query.
 const MAX_CALLERS: usize = 2 * MAX_RANKED;
 /// Maximum concurrent reads, which share the store's concurrency limit with checks.
@@ -117,12 +116,6 @@ pub(crate) struct LimitReading {
     denied: u64,
     reset_after_ms: u64,
     window_id: u64,
-}
-
-/// Looks up a limit and its policy by limit ID.
-pub(crate) fn find_limit(policies: &PolicySet, id: u64) -> Result<(&Policy, &Limit), RegionError> {
-    let found = policies.limit(LimitId(id));
-    found.ok_or(RegionError::UnknownLimit)
 }
 
 impl Fleet {

@@ -11,7 +11,7 @@ use tidegate_core::{
 };
 use tidegate_store::directory::MAX_RANKED;
 
-use super::caller::{ROUND_TIMEOUT, find_limit};
+use super::round::{ROUND_TIMEOUT, find_limit};
 use crate::{
     callers::{RankBy, denials},
     fleet::{

@@ -5,6 +5,7 @@ pub(crate) mod denials;
 pub(crate) mod export;
 mod known_loss;
 mod resolve;
+pub(super) mod round;
 pub(crate) mod search;
 #[cfg(test)]
 mod tests;

@@ -15,7 +15,7 @@ use tidegate_core::{
 };
 use tidegate_store::StoreError;
 
-use super::caller::{CallerReading, ROUND_TIMEOUT};
+use super::{caller::CallerReading, round::ROUND_TIMEOUT};
 use crate::{
     callers::{Period, Profile, ResolvedCaller},
     fleet::{CallerUse, Fleet, QueryError, peers::messages::RegionQuery},

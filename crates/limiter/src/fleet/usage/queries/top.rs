@@ -11,7 +11,7 @@ use serde::Serialize;
 use tidegate_core::{ids::Caller, policy::Scope};
 use tidegate_store::directory::{MAX_RANKED, Scoring};
 
-use super::caller::{ROUND_TIMEOUT, find_limit};
+use super::round::{ROUND_TIMEOUT, find_limit};
 use crate::{
     callers::{CallerId, RankBy, Score},
     fleet::{

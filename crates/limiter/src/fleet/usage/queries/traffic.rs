@@ -6,7 +6,7 @@ use bincode::{Decode, Encode};
 use serde::Serialize;
 use tidegate_core::time::Micros;
 
-use super::caller::ROUND_TIMEOUT;
+use super::round::ROUND_TIMEOUT;
 use crate::{
     fleet::{Fleet, peers::messages::RegionQuery},
     telemetry::{LimitTraffic, RequestCounts},

@@ -18,7 +18,7 @@ use crate::{
     fleet::{
         Fleet,
         peers::{error::RegionError, messages::SliceQuery},
-        usage::queries::caller::{MAX_READS, find_limit},
+        usage::queries::{caller::MAX_READS, round::find_limit},
     },
 };
 
