@@ -37,12 +37,12 @@ use tokio::{
 mod acl;
 #[path = "store_contract/batches.rs"]
 mod batches;
+#[path = "store_contract/catalog.rs"]
+mod catalog;
 #[path = "store_contract/claims.rs"]
 mod claims;
 #[path = "store_contract/cluster.rs"]
 mod cluster;
-#[path = "store_contract/directory.rs"]
-mod directory;
 #[path = "store_contract/epochs.rs"]
 mod epochs;
 #[path = "store_contract/escrow.rs"]

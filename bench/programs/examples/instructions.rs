@@ -29,7 +29,7 @@ use tidegate_node::{
 use tidegate_store::{MemoryStore, Store};
 use tidegate_system::{
     clock::{self, SystemClock},
-    guard::Mutexes,
+    lock::Mutexes,
 };
 use tokio::{net::TcpListener, runtime, sync::oneshot};
 

@@ -9,7 +9,7 @@
 //!
 //! ```
 //! use rand::{SeedableRng, rngs::Xoshiro256PlusPlus};
-//! use tidegate_core::{check::*, engine::*, guard::OneThread, ids::*, policy::PolicySet, store::*, time::*};
+//! use tidegate_core::{check::*, engine::*, lock::OneThread, ids::*, policy::PolicySet, store::*, time::*};
 //!
 //! let limits = "[[policy]]\nname = 'api'\nkey = ['user']\n\
 //!     [[policy.limit]]\nname = 'hourly'\nquota = 100\nwindow = '1h'";
@@ -52,7 +52,7 @@
 //! # Driving an engine
 //!
 //! Every method takes `now`, and none blocks. A driver feeds in events (`handle_*`), polls for frames until none are
-//! left, and sleeps until [`engine::Engine::next_deadline`]. The locking strategy is a type parameter: see [`guard`].
+//! left, and sleeps until [`engine::Engine::next_deadline`]. The locking strategy is a type parameter: see [`lock`].
 //!
 //! [`invariants`] lists the properties that must always hold. Their proofs are in `docs/how-it-works/proofs.md`.
 #![no_std]
@@ -64,8 +64,8 @@ extern crate std;
 pub mod check;
 pub mod engine;
 pub mod gcounter;
-pub mod guard;
 pub mod invariants;
+pub mod lock;
 pub mod node_tables;
 pub mod region_weights;
 pub mod sharding;

@@ -8,9 +8,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     background::{
-        advertise, clocks, departed, directory, heal, legacy_usage, lost_usage, mismatch, overload,
-        regions, replication::ReplicationDriver, round_trip::LateMeasurement, siblings, start,
-        store_calls, store_pressure, traffic_warnings, until,
+        advertise, catalog, clocks, departed, legacy_usage, lost_usage, mismatch, overload,
+        regions, replication::ReplicationDriver, restore, round_trip::LateMeasurement, siblings,
+        start, store_calls, store_pressure, traffic_warnings, until,
     },
     control::LimiterControl,
     error::{LimiterError, TaskError},
@@ -99,7 +99,7 @@ impl LimiterTasks {
             Box::pin(store_calls::run(&limiter, stop.cancelled())).await;
         });
         store.spawn(control.limiter().clone(), |limiter, stop| async move {
-            Box::pin(directory::run(&limiter, &stop)).await;
+            Box::pin(catalog::run(&limiter, &stop)).await;
         });
         store.spawn(fleet.clone(), |fleet, stop| async move { fleet.raise_events(&stop).await });
         let run = Box::pin(driver.run(replication.stop.clone().cancelled_owned()));
@@ -167,7 +167,7 @@ async fn run_maintenance(
             start::run(limiter, network, config, &control.progress),
             limiter.store().maintain(),
             clocks::watch(limiter),
-            heal::watch(limiter),
+            restore::watch(limiter),
             store_pressure::watch(limiter, &control.store_pressure),
             traffic_warnings::watch(limiter, &control.traffic_warnings),
             control.log_problems(),

@@ -10,8 +10,8 @@ use tidegate_cluster::{membership, transport};
 use tidegate_core::{
     Hello,
     engine::{Engine, EngineSettings, StoreCall, StoreRequest, StoreResponse},
-    guard::OneThread,
     ids::{Boot, Incarnation, NodeId, Secret, StoreEpoch},
+    lock::OneThread,
     policy::PolicySet,
     store::RecordTable,
     store_guard::StoreFailure,

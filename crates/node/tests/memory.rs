@@ -10,8 +10,8 @@ use tidegate_core::{
     engine::{
         CheckPlan, Completion, Engine, EngineSettings, StoreCall, StoreRequest, StoreResponse,
     },
-    guard::OneThread,
     ids::{Boot, Incarnation, NodeId, RegionNumber, Secret, StoreEpoch},
+    lock::OneThread,
     policy::PolicySet,
     region_weights::{RegionWeights, Regions},
     store::{Counts, EpochTag, OpKind, OperationReply, RecordTable, StoreCommand, StoreReply},

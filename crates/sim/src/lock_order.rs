@@ -3,7 +3,7 @@
 //! On a server, engine state sits behind mutexes, and two threads that take them in opposite orders deadlock only
 //! occasionally. Here, with debug assertions enabled, any inversion panics.
 
-use tidegate_core::guard::{Guard, GuardFamily};
+use tidegate_core::lock::{Lock, LockFamily};
 
 /// Guards that must always be locked in the same order.
 #[derive(Debug, Clone, Copy)]
@@ -13,11 +13,11 @@ pub(crate) struct OrderChecked;
 #[derive(Debug)]
 pub(crate) struct OrderCheckedCell<T>(std::cell::RefCell<T>);
 
-impl GuardFamily for OrderChecked {
-    type GuardOf<T: Send> = OrderCheckedCell<T>;
+impl LockFamily for OrderChecked {
+    type LockOf<T: Send> = OrderCheckedCell<T>;
 }
 
-impl<T> Guard<T> for OrderCheckedCell<T> {
+impl<T> Lock<T> for OrderCheckedCell<T> {
     fn new(value: T) -> Self {
         Self(std::cell::RefCell::new(value))
     }

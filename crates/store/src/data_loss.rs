@@ -6,7 +6,7 @@ use tidegate_core::{
     time::StoreTime,
 };
 
-use crate::{Store, StoreError, directory::MARKS};
+use crate::{Store, StoreError, catalog::MARKS};
 
 /// The annotation that lists the usage which the region is known to lack. No event has this ID.
 pub const LOSS_LIST: Key = Key { caller: Caller([0, 3]), limit: MARKS };

@@ -12,7 +12,7 @@ use tidegate_core::{
     time::{Micros, StoreTime},
 };
 
-pub use any_directory::Directory;
+pub use any_catalog::Catalog;
 pub use call_status::{CallStatus, LateReply};
 pub use claim::StoreClaim;
 pub use data_loss::{LOSS_LIST, LastWrite};
@@ -29,11 +29,11 @@ pub use space::{Evictions, KeyShares};
 pub use throttled_log::ThrottledLog;
 pub use warning::StoreWarning;
 
-mod any_directory;
+mod any_catalog;
 mod call_status;
+pub mod catalog;
 mod claim;
 mod data_loss;
-pub mod directory;
 mod error;
 mod fill;
 mod memory;

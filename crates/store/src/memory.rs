@@ -19,7 +19,7 @@ use tokio::{task, time};
 
 use crate::{
     StoreError, StoreFill,
-    directory::{CallerSlice, MemoryDirectory},
+    catalog::{CallerSlice, MemoryCatalog},
     fill::FREE_MULTIPLE,
     space::ProtectedGroups,
 };
@@ -46,7 +46,7 @@ pub struct MemoryStore {
     epoch: StoreEpoch,
     /// The shard size at which merges stop inserting records.
     max_merged: usize,
-    pub(crate) directory: Box<MemoryDirectory>,
+    pub(crate) catalog: Box<MemoryCatalog>,
     pub(crate) protected: ProtectedGroups,
 }
 
@@ -99,7 +99,7 @@ impl MemoryStore {
             clock,
             epoch,
             max_merged: per_shard - per_shard / KEPT_FROM_MERGES,
-            directory: MemoryDirectory::new(max_records, clock).into(),
+            catalog: MemoryCatalog::new(max_records, clock).into(),
             protected: ProtectedGroups::default(),
         }
     }
@@ -295,7 +295,7 @@ impl MemoryStore {
     pub(super) async fn keep_sweeping(&self) {
         let mut kept_before = 0;
         for round in 0.. {
-            self.directory.sweep(CallerSlice::new(round));
+            self.catalog.sweep(CallerSlice::new(round));
             let mut kept = 0;
             let mut dropped = 0;
             for shard in &self.shards {
@@ -428,7 +428,7 @@ mod tests {
         policy::PolicySet,
         time::{Micros, WindowId},
     };
-    use tidegate_system::guard::Mutexes;
+    use tidegate_system::lock::Mutexes;
 
     use super::*;
 

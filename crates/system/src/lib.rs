@@ -9,7 +9,7 @@ pub mod file_watch;
 pub mod files;
 #[cfg(feature = "grpc")]
 pub mod grpc_client;
-pub mod guard;
+pub mod lock;
 pub mod log_throttle;
 pub mod reload_state;
 pub mod sanitize;

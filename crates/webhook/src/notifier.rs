@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use tidegate_client::{Certificates, internal::Connector};
 use tidegate_core::time::{ClusterTime, Micros};
 use tidegate_limiter::{Limiter, internal::ThresholdEvent, telemetry::MetricsSample};
-use tidegate_store::directory::LeasedEvent;
+use tidegate_store::catalog::LeasedEvent;
 use tidegate_system::{clock, file_watch::FileWatch, log_throttle::LogThrottle};
 use tokio::{
     task,
@@ -141,7 +141,7 @@ impl Notifier {
             }
             next_poll = Instant::now() + POLL;
             let room = MAX_DELIVERIES - in_flight.len();
-            match limiter.store().directory().lease_events(room, LEASE).await {
+            match limiter.store().catalog().lease_events(room, LEASE).await {
                 Ok((events, waiting)) => {
                     self.waiting.store(waiting as u64, Relaxed);
                     in_flight.extend(events.into_iter().map(|event| self.deliver(limiter, event)));
@@ -159,7 +159,7 @@ impl Notifier {
     async fn deliver(&self, limiter: &Limiter, leased: LeasedEvent) -> bool {
         let Some(event) = ThresholdEvent::read(&leased.bytes) else {
             // It returns to the queue when its lease ends, for a release that can read it. The receiver has not failed.
-            limiter.store().directory().report_event(&leased);
+            limiter.store().catalog().report_event(&leased);
             return true;
         };
         let age = || limiter.cluster_time().since(ClusterTime(event.timestamp.0));
@@ -182,7 +182,7 @@ impl Notifier {
             }
         };
         // If this fails, the lease ends, and the event is sent again.
-        let _ = limiter.store().directory().finish_event(&leased, retry).await;
+        let _ = limiter.store().catalog().finish_event(&leased, retry).await;
         retry.is_none()
     }
 

@@ -210,9 +210,9 @@ async fn full_server_rejects_writes_and_keeps_records() {
     assert!(error.contains("OOM"), "{error}");
 
     // Overrides are the exception, since a block is what stops a flood.
-    let directory = s.store.directory();
-    assert!(directory.swap_override_page(3, 0, 7, b"page".to_vec()).await.expect("it is stored"));
-    assert_eq!(directory.override_page(3).await.expect("it is read"), (7, b"page".to_vec()));
+    let catalog = s.store.catalog();
+    assert!(catalog.swap_override_page(3, 0, 7, b"page".to_vec()).await.expect("it is stored"));
+    assert_eq!(catalog.override_page(3).await.expect("it is read"), (7, b"page".to_vec()));
 
     set("0").query_async::<()>(&mut connection).await.expect("set");
     s.until_reachable().await;

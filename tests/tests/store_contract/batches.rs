@@ -177,7 +177,7 @@ async fn idempotent_checks_and_extended_records_match_memory_store() {
         let mut charges = Vec::new();
         for limit in limits {
             let mut charge = charge(&s, &mut random, caller, limit, 100 + round / 200);
-            charge.shares_last = Micros([0, 0, 2_000][random.random_range(0..3)]);
+            charge.demand_cap_duration = Micros([0, 0, 2_000][random.random_range(0..3)]);
             if let LimitKind::Meter(Rule::Bucket(_, bucket)) = &mut charge.limit_kind {
                 bucket.shapes = caller % 2 == 0;
             }

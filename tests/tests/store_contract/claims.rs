@@ -41,7 +41,7 @@ async fn every_script_rejects_data_swapped_in_under_an_open_connection() {
 
     let charge = eu.charge(1, 5, 1, 10);
     let errors = [
-        eu.store.directory().annotations(&[charge.key]).await.unwrap_err(),
+        eu.store.catalog().annotations(&[charge.key]).await.unwrap_err(),
         eu.store.read_page(PageRequest { cursor: 0, limit: None }).await.unwrap_err(),
         eu.store.apply(&StoreCommand::new(vec![charge])).await.unwrap_err(),
     ];

@@ -36,7 +36,7 @@ async fn matches_memory_store_behind(program: ProxyProgram) {
 async fn twemproxy_satisfies_contract() {
     behind(ProxyProgram::Twemproxy).await;
     matches_memory_store_behind(ProxyProgram::Twemproxy).await;
-    directory::contract(&StoreFixture::proxy(ProxyProgram::Twemproxy).await).await;
+    catalog::contract(&StoreFixture::proxy(ProxyProgram::Twemproxy).await).await;
 }
 
 #[tokio::test]

@@ -302,7 +302,7 @@ impl RandomCommands {
             max_held: random.random_range(0..60),
             quota: random.random_range(0..3),
             denied: random.random_range(0..9_u64).saturating_sub(6),
-            shares_last: Micros([0, 0, 2_000, 1_000_000][random.random_range(0..4)]),
+            demand_cap_duration: Micros([0, 0, 2_000, 1_000_000][random.random_range(0..4)]),
             enforce: random.random_bool(0.9),
             // Must outlast the test, because Redis expires keys by the real clock.
             expires: now + Micros::from_secs(100_000_000 + kind as u64),

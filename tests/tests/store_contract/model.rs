@@ -222,7 +222,7 @@ fn random_command(s: &StoreFixture, random: &mut Xoshiro256PlusPlus, base: u64) 
                     * if random.random_bool(0.1) { 1_000 } else { 1 },
                 quota: random.random_range(0..3),
                 denied: random.random_range(0..9_u64).saturating_sub(6),
-                shares_last: Micros([0, 0, 2_000, 1_000_000][random.random_range(0..4)]),
+                demand_cap_duration: Micros([0, 0, 2_000, 1_000_000][random.random_range(0..4)]),
                 accepts_lapsed: random.random_bool(0.5),
                 max_held: random.random_range(0..100),
                 enforce: random.random_bool(0.8),

@@ -1,6 +1,6 @@
 //! The hashes that hold records: their TTL, their index, and the purging of expired records.
 
-use tidegate_store::directory::{Annotation, CallerSlice};
+use tidegate_store::catalog::{Annotation, CallerSlice};
 use tidegate_tests::skewed_redis::SkewedRedis;
 
 use super::*;
@@ -51,7 +51,7 @@ async fn an_export_deletes_expired_names() {
     let s = StoreFixture::at(&server.url());
     let redis = server.server();
     s.until_reachable().await;
-    let (directory, Key { caller, limit }) = (s.store.directory(), s.key(0));
+    let (catalog, Key { caller, limit }) = (s.store.catalog(), s.key(0));
     let annotation = |(caller, seconds)| Annotation {
         key: s.key(caller),
         ttl: Micros::from_secs(seconds),
@@ -59,12 +59,11 @@ async fn an_export_deletes_expired_names() {
         replaces: Vec::new(),
         is_optional: false,
     };
-    directory.write_annotations(&[(0, 3_000), (3, 60)].map(annotation)).await.expect("written");
+    catalog.write_annotations(&[(0, 3_000), (3, 60)].map(annotation)).await.expect("written");
     let fields = async || redis.command::<u64>(&["HLEN", "test:{0}00000000000"]).await;
     assert_eq!(fields().await.expect("a hash"), 3, "two notes and the header");
     server.set_ahead(100).await;
-    let found =
-        directory.find_annotations(limit, CallerSlice::of(caller), b"").await.expect("read");
+    let found = catalog.find_annotations(limit, CallerSlice::of(caller), b"").await.expect("read");
     assert_eq!((found.len(), fields().await.expect("a hash")), (1, 2));
 }
 

@@ -1,6 +1,6 @@
 //! The values that hold all records of a caller under a policy.
 
-use tidegate_store::directory::CallerSlice;
+use tidegate_store::catalog::CallerSlice;
 use tidegate_tests::skewed_redis::SkewedRedis;
 
 use super::*;
@@ -30,7 +30,7 @@ async fn the_limits_and_billing_days_of_a_policy_share_a_field_in_a_hashtable() 
         records.len() == 4 && charges.iter().all(|charge| records[&charge.key].current.used == 1)
     );
     let Key { caller, limit } = charges[2].key;
-    let periods = s.store.directory().records(limit, CallerSlice::of(caller)).await.expect("read");
+    let periods = s.store.catalog().records(limit, CallerSlice::of(caller)).await.expect("read");
     assert!(periods.iter().map(|(caller, _)| *caller).eq([caller, charges[3].key.caller]));
 }
 

@@ -54,8 +54,8 @@ pub(crate) struct PlannedLimit {
 pub(crate) struct Ceiling {
     /// As in [`Operation::max_used`].
     pub(crate) units: u64,
-    /// As in [`Operation::shares_last`].
-    pub(crate) shares_last: Micros,
+    /// As in [`Operation::demand_cap_duration`].
+    pub(crate) demand_cap_duration: Micros,
     /// Whether the cache shows the fixed window as exhausted. If so, the store denies even if it has lost the record.
     pub(crate) is_spent: bool,
 }
@@ -249,7 +249,7 @@ impl PlannedLimit {
             max_used: if must_deny { 0 } else { self.ceiling.units },
             quota: if limit.scope == Scope::Global { limit.stored_quota() } else { 0 },
             denied: self.denied,
-            shares_last: self.ceiling.shares_last,
+            demand_cap_duration: self.ceiling.demand_cap_duration,
             // A two-phase commit holds other charges too.
             max_held: self.hold.map_or(MAX_COUNT, |_| self.max_held()),
             enforce: self.is_enforced(),

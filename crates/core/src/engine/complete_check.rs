@@ -6,8 +6,8 @@ use core::sync::atomic::Ordering;
 use super::{Engine, LossCause, StepTime, StoreResult, decide::idempotency::aged_to};
 use crate::{
     check::{Decision, PendingCheck, Purpose, Reason, TimeoutRace, plan, verdicts},
-    guard::{Guard, GuardFamily},
     ids::Caller,
+    lock::{Lock, LockFamily},
     node_tables::CallTime,
     store::{IdempotencyRecord, OperationReply, StoreCommand, StoreReply},
     store_guard::StoreFailure,
@@ -26,7 +26,7 @@ pub enum Completion {
     IdempotencyMismatch,
 }
 
-impl<G: GuardFamily> Engine<G> {
+impl<L: LockFamily> Engine<L> {
     /// Turns the result of a store call into a decision. Usage admitted without the store is written later (INV-1).
     ///
     /// If the store is full, `refused` has the new callers that it has no space for, provided that the others would have
@@ -48,7 +48,7 @@ impl<G: GuardFamily> Engine<G> {
             && !matches!(result, Ok(StoreReply::Done { admitted: true, .. }))
             && !matches!(result, Err(failure) if !failure.was_sent())
         {
-            self.records.refresh_after_rollback(now, &pending.planned);
+            self.store_sync.refresh_after_rollback(now, &pending.planned);
         }
 
         self.release_overflow_shares(now, &pending);

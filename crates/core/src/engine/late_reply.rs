@@ -11,7 +11,7 @@ use core::{mem, sync::atomic::Ordering};
 use super::{Engine, PendingUsage, StoreResult};
 use crate::{
     check::{Decision, PendingCheck, Purpose, Reason, TimeoutRace},
-    guard::{Guard, GuardFamily},
+    lock::{Lock, LockFamily},
     node_tables::UnwrittenSum,
     store::{HoldId, OperationReply, StoreReply},
     time::MonoTime,
@@ -39,7 +39,7 @@ enum Charged {
     Unknown,
 }
 
-impl<G: GuardFamily> Engine<G> {
+impl<L: LockFamily> Engine<L> {
     /// Decides a check by `on_store_failure` while its store call is still in flight. [Completing](Self::complete) the
     /// pending check that holds `early` later reconciles the store with this decision.
     ///
@@ -77,7 +77,7 @@ impl<G: GuardFamily> Engine<G> {
             ..*pending
         };
         let cluster = self.node.cluster_time(now);
-        let mut in_flight = self.sums.of_check(cluster, &pending, passes.unwrap_or_default());
+        let mut in_flight = self.write_back.of_check(cluster, &pending, passes.unwrap_or_default());
 
         // Under the lock, so that a reply that sees the claim also finds the check.
         self.late_checks.with(|checks| {

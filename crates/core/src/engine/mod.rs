@@ -19,8 +19,8 @@ use self::{
     state::{node::NodeState, peers::Peers},
 };
 use crate::{
-    guard::{Guard, GuardFamily},
     ids::{Incarnation, StoreEpoch},
+    lock::{Lock, LockFamily},
     store::{HoldId, StoreCommand, StoreReply},
     store_guard::StoreFailure,
     time::{ClusterTime, MonoTime, StoreTime},
@@ -38,7 +38,7 @@ pub use adjust::{
 };
 pub use complete_check::Completion;
 pub use data_loss::{
-    cache_restore::HealStatus,
+    cache_restore::RestoreStatus,
     strict_recovery::{RecoveryStatus, StoreRecovery},
 };
 pub use decide::{
@@ -114,28 +114,28 @@ pub(crate) struct StepTime {
 ///
 /// # Lock order
 ///
-/// All methods take `&self`. Each component has its own lock (see [`GuardFamily`]), held for a short, bounded time.
+/// All methods take `&self`. Each component has its own lock (see [`LockFamily`]), held for a short, bounded time.
 /// Locks must be acquired in this order: store tasks (recovery, restore, transfers, reservations, merges), replication,
 /// the replication view, one shard, the links, the clock, the regions. The simulator fails on any lock order inversion.
-pub struct Engine<G: GuardFamily> {
-    node: Arc<NodeState<G>>,
-    peers: Arc<Peers<G>>,
-    weights: Arc<Weights<G>>,
-    escrow: Arc<Escrow<G>>,
-    transfers: Arc<Transfers<G>>,
-    records: Arc<StoreSync<G>>,
-    restore: CacheRestore<G>,
-    recovery: StoreRecovery<G>,
-    reservations: Reservations<G>,
-    denials: Arc<DenialCache<G>>,
-    legacy: LegacyUsage<G>,
-    sums: WriteBack<G>,
-    late_charges: LateChargeRefunds<G>,
-    late_checks: G::GuardOf<LateChecks>,
-    local_decisions: LocalDecisions<G>,
-    updates: G::GuardOf<UpdateQueue>,
+pub struct Engine<L: LockFamily> {
+    node: Arc<NodeState<L>>,
+    peers: Arc<Peers<L>>,
+    weights: Arc<Weights<L>>,
+    escrow: Arc<Escrow<L>>,
+    transfers: Arc<Transfers<L>>,
+    store_sync: Arc<StoreSync<L>>,
+    restore: CacheRestore<L>,
+    recovery: StoreRecovery<L>,
+    reservations: Reservations<L>,
+    denials: Arc<DenialCache<L>>,
+    legacy: LegacyUsage<L>,
+    write_back: WriteBack<L>,
+    late_charges: LateChargeRefunds<L>,
+    late_checks: L::LockOf<LateChecks>,
+    local_decisions: LocalDecisions<L>,
+    updates: L::LockOf<UpdateQueue>,
     /// When table maintenance is next due.
-    next_upkeep: G::GuardOf<MonoTime>,
+    next_upkeep: L::LockOf<MonoTime>,
     /// Whether a check was ever decided without the store. Until then, checks need not look for shares and sums.
     has_fallen_back: AtomicBool,
     /// Whether a reply has ever shown a credit. Until then, checks need not look for one in the cache.
@@ -148,7 +148,7 @@ pub struct Engine<G: GuardFamily> {
     is_leaving: AtomicBool,
 }
 
-impl<G: GuardFamily> Engine<G> {
+impl<L: LockFamily> Engine<L> {
     /// Creates the engine for a new incarnation. `clock` is the wall-clock time at `now`, which store replies later
     /// correct.
     pub fn new(
@@ -164,24 +164,24 @@ impl<G: GuardFamily> Engine<G> {
         let weights = Arc::new(Weights::new(node.clone(), peers.clone()));
         let escrow = Arc::new(Escrow::new(node.clone(), peers.clone()));
         let transfers = Arc::new(Transfers::new(escrow.clone()));
-        let records = Arc::new(StoreSync::new(node.clone(), peers.clone(), transfers.clone()));
-        let restore = CacheRestore::new(node.clone(), records.clone());
-        let reservations = Reservations::new(node.clone(), records.clone());
-        let denials = Arc::new(DenialCache::new(node.clone(), peers.clone(), records.clone()));
+        let store_sync = Arc::new(StoreSync::new(node.clone(), peers.clone(), transfers.clone()));
+        let restore = CacheRestore::new(node.clone(), store_sync.clone());
+        let reservations = Reservations::new(node.clone(), store_sync.clone());
+        let denials = Arc::new(DenialCache::new(node.clone(), peers.clone(), store_sync.clone()));
         Ok(Self {
             recovery: StoreRecovery::new(
                 node.clone(),
                 peers.clone(),
                 weights.clone(),
-                records.clone(),
+                store_sync.clone(),
             ),
             legacy: LegacyUsage::new(node.shards.len()),
-            sums: WriteBack::new(node.clone(), peers.clone(), records.clone()),
-            late_charges: LateChargeRefunds::new(node.clone(), records.clone(), denials.clone()),
-            late_checks: Guard::new(LateChecks::new()),
+            write_back: WriteBack::new(node.clone(), peers.clone(), store_sync.clone()),
+            late_charges: LateChargeRefunds::new(node.clone(), store_sync.clone(), denials.clone()),
+            late_checks: Lock::new(LateChecks::new()),
             local_decisions: LocalDecisions::new(),
-            updates: Guard::new(UpdateQueue::default()),
-            next_upkeep: Guard::new(now),
+            updates: Lock::new(UpdateQueue::default()),
+            next_upkeep: Lock::new(now),
             has_fallen_back: AtomicBool::new(false),
             logged_uncertain_units: AtomicU64::new(0),
             has_credits: AtomicBool::new(false),
@@ -192,7 +192,7 @@ impl<G: GuardFamily> Engine<G> {
             weights,
             escrow,
             transfers,
-            records,
+            store_sync,
             restore,
             reservations,
             denials,
@@ -200,32 +200,32 @@ impl<G: GuardFamily> Engine<G> {
     }
 
     /// The region's allocations of `strict` limits.
-    pub fn escrow(&self) -> &Escrow<G> {
+    pub fn escrow(&self) -> &Escrow<L> {
         &self.escrow
     }
 
     /// Grants credits.
-    pub const fn credits(&self) -> Credits<'_, G> {
+    pub const fn credits(&self) -> Credits<'_, L> {
         Credits { engine: self }
     }
 
     /// The unlimited usage that release 0.5 stored, which the driver reads from the store.
-    pub const fn legacy_usage(&self) -> &LegacyUsage<G> {
+    pub const fn legacy_usage(&self) -> &LegacyUsage<L> {
         &self.legacy
     }
 
     /// Resets callers.
-    pub const fn resets(&self) -> Resets<'_, G> {
+    pub const fn resets(&self) -> Resets<'_, L> {
         Resets { engine: self }
     }
 
     /// The regions that share `strict` limits, and their weights.
-    pub fn weights(&self) -> &Weights<G> {
+    pub fn weights(&self) -> &Weights<L> {
         &self.weights
     }
 
     /// The store's recovery from a loss of data.
-    pub const fn recovery(&self) -> &StoreRecovery<G> {
+    pub const fn recovery(&self) -> &StoreRecovery<L> {
         &self.recovery
     }
 

@@ -5,8 +5,8 @@ use core::sync::atomic::Ordering;
 
 use super::Engine;
 use crate::{
-    guard::{Guard, GuardFamily},
     ids::{Incarnation, NodeId},
+    lock::{Lock, LockFamily},
     replication::{PeerStatus, QuarantineNotice, Replication},
     time::{IDLE_TICK, Micros, MonoTime},
     wire::FrameError,
@@ -15,7 +15,7 @@ use crate::{
 /// How often the tables are maintained.
 const UPKEEP: Micros = Micros::from_millis(100);
 
-impl<G: GuardFamily> Engine<G> {
+impl<L: LockFamily> Engine<L> {
     /// Returns the latest incarnation of every peer that has connected.
     pub fn peers(&self, now: MonoTime) -> Vec<PeerStatus> {
         self.peers.replication.with(|replication| replication.peers(now))
@@ -75,7 +75,7 @@ impl<G: GuardFamily> Engine<G> {
         if wakes_recovery {
             self.recovery.wake();
         }
-        received.into_iter().for_each(|received| self.records.queue_merges(received));
+        received.into_iter().for_each(|received| self.store_sync.queue_merges(received));
         result
     }
 

@@ -13,8 +13,8 @@ use super::{
     outage::write_back::handoff::HandoffBatch, state::lost_usage::total_units,
 };
 use crate::{
-    guard::{Guard, GuardFamily},
     ids::Secret,
+    lock::{Lock, LockFamily},
     policy::PolicySet,
     time::MonoTime,
 };
@@ -27,7 +27,7 @@ pub struct PendingWrite(Write);
 
 #[derive(Debug, Clone, Encode, Decode)]
 enum Write {
-    Sums(HandoffBatch),
+    WriteBack(HandoffBatch),
     Update(Box<HandoffUpdate>),
 }
 
@@ -40,18 +40,18 @@ impl PendingWrite {
     /// The usage that is lost if this write never reaches the store.
     pub fn usage(&self) -> Vec<PendingUsage> {
         match &self.0 {
-            Write::Sums(batch) => batch.usage(),
+            Write::WriteBack(batch) => batch.usage(),
             Write::Update(update) => update.usage(),
         }
     }
 }
 
-impl<G: GuardFamily> Engine<G> {
+impl<L: LockFamily> Engine<L> {
     /// Removes all writes that are waiting for the store. Complete any calls in flight first, or their writes are
     /// missed.
     pub fn take_pending(&self, secret: &Secret, now: MonoTime) -> Vec<PendingWrite> {
         self.abandon_reconciliation(now);
-        let sums = self.sums.take_pending(now).into_iter().map(Write::Sums);
+        let sums = self.write_back.take_pending(now).into_iter().map(Write::WriteBack);
         let updates = self.take_updates(secret, now).into_iter().map(Box::new).map(Write::Update);
         sums.chain(updates).map(PendingWrite).collect()
     }
@@ -59,7 +59,7 @@ impl<G: GuardFamily> Engine<G> {
     /// Copies all writes that are waiting for the store or in flight. The store applies each once, even if both this
     /// engine and one that [adopts](Self::adopt_pending) the copy send it.
     pub fn checkpoint(&self, secret: &Secret, now: MonoTime) -> Vec<PendingWrite> {
-        let sums = self.sums.checkpoint(now).into_iter().map(Write::Sums);
+        let sums = self.write_back.checkpoint(now).into_iter().map(Write::WriteBack);
         let updates = self.checkpoint_updates(secret, now).into_iter().map(Box::new);
         sums.chain(updates.map(Write::Update)).map(PendingWrite).collect()
     }
@@ -93,9 +93,11 @@ impl<G: GuardFamily> Engine<G> {
         now: MonoTime,
         writes: &[PendingWrite],
     ) -> Result<Vec<PendingUsage>, BacklogFull> {
-        let batches = writes.iter().filter(|write| matches!(write.0, Write::Sums(_))).count();
+        let batches = writes.iter().filter(|write| matches!(write.0, Write::WriteBack(_))).count();
         let updates = writes.len() - batches;
-        if !self.sums.can_adopt(batches) || !self.updates.with(|queue| queue.can_adopt(updates)) {
+        if !self.write_back.can_adopt(batches)
+            || !self.updates.with(|queue| queue.can_adopt(updates))
+        {
             return Err(BacklogFull);
         }
 
@@ -104,7 +106,7 @@ impl<G: GuardFamily> Engine<G> {
         let mut lost = Vec::new();
         for write in writes {
             lost.extend(match &write.0 {
-                Write::Sums(batch) => self.sums.adopt(now, batch),
+                Write::WriteBack(batch) => self.write_back.adopt(now, batch),
                 Write::Update(update) => self.adopt_update(policies, secret, now, update),
             });
         }
@@ -115,7 +117,7 @@ impl<G: GuardFamily> Engine<G> {
     /// pending write can change a matching count. This scans all pending writes.
     pub fn pending_usage(&self, wanted: impl Fn(&PendingUsage) -> bool) -> u64 {
         let reversals = total_units(self.pending_reversals().into_iter(), &wanted);
-        let sums = self.sums.pending_usage(&wanted);
+        let sums = self.write_back.pending_usage(&wanted);
         sums.saturating_add(reversals)
             .saturating_add(self.updates.with(|queue| total_units(queue.pending(), &wanted)))
     }

@@ -4,14 +4,14 @@ use alloc::{collections::BTreeMap, vec::Vec};
 use core::{mem, sync::atomic::Ordering};
 
 use super::{
-    ConfigStatus, Engine, HealStatus, Loss, MergeStats, PendingUsage, RecoveryStatus, ReserveStats,
-    UpdateStats,
+    ConfigStatus, Engine, Loss, MergeStats, PendingUsage, RecoveryStatus, ReserveStats,
+    RestoreStatus, UpdateStats,
 };
 use crate::{
     clock::ClockStatus,
-    guard::{Guard, GuardFamily},
     ids::{LimitId, NodeId},
     invariants::Invariant,
+    lock::{Lock, LockFamily},
     memory::MemoryUsage,
     node_tables::{OverAdmission, TableShard},
     replication::{RegionStatus, ReplicationStats},
@@ -26,7 +26,7 @@ pub struct EngineStatus {
     /// The configuration of regions.
     pub config: ConfigStatus,
     /// The store's epochs, and their cache restores.
-    pub heal: HealStatus,
+    pub restore: RestoreStatus,
     /// The store's recovery from a loss of data.
     pub recovery: RecoveryStatus,
     /// Reservations that the node tracks.
@@ -77,7 +77,7 @@ pub struct EngineStats {
     pub over_admitted: BTreeMap<LimitId, OverAdmission>,
 }
 
-impl<G: GuardFamily> Engine<G> {
+impl<L: LockFamily> Engine<L> {
     /// The status of replication to each other region that this node has met.
     pub fn other_regions(&self, now: MonoTime) -> Vec<RegionStatus> {
         self.peers.replication.with(|replication| replication.regions(now))
@@ -89,20 +89,21 @@ impl<G: GuardFamily> Engine<G> {
         EngineStatus {
             clock: self.node.clock.with(|clock| clock.status(now)),
             config: self.weights.config_status(),
-            heal: self.restore.status(),
+            restore: self.restore.status(),
             recovery: self.recovery.status(),
             reservations: self.reservations.stats(),
             updates: self.updates.with(|updates| updates.stats()),
-            merges: self.records.merges.with(|queue| queue.stats()),
+            merges: self.store_sync.merges.with(|queue| queue.stats()),
             unacknowledged: self.peers.replication.with(|replication| replication.unacknowledged()),
             needs_anti_entropy: self
                 .peers
                 .replication
                 .with(|replication| replication.needs_anti_entropy()),
-            has_unwritten: self.is_reconciling() || self.sums.queue.with(|queue| queue.has_work()),
+            has_unwritten: self.is_reconciling()
+                || self.write_back.queue.with(|queue| queue.has_work()),
             lost_units: self.node.losses.with(|losses| losses.total),
             uncertain_units: self.node.uncertain_units.load(Ordering::Relaxed),
-            full_records: self.records.full_records.load(Ordering::Relaxed),
+            full_records: self.store_sync.full_records.load(Ordering::Relaxed),
             strict_suspended: self.escrow.is_suspended(now),
             quarantined: self.peers.replication.with(|replication| replication.quarantined(now)),
             broken: self.node.broken.with(|broken| broken.clone()),
@@ -132,8 +133,8 @@ impl<G: GuardFamily> Engine<G> {
             });
         }
         memory.counts += self.denials.memory_bytes()
-            + self.sums.queue.with(|queue| queue.memory_bytes())
-            + self.records.refreshes.with(|queue| queue.memory_bytes());
+            + self.write_back.queue.with(|queue| queue.memory_bytes())
+            + self.store_sync.refreshes.with(|queue| queue.memory_bytes());
         memory.reserved = self.reservations.open.with(|open| open.memory_bytes())
             + self.updates.with(|updates| updates.memory_bytes())
             + self.transfers.memory_bytes()
@@ -142,8 +143,8 @@ impl<G: GuardFamily> Engine<G> {
             stats.replication = replication.stats().clone();
             memory.peers = replication.memory_bytes();
         });
-        memory.peers += self.records.merges.with(|queue| queue.memory_bytes());
-        memory.peers += self.records.samples.with(|samples| samples.memory_bytes());
+        memory.peers += self.store_sync.merges.with(|queue| queue.memory_bytes());
+        memory.peers += self.store_sync.samples.with(|samples| samples.memory_bytes());
         stats.lost_units = self.node.losses.with(|losses| losses.by_limit.clone());
         stats.window_retries = self.window_retries.load(Ordering::Relaxed);
         stats

@@ -17,8 +17,8 @@ use super::{
     state::store_pacer::{Lane, MergeClass, Pace, SentCall},
 };
 use crate::{
-    guard::{Guard, GuardFamily},
     ids::{Caller, Key, StoreEpoch},
+    lock::{Lock, LockFamily},
     node_tables::{CallTime, Observation},
     policy::PolicySet,
     store::{
@@ -64,7 +64,7 @@ pub enum StoreResponse {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StoreTask {
     /// Writes records back into a store that has lost them.
-    Heal,
+    Restore,
     /// Tracks and finishes the recovery of a shard, and stores the region weights in it.
     Recovery,
     /// Merges changes from other regions, or entries that the store has lost.
@@ -109,7 +109,7 @@ enum TaskState {
     Resync(PendingResync),
     Merge(PendingMerge),
     Refresh(PendingRefresh),
-    Sums(SumBatch),
+    WriteBack(SumBatch),
     Reversal(RequestId),
     /// The scan's pass number.
     AntiEntropy(u64),
@@ -123,7 +123,7 @@ impl TaskState {
             Self::Merge(pending) => pending.class.flow(),
             Self::Recovery | Self::Resync(_) | Self::Transfer(_) => Flow::Recovery,
             Self::Refresh(_) | Self::Reversal(_) | Self::Update(_) => Flow::Replication,
-            Self::Sums(_) | Self::AntiEntropy(_) => Flow::Backlog,
+            Self::WriteBack(_) | Self::AntiEntropy(_) => Flow::Backlog,
         }
     }
 
@@ -133,7 +133,7 @@ impl TaskState {
             Self::Resync(_) => Lane::Resync,
             Self::Merge(pending) => Lane::Merge(pending.class),
             Self::Refresh(_) => Lane::Refresh,
-            Self::Sums(_) => Lane::Sums,
+            Self::WriteBack(_) => Lane::Sums,
             Self::Reversal(_) => Lane::Reversal,
             Self::AntiEntropy(_) => Lane::AntiEntropy,
             Self::Update(_) => Lane::Update,
@@ -151,11 +151,11 @@ impl StoreCall {
     /// Returns the task that issued this call.
     pub const fn task(&self) -> StoreTask {
         match &self.pending.state {
-            TaskState::Merge(pending) if pending.class.is_restore() => StoreTask::Heal,
+            TaskState::Merge(pending) if pending.class.is_restore() => StoreTask::Restore,
             TaskState::Recovery => StoreTask::Recovery,
             TaskState::Merge(_) => StoreTask::Merge,
             TaskState::Refresh(_) => StoreTask::Refresh,
-            TaskState::Sums(_) => StoreTask::Sums,
+            TaskState::WriteBack(_) => StoreTask::Sums,
             TaskState::Reversal(_) => StoreTask::Reversal,
             TaskState::AntiEntropy(_) | TaskState::Resync(_) => StoreTask::AntiEntropy,
             TaskState::Update(_) => StoreTask::Update,
@@ -174,7 +174,7 @@ impl StoreResponse {
     }
 }
 
-impl<G: GuardFamily> Engine<G> {
+impl<L: LockFamily> Engine<L> {
     /// Returns the next background store call, if one is due. Send it and pass the result to
     /// [`handle_store`](Self::handle_store).
     ///
@@ -189,7 +189,7 @@ impl<G: GuardFamily> Engine<G> {
         }
         self.restore.advance(now);
         if let Some((command, pending)) =
-            self.records.poll_merges(policies, now, MergeClass::is_restore)
+            self.store_sync.poll_merges(policies, now, MergeClass::is_restore)
         {
             return Some(self.begin_call(now, Command(command), TaskState::Merge(pending)));
         }
@@ -197,8 +197,8 @@ impl<G: GuardFamily> Engine<G> {
             let request = Shard(store_shard, call);
             return Some(self.begin_call(now, request, TaskState::Recovery));
         }
-        if let Some((command, batch)) = self.sums.poll(now) {
-            return Some(self.begin_call(now, Command(command), TaskState::Sums(batch)));
+        if let Some((command, batch)) = self.write_back.poll(now) {
+            return Some(self.begin_call(now, Command(command), TaskState::WriteBack(batch)));
         }
         // Updates follow the sums, which they may refund.
         if let Some((command, pending)) = self.poll_updates(now) {
@@ -208,14 +208,14 @@ impl<G: GuardFamily> Engine<G> {
             return Some(self.begin_call(now, Command(command), TaskState::Reversal(id)));
         }
         self.reservations.refresh_expired(policies, now);
-        if let Some((command, pending)) = self.records.poll_refresh(now) {
+        if let Some((command, pending)) = self.store_sync.poll_refresh(now) {
             return Some(self.begin_call(now, Command(command), TaskState::Refresh(pending)));
         }
         // These come last, since their number depends on other regions.
         if let Some((command, pending)) = self.transfers.poll(policies, now) {
             return Some(self.begin_call(now, Command(command), TaskState::Transfer(pending)));
         }
-        if let Some((command, pending)) = self.records.poll_merges(policies, now, |_| true) {
+        if let Some((command, pending)) = self.store_sync.poll_merges(policies, now, |_| true) {
             return Some(self.begin_call(now, Command(command), TaskState::Merge(pending)));
         }
         if let Some((request, pending)) = self.recovery.poll_resync(policies, now) {
@@ -279,20 +279,20 @@ impl<G: GuardFamily> Engine<G> {
                 if may_leave_gap && matches!(result, Err(StoreFailure::Full)) {
                     self.recovery.handle_store_full(now, sent.store_shard);
                 }
-                self.records.handle_merged(time(), pending, &reply(result))
+                self.store_sync.handle_merged(time(), pending, &reply(result))
             }
             TaskState::Refresh(pending) => {
-                self.records.handle_refreshed(time(), pending, &reply(result))
+                self.store_sync.handle_refreshed(time(), pending, &reply(result))
             }
-            TaskState::Sums(batch) => self.sums.handle(time(), batch, &reply(result)),
+            TaskState::WriteBack(batch) => self.write_back.handle(time(), batch, &reply(result)),
             TaskState::Reversal(id) => self.late_charges.handle(time(), id, &reply(result)),
             TaskState::AntiEntropy(pass) => {
-                self.records.handle_page(policies, now, pass, page(result));
+                self.store_sync.handle_page(policies, now, pass, page(result));
                 default_pace
             }
             TaskState::Update(pending) => self.handle_queued(now, pending, &reply(result)),
             TaskState::Transfer(pending) => {
-                let observe = |seen: &Observation<'_>| self.records.observe(seen, None);
+                let observe = |seen: &Observation<'_>| self.store_sync.observe(seen, None);
                 self.transfers.handle(time(), &pending, &reply(result), observe);
                 // Failed transfers are dropped, and requesters repeat them at their own pace.
                 Pace::Continue
@@ -312,9 +312,9 @@ impl<G: GuardFamily> Engine<G> {
         let is_due = self.transfers.is_due(now)
             || self.restore.is_due()
             || self.is_update_due(now)
-            || self.sums.is_due(now)
+            || self.write_back.is_due(now)
             || self.late_charges.is_due(now)
-            || self.records.is_merge_due(now);
+            || self.store_sync.is_merge_due(now);
         if is_due {
             return now;
         }
@@ -323,7 +323,7 @@ impl<G: GuardFamily> Engine<G> {
             self.node.pacer.with(|pacer| pacer.next_retry(now)),
             self.reservations.next_call(),
             self.transfers.next_call(),
-            self.records.next_refresh(now),
+            self.store_sync.next_refresh(now),
             self.peers.replication.with(|replication| replication.next_page()),
         ];
         others.into_iter().flatten().fold(self.recovery.next_call(), MonoTime::min).max(now)
@@ -344,7 +344,7 @@ impl<G: GuardFamily> Engine<G> {
             })
         };
         // Leave outstanding refreshes to anti-entropy.
-        if self.records.refreshes.with(|queue| queue.has_counts())
+        if self.store_sync.refreshes.with(|queue| queue.has_counts())
             || self.reservations.refunding_keys().into_iter().any(is_global)
         {
             self.peers.replication.with(|replication| replication.handle_lost_changes());
@@ -380,7 +380,7 @@ impl<G: GuardFamily> Engine<G> {
     ///
     /// Call this whenever the store is unreachable, so that recovering regions resync from another node.
     pub fn drop_received(&self) {
-        self.records.merges.with(|queue| queue.drop_received());
+        self.store_sync.merges.with(|queue| queue.drop_received());
         self.transfers.drop_requests();
         self.recovery.handle_store_down();
     }

@@ -64,7 +64,7 @@ impl<T> CoalescedCommands<T> {
                 && pairs().all(|(a, b)| {
                     a.key == b.key
                         && a.window_id == b.window_id
-                        && a.shares_last == b.shares_last
+                        && a.demand_cap_duration == b.demand_cap_duration
                         && is_like(a, b)
                 })
         };
@@ -167,7 +167,7 @@ impl<T> CoalescedCommands<T> {
             let mut sent = sent.filter_map(|(command, _)| command.operations.get(at));
             let cost = sent.clone().map(cost_of).fold(0, u64::saturating_add);
             sent.all(|one| {
-                one.shares_last > Micros::ZERO
+                one.demand_cap_duration > Micros::ZERO
                     && used(one, reply).saturating_add(cost) <= one.max_used
             })
         })

@@ -245,7 +245,7 @@ fn a_share_is_found_in_a_few_calls() {
         for operation in [before.clone().merging(Merge { entries, ..Merge::default() }), before] {
             table.apply(&StoreCommand::new(vec![operation]), NOW).expect("room");
         }
-        let sprayed = Operation { quota: 60, shares_last: LENGTH, ..charge(kind, 1, 60) };
+        let sprayed = Operation { quota: 60, demand_cap_duration: LENGTH, ..charge(kind, 1, 60) };
         let (replies, calls) = ask(&mut table, &vec![StoreCommand::new(vec![sprayed]); 60], false);
         let admitted = reported(&replies).iter().filter(|(admitted, _)| *admitted).count();
         assert_eq!(admitted as u64, share);
@@ -262,7 +262,7 @@ fn a_reset_is_no_demand() {
     for operation in [before.clone().merging(Merge { entries, ..Merge::default() }), before] {
         table.apply(&StoreCommand::new(vec![operation]), NOW).expect("room");
     }
-    let sprayed = Operation { quota: 60, shares_last: LENGTH, ..charge(0, 1, 60) };
+    let sprayed = Operation { quota: 60, demand_cap_duration: LENGTH, ..charge(0, 1, 60) };
     let (replies, _) = ask(&mut table, &vec![StoreCommand::new(vec![sprayed]); 60], false);
     assert!(reported(&replies).iter().all(|(admitted, _)| *admitted));
 }

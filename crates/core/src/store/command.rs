@@ -198,7 +198,7 @@ pub struct Operation {
     pub denied: u64,
     /// If nonzero, and the previous window's demand exceeded `quota`, charges are capped at the region's share of that
     /// demand. The cap is lifted this long after its first denial.
-    pub shares_last: Micros,
+    pub demand_cap_duration: Micros,
     /// The payload of an [`OpKind::Merge`].
     pub merge: Option<Box<Merge>>,
     /// Whether exceeding this limit denies the command. False in shadow mode.
@@ -224,7 +224,7 @@ impl Operation {
             not_after: StoreTime(u64::MAX),
             quota: 0,
             denied: 0,
-            shares_last: Micros::ZERO,
+            demand_cap_duration: Micros::ZERO,
             merge: None,
             enforce: true,
             accepts_lapsed: false,

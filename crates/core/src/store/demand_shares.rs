@@ -26,7 +26,7 @@ impl Record {
         now: StoreTime,
     ) -> Option<Micros> {
         let has_begun = self.shares_end.0 > 0;
-        if operation.shares_last == Micros::ZERO
+        if operation.demand_cap_duration == Micros::ZERO
             || operation.window_id != self.window_id
             || has_begun && self.shares_end <= now
         {
@@ -54,7 +54,7 @@ impl Record {
             return None;
         }
         // Setting the clock back must not prolong the cap.
-        let latest = now + operation.shares_last;
+        let latest = now + operation.demand_cap_duration;
         self.shares_end = if has_begun { self.shares_end.min(latest) } else { latest };
         Some(self.shares_end.since(now))
     }

@@ -31,7 +31,7 @@ pub struct Record {
     pub denied: u64,
     /// Units reported as denied in the previous window.
     pub previous_denied: u64,
-    /// When the [demand share](Operation::shares_last) stops applying in `window_id`; 0 until it denies a charge.
+    /// When the [demand share](Operation::demand_cap_duration) stops applying in `window_id`; 0 until it denies a charge.
     pub shares_end: StoreTime,
     /// The entries of other regions and of earlier epochs of this one, and all transfers.
     pub entries: Entries,

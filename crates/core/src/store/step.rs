@@ -191,7 +191,7 @@ impl Record {
         let countable = MAX_COUNT.saturating_sub(self.counts_of(operation.window_id).used);
         let mut share_wait = None;
         if let OpKind::Charge { cost, .. } = operation.op_kind
-            && operation.shares_last > Micros::ZERO
+            && operation.demand_cap_duration > Micros::ZERO
         {
             let reading = self.reading(rule, now);
             let used =

@@ -21,7 +21,7 @@ pub enum Flow {
     /// Merges and refreshes, which keep the regions' counts current.
     Replication,
     /// Other labels, rankings and events, and the scans of exports.
-    Directory,
+    Catalog,
     /// Bulk work: usage admitted without the store, restores, and anti-entropy.
     Backlog,
 }
@@ -37,7 +37,7 @@ impl Flow {
             | Self::BilledLabels
             | Self::Recovery => 1,
             Self::Replication => 2,
-            Self::Directory | Self::Backlog => 16,
+            Self::Catalog | Self::Backlog => 16,
         }
     }
 }

@@ -10,7 +10,7 @@ use tidegate_core::{
     store::{Hold, OnExpiry, Record},
     time::{Micros, MonoTime},
 };
-use tidegate_store::{StoreError, directory::CallerSlice};
+use tidegate_store::{StoreError, catalog::CallerSlice};
 use tidegate_system::clock;
 
 use crate::{
@@ -76,7 +76,7 @@ async fn read(
     policy: &Policy,
     limit: &Limit,
 ) -> Result<Vec<(Caller, Entries)>, StoreError> {
-    let directory = limiter.store().directory();
+    let catalog = limiter.store().catalog();
     let now = limiter.cluster_time();
     let still_counts = |(caller, entries): &(Caller, Entries)| {
         let current = caller.align(limit.window).id_at(now);
@@ -87,7 +87,7 @@ async fn read(
 
     let mut callers = Vec::new();
     for slice in (0..CallerSlice::COUNT).map(CallerSlice::new) {
-        let records = directory.readable_records(limit.id.unlimited(), slice).await?.readable;
+        let records = catalog.readable_records(limit.id.unlimited(), slice).await?.readable;
         release_expired_holds(limiter, policy, limit, &records).await;
         let all = records.iter().map(|(caller, record)| (*caller, record.legacy_entries()));
         callers.extend(all.filter(still_counts));

@@ -1,11 +1,10 @@
 //! Background loops, one per module, run by [`LimiterTasks`](crate::LimiterTasks).
 
 pub(crate) mod advertise;
+pub(crate) mod catalog;
 pub(crate) mod certificates;
 pub(crate) mod clocks;
 pub(crate) mod departed;
-pub(crate) mod directory;
-pub(crate) mod heal;
 pub(crate) mod legacy_usage;
 pub(crate) mod lost_usage;
 pub(crate) mod mismatch;
@@ -13,6 +12,7 @@ pub(crate) mod overload;
 pub(crate) mod policy_drift;
 pub(crate) mod regions;
 pub(crate) mod replication;
+pub(crate) mod restore;
 pub(crate) mod round_trip;
 pub(crate) mod siblings;
 pub(crate) mod snapshots;

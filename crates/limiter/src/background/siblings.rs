@@ -24,7 +24,7 @@ pub(crate) async fn run_sibling_discovery(
     let mut retry = FIRST_RETRY;
     loop {
         // Without the store, the last list stays in use. Other tasks report the failure.
-        if let Ok(nodes) = limiter.store().directory().announce_node(own, REGISTRATION_TTL).await {
+        if let Ok(nodes) = limiter.store().catalog().announce_node(own, REGISTRATION_TTL).await {
             membership.set_siblings(nodes);
             time::sleep(RENEW_INTERVAL).await;
         } else {

@@ -149,7 +149,7 @@ async fn send(limiter: &Limiter, call: &StoreCall) -> Result<StoreResponse, Stor
 /// Returns a call's metric label. Shard calls are not counted.
 const fn name(task: StoreTask) -> &'static str {
     match task {
-        StoreTask::Heal => "heal",
+        StoreTask::Restore => "heal",
         StoreTask::Recovery => "recovery",
         StoreTask::Merge => "merge",
         StoreTask::Refresh => "refresh",

@@ -8,7 +8,7 @@ use tidegate_core::{
     ids::Caller,
     time::{ClusterTime, Micros},
 };
-use tidegate_store::directory::CallerSlice;
+use tidegate_store::catalog::CallerSlice;
 
 use super::scores::Ranking;
 

@@ -1,4 +1,4 @@
-//! A caller's profiles by window, as stored in the directory.
+//! A caller's profiles by window, as stored in the catalog.
 //!
 //! A history is a state-based CRDT: a merge takes the union of the entries and discards those that are superseded. So
 //! nodes and regions may write it in any order, and more than once.
@@ -15,7 +15,7 @@ use tidegate_core::{
     store_guard::Flow,
     time::{Anchor, ClusterTime, Micros, Window, WindowId},
 };
-use tidegate_store::{Directory, StoreError, directory::Annotation};
+use tidegate_store::{Catalog, StoreError, catalog::Annotation};
 
 use super::{NameCache, Profile, Version, is_in_key};
 use crate::codec;
@@ -96,7 +96,7 @@ impl ProfileHistory {
     /// Decodes what the store has under `key`, where no bytes mean no history. If that fails, the node reports the key
     /// until it is repaired.
     pub(crate) fn from_store(
-        directory: Directory<'_>,
+        catalog: Catalog<'_>,
         key: Key,
         bytes: &[u8],
     ) -> Result<Self, StoreError> {
@@ -104,7 +104,7 @@ impl ProfileHistory {
             return Ok(Self::default());
         }
         Self::decode(bytes)
-            .ok_or_else(|| directory.report_annotation(&key, |bytes| Self::decode(bytes).is_some()))
+            .ok_or_else(|| catalog.report_annotation(&key, |bytes| Self::decode(bytes).is_some()))
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
@@ -274,7 +274,7 @@ pub(crate) enum Origin {
 /// A stored history that cannot be read stays as it is. Its update is returned too, so that other regions get it.
 /// So is a new history that the store has no space for, which never happens to those of billed policies.
 pub(crate) async fn store_histories(
-    directory: Directory<'_>,
+    catalog: Catalog<'_>,
     names: &NameCache,
     updates: &[HistoryUpdate],
     origin: Origin,
@@ -308,10 +308,10 @@ pub(crate) async fn store_histories(
         .collect();
     let mut changed = Vec::new();
     for _ in 0..MAX_SWAP_ATTEMPTS {
-        let conflicts = directory.write_annotations_in(flow, &annotations).await?;
+        let conflicts = catalog.write_annotations_in(flow, &annotations).await?;
         for (note, conflict) in std::mem::take(&mut annotations).into_iter().zip(conflicts) {
             if let Some(bytes) = conflict
-                && let Ok(stored) = ProfileHistory::from_store(directory, note.key, &bytes)
+                && let Ok(stored) = ProfileHistory::from_store(catalog, note.key, &bytes)
             {
                 annotations.extend(merge(note.key, &note.bytes, stored, bytes));
             } else {

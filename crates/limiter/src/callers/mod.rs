@@ -1,7 +1,7 @@
 //! Tracks callers' labels, rankings and threshold crossings.
 //!
-//! Checks only write to bounded in-memory tables. `background/directory.rs` flushes those to the store's
-//! [directory](tidegate_store::directory), where [`fleet`](crate::fleet) reads them.
+//! Checks only write to bounded in-memory tables. `background/catalog.rs` flushes those to the store's
+//! [catalog](tidegate_store::catalog), where [`fleet`](crate::fleet) reads them.
 
 use std::{fmt, str::FromStr, sync::atomic::AtomicU64};
 
@@ -13,7 +13,7 @@ use tidegate_core::{
     policy::Policy,
     time::{ClusterTime, MonoTime},
 };
-use tidegate_store::directory::CallerSlice;
+use tidegate_store::catalog::CallerSlice;
 
 pub(crate) use history::{
     HistoryUpdate, MAX_HISTORY_BYTES, MAX_UPDATES, Origin, Period, ProfileHistory, store_histories,

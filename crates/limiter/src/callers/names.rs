@@ -24,7 +24,7 @@ use tidegate_core::{
     store::StoreShard,
     time::{Anchor, ClusterTime, Micros, MonoTime, Window},
 };
-use tidegate_store::{Store, directory::CallerSlice};
+use tidegate_store::{Store, catalog::CallerSlice};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use super::{

@@ -8,7 +8,7 @@ use tidegate_core::{
     policy::{Adjustment, Attributes, Limit, Policy, PolicySet, QuotaSource, attribute},
     time::Anchor,
 };
-use tidegate_store::Directory;
+use tidegate_store::Catalog;
 
 use super::ProfileHistory;
 
@@ -47,8 +47,8 @@ pub(crate) struct Profile {
 
 impl Profile {
     /// Returns the latest profile of a stored history, for work that can go on without it. An unreadable one is reported.
-    pub(crate) fn read(directory: Directory<'_>, key: Key, bytes: &[u8]) -> Option<Self> {
-        ProfileHistory::from_store(directory, key, bytes).ok()?.latest()
+    pub(crate) fn read(catalog: Catalog<'_>, key: Key, bytes: &[u8]) -> Option<Self> {
+        ProfileHistory::from_store(catalog, key, bytes).ok()?.latest()
     }
 
     pub(crate) const fn is_imported(&self) -> bool {

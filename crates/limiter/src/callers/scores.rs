@@ -15,7 +15,7 @@ use tidegate_core::{
     policy::{Algorithm, Limit, Policy},
     time::{ClusterTime, Micros, Window, WindowId},
 };
-use tidegate_store::directory::CallerSlice;
+use tidegate_store::catalog::CallerSlice;
 
 /// Length of each denial ranking period.
 const DENIAL_PERIOD: Micros = Micros::from_secs(2 * 3_600);

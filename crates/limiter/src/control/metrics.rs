@@ -171,7 +171,7 @@ impl LimiterControl {
         out.counter(
             "tidegate_store_epochs",
             "New store epochs that this node has detected. One begins whenever the store may have lost counts",
-            status.heal.epochs,
+            status.restore.epochs,
         );
         let warnings = self.limiter.store().warnings();
         out.gauges(

@@ -181,7 +181,7 @@ impl Simulation<'_> {
     /// The newest epoch that a request's node has seen.
     fn known_epoch(&self, now: SimTime, request: &Request) -> Option<EpochTag> {
         let living = self.nodes[request.node].living(request.incarnation)?;
-        living.engine.status(living.mono(now)).heal.epoch.map(EpochTag::of)
+        living.engine.status(living.mono(now)).restore.epoch.map(EpochTag::of)
     }
 
     /// Passes a result to the engine. A command with a mismatched window is retried once within the same deadline.

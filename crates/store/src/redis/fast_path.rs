@@ -142,7 +142,7 @@ pub(super) fn pack_terms(
         unreachable!("only charges have terms")
     };
     let flags = FLAG_ENFORCE * u64::from(charge.enforce)
-        + FLAG_DEMAND_CAP * u64::from(charge.shares_last > Micros::ZERO);
+        + FLAG_DEMAND_CAP * u64::from(charge.demand_cap_duration > Micros::ZERO);
 
     let stamp = epoch.and_then(|epoch| value::stamp(charge, epoch));
     stream.bytes(stamp.as_ref().map_or(&[], |stamp| stamp));
@@ -160,7 +160,8 @@ fn safe_usage(charge: &Operation, cost: u64) -> u64 {
     let is_window =
         matches!(charge.limit_kind, LimitKind::Count | LimitKind::Meter(Rule::SlidingWindow(_)));
     // Demand shares apply only after a window has exceeded its quota.
-    let without_shares = if charge.shares_last > Micros::ZERO { charge.quota } else { MAX_COUNT };
+    let without_shares =
+        if charge.demand_cap_duration > Micros::ZERO { charge.quota } else { MAX_COUNT };
     let max = charge.max_used.min(without_shares).min(MAX_COMPACT_COUNT);
     if is_window && cost > 0 { (max + 1).saturating_sub(cost) } else { 0 }
 }
@@ -173,7 +174,7 @@ pub(super) fn report_as_charge(report: &Operation) -> Option<Operation> {
     is_fast_path.then(|| Operation {
         op_kind: OpKind::Charge { cost, hold: None },
         max_used: MAX_COUNT,
-        shares_last: Micros::ZERO,
+        demand_cap_duration: Micros::ZERO,
         enforce: true,
         ..report.clone()
     })

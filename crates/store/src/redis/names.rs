@@ -9,7 +9,7 @@ use tidegate_core::{
     store::{RequestId, STORE_SHARDS, StoreShard},
 };
 
-use crate::directory::CallerSlice;
+use crate::catalog::CallerSlice;
 
 /// The callers of a [group](LimitId::group) of limits are divided into 2^12 parts. With ten million callers, a part has
 /// about 2,400.

@@ -109,9 +109,16 @@ fn pack_operation(list: &mut Packer, index: u64, operation: &Operation) {
         OpKind::Merge => (MERGE, 0),
         OpKind::Refresh => (REFRESH, 0),
     };
-    let Operation { not_before, not_after, max_used, denied, shares_last, .. } = *operation;
-    let tail =
-        [amount, not_before.0, not_after.0, max_used, flags(operation), denied, shares_last.0];
+    let Operation { not_before, not_after, max_used, denied, demand_cap_duration, .. } = *operation;
+    let tail = [
+        amount,
+        not_before.0,
+        not_after.0,
+        max_used,
+        flags(operation),
+        denied,
+        demand_cap_duration.0,
+    ];
     let terms = terms_of(operation);
     let has_terms = !terms.is_empty();
     let has_limit_kind = has_terms || operation.limit_kind != LimitKind::Count;

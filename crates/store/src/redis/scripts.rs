@@ -12,13 +12,13 @@ pub(super) static STEP: StaticScript = StaticScript::new(|| LuaScript::new(assem
 pub(super) static UPKEEP: StaticScript =
     StaticScript::new(|| LuaScript::new(assemble(UPKEEP_SCRIPT)));
 
-pub(super) static DIRECTORY: StaticScript =
-    StaticScript::new(|| LuaScript::new(assemble(DIRECTORY_SCRIPT)));
+pub(super) static CATALOG: StaticScript =
+    StaticScript::new(|| LuaScript::new(assemble(CATALOG_SCRIPT)));
 
 /// The cost of reading a page of records or annotations, in plain charges.
 pub(super) const PAGE_COST: u32 = 128;
 
-/// Estimates the cost of any other upkeep or directory call, in plain charges.
+/// Estimates the cost of any other upkeep or catalog call, in plain charges.
 pub(super) const fn script_cost(keys: &[Vec<u8>]) -> u32 {
     8 + keys.len() as u32
 }
@@ -28,7 +28,7 @@ pub(super) const STEP_SCRIPT: &str = include_str!("step.lua");
 /// The script for markers, pages of records and memory.
 pub(super) const UPKEEP_SCRIPT: &str = include_str!("upkeep.lua");
 /// The script for annotations, rankings and events.
-const DIRECTORY_SCRIPT: &str = include_str!("directory.lua");
+const CATALOG_SCRIPT: &str = include_str!("catalog.lua");
 
 macro_rules! files {
     ($($path:literal,)*) => { &[$(($path, include_str!($path))),*] };
@@ -227,7 +227,7 @@ script_constants! {
     NODE_BYTES = 8;
     CALLS_BYTES = 16;
 
-    // The bounds of the directory, and how long its queue outlasts the last event: four days.
+    // The bounds of the catalog, and how long its queue outlasts the last event: four days.
     MAX_RANKED = 512;
     MAX_EVENTS = 100_000;
     QUEUE_SECONDS = 345_600;
@@ -251,8 +251,8 @@ script_constants! {
 
 const _: () = assert!(
     CALLER_BYTES == size_of::<Caller>() as u64
-        && MAX_RANKED == crate::directory::MAX_RANKED as u64
-        && MAX_EVENTS == crate::directory::MAX_EVENTS as u64
+        && MAX_RANKED == crate::catalog::MAX_RANKED as u64
+        && MAX_EVENTS == crate::catalog::MAX_EVENTS as u64
         && LOCAL_REGION == RegionNumber::LOCAL.0 as u64
         && NO_REGION == RegionNumber::NONE.0 as u64
         && RECOVERY_TIMEOUT == store::RECOVERY_TIMEOUT.0
@@ -283,7 +283,7 @@ mod tests {
         let scripts = [
             ("step.lua", STEP_SCRIPT),
             ("upkeep.lua", UPKEEP_SCRIPT),
-            ("directory.lua", DIRECTORY_SCRIPT),
+            ("catalog.lua", CATALOG_SCRIPT),
             ("inspect.lua", include_str!("inspect.lua")),
         ];
         for (name, script) in scripts {

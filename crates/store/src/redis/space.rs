@@ -245,6 +245,6 @@ impl RedisStore {
         let lists = [&names.parts, &names.expiries].map(|list| list.clone().into_bytes());
         let keys: Vec<_> =
             lists.into_iter().chain(parts.iter().map(|it| names.part(*it))).collect();
-        self.run(&UPKEEP, Job::script(shard, Flow::Directory, PAGE_COST), &keys, arguments).await
+        self.run(&UPKEEP, Job::script(shard, Flow::Catalog, PAGE_COST), &keys, arguments).await
     }
 }

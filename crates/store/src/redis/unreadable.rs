@@ -164,7 +164,7 @@ impl RedisStore {
             Format::Member => "read_score",
         };
         let found: Option<Vec<u8>> =
-            self.upkeep(Flow::Directory, *shard, slice::from_ref(key), (operation, field)).await?;
+            self.upkeep(Flow::Catalog, *shard, slice::from_ref(key), (operation, field)).await?;
         let Some(bytes) = found else { return Ok(false) };
 
         let is_readable = match format {

@@ -19,7 +19,7 @@
 //! | 16 | if there are holds: recovered refunds of the window, and of the previous one |
 //! | 4, and 60 each | entries: how many; of each region, tag of its epoch, recipient, window, used, refunded, denied, time, given |
 //! | 1 | 0: there is no further record |
-//! | 33 each, and its bytes | an annotation of the directory: 1, caller, limit, expires, how many bytes |
+//! | 33 each, and its bytes | an annotation of the catalog: 1, caller, limit, expires, how many bytes |
 //! | 1 | 0: there is no further annotation |
 //! | 4, and 4 each with its bytes | queued events: how many; of each how many bytes |
 //! | 12 each, and its bytes | the 64 pages of overrides: digest, how many bytes |
@@ -44,7 +44,7 @@ use tidegate_core::{
 
 use crate::{
     StoreClaim,
-    directory::{MemoryDirectory, OVERRIDE_PAGES},
+    catalog::{MemoryCatalog, OVERRIDE_PAGES},
 };
 
 const MAGIC: [u8; 8] = *b"TGSNAP\r\n";
@@ -189,10 +189,10 @@ impl<W: Write> SnapshotWriter<W> {
         self.write(bytes)
     }
 
-    /// Ends the records, and writes the annotations, events and overrides of a directory.
-    pub(super) fn directory(&mut self, directory: &MemoryDirectory) -> io::Result<()> {
+    /// Ends the records, and writes the annotations, events and overrides of a catalog.
+    pub(super) fn catalog(&mut self, catalog: &MemoryCatalog) -> io::Result<()> {
         self.write(&[0])?;
-        directory.copy_annotations(|key, expires, bytes| {
+        catalog.copy_annotations(|key, expires, bytes| {
             self.key(key)?;
             self.numbers(&[expires.0])?;
             self.bytes(bytes)
@@ -201,12 +201,12 @@ impl<W: Write> SnapshotWriter<W> {
 
         // The annotations include the events' deduplication marks. Because those were copied first, an event that is
         // raised concurrently may be sent twice, but is never lost.
-        let events = directory.copy_events();
+        let events = catalog.copy_events();
         self.count(events.len())?;
         events.iter().try_for_each(|event| self.bytes(event))?;
 
         for index in 0..OVERRIDE_PAGES {
-            let (digest, page) = directory.override_page(index);
+            let (digest, page) = catalog.override_page(index);
             self.numbers(&[digest])?;
             self.bytes(&page)?;
         }
@@ -219,7 +219,7 @@ impl<W: Write> SnapshotWriter<W> {
         self.write(&key.limit.0.to_le_bytes())
     }
 
-    /// Ends the snapshot after its directory, and returns its writer.
+    /// Ends the snapshot after its catalog, and returns its writer.
     pub(super) fn finish(mut self) -> io::Result<W> {
         self.to.write_all(&self.hash.finish128().as_bytes())?;
         self.to.flush()?;
@@ -302,22 +302,22 @@ impl<R: Read> SnapshotReader<R> {
         Ok(Some(Key { caller, limit: LimitId(u64::from_le_bytes(self.read()?)) }))
     }
 
-    /// Reads the annotations, events and overrides that follow the records into an empty directory.
-    pub(super) fn directory(&mut self, directory: &MemoryDirectory) -> Result<(), SnapshotError> {
+    /// Reads the annotations, events and overrides that follow the records into an empty catalog.
+    pub(super) fn catalog(&mut self, catalog: &MemoryCatalog) -> Result<(), SnapshotError> {
         while let Some(key) = self.key()? {
             let expires = StoreTime(self.number()?);
             let bytes = self.bytes(MAX_ANNOTATION_BYTES, "an invalid annotation")?;
-            directory.restore_annotation(key, expires, bytes);
+            catalog.restore_annotation(key, expires, bytes);
         }
 
         for _ in 0..self.count(MAX_ENTRIES, "too many events")? {
-            directory.restore_event(self.bytes(MAX_ANNOTATION_BYTES, "an invalid event")?);
+            catalog.restore_event(self.bytes(MAX_ANNOTATION_BYTES, "an invalid event")?);
         }
 
         for index in 0..OVERRIDE_PAGES {
             let digest = self.number()?;
             let page = self.bytes(MAX_PAGE_BYTES, "an invalid page of overrides")?;
-            directory.swap_override_page(index, 0, digest, page);
+            catalog.swap_override_page(index, 0, digest, page);
         }
         Ok(())
     }

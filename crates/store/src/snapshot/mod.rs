@@ -134,7 +134,7 @@ fn read(
         live += u64::from(record.expires > clock.store_time());
         left_out += u64::from(!store.restore(&key, record));
     }
-    reader.directory(&store.directory)?;
+    reader.catalog(&store.catalog)?;
     reader.finish()?;
 
     // Only the checksum can tell a foreign claim from a damaged one.
@@ -175,7 +175,7 @@ fn write(file: &File, claim: &StoreClaim, secret: Secret, store: &MemoryStore) -
         records += 1;
         writer.record(key, record)
     })?;
-    writer.directory(&store.directory)?;
+    writer.catalog(&store.catalog)?;
     writer.finish()?.into_inner().map_err(io::IntoInnerError::into_error)?;
     Ok(records)
 }

@@ -16,7 +16,7 @@ use tidegate_core::{
 };
 
 use super::*;
-use crate::directory::{NewEvent, OVERRIDE_PAGES};
+use crate::catalog::{NewEvent, OVERRIDE_PAGES};
 
 const OURS: Secret = Secret([7; 16]);
 const MAX: usize = 100_000;
@@ -195,18 +195,18 @@ fn restores_events_and_overrides() {
     let store = directory.store(3);
     let event =
         NewEvent { id: Caller([1, 2]), remember: Micros::from_secs(60), bytes: b"event".into() };
-    assert_eq!(store.directory.raise_events(std::slice::from_ref(&event)), 1);
+    assert_eq!(store.catalog.raise_events(std::slice::from_ref(&event)), 1);
     let page = vec![5; 100_000];
-    assert!(store.directory.swap_override_page(OVERRIDE_PAGES - 1, 0, 9, page.clone()));
+    assert!(store.catalog.swap_override_page(OVERRIDE_PAGES - 1, 0, 9, page.clone()));
     save(&directory.file(), &claim(None), OURS, &store).unwrap();
 
     let (restored, _) = directory.restored(None);
-    assert_eq!(restored.directory.override_digests(), store.directory.override_digests());
-    assert_eq!(restored.directory.override_page(OVERRIDE_PAGES - 1), (9, page));
+    assert_eq!(restored.catalog.override_digests(), store.catalog.override_digests());
+    assert_eq!(restored.catalog.override_page(OVERRIDE_PAGES - 1), (9, page));
 
     // The event is due at once, and its ID is still remembered.
-    restored.directory.raise_events(&[NewEvent { bytes: b"duplicate".into(), ..event }]);
-    let (leased, queued) = restored.directory.lease_events(10, Micros::from_secs(1));
+    restored.catalog.raise_events(&[NewEvent { bytes: b"duplicate".into(), ..event }]);
+    let (leased, queued) = restored.catalog.lease_events(10, Micros::from_secs(1));
     assert_eq!((&*leased[0].bytes, queued), (&b"event"[..], 1));
 }
 

@@ -9,8 +9,8 @@ use crate::{
     engine::{
         CheckPlan, Completion, Engine, EngineSettings, StoreRequest, StoreResponse, StoreResult,
     },
-    guard::OneThread,
     ids::{Boot, Incarnation, NodeId, Secret, StoreEpoch},
+    lock::OneThread,
     policy::PolicySet,
     store::{RecordTable, StoreReply},
     store_guard::StoreFailure,

@@ -9,8 +9,8 @@ use core::sync::atomic::Ordering::Relaxed;
 use crate::{
     check::CheckLimits,
     engine::{Engine, StoreResult},
-    guard::GuardFamily,
     ids::LimitId,
+    lock::LockFamily,
     node_tables::{Change, Extent, Observation, RecordWindow, ReplySource},
     policy::{Algorithm, MAX_QUOTA},
     store::{Entries, EntryKind, StoreCommand, StoreReply},
@@ -100,11 +100,11 @@ pub struct PendingCredit {
 }
 
 /// Grants credits, and applies them to checks.
-pub struct Credits<'a, G: GuardFamily> {
-    pub(crate) engine: &'a Engine<G>,
+pub struct Credits<'a, L: LockFamily> {
+    pub(crate) engine: &'a Engine<L>,
 }
 
-impl<G: GuardFamily> Credits<'_, G> {
+impl<L: LockFamily> Credits<'_, L> {
     /// Starts granting a credit in the current window. `limits` are the limits that match a request from the caller.
     pub fn add(&self, now: MonoTime, limits: &CheckLimits, credit: Credit) -> CreditStep {
         let mut limited = limits.planned.iter().filter(|plan| !plan.limit().is_unlimited());
@@ -143,7 +143,7 @@ impl<G: GuardFamily> Credits<'_, G> {
         let entries: Entries = pending.is_read.then_some(entry).into_iter().collect();
         let change = Change::copy(key.caller, spec, window_id, &entries);
         let merge =
-            self.engine.records.merge_operation(&change, false, Micros::ZERO, pending.sent_at);
+            self.engine.store_sync.merge_operation(&change, false, Micros::ZERO, pending.sent_at);
         CreditStep::Send(StoreCommand::new([merge].into()), pending)
     }
 
@@ -178,7 +178,7 @@ impl<G: GuardFamily> Credits<'_, G> {
         }
         let source = ReplySource::Change(Extent::All);
         let time = self.engine.node.call_time(sent_at, now);
-        if !self.engine.records.observe(&Observation { record, reply, source, time }, None) {
+        if !self.engine.store_sync.observe(&Observation { record, reply, source, time }, None) {
             return CreditStep::Done(Err(CreditError::NoReply));
         }
         self.engine.denials.track_refund(now, &record.key);

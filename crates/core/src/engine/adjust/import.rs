@@ -12,8 +12,8 @@ use crate::{
     check::{MatchedLimit, PendingCheck, Purpose, plan::PlannedLimit},
     clock::HybridClock,
     engine::{Engine, StoreResult},
-    guard::{Guard, GuardFamily},
     ids::{CallerHasher, RegionNumber, RequestId, Secret},
+    lock::{Lock, LockFamily},
     node_tables::entries_of,
     store::{
         Counts, Idempotency, OperationReply, Progress, ProgressChange, StoreCommand, StoreReply,
@@ -49,7 +49,7 @@ pub enum ImportFailure {
     },
 }
 
-impl<G: GuardFamily> Engine<G> {
+impl<L: LockFamily> Engine<L> {
     /// Plans a read ([`Purpose::Usage`]) or a report ([`Purpose::Report`]) in exactly this window. Pass the store's
     /// result to [`handle_import`](Self::handle_import).
     ///
@@ -105,7 +105,7 @@ impl<G: GuardFamily> Engine<G> {
         let plan = &pending.planned[0];
         if is_report && (result.is_err() || plan.cost == 0) {
             // The store may hold usage that no node has replicated.
-            self.records.refresh_limit(now, plan);
+            self.store_sync.refresh_limit(now, plan);
         }
 
         let reply = result.as_ref().map_err(|_| ImportFailure::Unconfirmed)?;

@@ -3,14 +3,14 @@
 use crate::{
     check::window::WindowValidity,
     engine::Engine,
-    guard::GuardFamily,
     ids::Key,
+    lock::LockFamily,
     policy::{Algorithm, Limit, Scope},
     store::{OpKind, Operation},
     time::{MonoTime, WindowId},
 };
 
-impl<G: GuardFamily> Engine<G> {
+impl<L: LockFamily> Engine<L> {
     /// Builds a refund that is valid for as long as the window accepts refunds.
     pub(super) fn refund_operation(
         &self,

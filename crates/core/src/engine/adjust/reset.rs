@@ -13,8 +13,8 @@ use bincode::{Decode, Encode};
 
 use crate::{
     engine::{Engine, StoreResult},
-    guard::GuardFamily,
     ids::{Caller, Key, LimitId},
+    lock::LockFamily,
     node_tables::{CallTime, Change, Extent, Observation, RecordWindow, ReplySource},
     policy::{Algorithm, Limit, LimitSpec, PolicySet, Scope},
     store::{
@@ -161,11 +161,11 @@ impl Target {
 }
 
 /// Applies resets to the local store.
-pub struct Resets<'a, G: GuardFamily> {
-    pub(crate) engine: &'a Engine<G>,
+pub struct Resets<'a, L: LockFamily> {
+    pub(crate) engine: &'a Engine<L>,
 }
 
-impl<G: GuardFamily> Resets<'_, G> {
+impl<L: LockFamily> Resets<'_, L> {
     /// Starts to reset every version of a limit, with its second counter and its ban. `is_origin` is false for another region's message.
     pub fn begin(
         &self,
@@ -289,13 +289,13 @@ impl<G: GuardFamily> Resets<'_, G> {
         if confirmed < targets.len() {
             // The store may have applied refunds that no node has replicated.
             for record in targets.iter().filter_map(Target::record) {
-                self.engine.records.refresh_at(time.now, record);
+                self.engine.store_sync.refresh_at(time.now, record);
             }
             return ResetStep::Failed;
         }
 
         let merges = changes.iter().map(|change| {
-            self.engine.records.merge_operation(change, false, Micros::ZERO, time.now)
+            self.engine.store_sync.merge_operation(change, false, Micros::ZERO, time.now)
         });
         send(merges.collect(), Phase::Merge(changes), caller, time.now)
     }
@@ -313,11 +313,11 @@ impl<G: GuardFamily> Resets<'_, G> {
             self.engine.denials.track_refund(time.now, &record.key);
 
             let is_merged = replies.get(index).is_some_and(|reply| {
-                self.engine.records.observe(&Observation { record, reply, source, time }, None)
+                self.engine.store_sync.observe(&Observation { record, reply, source, time }, None)
             });
             if !is_merged {
                 // Merges are idempotent, so this one can finish in the background.
-                self.engine.records.queue_for_all(change);
+                self.engine.store_sync.queue_for_all(change);
                 step = ResetStep::Failed;
             }
         }

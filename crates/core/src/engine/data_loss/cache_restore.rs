@@ -13,8 +13,8 @@ use core::sync::atomic::Ordering;
 
 use crate::{
     engine::{NodeState, StoreSync, replicate::merge_queue::RestorePass},
-    guard::{Guard, GuardFamily},
     ids::{Caller, StoreEpoch},
+    lock::{Lock, LockFamily},
     policy::LimitSpec,
     store::{RECOVERY_TIMEOUT, StoreShard},
     time::{Micros, MonoTime},
@@ -33,7 +33,7 @@ const SIBLING_LAG: Micros = Micros::from_secs(2);
 
 /// The status of a store's epochs and their cache restores.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct HealStatus {
+pub struct RestoreStatus {
     /// The newest epoch seen in any shard, or `None` before the store's first response.
     pub epoch: Option<StoreEpoch>,
     /// Epoch changes since startup, not counting each shard's first epoch.
@@ -41,12 +41,12 @@ pub struct HealStatus {
     /// Replies with an outdated epoch, which come from a stale primary.
     pub stale_replies: u64,
     /// Records written into new epochs.
-    pub healed: u64,
-    /// Records that the store has rejected. Each is healed by its next check instead.
+    pub restored: u64,
+    /// Records that the store has rejected. Each is restored by its next check instead.
     pub left_out: u64,
     /// Whether a scan is in progress.
     pub running: bool,
-    /// The number of shards being healed.
+    /// The number of shards being restored.
     pub scans: usize,
 }
 
@@ -61,31 +61,31 @@ struct RestoreCursor {
 
 #[derive(Debug, Default)]
 struct RestoreProgress {
-    status: HealStatus,
+    status: RestoreStatus,
     scans: BTreeMap<StoreShard, RestoreCursor>,
     /// When each shard's last scan ended.
     ended: BTreeMap<StoreShard, MonoTime>,
 }
 
 /// Restores this node's records into a store that has begun a new epoch.
-pub(crate) struct CacheRestore<G: GuardFamily> {
-    node: Arc<NodeState<G>>,
-    records: Arc<StoreSync<G>>,
-    progress: G::GuardOf<RestoreProgress>,
+pub(crate) struct CacheRestore<L: LockFamily> {
+    node: Arc<NodeState<L>>,
+    store_sync: Arc<StoreSync<L>>,
+    progress: L::LockOf<RestoreProgress>,
 }
 
-impl<G: GuardFamily> CacheRestore<G> {
-    pub(crate) fn new(node: Arc<NodeState<G>>, records: Arc<StoreSync<G>>) -> Self {
-        Self { progress: Guard::new(RestoreProgress::default()), node, records }
+impl<L: LockFamily> CacheRestore<L> {
+    pub(crate) fn new(node: Arc<NodeState<L>>, store_sync: Arc<StoreSync<L>>) -> Self {
+        Self { progress: Lock::new(RestoreProgress::default()), node, store_sync }
     }
 
     /// The status of the store's epochs and their cache restores.
-    pub(crate) fn status(&self) -> HealStatus {
-        let (healed, left_out) =
-            self.records.merges.with(|queue| (queue.restored, queue.not_restored));
+    pub(crate) fn status(&self) -> RestoreStatus {
+        let (restored, left_out) =
+            self.store_sync.merges.with(|queue| (queue.restored, queue.not_restored));
         self.progress.with(|progress| {
             let scans = progress.scans.len();
-            HealStatus { running: scans > 0, scans, healed, left_out, ..progress.status }
+            RestoreStatus { running: scans > 0, scans, restored, left_out, ..progress.status }
         })
     }
 
@@ -164,7 +164,7 @@ impl<G: GuardFamily> CacheRestore<G> {
 
     /// Whether a pass has room for more records, or has nothing left to wait for.
     fn can_advance(&self, scan: &RestoreCursor) -> bool {
-        let unmerged = self.records.merges.with(|queue| queue.unmerged(scan.pass));
+        let unmerged = self.store_sync.merges.with(|queue| queue.unmerged(scan.pass));
         if self.is_at_end(scan) { unmerged == 0 } else { unmerged < MAX_UNMERGED }
     }
 
@@ -185,7 +185,7 @@ impl<G: GuardFamily> CacheRestore<G> {
         while *slots > 0 && !self.is_at_end(scan) && self.can_advance(scan) {
             let (copies, next) = self.node.shards[scan.table_shard]
                 .with(|shard| shard.cache.next_copies(scan.slot, slots, cluster, wanted));
-            self.records.merges.with(|queue| queue.push_restored(pass, copies));
+            self.store_sync.merges.with(|queue| queue.push_restored(pass, copies));
 
             scan.slot = next.unwrap_or(0);
             if next.is_none() {

@@ -20,8 +20,8 @@ use crate::{
         NodeState, Peers, StoreSync, Weights,
         state::store_pacer::{Lane, Pace},
     },
-    guard::{Guard, GuardFamily},
     ids::{NodeId, RegionNumber},
+    lock::{Lock, LockFamily},
     policy::PolicySet,
     replication::Replication,
     store::{PageRequest, RecordPage, ShardCall, ShardChange, ShardReply, StoreShard},
@@ -71,26 +71,26 @@ struct State {
 }
 
 /// Recovers the local store after a loss, and helps other regions recover theirs.
-pub struct StoreRecovery<G: GuardFamily> {
-    node: Arc<NodeState<G>>,
-    peers: Arc<Peers<G>>,
-    weights: Arc<Weights<G>>,
-    records: Arc<StoreSync<G>>,
-    state: G::GuardOf<State>,
+pub struct StoreRecovery<L: LockFamily> {
+    node: Arc<NodeState<L>>,
+    peers: Arc<Peers<L>>,
+    weights: Arc<Weights<L>>,
+    store_sync: Arc<StoreSync<L>>,
+    state: L::LockOf<State>,
 }
 
-impl<G: GuardFamily> StoreRecovery<G> {
+impl<L: LockFamily> StoreRecovery<L> {
     pub(crate) fn new(
-        node: Arc<NodeState<G>>,
-        peers: Arc<Peers<G>>,
-        weights: Arc<Weights<G>>,
-        records: Arc<StoreSync<G>>,
+        node: Arc<NodeState<L>>,
+        peers: Arc<Peers<L>>,
+        weights: Arc<Weights<L>>,
+        store_sync: Arc<StoreSync<L>>,
     ) -> Self {
         // Without a cluster, `strict` is an ordinary fixed window and there is nothing to track.
         let count = if node.regions.share_limits() { node.epochs.len() } else { 0 };
         let shards = (0..count as u16).map(StoreShard).map(ShardTracker::new).collect();
-        let state = Guard::new(State { shards, ..State::default() });
-        Self { node, peers, weights, records, state }
+        let state = Lock::new(State { shards, ..State::default() });
+        Self { node, peers, weights, store_sync, state }
     }
 
     /// The recovery status of the local store.
@@ -195,7 +195,7 @@ impl<G: GuardFamily> StoreRecovery<G> {
             return self.refresh();
         };
 
-        let changes = self.records.page_changes(policies, now, records);
+        let changes = self.store_sync.page_changes(policies, now, records);
         self.peers
             .replication
             .with(|replication| replication.queue_resync(now, pending.region, changes));
@@ -393,7 +393,7 @@ impl<G: GuardFamily> StoreRecovery<G> {
     fn is_lossless(&self) -> bool {
         let mut shards = (0..self.node.epochs.len() as u16).map(StoreShard);
         !shards.any(|shard| self.node.has_new_epoch(shard))
-            && self.records.merges.with(|queue| queue.stats().rejected == 0)
+            && self.store_sync.merges.with(|queue| queue.stats().rejected == 0)
     }
 
     /// The earliest time from which a shard may have lost writes, if that is recent.

@@ -3,7 +3,7 @@
 use crate::{
     check::{LimitVerdict, PendingCheck, Purpose, plan::PlannedLimit},
     engine::{NodeState, StoreSync},
-    guard::GuardFamily,
+    lock::LockFamily,
     node_tables::{Change, TableShard},
     store::{EntryKind, OperationReply},
     time::{ClusterTime, Micros, Window},
@@ -13,9 +13,9 @@ use crate::{
 ///
 /// A ban is merged rather than charged, so the higher level wins. Concurrent bans in several regions therefore do not
 /// add up.
-pub(crate) fn begin<G: GuardFamily>(
-    node: &NodeState<G>,
-    records: &StoreSync<G>,
+pub(crate) fn begin<L: LockFamily>(
+    node: &NodeState<L>,
+    store_sync: &StoreSync<L>,
     now: ClusterTime,
     (pending, replies): (&PendingCheck, &[OperationReply]),
     limits: &mut [LimitVerdict],
@@ -51,14 +51,14 @@ pub(crate) fn begin<G: GuardFamily>(
         let Some(ttl) = plan.limit().ban.map(Window::nominal_length) else { continue };
         let mark = [EntryKind::Ban.encode(plan.window_id)].into_iter().collect();
         let change = Change::copy(plan.key.caller, spec, plan.window_id, &mark);
-        records.queue_for_all(Change { empty_at: now + ttl, ..change });
+        store_sync.queue_for_all(Change { empty_at: now + ttl, ..change });
         limits[at].set_banned(ttl);
     }
 }
 
 /// The time left on a ban, according to the node's cache.
-pub(crate) fn cached<G: GuardFamily>(
-    node: &NodeState<G>,
+pub(crate) fn cached<L: LockFamily>(
+    node: &NodeState<L>,
     plan: &PlannedLimit,
     now: ClusterTime,
 ) -> Micros {

@@ -11,9 +11,9 @@ use crate::{
         Decision, LimitVerdict, MAX_LIMITS, PendingCheck, Purpose, Reason, plan::PlannedLimit,
     },
     engine::{NodeState, Peers, StoreSync},
-    guard::{Guard, GuardFamily},
     ids::{Caller, Key},
     key_table::KeyTable,
+    lock::{Lock, LockFamily},
     node_tables::{CallTime, Extent, Observation, RecordWindow, ReplySource, TableShard},
     policy::Algorithm,
     sharding::{key_hash, shard_of},
@@ -56,29 +56,29 @@ impl CachedDenial {
 }
 
 /// Caches store denials for callers who flood this node.
-pub(crate) struct DenialCache<G: GuardFamily> {
-    node: Arc<NodeState<G>>,
-    peers: Arc<Peers<G>>,
-    records: Arc<StoreSync<G>>,
+pub(crate) struct DenialCache<L: LockFamily> {
+    node: Arc<NodeState<L>>,
+    peers: Arc<Peers<L>>,
+    store_sync: Arc<StoreSync<L>>,
     /// Keyed by a hash of the check's callers.
-    pub(crate) tables: Box<[G::GuardOf<KeyTable<CachedDenial>>]>,
+    pub(crate) tables: Box<[L::LockOf<KeyTable<CachedDenial>>]>,
     /// When the last cached denial expires. After that, checks skip the lookup and its lock.
     until: AtomicU64,
     /// When this node last refunded a key, indexed by key hash. Empty if the denial cache is disabled.
     refunded_at: Box<[AtomicU64]>,
 }
 
-impl<G: GuardFamily> DenialCache<G> {
+impl<L: LockFamily> DenialCache<L> {
     pub(crate) fn new(
-        node: Arc<NodeState<G>>,
-        peers: Arc<Peers<G>>,
-        records: Arc<StoreSync<G>>,
+        node: Arc<NodeState<L>>,
+        peers: Arc<Peers<L>>,
+        store_sync: Arc<StoreSync<L>>,
     ) -> Self {
         let per_table = node.settings.max_denials.div_ceil(node.shards.len());
-        let tables = node.shards.iter().map(|_| Guard::new(KeyTable::new(per_table))).collect();
+        let tables = node.shards.iter().map(|_| Lock::new(KeyTable::new(per_table))).collect();
         let slots = if per_table > 0 { REFUND_SLOTS } else { 0 };
         let refunded_at = (0..slots).map(|_| AtomicU64::new(0)).collect();
-        Self { tables, until: AtomicU64::new(0), refunded_at, node, peers, records }
+        Self { tables, until: AtomicU64::new(0), refunded_at, node, peers, store_sync }
     }
 
     /// Invalidates a key's denials, including those whose reply is still in flight.
@@ -130,7 +130,7 @@ impl<G: GuardFamily> DenialCache<G> {
             verdict.retry_after = verdict.retry_after.map(count_down);
             verdict.staleness = verdict.staleness.map(|then| Micros(then.0 + age.0));
             if !verdict.allowed && self.peers.has_any() {
-                self.records.track_denied_demand(now, plan, verdict.window_id);
+                self.store_sync.track_denied_demand(now, plan, verdict.window_id);
             }
         }
         Some(decision)
@@ -235,7 +235,7 @@ impl<G: GuardFamily> DenialCache<G> {
     ) -> bool {
         self.track_refund(time.now, &record.key);
         let source = ReplySource::Change(Extent::Region);
-        !reply.passes || self.records.observe(&Observation { record, reply, source, time }, None)
+        !reply.passes || self.store_sync.observe(&Observation { record, reply, source, time }, None)
     }
 }
 

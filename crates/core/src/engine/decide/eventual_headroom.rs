@@ -7,8 +7,8 @@ use crate::{
     check::{LimitVerdict, PendingCheck, UnitsElsewhere, plan::PlannedLimit},
     engine::Engine,
     forecast::ForecastQuery,
-    guard::{Guard, GuardFamily},
     ids::RegionNumber,
+    lock::{Lock, LockFamily},
     node_tables::TableShard,
     policy::{Algorithm, Limit},
     time::{ClusterTime, Micros, MonoTime},
@@ -18,7 +18,7 @@ use crate::{
 /// sprayed across regions.
 const LONG_WINDOW: Micros = Micros::from_secs(60);
 
-impl<G: GuardFamily> Engine<G> {
+impl<L: LockFamily> Engine<L> {
     /// For a hot key, records the request and lowers the ceiling by other regions' expected usage. `is_new` is false on
     /// a retry.
     pub(crate) fn forecast(
@@ -39,7 +39,7 @@ impl<G: GuardFamily> Engine<G> {
         }
         if forecast.is_busy() || forecast.is_steady() && plan.limit().refill_time() < LONG_WINDOW {
             // The forecast tracks shifting demand, which the previous window's shares would throttle.
-            plan.ceiling.shares_last = Micros::ZERO;
+            plan.ceiling.demand_cap_duration = Micros::ZERO;
         }
         // Only a cost that can be denied competes with other regions' requests.
         let Some(record) = shard.cache.get(&plan.key).filter(|_| is_forecast && plan.cost > 0)
@@ -108,14 +108,17 @@ impl<G: GuardFamily> Engine<G> {
     /// Adjusts the verdicts of `eventual` limits that denied a check although known usage leaves capacity.
     pub(crate) fn explain_estimates(&self, pending: &PendingCheck, limits: &mut [LimitVerdict]) {
         for (plan, verdict) in pending.planned.iter().zip(limits) {
-            let soon = self.peers.shares_last(plan.limit());
+            let soon = self.peers.demand_cap_duration(plan.limit());
             if verdict.allowed || soon == Micros::ZERO || !verdict.has_capacity() {
                 continue;
             }
             if verdict.used + plan.needed() > plan.ceiling.units {
                 // The denial rests on a forecast, which other regions' counts will soon confirm or correct.
                 verdict.retry_after = verdict.retry_after.map(|wait| wait.min(soon));
-            } else if verdict.retry_after.is_some_and(|wait| wait <= plan.ceiling.shares_last) {
+            } else if verdict
+                .retry_after
+                .is_some_and(|wait| wait <= plan.ceiling.demand_cap_duration)
+            {
                 verdict.elsewhere = Some(UnitsElsewhere::Withheld);
             }
         }

@@ -7,8 +7,8 @@ use core::mem;
 use super::CheckPlan;
 use crate::{
     check::{CheckSubject, Decision, PendingCheck, Purpose, plan::PlannedLimit},
-    guard::{Guard, GuardFamily},
     ids::{Caller, CallerHasher, LimitId, RequestIdHasher, Secret},
+    lock::{Lock, LockFamily},
     memory,
     node_tables::{FairTable, Standing},
     policy::Costs,
@@ -71,13 +71,13 @@ impl DecisionTable {
 }
 
 /// This node's fallback decisions for requests with an idempotency key.
-pub(crate) struct LocalDecisions<G: GuardFamily> {
-    parts: Box<[G::GuardOf<DecisionTable>]>,
+pub(crate) struct LocalDecisions<L: LockFamily> {
+    parts: Box<[L::LockOf<DecisionTable>]>,
 }
 
-impl<G: GuardFamily> LocalDecisions<G> {
+impl<L: LockFamily> LocalDecisions<L> {
     pub(crate) fn new() -> Self {
-        Self { parts: (0..SHARDS).map(|_| Guard::new(DecisionTable::default())).collect() }
+        Self { parts: (0..SHARDS).map(|_| Lock::new(DecisionTable::default())).collect() }
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {
@@ -85,7 +85,7 @@ impl<G: GuardFamily> LocalDecisions<G> {
     }
 
     /// The shard for a request. IDs are keyed hashes, so they are uniformly distributed.
-    fn part_of(&self, id: &RequestId) -> &G::GuardOf<DecisionTable> {
+    fn part_of(&self, id: &RequestId) -> &L::LockOf<DecisionTable> {
         &self.parts[id.0[0] as usize % SHARDS]
     }
 

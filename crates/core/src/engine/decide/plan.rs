@@ -8,8 +8,8 @@ use crate::{
         CheckLimits, CheckOptions, CheckSubject, PendingCheck, Purpose, Reason, plan::PlannedLimit,
     },
     engine::Engine,
-    guard::{Guard, GuardFamily},
     ids::Secret,
+    lock::{Lock, LockFamily},
     policy::{Algorithm, Scope},
     store::{Idempotency, StoreCommand},
     time::{ClusterTime, Micros, MonoTime, StoreTime},
@@ -26,7 +26,7 @@ struct Attempt {
     has_fallen_back: bool,
 }
 
-impl<G: GuardFamily> Engine<G> {
+impl<L: LockFamily> Engine<L> {
     /// Plans one all-or-nothing command over the limits that [`CheckLimits::find`] has found, with the same secret,
     /// subjects and options.
     pub fn plan(
@@ -123,8 +123,8 @@ impl<G: GuardFamily> Engine<G> {
         // A retry lets the store decide, because a refund may have outdated the cache.
         let may_be_spent = charges && !is_retry && self.can_cache_deny(plan);
         plan.ceiling.is_spent = false;
-        plan.ceiling.shares_last =
-            if may_be_hot { self.peers.shares_last(plan.limit()) } else { Micros::ZERO };
+        plan.ceiling.demand_cap_duration =
+            if may_be_hot { self.peers.demand_cap_duration(plan.limit()) } else { Micros::ZERO };
         let is_starting = charges && self.keeps_for_unmet_regions(plan.limit(), now);
         if !may_be_hot && !may_be_spent && !has_fallen_back && !is_starting {
             // Nothing in the node's tables applies, so skip the lock.

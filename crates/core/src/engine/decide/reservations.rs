@@ -19,8 +19,8 @@ use crate::{
         units::{slot_of, units_of},
     },
     engine::{NodeState, StoreSync, replicate::unseen_changes::RECHECK_DELAY},
-    guard::{Guard, GuardFamily},
     ids::Key,
+    lock::{Lock, LockFamily},
     memory,
     policy::{Algorithm, PolicySet},
     store::{Amounts, HoldId, HoldTerms, OnExpiry},
@@ -96,15 +96,15 @@ impl OpenReservations {
 }
 
 /// Tracks reservations until they are settled, or until they expire.
-pub(crate) struct Reservations<G: GuardFamily> {
-    node: Arc<NodeState<G>>,
-    records: Arc<StoreSync<G>>,
-    pub(crate) open: G::GuardOf<OpenReservations>,
+pub(crate) struct Reservations<L: LockFamily> {
+    node: Arc<NodeState<L>>,
+    store_sync: Arc<StoreSync<L>>,
+    pub(crate) open: L::LockOf<OpenReservations>,
 }
 
-impl<G: GuardFamily> Reservations<G> {
-    pub(crate) fn new(node: Arc<NodeState<G>>, records: Arc<StoreSync<G>>) -> Self {
-        Self { open: Guard::new(OpenReservations::default()), node, records }
+impl<L: LockFamily> Reservations<L> {
+    pub(crate) fn new(node: Arc<NodeState<L>>, store_sync: Arc<StoreSync<L>>) -> Self {
+        Self { open: Lock::new(OpenReservations::default()), node, store_sync }
     }
 
     pub(crate) fn stats(&self) -> ReserveStats {
@@ -233,7 +233,7 @@ impl<G: GuardFamily> Reservations<G> {
             for mut plan in PlannedLimit::of_reservation(policies, &open.reservation) {
                 let charge = open.reservation.charged.iter().find(|charge| charge.key == plan.key);
                 plan.window_id = charge.map_or(plan.window_id, |charge| charge.window_id);
-                self.records.refresh_limit(now, &plan);
+                self.store_sync.refresh_limit(now, &plan);
             }
         }
     }

@@ -10,9 +10,9 @@ use crate::{
         verdicts,
     },
     engine::{Engine, state::store_pacer::SentCall},
-    guard::{Guard, GuardFamily},
     ids::StoreEpoch,
     invariants::Invariant,
+    lock::{Lock, LockFamily},
     node_tables::{
         CallTime, Extent, Observation, QuietRule, RecordWindow, ReplySource, entries_of,
     },
@@ -29,7 +29,7 @@ use crate::{
 const SETTLE: Micros = Micros::from_secs(1);
 const SETTLE_PERIODS: u64 = 10;
 
-impl<G: GuardFamily> Engine<G> {
+impl<L: LockFamily> Engine<L> {
     /// Whether a reply satisfies all invariants.
     pub(crate) fn accept_reply(
         &self,
@@ -145,7 +145,7 @@ impl<G: GuardFamily> Engine<G> {
         let failure = self.transfers.update_verdicts(now, pending, replies, &mut limits);
         if failure.is_none() {
             // This runs for admitted checks too, since a shadow limit may have been exceeded.
-            ban::begin(&self.node, &self.records, cluster, (pending, replies), &mut limits);
+            ban::begin(&self.node, &self.store_sync, cluster, (pending, replies), &mut limits);
         }
         if admitted {
             return verdicts::decision(true, limits, None);
@@ -260,7 +260,7 @@ impl<G: GuardFamily> Engine<G> {
             self.peers.track_change(now);
             return true;
         };
-        if !self.records.observe(&Observation { record, reply, source, time }, Some(limit)) {
+        if !self.store_sync.observe(&Observation { record, reply, source, time }, Some(limit)) {
             return false;
         }
 
@@ -280,11 +280,11 @@ impl<G: GuardFamily> Engine<G> {
     ) {
         // A suspended limit denies regardless of usage, so its denials say nothing about demand.
         if !reply.passes && plan.strict.suspension.is_none() {
-            self.records.track_denied_demand(now, plan, plan.window_id);
+            self.store_sync.track_denied_demand(now, plan, plan.window_id);
         }
         // A sibling may have sent the charge that a two-phase commit now rolls back.
         if reply.passes && reply.total() > 0 && self.node.epochs.len() > 1 {
-            self.records.refresh_at(now + self.node.settings.gossip_interval, record);
+            self.store_sync.refresh_at(now + self.node.settings.gossip_interval, record);
         }
     }
 
@@ -329,7 +329,7 @@ impl<G: GuardFamily> Engine<G> {
             pending.idempotency.is_some_and(|idempotency| idempotency.nonce == first.nonce);
         if pending.unanswered && is_local {
             for plan in &pending.planned {
-                self.records.refresh_limit(now, plan);
+                self.store_sync.refresh_limit(now, plan);
             }
             if let Some(reservation) = &reservation {
                 self.reservations.track(now, &pending, reservation);

@@ -6,8 +6,8 @@ use crate::{
     algorithm::sliding_window::still_counts,
     check::{LimitVerdict, RegionalUsage, plan::PlannedLimit},
     engine::Engine,
-    guard::{Guard, GuardFamily},
     ids::{RegionName, RegionNumber},
+    lock::{Lock, LockFamily},
     node_tables::{HoldBack, QuietRule},
     policy::{Algorithm, Scope},
     replication::RegionFreshness,
@@ -20,7 +20,7 @@ const UNREACHABLE_AFTER: Micros = Micros::from_millis(2_500);
 /// The shortest time over which a rate is computed.
 const MIN_RATE_SPAN: Micros = Micros::from_millis(100);
 
-impl<G: GuardFamily> Engine<G> {
+impl<L: LockFamily> Engine<L> {
     /// Adds the counts of each region to a verdict, from all entries of its record.
     pub(crate) fn add_regions(
         &self,

@@ -12,9 +12,9 @@ use self::ledger::Ledger;
 use super::{NodeState, Peers, state::peers::PeerSnapshot};
 use crate::{
     check::{AllocationUsage, LimitVerdict, PendingCheck, plan::PlannedLimit},
-    guard::{Guard, GuardFamily},
     ids::LimitId,
     invariants::Invariant,
+    lock::{Lock, LockFamily},
     node_tables::{RecordWindow, entries_of},
     policy::PolicySet,
     store::{Access, AllocationRequest, Entries, OperationReply},
@@ -29,13 +29,13 @@ pub(crate) mod weight_changes;
 pub(crate) const RETRY_SOON: Micros = Micros::from_secs(1);
 
 /// Computes and reports the local region's allocations of `strict` limits. It has no per-caller state.
-pub struct Escrow<G: GuardFamily> {
-    node: Arc<NodeState<G>>,
-    peers: Arc<Peers<G>>,
+pub struct Escrow<L: LockFamily> {
+    node: Arc<NodeState<L>>,
+    peers: Arc<Peers<L>>,
 }
 
-impl<G: GuardFamily> Escrow<G> {
-    pub(crate) const fn new(node: Arc<NodeState<G>>, peers: Arc<Peers<G>>) -> Self {
+impl<L: LockFamily> Escrow<L> {
+    pub(crate) const fn new(node: Arc<NodeState<L>>, peers: Arc<Peers<L>>) -> Self {
         Self { node, peers }
     }
 

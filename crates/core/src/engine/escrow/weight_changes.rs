@@ -10,8 +10,8 @@ use alloc::{sync::Arc, vec::Vec};
 
 use crate::{
     engine::{NodeState, Peers},
-    guard::{Guard, GuardFamily},
     ids::{ConfigEpoch, NodeId, RegionName, RegionNumber},
+    lock::{Lock, LockFamily},
     region_weights::{RegionWeights, Regions},
     replication::Replication,
     time::{ClusterTime, Micros, MonoTime},
@@ -38,16 +38,16 @@ pub struct ConfigStatus {
 }
 
 /// The regions that share `strict` limits, and their weights.
-pub struct Weights<G: GuardFamily> {
-    node: Arc<NodeState<G>>,
-    peers: Arc<Peers<G>>,
+pub struct Weights<L: LockFamily> {
+    node: Arc<NodeState<L>>,
+    peers: Arc<Peers<L>>,
     /// A configuration that the store has not accepted yet, and when it expires.
-    proposal: G::GuardOf<Option<(Arc<Regions>, MonoTime)>>,
+    proposal: L::LockOf<Option<(Arc<Regions>, MonoTime)>>,
 }
 
-impl<G: GuardFamily> Weights<G> {
-    pub(crate) fn new(node: Arc<NodeState<G>>, peers: Arc<Peers<G>>) -> Self {
-        Self { node, peers, proposal: Guard::new(None) }
+impl<L: LockFamily> Weights<L> {
+    pub(crate) fn new(node: Arc<NodeState<L>>, peers: Arc<Peers<L>>) -> Self {
+        Self { node, peers, proposal: Lock::new(None) }
     }
 
     /// The newest configuration of regions that this node knows.

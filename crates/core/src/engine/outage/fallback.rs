@@ -13,7 +13,7 @@ use crate::{
         Engine, LossCause, decide::ban, escrow::RETRY_SOON,
         replicate::unseen_changes::RECHECK_DELAY,
     },
-    guard::{Guard, GuardFamily},
+    lock::{Lock, LockFamily},
     node_tables::{FallbackRequest, TableShard},
     policy::{Algorithm, OnStoreFailure},
     store::{HoldId, MAX_COUNT},
@@ -23,7 +23,7 @@ use crate::{
 /// The maximum `Retry-After` of a fallback denial.
 const MAX_RETRY_AFTER: Micros = Micros::from_secs(5);
 
-impl<G: GuardFamily> Engine<G> {
+impl<L: LockFamily> Engine<L> {
     /// Decides according to the policies' `on_store_failure`. Admitted usage is written once the store is back.
     /// `may_be_charged` is set if the store may have applied the check.
     pub(crate) fn fallback_decision(
@@ -305,7 +305,8 @@ impl<G: GuardFamily> Engine<G> {
             limits.map(|(plan, passes)| *passes && plan.overflows == overflows).collect()
         };
         if pending.planned.iter().any(|plan| plan.overflows) {
-            let sums = self.sums.of_check(self.node.cluster_time(now), pending, &select(true));
+            let sums =
+                self.write_back.of_check(self.node.cluster_time(now), pending, &select(true));
             for sum in sums.iter().filter(|sum| sum.units > 0) {
                 self.node.record_lost(LossCause::Refused, [sum.usage(false)]);
                 self.node.with_shard(sum.key, |shard| shard.degraded.track_lost(sum));
@@ -326,8 +327,8 @@ impl<G: GuardFamily> Engine<G> {
         let may_stay_charged = may_be_charged && !pending.is_refunded_on_expiry();
         let passes = passes.map(|passes| self.lose_overflow(now, pending, passes));
         let is_admitted = passes.is_some();
-        let is_queued =
-            passes.is_some_and(|passes| self.sums.add(now, pending, &passes, may_stay_charged));
+        let is_queued = passes
+            .is_some_and(|passes| self.write_back.add(now, pending, &passes, may_stay_charged));
 
         if may_stay_charged && !is_queued {
             self.count_uncertain(&pending.planned);
@@ -339,13 +340,13 @@ impl<G: GuardFamily> Engine<G> {
         }
         if may_be_charged && !is_queued {
             // Nothing else would replicate the charge, if there was one.
-            pending.planned.iter().for_each(|plan| self.records.refresh_limit(now, plan));
+            pending.planned.iter().for_each(|plan| self.store_sync.refresh_limit(now, plan));
         }
         if let Some(reserve) = pending.reserve.filter(|_| may_be_charged) {
             // The store may have created a hold that no client can settle, and an idle caller triggers no transaction
             // to expire it.
             let expired = now + reserve.ttl + RECHECK_DELAY;
-            pending.planned.iter().for_each(|plan| self.records.refresh_limit(expired, plan));
+            pending.planned.iter().for_each(|plan| self.store_sync.refresh_limit(expired, plan));
         }
     }
 

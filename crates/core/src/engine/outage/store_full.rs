@@ -10,8 +10,8 @@ use core::{mem, sync::atomic::Ordering};
 use crate::{
     check::{Decision, PendingCheck, Purpose, Reason, verdicts},
     engine::Engine,
-    guard::GuardFamily,
     ids::Caller,
+    lock::LockFamily,
     store_guard::StoreFailure,
     time::MonoTime,
 };
@@ -44,11 +44,11 @@ impl PendingCheck {
     }
 }
 
-impl<G: GuardFamily> Engine<G> {
+impl<L: LockFamily> Engine<L> {
     /// Drops the usage of these [groups](crate::ids::LimitId::group) that waits to be written back, because an operator
     /// is deleting them from the store.
     pub fn discard_unwritten(&self, now: MonoTime, groups: &[u32]) {
-        self.sums.discard(now, groups);
+        self.write_back.discard(now, groups);
     }
 
     /// Denies a check if `on_store_failure` does not admit its overflowing limits.

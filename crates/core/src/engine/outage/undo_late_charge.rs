@@ -12,8 +12,8 @@ use crate::{
         DenialCache, DueCommand, NodeState, PendingUsage, StoreResult, StoreSync,
         state::store_pacer::{Lane, Pace, ReadyShards},
     },
-    guard::{Guard, GuardFamily},
     ids::Key,
+    lock::{Lock, LockFamily},
     node_tables::{CallTime, RecordWindow},
     policy::Counting,
     store::{
@@ -70,20 +70,20 @@ impl ReversalQueue {
 }
 
 /// Sends reversals to the store in batches.
-pub(crate) struct LateChargeRefunds<G: GuardFamily> {
-    node: Arc<NodeState<G>>,
-    records: Arc<StoreSync<G>>,
-    denials: Arc<DenialCache<G>>,
-    queue: G::GuardOf<ReversalQueue>,
+pub(crate) struct LateChargeRefunds<L: LockFamily> {
+    node: Arc<NodeState<L>>,
+    store_sync: Arc<StoreSync<L>>,
+    denials: Arc<DenialCache<L>>,
+    queue: L::LockOf<ReversalQueue>,
 }
 
-impl<G: GuardFamily> LateChargeRefunds<G> {
+impl<L: LockFamily> LateChargeRefunds<L> {
     pub(crate) fn new(
-        node: Arc<NodeState<G>>,
-        records: Arc<StoreSync<G>>,
-        denials: Arc<DenialCache<G>>,
+        node: Arc<NodeState<L>>,
+        store_sync: Arc<StoreSync<L>>,
+        denials: Arc<DenialCache<L>>,
     ) -> Self {
-        Self { node, records, denials, queue: Guard::new(ReversalQueue::default()) }
+        Self { node, store_sync, denials, queue: Lock::new(ReversalQueue::default()) }
     }
 
     /// Queues a refund of the cost that the store charged to a limit in `epoch`.
@@ -227,7 +227,7 @@ impl<G: GuardFamily> LateChargeRefunds<G> {
             Ok(StoreReply::Repeated { .. }) => {
                 for Reversal { record, .. } in reversals {
                     self.denials.track_refund(time.now, &record.key);
-                    self.records.refresh_at(time.now, record);
+                    self.store_sync.refresh_at(time.now, record);
                 }
             }
             _ => self.give_up(reversals.iter()),

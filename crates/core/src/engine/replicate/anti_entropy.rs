@@ -5,8 +5,8 @@ use alloc::vec::Vec;
 use super::{StoreSync, unseen_changes::RECHECK_DELAY};
 use crate::{
     algorithm::MeterReading,
-    guard::{Guard, GuardFamily},
     ids::Key,
+    lock::{Lock, LockFamily},
     node_tables::{Change, QuietRule, RecordWindow},
     policy::{LimitSpec, PolicySet},
     store::{Entries, EntryKind, OnExpiry, Record, RecordPage},
@@ -18,7 +18,7 @@ const MIN_DURATION: Micros = Micros::from_secs(5);
 /// Windows of at least this length are repaired even after they end, because exports still read them.
 const MIN_BILLING_WINDOW: Micros = Micros::from_secs(3_600);
 
-impl<G: GuardFamily> StoreSync<G> {
+impl<L: LockFamily> StoreSync<L> {
     /// Handles a page of the pass `pass`; `None` if it could not be read. Records of removed limits are skipped.
     pub(crate) fn handle_page(
         &self,

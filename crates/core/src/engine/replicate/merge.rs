@@ -13,9 +13,9 @@ use crate::{
         DueCommand, StoreResult,
         state::store_pacer::{Lane, MergeClass, Pace},
     },
-    guard::{Guard, GuardFamily},
     ids::{LimitId, StoreEpoch},
     invariants::Invariant,
+    lock::{Lock, LockFamily},
     node_tables::{CallTime, Change, ChangeKind, Extent, Observation, ReplySource},
     policy::{Counting, LimitSpec, PolicySet},
     replication::ReceivedChanges,
@@ -39,7 +39,7 @@ fn reassemble(changes: &mut Vec<Change>) {
     });
 }
 
-impl<G: GuardFamily> StoreSync<G> {
+impl<L: LockFamily> StoreSync<L> {
     /// Queues the changes received in a frame.
     pub(crate) fn queue_merges(&self, mut received: ReceivedChanges) {
         if let (Some(number), true) = (received.number, received.changes.is_empty()) {

@@ -10,7 +10,7 @@ use core::sync::atomic::AtomicU64;
 
 use self::{merge_queue::MergeQueue, read_repair::WeightSamples, unseen_changes::RefreshQueue};
 use super::{NodeState, Peers, Transfers};
-use crate::guard::{Guard, GuardFamily};
+use crate::lock::{Lock, LockFamily};
 
 mod anti_entropy;
 mod merge;
@@ -20,27 +20,27 @@ mod read_repair;
 pub(crate) mod unseen_changes;
 
 /// Processes store replies and changes from other regions.
-pub(crate) struct StoreSync<G: GuardFamily> {
-    node: Arc<NodeState<G>>,
-    peers: Arc<Peers<G>>,
-    transfers: Arc<Transfers<G>>,
-    pub(crate) merges: G::GuardOf<MergeQueue>,
-    pub(crate) samples: G::GuardOf<WeightSamples>,
-    pub(crate) refreshes: G::GuardOf<RefreshQueue>,
+pub(crate) struct StoreSync<L: LockFamily> {
+    node: Arc<NodeState<L>>,
+    peers: Arc<Peers<L>>,
+    transfers: Arc<Transfers<L>>,
+    pub(crate) merges: L::LockOf<MergeQueue>,
+    pub(crate) samples: L::LockOf<WeightSamples>,
+    pub(crate) refreshes: L::LockOf<RefreshQueue>,
     /// The number of replies that showed a record with the maximum number of entries.
     pub(crate) full_records: AtomicU64,
 }
 
-impl<G: GuardFamily> StoreSync<G> {
+impl<L: LockFamily> StoreSync<L> {
     pub(crate) fn new(
-        node: Arc<NodeState<G>>,
-        peers: Arc<Peers<G>>,
-        transfers: Arc<Transfers<G>>,
+        node: Arc<NodeState<L>>,
+        peers: Arc<Peers<L>>,
+        transfers: Arc<Transfers<L>>,
     ) -> Self {
         Self {
-            merges: Guard::new(MergeQueue::default()),
-            samples: Guard::new(WeightSamples::default()),
-            refreshes: Guard::new(RefreshQueue::default()),
+            merges: Lock::new(MergeQueue::default()),
+            samples: Lock::new(WeightSamples::default()),
+            refreshes: Lock::new(RefreshQueue::default()),
             full_records: AtomicU64::new(0),
             node,
             peers,

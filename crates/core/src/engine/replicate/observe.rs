@@ -10,7 +10,7 @@ use super::{
 use crate::{
     check::plan::PlannedLimit,
     engine::{StoreResult, state::store_pacer::Pace},
-    guard::{Guard, GuardFamily},
+    lock::{Lock, LockFamily},
     node_tables::{CallTime, Extent, Observation, RecordWindow, ReplySource},
     policy::Limit,
     store::{Entry, EpochTag, StoreReply},
@@ -23,7 +23,7 @@ const MIN_HOT_USAGE: u64 = 8;
 /// The greatest age of another region's counts in normal operation.
 const MAX_STALENESS: Micros = Micros::from_millis(500);
 
-impl<G: GuardFamily> StoreSync<G> {
+impl<L: LockFamily> StoreSync<L> {
     /// Handles a reply for one record. `limit` is set if the reply is for a client request.
     ///
     /// Returns false and ignores the reply if it concerns a `strict` record in an epoch that has ended. The region may
@@ -118,7 +118,7 @@ impl<G: GuardFamily> StoreSync<G> {
         // A steady caller's denials piggyback on its next check. After a burst, there may be no further check in the
         // window.
         if is_steady != Some(true)
-            && self.peers.shares_last(plan.limit()) > Micros::ZERO
+            && self.peers.demand_cap_duration(plan.limit()) > Micros::ZERO
             && let Some(spec) = self.node.spec_of(plan)
         {
             let record = RecordWindow { key: plan.key, spec, window_id: id };

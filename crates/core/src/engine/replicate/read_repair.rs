@@ -7,8 +7,8 @@ use alloc::vec::Vec;
 use super::{StoreSync, merge_queue::MergeReason};
 use crate::{
     fair_table::{FairTable, Standing},
-    guard::{Guard, GuardFamily},
     ids::Key,
+    lock::{Lock, LockFamily},
     node_tables::{CallTime, Change, ChangeKind, QuietRule, Weight, entries_of, local_entries},
     store::{Entry, OperationReply},
     time::{ClusterTime, Micros, MonoTime, WindowId},
@@ -93,7 +93,7 @@ impl WeightSamples {
     }
 }
 
-impl<G: GuardFamily> StoreSync<G> {
+impl<L: LockFamily> StoreSync<L> {
     /// Sends back any record for which this store is ahead of the sender. This also releases held-back usage.
     pub(super) fn read_repair(
         &self,

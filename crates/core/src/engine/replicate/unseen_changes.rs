@@ -11,9 +11,9 @@ use super::StoreSync;
 use crate::{
     check::plan::PlannedLimit,
     engine::{DueCommand, state::store_pacer::Lane},
-    guard::{Guard, GuardFamily},
     ids::{Key, LimitId},
     limit_queue::LimitQueue,
+    lock::{Lock, LockFamily},
     memory,
     node_tables::RecordWindow,
     policy::LimitSpec,
@@ -105,7 +105,7 @@ impl RefreshQueue {
     }
 }
 
-impl<G: GuardFamily> StoreSync<G> {
+impl<L: LockFamily> StoreSync<L> {
     /// Schedules a refresh shortly after `at`, if other regions need the record's counts.
     pub(crate) fn refresh_at(&self, at: MonoTime, record: RecordWindow) {
         if record.spec.is_global() && self.peers.has_any() {

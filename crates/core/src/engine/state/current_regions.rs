@@ -4,26 +4,26 @@ use alloc::sync::Arc;
 use core::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use crate::{
-    guard::{Guard, GuardFamily},
+    lock::{Lock, LockFamily},
     region_weights::Regions,
 };
 
 /// The latest known region configuration. Its lock comes last in the lock order.
-pub(crate) struct CurrentRegions<G: GuardFamily> {
-    regions: G::GuardOf<Arc<Regions>>,
+pub(crate) struct CurrentRegions<L: LockFamily> {
+    regions: L::LockOf<Arc<Regions>>,
     /// The number of regions, kept outside the lock because every check reads it.
     count: AtomicUsize,
     share_limits: bool,
     is_loaded: AtomicBool,
 }
 
-impl<G: GuardFamily> CurrentRegions<G> {
+impl<L: LockFamily> CurrentRegions<L> {
     pub(crate) fn new(regions: Regions) -> Self {
         Self {
             count: AtomicUsize::new(regions.iter().count()),
             share_limits: regions.share_limits(),
             is_loaded: AtomicBool::new(!regions.share_limits()),
-            regions: Guard::new(Arc::new(regions)),
+            regions: Lock::new(Arc::new(regions)),
         }
     }
 

@@ -11,8 +11,8 @@ use crate::{
     algorithm::sliding_window::still_counts,
     check::plan::PlannedLimit,
     gcounter::{Entries, Entry, EpochTag},
-    guard::{Guard, GuardFamily},
     ids::{Caller, Key, LimitId},
+    lock::{Lock, LockFamily},
     policy::Algorithm,
     sharding,
     store::Record,
@@ -22,8 +22,8 @@ use crate::{
 type Table = BTreeMap<LimitId, BTreeMap<Caller, Entries>>;
 
 /// A node's copy of the second counters that count toward their limits' own records.
-pub struct LegacyUsage<G: GuardFamily> {
-    shards: Box<[G::GuardOf<Table>]>,
+pub struct LegacyUsage<L: LockFamily> {
+    shards: Box<[L::LockOf<Table>]>,
     /// Lets checks skip the locks once the last such window has ended.
     has_any: AtomicBool,
 }
@@ -39,9 +39,9 @@ impl Record {
     }
 }
 
-impl<G: GuardFamily> LegacyUsage<G> {
+impl<L: LockFamily> LegacyUsage<L> {
     pub(crate) fn new(shards: usize) -> Self {
-        let shards = (0..shards).map(|_| Guard::new(Table::new())).collect();
+        let shards = (0..shards).map(|_| Lock::new(Table::new())).collect();
         Self { shards, has_any: AtomicBool::new(false) }
     }
 

@@ -12,9 +12,9 @@ use super::{
 use crate::{
     check::{plan::PlannedLimit, window::WindowValidity},
     clock::{HybridClock, StoreClockOffset},
-    guard::{Guard, GuardFamily},
     ids::{Caller, Key, RegionNumber, StoreEpoch},
     invariants::Invariant,
+    lock::{Lock, LockFamily},
     node_tables::{CallTime, RecordWindow, TableShard, UnwrittenSum},
     policy::{Limit, LimitSpec},
     sharding,
@@ -34,29 +34,29 @@ pub(crate) struct ShardEpoch {
 }
 
 /// State shared by all engine components. Feature-specific state belongs in its own component instead.
-pub(crate) struct NodeState<G: GuardFamily> {
+pub(crate) struct NodeState<L: LockFamily> {
     pub(crate) settings: EngineSettings,
-    pub(crate) regions: CurrentRegions<G>,
+    pub(crate) regions: CurrentRegions<L>,
     pub(crate) local_region: RegionNumber,
     /// When this incarnation started.
     pub(crate) began: MonoTime,
-    pub(crate) shards: Box<[G::GuardOf<TableShard>]>,
-    pub(crate) clock: G::GuardOf<HybridClock>,
+    pub(crate) shards: Box<[L::LockOf<TableShard>]>,
+    pub(crate) clock: L::LockOf<HybridClock>,
     /// The newest epoch of each store shard.
     pub(crate) epochs: Box<[ShardEpoch]>,
     /// The number of violations of each invariant.
-    pub(crate) broken: G::GuardOf<BTreeMap<Invariant, u64>>,
+    pub(crate) broken: L::LockOf<BTreeMap<Invariant, u64>>,
     /// No other lock is taken while this one is held.
-    pub(crate) losses: G::GuardOf<LostUsage>,
+    pub(crate) losses: L::LockOf<LostUsage>,
     /// No other lock is taken while this one is held.
-    pub(crate) pacer: G::GuardOf<StorePacer>,
+    pub(crate) pacer: L::LockOf<StorePacer>,
     /// See [`EngineStatus::uncertain_units`](crate::engine::EngineStatus::uncertain_units).
     pub(crate) uncertain_units: AtomicU64,
     /// State of the pseudo-random generator for decisions.
     random: AtomicU64,
 }
 
-impl<G: GuardFamily> NodeState<G> {
+impl<L: LockFamily> NodeState<L> {
     pub(crate) fn new(
         settings: EngineSettings,
         now: MonoTime,
@@ -68,12 +68,12 @@ impl<G: GuardFamily> NodeState<G> {
             regions: CurrentRegions::new(settings.regions.clone()),
             local_region: RegionNumber::of(&settings.incarnation.id.region),
             began: now,
-            shards: (0..settings.shards).map(|_| Guard::new(TableShard::new(cached))).collect(),
-            clock: Guard::new(HybridClock::new(now, clock, settings.max_clock_skew)),
+            shards: (0..settings.shards).map(|_| Lock::new(TableShard::new(cached))).collect(),
+            clock: Lock::new(HybridClock::new(now, clock, settings.max_clock_skew)),
             epochs: (0..settings.store_shards).map(|_| ShardEpoch::default()).collect(),
-            broken: Guard::new(BTreeMap::new()),
-            losses: Guard::new(LostUsage::default()),
-            pacer: Guard::new(StorePacer::new(settings.store_shards)),
+            broken: Lock::new(BTreeMap::new()),
+            losses: Lock::new(LostUsage::default()),
+            pacer: Lock::new(StorePacer::new(settings.store_shards)),
             uncertain_units: AtomicU64::new(0),
             random: AtomicU64::new(seed),
             settings,

@@ -8,8 +8,8 @@ use rand::Rng;
 use super::{gossip_pacing::GossipPacing, node::NodeState, settings::EngineSettings};
 use crate::{
     forecast::RegionLink,
-    guard::{Guard, GuardFamily},
     ids::RegionNumber,
+    lock::{Lock, LockFamily},
     node_tables::Flush,
     policy::Limit,
     replication::{RegionFreshness, Replication},
@@ -76,13 +76,13 @@ impl StalestRegion {
 }
 
 /// The other nodes in all regions.
-pub(crate) struct Peers<G: GuardFamily> {
-    node: Arc<NodeState<G>>,
-    pub(crate) replication: G::GuardOf<Replication>,
+pub(crate) struct Peers<L: LockFamily> {
+    node: Arc<NodeState<L>>,
+    pub(crate) replication: L::LockOf<Replication>,
     /// Replication state for the request path, so that it never waits for a merge.
-    pub(crate) view: G::GuardOf<ReplicationView>,
+    pub(crate) view: L::LockOf<ReplicationView>,
     /// The links to the other regions. Checks read them while they hold a shard.
-    pub(crate) links: G::GuardOf<Arc<[RegionLink]>>,
+    pub(crate) links: L::LockOf<Arc<[RegionLink]>>,
     pub(crate) stalest: StalestRegion,
     pub(crate) pacing: GossipPacing,
     /// Whether a peer was ever connected.
@@ -91,8 +91,8 @@ pub(crate) struct Peers<G: GuardFamily> {
     pub(crate) is_misconfigured: AtomicBool,
 }
 
-impl<G: GuardFamily> Peers<G> {
-    pub(crate) fn new(node: Arc<NodeState<G>>, random: Box<dyn Rng + Send>) -> Self {
+impl<L: LockFamily> Peers<L> {
+    pub(crate) fn new(node: Arc<NodeState<L>>, random: Box<dyn Rng + Send>) -> Self {
         let EngineSettings { incarnation, gossip_interval, max_outbox, .. } = node.settings.clone();
         let regions = node.regions.get();
         let view = ReplicationView {
@@ -106,9 +106,9 @@ impl<G: GuardFamily> Peers<G> {
         let replication =
             Replication::new(incarnation, gossip_interval, max_outbox, regions, random);
         Self {
-            replication: Guard::new(replication),
-            view: Guard::new(view),
-            links: Guard::new(Arc::default()),
+            replication: Lock::new(replication),
+            view: Lock::new(view),
+            links: Lock::new(Arc::default()),
             stalest,
             pacing: GossipPacing::default(),
             has_any: AtomicBool::new(false),
@@ -134,7 +134,7 @@ impl<G: GuardFamily> Peers<G> {
     }
 
     /// How long a limit's demand-based shares apply after their first denial, or zero if it has none.
-    pub(crate) fn shares_last(&self, limit: &Limit) -> Micros {
+    pub(crate) fn demand_cap_duration(&self, limit: &Limit) -> Micros {
         let has_shares = limit.is_eventual() && self.has_any() && self.stalest.has_regions();
         if has_shares {
             PROPAGATION_DELAY + self.node.settings.gossip_interval.times(2)

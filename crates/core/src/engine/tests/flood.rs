@@ -84,7 +84,7 @@ fn few_sums_do_not_wait_for_a_backlog() {
     ask_once(&mut world, 20);
 
     let limit = world.key("", 0).limit;
-    let commands = (0..2).filter_map(|_| world.nodes[0].sums.poll(world.now));
+    let commands = (0..2).filter_map(|_| world.nodes[0].write_back.poll(world.now));
     let operations = commands.flat_map(|(command, _)| command.operations);
     assert_eq!(operations.filter(|operation| operation.key.limit == limit).count(), 20);
 }

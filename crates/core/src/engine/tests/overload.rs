@@ -35,7 +35,7 @@ impl World {
     fn receive(&self, changes: Vec<Change>) {
         let from = incarnation(AP, 9, 1);
         let frame = ReceivedChanges { from, number: Some(1), is_backlog: false, changes };
-        self.nodes[0].records.queue_merges(frame);
+        self.nodes[0].store_sync.queue_merges(frame);
     }
 
     fn due_calls(&self, at: usize) -> Vec<StoreCall> {
@@ -180,7 +180,7 @@ fn full_merge_queue_keeps_local_strict_changes() {
     let world = World::new(&[EU]);
     for mut change in flood(FLOODED, 0..262_145) {
         change.spec.counting = Counting::Strict;
-        world.nodes[0].records.queue_for_all(change);
+        world.nodes[0].store_sync.queue_for_all(change);
     }
     assert_eq!(world.nodes[0].status(world.now).merges.waiting, 262_145);
 }
@@ -215,7 +215,7 @@ fn full_store_still_merges_the_changes_of_other_limits() {
 fn denial_reports_overtake_a_flood_of_them() {
     let mut world = World::new(&[EU]);
     for change in [flood(FLOODED, 0..33_000), flood(LimitId(8), 40_000..40_001)].concat() {
-        world.nodes[0].records.report_denials(world.now, change.record(), 1);
+        world.nodes[0].store_sync.report_denials(world.now, change.record(), 1);
     }
     world.now += Micros::from_secs(5);
     assert_eq!(command_of(&world.due_calls(0)[0]).operations[1].key.limit, LimitId(8));

@@ -282,7 +282,7 @@ fn restore_into_a_full_store_skips_no_strict_record() {
     world.fail_over(EU, replica);
 
     let mut is_full = |call: &StoreCall| match call.task() {
-        StoreTask::Heal => Fate::Failed(StoreFailure::Full),
+        StoreTask::Restore => Fate::Failed(StoreFailure::Full),
         _ => Fate::Done,
     };
     for _ in 0..400 {
@@ -305,7 +305,7 @@ fn regions_that_recover_together_restore_before_they_serve_resyncs() {
     world.wipe(AP);
 
     world.run_with(3_000, |call| match call.task() {
-        StoreTask::Heal => Fate::Failed(StoreFailure::Unreachable),
+        StoreTask::Restore => Fate::Failed(StoreFailure::Unreachable),
         _ => Fate::Done,
     });
     assert_eq!(status(&world, 0).awaited_regions, [region_number(US)]);
@@ -413,7 +413,7 @@ fn records_that_a_starting_sibling_drops_are_sent_again() {
         world.without_store = Some(1);
         world.run(10);
     }
-    assert!(world.nodes[1].records.merges.with(|queue| queue.stats().rejected) > 0);
+    assert!(world.nodes[1].store_sync.merges.with(|queue| queue.stats().rejected) > 0);
 
     world.without_store = None;
     assert_eq!(stall_resyncs(&mut world, 3_000), 2);

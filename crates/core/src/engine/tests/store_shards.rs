@@ -101,7 +101,7 @@ impl ClusterStore {
     }
 
     /// Runs the restore for `steps` steps. `fate` decides each command's outcome by server.
-    fn heal(&mut self, steps: u64, mut fate: impl FnMut(usize) -> Fate) {
+    fn restore(&mut self, steps: u64, mut fate: impl FnMut(usize) -> Fate) {
         for _ in 0..steps {
             while let Some(StoreCall { request, pending }) =
                 self.engine.poll_store(&self.policies, self.now)
@@ -148,13 +148,13 @@ fn heals_only_shards_with_a_new_epoch() {
         let status = cluster.engine.restore.status();
         assert_eq!((status.epochs as usize, status.scans), (store_shards / 4, store_shards / 4));
         let mut commands = [0; SERVERS];
-        cluster.heal(600, |at| {
+        cluster.restore(600, |at| {
             commands[at] += 1;
             Fate::Done
         });
         let status = cluster.engine.restore.status();
         assert!(!status.running, "{store_shards}: {status:?}");
-        assert_eq!(status.healed as usize, 2 * lost, "two limits");
+        assert_eq!(status.restored as usize, 2 * lost, "two limits");
         assert!(commands[1] > 0 && commands.iter().sum::<u32>() == commands[1], "{commands:?}");
         assert!(names.iter().all(|name| cluster.stored(name) == 3));
     }
@@ -170,7 +170,8 @@ fn failing_shards_do_not_block_healing_of_others() {
     }
     cluster.wipe(0);
     cluster.wipe(1);
-    cluster.heal(500, |at| if at == 0 { Fate::Failed(StoreFailure::Rejected) } else { Fate::Done });
+    cluster
+        .restore(500, |at| if at == 0 { Fate::Failed(StoreFailure::Rejected) } else { Fate::Done });
     let status = cluster.engine.restore.status();
     let left = cluster.store_shards_of(0).filter(|store_shard| {
         names.iter().any(|name| {
@@ -181,7 +182,7 @@ fn failing_shards_do_not_block_healing_of_others() {
     for name in &names {
         assert_eq!(cluster.stored(name), if cluster.is_at(name, 0) { 0 } else { 3 });
     }
-    cluster.heal(600, |_| Fate::Done);
+    cluster.restore(600, |_| Fate::Done);
     assert!(!cluster.engine.restore.status().running);
     assert!(names.iter().all(|name| cluster.stored(name) == 3));
 }
@@ -226,14 +227,14 @@ proptest! {
         for (key, cost, what) in steps {
             match what {
                 0 => cluster.wipe(key % SERVERS),
-                1..4 => cluster.heal(5, |_| FATES[draw(&mut rng)]),
+                1..4 => cluster.restore(5, |_| FATES[draw(&mut rng)]),
                 _ => admitted[key] += cost * u64::from(cluster.ask(&names[key], cost).0.allowed),
             }
         }
         for at in 0..SERVERS {
             cluster.wipe(at);
         }
-        cluster.heal(1_500, |_| Fate::Done);
+        cluster.restore(1_500, |_| Fate::Done);
         prop_assert!(!cluster.engine.restore.status().running);
         prop_assert_eq!(names.iter().map(|name| cluster.stored(name)).collect::<Vec<_>>(), admitted);
     }

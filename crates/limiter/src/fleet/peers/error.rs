@@ -43,7 +43,7 @@ pub(crate) enum RegionError {
     #[error("it holds unwritten labels")]
     UnwrittenLabels,
     #[error("it is recovering from a failure of its store")]
-    Healing,
+    Restoring,
     #[error("its list of gaps cannot be read")]
     UnreadableGaps,
     #[error("its list of losses cannot be read")]

@@ -86,8 +86,8 @@ impl Fleet {
         // An idle node would notice a loss only at its next probe.
         self.read_epochs().await?;
         let limiter = self.limiter();
-        if limiter.status().heal.running || !self.have_siblings_registered() {
-            return Err(RegionError::Healing);
+        if limiter.status().restore.running || !self.have_siblings_registered() {
+            return Err(RegionError::Restoring);
         }
         self.record_verdicts().await?;
         lost_usage::log_engine_losses(limiter);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tidegate_core::{ids::Caller, policy::BilledCount, store::Record};
-use tidegate_store::directory::CallerSlice;
+use tidegate_store::catalog::CallerSlice;
 
 use crate::fleet::{
     Fleet, QueryError,
@@ -59,10 +59,10 @@ impl Fleet {
 
         // Usage that this node writes during the scan may land in a slice that was already read.
         let was_behind = self.is_behind();
-        let directory = self.limiter().store().directory();
+        let catalog = self.limiter().store().catalog();
         for slice in (0..CallerSlice::COUNT).map(CallerSlice::new) {
             for id in [count.id, count.id.unlimited()] {
-                if directory.records(id, slice).await?.iter().any(is_used) {
+                if catalog.records(id, slice).await?.iter().any(is_used) {
                     return Ok(true);
                 }
             }

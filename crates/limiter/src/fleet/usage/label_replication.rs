@@ -15,7 +15,7 @@ use tidegate_core::{
     policy::Scope,
     store_guard::Flow,
 };
-use tidegate_store::directory::CallerSlice;
+use tidegate_store::catalog::CallerSlice;
 use tokio::time::{self, Instant};
 use tracing::debug;
 
@@ -233,14 +233,14 @@ impl Fleet {
     }
 
     async fn read_profiles(&self, policy: u64, slice: u8) -> Result<Batch, RegionError> {
-        let directory = self.limiter().store().directory();
+        let catalog = self.limiter().store().catalog();
         let annotations =
-            directory.find_annotations(LimitId(policy), CallerSlice::new(slice.into()), b"");
+            catalog.find_annotations(LimitId(policy), CallerSlice::new(slice.into()), b"");
         let annotations = annotations.await?;
         // Leaving out an unreadable history also keeps it from spreading.
         let is_readable = |(caller, bytes): &(Caller, Vec<u8>)| {
             let key = Key { caller: *caller, limit: LimitId(policy) };
-            ProfileHistory::from_store(directory, key, bytes).is_ok()
+            ProfileHistory::from_store(catalog, key, bytes).is_ok()
         };
         Ok(annotations
             .into_iter()
@@ -255,15 +255,14 @@ impl Fleet {
         let updates: Vec<_> =
             unpack(batch).filter(|(key, _)| replicated.contains(&key.limit.0)).collect();
 
-        let directory = self.limiter().store().directory();
+        let catalog = self.limiter().store().catalog();
         let names = &self.limiter().callers().names;
         let mut changes = 0;
         for chunk in updates.chunks(MAX_UPDATES) {
             let now = self.limiter().cluster_time();
-            changes +=
-                store_histories(directory, names, chunk, Origin::Remote, Flow::Directory, now)
-                    .await?
-                    .len();
+            changes += store_histories(catalog, names, chunk, Origin::Remote, Flow::Catalog, now)
+                .await?
+                .len();
         }
         Ok(changes)
     }

@@ -8,7 +8,7 @@ use tidegate_core::{
     store::StoreShard,
     time::{ClusterTime, Micros, StoreTime},
 };
-use tidegate_store::{LOSS_LIST, LastWrite, directory::Annotation};
+use tidegate_store::{LOSS_LIST, LastWrite, catalog::Annotation};
 use tidegate_system::clock;
 use tracing::{debug, field, warn};
 
@@ -115,7 +115,7 @@ impl Fleet {
                 replaces: stored,
                 is_optional: false,
             };
-            match limiter.store().directory().write_annotations(&[change]).await?.pop().flatten() {
+            match limiter.store().catalog().write_annotations(&[change]).await?.pop().flatten() {
                 Some(changed) => stored = changed,
                 None => {
                     self.losses.lock().recorded = next;
@@ -123,7 +123,7 @@ impl Fleet {
                 }
             }
         }
-        Err(RegionError::Healing)
+        Err(RegionError::Restoring)
     }
 
     /// Checks whether the shards that have begun a new epoch still have this node's last write. Returns all epochs.
@@ -192,11 +192,11 @@ impl Fleet {
     }
 
     async fn stored_losses(&self) -> Result<Vec<u8>, RegionError> {
-        let directory = self.limiter().store().directory();
-        let bytes = directory.annotations(&[LOSS_LIST]).await?.pop().flatten().unwrap_or_default();
+        let catalog = self.limiter().store().catalog();
+        let bytes = catalog.annotations(&[LOSS_LIST]).await?.pop().flatten().unwrap_or_default();
         let is_readable = |bytes: &[u8]| Losses::decode(bytes).is_some();
         if !is_readable(&bytes) {
-            directory.report_annotation(&LOSS_LIST, is_readable);
+            catalog.report_annotation(&LOSS_LIST, is_readable);
         }
         Ok(bytes)
     }

@@ -141,7 +141,7 @@ impl Fleet {
 
     /// The list in this region's store.
     pub(crate) async fn listed_counts(&self) -> Result<BTreeSet<BilledCount>, RegionError> {
-        let stored = self.limiter().store().directory().billed_counts(is_readable).await?;
+        let stored = self.limiter().store().catalog().billed_counts(is_readable).await?;
         decode(&stored).ok_or(RegionError::UnreadableCounts)
     }
 
@@ -153,9 +153,9 @@ impl Fleet {
         obsolete: &BTreeSet<BilledCount>,
         renews: bool,
     ) -> Result<(), RegionError> {
-        let directory = self.limiter().store().directory();
+        let catalog = self.limiter().store().catalog();
         let own = policies.billed_counts();
-        let mut stored = directory.billed_counts(is_readable).await?;
+        let mut stored = catalog.billed_counts(is_readable).await?;
         for _ in 0..MAX_ATTEMPTS {
             let before = decode(&stored).ok_or(RegionError::UnreadableCounts)?;
             let others =
@@ -178,12 +178,12 @@ impl Fleet {
                 );
             }
 
-            match directory.swap_billed_counts(stored, encode(&list), RETENTION).await? {
+            match catalog.swap_billed_counts(stored, encode(&list), RETENTION).await? {
                 Some(changed) => stored = changed,
                 None => return Ok(()),
             }
         }
-        Err(RegionError::Healing)
+        Err(RegionError::Restoring)
     }
 
     /// Reads the list. The counts in `used` are known to have usage.

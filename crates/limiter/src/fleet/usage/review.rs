@@ -12,7 +12,7 @@ use tidegate_core::{
     store::Record,
     time::{Anchor, ClusterTime, Micros},
 };
-use tidegate_store::{StoreError, directory::CallerSlice};
+use tidegate_store::{StoreError, catalog::CallerSlice};
 use tidegate_system::clock;
 use tokio::time;
 
@@ -94,13 +94,13 @@ impl Fleet {
         limit: &Limit,
         slice: CallerSlice,
     ) -> Result<(), StoreError> {
-        let directory = self.limiter().store().directory();
+        let catalog = self.limiter().store().catalog();
         let now = self.limiter().cluster_time();
-        let names = directory.find_annotations(names_of(&policy.id), slice, b"").await?;
+        let names = catalog.find_annotations(names_of(&policy.id), slice, b"").await?;
         let terms: HashMap<_, _> = names
             .into_iter()
             .filter_map(|(caller, bytes)| {
-                let profile = Profile::read(directory, name_key(&policy.id, caller), &bytes)?;
+                let profile = Profile::read(catalog, name_key(&policy.id, caller), &bytes)?;
                 Some((caller, CallerTerms::new(&profile, limit)))
             })
             .collect();
@@ -112,7 +112,7 @@ impl Fleet {
         let counts_apart = |terms: &CallerTerms| terms.quota.is_none() && !limit.can_exceed_quota();
         let applies_apart =
             |stored: &Caller| terms.get(&stored.without_anchor()).is_some_and(counts_apart);
-        let own = directory.readable_records(limit.id, slice).await?.readable;
+        let own = catalog.readable_records(limit.id, slice).await?.readable;
         let mut records: HashMap<_, _> =
             own.into_iter().filter(|(stored, _)| !applies_apart(stored)).collect();
 
@@ -121,7 +121,7 @@ impl Fleet {
             limit.can_exceed_quota() && !self.limiter().engine().legacy_usage().is_empty();
         if has_legacy || terms.values().any(counts_apart) {
             for (stored, second) in
-                directory.readable_records(limit.id.unlimited(), slice).await?.readable
+                catalog.readable_records(limit.id.unlimited(), slice).await?.readable
             {
                 match records.get_mut(&stored) {
                     Some(own) if has_legacy => {
@@ -199,13 +199,12 @@ impl Fleet {
         limit: &Limit,
         crossings: &[Crossing],
     ) -> Result<(), StoreError> {
-        let directory = self.limiter().store().directory();
+        let catalog = self.limiter().store().catalog();
         let highest = |crossing: &Crossing| {
             crossing.thresholds(self.limiter().secret()).last().map(|(_, id)| id)
         };
-        let were_raised = directory
-            .were_raised(&crossings.iter().filter_map(highest).collect::<Vec<_>>())
-            .await?;
+        let were_raised =
+            catalog.were_raised(&crossings.iter().filter_map(highest).collect::<Vec<_>>()).await?;
 
         let new = crossings.iter().zip(were_raised).filter(|(_, was_raised)| !was_raised);
         for new in new.map(|(crossing, _)| crossing).collect::<Vec<_>>().chunks(MAX_TOP) {

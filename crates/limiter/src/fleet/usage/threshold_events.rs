@@ -15,7 +15,7 @@ use tidegate_core::{
     policy::Algorithm,
     time::{Micros, MonoTime, WindowId},
 };
-use tidegate_store::{StoreError, directory::NewEvent};
+use tidegate_store::{StoreError, catalog::NewEvent};
 use tidegate_system::log_throttle::LogThrottle;
 use tokio::time;
 use tokio_util::sync::CancellationToken;
@@ -159,7 +159,7 @@ impl Fleet {
         let ids: Vec<_> = thresholds.map(|(_, id)| id).collect();
 
         // This only saves work: the store also deduplicates when it queues an event.
-        if let Ok(marks) = self.limiter().store().directory().were_raised(&ids).await {
+        if let Ok(marks) = self.limiter().store().catalog().were_raised(&ids).await {
             let mut marks = marks.into_iter();
             batch.retain(|crossing| {
                 marks.by_ref().take(crossing.level()).filter(|is_raised| !is_raised).count() > 0
@@ -296,7 +296,7 @@ impl Fleet {
 
     /// Queues an event for every threshold reached. The store ignores those that it has queued before.
     async fn queue_events(&self, crossings: &mut [Crossing]) -> Result<(), StoreError> {
-        let directory = self.limiter().store().directory();
+        let catalog = self.limiter().store().catalog();
         let thresholds = &self.limiter().callers().thresholds;
         let now = self.limiter().cluster_time();
 
@@ -304,9 +304,9 @@ impl Fleet {
         for crossing in &mut *crossings {
             if crossing.labels.is_none() {
                 let key = name_key(&crossing.policy.id, crossing.caller);
-                let note = directory.annotations(&[key]).await?;
+                let note = catalog.annotations(&[key]).await?;
                 let profile =
-                    note.iter().flatten().find_map(|bytes| Profile::read(directory, key, bytes));
+                    note.iter().flatten().find_map(|bytes| Profile::read(catalog, key, bytes));
                 crossing.labels = Some(profile.unwrap_or_default().shown_by(&crossing.policy));
             }
             let window = crossing.window();
@@ -318,7 +318,7 @@ impl Fleet {
         }
 
         for batch in events.chunks(BATCH_SIZE) {
-            let handled = directory.raise_events(batch).await?;
+            let handled = catalog.raise_events(batch).await?;
             thresholds.has_queued.notify_one();
             if handled < batch.len() {
                 // The queue is full, and every check above a threshold would try again.

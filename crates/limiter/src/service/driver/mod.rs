@@ -25,7 +25,7 @@ use tidegate_core::{
 use tidegate_store::{CallStatus, Store, StoreError, ThrottledLog};
 use tidegate_system::{
     clock::{self, SystemClock},
-    guard::Mutexes,
+    lock::Mutexes,
     log_throttle::LogThrottle,
 };
 use tokio::sync::Notify;

@@ -6,14 +6,14 @@ use super::{PendingUpdate, UpdatePart};
 use crate::{
     check::{LimitVerdict, Reason, plan::PlannedLimit},
     engine::Engine,
-    guard::GuardFamily,
+    lock::LockFamily,
     node_tables::{FallbackRequest, RecordWindow},
     policy::Algorithm,
     store::Progress,
     time::MonoTime,
 };
 
-impl<G: GuardFamily> Engine<G> {
+impl<L: LockFamily> Engine<L> {
     /// Charges the usage that a report or settlement adds from `before` to `after`. Returns each limit's verdict on one
     /// more unit.
     pub(super) fn charge_allowance(

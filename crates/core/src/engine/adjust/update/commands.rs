@@ -22,8 +22,8 @@ use crate::{
         },
         state::store_pacer::Lane,
     },
-    guard::{Guard, GuardFamily},
     ids::{HoldId, Key, Secret},
+    lock::{Lock, LockFamily},
     policy::{Algorithm, PolicySet, cost_in},
     store::{
         Amounts, HoldTerms, Idempotency, LimitKind, MAX_COUNT, OnExpiry, OpKind, Operation,
@@ -37,7 +37,7 @@ const UNKEYED_TTL: Micros = Micros::from_secs(60);
 /// How much longer the store remembers a settlement than it may be repeated. A racing renewal can move the expiry.
 const LATENESS_MARGIN: Micros = Micros::from_secs(30);
 
-impl<G: GuardFamily> Engine<G> {
+impl<L: LockFamily> Engine<L> {
     /// Starts a report, which charges the subject's cost or per-unit costs to every matching limit, even beyond its
     /// quota.
     pub fn report(

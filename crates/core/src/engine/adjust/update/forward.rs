@@ -11,8 +11,8 @@ use super::{PendingUpdate, handoff::HandoffLimit};
 use crate::{
     check::{MAX_CALL_LIMITS, plan::PlannedLimit},
     engine::{Engine, StoreResult},
-    guard::GuardFamily,
     ids::Key,
+    lock::LockFamily,
     node_tables::RecordWindow,
     policy::PolicySet,
     store::{Idempotency, MAX_COUNT, StoreReply},
@@ -88,7 +88,7 @@ impl PendingUpdate {
     }
 }
 
-impl<G: GuardFamily> Engine<G> {
+impl<L: LockFamily> Engine<L> {
     /// How many units of a refund this node's unstored usage covers, summed over its limits.
     pub fn covered_units(
         &self,

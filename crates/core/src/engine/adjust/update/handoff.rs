@@ -8,8 +8,8 @@ use super::{PendingUpdate, RefundState, UpdatePart, queue::UpdateQueue};
 use crate::{
     check::{MAX_CALL_LIMITS, Reservation, plan::PlannedLimit},
     engine::{Engine, PendingUsage, outage::write_back::retention_of},
-    guard::{Guard, GuardFamily},
     ids::{Caller, Key, Secret, StoreEpoch},
+    lock::{Lock, LockFamily},
     policy::{Algorithm, PolicySet, RequestLimit},
     store::{Amounts, Idempotency, MAX_COUNT, Progress},
     time::{ClusterTime, MonoTime, StoreTime, WindowId},
@@ -188,7 +188,7 @@ impl HandoffUpdate {
     }
 }
 
-impl<G: GuardFamily> Engine<G> {
+impl<L: LockFamily> Engine<L> {
     pub(crate) fn take_updates(&self, secret: &Secret, now: MonoTime) -> Vec<HandoffUpdate> {
         let cluster = self.node.cluster_time(now);
         let pending_updates = self.updates.with(UpdateQueue::take_all);

@@ -12,7 +12,7 @@ use super::{PendingUpdate, RefundState};
 use crate::{
     check::plan::PlannedLimit,
     engine::Engine,
-    guard::GuardFamily,
+    lock::LockFamily,
     node_tables::CallTime,
     store::{LimitKind, OpKind, Operation, OperationReply, Shortfall},
     time::{Micros, MonoTime},
@@ -23,7 +23,7 @@ const MAX_CHARGE_DELAY: Micros = Micros::from_secs(30);
 /// A refund whose window closes this soon no longer waits for a restore, since it would be lost altogether.
 const CLOSING_MARGIN: Micros = Micros::from_secs(5);
 
-impl<G: GuardFamily> Engine<G> {
+impl<L: LockFamily> Engine<L> {
     /// Builds the operations for the next part of a refund, one for each limit.
     pub(super) fn refund_operations(
         &self,

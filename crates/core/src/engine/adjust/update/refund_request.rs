@@ -6,14 +6,14 @@ use super::{UpdateError, UpdateStep};
 use crate::{
     check::{CheckLimits, CheckOptions, CheckSubject, MatchedLimit, PlanError, plan::PlannedLimit},
     engine::Engine,
-    guard::GuardFamily,
     ids::{CallerHasher, RequestIdHasher, Secret},
+    lock::LockFamily,
     policy::PolicySet,
     store::{Amounts, Idempotency},
     time::MonoTime,
 };
 
-impl<G: GuardFamily> Engine<G> {
+impl<L: LockFamily> Engine<L> {
     /// Starts a refund of a subject's charge, under every limit whose current or previous window has the [public
     /// ID](crate::time::Window::public_id) `window`. `options` supplies the idempotency key and the request's limits.
     ///

@@ -12,8 +12,8 @@ use crate::{
         decide::{idempotency::aged_to, reservations::SHORT_TTL},
         state::store_pacer::Pace,
     },
-    guard::{Guard, GuardFamily},
     ids::Key,
+    lock::{Lock, LockFamily},
     node_tables::RecordWindow,
     store::{IdempotencyRecord, OperationReply, Progress, StoreReply},
     store_guard::StoreFailure,
@@ -32,7 +32,7 @@ enum NextMove {
     Fail(UpdateError),
 }
 
-impl<G: GuardFamily> Engine<G> {
+impl<L: LockFamily> Engine<L> {
     /// Handles the store's result for an update, and counts what was charged.
     pub fn handle_update(
         &self,
@@ -239,11 +239,11 @@ impl<G: GuardFamily> Engine<G> {
         if core::mem::take(&mut part.is_unanswered) && stored.writer == pending.goal.writer {
             // The store applied this node's command, but no node has replicated the result.
             for plan in &part.check.planned {
-                self.records.refresh_limit(now, plan);
+                self.store_sync.refresh_limit(now, plan);
                 let hold = part.holds.iter().find(|hold| hold.key == plan.key);
                 if let Some((hold, record)) = hold.zip(self.node.record_of(plan)) {
                     let window_id = hold.window_id;
-                    self.records.refresh_at(now, RecordWindow { window_id, ..record });
+                    self.store_sync.refresh_at(now, RecordWindow { window_id, ..record });
                 }
             }
         }

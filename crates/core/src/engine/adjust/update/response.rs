@@ -6,13 +6,13 @@ use super::{PendingUpdate, Settlement, UpdateError, reserved_of};
 use crate::{
     check::{Decision, LimitVerdict, PendingCheck, Reason, Reservation, verdicts},
     engine::{Engine, LossCause},
-    guard::{Guard, GuardFamily},
+    lock::{Lock, LockFamily},
     policy::Algorithm,
     store::{Access, Amounts, OperationReply, Progress},
     time::MonoTime,
 };
 
-impl<G: GuardFamily> Engine<G> {
+impl<L: LockFamily> Engine<L> {
     /// Returns each limit's verdict on one more unit after a part is written. Requests transfers if an allocation runs
     /// short.
     pub(crate) fn verdicts_after(

@@ -8,8 +8,8 @@
 
 use super::{Transfers, retry_after};
 use crate::{
-    guard::{Guard, GuardFamily},
     key_table::KeyTable,
+    lock::{Lock, LockFamily},
     replication::TransferRequest,
     time::{Micros, MonoTime},
 };
@@ -39,7 +39,7 @@ impl Claims {
     }
 }
 
-impl<G: GuardFamily> Transfers<G> {
+impl<L: LockFamily> Transfers<L> {
     /// Records a claim of this node or a sibling. It lasts until the waiting check has retried.
     pub(super) fn record_claim(&self, now: MonoTime, request: &TransferRequest) {
         let furthest = self.peers.links.with(|links| links.iter().map(|link| link.delay).max());

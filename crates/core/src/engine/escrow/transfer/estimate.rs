@@ -2,7 +2,7 @@
 
 use alloc::vec::Vec;
 
-use super::stocks::{Stock, seconds};
+use super::balances::{Balance, seconds};
 use crate::{
     engine::escrow::ledger::Ledger,
     forecast::{Forecast, RegionLink},
@@ -25,21 +25,21 @@ pub(super) enum Reach {
 }
 
 impl Ledger<'_> {
-    /// The local region's stock. Only hot keys have a `forecast`; without one, all rates are zero.
-    pub(super) fn local_stock(&self, forecast: Option<&Forecast>) -> Stock {
+    /// The local region's balance. Only hot keys have a `forecast`; without one, all rates are zero.
+    pub(super) fn local_balance(&self, forecast: Option<&Forecast>) -> Balance {
         let region = RegionNumber::LOCAL;
         let rate = self.rate(forecast, region, self.peers.cluster);
-        Stock { region, left: self.unspent(region) as f64, rate, delay: Micros::ZERO }
+        Balance { region, unspent: self.unspent(region) as f64, rate, delay: Micros::ZERO }
     }
 
-    /// The stocks of the regions that can transfer. `is_optimistic` assumes that they have spent nothing since their
+    /// The balances of the regions that can transfer. `is_optimistic` assumes that they have spent nothing since their
     /// last report.
-    pub(super) fn remote_stocks(
+    pub(super) fn remote_balances(
         &self,
         forecast: Option<&Forecast>,
         reach: Reach,
         is_optimistic: bool,
-    ) -> Vec<Stock> {
+    ) -> Vec<Balance> {
         let cluster = self.peers.cluster;
         let elapsed = cluster.since(self.window.start(self.record.window_id));
 
@@ -47,14 +47,14 @@ impl Ledger<'_> {
             Reach::Certain => link.is_in_touch(self.peers.now),
             Reach::Likely => link.is_reachable(self.peers.now),
         });
-        let stocks = links.map(|link| {
+        let balances = links.map(|link| {
             let age = self.report_age(link);
             let rate = self.rate(forecast, link.region, cluster - age);
             let spent_since = if is_optimistic { 0.0 } else { rate * seconds(age.min(elapsed)) };
-            let left = (self.unspent(link.region) as f64 - spent_since).max(0.0);
-            Stock { region: link.region, left, rate, delay: link.delay }
+            let unspent = (self.unspent(link.region) as f64 - spent_since).max(0.0);
+            Balance { region: link.region, unspent, rate, delay: link.delay }
         });
-        stocks.collect()
+        balances.collect()
     }
 
     fn report_age(&self, link: &RegionLink) -> Micros {

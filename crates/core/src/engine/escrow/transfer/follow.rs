@@ -1,6 +1,6 @@
 //! Moves allocations toward the caller while leaving a reserve in other regions.
 //!
-//! `stocks.rs` divides units by each region's rate, but most callers have no steady rate: they send a burst, or a few
+//! `balances.rs` divides units by each region's rate, but most callers have no steady rate: they send a burst, or a few
 //! requests, to one region. This module adjusts the amounts for them.
 
 use alloc::vec::Vec;
@@ -25,7 +25,7 @@ const MIN_REQUESTS: u64 = 5;
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct CallerNeed {
     /// The region's unspent units.
-    pub(crate) left: u64,
+    pub(crate) unspent: u64,
     /// The cost of the request, 1 or more.
     pub(crate) cost: u64,
     /// The cost of a recent large request.
@@ -49,7 +49,7 @@ pub(crate) struct CallerNeed {
 pub(crate) struct Giver {
     pub(crate) region: RegionNumber,
     /// The region's unspent units.
-    pub(crate) left: u64,
+    pub(crate) unspent: u64,
     /// Whether the region has had no requests from the caller in the last few seconds.
     pub(crate) is_idle: bool,
     pub(crate) delay: Micros,
@@ -73,7 +73,7 @@ impl CallerNeed {
 
     /// Whether the region lacks units for the caller's denied requests or its next request.
     pub(crate) fn is_short(&self) -> bool {
-        self.left < self.least()
+        self.unspent < self.least()
     }
 
     /// Adjusts the `amounts` to request from each region. Returns whether any were increased.
@@ -91,11 +91,11 @@ impl CallerNeed {
         // Costs vary, and a large request may follow a small one.
         let large = self.unit.saturating_mul(2).min(self.capacity / LARGE_PART);
         let ahead = large.max((RECENT_PER_HORIZON * self.recent).min(max) as u64);
-        if !self.is_short() && 2 * self.left > ahead {
+        if !self.is_short() && 2 * self.unspent > ahead {
             // Otherwise each request would cause a transfer.
             return amounts.clear();
         }
-        let allowed = u128::from(ahead.max(self.least()).saturating_sub(self.left));
+        let allowed = u128::from(ahead.max(self.least()).saturating_sub(self.unspent));
         let all: u128 = amounts.iter().map(|(_, amount)| u128::from(*amount)).sum();
         for (_, amount) in amounts.iter_mut().filter(|_| all > allowed) {
             *amount = (u128::from(*amount) * allowed).div_ceil(all) as u64;
@@ -104,23 +104,23 @@ impl CallerNeed {
     }
 
     fn take_from_idle(&self, amounts: &mut Vec<(RegionNumber, u64)>, givers: &[Giver]) -> bool {
-        let held = amounts.iter().fold(self.left, |held, (_, amount)| held + amount);
+        let held = amounts.iter().fold(self.unspent, |held, (_, amount)| held + amount);
         let mut missing = self.least().saturating_sub(held);
         let spare = |giver: &Giver| {
             let requested = amounts.iter().find(|(region, _)| *region == giver.region);
-            let left = giver.left.saturating_sub(requested.map_or(0, |(_, amount)| *amount));
-            (giver.is_idle && left > 0).then_some(Giver { left, ..*giver })
+            let unspent = giver.unspent.saturating_sub(requested.map_or(0, |(_, amount)| *amount));
+            (giver.is_idle && unspent > 0).then_some(Giver { unspent, ..*giver })
         };
         let mut idle: Vec<_> = givers.iter().filter_map(spare).collect();
         // A transfer that cannot cover one request is useless.
-        let is_useful = held + idle.iter().map(|giver| giver.left).sum::<u64>() >= self.cost;
+        let is_useful = held + idle.iter().map(|giver| giver.unspent).sum::<u64>() >= self.cost;
         if missing == 0 || idle.is_empty() || !is_useful {
             return false;
         }
         // The richest gives first, so that each region keeps units as long as possible.
-        idle.sort_unstable_by_key(|giver| (Reverse(giver.left), giver.delay, giver.region));
+        idle.sort_unstable_by_key(|giver| (Reverse(giver.unspent), giver.delay, giver.region));
         for giver in idle {
-            let more = giver.left.min(missing);
+            let more = giver.unspent.min(missing);
             missing -= more;
             match amounts.iter_mut().find(|(region, _)| *region == giver.region) {
                 Some((_, amount)) => *amount += more,
@@ -138,7 +138,7 @@ mod tests {
     const NEAR: RegionNumber = RegionNumber(1);
     const FAR: RegionNumber = RegionNumber(2);
     const EMPTY: CallerNeed = CallerNeed {
-        left: 0,
+        unspent: 0,
         cost: 1,
         unit: 1,
         denied: 0,
@@ -149,16 +149,16 @@ mod tests {
         is_fast: false,
     };
 
-    /// The corrected amounts, if both other regions have `left` units.
+    /// The corrected amounts, if both other regions have `unspent` units.
     fn corrected(
         need: CallerNeed,
         by_rates: u64,
-        left: u64,
+        unspent: u64,
         is_idle: bool,
     ) -> Vec<(RegionNumber, u64)> {
         let givers = [(FAR, 90), (NEAR, 40)].map(|(region, ms)| Giver {
             region,
-            left,
+            unspent,
             is_idle,
             delay: Micros::from_millis(ms),
         });
@@ -171,7 +171,7 @@ mod tests {
     fn prefetches_next_request_from_idle_region() {
         assert_eq!(corrected(EMPTY, 0, 20, true), [(NEAR, 1)]);
         assert_eq!(corrected(EMPTY, 0, 20, false), []);
-        assert_eq!(corrected(CallerNeed { left: 1, ..EMPTY }, 0, 20, true), []);
+        assert_eq!(corrected(CallerNeed { unspent: 1, ..EMPTY }, 0, 20, true), []);
         assert_eq!(
             corrected(CallerNeed { cost: 12, ..EMPTY }, 0, 10, true),
             [(NEAR, 10), (FAR, 2)]
@@ -203,10 +203,10 @@ mod tests {
     #[test]
     fn long_window_borrows_only_up_to_horizon() {
         let steady =
-            CallerNeed { recent: 25.0, capacity: 1_000_000, is_long: true, left: 1, ..EMPTY };
+            CallerNeed { recent: 25.0, capacity: 1_000_000, is_long: true, unspent: 1, ..EMPTY };
         let borrowed = |need| corrected(need, 333_333, 333_333, true);
         assert_eq!(borrowed(steady), [(NEAR, 1_499)]);
-        assert_eq!(borrowed(CallerNeed { left: 800, ..steady }), []);
+        assert_eq!(borrowed(CallerNeed { unspent: 800, ..steady }), []);
         assert_eq!(borrowed(CallerNeed { recent: 300_000.0, ..steady }), [(NEAR, 19_999)]);
         let large = CallerNeed { cost: 100_000, denied: 100_000, ..steady };
         assert_eq!(borrowed(large), [(NEAR, 99_999)]);

@@ -8,8 +8,8 @@ use alloc::{collections::BTreeMap, vec::Vec};
 
 use super::{
     Transfers,
+    balances::{Balance, units_to_transfer},
     estimate::Reach,
-    stocks::{Stock, units_to_transfer},
 };
 use crate::{
     clock::HybridClock,
@@ -18,9 +18,9 @@ use crate::{
         escrow::{is_open, ledger::Ledger},
         state::store_pacer::{Lane, MAX_QUEUE_TIME},
     },
-    guard::{Guard, GuardFamily},
     ids::RegionNumber,
     limit_queue::LimitQueue,
+    lock::{Lock, LockFamily},
     node_tables::{CallTime, Extent, Observation, RecordWindow, ReplySource, entries_of},
     policy::{LimitSpec, PolicySet},
     replication::TransferRequest,
@@ -61,7 +61,7 @@ pub(crate) struct PendingTransfer {
     tasks: Vec<(Task, u64)>,
 }
 
-impl<G: GuardFamily> Transfers<G> {
+impl<L: LockFamily> Transfers<L> {
     /// The next command, if one is due. Pass its result to [`handle`](Self::handle).
     pub(crate) fn poll(&self, policies: &PolicySet, now: MonoTime) -> DueCommand<PendingTransfer> {
         self.enqueue_rechecks(now);
@@ -103,6 +103,7 @@ impl<G: GuardFamily> Transfers<G> {
 
     fn enqueue_requests(&self, now: MonoTime) {
         for request in self.peers.replication.with(|replication| replication.take_requests()) {
+            // A sibling's request only tells this node which units its check is waiting for.
             if request.from == self.node.local_region {
                 self.record_claim(now, &request);
             } else {
@@ -142,6 +143,7 @@ impl<G: GuardFamily> Transfers<G> {
         now: MonoTime,
         store_shard: StoreShard,
     ) -> DueCommand<PendingTransfer> {
+        // Without the regions' weights and a trusted clock, this region's share is unknown. Requesters ask again.
         if !self.node.regions.is_loaded() || self.escrow.is_suspended(now) {
             self.pending.with(BTreeMap::clear);
             return None;
@@ -209,7 +211,9 @@ impl<G: GuardFamily> Transfers<G> {
                 self.node.clock.with(HybridClock::settle);
                 operations.as_slice()
             }
+            // The store may have given units without any node knowing, so each task is rechecked below.
             Err(failure) if !failure.was_not_applied() => &[],
+            // Nothing was written, and requesters ask again.
             _ => return,
         };
 
@@ -250,6 +254,7 @@ impl<G: GuardFamily> Transfers<G> {
             _ if !is_open(reply) => {}
             Action::Evaluate(request) => match self.total_to_give(&ledger, request) {
                 Some(total) => self.enqueue(record, Action::Give { to: request.from, total }),
+                // The entries that were just read show the requester that there is nothing to get.
                 None => self.peers.send_soon_to(time.now, &[request.from]),
             },
             Action::Give { to, .. } => self.peers.send_soon_to(time.now, &[*to]),
@@ -263,8 +268,8 @@ impl<G: GuardFamily> Transfers<G> {
         let TransferRequest { from, key, total, unit, denied, .. } = *request;
         let (local, others) = self.node.with_shard(key, |shard| {
             let forecast = shard.hot_keys.get(&key);
-            let others = ledger.remote_stocks(forecast, Reach::Likely, denied && unit > 1);
-            (ledger.local_stock(forecast), others)
+            let others = ledger.remote_balances(forecast, Reach::Likely, denied && unit > 1);
+            (ledger.local_balance(forecast), others)
         });
 
         // Units that cannot arrive before the window ends would be lost to both regions.
@@ -275,7 +280,8 @@ impl<G: GuardFamily> Transfers<G> {
         }
 
         let claimed = self.claimed_against(ledger.peers.now, request);
-        let unclaimed = Stock { left: (local.left - claimed as f64).max(0.0), delay, ..local };
+        let unclaimed =
+            Balance { unspent: (local.unspent - claimed as f64).max(0.0), delay, ..local };
         let given = ledger.given(RegionNumber::LOCAL, from);
         let wanted = total.saturating_sub(given);
         let amount = units_to_transfer(unclaimed, &others, time_left, wanted, unit, denied);

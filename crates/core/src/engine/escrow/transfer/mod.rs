@@ -4,7 +4,7 @@
 //! gives more than it holds, nothing in this module affects safety: it only avoids needless denials.
 //!
 //! - [`request`] and [`verdict`] run after a check, and [`give`] serves other regions in the background.
-//! - [`estimate`], [`stocks`] and [`follow`] choose the amounts.
+//! - [`estimate`], [`balances`] and [`follow`] choose the amounts.
 //! - [`claims`] breaks ties between regions that wait for the same units.
 //! - [`rechecks`] follows up on debts and lost replies, for which there may be no further check.
 
@@ -14,17 +14,17 @@ use self::{claims::Claims, give::PendingTasks, rechecks::Rechecks};
 use super::Escrow;
 use crate::{
     engine::{NodeState, Peers},
-    guard::{Guard, GuardFamily},
+    lock::{Lock, LockFamily},
     time::{Micros, MonoTime},
 };
 
+mod balances;
 mod claims;
 mod estimate;
 mod follow;
 pub(crate) mod give;
 mod rechecks;
 mod request;
-mod stocks;
 mod verdict;
 
 /// The time that a giver needs to call its store and send a frame.
@@ -41,24 +41,24 @@ fn retry_after(delay: Micros) -> Micros {
 }
 
 /// Requests units from other regions, and gives units to them.
-pub(crate) struct Transfers<G: GuardFamily> {
-    node: Arc<NodeState<G>>,
-    peers: Arc<Peers<G>>,
-    escrow: Arc<Escrow<G>>,
-    pending: G::GuardOf<PendingTasks>,
-    claims: G::GuardOf<Claims>,
-    rechecks: G::GuardOf<Rechecks>,
+pub(crate) struct Transfers<L: LockFamily> {
+    node: Arc<NodeState<L>>,
+    peers: Arc<Peers<L>>,
+    escrow: Arc<Escrow<L>>,
+    pending: L::LockOf<PendingTasks>,
+    claims: L::LockOf<Claims>,
+    rechecks: L::LockOf<Rechecks>,
 }
 
-impl<G: GuardFamily> Transfers<G> {
-    pub(crate) fn new(escrow: Arc<Escrow<G>>) -> Self {
+impl<L: LockFamily> Transfers<L> {
+    pub(crate) fn new(escrow: Arc<Escrow<L>>) -> Self {
         Self {
             node: escrow.node.clone(),
             peers: escrow.peers.clone(),
             escrow,
-            pending: Guard::new(PendingTasks::default()),
-            claims: Guard::new(Claims::new()),
-            rechecks: Guard::new(Rechecks::default()),
+            pending: Lock::new(PendingTasks::default()),
+            claims: Lock::new(Claims::new()),
+            rechecks: Lock::new(Rechecks::default()),
         }
     }
 

@@ -9,8 +9,8 @@ use alloc::{collections::BTreeMap, vec::Vec};
 use super::Transfers;
 use crate::{
     engine::{escrow::ledger::Ledger, state::store_pacer::MAX_QUEUE_TIME},
-    guard::{Guard, GuardFamily},
     ids::Key,
+    lock::{Lock, LockFamily},
     memory,
     node_tables::{RecordWindow, entries_of},
     store::OperationReply,
@@ -98,7 +98,7 @@ impl Rechecks {
     }
 }
 
-impl<G: GuardFamily> Transfers<G> {
+impl<L: LockFamily> Transfers<L> {
     /// Looks for a debt in the reply to a merge, which may have restored usage that the store had lost, or freed units
     /// in another region.
     pub(crate) fn detect_debt(&self, now: MonoTime, record: RecordWindow, reply: &OperationReply) {

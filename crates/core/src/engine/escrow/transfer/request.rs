@@ -4,18 +4,17 @@ use alloc::vec::Vec;
 
 use super::{
     HANDLING_TIME, Transfers,
+    balances::{Balance, Need, is_low, units_for_debt, units_to_request},
     estimate::Reach,
     follow::{CallerNeed, Giver, HORIZON},
-    retry_after,
-    stocks::{Need, Stock, is_low, units_for_debt, units_to_request},
-    transfer_time,
+    retry_after, transfer_time,
 };
 use crate::{
     check::plan::PlannedLimit,
     engine::{escrow::ledger::Ledger, state::peers::PeerSnapshot},
     forecast::Forecast,
-    guard::{Guard, GuardFamily},
     ids::RegionNumber,
+    lock::{Lock, LockFamily},
     node_tables::{RecordWindow, entries_of},
     replication::TransferRequest,
     store::{Entries, MAX_COUNT, OperationReply},
@@ -41,7 +40,7 @@ struct WantedTransfers {
     is_for_burst: bool,
 }
 
-impl<G: GuardFamily> Transfers<G> {
+impl<L: LockFamily> Transfers<L> {
     /// Requests units if a reply shows that the allocation will not last. If the limit denied the check and enough
     /// units are on their way, returns how long they will take.
     ///
@@ -57,6 +56,7 @@ impl<G: GuardFamily> Transfers<G> {
         let entries = self.newest_entries(plan, reply);
         let ledger = self.escrow.ledger_of_plan(plan, &entries, peers)?;
         if ledger.debt() > 0 {
+            // Reports have overspent the allocation, and nothing passes until that is covered.
             self.track_debt(&ledger);
             return self.request_debt(&ledger).filter(|_| can_cover(&ledger, plan.needed()));
         }
@@ -100,7 +100,7 @@ impl<G: GuardFamily> Transfers<G> {
     /// Requests the units that the region has overspent, so that others do not spend them too. Returns how long they
     /// will take, or `None` if no reachable region has any.
     fn request_debt(&self, ledger: &Ledger<'_>) -> Option<Micros> {
-        let others = ledger.remote_stocks(None, Reach::Likely, true);
+        let others = ledger.remote_balances(None, Reach::Likely, true);
         let amounts = units_for_debt(ledger.debt(), &others);
         if amounts.is_empty() {
             return None;
@@ -179,8 +179,8 @@ fn can_cover(ledger: &Ledger<'_>, units: u64) -> bool {
     remote + ledger.unspent(RegionNumber::LOCAL) >= ledger.debt().saturating_add(units)
 }
 
-fn furthest_delay(stocks: &[Stock]) -> Micros {
-    stocks.iter().map(|stock| stock.delay).max().unwrap_or_default()
+fn furthest_delay(balances: &[Balance]) -> Micros {
+    balances.iter().map(|balance| balance.delay).max().unwrap_or_default()
 }
 
 /// Describes the caller's demand after a check. If it was denied, `denying_nodes` is the region's node count, and the
@@ -203,7 +203,7 @@ fn caller_need(
     let forecast = forecast.as_deref();
     let demand = forecast.map(|hot| hot.demand_in(RegionNumber::LOCAL, ledger.peers.cluster));
     CallerNeed {
-        left: ledger.unspent(RegionNumber::LOCAL),
+        unspent: ledger.unspent(RegionNumber::LOCAL),
         cost,
         unit: forecast.map_or(cost, Forecast::unit),
         denied,
@@ -222,7 +222,7 @@ fn choose_transfers(
     caller: &CallerNeed,
     denied: u64,
 ) -> Option<WantedTransfers> {
-    let local = ledger.local_stock(forecast);
+    let local = ledger.local_balance(forecast);
     let unit = caller.unit.max(denied).max(1);
     let time_left = ledger.time_left();
     let need = Need { denied, unit, base: ledger.base(RegionNumber::LOCAL), time_left };
@@ -231,17 +231,17 @@ fn choose_transfers(
     }
 
     // Divide the units by the regions' rates, preferring regions that are known to be up.
-    let stocks = |reach| ledger.remote_stocks(forecast, reach, denied > 1);
-    let others = stocks(Reach::Likely);
-    let mut amounts = units_to_request(local, &stocks(Reach::Certain), &need);
+    let balances = |reach| ledger.remote_balances(forecast, reach, denied > 1);
+    let others = balances(Reach::Likely);
+    let mut amounts = units_to_request(local, &balances(Reach::Certain), &need);
     if amounts.is_empty() {
         amounts = units_to_request(local, &others, &need);
     }
 
     // Rates say little about bursts and occasional callers.
-    let giver = |&Stock { region, left, rate, delay }: &Stock| {
+    let giver = |&Balance { region, unspent, rate, delay }: &Balance| {
         let is_idle = rate == 0.0 && delay.times(2) < time_left;
-        Giver { region, left: left as u64, is_idle, delay }
+        Giver { region, unspent: unspent as u64, is_idle, delay }
     };
     let givers: Vec<_> = others.iter().map(giver).collect();
     let is_urgent = caller.denied > 0;

@@ -7,7 +7,7 @@ use crate::{
         escrow::{RETRY_SOON, is_open},
         state::peers::PeerSnapshot,
     },
-    guard::GuardFamily,
+    lock::LockFamily,
     store::OperationReply,
     time::{Micros, MonoTime},
 };
@@ -15,7 +15,7 @@ use crate::{
 /// The `Retry-After` of a caller whose units are behind a partition, which may heal at any time.
 const STRANDED_RETRY_AFTER: Micros = Micros::from_secs(10);
 
-impl<G: GuardFamily> Transfers<G> {
+impl<L: LockFamily> Transfers<L> {
     /// Requests units for the limits that run low, and sets when a denied check should retry. Returns a reason if an
     /// enforced limit could not be evaluated.
     pub(crate) fn update_verdicts(

@@ -8,8 +8,8 @@ use alloc::{collections::BTreeMap, vec::Vec};
 
 use super::{SumBatch, WriteBack, WriteBackQueue, retention_of};
 use crate::{
-    guard::{Guard, GuardFamily},
     ids::LimitId,
+    lock::{Lock, LockFamily},
     memory,
     node_tables::{SumSlot, UnwrittenSum, UnwrittenSums},
     store::{Idempotency, MAX_CALL_COST, OpKind, StoreShard},
@@ -77,7 +77,7 @@ impl AssignedBatches {
     }
 }
 
-impl<G: GuardFamily> WriteBack<G> {
+impl<L: LockFamily> WriteBack<L> {
     /// Assigns the new sums of a table shard to batches, and returns copies of all its batches.
     pub(super) fn assign_shard(&self, index: usize, now: MonoTime) -> Vec<SumBatch> {
         self.queue.with(|queue| {

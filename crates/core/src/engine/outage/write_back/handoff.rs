@@ -9,8 +9,8 @@ use super::{MAX_OPERATIONS, SumBatch, WriteBack, retention_of};
 use crate::{
     check::MAX_CALL_LIMITS,
     engine::PendingUsage,
-    guard::{Guard, GuardFamily},
     ids::Caller,
+    lock::{Lock, LockFamily},
     node_tables::UnwrittenSum,
     policy::{Counting, Scope},
     store::{Idempotency, MAX_COUNT, RequestId, StoreShard},
@@ -128,7 +128,7 @@ impl HandoffBatch {
     }
 }
 
-impl<G: GuardFamily> WriteBack<G> {
+impl<L: LockFamily> WriteBack<L> {
     /// Copies all sums that the store is not known to have. It locks one table shard at a time, and then the queue.
     pub(crate) fn checkpoint(&self, now: MonoTime) -> Vec<HandoffBatch> {
         let cluster = self.node.cluster_time(now);

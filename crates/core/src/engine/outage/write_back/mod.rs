@@ -18,8 +18,8 @@ use crate::{
             store_pacer::{Lane, MAX_QUEUE_TIME, Pace, ReadyShards},
         },
     },
-    guard::{Guard, GuardFamily},
     ids::{LimitId, StoreEpoch},
+    lock::{Lock, LockFamily},
     memory,
     node_tables::{CallTime, Extent, Observation, ReplySource, UnwrittenSum},
     sharding::mix,
@@ -184,20 +184,20 @@ impl WriteBackQueue {
 }
 
 /// Writes sums of admissions in batches.
-pub(crate) struct WriteBack<G: GuardFamily> {
-    node: Arc<NodeState<G>>,
-    peers: Arc<Peers<G>>,
-    records: Arc<StoreSync<G>>,
-    pub(crate) queue: G::GuardOf<WriteBackQueue>,
+pub(crate) struct WriteBack<L: LockFamily> {
+    node: Arc<NodeState<L>>,
+    peers: Arc<Peers<L>>,
+    store_sync: Arc<StoreSync<L>>,
+    pub(crate) queue: L::LockOf<WriteBackQueue>,
 }
 
-impl<G: GuardFamily> WriteBack<G> {
+impl<L: LockFamily> WriteBack<L> {
     pub(crate) fn new(
-        node: Arc<NodeState<G>>,
-        peers: Arc<Peers<G>>,
-        records: Arc<StoreSync<G>>,
+        node: Arc<NodeState<L>>,
+        peers: Arc<Peers<L>>,
+        store_sync: Arc<StoreSync<L>>,
     ) -> Self {
-        Self { queue: Guard::new(WriteBackQueue::default()), node, peers, records }
+        Self { queue: Lock::new(WriteBackQueue::default()), node, peers, store_sync }
     }
 
     /// The units that an admitted check adds to each limit. They are zero unless it `passes` that limit.
@@ -518,9 +518,9 @@ impl<G: GuardFamily> WriteBack<G> {
                     Ok(StoreReply::Done { operations, .. }) if at < operations.len() => {
                         let reply = &operations[at];
                         let source = ReplySource::Change(extent);
-                        self.records.observe(&Observation { record, reply, source, time }, None);
+                        self.store_sync.observe(&Observation { record, reply, source, time }, None);
                     }
-                    _ => self.records.refresh_at(now, record),
+                    _ => self.store_sync.refresh_at(now, record),
                 }
                 self.node.with_shard(sum.key, |shard| {
                     shard.unwritten.finish(sum);

@@ -3,8 +3,8 @@
 use alloc::vec::Vec;
 
 use crate::{
-    guard::Guard,
     ids::LimitId,
+    lock::Lock,
     node_tables::{TableShard, UnwrittenSum},
     time::ClusterTime,
 };
@@ -22,7 +22,7 @@ impl RoundRobin {
     /// Takes `count` sums, or all that are waiting if there are fewer.
     pub(super) fn take(
         &mut self,
-        shards: &[&impl Guard<TableShard>],
+        shards: &[&impl Lock<TableShard>],
         count: usize,
         now: ClusterTime,
     ) -> Vec<UnwrittenSum> {
@@ -42,7 +42,7 @@ impl RoundRobin {
     }
 
     /// Moves to the next limit that has waiting sums in any shard.
-    fn advance(&mut self, shards: &[&impl Guard<TableShard>]) -> Option<LimitId> {
+    fn advance(&mut self, shards: &[&impl Lock<TableShard>]) -> Option<LimitId> {
         let next_after = |limit| {
             let shards = shards.iter();
             shards.filter_map(|shard| shard.with(|shard| shard.unwritten.next_limit(limit))).min()

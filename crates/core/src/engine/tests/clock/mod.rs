@@ -13,8 +13,8 @@ use super::respond;
 use crate::{
     check::{CheckLimits, CheckOptions, CheckSubject, Decision, Purpose},
     engine::*,
-    guard::OneThread,
     ids::{Boot, NodeId, RegionName, RegionNumber, Secret, StoreEpoch},
+    lock::OneThread,
     policy::{Attributes, PolicySet},
     region_weights::{RegionWeights, Regions},
     store::RecordTable,

@@ -154,7 +154,7 @@ impl Fleet {
     /// Lists this process in the store for `ttl`, and returns all that are listed.
     async fn register(&self, ttl: Micros) -> Result<BTreeSet<IncarnationId>, StoreError> {
         let own = self.limiter().engine().incarnation().to_string();
-        let listed = self.limiter().store().directory().announce_node(own, ttl).await?;
+        let listed = self.limiter().store().catalog().announce_node(own, ttl).await?;
         let parse = |text: &String| {
             let (region, rest) = text.split_once('/')?;
             let (node, boot) = rest.split_once('@')?;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bincode::{Decode, Encode};
 use tidegate_core::ids::{Caller, CallerHasher, Secret};
-use tidegate_store::directory::{OVERRIDE_PAGES, UNKNOWN_DIGEST};
+use tidegate_store::catalog::{OVERRIDE_PAGES, UNKNOWN_DIGEST};
 
 use super::Override;
 use crate::{callers::UtcTime, codec};

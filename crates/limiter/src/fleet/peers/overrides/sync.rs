@@ -18,7 +18,7 @@ use tidegate_core::{
 };
 use tidegate_store::{
     StoreError,
-    directory::{OVERRIDE_PAGES, UNKNOWN_DIGEST},
+    catalog::{OVERRIDE_PAGES, UNKNOWN_DIGEST},
 };
 use tokio::time::{sleep, timeout};
 
@@ -203,7 +203,7 @@ impl Fleet {
     }
 
     async fn sync_pages(&self, audited: &[usize]) -> Result<(), StoreError> {
-        let stored = match self.limiter().store().directory().override_digests().await {
+        let stored = match self.limiter().store().catalog().override_digests().await {
             // Each page then reports it.
             Err(error) if error.kind == StoreFailure::Record => {
                 vec![UNKNOWN_DIGEST; OVERRIDE_PAGES]
@@ -227,7 +227,7 @@ impl Fleet {
     async fn sync_page(&self, index: usize) -> Result<(), StoreError> {
         match self.merge_page(index).await {
             Err(error) if error.kind == StoreFailure::Record => {
-                let key = self.limiter().store().directory().overrides_key();
+                let key = self.limiter().store().catalog().overrides_key();
                 let reason = format!(
                     "cannot read run-time overrides in {key} ({}): they cannot be changed, and a node without a copy \
                      does not enforce them, blocks included",
@@ -244,9 +244,9 @@ impl Fleet {
     }
 
     async fn merge_page(&self, index: usize) -> Result<(), StoreError> {
-        let directory = self.limiter().store().directory();
+        let catalog = self.limiter().store().catalog();
         for _ in 0..MAX_ATTEMPTS {
-            let (stored_digest, bytes) = directory.override_page(index).await?;
+            let (stored_digest, bytes) = catalog.override_page(index).await?;
             let stored = Page::decode(stored_digest, &bytes).ok_or_else(|| {
                 StoreError::new(StoreFailure::Record, format!("field \"{index}\""))
             })?;
@@ -259,7 +259,7 @@ impl Fleet {
                 (replica.digests[index], codec::encode(&replica.pages[index]))
             };
             if digest == stored_digest && !is_removed
-                || directory.swap_override_page(index, stored_digest, digest, bytes).await?
+                || catalog.swap_override_page(index, stored_digest, digest, bytes).await?
             {
                 return Ok(());
             }

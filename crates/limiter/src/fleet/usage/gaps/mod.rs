@@ -126,7 +126,7 @@ impl Fleet {
         if !self.has_ledger() {
             return Ok(Vec::new());
         }
-        let stored = self.limiter().store().directory().gap_ledger(Ledger::is_readable).await?;
+        let stored = self.limiter().store().catalog().gap_ledger(Ledger::is_readable).await?;
         let own = self.limiter().engine().incarnation();
         let Some(Ledger(mut gaps)) = Ledger::decode(&stored) else {
             // Any window may be affected.
@@ -183,7 +183,7 @@ impl Fleet {
             return Ok(());
         }
         match self.update_ledger(true).await {
-            Ok(()) if !self.pending_verdicts().is_empty() => Err(RegionError::Healing),
+            Ok(()) if !self.pending_verdicts().is_empty() => Err(RegionError::Restoring),
             // No window is final then, whatever they say.
             Err(RegionError::UnreadableGaps) => Ok(()),
             result => result,
@@ -195,14 +195,14 @@ impl Fleet {
         if !self.has_ledger() {
             return Ok(());
         }
-        let directory = self.limiter().store().directory();
+        let catalog = self.limiter().store().catalog();
         // A gap must open at once, but a verdict has to wait until the node has identified the store's data.
         let identity = self.store_identity();
         let verdicts = if identity.is_some() { self.pending_verdicts() } else { Vec::new() };
         let store = identity.unwrap_or_default();
         let own = Process::from(self.limiter().engine().incarnation());
 
-        let mut stored = directory.gap_ledger(Ledger::is_readable).await?;
+        let mut stored = catalog.gap_ledger(Ledger::is_readable).await?;
         for _ in 0..MAX_ATTEMPTS {
             let mut ledger = Ledger::decode(&stored).ok_or(RegionError::UnreadableGaps)?;
             self.gaps.lock().memory.repair(&mut ledger, &store);
@@ -229,7 +229,7 @@ impl Fleet {
                 });
             }
 
-            match directory.swap_gap_ledger(stored, ledger.encode(), RETENTION).await? {
+            match catalog.swap_gap_ledger(stored, ledger.encode(), RETENTION).await? {
                 Some(changed) => stored = changed,
                 None => {
                     let mut state = self.gaps.lock();
@@ -240,7 +240,7 @@ impl Fleet {
                 }
             }
         }
-        Err(RegionError::Healing)
+        Err(RegionError::Restoring)
     }
 
     /// Forms a verdict on each sibling that has vanished. If it is only partitioned, it opens its gap again.

@@ -214,11 +214,11 @@ impl LimitStore<'_> {
     ) -> Result<Vec<Option<Profile>>, RegionError> {
         let keys: Vec<_> =
             records.iter().map(|record| name_key(&self.policy.id, record.caller())).collect();
-        let directory = self.fleet.limiter().store().directory();
+        let catalog = self.fleet.limiter().store().catalog();
         let read = |(key, note): (&_, Option<Vec<u8>>)| {
-            Ok(ProfileHistory::from_store(directory, *key, &note.unwrap_or_default())?.latest())
+            Ok(ProfileHistory::from_store(catalog, *key, &note.unwrap_or_default())?.latest())
         };
-        keys.iter().zip(directory.annotations(&keys).await?).map(read).collect()
+        keys.iter().zip(catalog.annotations(&keys).await?).map(read).collect()
     }
 
     async fn write_labels(&self, writes: &[Write]) -> Result<(), RegionError> {
@@ -249,11 +249,11 @@ impl LimitStore<'_> {
 
         let limiter = self.fleet.limiter();
         let stored = store_histories(
-            limiter.store().directory(),
+            limiter.store().catalog(),
             &limiter.callers().names,
             &updates,
             Origin::Import,
-            Flow::Directory,
+            Flow::Catalog,
             now,
         );
         limiter.callers().names.replicate(stored.await?);

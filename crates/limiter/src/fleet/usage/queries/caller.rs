@@ -3,7 +3,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
-    time::Duration,
 };
 
 use bincode::{Decode, Encode};
@@ -12,11 +11,11 @@ use hashbrown::HashMap;
 use serde::Serialize;
 use tidegate_core::{
     check::MatchedLimit,
-    ids::{Caller, LimitId, RegionName, RegionNumber},
-    policy::{Limit, Policy, PolicySet, Scope},
+    ids::{Caller, RegionName, RegionNumber},
+    policy::{Limit, Policy, Scope},
     store_guard::StoreFailure,
 };
-use tidegate_store::directory::MAX_RANKED;
+use tidegate_store::catalog::MAX_RANKED;
 
 use super::round::{ROUND_TIMEOUT, find_limit};
 use crate::{
@@ -227,11 +226,11 @@ impl Fleet {
         policy: &Policy,
         limit: &Limit,
     ) -> Result<(HashMap<Caller, u64>, u64), RegionError> {
-        let directory = self.limiter().store().directory();
+        let catalog = self.limiter().store().catalog();
         let mut sums = HashMap::new();
         let mut unlisted = 0;
         for ranking in RankBy::Denied.rankings(policy, limit, self.limiter().cluster_time()) {
-            let scores = directory.ranking(&ranking.name, MAX_RANKED).await?;
+            let scores = catalog.ranking(&ranking.name, MAX_RANKED).await?;
             unlisted += scores.get(MAX_RANKED - 1).map_or(0, |(_, lowest)| *lowest);
             scores
                 .into_iter()
@@ -248,12 +247,12 @@ impl Fleet {
     ) -> Result<Vec<Result<CallerReading, RegionError>>, RegionError> {
         let policy_id = limits.first().map_or("", |(policy, _)| &policy.id);
         let keys: Vec<_> = callers.iter().map(|caller| name_key(policy_id, *caller)).collect();
-        let directory = self.limiter().store().directory();
+        let catalog = self.limiter().store().catalog();
         let read = async |key, note: Option<Vec<u8>>| {
-            let history = ProfileHistory::from_store(directory, key, &note.unwrap_or_default())?;
+            let history = ProfileHistory::from_store(catalog, key, &note.unwrap_or_default())?;
             self.read_stored_caller(limits, key.caller, history).await
         };
-        let notes = directory.annotations(&keys).await?;
+        let notes = catalog.annotations(&keys).await?;
         let reads: Vec<_> =
             keys.into_iter().zip(notes).map(|(key, note)| read(key, note)).collect();
 

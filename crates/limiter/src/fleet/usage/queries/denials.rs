@@ -9,7 +9,7 @@ use tidegate_core::{
     ids::Caller,
     policy::{MAX_LIMITS, Policy},
 };
-use tidegate_store::directory::MAX_RANKED;
+use tidegate_store::catalog::MAX_RANKED;
 
 use super::round::{ROUND_TIMEOUT, find_limit};
 use crate::{
@@ -75,7 +75,7 @@ impl Fleet {
     ) -> Result<DenialHistory, RegionError> {
         let caller = Caller::from_bytes(caller);
         let policies = self.limiter().policies();
-        let directory = self.limiter().store().directory();
+        let catalog = self.limiter().store().catalog();
         let lost_at = self.limiter().callers().rankings_lost_at.load(Relaxed);
         let mut history = DenialHistory::default();
         // Each limit may have a ban.
@@ -84,7 +84,7 @@ impl Fleet {
             let periods = RankBy::Denied.rankings(policy, limit, self.limiter().cluster_time());
             let names: Vec<_> = periods.iter().map(|one| denials::partition(caller, one)).collect();
             let reads: Vec<_> =
-                names.iter().map(|name| directory.ranking(name, MAX_RANKED)).collect();
+                names.iter().map(|name| catalog.ranking(name, MAX_RANKED)).collect();
             let rankings = try_join_all(reads).await?;
 
             for (period, members) in periods.iter().zip(rankings) {

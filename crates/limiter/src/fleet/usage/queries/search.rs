@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use bincode::{Decode, Encode};
 use serde::Serialize;
 use tidegate_core::ids::Caller;
-use tidegate_store::directory::CallerSlice;
+use tidegate_store::catalog::CallerSlice;
 use tokio::time::Instant;
 
 use crate::{
@@ -133,11 +133,11 @@ impl Fleet {
         for slice in (0..CallerSlice::COUNT).map(CallerSlice::new) {
             let _guard = self.reading.lock().await;
             for policy in &policies {
-                let directory = self.limiter().store().directory();
-                let annotations = directory.find_annotations(names_of(&policy.id), slice, &text);
+                let catalog = self.limiter().store().catalog();
+                let annotations = catalog.find_annotations(names_of(&policy.id), slice, &text);
                 let annotations = annotations.await?;
                 let profiles = annotations.iter().filter_map(|(id, bytes)| {
-                    Some((id, Profile::read(directory, name_key(&policy.id, *id), bytes)?))
+                    Some((id, Profile::read(catalog, name_key(&policy.id, *id), bytes)?))
                 });
                 let matching =
                     profiles.filter(|(_, profile)| profile.shown_by(policy).values().any(is_match));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tidegate_core::{ids::Caller, policy::PolicySet};
-use tidegate_store::directory::{CallerSlice, MAX_RANKED};
+use tidegate_store::catalog::{CallerSlice, MAX_RANKED};
 
 use crate::{
     CheckRequest, Decision, Limiter, LimiterTasks, RateLimiter as _, SettleRequest,
@@ -55,7 +55,7 @@ async fn names(limiter: &Limiter) -> usize {
     for slice in (0..CallerSlice::COUNT).map(CallerSlice::new) {
         count += limiter
             .store()
-            .directory()
+            .catalog()
             .find_annotations(names_of("plan"), slice, b"")
             .await
             .unwrap()
@@ -220,8 +220,7 @@ async fn scan_raises_missed_events() {
         tasks.fleet().review(policy, &policy.limits[0], slice).await.unwrap();
     }
     limiter.events_queued().await;
-    let (events, _) =
-        limiter.store().directory().lease_events(9, Default::default()).await.unwrap();
+    let (events, _) = limiter.store().catalog().lease_events(9, Default::default()).await.unwrap();
     let [event] = &*events else { panic!("{events:?}") };
     let data = ThresholdEvent::read(&event.bytes).unwrap().data;
     assert_eq!(

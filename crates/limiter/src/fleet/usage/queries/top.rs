@@ -9,7 +9,7 @@ use bincode::{Decode, Encode};
 use hashbrown::HashMap;
 use serde::Serialize;
 use tidegate_core::{ids::Caller, policy::Scope};
-use tidegate_store::directory::{MAX_RANKED, Scoring};
+use tidegate_store::catalog::{MAX_RANKED, Scoring};
 
 use super::round::{ROUND_TIMEOUT, find_limit};
 use crate::{
@@ -157,7 +157,7 @@ impl Fleet {
         let policies = self.limiter().policies();
         let count = count.clamp(1, MAX_TOP + EXTRA_CANDIDATES);
         let (policy, limit) = find_limit(&policies, limit)?;
-        let directory = self.limiter().store().directory();
+        let catalog = self.limiter().store().catalog();
         let now = self.limiter().cluster_time();
         let rankings = by.rankings(policy, limit, now);
         let lost_at = self.limiter().callers().rankings_lost_at.load(Relaxed);
@@ -176,7 +176,7 @@ impl Fleet {
         }
         let mut present = HashMap::new();
         for ranking in rankings {
-            let ranked = directory.ranking(&ranking.name, count).await?;
+            let ranked = catalog.ranking(&ranking.name, count).await?;
             unlisted = unlisted.max(ranked.get(count - 1).map_or(0, |(_, score)| *score));
             let callers = ranked.iter().map(|(caller, _)| *caller);
             let callers: Vec<_> = callers.filter(|caller| !present.contains_key(caller)).collect();
@@ -200,7 +200,7 @@ impl Fleet {
             let fallen: Vec<_> = fallen.map(|(caller, _)| (*caller, present[caller])).collect();
             if !fallen.is_empty() {
                 // Best effort. The response doesn't depend on this write.
-                let _ = directory
+                let _ = catalog
                     .rank(&ranking.name, Scoring::Replace, &fallen, ranking.ends.since(now))
                     .await;
             }

@@ -4,7 +4,7 @@
 -- `used` is what counts against the limit now.
 local function share_wait(record, operation, used)
   local has_begun = record.shares_end > 0
-  if operation.shares_last == 0 or operation.window_id ~= record.window_id or has_begun and record.shares_end <= now then
+  if operation.demand_cap_duration == 0 or operation.window_id ~= record.window_id or has_begun and record.shares_end <= now then
     return nil
   end
   local all, own, denied, local_usage = 0, 0, record.previous_denied, record.used - record.refunded
@@ -24,7 +24,7 @@ local function share_wait(record, operation, used)
   local headroom = max(operation.max_used - used, 0) + total(record, record.window_id)
   if local_usage + max(operation.amount, 1) <= headroom * own / all + 0.5 then return nil end
   -- A backward clock step must not extend the shares.
-  local latest = now + operation.shares_last
+  local latest = now + operation.demand_cap_duration
   record.shares_end = has_begun and min(record.shares_end, latest) or latest
   return record.shares_end - now
 end

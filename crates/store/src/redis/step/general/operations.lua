@@ -43,7 +43,7 @@ local function charge_meter(staged, operation)
   if not (is_holdable and has_capacity) then
     return false, max(algorithm.wait(record, rule, needed, ceiling), is_holdable and 0 or hold_wait(record, operation))
   end
-  local wait = operation.shares_last > 0 and share_wait(record, operation, algorithm.used(record, rule))
+  local wait = operation.demand_cap_duration > 0 and share_wait(record, operation, algorithm.used(record, rule))
   if wait then return false, wait end
   local delay = rule.shapes and algorithm.reset(record, rule) or 0
   if record.meter then algorithm.charge(record.meter, rule, cost, now) end

@@ -6,12 +6,12 @@
 
 local function operation_of(list)
   local key, op_kind, window_id, expires, address, quota, amount, not_before, not_after, max_used, flags, denied,
-    shares_last, limit_kind, parameters, terms = unpack(list)
+    demand_cap_duration, limit_kind, parameters, terms = unpack(list)
   local operation = {
     key = key, address = address, id = KEYS[key] .. address, op_kind = op_kind, window_id = window_id, expires = expires,
     quota = quota, amount = amount,
     is_valid = not_before <= now and now < not_after, max_used = max_used, denied = denied,
-    shares_last = shares_last, limit_kind = limit_kind or COUNT, rule = limit_kind and rule_of(limit_kind, parameters),
+    demand_cap_duration = demand_cap_duration, limit_kind = limit_kind or COUNT, rule = limit_kind and rule_of(limit_kind, parameters),
     request = limit_kind == STRICT and parameters, access = limit_kind == STRICT and access_of(parameters[3], parameters[4]),
     terms = false, enforce = flags % FLAG_ACCEPTS_LAPSED == FLAG_ENFORCE, accepts_lapsed = flags >= FLAG_ACCEPTS_LAPSED,
     changes_hold = op_kind == SETTLE or op_kind == EXTEND or op_kind == CONFIRM or op_kind == REFRESH,

@@ -6,7 +6,7 @@
 --            keep, new progress, the progress that must be stored}
 -- progress   {} or {used, kept, whether final, writer}, and perhaps used and kept of each unit
 -- operation  {index into KEYS, work, window ID, expires, address, quota, amount, not_before, not_after, max_used, flags,
---            denied, shares_last}, and unless it is a COUNT without terms: kind, its parameters, perhaps terms;
+--            denied, demand_cap_duration}, and unless it is a COUNT without terms: kind, its parameters, perhaps terms;
 --            or a string (reports.lua)
 -- address    the caller of a value, followed by the name of a record in it
 -- flags      FLAG_ENFORCE, plus FLAG_ACCEPTS_LAPSED

@@ -5,8 +5,6 @@ use std::{
     sync::Arc,
 };
 
-use bincode::Decode;
-use futures_util::{StreamExt as _, TryStreamExt as _};
 use hashbrown::HashMap;
 use tidegate_core::{
     ids::{Caller, RegionName, RegionNumber},

@@ -13,13 +13,12 @@ use std::{
 };
 
 use bincode::Decode;
-use futures_util::{StreamExt as _, TryStreamExt as _};
 use tidegate_core::{
     ids::Caller,
     policy::{Algorithm, BilledCount, Limit, Policy, PolicySet},
     time::{CalendarUnit, ClusterTime, Micros, Window, WindowId},
 };
-use tidegate_store::directory::CallerSlice;
+use tidegate_store::catalog::CallerSlice;
 use tokio::{sync::OwnedSemaphorePermit, task, time};
 use tokio_util::task::AbortOnDropHandle;
 

@@ -11,7 +11,7 @@ use tidegate_core::{
     store::{EntryKind, MAX_ENDED_HOLDS, MAX_HOLDS, Record, RecordKind},
     time::{ClusterTime, WindowId},
 };
-use tidegate_store::directory::CallerSlice;
+use tidegate_store::catalog::CallerSlice;
 
 use crate::{
     callers::{ProfileHistory, name_key},
@@ -122,7 +122,7 @@ impl Fleet {
         let policies = self.limiter().policies();
         let limit = find_limit(&policies, query.limit)?;
         let _guard = self.reading.lock().await;
-        let directory = self.limiter().store().directory();
+        let catalog = self.limiter().store().catalog();
         let slice = CallerSlice::new(query.slice.into());
         let local = RegionNumber::of(&self.control.config().id.region);
 
@@ -139,12 +139,12 @@ impl Fleet {
         let callers = entries.iter().map(|entry| entry.caller).chain(query.dropped.iter().copied());
         let callers: BTreeSet<_> = callers.map(Caller::without_anchor).collect();
         let keys: Vec<_> = callers.iter().map(|caller| name_key(&query.policy, *caller)).collect();
-        let annotations = callers.into_iter().zip(directory.annotations(&keys).await?);
+        let annotations = callers.into_iter().zip(catalog.annotations(&keys).await?);
         let profiles: Vec<_> =
             annotations.filter_map(|(caller, note)| Some((caller, note?))).collect();
         // A row without its labels would be billed to nobody.
         for (caller, bytes) in &profiles {
-            ProfileHistory::from_store(directory, name_key(&query.policy, *caller), bytes)?;
+            ProfileHistory::from_store(catalog, name_key(&query.policy, *caller), bytes)?;
         }
         Ok(SliceResponse { region: local.0, entries, profiles })
     }
@@ -157,8 +157,8 @@ impl Fleet {
         id: LimitId,
         slice: CallerSlice,
     ) -> Result<Vec<(Caller, Record)>, RegionError> {
-        let directory = self.limiter().store().directory();
-        let read = async || directory.records(id, slice).await.map_err(RegionError::Store);
+        let catalog = self.limiter().store().catalog();
+        let read = async || catalog.records(id, slice).await.map_err(RegionError::Store);
         let now = self.limiter().cluster_time();
         let mut before = Vec::new();
         // Each transaction releases a limited number of holds. Rereading the slice costs far more, so double the

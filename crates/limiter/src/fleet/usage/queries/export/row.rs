@@ -2,7 +2,6 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use futures_util::StreamExt as _;
 use serde::{Deserialize, Serialize};
 use tidegate_core::{
     ids::{CallerHasher, Secret},

@@ -1,7 +1,7 @@
-//! A region's directory: metadata stored alongside the counts so that operators can list callers.
+//! A region's catalog: metadata stored alongside the counts so that operators can list callers.
 //!
 //! It holds **annotations** (bytes under a key, such as a caller's labels), **rankings** (the top callers by score), a
-//! queue of **events**, and the addresses of **nodes**. Checks never wait for it. See [`Directory`](crate::Directory)
+//! queue of **events**, and the addresses of **nodes**. Checks never wait for it. See [`Catalog`](crate::Catalog)
 //! for the operations.
 
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use tidegate_core::{
 
 use crate::StoreError;
 
-pub(crate) use memory::MemoryDirectory;
+pub(crate) use memory::MemoryCatalog;
 
 mod memory;
 
@@ -104,7 +104,7 @@ pub struct NewEvent {
     pub bytes: Vec<u8>,
 }
 
-/// An event that a node has leased. It returns to the queue unless it is [finished](crate::Directory::finish_event) in time.
+/// An event that a node has leased. It returns to the queue unless it is [finished](crate::Catalog::finish_event) in time.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LeasedEvent {
     pub(crate) until: StoreTime,

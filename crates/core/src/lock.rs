@@ -5,28 +5,28 @@
 use core::cell::RefCell;
 
 /// Exclusive access to one part of an engine.
-pub trait Guard<T> {
-    /// Guards `value`.
+pub trait Lock<T> {
+    /// Locks `value`.
     fn new(value: T) -> Self;
     /// Runs `f` with exclusive access. Not reentrant.
     fn with<R>(&self, f: impl FnOnce(&mut T) -> R) -> R;
 }
 
-/// Selects the guard type for all of an engine's state.
-pub trait GuardFamily {
-    /// The guard of a `T`.
-    type GuardOf<T: Send>: Guard<T>;
+/// Selects the lock type for all of an engine's state.
+pub trait LockFamily {
+    /// The lock of a `T`.
+    type LockOf<T: Send>: Lock<T>;
 }
 
-/// Single-threaded guards, backed by a [`RefCell`]. Reentrant access panics.
+/// Single-threaded locks, backed by a [`RefCell`]. Reentrant access panics.
 #[derive(Debug, Clone, Copy)]
 pub struct OneThread;
 
-impl GuardFamily for OneThread {
-    type GuardOf<T: Send> = RefCell<T>;
+impl LockFamily for OneThread {
+    type LockOf<T: Send> = RefCell<T>;
 }
 
-impl<T> Guard<T> for RefCell<T> {
+impl<T> Lock<T> for RefCell<T> {
     fn new(value: T) -> Self {
         Self::new(value)
     }

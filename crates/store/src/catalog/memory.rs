@@ -1,4 +1,4 @@
-//! The directory of the memory store. `redis/directory.lua` does the same in Redis.
+//! The catalog of the memory store. `redis/catalog.lua` does the same in Redis.
 
 use std::{
     cmp::Reverse,
@@ -24,7 +24,7 @@ use crate::StoreError;
 type AnnotationTable = HashMap<Key, (StoreTime, Arc<[u8]>)>;
 
 #[derive(Debug)]
-pub(crate) struct MemoryDirectory {
+pub(crate) struct MemoryCatalog {
     annotations: Box<[Mutex<AnnotationTable>]>,
     annotations_per_slice: usize,
     /// The digest and bytes of each page, by index.
@@ -44,8 +44,8 @@ struct MemoryRanking {
     expires: StoreTime,
 }
 
-impl MemoryDirectory {
-    /// An empty directory with room for a name and a mark for each record of its store.
+impl MemoryCatalog {
+    /// An empty catalog with room for a name and a mark for each record of its store.
     pub(crate) fn new(max_records: usize, clock: SystemClock) -> Self {
         Self {
             annotations: (0..CallerSlice::COUNT).map(|_| Mutex::default()).collect(),

@@ -1,10 +1,10 @@
-//! The directory contract for every store: annotations, slices, rankings and the event queue.
+//! The catalog contract for every store: annotations, slices, rankings and the event queue.
 
 use std::collections::BTreeSet;
 
 use tidegate_store::{
-    Directory,
-    directory::{Annotation, CallerSlice, MAX_RANKED, NewEvent, Scoring},
+    Catalog,
+    catalog::{Annotation, CallerSlice, MAX_RANKED, NewEvent, Scoring},
 };
 
 use super::*;
@@ -29,12 +29,12 @@ async fn a_slice_has_the_records_of_hashes_whose_list_was_evicted() {
     let Key { caller, limit } = subject.key(1);
     subject.apply(vec![subject.charge(1, 5, 1, 10)]).await;
     redis.command::<()>(&["DEL", "test:{0}parts"]).await.unwrap();
-    let records = subject.store.directory().records(limit, CallerSlice::of(caller)).await;
+    let records = subject.store.catalog().records(limit, CallerSlice::of(caller)).await;
     assert_eq!(records.unwrap().len(), 1);
 }
 
 #[tokio::test]
-async fn every_store_has_the_same_directory() {
+async fn every_store_has_the_same_catalog() {
     for (name, subject) in StoreFixture::all().await {
         println!("{name}");
         contract(&subject).await;
@@ -42,36 +42,35 @@ async fn every_store_has_the_same_directory() {
 }
 
 pub(super) async fn contract(subject: &StoreFixture) {
-    let directory = subject.store.directory();
-    annotations_are_found_and_expire(directory).await;
-    rankings_keep_the_highest(directory).await;
-    events_are_queued_once_and_leased(directory).await;
+    let catalog = subject.store.catalog();
+    annotations_are_found_and_expire(catalog).await;
+    rankings_keep_the_highest(catalog).await;
+    events_are_queued_once_and_leased(catalog).await;
     slices_have_each_record(subject).await;
-    nodes_are_listed_until_they_expire(directory).await;
+    nodes_are_listed_until_they_expire(catalog).await;
 }
 
-async fn nodes_are_listed_until_they_expire(directory: Directory<'_>) {
+async fn nodes_are_listed_until_they_expire(catalog: Catalog<'_>) {
     let [brief, other, own] =
         [1, 2, 3].map(|port| std::net::SocketAddr::from(([10, 0, 0, 1], port)));
     assert_eq!(
-        directory.announce_node(brief, Micros::from_millis(1)).await.expect("it answers"),
+        catalog.announce_node(brief, Micros::from_millis(1)).await.expect("it answers"),
         [brief]
     );
-    directory.announce_node(other, HOUR).await.expect("it answers");
+    catalog.announce_node(other, HOUR).await.expect("it answers");
     // Only one node uses a memory store.
-    let expected =
-        if matches!(directory, Directory::Memory(_)) { vec![own] } else { vec![other, own] };
+    let expected = if matches!(catalog, Catalog::Memory(_)) { vec![own] } else { vec![other, own] };
     eventually(tidegate_tests::SOON, "the brief entry expires", async || {
-        let listed = directory.announce_node(own, HOUR.times(2)).await.expect("it answers");
+        let listed = catalog.announce_node(own, HOUR.times(2)).await.expect("it answers");
         ensure(listed == expected, || format!("{listed:?}"))
     })
     .await;
 }
 
-async fn annotations_are_found_and_expire(directory: Directory<'_>) {
+async fn annotations_are_found_and_expire(catalog: Catalog<'_>) {
     let annotations: Vec<_> =
         (0..300).map(|n| annotation(n, HOUR, &format!("Customer-{n}"))).collect();
-    directory.write_annotations(&annotations).await.expect("the store answers");
+    catalog.write_annotations(&annotations).await.expect("the store answers");
     // Replacing an annotation never shortens its TTL.
     let writes = [
         Annotation { replaces: b"Customer-7".into(), ..annotation(7, Micros(1), "renamed") },
@@ -79,59 +78,59 @@ async fn annotations_are_found_and_expire(directory: Directory<'_>) {
         Annotation { replaces: b"missing".into(), ..annotation(301, HOUR, "conflict") },
         annotation(8, HOUR, "conflict"),
     ];
-    let conflicts = directory.write_annotations(&writes).await.expect("the store responds");
+    let conflicts = catalog.write_annotations(&writes).await.expect("the store responds");
     assert_eq!(conflicts, [None, None, Some(Vec::new()), Some(b"Customer-8".into())]);
     let keys = [7, 300, 301, 8].map(|n| annotation(n, HOUR, "").key);
     eventually(Duration::from_secs(10), "the brief note expires", async || {
-        let found = directory.annotations(&keys).await.expect("the store answers");
+        let found = catalog.annotations(&keys).await.expect("the store answers");
         let expected = [Some(b"renamed".to_vec()), None, None, Some(b"Customer-8".to_vec())];
         ensure(found == expected, || format!("{found:?}"))
     })
     .await;
     let slice = CallerSlice::of(caller(8));
-    let all = directory.find_annotations(NAMES, slice, b"").await.expect("the store answers");
+    let all = catalog.find_annotations(NAMES, slice, b"").await.expect("the store answers");
     let expected = (0..300).map(caller).filter(|one| CallerSlice::of(*one) == slice);
     assert_eq!(all.iter().map(|(one, _)| *one).collect::<BTreeSet<_>>(), expected.collect());
     let found =
-        directory.find_annotations(NAMES, slice, b"cUSTOMER-8").await.expect("the store answers");
+        catalog.find_annotations(NAMES, slice, b"cUSTOMER-8").await.expect("the store answers");
     assert!(found.contains(&(caller(8), b"Customer-8".to_vec())) && found.len() < all.len());
 }
 
-async fn rankings_keep_the_highest(directory: Directory<'_>) {
+async fn rankings_keep_the_highest(catalog: Catalog<'_>) {
     let scores = |from: u64| (from..from + 400).map(|n| (caller(n), n + 1)).collect::<Vec<_>>();
     assert_eq!(
-        directory.rank("r", Scoring::Replace, &scores(0), HOUR).await.expect("the store answers"),
+        catalog.rank("r", Scoring::Replace, &scores(0), HOUR).await.expect("the store answers"),
         0
     );
     let lowest =
-        directory.rank("r", Scoring::Replace, &scores(400), HOUR).await.expect("the store answers");
+        catalog.rank("r", Scoring::Replace, &scores(400), HOUR).await.expect("the store answers");
     assert_eq!(lowest, 801 - MAX_RANKED as u64);
-    directory
+    catalog
         .rank("r", Scoring::Replace, &[(caller(799), 0)], HOUR)
         .await
         .expect("the store answers");
-    directory
+    catalog
         .rank("r", Scoring::Add, &[(caller(499), 1 << 52)], HOUR)
         .await
         .expect("the store answers");
     let first = [(caller(499), (1 << 52) + 500), (caller(798), 799)];
-    assert_eq!(directory.ranking("r", 2).await.expect("the store answers"), first);
-    assert_eq!(directory.ranking("r", 1_000).await.expect("the store answers").len(), MAX_RANKED);
-    assert_eq!(directory.ranking("other", 2).await.expect("the store answers"), []);
+    assert_eq!(catalog.ranking("r", 2).await.expect("the store answers"), first);
+    assert_eq!(catalog.ranking("r", 1_000).await.expect("the store answers").len(), MAX_RANKED);
+    assert_eq!(catalog.ranking("other", 2).await.expect("the store answers"), []);
 }
 
-async fn events_are_queued_once_and_leased(directory: Directory<'_>) {
+async fn events_are_queued_once_and_leased(catalog: Catalog<'_>) {
     let event = |n, text: &str| NewEvent { id: caller(n), remember: HOUR, bytes: text.into() };
     let events = [event(1, "a"), event(2, "b"), event(1, "a again")];
-    assert_eq!(directory.raise_events(&events).await.expect("the store answers"), 3);
+    assert_eq!(catalog.raise_events(&events).await.expect("the store answers"), 3);
     assert_eq!(
-        directory.were_raised(&[caller(1), caller(3)]).await.expect("the store answers"),
+        catalog.were_raised(&[caller(1), caller(3)]).await.expect("the store answers"),
         [true, false]
     );
     let lease = async |ttl| {
         eventually(Duration::from_secs(10), "an event is due", async || {
             let (mut events, waiting) =
-                directory.lease_events(1, ttl).await.expect("the store answers");
+                catalog.lease_events(1, ttl).await.expect("the store answers");
             Ok((events.pop().ok_or("none is")?, waiting))
         })
         .await
@@ -141,12 +140,12 @@ async fn events_are_queued_once_and_leased(directory: Directory<'_>) {
     // The second event's lease has expired.
     let (second, _) = lease(HOUR).await;
     assert_eq!(second.bytes, b"b");
-    directory.finish_event(&first, None).await.expect("the store answers");
-    assert_eq!(directory.lease_events(9, HOUR).await.expect("the store answers"), (Vec::new(), 1));
-    directory.finish_event(&second, Some(Micros(1))).await.expect("the store answers");
+    catalog.finish_event(&first, None).await.expect("the store answers");
+    assert_eq!(catalog.lease_events(9, HOUR).await.expect("the store answers"), (Vec::new(), 1));
+    catalog.finish_event(&second, Some(Micros(1))).await.expect("the store answers");
     assert_eq!(lease(HOUR).await.0.bytes, b"b");
-    directory.raise_events(&events).await.expect("the store answers");
-    assert_eq!(directory.lease_events(9, HOUR).await.expect("the store answers"), (Vec::new(), 1));
+    catalog.raise_events(&events).await.expect("the store answers");
+    assert_eq!(catalog.lease_events(9, HOUR).await.expect("the store answers"), (Vec::new(), 1));
 }
 
 async fn slices_have_each_record(subject: &StoreFixture) {
@@ -167,7 +166,7 @@ async fn slices_have_each_record(subject: &StoreFixture) {
     }
     let records = subject
         .store
-        .directory()
+        .catalog()
         .records(LimitId(5), CallerSlice::new(37))
         .await
         .expect("the store answers");

@@ -1,4 +1,4 @@
--- A region's directory: annotations, rankings, events and nodes. See ../directory/mod.rs.
+-- A region's catalog: annotations, rankings, events and nodes. See ../catalog/mod.rs.
 -- ARGV[2] names the operation, and KEYS[1] is the shard's marker. Time arguments are in milliseconds.
 --
 -- Annotations are stored and purged like values. Each has a kind, an expiry in seconds, and a payload.
@@ -16,7 +16,7 @@ local now_ms, operations = floor(now / 1000), {}
 
 local function whole(number) return string.format('%.0f', number) end
 
--- Stands for an annotation of another version, or in a key of another type: UNREADABLE in ../directory/mod.rs.
+-- Stands for an annotation of another version, or in a key of another type: UNREADABLE in ../catalog/mod.rs.
 local UNREADABLE = '\255'
 
 -- The bytes of a stored annotation; false if it has expired.
@@ -146,7 +146,7 @@ end
 local DIGEST_BYTES = 8
 
 -- Also returns whether they are unreadable. Without digests, pages that exist must not pass for empty ones, so each gets
--- UNKNOWN_DIGEST (../directory/mod.rs).
+-- UNKNOWN_DIGEST (../catalog/mod.rs).
 local function read_digests(pages)
   local digests = redis.call('HGET', KEYS[2], 'digests')
   if digests and #digests == pages * DIGEST_BYTES then return digests, false end

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tidegate_core::engine::HealStatus;
+use tidegate_core::engine::RestoreStatus;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
@@ -15,28 +15,28 @@ const IN_FLIGHT_GRACE: Duration = Duration::from_secs(1);
 
 /// Never returns.
 pub(crate) async fn watch(limiter: &Limiter) {
-    let mut log = HealLog::default();
+    let mut log = RestoreLog::default();
     let mut every = tidegate_system::clock::ticks(POLL_INTERVAL);
     loop {
         every.tick().await;
-        log.log_status(limiter.status().heal);
+        log.log_status(limiter.status().restore);
     }
 }
 
 /// The state that was last logged.
 #[derive(Debug, Default)]
-struct HealLog {
-    status: HealStatus,
-    /// The status when the healing began.
-    begun: HealStatus,
+struct RestoreLog {
+    status: RestoreStatus,
+    /// The status when the restore began.
+    begun: RestoreStatus,
     /// When the newest epoch was first seen.
     began_at: Option<Instant>,
     /// Whether a stale response has been logged in this epoch.
     has_logged_old: bool,
 }
 
-impl HealLog {
-    fn log_status(&mut self, status: HealStatus) {
+impl RestoreLog {
+    fn log_status(&mut self, status: RestoreStatus) {
         let before = std::mem::replace(&mut self.status, status);
         let Some(epoch) = status.epoch else { return };
         if status.epochs > before.epochs {
@@ -60,7 +60,7 @@ impl HealLog {
         }
         // Restore of a small cache can finish between two status polls.
         if (before.running || status.epochs > before.epochs) && !status.running {
-            let healed = status.healed - self.begun.healed;
+            let healed = status.restored - self.begun.restored;
             let left_out = status.left_out - self.begun.left_out;
             info!(%epoch, healed, left_out, "this node has restored its counts in the store");
         }

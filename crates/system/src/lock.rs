@@ -1,9 +1,9 @@
-//! Mutex-based guards for the engine.
+//! Mutex-based locks for the engine.
 
 use parking_lot::Mutex;
-use tidegate_core::guard::{Guard, GuardFamily};
+use tidegate_core::lock::{Lock, LockFamily};
 
-/// The thread-safe guard family.
+/// The thread-safe lock family.
 #[derive(Debug, Clone, Copy)]
 pub struct Mutexes;
 
@@ -14,11 +14,11 @@ pub struct Mutexes;
 #[repr(align(64))]
 pub struct ScopedMutex<T>(Mutex<T>);
 
-impl GuardFamily for Mutexes {
-    type GuardOf<T: Send> = ScopedMutex<T>;
+impl LockFamily for Mutexes {
+    type LockOf<T: Send> = ScopedMutex<T>;
 }
 
-impl<T> Guard<T> for ScopedMutex<T> {
+impl<T> Lock<T> for ScopedMutex<T> {
     fn new(value: T) -> Self {
         Self(Mutex::new(value))
     }

@@ -1,4 +1,4 @@
-//! The Redis directory, implemented by `directory.lua`. Each call blocks Redis for about as long as a batch of checks.
+//! The Redis catalog, implemented by `catalog.lua`. Each call blocks Redis for about as long as a batch of checks.
 
 use std::{collections::BTreeMap, fmt::Display, str::FromStr};
 
@@ -15,10 +15,10 @@ use super::{
     RedisStore, StoreError,
     names::PartNumber,
     pack::Packer,
-    scripts::{DIRECTORY, PAGE_COST, script_cost},
+    scripts::{CATALOG, PAGE_COST, script_cost},
     unreadable::{Format, Location},
 };
-use crate::directory::{
+use crate::catalog::{
     Annotation, CallerSlice, LeasedEvent, MARKS, NewEvent, OVERRIDE_PAGES, Scoring, SliceRecords,
 };
 
@@ -46,14 +46,14 @@ impl RedisStore {
         Key { caller: Caller([low & !((STORE_SHARDS as u64 - 1) << 32), high]), limit: MARKS }
     }
 
-    async fn in_directory<T: FromRedisValue>(
+    async fn in_catalog<T: FromRedisValue>(
         &self,
         shard: StoreShard,
         keys: &[Vec<u8>],
         arguments: impl ToRedisArgs + Sync,
     ) -> Result<T, StoreError> {
-        let job = Job::script(shard, Flow::Directory, script_cost(keys));
-        self.run(&DIRECTORY, job, keys, arguments).await
+        let job = Job::script(shard, Flow::Catalog, script_cost(keys));
+        self.run(&CATALOG, job, keys, arguments).await
     }
 
     /// Runs an operation whose first key is a sorted set, which fails if that has another type.
@@ -63,7 +63,7 @@ impl RedisStore {
         arguments: impl ToRedisArgs + Sync,
     ) -> Result<T, StoreError> {
         let shard = StoreShard::ALL;
-        self.in_directory(shard, keys, arguments).await.inspect_err(|error| {
+        self.in_catalog(shard, keys, arguments).await.inspect_err(|error| {
             if error.kind == StoreFailure::Record {
                 self.suspect(
                     Location { shard, key: keys[0].clone(), field: Vec::new() },
@@ -109,7 +109,7 @@ impl RedisStore {
         let mut records = BTreeMap::new();
         let mut damage = None;
         while !rest.is_empty() {
-            let read = self.read_parts(Flow::Directory, shard, rest, within, Some(limit), false);
+            let read = self.read_parts(Flow::Catalog, shard, rest, within, Some(limit), false);
             let read = Box::pin(read).await?;
             records.extend(read.records.into_iter().map(|(key, record)| (key.caller, record)));
             rest = &rest[read.finished.min(rest.len())..];
@@ -135,9 +135,9 @@ impl RedisStore {
         let mut annotations = BTreeMap::new();
         while !rest.is_empty() {
             let arguments = ("find_annotations", rest.len(), within, RecordPage::KEYS, &text);
-            let job = Job::script(shard, Flow::Directory, PAGE_COST);
+            let job = Job::script(shard, Flow::Catalog, PAGE_COST);
             let (finished, next, found): (usize, u64, Vec<AnnotationField>) =
-                self.run(&DIRECTORY, job, rest, arguments).await?;
+                self.run(&CATALOG, job, rest, arguments).await?;
             annotations
                 .extend(found.into_iter().filter_map(|(id, bytes)| Some((caller_of(&id)?, bytes))));
             rest = &rest[finished.min(rest.len())..];
@@ -167,7 +167,7 @@ impl RedisStore {
             }
             let job = Job::script(shard, flow, script_cost(&hashes));
             let arguments = ("write_annotations", stream.into_bytes());
-            let found: Vec<Option<Vec<u8>>> = self.run(&DIRECTORY, job, &hashes, arguments).await?;
+            let found: Vec<Option<Vec<u8>>> = self.run(&CATALOG, job, &hashes, arguments).await?;
             Ok::<_, StoreError>(indices.into_iter().zip(found))
         };
 
@@ -197,7 +197,7 @@ impl RedisStore {
                     })
                     .unzip();
                 let found: Vec<Option<Vec<u8>>> =
-                    self.in_directory(shard, &hashes, ("read_annotations", callers)).await?;
+                    self.in_catalog(shard, &hashes, ("read_annotations", callers)).await?;
                 annotations.extend(some.iter().copied().zip(found));
             }
             Ok::<_, StoreError>(annotations)
@@ -211,14 +211,14 @@ impl RedisStore {
     pub(crate) async fn override_digests(&self) -> Result<Vec<u64>, StoreError> {
         let keys = [self.shards[0].names.overrides()];
         let bytes: Vec<u8> =
-            self.in_directory(StoreShard::ALL, &keys, ("override_digests", OVERRIDE_PAGES)).await?;
+            self.in_catalog(StoreShard::ALL, &keys, ("override_digests", OVERRIDE_PAGES)).await?;
         Ok(bytes.chunks(size_of::<u64>()).map(digest_of).collect())
     }
 
     pub(crate) async fn override_page(&self, index: usize) -> Result<(u64, Vec<u8>), StoreError> {
         let keys = [self.shards[0].names.overrides()];
         let (digest, bytes): (Vec<u8>, Vec<u8>) = self
-            .in_directory(StoreShard::ALL, &keys, ("override_page", OVERRIDE_PAGES, index))
+            .in_catalog(StoreShard::ALL, &keys, ("override_page", OVERRIDE_PAGES, index))
             .await?;
         Ok((digest_of(&digest), bytes))
     }
@@ -233,7 +233,7 @@ impl RedisStore {
         let keys = [self.shards[0].names.overrides()];
         let [expected, digest] = [expected, digest].map(|number| number.to_le_bytes().to_vec());
         let arguments = ("swap_override_page", OVERRIDE_PAGES, index, expected, digest, bytes);
-        self.in_directory(StoreShard::ALL, &keys, arguments).await
+        self.in_catalog(StoreShard::ALL, &keys, arguments).await
     }
 
     pub(crate) async fn announce_node<T: Display + FromStr>(
@@ -306,6 +306,6 @@ impl RedisStore {
     ) -> Result<(), StoreError> {
         let arguments = ("finish_event", &event.bytes, retry.map(Micros::as_millis_ceil));
         let keys = [self.shards[0].names.events()];
-        self.in_directory::<u64>(StoreShard::ALL, &keys, arguments).await.map(drop)
+        self.in_catalog::<u64>(StoreShard::ALL, &keys, arguments).await.map(drop)
     }
 }

@@ -1,4 +1,4 @@
-//! Backend-independent access to the [directory](crate::directory).
+//! Backend-independent access to the [catalog](crate::catalog).
 
 use std::{fmt::Display, str::FromStr};
 
@@ -11,15 +11,15 @@ use tidegate_core::{
 
 use crate::{
     MemoryStore, RedisStore, Store, StoreError,
-    directory::{
+    catalog::{
         Annotation, BILLED_COUNTS, CallerSlice, GAP_LEDGER, LeasedEvent, MARKS, NewEvent, Scoring,
         SliceRecords, UNREADABLE,
     },
 };
 
-/// A store's directory. Every method fails if the store does not respond, and writes can then be retried.
+/// A store's catalog. Every method fails if the store does not respond, and writes can then be retried.
 #[derive(Clone, Copy)]
-pub enum Directory<'a> {
+pub enum Catalog<'a> {
     /// In this process.
     Memory(&'a MemoryStore),
     /// In the region's Redis.
@@ -27,16 +27,16 @@ pub enum Directory<'a> {
 }
 
 impl Store {
-    /// Returns the directory, which holds everything other than counts.
-    pub fn directory(&self) -> Directory<'_> {
+    /// Returns the catalog, which holds everything other than counts.
+    pub fn catalog(&self) -> Catalog<'_> {
         match self {
-            Self::Memory(memory) => Directory::Memory(memory),
-            Self::Redis(redis) => Directory::Redis(redis),
+            Self::Memory(memory) => Catalog::Memory(memory),
+            Self::Redis(redis) => Catalog::Redis(redis),
         }
     }
 }
 
-impl Directory<'_> {
+impl Catalog<'_> {
     /// Returns a limit's live records in one slice, without pausing checks. A caller may appear twice. Fails if a
     /// value cannot be read.
     pub async fn records(
@@ -102,15 +102,15 @@ impl Directory<'_> {
     /// Returns the digest of each page of overrides. It is 0 for a page that was never written.
     pub async fn override_digests(self) -> Result<Vec<u64>, StoreError> {
         match self {
-            Self::Memory(memory) => Ok(memory.directory.override_digests()),
+            Self::Memory(memory) => Ok(memory.catalog.override_digests()),
             Self::Redis(redis) => redis.override_digests().await,
         }
     }
 
-    /// Returns the digest and bytes of a page, whose index is below [`OVERRIDE_PAGES`](crate::directory::OVERRIDE_PAGES).
+    /// Returns the digest and bytes of a page, whose index is below [`OVERRIDE_PAGES`](crate::catalog::OVERRIDE_PAGES).
     pub async fn override_page(self, index: usize) -> Result<(u64, Vec<u8>), StoreError> {
         match self {
-            Self::Memory(memory) => Ok(memory.directory.override_page(index)),
+            Self::Memory(memory) => Ok(memory.catalog.override_page(index)),
             Self::Redis(redis) => redis.override_page(index).await,
         }
     }
@@ -125,7 +125,7 @@ impl Directory<'_> {
     ) -> Result<bool, StoreError> {
         match self {
             Self::Memory(memory) => {
-                Ok(memory.directory.swap_override_page(index, expected, digest, bytes))
+                Ok(memory.catalog.swap_override_page(index, expected, digest, bytes))
             }
             Self::Redis(redis) => redis.swap_override_page(index, expected, digest, bytes).await,
         }
@@ -136,7 +136,7 @@ impl Directory<'_> {
         self,
         annotations: &[Annotation],
     ) -> Result<Vec<Option<Vec<u8>>>, StoreError> {
-        self.write_annotations_in(Flow::Directory, annotations).await
+        self.write_annotations_in(Flow::Catalog, annotations).await
     }
 
     /// Like [`write_annotations`](Self::write_annotations), with the priority of `flow`.
@@ -146,7 +146,7 @@ impl Directory<'_> {
         annotations: &[Annotation],
     ) -> Result<Vec<Option<Vec<u8>>>, StoreError> {
         match self {
-            Self::Memory(memory) => memory.directory.write_annotations(annotations),
+            Self::Memory(memory) => memory.catalog.write_annotations(annotations),
             Self::Redis(redis) => redis.write_annotations(flow, annotations).await,
         }
     }
@@ -155,7 +155,7 @@ impl Directory<'_> {
     pub async fn annotations(self, keys: &[Key]) -> Result<Vec<Option<Vec<u8>>>, StoreError> {
         match self {
             Self::Memory(memory) => {
-                Ok(keys.iter().map(|key| memory.directory.annotation(key)).collect())
+                Ok(keys.iter().map(|key| memory.catalog.annotation(key)).collect())
             }
             Self::Redis(redis) => redis.read_annotations(keys).await,
         }
@@ -232,13 +232,13 @@ impl Directory<'_> {
             Self::Memory(memory) => {
                 // Yield so that searching all slices does not starve checks.
                 tokio::task::yield_now().await;
-                Ok(memory.directory.find_annotations(limit, slice, text))
+                Ok(memory.catalog.find_annotations(limit, slice, text))
             }
             Self::Redis(redis) => redis.find_annotations(limit, slice, text).await,
         }
     }
 
-    /// Adds 1 to [`MAX_RANKED`](crate::directory::MAX_RANKED) scores below 2^53 to a ranking and sets its TTL. Returns
+    /// Adds 1 to [`MAX_RANKED`](crate::catalog::MAX_RANKED) scores below 2^53 to a ranking and sets its TTL. Returns
     /// the lowest score if the ranking is full, or 0.
     pub async fn rank(
         self,
@@ -248,7 +248,7 @@ impl Directory<'_> {
         ttl: Micros,
     ) -> Result<u64, StoreError> {
         match self {
-            Self::Memory(memory) => Ok(memory.directory.rank(ranking, scoring, scores, ttl)),
+            Self::Memory(memory) => Ok(memory.catalog.rank(ranking, scoring, scores, ttl)),
             Self::Redis(redis) => redis.rank(ranking, scoring, scores, ttl).await,
         }
     }
@@ -260,7 +260,7 @@ impl Directory<'_> {
         count: usize,
     ) -> Result<Vec<(Caller, u64)>, StoreError> {
         match self {
-            Self::Memory(memory) => Ok(memory.directory.ranking(ranking, count)),
+            Self::Memory(memory) => Ok(memory.catalog.ranking(ranking, count)),
             Self::Redis(redis) => redis.read_ranking(ranking, count).await,
         }
     }
@@ -285,7 +285,7 @@ impl Directory<'_> {
     /// up.
     pub async fn raise_events(self, events: &[NewEvent]) -> Result<usize, StoreError> {
         match self {
-            Self::Memory(memory) => Ok(memory.directory.raise_events(events)),
+            Self::Memory(memory) => Ok(memory.catalog.raise_events(events)),
             Self::Redis(redis) => redis.raise_events(events).await,
         }
     }
@@ -297,7 +297,7 @@ impl Directory<'_> {
         ttl: Micros,
     ) -> Result<(Vec<LeasedEvent>, usize), StoreError> {
         match self {
-            Self::Memory(memory) => Ok(memory.directory.lease_events(count, ttl)),
+            Self::Memory(memory) => Ok(memory.catalog.lease_events(count, ttl)),
             Self::Redis(redis) => redis.lease_events(count, ttl).await,
         }
     }
@@ -310,7 +310,7 @@ impl Directory<'_> {
     ) -> Result<(), StoreError> {
         match self {
             Self::Memory(memory) => {
-                memory.directory.finish_event(event, retry);
+                memory.catalog.finish_event(event, retry);
                 Ok(())
             }
             Self::Redis(redis) => redis.finish_event(event, retry).await,

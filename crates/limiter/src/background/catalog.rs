@@ -1,4 +1,4 @@
-//! Flushes the caller labels and scores recorded by checks to the store's directory.
+//! Flushes the caller labels and scores recorded by checks to the store's catalog.
 
 use std::{cmp::Reverse, sync::atomic::Ordering::Relaxed, time::Duration};
 
@@ -11,7 +11,7 @@ use tidegate_core::{
 };
 use tidegate_store::{
     Store, StoreError,
-    directory::{Annotation, CallerSlice, MAX_RANKED, Scoring},
+    catalog::{Annotation, CallerSlice, MAX_RANKED, Scoring},
 };
 use tidegate_system::clock;
 use tokio::time;
@@ -38,14 +38,14 @@ const TICK: Duration = Duration::from_secs(1);
 
 /// Runs until `stop`, then allows up to one second for a final flush.
 pub(crate) async fn run(limiter: &Limiter, stop: &CancellationToken) {
-    let writer = DirectoryWriter { limiter, stop, failures: WriteFailures::default() };
+    let writer = CatalogWriter { limiter, stop, failures: WriteFailures::default() };
     tokio::select! {
         _ = async { tokio::join!(writer.names(), writer.scores()) } => {}
         () = async { stop.cancelled().await; time::sleep(TICK).await } => {}
     }
 }
 
-struct DirectoryWriter<'a> {
+struct CatalogWriter<'a> {
     limiter: &'a Limiter,
     stop: &'a CancellationToken,
     failures: WriteFailures,
@@ -54,7 +54,7 @@ struct DirectoryWriter<'a> {
 /// The lowest scores in each limit's usage rankings, and when those cached values expire.
 type Floors = HashMap<LimitId, (Score, ClusterTime)>;
 
-impl DirectoryWriter<'_> {
+impl CatalogWriter<'_> {
     /// Waits for `work`. Returns false on shutdown, in which case the next round is the last.
     async fn wait_for<T>(&self, work: impl Future<Output = T>) -> bool {
         self.stop.run_until_cancelled(work).await.is_some()
@@ -112,7 +112,7 @@ impl DirectoryWriter<'_> {
         is_retry: bool,
     ) -> Result<(), StoreError> {
         let names = &self.limiter.callers().names;
-        let directory = self.limiter.store().directory();
+        let catalog = self.limiter.store().catalog();
         let groups: Vec<_> = updates
             .chunk_by(|(a, _), (b, _)| {
                 !is_retry || CallerSlice::of(a.caller) == CallerSlice::of(b.caller)
@@ -124,8 +124,8 @@ impl DirectoryWriter<'_> {
             for chunk in group.chunks(MAX_UPDATES) {
                 let now = self.limiter.cluster_time();
                 let is_billed = chunk.iter().any(|(key, _)| names.is_billed(key.limit));
-                let flow = if is_billed { Flow::BilledLabels } else { Flow::Directory };
-                match store_histories(directory, names, chunk, Origin::Local, flow, now).await {
+                let flow = if is_billed { Flow::BilledLabels } else { Flow::Catalog };
+                match store_histories(catalog, names, chunk, Origin::Local, flow, now).await {
                     Ok(changes) => names.replicate(changes),
                     Err(error) => {
                         result = Err(error);
@@ -153,7 +153,7 @@ impl DirectoryWriter<'_> {
             tables.names.evict_expired(limiter.cluster_time(), CallerSlice::new(round));
             let before = std::mem::replace(&mut epochs, limiter.store().epochs());
             if before.iter().any(|known| !epochs.contains(known)) {
-                // The store may have lost its directory. The next full scan rebuilds the rankings.
+                // The store may have lost its catalog. The next full scan rebuilds the rankings.
                 tables.thresholds.forget();
                 tables.rankings_lost_at.store(limiter.cluster_time().0, Relaxed);
                 floors.clear();
@@ -212,9 +212,9 @@ impl DirectoryWriter<'_> {
             members.push((denials::with_time(member, &period, now), score.denied));
         }
 
-        let directory = self.limiter.store().directory();
+        let catalog = self.limiter.store().catalog();
         for (name, members) in partitions {
-            directory.rank(&name, Scoring::Add, &members, period.ends.since(now)).await?;
+            catalog.rank(&name, Scoring::Add, &members, period.ends.since(now)).await?;
             *unrecorded -= members.iter().map(|(_, count)| count).sum::<u64>();
         }
         Ok(())
@@ -234,8 +234,8 @@ impl DirectoryWriter<'_> {
         .into_iter()
         .map(|index| name_key(&policy.id, denied[index].0))
         .collect();
-        let directory = self.limiter.store().directory();
-        let stored = directory.annotations(&keys).await?;
+        let catalog = self.limiter.store().catalog();
+        let stored = catalog.annotations(&keys).await?;
         let mut extended = Vec::new();
         for (key, bytes) in keys.into_iter().zip(stored) {
             let Some(replaces) = bytes else { continue };
@@ -248,7 +248,7 @@ impl DirectoryWriter<'_> {
                 is_optional: true,
             });
         }
-        directory.write_annotations(&extended).await.map(drop)
+        catalog.write_annotations(&extended).await.map(drop)
     }
 
     async fn rank(
@@ -280,9 +280,9 @@ impl DirectoryWriter<'_> {
                 continue;
             }
             let scoring = if is_denied { Scoring::Add } else { Scoring::Replace };
-            let directory = self.limiter.store().directory();
+            let catalog = self.limiter.store().catalog();
             let lowest =
-                directory.rank(&newest.name, scoring, &entering, newest.ends.since(now)).await?;
+                catalog.rank(&newest.name, scoring, &entering, newest.ends.since(now)).await?;
             if is_denied {
                 self.extend_labels(policy, &entering).await?;
             } else {
