@@ -15,6 +15,7 @@ use axum::{
     http::{HeaderName, HeaderValue, Method, StatusCode, header::ORIGIN},
     response::{IntoResponse as _, Response},
 };
+use data_encoding::HEXLOWER;
 use futures_util::future::{Either, Ready, ready as at_once};
 use tower::Service;
 
@@ -200,11 +201,7 @@ pub(super) fn is_plain_id(id: &[u8]) -> bool {
 
 /// 128 random bits in hexadecimal.
 pub(super) fn new_id() -> [u8; 32] {
-    const DIGITS: &[u8; 16] = b"0123456789abcdef";
-    let random = rand::random::<u128>().to_le_bytes();
     let mut id = [0; 32];
-    for (pair, byte) in id.as_chunks_mut().0.iter_mut().zip(random) {
-        *pair = [DIGITS[usize::from(byte >> 4)], DIGITS[usize::from(byte & 0xf)]];
-    }
+    HEXLOWER.encode_mut(&rand::random::<u128>().to_le_bytes(), &mut id);
     id
 }

@@ -4,6 +4,7 @@
 
 use std::net::IpAddr;
 
+use data_encoding::HEXLOWER;
 use ring::digest::{SHA256, digest};
 use tidegate_core::{
     check::Decision,
@@ -173,7 +174,5 @@ impl<'a> AuditEvent<'a> {
 
 /// The first eight hex digits of a token's SHA-256, which operators can reproduce with `sha256sum`.
 fn fingerprint(token: &[u8]) -> String {
-    let hash = digest(&SHA256, token);
-    let prefix = hash.as_ref().first_chunk().expect("a SHA-256 hash has 32 bytes");
-    format!("{:08x}", u32::from_be_bytes(*prefix))
+    HEXLOWER.encode(&digest(&SHA256, token).as_ref()[..4])
 }

@@ -47,7 +47,7 @@ pub use set::PolicySet;
 pub use spec::{Counting, LimitSpec};
 pub use syntax::{
     MAX_ATTRIBUTE_BYTES, MAX_ATTRIBUTES, MAX_FILE_BYTES, MAX_LIMITS, MAX_NAME_CHARS, MAX_POLICIES,
-    MAX_WAIT, SyntaxError, parse_percent, percent_text,
+    MAX_WAIT, SyntaxError, parse_millionths, parse_percent, percent_text,
 };
 pub use units::{Costs, UnknownUnit, cost_in};
 pub use until::{MAX_EXPIRY_DELAY, Until};

@@ -42,18 +42,20 @@ pub(super) fn check_name(name: &str) -> Result<(), SyntaxError> {
 
 /// Reads a percentage such as `"2%"` or `"0.25%"`, in millionths: 1 to 1,000,000. The error says what to write.
 pub fn parse_percent(text: &str) -> Result<u32, SyntaxError> {
-    let parsed = text.strip_suffix('%').and_then(|number| {
-        let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
-        let digits = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
-        if !digits(whole) || !digits(fraction) || whole.len() > 3 || fraction.len() > 4 {
-            return None;
-        }
-        let fraction = format!("{fraction:0<4}");
-        Some(whole.parse::<u32>().ok()? * 10_000 + fraction.parse::<u32>().ok()?)
-    });
-    parsed
+    parse_millionths(text)
         .filter(|parsed| (1..=1_000_000).contains(parsed))
         .ok_or_else(|| SyntaxError::Percentage(text.into()))
+}
+
+/// Reads a percentage with at most four decimals, in millionths. It may be 0, or above 100%.
+pub fn parse_millionths(text: &str) -> Option<u32> {
+    let number = text.strip_suffix('%')?;
+    let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
+    let digits = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
+    if !digits(whole) || !digits(fraction) || fraction.len() > 4 {
+        return None;
+    }
+    format!("{whole}{fraction:0<4}").parse().ok()
 }
 
 /// Writes millionths as [`parse_percent`] reads them.

@@ -202,7 +202,7 @@ fn serve_page(arguments: &Play) -> CommandResult {
         // The opener may block until the browser exits. If it fails, the user has the printed address.
         thread::spawn(move || opener.status());
     }
-    play::serve(&listener, &policies);
+    play::serve(listener, &policies)?;
     Ok(true)
 }
 

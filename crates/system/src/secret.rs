@@ -1,7 +1,7 @@
 //! Loads the cluster's secret and bearer tokens from files.
 
 use std::{
-    fmt::{self, Write},
+    fmt,
     fs::File,
     hint::black_box,
     io::{self, Read},
@@ -9,6 +9,7 @@ use std::{
     sync::Arc,
 };
 
+use data_encoding::HEXLOWER;
 use parking_lot::RwLock;
 use ring::hkdf::{HKDF_SHA256, Salt};
 use tidegate_core::ids::{CallerHasher, Secret};
@@ -167,10 +168,7 @@ impl ClusterSecret {
         }
 
         // Every caller's ID depends on this derivation, so it must never change.
-        let mut text = String::new();
-        for digit in &digits {
-            write!(text, "{digit:02x}").expect("a string takes all text");
-        }
+        let text = HEXLOWER.encode(&digits);
         let hasher = CallerHasher::new(&Secret([0; 16])).part("secret").part("digits").part(&text);
 
         let mut authority_seed = [0; 32];

@@ -7,6 +7,7 @@ use base64::{
     Engine as _, alphabet,
     engine::general_purpose::{GeneralPurpose, NO_PAD, STANDARD as BASE64},
 };
+use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use serde::Deserialize;
 use sha2::Sha256;
@@ -213,7 +214,8 @@ impl SenderKeys {
                 }
             }
             SignatureScheme::Stripe => {
-                let entries = signatures(format!("{now}."), |mac| format!("v1={}", to_hex(mac)));
+                let entries =
+                    signatures(format!("{now}."), |mac| format!("v1={}", HEXLOWER.encode(mac)));
                 headers
                     .insert("stripe-signature", value(&format!("t={now},{}", entries.join(","))));
             }
@@ -245,14 +247,7 @@ fn stripe_id(body: &[u8]) -> Option<String> {
 }
 
 fn from_hex(text: &str) -> Option<Vec<u8>> {
-    (0..text.len())
-        .step_by(2)
-        .map(|at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok())
-        .collect()
-}
-
-fn to_hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    HEXLOWER_PERMISSIVE.decode(text.as_bytes()).ok()
 }
 
 #[cfg(test)]

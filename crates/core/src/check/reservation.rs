@@ -1,9 +1,10 @@
 //! Reservations: temporary charges of a check, in a form that any node of the region can settle.
 
 use alloc::{string::String, vec::Vec};
-use core::{fmt::Write as _, hash::Hasher};
+use core::hash::Hasher;
 
 use bincode::{Decode, Encode, config::standard, decode_from_slice, encode_to_vec};
+use data_encoding::HEXLOWER;
 use siphasher::sip128::{Hasher128, SipHasher24};
 
 use super::MAX_LIMITS;
@@ -123,26 +124,15 @@ impl Reservation {
         let mut bytes = encode_to_vec((version, self), standard())
             .expect("numbers and strings are always encoded");
         bytes.extend(mac(secret, &bytes));
-        bytes.iter().fold(String::with_capacity(2 * bytes.len()), |mut text, byte| {
-            // Writing to a string does not fail.
-            let _ = write!(text, "{byte:02x}");
-            text
-        })
+        HEXLOWER.encode(&bytes)
     }
 
     /// Decodes a token, if it was made with this secret.
     pub fn from_token(token: &str, secret: &Secret) -> Option<Self> {
-        if token.len() > MAX_TOKEN_CHARS || !token.is_ascii() || !token.len().is_multiple_of(2) {
+        if token.len() > MAX_TOKEN_CHARS {
             return None;
         }
-        let digits = token.as_bytes().chunks(2);
-        let byte = |pair: &[u8]| {
-            // `from_str_radix` alone would accept a sign.
-            let plain = pair.iter().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'));
-            let text = core::str::from_utf8(pair).ok().filter(|_| plain)?;
-            u8::from_str_radix(text, 16).ok()
-        };
-        let bytes: Vec<u8> = digits.map(byte).collect::<Option<_>>()?;
+        let bytes = HEXLOWER.decode(token.as_bytes()).ok()?;
         let (message, shown) = bytes.split_last_chunk::<MAC_BYTES>()?;
         if *shown != mac(secret, message) {
             return None;

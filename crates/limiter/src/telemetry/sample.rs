@@ -1,6 +1,13 @@
 //! Metrics that are read from other components at scrape time.
 
-use std::fmt::Write as _;
+use std::fmt;
+
+use prometheus_client::{
+    collector::Collector,
+    encoding::{DescriptorEncoder, prometheus_text},
+    metrics::MetricType,
+    registry::Registry,
+};
 
 /// The metrics of one scrape, in Prometheus' text format. Each is declared by the call that adds it: name, help text,
 /// type, labels and values.
@@ -44,7 +51,7 @@ impl SampledValue for f64 {
 
 impl MetricsSample {
     /// The media type of rendered metrics.
-    pub const MEDIA_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+    pub const MEDIA_TYPE: &str = prometheus_text::CONTENT_TYPE;
 
     /// Adds a gauge without labels.
     pub fn gauge(&mut self, name: &str, help: &str, value: impl SampledValue) {
@@ -63,7 +70,7 @@ impl MetricsSample {
         help: &str,
         series: impl IntoIterator<Item = ([LabelPair<'a>; N], impl SampledValue)>,
     ) {
-        self.add(name, help, "gauge", series);
+        self.0 += &encode(name, help, MetricType::Gauge, series);
     }
 
     /// Adds a counter with a value for each set of labels.
@@ -73,29 +80,65 @@ impl MetricsSample {
         help: &str,
         series: impl IntoIterator<Item = ([LabelPair<'a>; N], u64)>,
     ) {
-        self.add(&format!("{name}_total"), help, "counter", series);
+        self.0 += &encode(name, help, MetricType::Counter, series);
     }
 
-    /// Adds a metric under exactly this name.
-    pub(super) fn add<'a>(
+    /// Adds a counter whose name lacks `_total`, as Envoy's rate limit service names them.
+    pub(super) fn bare_counters<'a>(
         &mut self,
         name: &str,
         help: &str,
-        kind: &str,
-        series: impl IntoIterator<Item = (impl AsRef<[LabelPair<'a>]>, impl SampledValue)>,
+        series: impl IntoIterator<Item = (impl AsRef<[LabelPair<'a>]>, u64)>,
     ) {
-        let _ = writeln!(self.0, "# HELP {name} {help}.\n# TYPE {name} {kind}");
-        for (labels, value) in series {
-            let labels: Vec<_> = labels.as_ref().iter().map(label_text).collect();
-            let _ = match &*labels.join(",") {
-                "" => writeln!(self.0, "{name} {}", value.into_f64()),
-                labels => writeln!(self.0, "{name}{{{labels}}} {}", value.into_f64()),
-            };
-        }
+        let suffixed = format!("{name}_total");
+        let text = encode(name, help, MetricType::Counter, series);
+        self.0.extend(text.split_inclusive('\n').map(|line| line.replacen(&suffixed, name, 1)));
     }
 }
 
-fn label_text((label, value): &LabelPair<'_>) -> String {
-    let escaped = value.replace('\\', r"\\").replace('"', r#"\""#).replace('\n', r"\n");
-    format!("{label}=\"{escaped}\"")
+fn encode<'a>(
+    name: &str,
+    help: &str,
+    kind: MetricType,
+    series: impl IntoIterator<Item = (impl AsRef<[LabelPair<'a>]>, impl SampledValue)>,
+) -> String {
+    let owned = |(label, value): &LabelPair<'_>| (*label, (*value).to_owned());
+    let series = series
+        .into_iter()
+        .map(|(labels, value)| (labels.as_ref().iter().map(owned).collect(), value.into_f64()));
+    let metric = SampledMetric {
+        name: name.into(),
+        help: format!("{help}."),
+        kind,
+        series: series.collect(),
+    };
+
+    let (mut registry, mut text) = (Registry::default(), String::new());
+    registry.register_collector(Box::new(metric));
+    prometheus_text::encode(&mut text, &registry).expect("a string takes every text");
+    text
+}
+
+#[derive(Debug)]
+struct SampledMetric {
+    name: String,
+    help: String,
+    kind: MetricType,
+    series: Vec<(Vec<(&'static str, String)>, f64)>,
+}
+
+impl Collector for SampledMetric {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let mut metric = encoder.encode_descriptor(&self.name, &self.help, None, self.kind)?;
+        for (labels, value) in &self.series {
+            // The descriptor has the type, so counters and gauges are written alike. Whole numbers get no `.0`.
+            let mut series = metric.encode_family(labels)?;
+            if value.fract() == 0.0 {
+                series.encode_gauge(&(*value as i64))?;
+            } else {
+                series.encode_gauge(value)?;
+            }
+        }
+        Ok(())
+    }
 }

@@ -574,19 +574,10 @@ fn named_count(text: &str) -> anyhow::Result<(String, u64)> {
     }
 }
 
-/// Parses a duration: an integer followed by `ms`, `s`, `m` or `h`.
+/// Parses a duration of at most a day, as in a policy file.
 pub(super) fn duration(text: &str) -> anyhow::Result<std::time::Duration> {
-    let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-    let unit_ms = match &text[digits.len()..] {
-        "ms" => Some(1),
-        "s" => Some(1_000),
-        "m" => Some(60_000),
-        "h" => Some(3_600_000),
-        _ => None,
-    };
-    let millis = unit_ms.zip(digits.parse::<u64>().ok()).map(|(unit, n)| n.saturating_mul(unit));
-    match millis {
-        Some(millis @ 1..=86_400_000) => Ok(std::time::Duration::from_millis(millis)),
+    match text.parse().map(Micros::as_millis) {
+        Ok(millis @ 1..=86_400_000) => Ok(std::time::Duration::from_millis(millis)),
         _ => Err(anyhow!("expected an integer with a unit (ms, s, m, h), from 1ms to 24h")),
     }
 }

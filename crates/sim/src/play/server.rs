@@ -1,53 +1,33 @@
 //! A synchronous HTTP server for one local user. It serves only what is compiled in.
 
 use std::{
-    io::{self, BufRead, BufReader, Read, Write},
-    net::{TcpListener, TcpStream},
+    io::{self, BufReader, Cursor},
+    net::TcpListener,
     thread,
-    time::Duration,
 };
 
 use serde_json::json;
+use tiny_http::{Header, Method, Request, Server};
 
 use super::{compare, setup::Setup};
-use crate::{console::print_error, page::play_html, parallel::catch_panic};
+use crate::{page::play_html, parallel::catch_panic};
 
-/// Bounds concurrent runs. Browsers hold up to six connections open, some of them idle.
+/// Bounds concurrent runs.
 const WORKERS: usize = 8;
-const MAX_HEAD_BYTES: u64 = 64 << 10;
-const MAX_HEADERS: usize = 64;
 /// Keeps a downloaded scenario below the size that `run` accepts.
 const MAX_BODY_BYTES: usize = 512 << 10;
-const IO_TIMEOUT: Duration = Duration::from_secs(5);
 
-struct Response {
-    status: &'static str,
-    content_type: &'static str,
-    body: String,
-}
-
-impl Response {
-    fn error(status: &'static str, message: &str) -> Self {
-        Self {
-            status,
-            content_type: "application/json",
-            body: json!({ "error": message }).to_string(),
-        }
-    }
-}
+type Response = tiny_http::Response<Cursor<Vec<u8>>>;
 
 /// Serves the page until the process ends. `policies` is the text that its editor starts with.
-pub fn serve(listener: &TcpListener, policies: &str) {
+pub fn serve(listener: TcpListener, policies: &str) -> io::Result<()> {
+    let server = Server::from_listener(listener, None).map_err(io::Error::other)?;
     let page = play_html(policies);
     let work = || {
-        for connection in listener.incoming() {
-            match connection {
-                // Browsers abandon connections routinely, and the page reports its own failed requests.
-                Ok(stream) => drop(handle(&stream, &page)),
-                Err(error) => {
-                    print_error(&format!("tidegate-sim: cannot accept a connection: {error}\n"));
-                }
-            }
+        for mut request in server.incoming_requests() {
+            let response = respond(&mut request, &page);
+            // Browsers abandon connections routinely, and the page reports its own failed requests.
+            drop(request.respond(response));
         }
     };
     thread::scope(|scope| {
@@ -55,58 +35,48 @@ pub fn serve(listener: &TcpListener, policies: &str) {
             scope.spawn(work);
         }
     });
+    Ok(())
 }
 
-fn handle(mut stream: &TcpStream, page: &str) -> io::Result<()> {
-    stream.set_read_timeout(Some(IO_TIMEOUT))?;
-    stream.set_write_timeout(Some(IO_TIMEOUT))?;
-
-    let Response { status, content_type, body } = respond(&mut BufReader::new(stream), page)?;
-    let response = format!(
-        "HTTP/1.1 {status}\r\nContent-Type: {content_type}\r\nContent-Length: {}\r\nConnection: close\r\n\
-         Cache-Control: no-store\r\nX-Content-Type-Options: nosniff\r\nX-Frame-Options: DENY\r\n\r\n{body}",
-        body.len()
-    );
-    stream.write_all(response.as_bytes())
-}
-
-fn respond(reader: &mut impl BufRead, page: &str) -> io::Result<Response> {
-    let mut head = Vec::new();
-    let mut limited = reader.by_ref().take(MAX_HEAD_BYTES);
-    while limited.read_until(b'\n', &mut head)? > "\r\n".len() {}
-
-    let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
-    let mut request = httparse::Request::new(&mut headers);
-    if !request.parse(&head).is_ok_and(|status| status.is_complete()) {
-        return Ok(Response::error("400 Bad Request", "malformed or oversized request headers"));
-    }
-    let header = |name: &str| {
-        let found = request.headers.iter().find(|header| header.name.eq_ignore_ascii_case(name));
-        found.map(|header| str::from_utf8(header.value).unwrap_or_default())
+fn respond(request: &mut Request, page: &str) -> Response {
+    let header = |name| {
+        let found = request.headers().iter().find(|header| header.field.equiv(name));
+        found.map(|header| header.value.as_str())
     };
     if !is_local(header("host").unwrap_or_default(), header("origin")) {
-        return Ok(Response::error(
-            "403 Forbidden",
-            "open the address that `tidegate-sim play` printed",
-        ));
+        return error(403, "open the address that `tidegate-sim play` printed");
     }
 
-    Ok(match (request.method, request.path) {
-        (Some("GET"), Some("/")) => {
-            Response { status: "200 OK", content_type: "text/html", body: page.into() }
+    match (request.method(), request.url()) {
+        (Method::Get, "/") => response(200, "text/html", page.into()),
+        (Method::Post, "/run") if request.body_length().is_some_and(|it| it <= MAX_BODY_BYTES) => {
+            match serde_json::from_reader(BufReader::new(request.as_reader())) {
+                Ok(setup) => simulate(&setup),
+                Err(invalid) => error(400, &invalid.to_string()),
+            }
         }
-        (Some("POST"), Some("/run")) => {
-            let length = header("content-length").and_then(|text| text.parse::<usize>().ok());
-            let Some(length) = length.filter(|length| *length <= MAX_BODY_BYTES) else {
-                let message = format!("send a Content-Length of at most {MAX_BODY_BYTES} bytes");
-                return Ok(Response::error("413 Content Too Large", &message));
-            };
-            let mut body = vec![0; length];
-            reader.read_exact(&mut body)?;
-            simulate(&body)
+        (Method::Post, "/run") => {
+            error(413, &format!("send a Content-Length of at most {MAX_BODY_BYTES} bytes"))
         }
-        _ => Response::error("404 Not Found", "the simulator is at /"),
-    })
+        _ => error(404, "the simulator is at /"),
+    }
+}
+
+fn response(status: u16, content_type: &str, body: String) -> Response {
+    let headers = [
+        ("Content-Type", content_type),
+        ("Cache-Control", "no-store"),
+        ("X-Content-Type-Options", "nosniff"),
+        ("X-Frame-Options", "DENY"),
+    ];
+    let headers =
+        headers.map(|(name, value)| Header::from_bytes(name, value).expect("it is ASCII"));
+    let length = body.len();
+    Response::new(status.into(), headers.into(), Cursor::new(body.into()), Some(length), None)
+}
+
+fn error(status: u16, message: &str) -> Response {
+    response(status, "application/json", json!({ "error": message }).to_string())
 }
 
 /// Rejects DNS rebinding and cross-site requests. Any port is accepted, so that port forwarding works.
@@ -116,21 +86,10 @@ fn is_local(host: &str, origin: Option<&str>) -> bool {
         && origin.is_none_or(|origin| origin.strip_prefix("http://") == Some(host))
 }
 
-fn simulate(body: &[u8]) -> Response {
-    let setup: Setup = match serde_json::from_slice(body) {
-        Ok(setup) => setup,
-        Err(error) => return Response::error("400 Bad Request", &error.to_string()),
-    };
-    match catch_panic(|| compare(&setup)) {
-        Ok(Ok(result)) => Response {
-            status: "200 OK",
-            content_type: "application/json",
-            body: result.to_string(),
-        },
-        Ok(Err(error)) => Response::error("400 Bad Request", &error.to_string()),
-        Err(panic) => Response::error(
-            "500 Internal Server Error",
-            &format!("a run {panic}; please report this bug"),
-        ),
+fn simulate(setup: &Setup) -> Response {
+    match catch_panic(|| compare(setup)) {
+        Ok(Ok(result)) => response(200, "application/json", result.to_string()),
+        Ok(Err(invalid)) => error(400, &invalid.to_string()),
+        Err(panic) => error(500, &format!("a run {panic}; please report this bug")),
     }
 }

@@ -77,8 +77,7 @@ fn percentage<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<f64>,
 }
 
 fn parse_percentage(text: &str) -> Result<f64, ExpectationError> {
-    text.strip_suffix('%')
-        .and_then(|number| number.trim().parse::<f64>().ok())
-        .filter(|number| number.is_finite() && *number >= 0.0)
+    tidegate_policy::parse_millionths(&text.replace(" %", "%"))
+        .map(|millionths| f64::from(millionths) / 1e4)
         .ok_or_else(|| ExpectationError::InvalidPercentage(text.into()))
 }

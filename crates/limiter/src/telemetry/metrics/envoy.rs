@@ -157,10 +157,10 @@ impl EnvoyMetrics {
                 let [domain, key1, key2] = &labels[..] else { return None };
                 Some(([("domain", &**domain), ("key1", key1), ("key2", key2)], counts[at]))
             });
-            out.add(&format!("ratelimit_service_rate_limit_{kind}"), help, "counter", series);
+            out.bare_counters(&format!("ratelimit_service_rate_limit_{kind}"), help, series);
         }
         let mut add = |name, help, labels: &[_], counter: &Counter| {
-            out.add(name, help, "counter", [(labels, counter.get())]);
+            out.bare_counters(name, help, [(labels, counter.get())]);
         };
         add("ratelimit_service_total_requests", "Calls", &[METHOD], &self.calls);
         let help = "Calls that failed";

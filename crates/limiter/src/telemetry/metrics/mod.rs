@@ -417,7 +417,7 @@ fn is_near_limit(verdict: &LimitVerdict) -> bool {
 }
 
 /// Converts OpenMetrics text to the more widely supported Prometheus format, in which counter declarations include the
-/// `_total` suffix.
+/// `_total` suffix. The library's own encoder for that format would rename buckets, as from `le="1.0"` to `le="1"`.
 fn plain_text(open_metrics: &str) -> String {
     let mut text = String::with_capacity(open_metrics.len() + 512);
     let mut lines = open_metrics.lines().peekable();

@@ -1,7 +1,8 @@
 //! Builds the node configuration by overlaying environment variables on the `TIDEGATE_CONFIG` file.
 
-use std::{env::VarError, fmt::Write as _, path::Path, time::Duration};
+use std::{env::VarError, path::Path, time::Duration};
 
+use data_encoding::HEXLOWER;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use ring::digest::{SHA256, digest};
 use tidegate_core::ids::NodeName;
@@ -330,9 +331,7 @@ fn namespace(prefix: &str) -> String {
     if name != prefix {
         name.truncate(23);
         name.push('-');
-        for byte in &digest(&SHA256, prefix.as_bytes()).as_ref()[..4] {
-            write!(name, "{byte:02x}").expect("a string takes all text");
-        }
+        HEXLOWER.encode_append(&digest(&SHA256, prefix.as_bytes()).as_ref()[..4], &mut name);
     }
     name
 }

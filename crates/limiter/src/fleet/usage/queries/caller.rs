@@ -391,7 +391,7 @@ mod tests {
             key = ["api_key"]
             limit = [{ name = "quota", quota = 200, window = "1h", scope = "global" }]
         "#;
-        let policies = PolicySet::parse(text).unwrap();
+        let policies = tidegate_core::policy::PolicySet::parse(text).unwrap();
         let reading = |name_of_ap: String| LimitReading {
             capacity: Some(200),
             used: 174,
