@@ -1,7 +1,7 @@
 //! A bounded map that can be scanned, swept and evicted from incrementally.
 //!
 //! Values live in a [`Slab`], indexed by a [`HashTable`]. A plain hash map moves its entries when it grows, so a scan
-//! that releases the lock between pages could miss a count that healing, a resync or a snapshot must copy.
+//! that releases the lock between pages could miss a count that a restore, a resync or a snapshot must copy.
 
 use core::ops::{Index, IndexMut};
 

@@ -3,7 +3,7 @@
 //! | client | store charged | store did not charge | no reply |
 //! |---|---|---|---|
 //! | admitted | nothing to do | write the units | uncertain, unless writing is safe |
-//! | denied | reverse the charge | nothing to do | uncertain |
+//! | denied | reverse the charge, unless it has an idempotency key | nothing to do | uncertain |
 
 use alloc::{collections::BTreeMap, vec::Vec};
 use core::{mem, sync::atomic::Ordering};
@@ -129,6 +129,7 @@ impl<L: LockFamily> Engine<L> {
                     pending.idempotency.is_some_and(|key| key.nonce == first.nonce);
                 if is_this_attempt { Charged::Unknown } else { Charged::Yes }
             }
+            // A stalled store usually ends here, since it applies no command after its deadline.
             Ok(StoreReply::WrongWindow { now: reading, newest, .. }) => {
                 self.follow_store_windows(now, pending, *reading, newest);
                 Charged::No

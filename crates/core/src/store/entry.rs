@@ -1,7 +1,7 @@
 //! The kinds of entries that a record keeps in its [G-counter](crate::gcounter).
 //!
 //! All kinds are packed into the fields of an [`Entry`], so that they merge by one rule and replicate one way. Stores and
-//! frames hold that packed form. [`EntryKind::encode`] and [`Entry::decode`] are the only Rust code that knows it.
+//! frames hold that packed form. No Rust code outside this file knows it.
 
 use core::ops::Range;
 

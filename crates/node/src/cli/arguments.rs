@@ -578,7 +578,7 @@ fn named_count(text: &str) -> anyhow::Result<(String, u64)> {
 pub(super) fn duration(text: &str) -> anyhow::Result<std::time::Duration> {
     match text.parse().map(Micros::as_millis) {
         Ok(millis @ 1..=86_400_000) => Ok(std::time::Duration::from_millis(millis)),
-        _ => Err(anyhow!("expected an integer with a unit (ms, s, m, h), from 1ms to 24h")),
+        _ => Err(anyhow!("expected an integer with a unit (ms, s, m, h, d), from 1ms to 24h")),
     }
 }
 

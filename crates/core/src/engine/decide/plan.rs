@@ -65,7 +65,7 @@ impl<L: LockFamily> Engine<L> {
 
     /// Builds the command for the windows that are current at `now`. `reading` is the newest reading of the store's clock.
     ///
-    /// Commands have a deadline, so that the store does not apply one long after its client has stopped waiting.
+    /// Commands have a deadline, so that the store does not apply one after its client has stopped waiting.
     pub(crate) fn build_command(
         &self,
         pending: &mut PendingCheck,

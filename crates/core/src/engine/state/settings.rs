@@ -28,7 +28,7 @@ pub struct EngineSettings {
     pub max_denials: usize,
     /// The maximum number of changes queued per remote region. Anti-entropy delivers any overflow.
     pub max_outbox: usize,
-    /// The timeout for store calls, if any. Once the store's clock is known, commands are not executed after this
+    /// A check's deadline, if any. Once the store's clock is known, commands are not executed after this
     /// deadline.
     pub max_call_time: Option<Micros>,
     /// Whether peers are expected. Until the first one connects, the staleness of global counts is unknown.

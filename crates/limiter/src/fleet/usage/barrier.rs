@@ -101,7 +101,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// Reads the epoch of each shard from the store, and starts healing those that have lost data.
+    /// Reads the epoch of each shard from the store, and starts restoring those that have lost data.
     pub(crate) async fn read_epochs(&self) -> Result<Vec<u64>, RegionError> {
         let limiter = self.limiter();
         limiter.store().refresh_epochs().await?;

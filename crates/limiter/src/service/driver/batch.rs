@@ -8,7 +8,11 @@ use tidegate_core::{
 use tidegate_store::Store;
 use tokio::task::yield_now;
 
-use super::{Limiter, check::IncomingCheck, redis_call::ShedFlows};
+use super::{
+    Limiter,
+    check::{IncomingCheck, Waiting},
+    redis_call::ShedFlows,
+};
 use crate::service::{BatchError, CheckError, CheckRequest, FailedCheck, batch};
 
 impl Limiter {
@@ -52,7 +56,6 @@ impl Limiter {
         requests: &[CheckRequest<'_>],
         limits: Vec<Option<CheckLimits>>,
     ) -> Vec<Result<Decision, CheckError>> {
-        let batch = Some(&ShedFlows::default());
         let mut limits = limits.into_iter();
         let mut results = Vec::with_capacity(requests.len());
         for group in requests.chunks(batch::CHECKS_PER_YIELD) {
@@ -64,7 +67,7 @@ impl Limiter {
                 let (span, subject, options) =
                     (request.begin_span(), request.subject(), self.options_of(request));
                 let check = self.incoming(now, request, &subject, &options, span.as_ref());
-                let mut check = IncomingCheck { batch, ..check };
+                let mut check = IncomingCheck { waiting: Waiting::Skipped, ..check };
                 let result = self.run_check(&mut check, limits).await;
                 results.push(result.map(|outcome| outcome.decision));
                 // One reading of the clock ends this check, and begins the next.
@@ -89,7 +92,16 @@ impl Limiter {
             self.0.turnstile.pass(1).await;
             // The check is matched again.
             batch::yield_for_steps(steps[index]).await;
-            self.check_request(requests[index], Some(shed)).await
+
+            let request = &requests[index];
+            let (span, subject, options) =
+                (request.begin_span(), request.subject(), self.options_of(request));
+            let check =
+                self.incoming(self.0.clock.now(), request, &subject, &options, span.as_ref());
+            // A batch has one response, so its checks never wait.
+            let waiting = if request.may_wait { Waiting::Skipped } else { Waiting::Refused };
+            let mut check = IncomingCheck { waiting, shed: Some(shed), ..check };
+            Ok(self.run_check(&mut check, None).await?.decision)
         };
         batch::run_in_order(requests.len(), callers, check).await
     }

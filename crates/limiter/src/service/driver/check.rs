@@ -1,6 +1,9 @@
 //! The path of a check: match, plan, call the store, complete, record.
 
-use std::{ops::ControlFlow, time::Duration};
+use std::{
+    panic::{AssertUnwindSafe, catch_unwind},
+    time::Duration,
+};
 
 use tidegate_core::{
     check::{CheckLimits, CheckOptions, CheckSubject, Decision, PendingCheck, Purpose},
@@ -64,7 +67,8 @@ impl Limiter {
                 inner.budget_key(now, &mut command, &mut pending);
             }
 
-            let _span = check.span.and_then(|span| span::of_store(span, &inner.store));
+            let _span =
+                check.span.filter(|_| has_started).and_then(|it| span::of_store(it, &inner.store));
             loop {
                 // Call the store. The memory store replies at once. Redis's future is large, and boxed so that it does
                 // not inflate this one.
@@ -75,44 +79,62 @@ impl Limiter {
                     Store::Memory(store) => inner.call_memory(store, check, &command, pending),
                     Store::Redis(_) => {
                         match Box::pin(redis.run(self, check, command, pending)).await {
-                            ControlFlow::Continue(call) => call,
+                            Progress::Next(call) => call,
                             // The deadline has passed, so `on_store_failure` has decided. The reply is reconciled later.
-                            ControlFlow::Break(fallback) => return fallback,
+                            Progress::Done(fallback) => return fallback,
                         }
                     }
                 };
 
                 // Complete: the reply, or the store's failure, becomes a decision. A wrong clock takes a second call.
-                match inner.complete_call(call) {
-                    (Completion::Decided(decision), store_error) => {
-                        return Ok(Outcome { decision, store_error });
-                    }
-                    (Completion::Retry(again, same), _) => (command, pending) = (again, same),
-                    (Completion::IdempotencyMismatch, _) => {
-                        return Err(CheckError::IdempotencyMismatch);
-                    }
+                match self.complete_check(check, call) {
+                    Progress::Next(retry) => (command, pending) = retry,
+                    Progress::Done(result) => return result,
                 }
             }
         };
         let mut result = decide.await;
         let Some(request) = check.request else { return result };
 
-        // Wait for units from another region, if the limit says so. A batch has one response, so its checks never wait.
-        let is_alone = check.batch.is_none();
+        // Wait, if the limit says so and units are on their way from another region.
         if result.as_ref().is_ok_and(|denial| denial.decision.may_wait()) {
-            if !request.may_wait {
-                result = Err(CheckError::WouldWait);
-            } else if is_alone {
-                result = self.wait_for_units(check, result?, request.deadline).await;
-            }
+            result = match check.waiting {
+                Waiting::Allowed => self.wait_for_units(check, result?, request.deadline).await,
+                Waiting::Skipped => result,
+                Waiting::Refused => Err(CheckError::WouldWait),
+            };
         }
 
-        // Record the result. While new customers' labels are unwritten, their responses are held back.
+        // Record the result.
         self.record_decision(request, check, &mut result);
-        if is_alone && let Ok(Outcome { decision, .. }) = &result {
-            self.wait_for_labels([decision], check.now, check.deadline).await;
-        }
         result
+    }
+
+    /// Completes a check whose client is still waiting. If the engine panics, `on_store_failure` decides.
+    #[inline]
+    fn complete_check(
+        &self,
+        check: &IncomingCheck<'_>,
+        call: EndedCall,
+    ) -> Progress<(StoreCommand, PendingCheck)> {
+        let complete = |call: EndedCall| {
+            let store_error = call.error();
+            match self.0.complete_call(call) {
+                Completion::Decided(decision) => {
+                    Progress::Done(Ok(Outcome { decision, store_error }))
+                }
+                Completion::Retry(command, pending) => Progress::Next((command, pending)),
+                Completion::IdempotencyMismatch => {
+                    Progress::Done(Err(CheckError::IdempotencyMismatch))
+                }
+            }
+        };
+        catch_unwind(AssertUnwindSafe(|| complete(call))).unwrap_or_else(|_| {
+            match self.replace_broken_call(check, None) {
+                Progress::Next(call) => complete(call),
+                Progress::Done(result) => Progress::Done(result),
+            }
+        })
     }
 
     /// Completes the retry times of a denial, and records the result of a check in its span, the metrics, the caller
@@ -171,8 +193,9 @@ pub(super) struct IncomingCheck<'a> {
     pub(super) span: Option<&'a TraceSpan>,
     /// `None` for a lookup or a further attempt, which are neither blocked nor recorded, and never wait for units.
     pub(super) request: Option<&'a CheckRequest<'a>>,
-    /// Shared by the checks of its batch, if it is in one.
-    pub(super) batch: Option<&'a ShedFlows>,
+    pub(super) waiting: Waiting,
+    /// The flows in which it is shed without a call, if it shares such a list with other checks.
+    pub(super) shed: Option<&'a ShedFlows>,
     /// When its result was recorded.
     pub(super) ended: Option<MonoTime>,
 }
@@ -194,7 +217,8 @@ impl<'a> IncomingCheck<'a> {
             options,
             span: None,
             request: None,
-            batch: None,
+            waiting: Waiting::Skipped,
+            shed: None,
             ended: None,
         }
     }
@@ -207,6 +231,25 @@ impl<'a> IncomingCheck<'a> {
             Purpose::Usage => "usage",
         }
     }
+}
+
+/// How to treat a denial that units from another region may soon lift.
+#[derive(Clone, Copy)]
+pub(super) enum Waiting {
+    /// Retry until they have arrived.
+    Allowed,
+    /// Return the denial.
+    Skipped,
+    /// Fail with [`CheckError::WouldWait`].
+    Refused,
+}
+
+/// The result of one step of a check.
+pub(super) enum Progress<T> {
+    /// The input of the next step.
+    Next(T),
+    /// The check has ended.
+    Done(Result<Outcome, CheckError>),
 }
 
 /// A decided check.
@@ -239,6 +282,21 @@ pub(super) struct EndedCall {
     pub(super) at: MonoTime,
 }
 
+impl EndedCall {
+    /// Why the store has not decided the check, if it has not.
+    #[inline]
+    fn error(&self) -> Option<StoreError> {
+        match &self.result {
+            // The store also responds like this to a command that it has started after its deadline.
+            Ok(StoreReply::WrongWindow { .. }) => {
+                Some(StoreError::rejected("the clocks of node and store disagree".into()))
+            }
+            Ok(_) => None,
+            Err(error) => Some(error.clone()),
+        }
+    }
+}
+
 impl LimiterInner {
     #[inline]
     fn call_memory(
@@ -264,22 +322,14 @@ impl LimiterInner {
         EndedCall { pending, result: Err(error), at: self.clock.now() }
     }
 
-    /// Hands a call's result to the engine. Also returns the error if the store did not decide the check.
+    /// Hands a call's result to the engine.
     #[inline]
-    pub(super) fn complete_call(
-        &self,
-        EndedCall { pending, result, at }: EndedCall,
-    ) -> (Completion, Option<StoreError>) {
-        let error = match &result {
-            Ok(StoreReply::WrongWindow { .. }) => {
-                Some(StoreError::rejected("the clocks of node and store disagree".into()))
-            }
-            Ok(_) => None,
-            Err(error) => Some(error.clone()),
+    pub(super) fn complete_call(&self, EndedCall { pending, result, at }: EndedCall) -> Completion {
+        let completion = match result {
+            Ok(reply) => self.engine.complete(at, pending, Ok(reply), &[]),
+            Err(error) => self.engine.complete(at, pending, Err(error.kind), &error.refused),
         };
-        let refused = error.as_ref().map_or(&[][..], |error| &error.refused);
-        let completion = self.engine.complete(at, pending, result.map_err(|it| it.kind), refused);
         self.wake_tasks();
-        (completion, error)
+        completion
     }
 }

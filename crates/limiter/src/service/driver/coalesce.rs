@@ -22,7 +22,7 @@ use tokio::{runtime::Handle, sync::oneshot, task::yield_now};
 use super::{
     LimiterInner,
     check::EndedCall,
-    late::{CallEnd, Handback, NOT_CHARGED},
+    late::{CallEnd, Handback, NOT_APPLIED},
 };
 
 /// Number of lock shards.
@@ -243,7 +243,7 @@ impl CallSlot {
         while !commands.is_empty() {
             // Checks that got a fallback decision are already counted, and must not be charged again.
             for member in commands.remove_if(|member| member.pending.has_response()) {
-                self.hand_back(member, Err(NOT_CHARGED.into()));
+                self.hand_back(member, Err(NOT_APPLIED.into()));
             }
             let Some(command) = commands.next_command() else { break };
             // The call is worth making for as long as any client waits.
@@ -255,7 +255,7 @@ impl CallSlot {
             // Only the checks that the call included are in doubt.
             if status.error().is_some_and(|error| !error.kind.was_not_applied()) {
                 for member in commands.take_unsent() {
-                    self.hand_back(member, Err(NOT_CHARGED.into()));
+                    self.hand_back(member, Err(NOT_APPLIED.into()));
                 }
             }
             match status {
@@ -338,7 +338,7 @@ fn complete_late_batch(
     }
 
     // A reply leaves checks undecided only if it denied their total cost.
-    let failure = result.err().unwrap_or(NOT_CHARGED);
+    let failure = result.err().unwrap_or(NOT_APPLIED);
     for member in commands.abandon() {
         inner.complete_late(member.pending, Err(failure));
     }

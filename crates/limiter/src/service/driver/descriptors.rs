@@ -98,6 +98,8 @@ impl Limiter {
             let time_left = check.deadline.saturating_sub(spent);
             Box::pin(self.report_within(uncharged, decision.degraded, time_left)).await;
         }
+        // This comes last, because Envoy may cancel the call meanwhile.
+        self.wait_for_labels([&decision], check.now, check.deadline).await;
         Ok(decision)
     }
 

@@ -9,15 +9,15 @@ use tidegate_core::{
     check::PendingCheck,
     engine::{Completion, StoreResult},
     store::StoreReply,
-    store_guard::StoreFailure,
+    store_guard::{CallTerms, StoreFailure},
 };
 use tidegate_store::LateReply;
-use tokio::sync::oneshot;
+use tokio::{runtime::Handle, sync::oneshot};
 
 use super::{LimiterInner, check::EndedCall};
 
-/// The failure used for a check that was definitely not charged but has no error of its own.
-pub(super) const NOT_CHARGED: StoreFailure = StoreFailure::Unreachable;
+/// The failure used for a command that was definitely not applied but has no error of its own.
+pub(super) const NOT_APPLIED: StoreFailure = StoreFailure::Unreachable;
 
 /// How a call to Redis has ended for its client.
 pub(super) enum CallEnd {
@@ -52,8 +52,21 @@ impl Handback {
 
 impl Drop for Handback {
     fn drop(&mut self) {
-        if let Some(call) = self.call.take() {
-            self.inner.give_up_retry(self.inner.complete_call(call).0);
+        let Some(call) = self.call.take() else { return };
+        match (self.inner.complete_call(call), Handle::try_current()) {
+            // The store is healthy, so it decides. A gateway that has given up serves the request anyway.
+            (Completion::Retry(command, pending), Ok(runtime)) => {
+                let inner = Arc::clone(&self.inner);
+                let flow = inner.known_callers.classify(&command);
+                let deadline = Some(inner.deadline_from(inner.clock.now(), inner.deadline));
+                runtime.spawn(inner.send_alone(
+                    "check",
+                    command,
+                    pending,
+                    CallTerms { flow, deadline },
+                ));
+            }
+            (completion, _) => self.inner.give_up_retry(completion),
         }
     }
 }
@@ -90,7 +103,7 @@ impl LimiterInner {
     /// Ends a check that needs another call, which would serve no one.
     fn give_up_retry(&self, completion: Completion) {
         if let Completion::Retry(_, pending) = completion {
-            self.engine.complete(self.clock.now(), pending, Err(NOT_CHARGED), &[]);
+            self.engine.complete(self.clock.now(), pending, Err(NOT_APPLIED), &[]);
             self.wake_tasks();
         }
     }

@@ -41,10 +41,9 @@ use crate::{
 };
 
 use canary::CanaryComparison;
-use check::{IncomingCheck, Outcome};
+use check::{IncomingCheck, Outcome, Waiting};
 use coalesce::CheckCoalescer;
 use key_budget::KeyCounts;
-use redis_call::ShedFlows;
 use reset::UnsentResets;
 pub(crate) use unstored::SiblingCall;
 
@@ -281,16 +280,15 @@ impl Limiter {
         self.0.call(op, command, CallTerms::background(flow)).await.0.into_result()
     }
 
-    /// Runs a client's request. `batch` is shared by the checks of one batch.
-    async fn check_request(
-        &self,
-        request: CheckRequest<'_>,
-        batch: Option<&ShedFlows>,
-    ) -> Result<Decision, CheckError> {
+    /// Runs a client's request. While new customers' labels are unwritten, their responses are held back.
+    async fn check_request(&self, request: CheckRequest<'_>) -> Result<Decision, CheckError> {
         let (span, subject, options) =
             (request.begin_span(), request.subject(), self.options_of(&request));
-        let check = self.incoming(self.0.clock.now(), &request, &subject, &options, span.as_ref());
-        Ok(self.run_check(&mut IncomingCheck { batch, ..check }, None).await?.decision)
+        let mut check =
+            self.incoming(self.0.clock.now(), &request, &subject, &options, span.as_ref());
+        let decision = self.run_check(&mut check, None).await?.decision;
+        self.wait_for_labels([&decision], check.now, check.deadline).await;
+        Ok(decision)
     }
 
     /// The check for a client's request that has arrived at `now`.
@@ -305,7 +303,8 @@ impl Limiter {
     ) -> IncomingCheck<'a> {
         let deadline = request.deadline.map_or(self.0.deadline, |own| own.min(self.0.deadline));
         let check = IncomingCheck::new(now, deadline, subjects, Purpose::Charge, options);
-        IncomingCheck { span, request: Some(request), ..check }
+        let waiting = if request.may_wait { Waiting::Allowed } else { Waiting::Refused };
+        IncomingCheck { span, request: Some(request), waiting, ..check }
     }
 
     /// Converts a request to the engine's options.
@@ -380,7 +379,7 @@ impl RateLimiter for Limiter {
         &self,
         request: CheckRequest<'_>,
     ) -> impl Future<Output = Result<Decision, CheckError>> + Send {
-        self.check_request(request, None)
+        self.check_request(request)
     }
 
     fn check_batch(

@@ -3,7 +3,7 @@
 //! Redis may charge a check whose client has stopped waiting, so the call owns the pending check and outlives the
 //! request. If it ends in time, it hands the pending check back. Otherwise it [completes it late](super::late).
 
-use std::{ops::ControlFlow, pin::pin, sync::Arc};
+use std::{pin::pin, sync::Arc};
 
 use parking_lot::Mutex;
 use tidegate_core::{
@@ -20,7 +20,7 @@ use tracing::error;
 
 use super::{
     Limiter, LimiterInner,
-    check::{EndedCall, IncomingCheck, Outcome, without_call},
+    check::{EndedCall, IncomingCheck, Outcome, Progress, without_call},
     coalesce::{self, CoalesceRole, PolicyVersion},
     late::{CallEnd, Handback},
     uncancellable::Uncancellable,
@@ -51,11 +51,11 @@ impl RedisCall {
         check: &IncomingCheck<'_>,
         command: StoreCommand,
         mut pending: PendingCheck,
-    ) -> ControlFlow<Result<Outcome, CheckError>, EndedCall> {
+    ) -> Progress<EndedCall> {
         let inner = &limiter.0;
         let flow = *self.flow.get_or_insert_with(|| inner.known_callers.classify(&command));
-        if check.batch.is_some_and(|shed| shed.lock().contains(&flow)) {
-            return ControlFlow::Continue(inner.fail(pending, StoreFailure::Overload.into()));
+        if check.shed.is_some_and(|shed| shed.lock().contains(&flow)) {
+            return Progress::Next(inner.fail(pending, StoreFailure::Overload.into()));
         }
 
         let deadline = inner.deadline_from(check.now, check.deadline);
@@ -72,26 +72,22 @@ impl RedisCall {
                 let call = handback.take();
                 let is_shed =
                     call.result.as_ref().is_err_and(|it| it.kind == StoreFailure::Overload);
-                if let Some(shed) = check.batch.filter(|_| is_shed) {
+                if let Some(shed) = check.shed.filter(|_| is_shed) {
                     shed.lock().push(flow);
                 }
-                return ControlFlow::Continue(call);
+                return Progress::Next(call);
             }
-            // The call's own timeout has expired.
+            // The store has a timer for the same deadline, and that has fired first.
             Ok(Some(CallEnd::TimedOut(guard))) => Some(guard),
-            // The check's deadline has passed first, as while the call is queued.
+            // This timer has fired first, as it does while the call is queued.
             Err(_) => {
                 inner.metrics.store_failed(StoreFailure::Timeout);
                 None
             }
             // The call has panicked, and lost the pending check.
-            Ok(None) => {
-                error!("a check failed unexpectedly; falling back to on_store_failure");
-                let error = StoreError::new(StoreFailure::Broken, "a check broke".into());
-                return limiter.plan_again(check, key_ttl).map_continue(|it| inner.fail(it, error));
-            }
+            Ok(None) => return limiter.replace_broken_call(check, key_ttl),
         };
-        ControlFlow::Break(limiter.decide_early(check, &race, key_ttl))
+        Progress::Done(limiter.decide_at_deadline(check, &race, key_ttl))
     }
 
     /// Sends a command alone, or with other checks of the same records. Returns `None` if the call panics.
@@ -132,7 +128,7 @@ impl RedisCall {
 
 impl Limiter {
     /// Applies `on_store_failure` while the call is still in flight.
-    fn decide_early(
+    fn decide_at_deadline(
         &self,
         check: &IncomingCheck<'_>,
         race: &TimeoutRace,
@@ -140,17 +136,32 @@ impl Limiter {
     ) -> Result<Outcome, CheckError> {
         let inner = &self.0;
         match self.plan_again(check, key_ttl) {
-            ControlFlow::Continue(pending) => {
+            Progress::Next(pending) => {
                 let decision = inner.engine.decide_early(inner.clock.now(), &pending, race);
                 let decision = decision.expect("nothing completes a check while its client waits");
                 inner.wake_tasks();
                 Ok(Outcome { decision, store_error: Some(StoreFailure::Timeout.into()) })
             }
             // The policies have changed meanwhile, or the node has a decision for this request by now.
-            ControlFlow::Break(result) => {
+            Progress::Done(result) => {
                 race.claim(result.as_ref().is_ok_and(|outcome| outcome.decision.allowed));
                 result
             }
+        }
+    }
+
+    /// Returns a failed call in place of one that has panicked, and lost its pending check.
+    #[cold]
+    pub(super) fn replace_broken_call(
+        &self,
+        check: &IncomingCheck<'_>,
+        key_ttl: Option<Micros>,
+    ) -> Progress<EndedCall> {
+        error!("a check failed unexpectedly; falling back to on_store_failure");
+        let error = StoreError::new(StoreFailure::Broken, "a check broke".into());
+        match self.plan_again(check, key_ttl) {
+            Progress::Next(pending) => Progress::Next(self.0.fail(pending, error)),
+            Progress::Done(result) => Progress::Done(result),
         }
     }
 
@@ -160,22 +171,22 @@ impl Limiter {
         &self,
         check: &IncomingCheck<'_>,
         key_ttl: Option<Micros>,
-    ) -> ControlFlow<Result<Outcome, CheckError>, PendingCheck> {
+    ) -> Progress<PendingCheck> {
         let IncomingCheck { subjects, purpose, options, .. } = *check;
         let (secret, now) = (self.secret(), self.0.clock.now());
         let limits = match CheckLimits::find(&self.policies(), &secret, subjects, options) {
             Ok(limits) => limits,
-            Err(error) => return ControlFlow::Break(Err(error.into())),
+            Err(error) => return Progress::Done(Err(error.into())),
         };
 
         let plan = self.0.engine.plan(limits, &secret, now, subjects, purpose, options);
         let CheckPlan::Send(mut command, mut pending) = plan else {
-            return ControlFlow::Break(without_call(plan));
+            return Progress::Done(without_call(plan));
         };
         if let Some(ttl) = key_ttl {
             pending.shorten_key(&mut command, ttl);
         }
-        ControlFlow::Continue(pending)
+        Progress::Next(pending)
     }
 }
 

@@ -54,7 +54,7 @@ if not marker or sub(marker, 1, #expected_start) ~= expected_start or calls < co
     return epoch == newest_epoch and calls < completed_calls
   end
 
-  -- `ShardState::begin_epoch`. This only stages the new marker, which call.lua writes.
+  -- `ShardState::begin_epoch`. This only stages the new marker, which finish.lua writes.
   local function begin_epoch(current_run_id, previous_run_id)
     local previous_epoch = epoch or 0
     -- A wiped server has forgotten its epochs, and they may be ahead of its clock.

@@ -28,13 +28,13 @@ struct AssignedBatch {
 
 impl AssignedBatch {
     fn with_sums(&self, read: impl FnMut(&SumSlot) -> Option<UnwrittenSum>) -> SumBatch {
-        let mut sums: Vec<_> = self.slots.iter().filter_map(read).collect();
+        let mut unwritten: Vec<_> = self.slots.iter().filter_map(read).collect();
         // A record's windows must be written in order.
-        sums.sort_by_key(|sum| sum.window_id);
-        if sums.first().is_none_or(|sum| sum.key != self.first.key) {
-            sums.insert(0, self.first);
+        unwritten.sort_by_key(|sum| sum.window_id);
+        if unwritten.first().is_none_or(|sum| sum.key != self.first.key) {
+            unwritten.insert(0, self.first);
         }
-        SumBatch::new(self.idempotency, sums, None)
+        SumBatch::new(self.idempotency, unwritten, None)
     }
 }
 
@@ -142,7 +142,7 @@ impl<L: LockFamily> WriteBack<L> {
         let id = batch.idempotency.id;
         let mut batch = self.node.shards[table]
             .with(|shard| batch.with_sums(|slot| shard.unwritten.take_assigned(slot, id, cluster)));
-        self.drop_expired(&mut batch.sums, cluster);
+        self.drop_expired(&mut batch.unwritten, cluster);
         Some(batch)
     }
 }

@@ -25,7 +25,7 @@ const MAX_BATCHES: usize = 16_384;
 #[derive(Debug, Clone, Encode, Decode)]
 pub(crate) struct HandoffBatch {
     idempotency: Idempotency,
-    sums: Vec<HandoffSum>,
+    unwritten: Vec<HandoffSum>,
     /// Whether the store may have had it when it left its process.
     in_doubt: bool,
     /// The time until which the store would recognize it, however early a copy was written.
@@ -85,19 +85,19 @@ impl HandoffSum {
 impl HandoffBatch {
     /// Copies a batch that has something to write, and has the store remember it for as long as a copy may follow.
     pub(super) fn of(batch: &mut SumBatch, now: MonoTime, cluster: ClusterTime) -> Option<Self> {
-        if batch.stored.is_some() || batch.sums.iter().all(|sum| sum.units == 0) {
+        if batch.stored.is_some() || batch.unwritten.iter().all(|sum| sum.units == 0) {
             return None;
         }
         // If an earlier attempt has succeeded, its key expires when that attempt said.
         if batch.retry_until.is_none() {
-            let retention = retention_of(batch.sums.iter().map(|sum| sum.spec.window));
+            let retention = retention_of(batch.unwritten.iter().map(|sum| sum.spec.window));
             batch.idempotency.ttl = batch.idempotency.ttl.max(retention);
         }
 
         let time_left = batch.retry_until.map_or(batch.idempotency.ttl, |until| until.since(now));
         Some(Self {
             idempotency: batch.idempotency,
-            sums: batch.sums.iter().map(HandoffSum::new).collect(),
+            unwritten: batch.unwritten.iter().map(HandoffSum::new).collect(),
             in_doubt: batch.retry_until.is_some(),
             retry_until: cluster + time_left,
         })
@@ -105,7 +105,7 @@ impl HandoffBatch {
 
     /// Tells batches apart, even if a client has used one idempotency key for several requests.
     pub(super) fn identity(&self) -> (RequestId, u64, Option<Caller>) {
-        let first_caller = self.sums.first().map(|sum| sum.caller);
+        let first_caller = self.unwritten.first().map(|sum| sum.caller);
         (self.idempotency.id, self.idempotency.fingerprint, first_caller)
     }
 
@@ -116,15 +116,16 @@ impl HandoffBatch {
             units: sum.units,
             in_doubt: self.in_doubt,
         };
-        self.sums.iter().map(usage).collect()
+        self.unwritten.iter().map(usage).collect()
     }
 
     fn restore(&self, adopted_at: MonoTime, now: ClusterTime) -> Option<SumBatch> {
-        let sums: Vec<_> = self.sums.iter().map(|sum| sum.restore(now)).collect::<Option<_>>()?;
+        let unwritten: Vec<_> =
+            self.unwritten.iter().map(|sum| sum.restore(now)).collect::<Option<_>>()?;
         // Its process, or another one with a copy, may have written it since.
         let retry_until = adopted_at + self.retry_until.since(now);
-        let is_valid = (1..=MAX_CALL_LIMITS).contains(&sums.len());
-        is_valid.then_some(SumBatch::new(self.idempotency, sums, Some(retry_until)))
+        let is_valid = (1..=MAX_CALL_LIMITS).contains(&unwritten.len());
+        is_valid.then_some(SumBatch::new(self.idempotency, unwritten, Some(retry_until)))
     }
 }
 
@@ -152,7 +153,7 @@ impl<L: LockFamily> WriteBack<L> {
     /// Removes all sums, and returns those that are still retained and that the store is not known to have.
     pub(crate) fn take_pending(&self, now: MonoTime) -> Vec<HandoffBatch> {
         let cluster = self.node.cluster_time(now);
-        let mut sums = Vec::new();
+        let mut unwritten = Vec::new();
         let mut batches = self.queue.with(|queue| {
             for store_shard in (0..self.node.epochs.len()).map(|index| StoreShard(index as u16)) {
                 while let Some(batch) = self.take_assigned(queue, store_shard, now) {
@@ -160,23 +161,23 @@ impl<L: LockFamily> WriteBack<L> {
                 }
             }
             for shard in &self.node.shards {
-                shard.with(|shard| shard.unwritten.take_all(cluster, &mut sums));
+                shard.with(|shard| shard.unwritten.take_all(cluster, &mut unwritten));
             }
             queue.unbatched.clear();
             mem::take(&mut queue.batches)
         });
         for batch in batches.iter_mut().filter(|batch| batch.stored.is_none()) {
-            self.drop_expired(&mut batch.sums, cluster);
+            self.drop_expired(&mut batch.unwritten, cluster);
         }
-        self.drop_expired(&mut sums, cluster);
-        for sum in batches.iter().flat_map(|batch| &batch.sums).chain(&sums) {
+        self.drop_expired(&mut unwritten, cluster);
+        for sum in batches.iter().flat_map(|batch| &batch.unwritten).chain(&unwritten) {
             self.node.with_shard(sum.key, |shard| shard.unwritten.finish(sum));
         }
 
-        sums.retain(|sum| sum.units > 0);
-        sums.sort_by_key(|sum| (self.store_shard_of(sum), sum.window_id));
-        for shard in sums.chunk_by(|a, b| self.store_shard_of(a) == self.store_shard_of(b)) {
-            batches.extend(shard.chunks(MAX_OPERATIONS).map(|sums| self.batch_of(sums)));
+        unwritten.retain(|sum| sum.units > 0);
+        unwritten.sort_by_key(|sum| (self.store_shard_of(sum), sum.window_id));
+        for shard in unwritten.chunk_by(|a, b| self.store_shard_of(a) == self.store_shard_of(b)) {
+            batches.extend(shard.chunks(MAX_OPERATIONS).map(|unwritten| self.batch_of(unwritten)));
         }
 
         batches.iter_mut().filter_map(|batch| HandoffBatch::of(batch, now, cluster)).collect()
@@ -192,7 +193,7 @@ impl<L: LockFamily> WriteBack<L> {
         let Some(batch) = pending.restore(now, cluster) else { return pending.usage() };
 
         // The table only informs `degrade`: the batch is written even if the table is full.
-        for mut sum in batch.sums.iter().copied().filter(|sum| sum.units > 0) {
+        for mut sum in batch.unwritten.iter().copied().filter(|sum| sum.units > 0) {
             if sum.has_level() {
                 // Batched units do not drain, so they would fill the token bucket for the rest of the outage.
                 sum.units = 0;

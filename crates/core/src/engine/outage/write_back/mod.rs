@@ -61,7 +61,7 @@ pub(crate) fn retention_of(windows: impl Iterator<Item = Window>) -> Micros {
 #[derive(Debug, Clone)]
 pub(crate) struct SumBatch {
     idempotency: Idempotency,
-    sums: Vec<UnwrittenSum>,
+    unwritten: Vec<UnwrittenSum>,
     /// Set if the store reported a duplicate. That reply has no counts, so the next command reads them.
     stored: Option<StoredBatch>,
     /// Set if the store may have applied it already: the time until which the store would recognize a repetition.
@@ -94,10 +94,10 @@ enum BatchStep {
 impl SumBatch {
     fn new(
         idempotency: Idempotency,
-        sums: Vec<UnwrittenSum>,
+        unwritten: Vec<UnwrittenSum>,
         retry_until: Option<MonoTime>,
     ) -> Self {
-        Self { idempotency, sums, stored: None, retry_until, deadline: None }
+        Self { idempotency, unwritten, stored: None, retry_until, deadline: None }
     }
 
     /// Records that a command that was sent at `sent_at` may have applied it.
@@ -109,7 +109,7 @@ impl SumBatch {
     fn split(&self) -> impl Iterator<Item = Self> {
         let Idempotency { id: RequestId([low, high]), fingerprint, nonce, ttl, .. } =
             self.idempotency;
-        self.sums.iter().filter(|sum| sum.units > 0).map(move |sum| {
+        self.unwritten.iter().filter(|sum| sum.units > 0).map(move |sum| {
             let (key, slot) = sum.slot();
             let parts = [fingerprint, nonce, key.caller.0[0], key.limit.0, slot.0];
             let id = RequestId([parts.into_iter().fold(low, |id, part| mix(id ^ part)), high]);
@@ -142,7 +142,7 @@ impl SumBatch {
             Ok(reply) if self.deadline.is_some_and(|at| at <= reply.now()) => BatchStep::Retry,
             Ok(_) | Err(StoreFailure::Record | StoreFailure::Full) => match self.stored {
                 Some(_) => BatchStep::End,
-                None if self.sums.len() == 1 => BatchStep::Lose,
+                None if self.unwritten.len() == 1 => BatchStep::Lose,
                 None => BatchStep::Split,
             },
             Err(_) => BatchStep::Retry,
@@ -179,7 +179,7 @@ impl WriteBackQueue {
     pub(crate) fn memory_bytes(&self) -> usize {
         memory::of_queue(&self.batches)
             + self.assigned.memory_bytes()
-            + self.batches.iter().map(|batch| memory::of_vec(&batch.sums)).sum::<usize>()
+            + self.batches.iter().map(|batch| memory::of_vec(&batch.unwritten)).sum::<usize>()
     }
 }
 
@@ -213,21 +213,21 @@ impl<L: LockFamily> WriteBack<L> {
         }
 
         let nodes = self.peers.live_nodes();
-        let sums = pending.planned.iter().zip(passes).filter_map(|(plan, passes)| {
+        let unwritten = pending.planned.iter().zip(passes).filter_map(|(plan, passes)| {
             let spec = self.node.spec_of(plan).filter(|spec| !spec.is_strict())?;
             let PlannedLimit { key, window_id, cost, .. } = *plan;
             let units = if *passes { cost } else { 0 };
             Some(UnwrittenSum { key, spec, window_id, units, empty_at: cluster, nodes })
         });
-        sums.collect()
+        unwritten.collect()
     }
 
     /// Whether a batch of these sums can stand in for the check, so that either is a retry of the other.
-    fn can_stand_in(&self, sums: &[UnwrittenSum], pending: &PendingCheck) -> bool {
-        let is_one_shard = sums
+    fn can_stand_in(&self, unwritten: &[UnwrittenSum], pending: &PendingCheck) -> bool {
+        let is_one_shard = unwritten
             .windows(2)
             .all(|pair| self.store_shard_of(&pair[0]) == self.store_shard_of(&pair[1]));
-        sums.len() == pending.planned.len() && is_one_shard
+        unwritten.len() == pending.planned.len() && is_one_shard
     }
 
     /// Queues the units of a check that was admitted without the store. They are written under the check's idempotency
@@ -243,11 +243,11 @@ impl<L: LockFamily> WriteBack<L> {
         may_be_charged: bool,
     ) -> bool {
         let cluster = self.node.cluster_time(now);
-        let mut sums = self.of_check(cluster, pending, passes);
+        let mut unwritten = self.of_check(cluster, pending, passes);
         // If the store has charged the check, it keeps the key only as long as that command said.
         let idempotency =
             if may_be_charged { pending.idempotency } else { pending.full_idempotency() };
-        let idempotency = idempotency.filter(|_| self.can_stand_in(&sums, pending));
+        let idempotency = idempotency.filter(|_| self.can_stand_in(&unwritten, pending));
         let max_batches = if may_be_charged { MAX_BATCHES_IN_DOUBT } else { MAX_KEYED_BATCHES };
 
         self.queue.with(|queue| {
@@ -256,7 +256,7 @@ impl<L: LockFamily> WriteBack<L> {
                 return false;
             }
 
-            for sum in sums.iter_mut().filter(|sum| sum.units > 0) {
+            for sum in unwritten.iter_mut().filter(|sum| sum.units > 0) {
                 // Batched units do not drain, so they would fill a bucket for the rest of the outage.
                 let is_batched = idempotency.is_some() && (may_be_charged || !sum.is_bucket());
                 if !self.node.add_unwritten(sum, is_batched, cluster) {
@@ -270,10 +270,10 @@ impl<L: LockFamily> WriteBack<L> {
             }
 
             if let Some(idempotency) = idempotency
-                && sums.iter().any(|sum| sum.units > 0)
+                && unwritten.iter().any(|sum| sum.units > 0)
             {
                 let retry_until = may_be_charged.then_some(pending.sent_at + idempotency.ttl);
-                queue.batches.push_back(SumBatch::new(idempotency, sums, retry_until));
+                queue.batches.push_back(SumBatch::new(idempotency, unwritten, retry_until));
             }
             true
         })
@@ -291,7 +291,10 @@ impl<L: LockFamily> WriteBack<L> {
         if ready.is_empty() {
             return None;
         }
-        queue.batches.iter().position(|batch| ready.contains(self.store_shard_of(&batch.sums[0])))
+        queue
+            .batches
+            .iter()
+            .position(|batch| ready.contains(self.store_shard_of(&batch.unwritten[0])))
     }
 
     /// The next command that writes sums, if one is due.
@@ -319,13 +322,13 @@ impl<L: LockFamily> WriteBack<L> {
         batch.deadline = None;
         if batch.stored.is_none() {
             // First, since nothing is uncertain about usage that nobody can read any more.
-            self.drop_expired(&mut batch.sums, self.node.cluster_time(now));
+            self.drop_expired(&mut batch.unwritten, self.node.cluster_time(now));
             if let Some(retry_until) = batch.retry_until {
                 // The store must still have the key when the command leaves the scheduler.
                 let time_left = retry_until.since(now);
                 let margin = MAX_QUEUE_TIME.min(batch.idempotency.ttl.divided_by(2));
                 if time_left <= margin {
-                    self.drop_uncertain(&mut batch.sums);
+                    self.drop_uncertain(&mut batch.unwritten);
                 } else if let (_, Some(store_time)) = self.node.store_clock(now) {
                     batch.deadline = Some(store_time + time_left - margin.divided_by(2));
                 }
@@ -344,14 +347,14 @@ impl<L: LockFamily> WriteBack<L> {
             ..self.node.operation_on(sum.record(), op_kind, now)
         };
         if batch.stored.is_some() {
-            let reads = batch.sums.iter().map(|sum| operation(sum, OpKind::Refresh)).collect();
+            let reads = batch.unwritten.iter().map(|sum| operation(sum, OpKind::Refresh)).collect();
             return StoreCommand::new(reads);
         }
 
         let cluster = self.node.cluster_time(now);
         let mut writes = Vec::new();
         let mut drained = Vec::new();
-        for sum in &batch.sums {
+        for sum in &batch.unwritten {
             // Drained units are only counted. Adding them to a bucket's level would lock the caller out.
             let count_only = |cost| Operation {
                 limit_kind: LimitKind::Count,
@@ -379,8 +382,8 @@ impl<L: LockFamily> WriteBack<L> {
     }
 
     /// Removes units that cannot be retried safely: the store may have applied them, and forgotten their key since.
-    fn drop_uncertain(&self, sums: &mut [UnwrittenSum]) {
-        for sum in sums {
+    fn drop_uncertain(&self, unwritten: &mut [UnwrittenSum]) {
+        for sum in unwritten {
             self.node.count_uncertain(sum.units);
             self.node.record_lost(LossCause::Uncertain, [sum.usage(true)]);
             self.node.with_shard(sum.key, |shard| shard.unwritten.finish(sum));
@@ -390,8 +393,8 @@ impl<L: LockFamily> WriteBack<L> {
 
     /// Removes the units whose window is no longer retained, since no decision or export could read them. A bucket's
     /// remaining level moves to the current window instead.
-    fn drop_expired(&self, sums: &mut [UnwrittenSum], now: ClusterTime) {
-        for sum in sums.iter_mut().filter(|sum| !sum.is_retained(now)) {
+    fn drop_expired(&self, unwritten: &mut [UnwrittenSum], now: ClusterTime) {
+        for sum in unwritten.iter_mut().filter(|sum| !sum.is_retained(now)) {
             let expired = UnwrittenSum { units: sum.units - sum.level(now), ..*sum };
             self.node.with_shard(sum.key, |shard| shard.unwritten.finish(&expired));
 
@@ -413,7 +416,7 @@ impl<L: LockFamily> WriteBack<L> {
 
         // A full table does not list adopted batches.
         self.queue.with(|queue| {
-            let batched = queue.batches.iter().flat_map(|batch| &batch.sums);
+            let batched = queue.batches.iter().flat_map(|batch| &batch.unwritten);
             total_units(batched.map(|sum| sum.usage(false)), wanted).max(in_tables)
         })
     }
@@ -422,28 +425,28 @@ impl<L: LockFamily> WriteBack<L> {
     pub(crate) fn discard(&self, now: MonoTime, groups: &[u32]) {
         let cluster = self.node.cluster_time(now);
         let is_unwanted = |limit: LimitId| groups.contains(&limit.group());
-        let mut sums = Vec::new();
+        let mut unwritten = Vec::new();
         self.queue.with(|queue| {
             for shard in &self.node.shards {
                 shard.with(|shard| {
                     let mut last = None;
                     while let Some(limit) = shard.unwritten.next_limit(last) {
                         if is_unwanted(limit) {
-                            shard.unwritten.take(limit, usize::MAX, cluster, &mut sums);
+                            shard.unwritten.take(limit, usize::MAX, cluster, &mut unwritten);
                         }
                         last = Some(limit);
                     }
                 });
             }
             queue.batches.retain_mut(|batch| {
-                let is_kept = !batch.sums.iter().all(|sum| is_unwanted(sum.key.limit));
+                let is_kept = !batch.unwritten.iter().all(|sum| is_unwanted(sum.key.limit));
                 if !is_kept {
-                    sums.append(&mut batch.sums);
+                    unwritten.append(&mut batch.unwritten);
                 }
                 is_kept
             });
         });
-        for sum in &sums {
+        for sum in &unwritten {
             self.node.with_shard(sum.key, |shard| shard.unwritten.finish(sum));
         }
     }
@@ -454,30 +457,32 @@ impl<L: LockFamily> WriteBack<L> {
         if let Some(batch) = self.take_assigned(queue, store_shard, now) {
             return queue
                 .batches
-                .extend(batch.sums.iter().any(|sum| sum.units > 0).then_some(batch));
+                .extend(batch.unwritten.iter().any(|sum| sum.units > 0).then_some(batch));
         }
 
         let cluster = self.node.cluster_time(now);
         let indices = store_shard.shards(self.node.epochs.len(), self.node.shards.len());
         let tables: Vec<_> = indices.map(|index| &self.node.shards[index]).collect();
         let turn = queue.unbatched.entry(store_shard).or_default();
-        let mut sums = turn.take(&tables, MAX_OPERATIONS, cluster);
-        if sums.len() < MAX_OPERATIONS {
+        let mut unwritten = turn.take(&tables, MAX_OPERATIONS, cluster);
+        if unwritten.len() < MAX_OPERATIONS {
             queue.unbatched.remove(&store_shard);
         }
-        self.drop_expired(&mut sums, cluster);
-        for over in sums.extract_if(.., |sum| sum.units == 0) {
+        self.drop_expired(&mut unwritten, cluster);
+        for over in unwritten.extract_if(.., |sum| sum.units == 0) {
             self.node.with_shard(over.key, |shard| shard.unwritten.finish(&over));
         }
         // A record's windows must be written in order.
-        sums.sort_by_key(|sum| (self.store_shard_of(sum), sum.window_id));
-        for shard_sums in sums.chunk_by(|a, b| self.store_shard_of(a) == self.store_shard_of(b)) {
+        unwritten.sort_by_key(|sum| (self.store_shard_of(sum), sum.window_id));
+        for shard_sums in
+            unwritten.chunk_by(|a, b| self.store_shard_of(a) == self.store_shard_of(b))
+        {
             let whole = self.batch_of(shard_sums);
             // The slack keeps the cost of its idempotency key from splitting a batch of plain sums.
             let max_cost = MAX_CALL_COST + MAX_CALL_COST / 8;
             let parts = self.command(&whole, now).cost().div_ceil(max_cost) as usize;
             let chunks = shard_sums.chunks(shard_sums.len().div_ceil(parts));
-            queue.batches.extend(chunks.map(|sums| self.batch_of(sums)));
+            queue.batches.extend(chunks.map(|unwritten| self.batch_of(unwritten)));
         }
     }
 
@@ -495,9 +500,9 @@ impl<L: LockFamily> WriteBack<L> {
         self.node.store_shard_of(sum.key.caller)
     }
 
-    fn batch_of(&self, sums: &[UnwrittenSum]) -> SumBatch {
+    fn batch_of(&self, unwritten: &[UnwrittenSum]) -> SumBatch {
         let idempotency = self.node.random_idempotency(BATCH_RETENTION);
-        SumBatch::new(idempotency, sums.to_vec(), None)
+        SumBatch::new(idempotency, unwritten.to_vec(), None)
     }
 
     /// Handles the result of a command that writes sums.
@@ -512,7 +517,7 @@ impl<L: LockFamily> WriteBack<L> {
         if matches!(next, BatchStep::End | BatchStep::Lose) {
             // Counts that were read back may have been charged in an earlier epoch.
             let extent = batch.stored.map_or(Extent::Present, |_| Extent::Region);
-            for (at, sum) in batch.sums.iter().enumerate() {
+            for (at, sum) in batch.unwritten.iter().enumerate() {
                 let record = sum.record();
                 match result {
                     Ok(StoreReply::Done { operations, .. }) if at < operations.len() => {
@@ -536,14 +541,14 @@ impl<L: LockFamily> WriteBack<L> {
                 queue.in_flight.remove(index);
             }
             if batch.has_client_key() && result.is_ok() {
-                self.yield_to_unbatched(queue, self.store_shard_of(&batch.sums[0]), now);
+                self.yield_to_unbatched(queue, self.store_shard_of(&batch.unwritten[0]), now);
             }
             match next {
                 BatchStep::End => {}
                 BatchStep::Lose => {
                     self.node.record_lost(
                         LossCause::Rejected,
-                        [batch.sums[0].usage(batch.retry_until.is_some())],
+                        [batch.unwritten[0].usage(batch.retry_until.is_some())],
                     );
                 }
                 BatchStep::Split => queue.batches.extend(batch.split()),

@@ -27,7 +27,7 @@ local function make_merge()
     record.hold_pages = holds.pages
   end
 
-  -- Clears a ban that a tombstone covers: see `BanTombstone`.
+  -- Clears a ban that a reset has lifted: see `EntryKind::LiftedBans`.
   local function clear_lifted_ban(record, rule, window_id)
     local ends = window_id * rule.length + max(now + rule.algorithm.reset(record, rule) - rule.starts, 0)
     for _, entry in ipairs(record.entries) do

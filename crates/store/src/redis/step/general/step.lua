@@ -114,7 +114,7 @@ local function decide_all(operations)
   return staged_writes, admitted, has_changed
 end
 
--- The reply for a window mismatch. It includes each record's newest window so that one retry is enough.
+-- The reply for a wrong window, or a command that is past its deadline. It includes each record's newest window so that one retry is enough.
 local function wrong_window(operations)
   local reply = {WRONG_WINDOW}
   for _, operation in ipairs(operations) do reply[#reply + 1] = read(operation.key, operation.address, 0).window_id end
