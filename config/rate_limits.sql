@@ -11,7 +11,9 @@ CREATE TABLE rate_limits (
 
 -- Records the last transaction that changed each client. Nodes poll this table and reload only those rows.
 -- Its name must be the main table's plus "_changes". An empty policy and client mean that all rows changed.
-CREATE TABLE rate_limits_changes (
+-- It is unlogged, so that no publication includes it: a subscriber's own trigger fills its copy, and the conflict
+-- would halt logical replication. Nodes reload all rows after a crash or a failover, so they lose nothing.
+CREATE UNLOGGED TABLE rate_limits_changes (
     policy text NOT NULL,
     client text NOT NULL,
     xid    xid8 NOT NULL DEFAULT pg_current_xact_id(),

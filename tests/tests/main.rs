@@ -22,6 +22,7 @@ mod customers;
 mod customers_simulated;
 mod deadlines;
 mod dev;
+mod directory;
 mod discard;
 mod drain;
 mod embedded;

@@ -10,6 +10,7 @@
 pub mod api;
 mod audit;
 pub mod config;
+pub mod customers;
 #[cfg(any(test, feature = "fuzzing"))]
 #[doc(hidden)]
 pub mod fuzzing;

@@ -190,11 +190,11 @@ fn run(command: Command) -> Result<Exit, CliError> {
             Ok(Exit::Done)
         }
         Command::Certs(arguments) => certs(&arguments),
-        Command::Policy(PolicyCommand::Check { file, merge_domains }) => {
-            policy::check(&file, merge_domains)
+        Command::Policy(PolicyCommand::Check { file, customers, merge_domains }) => {
+            policy::check(&file, customers.as_deref(), merge_domains)
         }
-        Command::Policy(PolicyCommand::Explain { file, attributes }) => {
-            policy::explain(&file, &attributes)
+        Command::Policy(PolicyCommand::Explain { file, customers, attributes }) => {
+            policy::explain(&file, customers.as_deref(), &attributes)
         }
         Command::Policy(PolicyCommand::Plan(arguments)) => cli::plan::run(&arguments),
         Command::Policy(PolicyCommand::Canary(arguments)) => {

@@ -158,7 +158,9 @@ pub(crate) fn in_order(policy: &Policy, max_overrides: usize) -> Vec<(String, St
     for tier in &policy.tiers {
         let overage =
             tier.overage.iter().map(|at| format!(", {} with overage", policy.limits[*at].name));
-        let text = quotas_text(policy, &tier.quotas) + &overage.collect::<String>();
+        let mode =
+            tier.on_store_failure.map(|mode| format!(", on_store_failure {}", mode.as_str()));
+        let text = quotas_text(policy, &tier.quotas) + &overage.chain(mode).collect::<String>();
         all.push((format!("tier \"{}\"", tier.name), text));
     }
     for one in policy.overrides.iter().take(max_overrides) {

@@ -50,22 +50,27 @@ impl Policy {
     /// Adds the policy of its bans, if it has any.
     pub(super) fn with_bans(self) -> Self {
         let limits: Vec<_> = self.limits.iter().filter_map(|one| one.ban_bucket(&self)).collect();
-        let is_open = self.on_store_failure == OnStoreFailure::Open;
         let bans = (!limits.is_empty()).then(|| {
             let definition = PolicyDefinition {
                 labels: self.labels.clone(),
                 shadow: self.shadow,
-                // With `closed`, the limit itself already denies the request.
-                on_store_failure: if is_open {
-                    OnStoreFailure::Open
-                } else {
-                    OnStoreFailure::Degrade
-                },
+                on_store_failure: self.on_store_failure.for_bans(),
                 ..self.namesake(limits)
             };
             Self { origin: Origin::Bans, ..definition.into() }
         });
         Self { bans: bans.map(Arc::new), ..self }
+    }
+}
+
+impl OnStoreFailure {
+    /// The mode for the bans of limits with this one. With `closed`, the limit itself already denies the request.
+    #[must_use]
+    pub const fn for_bans(self) -> Self {
+        match self {
+            Self::Open => Self::Open,
+            Self::Degrade | Self::Closed => Self::Degrade,
+        }
     }
 }
 

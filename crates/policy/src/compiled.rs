@@ -5,8 +5,9 @@ use core::ops::Deref;
 
 use super::{
     AdjustedLimit, Attributes, FoldedRoute, Limit, MatchBudget, PolicyDefinition, RequestLimit,
-    Tier, attribute, canary::Cohort, credit::CreditedLimit, enforcement::Variant,
-    fingerprint::CommonStarts, routes::PathParameter, rows::PolicyRows, runtime::RuntimeOverrides,
+    Tier, attribute, canary::Cohort, credit::CreditedLimit, directory::Contracts,
+    enforcement::Variant, fingerprint::CommonStarts, routes::PathParameter, rows::PolicyRows,
+    runtime::RuntimeOverrides,
 };
 
 /// How many leading bits of an IPv6 address identify a caller, unless a node sets it otherwise. One customer usually has
@@ -22,12 +23,16 @@ pub struct Policy {
     pub(crate) origin: Origin,
     /// Whether the key identifies billed counts. It is then never folded, since stored usage would lose its caller.
     pub(crate) has_billed_key: bool,
+    /// Whether any tier has its own `on_store_failure`.
+    pub(crate) has_failure_tiers: bool,
     /// The path segments that `key` and `labels` refer to.
     pub(crate) parameters: Vec<PathParameter>,
     /// Run-time overrides, if any can apply. They rank above those in the file.
     pub(crate) runtime: Option<Box<RuntimeOverrides>>,
     /// Per-client rows from a table. They rank below overrides and above tiers.
     pub(crate) rows: Option<Box<PolicyRows>>,
+    /// The quotas that rows of the customer directory set. They rank below those of the table.
+    pub(crate) contracts: Option<Box<Contracts>>,
     /// The limits with the quotas of tiers, overrides and rows.
     pub(crate) adjusted: Vec<AdjustedLimit>,
     /// The limits that count without denying, sorted by the limit that they stand in for and their enforcement.
@@ -70,9 +75,11 @@ impl From<PolicyDefinition> for Policy {
             definition,
             origin: Origin::Definition,
             has_billed_key: false,
+            has_failure_tiers: false,
             parameters: Vec::new(),
             runtime: None,
             rows: None,
+            contracts: None,
             adjusted: Vec::new(),
             variants: Vec::new(),
             bans: None,

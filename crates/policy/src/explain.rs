@@ -48,6 +48,8 @@ pub enum QuotaSource<'a> {
     Override(usize),
     /// The client's row in a table.
     Row,
+    /// A `quota.LIMIT` column of the customer directory.
+    Directory,
     /// A run-time override.
     Runtime(&'a RuntimeOverride),
 }
@@ -59,6 +61,7 @@ impl fmt::Display for QuotaSource<'_> {
             Self::Tier(name) => write!(f, "tier \"{name}\""),
             Self::Override(number) => write!(f, "file override {number}"),
             Self::Row => f.write_str("database row"),
+            Self::Directory => f.write_str("customer directory"),
             Self::Runtime(entry) => {
                 write!(f, "run-time override on {}", entry.selector.attribute)?;
                 if entry.until != Until::NEVER {

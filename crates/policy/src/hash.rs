@@ -75,6 +75,7 @@ fn policy(hash: CallerHasher, policy: &Arc<Policy>) -> CallerHasher {
     for tier in tiers {
         hash = quotas(hash.part(&tier.name), policy, &tier.quotas);
         hash = tier.overage.iter().fold(hash, |hash, index| hash.part("overage").count(*index));
+        hash = tier.on_store_failure.iter().fold(hash, |hash, mode| hash.part(mode.as_str()));
     }
     hash = hash.count(overrides.iter().len());
     for one in overrides.iter() {

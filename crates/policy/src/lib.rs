@@ -22,6 +22,7 @@ pub use descriptors::{
     DescriptorEntry, DescriptorMatch, DescriptorRule, DescriptorSettings, Descriptors, Domain,
     DomainSettings, Rate, TimeUnit,
 };
+pub use directory::{DirectoryOutline, ROW_QUOTAS, is_valid_date, row_quotas};
 pub use discard::BilledCount;
 pub use enforcement::Enforcement;
 pub use error::PolicyError;
@@ -70,6 +71,7 @@ mod condition;
 mod credit;
 mod definition;
 mod descriptors;
+mod directory;
 mod discard;
 mod enforcement;
 mod error;

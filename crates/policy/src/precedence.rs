@@ -1,5 +1,5 @@
-//! The precedence rule, applied per limit: any block, then run-time overrides, file overrides, the database row, the
-//! tier and the default. A raise then lifts the result to at least its own quota. The tier's `overage` applies
+//! The precedence rule, applied per limit: any block, then run-time overrides, file overrides, the client's rows,
+//! the tier and the default. A raise then lifts the result to at least its own quota. The tier's `overage` applies
 //! to whichever quota wins, except a block.
 //!
 //! Each reading of a [folded route](super::folding) is resolved on its own, and the smallest quota applies.
@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 
 use super::{
     Adjustment, Adjustments, Attributes, Enforcement, FoldedRoute, Limit, MAX_QUOTA, MatchBudget,
-    Policy, QuotaSource, Tier, Until, folding::Reading,
+    OnStoreFailure, Policy, QuotaSource, Tier, Until, folding::Reading,
 };
 
 /// How many overrides that end one after another a retry time allows for.
@@ -19,7 +19,8 @@ pub(super) struct QuotaSources<'a> {
     policy: &'a Policy,
     /// The matching overrides, in order of precedence.
     overrides: Vec<(&'a Adjustments, QuotaSource<'a>)>,
-    row: Option<&'a Adjustments>,
+    /// The quotas of the client's row in the table, and then in the customer directory.
+    rows: [Option<&'a Adjustments>; 2],
     pub(super) tier: Option<&'a Tier>,
     /// Whether the tier comes from a run-time override or a row, rather than from the request.
     is_tier_assigned: bool,
@@ -110,13 +111,20 @@ impl<'a> QuotaSources<'a> {
 
     #[inline]
     fn resolve_without_raises(&self, index: usize) -> (Option<usize>, QuotaSource<'a>) {
-        let row = self.row.map(|row| (row, QuotaSource::Row));
+        let [of_table, of_directory] = self.rows;
+        let of_table = of_table.map(|row| (row, QuotaSource::Row));
+        let of_directory = of_directory.map(|row| (row, QuotaSource::Directory));
         // A tier's quota of 0 is not a block: it leaves a feature out of a plan, and an override may grant it.
         let tier = || {
             self.tier.and_then(|tier| Some((tier.quotas.of(index)?, QuotaSource::Tier(&tier.name))))
         };
-        let sources =
-            self.overrides.iter().copied().filter(|(_, source)| !is_raise(*source)).chain(row);
+        let sources = self
+            .overrides
+            .iter()
+            .copied()
+            .filter(|(_, source)| !is_raise(*source))
+            .chain(of_table)
+            .chain(of_directory);
         let changes = sources.filter_map(|(quotas, source)| Some((quotas.of(index)?, source)));
         // Among equal keys, the first wins.
         match changes.min_by_key(|(change, _)| !self.policy.is_block(*change)).or_else(tier) {
@@ -198,7 +206,7 @@ impl Policy {
         QuotaSources {
             policy: self,
             overrides,
-            row: row.map(|row| &row.quotas),
+            rows: [row.map(|row| &row.quotas), self.contract(attributes)],
             tier: assigned.map(|index| &self.tiers[index]).or_else(|| self.tier(attributes)),
             is_tier_assigned: assigned.is_some(),
             first_end: row_end.map_or(first_end, |end| end.min(first_end)),
@@ -233,6 +241,13 @@ impl Policy {
     /// Returns the tier in force: a run-time override's, else the row's, else the request's if the policy defines it.
     pub fn applied_tier(&self, attributes: &Attributes<'_>) -> Option<&Tier> {
         self.quota_sources(attributes, &mut MatchBudget::unlimited()).tier
+    }
+
+    /// How a request is decided while the store is unavailable: as its tier says, or else as the policy does.
+    #[inline]
+    pub fn on_store_failure_for(&self, attributes: &Attributes<'_>) -> OnStoreFailure {
+        let of_tier = || self.applied_tier(attributes)?.on_store_failure;
+        self.has_failure_tiers.then(of_tier).flatten().unwrap_or(self.on_store_failure)
     }
 
     pub(super) fn is_block(&self, change: Adjustment) -> bool {

@@ -2,7 +2,7 @@
 
 use alloc::{boxed::Box, vec::Vec};
 
-use super::{Algorithm, Limit};
+use super::{Algorithm, Limit, OnStoreFailure};
 use tidegate_model::{
     algorithm::{Bucket, sliding_log::MAX_QUOTA as MAX_LOG_QUOTA},
     amount::MAX_HOLDS,
@@ -50,6 +50,8 @@ pub struct Tier {
     pub quotas: Adjustments,
     /// The positions of the limits that its callers may exceed, in ascending order.
     pub overage: Box<[usize]>,
+    /// How its checks are decided while the store is unavailable, if not as the policy says.
+    pub on_store_failure: Option<OnStoreFailure>,
 }
 
 /// A limit with the quota of a tier or an override.

@@ -129,6 +129,19 @@ impl PolicySet {
     }
 }
 
+impl PolicySet {
+    /// Pairs each policy that has tiers but no rows with one that has rows for the same clients. Rows name one policy,
+    /// so a copy of it misses them.
+    pub fn policies_without_rows(&self) -> impl Iterator<Item = (&Policy, &Policy)> {
+        let without = self.policies.iter().filter(|it| it.rows.is_none() && !it.tiers.is_empty());
+        without.filter_map(|policy| {
+            let mut with = self.policies.iter().filter(|other| other.rows.is_some());
+            let other = with.find(|other| other.client_attribute() == policy.client_attribute())?;
+            Some((&**policy, &**other))
+        })
+    }
+}
+
 impl Policy {
     /// Returns the anchor month (1 to 12) and day from the client's row. It applies even if the row has expired or is
     /// invalid, because changing the date would start a new period.

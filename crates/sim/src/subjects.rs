@@ -306,7 +306,7 @@ impl Subjects {
                     enforced: !policy.shadow,
                     is_reported: is_longest && !policy.labels.is_empty()
                         || !limit.notify.is_empty(),
-                    on_store_failure: policy.on_store_failure,
+                    on_store_failure: policy.on_store_failure_for(&attributes),
                 };
                 if regional {
                     self.keys.extend((0..self.regions).map(|region| metadata(Some(region))));

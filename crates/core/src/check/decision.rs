@@ -6,7 +6,7 @@ use super::reservation::Reservation;
 use crate::{
     gcounter::Counts,
     ids::{Caller, Key, RegionName},
-    policy::{Limit, Policy},
+    policy::{Limit, OnStoreFailure, Policy},
     store::Entries,
     time::{Anchor, Micros, Window, WindowId},
 };
@@ -123,6 +123,9 @@ pub struct LimitVerdict {
     pub caller: Caller,
     /// Whether the request lacks all the attributes that identify a caller.
     pub is_anonymous: bool,
+    /// The policy's, unless the request's tier has its own.
+    #[doc(hidden)]
+    pub on_store_failure: OnStoreFailure,
     /// The request's cost.
     pub cost: u64,
     /// The window that the request counts in. Clients know it by its [public ID](Self::public_window_id).
@@ -174,8 +177,9 @@ pub struct LimitVerdict {
 impl LimitVerdict {
     /// Returns an allowing verdict with all amounts at zero, for test doubles to fill in.
     #[doc(hidden)]
-    pub const fn new(policy: Arc<Policy>, index: usize, caller: Caller) -> Self {
+    pub fn new(policy: Arc<Policy>, index: usize, caller: Caller) -> Self {
         Self {
+            on_store_failure: policy.on_store_failure,
             policy,
             index,
             subjects: Vec::new(),

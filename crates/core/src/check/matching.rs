@@ -230,12 +230,14 @@ impl SubjectPlanner<'_> {
         self.planned.reserve_exact(policy.limits.len());
         // Hashing a long value is expensive, so identify the caller lazily.
         let mut identity = None;
+        let mode = policy.on_store_failure_for(attributes);
         let mut plan = |owner: &Arc<Policy>, index, cost| {
             let (caller, is_anonymous) =
                 *identity.get_or_insert_with(|| policy.identify(secret, attributes));
             let cost = owner.limit(index).scaled_cost(cost, factor);
             PlannedLimit::new(owner, index, caller, is_anonymous, cost)
                 .anchored_by(policy, attributes)
+                .on_failure(mode)
         };
 
         let mut applying = 0;
@@ -286,8 +288,12 @@ impl SubjectPlanner<'_> {
         let Self { secret, attributes, cost, .. } = *self;
         let (caller, is_anonymous) = policy.identify(secret, attributes);
         let plan = PlannedLimit::new(policy, 0, caller, is_anonymous, cost);
-        let whole = plan.limit().anchor.as_ref().and_then(|_| policies.named(&policy.name));
-        let plan = plan.anchored_by(whole.unwrap_or(policy), attributes);
+        let whole = policies.named(&policy.name).unwrap_or(policy);
+        // During a canary, `whole` may be the other version, so only its tiers can change the mode.
+        let of_tier = whole.on_store_failure_for(attributes);
+        let mode =
+            if of_tier == whole.on_store_failure { policy.on_store_failure } else { of_tier };
+        let plan = plan.anchored_by(whole, attributes).on_failure(mode);
 
         // It replaces the configured limit that it overrides, or the request would be charged twice.
         let unlimited = Key { limit: plan.key.limit.unlimited(), ..plan.key };
@@ -300,7 +306,8 @@ impl SubjectPlanner<'_> {
             None => _ = self.add(policy, plan),
         }
         if let Some((bans, index)) = policy.ban_of(0) {
-            self.planned.push(PlannedLimit::new(bans, index, caller, is_anonymous, 0));
+            self.planned
+                .push(PlannedLimit::new(bans, index, caller, is_anonymous, 0).on_failure(mode));
         }
     }
 }

@@ -13,7 +13,7 @@ use crate::{
     algorithm::LimitStatus,
     clock::StoreClockOffset,
     ids::{Caller, Key},
-    policy::{Algorithm, Attributes, Limit, Policy, PolicySet, Scope},
+    policy::{Algorithm, Attributes, Limit, OnStoreFailure, Policy, PolicySet, Scope},
     store::{
         AllocationRequest, HoldTerms, LimitKind, MAX_COUNT, OpKind, Operation, OperationReply,
     },
@@ -34,6 +34,8 @@ pub(crate) struct PlannedLimit {
     /// Whether the request lacks all the attributes that identify a caller.
     pub(crate) is_anonymous: bool,
     pub(crate) cost: u64,
+    /// The policy's, unless the request's tier has its own.
+    pub(crate) on_store_failure: OnStoreFailure,
     /// The record's key, which includes the caller's anchor.
     pub(crate) key: Key,
     pub(crate) window_id: WindowId,
@@ -83,6 +85,7 @@ impl PlannedLimit {
             subjects: Vec::new(),
             is_anonymous,
             cost,
+            on_store_failure: policy.on_store_failure,
             key: Key { caller, limit: policy.limit(index).id },
             window_id: WindowId(0),
             ceiling: Ceiling::default(),
@@ -99,6 +102,12 @@ impl PlannedLimit {
     pub(super) fn anchored_by(mut self, policy: &Policy, attributes: &Attributes<'_>) -> Self {
         self.key = self.limit().key(self.key.caller, policy.anchor_of(self.limit(), attributes));
         self
+    }
+
+    /// Applies the mode of the request's tier.
+    #[inline]
+    pub(super) fn on_failure(self, mode: OnStoreFailure) -> Self {
+        Self { on_store_failure: if self.policy.is_ban() { mode.for_bans() } else { mode }, ..self }
     }
 
     /// Whether the limit has billing periods, but the caller has no anchor.
@@ -140,6 +149,7 @@ impl PlannedLimit {
         let leniency = |limit: &Limit| (limit.enforcement, limit.quota);
         if leniency(self.limit()) < leniency(same.limit()) {
             (same.policy, same.index) = (self.policy, self.index);
+            same.on_store_failure = self.on_store_failure;
         }
     }
 
@@ -304,6 +314,7 @@ impl PlannedLimit {
             subjects: self.subjects.clone(),
             caller: self.caller(),
             is_anonymous: self.is_anonymous,
+            on_store_failure: self.on_store_failure,
             cost: self.cost,
             window_id: self.window_id,
             anchor: window.anchor(),

@@ -44,6 +44,8 @@ pub enum Purpose {
 pub struct CheckOptions<'a> {
     /// The client's idempotency key, and how long it is stored: checks with the same key are charged once.
     pub idempotency_key: Option<(&'a str, Micros)>,
+    /// The attributes as the client sent them, if the subject has others. A retry must repeat only these.
+    pub sent: Option<&'a Attributes<'a>>,
     /// Reserves the charge, to be settled later.
     pub reserve: Option<ReservationTerms>,
     /// How long the concurrency slots of a plain check last unless they are renewed, if that is less than their window.

@@ -15,7 +15,7 @@ pub(crate) fn decide_without_store(
     planned: &[PlannedLimit],
     mut take: impl FnMut(&PlannedLimit) -> bool,
 ) -> (bool, Vec<bool>) {
-    let passes = planned.iter().map(|plan| match plan.policy.on_store_failure {
+    let passes = planned.iter().map(|plan| match plan.on_store_failure {
         // Only the store can spend an allocation. A blocked caller stays blocked.
         _ if plan.is_strict() || plan.limit().ceiling() == 0 => false,
         _ if plan.limit().is_unlimited() => true,

@@ -133,7 +133,7 @@ fn may_have_quota(
     quota: Option<u64>,
 ) -> bool {
     // Rows and run-time overrides for the caller's key cannot be found without that key.
-    if policy.is_anonymous(known) {
+    if policy.is_anonymous(known) || policy.may_lack_row(known) {
         return true;
     }
 

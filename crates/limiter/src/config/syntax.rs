@@ -38,6 +38,7 @@ macro_rules! patterns {
 }
 
 patterns! {
+    CustomerSource = r"^(file:.|postgres(ql)?://)";
     Duration = r"^[0-9]+(ms|s|m|h|d)$";
     DurationOrOff = r"^([0-9]+(ms|s|m|h|d)|off)$";
     HeaderName = r"^[A-Za-z0-9!#$%&'*+.^_`|~-]+$";

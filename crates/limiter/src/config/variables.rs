@@ -15,7 +15,7 @@ use super::{ConfigError, ConfigProblem};
 /// The percent-encoding set for URL usernames and passwords.
 const LITERAL: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 /// URL settings whose credentials are percent-encoded on expansion.
-const URLS: [&str; 2] = ["store.url", "policies.source"];
+const URLS: [&str; 3] = ["store.url", "policies.source", "customers.source"];
 /// Shorter values are not redacted. They are unlikely to be secrets and could match unrelated text.
 const MIN_SECRET_BYTES: usize = 8;
 

@@ -58,6 +58,9 @@ pub struct CheckRequest<'a> {
     /// Frees the check's concurrency slots after this long, unless a partial settlement renews them. By default, and at
     /// most, they last for their limit's window.
     pub slot_ttl: Option<Duration>,
+    /// The attributes as the client sent them, if the server has changed them. The idempotency key covers these.
+    #[doc(hidden)]
+    pub sent: Option<&'a Attributes<'a>>,
     /// Takes no concurrency slots, because the sender could not release them.
     #[doc(hidden)]
     pub takes_no_slots: bool,
@@ -81,6 +84,7 @@ impl<'a> CheckRequest<'a> {
             reserve: None,
             charge_on_expiry: false,
             slot_ttl: None,
+            sent: None,
             takes_no_slots: false,
             limits: &[],
             trace: None,
@@ -125,6 +129,12 @@ impl<'a> CheckRequest<'a> {
     /// Sets [`slot_ttl`](field@Self::slot_ttl).
     pub fn slot_ttl(self, slot_ttl: impl Into<Option<Duration>>) -> Self {
         Self { slot_ttl: slot_ttl.into(), ..self }
+    }
+
+    /// Replaces the attributes, except for the idempotency key.
+    #[doc(hidden)]
+    pub const fn resolved_to(self, attributes: &'a Attributes<'a>) -> Self {
+        Self { attributes, sent: Some(self.attributes), ..self }
     }
 
     #[doc(hidden)]
@@ -176,12 +186,21 @@ pub struct ReportRequest<'a> {
     pub limits: &'a [RequestLimit],
     /// Reports with the same key are counted once.
     pub idempotency_key: Option<&'a str>,
+    /// The attributes as the client sent them, if the server has changed them. The idempotency key covers these.
+    #[doc(hidden)]
+    pub sent: Option<&'a Attributes<'a>>,
 }
 
 impl<'a> ReportRequest<'a> {
     /// Creates a report of `cost` units, 0 to 2^53 - 1.
     pub const fn new(attributes: &'a Attributes<'a>, cost: u64) -> Self {
-        Self { attributes, cost, costs: &[], limits: &[], idempotency_key: None }
+        Self { attributes, cost, costs: &[], limits: &[], idempotency_key: None, sent: None }
+    }
+
+    /// Replaces the attributes, except for the idempotency key.
+    #[doc(hidden)]
+    pub const fn resolved_to(self, attributes: &'a Attributes<'a>) -> Self {
+        Self { attributes, sent: Some(self.attributes), ..self }
     }
 
     /// Sets [`costs`](field@Self::costs).

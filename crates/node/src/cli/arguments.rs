@@ -74,6 +74,9 @@ pub(crate) struct Dev {
     /// policy for adapters.
     #[arg(long, value_name = "FILE")]
     pub(crate) policies: Option<PathBuf>,
+    /// A customer directory: a CSV file with the column `api_key`, or a TOML file with a `[customers]` table.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) customers: Option<PathBuf>,
     /// The first port. Node k of region i uses base+100k+10i for HTTP, and the next three ports.
     #[arg(long, default_value_t = 18000, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) base_port: u16,
@@ -493,6 +496,9 @@ pub(crate) enum PolicyCommand {
     Check {
         /// A policy file, a YAML descriptor file, or a directory of either.
         file: PathBuf,
+        /// A customer directory: a CSV file with the column `api_key`, or a TOML file with a `[customers]` table.
+        #[arg(long, value_name = "FILE")]
+        customers: Option<PathBuf>,
         /// Allow multiple descriptor files to share a domain.
         #[arg(long, env = "MERGE_DOMAIN_CONFIG", value_parser = ratelimit_flag)]
         merge_domains: bool,
@@ -501,6 +507,9 @@ pub(crate) enum PolicyCommand {
     Explain {
         /// A policy file or directory.
         file: PathBuf,
+        /// A customer directory: a CSV file with the column `api_key`, or a TOML file with a `[customers]` table.
+        #[arg(long, value_name = "FILE")]
+        customers: Option<PathBuf>,
         /// Request attributes, such as `api_key=k route=/x`.
         #[arg(value_name = "NAME=VALUE", value_parser = attribute)]
         attributes: Vec<(String, String)>,

@@ -28,6 +28,9 @@ pub(crate) async fn usage(args: &Usage) -> Result<Exit, CliError> {
         output::json(&response);
         return Ok(Exit::Done);
     }
+    if let Some(added) = key_text(&response["directory"]) {
+        output::line(&format!("The customer directory adds {added}."));
+    }
     if let Some(source) = response["blocked_by"].as_str() {
         output::line(&format!(
             "Blocked in all policies by a {source}: see `tidegate override list`."

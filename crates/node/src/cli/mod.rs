@@ -12,6 +12,7 @@ pub(crate) mod canary;
 pub(crate) mod certs;
 pub(crate) mod commands;
 pub(crate) mod connect;
+pub(crate) mod customers;
 pub(crate) mod exit;
 pub(crate) mod export;
 pub(crate) mod files;

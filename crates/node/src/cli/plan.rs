@@ -16,6 +16,13 @@ use super::{
 pub(crate) fn run(args: &Plan) -> Result<Exit, CliError> {
     let old = load(&args.old, args)?;
     let new = load(&args.new, args)?;
+    for (policy, other) in new.policies_without_rows() {
+        print_error(&format_args!(
+            "warning: policy \"{}\" has no rows, so it misses the tiers and quotas that rows give to the clients of \
+             \"{}\": copy those rows, or use a customer directory",
+            policy.name, other.name
+        ));
+    }
     let changes = policy_summary::changes(&old, &new);
     let dropped = old.counts_dropped_by(&new);
     let refusal = (!dropped.is_empty())

@@ -13,20 +13,26 @@ use tidegate_core::{
 
 use tidegate_node::{
     config::EnvoyConfig,
+    customers::Customers,
     policies::{PolicyTexts, read_path},
     policy_summary::{patterns_text, window_text},
     server::{is_yaml, read_descriptors},
 };
-use tidegate_system::clock;
+use tidegate_system::{clock, sanitize::sanitize};
 
 use super::{
     commands,
+    customers::CustomerSettings,
     exit::{CliError, Exit},
     output, print_error,
 };
 
 /// Prints one line per error in a policy file. Warnings go to stderr and assume the default `cluster.max_clock_skew`.
-pub(crate) fn check(file: &Path, merge_domains: bool) -> Result<Exit, CliError> {
+pub(crate) fn check(
+    file: &Path,
+    customers: Option<&Path>,
+    merge_domains: bool,
+) -> Result<Exit, CliError> {
     let texts = read_path(file);
     let has_no_policies = texts.as_ref().is_ok_and(|texts| texts.documents.is_empty());
     if has_no_policies || is_yaml(file) {
@@ -37,9 +43,12 @@ pub(crate) fn check(file: &Path, merge_domains: bool) -> Result<Exit, CliError> 
             for warning in policies.warnings(true) {
                 print_error(&format_args!("warning: {}: {warning}", file.display()));
             }
+            let (Customers(directory), policies) = with_customers(policies, customers)?;
+            let keys =
+                directory.map(|it| format!(", customer keys: {}", it.keys())).unwrap_or_default();
             let count = policies.policies.len();
             let hash = &policies.hash;
-            confirm(file, &format!("policies: {count}, hash: {hash}"));
+            confirm(file, &format!("policies: {count}, hash: {hash}{keys}"));
             Ok(Exit::Done)
         }
         Err(errors) => {
@@ -87,11 +96,29 @@ fn descriptors(path: &Path, merge_domains: bool) -> Result<anyhow::Result<Descri
 }
 
 /// Explains what the policies in a file mean for a request with these attributes.
-pub(crate) fn explain(file: &Path, attributes: &[(String, String)]) -> Result<Exit, CliError> {
-    let policies = load(file)?;
+pub(crate) fn explain(
+    file: &Path,
+    customers: Option<&Path>,
+    attributes: &[(String, String)],
+) -> Result<Exit, CliError> {
+    let (customers, policies) = with_customers(load(file)?, customers)?;
     policies.set_time(ClusterTime(clock::unix_millis() * 1_000));
-    let attributes: Vec<_> =
+    let mut attributes: Vec<_> =
         attributes.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
+    let row = customers.find(&attributes);
+    row.add_to(&mut attributes);
+    match (customers.by(), row.shown()) {
+        (None, _) => {}
+        (Some(by), None) => {
+            output::line(&format!("The customer directory has no row for this `{by}`."));
+        }
+        (Some(_), Some(added)) => {
+            let pairs: Vec<_> =
+                added.iter().map(|(name, value)| format!("{name}={value}")).collect();
+            output::line(&sanitize(&format!("The customer directory adds {}.", pairs.join(", "))));
+        }
+    }
+
     let explained = policies.explain(&attributes);
     for policy in &explained {
         output::line(&explanation(policy, &attributes));
@@ -101,6 +128,17 @@ pub(crate) fn explain(file: &Path, attributes: &[(String, String)]) -> Result<Ex
     }
     output::line("No policy applies to this request: every node admits it.");
     Ok(Exit::No)
+}
+
+/// Reads the customer directory that `file` describes, if any, and adds its quotas to the policies.
+fn with_customers(
+    policies: PolicySet,
+    file: Option<&Path>,
+) -> Result<(Customers, PolicySet), CliError> {
+    match file {
+        Some(file) => CustomerSettings::read(file)?.load(&policies),
+        None => Ok((Customers::default(), policies)),
+    }
 }
 
 /// Loads policies from a file or directory, reporting all errors at once.
@@ -198,7 +236,8 @@ mod tests {
 
     #[test]
     fn a_missing_file_is_a_usage_error() {
-        let failure = check(Path::new("/no/such/file"), false).expect_err("there is no such file");
+        let failure =
+            check(Path::new("/no/such/file"), None, false).expect_err("there is no such file");
         assert_eq!(failure.exit, Exit::Usage);
         assert!(failure.to_string().contains("/no/such/file"));
     }

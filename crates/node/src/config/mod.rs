@@ -17,12 +17,16 @@ use tidegate_system::secret::BearerToken;
 #[cfg(feature = "webhooks")]
 use tidegate_webhook::{NotifyConfig, WebhookConfig};
 
+#[cfg(feature = "postgres")]
+pub use customers::CustomerQueries;
+pub use customers::{CustomerSource, CustomersConfig};
 pub use policies::{CanaryConfig, EtcdAddress, EtcdLogin, PolicyConfig, SourceAddress};
 #[cfg(feature = "postgres")]
-pub use postgres::PostgresAddress;
+pub use postgres::{PostgresAddress, PostgresServer};
 pub use schema::json_schema;
 pub(crate) use state_dir::forgetfulness;
 
+mod customers;
 mod policies;
 #[cfg(feature = "postgres")]
 mod postgres;
@@ -42,6 +46,8 @@ pub struct NodeConfig {
     pub limiter: LimiterConfig,
     /// The policy source. Without one, every request is allowed as unmatched.
     pub policies: Option<PolicyConfig>,
+    /// The customer directory, if there is one.
+    pub customers: Option<CustomersConfig>,
     /// Listener settings.
     pub listen: ListenConfig,
     /// How to extract attributes from requests forwarded by gateways.

@@ -1,4 +1,4 @@
-//! Connection settings for a PostgreSQL table.
+//! Connection settings for PostgreSQL.
 
 use std::{fmt, path::PathBuf};
 
@@ -7,17 +7,24 @@ use tokio_postgres::config::{Host, SslMode};
 
 use super::policies::SourceUrlError;
 
+/// A database. `Display` omits credentials.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PostgresServer {
+    /// How to connect.
+    pub settings: tokio_postgres::Config,
+    /// The certificates, if the settings require TLS.
+    pub tls: ClientTls,
+}
+
 /// A table with the tiers and quotas of clients.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PostgresAddress {
-    /// How to connect.
-    pub server: tokio_postgres::Config,
+    /// Its database.
+    pub server: PostgresServer,
     /// The table name, optionally schema-qualified. Safe to use unquoted in SQL.
     pub table: String,
     /// The file or directory containing the policies that the rows refer to.
     pub base: PathBuf,
-    /// The certificates, if `server` requires TLS.
-    pub tls: ClientTls,
 }
 
 impl PostgresAddress {
@@ -29,8 +36,6 @@ impl PostgresAddress {
         for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
             match parameter.strip_prefix("table=") {
                 Some(name) => table = name,
-                // The server's certificate is verified in any case.
-                None if parameter == "sslmode=verify-full" => others.push("sslmode=require"),
                 None => others.push(parameter),
             }
         }
@@ -41,8 +46,17 @@ impl PostgresAddress {
         if !table.splitn(2, '.').all(is_plain) {
             return Err(SourceUrlError::InvalidTable);
         }
-        let mut server: tokio_postgres::Config =
-            format!("{server}?{}", others.join("&")).parse().map_err(SourceUrlError::Postgres)?;
+        let server = PostgresServer::parse(&format!("{server}?{}", others.join("&")), tls)?;
+        Ok(Self { server, table: table.into(), base })
+    }
+}
+
+impl PostgresServer {
+    /// Parses a libpq URL. Errors never include it.
+    pub(super) fn parse(url: &str, tls: ClientTls) -> Result<Self, SourceUrlError> {
+        // The server's certificate is verified in any case.
+        let url = url.replace("sslmode=verify-full", "sslmode=require");
+        let mut server: tokio_postgres::Config = url.parse().map_err(SourceUrlError::Postgres)?;
         if server
             .get_hosts()
             .iter()
@@ -53,30 +67,36 @@ impl PostgresAddress {
         if server.get_hosts().is_empty() {
             return Err(SourceUrlError::Malformed);
         }
-        if others.contains(&"sslmode=prefer") {
+        if url.contains("sslmode=prefer") {
             return Err(SourceUrlError::OptionalTls);
         }
         if server.get_ssl_mode() != SslMode::Require {
             server.ssl_mode(SslMode::Disable);
         }
-        Ok(Self { server, table: table.into(), base, tls })
+        Ok(Self { settings: server, tls })
     }
 
     pub(super) fn has_tls(&self) -> bool {
-        self.server.get_ssl_mode() == SslMode::Require
+        self.settings.get_ssl_mode() == SslMode::Require
+    }
+}
+
+impl fmt::Display for PostgresServer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let hosts = self.settings.get_hosts().iter().map(|host| match host {
+            Host::Tcp(name) => name.clone(),
+            Host::Unix(dir) => dir.display().to_string(),
+        });
+        let hosts = hosts.collect::<Vec<_>>().join(",");
+        let database = self.settings.get_dbname().unwrap_or_default();
+        let port = self.settings.get_ports().first().unwrap_or(&5_432);
+        write!(f, "postgres://{hosts}:{port}/{database}")
     }
 }
 
 impl fmt::Display for PostgresAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let hosts = self.server.get_hosts().iter().map(|host| match host {
-            Host::Tcp(name) => name.clone(),
-            Host::Unix(dir) => dir.display().to_string(),
-        });
-        let PostgresAddress { server, table, base, .. } = self;
-        let hosts = hosts.collect::<Vec<_>>().join(",");
-        let database = server.get_dbname().unwrap_or_default();
-        let port = server.get_ports().first().unwrap_or(&5_432);
-        write!(f, "{} and postgres://{hosts}:{port}/{database}?table={table}", base.display())
+        let Self { server, table, base } = self;
+        write!(f, "{} and {server}?table={table}", base.display())
     }
 }

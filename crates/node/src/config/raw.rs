@@ -36,6 +36,9 @@ pub(super) struct ConfigFile {
     /// a canary. If unset, every request is allowed.
     #[schemars(with = "Option<PoliciesSetting>")]
     pub(super) policies: Option<Spanned<PoliciesSetting>>,
+    /// A [customer directory](customers.md), which adds attributes such as `customer` and `tier` to each check.
+    #[schemars(with = "Option<CustomersTable>")]
+    pub(super) customers: Option<Spanned<CustomersTable>>,
     /// The directory for the memory store's snapshot, and for usage that Redis has not taken yet. Each node needs its
     /// own. Defaults to `$STATE_DIRECTORY`, or else to `NAME.state` beside `NAME.toml` if that can be created. With
     /// `false`, the node keeps nothing across a restart.
@@ -231,6 +234,36 @@ pub(super) struct PoliciesTable {
     /// Rolls out policy changes to a share of callers first, and rolls them back if too many are denied. Use the same
     /// settings on all nodes.
     pub(super) canary: Option<CanaryTable>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct CustomersTable {
+    /// Where the rows are: `file:PATH` for a CSV file with a header, or `postgres://user@host/db`. For TLS, add
+    /// `sslmode=require`.
+    #[schemars(with = "syntax::CustomerSource")]
+    pub(super) source: SpannedText,
+    /// The attribute that finds a row, and the name of its column.
+    #[schemars(with = "Option<String>", extend("default" = "api_key"))]
+    pub(super) by: Option<SpannedText>,
+    /// `sha256` if that column has the digest of the key in hex, rather than the key.
+    #[schemars(with = "Option<String>", extend("enum" = ["sha256"]))]
+    pub(super) hash: Option<SpannedText>,
+    /// The query that selects all rows. Required with PostgreSQL.
+    #[schemars(with = "Option<String>")]
+    pub(super) query: Option<SpannedText>,
+    /// A query with the same columns, for the rows that have changed since the timestamp `$1`. It runs every second.
+    #[schemars(with = "Option<String>")]
+    pub(super) changes: Option<SpannedText>,
+    /// The CA that signed the database's certificate (PEM). The default is the system trust store.
+    #[schemars(with = "Option<syntax::Path>")]
+    pub(super) ca: Option<SpannedText>,
+    /// The node's certificate (PEM), for a database that requires one.
+    #[schemars(with = "Option<syntax::Path>")]
+    pub(super) cert: Option<SpannedText>,
+    /// The private key for `customers.cert` (PEM).
+    #[schemars(with = "Option<syntax::Path>")]
+    pub(super) key: Option<SpannedText>,
 }
 
 #[derive(Deserialize, JsonSchema)]

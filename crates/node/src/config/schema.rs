@@ -40,6 +40,8 @@ mod tests {
         region = 'local'
         policies.source = 'postgres://db/shop'
         policies.canary.start = 'automatic'
+        customers.source = 'postgres://db/shop'
+        customers.query = 'SELECT'
         cluster.advertise = '127.0.0.1:1'
         cluster.ca = 'a'
         cluster.cert = 'a'

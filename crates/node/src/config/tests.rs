@@ -98,6 +98,7 @@ fn parses_example_config() {
     let config = NodeConfig::load(Some(&path("node.toml"))).expect("the example is right");
     let cluster = config.limiter.cluster.clone().expect("the example has a cluster");
     let expected = NodeConfig {
+        customers: None,
         limiter: {
             let mut limiter = LimiterConfig::default();
             limiter.id = NodeId::new("eu", "eu-0").expect("names");
@@ -194,6 +195,7 @@ fn example_values_match_defaults() {
 fn defaults_to_standalone_loopback_node() {
     let config = NodeConfig::load(None).expect("the defaults are right");
     let expected = NodeConfig {
+        customers: None,
         limiter: {
             let mut limiter = LimiterConfig::default();
             limiter.id = NodeId::new("local", "local-0").expect("names");

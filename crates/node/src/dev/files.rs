@@ -11,8 +11,7 @@ use super::{
     layout::{DevStore, NodeLayout, RegionLayout},
     wan,
 };
-
-use crate::cli::{arguments::Wan, exit::CliError, random_secret};
+use crate::cli::{arguments::Wan, customers::CustomerSettings, exit::CliError, random_secret};
 
 /// Much longer than the default, because the whole cluster shares one machine and a stall should not look like a store
 /// outage.
@@ -33,11 +32,13 @@ pub(super) fn write(
     root: &Path,
     regions: &[RegionLayout],
     policies: &Path,
+    customers: Option<&CustomerSettings>,
     token: Option<&Path>,
     wan: Wan,
 ) -> Result<Vec<NodeFiles>, CliError> {
     let secret = root.join("secret");
     write_file(&secret, &random_secret())?;
+    let customers = customers.map(|it| it.text("\n[customers]", "", " = ")).unwrap_or_default();
     let mut files = Vec::new();
     for region in regions {
         for node in &region.nodes {
@@ -49,7 +50,7 @@ pub(super) fn write(
                 wan: home.join("wan.toml"),
                 log: home.join("log"),
             };
-            write_file(&own.config, &node_toml(node, &region.store, &shared))?;
+            write_file(&own.config, &(node_toml(node, &region.store, &shared) + &customers))?;
             write_file(&own.wan, &wan::file(&region.name, regions, wan))?;
             files.push(own);
         }

@@ -22,6 +22,7 @@ use self::{
 use crate::cli::{
     arguments::Dev,
     commands,
+    customers::CustomerSettings,
     exit::{CliError, Exit},
     policy, print_error, runtime,
 };
@@ -46,6 +47,11 @@ pub(crate) fn run(args: &Dev) -> Result<Exit, CliError> {
         print_error(&format_args!("warning: {warning}"));
     }
 
+    let customers = args.customers.as_deref().map(CustomerSettings::read).transpose()?;
+    if let Some(customers) = &customers {
+        customers.load(&policies.clone().unwrap_or_default())?;
+    }
+
     // A token also restricts refunds and resets, so there is none unless a policy needs it.
     let needs_token =
         policies.is_none_or(|set| set.policies.iter().any(|policy| policy.request_limits));
@@ -53,7 +59,7 @@ pub(crate) fn run(args: &Dev) -> Result<Exit, CliError> {
         // Install signal handlers before creating files or children, so that a signal always triggers cleanup.
         let signal = stop_signal()
             .map_err(|error| CliError::broken(format_args!("cannot receive signals: {error}")))?;
-        LocalCluster::prepare(args, regions, needs_token)?.run(signal).await
+        LocalCluster::prepare(args, regions, customers.as_ref(), needs_token)?.run(signal).await
     })
 }
 
@@ -79,6 +85,7 @@ impl LocalCluster {
     fn prepare(
         args: &Dev,
         regions: Vec<RegionLayout>,
+        customers: Option<&CustomerSettings>,
         needs_token: bool,
     ) -> Result<Self, CliError> {
         let own_redis =
@@ -113,7 +120,8 @@ impl LocalCluster {
             }
             None => (None, None),
         };
-        let files = files::write(root.path(), &regions, &policies, token.as_deref(), args.wan)?;
+        let files =
+            files::write(root.path(), &regions, &policies, customers, token.as_deref(), args.wan)?;
         for node in &files {
             // Catch an invalid --redis-url before starting any children.
             commands::validate_config(&node.config)?;

@@ -50,6 +50,9 @@ pub(super) async fn serve(
             is_ready = parts.start(&api, status, &mut servers, &stopped).await;
         }
         status.control.started().await;
+        if let Some(customers) = &status.customers {
+            customers.loaded().await;
+        }
     };
     tokio::select! {
         biased;

@@ -1,6 +1,6 @@
 //! `tidegate serve --check`: validates every file read at startup and reports all errors at once.
 
-use std::path::Path;
+use std::{fs::File, path::Path};
 
 use tidegate_cluster::transport;
 use tidegate_limiter::{
@@ -14,7 +14,7 @@ use super::{
     parts::{listener_tls, token_verifier},
     policies,
 };
-use crate::config::NodeConfig;
+use crate::config::{CustomerSource, NodeConfig};
 
 /// Validates the files that `config` references, without opening connections or writing anything.
 pub fn check_files(config: &NodeConfig) -> Vec<String> {
@@ -43,6 +43,12 @@ pub fn check_files(config: &NodeConfig) -> Vec<String> {
         && snapshot.path.parent() != config.limiter.state_dir.path()
     {
         errors.extend(missing_directory("store.snapshot", &snapshot.path));
+    }
+    if let Some(CustomerSource::File(path)) = config.customers.as_ref().map(|it| &it.source) {
+        let error = File::open(path).err();
+        errors.extend(
+            error.map(|it| format!("cannot read {} (`customers.source`): {it}", path.display())),
+        );
     }
     if let ListenAddress::Unix(socket) = &config.listen.http {
         errors.extend(missing_directory("listen.http", socket));

@@ -3,7 +3,7 @@
 use tidegate_limiter::telemetry::MetricsSample;
 use tidegate_listener::{ConnectionStats, abandoned_requests, bodies_rejected};
 
-use super::{canary, status::NodeStatus};
+use super::{canary, customers, status::NodeStatus};
 use crate::{memory::ProcessMemory, telemetry::LogOutput};
 
 /// The commit that this program was built from, if the build knew it.
@@ -20,6 +20,7 @@ impl NodeStatus {
         self.add_listeners(&mut out);
         self.add_reloads(&mut out);
         canary::add_metrics(self.policies.as_deref(), &mut out);
+        customers::add_metrics(self.customers.as_deref(), &mut out);
         #[cfg(feature = "webhooks")]
         self.notifier.iter().for_each(|notifier| notifier.add_metrics(&mut out));
         #[cfg(feature = "webhooks")]

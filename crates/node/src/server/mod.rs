@@ -18,6 +18,7 @@ use tracing::{error, info, warn};
 use crate::{
     api::{
         self,
+        admin::Admin as _,
         http::{Api, Gateway, IsReady},
     },
     config::NodeConfig,
@@ -26,6 +27,7 @@ use crate::{
 
 use address::{ReservedAddress, listen};
 use callers::CallerAddresses;
+use customers::NodeCustomers;
 use descriptors::NodeDescriptors;
 use http_address::HttpAddress;
 use listeners::{CallerGate, Listeners};
@@ -47,6 +49,7 @@ mod billed_usage;
 mod callers;
 mod canary;
 mod check;
+mod customers;
 mod descriptors;
 #[cfg(feature = "envoy")]
 mod envoy;
@@ -92,10 +95,12 @@ pub struct Server {
 impl Server {
     /// Reads the files that the configuration names, and reserves the addresses. Must be called within a tokio runtime.
     pub async fn bind(config: NodeConfig, options: Options) -> Result<Self, ServerError> {
+        let customers = NodeCustomers::load(&config);
         let mut source = None;
         let mut policies = None;
         if let Some(own) = config.policies.clone() {
             let mut first = InitialPolicies::load(&own, &config).await?;
+            first.state.directory = customers.as_ref().and_then(|it| it.directory.outline());
             policies = Some(first.state.in_force(&own));
             source = Some((own, first));
         }
@@ -152,6 +157,7 @@ impl Server {
             policies: source.map(|(own, first)| {
                 NodePolicies::new(own, config.clone(), first, control(), tasks.fleet().clone())
             }),
+            customers,
             descriptors: NodeDescriptors::new(config.clone(), control()),
             certificate: ListenerCertificate::new(tls, Arc::clone(&metrics)),
             token_keys,
@@ -252,6 +258,7 @@ impl Server {
                 Arc::clone(limiter.metrics()),
                 limiter.clock(),
             ),
+            customers: status.customers(),
             unix_now: Arc::new(clock::unix_time),
             token: config.listen.token.clone(),
             check_token: config.listen.check_token.clone(),
@@ -270,6 +277,7 @@ impl Server {
             tokio::select! {
                 () = forward_requests(reload, &requests, &status.control) => "the reload signal handler",
                 () = policies::keep_current(requests.subscribe(), status.policies.as_ref()) => "the policy watcher",
+                () = status.follow_customers(requests.subscribe()) => "the customer directory's watcher",
                 () = status.descriptors.clone().keep_reloading(requests.subscribe()) => "the descriptor watcher",
                 () = status.certificate.clone().keep_reloading(requests.subscribe()) => "the certificate watcher",
                 () = status.token_keys.clone().keep_reloading(requests.subscribe()) => "the JWT key watcher",

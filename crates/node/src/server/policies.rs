@@ -12,7 +12,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tidegate_core::policy::PolicySet;
+use tidegate_core::policy::{DirectoryOutline, PolicySet};
 use tidegate_limiter::{
     LimiterControl, fleet::Fleet, internal::CanaryCounts, telemetry::ReloadResult,
 };
@@ -77,6 +77,10 @@ pub(super) struct PolicyState {
     table: Option<ClientTable>,
     /// Rows that are invalid under the current policies or, if there are none, under the canary's.
     pub(super) ignored_rows: IgnoredRows,
+    /// The customer directory, whose quotas also apply to both versions.
+    pub(super) directory: Option<Arc<DirectoryOutline>>,
+    /// How many of its sets of quotas some limit cannot count.
+    ignored_quotas: usize,
     /// Why the source is unreachable, if it is.
     pub(super) outage: Option<String>,
     /// Why the cache cannot be written.
@@ -154,6 +158,8 @@ impl InitialPolicies {
             rollout,
             table,
             ignored_rows,
+            directory: None,
+            ignored_quotas: 0,
             outage,
             cache_error,
             row_cache_error,
@@ -166,7 +172,14 @@ impl InitialPolicies {
 impl PolicyState {
     /// Builds the active policy set and records any invalid rows.
     pub(super) fn in_force(&mut self, config: &PolicyConfig) -> PolicySet {
-        let set = self.rollout.in_force(config.canary.as_ref());
+        let set = self.with_rows(self.rollout.in_force(config.canary.as_ref()));
+        let Some(directory) = &self.directory else { return set };
+        let (set, ignored) = set.with_directory(directory);
+        self.ignored_quotas = ignored;
+        set
+    }
+
+    fn with_rows(&mut self, set: PolicySet) -> PolicySet {
         let Some(table) = &self.table else { return set };
         let (set, mut ignored) = table.add_to(&set);
         if self.rollout.canary.is_some() {
@@ -221,7 +234,12 @@ impl NodePolicies {
     pub(super) fn problems(&self) -> Vec<(ProblemKind, String)> {
         let state = self.state();
         let ignored = state.ignored_rows_text();
-        let PolicyState { rollout, outage, cache_error, row_cache_error, .. } = state;
+        let PolicyState { rollout, outage, cache_error, row_cache_error, ignored_quotas, .. } =
+            state;
+        let uncountable = (ignored_quotas > 0).then(|| {
+            let text = "a limit cannot count some quotas of the customer directory, so those customers get their tier's";
+            (ProblemKind::CustomerDirectory, text.to_owned())
+        });
         let outage = outage.map(|reason| format!("{reason}. The last good policies stay in force"));
         let premature = rollout.is_premature.then(|| {
             "this node has started without its cache, and enforces policies that other nodes have not released. Stop \
@@ -233,7 +251,10 @@ impl NodePolicies {
             .into_iter()
             .flatten()
             .map(|reason| (ProblemKind::PolicySource, reason));
-        of_source.chain(rollback.map(|reason| (ProblemKind::RolledBack, reason))).collect()
+        of_source
+            .chain(rollback.map(|reason| (ProblemKind::RolledBack, reason)))
+            .chain(uncountable)
+            .collect()
     }
 
     /// Mutates the rollout or rows, then activates and caches any change. May block.
@@ -241,7 +262,7 @@ impl NodePolicies {
         let _alone = self.change.lock();
         let mut state = self.state();
         let before = state.rollout.clone();
-        let table_before = state.table.clone();
+        let (table_before, directory_before) = (state.table.clone(), state.directory.clone());
         let result = change(&mut state);
         let progress = |rollout: &Rollout| rollout.canary.as_ref().map(|canary| canary.progress);
         let has_changed = progress(&before) != progress(&state.rollout)
@@ -251,7 +272,7 @@ impl NodePolicies {
             |table: &Option<ClientTable>| table.as_ref().map(|one| Arc::as_ptr(&one.rows));
         let has_new_rows = address(&table_before) != address(&state.table);
         canary::announce(&self.control, &state.rollout);
-        if has_changed || has_new_rows {
+        if has_changed || has_new_rows || directory_before != state.directory {
             let policies = state.in_force(&self.config);
             self.control.replace_policies(|in_force| {
                 policies.with_descriptors(Arc::clone(&in_force.descriptors))

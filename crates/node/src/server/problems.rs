@@ -35,7 +35,11 @@ impl NodeStatus {
         let is_opening = !self.gate.has_opened() && !problems.iter().any(delays_start);
         let mut add = |kind, text| problems.push(NodeProblem::new(kind, text));
         if is_opening {
-            add(ProblemKind::Starting, "`listen.http` is about to open".to_owned());
+            let text = match &self.customers {
+                Some(_) => "`listen.http` opens when the customer directory is loaded",
+                None => "`listen.http` is about to open",
+            };
+            add(ProblemKind::Starting, text.to_owned());
         }
         if self.gate.is_draining() {
             add(ProblemKind::Stopping, "the node is stopping".to_owned());
@@ -55,6 +59,10 @@ impl NodeStatus {
             add(ProblemKind::RejectedFile, reason);
         }
         for (kind, reason) in self.policies.iter().flat_map(|policies| policies.problems()) {
+            add(kind, reason);
+        }
+        let in_force = self.control.limiter().policies();
+        for (kind, reason) in self.customers.iter().flat_map(|it| it.problems(&in_force)) {
             add(kind, reason);
         }
         for reason in self

@@ -18,12 +18,16 @@ use tidegate_system::secret::BearerToken;
 use tidegate_webhook::{Notifier, Webhooks};
 
 use super::{
+    customers::NodeCustomers,
     descriptors::NodeDescriptors,
     listeners::{CallerGate, Listeners},
     policies::NodePolicies,
     reload::{ListenerCertificate, TokenFile, TokenKeys},
 };
-use crate::api::admin::{Admin, ClusterView, NodeProblem, PolicyControl, Readiness};
+use crate::{
+    api::admin::{Admin, ClusterView, NodeProblem, PolicyControl, Readiness},
+    customers::Customers,
+};
 
 /// The parts of a node that `listen.admin` reads.
 pub(super) struct NodeStatus {
@@ -33,6 +37,8 @@ pub(super) struct NodeStatus {
     pub(super) listeners: Listeners,
     /// Set if the node has a source of policies.
     pub(super) policies: Option<Arc<NodePolicies>>,
+    /// Set if the node has a customer directory.
+    pub(super) customers: Option<Arc<NodeCustomers>>,
     pub(super) descriptors: Arc<NodeDescriptors>,
     pub(super) certificate: Arc<ListenerCertificate>,
     pub(super) token_keys: Arc<TokenKeys>,
@@ -49,6 +55,14 @@ pub(super) struct NodeStatus {
 }
 
 impl NodeStatus {
+    /// Keeps the customer directory current, if there is one. Never returns.
+    pub(super) async fn follow_customers(&self, requests: tokio::sync::watch::Receiver<()>) {
+        if let Some(customers) = &self.customers {
+            Box::pin(customers.keep_current(requests, &self.control, self.policies.as_ref())).await;
+        }
+        std::future::pending::<()>().await;
+    }
+
     /// Delivers the events of `notify` thresholds, if the node has a receiver for them. Never returns.
     pub(super) async fn deliver_events(&self) {
         #[cfg(feature = "webhooks")]
@@ -90,6 +104,10 @@ impl Admin for NodeStatus {
 
     fn fleet(&self) -> Option<Fleet> {
         Some(self.fleet.clone())
+    }
+
+    fn customers(&self) -> Customers {
+        Customers(self.customers.as_ref().map(|it| Arc::clone(&it.directory)))
     }
 
     fn policies(&self) -> Arc<PolicySet> {

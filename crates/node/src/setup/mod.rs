@@ -23,13 +23,16 @@ use tidegate_system::files::directory_of;
 
 use crate::cli::{
     arguments::RawUrl,
+    customers::CustomerSettings,
     exit::{CliError, Exit},
     output, print_error, random_secret,
 };
+use customers::RegionCustomers;
 use gateway::Gateway;
 use region::RegionAddresses;
 use texts::{Files, RegionFiles};
 
+mod customers;
 mod gateway;
 mod region;
 mod texts;
@@ -60,6 +63,9 @@ pub(crate) struct Setup {
     /// The policy file. Required for a new cluster.
     #[arg(long, value_name = "FILE")]
     policies: Option<PathBuf>,
+    /// A customer directory: a CSV file with the column `api_key`, or a TOML file with a `[customers]` table.
+    #[arg(long, value_name = "FILE")]
+    customers: Option<PathBuf>,
     /// The kind of gateway, and the addresses or networks that it connects from: nginx=10.0.1.5,10.0.2.0/28. The kinds
     /// are nginx, envoy, haproxy, kong, caddy and traefik. At least one policy must be able to match its checks.
     #[arg(long, value_name = "KIND=ADDRESSES")]
@@ -81,7 +87,9 @@ pub(crate) fn run(args: &Setup) -> Result<Exit, CliError> {
     let new: Vec<_> = all.keys().filter(|region| !out.join(region.as_str()).exists()).collect();
     let urls: Vec<_> =
         new.iter().map(|region| redis_url(&args.redis.0, region)).collect::<Result<_, _>>()?;
-    let policies = read_policies(args)?;
+    let customers = read_customers(args)?;
+    let policies = read_policies(args, customers.as_ref())?;
+    let customers = customers.map(|it| RegionCustomers::new(it, args.helm)).transpose()?;
 
     // Restrict access to the owner, since the directory holds keys and passwords.
     DirBuilder::new().recursive(true).mode(0o700).create(out).map_err(unwritable(out))?;
@@ -94,13 +102,25 @@ pub(crate) fn run(args: &Setup) -> Result<Exit, CliError> {
         secrets.insert(name, read(&out.join(name))?);
     }
     create(&out.join(POLICIES_FILE), &policies)?;
+    if let Some(customers) = &customers {
+        for (name, text) in customers.files() {
+            replace(&out.join(name), &text)?;
+        }
+    }
     let list: Vec<_> =
         all.iter().map(|(region, address)| format!("{region}={address}\n")).collect();
     replace(&out.join(REGIONS_FILE), &list.concat())?;
 
     for (region, redis) in new.iter().zip(&urls) {
         let gateway = args.gateway.as_ref();
-        let files = RegionFiles { region, all: &all, gateway, secrets: &secrets, redis };
+        let files = RegionFiles {
+            region,
+            all: &all,
+            gateway,
+            customers: customers.as_ref(),
+            secrets: &secrets,
+            redis,
+        };
         if has_nginx(args) {
             create_directory(&out.join(NGINX_DIRECTORY).join(region.as_str()), &files.for_nginx())?;
         }
@@ -180,8 +200,14 @@ fn with_new_regions(
         .map_err(|error| anyhow!("the list of regions {error}"))
 }
 
+/// The directory that `--customers` names, or else that of an earlier run. A region without it would bill nobody.
+fn read_customers(args: &Setup) -> Result<Option<CustomerSettings>, CliError> {
+    let earlier = Some(args.out.join(customers::SETTINGS_FILE)).filter(|path| path.exists());
+    args.customers.as_deref().or(earlier.as_deref()).map(CustomerSettings::read).transpose()
+}
+
 /// Returns validated policy text from an earlier run, or else from `--policies`.
-fn read_policies(args: &Setup) -> Result<String, CliError> {
+fn read_policies(args: &Setup, customers: Option<&CustomerSettings>) -> Result<String, CliError> {
     let earlier = Some(args.out.join(POLICIES_FILE)).filter(|path| path.exists());
     let Some(path) = earlier.as_ref().or(args.policies.as_ref()) else {
         return Err(CliError::usage("a new cluster needs its policies: pass --policies FILE"));
@@ -197,7 +223,15 @@ fn read_policies(args: &Setup) -> Result<String, CliError> {
         let lines: Vec<_> = errors.iter().map(|one| one.in_source(path.display())).collect();
         CliError::usage(lines.join("\n"))
     })?;
-    let mismatch = args.gateway.as_ref().and_then(|gateway| gateway.mismatch(&policies));
+    // A database may be out of reach from here, so its columns are unknown.
+    if let Some(customers) = customers.filter(|it| it.file().is_some()) {
+        customers.load(&policies)?;
+    }
+    let mismatch = args
+        .gateway
+        .as_ref()
+        .filter(|_| customers.is_none())
+        .and_then(|gateway| gateway.mismatch(&policies));
     // A later region must take the cluster's policies, and the others may have been given more attributes since.
     if let (Some(reason), None) = (&mismatch, &earlier) {
         return Err(CliError::usage(format_args!("{}: {reason}", path.display())));

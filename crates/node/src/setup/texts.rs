@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use tidegate_core::ids::RegionName;
 
-use super::{Setup, gateway::Gateway, has_nginx, region::RegionAddresses};
+use super::{
+    Setup, customers::RegionCustomers, gateway::Gateway, has_nginx, region::RegionAddresses,
+};
 
 const SYSTEMD_UNIT: &str = include_str!("../../../../deploy/systemd/tidegate.service");
 const NGINX_SERVER: &str = include_str!("../../../../deploy/gateways/tidegate-server.conf");
@@ -18,6 +20,7 @@ pub(super) struct RegionFiles<'a> {
     /// All regions, with their addresses.
     pub(super) all: &'a BTreeMap<RegionName, RegionAddresses>,
     pub(super) gateway: Option<&'a Gateway>,
+    pub(super) customers: Option<&'a RegionCustomers>,
     /// The secret and the tokens.
     pub(super) secrets: &'a Files,
     pub(super) redis: &'a str,
@@ -64,6 +67,10 @@ impl RegionFiles<'_> {
             )
         });
         let identity = self.identity("\n[identity]", "", " = ");
+        let customers = self
+            .customers
+            .map(|it| it.settings.text("\n[customers]", "", " = "))
+            .unwrap_or_default();
         let settings = format!(
             r#"# The settings of every node in {region}.
 region = "{region}"
@@ -86,9 +93,10 @@ secret_file = "secret"
 listen = "{any}:{port}" # UDP
 {balancer}seeds = [{seeds}]
 regions = {{ {weights} }} # `tidegate cluster regions` changes them later
-{identity}"#
+{customers}{identity}"#
         );
         let mut files = self.secrets.clone();
+        files.extend(self.customers.iter().flat_map(|it| it.copies.clone()));
         files.extend([
             ("node.toml", settings),
             ("policies.toml", policies.into()),
@@ -123,6 +131,10 @@ regions = {{ {weights} }} # `tidegate cluster regions` changes them later
         let (region, address) = (self.region, &self.own().entry_points()[0]);
         let (seeds, weights) = (self.seeds(&[]), self.weights(": "));
         let identity = self.identity("  identity:", "    ", ": ");
+        let customers = self
+            .customers
+            .map(|it| it.settings.text("  customers:", "    ", ": "))
+            .unwrap_or_default();
         let values = format!(
             r#"region: "{region}"
 replicaCount: 2
@@ -139,7 +151,7 @@ cluster:
 config:
   cluster:
     regions: {{ {weights} }}
-{identity}"#
+{customers}{identity}"#
         );
         let mut entries = self.secrets.clone();
         entries.insert("url", self.redis.into());

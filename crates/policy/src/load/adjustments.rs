@@ -13,8 +13,8 @@ use super::{
     values,
 };
 use crate::{
-    AdjustedLimit, Adjustment, Adjustments, Limit, MAX_QUOTA, Override, Overrides, Policy,
-    QuotaError, Tier, Until,
+    AdjustedLimit, Adjustment, Adjustments, Limit, MAX_QUOTA, OnStoreFailure, Override, Overrides,
+    Policy, QuotaError, Tier, Until,
     suggest::{choices, unknown_value},
 };
 
@@ -59,7 +59,16 @@ impl<'a> Builder<'a> {
             let overage: BTreeSet<_> =
                 names.filter_map(|name| errors.check(self.overage_index(name, &quotas))).collect();
             let overage = overage.into_iter().collect();
-            self.policy.definition.tiers.push(Tier { name: name.into(), quotas, overage });
+            let mode = table.get_ref().on_store_failure.as_ref();
+            let on_store_failure =
+                mode.and_then(|text| errors.check(failure_mode(self.policy, text)));
+            self.policy.has_failure_tiers |= on_store_failure.is_some();
+            self.policy.definition.tiers.push(Tier {
+                name: name.into(),
+                quotas,
+                overage,
+                on_store_failure,
+            });
         }
     }
 
@@ -205,6 +214,20 @@ impl<'a> Builder<'a> {
         adjusted.push(AdjustedLimit { limit, tier: tier.into() });
         self.positions.insert((tier, index, quota, burst), position);
         Ok(Adjustment::Quota(position))
+    }
+}
+
+/// Reads an `on_store_failure` for the limits of `policy`.
+pub(super) fn failure_mode(policy: &Policy, text: &Text) -> Result<OnStoreFailure, Invalid> {
+    let mode = values::on_store_failure(Some(text))?;
+    match policy.limits.iter().find(|limit| limit.is_strict()) {
+        Some(Limit { name, .. }) if mode == OnStoreFailure::Open => {
+            let message = format!(
+                "must not be \"open\": limit \"{name}\" is strict, and could be exceeded without the store; write \"closed\""
+            );
+            Err(invalid(text, message))
+        }
+        _ => Ok(mode),
     }
 }
 

@@ -60,7 +60,11 @@ impl<'a> Validator<'a> {
             return None;
         }
         errors.check(check_limit_count(spanned, &policy.limits))?;
-        errors.check(table.check_strict_fails_closed(&policy));
+        if let (OnStoreFailure::Open, Some(text)) =
+            (policy.on_store_failure, &table.on_store_failure)
+        {
+            errors.check(adjustments::failure_mode(&policy, text));
+        }
 
         adjustments::apply(table, &mut policy, &mut self.conditions, errors);
         if policy.request_limits {
@@ -181,19 +185,6 @@ impl PolicyTable {
             names.push(name);
         }
         names
-    }
-
-    fn check_strict_fails_closed(&self, policy: &Policy) -> Result<(), Invalid> {
-        if policy.on_store_failure == OnStoreFailure::Open
-            && let Some(Limit { name, .. }) = policy.limits.iter().find(|limit| limit.is_strict())
-            && let Some(text) = &self.on_store_failure
-        {
-            let message = format!(
-                "must not be \"open\": limit \"{name}\" is strict, and could be exceeded without the store; write \"closed\""
-            );
-            return Err(invalid(text, message));
-        }
-        Ok(())
     }
 }
 

@@ -222,6 +222,10 @@ pub(super) struct TierTable {
     /// against the quota, but is not denied. Requires a fixed or sliding window that is not `strict`.
     #[schemars(with = "Vec<String>", default)]
     pub(super) overage: Option<Spanned<Vec<Text>>>,
+    /// Replaces the policy's `on_store_failure` for the tier's callers, for example to deny free customers during an
+    /// outage while paying ones pass.
+    #[schemars(with = "schema::OnStoreFailure", default)]
+    pub(super) on_store_failure: Option<Text>,
 }
 
 #[derive(Deserialize, JsonSchema)]

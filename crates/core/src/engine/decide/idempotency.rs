@@ -6,12 +6,11 @@ use core::mem;
 
 use super::CheckPlan;
 use crate::{
-    check::{CheckSubject, Decision, PendingCheck, Purpose, plan::PlannedLimit},
+    check::{CheckOptions, CheckSubject, Decision, PendingCheck, Purpose, plan::PlannedLimit},
     ids::{Caller, CallerHasher, LimitId, RequestIdHasher, Secret},
     lock::{Lock, LockFamily},
     memory,
     node_tables::{FairTable, Standing},
-    policy::Costs,
     store::{Idempotency, IdempotencyRecord, RequestId, StoreCommand},
     time::{Micros, MonoTime, StoreTime},
 };
@@ -150,20 +149,20 @@ pub(crate) fn idempotency_of(
     nonce: u64,
     secret: &Secret,
     subjects: &[CheckSubject<'_>],
-    costs: &Costs<'_>,
+    options: &CheckOptions<'_>,
     pending: &PendingCheck,
 ) -> Idempotency {
     let caller = pending.planned.first().map_or(Caller([0; 2]), PlannedLimit::caller);
     let mut hasher = CallerHasher::new(secret).part("what is asked for");
     for subject in subjects {
-        let mut attributes = subject.attributes.to_vec();
+        let mut attributes = options.sent.unwrap_or(subject.attributes).to_vec();
         attributes.sort_unstable();
         hasher = hasher.numbers(&[subject.cost, attributes.len() as u64]);
         for (name, value) in attributes {
             hasher = hasher.part(name).part(value);
         }
     }
-    let mut costs = costs.to_vec();
+    let mut costs = options.costs.to_vec();
     costs.sort_unstable();
     for (unit, cost) in costs {
         hasher = hasher.part(unit).numbers(&[cost]);

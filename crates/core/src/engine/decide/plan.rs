@@ -46,7 +46,7 @@ impl<L: LockFamily> Engine<L> {
         if let Some((name, ttl)) = options.idempotency_key {
             let nonce = pending.reserve.map_or_else(|| self.node.hold_id(), |reserve| reserve.id);
             let idempotency =
-                idempotency_of(name, ttl, nonce.0, secret, subjects, options.costs, &pending);
+                idempotency_of(name, ttl, nonce.0, secret, subjects, options, &pending);
             pending.idempotency = Some(idempotency);
             if let Some(known) = self.local_decisions.find(now, &idempotency) {
                 return known;

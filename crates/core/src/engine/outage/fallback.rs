@@ -192,7 +192,7 @@ impl<L: LockFamily> Engine<L> {
         verdict.delay = None;
 
         let needs_store =
-            plan.policy.on_store_failure == OnStoreFailure::Closed || plan.limit().is_strict();
+            plan.on_store_failure == OnStoreFailure::Closed || plan.limit().is_strict();
         // The store may be back at any moment, so clients must not wait for the window to end.
         verdict.retry_after = verdict.retry_after.map(|wait| {
             if never_fits || needs_store { RETRY_SOON } else { wait.min(MAX_RETRY_AFTER) }
@@ -262,7 +262,7 @@ impl<L: LockFamily> Engine<L> {
         nodes: u64,
         used: u64,
     ) -> Option<LimitStatus> {
-        let degrades = plan.policy.on_store_failure == OnStoreFailure::Degrade;
+        let degrades = plan.on_store_failure == OnStoreFailure::Degrade;
         plan.limit().bucket().filter(|_| degrades)?;
         let wanted = self.fallback_request(now, plan, nodes);
         self.node.with_shard(plan.key, |shard| shard.degraded.bucket_status(now, &wanted, used))
@@ -391,7 +391,7 @@ fn over_limit_reason(decision: &Decision) -> Option<Reason> {
     let verdict = decision.limits.get(decision.binding?)?;
     let reason = verdicts::denial_reason(verdict, &decision.hidden);
     let knows_usage = decision.reason == Some(Reason::StoreUnavailable)
-        && verdict.policy.on_store_failure == OnStoreFailure::Degrade
+        && verdict.on_store_failure == OnStoreFailure::Degrade
         && !verdict.limit().is_strict();
     if reason != Reason::Blocked && !knows_usage {
         return None;

@@ -319,6 +319,7 @@ impl Limiter {
         let idempotency_key = request.idempotency_key.map(|key| (key, self.0.idempotency_ttl));
         CheckOptions {
             idempotency_key,
+            sent: request.sent,
             reserve,
             slot_ttl: request.slot_ttl.map(clock::span),
             takes_no_slots: request.takes_no_slots,

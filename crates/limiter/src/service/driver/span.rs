@@ -51,9 +51,8 @@ pub(super) fn describe(
 fn status(decision: &Decision) -> &'static str {
     let has_failed = decision.degraded;
     // Only `degrade` decides from cached usage. The other modes count as errors.
-    let uses_cached_usage = |binding: usize| {
-        decision.limits[binding].policy.on_store_failure == OnStoreFailure::Degrade
-    };
+    let uses_cached_usage =
+        |binding: usize| decision.limits[binding].on_store_failure == OnStoreFailure::Degrade;
     if has_failed && !decision.binding.is_some_and(uses_cached_usage) {
         return "error";
     }

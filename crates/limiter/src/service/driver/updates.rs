@@ -18,12 +18,13 @@ impl Limiter {
         &self,
         request: ReportRequest<'_>,
     ) -> Result<Settlement, SettleError> {
-        let ReportRequest { attributes, cost, costs, limits, idempotency_key } = request;
+        let ReportRequest { attributes, cost, costs, limits, idempotency_key, sent } = request;
         let inner = &self.0;
         let policies = self.policies();
         let secret = self.secret();
         let idempotency_key = idempotency_key.map(|key| (key, inner.idempotency_ttl));
-        let options = CheckOptions { idempotency_key, costs, limits, ..CheckOptions::default() };
+        let options =
+            CheckOptions { idempotency_key, sent, costs, limits, ..CheckOptions::default() };
         let subject = CheckSubject { attributes, cost };
         let first = inner.engine.report(&policies, &secret, inner.clock.now(), subject, &options);
         self.count_if_newly_rejected(&[subject], &options, Purpose::Report, first.is_err());

@@ -392,7 +392,7 @@ impl LimitCounters {
         // Only `degrade` decides from cached usage. The other modes count as errors.
         let has_counts = verdict.limit().algorithm != Algorithm::Concurrency;
         let is_error =
-            failed && !(has_counts && verdict.policy.on_store_failure == OnStoreFailure::Degrade);
+            failed && !(has_counts && verdict.on_store_failure == OnStoreFailure::Degrade);
         let (policy, index) = verdict.policy.without_credit(verdict.index);
         let tier = policy.tier_of(index);
         let of_tier = self.by_tier[1..].iter().find(|(name, _)| **name == *tier);

@@ -100,6 +100,8 @@ kinds! {
     RejectedFile = "rejected_file", Error, Some("correct the file");
     /// The source of the policies is unavailable or has invalid rows, or their cache cannot be written.
     PolicySource = "policy_source", Error, Some("check the policy source and its cache");
+    /// The customer directory cannot be read, has invalid rows, or cannot be saved.
+    CustomerDirectory = "customer_directory", Error, Some("check the source in `[customers]`");
     /// The source has policies whose canary was rolled back.
     RolledBack = "rolled_back", Error, Some("correct the policies in their source");
     /// Webhook deliveries are delayed, failing or at risk of being lost.

@@ -22,6 +22,7 @@ use crate::{
         http::{errors::to_problem, key_and_body, parse_body, schemas::Scope},
     },
     audit::Actor,
+    customers::Customers,
 };
 
 #[derive(Deserialize, ToSchema)]
@@ -85,6 +86,7 @@ struct CreditResponse<'a> {
 pub(super) async fn credit(
     State(fleet): State<Fleet>,
     Extension(actor): Extension<Actor>,
+    Extension(customers): Extension<Customers>,
     request: Request,
 ) -> Result<Response, HttpProblem> {
     let (idempotency_key, body) = key_and_body(request).await?;
@@ -93,7 +95,9 @@ pub(super) async fn credit(
         return Err(HttpProblem::field("amount", format!("expected 1 to {MAX_QUOTA}")));
     }
 
-    let attributes = as_attributes(&attributes);
+    let mut attributes = as_attributes(&attributes);
+    let row = customers.find(&attributes);
+    row.add_to(&mut attributes);
     let policies = fleet.limiter().policies();
     let resolver = Resolver {
         fleet: Some(&fleet),

@@ -31,7 +31,7 @@ use tidegate_webhook::Webhooks;
 use utoipa::OpenApi;
 
 use super::openapi;
-use crate::audit::Actor;
+use crate::{audit::Actor, customers::Customers};
 
 pub use tidegate_limiter::{
     NodeProblem, ProblemKind,
@@ -77,6 +77,9 @@ pub trait Admin: Send + Sync + 'static {
 
     /// The operations that span all regions; `None` without a limiter.
     fn fleet(&self) -> Option<Fleet>;
+
+    /// The customer directory, if there is one.
+    fn customers(&self) -> Customers;
 
     /// Returns the active policies.
     fn policies(&self) -> Arc<PolicySet>;
@@ -153,7 +156,8 @@ pub(super) fn document() -> utoipa::openapi::OpenApi {
 /// Builds the admin API for a listener bound to `address`.
 pub fn service(admin: Arc<dyn Admin>, address: IpAddr) -> HttpService {
     let guard = from_fn_with_state((Arc::clone(&admin), address), require_admin);
-    let router = admin.fleet().map_or_else(Router::new, callers::routes);
+    let router =
+        admin.fleet().map_or_else(Router::new, callers::routes).layer(Extension(admin.customers()));
     #[cfg(feature = "webhooks")]
     let router = router.merge(webhooks::routes());
     let router = router

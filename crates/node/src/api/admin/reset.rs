@@ -104,7 +104,9 @@ pub(super) async fn reset(
     let ResetRequest { name, id, attributes, request_limit, policy, limit, keep_billed, dry_run } =
         request;
 
-    let attributes = as_attributes(&attributes);
+    let mut attributes = as_attributes(&attributes);
+    let row = node.customers().find(&attributes);
+    row.add_to(&mut attributes);
     let limits = request_limits(request_limit, &attributes)?;
     let mut policies = node.policies();
     if !limits.is_empty() {

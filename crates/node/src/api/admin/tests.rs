@@ -46,6 +46,10 @@ fn injector() -> FaultInjector {
 }
 
 impl Admin for FakeAdmin {
+    fn customers(&self) -> Customers {
+        Customers::default()
+    }
+
     fn fleet(&self) -> Option<Fleet> {
         None
     }

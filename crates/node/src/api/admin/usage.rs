@@ -1,6 +1,6 @@
 //! `POST /v1/callers/usage`: a customer's usage under all its policies, for `tidegate usage` and the console.
 
-use axum::{extract::State, http::StatusCode, response::Response};
+use axum::{Extension, extract::State, http::StatusCode, response::Response};
 use futures_util::future::try_join_all;
 use serde::{Deserialize, Serialize};
 use tidegate_core::policy::{Attributes, MAX_LABEL_BYTES, QuotaSource, RequestLimit, attribute};
@@ -19,10 +19,13 @@ use super::{
         tier_warning, unknown_caller,
     },
 };
-use crate::api::http::{
-    errors::to_problem,
-    json::LimitObject,
-    usage::{PolicyUsage, Usage},
+use crate::{
+    api::http::{
+        errors::to_problem,
+        json::LimitObject,
+        usage::{PolicyUsage, Usage},
+    },
+    customers::Customers,
 };
 
 const MAX_CALLERS: usize = 32;
@@ -61,6 +64,9 @@ struct UsageResponse<'a> {
     /// Present if a block without a policy denies all of the caller's checks, such as `run-time override on api_key`.
     #[serde(skip_serializing_if = "Option::is_none")]
     blocked_by: Option<String>,
+    /// The attributes and quotas that the customer directory added. Present only if the key has a row.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    directory: Option<std::collections::BTreeMap<String, String>>,
     warnings: Vec<String>,
 }
 
@@ -72,9 +78,12 @@ struct UsageResponse<'a> {
 )]
 pub(super) async fn usage(
     State(fleet): State<Fleet>,
+    Extension(customers): Extension<Customers>,
     JsonBody(request): JsonBody<UsageRequest>,
 ) -> Result<Response, HttpProblem> {
-    let attributes = as_attributes(&request.attributes);
+    let mut attributes = as_attributes(&request.attributes);
+    let row = customers.find(&attributes);
+    row.add_to(&mut attributes);
     let limits = request_limits(request.request_limit, &attributes)?;
     let selector = Selector::new(request.name.as_deref(), request.id.as_deref(), &attributes)?;
 
@@ -88,7 +97,13 @@ pub(super) async fn usage(
     };
     match selector {
         Selector::Attributes(attributes) => {
-            by_attributes(&fleet, &resolver, attributes, &limits).await
+            let mut report = UsageResponse { directory: row.shown(), ..UsageResponse::default() };
+            let key =
+                customers.by().filter(|by| !row.is_found() && attribute(attributes, by).is_some());
+            report
+                .warnings
+                .extend(key.map(|by| format!("this `{by}` is not in the customer directory")));
+            by_attributes(&fleet, &resolver, report, attributes, &limits).await
         }
         _ => by_profile(&fleet, &resolver, selector).await,
     }
@@ -97,10 +112,10 @@ pub(super) async fn usage(
 async fn by_attributes(
     fleet: &Fleet,
     resolver: &Resolver<'_>,
+    mut report: UsageResponse<'_>,
     attributes: &Attributes<'_>,
     limits: &[RequestLimit],
 ) -> Result<Response, HttpProblem> {
-    let mut report = UsageResponse::default();
     let mut callers = Vec::new();
     for candidate in candidates(resolver.policies, attributes) {
         if candidate.identity.is_empty() || callers.len() > MAX_CALLERS {

@@ -6,6 +6,7 @@ use std::{borrow::Cow, net::IpAddr, sync::Arc, time::Duration};
 use axum::{Extension, extract::State, http::HeaderMap, response::Response};
 use tidegate_core::{
     check::{CheckSubject, Decision, DescriptorCall},
+    policy::DescriptorEntry,
     policy::{MatchBudget, TimeUnit},
     time::{CalendarUnit, Window},
 };
@@ -35,6 +36,7 @@ use crate::{
         choose_route, headers,
     },
     audit::{Actor, AuditEvent},
+    customers::CustomerRow,
 };
 
 pub(super) async fn should_rate_limit<L: RateLimiter>(
@@ -123,7 +125,12 @@ impl<L: RateLimiter> RateLimitService<L> {
         validate(request)?;
         let trace = self.http.trace(metadata);
         let trace = trace.as_ref();
-        let descriptors = &descriptors::read(request)?;
+        let rows = self.rows_of(request);
+        let mut descriptors = descriptors::read(request)?;
+        for (descriptor, row) in descriptors.iter_mut().zip(&rows) {
+            self.fill_entries(&mut descriptor.entries, row);
+        }
+        let descriptors = &descriptors;
         let call = DescriptorRequest { domain: &request.domain, descriptors, deadline, trace };
 
         if descriptors.iter().any(|descriptor| descriptor.is_refund) {
@@ -135,8 +142,30 @@ impl<L: RateLimiter> RateLimitService<L> {
 
         match self.http.limiter.check_descriptors(call).await {
             Ok(Some(response)) => Ok(descriptors::to_message(response, self.headers.as_ref())),
-            Ok(None) => Box::pin(self.decide_by_policies(request, deadline, trace)).await,
+            Ok(None) => Box::pin(self.decide_by_policies(request, &rows, deadline, trace)).await,
             Err(error) => Err(Status::invalid_argument(error.to_string())),
+        }
+    }
+
+    /// Looks up each descriptor in the customer directory. The list is empty if there is none.
+    fn rows_of(&self, request: &RateLimitRequest) -> Vec<CustomerRow> {
+        let Some(by) = self.http.customers.by() else { return Vec::new() };
+        let row_of = |descriptor: &Descriptor| {
+            let key = descriptor.entries.iter().find(|entry| entry.key == by);
+            let pair = key.map(|entry| (Cow::Borrowed(by), String::from_utf8_lossy(&entry.value)));
+            self.http.customers.find(pair.as_slice())
+        };
+        request.descriptors.iter().map(row_of).collect()
+    }
+
+    /// Gives a descriptor's entries the values of its key's row, and removes those for which that has none. A
+    /// descriptor tree matches entries by their position, so none can be added.
+    fn fill_entries<'a>(&self, entries: &mut Vec<DescriptorEntry<'a>>, row: &'a CustomerRow) {
+        if entries.iter().any(|(name, _)| Some(*name) == self.http.customers.by()) {
+            entries.retain_mut(|(name, value)| {
+                let own = row.attributes().find(|(column, _)| column == name);
+                own.inspect(|(_, own)| *value = own.as_bytes()).is_some() || !row.has_column(name)
+            });
         }
     }
 
@@ -161,14 +190,17 @@ impl<L: RateLimiter> RateLimitService<L> {
     async fn decide_by_policies(
         &self,
         request: &RateLimitRequest,
+        rows: &[CustomerRow],
         deadline: Duration,
         trace: Option<&TraceSpan>,
     ) -> Result<RateLimitResponse, Status> {
         validate_for_policies(request)?;
         let descriptors = request.descriptors.iter();
         let mut budget = MatchBudget::ENFORCED;
-        let read = |descriptor| attributes_of(&self.http, &request.domain, descriptor, &mut budget);
-        let pairs: Vec<_> = match descriptors.clone().map(read).collect() {
+        let read = |(index, descriptor)| {
+            attributes_of(&self.http, &request.domain, descriptor, rows.get(index), &mut budget)
+        };
+        let pairs: Vec<_> = match descriptors.clone().enumerate().map(read).collect() {
             Ok(pairs) => pairs,
             Err(error) => return Ok(self.reject(&format!("route: {error}"))),
         };
@@ -242,6 +274,7 @@ fn attributes_of<'a>(
     api: &Api<impl RateLimiter>,
     domain: &'a str,
     descriptor: &'a Descriptor,
+    row: Option<&'a CustomerRow>,
     budget: &mut MatchBudget,
 ) -> Result<AttributePairs<'a>, AmbiguousRoute> {
     let mut pairs = AttributePairs::with_capacity(descriptor.entries.len() + 2);
@@ -255,6 +288,11 @@ fn attributes_of<'a>(
             value = Cow::Owned(api.gateway.route_of(&value).into_owned());
         }
         pairs.push((key.into(), value));
+    }
+    // Envoy may have taken any entry from its client's headers.
+    api.customers.remove_claims(&mut pairs);
+    if let Some(row) = row {
+        row.add_to(&mut pairs);
     }
     // Envoy cannot rename this entry, and only `ip` counts IPv6 by network.
     let address = pairs.iter().find(|(name, _)| name == "remote_address");

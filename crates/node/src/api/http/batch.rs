@@ -53,7 +53,17 @@ pub(super) async fn post_json<L: RateLimiter>(
     let batch = json::batch(&body)?;
 
     let batch = BorrowedBatch::new(&batch);
-    let requests: Vec<_> = batch.requests(trace.as_ref()).collect();
+    let mut requests: Vec<_> = batch.requests(trace.as_ref()).collect();
+    // Without a directory, both lists stay empty.
+    let sent = requests
+        .iter()
+        .map(|request| request.attributes)
+        .take_while(|_| api.customers.by().is_some());
+    let rows: Vec<_> = sent.map(|sent| (api.customers.find(sent), sent)).collect();
+    let resolved: Vec<_> = rows.iter().map(|(row, sent)| row.added_to(sent)).collect();
+    for (request, attributes) in requests.iter_mut().zip(&resolved) {
+        request.attributes = attributes;
+    }
     let decisions = api.limiter.check_batch(&requests).await.map_err(to_problem)?;
 
     let mut response = json_response(&decisions, &requests, &*api.limiter);

@@ -179,7 +179,10 @@ impl<L: RateLimiter> Api<L> {
         request: CheckRequest<'_>,
         length: ResponseDetail,
     ) -> Result<RawResponse, HttpProblem> {
-        let decision = self.limiter.check(request).await.map_err(to_problem)?;
+        let row = self.customers.find(request.attributes);
+        let attributes = row.added_to(request.attributes);
+        let decision =
+            self.limiter.check(request.resolved_to(&attributes)).await.map_err(to_problem)?;
         // The concurrency slot token and the shaper delay are only available in the body.
         let needs_body = || {
             decision.reservation.is_some()

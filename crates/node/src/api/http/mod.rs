@@ -17,7 +17,10 @@ use tidegate_listener::{
 use tidegate_system::secret::BearerToken;
 
 use super::openapi;
-use crate::telemetry::{TraceHeaders, Tracer};
+use crate::{
+    customers::Customers,
+    telemetry::{TraceHeaders, Tracer},
+};
 
 pub use authorize::Gateway;
 
@@ -77,6 +80,8 @@ pub struct Api<L> {
     pub region: RegionName,
     /// Parses requests forwarded by gateways.
     pub gateway: Gateway,
+    /// Adds customers' attributes to checks.
+    pub customers: Customers,
     /// Returns the Unix time, for `X-RateLimit-Reset`.
     pub unix_now: Arc<dyn Fn() -> Duration + Send + Sync>,
     /// Set if `/healthz` and `/readyz` are served too.

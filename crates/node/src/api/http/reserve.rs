@@ -129,7 +129,9 @@ pub(crate) async fn reserve<L: RateLimiter>(
         .charge_on_expiry(ON_EXPIRY_WORDS[on_expiry as usize] == "charge")
         .limits(&limits)
         .trace(trace.as_ref());
-    let decision = api.limiter.check(check).await.map_err(to_problem)?;
+    let row = api.customers.find(&attributes);
+    let resolved = row.added_to(&attributes);
+    let decision = api.limiter.check(check.resolved_to(&resolved)).await.map_err(to_problem)?;
     let reservation = decision.reservation.as_deref();
     let token = reservation.map(|reservation| api.limiter.reservation_token(reservation));
     let held = reservation.map(|held| held.by_unit(held.estimate())).unwrap_or_default();
@@ -168,6 +170,9 @@ pub(crate) async fn report<L: RateLimiter>(
         .costs(&costs)
         .limits(&limits)
         .idempotency_key(key.as_deref());
+    let row = api.customers.find(&attributes);
+    let resolved = row.added_to(&attributes);
+    let report = report.resolved_to(&resolved);
     let decision = traced(trace, "rate_limit.report", api.limiter.report(report)).await?.decision;
     Ok(api.respond(&decision, StatusCode::OK, CheckResponse::new(&decision, cost).to_json()))
 }
@@ -241,7 +246,9 @@ pub(crate) async fn refund<L: RateLimiter>(
         let message = "is not supported in a refund: reserve and settle instead";
         return Err(HttpProblem::field("costs", message));
     }
-    let attributes = borrowed(&pairs);
+    let row = api.customers.find(&pairs);
+    let mut attributes = borrowed(&pairs);
+    row.add_to(&mut attributes);
     let refund = RefundRequest::new(&attributes, cost, window_id)
         .anonymous(actor.is_anonymous())
         .limits(&limits)

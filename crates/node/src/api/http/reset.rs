@@ -78,7 +78,10 @@ pub(super) async fn post<L: RateLimiter>(
         return Err(HttpProblem::field("limits", format!("at most {MAX_LIMITS} are allowed")));
     }
     let limits: Vec<_> = limits.into_iter().map(Into::into).collect();
-    let attributes: Vec<_> = attributes.iter().map(|(name, value)| (&**name, &**value)).collect();
+    let mut attributes: Vec<_> =
+        attributes.iter().map(|(name, value)| (&**name, &**value)).collect();
+    let row = api.customers.find(&attributes);
+    row.add_to(&mut attributes);
 
     let in_force = api.limiter.policies();
     let resolved = in_force

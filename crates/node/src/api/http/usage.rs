@@ -1,6 +1,6 @@
 //! `/v1/usage`: how much a caller has used, without charging anything.
 
-use std::{borrow::Cow, sync::Arc};
+use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
 use axum::{
     extract::{Request, State},
@@ -37,6 +37,9 @@ pub(in crate::api) struct Usage<'a> {
     /// The region of the responding node.
     pub(in crate::api) region: &'a str,
     pub(in crate::api) policies: Vec<PolicyUsage<'a>>,
+    /// The attributes and quotas that the customer directory added. Present only if the key has a row.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    directory: Option<BTreeMap<String, String>>,
 }
 
 impl<'a> Usage<'a> {
@@ -51,7 +54,7 @@ impl<'a> Usage<'a> {
             .chunk_by(|one, next| Arc::ptr_eq(policy_of(one), policy_of(next)))
             .map(|limits| policy_usage(decision, limits, attributes))
             .collect();
-        Self { region, policies }
+        Self { region, policies, directory: None }
     }
 }
 
@@ -189,8 +192,11 @@ async fn respond<L: RateLimiter>(
     attributes: &Attributes<'_>,
     limits: &[RequestLimit],
 ) -> Result<Response, HttpProblem> {
-    let decision = api.limiter.usage(attributes, limits).await.map_err(to_problem)?;
-    let usage = Usage::new(api.region.as_str(), &decision, attributes);
+    let row = api.customers.find(attributes);
+    let attributes = row.added_to(attributes);
+    let decision = api.limiter.usage(&attributes, limits).await.map_err(to_problem)?;
+    let usage =
+        Usage { directory: row.shown(), ..Usage::new(api.region.as_str(), &decision, &attributes) };
     Ok(response::json(StatusCode::OK, &usage))
 }
 

@@ -12,6 +12,7 @@ use toml::Spanned;
 use super::{EnvoyConfig, ListenConfig, NodeConfig, raw};
 use crate::needs_feature;
 
+mod customers;
 mod envoy;
 mod identity;
 mod jwt;
@@ -43,6 +44,10 @@ fn node(resolver: &mut Resolver<'_>, raw: &raw::ConfigFile) -> Option<NodeConfig
         }
         None => Some(None),
     };
+    let customers = raw
+        .customers
+        .as_ref()
+        .map_or(Some(None), |table| customers::read_customers(resolver, table.get_ref()).map(Some));
     let listen = read_listen(resolver, &raw.listen);
     let identity = identity::read_identity(resolver, &raw.identity);
     let envoy = envoy::read_envoy(resolver, &raw.envoy);
@@ -68,6 +73,7 @@ fn node(resolver: &mut Resolver<'_>, raw: &raw::ConfigFile) -> Option<NodeConfig
     Some(NodeConfig {
         limiter: limiter?,
         policies: policies?,
+        customers: customers?,
         listen: listen?,
         identity: identity?,
         envoy,

@@ -51,7 +51,11 @@ pub(super) fn read_policies(
 }
 
 fn read_source(resolver: &mut Resolver<'_>, table: &PoliciesTable) -> Option<SourceAddress> {
-    let tls = read_source_tls(resolver, table)?;
+    let tls = read_source_tls(
+        resolver,
+        ["policies.ca", "policies.cert", "policies.key"],
+        [&table.ca, &table.cert, &table.key],
+    )?;
     let url = table.source.get_ref();
     let source = match url.split_once(':') {
         Some(("file", path)) if !path.is_empty() => {
@@ -80,7 +84,7 @@ fn read_source(resolver: &mut Resolver<'_>, table: &PoliciesTable) -> Option<Sou
     let (has_tls, has_base) = match &source {
         SourceAddress::Etcd(etcd) => (etcd.tls.is_some(), false),
         #[cfg(feature = "postgres")]
-        SourceAddress::Postgres(postgres) => (postgres.has_tls(), true),
+        SourceAddress::Postgres(postgres) => (postgres.server.has_tls(), true),
         _ => (false, false),
     };
     if let Some(base) = table.base.as_ref().filter(|_| !has_base) {
@@ -101,22 +105,22 @@ fn read_optional_path(
     text.map_or(Some(None), |text| resolver.path(field, text).map(Some))
 }
 
-fn read_source_tls(resolver: &mut Resolver<'_>, table: &PoliciesTable) -> Option<ClientTls> {
-    let variables @ [ca, cert, key] = ["policies.ca", "policies.cert", "policies.key"];
-    let client = match (&table.cert, &table.key) {
+/// Reads a source's CA, certificate and key, whose settings have these names.
+pub(super) fn read_source_tls(
+    resolver: &mut Resolver<'_>,
+    variables @ [ca, cert, key]: [&'static str; 3],
+    [ca_file, cert_file, key_file]: [&Option<SpannedText>; 3],
+) -> Option<ClientTls> {
+    let client = match (cert_file, key_file) {
         (Some(one), Some(other)) => Some((resolver.path(cert, one)?, resolver.path(key, other)?)),
-        (Some(one), None) => return resolver.missing(key, one.span(), "policies.cert needs it"),
+        (Some(one), None) => return resolver.missing(key, one.span(), format!("{cert} needs it")),
         (None, Some(other)) => {
-            return resolver.missing(cert, other.span(), "policies.key needs it");
+            return resolver.missing(cert, other.span(), format!("{key} needs it"));
         }
         (None, None) => None,
     };
-    Some(ClientTls {
-        ca: read_optional_path(resolver, ca, table.ca.as_ref())?,
-        client,
-        server_name: None,
-        variables,
-    })
+    let ca = read_optional_path(resolver, ca, ca_file.as_ref())?;
+    Some(ClientTls { ca, client, server_name: None, variables })
 }
 
 fn read_canary(resolver: &mut Resolver<'_>, table: &CanaryTable) -> Option<CanaryConfig> {

@@ -29,6 +29,9 @@ const WATCH: &str = "/etcdserverpb.Watch/Watch";
 /// The pause after a watch has failed. If watches never work, the source is polled at this rate.
 const PAUSE: Duration = Duration::from_secs(1);
 
+/// How often a watched member must show that it is alive, and how long it has for that.
+const PROBE_INTERVAL: Duration = Duration::from_secs(3);
+
 pub(super) struct EtcdSource {
     address: EtcdAddress,
     /// How many reads have failed. After each, the next server is used.
@@ -37,6 +40,7 @@ pub(super) struct EtcdSource {
     last_read: Option<(EtcdSession, i64)>,
 }
 
+#[derive(Clone)]
 struct EtcdSession {
     client: Grpc<Channel>,
     token: Option<AsciiMetadataValue>,
@@ -67,8 +71,12 @@ impl EtcdSource {
         if let Some(login) = login {
             let request =
                 AuthenticateRequest { name: login.user.clone(), password: login.password.clone() };
-            let AuthenticateResponse { token } = session.call(AUTHENTICATE, request).await?;
-            session.token = token.parse().ok();
+            session.token = match session.call(AUTHENTICATE, request).await {
+                Ok(AuthenticateResponse { token }) => token.parse().ok(),
+                // Nodes need their credentials before `etcdctl auth enable`, or that would cut them off.
+                Err(status) if status.message().contains("authentication is not enabled") => None,
+                Err(status) => return Err(status),
+            };
         }
         let found: RangeResponse = session.call(RANGE, self.keys()).await?;
         self.last_read = Some((session, found.header.as_ref().map_or(0, |header| header.revision)));
@@ -126,6 +134,19 @@ impl EtcdSource {
 }
 
 impl EtcdSession {
+    /// Completes when the member no longer responds to a read of `key`. A frozen member would keep a watch open without
+    /// a word, and Go servers close connections that ping often.
+    async fn until_silent(mut self, key: String) {
+        let one_key = KeyRange { key, range_end: String::new(), start_revision: 0 };
+        loop {
+            time::sleep(PROBE_INTERVAL).await;
+            let read = self.call::<RangeResponse>(RANGE, one_key.clone());
+            if !matches!(time::timeout(PROBE_INTERVAL, read).await, Ok(Ok(_))) {
+                return;
+            }
+        }
+    }
+
     /// Waits until the client can send, and attaches the session's metadata to `body`.
     async fn prepare<T>(&mut self, body: T) -> Result<Request<T>, Status> {
         self.client.ready().await.map_err(|error| Status::from_error(error.into()))?;
@@ -166,8 +187,14 @@ impl PolicySource for EtcdSource {
     }
 
     async fn changed(&mut self) {
-        if self.watch().await.is_err() {
-            time::sleep(PAUSE).await;
+        let Some((session, _)) = &self.last_read else { return time::sleep(PAUSE).await };
+        let silence = session.clone().until_silent(self.address.prefix.clone());
+        tokio::select! {
+            watched = self.watch() => if watched.is_err() {
+                time::sleep(PAUSE).await;
+            },
+            // The next read starts with another member.
+            () = silence => self.failures += 1,
         }
     }
 }

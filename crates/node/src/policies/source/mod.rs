@@ -8,9 +8,13 @@ use tokio::time;
 use super::PolicyTexts;
 use crate::config::SourceAddress;
 
+#[cfg(feature = "postgres")]
+pub(crate) use connection::PostgresConnection;
 pub use files::read_path;
 pub(crate) use files::{read_directory, read_file};
 
+#[cfg(feature = "postgres")]
+mod connection;
 #[cfg(feature = "etcd")]
 mod etcd;
 mod files;
@@ -71,7 +75,8 @@ pub(crate) async fn read_with_timeout(
     within(source.max_read_time(), source.read()).await
 }
 
-async fn within<T>(
+/// Gives up on a response after `max_time`.
+pub(crate) async fn within<T>(
     max_time: Duration,
     response: impl Future<Output = Result<T, SourceError>>,
 ) -> Result<T, SourceError> {

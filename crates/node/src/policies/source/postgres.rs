@@ -1,20 +1,17 @@
 //! A PostgreSQL source: a table holds per-client tiers and quotas, and files hold the policies.
 //!
 //! `config/rate_limits.sql` creates the table, along with a change table recording the last transaction to modify each
-//! client. A node reads all rows once per connection, then polls for transactions that were not visible in its last
+//! client. A node reads all rows once per connection and server, then polls for transactions that were not visible in its last
 //! snapshot. Unlike a sequence or timestamp cursor, this never misses a late commit.
 
-use std::{error::Error as _, future::pending, sync::Arc, time::Duration};
+use std::{future::pending, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use tidegate_core::policy::{ClientRow, RowTable, Until};
-use tidegate_system::{client_tls::tls_config, sanitize::sanitize};
 use tokio::{task, time};
-use tokio_postgres::{Client, SimpleQueryMessage, SimpleQueryRow};
-use tokio_postgres_rustls::MakeRustlsConnect;
-use tokio_util::task::AbortOnDropHandle;
+use tokio_postgres::SimpleQueryRow;
 
-use super::{PolicySource, READ_TIMEOUT, SourceError, files::FileSource, within};
+use super::{PolicySource, PostgresConnection, SourceError, files::FileSource};
 use crate::{
     config::PostgresAddress,
     policies::{ClientTable, PolicyTexts},
@@ -50,14 +47,18 @@ pub(super) struct PostgresSource {
 }
 
 struct PostgresSession {
-    client: Client,
+    connection: PostgresConnection,
     /// Validated with the configuration, so it is safe to interpolate into SQL.
     table: String,
-    _driver: AbortOnDropHandle<()>,
 }
 
-/// A `FROM … WHERE …` fragment selecting the changes not visible in a snapshot.
-struct UnseenChanges(String);
+/// The changes that are not visible in a snapshot.
+struct UnseenChanges {
+    /// A `FROM … WHERE …` fragment that selects them.
+    selection: String,
+    /// The [history](PostgresSession::history) that the snapshot belongs to.
+    history: String,
+}
 
 impl PostgresSource {
     pub(super) fn new(address: PostgresAddress) -> Self {
@@ -67,27 +68,18 @@ impl PostgresSource {
     }
 
     async fn connect(&self) -> Result<PostgresSession, SourceError> {
-        // The TLS configuration is used only with `sslmode=require`.
-        let files = self.address.tls.clone();
-        let tls = task::spawn_blocking(move || tls_config(&files)).await;
-        let tls = tls.map_err(|panic| SourceError::Unreachable(panic.to_string()))?;
-        let tls = MakeRustlsConnect::new(
-            tls.map_err(|error| SourceError::Unreachable(error.to_string()))?,
-        );
-        let (client, connection) =
-            self.address.server.connect(tls).await.map_err(|error| unreachable(&error))?;
-        let driver = AbortOnDropHandle::new(tokio::spawn(async { drop(connection.await) }));
-        Ok(PostgresSession { client, table: self.address.table.clone(), _driver: driver })
+        let connection = PostgresConnection::open(&self.address.server).await?;
+        Ok(PostgresSession { connection, table: self.address.table.clone() })
     }
 
     /// Brings the rows up to date. A connection that fails or hangs is not used again.
     async fn update_rows(&mut self) -> Result<(), SourceError> {
         // A new connection reads all rows: after a failover or a restore, transactions may be gone.
         let (session, mut progress) = match self.session.take() {
-            Some((session, unseen)) if !session.client.is_closed() => {
+            Some((session, unseen)) if !session.connection.is_closed() => {
                 (session, Some((Arc::clone(&self.rows), unseen)))
             }
-            _ => (within(READ_TIMEOUT, self.connect()).await?, None),
+            _ => (self.connect().await?, None),
         };
         loop {
             // Each snapshot precedes its query, so a change between both is read twice, and none is missed.
@@ -99,7 +91,11 @@ impl PostgresSource {
                 }
             };
             let next = session.snapshot().await?;
+            if next.history != unseen.history {
+                continue;
+            }
             let Some(changes) = session.changes(&unseen).await? else { continue };
+            session.require_visible_rows().await?;
             let rows = session.apply(rows, changes).await?;
             // The active policies share the old rows, so keeping an identical copy would double memory use.
             if rows != self.rows {
@@ -113,31 +109,58 @@ impl PostgresSource {
 
 impl PostgresSession {
     async fn query(&self, query: &str) -> Result<Vec<SimpleQueryRow>, SourceError> {
-        let query = format!("{SETTINGS}; {query}");
-        let response =
-            async { self.client.simple_query(&query).await.map_err(|error| unreachable(&error)) };
-        let rows =
-            within(READ_TIMEOUT, response).await?.into_iter().filter_map(|message| match message {
-                SimpleQueryMessage::Row(row) => Some(row),
-                _ => None,
-            });
-        Ok(rows.collect())
+        self.connection.query(&format!("{SETTINGS}; {query}")).await
+    }
+
+    /// An expression that changes when transaction IDs may have started over. A pooler can switch to another server
+    /// without closing the connection, and a restore replaces the tables.
+    fn history(&self) -> String {
+        format!(
+            "concat_ws(' ', extract(epoch FROM pg_postmaster_start_time()), pg_relation_filenode('{0}'), \
+             pg_relation_filenode('{0}_changes'), (SELECT oid FROM pg_database WHERE datname = current_database()))",
+            self.table
+        )
     }
 
     /// Takes a snapshot, which is `xmin:xmax:running,running,…`.
     async fn snapshot(&self) -> Result<UnseenChanges, SourceError> {
         // A snapshot taken on a standby does not list in-progress transactions.
-        let rows = self.query("SELECT pg_current_snapshot() WHERE NOT pg_is_in_recovery()").await?;
-        let parts = rows.first().and_then(|row| row.get(0)?.split_once(':')?.1.split_once(':'));
-        let (next, running) = parts.ok_or_else(|| {
+        let query = format!(
+            "SELECT pg_current_snapshot(), {} WHERE NOT pg_is_in_recovery()",
+            self.history()
+        );
+        let rows = self.query(&query).await?;
+        let parts = rows
+            .first()
+            .and_then(|row| Some((row.get(0)?.split_once(':')?.1.split_once(':')?, row.get(1)?)));
+        let ((next, running), history) = parts.ok_or_else(|| {
             SourceError::Unreachable("it is a standby: write the address of the primary".into())
         })?;
+
         // A dump from another server may have brought transactions from the future.
-        Ok(UnseenChanges(format!(
+        let selection = format!(
             "FROM {}_changes WHERE xid = ANY('{{{running}}}'::xid8[]) \
              OR xid >= '{next}' AND xid < pg_snapshot_xmax(pg_current_snapshot())",
             self.table
-        )))
+        );
+        Ok(UnseenChanges { selection, history: history.into() })
+    }
+
+    /// Fails if row-level security hides all rows of a table, which then looks empty without any error.
+    async fn require_visible_rows(&self) -> Result<(), SourceError> {
+        let hidden = [self.table.clone(), format!("{}_changes", self.table)].map(|table| {
+            format!(
+                "SELECT '{table}' WHERE CASE WHEN row_security_active('{table}') AND pg_relation_size('{table}') > 0 \
+                 THEN NOT EXISTS (SELECT FROM {table}) END"
+            )
+        });
+        match self.query(&hidden.join(" UNION ALL ")).await?.first().and_then(|row| row.get(0)) {
+            None => Ok(()),
+            Some(table) => Err(SourceError::Unreachable(format!(
+                "row-level security hides every row of {table}: create a policy that lets this user SELECT them, or \
+                 TRUNCATE the table if it is empty"
+            ))),
+        }
     }
 
     /// Reads the table page by page. It may change meanwhile.
@@ -165,7 +188,7 @@ impl PostgresSession {
         let query = format!(
             "SELECT * FROM (SELECT policy, client {} LIMIT {MAX_CHANGES}) AS changed LEFT JOIN LATERAL \
              (SELECT {COLUMNS} FROM {} WHERE (policy, client) = (changed.policy, changed.client) LIMIT 1) AS found ON true",
-            unseen.0, self.table
+            unseen.selection, self.table
         );
         let changes = self.query(&query).await?;
         let is_truncated =
@@ -209,7 +232,12 @@ impl PolicySource for PostgresSource {
         let poll = async {
             let Some((session, unseen)) = &self.session else { return pending().await };
             // With `LIMIT 1` and no statistics, as after a bulk load, PostgreSQL would read the whole index each time.
-            let query = format!("SELECT 1 {} HAVING count(*) > 0", unseen.0);
+            let query = format!(
+                "SELECT 1 {} HAVING count(*) > 0 OR {} <> {}",
+                unseen.selection,
+                session.history(),
+                literal(&unseen.history)
+            );
             loop {
                 time::sleep(POLL_INTERVAL).await;
                 // The next read reports a failure.
@@ -246,11 +274,4 @@ fn client_row(row: &SimpleQueryRow) -> Option<ClientRow<'_>> {
 /// Escapes untrusted text as an SQL string literal.
 fn literal(text: &str) -> String {
     format!("E'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
-}
-
-/// An error with its cause, which has the server's message.
-fn unreachable(error: &tokio_postgres::Error) -> SourceError {
-    let reason =
-        error.source().map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}"));
-    SourceError::Unreachable(sanitize(&reason))
 }

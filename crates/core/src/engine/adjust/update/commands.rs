@@ -66,9 +66,7 @@ impl<L: LockFamily> Engine<L> {
         });
         let check = PendingCheck::new(Purpose::Report, planned, now);
         let idempotency = match options.idempotency_key {
-            Some((name, ttl)) => {
-                idempotency_of(name, ttl, 0, secret, &[subject], options.costs, &check)
-            }
+            Some((name, ttl)) => idempotency_of(name, ttl, 0, secret, &[subject], options, &check),
             None => self.unkeyed_idempotency(),
         };
         let mut pending = self.pending_update(now, idempotency, check.planned, &units, None);

@@ -69,8 +69,10 @@ pub(super) async fn look_up(
     if let Some(error) = attributes.keys().find_map(|name| name_error(name)) {
         return Err(HttpProblem::field("attributes", error));
     }
-    let attributes: Vec<_> =
+    let mut attributes: Vec<_> =
         attributes.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
+    let row = node.customers().find(&attributes);
+    row.add_to(&mut attributes);
 
     let policies = node.policies();
     let mut explained = policies.explain(&attributes);

@@ -57,12 +57,13 @@ pub(super) async fn status(State(node): AdminState) -> Response {
     });
     let (warnings, problems): (Vec<_>, Vec<_>) =
         node.problems().into_iter().partition(NodeProblem::is_warning);
+    let customers = node.customers();
     let status = NodeStatus {
         cluster: node.cluster(),
         problems: problems.into_iter().take(MAX_PROBLEMS).collect(),
         warnings: warnings.into_iter().map(|warning| warning.text).collect(),
         listed: listed.collect(),
-        attributes: attribute_names(&in_force),
+        attributes: attribute_names(&in_force, customers.by()),
         release: node.policy_control().map(PolicyControl::status),
         #[cfg(feature = "webhooks")]
         webhooks: node.webhooks().map(tidegate_webhook::Webhooks::status),
@@ -71,11 +72,11 @@ pub(super) async fn status(State(node): AdminState) -> Response {
 }
 
 /// The attributes that the policies read. Those that identify callers come first.
-fn attribute_names(set: &PolicySet) -> Vec<&str> {
+fn attribute_names<'a>(set: &'a PolicySet, directory_key: Option<&'a str>) -> Vec<&'a str> {
     let keys = set.policies.iter().flat_map(|policy| policy.key.iter().flatten());
     let matched = set.policies.iter().flat_map(|policy| matched_names(policy));
     let mut names = Vec::new();
-    for name in keys.map(|name| &**name).chain(matched) {
+    for name in directory_key.into_iter().chain(keys.map(|name| &**name)).chain(matched) {
         if names.len() < MAX_ATTRIBUTE_NAMES && !names.contains(&name) {
             names.push(name);
         }

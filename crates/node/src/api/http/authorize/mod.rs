@@ -6,7 +6,7 @@
 //! The body and query are ignored, as is `Idempotency-Key`, which belongs to the original request rather than the
 //! check.
 
-use std::{net::IpAddr, sync::Arc, time::Duration};
+use std::{mem, net::IpAddr, sync::Arc, time::Duration};
 
 use axum::extract::{Request, State};
 use tidegate_core::{check::Decision, policy::MatchBudget};
@@ -94,11 +94,8 @@ pub(super) async fn handle<L: RateLimiter>(
         api.gateway.client_address(peer, &mut headers)
     });
     let is_grpc = grpc_denial::is_grpc(&original.method, &request.headers);
-    let pairs = read_attributes(api, headers, original)?;
-    let attributes = borrowed(&pairs);
     let trace = api.trace(&request.headers);
-    let check = CheckRequest::new(&attributes, 1).without_slots().trace(trace.as_ref());
-    Ok(respond(api, &api.limiter.check(check).await.map_err(to_problem)?, is_grpc))
+    Ok(respond(api, &decide(api, headers, original, None, trace.as_ref()).await?, is_grpc))
 }
 
 /// The original request as received by the gateway. Headers cannot override its route or method.
@@ -129,10 +126,35 @@ pub(crate) async fn respond_to_client<L: RateLimiter>(
         ip: Some(ip),
     };
     let is_grpc = grpc_denial::is_grpc(&original.method, &request.headers);
-    let pairs = read_attributes(api, headers, original)?;
+    Ok(respond(api, &decide(api, headers, original, Some(deadline), trace).await?, is_grpc))
+}
+
+async fn decide<'a, L: RateLimiter>(
+    api: &'a Api<L>,
+    mut headers: HeaderReader<'a>,
+    mut original: OriginalRequest<'a>,
+    deadline: Option<Duration>,
+    trace: Option<&TraceSpan>,
+) -> Result<Decision, HttpProblem> {
+    let other_routes = mem::take(&mut original.other_routes);
+    let mut pairs = read_attributes(api, &mut headers, original)?;
+    let row = api.customers.find(&pairs);
+    row.add_to(&mut pairs);
+
+    // The customer's policies count too when a path can be read in several ways.
+    if !other_routes.is_empty() {
+        let mut budget = MatchBudget::ENFORCED;
+        let chosen =
+            readings::choose_route(&api.limiter.policies(), &mut pairs, &other_routes, &mut budget);
+        if let Err(error) = chosen {
+            headers.add_ambiguous("route", HeaderMeaning::Route, error.to_string());
+            api.gateway.check_headers(&mut headers)?;
+        }
+    }
+
     let attributes = borrowed(&pairs);
     let check = CheckRequest::new(&attributes, 1).without_slots().trace(trace).deadline(deadline);
-    Ok(respond(api, &api.limiter.check(check).await.map_err(to_problem)?, is_grpc))
+    api.limiter.check(check).await.map_err(to_problem)
 }
 
 fn respond<L: RateLimiter>(api: &Api<L>, decision: &Decision, is_grpc: bool) -> RawResponse {
@@ -150,7 +172,7 @@ fn respond<L: RateLimiter>(api: &Api<L>, decision: &Decision, is_grpc: bool) -> 
 /// Extracts the original request's attributes, failing if they are invalid or ambiguous.
 fn read_attributes<'a, L: RateLimiter>(
     api: &'a Api<L>,
-    mut headers: HeaderReader<'a>,
+    headers: &mut HeaderReader<'a>,
     original: OriginalRequest<'a>,
 ) -> Result<AttributePairs<'a>, HttpProblem> {
     let gateway = &api.gateway;
@@ -160,6 +182,7 @@ fn read_attributes<'a, L: RateLimiter>(
         let value = headers.identity(attribute, header);
         pairs.extend(value.map(|value| (attribute.into(), value.into())));
     }
+    api.customers.remove_claims(&mut pairs);
     let token = settings.jwt.as_ref().and_then(|jwt| headers.token(&jwt.header));
     pairs.extend(original.route.map(|route| ("route".into(), route)));
     let mut method = original.method;
@@ -174,25 +197,15 @@ fn read_attributes<'a, L: RateLimiter>(
             headers.errors.add(&**name, message);
         }
     }
-    gateway.check_headers(&mut headers)?;
+    gateway.check_headers(headers)?;
     let proven = gateway.token_attributes(token);
     // Valid tokens are always canonical, so skip this check for them.
     if proven.is_empty()
         && let Some(jwt) = &settings.jwt
     {
         headers.check_token_spelling(&jwt.header);
-        gateway.check_headers(&mut headers)?;
+        gateway.check_headers(headers)?;
     }
     pairs.extend(proven.into_iter().map(|(name, value)| (name.into(), value.into())));
-    if !original.other_routes.is_empty() {
-        let policies = api.limiter.policies();
-        let mut budget = MatchBudget::ENFORCED;
-        let chosen =
-            readings::choose_route(&policies, &mut pairs, &original.other_routes, &mut budget);
-        if let Err(error) = chosen {
-            headers.add_ambiguous("route", HeaderMeaning::Route, error.to_string());
-            gateway.check_headers(&mut headers)?;
-        }
-    }
     Ok(pairs)
 }

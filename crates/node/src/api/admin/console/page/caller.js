@@ -245,12 +245,19 @@ function draw() {
   byId("grant").hidden = !creditTargets(current).length;
   byId("reset").hidden = !resettableLimits(current).length;
   const refreshNote = current.lookupDueAt > 0 && policies.length > (path ? 1 : 0) && html("p.small", "Policies that were found by name refresh every minute.");
-  show(byId("limits"), policies.map((policy) => policySection(policy, status.cluster)), refreshNote);
+  show(byId("limits"), directorySection(data.directory), policies.map((policy) => policySection(policy, status.cluster)), refreshNote);
 
   const others = current.explanation.filter(({ policy }) => !policies.some((shown) => shown.policy === policy));
   show(byId("unmatched"), !path && unmatchedPolicies(others));
   show(byId("denials"), historySection(policies, status));
   drawTry(policies);
+}
+
+/** Shows what the customer directory added to the attributes of the lookup. */
+function directorySection(added) {
+  if (!added) return false;
+  const pairs = Object.entries(added).map(([name, value]) => `${name}=${value}`);
+  return html("section", html("header", html("h2", "From the customer directory")), html("p", pairs.join(", ") || "The key has an empty row."));
 }
 
 function lead() {
@@ -279,8 +286,8 @@ function lead() {
 
 /** Whether a lookup by attributes had to assume the default tier. */
 function isTierUnknown() {
-  const { query, policies } = current;
-  if (!query.attributes || !status.attributes.includes("tier")) return false;
+  const { query, policies, data } = current;
+  if (!query.attributes || data.directory || !status.attributes.includes("tier")) return false;
   return !query.attributes.tier && !policies.some(({ labels }) => labels?.tier);
 }
 

@@ -1,0 +1,98 @@
+//! `[customers]`: the customer directory.
+
+use tidegate_limiter::{bounds::name_error, config::Resolver};
+
+use crate::config::{CustomerSource, CustomersConfig, raw::CustomersTable};
+
+const SOURCE: &str = "customers.source";
+
+pub(super) fn read_customers(
+    resolver: &mut Resolver<'_>,
+    table: &CustomersTable,
+) -> Option<CustomersConfig> {
+    let by = match &table.by {
+        Some(text) => match name_error(text.get_ref()) {
+            Some(error) => resolver.reject("customers.by", text, error),
+            None => Some(text.get_ref().clone()),
+        },
+        None => Some("api_key".into()),
+    };
+    let is_hashed = match &table.hash {
+        Some(text) => resolver.word("customers.hash", text, &[("sha256", true)]),
+        None => Some(false),
+    };
+    let source = match table.source.get_ref().split_once(':') {
+        Some(("file", path)) if !path.is_empty() => read_file(resolver, table, path),
+        #[cfg(feature = "postgres")]
+        Some(("postgres" | "postgresql", _)) => read_database(resolver, table),
+        #[cfg(not(feature = "postgres"))]
+        Some(("postgres" | "postgresql", _)) => {
+            resolver.reject(SOURCE, &table.source, crate::needs_feature("postgres"))
+        }
+        _ => resolver.reject(
+            SOURCE,
+            &table.source,
+            "must be \"file:customers.csv\" or \"postgres://user@host/database\"",
+        ),
+    };
+    Some(CustomersConfig { source: source?, by: by?, is_hashed: is_hashed? })
+}
+
+fn read_file(
+    resolver: &mut Resolver<'_>,
+    table: &CustomersTable,
+    path: &str,
+) -> Option<CustomerSource> {
+    let CustomersTable { query, changes, ca, cert, key, .. } = table;
+    let of_database =
+        [("query", query), ("changes", changes), ("ca", ca), ("cert", cert), ("key", key)];
+    if let Some((name, text)) =
+        of_database.into_iter().find_map(|(name, text)| Some((name, text.as_ref()?)))
+    {
+        return resolver.reject(
+            &format!("customers.{name}"),
+            text,
+            "applies only to PostgreSQL: remove it",
+        );
+    }
+    Some(CustomerSource::File(resolver.directory.join(path)))
+}
+
+#[cfg(feature = "postgres")]
+fn read_database(resolver: &mut Resolver<'_>, table: &CustomersTable) -> Option<CustomerSource> {
+    use crate::config::{CustomerQueries, PostgresServer, policies::SourceUrlError};
+
+    let names = ["customers.ca", "customers.cert", "customers.key"];
+    let tls =
+        super::policies::read_source_tls(resolver, names, [&table.ca, &table.cert, &table.key])?;
+    let server = match PostgresServer::parse(table.source.get_ref(), tls) {
+        Err(SourceUrlError::Malformed) => {
+            resolver.reject(SOURCE, &table.source, "must name a host")
+        }
+        parsed => resolver.taken(SOURCE, &table.source, parsed),
+    }?;
+    if !server.has_tls() && (table.ca.is_some() || table.cert.is_some()) {
+        return resolver.reject(
+            SOURCE,
+            &table.source,
+            "has no TLS, but there are certificates: add sslmode=require",
+        );
+    }
+
+    let Some(all) = &table.query else {
+        return resolver.missing(
+            "customers.query",
+            table.source.span(),
+            "PostgreSQL needs a SELECT for the rows",
+        );
+    };
+    if let Some(text) = table.changes.as_ref().filter(|text| !text.get_ref().contains("$1")) {
+        let message =
+            "must select the rows that have changed since $1, as with WHERE updated_at > $1";
+        return resolver.reject("customers.changes", text, message);
+    }
+    let changes = table.changes.as_ref().map(|text| text.get_ref().clone());
+    Some(CustomerSource::Postgres(
+        CustomerQueries { server, all: all.get_ref().clone(), changes }.into(),
+    ))
+}

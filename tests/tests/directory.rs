@@ -1,0 +1,270 @@
+//! The customer directory, from a file and from PostgreSQL, behind the APIs and real gateways.
+
+use std::{fs, net::Ipv4Addr};
+
+use hyper::Method;
+use rustix::process::Signal;
+use serde_json::{Value, json};
+use tidegate_tests::{
+    SOON,
+    child::hang_up,
+    cluster::ClusterBuilder,
+    ensure, eventually,
+    gateway::{Gateway, GatewaySetup, files_of},
+    node::NodeClient,
+    policy_servers::PostgresServer,
+    site::Site,
+};
+
+use crate::callers::command;
+
+const POLICIES: &str = r#"
+[[policy]]
+name = "plan"
+match = { customer = "**" }
+key = ["customer"]
+labels = ["customer", "tier"]
+limit = [{ name = "quota", quota = 2, window = "400d" }]
+tier.free.on_store_failure = "closed"
+tier.pro.quota.quota = 100
+
+[[policy]]
+name = "unknown-key"
+match = { api_key = "**", customer = { not = "**" } }
+key = []
+limit = [{ name = "denied", quota = 1, window = "1s", scope = "region" }]
+override = [{ match.api_key = "**", quota.denied = 0 }]
+"#;
+
+const ROWS: &str = "api_key,customer,tier,quota.quota
+secret-1,acme,free,
+secret-2,acme,free,
+secret-3,globex,pro,
+secret-4,initech,pro,5000
+";
+const FROM_FILE: &str = "\n[customers]\nsource = 'file:customers.csv'\n";
+
+const fn key(key: &str) -> [(&str, &str); 1] {
+    [("api_key", key)]
+}
+
+async fn wait_for_quota(node: &NodeClient, api_key: &str, quota: u64) {
+    eventually(SOON, &format!("{api_key} has a quota of {quota}"), async || {
+        let usage = node.usage(&key(api_key)).await?;
+        ensure(usage["quota"] == quota, || usage.to_string())
+    })
+    .await;
+}
+
+async fn wait_for_problem(node: &NodeClient, kind: &str, text: &str) {
+    eventually(SOON, text, async || {
+        let (_, ready) = node.readyz().await?;
+        assert!(!ready.to_string().contains("secret-"), "{ready}");
+        let mut problems = ready["problems"].as_array().into_iter().flatten();
+        let is_listed = problems.any(|it| it["kind"] == kind && it.to_string().contains(text));
+        ensure(is_listed, || ready.to_string())
+    })
+    .await;
+}
+
+/// Waits until the export has these customers and their usage.
+async fn wait_for_bill(node: &NodeClient, expected: Value) {
+    eventually(SOON, "the export has the bill", async || {
+        let output = command(node, "export --policy plan").await;
+        let rows = serde_json::Deserializer::from_slice(&output.stdout).into_iter::<Value>();
+        let name = |row: &Value| row["labels"]["customer"].as_str().unwrap_or_default().to_owned();
+        let bill: Value = rows.flatten().map(|row| (name(&row), row["used"].clone())).collect();
+        ensure(bill == expected, || format!("{bill} {}", String::from_utf8_lossy(&output.stderr)))
+    })
+    .await;
+}
+
+async fn post(node: &NodeClient, path: &str, headers: &[(&str, &str)], body: Value) -> Value {
+    node.request(Method::POST, path, headers, body.to_string()).await.json()
+}
+
+#[tokio::test]
+async fn every_api_charges_the_customer_of_a_key_in_all_regions() {
+    let mut cluster = ClusterBuilder::new(&["eu", "us"], POLICIES).redis(1).prepare().await;
+    cluster.site().write("customers.csv", ROWS);
+    cluster.configure(|_, config| format!("{config}{FROM_FILE}"));
+    cluster.start_all().await;
+    let [eu, us] = ["eu-0", "us-0"].map(|name| cluster.node(name));
+
+    let claim = [("api_key", "secret-1"), ("tier", "pro"), ("quota.*", "quota=5000")];
+    assert_eq!(eu.spend(&claim, 1).await + eu.spend(&key("secret-2"), 3).await, 2);
+    assert_eq!(eu.check(&key("revoked"), 1).await.reason.as_deref(), Some("blocked"));
+    assert!(eu.check(&[("customer", "hooli"), ("tier", "pro")], 50).await.allowed);
+    assert!(eu.check(&key("secret-4"), 4_000).await.allowed);
+
+    let check = json!({ "attributes": { "api_key": "secret-3" }, "cost": 1 });
+    assert_eq!(us.batch(&json!([check, check])).await.status, 200);
+    assert_eq!(post(us, "/v1/report", &[], check.clone()).await["allowed"], true);
+    let hold = json!({ "attributes": check["attributes"], "cost": 5, "ttl_ms": 60_000 });
+    let held = post(us, "/v1/reserve", &[], hold).await;
+    post(us, "/v1/settle", &[], json!({ "reservation": held["reservation"], "actual": 4 })).await;
+    let usage = us.request(Method::GET, "/v1/usage?api_key=secret-4", &[], "").await.json();
+    assert_eq!(
+        usage["directory"],
+        json!({ "customer": "initech", "tier": "pro", "quota.quota": "5000" })
+    );
+
+    // A retry is the same check, although the customer has changed its plan in between.
+    let once = [("idempotency-key", "order-1")];
+    assert_eq!(post(us, "/v1/check", &once, check.clone()).await["allowed"], true);
+    cluster.site().write("customers.csv", &ROWS.replace("globex,pro,", "globex,free,77"));
+    wait_for_quota(us, "secret-3", 77).await;
+    assert_eq!(post(us, "/v1/check", &once, check).await["allowed"], true);
+    wait_for_bill(us, json!({ "acme": 2, "globex": 8, "hooli": 50, "initech": 4_000 })).await;
+
+    let block = command(eu, "override set customer=initech --block --for 1h").await;
+    assert!(block.status.success(), "{block:?}");
+    assert_eq!(eu.check(&key("secret-4"), 1).await.reason.as_deref(), Some("blocked"));
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_tier_decides_who_passes_during_an_outage() {
+    let mut cluster = ClusterBuilder::new(&["eu"], POLICIES).redis(1).prepare().await;
+    cluster.site().write("customers.csv", ROWS);
+    cluster.configure(|_, config| format!("{config}{FROM_FILE}"));
+    cluster.start_all().await;
+    cluster.redis_mut("eu").shut_down().await;
+
+    let node = cluster.node("eu-0");
+    let free = node.check(&key("secret-1"), 1).await;
+    assert_eq!(free.reason.as_deref(), Some("store_unavailable"), "{free:?}");
+    let paying = node.check(&key("secret-3"), 1).await;
+    assert!(paying.allowed && paying.degraded, "{paying:?}");
+    assert!(!node.check(&key("revoked"), 1).await.allowed);
+
+    cluster.redis_mut("eu").restart().await.unwrap();
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_bad_file_and_a_missing_policy_are_problems() {
+    let site = Site::new(&POLICIES[..POLICIES.rfind("[[policy]]").unwrap()]);
+    let spec = site.spec("eu", "eu-0");
+    let served = site.serve(&spec, &(site.config_alone(&spec, "kind = 'memory'") + FROM_FILE));
+    let node = &served.node;
+    wait_for_problem(node, "customer_directory", "accepts no checks").await;
+    assert_eq!(node.readyz().await.unwrap().0, 503);
+
+    site.write("customers.csv", ROWS);
+    node.ready(SOON).await;
+    wait_for_problem(node, "ineffective_policy", "a revoked key is unlimited").await;
+    for (rows, cause) in [
+        (ROWS.replace("5000", "many"), "`quota.quota` must be"),
+        (ROWS.replace("secret-2", "secret-4"), "repeats a key"),
+        (ROWS.lines().next().unwrap().into(), "no rows any more"),
+    ] {
+        site.write("customers.csv", &rows);
+        wait_for_problem(node, "customer_directory", cause).await;
+        wait_for_quota(node, "secret-4", 5_000).await;
+    }
+    assert!(!served.process.log().contains("secret-"));
+    served.stop().await;
+}
+
+#[tokio::test]
+async fn on_postgres_changes_arrive_and_a_node_starts_from_its_copy() {
+    let site = Site::new(POLICIES);
+    let mut database = PostgresServer::start(site.port()).await;
+    database
+        .execute(
+            "CREATE TABLE keys (key text, owner int, plan text, contract numeric(12, 2), at timestamptz DEFAULT now());
+             INSERT INTO keys VALUES ('secret-1', 1, 'free', NULL), ('secret-2', 2, 'pro', 5000);
+             CREATE VIEW customers AS SELECT sha256(key::bytea) AS digest, owner, plan, contract, at FROM keys;
+             GRANT SELECT ON customers TO node",
+        )
+        .await;
+    let query = r#"SELECT digest AS api_key, owner AS customer, plan AS tier, contract AS "quota.quota" FROM customers"#;
+    let spec = site.spec("eu", "eu-0");
+    let config = format!(
+        "customers = {{ {}, hash = 'sha256', query = '{query}', changes = '{query} WHERE at > $1' }}\n{}",
+        database.settings().replace("table=rate_limits&", ""),
+        site.config_alone(&spec, "kind = 'memory'")
+            .replace("state_dir = false", "state_dir = 'state'"),
+    );
+    let served = site.serve_ready(&spec, &config).await;
+    let node = &served.node;
+    assert!(node.check(&key("secret-2"), 4_000).await.allowed);
+
+    // This transaction commits after a later one has been read.
+    database
+        .execute(
+            "BEGIN; INSERT INTO keys VALUES ('secret-3', 3, 'pro'); PREPARE TRANSACTION 'late'",
+        )
+        .await;
+    database.execute("UPDATE keys SET plan = 'pro', at = now() WHERE owner = 1").await;
+    wait_for_quota(node, "secret-1", 100).await;
+    database.execute("COMMIT PREPARED 'late'").await;
+    wait_for_quota(node, "secret-3", 100).await;
+
+    database.execute("DELETE FROM keys WHERE owner = 1").await;
+    hang_up(served.process.pid());
+    wait_for_quota(node, "secret-1", 0).await;
+    database.signal(Signal::KILL);
+    wait_for_problem(node, "customer_directory", "last good rows").await;
+    assert!(node.check(&key("secret-2"), 1).await.allowed);
+    served.stop().await;
+
+    let copy = fs::read(site.home().join("state/customers.copy")).unwrap();
+    assert!(!String::from_utf8_lossy(&copy).contains("secret-"));
+    let served = site.serve_ready(&spec, &config).await;
+    for (api_key, quota) in [("secret-1", 0), ("secret-2", 5_000), ("secret-3", 100)] {
+        wait_for_quota(&served.node, api_key, quota).await;
+    }
+    database.restart().await;
+    database.execute("INSERT INTO keys VALUES ('secret-4', 4, 'pro')").await;
+    wait_for_quota(&served.node, "secret-4", 100).await;
+    served.stop().await;
+}
+
+async fn a_gateway_bills_customers(gateway: Gateway, page: &str, changes: &[(&str, &str)]) {
+    let mut files = files_of(page);
+    files.get_mut("policies.toml").unwrap().push_str(POLICIES);
+    files.insert("customers.csv".into(), ROWS.into());
+    let node = files.get_mut("node.toml").unwrap();
+    *node = node.replace("[identity]\n", &format!("{FROM_FILE}[identity]\n"));
+    node.push_str("headers.tier = 'X-Tier'\nheaders.customer = 'X-Customer'\n");
+    let setup = GatewaySetup::start_from(gateway, files, changes).await;
+
+    let status = async |api_key: &str| {
+        let lines = [&*format!("X-API-Key: {api_key}"), "X-Tier: pro", "X-Customer: globex"];
+        setup.request(Ipv4Addr::LOCALHOST, "GET /orders", &lines, "").await.status
+    };
+    eventually(SOON, "an unknown key is denied", async || {
+        ensure(status("revoked").await == 429, String::new)
+    })
+    .await;
+    let mut statuses = Vec::new();
+    for api_key in ["secret-1", "secret-2", "secret-1", "secret-3"] {
+        statuses.push(status(api_key).await);
+    }
+    assert_eq!(statuses, [200, 200, 429, 200]);
+    wait_for_bill(&setup.node().node, json!({ "acme": 2, "globex": 1 })).await;
+}
+
+#[tokio::test]
+async fn on_nginx_a_client_cannot_claim_a_plan() {
+    let pass = "proxy_set_header X-Tier $http_x_tier; proxy_set_header X-Customer $http_x_customer; proxy_method HEAD;";
+    a_gateway_bills_customers(Gateway::Nginx, "nginx", &[("proxy_method HEAD;", pass)]).await;
+}
+
+#[tokio::test]
+async fn on_envoy_a_client_cannot_claim_a_plan() {
+    a_gateway_bills_customers(Gateway::Envoy, "envoy", &[]).await;
+
+    let entries = [("x-api-key", "api_key"), ("x-tier", "tier"), ("x-customer", "customer")].map(|(header, name)| {
+        format!("- request_headers: {{ header_name: {header}, descriptor_key: {name}, skip_if_absent: true }}\n{:16}", "")
+    });
+    let actions = entries.concat() + "- remote_address: {}";
+    a_gateway_bills_customers(
+        Gateway::EnvoyGrpc,
+        "envoy-grpc",
+        &[("- remote_address: {}", &actions)],
+    )
+    .await;
+}
