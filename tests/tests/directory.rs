@@ -157,7 +157,7 @@ async fn a_bad_file_and_a_missing_policy_are_problems() {
     for (rows, cause) in [
         (ROWS.replace("5000", "many"), "`quota.quota` must be"),
         (ROWS.replace("secret-2", "secret-4"), "repeats a key"),
-        (ROWS.lines().next().unwrap().into(), "no rows any more"),
+        (ROWS.lines().next().unwrap().into(), "has no rows"),
     ] {
         site.write("customers.csv", &rows);
         wait_for_problem(node, "customer_directory", cause).await;

@@ -118,7 +118,9 @@ impl PolicySet {
             required.map(|one| one.attribute.clone()).find(|name| directory.adds(name))
         };
         let takes_unknown_keys = |policy: &Policy| {
-            let counts_keys = policy.key.iter().flatten().any(|name| **name == *directory.by);
+            // One for a single route, such as a login's, leaves the others unlimited.
+            let counts_keys = policy.key.iter().flatten().any(|name| **name == *directory.by)
+                && policy.matches.iter().all(|one| *one.attribute == *directory.by);
             let excludes_rows =
                 policy.matches.iter().any(|one| one.negated && directory.adds(&one.attribute));
             required_column(policy).is_none() && (counts_keys || excludes_rows)
@@ -215,6 +217,7 @@ mod tests {
         };
         assert_eq!(warnings("key = []\nmatch = { api_key = '**', customer.not = '**' }"), 0);
         assert_eq!(warnings("key = ['api_key']"), 0);
+        assert_eq!(warnings("key = ['api_key']\nmatch.route = '/login'"), 1);
         assert_eq!(warnings("key = ['api_key']\nshadow = true"), 1);
         assert_eq!(warnings("key = ['api_key']\nmatch.tier = 'free'"), 1);
         assert_eq!(warnings("key = ['customer']\nmatch = { tier = '**', customer.not = '**' }"), 1);

@@ -100,7 +100,9 @@ impl Profile {
             };
 
             let quota = entry.applied.map(|applied| applied.quota);
-            let is_custom = stored != quota && stored != Some(limit.quota);
+            // A contract may happen to equal the default, and still outranks the tier.
+            let is_custom = stored != quota
+                && (stored != Some(limit.quota) || explained.policy.may_lack_row(&attributes));
             let prefers_stored = is_custom
                 && matches!(entry.source, QuotaSource::Limit | QuotaSource::Tier(_))
                 && (self.is_imported() && explained.tier.is_none()

@@ -15,7 +15,7 @@ const MAX_COLUMNS: usize = 16;
 /// Labels are cut at this length, and two customers must not get the same one.
 const MAX_CELL_BYTES: usize = MAX_LABEL_BYTES;
 /// Attributes that describe the request rather than its sender.
-const OF_REQUEST: [&str; 3] = ["ip", "method", "route"];
+const OF_REQUEST: [&str; 5] = ["domain", "ip", "method", "remote_address", "route"];
 
 /// Why a header is unusable.
 #[derive(Debug, thiserror::Error)]

@@ -82,11 +82,7 @@ impl Directory {
     /// The digest of a key that a check has sent.
     #[inline]
     pub(super) fn digest_of_key(&self, key: &str) -> Digest {
-        // A gateway may pass the `Authorization` header as it is.
-        let key = match key.trim_ascii().split_at_checked("Bearer ".len()) {
-            Some((scheme, token)) if scheme.eq_ignore_ascii_case("Bearer ") => token.trim_ascii(),
-            _ => key.trim_ascii(),
-        };
+        let key = bare(key);
         if self.is_hashed {
             self.salted(digest(&SHA256, key.as_bytes()).as_ref())
         } else {
@@ -113,4 +109,13 @@ impl Directory {
 #[inline]
 pub(super) fn shard_of(digest: &Digest) -> usize {
     usize::from(u16::from_le_bytes([digest[0], digest[1]])) % SHARDS
+}
+
+/// Removes a key's scheme and padding, since a gateway may pass the `Authorization` header as it is.
+#[inline]
+pub(super) fn bare(key: &str) -> &str {
+    match key.trim_ascii().split_at_checked("Bearer ".len()) {
+        Some((scheme, token)) if scheme.eq_ignore_ascii_case("Bearer ") => token.trim_ascii(),
+        _ => key.trim_ascii(),
+    }
 }

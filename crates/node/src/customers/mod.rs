@@ -6,7 +6,7 @@
 //! 4. `cache` keeps a copy, for a start while the source is down.
 
 pub use directory::Directory;
-pub use lookup::{CustomerRow, Customers};
+pub use lookup::{AttributeText, CustomerRow, Customers};
 pub use reading::{InvalidRows, Reading};
 #[cfg(feature = "postgres")]
 pub(crate) use source::ChangeFeed;

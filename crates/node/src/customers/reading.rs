@@ -248,15 +248,13 @@ impl Reading {
 
         // Row-level security, a truncated file and a wrong `hash` all look like a business without customers.
         if extent == Extent::All && rows == invalid.count {
-            if let Some((place, error)) = invalid.listed.first() {
-                return Err(SourceError::Wrong(format!(
-                    "all its rows are invalid. In {place}, {error}"
-                )));
-            }
-            if directory.keys() > 0 {
-                let message = "it has no rows any more: check the query and row-level security, or keep one unused key";
-                return Err(SourceError::Wrong(message.into()));
-            }
+            return Err(SourceError::Wrong(match invalid.listed.first() {
+                Some((place, error)) => format!("all its rows are invalid. In {place}, {error}"),
+                None => {
+                    "it has no rows: check the query and row-level security, or add an unused key"
+                        .into()
+                }
+            }));
         }
         let has_changes = shards.iter().any(|shard| shard.changed.len() > 0);
         if extent == Extent::Changes

@@ -1,6 +1,6 @@
 use std::{collections::BTreeMap, fs, sync::Arc};
 
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use tidegate_core::policy::{PolicySet, ROW_QUOTAS};
 
 use super::{Customers, Directory, InvalidRows, Reading, cache, read_all, reading::Extent};
@@ -70,6 +70,16 @@ fn a_row_replaces_or_removes_what_a_check_claims() {
     assert_eq!(claim("secret-2"), "user=u customer=globex since=2026-05-02");
     assert_eq!(claim("unknown"), "tier=gold user=u");
 
+    let sent = [("api_key", "BEARER  secret-1 "), ("tier", "gold")];
+    let found = Customers(Some(Arc::clone(&directory))).find(&sent);
+    assert_eq!(found.added_to(&sent)[0], ("api_key", "secret-1"));
+    let mut entries = sent.map(|(name, value)| (name, value.as_bytes()));
+    found.fill(&mut entries);
+    assert_eq!(entries, [("api_key", &b"secret-1"[..]), ("tier", b"pro")]);
+    let keyless = Customers(Some(Arc::clone(&directory))).find(&sent[1..]);
+    keyless.fill(&mut entries[1..]);
+    assert_eq!(entries[1].1, b"none");
+
     let mut headers = vec![("tier", "gold"), ("user", "u"), (ROW_QUOTAS, "monthly=1")];
     Customers(Some(directory)).remove_claims(&mut headers);
     assert_eq!(headers, [("user", "u")]);
@@ -95,7 +105,7 @@ fn a_bad_read_changes_nothing_and_names_no_key() {
     let before = row(&directory, "secret-1");
     let header = ROWS.lines().next().unwrap();
     for (text, cause) in [
-        (header.to_owned(), "no rows any more"),
+        (header.to_owned(), "no rows"),
         (format!("{ROWS}\nsecret-1,other,pro,2026-01-01,"), "repeats a key"),
         (format!("{header}\nsecret-1,other,pro,2026-01-01,\n{}", &ROWS[header.len()..]), "repeats"),
         (format!("{header}\nsecret-1,acme,pro,soon,"), "all its rows are invalid"),
@@ -136,7 +146,7 @@ fn a_slow_full_read_does_not_undo_newer_changes() {
 #[test]
 fn any_sequence_of_reads_matches_a_map() {
     let mut random = StdRng::seed_from_u64(1);
-    let directory = loaded("api_key,tier");
+    let directory = loaded("api_key,tier\nunused,");
     let mut expected = BTreeMap::new();
     for _ in 0..12 {
         let extent = if random.random() { Extent::All } else { Extent::Changes };

@@ -60,8 +60,8 @@ pub(super) struct NodeCustomers {
     problems: Mutex<BTreeMap<Task, String>>,
     /// Signaled after each full read, whatever its result.
     attempts: watch::Sender<usize>,
-    /// The time from which to read changes, once a full read has succeeded.
-    first_since: watch::Sender<Option<String>>,
+    /// The time from which the last good full read lacks changes.
+    full_since: watch::Sender<Option<String>>,
     /// When the last full read succeeded, in Unix seconds, or 0.
     read_at: AtomicU64,
     is_unsaved: Notify,
@@ -87,7 +87,7 @@ impl NodeCustomers {
             copy,
             problems: Mutex::default(),
             attempts: watch::Sender::new(0),
-            first_since: watch::Sender::new(None),
+            full_since: watch::Sender::new(None),
             read_at: AtomicU64::new(0),
             is_unsaved: Notify::new(),
         }))
@@ -131,21 +131,19 @@ impl NodeCustomers {
             let read = customers::read_all(&self.config.source, &self.directory, in_force).await;
             let result = self.apply(Task::ReadAll, read, policies).await;
             let took = began.elapsed();
-            if let Ok(since) = &result
-                && self.read_at.swap(clock::unix_time().as_secs(), Ordering::Relaxed) == 0
-            {
-                info!(keys = self.directory.keys(), ?took, "the customer directory is loaded");
-                self.first_since.send_replace(since.clone());
+            if let Ok(since) = &result {
+                self.full_since.send_replace(since.clone());
+                if self.read_at.swap(clock::unix_time().as_secs(), Ordering::Relaxed) == 0 {
+                    info!(keys = self.directory.keys(), ?took, "the customer directory is loaded");
+                }
             }
             self.attempts.send_modify(|attempts| *attempts += 1);
 
             // A file is read again on the timer too, since the policies decide which of its rows are valid.
-            let is_urgent = matches!(result, Err(SourceError::Unreachable(_)))
-                || self.directory.outline().is_none();
-            let pause = if is_urgent {
-                RETRY_INTERVAL.max(took)
-            } else {
-                FULL_READ_INTERVAL.max(took * PAUSE_FACTOR)
+            let pause = match (&result, self.directory.outline()) {
+                (_, None) => RETRY_INTERVAL.max(took),
+                (Err(SourceError::Unreachable(_)), _) => RETRY_INTERVAL.max(took * PAUSE_FACTOR),
+                _ => FULL_READ_INTERVAL.max(took * PAUSE_FACTOR),
             };
             let file_changed = async {
                 match &mut file {
@@ -167,20 +165,18 @@ impl NodeCustomers {
     async fn follow_changes(&self, control: &LimiterControl, policies: Option<&Arc<NodePolicies>>) {
         let CustomerSource::Postgres(queries) = &self.config.source else { return };
         let Some(mut feed) = customers::ChangeFeed::new(queries) else { return };
-        let first = self
-            .first_since
-            .subscribe()
-            .wait_for(Option::is_some)
-            .await
-            .ok()
-            .and_then(|it| it.clone());
+        let mut full_since = self.full_since.subscribe();
+        let first = full_since.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
         let Some(mut since) = first else { return };
         loop {
             let began = Instant::now();
             let read = feed.read(&since, &self.directory, control.base_policies()).await;
-            if let Ok(Some(next)) = self.apply(Task::ReadChanges, read, policies).await {
-                since = next;
+            since = match self.apply(Task::ReadChanges, read, policies).await {
+                Ok(next) => next,
+                // A backlog that is too large to read would only grow, so skip what a full read has brought.
+                Err(_) => full_since.borrow().clone(),
             }
+            .unwrap_or(since);
             time::sleep(CHANGES_INTERVAL.max(began.elapsed())).await;
         }
     }
@@ -264,11 +260,8 @@ impl NodeCustomers {
 
     /// Returns the problems to report to operators.
     pub(super) fn problems(&self, in_force: &PolicySet) -> Vec<(ProblemKind, String)> {
-        let mut own: Vec<_> = self.problems.lock().values().cloned().collect();
+        let own: Vec<_> = self.problems.lock().values().cloned().collect();
         let outline = self.directory.outline();
-        if outline.is_some() && self.directory.keys() == 0 {
-            own.push(format!("{} has no rows, so no key has a customer", self.config.source));
-        }
         let gaps = outline.iter().flat_map(|outline| in_force.directory_warnings(outline));
         let own = own.into_iter().map(|text| (ProblemKind::CustomerDirectory, text));
         own.chain(gaps.map(|text| (ProblemKind::IneffectivePolicy, text))).collect()

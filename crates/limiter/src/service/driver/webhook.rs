@@ -28,7 +28,8 @@ impl Limiter {
             let caller = policy.caller(&secret, &attributes);
             for index in policy.limits_for(&attributes) {
                 let mut alone = policy.namesake(vec![policy.limit(index).clone()]);
-                (alone.shadow, alone.on_store_failure) = (policy.shadow, policy.on_store_failure);
+                (alone.shadow, alone.on_store_failure) =
+                    (policy.shadow, policy.on_store_failure_for(&attributes));
                 limits.push(MatchedLimit { policy: Arc::new(alone.into()), caller, cost: 1 });
             }
         }

@@ -6,7 +6,6 @@ use std::{borrow::Cow, net::IpAddr, sync::Arc, time::Duration};
 use axum::{Extension, extract::State, http::HeaderMap, response::Response};
 use tidegate_core::{
     check::{CheckSubject, Decision, DescriptorCall},
-    policy::DescriptorEntry,
     policy::{MatchBudget, TimeUnit},
     time::{CalendarUnit, Window},
 };
@@ -128,7 +127,7 @@ impl<L: RateLimiter> RateLimitService<L> {
         let rows = self.rows_of(request);
         let mut descriptors = descriptors::read(request)?;
         for (descriptor, row) in descriptors.iter_mut().zip(&rows) {
-            self.fill_entries(&mut descriptor.entries, row);
+            row.fill(&mut descriptor.entries);
         }
         let descriptors = &descriptors;
         let call = DescriptorRequest { domain: &request.domain, descriptors, deadline, trace };
@@ -156,17 +155,6 @@ impl<L: RateLimiter> RateLimitService<L> {
             self.http.customers.find(pair.as_slice())
         };
         request.descriptors.iter().map(row_of).collect()
-    }
-
-    /// Gives a descriptor's entries the values of its key's row, and removes those for which that has none. A
-    /// descriptor tree matches entries by their position, so none can be added.
-    fn fill_entries<'a>(&self, entries: &mut Vec<DescriptorEntry<'a>>, row: &'a CustomerRow) {
-        if entries.iter().any(|(name, _)| Some(*name) == self.http.customers.by()) {
-            entries.retain_mut(|(name, value)| {
-                let own = row.attributes().find(|(column, _)| column == name);
-                own.inspect(|(_, own)| *value = own.as_bytes()).is_some() || !row.has_column(name)
-            });
-        }
     }
 
     /// Logs a call's refunds up front. They run in the background, and can outlive the call.
