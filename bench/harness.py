@@ -83,7 +83,7 @@ def sum_series(samples, name, label=""):
 class Server:
     """A child process, pinned to a core, that listens on a port."""
 
-    def __init__(self, core, port, *command, log=None):
+    def __init__(self, core, port, *command, log=None, seconds=10):
         self.port = port
         self.process = subprocess.Popen(
             ["taskset", "-c", str(core), *map(str, command)],
@@ -91,7 +91,7 @@ class Server:
             stderr=log,
             env={**os.environ, "RUST_LOG": "warn"},
         )
-        wait_until(f"{command[0]} listens", lambda: is_listening(port) or self.process.poll() is not None, seconds=10)
+        wait_until(f"{command[0]} listens", lambda: is_listening(port) or self.process.poll() is not None, seconds=seconds)
         if self.process.returncode is not None:
             raise SystemExit(f"{command[0]} exited without listening on port {port}")
 
@@ -180,7 +180,7 @@ class Node(Server):
     A node on Redis without `settings` is the only one of its cluster.
     """
 
-    def __init__(self, tidegate, directory, policies, redis=None, store="", core=SERVER_CORE, settings="", listen='deadline = "10s"', flags=(), log=None):
+    def __init__(self, tidegate, directory, policies, redis=None, store="", core=SERVER_CORE, settings="", listen='deadline = "10s"', flags=(), log=None, seconds=10):
         http, self.admin = free_port(), free_port()
         store = self.store(redis, http) if redis else store
         # The benchmarks' Redis servers write no files.
@@ -192,8 +192,8 @@ class Node(Server):
             f'policies = "{policies}"\n{settings}'
             f'[listen]\nhttp = "127.0.0.1:{http}"\nadmin = "127.0.0.1:{self.admin}"\n{listen}\n{store}'
         )
-        super().__init__(core, http, tidegate, "serve", "--config", config, *flags, log=log)
-        wait_until("a node is ready", lambda: self.get("/readyz"), seconds=10)
+        super().__init__(core, http, tidegate, "serve", "--config", config, *flags, log=log, seconds=seconds)
+        wait_until("a node is ready", lambda: self.get("/readyz"), seconds=seconds)
 
     @staticmethod
     def store(redis, http):

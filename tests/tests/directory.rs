@@ -87,7 +87,10 @@ async fn post(node: &NodeClient, path: &str, headers: &[(&str, &str)], body: Val
 async fn every_api_charges_the_customer_of_a_key_in_all_regions() {
     let mut cluster = ClusterBuilder::new(&["eu", "us"], POLICIES).redis(1).prepare().await;
     cluster.site().write("customers.csv", ROWS);
-    cluster.configure(|_, config| format!("{config}{FROM_FILE}"));
+    cluster.site().write("token", "the-token-of-services");
+    cluster.configure(|_, config| {
+        config.replace("[listen]\n", "[listen]\ntoken_file = 'token'\n") + FROM_FILE
+    });
     cluster.start_all().await;
     let [eu, us] = ["eu-0", "us-0"].map(|name| cluster.node(name));
 
@@ -99,7 +102,8 @@ async fn every_api_charges_the_customer_of_a_key_in_all_regions() {
 
     let check = json!({ "attributes": { "api_key": "secret-3" }, "cost": 1 });
     assert_eq!(us.batch(&json!([check, check])).await.status, 200);
-    assert_eq!(post(us, "/v1/report", &[], check.clone()).await["allowed"], true);
+    let service = [("authorization", "Bearer the-token-of-services")];
+    assert_eq!(post(us, "/v1/report", &service, check.clone()).await["allowed"], true);
     let hold = json!({ "attributes": check["attributes"], "cost": 5, "ttl_ms": 60_000 });
     let held = post(us, "/v1/reserve", &[], hold).await;
     post(us, "/v1/settle", &[], json!({ "reservation": held["reservation"], "actual": 4 })).await;

@@ -1,0 +1,121 @@
+"""Measures the customer directory: its memory, its load time, and its cost per check.
+
+The alternative is a node without one, to which the application sends the customer's attributes itself.
+"""
+
+import argparse
+import signal
+import statistics
+import subprocess
+import tempfile
+import time
+from contextlib import ExitStack
+from hashlib import sha256
+from pathlib import Path
+
+from harness import JSON, Load, Node, Redis, Request, cpu_seconds, print_table, wait_until
+
+POLICIES = """
+[[policy]]
+name = "plan"
+key = ["customer"]
+labels = ["customer", "tier"]
+limit = [{ name = "monthly", quota = 1_000, window = "month", anchor = "billing_date" }]
+tier.pro.quota.monthly = 1_000_000_000
+"""
+KEY_ONLY = '{"attributes":{"api_key":"key-000000"}}'
+LOOKED_UP = '{"attributes":{"api_key":"k","customer":"key-000000","tier":"pro","billing_date":"2026-03-17"}}'
+ACTIVE_KEYS = 50_000
+ROUNDS, SECONDS = 5, 3
+
+
+def write_rows(path, keys, tier):
+    draft = path.with_suffix(".new")
+    with draft.open("w") as file:
+        file.write("api_key,customer,tier,billing_date\n")
+        for key in range(keys):
+            file.write(f"{sha256(b'key-%06d' % key).hexdigest()},cus_{key:014},{tier},2026-03-17\n")
+    draft.rename(path)
+
+
+def source_of(path, postgres):
+    """The settings that read the rows of a file. With PostgreSQL, they are copied into a table first."""
+    if not postgres:
+        return f'source = "file:{path}"\n'
+    table = "CREATE UNLOGGED TABLE IF NOT EXISTS bench_keys (api_key text, customer text, tier text, billing_date date)"
+    steps = [table, "TRUNCATE bench_keys", f"\\copy bench_keys FROM '{path}' CSV HEADER"]
+    subprocess.run(["psql", "-q1", postgres, *(f"--command={step}" for step in steps)], check=True, capture_output=True)
+    return f'source = "{postgres}"\nquery = "SELECT * FROM bench_keys"\n'
+
+
+def read_again(node, action):
+    """Runs an action that causes a full read. Returns the peak of the node's memory until that has ended."""
+    series, peak = "tidegate_customer_read_timestamp_seconds", 0
+    time.sleep(1)  # The timestamp has whole seconds.
+    action()
+    before = node.metric(series)
+    node.signal(signal.SIGHUP)
+    while node.metric(series) == before:
+        peak = max(peak, node.resident())
+        time.sleep(0.02)
+    return max(peak, node.resident())
+
+
+def cpu_per_check(load, node, body):
+    before = cpu_seconds(node.pid), node.metric("tidegate_checks_total")
+    load.run(node, Request("POST", "/v1/check", body, JSON), ACTIVE_KEYS, SECONDS)
+    return (cpu_seconds(node.pid) - before[0]) / (node.metric("tidegate_checks_total") - before[1])
+
+
+def measure(arguments, keys, home, stack):
+    policies, rows = home / "policies.toml", home / "customers.csv"
+    policies.write_text(POLICIES)
+    write_rows(rows, keys, "pro")
+    redis = Redis(home)
+    stack.callback(redis.end)
+    plain = Node(arguments.tidegate, home, policies, redis)
+    stack.callback(plain.end)
+
+    table = f'[customers]\nhash = "sha256"\n{source_of(rows, arguments.postgres)}'
+    began = time.monotonic()
+    node = Node(arguments.tidegate, home, policies, store=Node.store(redis, 0) + table, seconds=300)
+    stack.callback(node.end)
+    took = time.monotonic() - began
+    wait_until("all keys are loaded", lambda: node.metric("tidegate_customer_keys") == keys)
+    empty, loaded = plain.resident(), node.resident()
+
+    def change_all(tier):
+        write_rows(rows, keys, tier)
+        source_of(rows, arguments.postgres)
+
+    unchanged = read_again(node, lambda: None)
+    changed = read_again(node, lambda: change_all("max"))
+    read_again(node, lambda: change_all("pro"))
+
+    load = Load(home)
+    ratios = [cpu_per_check(load, node, KEY_ONLY) / cpu_per_check(load, plain, LOOKED_UP) for _ in range(ROUNDS)]
+    return {
+        "start, in s": f"{took:.1f}",
+        "memory, in MB": f"{(loaded - empty) / 1e6:.0f}",
+        "peak in a reload": f"{(unchanged - empty) / 1e6:.0f}",
+        "peak if every row changes": f"{(changed - empty) / 1e6:.0f}",
+        "CPU per check, relative": f"{statistics.median(ratios):.2f}",
+    }
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--tidegate", required=True)
+    parser.add_argument("--keys", type=int, nargs="+", default=[50_000, 1_000_000, 10_000_000])
+    parser.add_argument("--postgres", metavar="URL", help="read the table bench_keys, which is replaced, instead of a file")
+    arguments = parser.parse_args()
+    columns = {}
+    for keys in arguments.keys:
+        with ExitStack() as stack:
+            home = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+            columns[f"{keys:,}"] = measure(arguments, keys, home, stack)
+    print_table("keys", columns)
+
+
+if __name__ == "__main__":
+    main()
