@@ -18,15 +18,17 @@ from harness import JSON, Load, Node, Redis, Request, cpu_seconds, print_table, 
 POLICIES = """
 [[policy]]
 name = "plan"
+match.customer = "**"
 key = ["customer"]
 labels = ["customer", "tier"]
 limit = [{ name = "monthly", quota = 1_000, window = "month", anchor = "billing_date" }]
 tier.pro.quota.monthly = 1_000_000_000
+tier.max = {}
 """
 KEY_ONLY = '{"attributes":{"api_key":"key-000000"}}'
-LOOKED_UP = '{"attributes":{"api_key":"k","customer":"key-000000","tier":"pro","billing_date":"2026-03-17"}}'
+LOOKED_UP = '{"attributes":{"api_key":"k","customer":"customer-key-000000","tier":"pro","billing_date":"2026-03-17"}}'
 ACTIVE_KEYS = 50_000
-ROUNDS, SECONDS = 5, 3
+WARM_UP_SECONDS, ROUNDS, SECONDS = 6, 9, 1
 
 
 def write_rows(path, keys, tier):
@@ -34,7 +36,7 @@ def write_rows(path, keys, tier):
     with draft.open("w") as file:
         file.write("api_key,customer,tier,billing_date\n")
         for key in range(keys):
-            file.write(f"{sha256(b'key-%06d' % key).hexdigest()},cus_{key:014},{tier},2026-03-17\n")
+            file.write(f"{sha256(b'key-%06d' % key).hexdigest()},customer-key-{key:06},{tier},2026-03-17\n")
     draft.rename(path)
 
 
@@ -48,12 +50,11 @@ def source_of(path, postgres):
     return f'source = "{postgres}"\nquery = "SELECT * FROM bench_keys"\n'
 
 
-def read_again(node, action):
-    """Runs an action that causes a full read. Returns the peak of the node's memory until that has ended."""
+def peak_in_reload(node):
+    """Starts a full read, and returns the peak of the node's memory until that has ended."""
     series, peak = "tidegate_customer_read_timestamp_seconds", 0
-    time.sleep(1)  # The timestamp has whole seconds.
-    action()
     before = node.metric(series)
+    wait_until("the timestamp can change", lambda: time.time() > before + 1)
     node.signal(signal.SIGHUP)
     while node.metric(series) == before:
         peak = max(peak, node.resident())
@@ -62,9 +63,17 @@ def read_again(node, action):
 
 
 def cpu_per_check(load, node, body):
-    before = cpu_seconds(node.pid), node.metric("tidegate_checks_total")
+    before = cpu_seconds(node.pid), node.metric("rate_limit_requests_total")
     load.run(node, Request("POST", "/v1/check", body, JSON), ACTIVE_KEYS, SECONDS)
-    return (cpu_seconds(node.pid) - before[0]) / (node.metric("tidegate_checks_total") - before[1])
+    return (cpu_seconds(node.pid) - before[0]) / (node.metric("rate_limit_requests_total") - before[1])
+
+
+def relative_cpu(load, node, plain):
+    # A caller's first check also writes its labels.
+    for server, body in [(node, KEY_ONLY), (plain, LOOKED_UP)]:
+        load.run(server, Request("POST", "/v1/check", body, JSON), ACTIVE_KEYS, WARM_UP_SECONDS)
+    ratios = [cpu_per_check(load, node, KEY_ONLY) / cpu_per_check(load, plain, LOOKED_UP) for _ in range(ROUNDS)]
+    return f"{statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
 
 
 def measure(arguments, keys, home, stack):
@@ -84,22 +93,18 @@ def measure(arguments, keys, home, stack):
     wait_until("all keys are loaded", lambda: node.metric("tidegate_customer_keys") == keys)
     empty, loaded = plain.resident(), node.resident()
 
-    def change_all(tier):
-        write_rows(rows, keys, tier)
-        source_of(rows, arguments.postgres)
-
-    unchanged = read_again(node, lambda: None)
-    changed = read_again(node, lambda: change_all("max"))
-    read_again(node, lambda: change_all("pro"))
-
-    load = Load(home)
-    ratios = [cpu_per_check(load, node, KEY_ONLY) / cpu_per_check(load, plain, LOOKED_UP) for _ in range(ROUNDS)]
+    unchanged = peak_in_reload(node)
+    cpu = relative_cpu(Load(home), node, plain)
+    before = node.resident()
+    write_rows(rows, keys, "max")
+    source_of(rows, arguments.postgres)
+    changed = peak_in_reload(node) - before + loaded
     return {
         "start, in s": f"{took:.1f}",
         "memory, in MB": f"{(loaded - empty) / 1e6:.0f}",
         "peak in a reload": f"{(unchanged - empty) / 1e6:.0f}",
         "peak if every row changes": f"{(changed - empty) / 1e6:.0f}",
-        "CPU per check, relative": f"{statistics.median(ratios):.2f}",
+        "CPU per check, relative": cpu,
     }
 
 

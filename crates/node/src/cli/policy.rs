@@ -109,6 +109,7 @@ pub(crate) fn explain(
     row.add_to(&mut attributes);
     match (customers.by(), row.shown()) {
         (None, _) => {}
+        (Some(by), None) if attributes.iter().all(|(name, _)| *name != by) => {}
         (Some(by), None) => {
             output::line(&format!("The customer directory has no row for this `{by}`."));
         }
