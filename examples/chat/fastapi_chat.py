@@ -1,12 +1,10 @@
-import os
-
 from fastapi import Body, Depends, FastAPI, Header
 from fastapi.responses import StreamingResponse
 from model import count_tokens, generate
 from tidegate import Client, NotAllowedError
 from tidegate.fastapi import denial_handler
 
-tidegate = Client(os.environ["TIDEGATE_URL"], on_failure="closed")
+tidegate = Client()  # Reads TIDEGATE_URL. Reservations fail closed.
 app = FastAPI(exception_handlers={NotAllowedError: denial_handler})
 
 

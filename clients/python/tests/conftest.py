@@ -6,6 +6,8 @@ import pytest
 from django.conf import settings
 from servers import ADMIT, PATIENCE, FakeNode, node_with_token, tcp_server
 
+from tidegate import _backlog, _steps
+
 settings.configure(
     ALLOWED_HOSTS=["*"], SECRET_KEY="test", REST_FRAMEWORK={"UNAUTHENTICATED_USER": None}
 )
@@ -32,6 +34,14 @@ POLICIES += """
     key = [["adapter", "key"]]
     request_limits = true
 """
+
+
+@pytest.fixture(autouse=True)
+def no_late_deliveries():
+    """A later test's node may get the port of this test's dead one."""
+    yield
+    for backlog in list(_backlog._backlogs):
+        _steps.run(backlog.drain(0, awaits_nodes=False))
 
 
 @pytest.fixture

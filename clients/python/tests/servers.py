@@ -2,6 +2,7 @@
 
 import json
 import os
+import select
 import socket
 import subprocess
 import time
@@ -164,3 +165,55 @@ def encode(status, headers, body, **_):
     data = (body if isinstance(body, str) else json.dumps(body)).encode()
     lines = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
     return f"HTTP/1.1 {status} X\r\n{lines}content-length: {len(data)}\r\n\r\n".encode() + data
+
+
+class Link:
+    """A proxy to a node, whose state is `up`, `down` or `loses`, as in the shared cases."""
+
+    def __init__(self, url):
+        self._node = ("127.0.0.1", int(url.rpartition(":")[2]))
+        # This keeps the port while nothing listens on it.
+        self._claim = socket.socket()
+        self._claim.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        self._claim.bind(("127.0.0.1", 0))
+        self.url = f"http://127.0.0.1:{self._claim.getsockname()[1]}"
+        self._state, self._sockets, self._acceptor = "down", [], None
+        self.set("up")
+
+    def set(self, state):
+        previous, self._state = self._state, state
+        if previous == "down" and state != "down":
+            self._listener = socket.create_server(self._claim.getsockname())
+            self._acceptor = Thread(target=self._accept, daemon=True)
+            self._acceptor.start()
+        elif previous != "down" and state == "down":
+            _hang_up(self._listener)
+            self._acceptor.join()
+            self._listener.close()
+            while self._sockets:
+                _hang_up(self._sockets.pop())
+
+    def close(self):
+        self.set("down")
+        self._claim.close()
+
+    def _accept(self):
+        with suppress(OSError):
+            while True:
+                near = self._listener.accept()[0]
+                self._sockets.append(near)
+                Thread(target=self._relay, args=[near], daemon=True).start()
+
+    def _relay(self, near):
+        with near, suppress(OSError), socket.create_connection(self._node) as far:
+            while True:
+                source = select.select([near, far], [], [])[0][0]
+                data = source.recv(65536)
+                if not data or (source is far and self._state == "loses"):
+                    return
+                (far if source is near else near).sendall(data)
+
+
+def _hang_up(sock):
+    with suppress(OSError):
+        sock.shutdown(socket.SHUT_RDWR)

@@ -22,7 +22,8 @@ def asgi_get(app, path, **transport):
 
 
 def fastapi_service(options, key, cost=1, handler=list, *, middleware, **others):
-    limit = {"client": Client(**options), "key": lambda _: key, "cost": lambda _: cost, **others}
+    client = options.get("client") or Client(**options)
+    limit = {"client": client, "key": lambda _: key, "cost": lambda _: cost, **others}
     app = FastAPI(dependencies=[] if middleware else [Depends(RateLimit(**limit))])
     if middleware:
         app.add_middleware(RateLimitMiddleware, **limit)

@@ -4,17 +4,18 @@ import asyncio
 import inspect
 import json
 import secrets
+import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, closing, suppress
 from pathlib import Path
 
 import pytest
-from servers import PATIENCE, real_node
+from servers import PATIENCE, Link, real_node, wait_until
 
 from tidegate import Client, InvalidCheckError, NotAllowedError, Reservation, UnavailableError
 
 CLIENTS = Path(__file__).parents[2]
-CASES = json.loads((CLIENTS / "cases.json").read_bytes())["calls"]
+CASES = json.loads((CLIENTS / "cases.json").read_bytes())
 TOKEN = secrets.token_hex(32)
 
 
@@ -49,7 +50,7 @@ async def scope(reservation):
 
 async def reserve(call, use=(), pause_ms=0, ttl_ms=300_000, end=None, **request):
     reservation = await result_of(call(ttl=ttl_ms / 1000, **request))
-    found = {"outcome": reservation.decision.outcome}
+    found = {"outcome": reservation.decision.outcome, "allowed": reservation.decision.allowed}
     with suppress(ZeroDivisionError):
         async with scope(reservation):
             for amounts in use:
@@ -89,27 +90,59 @@ async def perform(client, prefix, call, release=0, **request):
         return {"allowed": [decision.allowed for decision in result]}
     if call == "usage":
         return {"used": {limit["name"]: limit["used"] for limit in result}}
-    if call == "reset":
+    if call in ("reset", "close"):
         return {}
     remaining = {limit["name"]: limit["remaining"] for limit in result.body.get("limits", ())}
     return {"outcome": result.outcome, "allowed": result.allowed, "remaining": remaining}
 
 
-@pytest.mark.parametrize("case", CASES, ids=lambda case: case["name"])
+def result_of_step(client, prefix, step):
+    try:
+        return asyncio.run(perform(client, prefix, **step))
+    except NotAllowedError as error:
+        return {"outcome": error.decision.outcome, "allowed": error.decision.allowed}
+    except InvalidCheckError:
+        return {"outcome": "invalid"}
+    except UnavailableError:
+        return {"outcome": "unavailable"}
+
+
+def run_step(client, prefix, expect=None, **step):
+    found = result_of_step(client, prefix, step)
+    assert ({key: found[key] for key in expect} if expect else found) == (expect or {}), step
+
+
+@pytest.mark.parametrize("case", CASES["calls"], ids=lambda case: case["name"])
 def test_calls(case, prefix, node, fake):
     url = fake({"failure": case["node"]}).url if "node" in case else node
-    client = Client(url, timeout=PATIENCE, token=TOKEN)
-    for step in map(dict, case["steps"]):
-        expect = step.pop("expect")
-        try:
-            found = asyncio.run(perform(client, prefix, **step))
-        except NotAllowedError as error:
-            found = {"outcome": error.decision.outcome}
-        except InvalidCheckError:
-            found = {"outcome": "invalid"}
-        except UnavailableError:
-            found = {"outcome": "unavailable"}
-        assert ({key: found[key] for key in expect} if expect else found) == expect, step
+    client = Client(url, timeout=PATIENCE, token=TOKEN, on_failure=case.get("on_failure"))
+    for step in case["steps"]:
+        run_step(client, prefix, **step)
+
+
+def wait_until_billed(node, attributes, expect, **_):
+    with closing(Client(node, timeout=PATIENCE, token=TOKEN)) as observer:
+
+        def used():
+            return {limit["name"]: limit["used"] for limit in observer.usage(attributes)}
+
+        wait_until(lambda: expect["used"].items() <= used().items())
+
+
+@pytest.mark.parametrize("case", CASES["outages"], ids=lambda case: case["name"])
+def test_outages(case, prefix, node):
+    with closing(Link(node)) as first, closing(Link(node)) as second:
+        client = Client([first.url, second.url], token=TOKEN)
+        for step in map(dict, case["steps"]):
+            if "links" in step:
+                for link, state in zip((first, second), step["links"], strict=True):
+                    link.set(state)
+            elif step["call"] == "billed":
+                wait_until_billed(node, **step)
+            else:
+                time.sleep(step.pop("pause_ms", 0) / 1000)
+                for _ in range(step.pop("times", 1)):
+                    run_step(client, prefix, **step)
 
 
 def test_reset_of_unknown_limit_is_invalid(node):

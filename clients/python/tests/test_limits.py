@@ -321,9 +321,11 @@ def test_prefixes_keep_separate_counts(url):
         limiter_for(f"{url}/1")
 
 
-@pytest.mark.parametrize("algorithm", ["sliding-log", "token-bucket"])
-def test_a_cooldown_lasts_a_full_period(url, algorithm):
-    limiter, counter = limiter_for(url, algorithm=algorithm), (parse("1/day"), algorithm)
+@pytest.mark.parametrize("algorithm", [None, "sliding-log", "token-bucket"])
+@each_strategy
+def test_a_cooldown_lasts_a_full_period(url, strategy, algorithm):
+    limiter = limiter_for(url, strategy, algorithm=algorithm)
+    counter = (parse("1/day"), strategy, str(algorithm))
     assert limiter.hit(*counter) and not limiter.hit(*counter)
     wait = limiter.get_window_stats(*counter).reset_time - time.time()
     assert wait == pytest.approx(86400, abs=PATIENCE)

@@ -2,7 +2,6 @@
 
 import json
 import math
-import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, TypedDict
 from urllib.parse import urlencode
@@ -11,8 +10,8 @@ from ._connection import Request, Response
 from ._decision import INVALID_STATUSES, Decision, decision_of, headers_of, validation_error
 from ._errors import InvalidCheckError
 from ._steps import T
+from ._tracing import traced
 
-TRACEPARENT = re.compile("[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}")
 SLOT_TTL_SECONDS = 45  # How long the concurrency slots of a middleware outlive this process.
 
 Attributes = Mapping[str, str]
@@ -28,6 +27,7 @@ class Fields(TypedDict, total=False):
     limits: Limits
     idempotency_key: str | None
     traceparent: str | None
+    request_id: str | None
 
 
 def _as_dict(value: object) -> dict[str, Any]:
@@ -47,12 +47,10 @@ def post(
     return Request("POST", path, text.encode(errors="replace"), idempotency_key)
 
 
-def check(attributes: Attributes, cost: int, **fields: Any) -> Request:
-    return _charge("/v1/check", {"attributes": attributes, "cost": cost}, **fields)
-
-
-def renewed_check(attributes: Attributes, cost: int, **fields: Any) -> Request:
-    body = {"attributes": attributes, "cost": cost, "slot_ttl_ms": SLOT_TTL_SECONDS * 1000}
+def check(attributes: Attributes, cost: int, renew: bool, **fields: Any) -> Request:
+    body = {"attributes": attributes, "cost": cost}
+    if renew:
+        body["slot_ttl_ms"] = SLOT_TTL_SECONDS * 1000
     return _charge("/v1/check", body, **fields)
 
 
@@ -119,12 +117,10 @@ def _charge(
     limits: object = None,
     idempotency_key: str | None = None,
     traceparent: str | None = None,
+    request_id: str | None = None,
 ) -> Request:
     request = post(path, body, idempotency_key, costs=costs, limits=limits)
-    # End users control this value, so a malformed one must not reach the node or fail the check.
-    if traceparent and TRACEPARENT.fullmatch(traceparent):
-        return request._replace(traceparent=traceparent)
-    return request
+    return traced(request, traceparent, request_id)
 
 
 def _parse_body(response: Response, invalid_statuses: Sequence[int] = INVALID_STATUSES) -> Any:

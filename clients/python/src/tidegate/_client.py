@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import os
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
@@ -11,10 +12,12 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from . import _calls
 from ._address import Address, tls_context
+from ._backlog import CLOSE_SECONDS, Backlog
 from ._backoff import Backoff
 from ._calls import Attributes, Fields, Limits
 from ._connection import Request
 from ._decision import Decision
+from ._denials import Denials
 from ._errors import NotAllowedError
 from ._late import release_late_grants
 from ._log import ThrottledLog
@@ -22,11 +25,12 @@ from ._region import Region
 from ._reservation import AsyncReservation, Reservation
 from ._settlement import Slot, renewal_interval
 from ._sharing import SharedRequests
-from ._steps import Steps, run, run_async, sleep, spawn
+from ._steps import Steps, monotonic, run, run_async, sleep, spawn
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
 
+DEFAULT_URL = "http://127.0.0.1:8080"
 RESERVE_TRIES = 3
 MAX_TRANSFER_WAIT_MS = 1000
 
@@ -43,6 +47,8 @@ def require_on_failure(value: object) -> None:
 class Client:
     """A client for the nodes of one region. Threads, event loops and forks may share it.
 
+    `url` defaults to `TIDEGATE_URL`, which may list several nodes with commas.
+    Without `on_failure`, `check` fails open, and `reserve` and `acquire` fail closed.
     `timeout` is the wait for a response once the request is written, and `connect_timeout` covers
     DNS, TCP and TLS. Both are in seconds, and exclude queueing and other delays in this process.
     `max_connections` bounds the checks in flight to each node, per event loop.
@@ -52,11 +58,11 @@ class Client:
 
     def __init__(
         self,
-        url: str | Sequence[str] = "http://127.0.0.1:8080",
+        url: str | Sequence[str] | None = None,
         *,
         timeout: float = 1.0,
         connect_timeout: float = 0.5,
-        on_failure: OnFailure = "open",
+        on_failure: OnFailure | None = None,
         token: str | None = None,
         check_token: str | None = None,
         max_connections: int = 64,
@@ -64,9 +70,13 @@ class Client:
         cert_file: str | None = None,
         key_file: str | None = None,
     ) -> None:
+        if url is None:
+            listed = os.getenv("TIDEGATE_URL") or DEFAULT_URL
+            url = [one.strip() for one in listed.split(",") if one.strip()]
         if not url:
             raise ValueError("url must name at least one node")
-        require_on_failure(on_failure)
+        if on_failure is not None:
+            require_on_failure(on_failure)
         if not 0 < timeout < math.inf or max_connections < 1:
             raise ValueError("timeout and max_connections must be finite, and above 0")
         if not 0 < connect_timeout < math.inf:
@@ -79,6 +89,8 @@ class Client:
             addresses, timeout, connect_timeout, max_connections, release_late_grants
         )
         self._shared = SharedRequests(self._region, max_connections)
+        self._backlog = Backlog(self._region)
+        self._denials = Denials(self._region.last_answer)
         self._log = ThrottledLog()
         self._fail_open_log = ThrottledLog()
 
@@ -88,16 +100,18 @@ class Client:
         cost: int = 1,
         *,
         on_failure: OnFailure | None = None,
+        renew: bool = False,
         **fields: Unpack[Fields],
     ) -> Decision:
         """Checks a request, and charges it if it is admitted. Node failures do not raise.
 
-        `on_failure` overrides the client's option for this check.
+        `on_failure` overrides the client's option for this check. With `renew`, concurrency slots
+        last until they are released or this process dies, as those of the middleware do.
         """
         fails_open = self._fails_open(on_failure)
-        request = _calls.check(attributes, cost, **fields)
+        request = _calls.check(attributes, cost, renew, **fields)
         decision = run(self._region.decide(request))
-        return self._conclude(self._with_slot(decision), fails_open)
+        return self._conclude(request, self._with_slot(decision, renew), fails_open)
 
     async def acheck(
         self,
@@ -105,13 +119,14 @@ class Client:
         cost: int = 1,
         *,
         on_failure: OnFailure | None = None,
+        renew: bool = False,
         **fields: Unpack[Fields],
     ) -> Decision:
         """`check` for asyncio. Checks in the same turn of the event loop share a request."""
         fails_open = self._fails_open(on_failure)
-        request = _calls.check(attributes, cost, **fields)
+        request = _calls.check(attributes, cost, renew, **fields)
         decision = await self._shared.decide(request)
-        return self._conclude(self._with_slot(decision), fails_open)
+        return self._conclude(request, self._with_slot(decision, renew), fails_open)
 
     def acquire(
         self, attributes: Attributes, cost: int = 1, *, timeout: float, **fields: Unpack[Fields]
@@ -121,7 +136,8 @@ class Client:
         Raises `NotAllowedError` as soon as it cannot be admitted within `timeout` seconds.
         """
         backoff = Backoff(timeout)
-        while not (decision := self.check(attributes, cost, **fields)):
+        mode = self.on_failure or "closed"
+        while not (decision := self.check(attributes, cost, on_failure=mode, **fields)):
             time.sleep(backoff.after(decision))
         try:
             time.sleep(decision.delay)
@@ -135,7 +151,8 @@ class Client:
     ) -> Decision:
         """`acquire` for asyncio."""
         backoff = Backoff(timeout)
-        while not (decision := await self.acheck(attributes, cost, **fields)):
+        mode = self.on_failure or "closed"
+        while not (decision := await self.acheck(attributes, cost, on_failure=mode, **fields)):
             await asyncio.sleep(backoff.after(decision))
         try:
             await asyncio.sleep(decision.delay)
@@ -243,23 +260,21 @@ class Client:
         await run_async(self._region.call(*_calls.reset(attributes, limit, policy, limits)))
 
     def close(self) -> None:
-        """Closes the connections. A later call opens new ones."""
-        self._region.close()
+        """Delivers the checks that failed open, for up to 5 s, and closes the connections.
 
-    def _check_and_renew(
-        self, attributes: Attributes, cost: int, on_failure: OnFailure | None, **fields: Any
-    ) -> Decision:
-        """`check` for middleware, whose slots last until they are released or this process dies."""
-        fails_open = self._fails_open(on_failure)
-        decision = run(self._region.decide(_calls.renewed_check(attributes, cost, **fields)))
-        return self._conclude(self._with_slot(decision, renews=True), fails_open)
+        A later call opens new ones.
+        """
+        run(self._close())
 
-    async def _acheck_and_renew(
-        self, attributes: Attributes, cost: int, on_failure: OnFailure | None, **fields: Any
-    ) -> Decision:
-        fails_open = self._fails_open(on_failure)
-        decision = await self._shared.decide(_calls.renewed_check(attributes, cost, **fields))
-        return self._conclude(self._with_slot(decision, renews=True), fails_open)
+    async def aclose(self) -> None:
+        """`close` for asyncio."""
+        await run_async(self._close())
+
+    def _close(self) -> Steps[None]:
+        try:
+            yield from self._backlog.drain(monotonic() + CLOSE_SECONDS, awaits_nodes=True)
+        finally:
+            self._region.close()
 
     def _batch(self, checks: Iterable[Mapping[str, Any]]) -> Steps[list[Decision]]:
         decisions = yield from self._region.call(*_calls.batch(checks))
@@ -274,13 +289,13 @@ class Client:
             # Quota is being transferred from another region.
             yield from sleep(wait_ms / 1000)
             decision = yield from self._region.decide(request)
-        decision = self._conclude(decision, self._fails_open(None))
+        decision = self._conclude(request, decision, self.on_failure == "open")
         if not decision:
             raise NotAllowedError(decision)
         return decision
 
     def _fails_open(self, on_failure: OnFailure | None) -> bool:
-        mode = self.on_failure if on_failure is None else on_failure
+        mode = (self.on_failure or "open") if on_failure is None else on_failure
         require_on_failure(mode)
         return mode == "open"
 
@@ -293,10 +308,35 @@ class Client:
             slot.renew_every(renewal_interval(decision, _calls.SLOT_TTL_SECONDS))
         return replace(decision, _slot=slot)
 
-    def _conclude(self, decision: Decision, fails_open: bool) -> Decision:
+    def _bridge_outage(self, request: Request, decision: Decision, fails_open: bool) -> Decision:
+        """Keeps denials in force while no node responds, and bills later what fails open."""
+        if request.path == "/v1/check":
+            decision = self._denials.apply(request.body, decision)
+        if fails_open and decision._may_fail_open:
+            self._backlog.add(request, decision._was_sent)
+        return decision
+
+    def _conclude(self, request: Request, decision: Decision, fails_open: bool) -> Decision:
+        decision = self._bridge_outage(request, decision, fails_open)
         if fails_open and decision._may_fail_open:
             self._fail_open_log.warn(f"failing open, so limits are not enforced: {decision.error}")
             return Decision("unavailable", 200, error=decision.error)
         if decision.error:
             self._log.warn(f"a check is {decision.outcome}: {decision.error}")
         return decision
+
+
+_CHECK, _ACHECK = Client.check, Client.acheck
+
+
+async def acheck_for_middleware(
+    client: Client, attributes: Attributes, cost: int, **options: Any
+) -> Decision:
+    """Calls `acheck`, unless a test or a subclass has replaced only `check`."""
+    check, acheck = (
+        getattr(client.check, "__func__", None),
+        getattr(client.acheck, "__func__", None),
+    )
+    if check is not _CHECK and acheck is _ACHECK:
+        return await asyncio.to_thread(client.check, attributes, cost, renew=True, **options)
+    return await client.acheck(attributes, cost, renew=True, **options)

@@ -30,6 +30,10 @@ class Request(NamedTuple):
     checks: int = 1
     """How many checks share this request."""
     traceparent: str | None = None
+    request_id: str | None = None
+    check_id: str | None = None
+    is_retry: bool = False
+    """Whether an earlier attempt with this `check_id` may have reached a node."""
 
     @property
     def is_sampled(self) -> bool:
@@ -39,10 +43,15 @@ class Request(NamedTuple):
     def encode(self, address: Address) -> bytes:
         key = f"idempotency-key: {self.idempotency_key}\r\n" if self.idempotency_key else ""
         trace = f"traceparent: {self.traceparent}\r\n" if self.traceparent else ""
+        if self.request_id:
+            trace += f"x-request-id: {self.request_id}\r\n"
+        attempt = f"tidegate-check-id: {self.check_id}\r\n" if self.check_id else ""
+        if self.check_id and self.is_retry:
+            attempt += "tidegate-retry: 0\r\n"  # Lines are only ever resent whole.
         # The node responds faster if the headers and body arrive in a single write.
         return (
             f"{self.method} {address.prefix}{self.path} HTTP/1.1\r\n"
-            f"{address.headers}{key}{trace}content-length: {len(self.body)}\r\n\r\n"
+            f"{address.headers}{key}{trace}{attempt}content-length: {len(self.body)}\r\n\r\n"
         ).encode() + self.body
 
 

@@ -39,6 +39,7 @@ class Decision:
     error: str | None = None
     """Why the check is unavailable or invalid. Do not show this to end users."""
     _may_fail_open: bool = field(default=False, repr=False, compare=False)
+    _was_sent: bool = field(default=True, repr=False, compare=False)
     _node: int = field(default=0, repr=False, compare=False)
     _slot: "Slot | None" = field(default=None, repr=False, compare=False)
 

@@ -1,5 +1,6 @@
 """Requests to one node, and its health."""
 
+import math
 import time
 import weakref
 from collections.abc import Callable
@@ -46,6 +47,8 @@ class Node:
     ) -> None:
         self.health = Health.UP
         self.index = index
+        self.last_answer = -math.inf
+        """When the node last decided something, or came back up."""
         self._address = address
         self.connector = connector
         # A node reads a connection faster as long as it has carried only checks.
@@ -111,7 +114,10 @@ class Node:
             response.node = self.index
             if response.status < 500:
                 self._last_response = monotonic()
-            return read(response)
+            result = read(response)
+            if response.status in (200, 429):
+                self.last_answer = monotonic()
+            return result
         except (OSError, ValueError) as error:
             failure = self._failure(
                 UnavailableError, error, started, request.path in DEADLINE_PATHS
@@ -201,6 +207,8 @@ class Node:
 
         again = health is not Health.UP and not self._closed
         with self._lock:
+            if health is Health.UP and self.health is not Health.UP:
+                self.last_answer = monotonic()
             self.health = health
             self._probing = again
         if health is Health.FROZEN:

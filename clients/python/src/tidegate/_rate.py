@@ -26,7 +26,15 @@ class Rate:
     def __str__(self) -> str:
         return f"{self.quota}/{self.seconds}s"
 
-    def limits(self, algorithm: str = "fixed-window") -> list[dict[str, Any]]:
+    def algorithm(self, usual: str = "fixed-window") -> str:
+        """A quota of 1 is a cooldown, which a window on the clock would end early.
+
+        A bucket refills exactly one window after its use, and is global like those windows.
+        """
+        is_on_the_clock = usual in ("fixed-window", "sliding-window")
+        return "token-bucket" if self.quota == 1 and is_on_the_clock else usual
+
+    def limits(self, algorithm: str) -> list[dict[str, Any]]:
         """Returns the `limits` field of a request."""
         limit = {"name": LIMIT_NAME, "quota": self.quota, "window": f"{self.seconds}s"}
         return [{**limit, "algorithm": algorithm}]
@@ -41,11 +49,7 @@ def adapter_attributes(adapter: str, key: str) -> dict[str, str]:
 
 def environment_options() -> dict[str, Any]:
     """Returns the client options that an adapter defaults to."""
-    variables = {
-        "url": "TIDEGATE_URL",
-        "token": "TIDEGATE_TOKEN",
-        "check_token": "TIDEGATE_CHECK_TOKEN",
-    }
+    variables = {"token": "TIDEGATE_TOKEN", "check_token": "TIDEGATE_CHECK_TOKEN"}
     return {option: value for option, name in variables.items() if (value := os.getenv(name))}
 
 

@@ -1,6 +1,7 @@
 """Node selection and failover."""
 
 import itertools
+import math
 import os
 import re
 from collections.abc import Callable, Sequence
@@ -11,13 +12,14 @@ from ._connector import Connector
 from ._decision import Decision, read_decision
 from ._errors import InvalidCheckError, NotSentError, OverloadedError, UnavailableError
 from ._log import ThrottledLog
-from ._node import DEADLINE_PATHS, Node
+from ._node import CHECK_PATHS, DEADLINE_PATHS, Node
 from ._steps import Steps, T
 
 MAX_CHECK_BYTES = 16 * 1024
 # A short `timeout` is meant for checks. Giving up on these calls would lose usage.
 MIN_TIMEOUT_SECONDS = {
     "/v1/check/batch": 1.0,
+    "/v1/deliver": 1.0,
     "/v1/refund": 1.0,
     "/v1/report": 1.0,
     "/v1/reserve": 1.0,
@@ -68,13 +70,15 @@ class Region:
         """Sends a request to the first node that accepts it, preferring healthy ones.
 
         A check that gets no decision is retried once on another node, because failing open would
-        bypass its limits.
+        bypass its limits. Raises `NotSentError` only if no node can have received the request.
         """
         _require_valid_key(request)
-        timeout = max(self._timeout, MIN_TIMEOUT_SECONDS.get(request.path, 0))
+        timeout = max(self._timeout, MIN_TIMEOUT_SECONDS.get(request.path.partition("?")[0], 0))
+        if request.path in CHECK_PATHS:
+            request = request._replace(check_id=os.urandom(8).hex())
         turn = next(self._turns) if first_node is None else 0
         tried: list[Node] = []
-        # A request that was sent may have been charged, so each retry risks a duplicate.
+        # A request that was sent may have been charged, and only billed limits recognize a retry.
         max_sends = 2 if request.path in DEADLINE_PATHS else 1
         sent_to: list[int] = []
 
@@ -98,7 +102,14 @@ class Region:
                 reason = str(error)
                 if isinstance(error, NotSentError):
                     sent_to.pop()
-        raise UnavailableError(reason)
+                else:
+                    request = request._replace(is_retry=True)
+        raise UnavailableError(reason) if sent_to else NotSentError(reason)
+
+    def last_answer(self) -> float:
+        """When any node last decided something, or came back up."""
+        nodes = self._nodes_by_process.get(os.getpid(), {}).copy().values()
+        return max((node.last_answer for node in nodes), default=-math.inf)
 
     def close(self) -> None:
         for node in self._nodes_by_process.pop(os.getpid(), {}).copy().values():
@@ -130,9 +141,14 @@ class Region:
 
 def unavailable_decision(error: Exception) -> Decision:
     """Returns the decision for a failed check, before `on_failure` is applied."""
-    node_failed = not isinstance(error, OverloadedError)
-    headers = {"retry-after": "1"}
-    return Decision("unavailable", 503, headers, error=str(error), _may_fail_open=node_failed)
+    return Decision(
+        "unavailable",
+        503,
+        {"retry-after": "1"},
+        error=str(error),
+        _may_fail_open=not isinstance(error, OverloadedError),
+        _was_sent=not isinstance(error, NotSentError),
+    )
 
 
 def _require_valid_key(request: Request) -> None:

@@ -13,21 +13,23 @@ from typing import Any
 CACHE_KEY = "tidegate.limits"
 
 
-def request_state() -> tuple[dict[Any, Any], str | None]:
-    """Returns the current request's cache and `traceparent`, if one of the libraries called."""
+def request_state() -> tuple[dict[Any, Any], dict[str, Any]]:
+    """Returns the current request's cache and tracing fields, if one of the libraries called."""
     caller = sys._getframe()
     while caller.f_back and _package(caller) in ("tidegate", "limits"):
         caller = caller.f_back
 
     state: dict[str, Any] = {}
-    traceparent = None
+    traceparent = request_id = None
     if _package(caller) == "flask_limiter" and sys.modules["flask"].has_request_context():
         state = sys.modules["flask"].request.environ
-        traceparent = state.get("HTTP_TRACEPARENT")
+        traceparent, request_id = state.get("HTTP_TRACEPARENT"), state.get("HTTP_X_REQUEST_ID")
     elif _package(caller) == "slowapi":
         state = _asgi_scope(caller) or _asgi_scope(caller.f_back) or {}
-        traceparent = dict(state.get("headers", ())).get(b"traceparent", b"").decode("latin-1")
-    return state.setdefault(CACHE_KEY, {}), traceparent
+        headers = dict(state.get("headers", ()))
+        traceparent = headers.get(b"traceparent", b"").decode("latin-1")
+        request_id = headers.get(b"x-request-id", b"").decode("latin-1")
+    return state.setdefault(CACHE_KEY, {}), {"traceparent": traceparent, "request_id": request_id}
 
 
 def _package(frame: FrameType) -> str:

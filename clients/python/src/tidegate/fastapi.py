@@ -10,9 +10,10 @@ from starlette.responses import JSONResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from ._attributes import Key, request_attributes
-from ._client import Client, OnFailure, require_on_failure
+from ._client import Client, OnFailure, acheck_for_middleware, require_on_failure
 from ._decision import PROBLEM_TYPE, Decision
 from ._errors import NotAllowedError
+from ._injection import dependency_for
 from ._proxies import AddressError, TrustedProxies, asgi_peer
 from ._settlement import MAX_BUFFERED_BYTES
 
@@ -32,13 +33,16 @@ async def denial_handler(request: HTTPConnection, error: Exception) -> Response:
 
 
 class RateLimit:
-    """A dependency that returns the `Decision`, or raises `NotAllowedError`."""
+    """A dependency that returns the `Decision`, or raises `NotAllowedError`.
+
+    `key` may have parameters with `Depends`, such as the authenticated user.
+    """
 
     def __init__(
         self,
         client: Client,
         *,
-        key: _KeyOption = None,
+        key: Callable[..., Key | Awaitable[Key]] | None = None,
         cost: _CostOption = 1,
         on_failure: _OnFailureOption = None,
         trusted_proxies: Sequence[str] = (),
@@ -52,11 +56,20 @@ class RateLimit:
         self._cost = cost
         self._on_failure = on_failure
         self._proxies = TrustedProxies(trusted_proxies)
+        self._key_dependency = dependency_for(key)
+
+        # FastAPI reads what to pass from the signature, so `resolved` is spelled out for it.
+        signature = inspect.signature(self.__call__)
+        parameters = [one for one in signature.parameters.values() if one.name != "resolved"]
+        if self._key_dependency:
+            kind = inspect.Parameter.KEYWORD_ONLY
+            parameters.append(inspect.Parameter("key", kind, default=self._key_dependency))
+        self.__signature__ = signature.replace(parameters=parameters)
 
     async def __call__(
-        self, request: HTTPConnection, response: Response
+        self, request: HTTPConnection, response: Response, **resolved: Key
     ) -> AsyncIterator[Decision]:
-        decision = await self._decide(request)
+        decision = await self._decide(request, **resolved)
         if not decision.allowed:
             # A dependency cannot return a response. The application's own handler takes precedence.
             handlers, _ = request.scope.get("starlette.exception_handlers", ({}, {}))
@@ -70,7 +83,7 @@ class RateLimit:
         finally:
             await decision.arelease()
 
-    async def _decide(self, request: HTTPConnection) -> Decision:
+    async def _decide(self, request: HTTPConnection, key: Key = None) -> Decision:
         forwarded_for = ",".join(request.headers.getlist("x-forwarded-for"))
         try:
             ip = self._proxies.client_address(asgi_peer(request.scope), forwarded_for)
@@ -81,13 +94,17 @@ class RateLimit:
             _route(request.scope),
             request.scope.get("method", "GET"),  # The scope of a WebSocket has no method.
             ip,
-            await _evaluate(self._key, request),
+            key if self._key_dependency else await _evaluate(self._key, request),
         )
         cost = await _evaluate(self._cost, request)
         on_failure = await _evaluate(self._on_failure, request)
-        traceparent = request.headers.get("traceparent")
-        return await self._client._acheck_and_renew(
-            attributes, cost, on_failure, traceparent=traceparent
+        return await acheck_for_middleware(
+            self._client,
+            attributes,
+            cost,
+            on_failure=on_failure,
+            traceparent=request.headers.get("traceparent"),
+            request_id=request.headers.get("x-request-id"),
         )
 
 
@@ -114,6 +131,8 @@ class RateLimitMiddleware:
         self._limit = RateLimit(
             client, key=key, cost=cost, on_failure=on_failure, trusted_proxies=trusted_proxies
         )
+        if self._limit._key_dependency:
+            raise TypeError("middleware runs before dependencies: use this key with RateLimit")
         self._skip = skip
         self._handler = handler or _problem_response
 

@@ -92,7 +92,7 @@ class _Adapter:
 
     def _request(self, key: str, algorithm: str) -> dict[str, Any]:
         rate = _rate_in(key)
-        algorithm = self._algorithm or algorithm
+        algorithm = self._algorithm or rate.algorithm(algorithm)
         if algorithm == _MOVING and rate.quota > _MAX_LOG_QUOTA:
             algorithm = _SLIDING
         attributes = adapter_attributes("limits", self._prefix + key)
@@ -200,10 +200,9 @@ class TidegateStorage(
     def _check(self, key: str, algorithm: str, cost: int = 0) -> _Window:
         """Charges `cost`. A cost of 0 is a query, which reuses this request's last result."""
         cache: dict[object, _Window]
-        cache, traceparent = request_state()
+        cache, tracing = request_state()
         if cost or (self, key) not in cache:
-            request = self._request(key, algorithm)
-            request["traceparent"] = traceparent
+            request = self._request(key, algorithm) | tracing
             decision = self._client.check(cost=cost, **request)
             decision.release()  # A storage never learns when the response ends.
             window = self._read(decision, key, cost)

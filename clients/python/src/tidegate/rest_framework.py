@@ -6,10 +6,10 @@ from typing import Any
 from rest_framework.exceptions import APIException
 from rest_framework.throttling import BaseThrottle
 
-from ._attributes import Key
+from ._attributes import Key, key_text
 from ._decision import Decision
 from ._proxies import AddressError
-from .django._guard import attributes_of
+from .django._guard import Check, attributes_of
 from .django._release import defer_release
 from .django._settings import current_settings
 
@@ -54,13 +54,11 @@ class TidegateThrottle(BaseThrottle):  # type: ignore[misc]
             attributes = attributes_of(request, self.get_key(request, view))
         except AddressError as error:
             return error.decision
+        # Unlike the route, the scope is the same for each URL of a view, such as `.json`.
+        if scope := key_text(getattr(view, "throttle_scope", None)):
+            attributes.setdefault("throttle_scope", scope)
         cost = options.cost if isinstance(options.cost, int) else options.cost(request)
-        return options.client._check_and_renew(
-            attributes,
-            cost,
-            on_failure=options.on_failure(request),
-            traceparent=request.META.get("HTTP_TRACEPARENT"),
-        )
+        return Check(attributes, cost, options.on_failure(request)).send(request)
 
 
 def _user_id(user: Any) -> str | None:

@@ -82,7 +82,7 @@ def ratelimit(
             return BLOCKED
         counter = f"{_compat.counter_prefix()}{name}/{','.join(methods)}/{identify(name, request)}"
         attributes = adapter_attributes("django-ratelimit", f"{limit}/{counter}")
-        return Check(attributes, units, mode, limit.limits())
+        return Check(attributes, units, mode, limit.limits(limit.algorithm()))
 
     def decorate(view: V) -> V:
         guarded = guard(

@@ -10,7 +10,7 @@ from django.http import HttpRequest, HttpResponseBase
 
 from .._attributes import Key, request_attributes
 from .._calls import Limits
-from .._client import OnFailure
+from .._client import OnFailure, acheck_for_middleware
 from .._decision import Decision
 from .._proxies import AddressError, address_error, asgi_peer, parse_address
 from .._rate import require_setup
@@ -30,23 +30,19 @@ class Check(NamedTuple):
 
     def send(self, request: HttpRequest) -> Decision:
         client = current_settings().client
-        return client._check_and_renew(
-            self.attributes,
-            self.cost,
-            on_failure=self.on_failure,
-            limits=self.limits,
-            traceparent=request.META.get("HTTP_TRACEPARENT"),
-        )
+        return client.check(self.attributes, self.cost, renew=True, **self._options(request))
 
     async def asend(self, request: HttpRequest) -> Decision:
-        client = current_settings().client
-        return await client._acheck_and_renew(
-            self.attributes,
-            self.cost,
-            on_failure=self.on_failure,
-            limits=self.limits,
-            traceparent=request.META.get("HTTP_TRACEPARENT"),
-        )
+        client, options = current_settings().client, self._options(request)
+        return await acheck_for_middleware(client, self.attributes, self.cost, **options)
+
+    def _options(self, request: HttpRequest) -> dict[str, Any]:
+        return {
+            "on_failure": self.on_failure,
+            "limits": self.limits,
+            "traceparent": request.META.get("HTTP_TRACEPARENT"),
+            "request_id": request.META.get("HTTP_X_REQUEST_ID"),
+        }
 
 
 Plan = Check | Decision | None

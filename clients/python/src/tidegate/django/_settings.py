@@ -1,6 +1,7 @@
 """Parses the `TIDEGATE` setting."""
 
 import inspect
+import os
 from collections.abc import Callable
 from functools import cache
 from typing import Any, cast
@@ -26,21 +27,26 @@ class Settings:
         key: Any = None,
         cost: Any = 1,
         skip: Any = None,
-        on_failure: Any = "open",
+        on_failure: Any = None,
         handler: Any = None,
         trusted_proxies: Any = (),
+        client: Client | None = None,
         **options: Any,
     ) -> None:
         self.key = None if key is None else load_function(key)
         self.cost = cost if isinstance(cost, int) else load_function(cost)
         self.skip = None if skip is None else load_function(skip)
-        self.on_failure = load_on_failure(on_failure)
         self.handler = _default_handler if handler is None else load_function(handler)
         self.proxies = TrustedProxies(trusted_proxies)
         self.read_address = _address_reader(getattr(settings, "RATELIMIT_IP_META_KEY", None))
         if trusted_proxies and self.read_address:
             raise ValueError("set either trusted_proxies or RATELIMIT_IP_META_KEY, not both")
-        self.client = Client(**options)
+        if client is not None and options:
+            raise ValueError(f"with client, pass {min(options)} to the client itself")
+        self.client = Client(**(environment_options() | options)) if client is None else client
+        if on_failure is None:
+            on_failure = "closed" if self.client.on_failure == "closed" else "open"
+        self.on_failure = load_on_failure(on_failure)
 
 
 def _address_reader(source: Any) -> Callable[[HttpRequest], object] | None:
@@ -76,11 +82,10 @@ def load_function(option: object) -> Any:
 @cache
 def current_settings() -> Settings:
     options = getattr(settings, "TIDEGATE", None)
-    defaults = environment_options()
-    if options is None and "url" not in defaults:
+    if options is None and not os.getenv("TIDEGATE_URL"):
         raise ImproperlyConfigured('add the setting TIDEGATE = {"url": "http://127.0.0.1:8080"}')
     try:
-        return Settings(**{**defaults, **(options or {})})
+        return Settings(**(options or {}))
     except (TypeError, ValueError) as error:
         raise ImproperlyConfigured(f"TIDEGATE: {error}") from error
 
