@@ -20,6 +20,7 @@ static_resources:
                 text_format_source:
                   inline_string: >
                     %START_TIME% %DOWNSTREAM_REMOTE_ADDRESS_WITHOUT_PORT% "%REQ(:METHOD)% %REQ(:PATH)%" %RESPONSE_CODE%
+                    id=%REQ(X-REQUEST-ID)%
                     policy=%RESP(TIDEGATE-POLICY)% limit=%RESP(TIDEGATE-LIMIT)% reason=%RESP(TIDEGATE-REASON)%
           http_filters:
           - name: envoy.filters.http.lua        # must be first: sets the status of gRPC denials and store failures
@@ -28,9 +29,6 @@ static_resources:
               default_source_code:
                 inline_string: |
                   local store_failed = { store_unavailable = true, store_recovering = true, overload = true }
-                  function envoy_on_request(request)
-                    request:streamInfo():dynamicMetadata():set("tidegate", "method", request:headers():get(":method"))
-                  end
                   function envoy_on_response(response)
                     local headers = response:headers()
                     local reason = headers:get("tidegate-reason")
@@ -42,13 +40,7 @@ static_resources:
                       headers:remove("ratelimit" .. name)
                       headers:remove("x-ratelimit" .. name)
                     end
-                    local text = "The rate limiter failed, please try again later."
                     headers:replace(":status", "503")
-                    headers:replace("content-type", "text/plain")
-                    headers:replace("content-length", #text)
-                    if response:streamInfo():dynamicMetadata():get("tidegate").method ~= "HEAD" then
-                      response:body(true):setBytes(text)
-                    end
                   end
           - name: envoy.filters.http.ext_authz
             typed_config:
@@ -61,6 +53,7 @@ static_resources:
                 - exact: content-type
                 - exact: traceparent
                 - exact: tracestate
+                - exact: x-request-id
               http_service:
                 server_uri: { uri: http://tidegate, cluster: tidegate, timeout: 30s }
                 path_prefix: /v1/authorize
@@ -73,6 +66,7 @@ static_resources:
                   allowed_client_headers_on_success:
                     patterns:
                     - prefix: ratelimit
+                    - prefix: x-ratelimit-
           - name: envoy.filters.http.router
             typed_config:
               "@type": type.googleapis.com/envoy.extensions.filters.http.router.v3.Router
@@ -102,9 +96,10 @@ static_resources:
     typed_extension_protocol_options:
       envoy.extensions.upstreams.http.v3.HttpProtocolOptions:
         "@type": type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions
+        common_http_protocol_options: { idle_timeout: 60s }     # close before the node does
         explicit_http_config: { http_protocol_options: {} }
-        retry_policy:                           # the filter's longer timeout lets a suspended Envoy retry too
-          retry_on: connect-failure,refused-stream,reset
+        retry_policy:                           # only checks that were not sent, so that none is billed twice
+          retry_on: connect-failure,refused-stream,reset-before-request
           num_retries: 1
           host_selection_retry_max_attempts: 5
           retry_host_predicate:

@@ -18,6 +18,18 @@ local CONSUMERS_BY_KEY = {
 }
 local ANONYMOUS = { id = "anonymous" }
 
+local A, CNAME, SRV = 1, 5, 33
+local ZONE = {
+    -- Nothing listens on the first address.
+    ["nodes.test"] = {
+        [A] = { { address = "127.0.0.2" }, { address = "127.0.0.1" } },
+        [SRV] = { { target = "node-0.nodes.test", port = 9090 } },
+    },
+    ["alias.test"] = { [CNAME] = { { cname = "nodes.test" } } },
+    ["alias-of-alias.test"] = { [CNAME] = { { cname = "alias.test" } } },
+    ["loop.test"] = { [CNAME] = { { cname = "loop.test" } } },
+}
+
 local RESERVED = "!#$&'()*+,/:;=?@%[%]%%"
 
 -- kong/tools/uri.lua: decodes all but reserved characters, resolves dot segments and merges slashes.
@@ -90,10 +102,10 @@ local function exit(status, body, headers)
     if type(body) == "table" then
         local members = {}
         for name, value in pairs(body) do
-            table.insert(members, ("%q:%q"):format(name, value))
+            table.insert(members, (type(value) == "number" and "%q:%d" or "%q:%q"):format(name, value))
         end
         body = "{" .. table.concat(members, ",") .. "}"
-        ngx.header["Content-Type"] = "application/json; charset=utf-8"
+        ngx.header["Content-Type"] = ngx.header["Content-Type"] or "application/json; charset=utf-8"
     end
     if body then
         ngx.header["Content-Length"] = #body
@@ -105,6 +117,21 @@ local function exit(status, body, headers)
     return ngx.exit(status)
 end
 
+-- kong/resty/dns/client.lua: keeps only records of the requested name and type, so an alias has no A records.
+-- Without a type, it tries SRV records first, and follows aliases.
+local function resolve(name, options)
+    ngx.sleep(name == "unanswered.test" and 20 or 0.01)
+    local records, qtype = ZONE[name], options and options.qtype
+    if not records then
+        return nil, "dns server error: 3 name error"
+    elseif not qtype then
+        return records[SRV] or records[A] or resolve(records[CNAME][1].cname)
+    elseif not records[qtype] then
+        return nil, "dns client error: 101 empty record received"
+    end
+    return records[qtype]
+end
+
 local function logger(level)
     return function(...)
         ngx.log(level, ...)
@@ -112,18 +139,7 @@ local function logger(level)
 end
 
 _G.kong = {
-    -- kong/resty/dns/client.lua: tries SRV records first. Nothing listens on the first address.
-    dns = {
-        resolve = function(name, options)
-            ngx.sleep(name == "unanswered.test" and 20 or 0.01)
-            if name ~= "nodes.test" then
-                return nil, "dns server error: 3 name error"
-            elseif not options or options.qtype ~= 1 then
-                return { { target = "node-0.nodes.test", port = 9090 } }
-            end
-            return { { address = "127.0.0.2" }, { address = "127.0.0.1" } }
-        end,
-    },
+    dns = { resolve = resolve },
     request = {
         get_method = ngx.req.get_method,
         get_headers = ngx.req.get_headers,

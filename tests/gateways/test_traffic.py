@@ -228,6 +228,10 @@ class Traffic:
             if status == denied or self.has_headers_when_allowed:
                 self.assertRegex(headers.get("ratelimit", ""), rf'^"hourly";r={remaining};t=\d+$')
                 self.assertEqual(headers.get("ratelimit-policy"), '"hourly";q=3;w=3600')
+                # Envoy's `ratelimit` filter adds the window to the limit.
+                self.assertRegex(headers.get("x-ratelimit-limit", ""), r"^3\b")
+                self.assertEqual(headers.get("x-ratelimit-remaining"), str(remaining))
+                self.assertIn("x-ratelimit-reset", headers)
             else:
                 self.assertNotIn("ratelimit", headers)
         self.assertAlmostEqual(int(responses[-1][1]["retry-after"]), REFILL, delta=TIMEOUT)

@@ -11,26 +11,39 @@ local STORE_FAILURES = { store_unavailable = true, store_recovering = true, over
 local GRPC_CODES = { [400] = "3", [429] = "8", [503] = "14" }
 local GRPC_INTERNAL = "13"
 local LOG_INTERVAL_SECONDS = 10
+local PROBLEM_JSON = "application/problem+json"
+local FORWARDED_HEADERS = {
+    "Retry-After", "RateLimit", "RateLimit-Policy", "X-RateLimit-Limit", "X-RateLimit-Remaining", "X-RateLimit-Reset",
+}
 
 local last_logged = {}
 
 -- Responds in the caller's protocol. gRPC gets a "Trailers-Only" response, because its clients take a 429 for an outage.
-local function reject(status, body, headers, pushback_ms)
+-- `problem` is the body, as JSON or a table. Without one, the message is sent in Kong's usual format.
+local function reject(status, message, problem, headers, pushback_ms)
     headers = headers or {}
     if not request.is_grpc() then
-        return kong.response.exit(status, body, headers)
+        headers["Content-Type"] = problem and PROBLEM_JSON
+        return kong.response.exit(status, problem or { message = message }, headers)
     end
 
     headers["Content-Type"] = ngx.var.content_type:match("^[%w/+.-]+")
     headers["grpc-status"] = GRPC_CODES[status] or GRPC_INTERNAL
-    headers["grpc-message"] = body.message
+    headers["grpc-message"] = message
     headers["grpc-retry-pushback-ms"] = pushback_ms
     return kong.response.exit(200, nil, headers)
 end
 
 local function unavailable(retry_after, pushback_ms)
-    local body = { message = "The rate limiter failed, please try again later." }
-    return reject(503, body, { ["Retry-After"] = retry_after or "1" }, pushback_ms or "1000")
+    local problem = {
+        type = "about:blank",
+        title = "Service Unavailable",
+        status = 503,
+        detail = "The rate limiter failed, please try again later.",
+        request_id = request.id(),
+    }
+    local headers = { ["Retry-After"] = retry_after or "1", ["X-Request-ID"] = problem.request_id }
+    return reject(503, problem.detail, problem, headers, pushback_ms or "1000")
 end
 
 local function is_log_due(topic)
@@ -64,7 +77,7 @@ end
 function Tidegate:access(conf)
     local header_lines, err = request.header_lines()
     if not header_lines then
-        return reject(400, { message = err })
+        return reject(400, err)
     end
 
     if conf.check_token then
@@ -92,16 +105,17 @@ function Tidegate:access(conf)
         kong.log.err("Tidegate rejected the check: set check_token to the token in listen.check_token_file")
     end
 
-    kong.ctx.plugin.headers = {
-        ["Retry-After"] = headers["retry-after"],
-        ["RateLimit"] = headers["ratelimit"],
-        ["RateLimit-Policy"] = headers["ratelimit-policy"],
-    }
+    local forwarded = {}
+    for _, name in ipairs(FORWARDED_HEADERS) do
+        forwarded[name] = headers[name:lower()]
+    end
+    kong.ctx.plugin.headers = forwarded
+
     if denied then
         local message = reason and "API rate limit exceeded" or "The rate limiter rejected the request as invalid"
         -- A denial is RESOURCE_EXHAUSTED, whichever `deny_status` the node uses.
         local status = reason and request.is_grpc() and 429 or response.status
-        return reject(status, { message = message, reason = reason }, nil, pushback_ms)
+        return reject(status, message, headers["tidegate-problem"], { ["X-Request-ID"] = request.id() }, pushback_ms)
     end
 end
 

@@ -6,25 +6,45 @@ local REFRESH_SECONDS = 1
 local IDLE_SECONDS = 60
 -- Kong would try SRV records first. Headless Kubernetes Services have them, and they hold no addresses.
 local TYPE_A = 1
+local TYPE_CNAME = 5
+-- Aliases can form a loop.
+local MAX_ALIASES = 8
 
 local M = {}
 
 local entries = {}
 local configured = {}
 
-local function look_up(name)
-    local ok, records, err = pcall(kong.dns.resolve, name, { qtype = TYPE_A })
+-- Returns one field of each of a name's records of this type, and the error if there is one.
+local function query(name, qtype, field)
+    local ok, records, err = pcall(kong.dns.resolve, name, { qtype = qtype })
     if not ok then
         return {}, records
     end
 
-    local addresses = {}
+    local values = {}
     for _, record in ipairs(records or {}) do
-        if record.address then
-            table.insert(addresses, record.address)
+        if record[field] then
+            table.insert(values, record[field])
         end
     end
-    return addresses, err or "no A record"
+    return values, err
+end
+
+-- Asked for A records, Kong's default DNS client drops those of an alias's target, so aliases are followed here.
+local function look_up(name)
+    for _ = 0, MAX_ALIASES do
+        local addresses, err = query(name, TYPE_A, "address")
+        if #addresses > 0 then
+            return addresses
+        end
+
+        name = query(name, TYPE_CNAME, "cname")[1]
+        if not name then
+            return {}, err or "no A record"
+        end
+    end
+    return {}, "more than " .. MAX_ALIASES .. " CNAME records in a row"
 end
 
 local function refresh_while_needed(_, name, entry)

@@ -239,7 +239,9 @@ function M.authorize(conf, header_lines)
         local node = nodes[index % #nodes + 1]
         if not node.down then
             local responses_before = node.responses
-            local socket, err = send(node, conf, "/v1/authorize", header_lines)
+            -- The second path does not bill what the first attempt has billed.
+            local path = retry_cause and "/v1/reauthorize" or "/v1/authorize"
+            local socket, err = send(node, conf, path, header_lines)
             if socket then
                 if retry_cause then
                     log_retry(retry_cause)
@@ -250,7 +252,7 @@ function M.authorize(conf, header_lines)
                 end
                 failure = failure.is_local and failure or cause
 
-                -- The check may have been charged, so it is retried only once.
+                -- One retry bounds the client's wait.
                 if retry_cause then
                     break
                 end

@@ -83,6 +83,11 @@ function M.is_grpc()
     return kong.request.get_method() == "POST" and (ngx.var.content_type or ""):find("^application/grpc") ~= nil
 end
 
+-- Returns the ID that Kong logs for the request. Early versions of Kong 3 have none.
+function M.id()
+    return ngx.var.kong_request_id
+end
+
 -- Returns the header lines of the check, or nil and the reason for rejecting the request.
 function M.header_lines()
     local path = canonical_path()
@@ -106,6 +111,9 @@ function M.header_lines()
         ["X-User-ID"] = credential and consumer and consumer.id,
         -- The node needs only the protocol. The client's own value could be malformed.
         ["Content-Type"] = M.is_grpc() and "application/grpc" or nil,
+        ["X-Request-ID"] = M.id(),
+        -- nginx makes this at random. Kong's own ID will not do, because other plugins may replace it.
+        ["Tidegate-Check-Id"] = ngx.var.request_id,
         traceparent = ngx.var.http_traceparent,
         tracestate = ngx.var.http_tracestate,
     }
