@@ -4,7 +4,7 @@ import { Client, errorHandler } from "tidegate";
 import { countTokens, generate } from "./model.mjs";
 
 const { TIDEGATE_URL = "http://127.0.0.1:18000", PORT = 8000 } = process.env;
-const tidegate = new Client({ url: TIDEGATE_URL, onFailure: "closed" });
+const tidegate = new Client({ url: TIDEGATE_URL });
 const app = express();
 
 app.post("/chat", express.json(), async (req, res) => {

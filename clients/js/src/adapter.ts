@@ -7,13 +7,14 @@ import { clientFrom, type Client, type ClientOptions, type ClientSource } from "
 import { Denials } from "./denials.js";
 import { mayFailOpen, TidegateError } from "./error.js";
 import { requireOption } from "./options.js";
+import type { OnFailure } from "./result.js";
 
 const ALGORITHMS = ["fixed-window", "sliding-window", "sliding-log", "token-bucket"] as const;
 const PLAIN_KEY = /^[ -~]{1,256}$/;
 
 /** `url`, `token` and `checkToken` default to `TIDEGATE_URL`, `TIDEGATE_TOKEN` and `TIDEGATE_CHECK_TOKEN`. */
-export type AdapterOptions = ClientSource<Partial<ClientOptions>> & {
-  /** Default: `fixed-window`, which is aligned to the clock. Use `token-bucket` for a cooldown between requests. */
+export type AdapterOptions = ClientSource & {
+  /** Default: `fixed-window`, which is aligned to the clock, but `token-bucket` for a limit of 1, which is a cooldown. */
   algorithm?: (typeof ALGORITHMS)[number];
 };
 
@@ -23,38 +24,44 @@ export type Count = Pick<LimitState, "used" | "reset_after_ms"> & { allowed: boo
 /** Counts one library's hits. Every failure is passed to `onError` and thrown as a `TidegateError`. */
 export class Adapter {
   readonly client: Client;
-  readonly algorithm: string;
+  readonly algorithm?: string;
   private readonly denials = new Denials();
 
   constructor(
     private readonly library: string,
-    { algorithm = "fixed-window", ...options }: AdapterOptions,
+    { algorithm, ...options }: AdapterOptions,
   ) {
-    requireOption(ALGORITHMS.includes(algorithm), `\`algorithm\` must be one of ${ALGORITHMS.join(", ")}`);
+    requireOption(
+      algorithm === undefined || ALGORITHMS.includes(algorithm),
+      `\`algorithm\` must be one of ${ALGORITHMS.join(", ")}`,
+    );
     this.algorithm = algorithm;
     this.client = clientFrom(options.client ? options : withEnvironment(options));
   }
 
-  /** An infinite limit never denies, and is too large for a bucket or a log. */
   algorithmFor(quota: number): string {
-    return quota === Number.MAX_SAFE_INTEGER ? "fixed-window" : this.algorithm;
+    // An infinite limit never denies, and is too large for a bucket or a log.
+    if (quota === Number.MAX_SAFE_INTEGER) return "fixed-window";
+    // A window on the clock would admit two requests in quick succession, one on each side of its end.
+    return this.algorithm ?? (quota === 1 ? "token-bucket" : "fixed-window");
   }
 
-  /** Charges `cost` if the limit allows it. A cost of 0 only reads. */
-  async check(key: unknown, limit: RequestLimit, cost = 1): Promise<Count> {
-    return this.countIn(await this.client.checkOrThrow({ ...this.request(key, limit), cost }), limit);
+  /** Reads the count without charging. */
+  read(key: unknown, limit: RequestLimit): Promise<Count> {
+    return this.check(key, limit, 0, "closed");
   }
 
   /**
    * Charges one hit if the limit allows it. `used` exceeds the quota only if it does not, and then includes the
-   * denials, because apps recognize the first one by `used === limit + 1`.
+   * denials, because apps recognize the first one by `used === limit + 1`. `onFailure` says what the caller will do
+   * with a failure, since a hit that fails open is delivered later.
    */
-  async hit(key: unknown, limit: RequestLimit): Promise<Count> {
-    const count = await this.check(key, limit);
+  async hit(key: unknown, limit: RequestLimit, onFailure?: OnFailure): Promise<Count> {
+    const count = await this.check(key, limit, 1, onFailure);
     if (!count.allowed)
       return { ...count, used: limit.quota! + this.denials.add(keyText(key), limit, count.window_id) };
-    // A fixed window that admits the key again has been reset or refunded.
-    if (limit.algorithm === "fixed-window") this.denials.clear(keyText(key));
+    // A fixed window that admits the key again has been reset or refunded, and a cooldown has ended.
+    if (limit.algorithm === "fixed-window" || limit.quota === 1) this.denials.clear(keyText(key));
     // The library must reach the same decision as the node, even if an operator has granted a credit.
     return { ...count, used: Math.min(count.used, limit.quota!) };
   }
@@ -86,7 +93,16 @@ export class Adapter {
 
   /** Whether `onFailure` allows a request whose hit failed with this error. */
   failsOpen(error: unknown): boolean {
-    return this.client.onFailure === "open" && mayFailOpen(error as TidegateError);
+    return this.client.onFailure !== "closed" && mayFailOpen(error as TidegateError);
+  }
+
+  private async check(key: unknown, limit: RequestLimit, cost: number, onFailure?: OnFailure): Promise<Count> {
+    const { decision, error } = await this.client.check({ ...this.request(key, limit), cost, onFailure });
+    if (decision) return this.countIn(decision, limit);
+    // A node without its store still denies by its own count, which the library can report as a 429.
+    const denial = error.code === "store" ? (error.cause as Decision | undefined) : undefined;
+    if (denial?.limits.some(({ name }) => name === limit.name)) return this.countIn(denial, limit);
+    throw error;
   }
 
   private request(key: unknown, limit: RequestLimit): CheckRequest {
@@ -117,16 +133,11 @@ export function quotaOf(limit: unknown): number {
   return Math.max(0, Math.min(Math.floor(Number(limit)), Number.MAX_SAFE_INTEGER));
 }
 
-function withEnvironment(options: Partial<ClientOptions>): ClientOptions {
-  const {
-    url = process.env.TIDEGATE_URL,
-    token = process.env.TIDEGATE_TOKEN,
-    checkToken = process.env.TIDEGATE_CHECK_TOKEN,
-  } = options;
+function withEnvironment(options: ClientOptions): ClientOptions {
+  const { token = process.env.TIDEGATE_TOKEN, checkToken = process.env.TIDEGATE_CHECK_TOKEN } = options;
   const advice = "`tidegate dev` prints it, and `tidegate setup` writes it to the file service-token";
-  requireOption(!!url, 'pass `url` or set TIDEGATE_URL: name a node, such as "http://127.0.0.1:8080"');
   requireOption(!!token, `pass the service token as \`token\` or set TIDEGATE_TOKEN: ${advice}`);
-  return { ...options, url, token, checkToken };
+  return { ...options, token, checkToken };
 }
 
 function keyText(key: unknown): string {

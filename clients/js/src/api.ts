@@ -4,6 +4,7 @@ import { normalizeAttributes } from "./attributes.js";
 import { TidegateError } from "./error.js";
 import { rejectOptions } from "./options.js";
 import type { Node } from "./region.js";
+import { activeTraceparent } from "./tracing.js";
 
 /** The attributes of a request. Policies match them, and identify the caller by them. `undefined` means absent. */
 export type Attributes = Record<string, string | undefined>;
@@ -35,8 +36,10 @@ export interface CheckRequest extends Amounts {
   limits?: RequestLimit[];
   /** Retries with the same key are charged only once. */
   idempotencyKey?: string;
-  /** The W3C trace context that the node's span joins. A malformed value is ignored. */
+  /** The W3C trace context that the node's span joins. Default: the active OpenTelemetry span. */
   traceparent?: string;
+  /** The `request.id` of the node's span. Like `traceparent`, it is ignored if it is malformed. */
+  requestId?: string;
 }
 
 /** The state of one limit for one caller. */
@@ -97,6 +100,13 @@ export interface Call<Body> {
   body?: string;
   idempotencyKey?: string;
   traceparent?: string;
+  requestId?: string;
+  /** Identifies a check, or the first of several lines, across its attempts. */
+  checkId?: string;
+  /** Whether an earlier attempt may have reached a node. */
+  isRetry?: boolean;
+  /** Whether nothing waits for the call, so that it must not keep the process alive. */
+  isBackground?: boolean;
   /** The number of checks in it, each of which counts toward `maxChecks`. */
   checks?: number;
   /** Parses a response. Returns `undefined` for errors and for responses that did not come from a node. */
@@ -111,7 +121,10 @@ export const PROBLEM_TYPE = "application/problem+json";
 export const MAX_BODY_BYTES = 16 * 1024;
 const MAX_BATCH_BYTES = 1024 * 1024;
 const TRACEPARENT = /^[\da-f]{2}-[\da-f]{32}-[\da-f]{16}-[\da-f]{2}$/;
+const REQUEST_ID = /^[!-~]{1,128}$/;
 const INVALID_STATUSES = [400, 401, 403, 409, 422];
+/** A delivery may succeed later, once the tokens agree or the node is upgraded. */
+const TEMPORARY_STATUSES = [401, 403, 404];
 
 /** Parses a response, or throws the corresponding error. */
 export function read<Body>(call: Call<Body>, response: NodeResponse, node: string): NodeResponse<Body> {
@@ -143,6 +156,21 @@ export function lines(checks: Call<Decision>[]): Call<NodeResponse[]> {
       const lines = body.split("\n");
       if (status !== 200 || lines.pop() !== "" || lines.length !== checks.length) return undefined;
       return lines.every((line) => /^\d{3}\t/.test(line)) ? lines.map(readLine) : undefined;
+    },
+  };
+}
+
+/** Bills a check that failed open `count` times. `accepted` is absent if the delivery can never succeed. */
+export function deliver(check: string, count: number, idempotencyKey: string): Call<{ accepted?: number }> {
+  return {
+    path: `/v1/deliver?count=${count}`,
+    body: check,
+    idempotencyKey,
+    isBackground: true,
+    read({ status, body }) {
+      if (status >= 400 && status < 500) return TEMPORARY_STATUSES.includes(status) ? undefined : {};
+      const accepted: unknown = parse(body)?.accepted;
+      return status === 200 && typeof accepted === "number" ? { accepted } : undefined;
     },
   };
 }
@@ -188,8 +216,20 @@ export function reset(attributes: Attributes, limit: string | RequestLimit, poli
   };
 }
 
-function fieldsOf({ attributes, cost, costs, limits, idempotencyKey, traceparent, ...others }: CheckRequest) {
-  rejectOptions(others, "a request has `attributes`, `cost`, `costs`, `limits`, `idempotencyKey` and `traceparent`");
+function fieldsOf({
+  attributes,
+  cost,
+  costs,
+  limits,
+  idempotencyKey,
+  traceparent,
+  requestId,
+  ...others
+}: CheckRequest) {
+  rejectOptions(
+    others,
+    "a request has `attributes`, `cost`, `costs`, `limits`, `idempotencyKey`, `traceparent` and `requestId`",
+  );
   return { attributes: normalizeAttributes(attributes), cost, costs, limits };
 }
 
@@ -199,9 +239,13 @@ export function isSampled({ traceparent }: Call<unknown>): boolean {
 }
 
 function headersOf(request: CheckRequest) {
-  // The trace context comes from a customer, who must not be able to make the check fail.
-  const { traceparent = "" } = request;
-  return { idempotencyKey: keyOf(request), traceparent: TRACEPARENT.test(traceparent) ? traceparent : undefined };
+  // These come from a customer, who must not be able to make the check fail.
+  const { traceparent = activeTraceparent(), requestId } = request;
+  return {
+    idempotencyKey: keyOf(request),
+    traceparent: traceparent && TRACEPARENT.test(traceparent) ? traceparent : undefined,
+    requestId: requestId && REQUEST_ID.test(requestId) ? requestId : undefined,
+  };
 }
 
 function keyOf({ idempotencyKey: key }: CheckRequest): string | undefined {

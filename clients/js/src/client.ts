@@ -1,7 +1,9 @@
 import { createCheckSender, createHost } from "#network";
 import * as api from "./api.js";
-import { throttledWarning, TidegateError } from "./error.js";
+import { mayFailOpen, throttledWarning, TidegateError } from "./error.js";
 import { rejectOptions, requireOption } from "./options.js";
+import { RecentDenials } from "./outage/denials.js";
+import { Outbox } from "./outage/outbox.js";
 import { Region, type Node } from "./region.js";
 import { Reservation } from "./reservation.js";
 import { resultOfResponse, resultOfError, type CheckResult, type OnFailure } from "./result.js";
@@ -10,10 +12,14 @@ import { afterTransfers, shape, untilAllowed } from "./waiting.js";
 
 /** How long the middleware's concurrency slots outlive a process that dies. */
 const SLOT_TTL_MS = 45_000;
+/** @internal Marks a check of the middleware. Its slots are short-lived, and renew themselves until they are released. */
+export const RENEWS = Symbol("renews its slots");
+
+type DecisionCall = api.Call<api.Decision>;
 
 export interface ClientOptions {
-  /** The nodes of this region: `http://…`, `https://…` or `unix:PATH`. */
-  url: string | readonly string[];
+  /** The nodes of this region: `http://…`, `https://…` or `unix:PATH`. Default: `TIDEGATE_URL`. */
+  url?: string | readonly string[];
   /** The service token, for `report`, `reset` and limits in a request. */
   token?: string;
   /** The check token, if the nodes set `listen.check_token_file`. */
@@ -22,7 +28,10 @@ export interface ClientOptions {
   timeoutMs?: number;
   /** How long to wait for DNS, TCP and TLS before trying the next node. Default: 500 ms. */
   connectTimeoutMs?: number;
-  /** Whether to allow (`open`, the default) or deny (`closed`) requests when no node is available. */
+  /**
+   * Whether to allow (`open`) or deny (`closed`) requests when no node is available.
+   * Default: `open` for `check`, and `closed` for `reserve` and `acquire`.
+   */
   onFailure?: OnFailure;
   /** Called on every failure. By default, logs to stderr at most once every 10 s per error code. */
   onError?: (error: TidegateError) => void;
@@ -34,6 +43,8 @@ export interface ClientOptions {
 export interface CheckOptions extends api.CheckRequest {
   /** Overrides the client's `onFailure` for this request. */
   onFailure?: OnFailure;
+  /** @internal */
+  [RENEWS]?: boolean;
 }
 
 export interface AcquireOptions extends CheckOptions {
@@ -53,26 +64,34 @@ export interface ReserveOptions extends CheckOptions {
 /** A client for the nodes of one region. Keep it for the life of the process. */
 export class Client {
   private readonly region: Region;
-  private readonly checkSender: (call: api.Call<api.Decision>) => Promise<api.NodeResponse<api.Decision>>;
-  /** @internal */
-  readonly onFailure: OnFailure;
+  private readonly checkSender: (call: DecisionCall) => Promise<api.NodeResponse<api.Decision>>;
+  /** @internal Undefined unless the application has chosen. */
+  readonly onFailure?: OnFailure;
   private readonly onError: (error: TidegateError) => void;
+  /** A test double has none, so that each of its results depends only on its current state. */
+  private readonly outage?: { denials: RecentDenials; outbox: Outbox };
 
-  constructor(options: ClientOptions) {
+  constructor(options?: ClientOptions);
+  /** @internal */
+  constructor(options: ClientOptions, testNode: Node);
+  constructor(options: ClientOptions = {}, testNode?: Node) {
     const {
-      url = [],
+      url = urlsFromEnvironment(),
       token,
       checkToken,
       timeoutMs = 1000,
       connectTimeoutMs = 500,
-      onFailure = "open",
+      onFailure,
       onError,
       maxChecks = 64,
       tls,
       ...others
     } = options;
     rejectOptions(others);
-    requireOption(url.length > 0, '`url` is missing: name a node, such as "http://127.0.0.1:8080"');
+    requireOption(
+      !!testNode || url.length > 0,
+      'pass `url` or set TIDEGATE_URL: name a node, such as "http://127.0.0.1:8080"',
+    );
     const tokens = { token: token?.trim(), checkToken: checkToken?.trim() };
     for (const [name, text = ""] of Object.entries(tokens)) {
       requireOption(/^[ -~]*$/.test(text), `\`${name}\` must be one line of ASCII characters`);
@@ -81,29 +100,47 @@ export class Client {
       requireOption(ms > 0 && ms < 2 ** 31, `\`${name}\` must be a positive number below 2^31`);
     }
     requireOption(Number.isInteger(maxChecks) && maxChecks > 0, "`maxChecks` must be a positive whole number");
-    requireOnFailure(onFailure);
-    const hosts = [url].flat().map((each) => createHost(each, { tokens, connectTimeoutMs, maxChecks, tls }));
-    this.region = new Region(hosts, timeoutMs, (error) => this.log(error));
-    this.checkSender = createCheckSender(this.region, maxChecks);
+    if (onFailure !== undefined) requireOnFailure(onFailure);
+    const hostOptions = { tokens, connectTimeoutMs, maxChecks, tls };
+    const hosts = testNode ? [{ nodes: [testNode] }] : [url].flat().map((each) => createHost(each, hostOptions));
+    const log = (error: TidegateError) => this.log(error);
+    this.region = new Region(hosts, timeoutMs, log);
+    this.checkSender = testNode ? (call) => this.region.call(call) : createCheckSender(this.region, maxChecks);
     this.onFailure = onFailure;
     this.onError = onError ?? throttledWarning();
+    if (!testNode) {
+      const denials = new RecentDenials();
+      this.outage = { denials, outbox: new Outbox(this.region, log, () => denials.endOutage()) };
+    }
   }
 
   /** Checks a request, and charges it if it is admitted. A failure is a result, not an exception. */
   async check(options: CheckOptions): Promise<CheckResult> {
-    const { result, grantor } = await this.decideCheck(options);
+    const { onFailure = this.onFailure ?? "open", [RENEWS]: renews, ...request } = options;
+    const { result, grantor } = await this.decide(
+      () => api.check(request, renews ? SLOT_TTL_MS : undefined),
+      onFailure,
+    );
     const token = result.decision?.reservation;
     if (token) {
+      const log = (error: TidegateError) => this.log(error);
+      const slots = renews && new Reservation(result, {}, SLOT_TTL_MS, this.region, grantor, log, Infinity);
+      const release = async () => this.release(slots ? await slots.stopRenewing() : token, grantor);
       let released: Promise<void> | undefined;
-      result.release = () => (released ??= this.release(token, grantor));
+      result.release = () => (released ??= release());
     }
     return result;
   }
 
   /** Waits until a request is allowed. Throws `NotAllowedError` as soon as it cannot succeed within the timeout. */
-  async acquire({ timeoutMs, signal, ...request }: AcquireOptions): Promise<CheckResult> {
+  async acquire({
+    timeoutMs,
+    signal,
+    onFailure = this.onFailure ?? "closed",
+    ...request
+  }: AcquireOptions): Promise<CheckResult> {
     requireOption(timeoutMs >= 0, "`acquire` needs `timeoutMs`, the longest time to wait");
-    return untilAllowed(() => this.check(request), timeoutMs, signal);
+    return untilAllowed(() => this.check({ ...request, onFailure }), timeoutMs, signal);
   }
 
   /** Holds an estimate while `block` runs, and settles when it ends or throws. A denial is a `NotAllowedError`. */
@@ -111,14 +148,13 @@ export class Client {
   /** Holds an estimate until `await using`, `settle` or `cancel` ends it. A denial is a `NotAllowedError`. */
   reserve(request: ReserveOptions): Promise<Reservation>;
   async reserve(options: ReserveOptions, block?: (reservation: Reservation) => unknown): Promise<unknown> {
-    const { ttlMs = 300_000, onExpiry = "charge", onFailure = this.onFailure, ...request } = options;
+    const { ttlMs = 300_000, onExpiry = "charge", onFailure = this.onFailure ?? "closed", ...request } = options;
     let grantor: Node | undefined;
-    const send = async () => {
-      const response = await this.region.call(this.releaseIfLate(api.reserve(request, ttlMs, onExpiry)));
-      grantor = response.node;
-      return response;
-    };
-    const result = await afterTransfers(() => this.decide(send, onFailure));
+    const result = await afterTransfers(async () => {
+      const decided = await this.decide(() => api.reserve(request, ttlMs, onExpiry), onFailure);
+      grantor = decided.grantor;
+      return decided.result;
+    });
     const log = (error: TidegateError) => this.log(error);
     const reservation = new Reservation(result, { ...request.costs }, ttlMs, this.region, grantor, log);
     await shape(result);
@@ -131,7 +167,9 @@ export class Client {
   }
 
   /** Makes up to 1,000 checks. Like `usage`, `report` and `reset`, it throws a `TidegateError` if it fails. */
-  async batch(requests: Omit<api.CheckRequest, "idempotencyKey" | "traceparent">[]): Promise<api.Decision[]> {
+  async batch(
+    requests: Omit<api.CheckRequest, "idempotencyKey" | "traceparent" | "requestId">[],
+  ): Promise<api.Decision[]> {
     return (await this.call(() => this.region.call(api.batch(requests)))).results;
   }
 
@@ -150,26 +188,13 @@ export class Client {
     await this.call(() => this.region.call(api.reset(attributes, limit, policy)));
   }
 
-  /** Stops health probes, and closes connections once idle. Neither keeps a process alive, so this is optional. */
-  close(): void {
+  /**
+   * Delivers the checks that failed open, for at most 5 s, and logs those that remain. Then it stops health probes, and
+   * closes connections once idle. It never rejects.
+   */
+  async close(): Promise<void> {
+    await this.outage?.outbox.drain({ waitForNode: true });
     for (const host of this.region.hosts) host.close?.();
-  }
-
-  /** @internal Makes a check for middleware. Its slots are short-lived, and renew themselves until they are released. */
-  async checkAndRenew(options: CheckOptions): Promise<CheckResult> {
-    const { result, grantor } = await this.decideCheck(options, SLOT_TTL_MS);
-    if (result.decision?.reservation) {
-      const log = (error: TidegateError) => this.log(error);
-      const slots = new Reservation(result, {}, SLOT_TTL_MS, this.region, grantor, log, Infinity);
-      let released: Promise<void> | undefined;
-      result.release = () => (released ??= slots.stopRenewing().then((token) => this.release(token, grantor)));
-    }
-    return result;
-  }
-
-  /** @internal Makes a check for an adapter, which needs the decision or an exception. */
-  checkOrThrow(request: api.CheckRequest): Promise<api.Decision> {
-    return this.call(() => this.sendCheck(request));
   }
 
   /** @internal Reports an adapter's hit. A request is waiting for it, so like a check it avoids frozen nodes. */
@@ -187,20 +212,6 @@ export class Client {
     // An error in the callback must not affect the response.
     (async () => this.onError(error))().catch((thrown) => console.error("tidegate: `onError` failed:", thrown));
     return error;
-  }
-
-  private async decideCheck({ onFailure, ...request }: CheckOptions, slotTtlMs?: number) {
-    let grantor: Node | undefined;
-    const result = await this.decide(async () => {
-      const response = await this.sendCheck(request, slotTtlMs);
-      grantor = response.node;
-      return response;
-    }, onFailure);
-    return { result, grantor };
-  }
-
-  private sendCheck(request: api.CheckRequest, slotTtlMs?: number): Promise<api.NodeResponse<api.Decision>> {
-    return this.checkSender(this.releaseIfLate(api.check(request, slotTtlMs)));
   }
 
   /** Makes a call release the slots or reservation of a response that arrives after its timeout. */
@@ -230,18 +241,29 @@ export class Client {
     }
   }
 
-  /** Sends a check. Failures are logged and returned as a result. */
+  /** Sends a check or a reservation. Failures are logged and returned as a result. */
   private async decide(
-    send: () => Promise<api.NodeResponse<api.Decision>>,
-    onFailure = this.onFailure,
-  ): Promise<CheckResult> {
+    create: () => DecisionCall,
+    onFailure: OnFailure,
+  ): Promise<{ result: CheckResult; grantor?: Node }> {
     requireOnFailure(onFailure);
-    let result;
+    const { denials, outbox } = this.outage ?? {};
+    // A response that was already in transit when an outage began does not end it.
+    const beganInOutage = denials?.inOutage;
+    let call, result, grantor;
     try {
-      result = resultOfResponse(await send());
+      call = this.releaseIfLate(create());
+      const response = await (call.path === api.CHECK_PATH ? this.checkSender(call) : this.region.call(call));
+      if (beganInOutage) denials?.endOutage();
+      denials?.record(call.body!, response);
+      result = resultOfResponse(response);
+      grantor = response.node;
     } catch (error) {
       if (!(error instanceof TidegateError)) throw error;
-      result = resultOfError(error, onFailure);
+      const denial = call && mayFailOpen(error) && denials?.recall(call.body!);
+      if (denial) this.log(error);
+      result = denial ? resultOfResponse(denial) : resultOfError(error, onFailure);
+      if (call && result.allowed) outbox?.add(call, error);
     }
     if (result.error && result.allowed) {
       const { code, message } = result.error;
@@ -249,8 +271,14 @@ export class Client {
     } else if (result.error) {
       this.log(result.error);
     }
-    return result;
+    return { result, grantor };
   }
+}
+
+function urlsFromEnvironment(): string[] {
+  // Most edge runtimes have no `process`.
+  const urls = globalThis.process?.env?.TIDEGATE_URL?.split(",") ?? [];
+  return urls.map((url) => url.trim()).filter(Boolean);
 }
 
 export function requireOnFailure(value: unknown): void {
@@ -260,8 +288,8 @@ export function requireOnFailure(value: unknown): void {
 /** Options for a new client, or a client that several limiters share. */
 export type ClientSource<Options = ClientOptions> = (Options & { client?: undefined }) | { client: Client };
 
-export function clientFrom({ client, ...options }: Partial<ClientOptions> & { client?: Client }): Client {
-  if (!client) return new Client({ url: [], ...options });
+export function clientFrom({ client, ...options }: ClientOptions & { client?: Client }): Client {
+  if (!client) return new Client(options);
   rejectOptions(options, "`client` has its own options, and the node's policy has the limits");
   return client;
 }

@@ -53,6 +53,7 @@ export class Connection {
     request: Dispatcher.DispatchOptions,
     timeoutMs: number,
     onLate?: (response: NodeResponse) => void,
+    isBackground = false,
   ): Promise<NodeResponse> {
     const { name, lingering } = this.endpoint;
     return new Promise((resolve, reject) => {
@@ -70,6 +71,8 @@ export class Connection {
         onConnect: () => {
           sent = true;
           this.socketWasUsed = true;
+          // undici references the socket again for its next request.
+          if (isBackground) this.socket?.unref();
           cancelTimeout = startTimeout(timeoutMs, () => {
             reject(new TidegateError("timeout", `${name}: no response within ${timeoutMs} ms (\`timeoutMs\`)`));
             if (!onLate || lingering.size >= MAX_LINGERING) return this.close();

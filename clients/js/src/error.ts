@@ -12,7 +12,8 @@ export type ErrorCode =
   | "missing_key"
   | "rejected"
   | "untrusted_proxy"
-  | "unsettled";
+  | "unsettled"
+  | "unbilled";
 
 const STATUS: Partial<Record<ErrorCode, number>> = {
   too_long: 400,
@@ -58,7 +59,8 @@ export function throttledWarning(): (error: TidegateError) => void {
   return ({ code, message }) => {
     // A warning about a retry must not hide that requests are failing open.
     const kind = message.startsWith(RETRY_PREFIX) ? RETRY_PREFIX : code;
-    if (now() < (quietUntil.get(kind) ?? 0)) return;
+    // Reports of unbilled checks are sums already, and each one counts.
+    if (code !== "unbilled" && now() < (quietUntil.get(kind) ?? 0)) return;
     quietUntil.set(kind, now() + WARNING_INTERVAL_MS);
     console.warn(`tidegate: ${message} (${code})`);
   };

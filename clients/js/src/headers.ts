@@ -20,6 +20,10 @@ export function requestHeaders(call: Call<unknown>, credentials: Record<string, 
   const headers = { ...credentials };
   if (call.idempotencyKey) headers["idempotency-key"] = call.idempotencyKey;
   if (call.traceparent) headers.traceparent = call.traceparent;
+  if (call.requestId) headers["x-request-id"] = call.requestId;
+  if (call.checkId) headers["tidegate-check-id"] = call.checkId;
+  // A retry always repeats the whole request, so its first line is line 0.
+  if (call.checkId && call.isRetry) headers["tidegate-retry"] = "0";
   if (call.body) headers["content-type"] = "application/json";
   return headers;
 }

@@ -3,11 +3,12 @@
 import { AddressResolver, INVALID_ADDRESS, parseAddress } from "./address.js";
 import { PROBLEM_TYPE, type Attributes } from "./api.js";
 import { isPlainObject, normalizeAttributes } from "./attributes.js";
-import { clientFrom, requireOnFailure, type ClientOptions, type ClientSource } from "./client.js";
+import { clientFrom, RENEWS, requireOnFailure, type ClientOptions, type ClientSource } from "./client.js";
 import { rejectOptions, requireOption } from "./options.js";
 import { problemOf, type Problem } from "./problem.js";
 import { HEADERS, NotAllowedError, type CheckResult, type OnFailure } from "./result.js";
 import { Slot, type Exchange } from "./slot.js";
+import { activeTraceparent } from "./tracing.js";
 import { shape } from "./waiting.js";
 
 type Callback<Req, Res, T> = (request: Req, response: Res) => T | Promise<T>;
@@ -134,8 +135,15 @@ export function createLimiter<Req extends object, Res>(
 
     const units = typeof cost === "function" ? await cost(request, response, attributes.route) : cost;
     const mode = typeof onFailure === "function" ? await onFailure(request, response, attributes.route) : onFailure;
-    const traceparent = exchange.incoming.headers.traceparent?.toString();
-    const result = await client.checkAndRenew({ attributes, cost: units, onFailure: mode, traceparent });
+    const { headers } = exchange.incoming;
+    const result = await client.check({
+      attributes,
+      cost: units,
+      onFailure: mode,
+      traceparent: activeTraceparent() ?? headers.traceparent?.toString(),
+      requestId: headers["x-request-id"]?.toString(),
+      [RENEWS]: true,
+    });
     const slot = result.decision?.reservation ? new Slot(exchange, result) : undefined;
     if (slot) slots.set(request, slot);
     (request as Record<string, unknown>)[requestPropertyName] = infoOf(result);

@@ -9,7 +9,7 @@ export type RateLimitOptions<Req = Request, Res = ServerResponse> = LimiterOptio
 
 /** Creates middleware for Express or a plain Node.js server. Errors from your callbacks are passed to `next`. */
 export function rateLimit<Req extends Request = Request, Res extends ServerResponse = ServerResponse>(
-  options: RateLimitOptions<Req, Res>,
+  options: RateLimitOptions<Req, Res> = {},
 ): (request: Req, response: Res, next: Next) => void {
   return createLimiter<Req, Res>(options, framework).middleware;
 }

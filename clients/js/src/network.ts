@@ -25,3 +25,16 @@ export function createCheckSender(region: Region, maxChecks: number) {
   const coalescer = new Coalescer(region, maxChecks);
   return (call: Call<Decision>): Promise<NodeResponse<Decision>> => coalescer.check(call);
 }
+
+const exitHooks = new Set<() => void>();
+
+function runExitHooks(): void {
+  for (const hook of exitHooks) hook();
+}
+
+/** Adds or removes a hook that runs when the process is about to exit on its own. All hooks share one listener. */
+export function beforeExit(hook: () => void, isWanted: boolean): void {
+  if (isWanted && exitHooks.size === 0) process.on("beforeExit", runExitHooks);
+  if (isWanted) exitHooks.add(hook);
+  else if (exitHooks.delete(hook) && exitHooks.size === 0) process.off("beforeExit", runExitHooks);
+}

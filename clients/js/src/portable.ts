@@ -5,4 +5,5 @@ export { Client, type AcquireOptions, type CheckOptions, type ClientOptions, typ
 export { TidegateError, type ErrorCode } from "./error.js";
 export type { Problem } from "./problem.js";
 export type { Reservation } from "./reservation.js";
+export { TestClient, type RecordedCheck, type TestDenial } from "./testing.js";
 export { NotAllowedError, type CheckResult, type OnFailure } from "./result.js";

@@ -1,6 +1,7 @@
 import { delay } from "#clock";
 import { CHECK_PATH, LINES_PATH, type NodeResponse, type Call } from "./api.js";
 import { mayFailOpen, RETRY_PREFIX, TidegateError, UnsentError } from "./error.js";
+import { randomId } from "./random.js";
 
 /** A short `timeoutMs` applies only to checks. A reservation that failed open would leave its work uncounted. */
 const MIN_CALL_TIMEOUT_MS = 1000;
@@ -34,7 +35,8 @@ export class Region {
   ) {}
 
   /**
-   * Sends a call to the next node that accepts a connection. It throws a `TidegateError`.
+   * Sends a call to the next node that accepts a connection. It throws a `TidegateError`, which is an
+   * `UnsentError` only if no attempt can have reached a node.
    * A check that gets no decision is retried once on another node, because failing open would bypass its limits.
    * Releases and settlements skip the rotation and try `grantor` first, since other nodes may not know the grant.
    */
@@ -46,14 +48,15 @@ export class Region {
     const untried = [...nodes.slice(first), ...nodes.slice(0, first)];
     let failure: TidegateError | undefined;
     let isRetry = false;
+    if (isCheck(call)) call.checkId = randomId();
     for (let node; (node = pick(untried, call));) {
       untried.splice(untried.indexOf(node), 1);
       if (!grantor && !isRetry) this.turn = nodes.indexOf(node) + 1;
       try {
-        return await node.call(call, this.timeoutFor(call));
+        return await node.call(isRetry ? { ...call, isRetry } : call, this.timeoutFor(call));
       } catch (error) {
         if (!(error instanceof TidegateError)) throw error;
-        // A call that was sent may have been charged, so each retry risks a duplicate.
+        // A call that was sent may have been charged, so its retry is marked as one.
         const wasSent: boolean = !(error instanceof UnsentError);
         if (wasSent) {
           if (isRetry || !call.checks || !mayFailOpen(error) || !pick(untried, call)) throw error;
@@ -64,7 +67,8 @@ export class Region {
         if (failure?.code !== "busy") failure = error;
       }
     }
-    throw failure ?? new TidegateError("nodes_down", "no node is responding");
+    if (failure && isRetry) throw new TidegateError(failure.code, failure.message, { cause: failure });
+    throw failure ?? new UnsentError("nodes_down", "no node is responding");
   }
 
   /** Sends a call that is safe to repeat, and retries it while the nodes are unavailable. */
@@ -80,13 +84,20 @@ export class Region {
     return this.call(call, grantor);
   }
 
-  private timeoutFor({ path }: Call<unknown>): number {
-    if (path === CHECK_PATH || path === LINES_PATH) return this.timeoutMs;
-    return Math.max(this.timeoutMs, path === "/v1/reset" ? MIN_RESET_TIMEOUT_MS : MIN_CALL_TIMEOUT_MS);
+  private timeoutFor(call: Call<unknown>): number {
+    if (isCheck(call)) return this.timeoutMs;
+    return Math.max(this.timeoutMs, call.path === "/v1/reset" ? MIN_RESET_TIMEOUT_MS : MIN_CALL_TIMEOUT_MS);
   }
 }
 
-/** Nodes that are down are a last resort. A check never waits for a frozen one, but a settlement is worth the wait. */
+function isCheck({ path }: Call<unknown>): boolean {
+  return path === CHECK_PATH || path === LINES_PATH;
+}
+
+/**
+ * Nodes that are down are a last resort. A check never waits for a frozen one, and a delivery would become doubtful
+ * there, but a settlement is worth the wait.
+ */
 function pick(nodes: Node[], call: Call<unknown>): Node | undefined {
-  return nodes.find((node) => node.isUp) ?? nodes.find((node) => !node.isFrozen || !call.checks);
+  return nodes.find((node) => node.isUp) ?? nodes.find((node) => !node.isFrozen || !(call.checks || call.isBackground));
 }

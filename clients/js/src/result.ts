@@ -67,7 +67,9 @@ export function resultOfResponse({ headers: all, body: decision }: NodeResponse<
     };
   }
   // The policy denies on store failure, so do not fail open.
-  const error = new TidegateError("store", `the node reported a store failure: ${decision.reason}`);
+  const error = new TidegateError("store", `the node reported a store failure: ${decision.reason}`, {
+    cause: decision,
+  });
   return { ...resultOfError(error, "closed"), headers: { "retry-after": retryAfter ?? "1" } };
 }
 

@@ -3,6 +3,7 @@ import { Adapter, quotaOf, type AdapterOptions, type Count } from "./adapter.js"
 import type { RequestLimit } from "./api.js";
 import { mayFailOpen, type TidegateError } from "./error.js";
 import { requireOption } from "./options.js";
+import type { OnFailure } from "./result.js";
 
 const MAX_UNCHARGED_KEYS = 100_000;
 const MAX_NUMBERED_LIMITERS = 100;
@@ -66,7 +67,7 @@ export class TidegateStore {
     };
     // This comes last because express-rate-limit only logs the error, and goes on to use the store.
     requireOption(
-      !!this.quota || this.adapter.algorithm === "fixed-window",
+      !!this.quota || (this.adapter.algorithm ?? "fixed-window") === "fixed-window",
       "`algorithm` needs a constant, positive `limit`",
     );
   }
@@ -75,7 +76,7 @@ export class TidegateStore {
     try {
       if (this.quota === undefined) return this.track(await this.adapter.report(key, this.limit));
 
-      const count = await this.adapter.hit(key, this.limit);
+      const count = await this.adapter.hit(key, this.limit, this.libraryMode());
       const hits = this.track(count);
       if (!count.allowed) await this.recordUncharged(key);
       return hits;
@@ -84,11 +85,16 @@ export class TidegateStore {
     }
   }
 
+  /** Only express-rate-limit has a setting of its own, which applies unless the store has `onFailure`. */
+  private libraryMode(): OnFailure | undefined {
+    const { passOnStoreError } = this.options;
+    if (passOnStoreError === undefined || this.hasOnFailure) return undefined;
+    return passOnStoreError ? "open" : "closed";
+  }
+
   private async handleFailure(key: string, error: TidegateError): Promise<Hits> {
     const { passOnStoreError, windowMs } = this.options;
-    // Only express-rate-limit has a setting of its own, which applies unless the store has `onFailure`.
-    const libraryDecides = passOnStoreError !== undefined && !this.hasOnFailure;
-    if (libraryDecides && mayFailOpen(error)) throw error;
+    if (this.libraryMode() && mayFailOpen(error)) throw error;
 
     if (this.adapter.failsOpen(error)) {
       await this.recordUncharged(key).catch(() => {});
@@ -106,7 +112,7 @@ export class TidegateStore {
   }
 
   async get(key: string): Promise<Hits> {
-    return this.track(await this.adapter.check(key, this.limit, 0));
+    return this.track(await this.adapter.read(key, this.limit));
   }
 
   /** Never rejects: apps call it without `await`, so a rejection would end the process. Failures go to `onError`. */

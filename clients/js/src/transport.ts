@@ -66,7 +66,7 @@ export class Transport {
       body,
       reset: !keepAlive,
     } as const;
-    const response = await connection.send(request, timeoutMs, onLate);
+    const response = await connection.send(request, timeoutMs, onLate, call.isBackground);
     if (keepAlive && !this.isClosed) idle.push(connection);
     else connection.close();
     return response;

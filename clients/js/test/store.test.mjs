@@ -169,17 +169,25 @@ test("TidegateStore", async (t) => {
     assert.deepEqual([await status(), await status(), await status()], [200, 200, 429]);
   });
 
-  for (const algorithm of ["token-bucket", "sliding-log", "sliding-window"]) {
-    await t.test(`${algorithm} makes a cooldown last a whole period, and can be undone`, async () => {
-      const { store, service, status } = await start("k", { limit: 1 }, { algorithm, prefix: algorithm });
-      for (const undo of ["decrement", "resetKey"]) {
+  for (const algorithm of [undefined, "token-bucket", "sliding-log", "sliding-window"]) {
+    await t.test(
+      `${algorithm ?? "the default algorithm"} makes a cooldown last a whole period, and can be undone`,
+      async () => {
+        const { store, service, status } = await start(
+          "k",
+          { limit: 1 },
+          { algorithm, prefix: algorithm ?? "cooldown" },
+        );
+        for (const undo of ["decrement", "resetKey"]) {
+          assert.equal(await status(), 200);
+          assert.ok((await get(service)).headers["retry-after"] > WINDOW_MS / 1000 - 60);
+          await store[undo]("k");
+        }
         assert.equal(await status(), 200);
-        assert.ok((await get(service)).headers["retry-after"] > WINDOW_MS / 1000 - 60);
-        await store[undo]("k");
-      }
-      assert.equal(await status(), 200);
-      assert.throws(() => store.init({ windowMs: 1000, limit: () => 1 }), /constant, positive `limit`/);
-    });
+        if (algorithm)
+          assert.throws(() => store.init({ windowMs: 1000, limit: () => 1 }), /constant, positive `limit`/);
+      },
+    );
   }
 
   await t.test("an unusable key is neither shared nor passed", async () => {

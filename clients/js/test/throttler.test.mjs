@@ -5,7 +5,7 @@ import { Throttle, ThrottlerGuard, ThrottlerModule } from "@nestjs/throttler";
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { TidegateThrottlerStorage } from "tidegate";
+import { TestClient, TidegateThrottlerStorage } from "tidegate";
 import {
   assertParity,
   startAdapterNode,
@@ -103,8 +103,8 @@ test("limits hold while Redis is down", async (t) => {
   }
 });
 
-test("a token bucket makes a cooldown last a whole period", async (t) => {
-  const storage = new TidegateThrottlerStorage({ ...(await startAdapterNode(t)), algorithm: "token-bucket" });
+test("a limit of 1 is a cooldown that lasts a whole period", async (t) => {
+  const storage = new TidegateThrottlerStorage(await startAdapterNode(t));
   const hit = () => storage.increment("k", WINDOW_MS, "1", 0, "default");
   assert.equal((await hit()).isBlocked, false);
   const { totalHits, timeToBlockExpire } = await hit();
@@ -138,4 +138,14 @@ test("an outage fails open, or is a 500 that does not reveal the node's address"
 test("a block without a policy is a 429, not a failure", async (t) => {
   const url = await startApp(t, new TidegateThrottlerStorage(await startBlockingNode(t, "/plain:default")));
   assert.equal((await get(url, "/plain")).status, 429);
+});
+
+test("Nest accepts the test double, and calls a replaced `check`", async (t) => {
+  const client = new TestClient();
+  const check = t.mock.method(client, "check");
+  const url = await startApp(t, new TidegateThrottlerStorage({ client }));
+  assert.equal((await get(url, "/plain")).status, 200);
+  client.deny();
+  assert.equal((await get(url, "/plain")).status, 429);
+  assert.equal(check.mock.callCount(), 3);
 });

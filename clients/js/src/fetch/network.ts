@@ -16,6 +16,8 @@ export const createHost: typeof network.createHost = (url, options) => ({ nodes:
 
 export const createCheckSender: typeof network.createCheckSender = (region) => (call) => region.call(call);
 
+export const beforeExit: typeof network.beforeExit = () => {};
+
 class FetchNode implements Node {
   /** Without probes, only a call can discover that a node has recovered. */
   readonly isFrozen = false;

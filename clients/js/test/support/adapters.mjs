@@ -43,22 +43,25 @@ export async function startRedis(t) {
 
 /**
  * Asserts that two lists of responses are equal, except for when the window ends: Redis starts a window at the first
- * hit, and Tidegate aligns it to the clock. The limiters must use `WINDOW_MS`.
+ * hit, and Tidegate aligns it to the clock, unless its limit is 1. The limiters must use `WINDOW_MS`.
  */
 export function assertParity(tidegate, redis) {
   const now = Date.now();
   assert.deepEqual(
-    tidegate.map((response) => maskWindowEnd(response, now - (now % WINDOW_MS) + WINDOW_MS)),
+    tidegate.map((response) => maskWindowEnd(response, now - (now % WINDOW_MS) + WINDOW_MS, now + WINDOW_MS)),
     redis.map((response) => maskWindowEnd(response, now + WINDOW_MS)),
   );
 }
 
 /** Masks only the expected end, as a Unix time or in seconds from now, so that a wrong time still fails. */
-function maskWindowEnd({ headers: { date, ...headers }, ...response }, endMs) {
+function maskWindowEnd({ headers: { date, ...headers }, ...response }, endMs, cooldownEndMs = endMs) {
   const isNear = (seconds, ms) => Math.abs(seconds * 1000 - ms) < 2 * timeoutMs;
-  const mask = (seconds) => (isNear(seconds, endMs) ? "END" : isNear(seconds, endMs - Date.now()) ? "LEFT" : seconds);
+  const mask = (seconds, end) => (isNear(seconds, end) ? "END" : isNear(seconds, end - Date.now()) ? "LEFT" : seconds);
   for (const [name, value] of Object.entries(headers)) {
-    headers[name] = value.replace(/reset|retry-after/.test(name) ? /\d+/ : /(?<=\b(?:t|reset)=)\d+/g, mask);
+    const end = headers[name.replace("reset", "limit")] === "1" ? cooldownEndMs : endMs;
+    headers[name] = value.replace(/reset|retry-after/.test(name) ? /\d+/ : /(?<=\b(?:t|reset)=)\d+/g, (seconds) =>
+      mask(seconds, end),
+    );
   }
   return { ...response, headers };
 }

@@ -5,7 +5,11 @@ import { NotAllowedError, TidegateError } from "tidegate";
 const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 const byName = (limits = [], field) => Object.fromEntries(limits.map((limit) => [limit.name, limit[field]]));
 const requestOf = ({ idempotency_key, ...fields }) => ({ ...fields, idempotencyKey: idempotency_key });
-const summary = ({ outcome, decision }) => ({ outcome, remaining: byName(decision?.limits, "remaining") });
+const summary = ({ outcome, allowed, decision }) => ({
+  outcome,
+  allowed,
+  remaining: byName(decision?.limits, "remaining"),
+});
 
 /** Each function makes a call and returns the values to assert on. The client rejects unknown request fields. */
 const calls = {
@@ -16,6 +20,7 @@ const calls = {
   },
   acquire: async (client, { timeout_ms, ...request }) =>
     summary(await client.acquire({ ...request, timeoutMs: timeout_ms })),
+  close: (client) => client.close(),
   report: (client, request) => client.report(request),
   reset: (client, { attributes, limit }) => client.reset(attributes, limit).then(() => ({})),
   batch: async (client, { checks }) => ({ allowed: (await client.batch(checks)).map(({ allowed }) => allowed) }),
@@ -46,9 +51,10 @@ const calls = {
 };
 
 /** Makes a step's call, and returns what it found for each key of `expect`. */
-export async function play(client, { call, expect, ...fields }) {
+export async function play(client, { call, expect = {}, ...fields }) {
   const found = await calls[call](client, requestOf(fields)).catch((error) => {
-    if (expect.outcome && (error instanceof NotAllowedError || error instanceof TidegateError)) return error;
+    if (expect.outcome && error instanceof NotAllowedError) return error.result;
+    if (expect.outcome && error instanceof TidegateError) return error;
     throw error;
   });
   return Object.fromEntries(Object.keys(expect).map((key) => [key, found[key]]));

@@ -6,7 +6,7 @@ import { rateLimit as expressRateLimit } from "express-rate-limit";
 import Fastify from "fastify";
 import { rateLimiter } from "hono-rate-limiter";
 import { createServer } from "node:http";
-import { Client, errorHandler, rateLimit, TidegateStore, TidegateThrottlerStorage } from "tidegate";
+import { Client, errorHandler, rateLimit, TestClient, TidegateStore, TidegateThrottlerStorage } from "tidegate";
 import { errorHandler as fastifyErrorHandler, rateLimit as plugin } from "tidegate/fastify";
 
 const url = "http://127.0.0.1:8080";
@@ -37,3 +37,6 @@ createServer((req, res) => limit(req, res, () => res.end()));
 
 // @ts-expect-error The node's policy has the limit.
 rateLimit({ url, limit: 5 });
+
+express().use(rateLimit(), rateLimit({ client: new TestClient() }));
+await new Client().close();

@@ -54,8 +54,8 @@ test("workerd", async (t) => {
 
   await t.test("the calls of cases.json", { concurrency: true }, async (t) => {
     const { url } = await startNode(t, read("cases.toml"), files);
-    async function run({ node, steps }) {
-      const options = { url: node === "dead" ? DEAD : url, token, checkToken };
+    async function run({ node, on_failure, steps }) {
+      const options = { url: node === "dead" ? DEAD : url, token, checkToken, onFailure: on_failure };
       for (const step of steps) assert.deepEqual(await worker(options, { step }), step.expect, step.call);
     }
     await Promise.all(cases.calls.map((example) => t.test(example.name, () => run(example))));
