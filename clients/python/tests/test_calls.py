@@ -24,14 +24,22 @@ def prefix(request):
     return request.param
 
 
-@pytest.fixture(scope="module")
-def node(prefix, tmp_path_factory):
-    """Each prefix has a node of its own, since both use the same callers."""
-    folder = tmp_path_factory.mktemp("calls")
+def start_node(folder):
     (folder / "token").write_text(TOKEN)
     policies = (CLIENTS / "cases.toml").read_text()
     with real_node(folder, policies, listen='token_file = "token"') as (address, _):
         yield f"http://{address}"
+
+
+@pytest.fixture(scope="module")
+def node(prefix, tmp_path_factory):
+    """Each prefix and each list of cases has a node of its own, since they share callers."""
+    yield from start_node(tmp_path_factory.mktemp("calls"))
+
+
+@pytest.fixture(scope="module")
+def linked_node(prefix, tmp_path_factory):
+    yield from start_node(tmp_path_factory.mktemp("outages"))
 
 
 async def result_of(value):
@@ -130,15 +138,15 @@ def wait_until_billed(node, attributes, expect, **_):
 
 
 @pytest.mark.parametrize("case", CASES["outages"], ids=lambda case: case["name"])
-def test_outages(case, prefix, node):
-    with closing(Link(node)) as first, closing(Link(node)) as second:
+def test_outages(case, prefix, linked_node):
+    with closing(Link(linked_node)) as first, closing(Link(linked_node)) as second:
         client = Client([first.url, second.url], token=TOKEN)
         for step in map(dict, case["steps"]):
             if "links" in step:
                 for link, state in zip((first, second), step["links"], strict=True):
                     link.set(state)
             elif step["call"] == "billed":
-                wait_until_billed(node, **step)
+                wait_until_billed(linked_node, **step)
             else:
                 time.sleep(step.pop("pause_ms", 0) / 1000)
                 for _ in range(step.pop("times", 1)):

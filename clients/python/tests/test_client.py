@@ -315,7 +315,7 @@ def test_a_connect_timeout_spares_working_connections(fake, monkeypatch):
         raise TimeoutError
 
     node = fake()
-    client = Client(node.url)
+    client = Client(node.url, on_failure="open")
     client.check({})
     monkeypatch.setattr(_connector, "_connect", time_out)
     client.reserve({})  # It uses another pool, so it must connect.

@@ -154,7 +154,8 @@ def test_slots_granted_after_a_timeout_are_released(node, count):
 @pytest.mark.parametrize("call", ["check", "check/lines", "reserve"])
 def test_a_timeout_half_closes_the_connection(call):
     with socket.create_server(("127.0.0.1", 0)) as frozen:
-        client = Client(f"http://127.0.0.1:{frozen.getsockname()[1]}", timeout=0.05)
+        url = f"http://127.0.0.1:{frozen.getsockname()[1]}"
+        client = Client(url, timeout=0.05, on_failure="open")
         if call == "check/lines":
             check_together(client, 2)
         else:
@@ -170,7 +171,7 @@ def test_a_timeout_half_closes_the_connection(call):
 def test_a_late_reservation_is_cancelled_after_failing_open(node):
     resume = Event()
     node.before_response = resume.wait
-    Client(node.url).reserve({})
+    Client(node.url, on_failure="open").reserve({})
     resume.set()
     wait_until(lambda: node.requests[-1].path == "/v1/refund")
 

@@ -41,7 +41,8 @@ def test_the_install_command_works_outside_the_checkout(command, tmp_path):
         author = ("-c", "user.name=test", "-c", "user.email=test@example.invalid")
         for step in (["init", "-q"], ["add", "."], [*author, "commit", "-qm", "Add the client"]):
             run("git", *step, cwd=repository)
-        command = re.sub(r"https://[^#]+", repository.as_uri(), command)
+        # Older versions of pip need a host in the URL.
+        command = re.sub(r"https://[^#]+", f"file://localhost{repository}", command)
 
     run(sys.executable, "-m", "venv", "venv")
     environment["PATH"] = f"{tmp_path}/venv/bin:{environment['PATH']}"

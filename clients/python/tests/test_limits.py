@@ -208,7 +208,10 @@ def test_hit_query_and_clear_share_a_counter(url, strategy, mode, key, quota):
 
 def test_the_error_has_the_policy_that_fixes_it(tmp_path_factory):
     folder = tmp_path_factory.mktemp("fix")
-    with node_with_token(folder, "") as (address, _), pytest.raises(tidegate.PolicyError) as error:
+    with (
+        node_with_token(folder, "policy = []") as (address, _),
+        pytest.raises(tidegate.PolicyError) as error,
+    ):
         limiter_for(f"http://{address}").hit(parse("9/year"))
 
     with node_with_token(folder, str(error.value).split("\n", 1)[1], http=f"unix:{folder}/sock"):
