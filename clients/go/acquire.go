@@ -15,12 +15,16 @@ const (
 
 // Acquire blocks until the request is allowed, including any shaper delay, or until ctx is done.
 //
+// While no node responds, it keeps trying, unless the request or the client is set to [FailOpen].
+//
 // It returns a [*DeniedError] immediately if the request is invalid or cannot be allowed before the context's deadline.
 // If ctx is done, the error wraps ctx.Err() and the last denial, if any.
 func (c *Client) Acquire(ctx context.Context, request Request) (Result, error) {
+	request.OnFailure = c.failureMode(request, FailClosed)
 	var denied *DeniedError
+	var previous checkID
 	for backoff := minBackoff; ; backoff = min(2*backoff, maxBackoff) {
-		result, err := c.Check(ctx, request)
+		result, err := c.check(ctx, request, request.encodable(), previous)
 		if err != nil && denied != nil {
 			return denied.Result, fmt.Errorf("%w: %w", denied, err)
 		} else if err != nil {
@@ -34,7 +38,7 @@ func (c *Client) Acquire(ctx context.Context, request Request) (Result, error) {
 			return result, nil
 		}
 
-		denied = &DeniedError{result}
+		denied, previous = &DeniedError{result}, result.id
 		pause, hopeless := backoff, result.Outcome == Invalid || c.life.Err() != nil
 		if d := result.Decision; result.Outcome == Denied {
 			pause = max(pause, d.RetryAfter.Duration())

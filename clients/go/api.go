@@ -21,6 +21,9 @@ type Request struct {
 	IdempotencyKey string `json:"-"`
 	// Traceparent is a W3C traceparent header, whose trace the node joins. It is ignored if malformed, and by Batch.
 	Traceparent string `json:"-"`
+	// RequestID becomes the request.id of the node's span. It is ignored unless it consists of 1 to 128 letters, digits
+	// and characters of "-_.:=+/#@", and by Batch.
+	RequestID string `json:"-"`
 	// OnFailure, if nonzero, overrides the client's setting for this request.
 	OnFailure OnFailure `json:"-"`
 }
@@ -44,7 +47,7 @@ type Limit struct {
 type OnFailure int
 
 const (
-	FailOpen   OnFailure = iota + 1 // The request passes. This is the default.
+	FailOpen   OnFailure = iota + 1 // The request passes. This is the default for checks.
 	FailClosed                      // The request is denied, with the status 503.
 )
 

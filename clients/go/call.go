@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
-	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -20,14 +19,12 @@ const (
 	minCallTimeout = time.Second
 )
 
-// validTraceparent keeps an end user's header from making a call fail, and so fail open.
-var validTraceparent = regexp.MustCompile(`^00-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}$`)
-
 // A call is one HTTP request to a node: a POST if it has a body, otherwise a GET.
 type call struct {
-	path, key   string
-	body        []byte
-	traceparent string // valid or empty
+	path, key string
+	body      []byte
+	trace     trace
+	id        checkID // zero unless the call is a check
 	// checks is the number of checks in the call. If it is zero, nodes marked down are tried as a last resort.
 	checks int
 	// minTimeout extends the client's timeout for this call.
@@ -49,12 +46,7 @@ type rawResponse struct {
 
 // newCall validates and encodes a body, so that invalid input is not mistaken for a node failure.
 func newCall(path, key string, body any, maxBytes int) (call, error) {
-	var traceparent string
-	if request, ok := body.(interface {
-		validate() error
-		traceHeader() string
-	}); ok {
-		traceparent = request.traceHeader()
+	if request, ok := body.(interface{ validate() error }); ok {
 		if err := request.validate(); err != nil {
 			return call{}, err
 		}
@@ -66,14 +58,7 @@ func newCall(path, key string, body any, maxBytes int) (call, error) {
 	if len(key) > 255 || !printable(key) {
 		return call{}, fmt.Errorf("%w: IdempotencyKey may have up to 255 printable ASCII characters", ErrInvalid)
 	}
-	return call{path: path, key: key, body: encoded, traceparent: traceparent}, nil
-}
-
-func (r Request) traceHeader() string { return validTraceparent.FindString(r.Traceparent) }
-
-// isSampled reports whether the call's trace is being recorded, which is the lowest bit of its flags.
-func (c call) isSampled() bool {
-	return c.traceparent != "" && strings.IndexByte("13579bdf", c.traceparent[len(c.traceparent)-1]) >= 0
+	return call{path: path, key: key, body: encoded}, nil
 }
 
 // validate rejects invalid UTF-8, which the JSON encoder would replace with U+FFFD, merging distinct callers.
@@ -116,15 +101,18 @@ func (a rawResponse) failure() error {
 
 // send sends a call using round robin with failover. It returns ctx.Err() if ctx is done first.
 // A check that gets no decision is retried once on another node, because failing open would bypass its limits.
-func (c *Client) send(ctx context.Context, call call) error {
+// sent is false only if no attempt can have reached a node.
+func (c *Client) send(ctx context.Context, call call) (sent bool, failure error) {
 	if err := ctx.Err(); err != nil {
-		return err
+		return false, err
 	}
 	if c.life.Err() != nil {
-		return fmt.Errorf("%w: the client is closed", ErrUnavailable)
+		return false, fmt.Errorf("%w: the client is closed", ErrUnavailable)
+	}
+	if c.fake != nil {
+		return true, c.fake.respond(call)
 	}
 
-	var failure error
 	canRetry := call.checks > 0
 	for candidates := c.failoverOrder(call); len(candidates) > 0; {
 		// Choose afresh each time, because a node may have recovered while the call was queued for another.
@@ -137,17 +125,25 @@ func (c *Client) send(ctx context.Context, call call) error {
 			err = response.failure()
 		}
 		if err != nil && ctx.Err() != nil {
-			return ctx.Err()
+			return true, ctx.Err()
+		}
+		if errors.Is(err, errClosedIdle) {
+			candidates = slices.Insert(candidates, next, n) // This ends, since each try uses up a pooled connection.
+			continue
 		}
 		if err != nil {
 			// The call may have started before the addresses behind its hostname were known.
 			candidates = append(candidates, c.resolved(n)...)
 		}
+		if errors.Is(err, errQueueFull) {
+			return sent, err
+		}
 		// A call that was sent may have been charged, so each retry risks a duplicate.
 		if !errors.Is(err, errNoConnection) && !errors.Is(err, errNodeDown) {
+			sent, call.id.sent = true, true
 			nodeFailed := errors.Is(err, ErrUnavailable) && !errors.Is(err, ErrOverloaded)
 			if !canRetry || !nodeFailed || !slices.ContainsFunc(candidates, (*node).isUp) {
-				return err
+				return sent, err
 			}
 			// An attempt by name may have reached any of the addresses, so it does not use up the retry.
 			canRetry = len(c.resolved(n)) > 0
@@ -165,7 +161,7 @@ func (c *Client) send(ctx context.Context, call call) error {
 			candidates = append(candidates, n)
 		}
 	}
-	return failure
+	return sent, failure
 }
 
 // failoverOrder returns all nodes, starting with the one that the call should try first.

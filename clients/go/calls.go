@@ -54,6 +54,7 @@ func (c *Client) Report(ctx context.Context, request Request) (Decision, error) 
 	if err != nil {
 		return Decision{}, err
 	}
+	call.trace = c.traceOf(ctx, request)
 	return query(ctx, c, call, func(d Decision) bool { return d.Limits != nil })
 }
 
@@ -83,7 +84,7 @@ func query[T any](ctx context.Context, c *Client, call call, valid func(T) bool)
 	var body, none T
 	call.minTimeout = max(call.minTimeout, minCallTimeout)
 	call.read = func(a rawResponse) bool { return a.decode(&body) && valid(body) }
-	if err := c.send(ctx, call); err != nil {
+	if _, err := c.send(ctx, call); err != nil {
 		return none, err
 	}
 	return body, nil

@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"io"
 	"net"
 	"net/http"
@@ -29,7 +30,8 @@ type step struct {
 	Request
 	Key              string `json:"idempotency_key"`
 	Call, Limit, End string
-	Release          int
+	Release, Times   int
+	Links            []string
 	Checks           []step
 	Use              []Request
 	Timeout          Millis `json:"timeout_ms"`
@@ -48,27 +50,82 @@ func TestCalls(t *testing.T) {
 	urls := map[string]string{"": startNode(t), "dead": dead}
 	for _, example := range readCases[struct {
 		Name, Node string
+		OnFailure  string `json:"on_failure"`
 		Steps      []step
 	}]("calls") {
 		t.Run(example.Name, func(t *testing.T) {
 			t.Parallel()
-			c := connect(t, urls[example.Node], WithToken(token+"\n"))
+			options := []Option{WithToken(token + "\n")}
+			if example.OnFailure != "" {
+				options = append(options, WithOnFailure(map[string]OnFailure{"open": FailOpen, "closed": FailClosed}[example.OnFailure]))
+			}
+			c := connect(t, urls[example.Node], options...)
 			for _, s := range example.Steps {
-				got := map[string]any{}
-				err := s.run(t, c, got)
-				for outcome, kind := range map[Outcome]error{Denied: ErrDenied, Unavailable: ErrUnavailable, Invalid: ErrInvalid} {
-					if errors.Is(err, kind) {
-						got["outcome"] = outcome
+				s.verify(t, c)
+			}
+		})
+	}
+}
+
+func TestOutageCases(t *testing.T) {
+	t.Parallel()
+	node := startNode(t)
+	for _, example := range readCases[struct {
+		Name  string
+		Steps []step
+	}]("outages") {
+		t.Run(example.Name, func(t *testing.T) {
+			t.Parallel()
+			links, observer := []*link{startLink(t, node), startLink(t, node)}, connect(t, node)
+			c := must(New([]string{links[0].url, links[1].url}, WithToken(token)))
+			defer c.Close()
+			for _, s := range example.Steps {
+				for i, state := range s.Links {
+					links[i].set(state)
+				}
+				switch s.Call {
+				case "":
+				case "close":
+					c.Close()
+				case "billed":
+					eventually(t, fmt.Sprint("the bill ", s.Expect), func() bool { return s.isBilled(observer) })
+				default:
+					time.Sleep(s.Pause.Duration())
+					for range max(s.Times, 1) {
+						s.verify(t, c)
 					}
-				}
-				if err != nil && s.Expect["outcome"] == nil {
-					t.Errorf("%s: %v", s.Call, err)
-				}
-				for key, want := range s.Expect {
-					equal(t, s.Call+" "+key, got[key], want)
 				}
 			}
 		})
+	}
+}
+
+func (s step) isBilled(observer *Client) bool {
+	used := map[string]any{}
+	for _, limit := range must(observer.Usage(background, s.Attributes)).Policies[0].Limits {
+		used[limit.Name] = float64(limit.Used)
+	}
+	for name, want := range s.Expect["used"].(map[string]any) {
+		if used[name] != want {
+			return false
+		}
+	}
+	return true
+}
+
+func (s step) verify(t *testing.T, c *Client) {
+	got := map[string]any{}
+	err := s.run(t, c, got)
+	for outcome, kind := range map[Outcome]error{Denied: ErrDenied, Unavailable: ErrUnavailable, Invalid: ErrInvalid} {
+		if errors.Is(err, kind) {
+			got["outcome"], got["allowed"] = outcome, false
+		}
+	}
+	if err != nil && s.Expect["outcome"] == nil {
+		t.Errorf("%s: %v", s.Call, err)
+	}
+	for key, want := range s.Expect {
+		equal(t, s.Call+" "+key, got[key], want)
 	}
 }
 

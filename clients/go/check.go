@@ -33,6 +33,7 @@ type Result struct {
 	// Err is the cause of the outcomes Unavailable and Invalid.
 	Err error
 
+	id          checkID // set if there is no decision
 	reservation string
 	node        *node
 	release     func() // nil unless a check holds concurrency slots
@@ -45,29 +46,67 @@ var customerHeaders = [...]string{
 
 // Check allows or denies a request, and charges it if it is allowed. Concurrent checks are coalesced.
 //
+// If no node responds, a recent denial of an equal check still stands. A check that fails open is billed later.
+//
 // Denials and node failures are reported in the result. Check returns an error only if ctx is done, in which case the
 // request is not allowed. With a shaper, wait for [Result.Delay] before you proceed. With a concurrency limit, call
 // [Result.Release] when the work is done.
 func (c *Client) Check(ctx context.Context, request Request) (Result, error) {
-	return c.check(ctx, request, request.encodable())
+	return c.check(ctx, request, request.encodable(), checkID{})
 }
 
-func (c *Client) check(ctx context.Context, request Request, body any) (Result, error) {
+// check makes a check. It is a retry if previous is that of an equal check, which was sent but got no decision.
+func (c *Client) check(ctx context.Context, request Request, body any, previous checkID) (Result, error) {
+	mode := c.failureMode(request, FailOpen)
 	call, err := newCall("/v1/check", request.IdempotencyKey, body, maxBodyBytes)
-	result := Result{Err: err}
-	if err == nil && call.key == "" {
+	if err != nil {
+		return c.conclude(ctx, Result{Err: err}, mode)
+	}
+	call.trace, call.id = c.traceOf(ctx, request), previous
+	if !previous.sent {
+		call.id = newCheckID()
+	}
+	if c.fake != nil {
+		return c.conclude(ctx, c.decide(ctx, call), mode)
+	}
+
+	var result Result
+	phase := c.denials.phase.Load()
+	if call.key == "" {
 		// With an idempotency key, an abandoned check keeps its slots, because a retry receives the same grant.
 		call.abandoned = c.releaseAbandoned
 		result = c.coalesce(ctx, call)
-	} else if err == nil {
+	} else {
 		result = c.decide(ctx, call)
 	}
 	if result.reservation != "" {
 		held := result
 		result.release = sync.OnceFunc(func() { c.releaseSlots(held) })
 	}
-	return c.conclude(ctx, result, request.OnFailure)
+
+	if result.Decision != nil {
+		c.denials.endOutage(phase)
+		c.denials.record(call.body, result)
+	} else if ctx.Err() == nil && result.isUnanswered() {
+		if denial, ok := c.denials.recall(call.body); ok {
+			denial.id = result.id
+			c.warn(ctx, "no node responds, so recent denials stand", result.Err)
+			return denial, nil
+		}
+	}
+	result, err = c.conclude(ctx, result, mode)
+	if result.hasFailedOpen() {
+		c.billLater(call, request, result.id.sent)
+	}
+	return result, err
 }
+
+// isUnanswered reports whether a check lacks a decision through the fault of the nodes.
+func (r Result) isUnanswered() bool {
+	return r.Decision == nil && !errors.Is(r.Err, ErrInvalid) && !errors.Is(r.Err, ErrOverloaded)
+}
+
+func (r Result) hasFailedOpen() bool { return r.Allowed && r.Outcome == Unavailable }
 
 // Release frees the concurrency slots that a check has taken. Other limits stay charged.
 // It is safe to call on any result, and more than once. Failures are retried and then logged.
@@ -109,8 +148,9 @@ func (c *Client) decide(ctx context.Context, call call) (result Result) {
 		result, ok = readResult(a)
 		return ok
 	}
-	if err := c.send(ctx, call); err != nil {
-		return Result{Err: err}
+	if sent, err := c.send(ctx, call); err != nil {
+		call.id.sent = call.id.sent || sent
+		return Result{Err: err, id: call.id}
 	}
 	return result
 }
@@ -155,7 +195,7 @@ func (c *Client) conclude(ctx context.Context, result Result, mode OnFailure) (R
 		return Result{}, ctx.Err()
 	case errors.Is(result.Err, ErrInvalid):
 		result.Outcome = Invalid
-	case result.Decision == nil && !errors.Is(result.Err, ErrOverloaded) && cmp.Or(mode, c.onFailure) == FailOpen:
+	case result.isUnanswered() && mode == FailOpen:
 		result.Outcome, result.Allowed = Unavailable, true
 		c.warn(ctx, "failing open: requests are not being limited", result.Err)
 		return result, nil

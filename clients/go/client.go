@@ -3,7 +3,8 @@
 // Create one [Client] and reuse it. Use [Client.Middleware] to limit a net/http server and [Client.Check] for anything
 // else. [Client.Acquire] waits for quota, and [Client.Reserve] handles costs that are not known up front.
 //
-// By default, a request is allowed if no node responds within 1 s. See [WithTimeout] and [WithOnFailure].
+// By default, a check is allowed if no node responds within 1 s, and billed once a node is back. See [WithTimeout] and
+// [WithOnFailure]. To test your application without a node, use [NewFake].
 package tidegate
 
 import (
@@ -14,6 +15,7 @@ import (
 	"log/slog"
 	"net"
 	"net/netip"
+	"os"
 	"slices"
 	"strings"
 	"sync"
@@ -28,17 +30,24 @@ const warningInterval = 10 * time.Second
 type Client struct {
 	timeout        time.Duration
 	connectTimeout time.Duration
-	onFailure      OnFailure
+	closeTimeout   time.Duration
+	onFailure      *OnFailure // nil unless the application has chosen
 	token          string
 	checkToken     string
 	tls            *tls.Config
 	logger         *slog.Logger
+	activeSpan     func(context.Context) string
+	fake           *Fake // responds instead of the nodes, if set
 	lookup         func(ctx context.Context, network, host string) ([]netip.Addr, error)
 
 	nodes []*node // one for each URL; see currentNodes
 	turn  atomic.Uint32
 	life  context.Context // ends at Close
 	end   context.CancelFunc
+
+	backlog  backlog
+	denials  denials
+	unbilled unbilled
 
 	mu        sync.Mutex
 	gathering *group
@@ -57,8 +66,15 @@ func WithConnectTimeout(timeout time.Duration) Option {
 	return func(c *Client) { c.connectTimeout = timeout }
 }
 
-// WithOnFailure sets the behavior when no node is available. The default is [FailOpen].
-func WithOnFailure(mode OnFailure) Option { return func(c *Client) { c.onFailure = mode } }
+// WithOnFailure sets the behavior when no node is available. By default, checks fail open, while [Client.Reserve] and
+// [Client.Acquire] fail closed. This option applies to all three.
+func WithOnFailure(mode OnFailure) Option { return func(c *Client) { c.onFailure = &mode } }
+
+// WithTraceparent makes the node's spans children of your application's. The function returns the W3C traceparent of
+// the span that is active in ctx. If it returns "", [Request.Traceparent] applies.
+func WithTraceparent(of func(ctx context.Context) string) Option {
+	return func(c *Client) { c.activeSpan = of }
+}
 
 // WithToken sets the service token, which is required for reports, resets and per-request limits.
 func WithToken(token string) Option { return func(c *Client) { c.token = strings.TrimSpace(token) } }
@@ -75,25 +91,29 @@ func WithTLS(config *tls.Config) Option { return func(c *Client) { c.tls = confi
 func WithLogger(logger *slog.Logger) Option { return func(c *Client) { c.logger = logger } }
 
 // New returns a client for the nodes at urls: "http://…", "https://…" or "unix:PATH". It does not connect yet.
+// Without urls, it reads a comma-separated list from the environment variable TIDEGATE_URL.
 func New(urls []string, options ...Option) (*Client, error) {
 	c := &Client{
 		timeout:        time.Second,
 		connectTimeout: 500 * time.Millisecond,
-		onFailure:      FailOpen,
+		closeTimeout:   5 * time.Second,
 		lookup:         net.DefaultResolver.LookupNetIP,
 		warned:         map[string]time.Time{},
 	}
 	for _, option := range options {
 		option(c)
 	}
+	if len(urls) == 0 {
+		urls = splitURLs(os.Getenv("TIDEGATE_URL"))
+	}
 	switch {
 	case len(urls) == 0:
-		return nil, errors.New(`tidegate: no URL: name a node, such as "http://127.0.0.1:8080"`)
+		return nil, errors.New(`tidegate: no URL: name a node, such as "http://127.0.0.1:8080", or set TIDEGATE_URL`)
 	case c.timeout < time.Millisecond || c.timeout > 24*time.Hour:
 		return nil, errors.New("tidegate: WithTimeout needs 1 ms to 24 h, such as time.Second")
 	case c.connectTimeout < time.Millisecond || c.connectTimeout > 24*time.Hour:
 		return nil, errors.New("tidegate: WithConnectTimeout needs 1 ms to 24 h, such as 500*time.Millisecond")
-	case c.onFailure != FailOpen && c.onFailure != FailClosed:
+	case c.onFailure != nil && *c.onFailure != FailOpen && *c.onFailure != FailClosed:
 		return nil, errors.New("tidegate: WithOnFailure needs FailOpen or FailClosed")
 	case !printable(c.token):
 		return nil, errors.New("tidegate: WithToken needs one line of printable ASCII")
@@ -107,14 +127,35 @@ func New(urls []string, options ...Option) (*Client, error) {
 		}
 		c.nodes = append(c.nodes, n)
 	}
+	c.unbilled.logger = c.logger
 	c.life, c.end = context.WithCancel(context.Background())
 	return c, nil
 }
 
-// Close cancels in-flight calls and releases the client's connections and goroutines. Later calls behave as if no node
-// were available, so shut down your server and settle all reservations first.
+func splitURLs(list string) (urls []string) {
+	for _, url := range strings.Split(list, ",") {
+		if url = strings.TrimSpace(url); url != "" {
+			urls = append(urls, url)
+		}
+	}
+	return urls
+}
+
+// failureMode returns the first mode that is set: the request's, the client's or the method's default.
+func (c *Client) failureMode(request Request, fallback OnFailure) OnFailure {
+	return cmp.Or(request.OnFailure, *cmp.Or(c.onFailure, &fallback))
+}
+
+// Close delivers the checks that have failed open, for at most 5 s, and logs any that remain. It then cancels in-flight
+// calls and releases the client's connections and goroutines. Later calls behave as if no node were available, so shut
+// down your server and settle all reservations first.
 func (c *Client) Close() {
+	delivered := c.backlog.close()
+	deadline := time.AfterFunc(c.closeTimeout, c.end)
+	<-delivered
+	deadline.Stop()
 	c.end()
+	c.unbilled.flush()
 	for _, n := range slices.Concat(c.nodes, c.currentNodes()) {
 		n.transport.CloseIdleConnections()
 	}

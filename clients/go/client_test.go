@@ -187,7 +187,7 @@ func TestCoalescedChecksGetSeparateResults(t *testing.T) {
 	c := connect(t, node.url)
 	equal(t, "outcomes", gather(c, []context.Context{leaving, background, background}, requests), []Outcome{"", Denied, Admitted})
 	equal(t, "sent alone", node.received()[1:], []string{"/v1/check " + string(must(newCall("", "", requests[1], 99)).body)})
-	equal(t, "too many lines", gather(c, all, requests[:2]), []Outcome{Unavailable, Unavailable})
+	equal(t, "too many lines", gather(connect(t, node.url), all, requests[:2]), []Outcome{Unavailable, Unavailable})
 }
 
 func TestAcquireBacksOff(t *testing.T) {

@@ -72,11 +72,15 @@ func (c *Client) probeUntilHealthy(n *node) {
 	for c.life.Err() == nil && !n.removed.Load() {
 		next := time.Now().Add(probeInterval)
 		responsesBefore := h.responses.Load()
+		phase := c.denials.phase.Load()
 		err := c.probe(n)
 		_, cause := h.status()
 		switch {
 		case err == nil, h.responses.Load() != responsesBefore:
 			h.markUp()
+			if cause != nil {
+				c.denials.endOutage(phase)
+			}
 		case cause != nil || !errors.Is(err, ErrOverloaded):
 			// A local error never marks a node as down. If the node is already down, the error becomes the cause,
 			// so that checks stop failing open while we cannot tell whether it has recovered.

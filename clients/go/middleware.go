@@ -100,7 +100,7 @@ func (m *middleware) serve(c *Client, next http.Handler, w http.ResponseWriter, 
 		return
 	}
 
-	result, err := c.check(r.Context(), request, renewedCheck{request, slotTTL})
+	result, err := c.check(r.Context(), request, renewedCheck{request, slotTTL}, checkID{})
 	if result.reservation != "" {
 		slot := c.holdSlot(result)
 		defer slot.drop()
@@ -143,7 +143,8 @@ func (m *middleware) describe(c *Client, r *http.Request, route string) (Request
 		attributes["ip"] = ip
 	}
 
-	request := Request{Attributes: attributes, Cost: Cost(1), Traceparent: r.Header.Get("Traceparent")}
+	request := Request{Attributes: attributes, Cost: Cost(1)}
+	request.Traceparent, request.RequestID = r.Header.Get("Traceparent"), r.Header.Get("X-Request-Id")
 	if m.cost != nil {
 		*request.Cost = m.cost(r, attributes["route"])
 	}

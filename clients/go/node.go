@@ -31,8 +31,11 @@ const (
 	maxLingering = 2 * maxInFlight
 )
 
-// errNoConnection marks the only failure after which a call was certainly not sent.
-var errNoConnection = errors.New("no connection")
+// After these failures, a call was certainly not sent.
+var (
+	errNoConnection = errors.New("no connection")
+	errClosedIdle   = errors.New("the node has closed an idle connection")
+)
 
 // A node is one server, with its connections and its health.
 type node struct {
@@ -172,15 +175,14 @@ func (c *Client) attempt(n *node, call call, failures chan<- error, release func
 
 	var conn activeConn
 	defer conn.closeIfAbandoned()
-	// Only checks and reservations are abandoned. A proxy would drop a half-closed report, settlement or refund.
-	if call.checks > 0 {
-		trace := httptrace.ClientTrace{GotConn: conn.set, GotFirstResponseByte: conn.forget}
-		ctx = httptrace.WithClientTrace(ctx, &trace)
-	}
+	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{GotConn: conn.set, GotFirstResponseByte: conn.forget})
 
 	timer := &ioTimer{timeout: max(c.timeout, call.minTimeout)}
 	timer.onExpiry = func() {
-		conn.abandon()
+		// Only checks and reservations are abandoned. A proxy would drop a half-closed report, settlement or refund.
+		if call.checks > 0 {
+			conn.abandon()
+		}
 		err := fmt.Errorf("%w: %s did not respond within %v (WithTimeout)", ErrUnavailable, n.name, timer.timeout)
 		// Other calls, such as a large batch, can be slow on a healthy node.
 		if call.checks > 0 && isSilent() {
@@ -196,6 +198,8 @@ func (c *Client) attempt(n *node, call call, failures chan<- error, release func
 	switch {
 	case ctx.Err() != nil, errors.Is(err, ErrOverloaded):
 	// Neither error says anything about the node's health.
+	case err != nil && !errors.Is(err, errNoConnection) && conn.wasStale():
+		err = errClosedIdle
 	case errors.Is(err, errNoConnection) && isSilent():
 		c.markDown(n, err)
 	case err != nil, response.status >= http.StatusInternalServerError:
@@ -206,52 +210,6 @@ func (c *Client) attempt(n *node, call call, failures chan<- error, release func
 		failures <- err
 	}
 	return response, err == nil
-}
-
-// An activeConn tracks the connection that carries a call.
-type activeConn struct {
-	mu        sync.Mutex
-	conn      net.Conn
-	abandoned bool
-}
-
-func (a *activeConn) set(info httptrace.GotConnInfo) {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	a.conn = info.Conn
-	// A TLS shutdown could block behind a write to a frozen node.
-	if secure, ok := a.conn.(*tls.Conn); ok {
-		a.conn = secure.NetConn()
-	}
-}
-
-// forget prevents a later abandon, because the transport may soon give the connection to another call.
-func (a *activeConn) forget() {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	if !a.abandoned {
-		a.conn = nil
-	}
-}
-
-// abandon half-closes the connection, so that the node skips a check that it has not started, but can still respond
-// to one that it has.
-func (a *activeConn) abandon() {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	if conn, ok := a.conn.(interface{ CloseWrite() error }); ok {
-		a.abandoned = true
-		_ = conn.CloseWrite() // It fails only if the connection is already gone.
-	}
-}
-
-// closeIfAbandoned evicts a half-closed connection from the transport's pool.
-func (a *activeConn) closeIfAbandoned() {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	if a.abandoned {
-		a.conn.Close()
-	}
 }
 
 // cancelAfterLinger schedules the end of a timed-out call, or ends it now if too many are lingering.
@@ -320,9 +278,8 @@ func (n *node) do(ctx context.Context, call call, token, checkToken string) (raw
 	if checkToken != "" {
 		request.Header.Set("Tidegate-Check-Token", checkToken)
 	}
-	if call.traceparent != "" {
-		request.Header.Set("Traceparent", call.traceparent)
-	}
+	call.trace.addTo(request.Header)
+	call.id.addTo(request.Header)
 	if call.key != "" {
 		request.Header.Set("Idempotency-Key", call.key)
 		// With this header, net/http would repeat a POST that was sent, if it could read the body again.

@@ -73,7 +73,8 @@ type scope struct {
 
 // Reserve charges the request's cost as an estimate and waits for any shaper delay. Defer [Reservation.Settle].
 //
-// It fails open or closed like [Client.Check]. The error is either a [*DeniedError] or ctx.Err().
+// It fails closed, unless the request or the client is set to [FailOpen]. The error is either a [*DeniedError] or
+// ctx.Err().
 func (c *Client) Reserve(ctx context.Context, request Request, options ...ReserveOption) (*Reservation, error) {
 	body := reserveBody{request.encodable(), 5 * 60_000, "charge"}
 	for _, option := range options {
@@ -82,6 +83,7 @@ func (c *Client) Reserve(ctx context.Context, request Request, options ...Reserv
 
 	call, err := newCall("/v1/reserve", request.IdempotencyKey, body, maxBodyBytes)
 	call.minTimeout = minCallTimeout // Failing open would leave the whole operation uncounted.
+	call.trace = c.traceOf(ctx, request)
 
 	// No caller can end an abandoned reservation, unless a retry with the same idempotency key receives it.
 	if request.IdempotencyKey == "" {
@@ -98,11 +100,14 @@ func (c *Client) Reserve(ctx context.Context, request Request, options ...Reserv
 		}
 		_ = sleep(ctx, d.RetryAfter.Duration()) // The next try returns ctx.Err().
 	}
-	if result, err = c.conclude(ctx, result, request.OnFailure); err != nil {
+	if result, err = c.conclude(ctx, result, c.failureMode(request, FailClosed)); err != nil {
 		return nil, err
 	}
 	if !result.Allowed {
 		return nil, &DeniedError{result}
+	}
+	if result.hasFailedOpen() {
+		c.unbilled.add(droppedReservation, 1, request.units())
 	}
 
 	reservation := c.openReservation(result, body)

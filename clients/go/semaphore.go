@@ -11,7 +11,10 @@ import (
 // maxQueued bounds the number of calls that wait for one semaphore.
 const maxQueued = 10_000
 
-var errNodeDown = errors.New("the node is down")
+var (
+	errNodeDown  = errors.New("the node is down")
+	errQueueFull = fmt.Errorf("%w: the queue is full", ErrOverloaded)
+)
 
 // A semaphore hands out maxInFlight permits in FIFO order. A coalesced request takes one per check.
 type semaphore struct {
@@ -36,7 +39,7 @@ func (s *semaphore) acquire(ctx context.Context, count int, down <-chan struct{}
 		return nil
 	}
 	if s.queued+count > maxQueued {
-		return fmt.Errorf("%w: %d calls are queued", ErrOverloaded, s.queued)
+		return fmt.Errorf("%w: %d calls are queued", errQueueFull, s.queued)
 	}
 
 	ready := make(chan struct{})

@@ -15,6 +15,7 @@ const maxLines = 32
 type group struct {
 	lines [][]byte
 	size  int
+	id    checkID // of the first line
 	done  chan struct{}
 	// Once done is closed, there is either one response per line or a single result for the whole group.
 	responses []rawResponse
@@ -26,8 +27,9 @@ func (c *Client) coalesce(ctx context.Context, check call) Result {
 	if err := ctx.Err(); err != nil {
 		return Result{Err: err}
 	}
-	if check.isSampled() {
-		return c.decide(ctx, check) // An HTTP request can belong to only one trace.
+	// An HTTP request can belong to only one trace, and is a retry either as a whole or not at all.
+	if check.trace.isSampled() || check.id.sent {
+		return c.decide(ctx, check)
 	}
 	c.mu.Lock()
 	g := c.gathering
@@ -47,8 +49,13 @@ func (c *Client) coalesce(ctx context.Context, check call) Result {
 		return Result{Err: ctx.Err()}
 	case <-g.done:
 	}
-	if g.responses == nil {
+	if len(g.lines) == 1 {
 		return g.result
+	}
+	id := g.id
+	id.line = line
+	if g.responses == nil {
+		return Result{Err: g.result.Err, id: id}
 	}
 	a := g.responses[line]
 	if a.status == http.StatusTooEarly {
@@ -58,7 +65,7 @@ func (c *Client) coalesce(ctx context.Context, check call) Result {
 		return result
 	}
 	a.header.Set("Content-Type", problemType) // Lines leave out this header.
-	return Result{Err: a.failure()}
+	return Result{Err: a.failure(), id: id}
 }
 
 // abandonLine frees any slots that the group's request takes for a caller that has stopped waiting.
@@ -85,7 +92,9 @@ func (c *Client) sendGroup(g *group, first call) {
 		g.result = c.decide(context.Background(), first)
 		return
 	}
-	g.result.Err = c.send(context.Background(), call{
+	g.id = newCheckID()
+	g.id.sent, g.result.Err = c.send(context.Background(), call{
+		id:     g.id,
 		path:   "/v1/check/lines",
 		body:   bytes.Join(g.lines, []byte("\n")),
 		checks: len(g.lines),

@@ -68,6 +68,7 @@ func equal(t *testing.T, what string, got, want any) {
 // connect creates a client with long timeouts from comma-separated URLs.
 func connect(t *testing.T, urls string, options ...Option) *Client {
 	c := must(New(strings.Split(urls, ","), append([]Option{WithTimeout(time.Minute), WithConnectTimeout(time.Minute)}, options...)...))
+	c.closeTimeout = 0 // Otherwise each test with a dead node would wait for it.
 	t.Cleanup(c.Close)
 	return c
 }
