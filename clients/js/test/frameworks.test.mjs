@@ -33,6 +33,7 @@ for (const [name, start] of Object.entries(services)) {
       await expectStatus(service, 200, [PATH, "/other", "/other?to=/../"]);
       await expectStatus(service, 429, [
         "/api/token/",
+        "/API/Token",
         "/api//token",
         "/api/%74oken",
         "/api/token?a",
@@ -41,7 +42,6 @@ for (const [name, start] of Object.entries(services)) {
       ]);
       await expectStatus(service, 400, ["/x/../api/token", "/api/%2e/token", "/api\\token#"]);
       assert.equal(JSON.parse((await get(service, "/./a")).body).detail, "The path is ambiguous.");
-      await expectStatus(service, name.startsWith("express") ? 429 : 200, ["/API/Token"]);
       await expectStatus(service, name === "plain" ? 400 : 200, ["//x/api/token"]);
     });
 

@@ -252,7 +252,7 @@ test("TidegateStore", async (t) => {
     assert.equal(await (await start("env", {}, { url: undefined, token: undefined })).status(), 200);
     for (const name of ["TIDEGATE_TOKEN", "TIDEGATE_URL"]) {
       delete process.env[name];
-      assert.throws(() => new TidegateStore(), new RegExp(name));
+      assert.throws(() => new TidegateStore(name === "TIDEGATE_URL" ? { token: "token" } : {}), new RegExp(name));
     }
   });
 
