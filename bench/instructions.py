@@ -49,6 +49,7 @@ MINIMAL = "minimal `INCR` script"
 BUDGETS = {
     "two sliding windows": 3.3,
     "the same, plus a monthly quota and `labels`": 4.0,
+    "the same with a check ID": 4.3,
     "a bucket and a billing month, with 28 dates": 4.5,
     "a monthly quota": 2.4,
     "the same after a refund": 4.4,
@@ -87,17 +88,17 @@ class Region:
         self.redis = redis
         self.connections = [HTTPConnection("127.0.0.1", node.port, timeout=30) for _ in range(CALLERS)]
 
-    def post(self, path, bodies, is_idempotent=False):
-        """Sends one request per connection. They queue up, so the node fills its calls as it would under full load."""
+    def post(self, path, bodies, header=None):
+        """Sends one request per connection, with a random value in `header`. They queue up, so the node fills its calls as it would under full load."""
         with suspended(self.redis):
             for connection, body in zip(self.connections, bodies):
-                key = {"Idempotency-Key": secrets.token_hex(8)} if is_idempotent else {}
+                key = {header: secrets.token_hex(8)} if header else {}
                 connection.request("POST", path, json.dumps(body).encode(), JSON | key)
             wait_until("the requests have queued", lambda: self.node.metric("tidegate_store_calls") >= CALLERS, interval=0.01)
         return [read_response(connection) for connection in self.connections]
 
-    def check(self, callers, cost=1, is_idempotent=False):
-        self.post("/v1/check", [{**caller, "cost": cost} for caller in callers], is_idempotent)
+    def check(self, callers, cost=1, header=None):
+        self.post("/v1/check", [{**caller, "cost": cost} for caller in callers], header)
 
     def reserve(self, callers):
         return self.post("/v1/reserve", [{**caller, "cost": 100, "ttl_ms": 60_000} for caller in callers])
@@ -205,11 +206,12 @@ def common_requests(profiler, region):
     yield MINIMAL, profiler.minimal_script()
     yield "two sliding windows", measure(check, limit="windows")
     yield "the same, plus a monthly quota and `labels`", measure(check, limit="metered")
+    yield "the same with a check ID", measure(lambda callers: check(callers, header="Tidegate-Check-Id"), limit="metered")
     yield "a bucket and a billing month, with 28 dates", measure(check, limit="plans")
     yield "a monthly quota", measure(check)
     yield "the same after a refund", measure(check, region.reserve_and_settle)
     yield "the same after 20 million units", measure(check, lambda callers: check(callers, 20_000_000))
-    yield "the same with an idempotency key", measure(lambda callers: check(callers, is_idempotent=True))
+    yield "the same with an idempotency key", measure(lambda callers: check(callers, header="Idempotency-Key"))
     yield "reserve and settle", measure(region.reserve_and_settle)
 
 
@@ -232,7 +234,7 @@ def other_requests(profiler, region):
     for name, limit in [("sliding window", "sliding"), ("bucket", "bucket")]:
         yield name, measure(check, limit=limit)
         yield f"{name} after a refund", measure(check, region.reserve_and_settle, limit)
-        yield f"{name} with an idempotency key", measure(lambda callers: check(callers, is_idempotent=True), limit=limit)
+        yield f"{name} with an idempotency key", measure(lambda callers: check(callers, header="Idempotency-Key"), limit=limit)
     yield "check after a credit", measure(check, credit)
     yield "check of a limit with a ban", measure(check, limit="ban")
     yield "check with an open reservation", measure(check, region.reserve)

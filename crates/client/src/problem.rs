@@ -20,54 +20,77 @@ pub(crate) fn of_status(status: StatusCode) -> Value {
     problem
 }
 
-/// Builds the problem for a denial, naming the limit and when to retry.
-pub(crate) fn of_denial(response: &Response) -> Value {
-    let limit = response.decision.limit.as_deref().unwrap_or_default();
-    let mut detail = match response.decision.reason.as_deref().unwrap_or_default() {
-        "quota_elsewhere" | "max_reserve" | "too_many_reservations" => {
-            format!(r#"The limit "{limit}" has no capacity at the moment."#)
-        }
-        "banned" => format!(r#"You have exceeded the limit "{limit}", and are locked out."#),
-        "blocked" if limit.is_empty() => "Your requests are blocked.".into(),
-        "blocked" => format!(r#"The limit "{limit}" blocks all your requests."#),
-        "cost_exceeds_limit" => {
-            format!(r#"This request needs more than the limit "{limit}" allows."#)
-        }
-        _ => match response.decision.remaining {
-            Some(left @ 1..) => format!(r#"The limit "{limit}" has only {left} left."#),
-            _ => format!(r#"The limit "{limit}" is used up."#),
-        },
-    };
-    let mut problem = of_status(StatusCode::TOO_MANY_REQUESTS);
-    let wait = response.headers.get(RETRY_AFTER).and_then(|wait| wait.to_str().ok()?.parse().ok());
-    if let Some(seconds) = wait {
-        detail = match later_window_end(&response.decision) {
-            Some(end) => format!(
-                "{detail} It resets in {}, but quota may free up sooner as in-flight requests finish.",
-                format_wait(end)
-            ),
-            None => format!("{detail} Try again in {}.", format_wait(seconds)),
-        };
-        problem["retry_after"] = seconds.into();
-    }
-    problem["type"] = QUOTA_EXCEEDED.into();
-    problem["detail"] = detail.into();
-    if !limit.is_empty() {
-        problem["violated-policies"] = json!([limit]);
-    }
-    problem
+/// Everything that a customer is told about a denial.
+#[derive(Debug, Clone, Copy)]
+pub struct Denial<'a> {
+    /// The name of the binding limit, or an empty one.
+    pub limit: &'a str,
+    /// As in [`Decision::reason`].
+    pub reason: &'a str,
+    /// The units that the limit has left.
+    pub remaining: u64,
+    /// The value of `Retry-After`.
+    pub retry_after: Option<u64>,
+    /// The `reset_after_ms` and `retry_after_ms` of the limit, if it is a fixed window and has both.
+    pub window_ms: Option<(u64, u64)>,
 }
 
-/// The seconds until a used-up fixed window ends, if a retry is advised sooner because reservations may be refunded.
-fn later_window_end(check: &Decision) -> Option<u64> {
-    let is_named = |limit: &&LimitStatus| {
-        (Some(&limit.policy), Some(&limit.name)) == (check.policy.as_ref(), check.limit.as_ref())
+impl Denial<'_> {
+    /// Builds the problem, which names the limit and says when to retry.
+    pub fn to_problem(self) -> Value {
+        let Self { limit, reason, remaining, .. } = self;
+        let mut detail = match reason {
+            "store_unavailable" | "store_recovering" | "overload" => {
+                return of_status(StatusCode::SERVICE_UNAVAILABLE);
+            }
+            "quota_elsewhere" | "max_reserve" | "too_many_reservations" => {
+                format!(r#"The limit "{limit}" has no capacity at the moment."#)
+            }
+            "banned" => format!(r#"You have exceeded the limit "{limit}", and are locked out."#),
+            "blocked" if limit.is_empty() => "Your requests are blocked.".into(),
+            "blocked" => format!(r#"The limit "{limit}" blocks all your requests."#),
+            "cost_exceeds_limit" => {
+                format!(r#"This request needs more than the limit "{limit}" allows."#)
+            }
+            _ if remaining > 0 => format!(r#"The limit "{limit}" has only {remaining} left."#),
+            _ => format!(r#"The limit "{limit}" is used up."#),
+        };
+
+        let mut problem = of_status(StatusCode::TOO_MANY_REQUESTS);
+        if let Some(seconds) = self.retry_after {
+            detail = match self.window_ms {
+                // A retry is advised before the window ends, because reservations may be refunded.
+                Some((end, retry)) if reason == "limit" && end > retry + 1_000 => format!(
+                    "{detail} It resets in {}, but quota may free up sooner as in-flight requests finish.",
+                    format_wait(end.div_ceil(1_000))
+                ),
+                _ => format!("{detail} Try again in {}.", format_wait(seconds)),
+            };
+            problem["retry_after"] = seconds.into();
+        }
+        problem["type"] = QUOTA_EXCEEDED.into();
+        problem["detail"] = detail.into();
+        if !limit.is_empty() {
+            problem["violated-policies"] = json!([limit]);
+        }
+        problem
+    }
+}
+
+/// Builds the problem for a node's denial.
+pub(crate) fn of_denial(Response { decision, headers, .. }: &Response) -> Value {
+    let Decision { policy, limit, limits, .. } = decision;
+    let is_binding =
+        |it: &&LimitStatus| (Some(&it.policy), Some(&it.name)) == (policy.as_ref(), limit.as_ref());
+    let window = limits.iter().find(is_binding).filter(|it| it.algorithm == "fixed-window");
+    let denial = Denial {
+        limit: limit.as_deref().unwrap_or_default(),
+        reason: decision.reason.as_deref().unwrap_or_default(),
+        remaining: decision.remaining.unwrap_or(0),
+        retry_after: headers.get(RETRY_AFTER).and_then(|wait| wait.to_str().ok()?.parse().ok()),
+        window_ms: window.and_then(|it| Some((it.reset_after_ms, it.retry_after_ms?))),
     };
-    let limit =
-        check.limits.iter().find(is_named).filter(|limit| limit.algorithm == "fixed-window")?;
-    let is_later = check.reason.as_deref() == Some("limit")
-        && limit.reset_after_ms > limit.retry_after_ms? + 1_000;
-    is_later.then(|| limit.reset_after_ms.div_ceil(1_000))
+    denial.to_problem()
 }
 
 /// Formats a wait in a human-friendly unit, rounding up.

@@ -49,9 +49,9 @@ pub use tidegate_core::{
 pub use builder::LimiterBuilder;
 pub use error::{LimiterError, TaskError};
 pub use service::{
-    AdjustmentError, BatchError, CheckError, CheckRequest, FailedCheck, Limiter, RateLimiter,
-    RefundOutcome, RefundRequest, ReportRequest, ResetTarget, SettleError, SettleRequest,
-    UsageError, bounds,
+    AdjustmentError, Attempt, BatchError, CheckError, CheckRequest, FailedCheck, Limiter,
+    RateLimiter, RefundOutcome, RefundRequest, ReportRequest, ResetTarget, SettleError,
+    SettleRequest, UsageError, bounds,
 };
 pub use tasks::LimiterTasks;
 #[doc(inline)]

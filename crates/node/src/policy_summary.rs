@@ -195,6 +195,7 @@ fn limit_text(limit: &Limit) -> String {
     details.extend(limit.bucket().map(|bucket| format!("burst {}", bucket.capacity)));
     details.extend(limit.anchor.iter().map(|name| format!("begins on the day of {name}")));
     details.extend(limit.billed.then(|| "billed".into()));
+    details.extend((!limit.headers).then(|| "no headers".into()));
     details.extend(limit.shapes().then(|| "shaper".into()));
     details.extend(limit.ban.map(|ban| format!("ban for {}", window_text(ban))));
     details.extend(limit.notify.iter().map(|part| format!("notify at {}", percent_text(*part))));

@@ -48,6 +48,7 @@ impl Limit {
             explicit_id: None,
             notify: [].into(),
             billed: false,
+            headers: true,
             enforcement: Enforcement::Deny,
             id: LimitId::AD_HOC,
         }

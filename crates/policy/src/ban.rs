@@ -106,6 +106,7 @@ impl Limit {
             ban: Some(length),
             notify: [].into(),
             billed: false,
+            headers: true,
             enforcement: Enforcement::Deny,
             id: if self.id.is_ad_hoc() {
                 LimitId::AD_HOC_BAN

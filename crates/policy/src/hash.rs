@@ -123,6 +123,7 @@ fn limit(hash: CallerHasher, limit: &Limit) -> CallerHasher {
         ban,
         notify,
         billed: _,
+        headers,
         enforcement: _,
         id: _,
     } = limit;
@@ -135,6 +136,9 @@ fn limit(hash: CallerHasher, limit: &Limit) -> CallerHasher {
     }
     if let Some(anchor) = anchor {
         hash = hash.part("anchor").part(anchor);
+    }
+    if !headers {
+        hash = hash.part("no headers");
     }
     if wait.0 > 0 {
         hash = hash.part("wait").number(wait.0);

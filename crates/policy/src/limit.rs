@@ -87,6 +87,8 @@ pub struct Limit {
     pub notify: Box<[u32]>,
     /// Whether its usage is money, which only a credential and an explicit request may lower or discard.
     pub billed: bool,
+    /// Whether rate limit headers may show it.
+    pub headers: bool,
     /// How it handles usage beyond the quota. Only tiers and overrides change this from `Deny`.
     pub enforcement: Enforcement,
     /// The hash of the limit's identity and spec. See [`LimitId`].

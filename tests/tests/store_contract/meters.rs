@@ -342,7 +342,15 @@ async fn redis_meters_match_memory_store() {
         let idempotency = traffic.idempotency();
         let response = traffic.stored_response();
         let progress = traffic.progress().filter(|_| idempotency.is_some() && response.is_none());
-        match stores.apply(&StoreCommand { idempotency, response, progress, operations }).await {
+        match stores
+            .apply(&StoreCommand {
+                idempotency,
+                response,
+                progress,
+                ..StoreCommand::new(operations)
+            })
+            .await
+        {
             StoreReply::Done { admitted: true, .. } => admitted += 1,
             StoreReply::Done { .. } | StoreReply::WrongWindow { .. } => denied += 1,
             StoreReply::Repeated { .. } => repeated += 1,

@@ -6,7 +6,7 @@ use super::reservation::Reservation;
 use crate::{
     gcounter::Counts,
     ids::{Caller, Key, RegionName},
-    policy::{Limit, OnStoreFailure, Policy},
+    policy::{Algorithm, Limit, OnStoreFailure, Policy},
     store::Entries,
     time::{Anchor, Micros, Window, WindowId},
 };
@@ -216,10 +216,15 @@ impl LimitVerdict {
         self.policy.enforces(self.index)
     }
 
-    /// Whether the limit may be the binding one, and appear in headers. One that allows overage does so only if it has
-    /// denied the request: many clients sleep until the reset when nothing remains.
-    pub fn is_advertised(&self) -> bool {
+    /// Whether the limit may be the binding one. One that allows overage is only if it has denied the request: many
+    /// clients sleep until the reset when nothing remains.
+    fn may_bind(&self) -> bool {
         !self.allowed || !self.limit().allows_overage()
+    }
+
+    /// Whether the limit appears in headers. Clients would slow down for one in shadow mode, and spoil its trial.
+    pub fn is_advertised(&self) -> bool {
+        self.may_bind() && !self.policy.shadow && self.limit().headers
     }
 
     /// Whether the request fits, given the known usage of all regions.
@@ -308,12 +313,37 @@ impl Decision {
     /// Returns the binding limit for one subject, or `None` if no limit applies to it.
     #[doc(hidden)]
     pub fn binding_of(&self, subject: usize) -> Option<&LimitVerdict> {
-        let applies = |subjects: &[usize]| subjects.is_empty() || subjects.contains(&subject);
+        self.binding_among(Some(subject), |_| true)
+    }
+
+    /// Returns the limit that `X-RateLimit-*` describes, for one subject or for all. Slots are not a rate, so a
+    /// concurrency limit qualifies only if it has denied the request.
+    #[doc(hidden)]
+    pub fn advertised_binding(&self, subject: Option<usize>) -> Option<&LimitVerdict> {
+        let qualifies = |verdict: &LimitVerdict| {
+            verdict.is_advertised()
+                && (!verdict.allowed || verdict.limit().algorithm != Algorithm::Concurrency)
+        };
+        match self.limits.get(self.binding?) {
+            Some(binding) if subject.is_none() && qualifies(binding) => Some(binding),
+            _ => self.binding_among(subject, qualifies),
+        }
+    }
+
+    fn binding_among(
+        &self,
+        subject: Option<usize>,
+        qualifies: impl Fn(&LimitVerdict) -> bool + Copy,
+    ) -> Option<&LimitVerdict> {
+        let applies = |subjects: &[usize]| {
+            subjects.is_empty() || subject.is_none_or(|subject| subjects.contains(&subject))
+        };
         let applicable =
             self.limits.iter().enumerate().filter(|(_, verdict)| applies(&verdict.subjects));
         let has_capacity =
             applicable.clone().all(|(_, verdict)| verdict.allowed || verdict.policy.shadow);
-        self.limits.get(binding(applicable, has_capacity)?)
+        self.limits
+            .get(binding(applicable.filter(|(_, verdict)| qualifies(verdict)), has_capacity)?)
     }
 
     /// The retry delay of a limit that denied the request during a store failure or recovery.
@@ -338,7 +368,7 @@ pub(super) fn binding<'a>(
     limits: impl DoubleEndedIterator<Item = (usize, &'a LimitVerdict)> + Clone,
     admitted: bool,
 ) -> Option<usize> {
-    let limits = limits.filter(|(_, verdict)| verdict.is_advertised());
+    let limits = limits.filter(|(_, verdict)| verdict.may_bind());
     let some_enforced = limits.clone().any(|(_, verdict)| !verdict.policy.shadow);
     let is_candidate = |verdict: &LimitVerdict| !(some_enforced && verdict.policy.shadow);
     let candidates = limits.filter(|(_, verdict)| is_candidate(verdict));

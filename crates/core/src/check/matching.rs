@@ -3,12 +3,13 @@
 use alloc::{sync::Arc, vec::Vec};
 
 use super::{
-    CheckOptions, CheckSubject, MAX_CALL_LIMITS, MAX_LIMITS, MatchedLimit, PlanError,
-    plan::PlannedLimit,
+    Charging, CheckOptions, CheckSubject, MAX_CALL_LIMITS, MAX_LIMITS, MatchedLimit, PlanError,
+    plan::PlannedLimit, request::MAX_UNLIMITED_COST,
 };
 use crate::{
     ids::{Key, LimitId, Secret},
     policy::{Algorithm, Attributes, CheckBudget, FoldedRoute, Limit, Policy, PolicySet},
+    store::MAX_COUNT,
 };
 
 /// The limits that apply to a check, each with its caller. Finding them reads no counts, and changes nothing.
@@ -111,7 +112,44 @@ impl CheckLimits {
 
         // Hidden limits come last, so that a decision's verdicts have the same indices as their plans.
         self.planned.sort_by_key(|plan| plan.policy.hides(plan.index));
-        self.with_costs(policies, options.costs)
+        let mut limits = self.with_costs(policies, options.costs)?;
+        if options.charging != Charging::All {
+            limits.restrict(options.charging);
+        }
+        Ok(limits)
+    }
+
+    #[cold]
+    fn restrict(&mut self, charging: Charging) {
+        let planned = &mut self.planned;
+        match charging {
+            Charging::All => {}
+            Charging::Slots => {
+                planned.retain(|plan| plan.limit().algorithm == Algorithm::Concurrency);
+            }
+            Charging::Unbilled => {
+                planned
+                    .iter_mut()
+                    .filter(|plan| plan.limit().billed)
+                    .for_each(|plan| plan.cost = 0);
+            }
+            Charging::Delivered(times) => {
+                // A block under any policy would have denied all these checks.
+                let blocks =
+                    |plan: &PlannedLimit| plan.is_enforced() && plan.limit().ceiling() == 0;
+                planned.retain(|plan| plan.limit().billed || blocks(plan));
+                for plan in planned {
+                    let max = if plan.limit().is_capped() { MAX_COUNT } else { MAX_UNLIMITED_COST };
+                    plan.cost = plan.cost.saturating_mul(times).min(max);
+                }
+            }
+        }
+    }
+
+    /// The units that the check adds to bills.
+    pub fn billed_cost(&self) -> u64 {
+        let billed = self.planned.iter().filter(|plan| plan.limit().billed);
+        billed.fold(0, |sum, plan| sum.saturating_add(plan.cost))
     }
 
     /// Rejects usage that would be billed to nobody. Subjects describe one request, so one of them is enough to give the

@@ -13,7 +13,7 @@ pub use error::PlanError;
 pub use matching::CheckLimits;
 pub use pending::PendingCheck;
 pub use request::{
-    CheckOptions, CheckSubject, MAX_CALL_LIMITS, MAX_LIMITS, MatchedLimit, Purpose,
+    Charging, CheckOptions, CheckSubject, MAX_CALL_LIMITS, MAX_LIMITS, MatchedLimit, Purpose,
     ReservationTerms,
 };
 pub use reservation::{LimitCharge, MAX_TOKEN_CHARS, Reservation};

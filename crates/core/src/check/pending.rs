@@ -4,7 +4,7 @@ use alloc::vec::Vec;
 
 use super::{Purpose, ReservationTerms, plan::PlannedLimit, timeout_race::TimeoutRace};
 use crate::{
-    store::Idempotency,
+    store::{CheckId, Idempotency},
     store_guard::StoreFailure,
     time::{Micros, MonoTime},
 };
@@ -24,6 +24,8 @@ pub struct PendingCheck {
     pub(crate) idempotency: Option<Idempotency>,
     /// The lifetime of that key before it was shortened. Zero if it was not.
     pub(crate) full_key_ttl: Micros,
+    /// Set if a retry must be able to find out whether the store has charged the check.
+    pub(crate) id: Option<CheckId>,
     /// Whether an earlier attempt got no reply. The store may have applied it without any node counting it.
     pub(crate) unanswered: bool,
     /// Set if the client may get a decision before the store replies.
@@ -46,6 +48,7 @@ impl PendingCheck {
             reserve: None,
             idempotency: None,
             full_key_ttl: Micros::ZERO,
+            id: None,
             unanswered: false,
             early: None,
             is_derived: false,

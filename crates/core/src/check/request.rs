@@ -5,7 +5,7 @@ use alloc::sync::Arc;
 use crate::{
     ids::Caller,
     policy::{Attributes, Costs, Policy, RequestLimit},
-    store::HoldId,
+    store::{CheckId, HoldId},
     time::Micros,
 };
 
@@ -60,6 +60,24 @@ pub struct CheckOptions<'a> {
     pub matched: &'a [MatchedLimit],
     /// Accepts a subject that lacks the key of a billed policy. Only for requests that charge nothing.
     pub allow_anonymous: bool,
+    /// Redis lists it if it admits a billed check, so that a retry can find out.
+    pub id: Option<CheckId>,
+    /// Which limits are charged.
+    pub charging: Charging,
+}
+
+/// Which of its limits a check charges.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Charging {
+    /// Each of them.
+    #[default]
+    All,
+    /// Only its concurrency limits. An earlier attempt was charged, but the token for its slots is lost.
+    Slots,
+    /// All but the billed limits, which still need one unit left. An earlier attempt may have been charged.
+    Unbilled,
+    /// Only the billed limits, this many times. The requests were served while no node responded.
+    Delivered(u64),
 }
 
 /// The terms of a reservation.

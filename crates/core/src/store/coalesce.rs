@@ -114,6 +114,8 @@ impl<T> CoalescedCommands<T> {
             // The command that was planned last has the latest deadline.
             operation.not_after = each().fold(operation.not_after, |at, o| at.max(o.not_after));
         }
+        let ids = all().take(self.size).flat_map(|command| &command.check_ids);
+        coalesced.check_ids = ids.copied().collect();
         Some(coalesced)
     }
 

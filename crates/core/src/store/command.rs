@@ -249,7 +249,13 @@ pub struct StoreCommand {
     pub response: Option<Box<SavedOutcome>>,
     /// The progress to store with the response. Requires `idempotency`, no `response`, and all records in one shard.
     pub progress: Option<Box<ProgressChange>>,
+    /// The checks that it charges. If it is admitted and has one shard, Redis lists them for a few seconds.
+    pub check_ids: Vec<CheckId>,
 }
+
+/// The random number that a client or gateway gives to all attempts of one check.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct CheckId(pub u64);
 
 impl StoreCommand {
     /// Creates a non-idempotent command.

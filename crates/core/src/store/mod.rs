@@ -21,7 +21,7 @@ pub use crate::{
     sharding::{STORE_SHARDS, StoreShard},
 };
 pub use coalesce::{CoalescedCommands, can_coalesce};
-pub use command::{LimitKind, OpKind, Operation, Shortfall, StoreCommand};
+pub use command::{CheckId, LimitKind, OpKind, Operation, Shortfall, StoreCommand};
 pub use cost::MAX_CALL_COST;
 pub use entry::{EntryKind, RecordKind};
 pub use escrow::{Access, AllocationState};

@@ -135,13 +135,13 @@ mod tests {
 
     #[test]
     fn warns_of_new_faults_and_of_many_invalid_checks() {
-        let earlier = Sample { decided: 5_000, faults: [9; 4], ..Sample::default() };
+        let earlier = Sample { decided: 5_000, faults: [9; 5], ..Sample::default() };
         let warnings =
             |decided, faults| Sample { decided, faults, ..earlier }.warnings_since(earlier);
 
-        assert_eq!(warnings(5_000, [9, 9, 28, 9]), []);
-        assert_eq!(warnings(6_000, [10, 9, 58, 9]), [TrafficFault::UntrustedGateway]);
-        assert_eq!(warnings(6_000, [9, 9, 59, 9]), [TrafficFault::InvalidCheck]);
+        assert_eq!(warnings(5_000, [9, 9, 28, 9, 9]), []);
+        assert_eq!(warnings(6_000, [10, 9, 58, 9, 9]), [TrafficFault::UntrustedGateway]);
+        assert_eq!(warnings(6_000, [9, 9, 59, 9, 9]), [TrafficFault::InvalidCheck]);
     }
 
     #[test]

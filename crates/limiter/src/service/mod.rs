@@ -6,11 +6,13 @@ use std::{future::Future, sync::Arc, time::Duration};
 
 use tidegate_core::{
     check::{
-        CallDescriptor, CheckSubject, Decision, DescriptorDecision, OverrideError, Reservation,
+        CallDescriptor, Charging, CheckSubject, Decision, DescriptorDecision, OverrideError,
+        Reservation,
     },
     engine::Settlement,
     ids::Secret,
     policy::{Attributes, Costs, Limit, Policy, PolicySet, RequestLimit},
+    store::CheckId,
 };
 
 use crate::telemetry::TraceSpan;
@@ -64,11 +66,27 @@ pub struct CheckRequest<'a> {
     /// Takes no concurrency slots, because the sender could not release them.
     #[doc(hidden)]
     pub takes_no_slots: bool,
+    /// Set if its sender may retry it.
+    #[doc(hidden)]
+    pub attempt: Option<Attempt>,
+    /// Which limits are charged.
+    #[doc(hidden)]
+    pub charging: Charging,
     /// Limits supplied with this request. Accept them only from trusted sources.
     pub limits: &'a [RequestLimit],
     /// The parent span, if the request is traced.
     #[doc(hidden)]
     pub trace: Option<&'a TraceSpan>,
+}
+
+/// One of the attempts of a check. A visitor who could claim a retry would get requests for free.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[doc(hidden)]
+pub struct Attempt {
+    /// Equal in all attempts.
+    pub id: CheckId,
+    /// Whether another node may have started an earlier one.
+    pub is_retry: bool,
 }
 
 impl<'a> CheckRequest<'a> {
@@ -86,6 +104,8 @@ impl<'a> CheckRequest<'a> {
             slot_ttl: None,
             sent: None,
             takes_no_slots: false,
+            attempt: None,
+            charging: Charging::All,
             limits: &[],
             trace: None,
         }
@@ -135,6 +155,16 @@ impl<'a> CheckRequest<'a> {
     #[doc(hidden)]
     pub const fn resolved_to(self, attributes: &'a Attributes<'a>) -> Self {
         Self { attributes, sent: Some(self.attributes), ..self }
+    }
+
+    #[doc(hidden)]
+    pub const fn attempt(self, attempt: Option<Attempt>) -> Self {
+        Self { attempt, ..self }
+    }
+
+    #[doc(hidden)]
+    pub const fn charging(self, charging: Charging) -> Self {
+        Self { charging, ..self }
     }
 
     #[doc(hidden)]

@@ -11,22 +11,30 @@ use opentelemetry_sdk::trace::SdkTracer;
 pub struct TraceSpan {
     sdk: SdkTracer,
     span: Context,
+    /// The ID that the application or gateway has given to its request.
+    request_id: Option<String>,
 }
 
 impl TraceSpan {
     /// Wraps the caller's span context. Child spans are recorded by `sdk`.
-    pub const fn of_caller(sdk: SdkTracer, span: Context) -> Self {
-        Self { sdk, span }
+    pub const fn of_caller(sdk: SdkTracer, span: Context, request_id: Option<String>) -> Self {
+        Self { sdk, span, request_id }
     }
 
     /// Starts a child span, if it is sampled.
     pub fn begin(&self, name: &'static str) -> Option<Self> {
         let is_ours = self.span.span().is_recording();
         let kind = if is_ours { SpanKind::Internal } else { SpanKind::Server };
-        let builder = SpanBuilder::from_name(name).with_kind(kind);
+        let builder = SpanBuilder::from_name(name)
+            .with_kind(kind)
+            .with_attributes(self.request_id.clone().map(|id| KeyValue::new("request.id", id)));
         let span = self.sdk.build_with_context(builder, &self.span);
         let is_sampled = span.span_context().is_sampled();
-        is_sampled.then(|| Self { sdk: self.sdk.clone(), span: Context::new().with_span(span) })
+        is_sampled.then(|| Self {
+            sdk: self.sdk.clone(),
+            span: Context::new().with_span(span),
+            request_id: None,
+        })
     }
 
     /// Adds an attribute, which must not contain client-supplied text.

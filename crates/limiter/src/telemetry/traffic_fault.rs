@@ -16,12 +16,19 @@ pub enum TrafficFault {
     InvalidCheck,
     /// A request lacked the check token.
     WrongToken,
+    /// A call had several `quota_mode` limits of a model, which envoyproxy/ratelimit may enforce separately.
+    GroupedQuotas,
 }
 
 impl TrafficFault {
     /// All variants, in the order of their discriminants.
-    pub const ALL: [Self; 4] =
-        [Self::UntrustedGateway, Self::UnknownTier, Self::InvalidCheck, Self::WrongToken];
+    pub const ALL: [Self; 5] = [
+        Self::UntrustedGateway,
+        Self::UnknownTier,
+        Self::InvalidCheck,
+        Self::WrongToken,
+        Self::GroupedQuotas,
+    ];
 
     /// The problem that it points to.
     pub const fn kind(self) -> ProblemKind {
@@ -30,6 +37,7 @@ impl TrafficFault {
             Self::UnknownTier => ProblemKind::UnknownTier,
             Self::InvalidCheck => ProblemKind::InvalidChecks,
             Self::WrongToken => ProblemKind::WrongToken,
+            Self::GroupedQuotas => ProblemKind::IneffectivePolicy,
         }
     }
 }
@@ -48,6 +56,10 @@ impl fmt::Display for TrafficFault {
             Self::InvalidCheck => {
                 "many checks are rejected as invalid, so their requests fail: see the responses with status 400, \
                  or the node's log for those of gateways"
+            }
+            Self::GroupedQuotas => {
+                "calls have several `quota_mode` limits for a backend or model, and pass until all are exhausted: \
+                 remove `quota_mode` from each limit that must deny by itself"
             }
             Self::WrongToken => {
                 "checks are rejected for lack of the check token, so their requests fail: give every client and \

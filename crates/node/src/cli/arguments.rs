@@ -128,8 +128,8 @@ pub(crate) struct AdminAccess {
 /// `tidegate check`.
 #[derive(Debug, Args)]
 pub(crate) struct Check {
-    /// The node's URL.
-    #[arg(long, default_value = "http://127.0.0.1:8080")]
+    /// The node's URL, or several separated by commas.
+    #[arg(long, default_value = "http://127.0.0.1:8080", env = "TIDEGATE_URL")]
     pub(crate) url: String,
     /// The cost of the request.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(..=tidegate_limiter::bounds::MAX_COST))]

@@ -51,7 +51,8 @@ pub(crate) fn connector(url: &Uri, files: &TlsFiles) -> Result<Connector, CliErr
 
 /// A client of the node at `url`.
 pub(super) fn client(args: &Check) -> Result<Client, CliError> {
-    let mut client = Client::builder().node(&args.url).timeout(TIMEOUT).connect_timeout(TIMEOUT);
+    let nodes = args.url.split(',').fold(Client::builder(), |client, url| client.node(url.trim()));
+    let mut client = nodes.timeout(TIMEOUT).connect_timeout(TIMEOUT);
     if let Some(file) = &args.token_file {
         client = client.check_token(&read_token(file)?);
     }

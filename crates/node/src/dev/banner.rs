@@ -56,15 +56,10 @@ pub(super) fn print(
     } else {
         "Give it the attributes that your policies match."
     };
-    let adapters = token.map_or_else(String::new, |token| {
-        let settings: Vec<_> = firsts()
-            .map(|(_, node)| format!("  export TIDEGATE_URL=http://{} TIDEGATE_TOKEN={token}\n", node.http))
-            .collect();
-        format!(
-            "Adapters, refunds and resets need the token. To see one shared limit, run a copy of your app in each region:\n\n{}\n",
-            settings.concat()
-        )
-    });
+    let token = token.map(|token| format!(" TIDEGATE_TOKEN={token}")).unwrap_or_default();
+    let exports: Vec<_> = firsts()
+        .map(|(_, node)| format!("  export TIDEGATE_URL=http://{}{token}", node.http))
+        .collect();
     let text = format!(
         r#"
 Tidegate is ready. The console is at http://{admin}/
@@ -76,12 +71,17 @@ Try this request. {advice}
 
   curl -i http://{http}/v1/check -d '{{"attributes":{{"api_key":"ada"}}}}'
 
-{adapters}The nodes reload automatically when you edit {policies}
+Clients and `tidegate check` read these variables. To see one shared limit, run a copy of your app in each region:
+
+{exports}
+
+The nodes reload automatically when you edit {policies}
 Ctrl-C stops them.
 
 "#,
         admin = first.admin,
         http = first.http,
+        exports = exports.join("\n"),
         rows = rows.join("\n"),
         policies = policies.display(),
     );

@@ -16,6 +16,13 @@ mod traces;
 pub trait TraceHeaders {
     /// The first value of a header, if it is text.
     fn text(&self, name: &str) -> Option<&str>;
+
+    /// The request's `X-Request-ID`, if it looks like one. A visitor may have chosen it.
+    fn request_id(&self) -> Option<&str> {
+        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:=+/#@".contains(&byte);
+        self.text("x-request-id")
+            .filter(|id| (1..=128).contains(&id.len()) && id.bytes().all(is_plain))
+    }
 }
 
 impl TraceHeaders for HeaderMap {

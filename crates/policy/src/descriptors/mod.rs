@@ -287,6 +287,7 @@ impl DomainSettings {
             explicit_id: None,
             notify: [].into(),
             billed: false,
+            headers: true,
             enforcement: Enforcement::Deny,
             id,
         };

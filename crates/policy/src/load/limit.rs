@@ -57,6 +57,7 @@ impl LimitTable {
             ban: ban?,
             notify,
             billed: billed?,
+            headers: self.headers.unwrap_or(true),
             enforcement: Enforcement::Deny,
             id: limit_id(identity, consistency?.is_strict()),
         })

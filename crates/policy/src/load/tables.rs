@@ -209,6 +209,10 @@ pub(super) struct LimitTable {
     /// Changing it keeps the usage.
     #[schemars(with = "bool", default)]
     pub(super) billed: Option<Spanned<bool>>,
+    /// With `false`, the rate limit headers omit this limit, so that an attacker cannot see how many login attempts
+    /// remain. A denial still has `Retry-After`.
+    #[schemars(with = "bool", extend("default" = true), default)]
+    pub(super) headers: Option<bool>,
 }
 
 #[derive(Deserialize, JsonSchema)]

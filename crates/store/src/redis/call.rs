@@ -148,6 +148,8 @@ impl<'a> StepCall<'a> {
             }));
         }
 
+        self.pack_check_ids(&mut rest, names);
+
         // A key that does not exist would stall the call while its slot migrates.
         keys.extend((!protected_groups.is_empty()).then(|| names.expiries.clone().into_bytes()));
 
@@ -159,6 +161,21 @@ impl<'a> StepCall<'a> {
         call.arg(&names.marker).arg(&names.parts).arg(keys);
         call.arg((!link.has_time).then_some(&names.clock)).arg(&arguments[..]);
         call
+    }
+
+    fn pack_check_ids(&self, stream: &mut Packer, names: &KeyNames) {
+        let commands = self.commands.iter().filter(|(path, ..)| *path != Path::Merges);
+        if commands.clone().all(|(.., command)| command.check_ids.is_empty()) {
+            return;
+        }
+        stream.bytes(names.checks.as_bytes());
+        stream.list(commands.clone().count());
+        let mut bytes = Vec::new();
+        for (.., command) in commands {
+            bytes.clear();
+            bytes.extend(command.check_ids.iter().flat_map(|id| id.0.to_le_bytes()));
+            stream.bytes(&bytes);
+        }
     }
 
     /// Parses the response. The results are in the order in which the commands were given.

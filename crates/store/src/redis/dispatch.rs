@@ -191,8 +191,8 @@ impl RedisStore {
     /// Queues a job, and returns the server that will run it.
     fn submit(&self, job: Job<Work>) -> Result<Arc<Server>, StoreError> {
         let server = self.server_of(job.shard)?;
-        self.update(&server, |scheduler, now| scheduler.submit(now, job))
-            .map_err(|(_, failure)| server.explain(failure))?;
+        self.update(&server, |scheduler, now| scheduler.submit(now, job).map_err(|(_, it)| it))
+            .map_err(|failure| server.explain(failure))?;
         server.boost_io(self.clock);
         Ok(server)
     }

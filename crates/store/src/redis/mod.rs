@@ -60,6 +60,7 @@ mod address;
 mod breaker_log;
 mod call;
 mod catalog;
+mod check_ids;
 mod claim;
 mod cluster;
 mod connection;

@@ -79,14 +79,16 @@ pub(super) struct KeyNames {
     pub(super) expiries: String,
     /// The key that shows the time where scripts may not call `TIME`; see `clock.lua`.
     pub(super) clock: String,
+    /// The stem of the names of the lists of check IDs.
+    pub(super) checks: String,
 }
 
 impl KeyNames {
     pub(super) fn new(namespace: &str, shard: StoreShard) -> Self {
         let prefix = format!("{namespace}:{{{}}}", hash_tag(shard));
-        let [marker, parts, expiries, clock] =
-            ["epoch", "parts", "expiries", "clock"].map(|end| prefix.clone() + end);
-        Self { prefix, marker, parts, expiries, clock }
+        let [marker, parts, expiries, clock, checks] =
+            ["epoch", "parts", "expiries", "clock", "checks:"].map(|end| prefix.clone() + end);
+        Self { prefix, marker, parts, expiries, clock, checks }
     }
 
     /// The times of the last evictions.

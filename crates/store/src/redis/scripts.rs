@@ -223,6 +223,11 @@ script_constants! {
     FIRST_HASH = 3;
     /// How long a marker keeps an idle node's write count: two hours, in microseconds.
     CALL_RETENTION = 7_200_000_000;
+    /// A shard has a list of check IDs for each second, named by a letter from `a` on.
+    FIRST_ID_LIST = 97;
+    /// The number of names. A list expires before its name is used again.
+    ID_LISTS = 16;
+    ID_LIST_SECONDS = 10;
     // The sizes of a node's field in the marker: of its name, and of its call count and time.
     NODE_BYTES = 8;
     CALLS_BYTES = 16;

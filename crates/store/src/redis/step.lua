@@ -65,9 +65,21 @@ end
 
 -- Run the call: its charges, its merges, and then all other commands.
 local key = FIRST_HASH
-if ARGV[2] ~= '' then key = charge_all(ARGV[2], key) end
+if ARGV[2] ~= '' then key = charge_all(ARGV[2], key, check_ids) end
 if merge_all then merge_all(ARGV[3], key) end
-for i = 1, #other_commands do results[#results + 1] = run_general(other_commands[i]) end
+for i = 1, #other_commands do
+  local result = run_general(other_commands[i])
+  results[#results + 1] = result
+  if check_ids and not (type(result[1]) == 'table' and result[1][1] == 1) then check_ids[#check_ids - #other_commands + i] = '' end
+end
+
+-- List the admitted checks for their retries (check_ids.rs). The list is not in KEYS, where a missing key would stall
+-- the call while its slot migrates.
+local admitted_ids = check_ids and table.concat(check_ids) or ''
+if admitted_ids ~= '' then
+  local list = id_lists .. string.char(FIRST_ID_LIST + floor(now / 1000000) % ID_LISTS)
+  if redis.pcall('APPEND', list, admitted_ids) == #admitted_ids then redis.pcall('EXPIRE', list, ID_LIST_SECONDS) end
+end
 
 -- Count the call in the marker, and return the results.
 --#include step/finish.lua

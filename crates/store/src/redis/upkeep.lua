@@ -157,6 +157,17 @@ function operations.read_parts(count, cursor, wanted, are_listed, limit)
   return reply
 end
 
+-- Returns the lists of check IDs, or fails if the step cannot write them.
+function operations.read_check_ids(stem)
+  -- The marker is a hash, so this shows the permission without writing.
+  local refusal = redis.call('HLEN', marker) > 0 and redis.pcall('APPEND', marker, '')
+  if refusal and not string.find(refusal.err, '^WRONGTYPE') then return refusal end
+
+  local lists = {}
+  for i = 1, ID_LISTS do lists[i] = redis.call('GET', stem .. string.char(FIRST_ID_LIST + i - 1)) or '' end
+  return lists
+end
+
 -- Deletes all keys but the first `kept`.
 function operations.remove(kept)
   return redis.call('DEL', unpack(KEYS, kept + 1))

@@ -51,6 +51,8 @@ impl<L: LockFamily> Engine<L> {
             if let Some(known) = self.local_decisions.find(now, &idempotency) {
                 return known;
             }
+        } else if options.id.is_some() && pending.planned.iter().any(|plan| plan.limit().billed) {
+            pending.id = options.id;
         }
         if let Some(denial) = self.denials.recall(now, &pending) {
             return CheckPlan::Replayed(denial);
@@ -61,6 +63,11 @@ impl<L: LockFamily> Engine<L> {
         }
         let command = self.build_command(&mut pending, now, None);
         CheckPlan::Send(command, pending)
+    }
+
+    /// Counts billed units that a retry has left out, because its first attempt may have charged them.
+    pub fn count_doubtful_retry(&self, units: u64) {
+        self.node.count_uncertain(units);
     }
 
     /// Builds the command for the windows that are current at `now`. `reading` is the newest reading of the store's clock.
@@ -98,7 +105,11 @@ impl<L: LockFamily> Engine<L> {
         let until = self.node.command_deadline(store_time.max(reading));
         let operations =
             pending.planned.iter().map(|plan| plan.operation(pending.purpose, clock, until));
-        StoreCommand { idempotency: pending.idempotency, ..StoreCommand::new(operations.collect()) }
+        StoreCommand {
+            idempotency: pending.idempotency,
+            check_ids: pending.id.into_iter().collect(),
+            ..StoreCommand::new(operations.collect())
+        }
     }
 
     /// Sets a limit's window, and its full quota and allocation in that window.

@@ -6,7 +6,7 @@ use std::{
 };
 
 use tidegate_core::{
-    check::{CheckLimits, CheckOptions, CheckSubject, Decision, PendingCheck, Purpose},
+    check::{Charging, CheckLimits, CheckOptions, CheckSubject, Decision, PendingCheck, Purpose},
     engine::{CheckPlan, Completion},
     store::{StoreCommand, StoreReply},
     time::MonoTime,
@@ -174,6 +174,7 @@ impl Limiter {
             && !is_blocked
             && !self.count_if_newly_rejected(subjects, options, purpose, false)
             && request.limits.is_empty()
+            && request.charging == Charging::All
         {
             self.compare_with_old(subjects, request.costs, decision);
         }

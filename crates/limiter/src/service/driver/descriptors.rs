@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     service::{CheckError, CheckRequest, DescriptorRequest, SettleError},
-    telemetry::TraceSpan,
+    telemetry::{TraceSpan, TrafficFault},
 };
 
 impl Limiter {
@@ -71,6 +71,9 @@ impl Limiter {
         };
 
         let mut response = call.respond(&decision, count_denied);
+        if has_grouped_quotas(request, &response) {
+            inner.metrics.count_traffic_fault(TrafficFault::GroupedQuotas);
+        }
         if response.is_over && settings.shadow {
             response.is_over = false;
             inner.metrics.envoy.shadowed_calls.inc();
@@ -194,4 +197,17 @@ impl Limiter {
             self.check_matched(&limits, inner.deadline, None).await;
         }
     }
+}
+
+/// Whether several of a call's `quota_mode` limits name a backend or a model, as those of Envoy AI Gateway do.
+fn has_grouped_quotas(request: DescriptorRequest<'_>, response: &DescriptorDecision) -> bool {
+    let mut grouped =
+        request.descriptors.iter().zip(&response.statuses).filter(|(descriptor, status)| {
+            matches!(status, DescriptorStatus::Limited(usage) if usage.is_quota)
+                && descriptor
+                    .entries
+                    .iter()
+                    .any(|(name, _)| matches!(*name, "backend_name" | "model_name_override"))
+        });
+    grouped.nth(1).is_some()
 }

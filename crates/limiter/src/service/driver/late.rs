@@ -20,6 +20,10 @@ use super::{LimiterInner, check::EndedCall};
 pub(super) const NOT_APPLIED: StoreFailure = StoreFailure::Unreachable;
 
 /// How a call to Redis has ended for its client.
+#[expect(
+    clippy::large_enum_variant,
+    reason = "nearly all calls end in time, and must not allocate"
+)]
 pub(super) enum CallEnd {
     Ended(Handback),
     /// The client needs a fallback decision, while the pending check awaits the late reply.

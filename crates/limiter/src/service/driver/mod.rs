@@ -31,7 +31,7 @@ use tidegate_system::{
 use tokio::sync::Notify;
 
 use super::{
-    AdjustmentError, BatchError, CheckError, CheckRequest, DescriptorRequest, RateLimiter,
+    AdjustmentError, Attempt, BatchError, CheckError, CheckRequest, DescriptorRequest, RateLimiter,
     RefundOutcome, RefundRequest, ReportRequest, ResetTarget, SettleError, SettleRequest,
     UsageError, bounds::RESERVE_MILLIS, turnstile::Turnstile,
 };
@@ -45,6 +45,7 @@ use check::{IncomingCheck, Outcome, Waiting};
 use coalesce::CheckCoalescer;
 use key_budget::KeyCounts;
 use reset::UnsentResets;
+use retry::ChargedChecks;
 pub(crate) use unstored::SiblingCall;
 
 pub use canary::CanaryCounts;
@@ -60,6 +61,7 @@ mod key_budget;
 mod late;
 mod redis_call;
 mod reset;
+mod retry;
 mod span;
 #[cfg(test)]
 mod tests;
@@ -112,6 +114,7 @@ struct LimiterInner {
     canary: CanaryComparison,
     /// Coalesces checks of the same records (single-flight).
     coalescer: CheckCoalescer,
+    charged_checks: ChargedChecks,
     known_callers: KnownCallers,
     turnstile: Turnstile,
     waiting: Mutex<WaitQueue>,
@@ -162,6 +165,7 @@ impl Limiter {
             unsent_resets: UnsentResets::default(),
             sibling_calls: OnceLock::new(),
             coalescer: CheckCoalescer::default(),
+            charged_checks: ChargedChecks::default(),
             known_callers: KnownCallers::new(known_caller_sets),
             turnstile: Turnstile::default(),
             waiting: Mutex::default(),
@@ -281,7 +285,10 @@ impl Limiter {
     }
 
     /// Runs a client's request. While new customers' labels are unwritten, their responses are held back.
-    async fn check_request(&self, request: CheckRequest<'_>) -> Result<Decision, CheckError> {
+    async fn check_request(&self, mut request: CheckRequest<'_>) -> Result<Decision, CheckError> {
+        if let Some(Attempt { id, is_retry: true }) = request.attempt {
+            request.charging = Box::pin(self.charging_of_retry(&request, id)).await;
+        }
         let (span, subject, options) =
             (request.begin_span(), request.subject(), self.options_of(&request));
         let mut check =
@@ -327,6 +334,8 @@ impl Limiter {
             limits: request.limits,
             matched: &[],
             allow_anonymous: false,
+            id: request.attempt.map(|attempt| attempt.id),
+            charging: request.charging,
         }
     }
 }

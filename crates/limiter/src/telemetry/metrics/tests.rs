@@ -25,6 +25,7 @@ fn policies(names: &[(&str, bool)]) -> PolicySet {
             explicit_id: None,
             notify: [].into(),
             billed: false,
+            headers: true,
             enforcement: Enforcement::Deny,
             id: LimitId::of(&[name, "hourly"]),
         };

@@ -307,9 +307,14 @@ fn status_of(decision: &Decision, subject: usize) -> DescriptorStatus {
         let is_allowed = decision.allowed || !decision.limits.is_empty();
         return DescriptorStatus { code: code(is_allowed), ..Default::default() };
     };
+    let code = code(verdict.allowed || verdict.policy.shadow);
+    // Envoy turns the other fields into `X-RateLimit-*`.
+    let Some(verdict) = decision.advertised_binding(Some(subject)) else {
+        return DescriptorStatus { code, ..Default::default() };
+    };
     let limit = verdict.limit();
     DescriptorStatus {
-        code: code(verdict.allowed || verdict.policy.shadow),
+        code,
         current_limit: Some(RateLimit {
             name: limit.name.to_string(),
             requests_per_unit: capped(limit.quota),

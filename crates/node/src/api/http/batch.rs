@@ -21,7 +21,7 @@ use tidegate_listener::{
 };
 
 use super::{
-    Api,
+    Api, attempt,
     attributes::borrowed,
     check::{ResponseDetail, idempotency_key},
     encode,
@@ -110,6 +110,7 @@ pub(super) async fn check_lines<L: RateLimiter>(
         return Err(HttpProblem::field("body", "expected 1 to 64 lines, each with a check"));
     }
 
+    let first = attempt::of_client(headers)?;
     api.limiter.wait_for_turn(count).await;
 
     let mut batch = Batch { pairs: Vec::new(), checks: Vec::with_capacity(count) };
@@ -122,9 +123,11 @@ pub(super) async fn check_lines<L: RateLimiter>(
 
     let trace = api.trace(headers);
     let batch = BorrowedBatch::new(&batch);
-    let decide =
-        |request| api.decide(CheckRequest::may_wait(request, false), ResponseDetail::Whole);
-    let pending = join_all(batch.requests(trace.as_ref()).map(decide));
+    let valid = (0..count).filter(|line| invalid.iter().all(|(other, _)| other != line));
+    let pending = join_all(batch.requests(trace.as_ref()).zip(valid).map(|(request, line)| {
+        let attempt = first.map(|first| attempt::at_line(first, line));
+        api.decide(request.may_wait(false).attempt(attempt), ResponseDetail::Whole)
+    }));
     let mut results = pending.await;
     // The indices ascend, so each error lands at the position of its line.
     for (index, problem) in invalid {

@@ -8,7 +8,7 @@ use axum::{
 };
 use tidegate_core::check::Decision;
 use tidegate_limiter::{
-    CheckRequest, RateLimiter, bounds::MAX_IDEMPOTENCY_KEY_BYTES, telemetry::TraceSpan,
+    Attempt, CheckRequest, RateLimiter, bounds::MAX_IDEMPOTENCY_KEY_BYTES, telemetry::TraceSpan,
 };
 use tidegate_listener::{
     body::{self, MAX_BODY_BYTES, RequestBody},
@@ -18,7 +18,7 @@ use tidegate_listener::{
 };
 
 use super::{
-    Api,
+    Api, attempt,
     attributes::borrowed,
     encode,
     errors::to_problem,
@@ -54,9 +54,10 @@ pub(crate) async fn post<L: RateLimiter>(
     let trace = api.trace(request.headers());
     let length = ResponseDetail::preferred(&request.headers().into());
     let access = api.authenticate(&request.headers().into());
+    let attempt = attempt::of_client(&request.headers().into())?;
     let (key, body) = key_and_body(request).await?;
-    api.check(json::check(&body)?.if_allowed(|| access)?, key.as_deref(), length, trace.as_ref())
-        .await
+    let body = json::check(&body)?.if_allowed(|| access)?;
+    api.check(body, key.as_deref(), attempt, length, trace.as_ref()).await
 }
 
 /// Whether the fast path may call `handle`. Browser requests go to the router, which rejects them.
@@ -73,7 +74,8 @@ pub(super) async fn handle<L: RateLimiter>(
     let trace = api.trace(&request.headers);
     let key = idempotency_key(&request.headers)?;
     let body = json::check(request.body)?.if_allowed(|| api.authenticate(&request.headers))?;
-    api.check(body, key, ResponseDetail::preferred(&request.headers), trace.as_ref()).await
+    let attempt = attempt::of_client(&request.headers)?;
+    api.check(body, key, attempt, ResponseDetail::preferred(&request.headers), trace.as_ref()).await
 }
 
 /// Check a request given as a query string.
@@ -158,6 +160,7 @@ impl<L: RateLimiter> Api<L> {
         &self,
         body: json::CheckBody<'_>,
         idempotency_key: Option<&str>,
+        attempt: Option<Attempt>,
         length: ResponseDetail,
         trace: Option<&TraceSpan>,
     ) -> Result<RawResponse, HttpProblem> {
@@ -167,6 +170,7 @@ impl<L: RateLimiter> Api<L> {
         let check = CheckRequest::new(&attributes, body.cost)
             .costs(&costs)
             .idempotency_key(idempotency_key)
+            .attempt(attempt)
             .limits(limits)
             .slot_ttl(body.slot_ttl)
             .trace(trace);

@@ -149,13 +149,6 @@ pub(crate) fn estimated_bytes(decision: &Decision) -> usize {
     TOP_BYTES + LIMIT_BYTES * decision.limits.len()
 }
 
-/// Serializes a decision as JSON.
-pub(crate) fn body(decision: &Decision, cost: u64) -> Vec<u8> {
-    let mut buffer = Vec::with_capacity(estimated_bytes(decision));
-    write(&mut buffer, decision, cost);
-    buffer
-}
-
 /// Appends the response to a check, with the token that releases its concurrency slots if it took any.
 pub(crate) fn write_check(
     buffer: &mut Vec<u8>,

@@ -18,7 +18,7 @@ const MAX_INTEGER: u64 = 999_999_999_999_999;
 /// if needed.
 pub(crate) fn of(decision: &Decision, unix_now: impl FnOnce() -> Duration) -> HeaderLines {
     let mut lines = without_legacy(decision);
-    if let Some(binding) = binding(decision) {
+    if let Some(binding) = decision.advertised_binding(None) {
         lines.field("x-ratelimit-limit").number(binding.limit().quota);
         lines.field("x-ratelimit-remaining").number(binding.remaining);
         let reset = match decision.outage_retry_after(binding) {
@@ -33,15 +33,12 @@ pub(crate) fn of(decision: &Decision, unix_now: impl FnOnce() -> Duration) -> He
 /// Builds all headers except `X-RateLimit-*`.
 pub(crate) fn without_legacy(decision: &Decision) -> HeaderLines {
     let mut lines = HeaderLines::with_capacity(256 + 96 * decision.limits.len());
-    if binding(decision).is_some() {
+    if advertised(decision).next().is_some() {
         write_policies(lines.field("ratelimit-policy"), decision);
         write_states(lines.field("ratelimit"), decision);
     }
-    let wait = decision.retry_after();
-    let never_passes = wait.is_none()
-        && matches!(decision.reason, Some(Reason::CostExceedsLimit | Reason::Blocked));
-    if !decision.allowed && !never_passes {
-        lines.field("retry-after").number(wait.map_or(1, |wait| wait.as_secs_ceil().max(1)));
+    if let Some(seconds) = retry_after(decision) {
+        lines.field("retry-after").number(seconds);
     }
     // Expose the reason for a denial to gateway access logs.
     if !decision.allowed {
@@ -58,6 +55,15 @@ pub(crate) fn without_legacy(decision: &Decision) -> HeaderLines {
         shadow.raw("/").text(&verdict.limit().name);
     }
     lines
+}
+
+/// The seconds that a denied client should wait, unless a retry cannot succeed.
+pub(super) fn retry_after(decision: &Decision) -> Option<u64> {
+    if decision.allowed {
+        return None;
+    }
+    let may_pass = !matches!(decision.reason, Some(Reason::CostExceedsLimit | Reason::Blocked));
+    decision.retry_after().map(|wait| wait.as_secs_ceil().max(1)).or(may_pass.then_some(1))
 }
 
 /// Returns the Unix time at which [`reset_after`](LimitVerdict::reset_after) elapses.
@@ -83,18 +89,43 @@ fn reset_at(verdict: &LimitVerdict, unix_now: impl FnOnce() -> Duration) -> Micr
     Micros(end.0)
 }
 
-fn advertised(decision: &Decision) -> impl Iterator<Item = &LimitVerdict> {
-    decision.limits.iter().filter(|verdict| verdict.is_advertised())
+/// Returns each item of `RateLimit`, and whether it needs its policy's name to tell it from another one.
+fn advertised(decision: &Decision) -> impl Iterator<Item = (&LimitVerdict, bool)> {
+    let all = || decision.limits.iter().enumerate().filter(|(_, verdict)| verdict.is_advertised());
+    all().filter_map(move |(index, verdict)| {
+        let mut is_ambiguous = false;
+        let namesakes =
+            all().filter(|(at, other)| *at != index && other.limit().name == verdict.limit().name);
+        for (at, other) in namesakes {
+            if other.policy.name != verdict.policy.name {
+                is_ambiguous = true;
+            } else if (other.remaining, at) < (verdict.remaining, index) {
+                // Envoy's descriptors have named several callers under one limit. The tightest one stands for all.
+                return None;
+            }
+        }
+        Some((verdict, is_ambiguous))
+    })
+}
+
+/// Begins an item of a list.
+fn write_name(out: &mut HeaderLines, index: usize, verdict: &LimitVerdict, is_ambiguous: bool) {
+    if index > 0 {
+        out.raw(", ");
+    }
+    if is_ambiguous {
+        out.quoted(&format!("{}/{}", verdict.policy.name, verdict.limit().name));
+    } else {
+        out.quoted(&verdict.limit().name);
+    }
 }
 
 /// `"burst";q=10;w=1, "hourly";q=5000;w=3600`
 fn write_policies(out: &mut HeaderLines, decision: &Decision) {
-    for (index, verdict) in advertised(decision).enumerate() {
-        if index > 0 {
-            out.raw(", ");
-        }
+    for (index, (verdict, is_ambiguous)) in advertised(decision).enumerate() {
+        write_name(out, index, verdict, is_ambiguous);
         let limit = verdict.limit();
-        out.quoted(&limit.name).raw(";q=").number(limit.quota.min(MAX_INTEGER));
+        out.raw(";q=").number(limit.quota.min(MAX_INTEGER));
         let window = verdict.window_length();
         // `w` is in whole seconds, so omit it for sub-second windows.
         if window >= Micros::from_secs(1) {
@@ -105,11 +136,9 @@ fn write_policies(out: &mut HeaderLines, decision: &Decision) {
 
 /// `"burst";r=9;t=1, "hourly";r=4187;t=123`
 fn write_states(out: &mut HeaderLines, decision: &Decision) {
-    for (index, verdict) in advertised(decision).enumerate() {
-        if index > 0 {
-            out.raw(", ");
-        }
-        out.quoted(&verdict.limit().name).raw(";r=").number(verdict.remaining.min(MAX_INTEGER));
+    for (index, (verdict, is_ambiguous)) in advertised(decision).enumerate() {
+        write_name(out, index, verdict, is_ambiguous);
+        out.raw(";r=").number(verdict.remaining.min(MAX_INTEGER));
         out.raw(";t=").number(decision.advertised_reset(verdict).as_secs_ceil());
     }
 }

@@ -33,11 +33,13 @@ pub use health::IsReady;
 pub(super) use json::parse_body;
 
 mod access;
+mod attempt;
 pub(super) mod attributes;
 #[cfg_attr(not(feature = "envoy"), expect(dead_code, reason = "gRPC uses some of it"))]
 pub(super) mod authorize;
 mod batch;
 mod check;
+mod deliver;
 mod encode;
 pub(super) mod errors;
 #[cfg(any(test, feature = "fuzzing"))]
@@ -60,8 +62,10 @@ pub(super) mod usage;
     check::post,
     check::get,
     authorize::any,
+    authorize::retry,
     batch::post_json,
     batch::post_lines,
+    deliver::post,
     reset::post,
     usage::get,
     usage::post,
@@ -125,7 +129,7 @@ impl<L: RateLimiter> DirectEndpoints for DirectChecks<L> {
         } else if batch::accepts_lines(request) {
             batch::check_lines(&self.0, &request.headers, request.body).await
         } else {
-            authorize::handle(&self.0, request).await
+            authorize::handle(&self.0, request, false).await
         };
         let response = response.unwrap_or_else(RawResponse::from);
         self.0.count_if_invalid(response.status);
@@ -146,6 +150,8 @@ pub fn service<L: RateLimiter>(api: impl Into<Arc<Api<L>>>) -> HttpService {
         .route("/v1/authorize", any(authorize::any::<L>))
         .route("/v1/authorize/", any(authorize::any::<L>))
         .route("/v1/authorize/{*path}", any(authorize::any::<L>))
+        .route("/v1/reauthorize", any(authorize::retry::<L>))
+        .route("/v1/deliver", post(deliver::post::<L>))
         .route("/v1/usage", get(usage::get::<L>).post(usage::post::<L>))
         .route("/v1/reserve", post(reserve::reserve::<L>))
         .route("/v1/report", post(reserve::report::<L>))
@@ -168,7 +174,7 @@ pub fn service<L: RateLimiter>(api: impl Into<Arc<Api<L>>>) -> HttpService {
 /// Whether a path asks for a decision, which is useless once the client has given up. Reports, settlements and refunds
 /// record what has already happened, so they are applied regardless.
 fn is_check(path: &str) -> bool {
-    can_grant_token(path) || path.starts_with("/v1/authorize")
+    can_grant_token(path) || path.starts_with("/v1/authorize") || path == "/v1/reauthorize"
 }
 
 /// Whether a path's response can carry a token for slots or a reservation.

@@ -125,6 +125,7 @@ impl RatelimitSettings {
     fn read(mut environment: Environment) -> Result<Self, EnvironmentError> {
         let environment = &mut environment;
         let mut names = VariableNames::default();
+        unsupported::reject_calendars(environment);
         let mut warnings = unsupported::warnings(environment);
         let mut node = node::config(environment, &mut names);
         let process = process(environment);

@@ -129,6 +129,16 @@ fn warns_about_enabled_unsupported_variables() {
 }
 
 #[test]
+fn refuses_calendar_windows() {
+    let error = read("USE_CALENDAR_MONTH_RATE_LIMIT=true").err().unwrap();
+    assert!(
+        error.contains("USE_CALENDAR_MONTH_RATE_LIMIT") && error.contains("30 days"),
+        "{error}"
+    );
+    assert!(read("USE_CALENDAR_MONTH_RATE_LIMIT=false").is_ok());
+}
+
+#[test]
 fn parses_go_value_syntax() {
     let variables = "REDIS_URL=r:1 PORT=0x1F90 DEBUG_PORT=+6_071 DEBUG_HOST=[::1] GRPC_PORT=017 \
                      GRPC_MAX_CONNECTION_AGE=+1m RUNTIME_ROOT=/data RUNTIME_APPDIRECTORY=";

@@ -4,6 +4,7 @@ use super::environment::Environment;
 use crate::config::parse_flag;
 
 const STATSD: &str = "StatsD is not available; set USE_PROMETHEUS=true and scrape PROMETHEUS_ADDR";
+const CALENDARS: &str = "windows of descriptors are aligned to 1970, and a month has 30 days; for calendar windows, write a policy with window = \"month\"";
 
 /// Space-separated variable names and the advice for them. A trailing `*` is a wildcard.
 const UNSUPPORTED: &[(&str, &str)] = &[
@@ -31,10 +32,7 @@ const UNSUPPORTED: &[(&str, &str)] = &[
     ("XDS_CLIENT_MAX_MSG_SIZE_IN_BYTES", "responses can be up to 64 MiB; remove it"),
     ("LOCAL_CACHE_SIZE_IN_BYTES", "the cache of records has a fixed size; remove it"),
     ("EXPIRATION_JITTER_MAX_SECONDS", "Tidegate sets the expiry of its keys itself; remove it"),
-    (
-        "USE_CALENDAR_* WEEK_RATE_LIMIT_RESET_DAY YEAR_RATE_LIMIT_START_MONTH",
-        "windows of descriptors are aligned to 1970; for calendar windows, write a policy with window = \"month\"",
-    ),
+    ("WEEK_RATE_LIMIT_RESET_DAY YEAR_RATE_LIMIT_START_MONTH", CALENDARS),
     (
         "LIMIT_PER_UNIT_HEADERS_ENABLED LIMIT_REQUEST_*",
         "these headers are not sent; use LIMIT_RESPONSE_HEADERS_ENABLED, or enable_x_ratelimit_headers in Envoy",
@@ -67,6 +65,16 @@ const UNSUPPORTED: &[(&str, &str)] = &[
     ),
     ("MEMCACHE_*", "counts are in Redis; remove it"),
 ];
+
+/// Rejects the variables that ask for calendar windows. Counting other windows would get every quota wrong.
+pub(super) fn reject_calendars(environment: &mut Environment) {
+    let enabled = environment.values().iter().filter(|(name, value)| {
+        name.starts_with("USE_CALENDAR_") && !value.is_empty() && parse_flag(value) != Some(false)
+    });
+    for name in enabled.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
+        environment.reject::<()>(&name, format_args!("is not supported: {CALENDARS}"));
+    }
+}
 
 /// One line for each variable that is set and has no effect.
 pub(super) fn warnings(environment: &Environment) -> Vec<String> {

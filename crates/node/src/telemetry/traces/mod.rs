@@ -95,7 +95,7 @@ impl Tracer {
         }
         let propagator = TraceContextPropagator::new();
         let span = propagator.extract_with_context(&Context::new(), &TraceContext(headers));
-        Some(TraceSpan::of_caller(self.sdk.clone(), span))
+        Some(TraceSpan::of_caller(self.sdk.clone(), span, headers.request_id().map(Into::into)))
     }
 
     /// Flushes the remaining spans, with a short timeout.

@@ -84,6 +84,7 @@ fn parses_the_policies_example() {
         explicit_id: None,
         notify: [].into(),
         billed: false,
+        headers: true,
         enforcement: Enforcement::Deny,
         id: LimitId::of(&["public-api", "hourly", "fixed-window", "3600000000", "global"])
             .in_policy("public-api"),

@@ -8,7 +8,8 @@
 --
 -- The result is whether the command was admitted, plus the original values, on which the node replays the core's step
 -- to build the full reply. If any record is unusual, the general step decides instead.
-local function charge_all(stream, first_key)
+-- A command that is not admitted loses its entry in `ids`.
+local function charge_all(stream, first_key, ids)
   local all_terms, plans = {}, {}
   -- The callers of the current command for which there is no space, if any.
   local refused
@@ -70,12 +71,12 @@ local function charge_all(stream, first_key)
     return next_offset, admitted
   end
 
-  local key, index = first_key, #results + 1
+  local key, index, number = first_key, #results + 1, 0
   -- The offset is -1 after the last value.
   while offset >= 0 do
     local behind, fallback_at, deadline, idempotency, values, caller, indices = read_values(stream, 6, offset)
     local last_key, earlier_writes = key + values - 1, writes
-    results[index], refused = 1, nil
+    results[index], refused, number = 1, nil, number + 1
 
     -- A late command gets the reply of the general step.
     local is_done, admitted
@@ -88,7 +89,10 @@ local function charge_all(stream, first_key)
     end
 
     if is_done then
-      if not admitted then results[index] = 0 end
+      if not admitted then
+        results[index] = 0
+        if ids then ids[number] = '' end
+      end
       index = index + 1 + values
     else
       for later = index + values, index + 1, -1 do results[later] = nil end
@@ -98,6 +102,7 @@ local function charge_all(stream, first_key)
       else
         -- This includes a full server, which rejects a script's first write. The general step reports that for this command.
         results[index] = refused and {'NOSPACE' .. refused} or run_fallback(fallback_at)
+        if ids and not (type(results[index][1]) == 'table' and results[index][1][1] == 1) then ids[number] = '' end
       end
       index = index + 1
       offset = values > 1 and read_values(stream, 2 * (values - 1), behind) or behind

@@ -11,7 +11,7 @@ use std::{mem, net::IpAddr, sync::Arc, time::Duration};
 use axum::extract::{Request, State};
 use tidegate_core::{check::Decision, policy::MatchBudget};
 use tidegate_limiter::{
-    CheckRequest, RateLimiter,
+    Attempt, CheckRequest, RateLimiter,
     bounds::value_error,
     telemetry::{HeaderMeaning, TraceSpan},
 };
@@ -22,12 +22,11 @@ use tidegate_listener::{
 };
 
 use super::{
-    Api,
+    Api, attempt,
     attributes::{AttributePairs, borrowed},
-    encode, query,
-    response::CheckResponse,
+    query,
 };
-use crate::{api::http::errors::to_problem, config::AttributeHeader};
+use crate::{api::http::errors::to_problem, config::AttributeHeader, telemetry::TraceHeaders as _};
 
 use header_reader::{EscapedHeaders, HeaderReader};
 use original::OriginalRequest;
@@ -35,6 +34,7 @@ use original::OriginalRequest;
 pub use gateway::Gateway;
 
 mod client_address;
+mod denial;
 mod gateway;
 mod grpc_denial;
 mod header_reader;
@@ -58,7 +58,7 @@ const PREFIX: &str = "/v1/authorize";
     ),
     responses(
         (status = 200, description = "The request is allowed. There is no body."),
-        (status = 429, description = "The request is denied.", body = CheckResponse),
+        (status = 429, description = "The request is denied. The body is a problem for the visitor."),
     ),
 )]
 pub(crate) async fn any<L: RateLimiter>(
@@ -66,7 +66,27 @@ pub(crate) async fn any<L: RateLimiter>(
     request: Request,
 ) -> Result<RawResponse, HttpProblem> {
     let (head, _body) = request.into_parts();
-    handle(&api, &RawRequest::without_body(&head)).await
+    handle(&api, &RawRequest::without_body(&head), false).await
+}
+
+/// Check a gateway's request again, after a node has not responded.
+///
+/// This works like `/v1/authorize`, but does not bill the request [again](http-behaviour.md#retries). It has its own
+/// path because a visitor may be able to set any header.
+#[utoipa::path(
+    get, path = "/v1/reauthorize", operation_id = "reauthorize", tag = "checks",
+    params(("Tidegate-Check-Id" = String, Header, description = "The random hex digits of the first attempt.")),
+    responses(
+        (status = 200, description = "The request is allowed. There is no body."),
+        (status = 429, description = "The request is denied. The body is a problem for the visitor."),
+    ),
+)]
+pub(crate) async fn retry<L: RateLimiter>(
+    State(api): State<Arc<Api<L>>>,
+    request: Request,
+) -> Result<RawResponse, HttpProblem> {
+    let (head, _body) = request.into_parts();
+    handle(&api, &RawRequest::without_body(&head), true).await
 }
 
 /// Whether a request is for this endpoint.
@@ -79,7 +99,11 @@ pub(super) fn accepts(request: &RawRequest<'_>) -> bool {
 pub(super) async fn handle<L: RateLimiter>(
     api: &Api<L>,
     request: &RawRequest<'_>,
+    is_retry: bool,
 ) -> Result<RawResponse, HttpProblem> {
+    let id = attempt::id_of(&request.headers);
+    let attempt =
+        if is_retry { Some(attempt::retry(id)?) } else { id.map(|id| Attempt { id, is_retry }) };
     if !request.query.is_empty() && query::has_name(request.query, "deny_status") {
         api.gateway.report_deny_status();
     }
@@ -95,7 +119,12 @@ pub(super) async fn handle<L: RateLimiter>(
     });
     let is_grpc = grpc_denial::is_grpc(&original.method, &request.headers);
     let trace = api.trace(&request.headers);
-    Ok(respond(api, &decide(api, headers, original, None, trace.as_ref()).await?, is_grpc))
+    let decision = decide(api, headers, original, attempt, None, trace.as_ref()).await?;
+    let mut response = respond(api, &decision, &request.headers, is_grpc);
+    if request.method == "HEAD" {
+        denial::repeat_body_in_header(&mut response);
+    }
+    Ok(response)
 }
 
 /// The original request as received by the gateway. Headers cannot override its route or method.
@@ -126,13 +155,15 @@ pub(crate) async fn respond_to_client<L: RateLimiter>(
         ip: Some(ip),
     };
     let is_grpc = grpc_denial::is_grpc(&original.method, &request.headers);
-    Ok(respond(api, &decide(api, headers, original, Some(deadline), trace).await?, is_grpc))
+    let decision = decide(api, headers, original, None, Some(deadline), trace).await?;
+    Ok(respond(api, &decision, &request.headers, is_grpc))
 }
 
 async fn decide<'a, L: RateLimiter>(
     api: &'a Api<L>,
     mut headers: HeaderReader<'a>,
     mut original: OriginalRequest<'a>,
+    attempt: Option<Attempt>,
     deadline: Option<Duration>,
     trace: Option<&TraceSpan>,
 ) -> Result<Decision, HttpProblem> {
@@ -153,20 +184,29 @@ async fn decide<'a, L: RateLimiter>(
     }
 
     let attributes = borrowed(&pairs);
-    let check = CheckRequest::new(&attributes, 1).without_slots().trace(trace).deadline(deadline);
+    let check = CheckRequest::new(&attributes, 1)
+        .without_slots()
+        .attempt(attempt)
+        .trace(trace)
+        .deadline(deadline);
     api.limiter.check(check).await.map_err(to_problem)
 }
 
-fn respond<L: RateLimiter>(api: &Api<L>, decision: &Decision, is_grpc: bool) -> RawResponse {
+fn respond<L: RateLimiter>(
+    api: &Api<L>,
+    decision: &Decision,
+    headers: &HeaderList<'_>,
+    is_grpc: bool,
+) -> RawResponse {
     api.gateway.report_unsupported(decision);
-    if !decision.allowed && is_grpc {
-        let mut response = api.respond(decision, api.gateway.settings.deny_status, Vec::new());
-        grpc_denial::add_status(&mut response.headers, decision);
-        return response;
+    let mut response = api.respond(decision, api.gateway.settings.deny_status, Vec::new());
+    match (decision.allowed, is_grpc) {
+        // Gateways would discard a body.
+        (true, _) => {}
+        (false, true) => grpc_denial::add_status(&mut response.headers, decision),
+        (false, false) => denial::add_problem(&mut response, decision, headers.request_id()),
     }
-    // Gateways discard the body when a request is allowed.
-    let body = if decision.allowed { Vec::new() } else { encode::body(decision, 1) };
-    api.respond(decision, api.gateway.settings.deny_status, body)
+    response
 }
 
 /// Extracts the original request's attributes, failing if they are invalid or ambiguous.

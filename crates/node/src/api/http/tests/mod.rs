@@ -216,6 +216,7 @@ fn limit(name: &str, quota: u64, window: Micros, scope: Scope) -> Limit {
         explicit_id: None,
         notify: [].into(),
         billed: false,
+        headers: true,
         enforcement: Enforcement::Deny,
         id: LimitId::of(&[name]),
     }

@@ -1,0 +1,81 @@
+//! Retries of checks whose first attempt got no response. They must not be billed twice.
+
+use std::time::Duration;
+
+use tidegate_core::{
+    check::{Charging, CheckLimits},
+    store::CheckId,
+};
+use tidegate_store::{RedisStore, Store};
+use tokio::{
+    sync::Mutex,
+    time::{self, Instant},
+};
+
+use super::Limiter;
+use crate::service::CheckRequest;
+
+/// The first attempt's command may still be on its way. Under the default deadline, Redis refuses it after this time.
+const SETTLING_TIME: Duration = Duration::from_millis(100);
+/// A read takes eight bytes for each recent check, so retries share one, and there are at most ten a second.
+const READ_INTERVAL: Duration = Duration::from_millis(100);
+const READ_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// The latest read of the checks that Redis has charged.
+#[derive(Default)]
+pub(super) struct ChargedChecks(Mutex<Option<Snapshot>>);
+
+struct Snapshot {
+    began: Instant,
+    /// Sorted. `None` if the read failed.
+    ids: Option<Vec<CheckId>>,
+}
+
+impl ChargedChecks {
+    /// Whether Redis has charged a check by now, or `None` if it cannot tell.
+    async fn contains(&self, redis: &RedisStore, id: CheckId) -> Option<bool> {
+        let asked = Instant::now();
+        let mut latest = self.0.lock().await;
+        if latest.as_ref().is_none_or(|snapshot| snapshot.began < asked) {
+            time::sleep_until(latest.as_ref().map_or(asked, |it| it.began + READ_INTERVAL)).await;
+            let began = Instant::now();
+            let read = time::timeout(READ_TIMEOUT, redis.read_check_ids()).await;
+            *latest = Some(Snapshot { began, ids: read.ok().and_then(Result::ok) });
+        }
+        Some(latest.as_ref()?.ids.as_ref()?.binary_search(&id).is_ok())
+    }
+}
+
+impl Limiter {
+    /// Finds out what a retry has left to charge.
+    pub(super) async fn charging_of_retry(
+        &self,
+        request: &CheckRequest<'_>,
+        id: CheckId,
+    ) -> Charging {
+        let (inner, options) = (&self.0, self.options_of(request));
+        let limits =
+            CheckLimits::find(&self.policies(), &inner.secret, &request.subject(), &options);
+        // A key makes the check idempotent anyway, and other limits are not worth the delay.
+        let is_at_risk =
+            |limits: &CheckLimits| request.idempotency_key.is_none() && limits.billed_cost() > 0;
+        let Some(limits) = limits.ok().filter(is_at_risk) else { return Charging::All };
+
+        let was_charged = match &*inner.store {
+            Store::Redis(redis) if redis.lists_checks_of(limits.keys()) => {
+                time::sleep(SETTLING_TIME).await;
+                inner.charged_checks.contains(redis, id).await
+            }
+            Store::Redis(_) | Store::Memory(_) => None,
+        };
+        match was_charged {
+            Some(true) => Charging::Slots,
+            Some(false) => Charging::All,
+            // The error must favor the customer.
+            None => {
+                inner.engine.count_doubtful_retry(limits.billed_cost());
+                Charging::Unbilled
+            }
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! A check that is retried at another node is billed once.
+
+use futures_util::future::join_all;
+use hyper::Method;
+use serde_json::json;
+use tidegate_tests::{
+    cluster::{Cluster, ClusterBuilder},
+    node::NodeClient,
+};
+
+/// The concurrency limit takes its checks off the script's fast path.
+const POLICIES: &str = r#"
+[[policy]]
+name = "plan"
+key = ["api_key"]
+labels = ["api_key"]
+limit = [{ name = "quota", quota = 100, window = "400d" }]
+
+[[policy]]
+name = "slots"
+match = { api_key = "general*" }
+key = ["api_key"]
+limit = [{ name = "slots", quota = 1_000, window = "1h", algorithm = "concurrency" }]
+"#;
+
+async fn start() -> Cluster {
+    ClusterBuilder::new(&["eu"], POLICIES).redis(2).start().await
+}
+
+fn body(key: &str, cost: u64) -> String {
+    json!({ "attributes": { "api_key": key }, "cost": cost }).to_string()
+}
+
+/// Returns the status. `retry` is the index of the first line in the first attempt.
+async fn send(node: &NodeClient, path: &str, id: u64, retry: Option<&str>, body: String) -> u16 {
+    let id = format!("{:016x}", id << 8);
+    let headers: Vec<_> = [("tidegate-check-id", &*id)]
+        .into_iter()
+        .chain(retry.map(|it| ("tidegate-retry", it)))
+        .collect();
+    node.request(Method::POST, path, &headers, body).await.status
+}
+
+async fn used(node: &NodeClient, key: &str) -> u64 {
+    node.usages(&[("api_key", key)]).await.unwrap()[0]["used"].as_u64().unwrap()
+}
+
+#[tokio::test]
+async fn a_retry_charges_only_what_its_first_attempt_has_not() {
+    let cluster = start().await;
+    let [first, second] = ["eu-0", "eu-1"].map(|name| cluster.node(name));
+    for (key, id) in [("fast", 100), ("general", 200)] {
+        let check = |node, id, retry, cost| send(node, "/v1/check", id, retry, body(key, cost));
+
+        // Concurrent checks of one caller share their store calls. Half of these never had a first attempt.
+        join_all((0..20).map(|n| check(first, id + n, None, 1))).await;
+        let statuses = join_all((0..40).map(|n| check(second, id + n, Some("0"), 1))).await;
+        assert_eq!((statuses, used(first, key).await), (vec![200; 40], 40), "{key}");
+        assert_eq!(check(first, id + 39, Some("0"), 1).await, 200, "a second retry");
+
+        // A denial is not listed, and the check that has taken the last units is not denied for that.
+        for (n, cost, status) in [(50, 61, 429), (51, 60, 200)] {
+            assert_eq!(check(first, id + n, None, cost).await, status);
+            assert_eq!(check(second, id + n, Some("0"), cost).await, status, "{key}");
+        }
+        assert_eq!(used(first, key).await, 100);
+    }
+    assert_eq!(second.metric("tidegate_uncertain_units_total").await, Ok(0.0));
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn each_line_has_its_own_id() {
+    let cluster = start().await;
+    let [first, second] = ["eu-0", "eu-1"].map(|name| cluster.node(name));
+    let lines = [body("a", 1), "invalid".into(), body("b", 101), body("general", 1)].join("\n");
+
+    send(first, "/v1/check/lines", 1, None, lines.clone()).await;
+    send(second, "/v1/check/lines", 1, Some("0"), lines).await;
+    assert_eq!(send(second, "/v1/check", 1, Some("2"), body("b", 101)).await, 429);
+    assert_eq!(send(second, "/v1/check", 1, Some("3"), body("general", 1)).await, 200);
+    assert_eq!([used(first, "a").await, used(first, "general").await], [1, 1]);
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn only_the_path_marks_a_gateways_retry() {
+    let cluster = start().await;
+    let node = cluster.node("eu-0");
+    let headers =
+        [("x-api-key", "k"), ("tidegate-check-id", "0123456789abcdef"), ("tidegate-retry", "0")];
+    let paths =
+        ["/v1/authorize", "/v1/authorize?retry", "/v1/authorize/../reauthorize", "/v1/reauthorize"];
+    for (path, expected) in paths.into_iter().zip([1, 2, 3, 3]) {
+        assert_eq!(node.request(Method::GET, path, &headers, "").await.status, 200);
+        assert_eq!(used(node, "k").await, expected, "{path}");
+    }
+    assert_eq!(node.request(Method::GET, "/v1/reauthorize", &headers[..1], "").await.status, 400);
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_retry_in_doubt_is_free_and_counts_as_uncertain() {
+    let cluster = start().await;
+    let [first, second] = ["eu-0", "eu-1"].map(|name| cluster.node(name));
+    cluster.redis("eu").command::<()>(&["ACL", "SETUSER", "default", "-append"]).await.unwrap();
+
+    assert_eq!(send(first, "/v1/check", 1, None, body("k", 7)).await, 200);
+    assert_eq!(send(second, "/v1/check", 1, Some("0"), body("k", 7)).await, 200);
+    assert_eq!(used(first, "k").await, 7);
+    assert_eq!(second.metric("tidegate_uncertain_units_total").await, Ok(7.0));
+    cluster.stop().await;
+}
