@@ -8,15 +8,16 @@ use std::{
     path::{Path, PathBuf},
     sync::{
         Arc,
-        atomic::{AtomicU8, AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering},
     },
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpSocket, TcpStream},
-    task::JoinHandle,
+    task::{JoinHandle, JoinSet},
     time::{self, Instant},
 };
 
@@ -25,7 +26,7 @@ use crate::{
     node::accepts,
     programs,
     redis_server::RedisServer,
-    site::{Site, TestNode, TestNodeSpec, redis_store},
+    site::{LONG_TIMEOUT, Site, TestNode, TestNodeSpec, redis_store},
 };
 
 /// The timeout for gateway and node startup, and for client requests.
@@ -164,6 +165,16 @@ pub struct ClientResponse {
 }
 
 impl ClientResponse {
+    /// The body, as JSON.
+    ///
+    /// # Panics
+    ///
+    /// If it is not JSON.
+    pub fn json(&self) -> serde_json::Value {
+        let (_, body) = self.text.split_once("\r\n\r\n").expect("a head ends");
+        serde_json::from_str(body).unwrap_or_else(|error| panic!("{error}: {}", self.text))
+    }
+
     /// A header's value, if it is there.
     pub fn header(&self, name: &str) -> Option<&str> {
         let head = self.text.split("\r\n\r\n").next().expect("a split has a first part");
@@ -184,6 +195,8 @@ pub struct GatewaySetup {
     port: u16,
     /// Where the gateway sends checks.
     node_port: u16,
+    /// The pages' port 8081.
+    spare_port: u16,
     config: String,
     service: JoinHandle<()>,
     served: Arc<AtomicUsize>,
@@ -302,6 +315,7 @@ impl GatewaySetup {
             process,
             node: Some(node),
             node_port: if gateway == Gateway::EnvoyGrpc { ports[4] } else { spec.http },
+            spare_port: ports[4],
             site,
             spec,
             port: ports[0],
@@ -338,23 +352,42 @@ impl GatewaySetup {
     ///
     /// If Redis or the node does not start.
     pub async fn break_store(&mut self) {
-        self.kill_node().await;
         let policies = fs::read_to_string(self.site.home().join("policies.toml"));
         let closed = "[[policy]]\non_store_failure = \"closed\"";
-        self.site.write(
-            "policies.toml",
-            &policies.expect("the site has it").replace("[[policy]]", closed),
-        );
+        let policies = policies.expect("the site has it").replace("[[policy]]", closed);
         // A node is ready only after its store has worked once.
-        let mut redis = RedisServer::start().await.expect("redis-server starts");
-        let store = redis_store(&redis.url(), "");
+        let mut redis = self.restart_on_redis(&policies, "").await;
+        redis.kill().expect("redis-server runs");
+    }
+
+    /// Replaces the node by one with these policies, and returns its Redis.
+    pub async fn use_redis(&mut self, policies: &str) -> RedisServer {
+        self.config = self.config.replace("[listen]\n", "[listen]\ndeadline = '10s'\n");
+        self.restart_on_redis(policies, LONG_TIMEOUT).await
+    }
+
+    async fn restart_on_redis(&mut self, policies: &str, settings: &str) -> RedisServer {
+        self.kill_node().await;
+        self.site.write("policies.toml", policies);
+        let redis = RedisServer::start().await.expect("redis-server starts");
+        let store = redis_store(&redis.url(), settings);
         let cluster = self.spec.cluster_of_one();
         self.config = format!(
             "region = \"local\"\n{}[store]\nallow_volatile = true\n{store}{cluster}",
             self.config
         );
         self.restart_node().await;
-        redis.kill().expect("redis-server runs");
+        redis
+    }
+
+    /// Starts a relay from the pages' port 8081 to the node's HTTP port.
+    ///
+    /// # Panics
+    ///
+    /// If the port is taken.
+    pub async fn start_relay(&self) -> LossyRelay {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, self.spare_port)).await;
+        LossyRelay::start(listener.expect("the port is free"), self.spec.http)
     }
 
     /// Returns an unused client address.
@@ -469,6 +502,73 @@ impl GatewaySetup {
 impl Drop for GatewaySetup {
     fn drop(&mut self) {
         self.service.abort();
+    }
+}
+
+/// Relays a gateway's checks to a node, but loses the first response for the route [`LossyRelay::ROUTE`].
+#[derive(Debug)]
+pub struct LossyRelay {
+    state: Arc<RelayState>,
+    _task: JoinSet<()>,
+}
+
+#[derive(Debug, Default)]
+struct RelayState {
+    attempts: Mutex<Vec<String>>,
+    has_lost: AtomicBool,
+}
+
+impl LossyRelay {
+    /// The route whose first check is decided, after which its connection closes.
+    pub const ROUTE: &str = "/lost";
+
+    fn start(listener: TcpListener, node_port: u16) -> Self {
+        let state = Arc::<RelayState>::default();
+        let shared = Arc::clone(&state);
+        let mut task = JoinSet::new();
+        task.spawn(async move {
+            let mut connections = JoinSet::new();
+            while let Ok((gateway, _)) = listener.accept().await {
+                connections.spawn(relay(gateway, node_port, Arc::clone(&shared)));
+            }
+        });
+        Self { state, _task: task }
+    }
+
+    /// The heads of the checks for [`ROUTE`](Self::ROUTE), in lower case.
+    pub fn attempts(&self) -> Vec<String> {
+        self.state.attempts.lock().clone()
+    }
+}
+
+async fn relay(
+    mut gateway: TcpStream,
+    node_port: u16,
+    state: Arc<RelayState>,
+) -> std::io::Result<()> {
+    let mut node = TcpStream::connect((Ipv4Addr::LOCALHOST, node_port)).await?;
+    let mut loses_response = false;
+    loop {
+        let (mut request, mut response) = (Vec::with_capacity(1 << 16), Vec::new());
+        tokio::select! {
+            length = gateway.read_buf(&mut request) => {
+                if length? == 0 {
+                    return Ok(());
+                }
+                let head = String::from_utf8_lossy(&request).to_ascii_lowercase();
+                if head.contains(LossyRelay::ROUTE) {
+                    state.attempts.lock().push(head);
+                    loses_response = !state.has_lost.swap(true, Ordering::Relaxed);
+                }
+                node.write_all(&request).await?;
+            }
+            length = node.read_buf(&mut response) => {
+                if length? == 0 || loses_response {
+                    return Ok(());
+                }
+                gateway.write_all(&response).await?;
+            }
+        }
     }
 }
 

@@ -7,7 +7,9 @@ use tidegate_tests::{
     SOON,
     child::{pause, resume},
     ensure, eventually,
-    gateway::{CHECK_TOKEN, Gateway, GatewaySetup, files_of, with_ports},
+    gateway::{
+        CHECK_TOKEN, ClientResponse, Gateway, GatewaySetup, LossyRelay, files_of, with_ports,
+    },
     site::Site,
 };
 use tokio::time::sleep;
@@ -56,11 +58,15 @@ async fn assert_documented_behavior(gateway: Gateway, changes: &[(&str, &str)]) 
     wait_until_limiting(&setup).await;
     denies_the_fourth_request(gateway, &setup).await;
     clients_cannot_choose_their_limit(&setup).await;
-    // The `ratelimit` filter sends no keys.
+    // The `ratelimit` filter sends no keys, and writes its own response.
     if !matches!((gateway, changes), (Gateway::EnvoyGrpc, [])) {
         clients_have_one_key(&setup).await;
+        shows_the_limit_and_the_problem(&setup).await;
     }
-    keeps_connections_to_the_node(&setup).await;
+    // Caddy would resend a check on a reused connection.
+    if gateway != Gateway::Caddy {
+        keeps_connections_to_the_node(&setup).await;
+    }
     hanging_up_does_not_escape(&setup).await;
     responds_without_the_node(&mut setup).await;
     returns_503_without_the_store(&mut setup).await;
@@ -115,6 +121,33 @@ async fn denies_the_fourth_request(gateway: Gateway, setup: &GatewaySetup) {
     })
     .await;
     assert_eq!(setup.four("GET /free", &[]).await, [200; 4], "no limit applies");
+}
+
+async fn shows_the_limit_and_the_problem(setup: &GatewaySetup) {
+    // nginx derives a response's type from the extension.
+    let (client, request) = (setup.new_client(), "GET /login%20.html");
+    let assert_remaining = |response: &ClientResponse, remaining| {
+        let headers =
+            ["Limit", "Remaining"].map(|name| response.header(&format!("X-RateLimit-{name}")));
+        assert_eq!(headers, [Some("3"), Some(remaining)], "{}", response.text);
+        assert!(response.header("X-RateLimit-Reset").is_some(), "{}", response.text);
+    };
+    for remaining in ["2", "1", "0"] {
+        assert_remaining(&setup.request(client, request, &[], "").await, remaining);
+    }
+
+    let denied = setup.request(client, request, &[], "").await;
+    assert_remaining(&denied, "0");
+    assert_eq!(denied.header("Content-Type"), Some("application/problem+json"), "{}", denied.text);
+    let problem = denied.json();
+    assert_eq!(problem["violated-policies"][0], "per-minute", "{problem}");
+    let id = problem["request_id"].as_str().expect("a denial has it");
+    eventually(SOON, "the access log has the request ID", async || {
+        let log = setup.process.log();
+        ensure(log.contains(id), || log.clone())
+    })
+    .await;
+    assert_eq!(setup.get("/free").await.header("X-RateLimit-Limit"), None);
 }
 
 async fn clients_cannot_choose_their_limit(setup: &GatewaySetup) {
@@ -202,7 +235,8 @@ async fn returns_503_without_the_store(setup: &mut GatewaySetup) {
     eventually(SOON, "the client receives a 503", async || {
         let response = setup.request(client, "GET /login", &[], "").await;
         ensure(response.status == 503, || response.text.clone())?;
-        assert!(response.text.contains("The rate limiter failed"), "{}", response.text);
+        assert_eq!(response.header("Content-Type"), Some("application/problem+json"));
+        assert_eq!(response.json()["detail"], "The rate limiter failed, please try again later.");
         assert_eq!(response.header("Retry-After"), Some("1"), "{}", response.text);
         for name in ["RateLimit", "RateLimit-Policy", "X-RateLimit-Limit", "X-RateLimit-Remaining"]
         {
@@ -236,6 +270,89 @@ async fn can_deny_without_the_node(gateway: Gateway, change: (&str, &str), statu
     setup.kill_node().await;
     let response = setup.get("/login").await;
     assert!(statuses.contains(&response.status), "{response:?}");
+}
+
+/// The node decides a check, but the connection breaks before its response arrives.
+async fn bills_a_lost_check_once(gateway: Gateway, is_retried: bool) {
+    const BILLED: &str = "[[policy]]\nname = 'plan'\nkey = ['api_key']\nmatch.api_key = '*'
+        labels = ['api_key']
+        limit = [{ name = 'quota', quota = 1_000, window = '400d', billed = true }]";
+    const FORGED_ID: &str = "0123456789abcdef";
+    let change = match gateway {
+        // The plugin retries only on another entry.
+        Gateway::Kong => ("127.0.0.1:8080", r#"127.0.0.1:8081", "127.0.0.1:8081"#),
+        Gateway::Envoy => ("port_value: 8080", "port_value: 8081"),
+        _ => ("127.0.0.1:8080", "127.0.0.1:8081"),
+    };
+    let mut setup = GatewaySetup::start(gateway, &[change]).await;
+    let _redis = setup.use_redis(BILLED).await;
+    let relay = setup.start_relay().await;
+    let client = setup.new_client();
+    // This also leaves a connection to reuse.
+    eventually(SOON, "the gateway reaches the node", async || {
+        let response = setup.request(client, "GET /", &["X-API-Key: first"], "").await;
+        ensure(response.header("RateLimit").is_some(), || response.text.clone())
+    })
+    .await;
+
+    let forged = ["Tidegate-Check-Id", "X-Request-ID"].map(|name| format!("{name}: {FORGED_ID}"));
+    let headers = ["X-API-Key: ann", "Tidegate-Retry: 0", &forged[0], &forged[1]];
+    let used = async || setup.node().node.used(&[("api_key", "ann")]).await;
+    let response = setup.request(client, &format!("GET {}", LossyRelay::ROUTE), &headers, "").await;
+    assert_eq!((response.status, used().await), (200, Ok(1)), "{:?}", relay.attempts());
+
+    let attempts = relay.attempts();
+    let id_of = |head: &str| {
+        head.lines().find_map(|line| line.strip_prefix("tidegate-check-id: ")).map(str::to_owned)
+    };
+    assert_eq!(attempts.len(), 1 + usize::from(is_retried), "{attempts:?}");
+    assert_ne!(id_of(&attempts[0]).as_deref(), Some(FORGED_ID));
+    if is_retried {
+        assert!(attempts[1].contains(" /v1/reauthorize "), "{attempts:?}");
+        assert_eq!(id_of(&attempts[0]), id_of(&attempts[1]));
+    }
+
+    // A visitor's request is never taken for a retry.
+    for path in ["/v1/reauthorize", "/../reauthorize", "/%2e%2e/reauthorize", "/_tidegate/retry"] {
+        let (served, billed) = (setup.requests_served(), used().await.expect("the usage"));
+        setup.request(client, &format!("GET {path}"), &headers, "").await;
+        let served = (setup.requests_served() - served) as u64;
+        assert_eq!(used().await, Ok(billed + served), "{path}");
+    }
+}
+
+#[tokio::test]
+async fn only_a_denial_gets_the_request_id_header() {
+    for gateway in [Gateway::Nginx, Gateway::HaProxy, Gateway::Kong, Gateway::Caddy, Gateway::Envoy]
+    {
+        let setup = GatewaySetup::start(gateway, &[]).await;
+        wait_until_limiting(&setup).await;
+        let client = setup.new_client();
+        for _ in 0..3 {
+            let allowed = setup.request(client, "GET /login", &[], "").await;
+            assert_eq!(allowed.header("X-Request-ID"), None, "{gateway:?}");
+        }
+        let denied = setup.request(client, "GET /login", &[], "").await;
+        assert_eq!(
+            denied.header("X-Request-ID"),
+            denied.json()["request_id"].as_str(),
+            "{gateway:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn nginx_haproxy_and_kong_mark_their_retries() {
+    for gateway in [Gateway::Nginx, Gateway::HaProxy, Gateway::Kong] {
+        bills_a_lost_check_once(gateway, true).await;
+    }
+}
+
+#[tokio::test]
+async fn envoy_and_caddy_do_not_resend_a_check() {
+    for gateway in [Gateway::Envoy, Gateway::Caddy] {
+        bills_a_lost_check_once(gateway, false).await;
+    }
 }
 
 /// With one dead node, nginx tries both, so `$upstream_status` holds two statuses.
@@ -472,6 +589,18 @@ async fn kong_skips_only_the_dead_address_of_a_name() {
 }
 
 #[tokio::test]
+async fn kong_follows_aliases_but_not_forever() {
+    let nodes = ("127.0.0.1:8080", r#"loop.test", "alias-of-alias.test:8080"#);
+    let setup = GatewaySetup::start(Gateway::Kong, &[nodes]).await;
+    assert_eq!(setup.four("GET /login", &[]).await, DENIED);
+    eventually(SOON, "the loop is reported", async || {
+        let log = setup.process.log();
+        ensure(log.contains("loop.test: more than 8 CNAME records"), || log.clone())
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn kong_does_not_wait_for_an_unanswered_lookup() {
     let nodes = ("nodes = {", r#"nodes = { "unanswered.test","#);
     let setup = GatewaySetup::start(Gateway::Kong, &[nodes]).await;
@@ -523,8 +652,8 @@ async fn kong_skips_a_dead_node_without_a_port_and_denies_in_json() {
 
     let denial = setup.request(client, "GET /login", &[], "").await;
     assert_eq!(denial.status, 429);
-    assert_eq!(denial.header("Content-Type"), Some("application/json; charset=utf-8"));
-    assert!(denial.text.contains(r#""reason":"limit""#), "{}", denial.text);
+    assert_eq!(denial.header("Content-Type"), Some("application/problem+json"));
+    assert_eq!(denial.json()["status"], 429);
     let log = setup.process.log();
     assert!(log.contains("224.0.0.1:8080 is down"), "{log}");
 }
