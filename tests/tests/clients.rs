@@ -20,6 +20,8 @@ use tower::{Layer as _, ServiceExt as _, service_fn};
 
 #[path = "clients/cases.rs"]
 mod cases;
+#[path = "clients/link.rs"]
+mod link;
 
 const POLICIES: &str = r#"
 [[policy]]

@@ -14,6 +14,9 @@ use tokio::{
     time::sleep,
 };
 
+#[path = "clients/guide.rs"]
+mod guide;
+
 const WINDOW: Duration = Duration::from_secs(3);
 
 fn one_slot(window: &str) -> String {

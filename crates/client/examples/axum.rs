@@ -1,6 +1,7 @@
 //! An axum service with a limit for each API key.
 //!
 //! ```sh
+//! export TIDEGATE_URL=http://127.0.0.1:8080
 //! cargo run -p tidegate-client --features axum --example axum
 //! curl -i localhost:3000/orders -H 'X-API-Key: acme'
 //! ```
@@ -13,16 +14,14 @@ use axum::{
     Extension, Router,
     routing::{get, post},
 };
-use tidegate_client::{ActualCost, Client, ClientBuilder, HeaderKeyExtractor, RateLimitLayer};
+use tidegate_client::{ActualCost, Client, HeaderKeyExtractor, RateLimitLayer};
 use tokio::{net::TcpListener, signal};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let urls = env::var("TIDEGATE_URL").unwrap_or_else(|_| "http://127.0.0.1:8080".into());
     let port: u16 = env::var("PORT").map_or(Ok(3000), |port| port.parse())?;
 
-    let client =
-        urls.split(',').map(str::trim).fold(Client::builder(), ClientBuilder::node).build()?;
+    let client = Client::builder().build()?;
     let per_request = RateLimitLayer::new(client.clone()).key(HeaderKeyExtractor::API_KEY);
     // A search costs up to 100, and its handler reports how much.
     let per_row = per_request.clone().cost(|_| 100).reserve(Duration::from_secs(30));

@@ -1,35 +1,26 @@
 //! Rate limit decisions and their HTTP representation.
 
-use std::{
-    fmt::{self, Write as _},
-    sync::Arc,
-    time::Duration,
-};
+use std::{fmt, sync::Arc, time::Duration};
 
-use hyper::{
-    HeaderMap, StatusCode,
-    header::{HeaderValue, RETRY_AFTER},
-};
+use hyper::{HeaderMap, StatusCode, header::RETRY_AFTER};
 
 use serde_json::Value;
 use tokio::time::sleep;
 
 use crate::{
     error::Error,
+    headers::aged,
     lines::ResponseLine,
     problem,
-    response::{RATELIMIT, REMAINING, Response},
+    response::Response,
     slot::{Slot, SlotGuard},
 };
-
-/// The largest integer that a structured field can hold (RFC 9651).
-const MAX_INTEGER: u64 = 999_999_999_999_999;
 
 /// How to handle a request when no node returns a decision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum OnFailure {
-    /// Allow the request (fail open).
+    /// Allow the request (fail open). A check that was never sent is billed when a node is back.
     #[default]
     Open,
     /// Respond with 503 (fail closed).
@@ -44,7 +35,7 @@ pub enum Outcome {
     Admitted,
     /// Allowed locally from a lease.
     Leased,
-    /// Denied by a node.
+    /// Denied by a node. While no node responds, this may be its earlier denial of an equal check.
     Denied,
     /// The rate limiter failed. If no node returned a decision, [`OnFailure`] applies. The request never fails open if
     /// a node denied it because of a store failure, or if this process is [overloaded](Error::Overloaded).
@@ -159,7 +150,8 @@ impl Admission {
             DecisionSource::Node(response, _) => headers.extend(response.headers.clone()),
             DecisionSource::Line(line) => line.write_headers(headers),
             DecisionSource::Lease { response, age, left } => {
-                headers.extend(lease_headers(response, *age, *left));
+                // The node counts the whole lease as used.
+                headers.extend(aged(&response.headers, *age, *left));
             }
             DecisionSource::Failure(..) => {}
         }
@@ -251,64 +243,5 @@ impl axum::response::IntoResponse for Admission {
         // Stops an outer layer from overwriting these headers.
         response.extensions_mut().insert(self);
         response
-    }
-}
-
-/// Returns a lease's response headers, adjusted for their age. The node counts the whole lease as used, so the `left`
-/// unspent units are added back.
-fn lease_headers(response: &Response, age: Duration, left: u64) -> HeaderMap {
-    let mut headers = response.headers.clone();
-    let mut states = String::with_capacity(64);
-    // As in the node's headers: a limit with overage is no reason to slow down.
-    for limit in response.decision.limits.iter().filter(|limit| !limit.overage) {
-        let separator = if states.is_empty() { "" } else { ", " };
-        let remaining = limit.remaining.saturating_add(left).min(MAX_INTEGER);
-        let seconds = limit.reset_after_ms.saturating_sub(age.as_millis() as u64).div_ceil(1_000);
-        // Writing to a string does not fail.
-        let _ = write!(states, "{separator}{:?};r={remaining};t={seconds}", limit.name);
-    }
-    // Keep the node's encoding of non-ASCII names.
-    if !states.is_empty()
-        && states.is_ascii()
-        && let Ok(states) = HeaderValue::try_from(states)
-    {
-        headers.insert(RATELIMIT, states);
-    }
-    if let Some(remaining) = response.decision.remaining {
-        headers.insert(REMAINING, remaining.saturating_add(left).into());
-    }
-    headers
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::{Value, json};
-
-    use super::*;
-
-    #[test]
-    fn lease_headers_omit_limits_with_overage() {
-        let limit = |name: &str, overage: bool| {
-            json!({
-                "policy": "p", "name": name, "quota": 10, "window_ms": 1_000, "window_id": 1, "scope": "region",
-                "algorithm": "fixed-window", "allowed": true, "used": 6, "remaining": 4, "reset_after_ms": 1_000,
-                "overage": overage,
-            })
-        };
-        let header = |limits: Value| {
-            let body = json!({ "allowed": true, "cost": 1, "shadow": false, "degraded": false, "limits": limits });
-            let response = Response {
-                status: 200,
-                allowed: true,
-                headers: HeaderMap::new(),
-                raw: body.to_string().into(),
-                decision: serde_json::from_value(body).unwrap(),
-            };
-            lease_headers(&response, Duration::ZERO, 2).remove(RATELIMIT)
-        };
-
-        let both = json!([limit("monthly", true), limit("rate", false)]);
-        assert_eq!(header(both).unwrap(), r#""rate";r=6;t=1"#);
-        assert_eq!(header(json!([limit("monthly", true)])), None);
     }
 }

@@ -8,7 +8,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
 use serde_json::json;
 
-use crate::{charge::Charge, error::Error};
+use crate::{charge::Charge, error::Error, random::random};
 
 /// The longest body that a node reads, in bytes.
 pub(crate) const MAX_BODY_BYTES: usize = 16 << 10;
@@ -69,6 +69,8 @@ pub(crate) enum Endpoint {
     Check,
     /// `POST /v1/check/lines`, with this many checks.
     Lines(u32),
+    /// `POST /v1/deliver`, for this many equal checks.
+    Deliver(u64),
     /// Any other `POST`, by its path after `/v1/`.
     Post(&'static str),
     /// `GET /v1/usage`, with this query.
@@ -84,6 +86,25 @@ impl Endpoint {
     }
 }
 
+/// Lets a node recognize the retry of a check, so that it is not billed twice.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Attempt {
+    pub(crate) id: u64,
+    /// Set once a node may have started the check: the index that its first line had in the first attempt.
+    pub(crate) retry: Option<u8>,
+}
+
+impl Attempt {
+    pub(crate) fn first() -> Self {
+        Self { id: random(), retry: None }
+    }
+
+    /// The next attempt for this one's lines from `line` on.
+    pub(crate) fn retried_from(self, line: u8) -> Self {
+        Self { retry: Some(self.retry.unwrap_or(0) + line), ..self }
+    }
+}
+
 /// A request that can be sent to any node.
 #[derive(Debug, Clone)]
 pub(crate) struct Call {
@@ -91,6 +112,9 @@ pub(crate) struct Call {
     pub(crate) body: Bytes,
     pub(crate) idempotency_key: Option<HeaderValue>,
     pub(crate) traceparent: Option<HeaderValue>,
+    pub(crate) request_id: Option<HeaderValue>,
+    /// Only checks have one.
+    pub(crate) attempt: Option<Attempt>,
 }
 
 /// A charge with further fields.
@@ -104,12 +128,24 @@ struct ChargeWith<'a> {
 
 impl Call {
     pub(crate) const fn new(endpoint: Endpoint, body: Bytes) -> Self {
-        Self { endpoint, body, idempotency_key: None, traceparent: None }
+        Self {
+            endpoint,
+            body,
+            idempotency_key: None,
+            traceparent: None,
+            request_id: None,
+            attempt: None,
+        }
     }
 
     pub(crate) fn check(charge: Charge<'_>) -> Result<Self, Error> {
         Self::post(Endpoint::Check, &charge, charge.idempotency_key)
-            .map(|call| call.in_trace(charge.traceparent))
+            .map(|call| call.in_trace(charge))
+    }
+
+    pub(crate) fn deliver(check: Bytes, count: u64, key: u128) -> Self {
+        let idempotency_key = HeaderValue::try_from(format!("{key:032x}")).ok();
+        Self { idempotency_key, ..Self::new(Endpoint::Deliver(count), check) }
     }
 
     pub(crate) fn batch(checks: &[Charge<'_>]) -> Result<Self, Error> {
@@ -121,14 +157,14 @@ impl Call {
 
     pub(crate) fn report(charge: Charge<'_>) -> Result<Self, Error> {
         Self::post(Endpoint::Post("report"), &charge, charge.idempotency_key)
-            .map(|call| call.in_trace(charge.traceparent))
+            .map(|call| call.in_trace(charge))
     }
 
     pub(crate) fn reserve(charge: Charge<'_>, options: ReserveOptions) -> Result<Self, Error> {
         let ttl_ms = u64::try_from(options.ttl.as_millis()).unwrap_or(u64::MAX);
         let more = json!({ "on_expiry": options.on_expiry, "ttl_ms": ttl_ms });
         Self::post(Endpoint::Post("reserve"), &ChargeWith { charge, more }, charge.idempotency_key)
-            .map(|call| call.in_trace(charge.traceparent))
+            .map(|call| call.in_trace(charge))
     }
 
     pub(crate) fn settle(
@@ -182,8 +218,13 @@ impl Call {
         flags.is_some_and(|digit| b"13579bdf".contains(digit))
     }
 
-    fn in_trace(self, traceparent: Option<&str>) -> Self {
-        Self { traceparent: traceparent.and_then(|text| HeaderValue::from_str(text).ok()), ..self }
+    fn in_trace(self, charge: Charge<'_>) -> Self {
+        let header = |text: Option<&str>| HeaderValue::from_str(text?).ok();
+        Self {
+            traceparent: header(charge.traceparent),
+            request_id: header(charge.request_id),
+            ..self
+        }
     }
 
     fn post(endpoint: Endpoint, body: &impl Serialize, key: Option<&str>) -> Result<Self, Error> {

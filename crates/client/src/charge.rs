@@ -28,6 +28,8 @@ pub struct Charge<'a> {
     pub(crate) idempotency_key: Option<&'a str>,
     #[serde(skip)]
     pub(crate) traceparent: Option<&'a str>,
+    #[serde(skip)]
+    pub(crate) request_id: Option<&'a str>,
 }
 
 /// A limit supplied with the request. Requires the [token](crate::ClientBuilder::token) and a policy with
@@ -115,6 +117,7 @@ impl<'a> Charge<'a> {
             slot_ttl_ms: None,
             idempotency_key: None,
             traceparent: None,
+            request_id: None,
         }
     }
 
@@ -143,14 +146,25 @@ impl<'a> Charge<'a> {
 
     /// Makes a check, reservation or report join the trace of a W3C `traceparent` header. A malformed value is ignored.
     ///
-    /// Checks in a sampled trace are not batched, because an HTTP request can belong to only one trace.
+    /// The [active span](crate::ClientBuilder::active_span) takes precedence. Checks in a sampled trace are not
+    /// batched, because an HTTP request can belong to only one trace.
     pub fn traceparent(self, header: impl Into<Option<&'a str>>) -> Self {
         // An end user's header must not be able to make the call fail, and so fail open.
-        let traceparent = header.into().filter(|text| {
-            text.split('-').map(str::len).eq([2, 32, 16, 2])
-                && text.bytes().all(|byte| matches!(byte, b'-' | b'0'..=b'9' | b'a'..=b'f'))
-        });
-        Self { traceparent, ..self }
+        Self { traceparent: header.into().filter(|text| is_traceparent(text)), ..self }
+    }
+
+    /// Sets the ID of the application's request, which becomes `request.id` in the node's span.
+    ///
+    /// It is ignored unless it has 1 to 128 letters, digits or characters of `-_.:/+=@`. Batched checks do not send it.
+    pub fn request_id(self, id: impl Into<Option<&'a str>>) -> Self {
+        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:/+=@".contains(&byte);
+        let is_valid = |id: &&str| (1..=128).contains(&id.len()) && id.bytes().all(is_plain);
+        Self { request_id: id.into().filter(is_valid), ..self }
+    }
+
+    /// The sum of all its costs, for the log.
+    pub(crate) fn units(&self) -> u64 {
+        self.costs.iter().fold(self.cost, |sum, (_, cost)| sum.saturating_add(*cost))
     }
 
     /// Whether this charge can be served from a lease. A zero-cost check reads the remaining quota, so it must go to a
@@ -167,6 +181,11 @@ impl<'a, const N: usize> From<&'a [(&'a str, &'a str); N]> for Charge<'a> {
     fn from(attributes: &'a [(&'a str, &'a str); N]) -> Self {
         Self::new(attributes)
     }
+}
+
+pub(crate) fn is_traceparent(text: &str) -> bool {
+    text.split('-').map(str::len).eq([2, 32, 16, 2])
+        && text.bytes().all(|byte| matches!(byte, b'-' | b'0'..=b'9' | b'a'..=b'f'))
 }
 
 fn as_object<S: Serializer>(pairs: &[(&str, impl Serialize)], to: S) -> Result<S::Ok, S::Error> {

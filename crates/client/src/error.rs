@@ -130,6 +130,17 @@ impl Error {
         !self.is_invalid_request() && !matches!(self, Self::Overloaded { .. })
     }
 
+    /// Whether some attempt of the failed call has reached a node, or may have.
+    pub(crate) const fn was_sent(&self) -> bool {
+        matches!(
+            self,
+            Self::TimedOut { .. }
+                | Self::Interrupted { .. }
+                | Self::Rejected(_)
+                | Self::InvalidResponse { .. }
+        )
+    }
+
     /// For a settlement or a release, this means that the reservation has expired.
     pub(crate) const fn is_not_found(&self) -> bool {
         matches!(self, Self::Rejected(Problem { status: 404, .. }))

@@ -7,6 +7,7 @@
 //! | charge a cost that is not known up front | [`Client::reserve`], [`Client::report`] |
 //! | wait until a request is allowed | [`Client::acquire`] |
 //! | decide most requests in process | [`ClientBuilder::lease`] |
+//! | test an application without a node | [`TestDouble`] |
 //! | call a node and handle errors yourself | [`Client::send_check`], [`Client::batch`], [`Client::usage`] |
 //!
 //! ```no_run
@@ -25,8 +26,9 @@
 //!
 //! # Errors and retries
 //!
-//! A check or reservation that gets no decision is retried once on another node. Unless it has an idempotency key,
-//! both nodes charge it if the first had already started it. The table describes a single attempt.
+//! A check or reservation that gets no decision is retried once on another node. A retried check is never billed
+//! twice. Without an idempotency key, a reservation and a limit that is not `billed` may count both attempts. The table
+//! describes a single attempt. A call that returns an error is not delivered later.
 //!
 //! | Error | Charged? | What to do |
 //! |---|---|---|
@@ -42,6 +44,7 @@ pub use call::{OnExpiry, ReserveOptions};
 pub use charge::{Charge, CustomLimit};
 pub use client::{Client, ClientBuilder};
 pub use connector::Certificates;
+pub use double::{RecordedCheck, TestDouble};
 pub use error::{BuildError, CertificateError, Error, FieldError, Problem};
 pub use layer::{
     ActualCost, GlobalKeyExtractor, HeaderKeyExtractor, KeyExtractor, KeyMissing,
@@ -59,20 +62,26 @@ pub mod internal {
     pub use crate::{
         connector::{Connector, NodeStream},
         error::root_cause,
+        problem::Denial,
     };
 }
 
 mod admission;
+mod backlog;
 mod call;
 mod charge;
 mod client;
 mod connector;
+mod denials;
+mod double;
 mod error;
+mod headers;
 mod layer;
 mod leases;
 mod lines;
 mod nodes;
 mod problem;
+mod random;
 mod reservation;
 mod response;
 mod sharing;

@@ -9,11 +9,12 @@ use serde::{Deserialize, de::DeserializeOwned};
 
 use crate::error::Error;
 
+pub(crate) const POLICY: HeaderName = HeaderName::from_static("ratelimit-policy");
 pub(crate) const RATELIMIT: HeaderName = HeaderName::from_static("ratelimit");
 pub(crate) const REMAINING: HeaderName = HeaderName::from_static("x-ratelimit-remaining");
 /// The headers that a service passes on to its customers.
 pub(crate) static RATE_LIMIT_HEADERS: [HeaderName; 6] = [
-    HeaderName::from_static("ratelimit-policy"),
+    POLICY,
     RATELIMIT,
     HeaderName::from_static("x-ratelimit-limit"),
     REMAINING,

@@ -15,7 +15,7 @@ use tokio::{
 
 use crate::{
     admission::DecisionSource,
-    call::{Call, Endpoint, MAX_BODY_BYTES},
+    call::{Attempt, Call, Endpoint, MAX_BODY_BYTES},
     error::Error,
     lines::{ResponseLine, ResponseLines},
     nodes::{MAX_QUEUED, Node, Nodes},
@@ -45,7 +45,8 @@ struct QueuedCheck {
 enum Reply {
     /// The guard releases the slot if the caller has been cancelled.
     Decision(DecisionSource, SlotGuard),
-    Failure(Error),
+    /// With the attempt that would retry the check, if a node may have started it.
+    Failure(Error, Option<Attempt>),
     SendAlone,
 }
 
@@ -61,19 +62,32 @@ impl SharedChecks {
     }
 
     /// Sends a check to a node, batching it if possible.
-    pub(crate) async fn decide(self: &Arc<Self>, call: Call) -> Result<DecisionSource, Error> {
-        if call.idempotency_key.is_none() && !call.is_sampled() {
+    ///
+    /// After an error, `call.attempt` is a retry if a node may have started the check.
+    pub(crate) async fn decide(self: &Arc<Self>, call: &mut Call) -> Result<DecisionSource, Error> {
+        if call.idempotency_key.is_none() && call.attempt.is_none() && !call.is_sampled() {
             let reply = self.enqueue(call.body.clone())?;
             match reply.await.map_err(|_| Error::runtime_shut_down())? {
                 Reply::Decision(source, guard) => {
                     guard.disarm();
                     return Ok(source);
                 }
-                Reply::Failure(error) => return Err(error),
+                Reply::Failure(error, retry) => {
+                    call.attempt = retry;
+                    return Err(error);
+                }
                 Reply::SendAlone => {}
             }
+        } else {
+            // Like the queue, this lets the runtime notice the idle connections that a node has closed.
+            yield_now().await;
         }
-        let (response, node) = Box::pin(self.nodes.decide::<Response>(&call)).await?;
+        let attempt = *call.attempt.get_or_insert_with(Attempt::first);
+        let result = Box::pin(self.nodes.decide::<Response>(call)).await;
+        if result.as_ref().is_err_and(Error::was_sent) {
+            call.attempt = Some(attempt.retried_from(0));
+        }
+        let (response, node) = result?;
         Ok(decision_source(response, &self.nodes, &node))
     }
 
@@ -147,11 +161,13 @@ impl Drop for QueueSender {
 async fn send(nodes: Arc<Nodes>, group: Vec<QueuedCheck>) {
     let bodies: Vec<&[u8]> = group.iter().map(|check| &*check.body).collect();
     let endpoint = Endpoint::Lines(group.len() as u32);
-    let call = Call::new(endpoint, bodies.join(&b'\n').into());
+    let attempt = Attempt::first();
+    let call = Call { attempt: Some(attempt), ..Call::new(endpoint, bodies.join(&b'\n').into()) };
     let error = match nodes.decide(&call).await {
         Ok((ResponseLines(lines), node)) if lines.len() == group.len() => {
-            for (check, line) in group.into_iter().zip(lines) {
-                let _ = check.reply.send(reply_to(line, &nodes, &node));
+            for ((check, line), index) in group.into_iter().zip(lines).zip(0..) {
+                let _ =
+                    check.reply.send(reply_to(line, attempt.retried_from(index), &nodes, &node));
             }
             return;
         }
@@ -161,12 +177,13 @@ async fn send(nodes: Arc<Nodes>, group: Vec<QueuedCheck>) {
         }
         Err(error) => error,
     };
-    for check in group {
-        let _ = check.reply.send(Reply::Failure(error.clone()));
+    for (check, index) in group.into_iter().zip(0..) {
+        let retry = error.was_sent().then(|| attempt.retried_from(index));
+        let _ = check.reply.send(Reply::Failure(error.clone(), retry));
     }
 }
 
-fn reply_to(line: ResponseLine, nodes: &Arc<Nodes>, node: &Arc<Node>) -> Reply {
+fn reply_to(line: ResponseLine, retry: Attempt, nodes: &Arc<Nodes>, node: &Arc<Node>) -> Reply {
     if line.passes_at_once {
         return Reply::Decision(DecisionSource::Line(line.into()), SlotGuard::default());
     }
@@ -180,7 +197,7 @@ fn reply_to(line: ResponseLine, nodes: &Arc<Nodes>, node: &Arc<Node>) -> Reply {
             let guard = source.slot_guard();
             Reply::Decision(source, guard)
         }
-        Err(error) => Reply::Failure(error),
+        Err(error) => Reply::Failure(error, Some(retry)),
     }
 }
 

@@ -1,12 +1,18 @@
-//! Runs the `calls` in `clients/cases.json`, the conformance suite shared by all client libraries.
+//! Runs the `calls` and `outages` in `clients/cases.json`, the conformance suite shared by all client libraries.
 
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use serde_json::{Map, Value, json};
-use tidegate_client::{Admission, Charge, Client, CustomLimit, Error, ReserveOptions};
-use tidegate_tests::{SOON, cluster::ClusterBuilder};
+use tidegate_client::{Admission, Charge, Client, CustomLimit, Error, OnFailure, ReserveOptions};
+use tidegate_tests::{
+    SOON,
+    cluster::{Cluster, ClusterBuilder},
+    ensure, eventually,
+};
 use tokio::{net::TcpSocket, time::sleep};
+
+use super::link::Link;
 
 const TOKEN: &str = "the-token-of-gateways";
 
@@ -59,7 +65,7 @@ fn describe(admission: &Admission) -> Value {
     let limits = admission.response().into_iter().flat_map(|response| &response.decision.limits);
     let remaining: Map<_, _> =
         limits.map(|limit| (limit.name.clone(), limit.remaining.into())).collect();
-    json!({ "outcome": admission.outcome().as_str(), "remaining": remaining })
+    json!({ "outcome": admission.outcome().as_str(), "allowed": admission.is_allowed(), "remaining": remaining })
 }
 
 async fn reserve(client: &Client, charge: Charge<'_>, step: &Value) -> Value {
@@ -127,12 +133,33 @@ async fn run(client: &Client, step: &Value) -> Result<Value, Error> {
             let outcomes = Vec::from_iter(all.iter().map(|one| one.outcome().as_str()));
             json!({ "outcomes": outcomes, "x-ratelimit-remaining": Vec::from_iter(all.iter().map(header)) })
         }
+        "close" => {
+            client.close().await;
+            Value::Null
+        }
         unknown => panic!("there is no call {unknown}"),
     })
 }
 
-#[tokio::test]
-async fn passes_shared_conformance_cases() {
+async fn expect(client: &Client, case: &Value, step: &Value) {
+    let failed = |error: Error| json!({ "outcome": if error.is_invalid_request() { "invalid" } else { "unavailable" } });
+    let found = run(client, step).await.unwrap_or_else(failed);
+    let expected = step["expect"].as_object().cloned().unwrap_or_default();
+    let is_right = expected.iter().all(|(key, value)| found[key] == *value);
+    assert!(
+        is_right && expected.is_empty() == found.is_null(),
+        "{}: {step} gave {found}",
+        case["name"]
+    );
+}
+
+fn cases(section: &str) -> Vec<Value> {
+    let mut all: Value =
+        serde_json::from_str(include_str!("../../../clients/cases.json")).expect("JSON");
+    serde_json::from_value(all[section].take()).expect("a list")
+}
+
+async fn cluster() -> Cluster {
     let mut cluster = ClusterBuilder::new(&["eu"], include_str!("../../../clients/cases.toml"))
         .redis(1)
         .prepare()
@@ -140,32 +167,72 @@ async fn passes_shared_conformance_cases() {
     cluster.site().write("token", TOKEN);
     cluster.configure(|_, config| config.replace("[listen]\n", "[listen]\ntoken_file = 'token'\n"));
     cluster.start_all().await;
+    cluster
+}
+
+#[tokio::test]
+async fn passes_shared_conformance_cases() {
+    let cluster = cluster().await;
     let dead = TcpSocket::new_v4().expect("a socket");
     dead.bind(([127, 0, 0, 1], 0).into()).expect("a port");
 
-    let cases: Value =
-        serde_json::from_str(include_str!("../../../clients/cases.json")).expect("JSON");
-    for case in cases["calls"].as_array().expect("a list") {
+    for case in cases("calls") {
         let address = match case["node"].as_str() {
             Some("dead") => dead.local_addr().expect("it is bound").to_string(),
             _ => cluster.node("eu-0").http.clone(),
         };
-        let client = Client::builder()
-            .node(format!("http://{address}"))
-            .token(TOKEN)
-            .timeout(SOON)
-            .build()
-            .expect("valid");
+        let builder =
+            Client::builder().node(format!("http://{address}")).token(TOKEN).timeout(SOON);
+        let builder = match case["on_failure"].as_str() {
+            Some("open") => builder.on_failure(OnFailure::Open),
+            Some(_) => builder.on_failure(OnFailure::Closed),
+            None => builder,
+        };
+        let client = builder.build().expect("valid");
         for step in list(&case["steps"]) {
-            let failed = |error: Error| json!({ "outcome": if error.is_invalid_request() { "invalid" } else { "unavailable" } });
-            let found = run(&client, step).await.unwrap_or_else(failed);
-            let expected = step["expect"].as_object().expect("an object");
-            let is_right = expected.iter().all(|(key, value)| found[key] == *value);
-            assert!(
-                is_right && expected.is_empty() == found.is_null(),
-                "{}: {step} gave {found}",
-                case["name"]
-            );
+            expect(&client, &case, step).await;
         }
     }
+}
+
+#[tokio::test]
+async fn passes_shared_outage_cases() {
+    let cluster = cluster().await;
+    let node = &cluster.node("eu-0").http;
+    let auditor =
+        Client::builder().node(format!("http://{node}")).token(TOKEN).build().expect("valid");
+
+    for case in cases("outages") {
+        let mut links = [Link::to(node).await, Link::to(node).await];
+        let [first, second] = links.each_ref().map(|link| format!("http://{}", link.address()));
+        let client =
+            Client::builder().node(first).node(second).token(TOKEN).build().expect("valid");
+        for step in list(&case["steps"]) {
+            for (link, state) in links.iter_mut().zip(list(&step["links"])) {
+                link.set(state.as_str().expect("a state")).await;
+            }
+            sleep(millis(&step["pause_ms"]).unwrap_or_default()).await;
+            match step["call"].as_str() {
+                None => {}
+                Some("billed") => until_billed(&auditor, &case, step).await,
+                Some(_) => {
+                    for _ in 0..step["times"].as_u64().unwrap_or(1) {
+                        expect(&client, &case, step).await;
+                    }
+                }
+            }
+        }
+    }
+}
+
+async fn until_billed(auditor: &Client, case: &Value, step: &Value) {
+    let query = json!({ "call": "usage", "attributes": step["attributes"] });
+    let expected = pairs(&step["expect"]["used"], Value::as_u64);
+    eventually(SOON, &format!("{}: {step}", case["name"]), async || {
+        let found = run(auditor, &query).await.map_err(|error| error.to_string())?;
+        ensure(expected.iter().all(|(limit, used)| found["used"][limit] == *used), || {
+            found.to_string()
+        })
+    })
+    .await;
 }

@@ -1,13 +1,16 @@
 //! Client configuration.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{env, fmt, sync::Arc, time::Duration};
 
 use hyper::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue};
 
-use super::{Client, ClientParts};
+use super::{ActiveSpan, Client, ClientParts};
 use crate::{
     admission::OnFailure,
+    backlog::Backlog,
     connector::Certificates,
+    denials::Denials,
+    double::TestDouble,
     error::BuildError,
     leases::{LeaseSettings, Leases},
     nodes::{NodeSettings, NodeUrl, Nodes},
@@ -18,7 +21,7 @@ use crate::{
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(1);
 const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Builds a [`Client`]. Only [`node`](Self::node) is required.
+/// Builds a [`Client`]. Without a [`node`](Self::node), it reads `TIDEGATE_URL`, which lists URLs with commas.
 ///
 /// ```
 /// use std::time::Duration;
@@ -40,7 +43,9 @@ pub struct ClientBuilder<'a> {
     certificates: Certificates<'a>,
     token: Option<String>,
     check_token: Option<String>,
-    on_failure: OnFailure,
+    on_failure: Option<OnFailure>,
+    active_span: Option<Arc<ActiveSpan>>,
+    double: Option<TestDouble>,
     leases: Option<LeaseSettings>,
 }
 
@@ -58,7 +63,9 @@ impl<'a> ClientBuilder<'a> {
             certificates: Certificates::default(),
             token: None,
             check_token: None,
-            on_failure: OnFailure::default(),
+            on_failure: None,
+            active_span: None,
+            double: None,
             leases: None,
         }
     }
@@ -98,9 +105,26 @@ impl<'a> ClientBuilder<'a> {
         self
     }
 
-    /// Sets how to handle a request when no node returns a decision. Default: fail open.
+    /// Sets how to handle a request when no node returns a decision. By default, checks fail open, while
+    /// [`reserve`](Client::reserve) and [`acquire`](Client::acquire) fail closed.
     pub const fn on_failure(mut self, on_failure: OnFailure) -> Self {
-        self.on_failure = on_failure;
+        self.on_failure = Some(on_failure);
+        self
+    }
+
+    /// Sets a function that returns the W3C `traceparent` of the application's active span, if there is one. Checks,
+    /// reservations and reports become its children. A malformed value is ignored.
+    pub fn active_span(
+        mut self,
+        traceparent: impl Fn() -> Option<String> + Send + Sync + 'static,
+    ) -> Self {
+        self.active_span = Some(Arc::new(traceparent));
+        self
+    }
+
+    /// Sends all calls to `double` instead of any node, and takes no leases.
+    pub fn test_double(mut self, double: &TestDouble) -> Self {
+        self.double = Some(double.clone());
         self
     }
 
@@ -145,8 +169,16 @@ impl<'a> ClientBuilder<'a> {
     ///
     /// # Errors
     ///
-    /// Returns a [`BuildError`] if no node was added, or if a URL, certificate or setting is invalid.
-    pub fn build(self) -> Result<Client, BuildError> {
+    /// Returns a [`BuildError`] if there is no node, or if a URL, certificate or setting is invalid.
+    pub fn build(mut self) -> Result<Client, BuildError> {
+        if self.double.is_some() {
+            self.urls.clear();
+            self.leases = None;
+        } else if self.urls.is_empty() {
+            let list = env::var("TIDEGATE_URL").unwrap_or_default();
+            let urls = list.split(',').map(str::trim).filter(|url| !url.is_empty());
+            self.urls = urls.map(str::to_owned).collect();
+        }
         self.validate()?;
         let tokens = self.token_headers()?;
         let parse = |url: &String| {
@@ -155,7 +187,16 @@ impl<'a> ClientBuilder<'a> {
         let nodes = Nodes::new(self.urls.iter().map(parse).collect::<Result<_, _>>()?, self.nodes);
         let leases = self.leases.map(|settings| Leases::new(settings, Arc::clone(&nodes)));
         let shared = SharedChecks::new(Arc::clone(&nodes));
-        Ok(Client(Arc::new(ClientParts { nodes, shared, leases, on_failure: self.on_failure })))
+        Ok(Client(Arc::new(ClientParts {
+            backlog: Backlog::new(Arc::clone(&nodes)),
+            denials: Denials::default(),
+            nodes,
+            shared,
+            leases,
+            on_failure: self.on_failure,
+            active_span: self.active_span,
+            double: self.double,
+        })))
     }
 
     fn token_headers(&self) -> Result<HeaderMap, BuildError> {
@@ -177,7 +218,11 @@ impl<'a> ClientBuilder<'a> {
         let NodeSettings { timeout, connect_timeout, max_connections, .. } = self.nodes;
         let lease = self.leases.unwrap_or_default();
         let rules = [
-            (!self.urls.is_empty(), "node", "at least one URL"),
+            (
+                !self.urls.is_empty() || self.double.is_some(),
+                "node",
+                "at least one URL, here or in TIDEGATE_URL",
+            ),
             ((1..=3_600_000).contains(&timeout.as_millis()), "timeout", "1 ms to 1 h"),
             (
                 (1..=3_600_000).contains(&connect_timeout.as_millis()),

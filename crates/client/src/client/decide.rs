@@ -1,21 +1,18 @@
 //! Infallible decisions, made by a lease, a node or the [`OnFailure`] fallback.
 
-use std::{
-    hash::{BuildHasher as _, RandomState},
-    pin::pin,
-    sync::Arc,
-    time::Duration,
-};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use tokio::time::{Instant, sleep};
 use tracing::{Instrument as _, field::Empty, info_span};
 
-use super::Client;
+use super::{Client, ClientParts};
 use crate::{
     admission::{Admission, DecisionSource, OnFailure, Outcome},
-    call::{Call, ReserveOptions},
+    backlog::LeftOut,
+    call::{Attempt, Call, ReserveOptions},
     charge::Charge,
     error::Error,
+    random::random,
     reservation::{NodeHold, Reservation},
     response::Response,
     telemetry,
@@ -34,15 +31,18 @@ impl Client {
     ///
     /// Concurrent checks are batched into one request to a node. Under a `concurrency` limit, call
     /// [`Admission::release`] when the work is done.
+    ///
+    /// If no node responds, a recent denial of an equal check stays in force. Otherwise the check fails open by
+    /// default, and is billed when a node is back.
     pub async fn check(&self, charge: impl Into<Charge<'_>>) -> Admission {
-        self.check_or(charge.into(), self.0.on_failure).await
+        self.check_or(charge.into(), None).await
     }
 
     /// Waits until the request is allowed, including any shaper delay. Use this to throttle outbound calls to a
     /// third-party API.
     ///
     /// After a denial, it sleeps until the limit has capacity, backing off exponentially so that waiting callers do not
-    /// overload a node.
+    /// overload a node. While no node responds, it keeps trying, unless the client is set to fail open.
     ///
     /// # Errors
     ///
@@ -55,8 +55,10 @@ impl Client {
         let charge = charge.into();
         let began = Instant::now();
         let mut backoff = INITIAL_BACKOFF;
+        let on_failure = self.0.on_failure.unwrap_or(OnFailure::Closed);
+        let mut retry = None;
         loop {
-            let admission = self.check(charge).await;
+            let admission = self.check_once(charge, on_failure, &mut retry).await;
             if admission.is_allowed() {
                 admission.wait_for_shaper().await;
                 return Ok(admission);
@@ -69,7 +71,7 @@ impl Client {
                 return Err(admission);
             }
             // Add jitter so that callers denied together do not retry together.
-            let share = f64::from(RandomState::new().hash_one(()) as u8) / 1_024.0;
+            let share = f64::from(random() as u8) / 1_024.0;
             sleep((pause + pause.min(MAX_BACKOFF).mul_f64(share)).min(left)).await;
             backoff = (backoff * 2).min(MAX_BACKOFF);
         }
@@ -77,7 +79,8 @@ impl Client {
 
     /// Reserves an estimated cost for a request whose actual cost is not yet known, and waits for any shaper delay.
     ///
-    /// If the client fails open or no policy applies, the reservation holds nothing and never runs out.
+    /// It fails closed unless the client is set to fail open. In that case, or if no policy applies, the reservation
+    /// holds nothing and never runs out.
     ///
     /// # Errors
     ///
@@ -102,10 +105,26 @@ impl Client {
         charge: impl Into<Charge<'_>>,
         options: ReserveOptions,
     ) -> Result<Reservation, Admission> {
-        self.reserve_or(charge.into(), options, self.0.on_failure).await
+        self.reserve_or(charge.into(), options, None).await
     }
 
-    pub(crate) async fn check_or(&self, charge: Charge<'_>, on_failure: OnFailure) -> Admission {
+    /// Checks with this failure mode, or else with the client's.
+    pub(crate) async fn check_or(
+        &self,
+        charge: Charge<'_>,
+        on_failure: Option<OnFailure>,
+    ) -> Admission {
+        let on_failure = on_failure.or(self.0.on_failure).unwrap_or(OnFailure::Open);
+        self.check_once(charge, on_failure, &mut None).await
+    }
+
+    /// `retry` carries an attempt that a node may have started over to the next call for the same request.
+    async fn check_once(
+        &self,
+        charge: Charge<'_>,
+        on_failure: OnFailure,
+        retry: &mut Option<Attempt>,
+    ) -> Admission {
         let leases = self.0.leases.as_ref().filter(|_| charge.can_be_leased());
         let caller = leases.and_then(|leases| Some((leases, leases.caller(charge.attributes)?)));
         if let Some((leases, caller)) = &caller
@@ -116,7 +135,7 @@ impl Client {
         }
         let sent = Instant::now();
         // Pin here to avoid storing this future twice in the per-request future.
-        let decide = pin!(async { self.0.shared.decide(Call::check(charge)?).await });
+        let decide = pin!(self.ask_nodes(charge, on_failure, retry));
         let admission = observed(decide, sent, on_failure).await;
         if let Some((leases, caller)) = &caller {
             leases.handle_response(caller, sent, admission.response());
@@ -124,15 +143,65 @@ impl Client {
         admission
     }
 
+    /// Sends a check, and keeps what an outage needs: the denials before it, and the checks that fail open in it.
+    async fn ask_nodes(
+        &self,
+        charge: Charge<'_>,
+        on_failure: OnFailure,
+        retry: &mut Option<Attempt>,
+    ) -> Result<DecisionSource, Error> {
+        let ClientParts { nodes, shared, backlog, denials, double, .. } = &*self.0;
+        let mut call = Call { attempt: retry.take(), ..self.traced(Call::check(charge)?) };
+        if let Some(double) = double {
+            return Ok(DecisionSource::Node(double.respond::<Response>(&call)?.into(), None));
+        }
+        let error = match shared.decide(&mut call).await {
+            Ok(source) => {
+                match &source {
+                    DecisionSource::Node(response, _) if response.is_store_failure() => {}
+                    DecisionSource::Node(response, _) if !response.allowed => {
+                        denials.remember(&call.body, response, nodes.past_outages());
+                    }
+                    _ => denials.forget(&call.body),
+                }
+                return Ok(source);
+            }
+            Err(error) => error,
+        };
+
+        *retry = call.attempt.filter(|attempt| attempt.retry.is_some());
+        if !error.is_node_failure() {
+            return Err(error);
+        }
+        nodes.begin_outage();
+        if let Some(denial) = denials.recall(&call.body, nodes.past_outages()) {
+            return Ok(DecisionSource::Node(denial.into(), None));
+        }
+        match on_failure {
+            OnFailure::Closed => {}
+            OnFailure::Open if retry.is_some() => backlog.leave_out(LeftOut::Sent, charge.units()),
+            OnFailure::Open if call.idempotency_key.is_some() => {
+                backlog.leave_out(LeftOut::IdempotencyKey, charge.units());
+            }
+            OnFailure::Open => backlog.push(&call.body, charge.units()),
+        }
+        Err(error)
+    }
+
+    /// Reserves with this failure mode, or else with the client's.
     pub(crate) async fn reserve_or(
         &self,
         charge: Charge<'_>,
         options: ReserveOptions,
-        on_failure: OnFailure,
+        on_failure: Option<OnFailure>,
     ) -> Result<Reservation, Admission> {
+        let on_failure = on_failure.or(self.0.on_failure).unwrap_or(OnFailure::Closed);
         let mut hold = None;
         let decide = async {
-            let call = Call::reserve(charge, options)?;
+            let call = self.traced(Call::reserve(charge, options)?);
+            if let Some(double) = &self.0.double {
+                return Ok(DecisionSource::Node(double.respond::<Response>(&call)?.into(), None));
+            }
             let mut tries = 0;
             loop {
                 let (response, node) = self.0.nodes.decide::<Response>(&call).await?;
@@ -156,6 +225,9 @@ impl Client {
         let admission = Box::pin(observed(decide, Instant::now(), on_failure)).await;
         if !admission.is_allowed() {
             return Err(admission);
+        }
+        if admission.error().is_some() && self.0.double.is_none() {
+            self.0.backlog.leave_out(LeftOut::Reservation, charge.units());
         }
 
         let reservation = Reservation::new(admission, hold, charge.costs, options.ttl);

@@ -2,14 +2,18 @@
 
 use std::{fmt, sync::Arc};
 
+use hyper::header::HeaderValue;
 use serde::de::IgnoredAny;
 use tidegate_lease::SETTLE_WITHIN;
-use tokio::time::timeout;
+use tokio::{join, time::timeout};
 
 use crate::{
     admission::OnFailure,
-    call::Call,
-    charge::Charge,
+    backlog::Backlog,
+    call::{Attempt, Call},
+    charge::{Charge, is_traceparent},
+    denials::Denials,
+    double::TestDouble,
     error::{BuildError, Error},
     leases::Leases,
     nodes::{NodeHealth, Nodes},
@@ -31,8 +35,16 @@ struct ClientParts {
     nodes: Arc<Nodes>,
     shared: Arc<SharedChecks>,
     leases: Option<Arc<Leases>>,
-    on_failure: OnFailure,
+    backlog: Backlog,
+    denials: Denials,
+    /// `None` unless the application has chosen.
+    on_failure: Option<OnFailure>,
+    active_span: Option<Arc<ActiveSpan>>,
+    double: Option<TestDouble>,
 }
+
+/// Returns the `traceparent` of the application's active span.
+type ActiveSpan = dyn Fn() -> Option<String> + Send + Sync;
 
 impl Client {
     /// Creates a client for one node, such as `http://127.0.0.1:8080`, with the default settings.
@@ -44,7 +56,7 @@ impl Client {
         Self::builder().node(url).build()
     }
 
-    /// Returns a builder, for several nodes or custom settings.
+    /// Returns a builder, for several nodes, those in `TIDEGATE_URL`, or custom settings.
     pub fn builder<'a>() -> ClientBuilder<'a> {
         ClientBuilder::new()
     }
@@ -54,23 +66,30 @@ impl Client {
         self.0.nodes.health()
     }
 
-    /// Settles all leases, and waits up to 2 s for settlements in flight. Later checks work, but take no leases.
+    /// Settles all leases, and waits up to 2 s for settlements in flight. It also delivers the checks that failed open
+    /// for up to 5 s, and logs the rest. Later checks work, but take no leases.
     pub async fn close(&self) {
         if let Some(leases) = &self.0.leases {
             leases.close();
         }
         // After this timeout, the leases' reservations have expired anyway.
-        let _ = timeout(SETTLE_WITHIN, self.0.nodes.work.finished()).await;
+        let settled = timeout(SETTLE_WITHIN, self.0.nodes.work.finished());
+        let _ = join!(settled, self.0.backlog.close());
     }
 
-    /// Sends a single check, bypassing batching, leases and the failure fallback.
+    /// Sends a single check, bypassing batching, leases and the failure fallback. It is never delivered later.
     ///
     /// # Errors
     ///
     /// Each [`Error`] variant documents whether the request may have been charged. A denial is not an error: it is a
     /// [`Response`] with `allowed` set to false.
     pub async fn send_check(&self, charge: impl Into<Charge<'_>>) -> Result<Response, Error> {
-        self.0.nodes.decide(&Call::check(charge.into())?).await.map(|(response, _)| response)
+        let call = self.traced(Call::check(charge.into())?);
+        if let Some(double) = &self.0.double {
+            return double.respond(&call);
+        }
+        let call = Call { attempt: Some(Attempt::first()), ..call };
+        self.0.nodes.decide(&call).await.map(|(response, _)| response)
     }
 
     /// Sends 1 to 1,000 checks in one request, and returns their responses in order.
@@ -91,7 +110,7 @@ impl Client {
     /// Returns [`Error::Rejected`] without a valid [token](ClientBuilder::token), or another [`Error`] if no node
     /// responds. With an idempotency key, it is safe to retry after any error.
     pub async fn report(&self, charge: impl Into<Charge<'_>>) -> Result<Decision, Error> {
-        self.send(&Call::report(charge.into())?).await
+        self.send(&self.traced(Call::report(charge.into())?)).await
     }
 
     /// Refunds the `cost` of a check. `window` is the [window_id](crate::LimitStatus::window_id) of a limit in its response.
@@ -135,12 +154,27 @@ impl Client {
         self.send(&Call::usage(attributes)?).await
     }
 
-    pub(crate) fn on_failure(&self) -> OnFailure {
-        self.0.on_failure
+    /// Makes `call` a child of the active span, if there is one.
+    fn traced(&self, call: Call) -> Call {
+        let active = self.0.active_span.as_ref().and_then(|traceparent| traceparent());
+        let active = active
+            .filter(|text| is_traceparent(text))
+            .and_then(|text| HeaderValue::try_from(text).ok());
+        Call { traceparent: active.or(call.traceparent), ..call }
     }
 
     async fn send<T: FromHttp>(&self, call: &Call) -> Result<T, Error> {
+        if let Some(double) = &self.0.double {
+            return double.respond(call);
+        }
         self.0.nodes.send_with_long_timeout(call, |_| true).await.map(|(response, _)| response)
+    }
+}
+
+impl TestDouble {
+    /// Returns a client of this double with the default settings. For others, use [`ClientBuilder::test_double`].
+    pub fn client(&self) -> Client {
+        Client::builder().test_double(self).build().expect("the default settings are valid")
     }
 }
 

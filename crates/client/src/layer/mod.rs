@@ -24,6 +24,7 @@ use crate::{
     call::{OnExpiry, ReserveOptions},
     charge::Charge,
     client::Client,
+    headers::add_outer,
     problem::{self, PROBLEM_JSON},
     reservation::shortest_hold,
     slot::{SLOT_TTL, SlotGuard},
@@ -112,7 +113,8 @@ impl RateLimitLayer {
         Self { sends_route: false, ..self }
     }
 
-    /// Reserves the cost, and settles when the response has ended. Such requests use no lease.
+    /// Reserves the cost, and settles when the response has ended. Such requests use no lease, and fail closed unless
+    /// the client or this layer is set to fail open.
     ///
     /// An [`ActualCost`] in the response lowers or raises the charge. Without one, the whole cost stays
     /// charged. The reservation is renewed while the request runs, so `ttl` (1 ms to 24 h) matters only if this process dies.
@@ -140,10 +142,12 @@ impl RateLimitLayer {
             attributes
                 .extend(own.into_iter().filter(|(own, _)| key.iter().all(|(name, _)| name != own)));
         }
-        let traceparent = request.headers.get("traceparent").and_then(|value| value.to_str().ok());
-        let charge = Charge::new(&attributes).cost((self.cost)(request)).traceparent(traceparent);
-        let on_failure =
-            self.on_failure.as_ref().map_or(self.client.on_failure(), |choose| choose(request));
+        let header = |name| request.headers.get(name).and_then(|value| value.to_str().ok());
+        let charge = Charge::new(&attributes)
+            .cost((self.cost)(request))
+            .traceparent(header("traceparent"))
+            .request_id(header("x-request-id"));
+        let on_failure = self.on_failure.as_ref().map(|choose| choose(request));
         let Some(ttl) = self.reserve else {
             let charge = Charge { slot_ttl_ms: Some(SLOT_TTL.as_millis() as u64), ..charge };
             let admission = self.client.check_or(charge, on_failure).await;
@@ -217,11 +221,7 @@ where
             {
                 reservation.count_cost(*actual);
             }
-            // Keep the headers of an inner layer that denied the request.
-            if response.extensions().get().is_none_or(Admission::is_allowed) {
-                admission.write_headers(response.headers_mut());
-                response.extensions_mut().insert(admission);
-            }
+            add_admission(&mut response, admission);
             Ok(response.map(|body| ResponseBody::new(body, guard)))
         })
     }
@@ -231,6 +231,16 @@ impl fmt::Debug for RateLimitLayer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("RateLimitLayer").field("client", &self.client).finish_non_exhaustive()
     }
+}
+
+/// Adds a decision to a response, without replacing the headers of an inner layer.
+fn add_admission<Out>(response: &mut Response<Out>, admission: Admission) {
+    match response.extensions().get().map(Admission::is_allowed) {
+        None => admission.write_headers(response.headers_mut()),
+        Some(true) => add_outer(response.headers_mut(), &admission.headers()),
+        Some(false) => return,
+    }
+    response.extensions_mut().insert(admission);
 }
 
 /// The attribute `route` of a request.

@@ -1,6 +1,14 @@
 //! Round-robin load balancing and failover across a region's nodes.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    borrow::Cow,
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
 use serde::de::IgnoredAny;
 use tokio::{
@@ -65,6 +73,8 @@ pub(crate) struct Nodes {
     urls: Vec<Arc<NodeUrl>>,
     settings: NodeSettings,
     rotation: Mutex<Rotation>,
+    /// Counts the starts and the ends of outages, so it is odd during one.
+    outage_edges: AtomicU64,
     /// The leases, settlements and releases that `Client::close` waits for.
     pub(crate) work: OpenWork,
 }
@@ -79,7 +89,7 @@ struct Rotation {
 }
 
 impl Nodes {
-    /// `urls` must not be empty.
+    /// `urls` must not be empty if any call is sent.
     pub(crate) fn new(urls: Vec<Arc<NodeUrl>>, settings: NodeSettings) -> Arc<Self> {
         let nodes = urls.iter().map(|url| Node::new(url, None, &settings)).collect();
         let next_lookup = urls.iter().any(|url| url.has_name()).then(Instant::now);
@@ -87,6 +97,7 @@ impl Nodes {
             urls,
             settings,
             rotation: Mutex::new(Rotation { nodes, turn: 0, next_lookup }),
+            outage_edges: AtomicU64::new(0),
             work: OpenWork::new(),
         })
     }
@@ -98,6 +109,20 @@ impl Nodes {
             is_available: node.is_available(),
         };
         lock(&self.rotation).nodes.iter().map(health).collect()
+    }
+
+    pub(crate) fn is_any_available(&self) -> bool {
+        lock(&self.rotation).nodes.iter().any(|node| node.is_available())
+    }
+
+    /// Notes that no node has decided a check. The outage lasts until a call that starts later succeeds.
+    pub(crate) fn begin_outage(&self) {
+        self.outage_edges.fetch_or(1, Ordering::Relaxed);
+    }
+
+    /// How many outages have ended.
+    pub(crate) fn past_outages(&self) -> u64 {
+        self.outage_edges.load(Ordering::Relaxed) / 2
     }
 
     /// How many checks may be in flight to one node.
@@ -126,13 +151,15 @@ impl Nodes {
     }
 
     /// Tries nodes until the call has been sent to one. A check that gets no decision is retried once
-    /// on another node: that risks a duplicate charge, but failing open would bypass its limits.
+    /// on another node, and marked so that it is not billed twice. Failing open would bypass its limits.
     async fn send_with_failover<T: FromHttp>(
         self: &Arc<Self>,
         call: &Call,
         lane: Lane,
         mut untried: Vec<Arc<Node>>,
     ) -> Result<(T, Arc<Node>), Error> {
+        let edges = self.outage_edges.load(Ordering::Relaxed);
+        let mut call = Cow::Borrowed(call);
         let mut failure = Error::CircuitOpen;
         let mut is_retry = false;
         let mut can_retry = lane == Lane::Decision;
@@ -149,13 +176,18 @@ impl Nodes {
                 }
             };
             let responses_before = node.health.responses();
-            let response = node.send(self, call, lane).await;
+            let response = node.send(self, &call, lane).await;
             // The call may have started before the addresses behind its hostname were known.
             let resolved = if response.is_err() { self.replacements(&node) } else { Vec::new() };
             let was_replaced = !resolved.is_empty();
             untried.extend(resolved);
             match response.and_then(|response| T::read_or_error(&node.name, response)) {
-                Ok(response) => return Ok((response, node)),
+                Ok(response) => {
+                    if edges % 2 == 1 {
+                        self.outage_edges.fetch_max(edges + 1, Ordering::Relaxed);
+                    }
+                    return Ok((response, node));
+                }
                 Err(Error::CircuitOpen) => {}
                 Err(error @ Error::Unreachable { .. }) => {
                     // `Unreachable` promises that nothing was charged, so it must not replace the
@@ -171,6 +203,9 @@ impl Nodes {
                     }
                     telemetry::warn_retrying(&error);
                     is_retry = true;
+                    if let Some(attempt) = call.attempt {
+                        call.to_mut().attempt = Some(attempt.retried_from(0));
+                    }
                     // An attempt by name may have reached any of the addresses, so it does not use up the retry.
                     can_retry = was_replaced;
                     failure = error;

@@ -58,7 +58,7 @@ struct Queue {
 
 /// A response on its way to the caller. If the caller never takes it, because it was cancelled or
 /// timed out, the reservations and concurrency slots in it are released.
-struct Delivery {
+struct Handover {
     nodes: Arc<Nodes>,
     node: Arc<Node>,
     call: Call,
@@ -111,9 +111,9 @@ impl Node {
 
         // The task outlives a cancelled caller: the connection stays usable, a frozen node is still
         // detected, and nothing that the node reserved is leaked.
-        let (reply, delivery) = oneshot::channel();
+        let (reply, handover) = oneshot::channel();
         tokio::spawn(Arc::clone(self).run(Arc::clone(nodes), call.clone(), lane, permit, reply));
-        delivery.await.map_err(|_| Error::runtime_shut_down())?.map(Delivery::take)
+        handover.await.map_err(|_| Error::runtime_shut_down())?.map(Handover::take)
     }
 
     /// Waits for capacity. There is no timeout, since a queue in this process is not the node's fault.
@@ -143,7 +143,7 @@ impl Node {
         call: Call,
         lane: Lane,
         permit: OwnedSemaphorePermit,
-        reply: oneshot::Sender<Result<Delivery, Error>>,
+        reply: oneshot::Sender<Result<Handover, Error>>,
     ) {
         let responses_before = self.health.responses();
         let mut pending = self.pool.send(call.clone());
@@ -152,8 +152,8 @@ impl Node {
         drop(permit);
 
         let is_admission = call.endpoint.is_admission();
-        let deliver =
-            |response| Delivery { nodes, node: Arc::clone(&self), call, response, is_taken: false };
+        let hand_over =
+            |response| Handover { nodes, node: Arc::clone(&self), call, response, is_taken: false };
         match result {
             Err(error @ Error::TimedOut { .. }) => {
                 // This precedes the retry, so that a frozen node does not charge a duplicate.
@@ -162,14 +162,14 @@ impl Node {
 
                 let Some(mut pending) = pending else { return };
                 let Ok(_lingering) = self.lingering.try_acquire() else { return };
-                drop(pending.wait(LINGER).await.map(deliver));
+                drop(pending.wait(LINGER).await.map(hand_over));
             }
-            result => drop(reply.send(result.map(deliver))),
+            result => drop(reply.send(result.map(hand_over))),
         }
     }
 }
 
-impl Delivery {
+impl Handover {
     fn take(mut self) -> hyper::Response<Bytes> {
         self.is_taken = true;
         mem::take(&mut self.response)
@@ -190,7 +190,7 @@ impl Delivery {
     }
 }
 
-impl Drop for Delivery {
+impl Drop for Handover {
     fn drop(&mut self) {
         // With an idempotency key, a retry receives the same token and takes over.
         if !self.is_taken && self.call.idempotency_key.is_none() {

@@ -95,6 +95,7 @@ impl NodeUrl {
             Endpoint::Check => builder.uri(self.check.clone()),
             Endpoint::Lines(_) => builder.uri(self.lines.clone()),
             Endpoint::Post(path) => builder.uri(format!("{}{path}", self.base)),
+            Endpoint::Deliver(count) => builder.uri(format!("{}deliver?count={count}", self.base)),
             Endpoint::Health => {
                 let root = self.base.strip_suffix("v1/").unwrap_or(&self.base);
                 builder.method(Method::GET).uri(format!("{root}healthz"))
@@ -108,6 +109,15 @@ impl NodeUrl {
         }
         if let Some(traceparent) = &call.traceparent {
             builder = builder.header("traceparent", traceparent);
+        }
+        if let Some(id) = &call.request_id {
+            builder = builder.header("x-request-id", id);
+        }
+        if let Some(attempt) = call.attempt {
+            builder = builder.header("tidegate-check-id", format!("{:016x}", attempt.id));
+            if let Some(line) = attempt.retry {
+                builder = builder.header("tidegate-retry", u16::from(line));
+            }
         }
         if let Some(key) = &call.idempotency_key {
             builder = builder.header("idempotency-key", key);

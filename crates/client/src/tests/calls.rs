@@ -170,7 +170,6 @@ fn validates_urls() {
         Client::new(good).unwrap();
     }
     assert_eq!(Client::new("https://node").is_ok(), cfg!(feature = "tls"));
-    assert!(Client::builder().build().unwrap_err().to_string().contains("`node`"));
     for bad in ["", "127.0.0.1:8080", "ftp://node", "/v1", "http://n?x=1", "h ttp", "unix:"] {
         let error = Client::new(bad).unwrap_err().to_string();
         assert!(error.contains(bad) && error.contains("try `http://"), "{error}");
@@ -206,9 +205,9 @@ async fn each_method_sends_its_request_to_its_endpoint() {
     let charge = Charge::new(&k).cost(3);
     let ttl = Duration::from_millis(1_500);
     let terms = ReserveOptions { ttl, on_expiry: OnExpiry::Charge };
-    let reserved = client.reserve(charge.idempotency_key("a"), terms).await.unwrap();
+    let reserved = client.reserve(charge.idempotency_key("a"), terms).await.unwrap_err();
     assert_eq!(
-        echoed(reserved.admission().error().unwrap().clone()),
+        echoed(reserved.error().unwrap().clone()),
         r#"/v1/reserve Some("a") {"attributes":{"k":"v"},"cost":3,"on_expiry":"charge","ttl_ms":1500}"#
     );
     let limit =

@@ -227,5 +227,62 @@ async fn forwards_only_a_valid_traceparent() {
     let oversized = valid.repeat(100);
     let _responses = tokio::join!(send(valid), send(valid), send(&oversized));
     assert_eq!(node.received().len(), 3);
-    assert_eq!(*lock(&node.traceparents), [valid, valid]);
+    assert_eq!(node.headers("traceparent"), [valid, valid]);
+}
+
+#[tokio::test]
+async fn sends_the_active_span_and_request_id_but_no_visitors_retry_mark() {
+    let active = "00-0af7651916cd43dd8448eb211c80319c-1111111111111111-01";
+    let inbound = "00-0af7651916cd43dd8448eb211c80319c-2222222222222222-01";
+    for (span, expected) in [(Some(active), active), (None, inbound), (Some("a\n"), inbound)] {
+        let node = MockNode::start("admitted");
+        let client = patient(&node.url).active_span(move || span.map(str::to_owned));
+        let layer = RateLimitLayer::new(client.build().unwrap()).key(GlobalKeyExtractor);
+        let request = Request::get("/")
+            .header("traceparent", inbound)
+            .header("x-request-id", "order-7")
+            .header("tidegate-check-id", "0000000000000007")
+            .header("tidegate-retry", "0");
+        service(layer).oneshot(request.body(Body::empty()).unwrap()).await.unwrap();
+        assert_eq!(node.headers("traceparent"), [expected]);
+        assert_eq!(node.headers("x-request-id"), ["order-7"]);
+        assert_ne!(node.headers("tidegate-check-id")[0], "0000000000000007");
+        assert!(node.headers("tidegate-retry").is_empty());
+    }
+}
+
+#[tokio::test]
+async fn an_inner_layers_headers_survive() {
+    let layer = |node: &MockNode| {
+        RateLimitLayer::new(patient(&node.url).build().unwrap()).key(GlobalKeyExtractor)
+    };
+    let outer = MockNode::start("admitted");
+    lock(&outer.behaviour)["headers"] =
+        json!({ "ratelimit": r#""day";r=7;t=8"#, "x-ratelimit-remaining": "7" });
+    for (case, added) in [("admitted", r#", "day";r=7;t=8"#), ("denied", "")] {
+        let app = service(layer(&MockNode::start(case))).layer(layer(&outer));
+        let response = app.oneshot(Request::new(Body::empty())).await.unwrap();
+        for (name, value) in behaviour(case)["headers"].as_object().unwrap() {
+            if name.contains("ratelimit") {
+                let added = if name == "ratelimit" { added } else { "" };
+                assert_eq!(response.headers()[name], format!("{}{added}", value.as_str().unwrap()));
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_layer_that_reserves_fails_closed_unless_told_otherwise() {
+    let builder = patient(&MockNode::start("the node is dead").url);
+    let layer = |builder: ClientBuilder<'_>| {
+        RateLimitLayer::new(builder.build().unwrap()).key(GlobalKeyExtractor).reserve(SHORT)
+    };
+    for (layer, status) in [
+        (layer(builder.clone()), 503),
+        (layer(builder.clone()).on_failure(|_| OnFailure::Open), 200),
+        (layer(builder.on_failure(OnFailure::Open)), 200),
+    ] {
+        let response = service(layer).oneshot(Request::new(Body::empty())).await.unwrap();
+        assert_eq!(response.status(), status);
+    }
 }

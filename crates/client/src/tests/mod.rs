@@ -14,11 +14,13 @@ use crate::{
 };
 
 mod calls;
+mod double;
 mod failures;
 mod layer;
 #[cfg(feature = "metrics")]
 mod metrics;
 mod nodes;
+mod outages;
 mod release;
 mod sharing;
 
@@ -63,7 +65,8 @@ struct MockNode {
     url: String,
     behaviour: Mutex<Value>,
     received: Mutex<Vec<Value>>,
-    traceparents: Mutex<Vec<String>>,
+    /// The head of each request other than a probe.
+    heads: Mutex<Vec<String>>,
 }
 
 impl MockNode {
@@ -84,7 +87,7 @@ impl MockNode {
             url,
             behaviour: behaviour.into(),
             received: Mutex::default(),
-            traceparents: Mutex::default(),
+            heads: Mutex::default(),
         });
         let serving = Arc::clone(&node);
         tokio::spawn(async move {
@@ -98,6 +101,12 @@ impl MockNode {
 
     fn received(&self) -> Vec<Value> {
         lock(&self.received).clone()
+    }
+
+    /// The values of this header, in the requests that had it.
+    fn headers(&self, name: &str) -> Vec<String> {
+        let value = |line: &str| Some(line.strip_prefix(name)?.strip_prefix(": ")?.to_owned());
+        lock(&self.heads).iter().filter_map(|head| head.lines().find_map(value)).collect()
     }
 
     async fn serve(self: Arc<Self>, mut stream: impl AsyncRead + AsyncWrite + Unpin) -> Option<()> {
@@ -122,8 +131,7 @@ impl MockNode {
                     behaviour["status"] = 200.into();
                 }
                 lock(&self.received).extend(calls);
-                let traceparent = head.lines().find_map(|line| line.strip_prefix("traceparent: "));
-                lock(&self.traceparents).extend(traceparent.map(str::to_owned));
+                lock(&self.heads).push(head.to_owned());
             }
             request.clear();
 

@@ -156,7 +156,7 @@ async fn a_late_reservation_is_cancelled_whether_it_failed_open_or_closed() {
         let cancellation = json!({ "reservation": "token" });
         assert_eq!(node.received()[1] == cancellation, !was_in_time);
     };
-    tokio::join!(scenario(OnFailure::Open), scenario(OnFailure::Closed));
+    tokio::join!(scenario(Some(OnFailure::Open)), scenario(Some(OnFailure::Closed)));
 }
 
 #[tokio::test]
