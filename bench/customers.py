@@ -13,7 +13,8 @@ from contextlib import ExitStack
 from hashlib import sha256
 from pathlib import Path
 
-from harness import JSON, Load, Node, Redis, Request, cpu_seconds, print_table, wait_until
+from harness import JSON, Load, Node, Redis, Request, cpu_seconds, print_table
+from testbed import wait_until
 
 POLICIES = """
 [[policy]]
@@ -31,7 +32,7 @@ ACTIVE_KEYS = 50_000
 WARM_UP_SECONDS, ROUNDS, SECONDS = 6, 9, 1
 
 
-def write_rows(path, keys, tier):
+def write_rows(path: Path, keys: int, tier: str) -> None:
     draft = path.with_suffix(".new")
     with draft.open("w") as file:
         file.write("api_key,customer,tier,billing_date\n")
@@ -40,7 +41,7 @@ def write_rows(path, keys, tier):
     draft.rename(path)
 
 
-def source_of(path, postgres):
+def source_of(path: Path, postgres: str | None) -> str:
     """The settings that read the rows of a file. With PostgreSQL, they are copied into a table first."""
     if not postgres:
         return f'source = "file:{path}"\n'
@@ -50,7 +51,7 @@ def source_of(path, postgres):
     return f'source = "{postgres}"\nquery = "SELECT * FROM bench_keys"\n'
 
 
-def peak_in_reload(node):
+def peak_in_reload(node: Node) -> float:
     """Starts a full read, and returns the peak of the node's memory until that has ended."""
     series, peak = "tidegate_customer_read_timestamp_seconds", 0
     before = node.metric(series)
@@ -59,16 +60,16 @@ def peak_in_reload(node):
     while node.metric(series) == before:
         peak = max(peak, node.resident())
         time.sleep(0.02)
-    return max(peak, node.resident())
+    return float(max(peak, node.resident()))
 
 
-def cpu_per_check(load, node, body):
+def cpu_per_check(load: Load, node: Node, body: str) -> float:
     before = cpu_seconds(node.pid), node.metric("rate_limit_requests_total")
     load.run(node, Request("POST", "/v1/check", body, JSON), ACTIVE_KEYS, SECONDS)
-    return (cpu_seconds(node.pid) - before[0]) / (node.metric("rate_limit_requests_total") - before[1])
+    return float((cpu_seconds(node.pid) - before[0]) / (node.metric("rate_limit_requests_total") - before[1]))
 
 
-def relative_cpu(load, node, plain):
+def relative_cpu(load: Load, node: Node, plain: Node) -> str:
     # A caller's first check also writes its labels.
     for server, body in [(node, KEY_ONLY), (plain, LOOKED_UP)]:
         load.run(server, Request("POST", "/v1/check", body, JSON), ACTIVE_KEYS, WARM_UP_SECONDS)
@@ -76,7 +77,7 @@ def relative_cpu(load, node, plain):
     return f"{statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
 
 
-def measure(arguments, keys, home, stack):
+def measure(arguments: argparse.Namespace, keys: int, home: Path, stack: ExitStack) -> dict[str, str]:
     policies, rows = home / "policies.toml", home / "customers.csv"
     policies.write_text(POLICIES)
     write_rows(rows, keys, "pro")
@@ -108,7 +109,7 @@ def measure(arguments, keys, home, stack):
     }
 
 
-def main():
+def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--tidegate", required=True)
     parser.add_argument("--keys", type=int, nargs="+", default=[50_000, 1_000_000, 10_000_000])

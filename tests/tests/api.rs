@@ -253,7 +253,7 @@ async fn authorize_uses_original_request_headers() {
         assert_eq!(authorize(Method::GET, "/other", &[tenant]).await.status, 200);
     }
     let denied = authorize(Method::GET, "/other?deny_status=403", &[tenant]).await;
-    assert_eq!((denied.status, &denied.json()["allowed"]), (429, &json!(false)));
+    assert_eq!((denied.status, &denied.json()["status"]), (429, &json!(429)));
     // With no identity headers, the caller is the peer address.
     authorize(Method::GET, "/api/x", &[]).await;
     assert_eq!(node.used(&[("ip", "127.0.0.1"), ("route", "/api/x")]).await.unwrap(), 1);

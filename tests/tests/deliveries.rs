@@ -72,7 +72,7 @@ async fn a_delivery_charges_billed_limits_once_and_within_their_quotas() {
 
 #[tokio::test]
 async fn a_delivery_waits_for_the_store() {
-    let policies = POLICIES.replace("labels", "on_store_failure = 'closed'\nlabels");
+    let policies = POLICIES.replace("labels", "on_store_failure = 'open'\nlabels");
     let mut cluster = ClusterBuilder::new(&["eu"], &policies).redis(1).start().await;
     let check = json!({ "attributes": { "customer": "acme" } });
     cluster.redis_mut("eu").shut_down().await;

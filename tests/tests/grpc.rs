@@ -178,7 +178,8 @@ async fn descriptors_form_one_check_with_separate_statuses() {
                 .iter()
                 .map(|status| (status.code(), status.limit_remaining))
                 .collect();
-            assert_eq!(statuses, [(Passes, 0), (Passes, 8), (code, 2), (Passes, 1)]);
+            // Envoy would advertise the shadow limit if its status described it.
+            assert_eq!(statuses, [(Passes, 0), (Passes, 8), (code, 2), (Passes, 0)]);
             assert_eq!(
                 (response.overall_code(), &response.statuses[0].current_limit),
                 (code, &None)

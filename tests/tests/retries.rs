@@ -109,5 +109,8 @@ async fn a_retry_in_doubt_is_free_and_counts_as_uncertain() {
     assert_eq!(send(second, "/v1/check", 1, Some("0"), body("k", 7)).await, 200);
     assert_eq!(used(first, "k").await, 7);
     assert_eq!(second.metric("tidegate_uncertain_units_total").await, Ok(7.0));
+    for (id, cost, status) in [(2, 94, 429), (3, 93, 200)] {
+        assert_eq!(send(second, "/v1/check", id, Some("0"), body("k", cost)).await, status);
+    }
     cluster.stop().await;
 }

@@ -1,6 +1,7 @@
 // Retry loops for denied checks.
 
 import { delay, now } from "#clock";
+import { UnsentError } from "./error.js";
 import { NotAllowedError, type CheckResult } from "./result.js";
 
 const BACKOFF_FIRST_MS = 10;
@@ -22,11 +23,17 @@ export async function untilAllowed(check: Check, timeoutMs: number, signal?: Abo
 
     const waitMs = Math.max(result.decision?.retry_after_ms ?? 0, backoffMs);
     const spareMs = deadline - now() - waitMs;
-    if (spareMs < 0 || result.outcome === "invalid" || HOPELESS_REASONS.includes(result.decision?.reason)) {
+    if (spareMs < 0 || isFinal(result)) {
       throw new NotAllowedError(result);
     }
     await sleep(waitMs + Math.random() * Math.min(waitMs / 4, MAX_JITTER_MS, spareMs), signal);
   }
+}
+
+function isFinal({ decision, error }: CheckResult): boolean {
+  if (!error) return HOPELESS_REASONS.includes(decision.reason);
+  // A node that has not responded may have billed the check, and would bill a new one again.
+  return error.outcome === "invalid" || !(error instanceof UnsentError || error.code === "store");
 }
 
 /** Retries a check while quota is being transferred from another region. */

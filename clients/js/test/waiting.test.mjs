@@ -44,3 +44,9 @@ test("`reserve` makes three attempts during a quota transfer", async (t) => {
     assert.equal(node.checks.length, tries);
   }
 });
+
+test("`acquire` gives up once a node may have billed its check", async (t) => {
+  const node = await fakeNode(t, (response) => response.destroy());
+  await assert.rejects(connect(node.url).acquire({ attributes, timeoutMs }), { outcome: "unavailable" });
+  assert.equal(node.checks.length, 1);
+});

@@ -44,3 +44,7 @@ def test_it_gives_up_at_once_if_waiting_does_not_help(fake, pauses, denial):
 def test_a_client_that_fails_closed_tries_until_the_deadline(fake, pauses):
     assert give_up(fake({"failure": "dead"}), 3) == "unavailable"
     assert sum(pauses) == pytest.approx(3)
+
+
+def test_it_gives_up_once_a_node_may_have_billed_the_check(fake, pauses):
+    assert (give_up(fake({"failure": "closes"}), 3), pauses) == ("unavailable", [])

@@ -124,7 +124,11 @@ impl Service<Request> for HttpService {
         // Checks do not need the address, and are spared the allocation.
         let path = request.uri().path();
         let is_audited = matches!(path, "/v1/refund" | "/v1/reset");
-        if self.shows_peer || is_audited || path.starts_with("/v1/authorize") {
+        if self.shows_peer
+            || is_audited
+            || path.starts_with("/v1/authorize")
+            || path == "/v1/reauthorize"
+        {
             request.extensions_mut().insert(self.peer);
         }
         WithRequestId { inner: Either::Left(self.router.call(request)), id }

@@ -2,7 +2,7 @@
 
 use alloc::{boxed::Box, vec::Vec};
 
-use super::{Condition, CostRule, KeyPrefix, Limit, Overrides, Tier};
+use super::{Condition, CostRule, KeyPrefix, Limit, OnStoreFailure, Overrides, Tier};
 
 /// A rule that selects requests by their attributes, identifies the caller and applies limits.
 ///
@@ -67,27 +67,5 @@ impl PolicyDefinition {
     #[must_use]
     pub fn namesake(&self, limits: Vec<Limit>) -> Self {
         Self { id: self.id.clone(), ..Self::new(&self.name, limits) }
-    }
-}
-
-/// How a check is decided while the store is unavailable.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum OnStoreFailure {
-    /// Enforce limits using the last known counts.
-    Degrade,
-    /// Allow every request.
-    Open,
-    /// Deny every request.
-    Closed,
-}
-
-impl OnStoreFailure {
-    /// The name used in policy files and responses.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Degrade => "degrade",
-            Self::Open => "open",
-            Self::Closed => "closed",
-        }
     }
 }

@@ -15,7 +15,7 @@ pub use budget::{CheckBudget, MatchBudget};
 pub use canary::SHARE_ALL;
 pub use compiled::{IPV6_PREFIX, Policy};
 pub use condition::Condition;
-pub use definition::{OnStoreFailure, PolicyDefinition};
+pub use definition::PolicyDefinition;
 #[cfg(feature = "parse")]
 pub use descriptors::{DescriptorDocument, DescriptorTable, Located};
 pub use descriptors::{
@@ -27,6 +27,7 @@ pub use discard::BilledCount;
 pub use enforcement::Enforcement;
 pub use error::PolicyError;
 pub use explain::{ExplainedLimit, PolicyExplanation, QuotaSource};
+pub use failure::OnStoreFailure;
 pub use folding::{FoldedRoute, lower_case};
 pub use glob::{Glob, GlobError, MAX_GLOB_BYTES};
 pub use labels::{MAX_LABEL_BYTES, MAX_LABELS};
@@ -76,6 +77,7 @@ mod discard;
 mod enforcement;
 mod error;
 mod explain;
+mod failure;
 mod fingerprint;
 mod folding;
 mod glob;

@@ -155,7 +155,11 @@ class Backlog:
 
         match response.status, response.json():
             case 200, {"accepted": int(accepted)}:
-                self._finish(entry, "dropped: they exceed a quota", entry.count - accepted)
+                self._finish(
+                    entry,
+                    "dropped: they exceed a quota, or their caller is blocked",
+                    entry.count - accepted,
+                )
             case status, _ if 400 <= status < 500 and status not in RETRIED_STATUSES:
                 self._finish(entry, f"dropped: a node rejected them with {status}", entry.count)
             case _:

@@ -29,7 +29,9 @@ class Backoff:
             pause = max(pause, (decision.body.get("retry_after_ms") or 0) / 1000)
             hopeless = pause > left or decision.body.get("reason") in FINAL_REASONS
         else:
-            hopeless = decision.outcome == "invalid" or left <= 0
+            # A silent node may have billed the check, and would bill a new one again.
+            is_doubtful = decision._was_sent and not decision.body
+            hopeless = decision.outcome == "invalid" or is_doubtful or left <= 0
         if hopeless:
             raise NotAllowedError(decision)
         # Without jitter, all callers of one limit would retry at the same moment.

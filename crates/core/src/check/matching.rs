@@ -1,6 +1,7 @@
 //! Finds the limits that apply to a check, and the caller under each.
 
 use alloc::{sync::Arc, vec::Vec};
+use core::mem;
 
 use super::{
     Charging, CheckOptions, CheckSubject, MAX_CALL_LIMITS, MAX_LIMITS, MatchedLimit, PlanError,
@@ -8,7 +9,9 @@ use super::{
 };
 use crate::{
     ids::{Key, LimitId, Secret},
-    policy::{Algorithm, Attributes, CheckBudget, FoldedRoute, Limit, Policy, PolicySet},
+    policy::{
+        Algorithm, Attributes, CheckBudget, FoldedRoute, Limit, OnStoreFailure, Policy, PolicySet,
+    },
     store::MAX_COUNT,
 };
 
@@ -122,25 +125,27 @@ impl CheckLimits {
     #[cold]
     fn restrict(&mut self, charging: Charging) {
         let planned = &mut self.planned;
+        // A block under any policy denies, whatever is charged.
+        let blocks = |plan: &PlannedLimit| plan.is_enforced() && plan.limit().ceiling() == 0;
         match charging {
             Charging::All => {}
             Charging::Slots => {
-                planned.retain(|plan| plan.limit().algorithm == Algorithm::Concurrency);
+                planned.retain(|plan| {
+                    plan.limit().algorithm == Algorithm::Concurrency || blocks(plan)
+                });
             }
             Charging::Unbilled => {
-                planned
-                    .iter_mut()
-                    .filter(|plan| plan.limit().billed)
-                    .for_each(|plan| plan.cost = 0);
+                for plan in planned.iter_mut().filter(|plan| plan.limit().billed) {
+                    plan.waived = mem::take(&mut plan.cost);
+                }
             }
             Charging::Delivered(times) => {
-                // A block under any policy would have denied all these checks.
-                let blocks =
-                    |plan: &PlannedLimit| plan.is_enforced() && plan.limit().ceiling() == 0;
                 planned.retain(|plan| plan.limit().billed || blocks(plan));
                 for plan in planned {
                     let max = if plan.limit().is_capped() { MAX_COUNT } else { MAX_UNLIMITED_COST };
                     plan.cost = plan.cost.saturating_mul(times).min(max);
+                    // Only the store knows how much fits, and the client can wait for it.
+                    plan.on_store_failure = OnStoreFailure::Closed;
                 }
             }
         }

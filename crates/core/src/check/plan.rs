@@ -34,6 +34,8 @@ pub(crate) struct PlannedLimit {
     /// Whether the request lacks all the attributes that identify a caller.
     pub(crate) is_anonymous: bool,
     pub(crate) cost: u64,
+    /// A cost that must fit, but is not charged.
+    pub(crate) waived: u64,
     /// The policy's, unless the request's tier has its own.
     pub(crate) on_store_failure: OnStoreFailure,
     /// The record's key, which includes the caller's anchor.
@@ -85,6 +87,7 @@ impl PlannedLimit {
             subjects: Vec::new(),
             is_anonymous,
             cost,
+            waived: 0,
             on_store_failure: policy.on_store_failure,
             key: Key { caller, limit: policy.limit(index).id },
             window_id: WindowId(0),

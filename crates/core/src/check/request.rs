@@ -74,7 +74,7 @@ pub enum Charging {
     All,
     /// Only its concurrency limits. An earlier attempt was charged, but the token for its slots is lost.
     Slots,
-    /// All but the billed limits, which still need one unit left. An earlier attempt may have been charged.
+    /// All but the billed limits, which must still have room. An earlier attempt may have been charged.
     Unbilled,
     /// Only the billed limits, this many times. The requests were served while no node responded.
     Delivered(u64),

@@ -120,7 +120,9 @@ impl<L: LockFamily> Engine<L> {
         // Credits raise the quota, so they come before everything that is derived from it.
         self.apply_cached_credit(plan, is_same_window);
         plan.legacy_units = self.legacy.units(plan, now);
-        plan.ceiling.units = plan.limit().ceiling().saturating_sub(plan.legacy_units);
+        // A cost of 0 needs one unit already.
+        let taken = plan.legacy_units + plan.waived.saturating_sub(1);
+        plan.ceiling.units = plan.limit().ceiling().saturating_sub(taken);
         plan.strict.allocation = (plan.is_strict() && self.node.regions.share_limits())
             .then(|| self.escrow.request(plan));
     }

@@ -9,6 +9,7 @@ use tidegate_core::{
     check::{Charging, CheckLimits, CheckOptions, CheckSubject, Decision, PendingCheck, Purpose},
     engine::{CheckPlan, Completion},
     store::{StoreCommand, StoreReply},
+    store_guard::StoreFailure,
     time::MonoTime,
 };
 use tidegate_store::{MemoryStore, Store, StoreError};
@@ -17,7 +18,7 @@ use tidegate_system::clock;
 use super::{
     Limiter, LimiterInner,
     redis_call::{RedisCall, ShedFlows},
-    span,
+    retry, span,
 };
 use crate::{
     service::{CheckError, CheckRequest},
@@ -75,6 +76,9 @@ impl Limiter {
                 let call = match &*inner.store {
                     _ if !has_started => {
                         inner.fail(pending, inner.store.unreachable_error(&command))
+                    }
+                    _ if retry::is_unprotected(options.charging, &command) => {
+                        inner.fail(pending, StoreFailure::Overload.into())
                     }
                     Store::Memory(store) => inner.call_memory(store, check, &command, pending),
                     Store::Redis(_) => {

@@ -12,7 +12,7 @@ use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use tidegate_core::{
     check::{
-        CheckOptions, CheckSubject, Decision, DescriptorDecision, OverrideError, Purpose,
+        Charging, CheckOptions, CheckSubject, Decision, DescriptorDecision, OverrideError, Purpose,
         Reservation, ReservationTerms, WaitQueue,
     },
     engine::{Engine, EngineStatus, Settlement},
@@ -323,7 +323,9 @@ impl Limiter {
             ttl: clock::span(ttl.min(Duration::from_millis(*RESERVE_MILLIS.end()))),
             charge_on_expiry: request.charge_on_expiry,
         });
-        let idempotency_key = request.idempotency_key.map(|key| (key, self.0.idempotency_ttl));
+        let is_delivery = matches!(request.charging, Charging::Delivered(_));
+        let key_ttl = if is_delivery { retry::DELIVERY_KEY_TTL } else { self.0.idempotency_ttl };
+        let idempotency_key = request.idempotency_key.map(|key| (key, key_ttl));
         CheckOptions {
             idempotency_key,
             sent: request.sent,

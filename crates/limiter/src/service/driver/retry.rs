@@ -1,10 +1,11 @@
-//! Retries of checks whose first attempt got no response. They must not be billed twice.
+//! Retries of checks and deliveries whose first attempt got no response. They must not be billed twice.
 
 use std::time::Duration;
 
 use tidegate_core::{
     check::{Charging, CheckLimits},
-    store::CheckId,
+    store::{CheckId, StoreCommand},
+    time::Micros,
 };
 use tidegate_store::{RedisStore, Store};
 use tokio::{
@@ -15,11 +16,20 @@ use tokio::{
 use super::Limiter;
 use crate::service::CheckRequest;
 
-/// The first attempt's command may still be on its way. Under the default deadline, Redis refuses it after this time.
-const SETTLING_TIME: Duration = Duration::from_millis(100);
+/// The first attempt's command may be on its way until its deadline. Waiting longer than this would time the retry out.
+const MAX_SETTLING_TIME: Duration = Duration::from_millis(400);
 /// A read takes eight bytes for each recent check, so retries share one, and there are at most ten a second.
 const READ_INTERVAL: Duration = Duration::from_millis(100);
 const READ_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// Clients repeat a delivery for ten minutes.
+pub(super) const DELIVERY_KEY_TTL: Micros = Micros::from_secs(15 * 60);
+
+/// Whether a command is a delivery whose key was shortened for lack of memory. It must wait instead.
+pub(super) fn is_unprotected(charging: Charging, command: &StoreCommand) -> bool {
+    matches!(charging, Charging::Delivered(_))
+        && command.idempotency.is_some_and(|key| key.ttl < DELIVERY_KEY_TTL)
+}
 
 /// The latest read of the checks that Redis has charged.
 #[derive(Default)]
@@ -63,7 +73,7 @@ impl Limiter {
 
         let was_charged = match &*inner.store {
             Store::Redis(redis) if redis.lists_checks_of(limits.keys()) => {
-                time::sleep(SETTLING_TIME).await;
+                time::sleep(inner.deadline.min(MAX_SETTLING_TIME)).await;
                 inner.charged_checks.contains(redis, id).await
             }
             Store::Redis(_) | Store::Memory(_) => None,

@@ -126,7 +126,9 @@ pub(super) async fn check_lines<L: RateLimiter>(
     let valid = (0..count).filter(|line| invalid.iter().all(|(other, _)| other != line));
     let pending = join_all(batch.requests(trace.as_ref()).zip(valid).map(|(request, line)| {
         let attempt = first.map(|first| attempt::at_line(first, line));
-        api.decide(request.may_wait(false).attempt(attempt), ResponseDetail::Whole)
+        // After a 425, a retry would come back as a new check.
+        let may_wait = first.is_some_and(|first| first.is_retry);
+        api.decide(request.may_wait(may_wait).attempt(attempt), ResponseDetail::Whole)
     }));
     let mut results = pending.await;
     // The indices ascend, so each error lands at the position of its line.

@@ -130,12 +130,12 @@ fn warns_about_enabled_unsupported_variables() {
 
 #[test]
 fn refuses_calendar_windows() {
-    let error = read("USE_CALENDAR_MONTH_RATE_LIMIT=true").err().unwrap();
+    let error = read("REDIS_URL=r:1 USE_CALENDAR_MONTH_RATE_LIMIT=true").err().unwrap();
     assert!(
         error.contains("USE_CALENDAR_MONTH_RATE_LIMIT") && error.contains("30 days"),
         "{error}"
     );
-    assert!(read("USE_CALENDAR_MONTH_RATE_LIMIT=false").is_ok());
+    assert!(read("REDIS_URL=r:1 USE_CALENDAR_MONTH_RATE_LIMIT=false").is_ok());
 }
 
 #[test]

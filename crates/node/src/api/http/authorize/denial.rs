@@ -28,7 +28,6 @@ pub(super) fn add_problem(
     let mut problem = denial.to_problem();
     if let Some(id) = request_id {
         problem["request_id"] = id.into();
-        response.headers.field("x-request-id").text(id);
     }
     response.headers.field("content-type").raw("application/problem+json");
     response.body = problem.to_string().into_bytes();

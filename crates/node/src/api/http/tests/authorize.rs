@@ -424,7 +424,10 @@ async fn only_denials_have_body_and_reason() {
     assert_eq!((reply.header("content-type"), reply.header("tidegate-policy")), (None, None));
 
     let reply = GatewayTest::new(denied(), "").send(PEER, ask("/v1/authorize/x")).await;
-    assert_eq!((reply.status.as_u16(), &reply.json()["reason"]), (429, &"limit".into()));
+    assert_eq!(
+        (reply.status.as_u16(), &reply.json()["violated-policies"][0]),
+        (429, &"hourly".into())
+    );
     let reason =
         ["tidegate-policy", "tidegate-limit", "tidegate-reason"].map(|name| reply.header(name));
     assert_eq!(reason, [Some("public-api"), Some("hourly"), Some("limit")]);
