@@ -30,7 +30,7 @@ async fn deliver(node: &NodeClient, key: &str, count: u64, check: &Value) -> Res
 }
 
 async fn used(node: &NodeClient, customer: &str) -> Value {
-    let limits = node.usages(&[("customer", customer)]).await.unwrap();
+    let limits = node.usages(&[("customer", customer)]).await.expect("the node responds");
     limits.iter().map(|limit| limit["used"].clone()).collect()
 }
 

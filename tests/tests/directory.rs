@@ -228,9 +228,9 @@ async fn on_postgres_changes_arrive_and_a_node_starts_from_its_copy() {
 
 async fn a_gateway_bills_customers(gateway: Gateway, page: &str, changes: &[(&str, &str)]) {
     let mut files = files_of(page);
-    files.get_mut("policies.toml").unwrap().push_str(POLICIES);
+    files.get_mut("policies.toml").expect("every page has it").push_str(POLICIES);
     files.insert("customers.csv".into(), ROWS.into());
-    let node = files.get_mut("node.toml").unwrap();
+    let node = files.get_mut("node.toml").expect("every page has it");
     *node = node.replace("[identity]\n", &format!("{FROM_FILE}[identity]\n"));
     node.push_str("headers.tier = 'X-Tier'\nheaders.customer = 'X-Customer'\n");
     let setup = GatewaySetup::start_from(gateway, files, changes).await;

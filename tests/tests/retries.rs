@@ -42,7 +42,9 @@ async fn send(node: &NodeClient, path: &str, id: u64, retry: Option<&str>, body:
 }
 
 async fn used(node: &NodeClient, key: &str) -> u64 {
-    node.usages(&[("api_key", key)]).await.unwrap()[0]["used"].as_u64().unwrap()
+    node.usages(&[("api_key", key)]).await.expect("the node responds")[0]["used"]
+        .as_u64()
+        .expect("a number")
 }
 
 #[tokio::test]
