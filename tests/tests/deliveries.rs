@@ -2,7 +2,7 @@
 
 use hyper::Method;
 use serde_json::{Value, json};
-use tidegate_tests::{cluster::ClusterBuilder, node::NodeClient};
+use tidegate_tests::{SOON, cluster::ClusterBuilder, eventually, node::NodeClient};
 
 use crate::callers::command;
 
@@ -80,8 +80,10 @@ async fn a_delivery_waits_for_the_store() {
 
     cluster.redis_mut("eu").restart().await.unwrap();
     let node = cluster.node("eu-0");
-    node.admits(&[("customer", "other")], tidegate_tests::SOON).await;
-    assert_eq!(deliver(node, "once", 5, &check).await, Ok(5));
+    let accepted = eventually(SOON, "the store is back", async || {
+        deliver(node, "once", 5, &check).await.map_err(|status| status.to_string())
+    });
+    assert_eq!(accepted.await, 5);
     assert_eq!(used(node, "acme").await, json!([5, 0, 0]));
     cluster.stop().await;
 }

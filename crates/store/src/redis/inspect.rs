@@ -256,6 +256,8 @@ mod tests {
         called.dedup();
         let mut tried: Vec<_> = NEEDED.iter().filter_map(|words| words.split(' ').next()).collect();
         tried.extend(OPTIONAL);
+        // Only retries depend on it, and `read_check_ids` tries it for them.
+        tried.push("APPEND");
         tried.sort_unstable();
         assert_eq!(called, tried);
     }
