@@ -1,12 +1,19 @@
 //! A check that is retried at another node is billed once.
 
+use std::time::Duration;
+
 use futures_util::future::join_all;
 use hyper::Method;
-use serde_json::json;
+use serde_json::{Value, json};
 use tidegate_tests::{
+    SOON, child,
     cluster::{Cluster, ClusterBuilder},
+    eventually,
     node::NodeClient,
 };
+use tokio::time::sleep;
+
+use crate::callers::command;
 
 /// The concurrency limit takes its checks off the script's fast path.
 const POLICIES: &str = r#"
@@ -114,5 +121,41 @@ async fn a_retry_in_doubt_is_free_and_counts_as_uncertain() {
     for (id, cost, status) in [(2, 94, 429), (3, 93, 200)] {
         assert_eq!(send(second, "/v1/check", id, Some("0"), body("k", cost)).await, status);
     }
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_frozen_node_writes_nothing_back_for_a_check_that_was_retried() {
+    const DEADLINE: Duration = Duration::from_secs(2);
+    let mut cluster = ClusterBuilder::new(&["eu"], POLICIES).redis(2).prepare().await;
+    cluster.configure(|_, config| config.replace("\"10s\"", "\"2s\"").replace("\"5s\"", "\"1s\""));
+    cluster.start_all().await;
+    let [first, second] = ["eu-0", "eu-1"].map(|name| cluster.node(name));
+    let (redis, frozen) = (cluster.redis("eu"), cluster.process("eu-0").pid());
+
+    // Redis sees the first attempt only after its deadline, and refuses it.
+    redis.pause().unwrap();
+    let retry = async {
+        sleep(DEADLINE / 4).await;
+        child::pause_and_wait(frozen);
+        sleep(2 * DEADLINE).await;
+        redis.resume().unwrap();
+        eventually(SOON, "the other node uses Redis", async || {
+            second.used(&[("api_key", "k")]).await
+        })
+        .await;
+        let status = send(second, "/v1/check", 1, Some("0"), body("k", 7)).await;
+        child::resume(frozen);
+        status
+    };
+    assert_eq!(tokio::join!(send(first, "/v1/check", 1, None, body("k", 7)), retry), (200, 200));
+
+    assert_eq!(first.metric("tidegate_uncertain_units_total").await, Ok(7.0));
+    // An export waits for unwritten usage.
+    let row = eventually(SOON, "the export succeeds", async || {
+        serde_json::from_slice::<Value>(&command(first, "export").await.stdout)
+            .map_err(|error| error.to_string())
+    });
+    assert_eq!(row.await["used"], 7);
     cluster.stop().await;
 }

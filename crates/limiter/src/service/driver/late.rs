@@ -48,6 +48,12 @@ impl Handback {
         matches!(reply, Some(StoreReply::Done { admitted: false, .. }))
     }
 
+    /// Whether the store has admitted or denied the check.
+    #[inline]
+    pub(super) const fn is_decided(&self) -> bool {
+        matches!(&self.call, Some(EndedCall { result: Ok(StoreReply::Done { .. }), .. }))
+    }
+
     #[inline]
     pub(super) fn take(mut self) -> EndedCall {
         self.call.take().expect("only this method and the drop take it")

@@ -7,7 +7,7 @@ use std::{pin::pin, sync::Arc};
 
 use parking_lot::Mutex;
 use tidegate_core::{
-    check::{CheckLimits, PendingCheck, Purpose, TimeoutRace},
+    check::{Charging, CheckLimits, CheckOptions, PendingCheck, Purpose, TimeoutRace},
     engine::CheckPlan,
     policy::PolicySet,
     store::{StoreCommand, can_coalesce},
@@ -68,6 +68,12 @@ impl RedisCall {
 
         let _guard = match time::timeout_at(inner.clock.timer_at(deadline.reply_by), sending).await
         {
+            // The node has stalled, so this is a timeout whose timer has merely not fired yet.
+            Ok(Some(CallEnd::Ended(handback)))
+                if !handback.is_decided() && limiter.may_be_retried(check) =>
+            {
+                return Progress::Done(limiter.decide_at_deadline(check, &race, key_ttl));
+            }
             Ok(Some(CallEnd::Ended(handback))) => {
                 let call = handback.take();
                 let is_shed =
@@ -174,7 +180,17 @@ impl Limiter {
     ) -> Progress<PendingCheck> {
         let IncomingCheck { subjects, purpose, options, .. } = *check;
         let (secret, now) = (self.secret(), self.0.clock.now());
-        let limits = match CheckLimits::find(&self.policies(), &secret, subjects, options) {
+        let find = |options| CheckLimits::find(&self.policies(), &secret, subjects, options);
+        let unbilled = CheckOptions { charging: Charging::Unbilled, ..*options };
+        let limits = find(options).and_then(|limits| {
+            if !self.may_be_retried(check) {
+                return Ok(limits);
+            }
+            // Another node has billed the retry unless Redis has listed this attempt, so nothing may be written back.
+            self.0.engine.count_doubtful_retry(limits.billed_cost());
+            find(&unbilled)
+        });
+        let limits = match limits {
             Ok(limits) => limits,
             Err(error) => return Progress::Done(Err(error.into())),
         };

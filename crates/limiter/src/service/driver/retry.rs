@@ -3,17 +3,18 @@
 use std::time::Duration;
 
 use tidegate_core::{
-    check::{Charging, CheckLimits},
+    check::{Charging, CheckLimits, CheckOptions},
     store::{CheckId, StoreCommand},
     time::Micros,
 };
 use tidegate_store::{RedisStore, Store};
+use tidegate_system::clock;
 use tokio::{
     sync::Mutex,
     time::{self, Instant},
 };
 
-use super::Limiter;
+use super::{Limiter, check::IncomingCheck};
 use crate::service::CheckRequest;
 
 /// The first attempt's command may be on its way until its deadline. Waiting longer than this would time the retry out.
@@ -21,6 +22,9 @@ const MAX_SETTLING_TIME: Duration = Duration::from_millis(400);
 /// A read takes eight bytes for each recent check, so retries share one, and there are at most ten a second.
 const READ_INTERVAL: Duration = Duration::from_millis(100);
 const READ_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// A check that is this far past its deadline has outlasted the default timeout of clients and gateways, or nearly.
+const STALL: Duration = Duration::from_millis(800);
 
 /// Clients repeat a delivery for ten minutes.
 pub(super) const DELIVERY_KEY_TTL: Micros = Micros::from_secs(15 * 60);
@@ -57,6 +61,15 @@ impl ChargedChecks {
 }
 
 impl Limiter {
+    /// Whether this node has stalled for so long during a check that its sender has probably retried it.
+    pub(super) fn may_be_retried(&self, check: &IncomingCheck<'_>) -> bool {
+        let CheckOptions { id, idempotency_key, charging, .. } = check.options;
+        id.is_some()
+            && idempotency_key.is_none()
+            && *charging == Charging::All
+            && clock::duration(self.0.clock.now().since(check.now)) >= check.deadline + STALL
+    }
+
     /// Finds out what a retry has left to charge.
     pub(super) async fn charging_of_retry(
         &self,
