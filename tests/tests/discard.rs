@@ -223,7 +223,15 @@ async fn a_start_serves_and_no_row_is_final_until_the_count_is_restored_or_disca
         }
     }
 
-    // The decision outlasts the line.
+    // The decision outlasts the line, once the node's periodic review has stored it.
+    let (key, field) = stored_list(&cluster).await;
+    eventually(LATER, "the count is no longer listed", async || {
+        let words = [b"HGET", key.as_bytes(), &field];
+        let list: Vec<u8> = cluster.redis("eu").command(&words).await.unwrap();
+        let list = String::from_utf8_lossy(&list);
+        ensure(!list.contains("period"), || list.into())
+    })
+    .await;
     cluster.stop_node("eu-0").await;
     cluster.write_policies(other);
     cluster.start_all().await;
