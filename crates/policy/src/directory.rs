@@ -63,7 +63,7 @@ impl PolicySet {
             let mut contracts = Contracts::new();
             let mut known = HashMap::new();
             for text in &directory.quotas {
-                // A column applies to every policy with such a limit, so the others are no error here.
+                // A column applies to every policy with such a limit, so ignore limits that this one lacks.
                 let quotas = row_quotas(text).filter(|(limit, _)| policy.has_limit(limit));
                 let quotas = quotas.map(|(limit, quota)| (limit.to_string(), quota.parse().ok()));
                 match own.add_quotas(quotas.collect(), &mut known) {

@@ -59,7 +59,7 @@ pub(crate) enum RegionQuery {
     RegionBarrier(Barrier),
     /// Waits for the pending writes of the responding node.
     NodeBarrier(Barrier),
-    /// What may have made its store's records incomplete.
+    /// Possible causes of missing records in its store.
     StoreHistory,
     /// Deletes these groups of limits.
     Free(Vec<u32>),

@@ -130,7 +130,7 @@ impl Fleet {
         may_relay: bool,
     ) -> Result<Vec<u8>, RegionError> {
         if region == self.own_region() {
-            // The own region responds through the same handlers as any other, so that callers need no special case.
+            // The local region responds through the same handlers as any other, so that callers need no special case.
             return Box::pin(self.respond(query)).await;
         }
         let mut peers = self.peers_in(region);

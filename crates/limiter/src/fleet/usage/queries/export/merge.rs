@@ -18,7 +18,7 @@ use super::{
 };
 use crate::callers::{CallerId, Period, ProfileHistory, losses::Span};
 
-/// What all regions know about one record's window.
+/// The combined data of all regions for one record's window.
 #[derive(Default)]
 struct MergedRecord {
     /// By region, epoch and whether the caller was unlimited.

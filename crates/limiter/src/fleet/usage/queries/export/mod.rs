@@ -59,7 +59,7 @@ const MAX_ROWS: usize = 256;
 /// How long after its end a window may still be charged, by checks in flight or regions whose clocks are behind.
 const CLOSING_GRACE: Micros = Micros::from_secs(2);
 
-/// What to export, and which gaps to accept.
+/// The scope of an export, and the gaps that it accepts.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ExportOptions {
     /// The window to export.

@@ -22,7 +22,7 @@ use crate::{
     },
 };
 
-/// What may have made the records of a region's store incomplete.
+/// Possible causes of missing records in a region's store.
 #[derive(Debug, Encode, Decode)]
 pub(crate) struct StoreHistory {
     /// Each shard's epoch and server. A scan may skip records if either changes.
