@@ -75,7 +75,7 @@ pub(crate) enum RegionQuery {
     OverrideWrites(Vec<(Caller, Entry)>),
     /// The matches of these blocks and the attributes of checks, on all its nodes.
     RegionActivity(Vec<Caller>),
-    /// The same on the responding node.
+    /// Like [`RegionActivity`](Self::RegionActivity), but only on the responding node.
     NodeActivity(Vec<Caller>),
     /// Which of these billed counts have usage in its store.
     CountsWithUsage(Vec<BilledCount>),
