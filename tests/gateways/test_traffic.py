@@ -208,7 +208,7 @@ class Traffic:
             text = text.replace("abns@tidegate", f"abns@tidegate-{self.port}")
             (self.folder / name).write_text(text.replace("https://app.example", self.origin))
 
-        self.spawn(PROGRAM, "serve", "--config", "node.toml")
+        self.node = self.spawn(PROGRAM, "serve", "--config", "node.toml")
         self.wait_until("the node is ready", lambda: request(ports["9090"], "/readyz")[0] == 200)
         self.spawn(*self.command.split())
         self.wait_until("the gateway is ready", self.is_ready)
@@ -345,6 +345,101 @@ class Nginx(Traffic, unittest.TestCase):
     ]
     streams = [before("location / {", snippet(page, "WebSockets and streams"))]
     http2 = [(":8000;", ":8000 http2;"), ("proxy_pass http://127.0.0.1:9000;", snippet(page, "gRPC"))]
+
+
+class NginxDenialLog(Nginx):
+    """All traffic again with the optional log files, on a site that inherits its access log from the `http` block."""
+
+    extra_files = {
+        **Nginx.extra_files,
+        **{name: (ROOT / "deploy/gateways" / name).read_text() for name in ["tidegate-http.conf", "tidegate-log.conf"]},
+    }
+    always = [
+        ("access_log /var/log/nginx/tidegate.log tidegate;", ""),
+        ("access_log off;", "access_log own.log; include tidegate-http.conf;"),
+        *Nginx.always,
+    ]
+    secret = "visitor-secret"
+
+    def visit(self, count: int = 1) -> list[int]:
+        """Sends requests that have a secret wherever clients put one, and returns their statuses."""
+        basic = base64.b64encode(f"{self.secret}:".encode()).decode()
+        headers = {"Authorization": f"Basic {basic}", **dict.fromkeys(["X-API-Key", "Cookie", "Referer"], self.secret)}
+        return [request(self.port, f"/{self.secret}?api_key={self.secret}", headers=headers)[0] for _ in range(count)]
+
+    def assert_logged(self, statuses: list[int], entries: list[tuple[str, str]]) -> None:
+        """The site's log has one line per request. The denial log has only these results and causes."""
+        own = self.folder / "own.log"
+        self.wait_until("nginx has logged the requests", lambda: own.read_text().count("\n") >= len(statuses))
+        self.assertEqual(re.findall(r' HTTP/1.1" (\d+) \d+ "', own.read_text()), list(map(str, statuses)))
+
+        text = (self.folder / "tidegate-denials.log").read_text()
+        line = r"^[\dT:+-]+ 127\.0\.0\.1 GET 127\.0\.0\.1 (\w+) id=[0-9a-f]{32} (.*)\n"
+        self.assertEqual(re.findall(line, text, re.M), entries, text)
+        self.assertEqual(text.count("\n"), len(entries))
+        self.assertNotIn(self.secret, text)
+
+    def test_each_denial_is_one_line(self) -> None:
+        self.start([])
+        statuses = self.visit(203)
+        self.assertEqual(statuses, [200] * 3 + [429] * 200)
+        self.assert_logged(statuses, [("denied", "policy=everything limit=hourly reason=limit")] * 200)
+        self.assertNotRegex((self.folder / "log").read_text(), r"\[(warn|error)\]")
+
+        request_id = json.load(self.send("/"))["request_id"]
+        self.wait_until("the ID is logged", lambda: f"id={request_id} " in (self.folder / "tidegate-denials.log").read_text())
+
+    def test_denial_after_a_retry(self) -> None:
+        self.start([("# server 127.0.0.1:8081;", "server 127.0.0.1:8081 max_fails=0;")])
+        self.visit(7)
+        self.assert_logged([200] * 3 + [429] * 4, [("denied", "policy=everything limit=hourly reason=limit")] * 4)
+
+    def test_refused_check_token(self) -> None:
+        (self.folder / "check-token").write_text("new-" * 8)
+        (self.folder / "tidegate-token.conf").write_text(f'proxy_set_header Tidegate-Check-Token "{"old-" * 8}";')
+        self.start([("[listen]\n", '[listen]\ncheck_token_file = "check-token"\n')])
+        self.visit()
+        self.assert_logged([403], [("denied", "policy=- limit=- reason=check_token_refused")])
+
+    def test_invalid_request(self) -> None:
+        self.start([("X-Original-URI $request_uri", 'X-Original-URI ""')])
+        self.visit()
+        self.assert_logged([400], [("denied", "policy=- limit=- reason=invalid_request")])
+
+    def test_failing_open(self) -> None:
+        self.start([])
+        self.node.kill()
+        self.node.wait()
+        self.visit(3)
+        self.assert_logged([200] * 3, [("allowed", "policy=- limit=- reason=no_node_responded")] * 3)
+
+    def test_failing_closed(self) -> None:
+        self.start([("504 = @pass;", "504 = @forbid;")])
+        self.node.kill()
+        self.node.wait()
+        self.visit(3)
+        self.assert_logged([503] * 3, [("denied", "policy=- limit=- reason=no_node_responded")] * 3)
+
+    def test_node_that_cannot_serve(self) -> None:
+        unready = "server { listen 127.0.0.1:8001; access_log off; return 503; }\n"
+        self.start([("server 127.0.0.1:8080", "server 127.0.0.1:8001"), before("upstream tidegate {", unready)])
+        self.visit()
+        self.assert_logged([200], [("allowed", "policy=- limit=- reason=no_node_ready")])
+
+    def test_nginx_out_of_connections(self) -> None:
+        self.start([("events {}", "events { worker_connections 2; }")])
+        # The connection of the readiness check may still be open.
+        self.wait_until("nginx accepts a request", self.visit)
+        self.assert_logged([503], [("denied", "policy=- limit=- reason=internal_error")])
+
+    def test_the_sites_own_403_is_not_a_denial(self) -> None:
+        self.start([("proxy_pass http://127.0.0.1:9000;", "try_files /missing =403;")])
+        self.visit()
+        self.assert_logged([403], [])
+
+    def test_the_files_load_before_any_site_includes_them(self) -> None:
+        self.start([("include tidegate-server.conf;", ""), ("log_format tidegate '", "# "), ("  'policy=$tidegate_policy", "# ")])
+        self.assertEqual(self.visit(4), [200] * 4)
 
 
 class Caddy(Traffic, unittest.TestCase):
