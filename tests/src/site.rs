@@ -1,7 +1,8 @@
 //! Starts individual `tidegate serve` nodes with certificates from `tidegate certs`.
 
 use std::{
-    cell::Cell,
+    cell::{Cell, RefCell},
+    collections::BTreeSet,
     ffi::OsString,
     fs,
     path::{Path, PathBuf},
@@ -44,6 +45,8 @@ pub struct Site {
     home: TempDir,
     ports: Ports,
     next: Cell<u16>,
+    /// The regions of the specs that it has created.
+    regions: RefCell<BTreeSet<String>>,
 }
 
 /// A node to start: its name, ports and certificate.
@@ -110,7 +113,8 @@ impl Site {
     /// If it cannot be created.
     pub fn new(policies: &str) -> Self {
         let home = tempfile::tempdir().expect("a directory can be made");
-        let site = Self { home, ports: Ports::claim(), next: Cell::new(0) };
+        let site =
+            Self { home, ports: Ports::claim(), next: Cell::new(0), regions: RefCell::default() };
         site.ca("ca");
         site.write("secret", &format!("{SECRET}\n"));
         site.write("policies.toml", policies);
@@ -164,6 +168,7 @@ impl Site {
         let ca = self.home().join(issuer);
         let names = ["certs", "node", "--region", region, "--node", node];
         run_tidegate(&names, &[Path::new("--ca"), &ca, Path::new("--out"), &certificate]);
+        self.regions.borrow_mut().insert(region.into());
         let region = region.into();
         let node = node.into();
         let http = self.port();
@@ -259,7 +264,8 @@ secret_file = "secret"
         command: &[&str],
         filter: Option<&str>,
     ) -> TestNode {
-        let file = self.write(&format!("{}-{}.toml", spec.region, spec.node), config);
+        let file =
+            self.write(&format!("{}-{}.toml", spec.region, spec.node), &self.with_regions(config));
         let mut arguments: Vec<_> = command.iter().map(OsString::from).collect();
         arguments.extend(["--config".into(), file.into()]);
         let log = self.log_of(spec);
@@ -272,6 +278,16 @@ secret_file = "secret"
             node: NodeClient::new(&spec.region, &spec.node, &http, &admin, &cluster),
             process,
         }
+    }
+
+    /// Lists the site's regions in a configuration that does not mention any, so that its node admits them.
+    pub fn with_regions(&self, config: &str) -> String {
+        let weights: Vec<_> =
+            self.regions.borrow().iter().map(|region| format!("{region} = 1")).collect();
+        if weights.len() < 2 || config.contains("regions") {
+            return config.into();
+        }
+        config.replace("\nseeds = ", &format!("\nregions = {{ {} }}\nseeds = ", weights.join(", ")))
     }
 
     /// The node's log file. Each run appends to it.

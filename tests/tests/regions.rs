@@ -93,7 +93,8 @@ async fn join_and_reweight_under_load_never_exceed_quota() {
     let mut cluster =
         bootstrap(on_redis(&policies("2s")).store("eu", 2, &store), &["eu", "us"]).await;
     cluster.set_regions("regions = { eu = 1, us = 1, ap = 1 }");
-    cluster.start_regions(&["ap"]).await;
+    cluster.spawn("ap-0");
+    cluster.spawn("ap-1");
     for node in cluster.nodes_in("ap") {
         wait_for_reason(node, "run `tidegate cluster regions --add ap`").await;
     }
@@ -112,7 +113,7 @@ async fn join_and_reweight_under_load_never_exceed_quota() {
         }
     };
     let changes = async {
-        let table = change(cluster.node("ap-1"), "--add ap").await;
+        let table = change(cluster.node("us-1"), "--add ap").await;
         assert_eq!(table, ["ap 1 33 % ready", "eu 1 33 % ready", "us 1 33 % ready"]);
         wait_for_share(cluster.node("ap-0"), QUOTA / 3).await;
         change(cluster.node("us-1"), "--weight eu=10").await;
@@ -165,7 +166,8 @@ async fn current_window_stays_exact_across_join_and_leave() {
     let mut cluster = bootstrap(on_redis(&policies("400d")), &["eu", "us"]).await;
     let mut sum = all_admit(&cluster, "k").await;
     cluster.set_regions("regions = { eu = 1, us = 1, ap = 1 }");
-    cluster.start_regions(&["ap"]).await;
+    cluster.spawn("ap-0");
+    cluster.spawn("ap-1");
     let table = change(cluster.node("eu-0"), "--add ap --remove us").await;
     assert_eq!(table, ["ap 1 50 % ready", "eu 1 50 % ready", "us - - removed"]);
     wait_for_reason(cluster.node("us-0"), "was removed").await;
@@ -212,6 +214,9 @@ async fn eventual_region_is_listed_from_its_first_request_until_it_is_removed() 
     };
     wait_for_state(cluster.node("eu-0"), "us").await;
     cluster.set_regions("regions = { eu = 1, us = 1, ap = 1 }");
+    // The settings admit the region, which the stores do not list yet.
+    cluster.restart("eu-0").await;
+    cluster.restart("us-0").await;
     cluster.start_regions(&["ap"]).await;
     all_admit(&cluster, "k").await;
     wait_for_state(cluster.node("eu-0"), "ap").await;
@@ -253,7 +258,7 @@ async fn a_wiped_region_with_outdated_settings_relearns_weights_and_usage() {
     let mut cluster =
         bootstrap(ClusterBuilder::new(&["eu", "us"], &policies("400d")), &["eu"]).await;
     cluster.set_regions("regions = { eu = 1, us = 1 }");
-    cluster.start_regions(&["us"]).await;
+    cluster.spawn("us-0");
     change(cluster.node("eu-0"), "--add us").await;
     let spent = all_admit(&cluster, "k").await;
     cluster.wait_for_usage(&KEY, &[("eu", 1), ("us", 1)]).await;
@@ -265,6 +270,8 @@ async fn a_wiped_region_with_outdated_settings_relearns_weights_and_usage() {
     cluster.node("eu-0").ready(SOON).await;
     wait_for_share(cluster.node("eu-0"), QUOTA).await;
     child::resume(cluster.process("us-0").pid());
+    wait_for_reason(cluster.node("us-0"), "does not admit region us").await;
+    change(cluster.node("eu-0"), "--add us").await;
 
     let table = change(cluster.node("us-0"), "--weight us=1").await;
     assert_eq!(table, ["eu 1 50 % ready", "us 1 50 % ready"]);

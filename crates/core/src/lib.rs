@@ -65,6 +65,7 @@ pub mod check;
 pub mod engine;
 pub mod gcounter;
 pub mod invariants;
+pub mod live_stores;
 pub mod lock;
 pub mod node_tables;
 pub mod region_weights;

@@ -26,6 +26,7 @@ use crate::{
         round_trip::{self, LateMeasurement},
         snapshots::Snapshots,
     },
+    border::NodeBorder,
     config::{ClusterConfig, LimiterConfig, NodeAddress, PUBLIC_SECRET, StoreBackend},
     control::LimiterControl,
     durability,
@@ -139,17 +140,20 @@ impl PreparedLimiter {
         let random = StdRng::from_rng(&mut rand::rng());
         let engine = Engine::new(settings, clock.now(), clock.cluster_guess(), Box::new(random))
             .expect("its shards and buckets are constants");
+        let (engine, store) = (Arc::new(engine), Arc::new(store));
 
+        let border =
+            Arc::new(NodeBorder::new(&config, self.advertise, engine.clone(), store.clone()));
         let mut network = ClusterNetwork(None);
         let mut events = None;
         if let Some((cluster, advertise)) = config.cluster.as_ref().zip(self.advertise) {
             let (joined, inbox) =
-                join(cluster, advertise, &incarnation, &policies, faults.clone())?;
+                join(cluster, advertise, &incarnation, &policies, border.clone(), faults.clone())?;
             (network, events) = (joined, Some(inbox));
         }
 
         let secret = match &config.cluster {
-            Some(cluster) => cluster.secret.hashing,
+            Some(cluster) => cluster.keys.hash_key,
             None if config.has_public_secret() => PUBLIC_SECRET,
             // A lone node's secret only has to outlast it in its snapshot.
             None => kept_secret.unwrap_or_else(|| Secret(rand::random())),
@@ -159,16 +163,25 @@ impl PreparedLimiter {
             idempotency_ttl: clock::span(config.idempotency_ttl),
             deadline: config.store_deadline(),
         };
-        let limiter =
-            Limiter::new(Arc::new(engine), Arc::new(store), policies, settings, metrics, clock);
+        let limiter = Limiter::new(engine, store, policies, settings, metrics, clock);
+        if let Some(cluster) = &config.cluster {
+            limiter.set_signing_keys(cluster.keys.secret_keys());
+        }
         if let Some(saved_at) = snapshots.as_ref().and_then(|snapshots| snapshots.before_crash) {
             lost_usage::remember_crash(&limiter, saved_at, config.may_have_other_regions());
         }
         let network = Arc::new(network);
         let replication =
             ReplicationDriver { limiter: limiter.clone(), network: Arc::clone(&network), events };
-        let control =
-            LimiterControl::new(limiter, config, network, state, snapshots.map(Arc::new), faults);
+        let control = LimiterControl::new(
+            limiter,
+            config,
+            network,
+            border,
+            state,
+            snapshots.map(Arc::new),
+            faults,
+        );
         Ok(LimiterTasks::spawn(
             Arc::new(control),
             replication,
@@ -204,16 +217,20 @@ fn join(
     advertise: SocketAddr,
     incarnation: &Incarnation,
     policies: &PolicySet,
+    border: Arc<NodeBorder>,
     faults: Option<Arc<FaultInjector>>,
 ) -> Result<(ClusterNetwork, Inbox<TransportEvent>), LimiterError> {
     let address = cluster.listen;
     let socket =
         UdpSocket::bind(address).map_err(|source| LimiterError::Listen { address, source })?;
-    let [ca_pem, cert_pem, key_pem] = cluster.credentials(&incarnation.id)?;
+    let [ca_pem, cert_pem, key_pem] =
+        cluster.credentials(&incarnation.id, &cluster.keys.secrets)?;
     let (transport, events) = Transport::start(TransportSettings {
         identity: incarnation.id.clone(),
         boot: incarnation.boot,
-        secret: cluster.secret.hashing,
+        hash_key: cluster.keys.hash_key,
+        secrets: cluster.keys.secret_keys(),
+        border,
         socket,
         advertise,
         ca_pem,

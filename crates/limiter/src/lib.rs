@@ -65,8 +65,9 @@ pub use {
 #[doc(hidden)]
 pub mod internal {
     pub use crate::{
+        audit::{AUDIT_TARGET, AuditEvent, Requester},
         background::{
-            certificates::expiry_problem,
+            credentials::expiry_problem,
             round_trip::{MAX_CALL, connect_and_measure},
         },
         builder::PreparedLimiter,
@@ -78,7 +79,9 @@ pub mod internal {
     };
 }
 
+mod audit;
 mod background;
+mod border;
 mod builder;
 mod callers;
 mod codec;

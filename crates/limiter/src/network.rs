@@ -37,17 +37,6 @@ impl ClusterNetwork {
         }
     }
 
-    /// Validates and applies certificates, and returns whether they changed.
-    pub(crate) fn replace_credentials(
-        &self,
-        ca: &[u8],
-        cert: &[u8],
-        key: &[u8],
-    ) -> Result<bool, tidegate_cluster::transport::TransportError> {
-        let Some((transport, _)) = &self.0 else { return Ok(false) };
-        transport.replace_credentials(ca, cert, key)
-    }
-
     /// Returns the validity period of this node's certificate, if any.
     pub(crate) fn validity(&self) -> Option<Validity> {
         self.transport().map(Transport::validity)

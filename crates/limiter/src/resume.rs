@@ -57,7 +57,7 @@ pub(crate) fn read_checkpoint(
     } else if checkpoint.has_usage() {
         Err(failed(format!(
             "it holds unwritten usage for another store, which {STORE_FILE} names. Start once with the previous \
-             `region`, `store.kind`, `store.namespace` and `cluster.secret_file`, and let the node write it. {way_out}"
+             `region`, `store.kind`, `store.namespace` and hash key, and let the node write it. {way_out}"
         )))
     } else {
         Ok(None)

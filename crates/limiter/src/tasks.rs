@@ -8,9 +8,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     background::{
-        advertise, catalog, clocks, departed, legacy_usage, lost_usage, mismatch, overload,
-        regions, replication::ReplicationDriver, restore, round_trip::LateMeasurement, siblings,
-        start, store_calls, store_pressure, traffic_warnings, until,
+        advertise, catalog, clocks, departed, legacy_usage, lost_usage, overload, regions,
+        replication::ReplicationDriver, restore, round_trip::LateMeasurement, siblings, start,
+        store_calls, store_pressure, traffic_warnings, until,
     },
     control::LimiterControl,
     error::{LimiterError, TaskError},
@@ -191,19 +191,15 @@ async fn run_maintenance(
         let (Some(cluster), Some((transport, membership))) = (&config.cluster, &network.0) else {
             return;
         };
-        let certificates = async {
-            if let Some(files) = &cluster.certificates {
-                control.certificate.keep_reloading(files).await;
-            }
-        };
         tokio::join!(
             siblings::run_sibling_discovery(limiter, membership, transport.advertised()),
             advertise::watch(cluster, transport.advertised(), control.board()),
-            certificates,
+            control.credentials.keep_reloading(cluster, limiter, transport),
             departed::forget(limiter, network),
-            mismatch::watch(limiter, network, &control.mismatches),
+            siblings::announce_store(limiter, membership),
             fleet.serve(transport),
             fleet.call_siblings(),
+            fleet.follow_admissions(),
             fleet.enroll_region(),
             fleet.watch_registrations(),
             fleet.track_gaps(),

@@ -12,8 +12,8 @@ use tidegate_core::{
 use crate::{
     MemoryStore, RedisStore, Store, StoreError,
     catalog::{
-        Annotation, BILLED_COUNTS, CallerSlice, GAP_LEDGER, LeasedEvent, MARKS, NewEvent, Scoring,
-        SliceRecords, UNREADABLE,
+        ADMITTED_REGIONS, Annotation, BILLED_COUNTS, CallerSlice, GAP_LEDGER, LeasedEvent, MARKS,
+        NewEvent, Scoring, SliceRecords, UNREADABLE,
     },
 };
 
@@ -175,6 +175,14 @@ impl Catalog<'_> {
         self.read_list(BILLED_COUNTS, is_readable).await
     }
 
+    /// Like [`gap_ledger`](Self::gap_ledger), for the list of admitted regions.
+    pub async fn admitted_regions(
+        self,
+        is_readable: fn(&[u8]) -> bool,
+    ) -> Result<Vec<u8>, StoreError> {
+        self.read_list(ADMITTED_REGIONS, is_readable).await
+    }
+
     async fn read_list(
         self,
         key: Key,
@@ -194,14 +202,7 @@ impl Catalog<'_> {
         bytes: Vec<u8>,
         ttl: Micros,
     ) -> Result<Option<Vec<u8>>, StoreError> {
-        let ledger = Annotation {
-            key: GAP_LEDGER,
-            ttl,
-            bytes: bytes.into(),
-            replaces: expected,
-            is_optional: false,
-        };
-        Ok(self.write_annotations(&[ledger]).await?.pop().flatten())
+        self.swap_list(GAP_LEDGER, expected, bytes, ttl).await
     }
 
     /// Replaces the list of billed counts if it is still `expected`. Returns the stored one on a conflict.
@@ -211,13 +212,27 @@ impl Catalog<'_> {
         bytes: Vec<u8>,
         ttl: Micros,
     ) -> Result<Option<Vec<u8>>, StoreError> {
-        let list = Annotation {
-            key: BILLED_COUNTS,
-            ttl,
-            bytes: bytes.into(),
-            replaces: expected,
-            is_optional: false,
-        };
+        self.swap_list(BILLED_COUNTS, expected, bytes, ttl).await
+    }
+
+    /// Replaces the list of admitted regions if it is still `expected`. Returns the stored one on a conflict.
+    pub async fn swap_admitted_regions(
+        self,
+        expected: Vec<u8>,
+        bytes: Vec<u8>,
+        ttl: Micros,
+    ) -> Result<Option<Vec<u8>>, StoreError> {
+        self.swap_list(ADMITTED_REGIONS, expected, bytes, ttl).await
+    }
+
+    async fn swap_list(
+        self,
+        key: Key,
+        replaces: Vec<u8>,
+        bytes: Vec<u8>,
+        ttl: Micros,
+    ) -> Result<Option<Vec<u8>>, StoreError> {
+        let list = Annotation { key, ttl, bytes: bytes.into(), replaces, is_optional: false };
         Ok(self.write_annotations(&[list]).await?.pop().flatten())
     }
 

@@ -1,7 +1,7 @@
-//! The claim that ties a store to one region and one cluster secret.
+//! The claim that ties a store to one region and one hash key.
 //!
 //! Records do not name the local region. A node that read another region's records would replicate them as its own,
-//! doubling all usage permanently. Under another secret, it would not find any caller, and reset every quota.
+//! doubling all usage permanently. Under another hash key, it would not find any caller, and reset every quota.
 
 use std::fmt;
 
@@ -19,15 +19,15 @@ const SHARDS: &str = " shards=";
 pub(crate) const WRITTEN_BY_0_4: &str =
     "it was written by Tidegate 0.4 or earlier; move its usage by export and import";
 
-/// A region and a one-way fingerprint of the cluster secret, separated by a space. In Redis, the number of shards follows.
+/// A region and a one-way fingerprint of the hash key, separated by a space. In Redis, the number of shards follows.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoreClaim(String);
 
 impl StoreClaim {
-    /// Creates a node's claim. `cluster_secret` is `None` for a node without a cluster.
-    pub fn new(region: &RegionName, cluster_secret: Option<Secret>) -> Self {
-        let Some(secret) = cluster_secret else { return Self(format!("{region} {STANDALONE}")) };
-        let fingerprint = CallerHasher::new(&secret).part("store claim").finish();
+    /// Creates a node's claim. `hash_key` is `None` for a node without a cluster.
+    pub fn new(region: &RegionName, hash_key: Option<Secret>) -> Self {
+        let Some(hash_key) = hash_key else { return Self(format!("{region} {STANDALONE}")) };
+        let fingerprint = CallerHasher::new(&hash_key).part("store claim").finish();
         Self(format!("{region} {:016x}", fingerprint.0[0]))
     }
 
@@ -96,8 +96,8 @@ impl StoreClaim {
             _ if region != owner => {
                 format!("it belongs to {stored}, but this node has `region = \"{region}\"`")
             }
-            _ => "its callers were hashed with a different cluster secret; restore the previous \
-                  `cluster.secret_file`, or every quota would start from zero"
+            _ => "its callers were hashed with a different cluster secret or hash key; restore the previous \
+                  `cluster.hash_key_file`, or `cluster.secret_file` if there was none, or every quota would start from zero"
                 .into(),
         })
     }

@@ -5,6 +5,7 @@
 pub mod certs;
 pub mod client_tls;
 pub mod clock;
+pub mod cluster_keys;
 pub mod file_watch;
 pub mod files;
 #[cfg(feature = "grpc")]

@@ -106,17 +106,19 @@ impl BearerToken {
     }
 }
 
-fn parse_tokens(bytes: &[u8]) -> Result<Vec<Vec<u8>>, InvalidSecret> {
-    // Reading stops here, so the last token may be truncated.
+/// The lines that are not blank, of which there must be one.
+fn lines_of(bytes: &[u8]) -> Result<Vec<&[u8]>, InvalidSecret> {
+    // Reading stops here, so the last line may be truncated.
     if bytes.len() > MAX_BYTES {
         return Err(InvalidSecret::TooLong);
     }
     let lines = bytes.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
     let lines: Vec<_> = lines.filter(|line| !line.is_empty()).collect();
-    if lines.is_empty() {
-        return Err(InvalidSecret::Empty);
-    }
+    if lines.is_empty() { Err(InvalidSecret::Empty) } else { Ok(lines) }
+}
 
+fn parse_tokens(bytes: &[u8]) -> Result<Vec<Vec<u8>>, InvalidSecret> {
+    let lines = lines_of(bytes)?;
     for line in &lines {
         // Otherwise a token that was commented out would still work, with a `#` in front.
         if lines.len() > 1 && line.starts_with(b"#") {
@@ -145,11 +147,11 @@ impl fmt::Debug for BearerToken {
     }
 }
 
-/// The keys that are derived from `cluster.secret_file`.
+/// The keys that are derived from a line of `cluster.secret_file`, or from `cluster.hash_key_file`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct ClusterSecret {
-    /// Hashes callers, and signs reservation tokens.
-    pub hashing: Secret,
+    /// The key for keyed hashes.
+    pub key: Secret,
     /// The Ed25519 seed of the cluster's certificate authority.
     pub(crate) authority_seed: [u8; 32],
 }
@@ -158,6 +160,11 @@ impl ClusterSecret {
     /// Reads a file of 64 to 128 hexadecimal digits. Their case and surrounding whitespace do not matter.
     pub fn read(file: &Path) -> Result<Self, SecretFileError> {
         read_file(file, Self::from_bytes)
+    }
+
+    /// Reads a file with one or more secrets, each on its own line.
+    pub fn read_list(file: &Path) -> Result<Vec<Self>, SecretFileError> {
+        read_file(file, |bytes| lines_of(bytes)?.into_iter().map(Self::from_bytes).collect())
     }
 
     pub(crate) fn from_bytes(bytes: &[u8]) -> Result<Self, InvalidSecret> {
@@ -175,7 +182,7 @@ impl ClusterSecret {
         let extracted = Salt::new(HKDF_SHA256, b"tidegate").extract(&digits);
         let expanded = extracted.expand(&[b"cluster authority"], HKDF_SHA256);
         expanded.and_then(|key| key.fill(&mut authority_seed)).expect("SHA-256 yields 32 bytes");
-        Ok(Self { hashing: Secret(hasher.finish().to_bytes()), authority_seed })
+        Ok(Self { key: Secret(hasher.finish().to_bytes()), authority_seed })
     }
 }
 
@@ -233,7 +240,7 @@ mod tests {
         assert_eq!(derive(&format!("{}\n", "A".repeat(64))), secret);
 
         let other = derive(&format!("{}b", "a".repeat(63)));
-        assert!(other.hashing != secret.hashing && other.authority_seed != secret.authority_seed);
+        assert!(other.key != secret.key && other.authority_seed != secret.authority_seed);
     }
 
     #[test]

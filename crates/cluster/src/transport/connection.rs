@@ -11,12 +11,14 @@ use std::{
 
 use bytes::Bytes;
 use quinn::{Connection, ReadError, RecvStream, SendStream};
-use tidegate_core::{Hello, ids::Incarnation};
+use tidegate_core::ids::Incarnation;
 use tidegate_system::sanitize::sanitize;
 use tokio::{sync::mpsc, task::JoinSet, time::Instant};
 
 use super::{
-    MAX_FRAME_BYTES, MAX_STREAMS, SendError, TransportEvent, TransportInner, credentials, hello,
+    MAX_FRAME_BYTES, MAX_STREAMS, SendError, TransportEvent, TransportInner,
+    border::{self, Introduction},
+    credentials, hello,
     received::{MAX_MESSAGE_BYTES, PeerReserve, ReceivePermit},
     registry::{PeerSlot, Predecessor},
     rejection::{CODE_PROTOCOL, CODE_SUPERSEDED},
@@ -47,11 +49,15 @@ const CLOSE_GRACE: Duration = Duration::from_secs(2);
 pub(super) enum Channel {
     Frame = 1,
     Membership = 2,
+    /// Only sent as a datagram.
+    StoreReport = 3,
 }
 
 impl Channel {
     fn from_byte(byte: u8) -> Option<Self> {
-        [Self::Frame, Self::Membership].into_iter().find(|channel| *channel as u8 == byte)
+        [Self::Frame, Self::Membership, Self::StoreReport]
+            .into_iter()
+            .find(|channel| *channel as u8 == byte)
     }
 }
 
@@ -65,6 +71,7 @@ pub(super) struct PeerConnection {
     pub(super) advertise: SocketAddr,
     /// The address that the peer's packets come from.
     pub(super) remote: SocketAddr,
+    pub(super) terms: Introduction,
     queue: mpsc::Sender<(Channel, Bytes)>,
     queued_bytes: AtomicUsize,
     peer_reserve: PeerReserve,
@@ -81,15 +88,16 @@ pub(super) struct ConnectionParts {
 
 impl PeerConnection {
     pub(super) fn new(
-        theirs: Hello,
+        terms: Introduction,
         connection: Connection,
         ours: bool,
         hello: HelloStream,
     ) -> (Arc<Self>, ConnectionParts) {
         let (sender, queue) = mpsc::channel(MAX_QUEUE_MESSAGES);
         let link = Self {
-            incarnation: theirs.incarnation,
-            advertise: theirs.advertise,
+            incarnation: terms.theirs.incarnation.clone(),
+            advertise: terms.theirs.advertise,
+            terms,
             remote: connection.remote_address(),
             connection,
             ours,
@@ -189,6 +197,7 @@ async fn run_connection(
     helpers.spawn(write_queue(outgoing, link.clone()));
     helpers.spawn(watch_silence(inner.clone(), link.clone()));
     helpers.spawn(credentials::watch(inner.clone(), link.clone()));
+    helpers.spawn(border::watch(inner.clone(), link.clone()));
 
     if let Some(mut predecessor) = predecessor {
         predecessor.link.close(CODE_SUPERSEDED, "another connection replaces this one");
@@ -280,6 +289,7 @@ async fn write_message(
     let first: &'static [u8] = match channel {
         Channel::Frame => &[Channel::Frame as u8],
         Channel::Membership => &[Channel::Membership as u8],
+        Channel::StoreReport => &[Channel::StoreReport as u8],
     };
     stream.write_all_chunks(&mut [Bytes::from_static(first), message]).await?;
     // Fails only if the stream was finished before.
@@ -328,7 +338,7 @@ async fn receive(inner: &Arc<TransportInner>, link: &Arc<PeerConnection>) {
             // QUIC bounds how many there are.
             stream = link.connection.accept_bi() => match stream {
                 Ok(stream) => {
-                    requests.spawn(request::serve(inner.clone(), link.incarnation.clone(), stream));
+                    requests.spawn(request::serve(inner.clone(), link.clone(), stream));
                 }
                 Err(_) => break,
             },
@@ -427,7 +437,7 @@ async fn deliver(
             drop(held);
             inner.deliver_membership(link, &message[1..]);
         }
-        None => {
+        Some(Channel::StoreReport) | None => {
             drop(held);
             inner.report_unreadable(link.incarnation.clone()).await;
         }
@@ -435,10 +445,10 @@ async fn deliver(
 }
 
 fn deliver_datagram(inner: &TransportInner, link: &PeerConnection, datagram: &Bytes) {
-    if datagram.first().copied() == Some(Channel::Membership as u8) {
-        inner.deliver_membership(link, &datagram[1..]);
-    } else {
-        inner.counters.dropped_malformed.add(1);
+    match datagram.first().copied().and_then(Channel::from_byte) {
+        Some(Channel::Membership) => inner.deliver_membership(link, &datagram[1..]),
+        Some(Channel::StoreReport) => inner.receive_store_report(link, &datagram[1..]),
+        Some(Channel::Frame) | None => inner.counters.dropped_malformed.add(1),
     }
 }
 

@@ -19,6 +19,7 @@ use tidegate_system::{
 use super::{
     TransportInner,
     admission::{HandshakeLimiter, HandshakeVerdict},
+    border::Introduction,
     connection::{self, ConnectionParts, HelloStream, PeerConnection},
     credentials, hello,
     rejection::{CODE_GOODBYE, CODE_SUPERSEDED, ConnectError, Rejection},
@@ -62,13 +63,19 @@ async fn accept_handshake(
         let connection = incoming.accept()?.await?;
         let connection = &*started.insert(connection);
         let proven = proven_identity(inner, connection, &[])?;
+        inner.admit_region(&proven.region).await?;
         let (mut send, mut recv) = connection.accept_bi().await?;
         let theirs = hello::read_hello(&mut recv).await?;
         check(inner, &proven, &theirs)?;
         inner.registry.check(&theirs.incarnation, connection.remote_address())?;
-        hello::write_hello(&mut send, &inner.hello()).await?;
-        hello::read_step(&mut recv, hello::CONFIRM).await?;
-        Ok((theirs, (send, recv)))
+
+        // A node on a copy gets this hello too, since it learns from it that the original is in use.
+        let (ours, complete) = inner.introduce();
+        let terms = complete(theirs);
+        let verdict = inner.check_stores(&terms);
+        hello::write_hello(&mut send, &ours).await?;
+        verdict.and(hello::read_step(&mut recv, hello::CONFIRM).await)?;
+        Ok((terms, (send, recv)))
     };
     let met = tokio::time::timeout(HANDSHAKE_TIMEOUT, steps).await.unwrap_or_else(|_| {
         Err(ConnectError::rejected(Rejection::Timeout, "it did not finish the handshake in time"))
@@ -91,11 +98,15 @@ pub(super) async fn dial(
         is_alive.store(true, Ordering::Relaxed);
         let connection = &*started.insert(connection);
         let proven = proven_identity(inner, connection, &[address])?;
+        inner.admit_region(&proven.region).await?;
         let (mut send, mut recv) = connection.open_bi().await?;
-        hello::write_hello(&mut send, &inner.hello()).await?;
+        let (ours, complete) = inner.introduce();
+        hello::write_hello(&mut send, &ours).await?;
         let theirs = hello::read_hello(&mut recv).await?;
         check(inner, &proven, &theirs)?;
-        Ok((theirs, (send, recv)))
+        let terms = complete(theirs);
+        inner.check_stores(&terms)?;
+        Ok((terms, (send, recv)))
     };
     // A timeout means that the peer is unreachable, so it doesn't count as a rejection.
     let met = tokio::time::timeout(HANDSHAKE_TIMEOUT, steps).await;
@@ -108,13 +119,13 @@ pub(super) async fn dial(
 fn conclude(
     inner: &Arc<TransportInner>,
     connection: Option<Connection>,
-    met: Result<(Hello, HelloStream), ConnectError>,
+    met: Result<(Introduction, HelloStream), ConnectError>,
     dialled: Option<SocketAddr>,
 ) -> Result<(), ConnectError> {
     let Some(connection) = connection else { return met.map(|_| ()) };
-    let result = met.and_then(|(theirs, streams)| {
+    let result = met.and_then(|(terms, streams)| {
         let (link, ends) =
-            PeerConnection::new(theirs, connection.clone(), dialled.is_some(), streams);
+            PeerConnection::new(terms, connection.clone(), dialled.is_some(), streams);
         register_and_serve(inner, link, ends, dialled)
     });
     match &result {
@@ -147,7 +158,10 @@ fn register_and_serve(
     if matches!(admitted, Err(ConnectError::Duplicate)) && dialled.is_none() {
         tokio::spawn(connection::close_late(link.clone()));
     }
-    tokio::spawn(connection::serve(inner.clone(), link, ends, admitted?));
+    let slot = admitted?;
+    let is_foreign = link.incarnation.id.region != inner.incarnation.id.region;
+    inner.has_met_other_region.fetch_or(is_foreign, Ordering::Relaxed);
+    tokio::spawn(connection::serve(inner.clone(), link, ends, slot));
     Ok(())
 }
 
@@ -184,10 +198,9 @@ fn check(inner: &TransportInner, proven: &Subject, theirs: &Hello) -> Result<(),
         return Err(ConnectError::rejected(Rejection::IdentityMismatch, detail));
     }
     // Check the secret before the name, since another cluster may use the same CA and node names.
-    if !theirs.proves(&inner.secret) {
-        let detail = format!("{id} and {} have different secrets", inner.incarnation.id);
-        return Err(ConnectError::rejected(Rejection::OtherSecret, detail));
-    }
+    inner.check_proofs(theirs)?;
+    // So may a copy, which must be known as one before the original restarts and gives up its name.
+    inner.border.learn(&theirs.stores);
     inner.quarantine.check(id)?;
     let own = &inner.incarnation;
     if *id != own.id {

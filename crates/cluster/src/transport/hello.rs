@@ -19,8 +19,8 @@ use super::rejection::{ConnectError, Rejection};
 
 /// The peer protocol version.
 pub(super) const PROTOCOL: u16 = 3;
-/// Maximum hello size in bytes: two 63-byte names, numeric fields, an address and headroom.
-const MAX_HELLO: usize = 512;
+/// Maximum hello size in bytes: two 63-byte names, numeric fields, an address and a full table of stores.
+const MAX_HELLO: usize = 16 * 1024;
 
 /// The last two handshake messages, one byte each.
 pub(super) const CONFIRM: u8 = 1;
@@ -31,7 +31,7 @@ pub(super) fn packed(hello: &Hello) -> Vec<u8> {
     let mut bytes = vec![0; 2];
     bytes.extend(PROTOCOL.to_le_bytes());
     bytes.extend(hello.encode());
-    let length = u16::try_from(bytes.len() - 2).expect("a hello has at most 256 bytes");
+    let length = u16::try_from(bytes.len() - 2).expect("the table of stores is bounded");
     bytes[..2].copy_from_slice(&length.to_le_bytes());
     bytes
 }
@@ -112,7 +112,12 @@ mod tests {
     fn hello(region: &str, node: &str) -> Hello {
         let incarnation =
             Incarnation { id: NodeId::new(region, node).unwrap(), boot: Boot(u64::MAX) };
-        Hello::new(incarnation, "[2001:db8::1]:65535".parse().unwrap(), &Secret([1; 16]))
+        Hello::new(
+            incarnation,
+            "[2001:db8::1]:65535".parse().unwrap(),
+            &Secret([1; 16]),
+            &Secret([2; 16]),
+        )
     }
 
     #[test]

@@ -9,6 +9,7 @@
 //! then *indirect*: they receive gossip through the connected node and are dialed infrequently.
 
 mod admission;
+mod border;
 mod connection;
 mod credentials;
 mod departures;
@@ -29,7 +30,10 @@ mod tls;
 use std::{
     collections::{BTreeSet, HashMap},
     net::{SocketAddr, UdpSocket},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -42,15 +46,13 @@ use parking_lot::Mutex;
 use quinn::{
     Endpoint, EndpointConfig, IdleTimeout, Runtime, TokioRuntime, TransportConfig, VarInt,
 };
-use tidegate_core::{
-    Hello,
-    ids::{Boot, Incarnation, NodeId, RegionName, Secret},
-};
+use tidegate_core::ids::{Boot, Incarnation, NodeId, RegionName, Secret};
 use tokio::{
     sync::{mpsc, watch},
     time::Instant,
 };
 
+pub use border::{BorderSource, StoreState};
 pub use received::Inbox;
 pub use rejection::Rejection;
 pub use request::{PeerRequest, RequestError};
@@ -64,6 +66,7 @@ use crate::{
     faults::{FaultInjector, FaultySocket},
 };
 
+use border::Border;
 use connection::{Channel, PeerConnection};
 use credentials::Credentials;
 pub use departures::Departure;
@@ -114,8 +117,12 @@ pub struct TransportSettings {
     pub identity: NodeId,
     /// This incarnation's boot number.
     pub boot: Boot,
-    /// The cluster secret. Peers with a different secret are rejected.
-    pub secret: Secret,
+    /// The key that hashes callers. Peers with a different one are rejected.
+    pub hash_key: Secret,
+    /// The cluster's secrets, at least one. Peers may prove any, and this node proves the first.
+    pub secrets: Vec<Secret>,
+    /// The regions that are admitted, and this node's store.
+    pub border: Arc<dyn BorderSource>,
     /// A bound UDP socket.
     pub socket: UdpSocket,
     /// Where peers can dial this node.
@@ -198,7 +205,10 @@ pub struct Transport {
 
 struct TransportInner {
     incarnation: Incarnation,
-    secret: Secret,
+    hash_key: Secret,
+    secrets: Mutex<Vec<Secret>>,
+    border: Border,
+    has_met_other_region: AtomicBool,
     advertise: SocketAddr,
     local: SocketAddr,
     endpoint: Endpoint,
@@ -229,7 +239,7 @@ impl Transport {
     pub fn start(
         config: TransportSettings,
     ) -> Result<(Self, Inbox<TransportEvent>), TransportError> {
-        let TransportSettings { identity, boot, secret, socket, advertise, faults, .. } = config;
+        let TransportSettings { identity, boot, hash_key, socket, advertise, faults, .. } = config;
         let credentials =
             Credentials::new(&identity, &config.ca_pem, &config.cert_pem, &config.key_pem)?;
         let local = socket.local_addr()?;
@@ -246,8 +256,11 @@ impl Transport {
         let (events, receiver) = received::inbox(MAX_EVENTS);
         let inner = Arc::new(TransportInner {
             registry: Registry::new(identity.clone()),
+            border: Border::new(config.border, &identity, &advertise.to_string()),
             incarnation: Incarnation { id: identity, boot },
-            secret,
+            hash_key,
+            secrets: Mutex::new(config.secrets),
+            has_met_other_region: AtomicBool::new(false),
             advertise,
             local,
             endpoint,
@@ -298,6 +311,12 @@ impl Transport {
         Ok(true)
     }
 
+    /// Rotates the secrets, as in [`TransportSettings`]. Within a second, this node reconnects if the first has changed,
+    /// and disconnects the peers whose secret is gone.
+    pub fn replace_secrets(&self, secrets: Vec<Secret>) {
+        *self.inner.secrets.lock() = secrets;
+    }
+
     /// Disconnects a node and rejects all of its incarnations for `time`.
     pub fn quarantine(&self, node: &NodeId, time: Duration) {
         self.inner.quarantine.add(node, time);
@@ -332,7 +351,7 @@ impl Transport {
     pub fn send(&self, to: &Incarnation, frame: Bytes) -> Result<(), SendError> {
         let counters = &self.inner.counters;
         let length = frame.len() as u64;
-        let link = self.inner.registry.for_incarnation(to).ok_or(SendError::NotConnected)?;
+        let link = self.inner.usable_link(to).ok_or(SendError::NotConnected)?;
         let result = link.enqueue(Channel::Frame, frame);
         match result {
             Ok(()) => {
@@ -404,6 +423,32 @@ impl Transport {
         self.inner.rejections.other_authority.peer(Instant::now())
     }
 
+    /// A node that has refused this region in the last few seconds, although this node admits that node's region.
+    pub fn region_refused_at(&self) -> Option<SocketAddr> {
+        self.inner.rejections.refused_region.peer(Instant::now())
+    }
+
+    /// Like [`region_refused_at`](Self::region_refused_at), but until a node of another region has connected.
+    pub fn region_never_admitted_at(&self) -> Option<SocketAddr> {
+        let has_met = self.inner.has_met_other_region.load(Ordering::Relaxed);
+        self.inner.rejections.refused_region.latest().filter(|_| !has_met)
+    }
+
+    /// A region that this node has refused in the last few seconds.
+    pub fn unlisted_region(&self) -> Option<RegionName> {
+        self.inner.rejections.unlisted_region.peer(Instant::now())
+    }
+
+    /// A peer that was kept out in the last few seconds, because it uses a second store of its region.
+    pub fn peer_on_second_store(&self) -> Option<NodeId> {
+        self.inner.rejections.second_store.peer(Instant::now())
+    }
+
+    /// Whether this node was kept out in the last few seconds for that reason.
+    pub fn is_on_second_store(&self) -> bool {
+        self.inner.rejections.own_second_store.peer(Instant::now()).is_some()
+    }
+
     /// Returns a snapshot of the transport's counters.
     pub fn stats(&self) -> TransportStats {
         let TransportInner { counters, registry, received, .. } = &*self.inner;
@@ -447,8 +492,9 @@ impl Transport {
 }
 
 impl TransportInner {
-    fn hello(&self) -> Hello {
-        Hello::new(self.incarnation.clone(), self.advertise, &self.secret)
+    /// Returns the connection to an incarnation, if it may carry usage.
+    fn usable_link(&self, to: &Incarnation) -> Option<Arc<PeerConnection>> {
+        self.registry.for_incarnation(to).filter(|link| self.may_use(link))
     }
 
     /// Returns a working connection to the remote region in which this address is advertised, if any.
@@ -505,7 +551,7 @@ pub fn check_credentials(
 
 /// Decodes a hello without its length prefix.
 #[cfg(any(test, feature = "fuzzing"))]
-pub fn unpacked_hello(bytes: &[u8]) -> Option<Hello> {
+pub fn unpacked_hello(bytes: &[u8]) -> Option<tidegate_core::Hello> {
     hello::unpacked(bytes).ok()
 }
 

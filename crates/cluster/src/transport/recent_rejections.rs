@@ -1,8 +1,9 @@
-//! Tracks the rejections reported by `/readyz`: duplicate node names, and mismatched secrets or CAs.
+//! Tracks the rejections that `/readyz` reports.
 
 use std::{net::SocketAddr, time::Duration};
 
 use parking_lot::Mutex;
+use tidegate_core::ids::{NodeId, RegionName};
 use tokio::time::Instant;
 
 use super::rejection::{ConnectError, Rejection};
@@ -19,11 +20,24 @@ pub(super) struct RecentRejections {
     pub(super) other_secret: LastRejection,
     /// A node that this one has dialled does not share its CA. Anyone can connect to us, so those attempts do not count.
     pub(super) other_authority: LastRejection,
+    /// A node that this one has dialled, and would admit, does not admit this region.
+    pub(super) refused_region: LastRejection,
+    /// This node does not admit a peer's region.
+    pub(super) unlisted_region: LastRejection<RegionName>,
+    /// A peer uses a second store of its region.
+    pub(super) second_store: LastRejection<NodeId>,
+    /// This node does.
+    pub(super) own_second_store: LastRejection<NodeId>,
 }
 
-/// The peer and time of the latest rejection of one kind.
-#[derive(Default)]
-pub(super) struct LastRejection(Mutex<Option<(SocketAddr, Instant)>>);
+/// The subject and time of the latest rejection of one kind.
+pub(super) struct LastRejection<T = SocketAddr>(Mutex<Option<(T, Instant)>>);
+
+impl<T> Default for LastRejection<T> {
+    fn default() -> Self {
+        Self(Mutex::new(None))
+    }
+}
 
 impl RecentRejections {
     /// Records how an attempt to connect with a peer failed.
@@ -41,19 +55,34 @@ impl RecentRejections {
 
     /// Records how dialling a seed or a known node failed.
     pub(super) fn record_dial(&self, peer: SocketAddr, failure: &ConnectError, now: Instant) {
-        if let ConnectError::Rejected { reason: Rejection::ForeignCertificate, .. }
-        | ConnectError::RejectedByPeer { reason: Rejection::ForeignCertificate, .. } = failure
-        {
-            *self.other_authority.0.lock() = Some((peer, now));
-        }
+        let last = match failure {
+            ConnectError::Rejected { reason: Rejection::ForeignCertificate, .. }
+            | ConnectError::RejectedByPeer { reason: Rejection::ForeignCertificate, .. } => {
+                &self.other_authority
+            }
+            ConnectError::RejectedByPeer { reason: Rejection::UnlistedRegion, .. } => {
+                &self.refused_region
+            }
+            _ => return,
+        };
+        *last.0.lock() = Some((peer, now));
     }
 }
 
-impl LastRejection {
-    /// Returns the peer if the rejection is recent.
-    pub(super) fn peer(&self, now: Instant) -> Option<SocketAddr> {
-        let (peer, at) = (*self.0.lock())?;
+impl<T: Clone> LastRejection<T> {
+    pub(super) fn set(&self, subject: T) {
+        *self.0.lock() = Some((subject, Instant::now()));
+    }
+
+    /// Returns the subject if the rejection is recent.
+    pub(super) fn peer(&self, now: Instant) -> Option<T> {
+        let (peer, at) = self.0.lock().clone()?;
         (now.saturating_duration_since(at) < REJECTION_TTL).then_some(peer)
+    }
+
+    /// Returns the subject, however long ago the rejection was.
+    pub(super) fn latest(&self) -> Option<T> {
+        self.0.lock().clone().map(|(peer, _)| peer)
     }
 }
 

@@ -52,13 +52,17 @@ pub enum Rejection {
     Limit,
     /// The peer is quarantined for repeatedly reporting impossible values.
     Quarantined,
-    /// The peer has a different cluster secret.
+    /// The peer has a different cluster secret or hash key.
     OtherSecret,
+    /// The peer's region is not admitted.
+    UnlistedRegion,
+    /// One of the two nodes uses a second store of its region.
+    SecondStore,
 }
 
 impl Rejection {
     /// All reasons.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 12] = [
         Self::NoCertificate,
         Self::ForeignCertificate,
         Self::IdentityMismatch,
@@ -69,6 +73,8 @@ impl Rejection {
         Self::Limit,
         Self::Quarantined,
         Self::OtherSecret,
+        Self::UnlistedRegion,
+        Self::SecondStore,
     ];
 
     /// Returns the metric label value.
@@ -84,6 +90,8 @@ impl Rejection {
             Self::Limit => "limit",
             Self::Quarantined => "quarantined",
             Self::OtherSecret => "other_secret",
+            Self::UnlistedRegion => "unlisted_region",
+            Self::SecondStore => "second_store",
         }
     }
 
@@ -115,8 +123,15 @@ impl Rejection {
                  check which process uses its certificate, and run the same release on both nodes"
             }
             Self::OtherSecret => {
-                "give both nodes the same `cluster.secret_file`, or check `cluster.seeds` if they belong to \
-                 different installations"
+                "give both nodes the same `cluster.secret_file` and `cluster.hash_key_file`, or check `cluster.seeds` if \
+                 they belong to different installations"
+            }
+            Self::UnlistedRegion => {
+                "if both belong to one cluster, list the region in `cluster.regions`, or add it with `tidegate cluster \
+                 regions --add`"
+            }
+            Self::SecondStore => {
+                "unless this is a test of a backup, give the region's nodes the same `store.url` and `store.namespace`"
             }
         }
     }

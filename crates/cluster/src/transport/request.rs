@@ -9,7 +9,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::{MAX_FRAME_BYTES, Transport, TransportInner};
+use super::{MAX_FRAME_BYTES, Transport, TransportInner, connection::PeerConnection};
 
 /// Maximum in-flight requests per peer.
 pub(super) const MAX_REQUESTS: u32 = 16;
@@ -59,7 +59,7 @@ impl Transport {
     /// Callers should apply a timeout and keep polling, because an unread response uses up the flow control window that
     /// frames share.
     pub async fn request(&self, to: &Incarnation, bytes: &[u8]) -> Result<Vec<u8>, RequestError> {
-        let link = self.inner.registry.for_incarnation(to).ok_or(RequestError::Disconnected)?;
+        let link = self.inner.usable_link(to).ok_or(RequestError::Disconnected)?;
         let (mut send, mut recv) = link.connection.open_bi().await?;
         send.write_all(bytes).await?;
         // Fails only if the stream was finished before.
@@ -83,15 +83,17 @@ impl Transport {
 /// Reads a request, and writes its response. After any failure, the stream ends without one.
 pub(super) async fn serve(
     inner: Arc<TransportInner>,
-    from: Incarnation,
+    link: Arc<PeerConnection>,
     (mut send, mut recv): (SendStream, RecvStream),
 ) {
     let steps = async {
         let bytes = recv.read_to_end(MAX_FRAME_BYTES).await.ok()?;
         let (response, response_rx) = oneshot::channel();
+        let from = link.incarnation.clone();
         inner.requests.lock().as_ref()?.try_send(PeerRequest { from, bytes, response }).ok()?;
         send.set_priority(REQUEST_PRIORITY).ok()?;
-        send.write_chunk(response_rx.await.ok()?.into()).await.ok()
+        let response = response_rx.await.ok().filter(|_| inner.may_use(&link))?;
+        send.write_chunk(response.into()).await.ok()
     };
     if timeout(REQUEST_TIMEOUT, steps).await.is_err() {
         // Dropping the stream would finish it, making a partial response look complete.

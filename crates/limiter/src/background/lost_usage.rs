@@ -59,7 +59,7 @@ pub(crate) fn log_engine_losses(limiter: &Limiter) {
 
 /// Counts and logs writes that will never reach the store.
 pub(crate) fn discard(limiter: &Limiter, writes: &[PendingWrite], reason: &str) {
-    let lost = limiter.engine().discard_pending(&limiter.policies(), &limiter.secret(), writes);
+    let lost = limiter.engine().discard_pending(&limiter.policies(), &limiter.hash_key(), writes);
     report(limiter, lost, reason);
 }
 

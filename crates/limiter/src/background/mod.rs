@@ -2,12 +2,11 @@
 
 pub(crate) mod advertise;
 pub(crate) mod catalog;
-pub(crate) mod certificates;
 pub(crate) mod clocks;
+pub(crate) mod credentials;
 pub(crate) mod departed;
 pub(crate) mod legacy_usage;
 pub(crate) mod lost_usage;
-pub(crate) mod mismatch;
 pub(crate) mod overload;
 pub(crate) mod policy_drift;
 pub(crate) mod regions;

@@ -33,3 +33,13 @@ pub(crate) async fn run_sibling_discovery(
         }
     }
 }
+
+/// Tells the siblings whether this node reaches its store, by which they judge its crash. Never returns.
+pub(crate) async fn announce_store(limiter: &Limiter, membership: &Membership) {
+    let mut ticks = tidegate_system::clock::ticks(RETRY_INTERVAL);
+    loop {
+        ticks.tick().await;
+        let store = limiter.store().identity(limiter.engine().incarnation()).unwrap_or_default();
+        membership.announce(|metadata| metadata.store = store);
+    }
+}

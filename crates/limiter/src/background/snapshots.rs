@@ -103,7 +103,7 @@ impl Snapshots {
 
     /// Writes one snapshot, on a thread that may block on the disk.
     async fn write(self: &Arc<Self>, limiter: &Limiter) -> io::Result<u64> {
-        let secret = limiter.secret();
+        let secret = limiter.hash_key();
         let this = Arc::clone(self);
         let store = Arc::clone(limiter.store());
         let written = task::spawn_blocking(move || {

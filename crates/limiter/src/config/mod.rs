@@ -19,7 +19,7 @@ use tidegate_core::{
     store_guard::breaker,
 };
 use tidegate_store::RedisUrl;
-use tidegate_system::secret::ClusterSecret;
+use tidegate_system::cluster_keys::ClusterKeys;
 
 pub use problem::{ConfigError, ConfigProblem};
 pub use resolve::{CLUSTER_PORT, Resolver};
@@ -160,15 +160,15 @@ pub struct ClusterConfig {
     pub seeds: Vec<NodeAddress>,
     /// The operator's own certificates, or `None` to derive them from the secret.
     pub certificates: Option<CertificateFiles>,
-    /// The secret. All nodes of all regions need the same one.
-    pub secret: ClusterSecret,
+    /// The hash key and the secrets at the start. All nodes of all regions need the same ones.
+    pub keys: ClusterKeys,
     /// The gossip interval, at which changes are replicated: 10 ms to 10 s.
     pub gossip_interval: Duration,
     /// How far the store's clock may be from those of other regions before the node warns: 10 ms to 1 h.
     pub max_clock_skew: Duration,
     /// How long an unreachable region or node keeps its share of a limit: 1 s to 1 h.
     pub reclaim_after: Duration,
-    /// The initial regions and weights, used until the store has a copy. Required for `strict` limits.
+    /// The regions that are admitted, and their weights until the store has a copy. Required for `strict` limits.
     pub regions: Option<Regions>,
 }
 

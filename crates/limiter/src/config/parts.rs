@@ -13,6 +13,7 @@ use tidegate_store::{RedisSettings, RedisTlsConnector, StoreClaim};
 use tidegate_system::{
     certs::{CertificateAuthority, CertsError},
     clock,
+    secret::ClusterSecret,
 };
 
 use super::{
@@ -28,10 +29,7 @@ impl LimiterConfig {
     /// The claim that this node writes to an empty store, and requires of any other.
     #[doc(hidden)]
     pub fn store_claim(&self) -> StoreClaim {
-        StoreClaim::new(
-            &self.id.region,
-            self.cluster.as_ref().map(|cluster| cluster.secret.hashing),
-        )
+        StoreClaim::new(&self.id.region, self.cluster.as_ref().map(|cluster| cluster.keys.hash_key))
     }
 
     /// Returns the engine settings for this incarnation.
@@ -89,16 +87,25 @@ impl CertificateFiles {
 }
 
 impl ClusterConfig {
-    /// The CA, the certificate and the key of a node, as PEM: from the operator's files, or derived from the secret.
-    pub(crate) fn credentials(&self, node: &NodeId) -> Result<[Vec<u8>; 3], LimiterError> {
+    /// The CAs, the certificate and the key of a node, as PEM: from the operator's files, or derived from `secrets`.
+    pub(crate) fn credentials(
+        &self,
+        node: &NodeId,
+        secrets: &[ClusterSecret],
+    ) -> Result<[Vec<u8>; 3], LimiterError> {
         if let Some(files) = &self.certificates {
             let [ca, cert, key] = files.read();
             return Ok([ca?, cert?, key?]);
         }
         let failed = |error: CertsError| TransportError::Tls(error.to_string());
-        let authority = CertificateAuthority::derive(&self.secret).map_err(failed)?;
-        let own = authority.sign_for_process(node).map_err(failed)?;
-        Ok([authority.cert_pem().into(), own.cert_pem.into(), own.key_pem.into()])
+        let authorities: Vec<_> = secrets
+            .iter()
+            .map(CertificateAuthority::derive)
+            .collect::<Result<_, _>>()
+            .map_err(failed)?;
+        let own = authorities[0].sign_for_process(node).map_err(failed)?;
+        let trusted: String = authorities.iter().map(CertificateAuthority::cert_pem).collect();
+        Ok([trusted.into(), own.cert_pem.into(), own.key_pem.into()])
     }
 
     /// Removes this node's known addresses and its region's address from the seed list.

@@ -193,10 +193,15 @@ pub struct ClusterTable {
     /// The private key for `cluster.cert` (PEM).
     #[schemars(with = "Option<syntax::Path>")]
     pub key: Option<SpannedText>,
-    /// A file containing the secret, from `openssl rand -hex 32`. It hashes caller identities, signs tokens and
-    /// authenticates nodes, and must be identical on every node in every region.
+    /// A file containing the secret, from `openssl rand -hex 32`. It authenticates nodes and signs reservation tokens,
+    /// and must be identical on every node in every region. With `cluster.hash_key_file`, it can have several lines
+    /// during a rotation: nodes accept all, and use the first.
     #[schemars(with = "syntax::Path")]
     pub secret_file: Option<SpannedText>,
+    /// A file containing the key that hashes callers, in the format of the secret. It must be identical on every node,
+    /// and must never change, or no usage is found. Defaults to the secret, which then cannot be rotated.
+    #[schemars(with = "Option<syntax::Path>")]
+    pub hash_key_file: Option<SpannedText>,
     /// How often usage is replicated to other regions: `10ms` to `10s`. Shorter intervals make global limits more
     /// accurate but use more bandwidth.
     #[schemars(with = "Option<syntax::Duration>", extend("default" = "50ms"))]
@@ -209,9 +214,9 @@ pub struct ClusterTable {
     /// over-admission during a partition, but leave a failed region's share unused for longer.
     #[schemars(with = "Option<syntax::Duration>", extend("default" = "30s"))]
     pub reclaim_after: Option<SpannedText>,
-    /// The regions that share `strict` limits, with their weights: `{ eu = 2, us = 1 }`. Required for `strict` limits,
-    /// except on Redis without `cluster.seeds` or `cluster.region_address`, where the default is this region alone.
-    /// After the first start, use `tidegate cluster regions` to change them.
+    /// The cluster's regions, with their weights in `strict` limits: `{ eu = 2, us = 1 }`. Nodes of other regions are
+    /// refused. Required for `strict` limits, except on Redis without `cluster.seeds` or `cluster.region_address`, where
+    /// the default is this region alone. After the first start, use `tidegate cluster regions` to change them.
     #[schemars(with = "Option<BTreeMap<String, u32>>")]
     pub regions: Option<Spanned<BTreeMap<String, u32>>>,
 }

@@ -99,13 +99,13 @@ impl LimiterControl {
         );
         out.gauge(
             "tidegate_store_rejected",
-            "Whether the store belongs to another region or cluster secret (1) or not (0)",
+            "Whether the store belongs to another region or hash key (1) or not (0)",
             self.limiter.store().rejection().is_some(),
         );
         out.gauge(
             "tidegate_store_split",
             "Whether other nodes of this region use a different store from this node (1) or not (0)",
-            self.mismatches.lock().reported().next().is_some(),
+            self.has_split_store(),
         );
     }
 

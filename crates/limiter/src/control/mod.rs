@@ -13,9 +13,10 @@ use tidegate_system::reload_state::ReloadState;
 
 use crate::{
     background::{
-        certificates::PeerCertificate, mismatch::Mismatches, snapshots::Snapshots,
-        start::StartProgress, store_pressure::StorePressure,
+        credentials::PeerCredentials, snapshots::Snapshots, start::StartProgress,
+        store_pressure::StorePressure,
     },
+    border::NodeBorder,
     config::LimiterConfig,
     network::ClusterNetwork,
     service::Limiter,
@@ -26,6 +27,7 @@ use problems::ProblemSource;
 
 pub use views::{ClusterView, ConnectionState, NodeView, Readiness, RemoteRegionView};
 
+mod border_problems;
 mod cluster;
 mod metrics;
 mod peer_problems;
@@ -39,14 +41,14 @@ pub struct LimiterControl {
     pub(crate) config: LimiterConfig,
     pub(crate) network: Arc<ClusterNetwork>,
     pub(crate) progress: StartProgress,
-    pub(crate) certificate: Arc<PeerCertificate>,
+    pub(crate) credentials: Arc<PeerCredentials>,
+    pub(crate) border: Arc<NodeBorder>,
     /// Released when the limiter has stopped, so that another one can start on it.
     pub(crate) state: Mutex<Option<StateDirectory>>,
     pub(crate) snapshots: Option<Arc<Snapshots>>,
     problem_source: OnceLock<ProblemSource>,
     /// The result of the last [`change_policies`](Self::change_policies).
     policy_change: ReloadState,
-    pub(crate) mismatches: Mutex<Mismatches>,
     /// Set while the store is short of memory.
     pub(crate) store_pressure: Mutex<Option<StorePressure>>,
     /// Why the store has rejected this node's latest registration, which is the one write that even an idle node makes.
@@ -71,6 +73,7 @@ impl LimiterControl {
         limiter: Limiter,
         config: LimiterConfig,
         network: Arc<ClusterNetwork>,
+        border: Arc<NodeBorder>,
         state: Option<StateDirectory>,
         snapshots: Option<Arc<Snapshots>>,
         faults: Option<Arc<FaultInjector>>,
@@ -80,7 +83,8 @@ impl LimiterControl {
                 base: limiter.policies(),
                 overrides: Vec::new(),
             }),
-            certificate: PeerCertificate::new(Arc::clone(&network), Arc::clone(limiter.metrics())),
+            credentials: PeerCredentials::new(config.cluster.as_ref()),
+            border,
             limiter,
             config,
             network,
@@ -90,7 +94,6 @@ impl LimiterControl {
             policy_change: ReloadState::new("policies"),
             faults,
             progress: StartProgress::default(),
-            mismatches: Mutex::default(),
             store_pressure: Mutex::default(),
             write_rejection: Mutex::default(),
             unreadable_overrides: Mutex::default(),
@@ -129,8 +132,8 @@ impl LimiterControl {
     /// Whether checks should be sent here. It stays true during a store outage, even across a restart, since all
     /// nodes of a region would be unready at once.
     pub fn accepts_checks(&self) -> bool {
-        // Unlike an outage, a foreign store does not recover without an operator.
-        if self.limiter.store().rejection().is_some() {
+        // Unlike an outage, neither recovers without an operator.
+        if self.limiter.store().rejection().is_some() || self.refused_as_new_region_at().is_some() {
             return false;
         }
 
@@ -190,7 +193,7 @@ impl LimiterControl {
         if overrides.is_empty() {
             self.limiter.set_policies(Arc::clone(base));
         } else {
-            let secret = self.limiter.secret();
+            let secret = self.limiter.hash_key();
             let (policies, skipped) = base.with_runtime_overrides(&secret, overrides);
             let text = "some run-time overrides have no effect: see `tidegate override list`";
             problem = (!skipped.is_empty()).then(|| text.to_owned());
@@ -199,15 +202,15 @@ impl LimiterControl {
         self.board().set(ProblemKind::IneffectivePolicy, problem);
     }
 
-    /// Schedules a reload of the `[cluster]` certificates. Changed files are also reloaded automatically.
+    /// Schedules a reload of the `[cluster]` secrets and certificates. Changed files are also reloaded automatically.
     pub fn request_reload(&self) {
-        self.certificate.requests.send_replace(());
+        self.credentials.requests.send_replace(());
     }
 
     /// Whether the last cluster certificate reload succeeded.
     #[doc(hidden)]
     pub fn has_accepted_certificates(&self) -> bool {
-        self.certificate.state.is_ok()
+        self.credentials.certificates.is_ok()
     }
 
     /// The limiter's metrics, in Prometheus' text format.

@@ -93,7 +93,7 @@ impl LimiterControl {
         );
     }
 
-    /// Reports peers whose name, policies, secret or store conflict with this node's.
+    /// Reports peers whose name, policies or secret conflict with this node's.
     fn report_peer_conflicts(&self, mut add: impl FnMut(ProblemKind, String)) {
         let transport = self.network.transport();
 
@@ -119,8 +119,8 @@ impl LimiterControl {
 
         if let Some(peer) = transport.and_then(Transport::other_secret_at) {
             let reason = format!(
-                "the node at {peer} has a different secret, so the two do not connect: give both the same \
-                 `cluster.secret_file`, or check `cluster.seeds` if it belongs to another installation"
+                "the node at {peer} has a different secret or hash key, so the two do not connect: give both the same \
+                 `cluster.secret_file` and `cluster.hash_key_file`, or check `cluster.seeds` if it belongs to another installation"
             );
             add(ProblemKind::Mismatch, reason);
         }
@@ -128,13 +128,6 @@ impl LimiterControl {
             let reason = format!(
                 "the node at {peer} has a different secret or CA, so the two do not connect: give both the same \
                  `cluster.secret_file` and `cluster.ca`, or check `cluster.seeds` if it belongs to another installation"
-            );
-            add(ProblemKind::Mismatch, reason);
-        }
-        for node in self.mismatches.lock().reported() {
-            let reason = format!(
-                "{node} is in this region, but uses a different store from this node: give both the same \
-                 `store.url` and `store.namespace`"
             );
             add(ProblemKind::Mismatch, reason);
         }

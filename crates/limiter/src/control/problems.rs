@@ -5,10 +5,11 @@ use tidegate_core::{
     store_guard::{StoreFailure, breaker::BreakerState},
 };
 use tidegate_store::{StoreFill, StoreWarning};
+use tidegate_system::reload_state::ReloadState;
 
 use super::LimiterControl;
 use crate::{
-    background::{certificates, overload, strict},
+    background::{credentials, overload, strict},
     telemetry::{NodeProblem, ProblemBoard, ProblemKind},
 };
 
@@ -50,15 +51,18 @@ impl LimiterControl {
 
         self.report_store(&mut add);
         self.report_peers(&status, &mut add);
+        self.report_border(&mut add);
         strict::report(&self.limiter, &status, &mut add);
         for fault in self.traffic_warnings.lock().iter() {
             add(fault.kind(), fault.to_string());
         }
-        for text in self.certificate.state.reason().into_iter().chain(self.policy_change.reason()) {
+        let reloads =
+            [&self.credentials.secrets, &self.credentials.certificates, &self.policy_change];
+        for text in reloads.into_iter().filter_map(ReloadState::reason) {
             add(ProblemKind::RejectedFile, text);
         }
         let validity = self.network.validity();
-        problems.extend(validity.and_then(|it| certificates::expiry_problem("cluster.cert", it)));
+        problems.extend(validity.and_then(|it| credentials::expiry_problem("cluster.cert", it)));
         if let Some(source) = self.problem_source.get() {
             source(&mut problems);
         }

@@ -1,13 +1,14 @@
 //! Serves the queries of other nodes, by handing each to the module that responds to it.
 
 use tidegate_cluster::transport::{PeerRequest, Transport};
+use tidegate_core::ids::NodeId;
 use tokio::task::JoinSet;
 
 use super::{
     Fleet,
     peers::{error::RegionError, messages::RegionQuery, routing::read},
 };
-use crate::codec;
+use crate::{audit::Requester, codec};
 
 /// Maximum number of peer queries served concurrently.
 const MAX_CONCURRENT_QUERIES: usize = 64;
@@ -49,6 +50,8 @@ impl Fleet {
             RegionQuery::ProposeRegions { after, weights } => {
                 codec::encode(&self.local_proposal(*after, weights)?)
             }
+            RegionQuery::Admit(change) => codec::encode(&self.admit_in_region(change).await?),
+            RegionQuery::ReadAdmissions => codec::encode(&self.read_admissions().await?),
             RegionQuery::RegionHealth => codec::encode(&self.region_health().await),
             RegionQuery::Replaced(nodes) => codec::encode(&self.local_replaced(nodes)),
             RegionQuery::NodeHealth => codec::encode(&self.node_health()),
@@ -57,7 +60,7 @@ impl Fleet {
             }
             RegionQuery::NodeBarrier(barrier) => codec::encode(&self.node_barrier(barrier).await),
             RegionQuery::StoreHistory => codec::encode(&self.store_history().await?),
-            RegionQuery::Free(groups) => codec::encode(&self.free_groups(groups).await?),
+            RegionQuery::Free(groups) => codec::encode(&self.free_unbilled_groups(groups).await?),
             RegionQuery::NodeDiscard(groups) => {
                 self.discard_unwritten(groups);
                 codec::encode(&())
@@ -104,10 +107,30 @@ impl Fleet {
         }
     }
 
-    async fn handle_request(self, PeerRequest { bytes, mut response, .. }: PeerRequest) {
+    async fn respond_to_peer(
+        &self,
+        from: &NodeId,
+        query: &RegionQuery,
+    ) -> Result<Vec<u8>, RegionError> {
+        // Only the node that frees a region's store has checked that no bill depends on these writes.
+        if matches!(query, RegionQuery::NodeDiscard(_)) && from.region.as_str() != self.own_region()
+        {
+            return Err(RegionError::NotASibling);
+        }
+        let policies = self.limiter().policies();
+        let events = self.audited_exports.events_of(from, query, &policies);
+        let requester = Requester { role: "peer", token: None, peer: Some(from.to_string()) };
+        requester.track(&events, Box::pin(self.respond(query))).await
+    }
+
+    async fn handle_request(self, PeerRequest { from, bytes, mut response }: PeerRequest) {
         let result = async {
             let (region, query): (String, RegionQuery) = read(&bytes)?;
-            self.route(&region, &query, false).await
+            if region == self.own_region() {
+                self.respond_to_peer(&from.id, &query).await
+            } else {
+                self.route(&region, &query, false).await
+            }
         };
         tokio::select! {
             result = result => drop(response.send(codec::encode(&result))),

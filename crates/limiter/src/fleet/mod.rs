@@ -41,6 +41,7 @@ use usage::{checkpoints, gaps, handoff, losses};
 
 mod dispatch;
 mod error;
+mod peer_audit;
 mod peers;
 mod usage;
 
@@ -49,6 +50,7 @@ mod usage;
 pub struct Fleet {
     control: Arc<LimiterControl>,
     exports: Arc<Semaphore>,
+    audited_exports: Arc<peer_audit::AuditedExports>,
     /// Serializes slice reads for exports and searches, to limit the load on the store.
     reading: Arc<Mutex<()>>,
     traffic: Arc<Mutex<LastTraffic>>,
@@ -70,6 +72,7 @@ impl Fleet {
         Self {
             control,
             exports,
+            audited_exports: Arc::default(),
             reading: Arc::default(),
             traffic: Arc::default(),
             health: Arc::default(),

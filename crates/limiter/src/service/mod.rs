@@ -427,7 +427,7 @@ pub trait RateLimiter: Send + Sync + 'static {
 
     /// The key that callers are hashed with.
     #[doc(hidden)]
-    fn secret(&self) -> Secret;
+    fn hash_key(&self) -> Secret;
 
     /// Encodes a [`Decision::reservation`] as the token for a [`SettleRequest`].
     fn reservation_token(&self, reservation: &Reservation) -> String;

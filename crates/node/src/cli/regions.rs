@@ -22,7 +22,7 @@ const REPORT_AFTER: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Args)]
 pub(crate) struct Regions {
-    /// Add a region whose nodes are already running. The weight defaults to 1.
+    /// Admit a region, and wait for its nodes. The weight defaults to 1.
     #[arg(long, value_name = "NAME[=WEIGHT]", value_parser = optionally_weighted)]
     add: Vec<(String, Option<u32>)>,
     /// Change a region's weight. Its share of each limit is its weight divided by the total.

@@ -35,7 +35,17 @@ pub(crate) async fn free(args: &StoreFree) -> Result<Exit, CliError> {
     for (region, count) in freed["deleted"].as_object().into_iter().flatten() {
         output::line(&format!("{region}: deleted {count} entries"));
     }
-    Ok(Exit::Done)
+    let kept: Vec<_> =
+        freed["kept"].as_array().into_iter().flatten().filter_map(|it| it.as_str()).collect();
+    if kept.is_empty() {
+        return Ok(Exit::Done);
+    }
+    output::line(&format!(
+        "The billed usage stays in {}, and global counts are copied back. To delete it there, remove the limit from the \
+         policies, list it under `discard`, and run this again.",
+        kept.join(", ")
+    ));
+    Ok(Exit::No)
 }
 
 /// Probes the store and prints each finding.

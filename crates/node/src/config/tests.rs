@@ -120,7 +120,7 @@ fn parses_example_config() {
                     advertise: NodeAddress::Address(address("127.0.0.1:7946")),
                     seeds: vec![NodeAddress::Address(address("127.0.0.1:7956"))],
                     certificates: None,
-                    secret: cluster.secret,
+                    keys: cluster.keys.clone(),
                     gossip_interval: Duration::from_millis(50),
                     max_clock_skew: Duration::from_millis(500),
                     reclaim_after: Duration::from_secs(30),
@@ -153,7 +153,7 @@ fn parses_example_config() {
         },
     };
     assert_eq!(config, expected);
-    assert_ne!(cluster.secret.hashing, Secret([0; 16]));
+    assert_ne!(cluster.keys.hash_key, Secret([0; 16]));
 }
 
 /// A line of the example that sets a field to its default may be left out.

@@ -139,8 +139,8 @@ impl Admin for NodeStatus {
         self.service_token.token.as_ref()
     }
 
-    fn secret(&self) -> Secret {
-        self.control.limiter().secret()
+    fn hash_key(&self) -> Secret {
+        self.control.limiter().hash_key()
     }
 
     fn faults(&self) -> Option<&FaultInjector> {

@@ -572,9 +572,13 @@ impl RedisStore {
     /// Identifies the store by its first shard's epoch, which is a microsecond timestamp. Returns `None` while that
     /// server is unreachable.
     pub fn identity(&self) -> Option<String> {
+        Some(identity_of(&[&self.settings.namespace, &self.first_epoch()?.0.to_string()]))
+    }
+
+    /// The epoch of the first shard, or `None` while its server is unreachable.
+    pub fn first_epoch(&self) -> Option<StoreEpoch> {
         self.server_of(StoreShard::ALL).ok().filter(|server| server.is_reachable())?;
-        let epoch = self.shards[0].ledger.epoch()?;
-        Some(identity_of(&[&self.settings.namespace, &epoch.0.to_string()]))
+        self.shards[0].ledger.epoch()
     }
 
     /// Memory utilization on the fullest server, sampled within the last two seconds.

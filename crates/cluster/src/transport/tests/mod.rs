@@ -15,10 +15,10 @@ use std::{
 
 use bytes::Bytes;
 use rand::{SeedableRng, rngs::Xoshiro256PlusPlus};
-use tidegate_core::ids::{Boot, Incarnation, NodeId, Secret};
+use tidegate_core::ids::{Boot, Incarnation, NodeId, RegionName, Secret};
 use tidegate_system::certs::CertificateAuthority;
 
-use super::{Inbox, Transport, TransportEvent, TransportSettings};
+use super::{BorderSource, Inbox, StoreState, Transport, TransportEvent, TransportSettings};
 use crate::faults::FaultInjector;
 
 /// Far longer than anything here takes, also on a busy machine.
@@ -39,6 +39,19 @@ pub(crate) async fn assert_fastest_below(
 
 /// The secret of all transports, unless a test sets another.
 const SECRET: Secret = Secret([1; 16]);
+
+/// Admits every region, and has no store.
+struct OpenBorder;
+
+impl BorderSource for OpenBorder {
+    fn admits(&self, _: &RegionName) -> bool {
+        true
+    }
+
+    fn store(&self) -> StoreState {
+        StoreState::Unavailable
+    }
+}
 
 /// A transport and its events.
 pub(crate) struct TransportNode {
@@ -68,7 +81,9 @@ pub(crate) fn config(ca: &CertificateAuthority, region: &str, boot: u64) -> Tran
         advertise: socket.local_addr().unwrap(),
         identity,
         boot: Boot(boot),
-        secret: SECRET,
+        hash_key: SECRET,
+        secrets: vec![SECRET],
+        border: Arc::new(OpenBorder),
         socket,
         ca_pem: ca.cert_pem().into(),
         cert_pem: cert.cert_pem.into(),

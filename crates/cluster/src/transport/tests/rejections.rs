@@ -84,7 +84,7 @@ async fn closed(connection: &Connection) -> ConnectionError {
 
 fn hello_of(region: &str, boot: u64) -> Hello {
     let incarnation = Incarnation { id: id(region), boot: Boot(boot) };
-    Hello::new(incarnation, "127.0.0.1:1".parse().unwrap(), &SECRET)
+    Hello::new(incarnation, "127.0.0.1:1".parse().unwrap(), &SECRET, &SECRET)
 }
 
 fn assert_rejected(end: &ConnectionError, reason: Rejection) {
@@ -144,7 +144,10 @@ async fn rejects_secret_mismatch_in_both_directions() {
     let ca = CertificateAuthority::generate().unwrap();
     for (region, is_dialled) in [("staging", true), ("staging", false), ("eu", true)] {
         let mut eu = TransportNode::start(config(&ca, "eu", 1));
-        let settings = TransportSettings { secret: Secret([2; 16]), ..config(&ca, region, 2) };
+        let mut settings = config(&ca, region, 2);
+        // Either difference is enough.
+        *(if is_dialled { &mut settings.secrets[0] } else { &mut settings.hash_key }) =
+            Secret([2; 16]);
         let mut outsider = TransportNode::start(settings);
         let (dialler, acceptor) = if is_dialled { (&eu, &outsider) } else { (&outsider, &eu) };
         dialler.keep(&[acceptor]);

@@ -9,7 +9,7 @@ use tidegate_core::{
     ids::{RegionName, RegionNumber},
     region_weights::{RegionWeights, Regions},
 };
-use tidegate_system::secret::ClusterSecret;
+use tidegate_system::cluster_keys::{ClusterKeys, ClusterKeysError};
 use toml::Spanned;
 
 use super::{CLUSTER_PORT, Resolver, identity::local_address, millis, optional, secs};
@@ -48,7 +48,7 @@ impl Resolver<'_> {
         let region_address =
             optional(&raw.region_address, |text| self.node_address("cluster.region_address", text));
         let certificates = self.certificates(table);
-        let secret = self.required("cluster.secret_file", &raw.secret_file, table, Self::secret);
+        let keys = self.keys(table);
         let mut span = |field, text: &Option<_>, default, range| {
             self.span(field, text.as_ref(), default, range)
         };
@@ -79,7 +79,7 @@ impl Resolver<'_> {
             region_address: region_address?,
             seeds: seeds.into_iter().collect::<Option<_>>()?,
             certificates: certificates?,
-            secret: secret?,
+            keys: keys?,
             gossip_interval: gossip_interval?,
             max_clock_skew: max_clock_skew?,
             reclaim_after: reclaim_after?,
@@ -127,20 +127,6 @@ impl Resolver<'_> {
         Some(Regions::first(weights).with_names(names))
     }
 
-    /// Parses a required field with `read`.
-    fn required<T>(
-        &mut self,
-        field: &str,
-        text: &Option<SpannedText>,
-        table: &Spanned<raw::ClusterTable>,
-        read: impl FnOnce(&mut Self, &str, &SpannedText) -> Option<T>,
-    ) -> Option<T> {
-        match text {
-            Some(text) => read(self, field, text),
-            None => self.missing(field, table.span(), "a cluster needs it"),
-        }
-    }
-
     fn cluster_listen(&mut self, field: &str, text: &SpannedText) -> Option<SocketAddr> {
         let address = self.address(field, text)?;
         if address.port() == 0 {
@@ -154,8 +140,18 @@ impl Resolver<'_> {
         self.taken(field, text, text.get_ref().parse())
     }
 
-    fn secret(&mut self, field: &str, text: &SpannedText) -> Option<ClusterSecret> {
-        let file = self.path(field, text)?;
-        self.taken(field, text, ClusterSecret::read(&file))
+    fn keys(&mut self, table: &Spanned<raw::ClusterTable>) -> Option<ClusterKeys> {
+        const SECRET: &str = "cluster.secret_file";
+        const HASH_KEY: &str = "cluster.hash_key_file";
+        let raw::ClusterTable { secret_file, hash_key_file, .. } = table.get_ref();
+        let Some(secret_file) = secret_file else {
+            return self.missing(SECRET, table.span(), "a cluster needs it");
+        };
+        let hash_key_path = optional(hash_key_file, |text| self.path(HASH_KEY, text));
+        let keys = ClusterKeys::read(&self.path(SECRET, secret_file)?, hash_key_path?.as_deref());
+        match (&keys, hash_key_file) {
+            (Err(ClusterKeysError::HashKey(_)), Some(text)) => self.taken(HASH_KEY, text, keys),
+            _ => self.taken(SECRET, secret_file, keys),
+        }
     }
 }

@@ -50,6 +50,10 @@ pub(crate) enum RegionError {
     UnreadableLosses,
     #[error("its list of billed counts cannot be read")]
     UnreadableCounts,
+    #[error("its list of admitted regions cannot be read")]
+    UnreadableAdmissions,
+    #[error("only a node of its own region may ask that")]
+    NotASibling,
     #[error("its store may lack recent usage")]
     Behind,
     #[error("it is stopping too")]
@@ -77,8 +81,8 @@ pub(crate) enum ChangeError {
     #[error("region {region} cannot both stay and leave")]
     Contradictory { region: String },
     #[error(
-        "this node has no list of regions to change: set `cluster.regions` on every node to the regions that \
-         should remain"
+        "this node has no list of regions to change: set `cluster.regions` on every node to all regions that \
+         the cluster should have"
     )]
     NoRegionList,
     #[error(
@@ -95,6 +99,8 @@ pub(crate) enum ChangeError {
         known.join(", ")
     )]
     NothingToRemove { region: String, known: Vec<String> },
+    #[error("region {region} has not recorded the change, because {reason}: run the command again")]
+    NotAdmitted { region: String, reason: String },
     #[error("the new regions are not possible: {0}")]
     Weights(RegionWeightsError),
     #[error(transparent)]

@@ -1,12 +1,16 @@
 //! The queries that nodes send to each other. `fleet/dispatch.rs` hands each to the module that responds to it.
 
-use std::{collections::BTreeMap, ops::RangeInclusive, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::RangeInclusive,
+    sync::Arc,
+};
 
 use bincode::{Decode, Encode};
 use serde::Deserialize;
 use tidegate_core::{
     engine::{CallerReset, UnappliedRefund},
-    ids::Caller,
+    ids::{Caller, RegionNumber},
     policy::BilledCount,
     time::{Anchor, ClusterTime, Window, WindowId},
 };
@@ -61,7 +65,7 @@ pub(crate) enum RegionQuery {
     NodeBarrier(Barrier),
     /// Possible causes of missing records in its store.
     StoreHistory,
-    /// Deletes these groups of limits.
+    /// Deletes these groups of limits, unless they have bills.
     Free(Vec<u32>),
     /// Drops what the responding node has yet to write in these groups.
     NodeDiscard(Vec<u32>),
@@ -97,6 +101,17 @@ pub(crate) enum RegionQuery {
     TakeRefund(UnappliedRefund),
     /// A reset of the responding node's unstored usage.
     CancelUnstored(CallerReset),
+    /// Changes the region's list of admitted regions.
+    Admit(Admission),
+    /// Has the responding node read that list.
+    ReadAdmissions,
+}
+
+/// A change to the regions that may connect before they are part of the cluster's configuration.
+#[derive(Debug, Clone, Default, Encode, Decode)]
+pub(crate) struct Admission {
+    pub(crate) add: BTreeSet<RegionNumber>,
+    pub(crate) withdraw: BTreeSet<RegionNumber>,
 }
 
 /// The usage to wait for.

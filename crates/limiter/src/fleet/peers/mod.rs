@@ -1,5 +1,6 @@
 //! The means to reach other nodes, and operations on the nodes themselves. Nothing here imports from `usage`.
 
+pub(super) mod admission;
 pub(super) mod error;
 pub(super) mod health;
 pub(super) mod messages;

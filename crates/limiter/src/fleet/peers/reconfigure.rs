@@ -1,10 +1,11 @@
 //! Changes the list of regions, which exports, the status and `strict` limits all use.
 //!
 //! Each call takes the next safe step and reports what it is waiting for. The operator repeats the call, on any node,
-//! until the change completes. No state is kept for a change that has not begun.
+//! until the change completes. A change that has not begun leaves nothing behind but the admission of its new regions.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     time::Duration,
 };
 
@@ -18,7 +19,11 @@ use tidegate_core::{
 use tidegate_system::{clock, log_throttle::LogThrottle};
 use tracing::info;
 
-use super::{error::ChangeError, messages::RegionQuery, routing::RegionResponses};
+use super::{
+    error::ChangeError,
+    messages::{Admission, RegionQuery},
+    routing::RegionResponses,
+};
 use crate::fleet::{Fleet, QueryError};
 
 /// Timeout for each region's response.
@@ -182,20 +187,58 @@ impl Fleet {
         &self,
         change: Option<&RegionChange>,
     ) -> Result<RegionsReport, QueryError> {
-        self.advance(change).await.map_err(|error| QueryError::Unsupported(error.to_string()))
+        let step = async {
+            let rest = match change {
+                Some(change) => Some(self.apply_admissions(change).await?),
+                None => None,
+            };
+            self.advance(rest.as_ref()).await
+        };
+        step.await.map_err(|error| QueryError::Unsupported(error.to_string()))
+    }
+
+    /// Admits the change's new regions, and shuts out the removed ones that are only admitted. Returns the change
+    /// without the latter, which the configuration has never had.
+    async fn apply_admissions(&self, change: &RegionChange) -> Result<RegionChange, ChangeError> {
+        let regions = self.stored_regions()?;
+        let admitted = self.control.border.added.lock().clone();
+        let number = |name: &String| RegionName::new(name).ok().map(|name| RegionNumber::of(&name));
+        let is_only_admitted =
+            |it: &RegionNumber| admitted.contains(it) && !regions.takes_part(*it);
+
+        let removed = change.remove.union(&change.force_remove);
+        let withdraw: BTreeSet<_> = removed.filter_map(number).filter(is_only_admitted).collect();
+        let mut rest = change.clone();
+        for names in [&mut rest.remove, &mut rest.force_remove] {
+            names.retain(|name| {
+                change.add.contains(name) || number(name).is_none_or(|it| !withdraw.contains(&it))
+            });
+        }
+        split_of(&rest.apply_to(&regions)?)?;
+
+        let added = change.add.iter().filter_map(number);
+        let add: BTreeSet<_> =
+            added.filter(|it| !admitted.contains(it) && !regions.takes_part(*it)).collect();
+        if !add.is_empty() || !withdraw.is_empty() {
+            self.admit(Admission { add, withdraw }).await?;
+        }
+        Ok(rest)
+    }
+
+    /// The configuration, if this node has one that can be changed.
+    fn stored_regions(&self) -> Result<Arc<Regions>, ChangeError> {
+        let status = self.limiter().engine().weights().config_status();
+        match self.control.config().regions() {
+            None => Err(ChangeError::NoRegionList),
+            Some(_) if !status.is_stored => Err(ChangeError::NotStored),
+            Some(_) => Ok(status.regions),
+        }
     }
 
     async fn advance(&self, change: Option<&RegionChange>) -> Result<RegionsReport, ChangeError> {
         let limiter = self.limiter();
-        let own = self.local_progress();
-        if self.control.config().regions().is_none() {
-            return Err(ChangeError::NoRegionList);
-        }
-        if own.fingerprint.is_none() {
-            return Err(ChangeError::NotStored);
-        }
         let history = limiter.engine().weights();
-        let regions = history.regions();
+        let regions = self.stored_regions()?;
         let weights = change.cloned().unwrap_or_default().apply_to(&regions)?;
         let split = split_of(&weights)?;
         let names: BTreeSet<_> =

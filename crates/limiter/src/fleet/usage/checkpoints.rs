@@ -81,7 +81,8 @@ impl Fleet {
             // Held hints move to the engine, so this order misses none.
             let mut hints = fleet.held_hints();
             if is_behind {
-                let writes = limiter.engine().checkpoint(&limiter.secret(), limiter.clock().now());
+                let writes =
+                    limiter.engine().checkpoint(&limiter.hash_key(), limiter.clock().now());
                 hints.extend(fleet.pack(writes));
             }
 

@@ -5,14 +5,17 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::join;
 use serde::Serialize;
 use tidegate_core::{
     ids::LimitId,
     policy::{BilledCount, Policy},
 };
+use tokio::time::timeout;
 
 use crate::{
     background::store_pressure::{REQUEST_LIMITS, groups_of},
+    callers::names_of,
     fleet::{
         Fleet, QueryError,
         peers::{error::RegionError, messages::RegionQuery},
@@ -30,6 +33,9 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct FreedMemory {
     /// How many entries each region has deleted. A caller has one or a few.
     pub deleted: BTreeMap<String, u64>,
+    /// The other regions that have kept the policy's usage, because it is billed and their policies do not list it
+    /// under `discard`. They copy the counts of global limits back.
+    pub kept: Vec<String>,
 }
 
 impl Fleet {
@@ -48,15 +54,28 @@ impl Fleet {
         let is_loaded = loaded.is_some();
         let groups =
             loaded.unwrap_or_else(|| Vec::from_iter(groups_of(&Policy::new(name, Vec::new()))));
-        let regions = self.regions();
-        let query = RegionQuery::Free(groups);
-        let deleted = self.gather(&regions, &query, FREE_TIMEOUT).await.require_all()?;
-        if !is_loaded && deleted.iter().all(|(_, count)| *count == 0) {
+
+        // `force` is an administrator's word to this region only. The others decide for themselves.
+        let (others, query) = (self.other_regions(), RegionQuery::Free(groups.clone()));
+        let local = timeout(FREE_TIMEOUT, self.free_groups(&groups));
+        let (mut responses, local) =
+            join(self.gather::<Option<u64>>(&others, &query, FREE_TIMEOUT), local).await;
+        match local.unwrap_or(Err(RegionError::TimedOut(FREE_TIMEOUT))) {
+            Ok(count) => responses.responded.push((self.own_region().into(), Some(count))),
+            Err(error) => responses.missing.push((self.own_region().into(), error.to_string())),
+        }
+
+        let mut freed = FreedMemory { deleted: BTreeMap::new(), kept: Vec::new() };
+        for (region, count) in responses.require_all()? {
+            freed.kept.extend(count.is_none().then(|| region.clone()));
+            freed.deleted.insert(region, count.unwrap_or(0));
+        }
+        if !is_loaded && freed.kept.is_empty() && freed.deleted.values().all(|count| *count == 0) {
             return Err(QueryError::NotFound(format!(
                 "there is no policy \"{name}\", and nothing is stored under that id: check the name"
             )));
         }
-        Ok(FreedMemory { deleted: deleted.into_iter().collect() })
+        Ok(freed)
     }
 
     /// Returns `None` if the policy is not loaded.
@@ -101,8 +120,26 @@ impl Fleet {
         })
     }
 
+    /// Frees a policy's groups for a peer. Returns `None` if they are kept: a policy's limits and labels share their
+    /// groups, so one billed count keeps them all.
+    pub(crate) async fn free_unbilled_groups(
+        &self,
+        groups: &[u32],
+    ) -> Result<Option<u64>, RegionError> {
+        let policies = self.limiter().policies();
+        let mut billed = self.listed_counts().await?;
+        billed.retain(|count| !policies.accounts_for(count));
+        billed.extend(policies.billed_counts());
+
+        let groups_of_count = |it: &BilledCount| [it.id.group(), names_of(it.policy_id()).group()];
+        if billed.iter().flat_map(groups_of_count).any(|group| groups.contains(&group)) {
+            return Ok(None);
+        }
+        self.free_groups(groups).await.map(Some)
+    }
+
     /// Deletes groups in this region's store, and returns the number of their entries.
-    pub(crate) async fn free_groups(&self, groups: &[u32]) -> Result<u64, RegionError> {
+    async fn free_groups(&self, groups: &[u32]) -> Result<u64, RegionError> {
         // What the nodes have queued while the store was full would fill it again.
         self.discard_unwritten(groups);
         self.ask_siblings::<()>(&RegionQuery::NodeDiscard(groups.to_vec()), DISCARD_TIMEOUT).await;

@@ -101,7 +101,7 @@ impl Fleet {
         let writes: Vec<PendingWrite> = read(&hint.writes)?;
         let lost = limiter.engine().adopt_pending(
             &limiter.policies(),
-            &limiter.secret(),
+            &limiter.hash_key(),
             limiter.clock().now(),
             &writes,
         )?;
@@ -234,7 +234,7 @@ impl Fleet {
 
     fn hold_pending_writes(&self) {
         let limiter = self.limiter();
-        let writes = limiter.engine().take_pending(&limiter.secret(), limiter.clock().now());
+        let writes = limiter.engine().take_pending(&limiter.hash_key(), limiter.clock().now());
         self.hold_hints(self.pack(writes));
     }
 

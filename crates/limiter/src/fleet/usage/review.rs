@@ -201,7 +201,7 @@ impl Fleet {
     ) -> Result<(), StoreError> {
         let catalog = self.limiter().store().catalog();
         let highest = |crossing: &Crossing| {
-            crossing.thresholds(self.limiter().secret()).last().map(|(_, id)| id)
+            crossing.thresholds(self.limiter().hash_key()).last().map(|(_, id)| id)
         };
         let were_raised =
             catalog.were_raised(&crossings.iter().filter_map(highest).collect::<Vec<_>>()).await?;

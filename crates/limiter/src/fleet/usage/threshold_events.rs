@@ -154,7 +154,7 @@ impl Fleet {
 
     /// Drops crossings whose events have fired. Most have, because every node sees a caller above a threshold.
     async fn skip_raised(&self, mut batch: Vec<Crossing>) -> Vec<Crossing> {
-        let secret = self.limiter().secret();
+        let secret = self.limiter().hash_key();
         let thresholds = batch.iter().flat_map(|crossing| crossing.thresholds(secret));
         let ids: Vec<_> = thresholds.map(|(_, id)| id).collect();
 
@@ -311,7 +311,7 @@ impl Fleet {
             }
             let window = crossing.window();
             let remember = window.kept_until(window.end(crossing.window_id)).since(now);
-            for threshold in crossing.thresholds(self.limiter().secret()) {
+            for threshold in crossing.thresholds(self.limiter().hash_key()) {
                 let bytes = codec::encode(&crossing.event(threshold, now));
                 events.push(NewEvent { id: threshold.1, remember, bytes });
             }

@@ -21,7 +21,7 @@ impl Limiter {
         &self,
         requests: &[CheckRequest<'_>],
     ) -> Result<Vec<Decision>, BatchError> {
-        let matched = limits_of_batch(&self.policies(), &self.secret(), requests).await;
+        let matched = limits_of_batch(&self.policies(), &self.hash_key(), requests).await;
         let (limits, steps) =
             matched.inspect_err(|error| self.record_rejections(requests, error))?;
         let results = match &*self.0.store {

@@ -179,7 +179,7 @@ impl Limiter {
         // Rejections are shed like other comparisons, or they would be overrepresented.
         let Ok(_permit) = canary.permits.try_acquire() else { return false };
 
-        let secret = self.secret();
+        let secret = self.hash_key();
         let rejects = |policies: &PolicySet| {
             // Only the policies in force are told the time, which expires overrides.
             policies.set_time(self.cluster_time());
@@ -226,7 +226,7 @@ impl Limiter {
         if !is_comparable(&policies, subjects, decision) {
             return;
         }
-        let Some(baseline) = Baseline::plan(&policies, &self.secret(), subjects, costs, decision)
+        let Some(baseline) = Baseline::plan(&policies, &self.hash_key(), subjects, costs, decision)
         else {
             return;
         };

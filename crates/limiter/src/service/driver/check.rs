@@ -34,7 +34,7 @@ impl Limiter {
         check: &mut IncomingCheck<'_>,
         matched: Option<CheckLimits>,
     ) -> Result<Outcome, CheckError> {
-        let (inner, secret) = (&self.0, self.secret());
+        let (inner, secret) = (&self.0, self.hash_key());
         let IncomingCheck { now, subjects, purpose, options, .. } = *check;
 
         let decide = async {
@@ -162,7 +162,7 @@ impl Limiter {
 
         self.record_attribute_names(subjects);
         if let Some(span) = check.span {
-            span::describe(span, &self.secret(), request.attributes, result);
+            span::describe(span, &self.hash_key(), request.attributes, result);
         }
         if let Err(CheckError::Plan(error)) = result {
             self.record_plan_error(error);

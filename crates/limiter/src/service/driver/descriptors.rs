@@ -37,7 +37,7 @@ impl Limiter {
             return Ok(Some(DescriptorDecision { is_over: false, statuses }));
         };
         let settings = policies.descriptors.settings();
-        let secret = self.secret();
+        let secret = self.hash_key();
         let call = DescriptorCall::new(domain, &secret, request.descriptors)?;
         if call.charges().is_empty() {
             inner.metrics.observe_unmatched();
@@ -127,7 +127,7 @@ impl Limiter {
         let check = IncomingCheck::new(now, deadline, &[], Purpose::Charge, &options);
         let result = self.run_check(&mut IncomingCheck { span, ..check }, None).await;
         if let Some(span) = span {
-            span::describe(span, &self.secret(), &[], &result);
+            span::describe(span, &self.hash_key(), &[], &result);
         }
         result.expect("matched limits need no policy, and have no idempotency key")
     }

@@ -101,6 +101,8 @@ struct LimiterInner {
     attribute_names: ArcSwap<Vec<Box<str>>>,
     policies: ArcSwap<PolicySet>,
     secret: Secret,
+    /// Reservation tokens are signed with the first, and accepted under any.
+    signing_keys: ArcSwap<Vec<Secret>>,
     metrics: Arc<Metrics>,
     clock: SystemClock,
     /// How long idempotency keys are remembered.
@@ -156,6 +158,7 @@ impl Limiter {
             canary: CanaryComparison::new(&policies),
             policies: ArcSwap::new(policies),
             secret: settings.secret,
+            signing_keys: ArcSwap::from_pointee(vec![settings.secret]),
             metrics,
             clock,
             idempotency_ttl: settings.idempotency_ttl,
@@ -258,9 +261,14 @@ impl Limiter {
         self.0.policies.store(policies);
     }
 
-    /// The secret that callers are hashed with.
+    /// Replaces the keys of reservation tokens, of which there must be one. Until then, the hash key signs them.
+    pub(crate) fn set_signing_keys(&self, keys: Vec<Secret>) {
+        self.0.signing_keys.store(Arc::new(keys));
+    }
+
+    /// The key that callers are hashed with.
     #[doc(hidden)]
-    pub fn secret(&self) -> Secret {
+    pub fn hash_key(&self) -> Secret {
         self.0.secret
     }
 
@@ -427,12 +435,12 @@ impl RateLimiter for Limiter {
         self.decide_descriptors(request).await
     }
 
-    fn secret(&self) -> Secret {
-        Self::secret(self)
+    fn hash_key(&self) -> Secret {
+        Self::hash_key(self)
     }
 
     fn reservation_token(&self, reservation: &Reservation) -> String {
-        reservation.to_token(&self.secret())
+        reservation.to_token(&self.0.signing_keys.load()[0])
     }
 
     async fn report(&self, request: ReportRequest<'_>) -> Result<Settlement, SettleError> {

@@ -179,7 +179,7 @@ impl Limiter {
         key_ttl: Option<Micros>,
     ) -> Progress<PendingCheck> {
         let IncomingCheck { subjects, purpose, options, .. } = *check;
-        let (secret, now) = (self.secret(), self.0.clock.now());
+        let (secret, now) = (self.hash_key(), self.0.clock.now());
         let find = |options| CheckLimits::find(&self.policies(), &secret, subjects, options);
         let unbilled = CheckOptions { charging: Charging::Unbilled, ..*options };
         let limits = find(options).and_then(|limits| {

@@ -98,7 +98,7 @@ impl Limiter {
         of: ResetTarget<'_>,
     ) -> Result<(), AdjustmentError> {
         let ResetTarget { attributes, policy, limit } = of;
-        let caller = policy.caller(&self.secret(), attributes);
+        let caller = policy.caller(&self.hash_key(), attributes);
         let anchor = policy.anchor_of(limit, attributes);
         if limit.anchor.is_some() && anchor.is_none() {
             return Err(PlanError::missing_date(limit).into());

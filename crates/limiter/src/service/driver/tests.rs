@@ -93,7 +93,7 @@ async fn a_long_batch_decides_each_check_for_its_own_caller() {
         let verdict = &decision.limits[0];
         let round = (index / USERS + 1) as u64;
         assert_eq!((decision.allowed, verdict.used), (round <= 3, round.min(3)), "check {index}");
-        assert_eq!(verdict.caller, verdict.policy.caller(&limiter.secret(), request.attributes));
+        assert_eq!(verdict.caller, verdict.policy.caller(&limiter.hash_key(), request.attributes));
     }
 }
 

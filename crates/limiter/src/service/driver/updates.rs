@@ -21,7 +21,7 @@ impl Limiter {
         let ReportRequest { attributes, cost, costs, limits, idempotency_key, sent } = request;
         let inner = &self.0;
         let policies = self.policies();
-        let secret = self.secret();
+        let secret = self.hash_key();
         let idempotency_key = idempotency_key.map(|key| (key, inner.idempotency_ttl));
         let options =
             CheckOptions { idempotency_key, sent, costs, limits, ..CheckOptions::default() };
@@ -52,8 +52,9 @@ impl Limiter {
     ) -> Result<Settlement, SettleError> {
         let (inner, SettleRequest { token, actual, costs, is_final, is_gateway }) =
             (&self.0, request);
-        let mut reservation = Reservation::from_token(token, &self.secret())
-            .filter(|_| self.secret() != crate::config::PUBLIC_SECRET)
+        let mut reservation = (inner.signing_keys.load().iter())
+            .filter(|key| **key != crate::config::PUBLIC_SECRET)
+            .find_map(|key| Reservation::from_token(token, key))
             .ok_or(SettleError::NotFound)?;
         let policies = self.policies();
         if let Some(unit) = reservation.units.first()
@@ -93,7 +94,7 @@ impl Limiter {
             request;
         let inner = &self.0;
         let policies = self.policies();
-        let secret = self.secret();
+        let secret = self.hash_key();
         let idempotency_key = idempotency_key.map(|key| (key, inner.idempotency_ttl));
         let subject = CheckSubject { attributes, cost: cost.min(MAX_COUNT) };
         let now = inner.clock.now();

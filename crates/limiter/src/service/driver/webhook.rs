@@ -18,7 +18,7 @@ impl Limiter {
     #[doc(hidden)]
     pub async fn check_delivery(&self, sender: &str) -> Decision {
         let policies = self.policies();
-        let secret = self.secret();
+        let secret = self.hash_key();
         let attributes = [(ATTRIBUTE, sender)];
         let is_for_webhooks = |policy: &&Arc<Policy>| {
             policy.matches.iter().any(|one| &*one.attribute == ATTRIBUTE && !one.negated)

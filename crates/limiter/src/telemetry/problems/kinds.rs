@@ -70,7 +70,7 @@ kinds! {
     /// All or part of the store is unavailable.
     Store = "store", Critical,
         Some("check the region's Redis with `tidegate store check --config node.toml`");
-    /// Another node's secret or store does not match this node's.
+    /// This node cannot replicate with another, because of their secrets, regions or stores.
     Mismatch = "mismatch", Critical, None;
     /// Another process runs under this node's name.
     DuplicateName = "duplicate_name", Critical, None;
@@ -150,7 +150,9 @@ kinds! {
     CertificateExpiring = "certificate_expiring", Warning, None;
     /// A seed has never responded, so regions may never have met.
     SilentSeed = "silent_seed", Warning, None;
-    /// The node's regions or its advertised address are outdated or wrong.
+    /// A node of an unlisted region, or on a second store of its region, is kept out.
+    RefusedPeer = "refused_peer", Warning, None;
+    /// The node's regions, secrets or advertised address are outdated or wrong.
     ClusterSettings = "cluster_settings", Warning, None;
     /// No region can use a part of a `strict` quota.
     StrandedQuota = "stranded_quota", Warning, None;

@@ -139,11 +139,12 @@ async fn change_regions(
 /// Free a policy's memory.
 ///
 /// Deletes the counts, bans, reservations and labels of all its callers, in every region. They start from zero.
+/// Other regions keep billed usage, unless their policies list it under `discard`.
 #[utoipa::path(
     post, path = "/v1/store/free", operation_id = "free_memory", tag = "operators", security(("operator" = [])),
     request_body(content = FreeRequest, example = json!({"policy": "anonymous"})),
     responses(
-        (status = 200, description = "What was deleted.", body = FreedMemory, example = json!({"deleted": {"eu": 91000}})),
+        (status = 200, description = "What was deleted.", body = FreedMemory, example = json!({"deleted": {"eu": 91000}, "kept": []})),
         (status = 400, description = "The policy needs `force`."),
         (status = 404, description = "There is no such policy."),
         (status = 503, description = "A region does not respond. The others may have deleted their counts."),

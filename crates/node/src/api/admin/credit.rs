@@ -102,7 +102,7 @@ pub(super) async fn credit(
     let resolver = Resolver {
         fleet: Some(&fleet),
         policies: &policies,
-        secret: fleet.limiter().secret(),
+        secret: fleet.limiter().hash_key(),
         policy: policy.as_deref(),
         limit: limit.as_deref(),
     };

@@ -104,7 +104,7 @@ pub trait Admin: Send + Sync + 'static {
     fn service_token(&self) -> Option<&BearerToken>;
 
     /// The key that callers are hashed with.
-    fn secret(&self) -> Secret;
+    fn hash_key(&self) -> Secret;
 
     /// Fault injection; `None` unless it was enabled at the start.
     fn faults(&self) -> Option<&FaultInjector>;

@@ -119,7 +119,7 @@ pub(super) async fn reset(
     let resolver = Resolver {
         fleet: fleet.as_ref(),
         policies: &policies,
-        secret: node.secret(),
+        secret: node.hash_key(),
         policy: policy.as_deref(),
         limit: limit.as_deref(),
     };

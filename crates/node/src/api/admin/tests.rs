@@ -138,7 +138,7 @@ impl Admin for FakeAdmin {
         None
     }
 
-    fn secret(&self) -> Secret {
+    fn hash_key(&self) -> Secret {
         Secret([0; 16])
     }
 

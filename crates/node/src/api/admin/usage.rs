@@ -91,7 +91,7 @@ pub(super) async fn usage(
     let resolver = Resolver {
         fleet: Some(&fleet),
         policies: &policies,
-        secret: fleet.limiter().secret(),
+        secret: fleet.limiter().hash_key(),
         policy: request.policy.as_deref(),
         limit: None,
     };

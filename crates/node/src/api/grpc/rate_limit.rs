@@ -160,7 +160,7 @@ impl<L: RateLimiter> RateLimitService<L> {
     /// Logs a call's refunds up front. They run in the background, and can outlive the call.
     fn audit_refunds(&self, actor: &Actor, request: DescriptorRequest<'_>) {
         let policies = self.http.limiter.policies();
-        let secret = self.http.limiter.secret();
+        let secret = self.http.limiter.hash_key();
         // In both cases, the limiter refunds nothing either.
         let Some(domain) = policies.descriptors.domain(request.domain) else { return };
         let Ok(call) = DescriptorCall::new(domain, &secret, request.descriptors) else { return };

@@ -111,7 +111,7 @@ pub(crate) async fn reserve<L: RateLimiter>(
     State(api): State<Arc<Api<L>>>,
     request: Request,
 ) -> Result<RawResponse, HttpProblem> {
-    if api.limiter.secret() == PUBLIC_SECRET {
+    if api.limiter.hash_key() == PUBLIC_SECRET {
         let detail = "reservations need signed tokens: give the node a `cluster.secret_file`";
         return Err(HttpProblem::new(StatusCode::FORBIDDEN, detail));
     }
@@ -267,7 +267,7 @@ impl<L: RateLimiter> Api<L> {
     ) -> Result<RefundOutcome, SettleError> {
         let RefundRequest { attributes, cost, window, .. } = request;
         let policies = self.limiter.policies();
-        let secret = self.limiter.secret();
+        let secret = self.limiter.hash_key();
 
         // A check's size limits also bound the matching work below and the number of audit lines.
         let subject = CheckSubject { attributes, cost };

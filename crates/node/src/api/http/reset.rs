@@ -92,7 +92,7 @@ pub(super) async fn post<L: RateLimiter>(
     let chosen = choose_one(candidates, &attributes, policy.as_deref(), Some(&limit))?;
 
     let keeps_usage = in_force.is_billed(chosen.limit.id) && !actor.is_admin();
-    let secret = api.limiter.secret();
+    let secret = api.limiter.hash_key();
     let (target, event) = if keeps_usage {
         // Without a ban there is nothing to do, and a 200 would let the service believe that the count is 0.
         let ban = in_force

@@ -31,6 +31,8 @@ async fn until(what: &str, holds: impl Fn() -> bool) {
     time::timeout(TIMEOUT, wait).await.unwrap_or_else(|_| panic!("{what} in time"));
 }
 
+const REGIONS: &str = "regions = { eu = 1, us = 1 }\n";
+
 #[tokio::test]
 async fn transport_failure_stops_node_with_error() {
     let home = tempfile::tempdir().unwrap();
@@ -104,8 +106,8 @@ async fn transport_failure_drains_requests_and_writes_snapshot() {
 #[tokio::test]
 async fn duplicate_node_is_rejected() {
     let home = tempfile::tempdir().unwrap();
-    let eu_config = config(home.path(), "eu", None, "");
-    let us_config = || config(home.path(), "us", Some(&eu_config), "");
+    let eu_config = config(home.path(), "eu", None, REGIONS);
+    let us_config = || config(home.path(), "us", Some(&eu_config), REGIONS);
     let (us, eu) = (start(us_config()).await, start(eu_config.clone()).await);
     let us_status = Arc::clone(&us.status);
     let eu_status = Arc::clone(&eu.status);
@@ -136,8 +138,14 @@ async fn duplicate_node_is_rejected() {
 async fn shutdown_flushes_changes_to_other_regions() {
     let home = tempfile::tempdir().unwrap();
     // A long gossip interval leaves the change unsent until shutdown.
-    let us_config = config(home.path(), "us", None, "");
-    let eu = start(config(home.path(), "eu", Some(&us_config), "gossip_interval = \"1s\"\n")).await;
+    let us_config = config(home.path(), "us", None, REGIONS);
+    let eu = start(config(
+        home.path(),
+        "eu",
+        Some(&us_config),
+        &format!("{REGIONS}gossip_interval = \"1s\"\n"),
+    ))
+    .await;
     let us = start(us_config).await;
     let eu_status = Arc::clone(&eu.status);
     let us_status = Arc::clone(&us.status);
@@ -171,8 +179,8 @@ async fn shutdown_flushes_changes_to_other_regions() {
 async fn remote_store_outage_does_not_block_shutdown() {
     let home = tempfile::tempdir().unwrap();
     let no_store = "[store]\nkind = \"redis\"\nurl = \"redis://127.0.0.1:1/0\"\n";
-    let us_config = config(home.path(), "us", None, no_store);
-    let eu = start(config(home.path(), "eu", Some(&us_config), "")).await;
+    let us_config = config(home.path(), "us", None, &format!("{REGIONS}{no_store}"));
+    let eu = start(config(home.path(), "eu", Some(&us_config), REGIONS)).await;
     let status = Arc::clone(&eu.status);
     let (stop, stopped) = oneshot::channel::<()>();
     let us_running = tokio::spawn(start(us_config).await.run(pending(), pending::<bool>));

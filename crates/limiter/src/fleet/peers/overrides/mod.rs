@@ -404,7 +404,7 @@ impl Fleet {
         let (rules, entries): (Vec<_>, Vec<_>) =
             entries.into_iter().filter_map(|entry| Some((entry.to_rule()?, entry))).unzip();
         let (_, errors) =
-            self.control.base_policies().with_runtime_overrides(&self.limiter().secret(), &rules);
+            self.control.base_policies().with_runtime_overrides(&self.limiter().hash_key(), &rules);
 
         let secret_id = self.override_secret_id();
         let list = |entry: Override| ListedOverride {
@@ -424,12 +424,12 @@ impl Fleet {
 
     fn override_hash(&self, attribute: &str, value: &str) -> String {
         let limiter = self.limiter();
-        let selector = limiter.policies().selector(&limiter.secret(), attribute, value);
+        let selector = limiter.policies().selector(&limiter.hash_key(), attribute, value);
         CallerId(Caller(selector.hash)).to_string()
     }
 
     fn override_secret_id(&self) -> u32 {
-        CallerHasher::new(&self.limiter().secret()).part("override secret").finish().0[0] as u32
+        CallerHasher::new(&self.limiter().hash_key()).part("override secret").finish().0[0] as u32
     }
 
     fn override_time(&self) -> UtcTime {

@@ -113,7 +113,7 @@ impl Fleet {
             policy,
             limit,
             regions: &regions,
-            secret: self.limiter().secret(),
+            secret: self.limiter().hash_key(),
             now: self.limiter().cluster_time(),
         };
         let mut plan = ImportPlan {

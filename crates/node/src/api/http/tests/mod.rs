@@ -179,7 +179,7 @@ impl RateLimiter for FakeLimiter {
         Ok(())
     }
 
-    fn secret(&self) -> Secret {
+    fn hash_key(&self) -> Secret {
         Secret([0; 16])
     }
 }

@@ -116,7 +116,7 @@ impl ExportJob {
         };
         let policy_id: Arc<str> = (*self.policy.id).into();
         let limit_id: Arc<str> = self.limit.stable_id().into();
-        let fingerprint = id_fingerprint(&self.fleet.limiter().secret(), &self.policy);
+        let fingerprint = id_fingerprint(&self.fleet.limiter().hash_key(), &self.policy);
         let count_id = BilledCount::new(&self.policy, &self.limit).name();
 
         let mut records = self.merge(responses);

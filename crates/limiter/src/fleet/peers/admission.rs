@@ -1,0 +1,149 @@
+//! The regions that may connect although neither `cluster.regions` nor the stored configuration has them.
+//!
+//! `--add` lists a region in every store, because the configuration can only take it in once it has responded. A store
+//! from a release that admitted every region starts its list with those whose usage it has.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use tidegate_core::{
+    ids::RegionNumber,
+    region_weights::{MAX_REGIONS, Regions},
+    store::PageRequest,
+    time::Micros,
+};
+use tidegate_system::clock;
+use tokio::time;
+use tracing::debug;
+
+use super::{
+    error::{ChangeError, RegionError},
+    messages::{Admission, RegionQuery},
+};
+use crate::{codec, fleet::Fleet};
+
+const VERSION: u8 = 1;
+const RETENTION: Micros = Micros::from_secs(3_650 * 86_400);
+/// Attempts at one change to the list, which all nodes of a region share.
+const MAX_ATTEMPTS: usize = 8;
+/// A change is announced to the nodes, so reading only makes up for a lost announcement or a wiped store.
+const READ_INTERVAL: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+const NODE_TIMEOUT: Duration = Duration::from_secs(1);
+const REGION_TIMEOUT: Duration = Duration::from_secs(3);
+
+type RegionList = BTreeSet<RegionNumber>;
+
+/// Returns `None` if the bytes are damaged, or of a later version.
+fn decode(bytes: &[u8]) -> Option<RegionList> {
+    codec::decode(bytes.strip_prefix(&[VERSION])?)
+}
+
+fn is_readable(bytes: &[u8]) -> bool {
+    bytes.is_empty() || decode(bytes).is_some()
+}
+
+impl Fleet {
+    /// Keeps this node's copy of the list current. Never returns.
+    pub(crate) async fn follow_admissions(&self) {
+        let store = self.limiter().store();
+        while !store.is_reachable() {
+            time::sleep(RETRY_INTERVAL).await;
+        }
+        let mut is_adopted = false;
+        let mut ticks = clock::ticks(READ_INTERVAL);
+        loop {
+            ticks.tick().await;
+            let read = async {
+                if !is_adopted {
+                    self.adopt_known_regions().await?;
+                    is_adopted = true;
+                }
+                self.read_admissions().await
+            };
+            // Other tasks report a store that fails or has unreadable data.
+            if let Err(error) = read.await {
+                debug!("could not read the list of admitted regions: {error}");
+            }
+        }
+    }
+
+    /// Admits the regions whose usage a store without a list has, unless the settings name the other regions.
+    async fn adopt_known_regions(&self) -> Result<(), RegionError> {
+        let store = self.limiter().store();
+        let lists_others =
+            self.control.config().regions().is_some_and(|regions| !Regions::is_one(regions));
+        if lists_others || !store.catalog().admitted_regions(is_readable).await?.is_empty() {
+            return Ok(());
+        }
+
+        let mut known = RegionList::new();
+        let mut next = Some(0);
+        while let Some(cursor) = next {
+            let page = store.read_page(PageRequest { cursor, limit: None }).await?;
+            let entries = page.records.iter().flat_map(|(_, record)| record.entries.all());
+            let regions = self.limiter().engine().weights().regions();
+            // The configuration decides about those that it has ever had.
+            known.extend(entries.map(|entry| entry.region).filter(|region| {
+                ![RegionNumber::LOCAL, RegionNumber::NONE].contains(region)
+                    && !regions.has_ever_had(*region)
+            }));
+            self.control.border.added.lock().extend(&known);
+            next = page.next;
+            // The memory store never yields.
+            tokio::task::yield_now().await;
+        }
+        self.change_admissions(&Admission { add: known, ..Admission::default() }).await
+    }
+
+    pub(crate) async fn read_admissions(&self) -> Result<(), RegionError> {
+        self.change_admissions(&Admission::default()).await
+    }
+
+    /// Changes the list in this region's store, and copies it.
+    async fn change_admissions(&self, change: &Admission) -> Result<(), RegionError> {
+        let (catalog, copy) = (self.limiter().store().catalog(), &self.control.border.added);
+        let mut stored = catalog.admitted_regions(is_readable).await?;
+        for _ in 0..MAX_ATTEMPTS {
+            // A wiped store gets the list back.
+            let before =
+                if stored.is_empty() { Some(copy.lock().clone()) } else { decode(&stored) };
+            let before = before.ok_or(RegionError::UnreadableAdmissions)?;
+
+            // Once the configuration has a region, removing it from there must also shut it out.
+            let status = self.limiter().engine().weights().config_status();
+            let is_configured = |region| status.is_stored && status.regions.takes_part(region);
+            let all = change.add.iter().chain(&before).copied();
+            let list: RegionList = all
+                .filter(|it| !change.withdraw.contains(it) && !is_configured(*it))
+                .take(2 * MAX_REGIONS)
+                .collect();
+
+            let bytes = [&[VERSION], &*codec::encode(&list)].concat();
+            if bytes != stored
+                && let Some(changed) =
+                    catalog.swap_admitted_regions(stored, bytes, RETENTION).await?
+            {
+                stored = changed;
+                continue;
+            }
+            *copy.lock() = list;
+            return Ok(());
+        }
+        Err(RegionError::Restoring)
+    }
+
+    /// Changes this region's list, and has its nodes read it.
+    pub(crate) async fn admit_in_region(&self, change: &Admission) -> Result<(), RegionError> {
+        self.change_admissions(change).await?;
+        self.ask_siblings::<()>(&RegionQuery::ReadAdmissions, NODE_TIMEOUT).await;
+        Ok(())
+    }
+
+    /// Changes the list in every region that responds. The others admit a new region when they learn the configuration.
+    pub(super) async fn admit(&self, change: Admission) -> Result<(), ChangeError> {
+        let responses =
+            self.gather::<()>(&self.regions(), &RegionQuery::Admit(change), REGION_TIMEOUT).await;
+        let own = responses.missing.into_iter().find(|(region, _)| region == self.own_region());
+        own.map_or(Ok(()), |(region, reason)| Err(ChangeError::NotAdmitted { region, reason }))
+    }
+}
