@@ -306,8 +306,9 @@ async fn setup_creates_three_regions_and_adds_a_fourth() {
     let start = async |region: &str| {
         let ((specs, _, redis), dir) = (&regions[region], out.join(region));
         assert_eq!(fs::read_to_string(dir.join("redis-url")).unwrap(), format!("redis://{region}"));
-        fs::write(dir.join("redis-url"), redis.url()).unwrap();
-        let mut config = fs::read_to_string(dir.join("node.toml")).unwrap();
+        let config = fs::read_to_string(dir.join("node.toml")).unwrap();
+        let url = format!("url = '{}'", redis.url());
+        let mut config = config.replace(r#"url_file = "redis-url""#, &url);
         for file in fs::read_dir(&dir).unwrap().flatten() {
             config = config.replace(
                 &format!("\"{}\"", file.file_name().display()),

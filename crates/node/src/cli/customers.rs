@@ -18,7 +18,7 @@ use tidegate_system::files::directory_of;
 use super::{exit::CliError, print_error, runtime};
 
 /// The settings of a `[customers]` table as written, but with absolute paths.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 pub(crate) struct CustomerSettings {
     pub(crate) customers: BTreeMap<String, String>,
 }
@@ -62,12 +62,6 @@ impl CustomerSettings {
     /// The CSV file, if that is the source.
     pub(crate) fn file(&self) -> Option<&Path> {
         self.customers.get("source")?.strip_prefix("file:").map(Path::new)
-    }
-
-    /// Checks the settings, unless they have variables, which only the nodes' environment may set.
-    pub(crate) fn validate(&self) -> Result<(), CliError> {
-        let has_variables = self.customers.values().any(|value| value.contains("${"));
-        if has_variables { Ok(()) } else { self.resolve().map(drop) }
     }
 
     fn resolve(&self) -> Result<CustomersConfig, CliError> {

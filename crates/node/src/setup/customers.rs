@@ -1,10 +1,13 @@
-//! The customer directory's settings and files, as each region gets them.
+//! The customer directory: the settings for `--customers`, and the rows that the policies are checked against.
 
-use super::{read, texts::Files};
-use crate::cli::{customers::CustomerSettings, exit::CliError};
+use std::{fs, path::Path};
 
-/// The settings in the output directory, for later runs.
-pub(super) const SETTINGS_FILE: &str = "customers.toml";
+use anyhow::{Context as _, Result};
+use toml::Table;
+
+use super::{OWN_DIRECTORY, folder::Folder, validate::has_variable};
+use crate::cli::customers::CustomerSettings;
+
 /// The settings that may name a file, each with the prefix of its path and the name of the copy.
 const FILES: [(&str, &str, &str); 4] = [
     ("source", "file:", "customers.csv"),
@@ -13,36 +16,28 @@ const FILES: [(&str, &str, &str); 4] = [
     ("key", "", "customers-key.pem"),
 ];
 
-/// Settings that refer to copies of their files.
-pub(super) struct RegionCustomers {
-    pub(super) settings: CustomerSettings,
-    pub(super) copies: Files,
+/// Copies the files of `--customers` to the folder, and returns a `[customers]` table that names the copies.
+pub(super) fn import(file: &Path, folder: &mut Folder) -> Result<Table> {
+    let mut settings = CustomerSettings::read(file)?.customers;
+    for (name, prefix, copy) in FILES {
+        let Some(value) = settings.get_mut(name) else { continue };
+        if let Some(path) = value.strip_prefix(prefix).map(|path| path.replace("$${", "${")) {
+            let bytes = fs::read(&path).with_context(|| format!("cannot read {path}"))?;
+            folder.add(copy.as_ref(), bytes, &path)?;
+            *value = format!("{prefix}{copy}");
+        }
+    }
+    Ok(Table::try_from(settings)?)
 }
 
-impl RegionCustomers {
-    pub(super) fn new(mut settings: CustomerSettings, is_for_helm: bool) -> Result<Self, CliError> {
-        settings.validate()?;
-        let mut copies = Files::new();
-        for (name, prefix, copy) in FILES {
-            let Some(value) = settings.customers.get_mut(name) else { continue };
-            if let Some(path) = value.strip_prefix(prefix) {
-                copies.insert(copy, read(path.as_ref())?);
-                *value = format!("{prefix}{copy}");
-            }
-        }
-        if is_for_helm && !copies.is_empty() {
-            return Err(CliError::usage(
-                "with --helm, --customers must name a database and no files: mount those yourself, and set \
-                 `config.customers` in the values",
-            ));
-        }
-        Ok(Self { settings, copies })
-    }
-
-    /// The files from which a later run reads the same directory.
-    pub(super) fn files(&self) -> Files {
-        let mut files = self.copies.clone();
-        files.insert(SETTINGS_FILE, self.settings.text("[customers]", "", " = "));
-        files
-    }
+/// A region's directory, if it is a CSV file in the folder. A database may be out of reach from here.
+pub(super) fn csv(settings: &Table, region: &str, folder: &Folder) -> Option<CustomerSettings> {
+    let mut settings: CustomerSettings = settings.clone().try_into().ok()?;
+    let name = settings.file().filter(|path| path.is_relative())?;
+    let paths = [Path::new(OWN_DIRECTORY).join(region).join(name), name.into()];
+    let path =
+        paths.iter().find(|path| folder.has(path)).filter(|path| !folder.is_pending(path))?;
+    let source = format!("file:{}", folder.show(path).replace("${", "$${"));
+    settings.customers.insert("source".into(), source);
+    (!settings.customers.values().any(|text| has_variable(text))).then_some(settings)
 }

@@ -1,65 +1,83 @@
-//! `tidegate setup`: generates the secret, the tokens, and each region's files for nodes and gateways.
+//! `tidegate setup`: generates the files for nodes, gateways and Ansible from `deployment.toml`.
 //!
-//! Region directories are created atomically and never overwritten, so the command can be rerun to add a region or
-//! resume after an interruption without losing edits.
+//! People edit that file and those beside it. All else is generated from them, in memory, and checked before anything is
+//! written.
 
-use std::{
-    collections::BTreeMap,
-    fs::{self, DirBuilder},
-    io::{self, Write as _},
-    os::unix::fs::DirBuilderExt as _,
-    path::{Path, PathBuf},
-};
+use std::{fmt, fs, path::PathBuf};
 
-use anyhow::{anyhow, bail};
+use anyhow::{Result, bail, ensure};
 use clap::Args;
-use tidegate_core::{
-    ids::{RegionName, RegionNumber},
-    policy::PolicySet,
-    region_weights::RegionWeights,
-};
-use tidegate_store::RedisUrl;
-use tidegate_system::files::directory_of;
 
 use crate::cli::{
     arguments::RawUrl,
-    customers::CustomerSettings,
     exit::{CliError, Exit},
     output, print_error, random_secret,
 };
-use customers::RegionCustomers;
+use addresses::Network;
+use deployment::Deployment;
+use flags::RegionArgument;
+use folder::Folder;
 use gateway::Gateway;
-use region::RegionAddresses;
-use texts::{Files, RegionFiles};
 
+mod addresses;
+mod adopt;
+mod ansible;
 mod customers;
+mod deployment;
+mod flags;
+mod folder;
 mod gateway;
-mod region;
-mod texts;
+mod generate;
+mod nginx;
+mod policies;
+mod settings;
+mod tables;
+mod validate;
 
-/// The list of regions and their addresses, for later runs.
-const REGIONS_FILE: &str = "regions.txt";
+const DEPLOYMENT_FILE: &str = "deployment.toml";
 const POLICIES_FILE: &str = "policies.toml";
+const HASH_KEY_FILE: &str = "hash-key";
+/// The files with random contents, which all regions share.
+const SECRET_FILES: [&str; 6] =
+    [HASH_KEY_FILE, "secret", "admin-token", "read-token", "service-token", "check-token"];
+/// The directory with each region's own versions of files, such as its certificate.
+const OWN_DIRECTORY: &str = "files";
 /// The directory with each region's files for nginx.
 const NGINX_DIRECTORY: &str = "nginx";
-/// The files with random contents, which all regions share.
-const SECRET_FILES: [&str; 5] =
-    ["secret", "admin-token", "read-token", "service-token", "check-token"];
-/// The attributes of a typical check from an adapter.
-const ADAPTER_CHECK: [(&str, &str); 2] = [("adapter", "limits"), ("key", "ada")];
+const INVENTORY_FILE: &str = "inventory.yaml";
+const PLAYBOOK_FILE: &str = "deploy.yaml";
+/// The digests of the generated files, which reveal edits.
+const MANIFEST_FILE: &str = "generated.sha256";
+/// The list of regions in a folder that has no `deployment.toml` yet.
+const REGIONS_FILE: &str = "regions.txt";
+/// The directory with the files that adopting such a folder has replaced.
+const BACKUP_DIRECTORY: &str = "before-adoption";
+/// Like [`SECRET_FILES`], these cannot name a region's directory.
+const RESERVED_NAMES: [&str; 9] = [
+    DEPLOYMENT_FILE,
+    POLICIES_FILE,
+    OWN_DIRECTORY,
+    NGINX_DIRECTORY,
+    INVENTORY_FILE,
+    PLAYBOOK_FILE,
+    MANIFEST_FILE,
+    REGIONS_FILE,
+    BACKUP_DIRECTORY,
+];
 
 #[derive(Debug, Args)]
 pub(crate) struct Setup {
     /// Each region with its nodes: eu=10.0.1.10,10.0.1.11. If other regions reach them through a UDP load balancer,
     /// append @ and its address. With --helm, give only the load balancer: eu=eu.example.com. Ports default to 7946.
-    #[arg(value_name = "REGION=NODES", required = true, value_parser = region::parse)]
-    regions: Vec<(RegionName, RegionAddresses)>,
-    /// The output directory. Use the same one to add regions later.
+    /// Omit them to regenerate the files from deployment.toml.
+    #[arg(value_name = "REGION=NODES", value_parser = RegionArgument::parse)]
+    regions: Vec<RegionArgument>,
+    /// The cluster's directory. The first run writes deployment.toml there, which later runs read.
     #[arg(long, value_name = "DIR")]
     out: PathBuf,
-    /// The Redis URL for each region. {region} is replaced with the region's name.
+    /// The Redis URL for each new region. {region} is replaced with the region's name.
     #[arg(long, value_name = "URL")]
-    redis: RawUrl,
+    redis: Option<RawUrl>,
     /// The policy file. Required for a new cluster.
     #[arg(long, value_name = "FILE")]
     policies: Option<PathBuf>,
@@ -68,237 +86,134 @@ pub(crate) struct Setup {
     customers: Option<PathBuf>,
     /// The kind of gateway, and the addresses or networks that it connects from: nginx=10.0.1.5,10.0.2.0/28. The kinds
     /// are nginx, envoy, haproxy, kong, caddy and traefik. At least one policy must be able to match its checks.
-    #[arg(long, value_name = "KIND=ADDRESSES")]
-    gateway: Option<Gateway>,
+    #[arg(long, value_name = "KIND=ADDRESSES", value_parser = flags::parse_gateway)]
+    gateway: Option<(Gateway, Vec<Network>)>,
     /// Generate Helm values and a Kubernetes Secret instead of files for hosts.
     #[arg(long)]
     helm: bool,
 }
 
 pub(crate) fn run(args: &Setup) -> Result<Exit, CliError> {
-    let out = &args.out;
-    let known = read_regions(out)?;
-    let all = with_new_regions(known.clone(), &args.regions).map_err(CliError::usage)?;
-    if args.helm && !args.regions.iter().all(|(_, addresses)| addresses.is_single()) {
-        return Err(CliError::usage(
-            "with --helm, give each region only its load balancer's address",
-        ));
-    }
-    let new: Vec<_> = all.keys().filter(|region| !out.join(region.as_str()).exists()).collect();
-    let urls: Vec<_> =
-        new.iter().map(|region| redis_url(&args.redis.0, region)).collect::<Result<_, _>>()?;
-    let customers = read_customers(args)?;
-    let policies = read_policies(args, customers.as_ref())?;
-    let customers = customers.map(|it| RegionCustomers::new(it, args.helm)).transpose()?;
-
-    // Restrict access to the owner, since the directory holds keys and passwords.
-    DirBuilder::new().recursive(true).mode(0o700).create(out).map_err(unwritable(out))?;
-    let mut secrets = Files::new();
-    for name in SECRET_FILES {
-        // First run only: a region with a different secret could not join the cluster.
-        if known.is_empty() {
-            create(&out.join(name), &random_secret())?;
-        }
-        secrets.insert(name, read(&out.join(name))?);
-    }
-    create(&out.join(POLICIES_FILE), &policies)?;
-    if let Some(customers) = &customers {
-        for (name, text) in customers.files() {
-            replace(&out.join(name), &text)?;
-        }
-    }
-    let list: Vec<_> =
-        all.iter().map(|(region, address)| format!("{region}={address}\n")).collect();
-    replace(&out.join(REGIONS_FILE), &list.concat())?;
-
-    for (region, redis) in new.iter().zip(&urls) {
-        let gateway = args.gateway.as_ref();
-        let files = RegionFiles {
-            region,
-            all: &all,
-            gateway,
-            customers: customers.as_ref(),
-            secrets: &secrets,
-            redis,
-        };
-        if has_nginx(args) {
-            create_directory(&out.join(NGINX_DIRECTORY).join(region.as_str()), &files.for_nginx())?;
-        }
-        let files = if args.helm { files.for_helm() } else { files.for_machines(&policies) };
-        create_directory(&out.join(region.as_str()), &files)?;
-    }
-    output::line(&texts::next_steps(args, &new, new.len() < all.len()));
+    output::line(&set_up(args).map_err(CliError::usage)?);
     Ok(Exit::Done)
 }
 
-/// Whether there are hosts with nginx to generate files for.
-fn has_nginx(args: &Setup) -> bool {
-    !args.helm && args.gateway.as_ref().is_some_and(Gateway::is_nginx)
-}
+/// Brings the folder up to date, and returns the report.
+fn set_up(args: &Setup) -> Result<String> {
+    let mut folder = Folder::open(&args.out)?;
+    let kind = args.gateway.as_ref().map(|(kind, _)| kind);
+    let is_new = !folder.has(DEPLOYMENT_FILE) && !folder.has(REGIONS_FILE);
+    if is_new {
+        start(args, &mut folder)?;
+        folder.set(DEPLOYMENT_FILE, deployment::preamble(kind));
+    } else if !folder.has(DEPLOYMENT_FILE) {
+        adopt::adopt(&mut folder, kind)?;
+    }
+    let deployment = flags::apply(args, &mut folder)?;
+    deployment.check()?;
+    policies::check(&deployment, &folder, args)?;
 
-/// Expands the Redis URL for a region. Errors omit the URL, which may contain a password.
-fn redis_url(template: &str, region: &RegionName) -> Result<String, CliError> {
-    let url = template.replace("{region}", region.as_str());
-    if url.contains(['{', '}']) {
-        return Err(CliError::usage("--redis: only {region} is supported as a placeholder"));
+    let mut files = folder::Files::new();
+    for region in deployment.regions.keys() {
+        files.extend(generate::region(&deployment, region, &folder)?);
     }
-    RedisUrl::parse(&url).map_err(|error| CliError::usage(format_args!("--redis: {error}")))?;
-    Ok(url)
-}
+    files.extend(ansible::files(&deployment, &folder)?);
 
-/// The regions of earlier runs.
-fn read_regions(out: &Path) -> Result<BTreeMap<RegionName, RegionAddresses>, CliError> {
-    let path = out.join(REGIONS_FILE);
-    let mut dirs = fs::read_dir(out).into_iter().flatten().flatten().map(|entry| entry.path());
-    let has_settings =
-        |dir: &PathBuf| ["node.toml", "values.yaml"].iter().any(|name| dir.join(name).exists());
-    // Without the list, a new region would form a separate cluster.
-    if !path.exists()
-        && let Some(dir) = dirs.find(has_settings)
-    {
-        return Err(CliError::usage(format_args!(
-            "{} has settings, but {} is missing: write a line REGION=NODES for each region into it, or choose another --out",
-            dir.display(),
-            path.display()
-        )));
+    let known = region_directories(&folder);
+    let added: Vec<_> = args
+        .regions
+        .iter()
+        .map(|it| &*it.name)
+        .filter(|name| !known.iter().any(|it| it == name))
+        .collect();
+    let mut lines = folder.save(&files)?;
+    if is_new {
+        lines =
+            vec![format!("Wrote the files for {} to {}.", added.join(", "), args.out.display())];
+    } else if lines.is_empty() {
+        return Ok("Nothing changed.".into());
     }
-    let text = if path.exists() { read(&path)? } else { String::new() };
-    let regions =
-        text.lines().filter(|line| !line.is_empty()).map(region::parse).collect::<Result<_, _>>();
-    regions.map_err(|reason| CliError::usage(format_args!("{}: {reason}", path.display())))
-}
-
-fn with_new_regions(
-    mut all: BTreeMap<RegionName, RegionAddresses>,
-    given: &[(RegionName, RegionAddresses)],
-) -> anyhow::Result<BTreeMap<RegionName, RegionAddresses>> {
-    for (region, address) in given {
-        let is_alike = |other: &&RegionName| {
-            *other != region && other.as_str().eq_ignore_ascii_case(region.as_str())
-        };
-        if let Some(other) = all.keys().find(is_alike) {
-            bail!("regions {other} and {region} differ only in case");
-        }
-        for (other, known) in all.iter().filter(|(other, _)| *other != region) {
-            if let Some(shared) =
-                address.entry_points().iter().find(|it| known.entry_points().contains(it))
-            {
-                bail!("regions {other} and {region} have the same address, {shared}");
-            }
-        }
-        if let Some(known) =
-            all.insert(region.clone(), address.clone()).filter(|known| known != address)
-        {
-            bail!(
-                "region {region} has the address {known} already. To change it, edit {REGIONS_FILE} and the regions' files"
-            );
-        }
-    }
-    let numbers: Vec<_> = all.keys().map(RegionNumber::of).collect();
-    RegionWeights::even(&numbers)
-        .map(|_| all)
-        .map_err(|error| anyhow!("the list of regions {error}"))
-}
-
-/// The directory that `--customers` names, or else that of an earlier run. A region without it would bill nobody.
-fn read_customers(args: &Setup) -> Result<Option<CustomerSettings>, CliError> {
-    let earlier = Some(args.out.join(customers::SETTINGS_FILE)).filter(|path| path.exists());
-    args.customers.as_deref().or(earlier.as_deref()).map(CustomerSettings::read).transpose()
-}
-
-/// Returns validated policy text from an earlier run, or else from `--policies`.
-fn read_policies(args: &Setup, customers: Option<&CustomerSettings>) -> Result<String, CliError> {
-    let earlier = Some(args.out.join(POLICIES_FILE)).filter(|path| path.exists());
-    let Some(path) = earlier.as_ref().or(args.policies.as_ref()) else {
-        return Err(CliError::usage("a new cluster needs its policies: pass --policies FILE"));
-    };
-    let text = read(path)?;
-    if args.policies.as_deref().map(read).transpose()?.is_some_and(|given| given != text) {
-        return Err(CliError::usage(format_args!(
-            "{} differs from --policies, but all regions need the same policies: replace it, or omit --policies",
-            path.display()
-        )));
-    }
-    let policies = PolicySet::parse(&text).map_err(|errors| {
-        let lines: Vec<_> = errors.iter().map(|one| one.in_source(path.display())).collect();
-        CliError::usage(lines.join("\n"))
-    })?;
-    // A database may be out of reach from here, so its columns are unknown.
-    if let Some(customers) = customers.filter(|it| it.file().is_some()) {
-        customers.load(&policies)?;
-    }
-    let mismatch = args
-        .gateway
-        .as_ref()
-        .filter(|_| customers.is_none())
-        .and_then(|gateway| gateway.mismatch(&policies));
-    // A later region must take the cluster's policies, and the others may have been given more attributes since.
-    if let (Some(reason), None) = (&mismatch, &earlier) {
-        return Err(CliError::usage(format_args!("{}: {reason}", path.display())));
-    }
-
-    let warnings = policies.warnings(true).into_iter().chain(adapter_warning(&policies));
-    for warning in warnings.chain(mismatch) {
-        print_error(&format_args!("warning: {}: {warning}", path.display()));
-    }
-    let mut limits = policies.policies.iter().flat_map(|policy| &policy.limits);
-    if let Some(limit) = limits.find(|limit| !limit.notify.is_empty()) {
-        print_error(&format_args!(
-            "warning: {}: limit \"{}\" has `notify`: to receive its events, set `notify.url` in each region",
-            path.display(),
-            limit.name
+    lines.extend(added.first().map(|first| next_steps(args, &deployment, first)));
+    if !is_new && args.helm && !added.is_empty() {
+        lines.push(format!(
+            "The new pods are ready once the cluster admits their region:\n\n  \
+             tidegate cluster regions --add {} --token-file {}/admin-token --url http://ANY-NODE:9090",
+            added.join(" --add "),
+            args.out.display()
         ));
     }
-    Ok(text)
+    Ok(lines.join("\n"))
 }
 
-/// Warns if the file has a policy for adapters, and another one that would count all their checks together.
-fn adapter_warning(policies: &PolicySet) -> Option<String> {
-    policies.matching(&ADAPTER_CHECK).find(|policy| policy.request_limits)?;
-    let catch_all =
-        policies.matching(&ADAPTER_CHECK).find(|policy| policy.is_anonymous(&ADAPTER_CHECK))?;
-    let effect = if catch_all.limits.iter().any(|limit| limit.billed) {
-        "rejects all checks from adapters, which lack its key"
-    } else {
-        "counts all checks from adapters as one caller"
+/// Creates a new cluster's secrets. No later run does, since nodes with other ones could not join.
+fn start(args: &Setup, folder: &mut Folder) -> Result<()> {
+    let file = folder.show(DEPLOYMENT_FILE);
+    if folder.has(MANIFEST_FILE) || !region_directories(folder).is_empty() {
+        bail!(
+            "{} has a cluster's files, but {file} is missing: restore it (or {REGIONS_FILE}), or choose another --out",
+            args.out.display()
+        );
+    }
+    ensure!(
+        !args.regions.is_empty(),
+        "there is no {file}. For a new cluster, name its regions, as in eu=10.0.1.10,10.0.1.11"
+    );
+    ensure!(
+        args.policies.is_some() || folder.has(POLICIES_FILE),
+        "a new cluster needs its policies: pass --policies FILE"
+    );
+
+    // A secret that someone has put here may have hashed usage already.
+    if let Some(secret) = folder.get("secret")?.filter(|_| !folder.has(HASH_KEY_FILE)) {
+        folder.set(HASH_KEY_FILE, secret);
+    }
+    for name in SECRET_FILES {
+        if !folder.has(name) {
+            folder.set(name, random_secret());
+        }
+    }
+    Ok(())
+}
+
+/// The names of the directories that have a region's settings.
+fn region_directories(folder: &Folder) -> Vec<String> {
+    let entries = fs::read_dir(&folder.root).into_iter().flatten().flatten();
+    let has_settings = |entry: &fs::DirEntry| {
+        ["node.toml", "values.yaml"].iter().any(|name| entry.path().join(name).exists())
     };
-    Some(format!(
-        r#"policy "{}" {effect}: add `adapter = {{ not = "**" }}` to its `match`"#,
-        catch_all.name
-    ))
+    entries.filter(has_settings).map(|entry| entry.file_name().to_string_lossy().into()).collect()
 }
 
-fn read(path: &Path) -> Result<String, CliError> {
-    fs::read_to_string(path)
-        .map_err(|error| CliError::usage(format_args!("cannot read {}: {error}", path.display())))
+fn next_steps(args: &Setup, deployment: &Deployment, region: &str) -> String {
+    let out = args.out.display();
+    let nodes = if deployment.regions[region].helm {
+        format!(
+            "In each region's Kubernetes cluster, run commands like these:\n\n  \
+             kubectl apply -f {out}/{region}/secret.yaml\n  \
+             helm upgrade --install tidegate deploy/helm/tidegate -f {out}/{region}/values.yaml \
+             --set-file policies={out}/policies.toml\n\n\
+             Then point the region's address at its load balancer. After an edit of {out}/{DEPLOYMENT_FILE}, first run \
+             `tidegate setup --out {out}`."
+        )
+    } else {
+        format!(
+            "Deploy them with this command, and again after each edit of {DEPLOYMENT_FILE} or the files beside it:\n\n  \
+             ansible-playbook -i {out}/{INVENTORY_FILE} {out}/{PLAYBOOK_FILE}\n"
+        )
+    };
+    let gateway = match &args.gateway {
+        Some((kind, _)) if kind.is_nginx() && !args.helm => {
+            "Then add `include tidegate-server.conf;` to each `server` block of nginx, and reload it.".into()
+        }
+        Some((Gateway(kind), _)) => format!("Configure {kind} to send the token in {out}/check-token."),
+        None => "No gateway is trusted with its visitors' addresses, because --gateway was not given.".into(),
+    };
+    format!(
+        "{nodes}\n{gateway}\nClient libraries need {out}/check-token, and adapters need {out}/service-token.\n\
+         Back up {out}: it has the secret and the hash key, which cannot be recreated."
+    )
 }
 
-/// Writes a file that only its owner can read, unless it exists.
-fn create(path: &Path, text: &str) -> Result<(), CliError> {
-    if path.exists() { Ok(()) } else { replace(path, text) }
-}
-
-fn replace(path: &Path, text: &str) -> Result<(), CliError> {
-    let mut file = tempfile::NamedTempFile::new_in(directory_of(path)).map_err(unwritable(path))?;
-    file.write_all(text.as_bytes()).map_err(unwritable(path))?;
-    file.persist(path).map(drop).map_err(|failure| unwritable(path)(failure.error))
-}
-
-/// Writes the files to a temporary directory and renames it to `path`. Does nothing if `path` exists.
-fn create_directory(path: &Path, files: &Files) -> Result<(), CliError> {
-    if path.exists() {
-        return Ok(());
-    }
-    fs::create_dir_all(directory_of(path)).map_err(unwritable(path))?;
-    let draft = tempfile::tempdir_in(directory_of(path)).map_err(unwritable(path))?;
-    for (name, text) in files {
-        let file = draft.path().join(name);
-        fs::create_dir_all(directory_of(&file)).map_err(unwritable(path))?;
-        create(&file, text)?;
-    }
-    fs::rename(draft.keep(), path).map_err(unwritable(path))
-}
-
-fn unwritable(path: &Path) -> impl Fn(io::Error) -> CliError {
-    move |error| CliError::usage(format_args!("cannot write {}: {error}", path.display()))
+fn warn(message: impl fmt::Display) {
+    print_error(&format_args!("warning: {message}"));
 }

@@ -1,0 +1,80 @@
+//! The files for `/etc/nginx` on a region's gateways.
+
+use std::path::Path;
+
+use anyhow::{Result, ensure};
+use toml::{Table, Value};
+
+use super::{
+    addresses::Address,
+    folder::{Files, Folder},
+    tables, warn,
+};
+
+pub(super) const UPSTREAM_FILE: &str = "conf.d/tidegate.conf";
+pub(super) const SERVER_FILE: &str = "tidegate-server.conf";
+pub(super) const TOKEN_FILE: &str = "tidegate-token.conf";
+pub(super) const SERVER: &str = include_str!("../../../../deploy/gateways/tidegate-server.conf");
+
+/// `node` and `node_files` are what the region's nodes get.
+pub(super) fn files(
+    region: &str,
+    nodes: &[Address],
+    node: &Table,
+    node_files: &Files,
+    folder: &Folder,
+) -> Result<Files> {
+    let mut files = Files::from([(SERVER_FILE.into(), SERVER.into())]);
+    files.extend(folder.source(region, SERVER_FILE.as_ref())?);
+
+    let own = folder.source(region, UPSTREAM_FILE.as_ref())?;
+    if let Some(text) = own.values().next().map(|bytes| String::from_utf8_lossy(bytes)) {
+        for node in nodes.iter().filter(|node| !text.contains(&format!(" {}:", node.host))) {
+            warn(format_args!(
+                "your own {UPSTREAM_FILE} for {region} lacks the node {}: add it",
+                node.host
+            ));
+        }
+        files.extend(own.clone());
+    } else {
+        let port = port(node, "listen.http");
+        ensure!(
+            port.is_some(),
+            "nginx needs a TCP port in `listen.http`, or your own {}",
+            folder.show(UPSTREAM_FILE)
+        );
+        files.extend(port.map(|port| (UPSTREAM_FILE.into(), upstream(nodes, port).into())));
+    }
+
+    let name = tables::get(node, "listen.check_token_file").and_then(Value::as_str);
+    let name =
+        name.filter(|name| node_files.contains_key(Path::new(name))).unwrap_or("check-token");
+    let tokens = String::from_utf8_lossy(&node_files[Path::new(name)]);
+    let token = tokens.split_whitespace().next().unwrap_or_default();
+    ensure!(
+        !token.contains(['"', '$', '\\']),
+        "nginx would misread a `\"`, `$` or `\\` in the first line of {}: write a token with: openssl rand -hex 32",
+        folder.show(name)
+    );
+    files.insert(
+        TOKEN_FILE.into(),
+        format!("proxy_set_header Tidegate-Check-Token \"{token}\";\n").into(),
+    );
+    Ok(files)
+}
+
+/// The port of a listener, if it has one.
+pub(super) fn port(node: &Table, setting: &str) -> Option<u16> {
+    tables::get(node, setting)?.as_str()?.rsplit(':').next()?.parse().ok()
+}
+
+pub(super) fn upstream(nodes: &[Address], port: u16) -> String {
+    let entry = |Address { host, .. }: &Address| {
+        format!("    server {host}:{port};\n    server {host}:{port} backup max_fails=0;\n")
+    };
+    let servers: String = nodes.iter().map(entry).collect();
+    format!(
+        "# Each node is also a backup, so that limits stay enforced while nginx is skipping all of them.\n\
+         upstream tidegate {{\n    zone tidegate 64k;\n    least_conn;\n{servers}    keepalive 32;\n}}\n"
+    )
+}
