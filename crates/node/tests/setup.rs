@@ -573,6 +573,8 @@ fn an_unedited_folder_needs_no_settings_of_its_own() {
         assert!(!home.path(name).exists(), "{name}");
     }
     home.has("nginx/eu/tidegate-server.conf", "/v1/reauthorize");
+    home.has("nginx/eu/conf.d/tidegate-http.conf", "log_format tidegate_denial");
+    home.has("nginx/eu/tidegate-log.conf", "access_log");
 
     // A directory in the way interrupts the adoption. The second time, it gets as far as `deployment.toml`.
     for has_deployment in [false, true] {

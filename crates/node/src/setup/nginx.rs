@@ -15,6 +15,12 @@ pub(super) const UPSTREAM_FILE: &str = "conf.d/tidegate.conf";
 pub(super) const SERVER_FILE: &str = "tidegate-server.conf";
 pub(super) const TOKEN_FILE: &str = "tidegate-token.conf";
 pub(super) const SERVER: &str = include_str!("../../../../deploy/gateways/tidegate-server.conf");
+/// The files that are the same everywhere, unless the folder has its own.
+const STATIC_FILES: [(&str, &str); 3] = [
+    (SERVER_FILE, SERVER),
+    ("conf.d/tidegate-http.conf", include_str!("../../../../deploy/gateways/tidegate-http.conf")),
+    ("tidegate-log.conf", include_str!("../../../../deploy/gateways/tidegate-log.conf")),
+];
 
 /// `node` and `node_files` are what the region's nodes get.
 pub(super) fn files(
@@ -24,8 +30,11 @@ pub(super) fn files(
     node_files: &Files,
     folder: &Folder,
 ) -> Result<Files> {
-    let mut files = Files::from([(SERVER_FILE.into(), SERVER.into())]);
-    files.extend(folder.source(region, SERVER_FILE.as_ref())?);
+    let mut files = Files::new();
+    for (name, text) in STATIC_FILES {
+        files.insert(name.into(), text.into());
+        files.extend(folder.source(region, name.as_ref())?);
+    }
 
     let own = folder.source(region, UPSTREAM_FILE.as_ref())?;
     if let Some(text) = own.values().next().map(|bytes| String::from_utf8_lossy(bytes)) {
