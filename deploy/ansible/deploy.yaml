@@ -74,8 +74,9 @@
         - name: Check the new files with the new build
           ansible.builtin.shell:
             chdir: "{{ stage }}"
+            executable: /bin/bash
             cmd: |
-              set -eu
+              set -euo pipefail
               refuse() { echo "$1 See \"$2\" in the operations guide." >&2; exit 1; }
               has_first() { head -n 1 "$1" | grep -qxFf - "$2"; }
               STATE_DIRECTORY=/var/lib/tidegate ./tidegate serve --check --config node/node.toml >&2
@@ -92,6 +93,12 @@
               if [ -e restart ]; then echo down; elif ./tidegate ready {{ admin }} >&2; then echo ready; else echo unready; fi
           register: node
           changed_when: false
+          failed_when: false
+
+        - name: Stop if the files are invalid
+          ansible.builtin.fail:
+            msg: "{{ node.stderr | default('', true) or node.msg }}"
+          when: node.rc | default(1) != 0
 
         - name: Sort the nodes by their state
           ansible.builtin.group_by:
@@ -134,8 +141,9 @@
       name: Install, and reload or restart
       ansible.builtin.shell:
         chdir: "{{ stage }}"
+        executable: /bin/bash
         cmd: |
-          set -eu
+          set -euo pipefail
           # Nodes watch their files, so each is replaced in one step.
           put() { cmp -s "$2" "$3" || { touch reload; install -D -g tidegate -m "$1" "$2" "$3.new"; mv "$3.new" "$3"; }; }
           startup_settings() { (cd "$1" && cat node.toml tidegate.service && sed 's|://.*@|://|' redis-url) 2>/dev/null; }
@@ -179,7 +187,9 @@
 
     - name: Change the regions
       ansible.builtin.command: "{{ stage }}/tidegate cluster regions {{ region_changes }} {{ admin }} --token-file /etc/tidegate/admin-token"
-      when: inventory_hostname == ansible_play_hosts | map('extract', hostvars) | selectattr('region_changes') | map(attribute='inventory_hostname') | first | default('')
+      vars:
+        disagreeing: "{{ ansible_play_hosts | map('extract', hostvars) | selectattr('region_changes') | map(attribute='inventory_hostname') | list }}"
+      when: inventory_hostname in disagreeing[:1]
       changed_when: true
 
 - name: Wait for the started nodes
@@ -190,8 +200,10 @@
   vars: *vars
   tasks:
     - &wait
-      name: Wait until the node is ready
-      ansible.builtin.shell: "{{ stage }}/tidegate ready --wait 90s {{ admin }} && rm {{ stage }}/restart"
+      name: Wait until the node is ready, and the gateways use it again
+      ansible.builtin.shell:
+        chdir: "{{ stage }}"
+        cmd: ./tidegate ready --wait 90s {{ admin }} && sleep {{ tidegate_rejoin_seconds | default(10) | int }} && rm restart
       when: installed.stdout == 'restarted'
       changed_when: true
 
@@ -238,7 +250,7 @@
       changed_when: gateway.stdout != ''
 
 - name: Update the running nodes, one at a time
-  hosts: tidegate_unready:tidegate_ready
+  hosts: tidegate_unready:tidegate_nodes:!tidegate_down
   serial: 1
   gather_facts: false
   any_errors_fatal: true
@@ -247,10 +259,6 @@
   tasks:
     - *install
     - *wait
-    - name: Wait until the gateways use the node again
-      ansible.builtin.wait_for:
-        timeout: "{{ tidegate_rejoin_seconds | default(10) }}"
-      when: installed.stdout == 'restarted'
 
 # By now, every node accepts the check token and trusts the gateway.
 - name: Update the gateways
@@ -270,10 +278,11 @@
   vars: *vars
   tasks:
     - name: Wait until tidegate status reports no problem  # noqa: run-once[task]
-      ansible.builtin.command: "{{ stage }}/tidegate status {{ admin }} --token-file /etc/tidegate/read-token"
+      ansible.builtin.command: "{{ stage }}/tidegate status {{ admin }} --token-file /etc/tidegate/admin-token"
       run_once: true
       register: health
       until: health.rc == 0
-      retries: 20
+      # A node that died counts as a problem for a minute.
+      retries: 40
       delay: 2
       changed_when: false

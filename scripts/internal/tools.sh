@@ -61,6 +61,12 @@ provide() {
         from_pypi mypy $(grep -hE '^(mypy|fastapi|httptools|stripe)==' clients/python/requirements-test.txt examples/stripe/requirements.txt) &&
             ln -sf ../mypy/bin/mypy "$tools/bin"
         ;;
+    ansible-lint) from_pypi ansible-lint ansible-lint==26.11.1 && ln -sf ../ansible-lint/bin/ansible{,-{config,doc,galaxy,lint,playbook}} "$tools/bin" ;;
+    debian-host)
+        missing="install debootstrap, and allow access to Debian's packages"
+        debian_system debian-host systemd,dbus,openssh-server,python3,nginx,redis-server,procps,curl,openssl,sudo,ansible-core
+        ;;
+    ssh-keygen) found ssh-keygen || from_debian ssh openssh-client ssh-keygen ;;
     eslint) from_npm eslint scripts/internal/linters && ln -sf ../eslint/node_modules/.bin/eslint "$tools/bin" ;;
     nft) found nft || from_debian nft nftables nft ;;
     libfaketime)
@@ -216,6 +222,19 @@ exec "$path" "\$@"
 END
         chmod +x "$tools/bin/$program"
     done
+}
+
+# debian_system FOLDER PACKAGE,…: installs a bootable Debian 12 in a folder. Unlike the rest, this needs root.
+debian_system() {
+    local folder="$tools/$1"
+    [[ "$(cat "$folder/installed")" == "$2" ]] && return
+    from_debian debootstrap "debootstrap debian-archive-keyring" debootstrap || return 1
+    note "installing Debian into $folder" 2>&3
+    rm -rf "$folder"
+    # The mounts that debootstrap makes end with this namespace.
+    DEBOOTSTRAP_DIR="$tools/debootstrap/usr/share/debootstrap" unshare --mount debootstrap --variant=minbase --include="$2" \
+        --keyring="$tools/debootstrap/usr/share/keyrings/debian-archive-keyring.gpg" bookworm "$folder" &&
+        echo "$2" >"$folder/installed"
 }
 
 # from_pypi FOLDER REQUIREMENT…: makes a virtual environment with these packages.
