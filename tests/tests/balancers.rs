@@ -360,11 +360,11 @@ async fn setup_creates_three_regions_and_adds_a_fourth() {
     fs::write(&file, config.replace(seeds, &format!("seeds = ['{}']", regions["us"].1.address)))
         .unwrap();
     nodes.push(start("sa").await);
-    assert_sums(&nodes, "/eventual", "four").await;
     let url = &nodes[0][0].node.admin;
     let token = out.join("admin-token");
     let add =
         format!("cluster regions --add sa --url http://{url} --token-file {}", token.display());
     run(add);
+    assert_sums(&nodes, "/eventual", "four").await;
     assert_sums(&nodes, "/strict", "four").await;
 }
