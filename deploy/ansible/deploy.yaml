@@ -124,7 +124,7 @@
 
 # These nodes serve nothing yet, so they start together. Their siblings can then restart without leaving a gap.
 - name: Start the nodes that are new or down
-  hosts: tidegate_nodes:&tidegate_down
+  hosts: "{{ groups.tidegate_down | default('!all') }}"
   gather_facts: false
   any_errors_fatal: true
   become: true
@@ -170,7 +170,7 @@
 
 # A new region's nodes take their own settings for granted, so this goes to the first node that disagrees.
 - name: Admit new regions, and set the weights
-  hosts: tidegate_nodes:&tidegate_ready
+  hosts: "{{ groups.tidegate_ready | default('!all') }}"
   gather_facts: false
   any_errors_fatal: true
   become: true
@@ -193,7 +193,7 @@
       changed_when: true
 
 - name: Wait for the started nodes
-  hosts: tidegate_nodes:&tidegate_down
+  hosts: "{{ groups.tidegate_down | default('!all') }}"
   gather_facts: false
   any_errors_fatal: true
   become: true
@@ -250,7 +250,8 @@
       changed_when: gateway.stdout != ''
 
 - name: Update the running nodes, one at a time
-  hosts: tidegate_unready:tidegate_nodes:!tidegate_down
+  # Those that are not ready go first. Ansible would warn about the name of an empty group.
+  hosts: "{{ groups.tidegate_unready | default([]) + groups.tidegate_ready | default([]) | sort or '!all' }}"
   serial: 1
   gather_facts: false
   any_errors_fatal: true

@@ -64,7 +64,8 @@ provide() {
     ansible-lint) from_pypi ansible-lint ansible-lint==26.11.1 && ln -sf ../ansible-lint/bin/ansible{,-{config,doc,galaxy,lint,playbook}} "$tools/bin" ;;
     debian-host)
         missing="install debootstrap, and allow access to Debian's packages"
-        debian_system debian-host systemd,dbus,openssh-server,python3,nginx,redis-server,procps,curl,openssl,sudo,ansible-core
+        # debootstrap does not resolve the virtual packages that python3-cffi-backend provides.
+        debian_system debian-host systemd,dbus,openssh-server,python3,nginx,redis-server,procps,curl,openssl,sudo,ansible-core,python3-cffi-backend
         ;;
     ssh-keygen) found ssh-keygen || from_debian ssh openssh-client ssh-keygen ;;
     eslint) from_npm eslint scripts/internal/linters && ln -sf ../eslint/node_modules/.bin/eslint "$tools/bin" ;;
