@@ -2,7 +2,7 @@
 # It is for trying things out: all regions share one machine, and Grafana needs no password.
 #
 #   docker build -f deploy/Dockerfile -t tidegate .
-#   docker compose -f deploy/compose.yaml up
+#   docker compose -f deploy/compose.yaml up -d --wait
 
 name: tidegate
 
@@ -18,7 +18,7 @@ x-node: &node
   # Docker Swarm would replace them all at once.
   healthcheck: { test: ["CMD", "tidegate", "ready"], interval: 10s, timeout: 3s, start_period: 5s }
   stop_grace_period: 30s # longer than `listen.drain`, the 10 s for current requests, and 5 s to hand over counts
-  depends_on:
+  depends_on: &after-secrets
     make-secrets:
       condition: service_completed_successfully
 
@@ -34,6 +34,7 @@ x-volumes:
 x-redis: &redis
   image: redis:7.4
   command: ["--appendonly", "yes", "--maxmemory", "256mb"]
+  depends_on: *after-secrets # otherwise that job could take a new cluster's first files for usage
 
 services:
   eu:
@@ -41,19 +42,19 @@ services:
     environment: { <<: *environment, REGION: eu }
     volumes: [*settings, *secrets, "state-eu:/var/lib/tidegate"]
     networks: { eu: {}, wan: { aliases: [eu.wan] } }
-    ports: ["127.0.0.1:8080:8080"]
+    ports: ["127.0.0.1:8080:8080", "127.0.0.1:9080:9090"] # checks, and the console
   us:
     <<: *node
     environment: { <<: *environment, REGION: us }
     volumes: [*settings, *secrets, "state-us:/var/lib/tidegate"]
     networks: { us: {}, wan: { aliases: [us.wan] } }
-    ports: ["127.0.0.1:8081:8080"]
+    ports: ["127.0.0.1:8081:8080", "127.0.0.1:9081:9090"]
   ap:
     <<: *node
     environment: { <<: *environment, REGION: ap }
     volumes: [*settings, *secrets, "state-ap:/var/lib/tidegate"]
     networks: { ap: {}, wan: { aliases: [ap.wan] } }
-    ports: ["127.0.0.1:8082:8080"]
+    ports: ["127.0.0.1:8082:8080", "127.0.0.1:9082:9090"]
 
   redis-eu:
     <<: *redis
@@ -68,7 +69,7 @@ services:
     networks: [ap]
     volumes: ["redis-ap:/data"]
 
-  # A one-off job that generates the secret. The node image has no shell, so this uses another image.
+  # A one-off job that generates the secrets. The node image has no shell, so this uses another image.
   make-secrets:
     image: redis:7.4
     entrypoint: ["sh", "/make-secrets"]
@@ -76,6 +77,13 @@ services:
     volumes:
       - ./compose/make-secrets:/make-secrets:ro
       - secrets:/secrets
+      # It does not replace a missing secret or key while any of these has data.
+      - state-eu:/usage/state-eu:ro
+      - state-us:/usage/state-us:ro
+      - state-ap:/usage/state-ap:ro
+      - redis-eu:/usage/redis-eu:ro
+      - redis-us:/usage/redis-us:ro
+      - redis-ap:/usage/redis-ap:ro
 
   prometheus:
     image: prom/prometheus:v3.5.0
