@@ -17,6 +17,7 @@ policies: |
 store: { kind: redis, existingSecret: redis, existingSecretKey: address }
 cluster:
   existingSecret: tidegate
+  hashKey: { existingSecret: callers, existingSecretKey: key }
   ownCA: true
   certManager: { issuerName: limits, issuerKind: ClusterIssuer }
   seeds: ["us.example.com:7946"]

@@ -64,6 +64,7 @@ def secrets(region="eu"):
     return {
         secret["metadata"]["name"]: {**decoded, **secret.get("stringData", {}), **own_certificates(region)},
         "redis": {"address": "redis://redis:6379"},
+        "callers": {"key": "d" * 64},
         "operators": {"token": "a" * 32},
         "gateways": {"tidegate": "b" * 32, "check": "c" * 32},
     }

@@ -57,6 +57,8 @@ INVALID = [
     ({**REDIS, "persistence": {"enabled": True}}, "persistence.enabled: only a memory store needs a volume"),
     ({"store": REDIS["store"]}, "cluster.existingSecret: is missing"),
     ({"cluster": {"ownCA": True}}, "cluster.existingSecret: is missing"),
+    ({"cluster": {"hashKey": {"existingSecret": "tidegate"}}}, "cluster.existingSecret: is missing"),
+    ({"cluster": {**CLUSTER["cluster"], "hashKey": "d" * 64}}, "at '/cluster/hashKey': got string, want object"),
     ({"cluster": {"seeds": ["us:7946"]}}, "cluster.existingSecret: is missing"),
     ({"config": {"cluster": {"gossip_interval": "1s"}}}, "cluster.existingSecret: is missing"),
     ({"cluster": {"address": "eu:7946"}}, "cluster.existingSecret: is missing"),
@@ -160,10 +162,60 @@ class Chart(unittest.TestCase):
             self.assertEqual(port["protocol"], "UDP")
             cluster = settings(objects)["cluster"]
             self.assertEqual(cluster["region_address"], f"{host}:{port['port']}")
+            self.assertEqual(cluster["regions"], dict.fromkeys(("eu", "us", "ap", "sa"), 1))
+            self.assertEqual(cluster["hash_key_file"], "hash-key")
             addresses[region], seeds[region] = cluster["region_address"], set(cluster["seeds"])
         for region, found in seeds.items():
-            others = {addresses[other] for other in ("eu", "us", "ap") if other != region}
+            others = {address for other, address in addresses.items() if other != region}
             self.assertEqual(found - {addresses[region]}, {"tidegate-nodes:7946", *others})
+
+    def test_the_hash_key_is_mounted_only_if_it_is_named(self) -> None:
+        secrets = {"tidegate": {"secret": "a", "hash-key": "b"}, "callers": {"key": "c"}}
+        for hash_key, text in [
+            ({}, None),
+            (None, None),  # `helm upgrade --reuse-values` does not add the defaults of a newer chart
+            ({"existingSecret": "tidegate"}, "b"),
+            ({"existingSecret": "callers", "existingSecretKey": "key"}, "c"),
+        ]:
+            objects = self.render(merged(REDIS, {"cluster": {"hashKey": hash_key}}))
+            for owner in (("Deployment", "tidegate"), ("Job", "tidegate-check")):
+                with self.subTest(hash_key, owner=owner):
+                    files = pods.files(objects[owner]["spec"]["template"]["spec"]["volumes"][0], lambda _: {}, secrets)
+                    self.assertEqual(files, {"secret": "a", "hash-key": text} if text else {"secret": "a"})
+                    self.assertEqual(settings(objects)["cluster"].get("hash_key_file"), text and "hash-key")
+
+    def test_a_changed_secret_reaches_running_pods(self) -> None:
+        """Kubernetes updates a projected volume, unless it is mounted by `subPath`."""
+        pod = self.render(from_setup("eu"))["Deployment", "tidegate"]["spec"]["template"]["spec"]
+        (container,) = pod["containers"]
+        (volume,) = [volume for volume in pod["volumes"] if "secret" in pods.files(volume, lambda _: {}, pods.secrets())]
+        mounts = [mount for mount in container["volumeMounts"] if mount["name"] == volume["name"]]
+        self.assertEqual(mounts, [{"name": "settings", "mountPath": "/etc/tidegate", "readOnly": True}])
+
+    def test_several_secrets_need_a_hash_key(self) -> None:
+        rotating = {"tidegate": {"secret": f"{'a' * 64}\n{'b' * 64}\n", "hash-key": "a" * 64}}
+        for hash_key, code in [({"existingSecret": "tidegate"}, 0), ({}, 2)]:
+            with self.subTest(hash_key):
+                objects = self.render(merged(REDIS, {"cluster": {"hashKey": hash_key}}))
+                pod = objects["Job", "tidegate-check"]["spec"]["template"]["spec"]
+                checked = pods.check("tidegate-check", pod, lambda name, found=objects: found["ConfigMap", name]["data"], rotating)
+                self.assertEqual(checked.returncode, code, checked.stdout)
+                if code:
+                    self.assertIn("hash_key_file", checked.stdout)
+
+    def test_the_notes_warn_of_regions_that_are_not_listed(self) -> None:
+        seeds = {"cluster": {"seeds": ["us:7946"]}}
+        for values, warns in [
+            ({}, False),
+            (seeds, True),
+            ({"cluster": {"address": "eu:7946"}}, True),
+            ({"config": seeds}, True),
+            ({**seeds, "config": {"cluster": {"regions": {"local": 1}}}}, True),
+            ({**seeds, "config": {"cluster": {"regions": {"local": 1, "us": 1}}}}, False),
+        ]:
+            with self.subTest(values):
+                files = self.chart.render(merged(REDIS, values), name="tidegate", namespace="limits")
+                self.assertEqual("lists no other region" in files["tidegate/templates/NOTES.txt"], warns)
 
     def test_addresses(self):
         def render(address):

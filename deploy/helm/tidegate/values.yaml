@@ -67,7 +67,13 @@ persistence:
 # Connects the nodes to each other, and to those of other regions.
 cluster:
   # A Secret whose key `secret` has 64 hex digits, the same in all regions. Required with Redis or other regions.
+  # With `hashKey`, it can hold several secrets, one per line, and nodes reload it.
   existingSecret: ""
+  # A Secret with the key that hashes callers: 64 hex digits, the same in all regions, and never changed. Without it, the
+  # secret serves as the key, and cannot be rotated. In a cluster that already has usage, it must be a copy of the secret.
+  hashKey:
+    existingSecret: ""
+    existingSecretKey: hash-key
   # Use your own CA instead of certificates derived from the secret. The Secret then also needs `ca.pem`, and the
   # region's `node.pem` and `node.key`.
   ownCA: false
@@ -78,7 +84,8 @@ cluster:
   # The host:port at which other regions reach this one. The chart creates a UDP load balancer for it. If unset, they
   # connect directly to pod IPs.
   address: ""
-  # Seed addresses of other regions, as host:port. One reachable seed is enough.
+  # Seed addresses of other regions, as host:port. One reachable seed is enough. Also list all regions in
+  # `config.cluster.regions`, because nodes refuse any other.
   seeds: []
   # The UDP port of the pods.
   port: 7946

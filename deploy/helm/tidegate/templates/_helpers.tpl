@@ -75,6 +75,7 @@ spec:
   {{- /* The headless Service lets the pods find each other while Redis is down. */ -}}
   {{- $seeds := prepend $values.cluster.seeds (printf "%s-nodes:%d" (include "tidegate.fullname" .) $port) -}}
   {{- $cluster := dict "listen" (printf "0.0.0.0:%d" $port) "advertise" (printf "${POD_IP}:%d" $port) "seeds" $seeds "secret_file" "secret" -}}
+  {{- if ($values.cluster.hashKey).existingSecret }}{{ $_ := set $cluster "hash_key_file" "hash-key" }}{{ end -}}
   {{- if or $values.cluster.ownCA $values.cluster.certManager.issuerName -}}
     {{- $_ := merge $cluster (dict "ca" "ca.pem" "cert" "node.pem" "key" "node.key") -}}
   {{- end -}}
@@ -160,7 +161,7 @@ policies.toml: |
 {{- if and $redis .Values.persistence.enabled -}}
   {{- fail "persistence.enabled: only a memory store needs a volume, since Redis keeps the counts" -}}
 {{- end -}}
-{{- if and (not $cluster.existingSecret) (or $redis $settings.cluster $cluster.seeds $cluster.address $cluster.ownCA $cluster.certManager.issuerName) -}}
+{{- if and (not $cluster.existingSecret) (or $redis $settings.cluster $cluster.seeds $cluster.address ($cluster.hashKey).existingSecret $cluster.ownCA $cluster.certManager.issuerName) -}}
   {{- fail "cluster.existingSecret: is missing, and Redis and cluster settings need it. Name a Secret whose key `secret` has 64 hex digits, such as the one from `tidegate setup --helm`" -}}
 {{- end -}}
 {{- if hasKey (.Values.config.listen | default dict) "drain" -}}

@@ -58,14 +58,14 @@ volumeMounts:
 {{- define "tidegate.volumes" -}}
 {{- $values := .root.Values -}}
 {{- $cluster := $values.cluster -}}
-# One folder with all files, so that Kubernetes can update them in place.
+# One folder with all files, so that Kubernetes can update them in place. It never updates a `subPath` mount.
 - name: settings
   projected:
     defaultMode: 0440
     sources:
       - configMap:
           name: {{ .name }}
-      {{- range $path, $owner := dict "store-url" $values.store "admin-token" $values.tokens.admin "read-token" $values.tokens.read "check-token" $values.tokens.check "token" $values.tokens.service }}
+      {{- range $path, $owner := dict "store-url" $values.store "hash-key" ($cluster.hashKey | default dict) "admin-token" $values.tokens.admin "read-token" $values.tokens.read "check-token" $values.tokens.check "token" $values.tokens.service }}
       {{- with $owner.existingSecret }}
       - secret:
           name: {{ . }}
