@@ -30,6 +30,14 @@
       register: generated
       changed_when: "'Nothing changed.' not in generated.stdout_lines"
 
+    # A gateway that kept an old check token would reject every request.
+    - name: Show its warnings  # noqa: run-once[task]
+      ansible.builtin.debug:
+        var: generated.stderr_lines
+      run_once: true
+      when: generated.stderr != ''
+      failed_when: "'leaves out the gateway' in generated.stderr"
+
     - name: Read the new inventory
       ansible.builtin.meta: refresh_inventory
 
@@ -61,6 +69,30 @@
       changed_when: false
       no_log: true
 
+    - name: Validate the gateways
+      when: "'tidegate_gateways' in group_names"
+      block:
+        - name: Compare their files with the folder
+          ansible.builtin.shell:
+            chdir: "{{ stage }}"
+            stdin: "{{ lookup('file', inventory_dir ~ '/check-token') }}"
+            cmd: |
+              token=/etc/nginx/tidegate-token.conf
+              [ ! -e installed ] || ! grep -qs '"' $token || tr -d '\r' | grep . | grep -qFf - $token ||
+                echo 'This gateway still sends a check token that the file no longer has. See "Rotate tokens" in the operations guide.'
+              for file in $(find installed -type f -printf '%P\n' 2>/dev/null); do
+                [ ! -e "/etc/nginx/$file" ] || cmp -s "installed/$file" "/etc/nginx/$file" || cmp -s "nginx/$file" "/etc/nginx/$file" ||
+                  echo "/etc/nginx/$file was edited. Move it beside deployment.toml to keep the edit, or delete it."
+              done
+          register: differences
+          changed_when: false
+          no_log: true
+
+        - name: Stop if they differ
+          ansible.builtin.fail:
+            msg: "{{ differences.stdout }}"
+          when: differences.stdout != ''
+
     - name: Validate the nodes
       when: "'tidegate_nodes' in group_names"
       block:
@@ -90,7 +122,7 @@
               [ ! -e $old/check-token ] || [ ! -e node/check-token ] || has_first $old/check-token node/check-token ||
                 refuse "Gateways still send a check token that the file no longer has." "Rotate tokens"
 
-              if [ -e restart ]; then echo down; elif ./tidegate ready {{ admin }} >&2; then echo ready; else echo unready; fi
+              if ./tidegate ready {{ admin }} >&2; then echo ready; elif [ -e restart ]; then echo down; else echo unready; fi
           register: node
           changed_when: false
           failed_when: false
@@ -235,7 +267,8 @@
             [ -e "previous/$file" ] || install -D -m 600 "$(ls "/etc/nginx/$file" 2>/dev/null || echo /dev/null)" "previous/$file"
             install -D -m 600 "nginx/$file" "/etc/nginx/$file"
           done
-          [ -e previous ] || exit 0
+          record() { for file in $files; do install -D -m 600 "nginx/$file" "installed/$file"; done; }
+          [ -e previous ] || { record; exit 0; }
 
           if ! nginx -t; then
             for file in $(find previous -type f -printf '%P\n'); do
@@ -244,7 +277,9 @@
             exit 1
           fi
           systemctl reload nginx
-          rm -r previous
+          # Files from before the first run may have edits.
+          if [ -e installed/tidegate-server.conf ]; then rm -r previous; else mv previous "replaced-$(date +%s)"; fi
+          record
           echo reloaded
       register: gateway
       changed_when: gateway.stdout != ''

@@ -9,12 +9,12 @@ import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from pathlib import Path
 
 from cluster import ADMIN, TIMEOUT, Node, Redis, require
-from guide import Shell, expect, read_guide
+from guide import REDIS_PASSWORD, expect, read_guide
 from history import ENDS_NODE, LOSES_STORE, REGIONS, RESTARTS_STORE, Fault
 from network import run
+from shell import Shell
 
 # A round has at most one of these, because the checker must tolerate more when they are combined.
 DISRUPTIVE = ("restore", "redis_move", "region_reboot", "planned_failover", "ca_rotation", "flood", "retirement")
@@ -30,7 +30,7 @@ NEVER_RENAMED = ("money", "strict")
 
 
 class Hosts:
-    """Maps the guide's hostnames to the soak's processes, and stands in for systemd and rsync."""
+    """Maps the guide's hostnames to the soak's processes, and stands in for systemd and the playbook."""
 
     def __init__(self, cluster, history):
         self.cluster = cluster
@@ -66,13 +66,8 @@ class Hosts:
         else:
             getattr(self, action)(self.processes[arguments[0]])
 
-    def copy(self, source, destination):
-        hostname, path = destination.split(":")
-        process = self.processes[hostname]
-        if isinstance(process, Node):
-            process.install(self.cluster.folder / source)
-        else:
-            shutil.copy(self.cluster.folder / source, process.folder / Path(path).name)
+    def copy(self, source, hostname):
+        self.processes[hostname].install(self.cluster.folder / source)
 
     def start(self, process):
         process.start()
@@ -120,7 +115,7 @@ class Operator:
 
         self.guide = read_guide()
         self.shell = Shell(self.hosts, cluster.program.resolve(), cluster.folder)
-        self.shell.run(*self.guide["Before you start"])
+        shutil.copy(cluster.files / "ca/ca.pem", cluster.files)
 
     def work(self, round, spared):
         """Runs one round's operations."""
@@ -152,8 +147,8 @@ class Operator:
 
         Omits the final wait, so that a slow recovery does not extend the period that the checker tolerates.
         """
-        blocks = [block.removesuffix("wait_until_healthy\n") for block in self.guide[title]]
-        for old, new in replacements.items():
+        blocks = [block.removesuffix("until admin status; do sleep 1; done\n") for block in self.guide[title]]
+        for old, new in {"sa": "ap", **replacements}.items():
             blocks = [re.sub(rf"\b{old}\b", new, block) for block in blocks]
         return blocks
 
@@ -181,9 +176,10 @@ class Operator:
         region = STANDALONE_REGION
         server = Redis(self.cluster, f"{region}-redis-{self.hosts.round}", region)
         self.hosts.register(f"redis-new.{region}.internal", server)
-        replicate, switch = self.commands("Move to a new Redis", ap=region)
+        replicate, switch = self.commands("Move to a new Redis", deploy=f"deploy; rolling_restart {region}")
 
         self.shell.run(replicate)
+        (self.cluster.files / region / "redis-url").write_text(f"redis://:{REDIS_PASSWORD}@{server.address}:6379")
         with self.hosts.recording("redis move", [region], RESTARTS_STORE, detail=server.name):
             self.shell.run(switch)
         self.cluster.stores[region].servers = [server]
@@ -234,29 +230,30 @@ class Operator:
         loaded = 'tidegate_certificate_reload_total{result="loaded"}'
         before = {node: node.metrics()[loaded] for node in self.cluster.nodes}
 
+        _, issue = self.commands("Use your own CA")
         with self.hosts.recording("certificate rotation"):
-            self.shell.run(*self.commands("Rotate certificates"))
+            self.shell.run(issue.partition("deploy")[0], "deploy")
         require("the certificates are loaded", lambda: all(node.metrics()[loaded] > before[node] for node in before))
 
     def ca_rotation(self):
         with self.hosts.recording("CA rotation"):
-            self.shell.run(*self.commands("Rotate the CA"))
+            self.shell.run(*self.commands("Use your own CA"))
 
     def token_rotation(self):
         cluster = self.cluster
         old_token = cluster.service_token
-        add_new, remove_old = self.commands("Rotate tokens")
+        admin, service = (self.commands("Rotate tokens", check=name) for name in ("admin", "service"))
 
         with self.hosts.recording("token rotation"):
-            self.shell.run(add_new)
-            new_token = cluster.read_token("service-token.new")
+            self.shell.run(admin[0], service[0])
+            new_token = cluster.read_token("service-token").split()[0]
             require("all nodes accept the new token", lambda: all(accepts(node, new_token) for node in cluster.nodes))
 
-            cluster.admin_token = cluster.read_token("admin-token.new")
+            cluster.admin_token = cluster.read_token("admin-token").split()[0]
             cluster.service_token = new_token
             # Let the requests that carry an old token finish.
             time.sleep(TIMEOUT)
-            self.shell.run(remove_old)
+            self.shell.run(admin[1], service[1])
 
         require("the old token is revoked", lambda: not any(accepts(node, old_token) for node in cluster.nodes))
 

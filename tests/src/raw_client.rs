@@ -166,7 +166,10 @@ pub fn hello(region: &str, node: &str) -> Vec<u8> {
     let boot = [1];
     let address = text("127.0.0.1:1");
     let proof = secret_proof(region, node);
-    let rest = [&protocol[..], &text(region), &text(node), &boot, &address, &proof].concat();
+    // The secret is also the hash key, and the node knows no store.
+    let (proofs, stores) = ([&proof[..], &proof].concat(), [0; 4]);
+    let rest =
+        [&protocol[..], &text(region), &text(node), &boot, &address, &proofs, &stores].concat();
     let length = u16::try_from(rest.len()).expect("names are short");
     [&length.to_le_bytes()[..], &rest].concat()
 }

@@ -137,7 +137,7 @@ async fn rejects_peer_from_foreign_ca() {
     let client = RawClient::with_certificate(&pair.ca, &spec.certificate);
     client.wait_for_rejection(pair.port, &hello("ap", "ap-0")).await;
     pair.rejected("foreign_certificate").await;
-    assert_eq!(ap.node.state_of("eu").await.unwrap(), Value::Null);
+    assert_eq!(ap.node.state_of("eu").await.unwrap(), "missing");
     ap.stop().await;
     pair.assert_works().await;
 }

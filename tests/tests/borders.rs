@@ -175,6 +175,7 @@ async fn a_sentinel_split_keeps_the_old_primary_live_and_heals_without_loss() {
     behind.command::<u64>(&["reset", "main"]).await.unwrap();
     follow(&ahead).await;
     assert_eq!(wait_for_problem(cluster.node("eu-1"), KEPT_OUT, true).await, 200);
+    wait_for_refusals(cluster.node("eu-1"), 4.0).await;
     assert!(cluster.node("eu-1").check(&ACME, 20).await.allowed);
     assert!(cluster.node("eu-0").check(&ACME, 3).await.allowed);
     wait_for_usage([cluster.node("us-0")], &ACME, &[("eu", 103)]).await;
@@ -225,7 +226,7 @@ async fn a_new_region_is_refused_and_not_ready_until_it_is_added() {
 
     // The admission outlasts the command and the nodes that took it.
     cluster.stop_node("us-0").await;
-    let waited = command(cluster.node("eu-1"), "cluster regions --add us --wait 0s").await;
+    let waited = command(cluster.node("eu-1"), "cluster regions --add us --wait 1ms").await;
     assert_eq!(waited.status.code(), Some(1), "{waited:?}");
     cluster.stop_all().await;
     cluster.set_regions("regions = { eu = 1 }");
@@ -247,7 +248,7 @@ async fn an_admission_can_be_withdrawn() {
     cluster.set_regions("regions = { eu = 1 }");
     cluster.start_regions(&["eu"]).await;
     succeeds(cluster.node("eu-0"), "cluster regions --weight eu=1").await;
-    command(cluster.node("eu-0"), "cluster regions --add us --wait 0s").await;
+    command(cluster.node("eu-0"), "cluster regions --add us --wait 1ms").await;
     cluster.set_regions(BOTH);
     cluster.start_all().await;
 
@@ -305,7 +306,7 @@ async fn a_store_without_a_list_of_regions_keeps_those_whose_usage_it_has() {
 
 #[tokio::test]
 async fn a_peer_frees_only_discarded_bills_and_audits_what_it_does() {
-    let regional = POLICIES.replace("'400d'", "'400d', scope = 'regional'");
+    let regional = POLICIES.replace("'400d'", "'400d', scope = 'region'");
     let cluster = ClusterBuilder::new(&["eu", "us"], &regional).redis(1).start().await;
     let (eu, us) = (cluster.node("eu-0"), cluster.node("us-0"));
     assert!(us.check(&ACME, 100).await.allowed);

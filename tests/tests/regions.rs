@@ -97,6 +97,7 @@ async fn join_and_reweight_under_load_never_exceed_quota() {
     cluster.spawn("ap-1");
     for node in cluster.nodes_in("ap") {
         wait_for_reason(node, "run `tidegate cluster regions --add ap`").await;
+        node.accepts(SOON).await;
     }
     assert!(!cluster.node("ap-0").check(&KEY, 1).await.allowed);
     // The joining region's different region list must not suspend the others.

@@ -85,11 +85,10 @@ async fn nodes_reject_the_store_of_another_region_or_secret() {
     let site = Site::new(POLICIES);
     site.write("other-secret", &"f".repeat(64));
     let caller = [("api_key", "a")];
-    let eu = site.spec("eu", "eu-0");
+    let (eu, us) = (site.spec("eu", "eu-0"), site.spec("us", "us-0"));
     let owner = site.serve_ready(&eu, &site.config_with(&eu, &[], &store)).await;
     assert!(owner.node.check(&caller, 60).await.allowed);
 
-    let us = site.spec("us", "us-0");
     let rekeyed = site.spec("eu", "eu-1");
     let other_secret =
         site.config_with(&rekeyed, &[], &store).replace("\"secret\"", "\"other-secret\"");

@@ -5,7 +5,8 @@
 //! has just started is not fooled by a copy.
 //!
 //! A failover or a restore also puts a new store beside the old one, but the old one falls silent. Its successor then
-//! inherits its seniority.
+//! inherits its seniority. A store that turns up only long after another has become the live one is never senior to it,
+//! whatever its age: it was abandoned, or belongs to another installation.
 
 use alloc::{collections::BTreeMap, vec::Vec};
 
@@ -21,9 +22,11 @@ const FAILOVER: i64 = 10 * SECOND;
 /// How long a silent store keeps its copies out, so that restarting its nodes does not let them in.
 const HOLD: i64 = 300 * SECOND;
 /// Hearsay looks newer by its time in transit. Ignoring small gains keeps two nodes from renewing each other's forever.
-const MAX_TRANSIT: i64 = SECOND;
+const MAX_TRANSIT: i64 = SECOND / 2;
 /// The size of the table. A restart of Redis takes an entry for the time of [`HOLD`].
 const MAX_STORES: usize = 256;
+/// The other stores in a report to a connected peer, which must fit into one datagram.
+const MAX_RELAYED: usize = 15;
 
 /// Names a store from the start of an epoch until the next. A copy begins an epoch of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
@@ -65,9 +68,9 @@ impl Sighting {
         self.last_seen.min(other.last_seen).saturating_sub(self.first_seen.max(other.first_seen))
     }
 
-    /// Whether this store proves that `junior` is not the live one.
-    fn excludes(&self, junior: &Self, now: i64) -> bool {
-        let is_in_use = self.silence(now) < IN_USE && junior.silence(now) < IN_USE;
+    /// Whether this store proves that `junior` is not the live one. It counts as in use for `max_silence`.
+    fn excludes(&self, junior: &Self, now: i64, max_silence: i64) -> bool {
+        let is_in_use = self.silence(now) < max_silence && junior.silence(now) < IN_USE;
         if self.senior_since == junior.senior_since {
             // Nodes have moved from one to the other, so both have real usage. Only a lasting split counts.
             return is_in_use && self.overlap(junior) > FAILOVER;
@@ -86,6 +89,18 @@ pub struct StoreReport {
     /// The sender's key, if it reaches that store now.
     reporter: Option<u64>,
     sightings: Vec<(StoreId, Sighting)>,
+    /// Set in the response to a hello, if the sender refuses the connection because of a store.
+    pub is_refusal: bool,
+}
+
+/// A sighting, with what only this node knows about it.
+#[derive(Debug, Clone, Copy)]
+struct Known {
+    sighting: Sighting,
+    /// When this node first heard of the store.
+    since: i64,
+    /// Whether it turned up when another store had long been in use.
+    is_latecomer: bool,
 }
 
 /// One node's table of the stores that are in use.
@@ -95,7 +110,7 @@ pub struct LiveStores {
     node: u64,
     own: Option<StoreId>,
     is_own_reachable: bool,
-    stores: BTreeMap<StoreId, Sighting>,
+    stores: BTreeMap<StoreId, Known>,
 }
 
 impl LiveStores {
@@ -107,16 +122,16 @@ impl LiveStores {
     /// Records the store that this node reaches now, if any, with the Unix microseconds at which it began.
     pub fn observe(&mut self, now: MonoTime, store: Option<(StoreId, u64)>) {
         let now = now.0.cast_signed();
-        let own = self.own;
-        self.stores.retain(|id, it| it.silence(now) < HOLD || Some(*id) == own);
+        self.forget_silent(now);
         self.is_own_reachable = store.is_some();
         let Some((id, began)) = store else { return };
 
         // A running node only changes its store in a failover or a restore, so the new one is a successor.
         let previous = self.own.replace(id).and_then(|previous| self.stores.get(&previous));
-        let senior_since = previous.map_or(began, |it| it.senior_since.min(began));
+        let senior_since = previous.map_or(began, |it| it.sighting.senior_since.min(began));
         let reporter = self.node;
         self.merge(
+            now,
             id,
             Sighting { senior_since, began, first_seen: now, last_seen: now, reporter },
             0,
@@ -124,22 +139,52 @@ impl LiveStores {
         self.inherit(now, id, reporter);
     }
 
+    fn forget_silent(&mut self, now: i64) {
+        let own = self.own;
+        self.stores.retain(|id, it| it.sighting.silence(now) < HOLD || Some(*id) == own);
+
+        // A latecomer that has outlasted the others is the live store, and must be senior to its own copies.
+        let others: Vec<_> = self
+            .stores
+            .iter()
+            .filter(|(_, it)| !it.is_latecomer)
+            .map(|(id, _)| id.region)
+            .collect();
+        for (id, known) in &mut self.stores {
+            known.is_latecomer &= others.contains(&id.region);
+        }
+    }
+
     /// Reports all that this node knows, for a handshake.
     pub fn full_report(&self, now: MonoTime) -> StoreReport {
-        self.report(now, |_| true)
+        self.report(now, self.stores.iter())
     }
 
-    /// Reports this node's own store, for a connected peer.
-    pub fn own_report(&self, now: MonoTime) -> StoreReport {
-        self.report(now, |id| Some(id) == self.own)
+    /// Reports this node's own store to a connected peer. With `relays`, it adds others that are in use, since a sibling
+    /// behind a load balancer may have no connection to their regions.
+    pub fn periodic_report(&self, now: MonoTime, relays: bool) -> StoreReport {
+        let (own, mut others): (Vec<_>, Vec<_>) =
+            self.stores.iter().partition(|(id, _)| Some(**id) == self.own);
+        others.retain(|(_, it)| relays && it.sighting.silence(now.0.cast_signed()) < IN_USE);
+        // If there are too many, they take turns.
+        let turn =
+            ((now.0 / SECOND.cast_unsigned()) as usize * MAX_RELAYED).checked_rem(others.len());
+        others.rotate_left(turn.unwrap_or(0));
+        self.report(now, own.into_iter().chain(others.into_iter().take(MAX_RELAYED)))
     }
 
-    fn report(&self, now: MonoTime, is_wanted: impl Fn(StoreId) -> bool) -> StoreReport {
-        let wanted = self.stores.iter().filter(|(id, _)| is_wanted(**id));
+    fn report<'a>(
+        &self,
+        now: MonoTime,
+        stores: impl Iterator<Item = (&'a StoreId, &'a Known)>,
+    ) -> StoreReport {
         StoreReport {
             own: self.own,
             reporter: self.is_own_reachable.then_some(self.node),
-            sightings: wanted.map(|(id, it)| (*id, it.shifted(-now.0.cast_signed()))).collect(),
+            sightings: stores
+                .map(|(id, it)| (*id, it.sighting.shifted(-now.0.cast_signed())))
+                .collect(),
+            is_refusal: false,
         }
     }
 
@@ -149,15 +194,29 @@ impl LiveStores {
         let first_hand = report.own.zip(report.reporter);
         for (id, sighting) in report.sightings.iter().filter(|(_, it)| it.last_seen <= 0) {
             let is_first_hand = first_hand.is_some_and(|(own, _)| own == *id);
-            self.merge(*id, sighting.shifted(now), if is_first_hand { 0 } else { MAX_TRANSIT });
+            self.merge(
+                now,
+                *id,
+                sighting.shifted(now),
+                if is_first_hand { 0 } else { MAX_TRANSIT },
+            );
         }
         if let Some((id, reporter)) = first_hand {
             self.inherit(now, id, reporter);
         }
     }
 
-    fn merge(&mut self, id: StoreId, new: Sighting, min_gain: i64) {
-        let known = self.stores.entry(id).or_insert(new);
+    fn merge(&mut self, now: i64, id: StoreId, new: Sighting, min_gain: i64) {
+        let is_established = |it: &Known| now - it.since > HOLD && it.sighting.silence(now) < HOLD;
+        let is_older = |it: &Known| new.began < it.sighting.began;
+        let is_latecomer =
+            self.of_region(id.region).any(|(_, it)| is_established(it) && is_older(it));
+
+        let known = &mut self
+            .stores
+            .entry(id)
+            .or_insert(Known { sighting: new, since: now, is_latecomer })
+            .sighting;
         known.senior_since = known.senior_since.min(new.senior_since);
         known.began = known.began.min(new.began);
         known.first_seen = known.first_seen.min(new.first_seen);
@@ -167,24 +226,30 @@ impl LiveStores {
 
         if self.stores.len() > MAX_STORES {
             let others = self.stores.iter().filter(|(id, _)| Some(**id) != self.own);
-            if let Some((&oldest, _)) = others.min_by_key(|(_, it)| it.last_seen) {
+            if let Some((&oldest, _)) = others.min_by_key(|(_, it)| it.sighting.last_seen) {
                 self.stores.remove(&oldest);
             }
         }
     }
 
-    /// Gives a store that `reporter` uses the seniority of the silent stores that it has replaced: those that were never
-    /// in use beside it, and one whose last node has moved to it, as in a rolling change of the namespace.
+    /// Gives a store that `reporter` uses the seniority of the silent stores that it has replaced.
     fn inherit(&mut self, now: i64, id: StoreId, reporter: u64) {
-        let Some(&heir) = self.stores.get(&id) else { return };
-        let replaced = self.of_region(id.region).map(|(_, it)| it).filter(|it| {
-            it.silence(now) >= FAILOVER && (it.overlap(&heir) <= IN_USE || it.reporter == reporter)
-        });
+        let Some(heir) = self.stores.get(&id).map(|it| it.sighting) else { return };
+        // A copy also begins after its original's predecessor has fallen silent.
+        let may_be_successor = !self.has_senior(now, id, FAILOVER);
+        let is_replaced = |it: &Sighting| {
+            // In a rolling change of the namespace, both are in use until the last node has moved.
+            let has_followed =
+                it.reporter == reporter || (may_be_successor && it.overlap(&heir) <= IN_USE);
+            has_followed && it.silence(now) >= FAILOVER
+        };
+        let candidates = self.of_region(id.region).filter(|(_, it)| !it.is_latecomer);
+        let replaced = candidates.map(|(_, it)| it.sighting).filter(is_replaced);
         let senior_since = replaced.map(|it| it.senior_since).fold(heir.senior_since, u64::min);
-        self.stores.insert(id, Sighting { senior_since, ..heir });
+        self.stores.entry(id).and_modify(|it| it.sighting.senior_since = senior_since);
     }
 
-    fn of_region(&self, region: RegionNumber) -> impl Iterator<Item = (&StoreId, &Sighting)> {
+    fn of_region(&self, region: RegionNumber) -> impl Iterator<Item = (&StoreId, &Known)> {
         let id = |fingerprint| StoreId { region, fingerprint };
         self.stores.range(id(0)..=id(u64::MAX))
     }
@@ -196,13 +261,18 @@ impl LiveStores {
 
     /// Whether another store of the same region is proven to be the live one.
     pub fn is_excluded(&self, now: MonoTime, id: StoreId) -> bool {
+        self.has_senior(now.0.cast_signed(), id, IN_USE)
+    }
+
+    fn has_senior(&self, now: i64, id: StoreId, max_silence: i64) -> bool {
         let mut by_seniority: Vec<_> = self.of_region(id.region).collect();
-        by_seniority.sort_by_key(|(_, it)| (it.senior_since, it.began));
+        by_seniority
+            .sort_by_key(|(_, it)| (it.is_latecomer, it.sighting.senior_since, it.sighting.began));
 
         // A copy that is excluded itself must not exclude the successor of the original.
         let mut admitted: Vec<&Sighting> = Vec::new();
-        for (candidate, sighting) in by_seniority {
-            let is_excluded = admitted.iter().any(|it| it.excludes(sighting, now.0.cast_signed()));
+        for (candidate, Known { sighting, .. }) in by_seniority {
+            let is_excluded = admitted.iter().any(|it| it.excludes(sighting, now, max_silence));
             if *candidate == id {
                 return is_excluded;
             }
@@ -282,6 +352,46 @@ mod tests {
     }
 
     #[test]
+    fn a_drill_soon_after_a_failover_is_no_successor() {
+        let [mut us, mut production, mut drill, _] = nodes();
+        run(&mut us, 0..50, &mut [(&mut production, 0)]);
+        run(&mut us, 50..100, &mut [(&mut production, 50)]);
+        for second in 100..150 {
+            let began = if second < 130 { 50 } else { 130 };
+            run(&mut us, second..second + 1, &mut [(&mut production, began), (&mut drill, 100)]);
+            assert!(
+                us.is_excluded(at(second), id(100)) && !us.is_excluded(at(second), id(began)),
+                "{second}"
+            );
+        }
+    }
+
+    #[test]
+    fn an_older_store_wins_unless_it_turns_up_late() {
+        for (arrival, loser) in [(1_100, 1_000), (1_400, 0)] {
+            let [mut us, mut incumbent, mut older, _] = nodes();
+            run(&mut us, 1_000..arrival, &mut [(&mut incumbent, 1_000)]);
+            run(&mut us, arrival..arrival + 30, &mut [(&mut incumbent, 1_000), (&mut older, 0)]);
+            for table in [&us, &incumbent] {
+                let excluded =
+                    [0, 1_000].map(|store| table.is_excluded(at(arrival + 29), id(store)));
+                assert_eq!(excluded, [loser == 0, loser == 1_000], "{arrival}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_sibling_without_a_connection_to_the_region_refuses_a_drill_too() {
+        let [mut us, mut production, mut drill, mut sibling] = nodes();
+        for second in 0..100 {
+            run(&mut us, second..second + 1, &mut [(&mut production, 0)]);
+            sibling.learn(at(second), &us.periodic_report(at(second), true));
+        }
+        run(&mut sibling, 100..101, &mut [(&mut drill, 100)]);
+        assert!(sibling.is_excluded(at(100), id(100)));
+    }
+
+    #[test]
     fn only_a_lasting_split_excludes_the_new_primary_and_only_while_it_lasts() {
         let [mut us, mut slow, mut prompt, _] = nodes();
         run(&mut us, 0..100, &mut [(&mut slow, 0), (&mut prompt, 0)]);
@@ -308,9 +418,9 @@ mod tests {
         let [mut us, mut production, mut drill, _] = nodes();
         run(&mut us, 100..110, &mut [(&mut production, 0), (&mut drill, 100)]);
         for second in 110..420 {
-            let later = MonoTime(at(second).0 + 500_000);
+            let later = MonoTime(at(second).0 + 200_000);
             drill.learn(later, &us.full_report(at(second)));
-            us.learn(at(second + 1), &drill.full_report(later));
+            us.learn(MonoTime(later.0 + 200_000), &drill.full_report(later));
         }
         assert!(!us.is_excluded(at(420), id(100)));
     }
@@ -324,7 +434,7 @@ mod tests {
                 let last_seen = last_seen.min(0);
                 let sighting = Sighting { senior_since, began, first_seen, last_seen, reporter: began };
                 let sightings = std::vec![(id, sighting)];
-                table.learn(at(1), &StoreReport { own: Some(id), reporter: Some(began), sightings });
+                table.learn(at(1), &StoreReport { own: Some(id), reporter: Some(began), sightings, is_refusal: false });
             }
             prop_assert!(table.stores.len() <= MAX_STORES);
             prop_assert!(table.stores.keys().any(|id| !table.is_excluded(at(1), *id)));

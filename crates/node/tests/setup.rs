@@ -487,6 +487,31 @@ fn secrets_are_never_recreated_and_the_hash_key_never_changes() {
 }
 
 #[test]
+fn no_edit_orphans_a_bill_or_prints_a_password() {
+    let home = Home::new();
+    let billed = "[[policy]]\nname = 'plan'\nkey = ['api_key']\nlabels = ['api_key']\n\
+                  limit = [{ name = 'monthly', quota = 9, window = 'month' }]\n";
+    home.write("cluster/policies.toml", billed);
+    home.setup("");
+    home.edit("cluster/policies.toml", "'plan'", "'subscription'");
+    home.refuses("", &["would drop or restart its billed usage", "id = \"plan\""]);
+    home.edit("cluster/policies.toml", "'subscription'", "'subscription'\nid = 'plan'");
+    home.setup("");
+
+    let original = home.read("cluster/deployment.toml");
+    for (setting, error) in [
+        ("cluster.hash_key_file = false", "orphan all usage"),
+        ("cluster.hash_key_file = 'read-token'", "orphan all usage"),
+        ("region = 'us'", "follows from the name"),
+        ("cluster.regions = { eu = 3 }", "each region's `weight`"),
+        ("customers = 'postgres://user:hunter2@db/x'", "postgres://…@db/x"),
+    ] {
+        home.write("cluster/deployment.toml", format!("{original}\n[settings]\n{setting}\n"));
+        home.refuses("", &[error]);
+    }
+}
+
+#[test]
 fn an_interrupted_first_run_is_finished() {
     let whole = Home::new();
     let inputs = [

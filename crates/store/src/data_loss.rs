@@ -1,15 +1,8 @@
 //! Tells a Redis that has lost writes from one that has only restarted.
 
-use tidegate_core::{
-    ids::{Caller, Key, StoreEpoch},
-    store::StoreShard,
-    time::StoreTime,
-};
+use tidegate_core::{ids::StoreEpoch, store::StoreShard, time::StoreTime};
 
-use crate::{Store, StoreError, catalog::MARKS};
-
-/// The annotation that lists the usage which the region is known to lack. No event has this ID.
-pub const LOSS_LIST: Key = Key { caller: Caller([0, 3]), limit: MARKS };
+use crate::{Store, StoreError};
 
 /// The latest state that a shard has confirmed to a node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -207,8 +207,9 @@ pub(super) async fn watch(inner: Arc<TransportInner>, link: Arc<PeerConnection>)
             return link.close(CODE_SUPERSEDED, "this node has a new secret");
         }
 
-        let report = inner.border.observed().own_report(inner.border.clock.now());
-        if report.own.is_some() {
+        let is_sibling = link.incarnation.id.region == inner.incarnation.id.region;
+        let report = inner.border.observed().periodic_report(inner.border.clock.now(), is_sibling);
+        if report != StoreReport::default() {
             let mut datagram = vec![Channel::StoreReport as u8];
             report.encode_to(&mut datagram);
             // The next report makes up for a lost one.

@@ -70,9 +70,10 @@ async fn accept_handshake(
         inner.registry.check(&theirs.incarnation, connection.remote_address())?;
 
         // A node on a copy gets this hello too, since it learns from it that the original is in use.
-        let (ours, complete) = inner.introduce();
+        let (mut ours, complete) = inner.introduce();
         let terms = complete(theirs);
         let verdict = inner.check_stores(&terms);
+        ours.stores.is_refusal = verdict.is_err();
         hello::write_hello(&mut send, &ours).await?;
         verdict.and(hello::read_step(&mut recv, hello::CONFIRM).await)?;
         Ok((terms, (send, recv)))
@@ -104,8 +105,14 @@ pub(super) async fn dial(
         hello::write_hello(&mut send, &ours).await?;
         let theirs = hello::read_hello(&mut recv).await?;
         check(inner, &proven, &theirs)?;
+        let is_refused = theirs.stores.is_refusal;
         let terms = complete(theirs);
         inner.check_stores(&terms)?;
+        // The peer may know more than it can prove, such as that this node's store has turned up late.
+        if is_refused {
+            let detail = "one of the two nodes uses a second store of its region".into();
+            return Err(ConnectError::RejectedByPeer { reason: Rejection::SecondStore, detail });
+        }
         Ok((terms, (send, recv)))
     };
     // A timeout means that the peer is unreachable, so it doesn't count as a rejection.

@@ -173,7 +173,7 @@ mod tests {
         let proof = b"\x9a\x48\x75\x05\x9f\x2b\x0b\x60";
         assert_eq!(
             hello.encode(),
-            [&b"\x02eu\x04eu-0\x07\x0d10.0.0.1:7946"[..], proof, proof, b"\0\0\0"].concat()
+            [&b"\x02eu\x04eu-0\x07\x0d10.0.0.1:7946"[..], proof, proof, b"\0\0\0\0"].concat()
         );
     }
 

@@ -9,6 +9,8 @@ impl LimiterControl {
     /// A seed that refuses this region, if the region is new. An established one keeps serving, as in a partition.
     pub(super) fn refused_as_new_region_at(&self) -> Option<SocketAddr> {
         let peer = self.network.transport()?.region_never_admitted_at()?;
+        // Without the setting, no store ever has a configuration.
+        self.config.regions()?;
         (!self.limiter.engine().weights().config_status().is_stored).then_some(peer)
     }
 
@@ -52,6 +54,12 @@ impl LimiterControl {
                 add(ProblemKind::Mismatch, text);
             }
             (None, _) => {}
+        }
+
+        if self.config.regions().is_none() && !self.border.added.lock().is_empty() {
+            let text = "only the store knows the other regions, so an empty one would refuse them: list all of this \
+                        cluster's regions in `cluster.regions`";
+            add(ProblemKind::ClusterSettings, text.to_owned());
         }
 
         if transport.is_on_second_store() {

@@ -703,7 +703,7 @@ fn validates_reclaim_after() {
 
 #[test]
 fn secret_path_is_relative_to_config() {
-    for (file, wanted) in [("empty", "empty must have 64"), ("absent", "absent cannot be read")] {
+    for (file, wanted) in [("empty", "empty is empty"), ("absent", "absent cannot be read")] {
         let text = problem(&cluster("secret_file", &format!("secret_file = \"{file}\"")));
         assert!(
             text.starts_with("10: field \"cluster.secret_file\": ") && text.contains(wanted),

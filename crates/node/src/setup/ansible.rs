@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     env, fs,
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     path::{self, PathBuf},
 };
 
@@ -33,10 +33,17 @@ pub(super) fn files(deployment: &Deployment, folder: &Folder) -> Result<Files> {
         let node = deployment.with_settings(name, settings::for_hosts(deployment, name));
         let scheme = if tables::get(&node, "listen.cert").is_some() { "https" } else { "http" };
         let port = nginx::port(&node, "listen.admin").unwrap_or(9090);
+        // Each node sends commands to its own admin listener, which may be bound to loopback.
+        let bound = tables::get(&node, "listen.admin")
+            .and_then(|it| it.as_str()?.parse::<SocketAddr>().ok());
+        let bound = bound.filter(|it| !it.ip().is_unspecified());
         for address in &region.nodes {
             let host = address.bare_host();
             if *homes.entry(host).or_insert(name) == name {
-                let url = format!("{scheme}://{}:{port}", address.host);
+                let url = bound.map_or_else(
+                    || format!("{scheme}://{}:{port}", address.host),
+                    |it| format!("{scheme}://{it}"),
+                );
                 nodes.push(format!(
                     "{}      tidegate_admin_url: {}\n",
                     entry(host, name),
@@ -56,8 +63,9 @@ pub(super) fn files(deployment: &Deployment, folder: &Folder) -> Result<Files> {
     }
     for (address, regions) in listed {
         let host = address.to_string();
-        let nearest = nearest(deployment, address, &regions);
-        match nearest.filter(|region| homes.get(&*host).is_none_or(|home| home == region)) {
+        match home_of(deployment, address, &regions)
+            .filter(|region| homes.get(&*host).is_none_or(|home| home == region))
+        {
             Some(region) => gateways.push(entry(&host, region)),
             None => warn(format_args!(
                 "the playbook leaves out the gateway {host}: in {}, list it only under the region that it belongs to",
@@ -89,28 +97,23 @@ pub(super) fn files(deployment: &Deployment, folder: &Folder) -> Result<Files> {
     ]))
 }
 
-/// Of the regions that trust a gateway, the one with a node whose address has the longest prefix in common with it.
-fn nearest<'a>(
+/// The only region that trusts a gateway, or else the only one of them with a node in its /24 or /64.
+fn home_of<'a>(
     deployment: &Deployment,
     gateway: IpAddr,
     regions: &BTreeSet<&'a str>,
 ) -> Option<&'a str> {
-    let bits = |address| match address {
-        IpAddr::V4(address) => address.to_ipv6_mapped().to_bits(),
-        IpAddr::V6(address) => address.to_bits(),
+    let network = |address| match address {
+        IpAddr::V4(address) => u128::from(address.to_bits() >> 8),
+        IpAddr::V6(address) => address.to_bits() >> 64,
     };
-    let closeness = |region: &str| {
-        let nodes =
-            deployment.regions[region].nodes.iter().filter_map(|it| it.bare_host().parse().ok());
-        nodes.map(|node| (bits(node) ^ bits(gateway)).leading_zeros()).max()
+    let is_near = |region: &&str| {
+        let mut nodes =
+            deployment.regions[*region].nodes.iter().filter_map(|it| it.bare_host().parse().ok());
+        regions.len() == 1 || nodes.any(|node| network(node) == network(gateway))
     };
-    // Nodes with names could be anywhere.
-    let is_closer =
-        |one, other| matches!((closeness(one), closeness(other)), (Some(a), Some(b)) if a > b);
-    regions
-        .iter()
-        .copied()
-        .find(|&one| regions.iter().all(|&other| one == other || is_closer(one, other)))
+    let mut near = regions.iter().copied().filter(is_near);
+    near.next().filter(|_| near.next().is_none())
 }
 
 /// The absolute path of the build. A path in the inventory stays for as long as it has the same bytes.

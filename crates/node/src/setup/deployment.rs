@@ -144,6 +144,16 @@ impl Deployment {
                 bail!("`nodes` has {node} twice: remove one");
             }
         }
+        for (setting, source) in
+            [("region", "the name of its table"), ("cluster.regions", "each region's `weight`")]
+        {
+            if [&self.settings, &region.settings]
+                .iter()
+                .any(|layer| tables::get(layer, setting).is_some())
+            {
+                bail!("the setting `{setting}` follows from {source}: remove it");
+            }
+        }
         let has_store = |layer: &Table| {
             ["store.url", "store.url_file", "store.kind"]
                 .iter()

@@ -3,6 +3,7 @@
 use std::path::{Component, Path, PathBuf};
 
 use anyhow::{Result, bail, ensure};
+use tidegate_core::policy::PolicySet;
 use toml::{Table, toml};
 
 use super::{
@@ -41,6 +42,8 @@ pub(super) fn region(deployment: &Deployment, name: &str, folder: &Folder) -> Re
         files.extend(found.map_err(|error| deployment.error(name, &setting, error))?);
     }
     validate::settings(deployment, name, &node, &files, folder)?;
+    check_key_in_force(&node, &files)
+        .map_err(|error| deployment.error(name, "cluster.hash_key_file", error))?;
 
     let mut gateways = Files::new();
     if region.helm {
@@ -70,6 +73,7 @@ pub(super) fn region(deployment: &Deployment, name: &str, folder: &Folder) -> Re
         );
     }
     check_hash_key(name, &present, folder)?;
+    check_bills(&present, folder)?;
     let nodes = files.into_iter().map(|(path, bytes)| (Path::new(name).join(path), bytes));
     let gateways = gateways
         .into_iter()
@@ -167,5 +171,31 @@ fn check_hash_key(region: &str, present: &Files, folder: &Folder) -> Result<()> 
             folder.show(Path::new(region).join(file))
         );
     }
+    Ok(())
+}
+
+/// Refuses settings under which nodes would hash callers with anything but the folder's key.
+fn check_key_in_force(node: &Table, files: &Files) -> Result<()> {
+    let name = tables::get(node, "cluster.hash_key_file")
+        .or_else(|| tables::get(node, "cluster.secret_file"));
+    let content = |name: &str| files.get(Path::new(name)).map(|bytes| bytes.trim_ascii());
+    // A file on the hosts cannot be compared here, but the stores' claims would reject it.
+    let in_force = name.and_then(|it| content(it.as_str()?));
+    ensure!(
+        in_force.is_none() || in_force == content(HASH_KEY_FILE),
+        "nodes would hash callers with another key than {HASH_KEY_FILE}, which would orphan all usage: remove the setting"
+    );
+    Ok(())
+}
+
+/// Refuses policies that drop a billed count. Nodes would reject them in a reload, but accept them in a restart.
+fn check_bills(present: &Files, folder: &Folder) -> Result<()> {
+    let parse = |bytes: &[u8]| PolicySet::parse(str::from_utf8(bytes).ok()?).ok();
+    let old = present.get(Path::new(POLICIES_FILE)).and_then(|bytes| parse(bytes));
+    let Some((old, new)) = old.zip(parse(folder.text(POLICIES_FILE)?.as_bytes())) else {
+        return Ok(());
+    };
+    let dropped = old.counts_dropped_by(&new);
+    ensure!(dropped.is_empty(), "{}: {}", folder.show(POLICIES_FILE), old.refusal(&new, &dropped));
     Ok(())
 }

@@ -94,8 +94,19 @@ pub(crate) struct Setup {
 }
 
 pub(crate) fn run(args: &Setup) -> Result<Exit, CliError> {
-    output::line(&set_up(args).map_err(CliError::usage)?);
+    let report =
+        set_up(args).map_err(|error| CliError::usage(without_passwords(&format!("{error:#}"))))?;
+    output::line(&report);
     Ok(Exit::Done)
+}
+
+/// Removes the credentials from URLs, which an error about a value of the wrong type quotes.
+fn without_passwords(message: &str) -> String {
+    let hide = |word: &str| match word.split_once("://").zip(word.rsplit_once('@')) {
+        Some(((scheme, _), (_, host))) => format!("{scheme}://…@{host}"),
+        None => word.to_owned(),
+    };
+    message.split_inclusive(char::is_whitespace).map(hide).collect()
 }
 
 /// Brings the folder up to date, and returns the report.

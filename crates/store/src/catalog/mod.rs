@@ -34,8 +34,10 @@ pub(crate) const MARKS: LimitId = LimitId::new(1, 0);
 pub(crate) const GAP_LEDGER: Key = Key { caller: Caller([0, 1]), limit: MARKS };
 /// The annotation that lists the billed counts that the store may have. No event has this ID.
 pub(crate) const BILLED_COUNTS: Key = Key { caller: Caller([0, 2]), limit: MARKS };
+/// The annotation that lists the usage which the region is known to lack. No event has this ID.
+pub const LOSS_LIST: Key = Key { caller: Caller([0, 3]), limit: MARKS };
 /// The annotation that lists the regions that may connect, although no configuration has them. No event has this ID.
-pub(crate) const ADMITTED_REGIONS: Key = Key { caller: Caller([0, 3]), limit: MARKS };
+pub(crate) const ADMITTED_REGIONS: Key = Key { caller: Caller([0, 4]), limit: MARKS };
 
 /// One of the equal partitions of the caller space. All stores use the same ones, so a slice can be summed across
 /// regions.
