@@ -18,7 +18,7 @@ ENFORCED = "an exhausted quota is enforced"
 
 NODES_PER_REGION = 2
 # All durations are in seconds.
-# Time to reuse a recovered node (reference/integrations.md#gateway-failover, clients/README.md#timeouts-and-failover).
+# Time to reuse a recovered node (gateways/README.md#several-nodes, clients/README.md#timeouts-and-failover).
 FAILBACK = {GATEWAY: 2, MIDDLEWARE: 1}
 # A shorter request cannot have reached the client's timeout of 1 s, even if the timer fired early.
 MIN_TIMEOUT = 0.9
