@@ -94,7 +94,7 @@ def all_faults(history):
 
 
 def loss_intervals(history, region):
-    """Yields the times at which a region's stored usage can be lost (how-it-works/proofs.md#what-can-be-lost)."""
+    """Yields the times at which a region's stored usage can be lost (how-it-works/guarantees.md#what-can-be-lost)."""
     for faults in history.faults.values():
         local = [fault for fault in faults if region in fault.regions]
         losses = [fault for fault in local if fault.effect in DATA_LOSSES]

@@ -1,7 +1,7 @@
 """Computes an account's possible usage in one region from the responses that its clients received.
 
 Each request has a few possible final charges. An account's usage is valid if it is a sum of one charge per request.
-Every amount beyond the obvious one is an exception that docs/how-it-works/proofs.md lists.
+Every amount beyond the obvious one is an exception that docs/how-it-works/guarantees.md lists.
 """
 
 import math
