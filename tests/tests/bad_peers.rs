@@ -153,7 +153,8 @@ async fn rejects_peer_claiming_another_region() {
     pair.rejected("identity_mismatch").await;
 
     // A node with such a configuration does not even start.
-    let config = pair.site.config(&spec, &[]).replace(r#"region = "us""#, r#"region = "ap""#);
+    let config = pair.site.config(&spec, &[]).replace(r#"region = "us""#, r#"region = "ap""#)
+        + "regions = { ap = 1 }";
     let (code, log) = pair.site.rejected(&spec, &config).await;
     assert_eq!(code, Some(2), "{log}");
     assert!(log.contains("cluster.cert") && log.contains("us/us-1"), "{log}");

@@ -314,10 +314,7 @@ async fn a_peer_frees_only_discarded_bills_and_audits_what_it_does() {
     let freed = command(eu, "store free api --force").await;
     assert!(!freed.status.success() && format!("{freed:?}").contains("stays in us"), "{freed:?}");
     let export: Value = serde_json::from_str(&succeeds(eu, "export --format json").await).unwrap();
-    assert_eq!(
-        (&export["rows"][0]["labels"]["customer"], &export["rows"][0]["used"]),
-        (&json!("acme"), &json!(100))
-    );
+    assert_eq!((&export["labels"]["customer"], &export["used"]), (&json!("acme"), &json!(100)));
     succeeds(eu, "reset customer=globex --limit period").await;
     succeeds(eu, "override set customer=globex --block").await;
 

@@ -57,16 +57,18 @@ async fn nodes_meet_through_redis_and_a_second_region_moves_no_data() {
     let us = site.spec("us", "us-0");
     let config = site.config_with(&us, &[&specs[0]], &format!("{store}\nnamespace = \"us\""));
     let config = with_derived_certificates(&config);
-    let (code, log) = site.rejected(&us, &config).await;
+    let (code, log) = site.rejected(&us, &format!("{config}# The regions are not listed.")).await;
     assert!(code == Some(2) && log.contains("cluster.regions"), "{log}");
 
-    let us = site.serve_ready(&us, &format!("{config}regions = {{ eu = 1, us = 1 }}")).await;
+    let us = site.serve(&us, &format!("{config}regions = {{ eu = 1, us = 1 }}"));
+    assert_eq!(run(&first, "cluster regions --add us").0, Some(0));
+    us.node.ready(SOON).await;
     wait_for_usage([&us.node], &caller, &[("eu", 10)]).await;
     assert_eq!(us.node.spend(&caller, 5).await, 0);
 }
 
 #[tokio::test]
-async fn regions_that_each_claim_the_whole_quota_stop_when_they_meet() {
+async fn regions_that_each_claim_the_whole_quota_stop_once_they_are_admitted() {
     let redis = RedisServer::start().await.unwrap();
     let store = store_with_long_timeout(&redis.url());
     let site = Site::new(POLICIES);
@@ -75,7 +77,10 @@ async fn regions_that_each_claim_the_whole_quota_stop_when_they_meet() {
     let eu = site.serve_ready(&eu, &site.config_alone(&eu, &store)).await;
     let config = with_derived_certificates(&config) + "regions = { us = 1 }";
     let us = site.serve_ready(&us, &config).await;
+    wait_for_status(&us, 0, &["nodes of region eu are refused"]).await;
 
+    run(&eu, "cluster regions --add us --wait 1ms");
+    run(&us, "cluster regions --add eu --wait 1ms");
     wait_for_status(&eu, 1, &["problem in us", "strict"]).await;
     assert_eq!(us.node.spend(&[("api_key", "k")], 1).await, 0);
 }

@@ -97,13 +97,17 @@ async fn a_rejected_file_is_quoted_only_in_the_log() {
 async fn regions_that_never_meet_are_a_warning_until_they_do() {
     let site = Site::new(POLICIES);
     let (eu, us) = (site.spec("eu", "eu-0"), site.spec("us", "us-0"));
-    let first = site.serve_ready(&eu, &site.config(&eu, &[&eu, &us])).await;
+    let first =
+        site.serve_ready(&eu, &(site.config(&eu, &[&eu, &us]) + "regions = { eu = 1 }")).await;
 
     assert_eq!(reports(&first, "silent_seed", &format!(":{}", us.cluster)).await, Some(0));
     let (_, ready) = first.node.readyz().await.unwrap();
     assert_eq!(ready["problems"].as_array().unwrap().len(), 1, "{ready}");
 
     let second = site.serve_ready(&us, &site.config(&us, &[])).await;
+    assert!(
+        crate::callers::command(&first.node, "cluster regions --add us").await.status.success()
+    );
     wait_for_line(&first, "problem ended", "silent_seed").await;
     first.stop().await;
     second.stop().await;

@@ -15,7 +15,8 @@ use tidegate_tests::{
     SOON, child, ensure, eventually,
     http::HttpClient,
     node::{NodeClient, accepts},
-    site::Site,
+    redis_server::RedisServer,
+    site::{Site, store_with_long_timeout},
 };
 use tokio::sync::mpsc;
 
@@ -229,11 +230,14 @@ async fn reports_differing(node: &NodeClient, others: &[(&str, &str)]) -> Result
 async fn reports_policy_mismatch_until_resolved() {
     let site = Site::new(&policies(5, "global"));
     site.write("other.toml", &policies(6, "global"));
+    let redis = RedisServer::start().await.unwrap();
     // The divergent node has both a sibling and a peer in another region.
     let specs = [("eu", "eu-0"), ("eu", "eu-1"), ("us", "us-0")].map(|(r, n)| site.spec(r, n));
     let mut nodes = Vec::new();
     for spec in &specs {
-        let config = site.config(spec, &specs.each_ref());
+        let store =
+            format!("{}\nnamespace = '{}'", store_with_long_timeout(&redis.url()), spec.region);
+        let config = site.config_with(spec, &specs.each_ref(), &store);
         let config = match &*spec.node {
             "eu-1" => config.replace("policies.toml", "other.toml"),
             _ => config,

@@ -491,14 +491,14 @@ fn no_edit_orphans_a_bill_or_prints_a_password() {
     let home = Home::new();
     let billed = "[[policy]]\nname = 'plan'\nkey = ['api_key']\nlabels = ['api_key']\n\
                   limit = [{ name = 'monthly', quota = 9, window = 'month' }]\n";
-    home.write("cluster/policies.toml", billed);
+    home.write("policies.toml", billed);
     home.setup("");
-    home.edit("cluster/policies.toml", "'plan'", "'subscription'");
+    home.edit("policies.toml", "'plan'", "'subscription'");
     home.refuses("", &["would drop or restart its billed usage", "id = \"plan\""]);
-    home.edit("cluster/policies.toml", "'subscription'", "'subscription'\nid = 'plan'");
+    home.edit("policies.toml", "'subscription'", "'subscription'\nid = 'plan'");
     home.setup("");
 
-    let original = home.read("cluster/deployment.toml");
+    let original = home.read("deployment.toml");
     for (setting, error) in [
         ("cluster.hash_key_file = false", "orphan all usage"),
         ("cluster.hash_key_file = 'read-token'", "orphan all usage"),
@@ -506,7 +506,7 @@ fn no_edit_orphans_a_bill_or_prints_a_password() {
         ("cluster.regions = { eu = 3 }", "each region's `weight`"),
         ("customers = 'postgres://user:hunter2@db/x'", "postgres://…@db/x"),
     ] {
-        home.write("cluster/deployment.toml", format!("{original}\n[settings]\n{setting}\n"));
+        home.write("deployment.toml", format!("{original}\n[settings]\n{setting}\n"));
         home.refuses("", &[error]);
     }
 }

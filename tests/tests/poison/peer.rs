@@ -247,6 +247,10 @@ impl Fixture {
     /// Connects to a node as a new peer in `region`, and sends random messages. The node must accept every frame.
     pub(super) async fn visit(&mut self, name: &str, region: &str, is_drastic: bool) {
         let node = self.cluster.node(name).clone();
+        if self.cluster.nodes_in(region).is_empty() {
+            crate::callers::command(&node, &format!("cluster regions --add {region} --wait 1ms"))
+                .await;
+        }
         let site = self.cluster.site();
         let peer = site.spec(region, &format!("peer-{}", self.version));
         let client = RawClient::with_certificate(&site.home().join("ca/ca.pem"), &peer.certificate);

@@ -2,6 +2,8 @@
 
 use std::net::SocketAddr;
 
+use tidegate_cluster::transport::Transport;
+
 use super::LimiterControl;
 use crate::telemetry::ProblemKind;
 
@@ -12,6 +14,12 @@ impl LimiterControl {
         // Without the setting, no store ever has a configuration.
         self.config.regions()?;
         (!self.limiter.engine().weights().config_status().is_stored).then_some(peer)
+    }
+
+    /// Whether the whole cluster refuses this node.
+    pub(super) fn is_kept_out(&self) -> bool {
+        self.refused_as_new_region_at().is_some()
+            || self.network.transport().is_some_and(Transport::is_on_second_store)
     }
 
     /// Whether this node or a sibling is kept out because it uses a second store.

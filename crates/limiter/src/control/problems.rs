@@ -67,6 +67,13 @@ impl LimiterControl {
             source(&mut problems);
         }
 
+        // Its peers have responded, with a refusal, so advice about the network would mislead.
+        if self.is_kept_out() {
+            problems.retain(|it| {
+                ![ProblemKind::SilentRegion, ProblemKind::SilentSeed].contains(&it.kind)
+            });
+        }
+
         // Several pages or fields of a store may have the same problem.
         problems.sort();
         problems.dedup();

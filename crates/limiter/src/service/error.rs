@@ -67,7 +67,8 @@ pub enum SettleError {
     },
     /// The reservation or the window is unknown.
     #[error(
-        "there is no such reservation or window in this region: it has expired, or never existed"
+        "there is no such reservation or window in this region: it has expired, never existed, or was signed with a \
+         secret that has been removed"
     )]
     NotFound,
     /// The idempotency key belongs to another request.

@@ -87,7 +87,7 @@ pub(crate) enum ChangeError {
     NoRegionList,
     #[error(
         "no store has the regions yet, so `cluster.regions` still decides: `tidegate ready` says what \
-         this node waits for"
+         this node waits for. To add this node's region, use a node of the existing cluster"
     )]
     NotStored,
     #[error("region {region} still runs, so it is not gone: remove it, and stop it later")]

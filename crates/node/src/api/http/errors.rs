@@ -78,8 +78,7 @@ impl ClientError for SettleError {
                 HttpProblem::new(StatusCode::FORBIDDEN, detail)
             }
             Self::NotFound => {
-                let detail = "there is no such reservation or window in this region: it has expired, or never \
-                              existed. `on_expiry` has applied to an expired reservation";
+                let detail = format!("{self}. `on_expiry` has applied to an expired reservation");
                 HttpProblem::new(StatusCode::NOT_FOUND, detail)
             }
             Self::IdempotencyMismatch => {

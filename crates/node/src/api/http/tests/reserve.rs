@@ -79,8 +79,8 @@ async fn settle_errors_explain_cause() {
         (
             SettleError::NotFound,
             404,
-            "there is no such reservation or window in this region: it has expired, or never existed. `on_expiry` has \
-             applied to an expired reservation",
+            "there is no such reservation or window in this region: it has expired, never existed, or was signed with a \
+             secret that has been removed. `on_expiry` has applied to an expired reservation",
         ),
         (
             SettleError::IdempotencyMismatch,
