@@ -114,7 +114,7 @@ pub(super) fn apply(args: &Setup, folder: &mut Folder) -> Result<Deployment> {
         match deployment.settings.get("customers") {
             None => {
                 addition +=
-                    &format!("\n{}", toml::to_string(&toml! { settings.customers = table })?)
+                    &format!("\n{}", toml::to_string(&toml! { settings.customers = table })?);
             }
             Some(known) if known.as_table() == Some(&table) => {}
             Some(_) => {

@@ -137,10 +137,10 @@ impl Folder {
             match (self.get(&path)?, files.get(&path)) {
                 (old, new) if old.as_ref() == new => continue,
                 (Some(old), _) if !self.generated.contains(&(path.clone(), sha256(&old))) => {
-                    edited.push(self.show(&path))
+                    edited.push(self.show(&path));
                 }
                 (Some(old), _) if self.is_adopted => {
-                    self.set(Path::new(BACKUP_DIRECTORY).join(&path), old)
+                    self.set(Path::new(BACKUP_DIRECTORY).join(&path), old);
                 }
                 _ => {}
             }
