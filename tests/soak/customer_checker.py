@@ -139,7 +139,7 @@ class Statement:
         return request.end - request.begin >= MIN_TIMEOUT or any(not fault.planned for fault in faults)
 
     def last_attempt(self, request):
-        """Applies the table in reference/billing-accuracy.md#when-an-export-can-differ."""
+        """Applies the table in recipes/who-uses-what.md#when-an-export-can-differ."""
         served = int(request.is_served)
         if MIDDLEWARE in request.unchecked:
             return 0, 1, "failed open"
@@ -433,7 +433,7 @@ def check_bill(history, name):
     for row in (row for row in rows if row["customer"] not in billed):
         yield Finding(BILLED, "unknown customer", f"the {name} has {row}")
 
-    # No row is final while a node knows of an eviction (reference/billing-accuracy.md).
+    # No row is final while a node knows of an eviction (recipes/who-uses-what.md).
     must_be_final = name == "invoice" or not any(fault.effect == EVICTS for fault in all_faults(history))
     for customer, statement in billed.items():
         # An invoice covers only the period that has ended.
