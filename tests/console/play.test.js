@@ -3,8 +3,9 @@
 import assert from "node:assert/strict";
 import { execFileSync, spawn } from "node:child_process";
 import { once } from "node:events";
-import { readFileSync } from "node:fs";
+import { mkdtempSync, readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { get } from "node:http";
+import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
 import { after, test } from "node:test";
 import { fileURLToPath } from "node:url";
@@ -18,20 +19,35 @@ const [address] = String(await once(server.stdout, "data")).match(/http:\S+/);
 
 const SETUP = { policy: "", demand: 1, roams: true, failure_mode: "open", round_trip_ms: 100, nodes: 1, seed: 1, actions: [] };
 
+const CONFIG = fileURLToPath(new URL("../../config", import.meta.url));
+const PARTITION = ["us-east", "ap-south"].map((peer) => ({ kind: "partition", region: "eu-west", peer, start: 10, end: 40 }));
+
 /** The comparison's rows, once the simulation has finished. */
 async function comparison(page) {
   await page.locator("main[aria-busy=false]").waitFor();
-  const rows = (await page.locator("#comparison").innerText()).split("\n").slice(2);
+  const rows = await page.locator("#comparison tr:has([scope=row])").allInnerTexts();
   return rows.map((row) => row.split("\t"));
 }
 
-test("the page opens on an ordinary day, has the README's figures, and says when it compresses a window", async (t) => {
+/** Opens the page, optionally with a state in its address. An exception in the page fails the test. */
+async function open(t, { setup, viewport } = {}) {
   const browser = await launchBrowser();
-  t.after(() => browser.close());
-  const page = await browser.newPage({ reducedMotion: "reduce" });
+  const errors = [];
+  t.after(async () => {
+    await browser.close();
+    assert.deepEqual(errors, []);
+  });
+  const page = await browser.newPage({ viewport, reducedMotion: "reduce" });
+  page.on("pageerror", (error) => errors.push(error.message));
+  await page.goto(setup ? `${address}#${encodeURIComponent(JSON.stringify({ preset: null, setup }))}` : address);
+  await comparison(page);
+  return page;
+}
+
+test("the page opens on an ordinary day, has the README's figures, and says when it compresses a window", async (t) => {
+  const page = await open(t);
   const headline = () => page.locator("[aria-busy=false] h1").innerText();
 
-  await page.goto(address);
   assert.equal(await headline(), "Ordinary day, under the policy “api”");
   const ordinary = await comparison(page);
   assert.equal(ordinary.length, 5);
@@ -54,18 +70,15 @@ test("the page opens on an ordinary day, has the README's figures, and says when
 });
 
 test("the page compares consistencies, injects faults, and downloads a scenario with the same numbers", async (t) => {
-  const browser = await launchBrowser();
-  t.after(() => browser.close());
-  const page = await browser.newPage({ viewport: { width: 390, height: 800 }, reducedMotion: "reduce" });
-  const errors = [];
-  page.on("pageerror", (error) => errors.push(error.message));
+  const page = await open(t, { viewport: { width: 390, height: 800 } });
   const press = (name) => page.getByRole("button", { name }).press("Enter");
 
-  await page.goto(address);
-  await comparison(page);
   await press(/^Partition$/);
   const partitioned = await comparison(page);
   assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), 390);
+  assert.equal(await page.locator("#comparison th").first().innerText(), "With faults");
+  const lastCell = await page.locator("#comparison tr:has([scope=row]) td:last-child").nth(4).boundingBox();
+  assert.ok(lastCell.x + lastCell.width <= 390 && lastCell.y + lastCell.height <= 800, "the fault's result is in view");
 
   await page.locator("#time").fill("14");
   await press("Partition eu-west from us-east");
@@ -75,7 +88,7 @@ test("the page compares consistencies, injects faults, and downloads a scenario 
   const hasFaults = (response) => response.request().postData()?.includes("wipe");
   const [response] = await Promise.all([page.waitForResponse(hasFaults), press("Lose Redis")]);
   const [, strict] = (await response.json()).runs;
-  assert.deepEqual((await comparison(page))[1].slice(4, 6), [strict.over_admission, strict.wrongful_denials]);
+  assert.deepEqual((await comparison(page))[1].slice(1, 3), [strict.over_admission, strict.wrongful_denials]);
   assert.match(strict.scenario, /\[\[store_loss]]/);
 
   const link = page.getByText("Download scenario").last();
@@ -89,7 +102,100 @@ test("the page compares consistencies, injects faults, and downloads a scenario 
   await editor.fill((await editor.inputValue()).replace('"1m"', '"soon"'));
   assert.equal(await page.locator("#gutter .bad").innerText(), "8");
   assert.match(await page.locator("#policy-error").innerText(), /^Line 8: .*window/);
-  assert.deepEqual(errors, []);
+});
+
+test("every example gets the stated traffic, and `run` prints the page's numbers", async (t) => {
+  const folder = mkdtempSync(join(tmpdir(), "tidegate-"));
+  t.after(() => rmSync(folder, { recursive: true }));
+  const texts = readdirSync(CONFIG).filter((name) => name.endsWith(".toml")).map((name) => [name, readFileSync(join(CONFIG, name), "utf8")]);
+  const examples = texts.filter(([, text]) => /^\[\[policy]]/m.test(text));
+  assert.ok(examples.length >= 7);
+
+  for (const [name, policies] of examples) {
+    const body = JSON.stringify({ ...SETUP, policies, demand: 2, actions: PARTITION });
+    const { error, scale, untested, outcomes, runs } = await (await fetch(`${address}run`, { method: "POST", body })).json();
+    assert.equal(error, undefined, name);
+    assert.deepEqual([scale.demand, untested], [2, null], name);
+
+    for (const [index, { scenario, report }] of runs.entries()) {
+      const { offered } = report.groups.find(({ load }) => load === "heavy caller");
+      assert.ok(Math.abs(offered - scale.heavy_requests) <= 3 * Math.sqrt(scale.heavy_requests), `${name}: ${offered} requests`);
+
+      const file = join(folder, "scenario.toml");
+      writeFileSync(file, scenario);
+      const printed = execFileSync(simulator, ["run", file], { encoding: "utf8" });
+      const rows = printed.split("\n").map((line) => line.split("|").map((cell) => cell.trim())).filter((row) => /^(eventual|strict|regional)$/.test(row[2]));
+      const worst = Math.max(...rows.map((row) => parseFloat(row[3]) || 0));
+      const denied = printed.match(/all limits together: (\S+)\./)?.[1] ?? rows[0][4];
+      const { over_admission, wrongful_denials } = outcomes[index];
+      assert.deepEqual([over_admission, wrongful_denials], [`${worst}%`, denied], `${name}: ${printed}`);
+    }
+  }
+});
+
+test("the page says which limits it has not tested, and offers strict only where it applies", async (t) => {
+  const policies = (limits) => `[[policy]]\nname = "api"\nkey = ["user"]\nlimit = [${limits}]\n`;
+  const bucket = '{ name = "rate", algorithm = "token-bucket", quota = 30, window = "1m", scope = "region" }';
+  const month = '{ name = "month", quota = 200_000_000, window = "month" }';
+  const page = await open(t, { setup: { ...SETUP, demand: 2, policies: policies(`${bucket}, ${month}`) } });
+  assert.equal((await comparison(page))[0][1], "quota not reached");
+  assert.match(await page.locator("#untested").innerText(), /^Not tested.*: api\/month\./);
+  assert.match(await page.locator(".figures").first().innerText(), /over-admission: not measured/);
+
+  await page.locator("#policies").fill(policies(month));
+  assert.match((await comparison(page))[0][1], /^[\d.]+%$/);
+  assert.match(await page.locator("#traffic").innerText(), /2× the quota of api\/month: about 400 requests/);
+
+  await page.locator("#policies").fill(policies(bucket));
+  await page.getByRole("button", { name: "Partition", exact: true }).click();
+  await comparison(page);
+  assert.match(await page.locator("#traffic").innerText(), /2× the quota of api\/rate in each region: about 360 requests/);
+  assert.doesNotMatch(await page.locator("main").innerText(), /Choose strict|With strict/);
+});
+
+test("the address holds the state", async (t) => {
+  const page = await open(t);
+  const state = async () => [await comparison(page), await page.locator("#demand").inputValue(), await page.locator("#policies").inputValue()];
+  const initial = await state();
+  await page.locator("#demand").fill("4");
+  const heavier = await state();
+  await page.locator("#policies").fill(`# 100% “mine”\n${initial[2].replace("100", "50")}`);
+  const edited = await state();
+  assert.notDeepEqual(heavier[0], initial[0]);
+  assert.notDeepEqual(edited[0], heavier[0]);
+
+  await page.reload();
+  assert.deepEqual(await state(), edited);
+  await page.goto("about:blank");
+  for (const expected of [edited, heavier, initial]) {
+    await page.goBack();
+    assert.deepEqual(await state(), expected);
+  }
+
+  await page.goto(`${address}#%7B%22preset`);
+  assert.deepEqual(await state(), initial);
+  assert.ok(await page.getByText("This link is incomplete").isVisible());
+});
+
+test("a fault's times are checked beside it, and the page accepts the times that it chooses", async (t) => {
+  const page = await open(t);
+  for (const second of ["30", "20"]) {
+    await page.locator("#time").fill(second);
+    await page.getByRole("button", { name: /^eu-west/ }).click();
+    await page.getByRole("button", { name: "Crash a node" }).click();
+  }
+  await comparison(page);
+  assert.ok(await page.locator("#error").isHidden());
+  const times = page.locator("#faults input");
+  assert.deepEqual(await times.evaluateAll((inputs) => inputs.map(({ value }) => value)), ["20", "45"]);
+
+  await times.first().fill("50");
+  await times.first().blur();
+  assert.equal(await page.locator("#faults li [role=alert]").innerText(), "The start must be before the end. The results are for 20 to 45 s.");
+  await times.last().fill("55");
+  await times.last().blur();
+  assert.ok(await page.locator("#faults li [role=alert]").isHidden());
+  assert.match(decodeURIComponent(page.url()), /"start":50,"end":55/);
 });
 
 test("a window may be shorter than the time that counts take to converge", async () => {

@@ -1,7 +1,8 @@
 // The interactive simulator. Every change sends the whole setup to the server, which replays it from the start.
 
-// The duration and the regions match `play/setup.rs`. Positions are percentages of the map.
+// The duration, the regions and the number of faults match the server's. Positions are percentages of the map.
 const DURATION = 60;
+const MAX_FAULTS = 12;
 const REGIONS = { "us-east": [19, 79], "eu-west": [50, 21], "ap-south": [81, 79] };
 const LINKS = [["eu-west", "us-east"], ["eu-west", "ap-south"], ["us-east", "ap-south"]];
 const PLAYBACK_SPEED = 6;
@@ -14,9 +15,10 @@ const FAULTS = {
 };
 // One node per region keeps the presets quick.
 const DEFAULTS = { demand: 2, roams: true, failure_mode: "open", round_trip_ms: 100, nodes: 1, seed: 1 };
+// A `contrast` is shown only for policies that can be both eventual and strict.
 const PRESETS = {
   "Ordinary day": {
-    lesson: "Nothing fails. A heavy caller sends twice its quota, spread over all regions. Each region also has an honest caller, who uses no other region.",
+    lesson: "Nothing fails. A heavy caller spreads its requests over all regions. Each region also has an honest caller, who uses no other region.",
     actions: [],
   },
   "Callers stay home": {
@@ -25,11 +27,13 @@ const PRESETS = {
     actions: [],
   },
   Partition: {
-    lesson: "eu-west is cut off for 30 s. With eventual, each side spends the quota without seeing the other. With strict, eu-west can spend only its share: the part of the quota it holds.",
+    lesson: "eu-west is cut off for 30 s.",
+    contrast: "With eventual, each side spends the quota without seeing the other. With strict, eu-west can spend only its share: the part of the quota it holds.",
     actions: LINKS.slice(0, 2).map(([region, peer]) => ({ kind: "partition", region, peer, start: 10, end: 40 })),
   },
   "Lost Redis": {
-    lesson: "eu-west loses its Redis, which comes back empty. By default, eventual keeps deciding from memory, strict denies everyone there, and the other regions refill it.",
+    lesson: "eu-west loses its Redis, which comes back empty.",
+    contrast: "By default, eventual keeps deciding from memory, strict denies everyone there, and the other regions refill it.",
     actions: [{ kind: "wipe", region: "eu-west", start: 20, end: 30 }],
   },
   "Burst everywhere": {
@@ -48,13 +52,17 @@ const PRESETS = {
 const $ = (id) => document.getElementById(id);
 const main = document.querySelector("main");
 const setup = { policies: DATA.policies, policy: "" };
-let title = "";
+let preset = null;
 let runs = [];
 let usages = [];
 let time = DURATION;
 let animation = null;
 let selectedRegion = null;
 let isRunning = false;
+let typingTimer;
+let wasTyping = false;
+let comparison = {};
+const narrowScreen = matchMedia("(max-width: 760px)");
 
 // Simulation
 
@@ -87,7 +95,8 @@ async function simulate() {
   showError(error ?? "");
   if (!error) {
     showResult(result);
-    showComparison(healthy ? { "Without faults": healthy, "With faults": result } : { "Without faults": result });
+    comparison = healthy ? { "Without faults": healthy, "With faults": result } : { "Without faults": result };
+    drawComparison();
   }
   main.ariaBusy = "false";
 }
@@ -109,8 +118,7 @@ function showResult(result) {
   const faults = setup.actions.map(({ start, end }) => ({ start_s: start, end_s: end }));
   runs = result.runs.map((run) => ({ ...run, faults, caller: "Heavy caller", others: "Honest callers" }));
   usages = tightestUsage(runs);
-  $("headline").replaceChildren(el("b", {}, `${title}, under the policy “${result.policy}”`));
-  if (result.compression) $("headline").append(el("span", { className: "warning" }, compressionWarning(result.compression)));
+  describe(result);
   drawRuns($("runs"), runs);
 
   runs.forEach((run, index) => {
@@ -127,16 +135,44 @@ function showResult(result) {
 
   $("policy").replaceChildren(...result.policies.map((name) => new Option(name, name, false, name === result.policy)));
   $("policy").parentElement.hidden = result.policies.length < 2;
-  const costs = Object.entries(result.costs).map(([unit, cost]) => `${cost.toLocaleString("en")} ${unit}`.trim());
-  $("costs").textContent =
-    `Each honest caller needs up to 70% of its quota, all in its own region. ` +
-    `Each request costs ${costs.join(" and ")}. Nodes per region: ${setup.nodes}. ` +
-    `To run a downloaded scenario: tidegate-sim run ${runs[0].name}.toml`;
   seek(time);
 }
 
+/** Says what was simulated, and which limits that leaves untested. */
+function describe({ policy, scale, runs }) {
+  const number = (value) => value.toLocaleString("en", { maximumSignificantDigits: 3 });
+  const warnings = [];
+  if (scale.demand < setup.demand) {
+    warnings.push(`Reduced: the heavy caller sends ${number(scale.demand)}× its quota, not ${setup.demand}×, which would take too many requests.`);
+  }
+  if (scale.span_s) warnings.push(compressionWarning(scale));
+  const title = el("b", {}, `${preset ?? "Your own scenario"}, under the policy “${policy}”`);
+  $("headline").replaceChildren(title, ...warnings.map((text) => el("span", { className: "warning" }, text)));
+
+  const hasChoice = runs.length > 1;
+  const { lesson = "The figures cover the whole run; press Play to watch it unfold.", contrast = "" } = PRESETS[preset] ?? {};
+  $("lesson").textContent = hasChoice ? `${lesson} ${contrast}` : lesson;
+  $("choice").hidden = !hasChoice;
+
+  const where = scale.is_regional && setup.roams ? " in each region" : "";
+  const floods = setup.actions.some(({ kind }) => kind === "flood") ? ", plus the floods" : "";
+  $("traffic").textContent =
+    `The heavy caller sends ${number(scale.demand)}× the quota of ${scale.limit}${where}: ` +
+    `about ${number(Math.ceil(scale.heavy_requests))} requests at random times${floods}.`;
+
+  const untested = runs[0].report.limits.filter(({ reached_quota }) => !reached_quota).map(({ name }) => name);
+  $("untested").hidden = untested.length === 0;
+  $("untested").textContent = `Not tested, because no caller reached the quota: ${untested.join(", ")}. To test every limit, use tidegate-sim chaos.`;
+
+  const costs = Object.entries(scale.costs).map(([unit, cost]) => `${cost.toLocaleString("en")} ${unit}`.trim());
+  $("costs").textContent =
+    `Each honest caller needs up to 70% of its quota, all in its own region. ` +
+    `Each request costs ${costs.join(" and ")}, and holds any concurrency slot for a whole window. Nodes per region: ${setup.nodes}. ` +
+    `To run a downloaded scenario: tidegate-sim run ${runs[0].name}.toml`;
+}
+
 /** Says how far a long window was sped up, and what the longest fault would be in real time. */
-function compressionWarning({ name, span_s }) {
+function compressionWarning({ limit, span_s }) {
   const inRealTime = (seconds) => {
     const real = (seconds * span_s) / DURATION;
     const units = Object.entries({ day: 86400, hour: 3600, minute: 60, second: 1 });
@@ -146,29 +182,36 @@ function compressionWarning({ name, span_s }) {
   const longest = Math.max(0, ...setup.actions.map(({ start, end }) => end - start));
   const fault = longest ? `, and a fault of ${longest} s for ${inRealTime(longest)}` : "";
   return (
-    `Compressed: the quota of ${name} for ${inRealTime(DURATION)} is spent within ${DURATION} s. ` +
+    `Compressed: the quota of ${limit} for ${inRealTime(DURATION)} is spent within ${DURATION} s. ` +
     `A second stands for ${inRealTime(1)}${fault}, so delays and faults cost far more than they would at a steady pace.`
   );
 }
 
-/** Draws a row for each limiter, with a group of columns for each result. */
-function showComparison(results) {
-  const groups = Object.values(results).map(({ outcomes }) => outcomes);
-  const titles = Object.keys(results).map((title) => el("th", { colSpan: 3, scope: "colgroup" }, title));
-  const columns = groups.flatMap(() => ["Over-admission", "Wrongful denials", "Added latency, p50 / p99"]);
+/** Draws the results side by side. A narrow screen has room for one at a time, and gets the one with faults first. */
+function drawComparison() {
+  const results = Object.entries(comparison);
+  const bands = narrowScreen.matches ? results.toReversed().map((result) => [result]) : [results];
+  $("comparison").replaceChildren(...(results.length ? bands.flatMap(comparisonRows) : []));
+}
+
+/** Returns a row for each limiter, with a group of columns for each titled result. */
+function comparisonRows(results) {
+  const titles = results.map(([title]) => el("th", { colSpan: 3, scope: "colgroup" }, title));
+  const columns = results.flatMap(() => ["Over-admission", "Wrongful denials", "Added latency, p50 / p99"]);
   const ms = (value) => value.toLocaleString("en", { maximumSignificantDigits: 2 });
   const share = (text) => el("td", { className: text === "0%" ? "good" : "warning" }, text ?? "no honest caller");
-  const [{ untested }] = Object.values(results);
-  const cells = ({ over_admission, wrongful_denials, p50_ms, p99_ms }) => [
+  const cells = ({ over_admission, wrongful_denials, p50_ms, p99_ms }, untested) => [
     share(over_admission === "0%" ? (untested ?? "0%") : over_admission),
     share(wrongful_denials),
     el("td", { className: p99_ms < 10 ? "good" : "warning" }, `${ms(p50_ms)} / ${ms(p99_ms)} ms`),
   ];
-  $("comparison").replaceChildren(
+  const row = ({ name }, index) =>
+    el("tr", {}, el("th", { scope: "row" }, name), ...results.flatMap(([, { outcomes, untested }]) => cells(outcomes[index], untested)));
+  return [
     el("tr", {}, el("td", {}), ...titles),
     el("tr", {}, el("td", {}), ...columns.map((column) => el("th", { scope: "col" }, column))),
-    ...groups[0].map(({ name }, row) => el("tr", {}, el("th", { scope: "row" }, name), ...groups.flatMap((group) => cells(group[row])))),
-  );
+    ...results[0][1].outcomes.map(row),
+  ];
 }
 
 function* warningsOf({ report, wrongful_denials }) {
@@ -176,9 +219,6 @@ function* warningsOf({ report, wrongful_denials }) {
   yield* report.warnings.filter((text) => runs.length === 1 || !text.includes('write consistency = "strict"'));
   if (runs.length === 1) yield "Only global fixed windows can be strict, so there is nothing to compare.";
   if (!wrongful_denials) yield "No caller stayed within an enforced limit. If callers have separate keys, try another seed.";
-  for (const { name, reached_quota } of report.limits) {
-    if (!reached_quota) yield `This traffic does not test ${name}: its quota was not reached.`;
-  }
   for (const { name, violations } of report.checkers) {
     if (violations) yield `The ${name} check failed. A fault near the end can leave too little time to recover.`;
   }
@@ -189,19 +229,37 @@ function* warningsOf({ report, wrongful_denials }) {
 /** At the end of the run, a new fault would have no effect, so it starts early instead. */
 const faultStart = () => (time < DURATION - 1 ? Math.floor(time) : 10);
 const activeAt = (at) => setup.actions.filter(({ start, end }) => start <= at && at < end);
+const isSameFault = (a, b) => a.kind === b.kind && a.region === b.region && a.peer === b.peer;
+const touches = (a, b) => isSameFault(a, b) && a.start <= b.end && b.start <= a.end;
+
+/** Says why a fault cannot be simulated beside the `others`, if it cannot. */
+function faultProblem(fault, others) {
+  const isInRun = (second) => Number.isInteger(second) && second >= 0 && second < DURATION;
+  if (!isInRun(fault.start) || !isInRun(fault.end)) return `Use whole seconds from 0 to ${DURATION - 1}.`;
+  if (fault.start >= fault.end) return "The start must be before the end.";
+  const crash = others.find((other) => other.kind === "crash" && touches(other, fault));
+  return crash && `This node is already down from ${crash.start} to ${crash.end} s. Leave a second in between.`;
+}
 
 /** Starts a fault at the playhead, or ends it there if it is active. */
 function toggleFault(kind, region, peer) {
   const start = faultStart();
-  const isSame = (action) => action.kind === kind && action.region === region && action.peer === peer;
-  const active = activeAt(start).find(isSame);
+  const fault = { kind, region, peer, start, end: Math.min(start + FAULTS[kind].seconds, DURATION - 1) };
+  const active = activeAt(start).find((action) => isSameFault(action, fault));
   if (active) {
     // From the end of the run the fault looked inactive, so only rewind to it.
     if (start === Math.floor(time)) active.end = start;
   } else {
-    const later = setup.actions.filter((action) => isSame(action) && action.start > start);
-    const end = Math.min(start + FAULTS[kind].seconds, DURATION - 1, ...later.map((action) => action.start));
-    setup.actions.push({ kind, region, peer, start, end });
+    // A fault that runs into others of its kind joins them.
+    const joined = [fault, ...setup.actions.filter((action) => touches(action, fault))];
+    const others = setup.actions.filter((action) => !joined.includes(action));
+    if (others.length >= MAX_FAULTS) {
+      $("fault-limit").hidden = false;
+      $("fault-limit").scrollIntoView({ block: "nearest" });
+      return;
+    }
+    const times = joined.flatMap((action) => [action.start, action.end]);
+    setup.actions = [...others, { ...fault, start: Math.min(...times), end: Math.max(...times) }];
     // Otherwise the crash would take the whole region down.
     if (kind === "crash") setControl("nodes", Math.max(setup.nodes, 2));
   }
@@ -211,26 +269,22 @@ function toggleFault(kind, region, peer) {
   scenarioChanged();
 }
 
-function scenarioChanged(preset) {
-  for (const button of $("presets").children) button.ariaPressed = String(button.textContent === preset);
-  title = preset ?? "Your own scenario";
-  $("lesson").textContent = PRESETS[preset]?.lesson ?? "The figures cover the whole run; press Play to watch it unfold.";
-  seek(time);
-  simulate();
-}
-
 function drawFaults() {
   const rows = setup.actions.map((action) => {
     const name = action.peer ? `Partition: ${action.region}, ${action.peer}` : `${FAULTS[action.kind].state}: ${action.region}`;
-    const field = (key) => {
-      const input = el("input", { type: "number", required: true, min: 0, max: DURATION - 1, value: action[key] });
-      input.ariaLabel = `${name}: ${key} in seconds`;
-      input.onchange = () => {
-        if (!input.reportValidity()) return;
-        action[key] = input.valueAsNumber;
-        scenarioChanged();
-      };
-      return input;
+    const problem = el("small", { role: "alert", hidden: true });
+    const [start, end] = ["start", "end"].map((key) =>
+      el("input", { type: "number", min: 0, max: DURATION - 1, value: action[key], ariaLabel: `${name}: ${key} in seconds` }),
+    );
+    start.onchange = end.onchange = () => {
+      const edited = { ...action, start: start.valueAsNumber, end: end.valueAsNumber };
+      const text = faultProblem(edited, setup.actions.filter((other) => other !== action));
+      problem.hidden = !text;
+      problem.textContent = text ? `${text} The results are for ${action.start} to ${action.end} s.` : "";
+      start.ariaInvalid = end.ariaInvalid = String(Boolean(text));
+      if (text) return;
+      Object.assign(action, edited);
+      scenarioChanged();
     };
     const remove = el("button", { ariaLabel: `Remove ${name}` }, "×");
     remove.onclick = () => {
@@ -239,9 +293,10 @@ function drawFaults() {
       scenarioChanged();
       ($("faults").querySelector("button") ?? $("play")).focus();
     };
-    return el("li", {}, el("span", {}, name), field("start"), "–", field("end"), "s", remove);
+    return el("li", {}, el("span", {}, name), start, "–", end, "s", remove, problem);
   });
   $("faults").replaceChildren(...rows);
+  $("fault-limit").hidden = true;
 }
 
 // The map
@@ -347,14 +402,76 @@ function setControl(key, value) {
   labelSlider($(key));
 }
 
-function loadPreset(name) {
-  const preset = PRESETS[name];
-  setup.actions = structuredClone(preset.actions);
-  for (const [key, value] of Object.entries(DEFAULTS)) setControl(key, preset[key] ?? value);
+function setPolicies(text) {
+  setup.policies = text;
+  if ($("policies").value !== text) $("policies").value = text;
+  $("restore").hidden = text === DATA.policies;
+  drawGutter();
+}
+
+/** Records a change in the address, and simulates it. Without a preset's name, it is the user's own scenario. */
+function scenarioChanged(name = null, isTyping = false) {
+  preset = name;
+  // A spell of typing is one step back.
+  writeAddress({ preset, setup }, isTyping && wasTyping);
+  wasTyping = isTyping;
+  $("damaged").hidden = true;
+  refresh();
+}
+
+function refresh() {
+  for (const button of $("presets").children) button.ariaPressed = String(button.textContent === preset);
+  seek(time);
+  simulate();
+}
+
+function setScenario(settings) {
+  setup.actions = structuredClone(settings.actions);
+  for (const [key, value] of Object.entries(DEFAULTS)) setControl(key, settings[key] ?? value);
   time = DURATION;
   drawFaults();
-  scenarioChanged(name);
+}
+
+function autoplay() {
   if (!matchMedia("(prefers-reduced-motion: reduce)").matches) play();
+}
+
+function loadPreset(name) {
+  setScenario(PRESETS[name]);
+  scenarioChanged(name);
+  autoplay();
+}
+
+/** Whether the controls can show a state, which may come from anyone's link. */
+function isValidState({ preset, setup }) {
+  const fitsControl = (key) => {
+    const control = $(key).cloneNode(true);
+    control.value = setup[key];
+    return typeof setup[key] === typeof DEFAULTS[key] && control.value === String(setup[key]);
+  };
+  const isPlaced = ({ kind, region, peer }) =>
+    kind === "partition" ? LINKS.some(([from, to]) => from === region && to === peer) : Object.hasOwn(REGIONS, region) && !peer;
+  const isFault = (fault, index, all) => Object.hasOwn(FAULTS, fault.kind) && isPlaced(fault) && !faultProblem(fault, all.slice(0, index));
+  return (
+    (preset === null || Object.hasOwn(PRESETS, preset)) &&
+    [setup.policies, setup.policy].every((text) => typeof text === "string") &&
+    Object.keys(DEFAULTS).every(fitsControl) &&
+    setup.actions.length <= MAX_FAULTS &&
+    setup.actions.every(isFault)
+  );
+}
+
+/** Shows the state in the address. Without one, that is an ordinary day under the server's policy file. */
+function loadAddress() {
+  const state = readAddress(isValidState);
+  $("damaged").hidden = state !== null || location.hash === "";
+  clearTimeout(typingTimer);
+  wasTyping = false;
+  preset = state ? state.preset : "Ordinary day";
+  setup.policy = state?.setup.policy ?? "";
+  setPolicies(state?.setup.policies ?? DATA.policies);
+  setScenario(state?.setup ?? PRESETS[preset]);
+  refresh();
 }
 
 for (const name of Object.keys(PRESETS)) {
@@ -388,19 +505,22 @@ $("time").oninput = () => {
 };
 $("policy").onchange = () => {
   setup.policy = $("policy").value;
-  simulate();
+  scenarioChanged(preset);
 };
-
-let typingTimer;
-$("policies").value = setup.policies;
+$("restore").onclick = () => {
+  setPolicies(DATA.policies);
+  scenarioChanged(preset);
+};
 $("policies").onscroll = () => ($("gutter").scrollTop = $("policies").scrollTop);
 $("policies").oninput = () => {
-  setup.policies = $("policies").value;
+  setPolicies($("policies").value);
   main.ariaBusy = "true";
-  drawGutter();
   clearTimeout(typingTimer);
-  typingTimer = setTimeout(simulate, 400);
+  typingTimer = setTimeout(() => scenarioChanged(preset, true), 400);
 };
+$("fault-limit").textContent = `A run has up to ${MAX_FAULTS} faults. Remove one first.`;
+narrowScreen.addEventListener("change", drawComparison);
+addEventListener("popstate", loadAddress);
 
-drawGutter();
-loadPreset("Ordinary day");
+loadAddress();
+autoplay();

@@ -95,17 +95,26 @@ pub(crate) fn with_consistency(
 
     // Only the parsed policies know the defaults.
     for (policy_table, policy) in tables(&mut file, "policy").zip(&parsed.policies) {
-        let mut policy_changed = false;
+        let mut changed_limits = Vec::new();
         for (table, limit) in tables(policy_table, "limit").zip(&policy.limits) {
             if has_choice(limit) && limit.consistency != consistency {
                 table.insert("consistency".into(), consistency.as_str().into());
                 table.remove("wait");
                 table.extend(consistency.is_strict().then(|| ("wait".into(), STRICT_WAIT.into())));
-                policy_changed = true;
+                changed_limits.push(&*limit.name);
+            }
+        }
+
+        // A strict limit allows no overage. No simulated caller is in a tier that has any.
+        let tiers = policy_table.get_mut("tier").and_then(Value::as_table_mut);
+        for (_, tier) in tiers.into_iter().flatten().filter(|_| consistency.is_strict()) {
+            if let Some(names) = tier.get_mut("overage").and_then(Value::as_array_mut) {
+                names.retain(|name| name.as_str().is_none_or(|it| !changed_limits.contains(&it)));
             }
         }
 
         // A policy with a strict limit cannot fail open.
+        let policy_changed = !changed_limits.is_empty();
         if policy_changed && policy.on_store_failure == OnStoreFailure::Open {
             policy_table.remove("on_store_failure");
         }

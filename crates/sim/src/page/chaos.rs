@@ -134,7 +134,7 @@ fn limits(chaos: &ChaosReport, fault: Option<Fault>) -> Block {
         let samples: Vec<_> = samples.clone().filter(|(_, limit)| limit.name == *name).collect();
         let mut label = name.clone();
         for variant in samples.chunk_by(|a, b| a.0.variant == b.0.variant) {
-            if is_relevant(variant[0].0, samples[0].1) {
+            if is_relevant(variant[0].0, samples[0].1) || is_in_summary(chaos, variant) {
                 rows.push(row(std::mem::take(&mut label), variant));
             }
         }
@@ -142,17 +142,29 @@ fn limits(chaos: &ChaosReport, fault: Option<Fault>) -> Block {
     Block::table(verdict::COLUMNS, rows)
 }
 
-/// An alternative is only relevant to the limits whose consistency it changes.
+/// An alternative is relevant to the limits whose consistency it changes.
 fn is_relevant(case: &Case, configured: &LimitReport) -> bool {
     let mut limits = case.report.limits.iter().filter(|limit| limit.name == configured.name);
     case.configured || limits.any(|limit| limit.consistency != configured.consistency)
+}
+
+/// Whether one of these samples of a variant is the error that the summary quotes for it. An alternative can also
+/// change the results of the limits that it leaves alone.
+fn is_in_summary(chaos: &ChaosReport, samples: &[Sample<'_>]) -> bool {
+    let cases = chaos.cases.iter().filter(|case| case.variant == samples[0].0.variant);
+    let limits = cases.flat_map(|case| &case.report.limits);
+    [Measure::OverAdmission, Measure::WrongfulDenials].into_iter().any(|measure| {
+        let worst = limits.clone().filter_map(|limit| measure.of(limit)).fold(0.0, f64::max);
+        worst > 0.0 && samples.iter().any(|(_, limit)| measure.of(limit) >= Some(worst))
+    })
 }
 
 fn row(label: String, samples: &[Sample<'_>]) -> [Cell; 4] {
     let (case, limit) = samples[0];
     let text = verdict::consistency(limit);
     let consistency = if !case.configured {
-        Cell { text, note: "alternative".into(), tone: Tone::Muted }
+        let which = if case.variant == text { String::new() } else { format!("{} ", case.variant) };
+        Cell { text, note: format!("{which}alternative"), tone: Tone::Muted }
     } else if case.variant == text {
         text.into()
     } else {

@@ -40,5 +40,6 @@ pub(super) fn script(data: &Value, code: &str) -> String {
 pub(crate) fn play_html(policies: &str) -> String {
     let style = format!("<style>{STYLE}{}</style>", include_str!("../../web/play.css"));
     let page = include_str!("../../web/play.html").replace("<!-- style -->", &style);
-    page + &script(&json!({ "policies": policies }), include_str!("../../web/play.js"))
+    let code = concat!(include_str!("../../web/address.js"), include_str!("../../web/play.js"));
+    page + &script(&json!({ "policies": policies }), code)
 }

@@ -25,8 +25,13 @@ impl Page {
         let mut summary = vec![
             Block::Text(Tone::Plain, format!("Seed {seed}, {events} events, trace {trace_hash}.")),
             Block::table(verdict::COLUMNS, rows),
-            verdict::definitions(),
         ];
+        // Each row has only the denials of its own limit.
+        if let Some(denied) = report.wrongful_denials_pct.filter(|_| report.limits.len() > 1) {
+            let text = format!("Wrongful denials by all limits together: {}.", percent(denied));
+            summary.push(Block::Text(Tone::Plain, text));
+        }
+        summary.push(verdict::definitions());
         summary.extend(verdict::failures(report).map(|text| Block::Text(Tone::Bad, text)));
         summary.extend(verdict::warnings(&[report]));
 

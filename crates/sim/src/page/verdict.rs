@@ -24,18 +24,22 @@ impl Measure {
         }
     }
 
-    /// Formats the worst measurement of any limit, if there is one.
+    /// The measurement, unless it is zero only because no caller reached the quota.
+    pub(super) fn tested(self, limit: &LimitReport) -> Option<f64> {
+        let could_fail = limit.reached_quota || matches!(self, Self::WrongfulDenials);
+        self.of(limit).filter(|value| could_fail || *value > 0.0)
+    }
+
+    /// Formats the worst measurement of any limit that was tested, if there is one.
     pub(super) fn worst(self, reports: &[&RunReport]) -> Option<String> {
         let limits = reports.iter().flat_map(|report| &report.limits);
-        limits.filter_map(|limit| self.of(limit)).reduce(f64::max).map(percent)
+        limits.filter_map(|limit| self.tested(limit)).reduce(f64::max).map(percent)
     }
 
     /// Shows the measurement, or why there is none. A missing measurement must never look like zero.
     pub(super) fn cell(self, limit: &LimitReport) -> Cell {
         let (text, tone) = match self.of(limit) {
-            Some(0.0) if matches!(self, Self::OverAdmission) && !limit.reached_quota => {
-                ("quota not reached".into(), Tone::Warning)
-            }
+            Some(_) if self.tested(limit).is_none() => ("quota not reached".into(), Tone::Warning),
             Some(value) => (percent(value), Tone::Strong),
             None if limit.over_admission_pct.is_none() => ("never charged".into(), Tone::Warning),
             None if limit.shadow => ("not enforced".into(), Tone::Muted),

@@ -4,13 +4,12 @@
 //! timeout, and they have no nodes that could crash. They see the same requests, and are measured by the same code.
 
 use serde::{Deserialize, Serialize};
-use tidegate_core::{policy::Limit, time::Window};
+use tidegate_core::time::Window;
 
-use super::setup::{budget, is_bucket};
 use crate::{
     central::CentralLimiter,
     checker::Charge,
-    ledger::{Accuracy, AdmissionLedger, ResponseLatency, TooManyWindowsError},
+    ledger::{AdmissionLedger, ResponseLatency, TooManyWindowsError},
     meter::MeterKind,
     outcomes::{CallerOutcomes, honest_requests},
     page::percent,
@@ -48,10 +47,10 @@ pub(super) enum FailureMode {
 #[derive(Debug, Serialize)]
 pub(super) struct Outcome {
     name: String,
-    /// See [`worst_over_admission`].
+    /// The usage above an enforced quota, for the worst caller and window.
     pub over_admission: String,
     /// The share of honest callers' requests that were denied, or `None` if no caller was honest.
-    wrongful_denials: Option<String>,
+    pub wrongful_denials: Option<String>,
     /// The time that a completed check adds to a request, without processing time.
     p50_ms: f64,
     p99_ms: f64,
@@ -75,8 +74,7 @@ impl Outcome {
         let mut latency = report.latency;
         latency.p50_ms += hops_ms;
         latency.p99_ms += hops_ms;
-        let over_pct = worst_over_admission(scenario, |index, _| report.limits[index].accuracy);
-        Self::new(name, over_pct, report.wrongful_denials_pct, latency)
+        Self::new(name, report.over.worst_pct, report.wrongful_denials_pct, latency)
     }
 }
 
@@ -146,9 +144,7 @@ impl Alternative {
             }
         }
 
-        let over_pct = worst_over_admission(scenario, |_, limit| {
-            ledger.accuracy(&subjects, |key| subjects.keys[key].key.limit == limit.id)
-        });
+        let over_pct = ledger.accuracy(&subjects, |key| subjects.keys[key].enforced).over.worst_pct;
         let honest = honest_requests(&outcomes.groups(scenario, &subjects));
         Ok(Outcome::new(self.name(), over_pct, honest.falsely_denied_pct(), ledger.latency()))
     }
@@ -176,23 +172,6 @@ impl Alternative {
         }
         Redis { counts: CentralLimiter::new(&limits), limits, wiped_at: None }
     }
-}
-
-/// The usage above an enforced quota in percent, for the worst caller and window. `accuracy` gets each limit with its
-/// position in the policy file.
-///
-/// A bucket has no window, so its excess is relative to all that it allows in the run. Reports relate it to the burst,
-/// by which a limiter that admits twice the rate would be thousands of percent over.
-fn worst_over_admission(scenario: &Scenario, accuracy: impl Fn(usize, &Limit) -> Accuracy) -> f64 {
-    let policies = scenario.policies.policies.iter();
-    let limits =
-        policies.flat_map(|policy| policy.limits.iter().map(|limit| (policy.shadow, limit)));
-    let enforced = limits.enumerate().filter(|(_, (is_shadow, _))| !is_shadow);
-    let excess = enforced.map(|(index, (_, limit))| {
-        let scale = if is_bucket(limit) { limit.capacity() as f64 / budget(limit) } else { 1.0 };
-        accuracy(index, limit).over.worst_pct * scale
-    });
-    excess.fold(0.0, f64::max)
 }
 
 /// The requests that a simulation of `scenario` receives, in order of time.
@@ -300,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn excess_of_a_bucket_is_relative_to_the_run() {
+    fn excess_of_a_bucket_is_relative_to_its_burst() {
         let mut scenario = scenario(20, EVERYWHERE, "");
         let bucket = "name = 'a', algorithm = 'token-bucket', quota = 1, window = '1s', burst = 30, scope = 'global'";
         let policies =
@@ -308,7 +287,8 @@ mod tests {
         scenario.policies = PolicySet::parse(&policies).unwrap();
         let [whole, share, central] = over_admission(&scenario, FailureMode::Open);
         let whole: f64 = whole.trim_end_matches('%').parse().unwrap();
-        assert!((190.0..=200.0).contains(&whole), "three buckets admitted {whole}% too much");
+        // Two buckets too many admit 30 at once and 60 over the minute each, which is six bursts.
+        assert!((570.0..=600.0).contains(&whole), "three buckets admitted {whole}% too much");
         assert_eq!([share, central], ["0%", "0%"]);
     }
 

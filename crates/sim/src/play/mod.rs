@@ -18,9 +18,10 @@ use crate::{
     simulation::Simulation,
 };
 use alternatives::{Alternative, Outcome};
-use setup::Setup;
+use setup::{Setup, Traffic};
 
 mod alternatives;
+mod scale;
 mod server;
 mod setup;
 
@@ -50,8 +51,8 @@ fn compare(setup: &Setup) -> Result<Value, ScenarioError> {
         let mut threads = Vec::new();
         for (name, text) in &variants {
             let file = setup.scenario_file(name, text, &traffic)?;
-            let loads = traffic.heavy_loads;
-            threads.push(scope.spawn(move || run(name, &file, loads)));
+            let traffic = &traffic;
+            threads.push(scope.spawn(move || run(name, &file, traffic)));
         }
         let results =
             threads.into_iter().map(|it| it.join().unwrap_or_else(|panic| resume_unwind(panic)));
@@ -67,21 +68,27 @@ fn compare(setup: &Setup) -> Result<Value, ScenarioError> {
     Ok(json!({
         "policies": limited().map(|policy| &*policy.name).collect::<Vec<_>>(),
         "policy": &*policy.name,
-        "costs": traffic.costs,
-        "compression": traffic.compression,
-        "untested": why_untested(report),
+        "scale": traffic.scale,
+        "untested": why_untested(report, &traffic.scale.limit),
         "outcomes": outcomes.collect::<Vec<_>>(),
         "runs": runs.iter().map(|run| &run.charts).collect::<Vec<_>>(),
     }))
 }
 
-/// Explains why no limiter could have exceeded a quota, so that the page does not show that as a good result.
-fn why_untested(report: &RunReport) -> Option<&'static str> {
-    let mut enforced = report.limits.iter().filter(|limit| !limit.shadow).peekable();
-    if enforced.peek().is_none() {
+/// Explains why an over-admission of 0% would prove nothing, so that the page does not show it as a good result.
+fn why_untested(report: &RunReport, target: &str) -> Option<&'static str> {
+    let target = report.limits.iter().find(|limit| limit.name == target)?;
+    if target.shadow {
         return Some("not enforced");
     }
-    enforced.all(|limit| !limit.reached_quota).then_some("quota not reached")
+    // Regional limits say nothing about what replication and its faults cost the global ones beside them.
+    let mut global = report
+        .limits
+        .iter()
+        .filter(|it| it.consistency.is_some() && it.charged > 0 && !it.shadow)
+        .peekable();
+    let misses_global = global.peek().is_some() && global.all(|limit| !limit.reached_quota);
+    (!target.reached_quota || misses_global).then_some("quota not reached")
 }
 
 struct FinishedRun {
@@ -91,13 +98,13 @@ struct FinishedRun {
     charts: Value,
 }
 
-/// Runs a scenario file, and follows the caller who sends its first `heavy_loads` loads.
-fn run(name: &str, file: &str, heavy_loads: usize) -> Result<FinishedRun, ScenarioError> {
+/// Runs a scenario file, and follows the heavy caller.
+fn run(name: &str, file: &str, traffic: &Traffic) -> Result<FinishedRun, ScenarioError> {
     let scenario = Scenario::parse(file, "scenario", Path::new(""))?;
     let mut simulation = Simulation::new(&scenario, scenario.seed).map_err(too_large)?;
     // Each load has one caller, so loads and subjects have the same indices.
     let explanation =
-        simulation.explain(CallerRecorder::new(&scenario, (0..heavy_loads).collect()));
+        simulation.explain(CallerRecorder::new(&scenario, (0..traffic.heavy_loads).collect()));
     let report = simulation.run();
     drop(simulation);
 
@@ -112,9 +119,10 @@ fn run(name: &str, file: &str, heavy_loads: usize) -> Result<FinishedRun, Scenar
     let mut charts = chart_data(name, &report, &explanation);
     charts["scenario"] = file.into();
     charts["report"] = json!(report);
-    if why_untested(&report).is_none() {
-        charts["over_admission"] = outcome.over_admission.as_str().into();
-    }
+    let is_measured =
+        report.over.worst_pct > 0.0 || why_untested(&report, &traffic.scale.limit).is_none();
+    charts["over_admission"] = json!(is_measured.then_some(&outcome.over_admission));
+    charts["wrongful_denials"] = json!(outcome.wrongful_denials);
     Ok(FinishedRun { scenario, report, outcome, charts })
 }
 

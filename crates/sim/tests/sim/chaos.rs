@@ -136,6 +136,23 @@ fn unreached_quota_fails_unless_masked_by_another_limit() {
 }
 
 #[test]
+fn each_figure_of_the_summary_has_a_row() {
+    let test = "chaos-summary";
+    write(test, "p.toml", include_str!("../../../../config/saas-plans.example.toml"));
+    let command =
+        "tidegate-sim chaos p.toml --regions us-east,eu-west,ap-south --fault store-loss --seed 1";
+    let text = shell(test, command, 0);
+
+    let [_, over, rest] = split(&text, ["`strict` has ", " over-admission, "]);
+    let (denials, _) = rest.split_once(' ').unwrap();
+    assert_ne!(over, "0%", "only the regional limit, which `strict` leaves alone, can be exceeded");
+    for figure in [over, denials] {
+        let mut rows = text.lines().filter(|line| line.contains("alternative)"));
+        assert!(rows.any(|row| row.contains(&format!(" {figure}"))), "{figure}: {text}");
+    }
+}
+
+#[test]
 fn scripted_faults_replace_the_injected_ones() {
     let test = "chaos-scripted";
     write(test, "policies.toml", POLICIES);
