@@ -153,6 +153,18 @@ test("the page says which limits it has not tested, and offers strict only where
   assert.doesNotMatch(await page.locator("main").innerText(), /Choose strict|With strict/);
 });
 
+test("a partition that ends before the quota runs out is not shown as harmless", async (t) => {
+  const policies = readFileSync(join(CONFIG, "ai-gateway.example.toml"), "utf8");
+  const page = await open(t, { setup: { ...SETUP, policies, demand: 2, actions: PARTITION } });
+  assert.equal((await comparison(page))[0][4], "quota not reached in the partition");
+  assert.match(await page.locator("#untested").innerText(), /^Not tested: the partition, because models\/tokens/);
+
+  await page.locator("#demand").fill("6");
+  const [eventual, strict] = await comparison(page);
+  assert.ok(parseFloat(eventual[4]) > 0, eventual[4]);
+  assert.equal(strict[4], "0%");
+});
+
 test("the address holds the state", async (t) => {
   const page = await open(t);
   const state = async () => [await comparison(page), await page.locator("#demand").inputValue(), await page.locator("#policies").inputValue()];

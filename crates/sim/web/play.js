@@ -6,6 +6,7 @@ const MAX_FAULTS = 12;
 const REGIONS = { "us-east": [19, 79], "eu-west": [50, 21], "ap-south": [81, 79] };
 const LINKS = [["eu-west", "us-east"], ["eu-west", "ap-south"], ["us-east", "ap-south"]];
 const PLAYBACK_SPEED = 6;
+const REACHED_LATE = "quota not reached in the partition";
 const FAULTS = {
   partition: { seconds: 30 },
   crash: { seconds: 15, verb: "Crash a node", state: "Node down" },
@@ -94,11 +95,20 @@ async function simulate() {
   const error = result.error ?? healthy.error;
   showError(error ?? "");
   if (!error) {
+    if (!result.untested && outlastsPartitions(result.runs[0].timeline)) result.untested = REACHED_LATE;
     showResult(result);
     comparison = healthy ? { "Without faults": healthy, "With faults": result } : { "Without faults": result };
     drawComparison();
   }
   main.ariaBusy = "false";
+}
+
+/** Whether the only faults are partitions, and the heavy caller still had quota when the last one ended. */
+function outlastsPartitions({ requests }) {
+  const faults = setup.actions.filter(({ kind }) => kind !== "flood");
+  if (faults.length === 0 || faults.some(({ kind }) => kind !== "partition")) return false;
+  const steps = Math.ceil((Math.max(...faults.map(({ end }) => end)) / DURATION) * requests.length);
+  return requests.slice(0, steps).every(({ offered, central }) => central === offered);
 }
 
 function showError(message) {
@@ -117,6 +127,7 @@ function showError(message) {
 function showResult(result) {
   const faults = setup.actions.map(({ start, end }) => ({ start_s: start, end_s: end }));
   runs = result.runs.map((run) => ({ ...run, faults, caller: "Heavy caller", others: "Honest callers" }));
+  for (const run of runs) if (result.untested && run.over_admission === "0%") run.over_admission = null;
   usages = tightestUsage(runs);
   describe(result);
   drawRuns($("runs"), runs);
@@ -125,11 +136,10 @@ function showResult(result) {
     const card = $("runs").children[index];
     const href = `data:application/toml,${encodeURIComponent(run.scenario)}`;
     card.prepend(el("a", { href, download: `${run.name}.toml` }, "Download scenario"));
-    for (const { name, wrongful_denials, wrongful_denials_pct, honest_requests } of run.report.limits) {
-      if (wrongful_denials_pct == null) continue;
-      const text = `Wrongful denials are measured on honest callers: ${wrongful_denials} of ${honest_requests} requests under ${name} in the whole run. Chart totals count only up to the playhead or pointer.`;
-      card.querySelector("h3").before(el("p", { className: "muted" }, text));
-    }
+    const honest = run.report.groups.filter((group) => group.honest);
+    const sum = (field) => honest.reduce((total, group) => total + group[field], 0);
+    const text = `Wrongful denials are measured on honest callers: ${sum("falsely_denied")} of ${sum("offered")} requests in the whole run. Chart totals count only up to the playhead or pointer.`;
+    if (honest.length) card.querySelector("h3").before(el("p", { className: "muted" }, text));
     for (const text of warningsOf(run)) card.append(el("p", { className: "warning muted" }, text));
   });
 
@@ -139,7 +149,7 @@ function showResult(result) {
 }
 
 /** Says what was simulated, and which limits that leaves untested. */
-function describe({ policy, scale, runs }) {
+function describe({ policy, scale, runs, untested }) {
   const number = (value) => value.toLocaleString("en", { maximumSignificantDigits: 3 });
   const warnings = [];
   if (scale.demand < setup.demand) {
@@ -158,11 +168,15 @@ function describe({ policy, scale, runs }) {
   const floods = setup.actions.some(({ kind }) => kind === "flood") ? ", plus the floods" : "";
   $("traffic").textContent =
     `The heavy caller sends ${number(scale.demand)}× the quota of ${scale.limit}${where}: ` +
-    `about ${number(Math.ceil(scale.heavy_requests))} requests at random times${floods}.`;
+    `about ${number(Math.max(1, Math.round(scale.heavy_requests)))} requests at random times${floods}.`;
 
-  const untested = runs[0].report.limits.filter(({ reached_quota }) => !reached_quota).map(({ name }) => name);
-  $("untested").hidden = untested.length === 0;
-  $("untested").textContent = `Not tested, because no caller reached the quota: ${untested.join(", ")}. To test every limit, use tidegate-sim chaos.`;
+  const unreached = runs[0].report.limits.filter(({ reached_quota }) => !reached_quota).map(({ name }) => name);
+  const gaps = [
+    untested === REACHED_LATE && `Not tested: the partition, because ${scale.limit} ran out only after it. Raise the heavy caller’s traffic, or extend the partition.`,
+    unreached.length && `Not tested, because no caller reached the quota: ${unreached.join(", ")}. To test every limit, use tidegate-sim chaos.`,
+  ];
+  $("untested").textContent = gaps.filter(Boolean).join("\n");
+  $("untested").hidden = !gaps.some(Boolean);
 
   const costs = Object.entries(scale.costs).map(([unit, cost]) => `${cost.toLocaleString("en")} ${unit}`.trim());
   $("costs").textContent =

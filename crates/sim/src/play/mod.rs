@@ -18,7 +18,7 @@ use crate::{
     simulation::Simulation,
 };
 use alternatives::{Alternative, Outcome};
-use setup::{Setup, Traffic};
+use setup::Setup;
 
 mod alternatives;
 mod scale;
@@ -51,8 +51,8 @@ fn compare(setup: &Setup) -> Result<Value, ScenarioError> {
         let mut threads = Vec::new();
         for (name, text) in &variants {
             let file = setup.scenario_file(name, text, &traffic)?;
-            let traffic = &traffic;
-            threads.push(scope.spawn(move || run(name, &file, traffic)));
+            let loads = traffic.heavy_loads;
+            threads.push(scope.spawn(move || run(name, &file, loads)));
         }
         let results =
             threads.into_iter().map(|it| it.join().unwrap_or_else(|panic| resume_unwind(panic)));
@@ -98,13 +98,13 @@ struct FinishedRun {
     charts: Value,
 }
 
-/// Runs a scenario file, and follows the heavy caller.
-fn run(name: &str, file: &str, traffic: &Traffic) -> Result<FinishedRun, ScenarioError> {
+/// Runs a scenario file, and follows the caller who sends its first `heavy_loads` loads.
+fn run(name: &str, file: &str, heavy_loads: usize) -> Result<FinishedRun, ScenarioError> {
     let scenario = Scenario::parse(file, "scenario", Path::new(""))?;
     let mut simulation = Simulation::new(&scenario, scenario.seed).map_err(too_large)?;
     // Each load has one caller, so loads and subjects have the same indices.
     let explanation =
-        simulation.explain(CallerRecorder::new(&scenario, (0..traffic.heavy_loads).collect()));
+        simulation.explain(CallerRecorder::new(&scenario, (0..heavy_loads).collect()));
     let report = simulation.run();
     drop(simulation);
 
@@ -119,9 +119,7 @@ fn run(name: &str, file: &str, traffic: &Traffic) -> Result<FinishedRun, Scenari
     let mut charts = chart_data(name, &report, &explanation);
     charts["scenario"] = file.into();
     charts["report"] = json!(report);
-    let is_measured =
-        report.over.worst_pct > 0.0 || why_untested(&report, &traffic.scale.limit).is_none();
-    charts["over_admission"] = json!(is_measured.then_some(&outcome.over_admission));
+    charts["over_admission"] = json!(outcome.over_admission);
     charts["wrongful_denials"] = json!(outcome.wrongful_denials);
     Ok(FinishedRun { scenario, report, outcome, charts })
 }

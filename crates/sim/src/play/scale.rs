@@ -166,7 +166,10 @@ mod tests {
             ("algorithm = 'leaky-bucket', burst = 10", 1_210),
         ] {
             for (scope, counters) in [("global", 1), ("region", 3)] {
-                if scope == "global" && algorithm.contains("concurrency") {
+                // These two cannot be global.
+                if scope == "global"
+                    && ["concurrency", "log"].iter().any(|it| algorithm.contains(it))
+                {
                     continue;
                 }
                 let limit = format!("name = 'a', quota = 200, window = '10s', scope = '{scope}'");
