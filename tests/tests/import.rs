@@ -120,6 +120,27 @@ async fn restores_usage_and_labels_in_a_new_cluster() {
 }
 
 #[tokio::test]
+async fn refuses_or_skips_the_rows_that_a_spreadsheet_has_altered() {
+    let cluster = start().await;
+    let before = "Customer;Since;USED\r\n004071;2026-03-17;70\r\n;;\r\nacme;2026-03-17;5\r\n";
+    import(&cluster, " --limit billing", &format!("\u{feff}{before}"), 0).await;
+    let saved = export(&cluster, "billing", "csv").await.replace("004071,", "4071,");
+    erase_acme(cluster.node("eu-0")).await;
+
+    let refusal = import(&cluster, "", &saved, 2).await;
+    assert!(refusal.contains("no longer agree with its `id`"), "{refusal}");
+    let output = import(&cluster, " --skip-unknown", &saved, 0).await;
+    assert!(
+        output.contains("skipped line") && output.contains("1 rows, added 5 units"),
+        "{output}"
+    );
+
+    let rows = rows(&cluster, "billing").await;
+    let used: Vec<_> = rows.iter().map(|(name, row)| (&**name, &row["used"])).collect();
+    assert_eq!(used, [("004071", &json!(70)), ("acme", &json!(5))]);
+}
+
+#[tokio::test]
 async fn undoes_a_reset_that_is_still_spreading() {
     let cluster = start_with_usage().await;
     let mut exports = Vec::new();

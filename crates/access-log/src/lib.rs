@@ -17,13 +17,18 @@ use serde_json::{Map, Value};
 
 use pattern::LinePattern;
 
-pub use tally::LineTally;
+pub use lines::LogLines;
 
+mod lines;
 mod pattern;
+mod prefix;
 mod tally;
 
-/// nginx's default `combined` format.
-const NGINX: &str = r#"$remote_addr - $remote_user [$time_local] "$request" $status $body_bytes_sent "$http_referer" "$http_user_agent""#;
+/// The `common` format of nginx and Apache.
+const COMMON: &str =
+    r#"$remote_addr $remote_ident $remote_user [$time_local] "$request" $status $body_bytes_sent"#;
+/// The columns that their `combined` format adds.
+const COMBINED_END: &str = r#" "$http_referer" "$http_user_agent""#;
 /// The default format of Envoy.
 const ENVOY: &str = r#"[%START_TIME%] "%REQ(:METHOD)% %REQ(X-ENVOY-ORIGINAL-PATH?:PATH)% %PROTOCOL%" %RESPONSE_CODE% %RESPONSE_FLAGS% %BYTES_RECEIVED% %BYTES_SENT% %DURATION% %RESP(X-ENVOY-UPSTREAM-SERVICE-TIME)% "%REQ(X-FORWARDED-FOR)%" "%REQ(USER-AGENT)%" "%REQ(X-REQUEST-ID)%" "%REQ(:AUTHORITY)%" "%UPSTREAM_HOST%""#;
 /// The nginx and Envoy timestamp columns, most precise first.
@@ -45,6 +50,16 @@ pub enum LogError {
     MissingPrefix(String),
     #[error("does not match the format: expected `{expected}` after the column `{column}`")]
     MissingSeparator { expected: String, column: String },
+    #[error(
+        "not in the common or combined format, which begins like 203.0.113.7 - - [28/Mar/2027:10:00:00 +0000] \"GET /"
+    )]
+    NotCommon,
+    #[error("more than {0} bytes")]
+    LineTooLong(usize),
+    #[error("invalid bytes; logs must be UTF-8, and not compressed")]
+    NotText,
+    #[error("a carriage return within the line; lines must end with a line feed")]
+    CarriageReturn,
     #[error("not a JSON object")]
     NotJson,
     #[error("unknown column `{name}`; available columns: {known}")]
@@ -60,8 +75,17 @@ pub enum LogError {
 }
 
 /// A log format: `nginx`, `envoy`, `json`, or a custom nginx `log_format` or Envoy format string.
+///
+/// `nginx` is the common or the combined format, after any prefix such as that of Kubernetes, syslog or a virtual host.
 #[derive(Debug, Clone)]
-pub struct LogFormat(Option<LinePattern>);
+pub struct LogFormat(Syntax);
+
+#[derive(Debug, Clone)]
+enum Syntax {
+    Json,
+    Common { common: LinePattern, combined: LinePattern },
+    Pattern(LinePattern),
+}
 
 /// A log line, split into columns.
 #[derive(Debug)]
@@ -77,28 +101,42 @@ impl FromStr for LogFormat {
     type Err = LogError;
 
     fn from_str(text: &str) -> Result<Self, LogError> {
-        let pattern = match text {
-            "json" => return Ok(Self(None)),
-            "nginx" => NGINX,
-            "envoy" => ENVOY,
-            own => own.trim(),
-        };
-        LinePattern::parse(pattern).map(|pattern| Self(Some(pattern)))
+        Ok(Self(match text {
+            "json" => Syntax::Json,
+            "nginx" => Syntax::Common {
+                common: LinePattern::parse(COMMON)?,
+                combined: LinePattern::parse(&[COMMON, COMBINED_END].concat())?,
+            },
+            "envoy" => Syntax::Pattern(LinePattern::parse(ENVOY)?),
+            own => Syntax::Pattern(LinePattern::parse(own.trim())?),
+        }))
     }
 }
 
 impl LogFormat {
     /// Returns the name of this format's default timestamp column.
     pub fn time_column(&self) -> &'static str {
-        let is_written = |name: &&str| self.0.as_ref().is_some_and(|pattern| pattern.has(name));
+        let is_written = |name: &&str| match &self.0 {
+            Syntax::Common { common: pattern, .. } | Syntax::Pattern(pattern) => pattern.has(name),
+            Syntax::Json => false,
+        };
         TIME_COLUMNS.into_iter().find(is_written).unwrap_or("time")
     }
 
     /// Splits a line into its columns. Text after the end of the format is ignored.
     pub fn read<'a>(&'a self, line: &'a str) -> Result<LogLine<'a>, LogError> {
+        if line.contains('\r') {
+            return Err(LogError::CarriageReturn);
+        }
         let columns = match &self.0 {
-            Some(pattern) => LineColumns::Text(pattern.split(line)?),
-            None => LineColumns::Json(serde_json::from_str(line).map_err(|_| LogError::NotJson)?),
+            Syntax::Common { common, combined } => {
+                let line = prefix::strip(line).ok_or(LogError::NotCommon)?;
+                LineColumns::Text(combined.split(line).or_else(|_| common.split(line))?)
+            }
+            Syntax::Pattern(pattern) => LineColumns::Text(pattern.split(line)?),
+            Syntax::Json => {
+                LineColumns::Json(serde_json::from_str(line).map_err(|_| LogError::NotJson)?)
+            }
         };
         Ok(LogLine(columns))
     }
@@ -181,6 +219,49 @@ mod tests {
     }
 
     #[test]
+    fn finds_the_client_behind_any_prefix() {
+        for prefix in [
+            "",
+            "2027-03-28T10:00:00.123456789Z stdout F ",
+            "[pod/web-1/nginx] ",
+            "web-1  | ",
+            "\x1b[36mweb-1  | \x1b[0m",
+            "Mar 28 10:00:00 10.0.0.5 nginx[71]: ",
+            "<190>1 2027-03-28T10:00:00Z 10.0.0.5 nginx - - - ",
+            "shop.example:443 ",
+        ] {
+            for (client, user) in
+                [("203.0.113.7", "-"), ("2001:db8::1", "9.9.9.9 - x"), ("a.example", "ann")]
+            {
+                for end in ["", r#" "-" "curl""#] {
+                    let line = format!(
+                        r#"{prefix}{client} - {user} [28/Mar/2027:10:00:00 +0000] "GET / HTTP/1.1" 200 5{end}"#
+                    );
+                    assert_eq!(
+                        read("nginx", &line, "remote_addr"),
+                        Ok((TIME, client.into())),
+                        "{line}"
+                    );
+                    assert_eq!(read("nginx", &line, "body_bytes_sent").unwrap().1, "5");
+                }
+            }
+        }
+        let with_hosts =
+            |hosts| format!(r#"{hosts} - - [28/Mar/2027:10:00:00 +0000] "GET / HTTP/1.1" 200 5"#);
+        assert_eq!(
+            read("nginx", &with_hosts("10.0.0.5 203.0.113.7"), "remote_addr").unwrap().1,
+            "203.0.113.7"
+        );
+        assert_eq!(
+            read("nginx", &with_hosts("203.0.113.7 shop.example"), "remote_addr"),
+            Err(LogError::NotCommon)
+        );
+        let wrapped =
+            r#"{"log":"203.0.113.7 - - [28/Mar/2027:10:00:00 +0000] \"GET / HTTP/1.1\" 200 5"}"#;
+        assert_eq!(read("nginx", wrapped, "remote_addr"), Err(LogError::NotCommon));
+    }
+
+    #[test]
     fn parses_custom_formats() {
         let format = "${msec}s $time_local|$http_x_key";
         assert_eq!(read(format, "1806228000.5s x|k 1", "http_x_key").unwrap().0, TIME + 500_000);
@@ -195,8 +276,9 @@ mod tests {
             ("apache", "", "has no column"),
             ("$a$b", "", "nothing separates"),
             ("%START_TIME", "", "is unterminated"),
-            ("nginx", "an error", "expected ` - ` after the column `remote_addr`"),
+            ("nginx", "an error", "not in the common or combined format"),
             ("envoy", "starting", "expected `[` at the start"),
+            ("$time", "1\r2", "a carriage return"),
             ("json", "[1]", "not a JSON object"),
             ("json", r#"{"ts": 1}"#, "unknown column `time`; available columns: ts"),
             ("json", r#"{"time": "noon"}"#, "`noon` is not a timestamp"),

@@ -6,7 +6,7 @@ use crate::LogError;
 
 /// Counts of the parsed and skipped lines in one file.
 #[derive(Debug, Default)]
-pub struct LineTally {
+pub(crate) struct LineTally {
     read: usize,
     skipped: usize,
     /// The number of the first skipped line, and the reason.
@@ -15,7 +15,7 @@ pub struct LineTally {
 
 impl LineTally {
     /// Counts the line with this number as read, or as skipped for the reason in `result`.
-    pub fn count(&mut self, number: usize, result: Result<(), impl Display>) {
+    pub(crate) fn count(&mut self, number: usize, result: Result<(), impl Display>) {
         match result {
             Ok(()) => self.read += 1,
             Err(reason) => {
@@ -25,17 +25,12 @@ impl LineTally {
         }
     }
 
-    /// How many lines were skipped.
-    pub const fn skipped(&self) -> usize {
-        self.skipped
-    }
-
     /// Returns a warning if any lines were skipped.
     ///
     /// # Errors
     ///
     /// Fails if more than 90% of the lines were skipped, which suggests a wrong format or column.
-    pub fn warning(&self) -> Result<Option<String>, LogError> {
+    pub(crate) fn warning(&self) -> Result<Option<String>, LogError> {
         let Some(first) = self.first.clone() else { return Ok(None) };
         if self.read == 0 {
             return Err(LogError::NoReadableLines { first });

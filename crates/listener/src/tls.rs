@@ -2,7 +2,7 @@
 
 use std::{
     error::Error,
-    fs, io,
+    io,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -113,7 +113,11 @@ impl ServerTls {
 impl FileContents {
     fn read(files: &ListenTls) -> Result<Self, ServerTlsError> {
         let read = |field: &'static str, path: &Path| {
-            fs::read(path).map_err(|error| ServerTlsError::Read { field, path: path.into(), error })
+            certs::read_pem(path).map(Vec::from).map_err(|error| ServerTlsError::Read {
+                field,
+                path: path.into(),
+                error,
+            })
         };
         let client_ca = files.client_ca.as_deref().map(|path| read("client_ca", path));
         let cert = read("cert", &files.cert)?;

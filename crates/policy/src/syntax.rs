@@ -7,7 +7,7 @@ use tidegate_model::time::Micros;
 use crate::error::QuotedText;
 
 /// The longest policy file, in bytes.
-pub const MAX_FILE_BYTES: usize = 4 << 20;
+pub const MAX_FILE_BYTES: usize = 16 << 20;
 /// The maximum number of policies in a file.
 pub const MAX_POLICIES: usize = 1_000;
 /// The maximum number of limits in a policy or a check.

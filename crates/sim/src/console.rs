@@ -12,6 +12,7 @@ use std::{
 
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
+use tidegate_text::printable;
 
 /// How often progress is printed to a log, in runs.
 const PROGRESS: u64 = 100;
@@ -87,12 +88,12 @@ pub fn write(path: &Path, text: &str) -> Result<(), OutputError> {
 
 /// Prints to stderr, ignoring errors.
 pub fn print_error(text: &str) {
-    let _ = io::stderr().lock().write_all(text.as_bytes());
+    let _ = io::stderr().lock().write_all(printable(text).as_bytes());
 }
 
 /// Prints to stdout, ignoring a broken pipe. All stdout output goes through here.
 pub fn print(text: &str) -> Result<(), OutputError> {
-    match io::stdout().lock().write_all(text.as_bytes()) {
+    match io::stdout().lock().write_all(printable(text).as_bytes()) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(OutputError::Stdout(error)),
         _ => Ok(()),
     }

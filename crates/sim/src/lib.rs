@@ -6,7 +6,7 @@
 //!
 //! [`run`] is the entry point: it takes a [`scenario`], drives a [`simulation`] and returns a [`report`]. `checker`
 //! defines the properties that must hold. [`chaos`] tests a policy file against faults, and [`page`] renders the
-//! results. [`play`] serves the interactive simulator.
+//! results. [`play`] serves the interactive simulator, and [`replay`] applies policies to an access log.
 //!
 //! See `docs/reference/simulator.md` for how to write scenarios and read reports.
 
@@ -31,6 +31,7 @@ pub mod parallel;
 pub mod play;
 pub mod queue;
 pub mod rare;
+pub mod replay;
 pub mod report;
 pub mod rng;
 pub mod scenario;

@@ -26,7 +26,9 @@ use tidegate_sim::{
     explain::{ExplainError, Explanation, check_caller},
     explore::explore,
     page::Page,
-    play, run,
+    play,
+    replay::replay,
+    run,
     scenario::{RequestSource, Scenario, read_policies},
     source::ScenarioSource,
 };
@@ -53,6 +55,22 @@ enum Command {
     Run(Run),
     /// Run a scenario or a swarm with many seeds.
     Explore(Explore),
+    /// Apply a policy file to an access log, and show whom it would deny.
+    Replay(Replay),
+}
+
+#[derive(Debug, Args)]
+struct Replay {
+    /// A policy file.
+    policies: PathBuf,
+    /// A log of nginx or Apache, in the common or combined format.
+    log: PathBuf,
+    /// How many of the most denied callers to list.
+    #[arg(long, value_name = "N", default_value_t = 20)]
+    top: usize,
+    /// Print the result as one line of JSON.
+    #[arg(long)]
+    json: bool,
 }
 
 #[derive(Debug, Args)]
@@ -158,6 +176,7 @@ fn main() -> ExitCode {
         Command::Chaos(arguments) => run_chaos(&arguments),
         Command::Run(arguments) => simulate(&arguments),
         Command::Explore(arguments) => explore_seeds(&arguments),
+        Command::Replay(arguments) => replay_log(&arguments),
     };
     exit_code("tidegate-sim", outcome)
 }
@@ -203,6 +222,17 @@ fn serve_page(arguments: &Play) -> CommandResult {
         thread::spawn(move || opener.status());
     }
     play::serve(listener, &policies)?;
+    Ok(true)
+}
+
+fn replay_log(arguments: &Replay) -> CommandResult {
+    let (_, policies) = read_policies(&arguments.policies)?;
+    let summary = replay(&policies, &arguments.log, arguments.top)
+        .map_err(|error| format!("{}: {error}", arguments.log.display()))?;
+    print(&if arguments.json { json_line(&summary) } else { summary.to_string() })?;
+    for warning in &summary.warnings {
+        print_error(&format!("tidegate-sim: warning: {warning}\n"));
+    }
     Ok(true)
 }
 

@@ -164,7 +164,7 @@ impl CertificateAuthority {
     pub fn read(dir: &Path) -> Result<Self, CertsError> {
         let cert_path = dir.join(CA_CERT_FILE);
         let key_path = dir.join(CA_KEY_FILE);
-        let read = |path: &Path| fs::read_to_string(path).map_err(file_error("read", path));
+        let read = |path: &Path| read_pem(path).map_err(file_error("read", path));
         let key = KeyPair::from_pem(&read(&key_path)?);
         let key = key.map_err(|error| unusable(dir, CA_KEY_FILE, error))?;
         let cert_pem = read(&cert_path)?;
@@ -385,6 +385,11 @@ fn unusable(dir: &Path, file: &str, error: impl Display) -> CertsError {
 
 fn malformed(error: impl Display) -> CertsError {
     CertsError(format!("the certificate cannot be parsed: {error}"))
+}
+
+/// Reads a file of certificates or keys, of at most 4 MiB.
+pub fn read_pem(path: impl AsRef<Path>) -> io::Result<String> {
+    tidegate_text::read(path, 4 << 20)
 }
 
 #[cfg(test)]

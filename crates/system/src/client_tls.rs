@@ -2,7 +2,6 @@
 
 use std::{
     error::Error,
-    fs,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -82,7 +81,7 @@ fn unusable(
 }
 
 fn read(setting: &'static str, path: &Path) -> Result<Vec<u8>, ClientTlsError> {
-    fs::read(path).map_err(|error| unusable(setting, path, error))
+    certs::read_pem(path).map(Vec::from).map_err(|error| unusable(setting, path, error))
 }
 
 fn certificates(
@@ -223,6 +222,8 @@ impl ServerCertVerifier for ServerVerifier {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use std::time::Duration;
 
     use rcgen::{

@@ -1,5 +1,7 @@
 //! Sanitizes untrusted text for logs and admin responses.
 
+use tidegate_text::changes_layout;
+
 /// The number of characters after which text is truncated.
 pub const MAX_SANITIZED_CHARS: usize = 200;
 
@@ -19,12 +21,6 @@ pub fn sanitize(text: &str) -> String {
         }
     }
     clean
-}
-
-/// Whether a character moves, hides or reorders other text where it is shown.
-fn changes_layout(character: char) -> bool {
-    character.is_control()
-        || matches!(character, '\u{2028}' | '\u{2029}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 #[cfg(test)]

@@ -2,9 +2,8 @@
 
 use std::{
     fmt,
-    fs::File,
     hint::black_box,
-    io::{self, Read},
+    io,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -37,7 +36,7 @@ pub enum InvalidSecret {
     HexLength(usize),
     #[error("must have {SECRET_DIGITS} to {MAX_DIGITS} hexadecimal digits, and nothing else")]
     NotASecret,
-    #[error("has a comment, but every line must be a token")]
+    #[error("has a comment, but every line must be a token or a secret")]
     Comment,
     #[error("has characters that are not valid in a header")]
     NotPrintable,
@@ -108,22 +107,18 @@ impl BearerToken {
 
 /// The lines that are not blank, of which there must be one.
 fn lines_of(bytes: &[u8]) -> Result<Vec<&[u8]>, InvalidSecret> {
-    // Reading stops here, so the last line may be truncated.
-    if bytes.len() > MAX_BYTES {
-        return Err(InvalidSecret::TooLong);
-    }
     let lines = bytes.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
     let lines: Vec<_> = lines.filter(|line| !line.is_empty()).collect();
+    // Otherwise a token that was commented out would still work, with a `#` in front.
+    if lines.len() > 1 && lines.iter().any(|line| line.starts_with(b"#")) {
+        return Err(InvalidSecret::Comment);
+    }
     if lines.is_empty() { Err(InvalidSecret::Empty) } else { Ok(lines) }
 }
 
 fn parse_tokens(bytes: &[u8]) -> Result<Vec<Vec<u8>>, InvalidSecret> {
     let lines = lines_of(bytes)?;
     for line in &lines {
-        // Otherwise a token that was commented out would still work, with a `#` in front.
-        if lines.len() > 1 && line.starts_with(b"#") {
-            return Err(InvalidSecret::Comment);
-        }
         if !strong_token(line)?.iter().all(u8::is_ascii_graphic) {
             return Err(InvalidSecret::NotPrintable);
         }
@@ -196,12 +191,9 @@ fn read_file<T>(
     file: &Path,
     parse: fn(&[u8]) -> Result<T, InvalidSecret>,
 ) -> Result<T, SecretFileError> {
-    let mut bytes = Vec::new();
-    // Read one extra byte to detect an oversized file.
-    File::open(file)
-        .and_then(|file| file.take(MAX_BYTES as u64 + 1).read_to_end(&mut bytes))
+    let text = tidegate_text::read(file, MAX_BYTES as u64)
         .map_err(|error| SecretFileError::Read { path: file.into(), error })?;
-    parse(&bytes).map_err(|error| SecretFileError::Invalid { path: file.into(), error })
+    parse(text.as_bytes()).map_err(|error| SecretFileError::Invalid { path: file.into(), error })
 }
 
 /// Trims whitespace and checks the length: 32 to 128 hexadecimal digits, or at least 16 bytes otherwise.

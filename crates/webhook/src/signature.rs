@@ -1,6 +1,6 @@
 //! Verifies a delivery's signature and re-signs it for the receiver.
 
-use std::{fs, io, path::Path};
+use std::{io, path::Path};
 
 use axum::http::{HeaderMap, HeaderValue};
 use base64::{
@@ -18,6 +18,8 @@ use crate::{SignatureScheme, WebhookSetupError};
 const MAX_CLOCK_DIFFERENCE: u64 = 300;
 /// The maximum number of secrets per sender.
 const MAX_SECRETS: usize = 8;
+/// The maximum size of a secrets file.
+const MAX_FILE_BYTES: u64 = 16 << 10;
 /// The maximum delivery ID length, in bytes.
 const MAX_ID_BYTES: usize = 255;
 /// The headers of Standard Webhooks with the id, the time and the signatures.
@@ -38,6 +40,8 @@ pub enum SecretsError {
     Encoding,
     #[error("must have 1 to {MAX_SECRETS} secrets, one per line")]
     Count,
+    #[error("has a comment, but every line must be a secret")]
+    Comment,
 }
 
 /// A delivery failed verification.
@@ -82,7 +86,7 @@ impl SenderKeys {
         path: &Path,
         setting: &'static str,
     ) -> Result<Self, WebhookSetupError> {
-        fs::read_to_string(path)
+        tidegate_text::read(path, MAX_FILE_BYTES)
             .map_err(SecretsError::Read)
             .and_then(|text| Self::parse(scheme, &text))
             .map_err(|error| WebhookSetupError::Secrets { path: path.into(), setting, error })
@@ -100,6 +104,10 @@ impl SenderKeys {
             Ok(Hmac::new_from_slice(&bytes).expect("HMAC takes a key of any length"))
         };
         let secrets = text.lines().map(str::trim).filter(|line| !line.is_empty());
+        // Otherwise anyone who guesses a comment could sign with it. A lone line is the secret, whatever it begins with.
+        if secrets.clone().count() > 1 && secrets.clone().any(|line| line.starts_with('#')) {
+            return Err(SecretsError::Comment);
+        }
         let keys = secrets.map(key).collect::<Result<Vec<_>, SecretsError>>()?;
         if !(1..=MAX_SECRETS).contains(&keys.len()) {
             return Err(SecretsError::Count);
@@ -301,6 +309,14 @@ mod tests {
             id: "evt_1",
         },
     ];
+
+    #[test]
+    fn a_comment_is_never_a_key() {
+        let parse =
+            |text| SenderKeys::parse(SignatureScheme::GitHub, text).map(|keys| keys.count());
+        assert!(matches!(parse("# current\nthe-secret\n"), Err(SecretsError::Comment)));
+        assert!(matches!(parse("#the-only-secret\n"), Ok(1)));
+    }
 
     #[test]
     fn verifies_body_secret_and_timestamp() {

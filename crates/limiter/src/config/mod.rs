@@ -4,8 +4,6 @@
 
 use std::{
     env, fmt,
-    fs::File,
-    io::{self, Read as _},
     net::SocketAddr,
     path::{Path, PathBuf},
     str::FromStr,
@@ -286,18 +284,8 @@ pub fn load_file<T>(
     file: &Path,
     parse: impl FnOnce(&str, &Path) -> Result<T, ConfigError>,
 ) -> Result<T, ConfigError> {
-    read(file, MAX_FILE_BYTES)
+    tidegate_text::read(file, MAX_FILE_BYTES)
         .map_err(|error| ConfigProblem::at("", None, "", format!("cannot be read: {error}")).into())
         .and_then(|text| parse(&text, file.parent().unwrap_or(Path::new(""))))
         .map_err(|error| ConfigError { file: Some(file.into()), ..error })
-}
-
-/// Reads a file, unless it is longer than `max_bytes`.
-pub fn read(file: &Path, max_bytes: u64) -> io::Result<String> {
-    let mut text = String::new();
-    File::open(file)?.take(max_bytes + 1).read_to_string(&mut text)?;
-    if text.len() as u64 > max_bytes {
-        return Err(io::Error::other(format!("it has more than {max_bytes} bytes")));
-    }
-    Ok(text)
 }

@@ -1,6 +1,6 @@
 //! Converts a configuration into engine, store and transport settings.
 
-use std::{fs, net::SocketAddr};
+use std::net::SocketAddr;
 
 use tidegate_cluster::transport::TransportError;
 use tidegate_core::{
@@ -81,8 +81,13 @@ impl RedisConfig {
 impl CertificateFiles {
     /// Reads the files `ca`, `cert` and `key`.
     pub fn read(&self) -> [Result<Vec<u8>, LimiterError>; 3] {
-        [("cluster.ca", &self.ca), ("cluster.cert", &self.cert), ("cluster.key", &self.key)]
-            .map(|(field, path)| fs::read(path).map_err(LimiterError::of_file(field, path)))
+        [("cluster.ca", &self.ca), ("cluster.cert", &self.cert), ("cluster.key", &self.key)].map(
+            |(field, path)| {
+                tidegate_system::certs::read_pem(path)
+                    .map(Vec::from)
+                    .map_err(LimiterError::of_file(field, path))
+            },
+        )
     }
 }
 

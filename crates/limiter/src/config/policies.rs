@@ -1,8 +1,8 @@
 //! Loads policies, and rejects limits that the limiter's configuration cannot support.
 
-use std::{fmt::Display, fs, path::Path};
+use std::{fmt::Display, path::Path};
 
-use tidegate_core::policy::{Algorithm, PolicySet};
+use tidegate_core::policy::{Algorithm, MAX_FILE_BYTES, PolicySet};
 use tracing::warn;
 
 use super::LimiterConfig;
@@ -16,7 +16,8 @@ impl LimiterConfig {
     /// Fails if the file is unreadable or invalid, or has limits that this configuration cannot support.
     pub fn read_policies(&self, file: impl AsRef<Path>) -> Result<PolicySet, LimiterError> {
         let path = file.as_ref();
-        let text = fs::read_to_string(path).map_err(LimiterError::of_file("policies", path))?;
+        let text = tidegate_text::read(path, MAX_FILE_BYTES as u64)
+            .map_err(LimiterError::of_file("policies", path))?;
         let source = path.display();
         let policies = PolicySet::parse(&text).map_err(|errors| {
             LimiterError::Policies(errors.iter().map(|one| one.in_source(&source)).collect())

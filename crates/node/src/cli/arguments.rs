@@ -310,6 +310,9 @@ pub(crate) struct Import {
     /// The limit to import into. Default: the one that the file names, or the only one.
     #[arg(long, value_name = "NAME")]
     pub(crate) limit: Option<String>,
+    /// List the rows that name no caller, or whose labels disagree with their `id`, and import the rest.
+    #[arg(long)]
+    pub(crate) skip_unknown: bool,
     /// An export in either format, or a CSV with a header such as `customer,used`.
     pub(crate) file: PathBuf,
 }

@@ -1,6 +1,6 @@
 //! How commands connect to a node, over TLS if its URL begins with `https://`.
 
-use std::{fmt::Display, fs, path::Path, time::Duration};
+use std::{fmt::Display, io, path::Path, time::Duration};
 
 use hyper::Uri;
 use tidegate_client::{Certificates, Client, internal::Connector};
@@ -13,6 +13,9 @@ use super::{
 /// The check timeout, long enough for a distant node.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The maximum size of a certificate, key, token or backup of overrides that a command reads.
+const MAX_FILE_BYTES: u64 = 32 << 20;
+
 /// Reads the certificate files and passes their contents to `build`.
 fn with_certificates<T, E: Display>(
     files: &TlsFiles,
@@ -23,25 +26,27 @@ fn with_certificates<T, E: Display>(
     let ca = ca?;
     let cert = cert?;
     let key = key?;
-    let client = cert.as_deref().zip(key.as_deref());
-    build(Certificates { ca: ca.as_deref(), client }).map_err(CliError::usage)
+    let [ca, cert, key] = [&ca, &cert, &key].map(|text| text.as_deref().map(str::as_bytes));
+    build(Certificates { ca, client: cert.zip(key) }).map_err(CliError::usage)
 }
 
 /// Reads a file that a command was given.
-pub(super) fn read(path: &Path) -> Result<Vec<u8>, CliError> {
-    fs::read(path)
-        .map_err(|error| CliError::usage(format_args!("cannot read {}: {error}", path.display())))
+pub(super) fn read(path: &Path) -> Result<String, CliError> {
+    tidegate_text::read(path, MAX_FILE_BYTES).map_err(|error| unreadable(path, &error))
+}
+
+pub(super) fn unreadable(path: &Path, error: &io::Error) -> CliError {
+    CliError::usage(format_args!("cannot read {}: {error}", path.display()))
 }
 
 /// Reads the first token in a file. During a rotation, that is the one that every node already accepts.
 pub(crate) fn read_token(path: &Path) -> Result<String, CliError> {
     let content = read(path)?;
-    let token =
-        content.trim_ascii().split(|byte| *byte == b'\n').next().unwrap_or_default().trim_ascii();
-    if token.is_empty() || !token.iter().all(u8::is_ascii_graphic) {
+    let token = content.trim_ascii().lines().next().unwrap_or_default().trim_ascii();
+    if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Err(CliError::usage(format_args!("{} is not a token", path.display())));
     }
-    Ok(String::from_utf8_lossy(token).into())
+    Ok(token.into())
 }
 
 /// Builds a connector for the scheme of `url`.

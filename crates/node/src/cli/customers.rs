@@ -2,13 +2,13 @@
 
 use std::{
     collections::BTreeMap,
-    fs,
     path::{self, Path, PathBuf},
     sync::Arc,
 };
 
 use serde::Deserialize;
 use tidegate_core::policy::PolicySet;
+use tidegate_limiter::config::MAX_FILE_BYTES;
 use tidegate_node::{
     config::{CustomersConfig, NodeConfig},
     customers::{self, Customers, Directory},
@@ -37,7 +37,7 @@ impl CustomerSettings {
         }
 
         // The whole error would quote a line, which may have a password.
-        let text = fs::read_to_string(file).map_err(|error| invalid(&error))?;
+        let text = tidegate_text::read(file, MAX_FILE_BYTES).map_err(|error| invalid(&error))?;
         let mut settings: Self =
             toml::from_str(&text).map_err(|error| invalid(&error.message()))?;
         let home = PathBuf::from(literal(directory_of(&absolute)));

@@ -20,28 +20,13 @@ use tokio::time::timeout;
 use super::{
     arguments::Export,
     exit::{CliError, Exit},
+    export_csv::{EXPORT_COLUMNS, escape, label_column, write_csv},
     output::Progress,
     print_error,
 };
 
 /// The idle timeout, long enough for the node to try a region three times.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
-/// The columns that follow the usage in an exported CSV.
-pub(super) const EXPORT_COLUMNS: [&str; 13] = [
-    "window_start",
-    "window_end",
-    "id",
-    "missing_regions",
-    "window_id",
-    "policy",
-    "limit",
-    "quota",
-    "credit",
-    "credits",
-    "final",
-    "reserved",
-    "fingerprint",
-];
 
 /// One line of the response body.
 #[derive(Deserialize, Default)]
@@ -152,7 +137,12 @@ impl<W: Write> ExportWriter<W> {
             let rest = EXPORT_COLUMNS.map(String::from);
             write_csv(
                 &mut to,
-                labels.iter().cloned().chain(["used".into()]).chain(used).chain(rest),
+                labels
+                    .iter()
+                    .map(|name| label_column(name))
+                    .chain(["used".into()])
+                    .chain(used)
+                    .chain(rest),
             )?;
         }
         Ok(Self {
@@ -205,7 +195,7 @@ impl<W: Write> ExportWriter<W> {
             return Ok(self.to.write_all(text)?);
         };
         let mut values = line.labels.unwrap_or_default();
-        let names = labels.iter().map(|name| as_text(values.remove(name).unwrap_or_default()));
+        let names = labels.iter().map(|name| escape(&values.remove(name).unwrap_or_default()));
         let parts = regions.iter().map(|region| line.regions.get(region).copied().unwrap_or(0));
         let used = [line.used].into_iter().chain(parts).map(|units| units.to_string());
         let quota = line.quota.map_or_else(String::new, |quota| match quota {
@@ -275,20 +265,4 @@ impl<W: Write> ExportWriter<W> {
 fn as_pairs(amounts: &BTreeMap<String, u64>) -> String {
     let pairs: Vec<_> = amounts.iter().map(|(name, units)| format!("{name}={units}")).collect();
     pairs.join(" ")
-}
-
-/// Prevents CSV injection: names are caller-controlled, and spreadsheets evaluate any that look like a formula.
-fn as_text(name: String) -> String {
-    if needs_escape(&name) { format!("'{name}") } else { name }
-}
-
-/// A name that already looks escaped is escaped again, so that an import can restore it exactly.
-pub(super) fn needs_escape(name: &str) -> bool {
-    name.trim_start_matches('\'').starts_with(['=', '+', '-', '@', '\t', '\r'])
-}
-
-fn write_csv(to: &mut impl Write, fields: impl Iterator<Item = String>) -> csv::Result<()> {
-    let mut line = csv::WriterBuilder::new().buffer_capacity(256).from_writer(Vec::new());
-    line.write_record(fields)?;
-    Ok(to.write_all(&line.into_inner().map_err(csv::IntoInnerError::into_error)?)?)
 }

@@ -15,6 +15,7 @@ pub(crate) mod connect;
 pub(crate) mod customers;
 pub(crate) mod exit;
 pub(crate) mod export;
+mod export_csv;
 pub(crate) mod files;
 pub(crate) mod import;
 pub(crate) mod open_files;
@@ -50,5 +51,6 @@ pub(crate) fn random_secret() -> String {
 pub(crate) fn print_error(what: &impl fmt::Display) {
     use std::io::Write;
     // If stderr is closed, the exit code still reports the failure.
-    let _written = LogOutput.write_all(format!("tidegate: {what}\n").as_bytes());
+    let _written =
+        LogOutput.write_all(tidegate_text::printable(&format!("tidegate: {what}\n")).as_bytes());
 }

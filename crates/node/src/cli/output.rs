@@ -9,13 +9,14 @@ use std::{
 use comfy_table::{CellAlignment, Row, Table, presets};
 use indicatif::ProgressBar;
 use serde::Serialize;
+use tidegate_text::printable;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Writes and flushes one complete line. A closed stdout is ignored.
+/// Writes and flushes one complete line, with its control characters escaped. A closed stdout is ignored.
 pub(crate) fn line(text: &str) {
     let mut out = io::stdout().lock();
-    if let Err(error) = writeln!(out, "{text}").and_then(|()| out.flush()) {
+    if let Err(error) = writeln!(out, "{}", printable(text)).and_then(|()| out.flush()) {
         tracing::debug!(%error, "standard output is closed");
     }
 }

@@ -182,7 +182,7 @@ fn unreadable(error: impl std::fmt::Display) -> CliError {
 
 async fn restore(node: &AnyNode, file: &Path) -> Result<(), CliError> {
     let OverrideList { overrides, .. } =
-        serde_json::from_slice(&connect::read(file)?).map_err(|error| {
+        serde_json::from_str(&connect::read(file)?).map_err(|error| {
             let file = file.display();
             CliError::usage(format_args!(
                 "{file} is not the output of `tidegate override list --json`: {error}"

@@ -1,6 +1,6 @@
 //! `tidegate policy plan`: lists the differences between two versions of the policies.
 
-use std::{fs::File, path::Path};
+use std::path::Path;
 
 use serde_json::json;
 use tidegate_core::policy::PolicySet;
@@ -11,6 +11,9 @@ use super::{
     exit::{CliError, Exit},
     output, policy, print_error,
 };
+
+/// The maximum size of `--rows`.
+const MAX_ROWS_BYTES: u64 = 1 << 30;
 
 /// Prints the plan. Like `diff`, it exits with 1 if the policies differ.
 pub(crate) fn run(args: &Plan) -> Result<Exit, CliError> {
@@ -48,7 +51,7 @@ fn load(path: &Path, args: &Plan) -> Result<PolicySet, CliError> {
     let mut texts = policy::texts(path)?;
     if let Some(file) = &args.rows {
         let name = file.display().to_string();
-        let read = File::open(file).map_err(|error| error.to_string());
+        let read = tidegate_text::open(file, MAX_ROWS_BYTES).map_err(|error| error.to_string());
         let read =
             read.and_then(|csv| texts.with_rows(&name, csv).map_err(|error| error.to_string()));
         texts = read.map_err(|error| CliError::usage(format_args!("{name}: {error}")))?;

@@ -1,9 +1,9 @@
 //! Reads a source's header, and validates its rows. No error quotes a cell, since any of them may be a secret.
 
-use std::{collections::HashSet, sync::Arc};
+use std::{collections::BTreeSet, collections::HashSet, sync::Arc};
 
 use tidegate_core::policy::{
-    DirectoryOutline, MAX_LABEL_BYTES, MAX_QUOTA, PolicySet, QuotaError, is_valid_date,
+    DirectoryOutline, MAX_LABEL_BYTES, MAX_QUOTA, PolicySet, QuotaError, is_valid_date, spelled_as,
 };
 use tidegate_limiter::bounds::name_error;
 use tidegate_system::sanitize::sanitize;
@@ -21,7 +21,7 @@ const OF_REQUEST: [&str; 5] = ["domain", "ip", "method", "remote_address", "rout
 #[derive(Debug, thiserror::Error)]
 pub(super) enum HeaderError {
     #[error(
-        "it has no column `{0}`: name the key's column like that, or set `customers.by`. A file needs a header, and commas between its columns"
+        "it has no column `{0}`: name the key's column like that, or set `customers.by`. A file's first row must be its header"
     )]
     NoKey(String),
     #[error("it has two columns named `{0}`: rename one")]
@@ -81,11 +81,14 @@ impl RowParser {
         policies: Arc<PolicySet>,
     ) -> Result<Self, HeaderError> {
         // Spreadsheets capitalize headings, and a `Tier` would silently leave everyone on the default plan.
-        let standard = |name: &'_ str| {
-            let known =
-                [by, "customer", "tier"].into_iter().find(|it| it.eq_ignore_ascii_case(name));
-            known.unwrap_or(name).to_owned()
-        };
+        let all = policies.policies.iter();
+        let quotas = all.clone().flat_map(|it| &it.limits).map(|it| format!("quota.{}", it.name));
+        let overrides = all.clone().flat_map(|it| it.overrides.iter()).flat_map(|it| &it.matches);
+        let attributes =
+            all.flat_map(|it| it.column_names()).chain(overrides.map(|it| &*it.attribute));
+        let attributes: BTreeSet<_> = attributes.chain([by, "customer", "tier"]).collect();
+        let known: Vec<_> = attributes.into_iter().map(String::from).chain(quotas).collect();
+        let standard = |name: &str| spelled_as(name, known.iter().map(String::as_str)).to_owned();
         let mut names: Vec<_> = header.iter().map(|name| standard(name.trim())).zip(0..).collect();
         // Without the key's column, the header may be a row, so no other error may come first.
         let key = names

@@ -1,8 +1,7 @@
 //! Verifies JSON Web Tokens (RFC 7519) and maps their claims to attributes.
 
 use std::{
-    fs::File,
-    io::{self, Read as _},
+    fs, io,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -39,9 +38,6 @@ pub enum KeyFileError {
     /// It cannot be read.
     #[error("{0} cannot be read: {1}")]
     Read(PathBuf, io::Error),
-    /// It exceeds 1 MiB.
-    #[error("{0} cannot be read: it has more than {MAX_FILE_BYTES} bytes")]
-    TooLarge(PathBuf),
     /// Its content is unusable.
     #[error("{0}: {1}")]
     Invalid(PathBuf, KeyError),
@@ -164,13 +160,12 @@ impl KeySet {
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, KeyFileError> {
-    let mut content = Vec::new();
-    let read =
-        File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut content));
-    if read.map_err(|error| KeyFileError::Read(path.into(), error))? as u64 > MAX_FILE_BYTES {
-        return Err(KeyFileError::TooLarge(path.into()));
-    }
-    Ok(content)
+    let content = match tidegate_text::read(path, MAX_FILE_BYTES) {
+        // A shared secret may be any bytes.
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => fs::read(path),
+        text => text.map(Vec::from),
+    };
+    content.map_err(|error| KeyFileError::Read(path.into(), error))
 }
 
 /// The value of a claim as text; `None` if it is missing, empty, or neither text, number nor boolean.

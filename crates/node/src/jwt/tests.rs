@@ -279,3 +279,14 @@ fn rejects_unusable_key_files() {
     let test = JwtTest::new(jwks(&[json!({"kty": "new"}), ec.public_jwk("1")]), |_| {});
     assert_eq!(test.user(&ec.token("1", ANN)).as_deref(), Ok("user=ann"));
 }
+
+#[test]
+fn a_secret_loses_only_its_byte_order_mark() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    for (saved, secret) in
+        [(&b"\xef\xbb\xbf# a b"[..], &b"# a b"[..]), (b"\x80\xff\0", b"\x80\xff\0")]
+    {
+        fs::write(&file, saved).unwrap();
+        assert_eq!(read(file.path()).unwrap(), secret);
+    }
+}

@@ -1,6 +1,11 @@
 //! Parses database rows that assign a tier or quotas to individual clients, and reports invalid ones.
 
-use std::{fmt, io::Read, str::FromStr, sync::Arc};
+use std::{
+    fmt,
+    io::{self, BufRead},
+    str::FromStr,
+    sync::Arc,
+};
 
 use serde_json::{Map, Value};
 use tidegate_core::{
@@ -8,16 +13,20 @@ use tidegate_core::{
     time::Anchor,
 };
 use tidegate_system::sanitize::sanitize;
+use tidegate_text::{CsvReader, CsvRow};
 
 /// Why a CSV export of the client table cannot be parsed.
 #[derive(Debug, thiserror::Error)]
 pub enum CsvError {
     /// The input is unreadable or not CSV.
     #[error(transparent)]
-    Syntax(#[from] csv::Error),
-    /// A row has fewer than four columns.
+    Read(#[from] io::Error),
+    /// The header lacks a required column.
     #[error("it needs the columns policy, client, tier and quotas")]
     MissingColumns,
+    /// The given line has more or fewer values than the header.
+    #[error("line {0} has more or fewer values than the header")]
+    Misaligned(u64),
     /// The given line has an invalid expiry.
     #[error("line {0}: `until` {1}")]
     Until(u64, <Until as FromStr>::Err),
@@ -32,22 +41,28 @@ pub(crate) struct ClientTable {
 
 impl ClientTable {
     /// Parses CSV with a header: policy, client, tier, quotas, and optionally until and anchor. Empty fields are NULL.
-    pub(super) fn from_csv(name: &str, csv: impl Read) -> Result<Self, CsvError> {
+    pub(super) fn from_csv(name: &str, text: impl BufRead) -> Result<Self, CsvError> {
+        let mut csv = CsvReader::new(text)?;
+        let width = csv.header().len();
+        let required = |name| csv.column(name)?.ok_or(CsvError::MissingColumns);
+        let (policy, client) = (required("policy")?, required("client")?);
+        let (tier, quotas) = (required("tier")?, required("quotas")?);
+        let nullable = [Some(tier), Some(quotas), csv.column("until")?, csv.column("anchor")?];
+
         let mut rows = RowTable::default();
-        for (line, record) in (2..).zip(csv::Reader::from_reader(csv).records()) {
-            let record = record?;
-            if record.len() < 4 {
-                return Err(CsvError::MissingColumns);
+        while let Some(CsvRow { line, fields }) = csv.next_row()? {
+            if fields.len() != width {
+                return Err(CsvError::Misaligned(line));
             }
             let [tier, quotas, until, anchor] =
-                [2, 3, 4, 5].map(|at| record.get(at).filter(|text| !text.is_empty()));
+                nullable.map(|at| at.map(|at| fields[at]).filter(|text| !text.is_empty()));
             let until =
                 until.filter(|text| *text != "infinity").map_or(Ok(Until::NEVER), str::parse);
             let until = until.map_err(|error| CsvError::Until(line, error))?;
             // A node ignores dates such as `infinity` too.
             let anchor = anchor.and_then(Anchor::parse_date).map(Anchor::month_and_day);
             let row = ClientRow { tier, quotas, until, anchor };
-            rows.apply((&record[0], &record[1], Some(row)));
+            rows.apply((fields[policy], fields[client], Some(row)));
         }
         Ok(Self { name: name.into(), rows: rows.into() })
     }
@@ -117,7 +132,10 @@ mod tests {
     /// Validates rows of policy, client, tier, quotas and until.
     fn validate(rows: &[[&str; 5]]) -> (PolicySet, IgnoredRows) {
         let mut csv = csv::Writer::from_writer(Vec::new());
-        [["header"; 5]].iter().chain(rows).for_each(|row| csv.write_record(row).unwrap());
+        [["policy", "client", "tier", "quotas", "until"]]
+            .iter()
+            .chain(rows)
+            .for_each(|row| csv.write_record(row).unwrap());
         let table = ClientTable::from_csv("t", &*csv.into_inner().unwrap()).unwrap();
         table.add_to(&PolicySet::parse(POLICIES).unwrap())
     }
@@ -189,7 +207,7 @@ plan,b,,"{""cap"": 6}""#;
     #[test]
     fn anchor_survives_row_expiry_and_override() {
         let csv =
-            "policy,client,tier,quotas,until,anchor\napi,blocked,,,1970-01-01T00:00:00Z,2026-01-31";
+            "Anchor;Client;policy;tier;quotas;until\n2026-01-31;blocked;api;;;1970-01-01T00:00:00Z";
         let table = ClientTable::from_csv("t", csv.as_bytes()).unwrap();
         let (set, ignored) = table.add_to(&PolicySet::parse(POLICIES).unwrap());
         let anchor = |tenant| set.policies[0].row_anchor(&[("tenant", tenant)]);

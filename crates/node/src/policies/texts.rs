@@ -1,14 +1,14 @@
 //! Raw policy documents, and their validation into a single policy set.
 
-use std::{collections::HashMap, io::Read};
+use std::{collections::HashMap, io::BufRead};
 
 use serde::{Deserialize, Serialize};
-use tidegate_core::policy::{MAX_POLICIES, PolicyFile, PolicySet};
+use tidegate_core::policy::{MAX_FILE_BYTES, MAX_POLICIES, PolicyFile, PolicySet};
 
 use super::{ClientTable, CsvError, IgnoredRows, LoadError};
 
 /// The maximum combined size of a source's documents.
-pub(super) const MAX_SOURCE_BYTES: usize = 16 << 20;
+pub(super) const MAX_SOURCE_BYTES: usize = MAX_FILE_BYTES;
 
 /// An unvalidated snapshot of a source.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -106,7 +106,7 @@ impl PolicyTexts {
     /// # Errors
     ///
     /// Fails on the first malformed line.
-    pub fn with_rows(self, table: &str, csv: impl Read) -> Result<Self, CsvError> {
+    pub fn with_rows(self, table: &str, csv: impl BufRead) -> Result<Self, CsvError> {
         Ok(Self { clients: Some(ClientTable::from_csv(table, csv)?), ..self })
     }
 }

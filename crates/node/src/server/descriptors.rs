@@ -10,7 +10,7 @@ use std::{
 };
 
 use tidegate_core::policy::{DescriptorDocument, Descriptors, PolicySet};
-use tidegate_limiter::{LimiterControl, config::read, telemetry::ReloadResult};
+use tidegate_limiter::{LimiterControl, telemetry::ReloadResult};
 use tidegate_system::{
     file_watch::FileWatch,
     reload_state::{ReloadState, keep_reloading},
@@ -62,7 +62,7 @@ fn read_documents(
             warn!("{} is not read: descriptor files need a .yaml extension", file.display());
             continue;
         }
-        let text = read(&file, MAX_FILE_BYTES)
+        let text = tidegate_text::read(&file, MAX_FILE_BYTES)
             .map_err(|error| DescriptorError::Read(file.clone(), error).to_string());
         match text.and_then(|text| {
             DescriptorDocument::from_yaml(&text).map_err(|error| error.in_source(file.display()))

@@ -1,7 +1,7 @@
 //! Parses the simulated inter-region latencies of a local cluster.
 
 use std::{
-    fs, io,
+    io,
     net::SocketAddr,
     path::{Path, PathBuf},
     time::Duration,
@@ -9,6 +9,7 @@ use std::{
 
 use serde::{Deserialize, de::Error as _};
 use tidegate_core::{ids::RegionName, time::Micros};
+use tidegate_limiter::config::MAX_FILE_BYTES;
 use tidegate_system::clock;
 use toml::de::Error as TomlError;
 
@@ -59,7 +60,8 @@ struct RawLink {
 impl WanLinks {
     /// Loads the file at `path`.
     pub fn load(path: &Path) -> Result<Self, WanError> {
-        let text = fs::read_to_string(path).map_err(|error| WanError::Read(path.into(), error))?;
+        let text = tidegate_text::read(path, MAX_FILE_BYTES)
+            .map_err(|error| WanError::Read(path.into(), error))?;
         Self::parse(&text).map_err(|error| WanError::Invalid(path.into(), error.into()))
     }
 

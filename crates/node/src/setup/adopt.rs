@@ -178,7 +178,8 @@ impl Adoption<'_> {
 
         let file = directory.join(nginx::UPSTREAM_FILE);
         let Some(bytes) = self.folder.take_over(&file)? else { return Ok(()) };
-        let text = String::from_utf8_lossy(&bytes).into_owned();
+        let text = tidegate_text::decode(&bytes)
+            .with_context(|| format!("cannot read {}", self.folder.show(&file)))?;
         let servers = text
             .lines()
             .filter_map(|line| line.trim().strip_prefix("server ")?.split([' ', ';']).next());

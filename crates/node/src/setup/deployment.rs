@@ -1,6 +1,6 @@
 //! `deployment.toml`, the file that describes a deployment.
 
-use std::{collections::BTreeMap, fmt::Display, fs, path::PathBuf};
+use std::{collections::BTreeMap, fmt::Display, path::PathBuf};
 
 use anyhow::{Error, Result, anyhow, bail};
 use serde::{Deserialize, Serialize};
@@ -99,7 +99,8 @@ impl Deployment {
         let (file, text) = (folder.show(DEPLOYMENT_FILE), folder.text(DEPLOYMENT_FILE)?);
         let deployment: Self = parse(&file, &text)?;
         // What this run appends has no lines yet.
-        let written = fs::read_to_string(folder.root.join(DEPLOYMENT_FILE)).unwrap_or_default();
+        let written =
+            tidegate_text::read(folder.root.join(DEPLOYMENT_FILE), u64::MAX).unwrap_or_default();
         Ok(Self { source: (file, tables::lines(&written)), ..deployment })
     }
 

@@ -77,7 +77,7 @@ impl Folder {
         let bytes = self
             .get(name)?
             .with_context(|| format!("{shown} is missing: restore it from a backup"))?;
-        String::from_utf8(bytes).with_context(|| format!("cannot read {shown}"))
+        tidegate_text::decode(&bytes).with_context(|| format!("cannot read {shown}"))
     }
 
     /// The file `base/name`, or all files below that directory, by their paths from `base`.

@@ -137,7 +137,7 @@ fn secret(redis: Option<&str>, own: &Files, folder: &Folder) -> Result<String> {
         entries.insert(name.into(), folder.text(name)?.trim_end().into());
     }
     for (path, bytes) in own {
-        let Ok(text) = str::from_utf8(bytes) else {
+        let Ok(text) = tidegate_text::decode(bytes) else {
             bail!("{} must be text, to be part of a Secret", path.display())
         };
         entries.insert(path.display().to_string(), text.into());
@@ -164,7 +164,8 @@ fn check_hash_key(region: &str, present: &Files, folder: &Folder) -> Result<()> 
     let in_file = present.get(Path::new(HASH_KEY_FILE)).map(|bytes| (HASH_KEY_FILE, bytes.clone()));
     for (file, given) in in_file.into_iter().chain(in_secret) {
         ensure!(
-            given.trim_ascii().eq_ignore_ascii_case(key.trim().as_bytes()),
+            tidegate_text::decode(&given)
+                .is_ok_and(|given| given.trim().eq_ignore_ascii_case(key.trim())),
             "{} differs from the key in {}, and another key would orphan all usage: restore it. To move to a new store \
              with a new key, delete that file in every region",
             folder.show(HASH_KEY_FILE),
@@ -190,7 +191,7 @@ fn check_key_in_force(node: &Table, files: &Files) -> Result<()> {
 
 /// Refuses policies that drop a billed count. Nodes would reject them in a reload, but accept them in a restart.
 fn check_bills(present: &Files, folder: &Folder) -> Result<()> {
-    let parse = |bytes: &[u8]| PolicySet::parse(str::from_utf8(bytes).ok()?).ok();
+    let parse = |bytes: &[u8]| PolicySet::parse(&tidegate_text::decode(bytes).ok()?).ok();
     let old = present.get(Path::new(POLICIES_FILE)).and_then(|bytes| parse(bytes));
     let Some((old, new)) = old.zip(parse(folder.text(POLICIES_FILE)?.as_bytes())) else {
         return Ok(());

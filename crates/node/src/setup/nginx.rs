@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use toml::{Table, Value};
 
 use super::{
@@ -37,7 +37,9 @@ pub(super) fn files(
     }
 
     let own = folder.source(region, UPSTREAM_FILE.as_ref())?;
-    if let Some(text) = own.values().next().map(|bytes| String::from_utf8_lossy(bytes)) {
+    if let Some(text) = own.values().next().map(|bytes| tidegate_text::decode(bytes)) {
+        let text =
+            text.with_context(|| format!("cannot read your own {UPSTREAM_FILE} for {region}"))?;
         for node in nodes.iter().filter(|node| !text.contains(&format!(" {}:", node.host))) {
             warn(format_args!(
                 "your own {UPSTREAM_FILE} for {region} lacks the node {}: add it",
@@ -58,7 +60,8 @@ pub(super) fn files(
     let name = tables::get(node, "listen.check_token_file").and_then(Value::as_str);
     let name =
         name.filter(|name| node_files.contains_key(Path::new(name))).unwrap_or("check-token");
-    let tokens = String::from_utf8_lossy(&node_files[Path::new(name)]);
+    let tokens = tidegate_text::decode(&node_files[Path::new(name)])
+        .with_context(|| format!("cannot read {}", folder.show(name)))?;
     let token = tokens.split_whitespace().next().unwrap_or_default();
     ensure!(
         !token.contains(['"', '$', '\\']),

@@ -36,7 +36,7 @@ pub(super) type Map<T> = Spanned<BTreeMap<Text, Spanned<T>>>;
 /// The lists under `[lists]`, by name.
 pub(super) type Lists = BTreeMap<String, Spanned<Vec<Text>>>;
 
-/// A policy file of up to 4 MiB. Environment variables are not expanded. Run `tidegate policy check` to catch errors
+/// A policy file of up to 16 MiB. Environment variables are not expanded. Run `tidegate policy check` to catch errors
 /// that a schema cannot.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, expecting = "a table")]

@@ -1,9 +1,6 @@
 //! A scenario: limits, traffic, topology, faults and duration of a run.
 
-use std::{
-    fs, io,
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 use tidegate_core::{
@@ -281,17 +278,6 @@ pub(crate) fn parent_dir(path: &Path) -> PathBuf {
 
 /// Reads a file, enforcing the size limit for scenarios.
 pub fn read(path: &Path) -> Result<String, ScenarioError> {
-    read_at_most(path, MAX_FILE_BYTES)
+    tidegate_text::read(path, MAX_FILE_BYTES)
         .map_err(|reason| error_at(&path.display().to_string(), &reason))
-}
-
-fn read_at_most(path: &Path, max: u64) -> io::Result<String> {
-    let length = fs::metadata(path)?.len();
-    if length > max {
-        return Err(io::Error::new(
-            io::ErrorKind::FileTooLarge,
-            format!("{length} bytes; at most {max} are read"),
-        ));
-    }
-    fs::read_to_string(path)
 }

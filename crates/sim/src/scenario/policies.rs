@@ -4,7 +4,7 @@ use std::path::Path;
 
 use tidegate_core::policy::{MAX_FILE_BYTES, Policy, PolicySet, Until};
 
-use super::{Scenario, ScenarioError, read_at_most, settings::error_at};
+use super::{Scenario, ScenarioError, settings::error_at};
 use crate::workload::borrowed;
 
 /// Reads a policy file, and returns its text along with the parsed policies.
@@ -21,7 +21,7 @@ fn read_text(path: &Path) -> Result<String, ScenarioError> {
             "Envoy descriptor files cannot be simulated; write their limits as a TOML policy file";
         return Err(error_at(&name, message));
     }
-    read_at_most(path, MAX_FILE_BYTES as u64).map_err(|cause| error_at(&name, &cause))
+    tidegate_text::read(path, MAX_FILE_BYTES as u64).map_err(|cause| error_at(&name, &cause))
 }
 
 /// Resolves a scenario's `policies`, which is a path unless it has several lines. Returns the text and its name in errors.

@@ -1,14 +1,9 @@
 //! Turns access logs into recorded traffic.
 
-use std::{
-    collections::BTreeMap,
-    fs::File,
-    io::{BufRead, BufReader, Read},
-    path::Path,
-};
+use std::{collections::BTreeMap, path::Path};
 
 use serde::Deserialize;
-use tidegate_access_log::{LineTally, LogFormat, LogLine, unix_micros};
+use tidegate_access_log::{LogFormat, LogLine, LogLines, unix_micros};
 use tidegate_core::policy::{IPV6_PREFIX, counted_address, parse_address};
 
 use super::{
@@ -16,9 +11,8 @@ use super::{
     recording::{RecordingReader, cost},
 };
 
-const MAX_LINE_BYTES: u64 = 1 << 20;
-/// The maximum number of lines per file, including those that are not requests.
-const MAX_LINES: usize = 10_000_000;
+/// The maximum size of a log.
+pub(crate) const MAX_LOG_BYTES: u64 = 4 << 30;
 
 /// A load's `log` table: the files, their format and the columns to read.
 #[derive(Debug, Deserialize)]
@@ -51,22 +45,20 @@ impl AccessLog {
         let time_column = self.time.as_deref().unwrap_or(format.time_column());
         for (region, file) in files {
             let path = dir.join(file);
-            let in_file =
-                |error| RecordingError::InFile { path: path.clone(), error: Box::new(error) };
-            let mut tally = LineTally::default();
-            let take = |number: usize, text: &str| -> Result<(), RecordingError> {
-                let found = format
-                    .read(text)
-                    .map_err(RecordingError::Log)
-                    .and_then(|line| self.request(&mut reader, &line, time_column, region));
-                if let Ok(Some(request)) = &found {
-                    reader.push(*request)?;
+            let mut read = || -> Result<Option<String>, RecordingError> {
+                let mut lines =
+                    LogLines::new(tidegate_text::open(&path, MAX_LOG_BYTES)?, format.clone());
+                while let Some(found) =
+                    lines.next_with(|line| self.request(&mut reader, line, time_column, region))?
+                {
+                    found.map_or(Ok(()), |request| reader.push(request))?;
                 }
-                tally.count(number, found.map(drop));
-                Ok(())
+                Ok(lines.warning()?)
             };
-            read_lines(&path, take).map_err(in_file)?;
-            let warning = tally.warning().map_err(|error| in_file(error.into()))?;
+            let warning = read().map_err(|error| RecordingError::InFile {
+                path: path.clone(),
+                error: Box::new(error),
+            })?;
             reader
                 .recording
                 .warnings
@@ -76,6 +68,7 @@ impl AccessLog {
         if recording.requests.is_empty() {
             return Err(RecordingError::Empty);
         }
+        recording.logged_at = recording.requests.iter().map(|request| request.at).min();
         normalize_times(&mut recording.requests);
         Ok(recording)
     }
@@ -118,32 +111,6 @@ fn caller_name(text: &str) -> String {
     // Represent the network by its first address, so that policies can still match it.
     name.truncate(name.find('/').unwrap_or(name.len()));
     name
-}
-
-/// Calls `take` with the number and text of each non-empty line.
-fn read_lines(
-    path: &Path,
-    mut take: impl FnMut(usize, &str) -> Result<(), RecordingError>,
-) -> Result<(), RecordingError> {
-    let mut file = BufReader::new(File::open(path)?);
-    let mut bytes = Vec::new();
-    let mut number = 0;
-    loop {
-        bytes.clear();
-        let read = (&mut file).take(MAX_LINE_BYTES).read_until(b'\n', &mut bytes);
-        if read? == 0 {
-            return Ok(());
-        }
-        number += 1;
-        if number > MAX_LINES {
-            return Err(RecordingError::TooManyLines(MAX_LINES));
-        }
-        let line = String::from_utf8_lossy(&bytes);
-        if !line.trim().is_empty() {
-            take(number, line.trim_end())
-                .map_err(|reason| RecordingError::AtLine { number, error: Box::new(reason) })?;
-        }
-    }
 }
 
 /// Sorts requests and makes their times relative to the first.

@@ -20,7 +20,7 @@ use crate::{queue::SimTime, rng::RandomStream};
 use bursts::Burstiness;
 use recording::Replay;
 
-mod access_log;
+pub(crate) mod access_log;
 mod bursts;
 mod cost;
 mod limits;

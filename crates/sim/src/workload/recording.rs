@@ -1,12 +1,13 @@
 //! Parses and replays CSV request traces.
 //!
 //! The header names the columns, in any order. `time` (non-decreasing seconds since the load began, such as 0.0153) and
-//! `region` are required. `caller` (or `key`) and `cost` are optional. Quoting is unsupported, so fields cannot contain
-//! commas. Blank lines and lines starting with `#` are ignored. The trace is held in memory, so its size is limited.
+//! `region` are required. `caller` (or `key`) and `cost` are optional. Lines starting with `# ` are ignored.
+//! The trace is held in memory, so its size is limited.
 
 use std::{collections::BTreeMap, io, path::PathBuf, sync::Arc};
 
 use tidegate_access_log::LogError;
+use tidegate_text::{CsvReader, CsvRow};
 
 use super::{Arrival, MAX_COST, ScenarioLoad};
 
@@ -34,8 +35,6 @@ pub enum RecordingError {
     MissingColumn(String),
     #[error("{found} fields; the first line names {expected}")]
     FieldCount { found: usize, expected: usize },
-    #[error("{0}: quotes are not supported; write the bare value")]
-    Quoted(String),
     #[error("time {time} is before {last}, which is on an earlier line")]
     OutOfOrder { time: String, last: f64 },
     #[error("unknown region `{name}`; available: {known}")]
@@ -56,10 +55,6 @@ pub enum RecordingError {
     AmbiguousFiles,
     #[error("the log contains no requests")]
     Empty,
-    #[error("more than {0} lines; use a shorter excerpt")]
-    TooManyLines(usize),
-    #[error("line {number}: {error}")]
-    AtLine { number: usize, error: Box<Self> },
     #[error("{path}: {error}")]
     InFile { path: PathBuf, error: Box<Self> },
     #[error(transparent)]
@@ -88,6 +83,8 @@ pub struct Recording {
     pub requests: Vec<RecordedRequest>,
     /// Names of all callers, in the order of their first requests; empty if the file has no such column.
     pub callers: Vec<String>,
+    /// The Unix time of a log's first request, in microseconds. `None` for a trace.
+    pub logged_at: Option<u64>,
     /// A warning for each access log with lines that could not be read.
     pub warnings: Vec<String>,
 }
@@ -102,14 +99,15 @@ struct Columns {
 }
 
 impl Columns {
-    fn read(line: &str) -> Result<Self, RecordingError> {
-        let names: Vec<&str> = line.split(',').map(str::trim).collect();
+    fn read(names: &[String]) -> Result<Self, RecordingError> {
         let mut found: BTreeMap<&str, usize> = BTreeMap::new();
         for (at, name) in names.iter().enumerate() {
-            let name = match *name {
+            let known = ["time", "region", "caller", "key", "cost"]
+                .into_iter()
+                .find(|it| it.eq_ignore_ascii_case(name));
+            let name = match known.ok_or_else(|| RecordingError::UnknownColumn(name.clone()))? {
                 "key" => "caller",
-                known @ ("time" | "region" | "caller" | "cost") => known,
-                other => return Err(RecordingError::UnknownColumn(other.into())),
+                known => known,
             };
             if found.insert(name, at).is_some() {
                 return Err(RecordingError::DuplicateColumn(name.into()));
@@ -138,16 +136,13 @@ impl<'a> RecordingReader<'a> {
         Self { regions, recording: Recording::default(), callers: BTreeMap::new() }
     }
 
-    fn take(&mut self, columns: &Columns, line: &str) -> Result<(), RecordingError> {
-        let fields: Vec<&str> = line.split(',').map(str::trim).collect();
+    fn take(&mut self, columns: &Columns, fields: &[&str]) -> Result<(), RecordingError> {
+        let fields: Vec<&str> = fields.iter().map(|field| field.trim()).collect();
         if fields.len() != columns.count {
             return Err(RecordingError::FieldCount {
                 found: fields.len(),
                 expected: columns.count,
             });
-        }
-        if let Some(quoted) = fields.iter().find(|field| field.contains('"')) {
-            return Err(RecordingError::Quoted((*quoted).into()));
         }
         let at = microseconds(fields[columns.time])?;
         if let Some(last) = self.recording.requests.last().filter(|last| last.at > at) {
@@ -205,15 +200,20 @@ pub(super) fn cost(field: &str) -> Result<u64, RecordingError> {
 impl Recording {
     /// Parses a recording against the scenario's region names. On failure, returns the first few errors.
     pub fn parse(text: &str, regions: &[&str]) -> Result<Self, Vec<String>> {
-        let contains = |line: &&str| !line.trim().is_empty() && !line.trim_start().starts_with('#');
-        let mut lines =
-            text.lines().enumerate().map(|(n, line)| (n + 1, line)).filter(|(_, l)| contains(l));
-        let (n, head) = lines.next().unwrap_or((1, ""));
-        let columns = Columns::read(head).map_err(|reason| vec![format!("line {n}: {reason}")])?;
+        let unreadable = |error: io::Error| vec![error.to_string()];
+        // A spreadsheet's errors, such as `#N/A`, are no comments.
+        let is_comment = |line: &str| line.split_whitespace().next() == Some("#");
+        let text: String = text
+            .split_inclusive('\n')
+            .map(|line| if is_comment(line) { "\n" } else { line })
+            .collect();
+        let mut csv = CsvReader::new(text.as_bytes()).map_err(unreadable)?;
+        let columns = Columns::read(csv.header())
+            .map_err(|reason| vec![format!("line {}: {reason}", csv.header_line())])?;
         let mut reader = RecordingReader::new(regions);
         let mut errors = Vec::new();
-        for (n, line) in lines {
-            if let Err(reason) = reader.take(&columns, line) {
+        while let Some(CsvRow { line: n, fields }) = csv.next_row().map_err(unreadable)? {
+            if let Err(reason) = reader.take(&columns, &fields) {
                 errors.push(format!("line {n}: {reason}"));
                 if errors.len() == MAX_ERRORS_SHOWN {
                     break;
@@ -303,6 +303,9 @@ mod tests {
         assert!((recording.mean_cost() - 2.0).abs() < 1e-9);
         assert!((recording.per_second() - 3.0).abs() < 1e-4);
 
+        let saved = parse("Time;Region;Caller\r\n0;eu;\"a;b\"\r\n;;\r\n").expect("good");
+        assert_eq!(saved.callers, ["a;b"]);
+
         let bare = parse("time,region\n0,eu\n").expect("good");
         assert_eq!((bare.requests[0], bare.callers.len()), (of(0, 0, 0, 1), 0));
     }
@@ -318,10 +321,10 @@ mod tests {
         assert_eq!(message.len(), MAX_ERRORS_SHOWN, "and no more: {message:?}");
         assert!(message[3].contains("cost `0`") && message[4].contains("2 fields"), "{message:?}");
         for (text, part) in [
-            ("time,region,caller\n0,eu,\"a\"\n", "quotes"),
             ("time,region,caller\n0,eu,\n", "line 2: a caller of 0 bytes"),
             ("0.5,eu\n", "line 1: unknown column `0.5`"),
             ("region,cost\n", "no `time`"),
+            ("time,region\n#N/A,eu\n", "line 2: time `#N/A`"),
             ("time,region,time\n", "twice"),
             ("time,region,key,caller\n", "twice"),
             ("time,region\n-1,eu\n", "line 2: time `-1`"),

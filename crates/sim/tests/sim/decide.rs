@@ -53,6 +53,8 @@ fn unreadable_log_lines_produce_a_warning() {
     let scenario = Scenario::parse(&text, "s.toml", &dir("log-warning")).unwrap();
     let RequestSource::Recorded(recording) = &scenario.loads[2].requests else { panic!() };
     assert_eq!(recording.requests.len(), 3);
+    let begins = scenario.schedule.epoch.0 + scenario.schedule.load_start.0;
+    assert_eq!(begins, 1_000_000_000, "the log keeps its times");
     let warnings = recording.warnings.concat();
     assert!(warnings.contains("1 of 5 lines") && warnings.contains("line 5: "), "{warnings}");
 }

@@ -1,10 +1,7 @@
 //! Redis credentials, and reloading them from files at runtime.
 
 use std::{
-    fmt,
-    fs::File,
-    io::{self, Read as _},
-    mem,
+    fmt, io, mem,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -19,7 +16,7 @@ use super::{
 };
 
 /// The maximum size of a URL or password file. Redis does not accept longer passwords.
-const MAX_FILE_BYTES: usize = 16_384;
+const MAX_FILE_BYTES: u64 = 16_384;
 
 /// The reason that Redis credentials cannot be loaded. Messages never contain them.
 #[derive(Debug, thiserror::Error)]
@@ -52,15 +49,9 @@ pub enum LoginFileError {
     /// The file cannot be opened or read.
     #[error("cannot be read: {0}")]
     Read(io::Error),
-    /// The file exceeds 16 KiB.
-    #[error("has more than {MAX_FILE_BYTES} bytes")]
-    TooLarge,
     /// The file contains only whitespace.
     #[error("is empty")]
     Empty,
-    /// The file is not text.
-    #[error("is not UTF-8")]
-    NotUtf8,
     /// The URL in the file is invalid.
     #[error(transparent)]
     Url(#[from] UrlError),
@@ -275,17 +266,9 @@ fn read_url(file: &Path) -> Result<RedisUrl, LoginError> {
 
 /// Reads a file and trims surrounding whitespace.
 fn read_text(file: &Path) -> Result<String, LoginFileError> {
-    let mut bytes = Vec::new();
-    File::open(file)
-        .and_then(|file| file.take(MAX_FILE_BYTES as u64 + 1).read_to_end(&mut bytes))
-        .map_err(LoginFileError::Read)?;
-    if bytes.len() > MAX_FILE_BYTES {
-        return Err(LoginFileError::TooLarge);
-    }
-    match std::str::from_utf8(bytes.trim_ascii()) {
-        Ok("") => Err(LoginFileError::Empty),
-        Ok(text) => Ok(text.into()),
-        Err(_) => Err(LoginFileError::NotUtf8),
+    match tidegate_text::read(file, MAX_FILE_BYTES).map_err(LoginFileError::Read)?.trim_ascii() {
+        "" => Err(LoginFileError::Empty),
+        text => Ok(text.into()),
     }
 }
 

@@ -1,9 +1,6 @@
 //! Derives a node's default address and name, so that all nodes in a region can share one configuration file.
 
-use std::{
-    fs,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
-};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 use tidegate_core::ids::NodeName;
 use tidegate_system::certs;
@@ -40,7 +37,10 @@ pub(super) fn local_address<'a>(
 /// which is unique in the region and stable across restarts.
 pub(super) fn own_name(cluster: &ClusterConfig) -> Option<NodeName> {
     // A certificate that cannot be read is reported when the node starts.
-    let pem = cluster.certificates.as_ref().and_then(|files| fs::read(&files.cert).ok());
+    let pem = cluster
+        .certificates
+        .as_ref()
+        .and_then(|files| certs::read_pem(&files.cert).ok().map(Vec::from));
     let chain = pem.and_then(|pem| certs::certificates(&pem).ok());
     let named = chain.and_then(|chain| certs::identity(chain.first()?).ok()?.node);
     named.or_else(|| name_of(&cluster.advertise))

@@ -2,7 +2,9 @@
 
 use tidegate_limiter::bounds::{MAX_ATTRIBUTES, MAX_CHECKS, is_cost, name_error, value_error};
 
-use super::{attributes::AttributePairs, authorize::path::normalized, json, query};
+use tidegate_core::policy::path::normalized;
+
+use super::{attributes::AttributePairs, json, query};
 
 fn assert_sound(pairs: &[(std::borrow::Cow<'_, str>, std::borrow::Cow<'_, str>)], cost: u64) {
     assert!(is_cost(cost));

@@ -1,15 +1,21 @@
 //! Parses an import file: an export in JSON Lines or CSV, or a CSV of attributes and usage.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::{self, BufRead},
+};
 
 use anyhow::{Context as _, anyhow, bail};
-use csv::{Position, StringRecord};
 use serde::Deserialize;
 use serde_json::json;
 use tidegate_limiter::fleet::{CallerQuota, ImportRow};
+use tidegate_text::{CsvReader, CsvRow};
 
-use super::MAX_BATCH_BYTES;
-use crate::cli::export::{EXPORT_COLUMNS, needs_escape};
+use super::{
+    MAX_BATCH_BYTES,
+    header::{Column, Header},
+};
+use crate::cli::export_csv::unescape;
 
 /// Error messages by line number.
 pub(super) type LineErrors = BTreeMap<u64, String>;
@@ -42,15 +48,13 @@ struct ExportState {
 }
 
 impl ImportFile {
-    pub(super) fn parse(bytes: &[u8]) -> Self {
-        // Spreadsheets write a byte order mark.
-        let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
+    pub(super) fn parse(mut text: impl BufRead) -> io::Result<Self> {
         let mut file = Self::default();
-        match bytes.trim_ascii_start().first() {
-            None | Some(b'{') => file.read_json(bytes),
-            Some(_) => file.read_csv(bytes),
+        match text.fill_buf()?.trim_ascii_start().first() {
+            None | Some(b'{') => file.read_json(text)?,
+            Some(_) => file.read_csv(text)?,
         }
-        file
+        Ok(file)
     }
 
     fn push(&mut self, number: u64, row: anyhow::Result<ImportRow>) {
@@ -65,13 +69,15 @@ impl ImportFile {
         self.errors.insert(number, error);
     }
 
-    fn read_json(&mut self, bytes: &[u8]) {
-        for (number, text) in (1..).zip(bytes.split(|byte| *byte == b'\n')) {
-            if !text.trim_ascii().is_empty() {
-                let row = self.json_row(text);
+    fn read_json(&mut self, text: impl BufRead) -> io::Result<()> {
+        for (number, line) in (1..).zip(text.split(b'\n')) {
+            let line = line?;
+            if !line.trim_ascii().is_empty() {
+                let row = self.json_row(&line);
                 self.push(number, row);
             }
         }
+        Ok(())
     }
 
     fn json_row(&mut self, text: &[u8]) -> anyhow::Result<ImportRow> {
@@ -91,50 +97,48 @@ impl ImportFile {
         serde_json::from_slice(text).map_err(describe)
     }
 
-    fn read_csv(&mut self, bytes: &[u8]) {
-        let mut reader =
-            csv::ReaderBuilder::new().flexible(true).trim(csv::Trim::Headers).from_reader(bytes);
-        let header = match reader.headers().map_err(anyhow::Error::from).and_then(Header::new) {
+    fn read_csv(&mut self, text: impl BufRead) -> io::Result<()> {
+        let mut csv = CsvReader::new(text)?;
+        let mut number = csv.header_line();
+        let header = match Header::new(csv.header()) {
             Ok(header) => header,
-            Err(error) => return self.push(1, Err(error)),
+            Err(error) => {
+                self.push(number, Err(error));
+                return Ok(());
+            }
         };
 
-        let mut number = 1;
-        for record in reader.records() {
-            let position =
-                record.as_ref().map_or_else(csv::Error::position, StringRecord::position);
-            number = position.map_or(number + 1, |position| line_at(bytes, position));
-            let record = record.map_err(|_| anyhow!("the row is not valid UTF-8"));
-            let row = record.and_then(|record| self.csv_row(&header, &record));
+        while let Some(CsvRow { line, fields }) = csv.next_row()? {
+            number = line;
+            let row = self.csv_row(&header, &fields);
             self.push(number, row);
         }
-        self.is_unterminated = !bytes.ends_with(b"\n");
+        self.is_unterminated = !csv.is_terminated();
         if header.is_export && self.is_unterminated {
             self.push(
                 number,
                 Err(anyhow!("the export is truncated: it does not end with a line break")),
             );
         }
+        Ok(())
     }
 
-    fn csv_row(&mut self, header: &Header, record: &StringRecord) -> anyhow::Result<ImportRow> {
+    fn csv_row(&mut self, header: &Header, record: &[&str]) -> anyhow::Result<ImportRow> {
         if record.len() != header.columns.len() {
             bail!("expected {} fields, found {}", header.columns.len(), record.len());
         }
 
         let mut row = ImportRow::default();
         let mut attributes = BTreeMap::new();
-        for (column, value) in header.columns.iter().zip(record) {
+        for (column, &value) in header.columns.iter().zip(record) {
             match column {
                 Column::Used => row.used = parse_units("used", value)?,
-                Column::Attribute(name) if !header.is_export => {
-                    attributes.insert(name.clone(), value.to_owned());
+                // Even a file that is no export may have been cut from one.
+                Column::Attribute(name) if !header.is_export || !value.is_empty() => {
+                    attributes.insert(name.clone(), unescape(value));
                 }
+                Column::Attribute(_) => {}
                 _ if value.is_empty() => {}
-                Column::Attribute(name) => {
-                    let unescaped = value.strip_prefix('\'').filter(|rest| needs_escape(rest));
-                    attributes.insert(name.clone(), unescaped.unwrap_or(value).to_owned());
-                }
                 Column::Region(region) => {
                     let used = parse_units(&format!("used_{region}"), value)?;
                     row.regions.extend((used > 0).then(|| (region.clone(), used)));
@@ -154,6 +158,10 @@ impl ImportFile {
             "limit" => row.limit = Some(value.into()),
             "quota" if value == "unlimited" => row.quota = Some(CallerQuota::Unlimited),
             "quota" => row.quota = Some(CallerQuota::Units(parse_units(name, value)?)),
+            // A spreadsheet may round it. It would then look foreign, and so excuse altered labels.
+            "fingerprint" if !value.bytes().all(|byte| byte.is_ascii_hexdigit()) => {
+                bail!("`fingerprint` must be hexadecimal: use the original export")
+            }
             "fingerprint" => row.fingerprint = Some(value.into()),
             "window_id" => row.window_id = Some(parse_units(name, value)?),
             "credit" => row.credit = Some(parse_units(name, value)?),
@@ -164,57 +172,6 @@ impl ImportFile {
         }
         Ok(())
     }
-}
-
-#[derive(PartialEq, Eq)]
-enum Column {
-    Attribute(String),
-    Used,
-    Region(String),
-    /// One of [`EXPORT_COLUMNS`].
-    Export(String),
-}
-
-struct Header {
-    columns: Vec<Column>,
-    is_export: bool,
-}
-
-impl Header {
-    fn new(record: &StringRecord) -> anyhow::Result<Self> {
-        let names: Vec<_> = record.iter().collect();
-        let used = names.iter().position(|name| *name == "used");
-        let used = used.context(
-            "expected a header with attribute names and `used`, such as `customer,used`",
-        )?;
-        let is_export = names.contains(&"window_start");
-
-        let mut columns = Vec::new();
-        for (index, &name) in names.iter().enumerate() {
-            // An export's labels precede `used`, and may have names such as `id`.
-            let is_metadata = is_export && (index > used || name.starts_with("window_"));
-            let column = match name.strip_prefix("used_") {
-                Some(region) if index > used => Column::Region(region.into()),
-                _ if name == "used" => Column::Used,
-                _ if is_metadata && EXPORT_COLUMNS.contains(&name) => Column::Export(name.into()),
-                _ => Column::Attribute(name.into()),
-            };
-            if columns.contains(&column) {
-                bail!("column `{name}` appears twice");
-            }
-            columns.push(column);
-        }
-        Ok(Self { columns, is_export })
-    }
-}
-
-/// A record's line number. Its position precedes any blank lines, and the LF of the previous record's CRLF.
-fn line_at(bytes: &[u8], position: &Position) -> u64 {
-    let skipped = bytes
-        .iter()
-        .skip(position.byte() as usize)
-        .take_while(|byte| matches!(byte, b'\r' | b'\n'));
-    position.line() + skipped.filter(|byte| **byte == b'\n').count() as u64
 }
 
 /// Parses amounts such as `eu=5 us=3`.
@@ -242,21 +199,28 @@ mod tests {
                    '+49,7,7,0,2026-12-01T00:00:00Z,,cc4bd722aad01094fa04fd357d40907f,us,683,plan,monthly,50,9,0a=4 0b=5,false,eu=2,5f0c\n";
         let json = r#"{"id":"cc4bd722aad01094fa04fd357d40907f","labels":{"id":"+49"},"used":7,"regions":{"eu":7},"window_start":"2026-12-01T00:00:00Z","window_end":null,"missing_regions":["us"],"window_id":683,"policy":"plan","limit":"monthly","quota":50,"credit":9,"credits":{"0a":4,"0b":5},"final":false,"reserved":{"eu":2},"fingerprint":"5f0c"}"#;
 
-        let [csv, json] = [csv, json].map(|text| ImportFile::parse(text.as_bytes()));
+        let [csv, json] = [csv, json].map(|text| ImportFile::parse(text.as_bytes()).unwrap());
         assert_eq!(csv.lines[0].json, json.lines[0].json);
         assert_eq!(csv.missing_regions, json.missing_regions);
     }
 
     #[test]
+    fn a_name_that_was_cut_from_an_export_loses_its_escapes() {
+        let file = ImportFile::parse(&b"customer,used\n\"'=a;'=b\",1\n"[..]).unwrap();
+        assert!(file.lines[0].json.contains(r#""customer":"=a;=b""#), "{file:?}");
+    }
+
+    #[test]
     fn reports_every_invalid_line() {
         for (text, lines) in [
-            ("\u{feff}used,customer\r\n1,a\r\n-1,b\r\n\r\n2\r\n3,c", &[3, 5][..]),
+            ("used,customer\r\n1,a\r\n-1,b\r\n\r\n2\r\n3,c", &[3, 5][..]),
             ("customer,usage\na,1\n", &[1]),
+            ("used,window_start,fingerprint\n1,2026-12-01T00:00:00Z,1.23E+15\n", &[2]),
             ("customer,used,used\na,1,1\n", &[1]),
             ("used,window_start,quota\n1,2026-12-01T00:00:00Z,10", &[2]),
             ("{\"used\":1}\n{\"error\":\"region us is missing\"}\n{\"used\":1", &[2, 3]),
         ] {
-            let errors = ImportFile::parse(text.as_bytes()).errors;
+            let errors = ImportFile::parse(text.as_bytes()).unwrap().errors;
             assert!(errors.keys().eq(lines), "{text}: {errors:?}");
         }
     }

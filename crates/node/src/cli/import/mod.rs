@@ -17,8 +17,11 @@ use super::{
 use file::{ImportFile, Line, LineErrors};
 
 mod file;
+mod header;
 
 const PATH: &str = "/v1/import";
+/// The maximum file size: enough for an export of ten million callers.
+const MAX_FILE_BYTES: u64 = 16 << 30;
 /// The maximum batch size. A batch's labels must also fit in one peer message.
 const MAX_BATCH_BYTES: usize = 60 << 10;
 const MAX_REPORTED_ERRORS: usize = 20;
@@ -28,18 +31,24 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(200);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) async fn import(args: &Import) -> Result<Exit, CliError> {
-    let file = ImportFile::parse(&connect::read(&args.file)?);
+    let file = tidegate_text::open(&args.file, MAX_FILE_BYTES).and_then(ImportFile::parse);
+    let mut file = file.map_err(|error| connect::unreadable(&args.file, &error))?;
     let (policy, limit) = file.origin.unzip();
     let importer = Importer {
         node: NodeListener::admin(&args.node.url, &args.node.access),
         policy: args.policy.clone().or(policy),
         limit: args.limit.clone().or(limit),
+        skips_unknown: args.skip_unknown,
     };
 
     let validated = importer.validate(&file.lines, file.errors).await;
-    validated.map_err(|error| {
+    let unknown = validated.map_err(|error| {
         error.reworded(|text| format!("nothing was imported from {}: {text}", args.file.display()))
     })?;
+    for (number, error) in &unknown {
+        print_error(&format_args!("skipped line {number}: {error}"));
+    }
+    file.lines.retain(|line| !unknown.contains_key(&line.number));
     if file.is_unterminated {
         print_error(&"the file has no final newline, so it may be truncated: check its last row");
     }
@@ -59,7 +68,7 @@ pub(crate) async fn import(args: &Import) -> Result<Exit, CliError> {
     }
     let qualifier = if has_retried { "at least " } else { "" };
     output::line(&format!("imported {complete} rows, added {qualifier}{added} units"));
-    Ok(if complete == 0 && ended > 0 { Exit::No } else { Exit::Done })
+    Ok(if complete == 0 && (ended > 0 || !unknown.is_empty()) { Exit::No } else { Exit::Done })
 }
 
 #[derive(Default)]
@@ -75,11 +84,18 @@ struct Importer<'a> {
     node: NodeListener<'a>,
     policy: Option<String>,
     limit: Option<String>,
+    skips_unknown: bool,
 }
 
 impl Importer<'_> {
     /// Checks each row against the node's policies and the other rows. `errors` are those found while parsing.
-    async fn validate(&self, lines: &[Line], mut errors: LineErrors) -> Result<(), CliError> {
+    /// Returns the rows to skip.
+    async fn validate(
+        &self,
+        lines: &[Line],
+        mut errors: LineErrors,
+    ) -> Result<LineErrors, CliError> {
+        let mut unknown = LineErrors::new();
         let mut first_lines = HashMap::new();
         let mut unverified = Vec::new();
         let mut is_rehashed = false;
@@ -87,7 +103,10 @@ impl Importer<'_> {
         for batch in batches(&lines.iter().collect::<Vec<_>>()) {
             for (line, outcome) in batch.iter().zip(self.send(batch, true).await?) {
                 match outcome {
-                    ImportOutcome::Invalid { error } => {
+                    ImportOutcome::Invalid { error, unknown_caller: true } => {
+                        unknown.insert(line.number, error);
+                    }
+                    ImportOutcome::Invalid { error, .. } => {
                         errors.insert(line.number, error);
                     }
                     ImportOutcome::Valid { id, window_id, matched_by, .. } => {
@@ -105,11 +124,16 @@ impl Importer<'_> {
         }
 
         if is_rehashed {
-            let error = "it lacks key attributes, and other rows show that the cluster secret or the policy differs: \
+            let error = "it lacks key attributes, and other rows show that the hash key or the policy differs: \
                          add the attributes, or delete the row";
-            errors.extend(unverified.iter().map(|number| (*number, error.to_owned())));
+            unknown.extend(unverified.iter().map(|number| (*number, error.to_owned())));
         }
-        if errors.is_empty() { Ok(()) } else { Err(invalid_lines(&errors)) }
+        if !self.skips_unknown && !unknown.is_empty() {
+            errors.append(&mut unknown);
+            let hint = "--skip-unknown leaves out the rows whose caller is unknown";
+            return Err(invalid_lines(&errors).reworded(|text| format!("{text}\n{hint}")));
+        }
+        if errors.is_empty() { Ok(unknown) } else { Err(invalid_lines(&errors)) }
     }
 
     /// Sends the rows in rounds. Usually the first one writes, and the second one confirms.
@@ -149,7 +173,7 @@ impl Importer<'_> {
                 let (status, added) = match outcome {
                     ImportOutcome::Valid { status, added, .. } => (status, added),
                     // The policies have changed since the validation.
-                    ImportOutcome::Invalid { error } => {
+                    ImportOutcome::Invalid { error, .. } => {
                         return Err(invalid_lines(&[(line.number, error)].into()));
                     }
                 };

@@ -9,7 +9,6 @@ use tidegate_core::ids::NodeName;
 use tidegate_limiter::config::{
     ConfigError, MAX_FILE_BYTES, StoreBackend, Variables,
     raw::{self, SpannedText},
-    read,
 };
 use tidegate_listener::ListenTls;
 use toml::Spanned;
@@ -33,12 +32,14 @@ pub(super) fn config(
     names: &mut VariableNames,
 ) -> Option<NodeConfig> {
     let file = environment.path("TIDEGATE_CONFIG");
-    let text = match file.as_deref().map(|file| read(file, MAX_FILE_BYTES)).transpose() {
-        Ok(text) => text.unwrap_or_default(),
-        Err(error) => {
-            return environment.reject("TIDEGATE_CONFIG", format_args!("cannot be read: {error}"));
-        }
-    };
+    let text =
+        match file.as_deref().map(|file| tidegate_text::read(file, MAX_FILE_BYTES)).transpose() {
+            Ok(text) => text.unwrap_or_default(),
+            Err(error) => {
+                return environment
+                    .reject("TIDEGATE_CONFIG", format_args!("cannot be read: {error}"));
+            }
+        };
     let values = environment.values().clone();
     let look_up = |name: &str| values.get(name).cloned().ok_or(VarError::NotPresent);
     let mut variables = Variables::new(&look_up);

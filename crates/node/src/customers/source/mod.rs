@@ -1,8 +1,9 @@
 //! Reads the rows of a CSV file or a query.
 
-use std::{path::Path, sync::Arc};
+use std::{io, path::Path, sync::Arc};
 
 use tidegate_core::policy::PolicySet;
+use tidegate_text::{CsvReader, CsvRow};
 use tokio::task;
 
 use super::{Directory, Reading, reading::Extent};
@@ -13,6 +14,9 @@ pub(crate) use database::ChangeFeed;
 
 #[cfg(feature = "postgres")]
 mod database;
+
+/// The maximum size of a file. It is read row by row.
+const MAX_FILE_BYTES: u64 = 16 << 30;
 
 /// Reads all rows, and validates them against `policies`. Nothing changes until the result is committed.
 pub async fn read_all(
@@ -41,24 +45,24 @@ async fn in_background(
 }
 
 fn read_file(path: &Path, reading: &mut Reading) -> Result<(), SourceError> {
-    let failed = |error: csv::Error| match error.kind() {
-        csv::ErrorKind::Io(error) => SourceError::Unreachable(error.to_string()),
-        _ => SourceError::Wrong(format!("{error}: save it as CSV in UTF-8")),
+    let failed = |error: io::Error| match error.kind() {
+        io::ErrorKind::InvalidData | io::ErrorKind::FileTooLarge => {
+            SourceError::Wrong(error.to_string())
+        }
+        _ => SourceError::Unreachable(error.to_string()),
     };
-    let mut file = csv::ReaderBuilder::new().flexible(true).from_path(path).map_err(failed)?;
-    reading.set_header(&file.headers().map_err(failed)?.iter().collect::<Vec<_>>())?;
+    let mut file =
+        tidegate_text::open(path, MAX_FILE_BYTES).and_then(CsvReader::new).map_err(failed)?;
+    reading.set_header(&file.header().iter().map(String::as_str).collect::<Vec<_>>())?;
 
-    let mut record = csv::StringRecord::new();
-    while file.read_record(&mut record).map_err(failed)? {
-        let line = record.position().map(csv::Position::line);
+    while let Some(CsvRow { line, fields }) = file.next_row().map_err(failed)? {
         // An unclosed quote swallows the rows after it, which would then count as deleted.
-        if record.as_slice().contains('\n') {
-            let line = line.unwrap_or_default();
+        if fields.iter().any(|field| field.contains(['\n', '\r'])) {
             return Err(SourceError::Wrong(format!(
                 "line {line} has a value with a line break: close its quotes"
             )));
         }
-        reading.add(&record.iter().collect::<Vec<_>>(), line)?;
+        reading.add(&fields, Some(line))?;
     }
     Ok(())
 }

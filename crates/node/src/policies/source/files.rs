@@ -72,7 +72,8 @@ pub(crate) fn read_directory(dir: &Path) -> Result<PolicyTexts, LoadError> {
 }
 
 fn document(path: &Path) -> Result<PolicyDocument, LoadError> {
-    let text = fs::read_to_string(path).map_err(|error| LoadError::Read(path.into(), error))?;
+    let text = tidegate_text::read(path, MAX_SOURCE_BYTES as u64)
+        .map_err(|error| LoadError::Read(path.into(), error))?;
     Ok(PolicyDocument { name: path.display().to_string(), text })
 }
 

@@ -2,7 +2,7 @@
 //!
 //! The SDK silently replaces invalid values with defaults, so they are validated here first.
 
-use std::{collections::BTreeMap, env, fs, ops::RangeInclusive, str::FromStr, time::Duration};
+use std::{collections::BTreeMap, env, ops::RangeInclusive, str::FromStr, time::Duration};
 
 use hyper::Uri;
 use tidegate_client::{Certificates, internal::Connector};
@@ -201,7 +201,9 @@ impl OtelVariables {
         };
         let read = |name: &str| {
             let wrong = |error| invalid(name, &format!("cannot be read: {error}"));
-            self.of_exporter(name).map(|path| fs::read(path).map_err(wrong)).transpose()
+            self.of_exporter(name)
+                .map(|path| tidegate_system::certs::read_pem(path).map(Vec::from).map_err(wrong))
+                .transpose()
         };
         let ca = read("CERTIFICATE")?;
         let certificate = read("CLIENT_CERTIFICATE")?;

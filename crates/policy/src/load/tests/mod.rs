@@ -442,7 +442,7 @@ fn limits_and_policies_are_bounded() {
         [r#"7001: policy "p1000": the list has more than 1000 elements"#]
     );
     let endless = "#".repeat(MAX_FILE_BYTES + 1);
-    assert_eq!(errors(&endless), ["1: the file has more than 4194304 bytes"]);
+    assert_eq!(errors(&endless), ["1: the file has more than 16777216 bytes"]);
 }
 
 #[test]

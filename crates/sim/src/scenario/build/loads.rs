@@ -13,7 +13,6 @@ use crate::{
     scenario::{
         LoadCallers, MAX_CALLERS, RandomTraffic, RequestSource, RunSchedule, ScenarioLoad,
         file_load::{CostValue, LoadTable},
-        read_at_most,
     },
     topology::Topology,
     workload::{
@@ -391,7 +390,8 @@ fn read_recording(
         (None, None) => return None,
         (Some(name), None) => {
             let path = dir.join(name);
-            let text = read_at_most(&path, MAX_BYTES).map_err(|reason| vec![reason.to_string()]);
+            let text =
+                tidegate_text::read(&path, MAX_BYTES).map_err(|reason| vec![reason.to_string()]);
             (path.display().to_string(), text.and_then(|text| Recording::parse(&text, &regions)))
         }
         (None, Some(log)) => {

@@ -16,6 +16,7 @@ use super::{
 use crate::{
     queue::SimTime,
     topology::{LinkQuality, RegionSpec, Topology},
+    workload::{RequestSource, ScenarioLoad},
 };
 
 pub(super) mod coverage;
@@ -107,7 +108,13 @@ pub(super) fn build(
     let schedule = limit.and_then(|(load, limit)| {
         let longest = loads::longest_window(&loads, &policies);
         let multiple = loads::multiple_of(load, limit);
-        build_schedule(&mut errors, &file, &topology, limit, longest, multiple)
+        let schedule = build_schedule(&mut errors, &file, &topology, limit, longest, multiple)?;
+        // A logged request belongs in the window in which it was logged.
+        let logged = loads
+            .iter()
+            .find_map(logged_epoch)
+            .filter(|_| file.date.is_none() && file.begin.is_none());
+        Some(RunSchedule { epoch: logged.unwrap_or(schedule.epoch), ..schedule })
     });
     // Without a window no times can be validated.
     let Some(schedule) = schedule else { return Err(errors.into_error(name)) };
@@ -275,6 +282,12 @@ fn build_topology(errors: &mut ScenarioErrors, file: &file::TopologyTable) -> To
         }
     }
     topology
+}
+
+/// The start of virtual time that keeps the times of a load's log, if it has one.
+fn logged_epoch(load: &ScenarioLoad) -> Option<ClusterTime> {
+    let RequestSource::Recorded(recording) = &load.requests else { return None };
+    recording.logged_at?.checked_sub((load.start + LEAD_IN).0).map(ClusterTime)
 }
 
 /// Phase boundaries, as offsets from the start of the load.

@@ -62,7 +62,7 @@ impl Activity {
         let listed = known
             .iter()
             .take(MAX_LISTED)
-            .map(|name| format!("`{name}`"))
+            .map(|name| format!("`{}`", tidegate_system::sanitize::sanitize(name)))
             .collect::<Vec<_>>()
             .join(", ");
         // Before the first check, the policies are the best guess.

@@ -59,6 +59,9 @@ pub enum ImportOutcome {
     Invalid {
         /// The problem and how to fix it.
         error: String,
+        /// Whether the problem is that the row identifies no caller.
+        #[serde(default)]
+        unknown_caller: bool,
     },
     /// The row is valid.
     Valid {
@@ -123,14 +126,14 @@ impl Fleet {
             writes: BTreeMap::new(),
         };
 
-        let rows: Vec<_> = rows.iter().map(ImportRow::settled).collect();
+        let rows: Vec<_> = rows.iter().map(|row| row.settled(&regions)).collect();
         let mut targets = Vec::new();
         let mut seen = HashSet::new();
         for row in &rows {
             plan.rows.push(match resolver.resolve(row) {
                 Ok(target) if !seen.insert((target.record.caller, target.public_window_id)) => {
                     let error = "duplicate of an earlier row: keep one row per caller".into();
-                    ImportOutcome::Invalid { error }
+                    ImportOutcome::Invalid { error, unknown_caller: false }
                 }
                 Ok(target) => {
                     let status =
@@ -139,7 +142,10 @@ impl Fleet {
                     targets.push(target);
                     outcome
                 }
-                Err(error) => ImportOutcome::Invalid { error: error.to_string() },
+                Err(error) => ImportOutcome::Invalid {
+                    error: error.to_string(),
+                    unknown_caller: error.is_unknown_caller(),
+                },
             });
         }
         if dry_run || targets.len() < rows.len() {

@@ -7,7 +7,7 @@ use tidegate_core::{
     ids::{Caller, Secret},
     policy::{
         Algorithm, Attributes, Limit, MAX_LABEL_BYTES, MAX_QUOTA, Policy, PolicySet, Scope,
-        attribute,
+        attribute, spelled_as,
     },
     time::{Anchor, ClusterTime, Window, WindowId},
 };
@@ -67,9 +67,15 @@ pub struct ImportRow {
 }
 
 impl ImportRow {
-    /// Returns the row without its open reservations, because nothing could settle an imported estimate.
-    pub(super) fn settled(&self) -> Self {
-        let mut row = self.clone();
+    /// Returns the row without its open reservations, because nothing could settle an imported estimate. Its regions
+    /// get the letter case that they have in `regions`.
+    pub(super) fn settled(&self, regions: &[String]) -> Self {
+        let mut row = Self { regions: BTreeMap::new(), ..self.clone() };
+        for (name, units) in &self.regions {
+            let name = spelled_as(name, regions.iter().map(String::as_str));
+            let used = row.regions.entry(name.into()).or_default();
+            *used = used.saturating_add(*units);
+        }
         for (region, units) in std::mem::take(&mut row.reserved) {
             row.used = row.used.saturating_sub(units);
             row.regions.entry(region).and_modify(|used| *used = used.saturating_sub(units));
@@ -110,6 +116,12 @@ pub(super) enum RowError {
         "its `id` cannot be verified: add the export's `fingerprint`, or the policy's `key` attributes"
     )]
     MissingFingerprint,
+    #[error(
+        "its labels no longer agree with its `id`, as when a spreadsheet drops zeros or rounds a number: use the \
+         original export, or clear the labels to import the row by its `id`. If you have changed the policy's `key`, \
+         clear the row's `fingerprint` instead"
+    )]
+    AlteredLabels,
     #[error("its window has not started yet: check `window_start` and the clocks")]
     FutureWindow,
     #[error(
@@ -124,6 +136,8 @@ pub(super) enum RowError {
     UnknownRegion { region: String, known: Vec<String> },
     #[error("policy `{policy}` does not use column `{name}`: remove it, or rename it to one of {}", known.join(", "))]
     UnknownColumn { policy: String, name: String, known: Vec<String> },
+    #[error("column `{name}` appears twice: keep one")]
+    RepeatedColumn { name: String },
     #[error(
         "unknown tier `{tier}`: change it to `{similar}`, or leave it empty for the default quota"
     )]
@@ -149,6 +163,18 @@ pub(super) enum RowError {
     UnknownWindow { limit: String },
     #[error("`{field}` must be a time such as 2027-03-01T00:00:00Z")]
     InvalidTime { field: &'static str },
+}
+
+impl RowError {
+    pub(super) const fn is_unknown_caller(&self) -> bool {
+        matches!(
+            self,
+            Self::ForeignId
+                | Self::MissingFingerprint
+                | Self::AlteredLabels
+                | Self::MissingKey { .. }
+        )
+    }
 }
 
 /// A credit to restore.
@@ -238,8 +264,10 @@ pub(super) struct Resolver<'a> {
 
 impl Resolver<'_> {
     pub(super) fn resolve<'r>(&self, row: &'r ImportRow) -> Result<Target<'r>, RowError> {
+        let known = self.policy.column_names().chain(["tier"]);
+        let given = row.attributes.iter().flatten();
         let attributes: Vec<_> =
-            row.attributes.iter().flatten().map(|(name, value)| (&**name, &**value)).collect();
+            given.map(|(name, value)| (spelled_as(name, known.clone()), &**value)).collect();
         self.check_origin(row)?;
         self.check_usage(row)?;
         if row.is_migration() {
@@ -343,12 +371,14 @@ impl Resolver<'_> {
     fn check_columns(&self, attributes: &Attributes<'_>) -> Result<(), RowError> {
         let policy = self.policy;
         let overrides = policy.overrides.iter().flat_map(|entry| &entry.matches);
-        let matched = policy.matches.iter().chain(overrides).map(|condition| &*condition.attribute);
-        let anchors = policy.limits.iter().filter_map(|limit| limit.anchor.as_deref());
         let tier = (!policy.tiers.is_empty()).then_some("tier");
-        let named = policy.key.iter().flatten().chain(&policy.labels).map(|name| &**name);
-        let known: BTreeSet<_> = named.chain(tier).chain(anchors).chain(matched).collect();
+        let overridden = overrides.map(|condition| &*condition.attribute);
+        let known: BTreeSet<_> = policy.column_names().chain(tier).chain(overridden).collect();
 
+        let mut seen = BTreeSet::new();
+        if let Some((name, _)) = attributes.iter().find(|(name, _)| !seen.insert(*name)) {
+            return Err(RowError::RepeatedColumn { name: (*name).to_owned() });
+        }
         let unknown = attributes.iter().find(|(name, _)| !known.contains(name));
         let Some((name, _)) = unknown else { return Ok(()) };
         Err(RowError::UnknownColumn {
@@ -383,16 +413,20 @@ impl Resolver<'_> {
         attributes: &Attributes<'_>,
     ) -> Result<(Caller, MatchedBy), RowError> {
         let hashed = self.policy.caller(&self.secret, attributes);
+        let is_ours =
+            || row.fingerprint.as_ref().map(|it| *it == id_fingerprint(&self.secret, self.policy));
         // The IDs of 0.4 used the bits that now hold the anchor.
         match row.id.map(|id| id.0.without_anchor()) {
             Some(id) if id == hashed => Ok((hashed, MatchedBy::Attributes)),
-            Some(_) if self.labels_determine_key(attributes) => Ok((hashed, MatchedBy::Rehashed)),
-            Some(id) => match &row.fingerprint {
-                None => Err(RowError::MissingFingerprint),
-                Some(found) if *found != id_fingerprint(&self.secret, self.policy) => {
-                    Err(RowError::ForeignId)
+            Some(id) => match (self.labels_determine_key(attributes), is_ours()) {
+                // The same hash key and labels would have given the same ID.
+                (true, Some(true)) if self.hashes_as_written(attributes) => {
+                    Err(RowError::AlteredLabels)
                 }
-                Some(_) => Ok((id, MatchedBy::Id)),
+                (true, _) => Ok((hashed, MatchedBy::Rehashed)),
+                (false, Some(true)) => Ok((id, MatchedBy::Id)),
+                (false, Some(false)) => Err(RowError::ForeignId),
+                (false, None) => Err(RowError::MissingFingerprint),
             },
             None if self.policy.is_anonymous(attributes) => {
                 let keys: Vec<_> =
@@ -401,6 +435,15 @@ impl Resolver<'_> {
             }
             None => Ok((hashed, MatchedBy::Attributes)),
         }
+    }
+
+    /// Whether a key's values are hashed as they are. If not, another release or setting may have given another ID:
+    /// 0.5 did not fold routes, and the length of an IPv6 prefix can change.
+    fn hashes_as_written(&self, labels: &Attributes<'_>) -> bool {
+        self.policy.identity(labels).iter().all(|(name, value)| {
+            let is_ipv6 = *name == "ip" && value.contains(':');
+            !is_ipv6 && attribute(labels, name).is_none_or(|written| written == value)
+        })
     }
 
     /// Whether exported labels contain the whole key. A key alternative that is not exported may have taken precedence.

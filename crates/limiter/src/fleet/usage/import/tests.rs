@@ -85,8 +85,12 @@ fn does_not_guess_between_28_and_29_february() {
 
 #[test]
 fn rehashes_only_labels_that_determine_the_key() {
+    let mut row = exported(&json!({ "api_key": "k" }), "03-10", Some("03-11"));
+    assert!(resolve("old", row.clone()).unwrap_err().contains("no longer agree with its `id`"));
+    row["fingerprint"] = json!("of another cluster");
+    assert_eq!(resolve("old", row).unwrap().0, MatchedBy::Rehashed);
+
     for (labels, expected) in [
-        (json!({ "api_key": "k" }), MatchedBy::Rehashed),
         (json!({ "api_key": "k".repeat(256) }), MatchedBy::Id),
         (json!({ "customer": "acme" }), MatchedBy::Id),
     ] {

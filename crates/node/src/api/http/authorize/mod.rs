@@ -39,7 +39,7 @@ mod gateway;
 mod grpc_denial;
 mod header_reader;
 mod original;
-pub(super) mod path;
+mod path;
 pub(super) mod readings;
 
 const PREFIX: &str = "/v1/authorize";

@@ -6,9 +6,12 @@
 
 use std::{borrow::Cow, collections::BTreeSet};
 
+use tidegate_core::policy::path::{
+    normalized, path_of, resolved_before_merging, unresolved, with_detours_exposed,
+};
 use tidegate_core::policy::{FoldedRoute, MatchBudget, Policy, PolicySet};
 
-use super::path::{self, path_of};
+use super::path;
 use crate::{
     api::http::attributes::{AttributePairs, borrowed},
     config::IdentityConfig,
@@ -47,8 +50,8 @@ pub(crate) fn other_routes(uri: &str, settings: &IdentityConfig) -> Vec<String> 
         let has_slash = settings.decode_slashes && (path.contains("%2f") || path.contains("%2F"));
         let is_ambiguous = has_slash
             || path.contains('\\')
-            || has_dot_segment(&path::unresolved(path))
-            || path::with_detours_exposed(path) != path;
+            || has_dot_segment(&unresolved(path))
+            || with_detours_exposed(path) != path;
         // `choose_route` rejects a route this long, so skip building its interpretations.
         return Vec::from_iter(is_ambiguous.then(|| path.to_owned()));
     }
@@ -57,11 +60,11 @@ pub(crate) fn other_routes(uri: &str, settings: &IdentityConfig) -> Vec<String> 
         spellings.extend(spellings.clone().iter().map(|path| path::with_slashes_decoded(path)));
     }
     if path.contains(';') {
-        spellings.extend(spellings.clone().iter().map(|path| path::with_detours_exposed(path)));
+        spellings.extend(spellings.clone().iter().map(|path| with_detours_exposed(path)));
     }
-    let readings = spellings.iter().flat_map(|path| {
-        [path::normalized(path), path::unresolved(path), path::resolved_before_merging(path)]
-    });
+    let readings = spellings
+        .iter()
+        .flat_map(|path| [normalized(path), unresolved(path), resolved_before_merging(path)]);
     let mut routes: BTreeSet<_> = readings.map(|route| path::folded(route, settings)).collect();
     routes.remove(&path::route_of(uri, settings));
     routes.into_iter().map(Cow::into_owned).collect()
