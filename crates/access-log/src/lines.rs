@@ -60,7 +60,7 @@ impl<R: BufRead> LogLines<R> {
             let room = (MAX_LINE_BYTES - self.line.len()) as u64;
             match self.text.by_ref().take(room).read_until(b'\n', &mut self.line) {
                 Err(error) if error.kind() == ErrorKind::InvalidData => {
-                    result = Err(LogError::NotText)
+                    result = Err(LogError::NotText);
                 }
                 Err(error) => return Err(error),
                 Ok(_) if self.line.len() == MAX_LINE_BYTES && !self.line.ends_with(b"\n") => {

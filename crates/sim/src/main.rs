@@ -29,7 +29,7 @@ use tidegate_sim::{
     play,
     replay::replay,
     run,
-    scenario::{RequestSource, Scenario, read_policies},
+    scenario::{RequestSource, Scenario, read_node_policies, read_policies},
     source::ScenarioSource,
 };
 
@@ -226,7 +226,7 @@ fn serve_page(arguments: &Play) -> CommandResult {
 }
 
 fn replay_log(arguments: &Replay) -> CommandResult {
-    let (_, policies) = read_policies(&arguments.policies)?;
+    let policies = read_node_policies(&arguments.policies)?;
     let summary = replay(&policies, &arguments.log, arguments.top)
         .map_err(|error| format!("{}: {error}", arguments.log.display()))?;
     print(&if arguments.json { json_line(&summary) } else { summary.to_string() })?;

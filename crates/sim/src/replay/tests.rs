@@ -66,6 +66,14 @@ fn routes_and_methods_match_as_behind_a_gateway() {
 }
 
 #[test]
+fn cost_rules_apply() {
+    let requests = ["GET /export HTTP/1.1", "GET / HTTP/1.1", "GET / HTTP/1.1"]
+        .map(|line| ("192.0.2.1", at(0, 0), line));
+    let rule = "key = ['ip']\ncost = [{ match = { route = '/export' }, amount = 4 }]";
+    assert_eq!(replayed(&[("site", rule, "quota = 5, window = '1m'")], &requests).denied, 1);
+}
+
+#[test]
 fn a_ban_outlasts_its_window() {
     let requests = [at(0, 0), at(0, 1), at(0, 2), at(5, 0), at(40, 0)]
         .map(|time| ("192.0.2.1", time, "GET / HTTP/1.1"));

@@ -39,13 +39,22 @@ pub(crate) fn policy_text(
     Ok((text, path.display().to_string()))
 }
 
-pub(crate) fn parse_policies(text: &str, source: &str) -> Result<PolicySet, ScenarioError> {
-    let policies = PolicySet::parse(text).map_err(|errors| {
+/// Reads any policy file that a node would accept, even if a scenario cannot use it.
+pub fn read_node_policies(path: &Path) -> Result<PolicySet, ScenarioError> {
+    parse_as_node(&read_text(path)?, &path.display().to_string())
+}
+
+fn parse_as_node(text: &str, source: &str) -> Result<PolicySet, ScenarioError> {
+    PolicySet::parse(text).map_err(|errors| {
         ScenarioError(errors.iter().map(|error| error.in_source(source)).collect())
-    })?;
+    })
+}
+
+pub(crate) fn parse_policies(text: &str, source: &str) -> Result<PolicySet, ScenarioError> {
+    let policies = parse_as_node(text, source)?;
     if let Some(policy) = policies.policies.iter().find(|policy| !policy.costs.is_empty()) {
         let message = format!(
-            "policy \"{}\" has `cost` rules, which cannot be simulated; remove them, and set each load's `cost` instead",
+            "policy \"{}\" has `cost` rules, which cannot be simulated; remove them to test the limits alone, or use `tidegate-sim replay`",
             policy.name
         );
         return Err(error_at(source, &message));
