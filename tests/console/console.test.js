@@ -41,6 +41,20 @@ match = { route = "/reports" }
 key = ["api_key"]
 labels = ["customer"]
 limit = [{ name = "exports", quota = 5, window = "100d" }]
+
+[[policy]]
+name = "seats"
+match = { team = "**" }
+key = ["team"]
+labels = ["team"]
+limit = [{ name = "quota", quota = 5, window = "90d", scope = "global" }]
+
+[[policy]]
+name = "local"
+match = { site = "**" }
+key = ["site"]
+labels = ["site"]
+limit = [{ name = "quota", quota = 5, window = "90d", scope = "region" }]
 `;
 
 let browser, context, cluster;
@@ -90,6 +104,30 @@ async function lookUp(page, attributes) {
 
 async function enterToken(page, token) {
   await page.getByRole("textbox", { name: "Admin or read-only token" }).fill(token);
+  await page.keyboard.press("Enter");
+}
+
+const click = (page, name) => page.getByRole("button", { name }).click();
+
+async function admin(node, path, body) {
+  const response = await fetch(`${node.admin}/v1/${path}`, { method: "POST", headers: { authorization: `Bearer ${TOKEN}` }, body: JSON.stringify(body) });
+  return { status: response.status, ...(await response.json()) };
+}
+
+/** Retries until `condition` holds: labels are stored, and changes replicated, in the background. */
+async function until(condition) {
+  for (let attempt = 0; attempt < 100; attempt++) {
+    if (await condition()) return;
+    await new Promise((resolve) => setTimeout(resolve, 100));
+  }
+  assert.fail(`timed out: ${condition}`);
+}
+
+/** Searches in the overview, once `expected` callers have a matching name. */
+async function search(page, name, expected = 1) {
+  await until(async () => (await admin(cluster.eu, "callers/search", { name })).callers.length === expected);
+  await page.getByRole("link", { name: "Overview" }).click();
+  await page.getByLabel("Find a caller").fill(name);
   await page.keyboard.press("Enter");
 }
 
@@ -156,9 +194,9 @@ test("the overview lists the callers of all regions, and a click or a name opens
     await enterToken(page, TOKEN);
     const first = (list, name) => page.locator(`#top-${list} li:first-child`).getByRole("link", { name });
     await first("share", /^<img .* 90\s% 9 of 10$/).waitFor();
-    await first("used", /^acme.*premium 40 in ap of 1,000$/).waitFor();
+    await first("used", /^acme.*premium · ID \w{8} 40 in ap of 1,000$/).waitFor();
     assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), 390);
-    await first("denied", /^acme.*premium 1 plan\/bucket in ap$/).click();
+    await first("denied", /^acme.*premium · ID \w{8} 1 plan\/bucket in ap$/).click();
     await heading("acme had 1 denial in the last day");
     await page.getByRole("img", { name: "Chart of 1 denial" }).locator("rect").waitFor();
     await page.locator("#denials").getByText("plan/bucket in ap: quota exceeded").waitFor();
@@ -206,29 +244,28 @@ test("a caller's page shows all its policies and grants a credit", () =>
 test("a quota is raised, and a key is blocked and unblocked", () =>
   inConsole("caller", async (page, heading) => {
     const caller = { api_key: "leaked", route: "/api/orders", tier: "premium" };
-    const click = (name) => page.getByRole("button", { name }).click();
     await lookUp(page, caller);
     await enterToken(page, TOKEN);
 
-    await click("Change quota or tier");
+    await click(page, "Change quota or tier");
     await page.getByLabel("Expires").selectOption("In 3 days");
     await page.getByLabel("New quota").fill("60");
     await page.getByLabel("Note").fill("launch week");
     await page.keyboard.press("Enter");
     await page.locator(".limit", { hasText: /0 of 60 used.*run-time override on api_key until/ }).waitFor();
 
-    await page.getByText("api/quota raised to at least 60.").waitFor();
+    await page.getByText("api/quota set to at least 60.").waitFor();
 
-    await click("Block…");
-    await click(/^Block$/);
+    await click(page, "Block…");
+    await click(page, /^Block$/);
     await heading("leaked is blocked");
     await page.getByText("Would be denied. Blocked by a run-time override on api_key.").waitFor();
     assert.equal(await check(cluster.eu, caller), false);
 
     await page.getByRole("link", { name: "all overrides" }).click();
     await page.getByText(/^Denied 1 check, most recently .* ago$/).waitFor();
-    await click(/^Remove api_key \(hash \w+\): Blocked/);
-    await click(/^Remove$/);
+    await click(page, /^Remove api_key \(hash \w+\): Blocked/);
+    await click(page, /^Remove$/);
     await page.getByText("Override removed.").waitFor();
     assert.equal(await check(cluster.eu, caller, 50), true);
 
@@ -242,26 +279,25 @@ test("a quota is raised, and a key is blocked and unblocked", () =>
 
 test("a block that cannot match has a warning, and a quota is lowered only by choice", () =>
   inConsole("overrides", async (page) => {
-    const click = (name) => page.getByRole("button", { name }).click();
     const select = async (attribute, value) => {
       await page.getByRole("combobox", { name: "Attribute" }).fill(attribute);
       await page.getByRole("textbox", { name: "Value" }).fill(value);
     };
     await enterToken(page, TOKEN);
 
-    await click("Block…");
+    await click(page, "Block…");
     await select("X-API-Key", "stolen");
-    await click(/^Block$/);
+    await click(page, /^Block$/);
     for (const id of ["#overrides-outcome", "#overrides"]) await page.locator(id).getByText("did you mean api_key?").waitFor();
     assert.equal(await page.getByText("Blocked in all policies").count(), 0);
-    await click(/^Remove X-API-Key/);
-    await click(/^Remove$/);
+    await click(page, /^Remove X-API-Key/);
+    await click(page, /^Remove$/);
 
-    await click("Change quota or tier");
+    await click(page, "Change quota or tier");
     await select("api_key", "noisy");
     await page.getByLabel("New quota").fill("1");
     await page.getByLabel("Apply as").selectOption("quotas");
-    await click("Save");
+    await click(page, "Save");
     await page.locator("#overrides").getByText("api/quota set to exactly 1").waitFor();
     assert.equal(await check(cluster.eu, { api_key: "noisy", route: "/api/orders" }, 2), false);
   }));
@@ -271,7 +307,7 @@ test("the overview shows a ban in another region, and a region that denies more 
     const guesser = { api_key: "guesser", route: "/login", ip: "203.0.113.9" };
     for (const allowed of [true, false]) assert.equal(await check(cluster.us, guesser), allowed);
     await enterToken(page, TOKEN);
-    await page.locator("#top-banned").getByRole("link", { name: /^203\.0\.113\.9 (59|1).* login\/failures$/ }).waitFor();
+    await page.locator("#top-banned").getByRole("link", { name: /^203\.0\.113\.9.*ID \w{8} (59|1).* login\/failures$/ }).waitFor();
 
     const blocked = { api_key: "banned", route: "/api/orders" };
     const load = setInterval(() => check(cluster.ap, blocked).catch(() => {}), 100);
@@ -285,7 +321,7 @@ test("a lookup explains a missing tier, an unmatched request and a block", () =>
     await heading("paying may be allowed: attributes are missing");
     await page.getByText("This assumes requests without a tier.").waitFor();
     await lookUp(page, { tier: "premium" });
-    await heading("paying is allowed");
+    await heading("paying has no recorded usage");
 
     await lookUp(page, { api_key: "banned", route: "/other", tier: "" });
     await heading("No policy applies");
@@ -293,6 +329,152 @@ test("a lookup explains a missing tier, an unmatched request and a block", () =>
     await lookUp(page, { route: "/api/orders" });
     await heading("banned is blocked");
     await page.getByText("api/quota has a quota of 0 (file override 1).").waitFor();
+  }));
+
+test("a raise reaches a caller whose name is truncated, or has a space or a wildcard", () =>
+  inConsole("overview", async (page) => {
+    await enterToken(page, TOKEN);
+    const long = "شركة".repeat(50);
+    for (const [team, part] of [["Acme Inc ", "acme inc"], [" 5* \\ Hotels\u202e", "hotels"], [long, "شركة"]]) {
+      assert.equal(await check(cluster.eu, { team }, 5), true);
+      await search(page, part);
+      await page.getByRole("heading", { name: /^[^\u202e]* is denied$/ }).waitFor();
+      await click(page, "Change quota or tier");
+      await page.getByLabel("New quota").fill("20");
+      await page.getByLabel("Note").fill("é".repeat(200));
+      if (team === long) {
+        const value = page.getByRole("textbox", { name: "Value" });
+        assert.equal(await value.inputValue(), "");
+        await value.fill(long.slice(0, 128));
+        await click(page, "Save");
+        await page.getByText("does not identify the caller on this page").waitFor();
+        await value.fill(long);
+      }
+      await click(page, "Save");
+      await page.locator("#limits").getByText("5 of 20").waitFor();
+      assert.equal(await check(cluster.eu, { team }), true);
+    }
+  }));
+
+test("search ignores case and accents, and lists partial matches after an exact one", () =>
+  inConsole("overview", async (page) => {
+    await enterToken(page, TOKEN);
+    for (const team of ["École Müller", "Ромашка", "Cafe\u0301", "umbrella", "a-umbrella-eu"]) await check(cluster.us, { team });
+    for (const [typed, team] of [["ecole", "École Müller"], ["MÜLLER", "École Müller"], ["ромашка", "Ромашка"], ["Café", "Cafe\u0301"]]) {
+      await search(page, typed);
+      await page.getByRole("heading", { name: `${team} is ` }).waitFor();
+    }
+    await search(page, "umbrella", 2);
+    await page.getByText("Found 2 callers.").waitFor();
+    assert.deepEqual(await page.locator("#found bdi").allInnerTexts(), ["umbrella", "a-umbrella-eu"]);
+  }));
+
+test("a credit under a regional limit goes to the chosen region", () =>
+  inConsole("overview", async (page) => {
+    await enterToken(page, TOKEN);
+    const caller = { site: "hooli" };
+    assert.equal(await check(cluster.ap, caller, 5), true);
+    await search(page, "hooli");
+    await click(page, "Grant a credit");
+    const region = page.locator("#credit-region");
+    assert.equal(await region.evaluate((select) => select.checkValidity()), false);
+    await region.selectOption({ label: "ap: 5 used" });
+    await page.getByLabel("Amount").fill("10");
+    await click(page, /^Grant$/);
+    await page.getByText("in ap only").waitFor();
+    await page.locator("#limits").getByText("5 of 15").waitFor();
+    assert.equal(await check(cluster.ap, caller, 10), true);
+    assert.equal(await check(cluster.eu, caller, 6), false);
+    assert.equal((await admin(cluster.eu, "credit", { attributes: caller, amount: 1, region: "mars" })).status, 400);
+  }));
+
+test("one of a customer's keys is blocked, found by its value and unblocked", () =>
+  inConsole("overview", async (page, heading) => {
+    await enterToken(page, TOKEN);
+    const of = (api_key) => ({ api_key, route: "/reports", customer: "soylent" });
+    await check(cluster.eu, of("first"));
+    await search(page, "soylent");
+    await page.getByText("api_key is not stored in full").waitFor();
+    await check(cluster.eu, of("second"));
+    await click(page, "Block…");
+    await page.getByRole("textbox", { name: "Value" }).fill("first");
+    await click(page, /^Block$/);
+    await heading("first is blocked");
+    assert.deepEqual([await check(cluster.eu, of("first")), await check(cluster.eu, of("second"))], [false, true]);
+
+    await search(page, "soylent", 2);
+    await page.getByText("Found 2 callers.").waitFor();
+    assert.equal(new Set(await page.locator("#found li").allInnerTexts()).size, 2);
+    await page.locator("#found a").first().click();
+    await page.getByText("There are blocks by api_key").waitFor();
+
+    await admin(cluster.eu, "overrides", { attribute: "ip", value: "10.9.8.0/24", block: true });
+    await page.getByRole("link", { name: "Overrides", exact: true }).click();
+    for (const [value, row] of [["first", /^Remove api_key \(hash/], ["10.9.8.7", /^Remove ip=10/]]) {
+      await page.getByLabel("Filter").fill(value);
+      await click(page, row);
+      assert.equal(await page.locator("#overrides li").count(), 1);
+      await click(page, /^Remove$/);
+      await page.locator("#overrides").getByText("No override matches.").waitFor();
+      await page.getByText("this block no longer applies").waitFor();
+    }
+    assert.equal(await check(cluster.eu, of("first")), true);
+  }));
+
+test("an open page follows a block, lifts it, and asks for a new token", () =>
+  inConsole("overview", async (page, heading) => {
+    await enterToken(page, TOKEN);
+    await check(cluster.eu, { team: "wonka" });
+    await search(page, "wonka");
+    await heading("wonka is allowed");
+    await admin(cluster.us, "overrides", { attribute: "team", value: "wonka", block: true });
+    await page.getByRole("heading", { name: "wonka is blocked" }).waitFor({ timeout: 8_000 });
+    await click(page, /^Remove team=wonka/);
+    await click(page, /^Remove$/);
+    await heading("wonka is allowed");
+    assert.equal(await check(cluster.eu, { team: "wonka" }), true);
+
+    try {
+      cluster.write("token", `new-${TOKEN}`);
+      await heading("Enter a token");
+      await enterToken(page, `new-${TOKEN}`);
+      await check(cluster.eu, { team: "wonka" });
+      await page.locator("#limits").getByText("3 of 5").waitFor();
+    } finally {
+      cluster.write("token", TOKEN);
+      await until(async () => (await admin(cluster.eu, "callers/search", { name: "wonka" })).status === 200);
+    }
+  }));
+
+test("the largest raise is shown as in force, and a network outside `ip` is rejected", () =>
+  inConsole("overrides", async (page) => {
+    await enterToken(page, TOKEN);
+    const raise = (quota, ttl_seconds) => admin(cluster.eu, "overrides", { attribute: "team", value: "stark", policy: "seats", at_least: { quota }, ttl_seconds });
+    await raise(5_000);
+    assert.match((await raise(2_000, 3_600)).warnings[0], /the larger one applies/);
+    const covered = page.locator("#overrides li", { hasText: "Covered by" });
+    await covered.getByText("at least 2,000").waitFor();
+    assert.equal(await covered.count(), 1);
+
+    // The focus follows its row when a newer override moves it down.
+    await covered.getByRole("button").focus();
+    await admin(cluster.eu, "overrides", { attribute: "team", value: "wayne", policy: "seats", at_least: { quota: 9 } });
+    await page.getByText("team=wayne").waitFor();
+    assert.match(await page.evaluate(() => document.activeElement.ariaLabel), /stark.*2,000/);
+
+    for (const [attribute, value] of [["client_ip", "10.9.8.0/24"], ["api_key", "sk_test_*"], ["team", "stark "]]) {
+      assert.equal((await admin(cluster.eu, "overrides", { attribute, value, block: true })).status, 400);
+    }
+  }));
+
+test("a malformed address opens the overview, and the policies load after an outage", () =>
+  inConsole("caller/%zz/abcd", async (page, heading) => {
+    await enterToken(page, TOKEN);
+    await page.route("**/v1/policies/in-force", (route) => route.abort());
+    await page.getByRole("link", { name: "Policies" }).click();
+    await heading("The policies cannot be read");
+    await page.unrouteAll();
+    await heading("Active policies");
   }));
 
 test("Swagger UI lists every endpoint, and loads nothing from another host", () =>

@@ -31,6 +31,7 @@ impl Fleet {
             }
             RegionQuery::Slice(slice) => codec::encode(&self.local_slice(slice).await?),
             RegionQuery::Resets(resets) => codec::encode(&self.apply_resets(resets).await?),
+            RegionQuery::Credit(credit) => codec::encode(&self.local_credit(credit).await?),
             RegionQuery::Handoff(hint) => codec::encode(&self.accept_hint(hint)?),
             RegionQuery::Checkpoint => codec::encode(&self.checkpoint().await),
             RegionQuery::Losses => codec::encode(&self.local_losses().await?),

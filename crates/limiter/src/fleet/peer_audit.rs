@@ -51,6 +51,11 @@ impl AuditedExports {
                 .iter()
                 .map(|it| AuditEvent { caller: Some(it.caller), ..of_limit("reset", it.limit) })
                 .collect(),
+            RegionQuery::Credit(credit) => vec![AuditEvent {
+                caller: Some(credit.caller),
+                amount: Some(credit.amount),
+                ..of_limit("credit", LimitId(credit.limit))
+            }],
             RegionQuery::OverrideWrites(_) => vec![AuditEvent::new("change_overrides")],
             RegionQuery::ProposeRegions { .. } | RegionQuery::Admit(_) => {
                 vec![AuditEvent::new("change_regions")]

@@ -16,7 +16,7 @@ use tidegate_core::{
 };
 
 use super::override_set::Entry;
-use crate::callers::RankBy;
+use crate::callers::{Profile, RankBy};
 
 /// A query to one region. Limits and callers are identified by their raw IDs.
 #[derive(Debug, Clone, Encode, Decode)]
@@ -105,6 +105,21 @@ pub(crate) enum RegionQuery {
     Admit(Admission),
     /// Has the responding node read that list.
     ReadAdmissions,
+    /// Grants a credit in its store.
+    Credit(Box<CreditQuery>),
+}
+
+/// A credit, and the caller as the sender has resolved it.
+#[derive(Debug, Clone, Encode, Decode)]
+pub(crate) struct CreditQuery {
+    pub(crate) limit: u64,
+    pub(crate) caller: Caller,
+    pub(crate) labels: BTreeMap<String, String>,
+    pub(crate) attributes: Vec<(String, String)>,
+    pub(crate) profile: Profile,
+    pub(crate) stored: Option<Profile>,
+    pub(crate) amount: u64,
+    pub(crate) idempotency_key: String,
 }
 
 /// A change to the regions that may connect before they are part of the cluster's configuration.

@@ -5,6 +5,7 @@ mod billed_usage;
 pub(super) mod checkpoint_file;
 pub(super) mod checkpoints;
 pub(super) mod choice;
+mod credits;
 pub(super) mod free;
 pub(super) mod gaps;
 pub(super) mod handoff;

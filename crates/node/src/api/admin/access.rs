@@ -26,7 +26,8 @@ const PUBLIC_PATHS: [&str; 8] = [
 ];
 
 /// The paths that change nothing, but use `POST` to keep callers' names out of URLs.
-const LOOKUP_PATHS: [&str; 3] = ["/v1/caller", "/v1/callers/search", "/v1/callers/usage"];
+const LOOKUP_PATHS: [&str; 4] =
+    ["/v1/caller", "/v1/callers/search", "/v1/callers/usage", "/v1/overrides/search"];
 
 /// Whether a request needs no token. Outside `/v1/` there are only probes, metrics and static files.
 pub(super) fn is_public(request: &Parts) -> bool {

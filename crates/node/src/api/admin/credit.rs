@@ -11,7 +11,10 @@ use tidegate_core::{
     engine::CreditOutcome,
     policy::{Algorithm, MAX_QUOTA},
 };
-use tidegate_limiter::{fleet::Fleet, internal::UtcTime};
+use tidegate_limiter::{
+    fleet::{Fleet, QueryError},
+    internal::UtcTime,
+};
 use tidegate_listener::{problem::HttpProblem, response};
 use utoipa::ToSchema;
 
@@ -40,6 +43,8 @@ struct CreditRequest {
     /// Required if several policies match, or if other callers share the count.
     policy: Option<String>,
     limit: Option<String>,
+    /// The region whose quota grows, under a regional limit. Defaults to this node's region.
+    region: Option<String>,
     /// The units to add.
     #[schema(minimum = 1, maximum = 9007199254740991_u64)]
     amount: u64,
@@ -65,7 +70,7 @@ struct CreditResponse<'a> {
 
 /// Grant a caller extra units for the current window.
 ///
-/// A credit cannot be revoked. Under a regional limit, it applies only in this region.
+/// A credit cannot be revoked. Under a regional limit, it applies only in one region.
 #[utoipa::path(
     post, path = "/v1/credit", tag = "operators", security(("operator" = [])),
     params((
@@ -90,7 +95,7 @@ pub(super) async fn credit(
     request: Request,
 ) -> Result<Response, HttpProblem> {
     let (idempotency_key, body) = key_and_body(request).await?;
-    let CreditRequest { name, id, attributes, policy, limit, amount } = parse_body(&body)?;
+    let CreditRequest { name, id, attributes, policy, limit, region, amount } = parse_body(&body)?;
     if !(1..=MAX_QUOTA).contains(&amount) {
         return Err(HttpProblem::field("amount", format!("expected 1 to {MAX_QUOTA}")));
     }
@@ -119,9 +124,17 @@ pub(super) async fn credit(
         return Err(ChoiceError::SeveralLimits(names.collect::<Vec<_>>().join(", ")).into());
     };
 
-    let pending = fleet.limiter().credit(caller, limit, amount, idempotency_key.as_deref());
-    let granted = actor.track(&[audit_event("credit", target, Some(amount))], pending).await;
-    let CreditOutcome { credit, quota, used, until } = granted.map_err(to_problem)?;
+    let key = idempotency_key.as_deref();
+    let pending = async {
+        match region.as_deref().filter(|region| *region != fleet.own_region()) {
+            Some(region) => {
+                fleet.credit_in(region, caller, limit, amount, key).await.map_err(remote_problem)
+            }
+            None => fleet.limiter().credit(caller, limit, amount, key).await.map_err(to_problem),
+        }
+    };
+    let CreditOutcome { credit, quota, used, until } =
+        actor.track(&[audit_event("credit", target, Some(amount))], pending).await?;
 
     let body = CreditResponse {
         policy: &caller.policy.name,
@@ -135,4 +148,12 @@ pub(super) async fn credit(
         warning: tier_warning(caller),
     };
     Ok(response::json(StatusCode::OK, &body))
+}
+
+fn remote_problem(error: QueryError) -> HttpProblem {
+    match error {
+        QueryError::NotFound(message) => HttpProblem::field("region", message),
+        QueryError::Unsupported(message) => HttpProblem::new(StatusCode::CONFLICT, message),
+        other => HttpProblem::new(StatusCode::SERVICE_UNAVAILABLE, other.to_string()),
+    }
 }

@@ -49,6 +49,7 @@ pub(super) struct OverrideRemoval {
 pub(super) fn routes() -> Router<Fleet> {
     Router::new()
         .route("/v1/overrides", get(list_overrides).post(set_overrides))
+        .route("/v1/overrides/search", post(super::console::override_search::search))
         .route("/v1/overrides/remove", post(remove_overrides))
         .route("/v1/overrides/restore", post(restore_overrides))
 }

@@ -226,7 +226,7 @@ pub struct OverrideRequest {
     pub at_least: BTreeMap<String, Option<u64>>,
     /// The lifetime, at least 1. By default, the overrides never expire.
     pub ttl_seconds: Option<u32>,
-    /// The reason, in up to 256 bytes.
+    /// The reason, in up to 256 characters.
     pub note: Option<String>,
 }
 

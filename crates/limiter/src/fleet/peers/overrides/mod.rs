@@ -2,7 +2,10 @@
 //!
 //! Every node holds the whole set, so checks never wait for it. `page` defines how copies merge, and `sync` when.
 
-use std::{cmp::Reverse, collections::BTreeSet};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use tidegate_core::{
     ids::{Caller, CallerHasher},
@@ -32,7 +35,9 @@ mod sync;
 
 /// The largest request that restores overrides, in bytes. Its writes fit in one message to a peer.
 pub const MAX_RESTORE_BYTES: usize = 48 << 10;
-const MAX_NOTE_BYTES: usize = 256;
+const MAX_NOTE_CHARS: usize = 256;
+/// A longer value is stored only as its hash, so that it leaves room for the note.
+const MAX_SHOWN_VALUE_BYTES: usize = 512;
 const MAX_OVERRIDE_BYTES: usize = 2_048;
 const MICROS_PER_SECOND: u64 = 1_000_000;
 /// How far in the future a restored override may be dated, in microseconds.
@@ -50,6 +55,22 @@ pub enum OverrideWrite {
     Remove,
     /// Keeps its original time, so that later changes and removals win.
     Restore,
+}
+
+/// The hashes under which the overrides of one value may be stored.
+struct ValueHashes {
+    /// Stored overrides may predate escapes and folding, so the value also counts as it is given.
+    given: String,
+    of_block: String,
+    of_others: String,
+}
+
+impl ValueHashes {
+    fn select(&self, entry: &Override) -> bool {
+        let is_block = entry.effect == OverrideEffect::Block;
+        let selected = if is_block { &self.of_block } else { &self.of_others };
+        entry.hash == self.given || entry.hash == *selected
+    }
 }
 
 fn invalid(message: impl Into<String>) -> OverrideWriteError {
@@ -130,21 +151,44 @@ impl Fleet {
         value: &str,
         policy: Option<&str>,
     ) -> Vec<Override> {
-        let network =
-            value.parse::<IpNetwork>().ok().filter(|_| attribute == "ip").map(|it| it.to_string());
-        // Stored overrides may predate escapes and folding, so the value also counts as it is given.
-        let given = self.override_hash(attribute, network.as_deref().unwrap_or(value));
-        let [of_others, of_block] = [false, true].map(|is_block| {
-            self.override_hash(attribute, &selected_value(attribute, value, is_block))
-        });
+        let hashes = self.value_hashes(attribute, value);
         let policy = policy.map(|name| policy_id(&self.limiter().policies(), name));
         self.select_overrides(|entry| {
-            let selected =
-                if entry.effect == OverrideEffect::Block { &of_block } else { &of_others };
             entry.attribute == attribute
-                && (entry.hash == given || entry.hash == *selected)
+                && hashes.select(entry)
                 && (policy.is_none() || entry.policy == policy)
         })
+    }
+
+    /// Lists the overrides that select the value which `value_of` gives for their attribute, the newest first. That
+    /// includes the blocks of networks that contain an address.
+    pub fn find_overrides<'a>(
+        &self,
+        value_of: impl Fn(&str) -> Option<&'a str>,
+    ) -> Vec<ListedOverride> {
+        let mut hashes = BTreeMap::new();
+        let mut entries = self.select_overrides(|entry| value_of(&entry.attribute).is_some());
+        entries.retain(|entry| {
+            let value = value_of(&entry.attribute).unwrap_or_default();
+            let network = entry.to_rule().and_then(|rule| rule.selector.network);
+            let of_value = hashes
+                .entry(entry.attribute.clone())
+                .or_insert_with(|| self.value_hashes(&entry.attribute, value));
+            of_value.select(entry)
+                || network.zip(parse_address(value)).is_some_and(|(all, one)| all.contains(one))
+        });
+        entries.sort_by_key(|entry| Reverse(entry.updated.0));
+        self.with_override_status(entries)
+    }
+
+    fn value_hashes(&self, attribute: &str, value: &str) -> ValueHashes {
+        let network =
+            value.parse::<IpNetwork>().ok().filter(|_| attribute == "ip").map(|it| it.to_string());
+        ValueHashes {
+            given: self.override_hash(attribute, network.as_deref().unwrap_or(value)),
+            of_block: self.override_hash(attribute, &selected_value(attribute, value, true)),
+            of_others: self.override_hash(attribute, &selected_value(attribute, value, false)),
+        }
     }
 
     /// Turns a request into one override per effect, without writing them.
@@ -194,13 +238,14 @@ impl Fleet {
             .iter()
             .filter(|one| policy.as_deref().is_none_or(|id| *id == *one.id))
             .any(|one| one.labels.iter().any(|label| **label == *attribute));
+        let is_shown = network.is_some() || (is_label && value.len() <= MAX_SHOWN_VALUE_BYTES);
         let now = self.override_time();
         let start = now.0.div_ceil(MICROS_PER_SECOND);
         let template = Override {
             hash: self.override_hash(&attribute, &value),
             secret_id: self.override_secret_id(),
             attribute,
-            value: (is_label || network.is_some()).then_some(value),
+            value: is_shown.then_some(value),
             policy,
             effect: OverrideEffect::Block,
             until: ttl_seconds.map(|ttl| UtcTime((start + u64::from(ttl)) * MICROS_PER_SECOND)),
@@ -235,7 +280,7 @@ impl Fleet {
         mut overrides: Vec<Override>,
     ) -> Result<OverrideChange, OverrideWriteError> {
         if write != OverrideWrite::Remove {
-            overrides.iter().try_for_each(|entry| self.check_storable(entry))?;
+            overrides.iter().try_for_each(|entry| self.check_storable(write, entry))?;
         }
         let warnings = if write == OverrideWrite::Set {
             self.override_warnings(&overrides, &Box::pin(self.activity(&[])).await.0)
@@ -326,8 +371,12 @@ impl Fleet {
         value: &str,
         is_block: bool,
     ) -> Result<Option<IpNetwork>, OverrideWriteError> {
-        if attribute.trim() != attribute || value.trim() != value {
-            return Err(invalid("remove the whitespace around the attribute and its value"));
+        let has_bare_end =
+            value.strip_suffix(char::is_whitespace).is_some_and(|rest| !rest.ends_with('\\'));
+        if attribute.trim() != attribute || value.starts_with(char::is_whitespace) || has_bare_end {
+            return Err(invalid(
+                "remove the whitespace around the attribute and its value. If it is part of the value, write `\\` before it",
+            ));
         }
         // A colon is ordinary within a segment, as in `/items:batchGet`.
         let is_unescaped = |(at, found): &(usize, &str)| match *found {
@@ -339,6 +388,12 @@ impl Fleet {
                 "a run-time override matches one exact value: for a wildcard, write a [[policy.override]] in the \
                  policy file, where a quota of 0 blocks, or give `ip` as a network. If the value itself contains `{wildcard}`, write `\\{wildcard}`"
             )));
+        }
+        if attribute != "ip" && value.contains('/') && value.parse::<IpNetwork>().is_ok() {
+            return Err(invalid(
+                "only the attribute `ip` can match a network: for another one, write a [[policy.override]] in the \
+                 policy file, where a quota of 0 blocks. If checks send this very text, write `\\/` for its slash",
+            ));
         }
         if attribute != "ip" || parse_address(value).is_some() {
             return Ok(None);
@@ -371,6 +426,8 @@ impl Fleet {
                     old.expiry().map_or_else(|| "never".to_owned(), |until| until.to_string());
                 let what = if outlasts(new, &old) {
                     "replaced an earlier override"
+                } else if matches!(new.effect, OverrideEffect::Raise { .. }) {
+                    "an earlier raise stays in force, and the larger one applies"
                 } else {
                     "an earlier override applies again when this one ends"
                 };
@@ -382,21 +439,31 @@ impl Fleet {
         warnings
     }
 
-    fn check_storable(&self, entry: &Override) -> Result<(), OverrideWriteError> {
-        let problem = if entry.note.as_ref().is_some_and(|note| note.len() > MAX_NOTE_BYTES) {
-            format!("its note is longer than {MAX_NOTE_BYTES} bytes")
-        } else if codec::encode(entry).len() > MAX_OVERRIDE_BYTES {
-            format!("it is larger than {MAX_OVERRIDE_BYTES} bytes")
-        } else if entry.to_rule().is_none() {
-            "its `hash` is not 32 hex digits".to_owned()
-        } else if entry.updated.0 > self.override_time().0 + MAX_CLOCK_SKEW {
-            "its `updated` time is in the future".to_owned()
-        } else if entry.secret_id != self.override_secret_id() {
-            OTHER_SECRET.to_owned()
+    fn check_storable(
+        &self,
+        write: OverrideWrite,
+        entry: &Override,
+    ) -> Result<(), OverrideWriteError> {
+        let problem =
+            if entry.note.as_ref().is_some_and(|note| note.chars().count() > MAX_NOTE_CHARS) {
+                format!("its note is longer than {MAX_NOTE_CHARS} characters")
+            } else if codec::encode(entry).len() > MAX_OVERRIDE_BYTES {
+                format!("it is larger than {MAX_OVERRIDE_BYTES} bytes")
+            } else if entry.to_rule().is_none() {
+                "its `hash` is not 32 hex digits".to_owned()
+            } else if entry.updated.0 > self.override_time().0 + MAX_CLOCK_SKEW {
+                "its `updated` time is in the future".to_owned()
+            } else if entry.secret_id != self.override_secret_id() {
+                OTHER_SECRET.to_owned()
+            } else {
+                return Ok(());
+            };
+        // Only a backup shows the ID of an override that is not stored yet.
+        Err(invalid(if write == OverrideWrite::Restore {
+            format!("cannot store override {}: {problem}", entry.id())
         } else {
-            return Ok(());
-        };
-        Err(invalid(format!("cannot store override {}: {problem}", entry.id())))
+            format!("cannot store the override: {problem}")
+        }))
     }
 
     fn with_override_status(&self, entries: Vec<Override>) -> Vec<ListedOverride> {
@@ -444,8 +511,12 @@ fn wildcards(attribute: &str) -> &'static [char] {
 
 /// The value that an override is stored under. A blocked path is in lower case, where checks in any case find it.
 fn selected_value(attribute: &str, value: &str, is_block: bool) -> String {
-    let unescape = |value: String, c: &char| value.replace(&format!("\\{c}"), &c.to_string());
-    let value = wildcards(attribute).iter().fold(value.to_owned(), unescape);
+    let is_escapable = |c: char| c == '/' || c.is_whitespace() || wildcards(attribute).contains(&c);
+    let is_escape = |at: usize| {
+        value[at..].strip_prefix('\\').is_some_and(|rest| rest.starts_with(is_escapable))
+    };
+    let value: String =
+        value.char_indices().filter(|(at, _)| !is_escape(*at)).map(|(_, c)| c).collect();
     let is_path = attribute == "route" && value.starts_with('/');
     if is_block && is_path { lower_case(&value) } else { value }
 }

@@ -12,7 +12,7 @@ use serde::Serialize;
 use tidegate_core::{
     check::MatchedLimit,
     ids::{Caller, RegionName, RegionNumber},
-    policy::{Limit, Policy, Scope},
+    policy::{Algorithm, Limit, Policy, Scope},
     store_guard::StoreFailure,
 };
 use tidegate_store::catalog::MAX_RANKED;
@@ -179,7 +179,18 @@ impl Fleet {
                     .iter()
                     .filter_map(|(region, one)| Some((*region, one.limits.get(index)?)));
                 let (_, source) = stored.quota_in_force(&policies, limit, &[]);
-                merge_limit(limit, source, &own.collect::<Vec<_>>())
+                let mut merged = merge_limit(limit, source, &own.collect::<Vec<_>>())?;
+                if local.is_none() {
+                    let has_quota = |one: &CallerReading| {
+                        let quota =
+                            one.profile.as_ref().map_or(Some(limit.quota), |own| own.quota(limit));
+                        quota == stored.quota(limit)
+                    };
+                    let current = readings.iter().filter(|(_, one)| has_quota(one));
+                    let current = current.filter_map(|(_, one)| one.limits.get(index));
+                    apply_regional_credits(&mut merged, limit, current);
+                }
+                Some(merged)
             };
             CallerUse {
                 policy: policy.name.to_string(),
@@ -315,6 +326,31 @@ impl Fleet {
             window_id: verdict.public_window_id(),
         });
         Ok(CallerReading { limits: limits.collect(), profile, periods: BTreeSet::new() })
+    }
+}
+
+/// A credit under a regional limit raises one region's quota, so report the region that is closest to its own.
+fn apply_regional_credits<'a>(
+    merged: &mut CallerLimit,
+    limit: &Limit,
+    readings: impl Iterator<Item = &'a LimitReading>,
+) {
+    if limit.scope != Scope::Region || limit.algorithm != Algorithm::FixedWindow {
+        return;
+    }
+
+    let shares: Vec<_> = readings
+        .filter(|one| one.window_id == merged.window_id)
+        .filter_map(|one| {
+            let quota = one.capacity.filter(|quota| *quota > 0)?;
+            Some((one.used as f64 / quota as f64, quota))
+        })
+        .collect();
+    let has_credit = shares.iter().any(|(_, quota)| Some(*quota) != merged.quota);
+    let closest = shares.into_iter().max_by(|one, other| one.0.total_cmp(&other.0));
+    if let Some((share, quota)) = closest.filter(|_| has_credit) {
+        merged.share = Some(share);
+        merged.quota = Some(quota);
     }
 }
 

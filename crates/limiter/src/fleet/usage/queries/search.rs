@@ -7,6 +7,7 @@ use serde::Serialize;
 use tidegate_core::ids::Caller;
 use tidegate_store::catalog::CallerSlice;
 use tokio::time::Instant;
+use unicode_normalization::{UnicodeNormalization as _, char::canonical_combining_class};
 
 use crate::{
     callers::{CallerId, Profile, name_key, names_of},
@@ -55,22 +56,34 @@ pub(crate) struct NameMatches {
 }
 
 impl Fleet {
-    /// Finds callers with a label equal to `name`, ignoring ASCII case. Falls back to substring matching if there are
-    /// none.
+    /// Finds callers with a label that contains `name`, ignoring case and accents. Exact matches come first.
     ///
     /// # Errors
     ///
     /// Fails if no region responds.
     pub async fn search(&self, name: &str) -> Result<SearchResult, QueryError> {
         let whole = self.search_exact(name).await?;
-        if whole.callers.is_empty() && !whole.more {
-            self.search_for(name, false).await
-        } else {
-            Ok(whole)
+        if whole.more {
+            return Ok(whole);
         }
+        let partial = match self.search_for(name, false).await {
+            Ok(partial) => partial,
+            Err(error) if whole.callers.is_empty() => return Err(error),
+            Err(_) => return Ok(SearchResult { more: true, ..whole }),
+        };
+
+        let mut callers = whole.callers;
+        for caller in partial.callers {
+            if !callers.iter().any(|known| known.id == caller.id && known.policy == caller.policy) {
+                callers.push(caller);
+            }
+        }
+        let more = partial.more || callers.len() > MAX_FOUND;
+        callers.truncate(MAX_FOUND);
+        Ok(SearchResult { callers, more, missing_regions: partial.missing_regions })
     }
 
-    /// Like [`search`](Self::search), without the fallback to substrings.
+    /// Finds callers with a label equal to `name`, ignoring ASCII case.
     ///
     /// # Errors
     ///
@@ -115,18 +128,39 @@ impl Fleet {
         name: &str,
         is_exact: bool,
     ) -> Result<NameMatches, RegionError> {
-        let policies = self.limiter().policies();
         let until = Instant::now() + SEARCH_TIMEOUT;
-        let name = name.to_ascii_lowercase();
-        // Including the length prefix from the profile encoding restricts the search to whole values.
-        let text = if is_exact { codec::encode(&name) } else { name.clone().into_bytes() };
-        let is_match = |value: &String| {
-            if is_exact {
-                value.eq_ignore_ascii_case(&name)
-            } else {
-                value.to_ascii_lowercase().contains(&name)
+        if is_exact {
+            // Including the length prefix from the profile encoding restricts the search to whole values.
+            let text = codec::encode(&name.to_ascii_lowercase());
+            return self.scan_names(&text, |value| value.eq_ignore_ascii_case(name), until).await;
+        }
+
+        let folded = fold(name);
+        let is_match = |value: &str| !folded.is_empty() && fold(value).contains(&folded);
+        // The store filters much faster than it sends every name, but it only knows ASCII case.
+        let literal = self.scan_names(name.as_bytes(), is_match, until).await?;
+        if literal.more {
+            return Ok(literal);
+        }
+        match self.scan_names(b"", is_match, until).await {
+            Ok(mut all) => {
+                // A scan that stopped early may lack these. The sender removes duplicates.
+                all.found.extend(literal.found);
+                Ok(all)
             }
-        };
+            Err(error) if literal.found.is_empty() => Err(error),
+            Err(_) => Ok(NameMatches { more: true, ..literal }),
+        }
+    }
+
+    /// Reads the profiles that contain `text`, and keeps those with a label that passes `is_match`.
+    async fn scan_names(
+        &self,
+        text: &[u8],
+        is_match: impl Fn(&str) -> bool + Send + Sync,
+        until: Instant,
+    ) -> Result<NameMatches, RegionError> {
+        let policies = self.limiter().policies();
         let mut policies: Vec<_> = listed(&policies).collect();
         policies.dedup_by_key(|policy| &policy.id);
         let mut found = Vec::new();
@@ -134,13 +168,14 @@ impl Fleet {
             let _guard = self.reading.lock().await;
             for policy in &policies {
                 let catalog = self.limiter().store().catalog();
-                let annotations = catalog.find_annotations(names_of(&policy.id), slice, &text);
+                let annotations = catalog.find_annotations(names_of(&policy.id), slice, text);
                 let annotations = annotations.await?;
                 let profiles = annotations.iter().filter_map(|(id, bytes)| {
                     Some((id, Profile::read(catalog, name_key(&policy.id, *id), bytes)?))
                 });
-                let matching =
-                    profiles.filter(|(_, profile)| profile.shown_by(policy).values().any(is_match));
+                let matching = profiles.filter(|(_, profile)| {
+                    profile.shown_by(policy).values().any(|value| is_match(value))
+                });
                 let matching =
                     matching.map(|(id, profile)| (policy.id.to_string(), id.to_bytes(), profile));
                 found.extend(matching.take(MAX_FOUND + 1));
@@ -155,5 +190,52 @@ impl Fleet {
             }
         }
         Ok(NameMatches { found, more: false })
+    }
+}
+
+/// Removes case, accents and compatibility forms, such as ligatures and full-width letters.
+fn fold(name: &str) -> String {
+    if name.is_ascii() {
+        return name.to_ascii_lowercase();
+    }
+
+    // Unicode does not decompose letters with a stroke.
+    let without_stroke = |letter| match letter {
+        'ø' => 'o',
+        'ł' => 'l',
+        'đ' => 'd',
+        'ħ' => 'h',
+        other => other,
+    };
+    // The detour through upper case unites `ß` with `ss`, `ς` with `σ`, and `ı` with `i`.
+    name.nfkd()
+        .filter(|letter| canonical_combining_class(*letter) == 0)
+        .flat_map(char::to_lowercase)
+        .flat_map(char::to_uppercase)
+        .flat_map(char::to_lowercase)
+        .map(without_stroke)
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::fold;
+
+    #[test]
+    fn folding_ignores_case_and_accents_in_any_script() {
+        for (stored, typed) in [
+            ("École Müller", "ecole MULLER"),
+            ("Cafe\u{301}", "CAFÉ"),
+            ("Ромашка", "ромашка"),
+            ("Straße", "STRASSE"),
+            ("ΟΔΟΣ", "οδός"),
+            ("Işık İnşaat", "isik insaat"),
+            ("Łódź Ørsted", "lodz orsted"),
+            ("ＡＣＭＥ", "acme"),
+            ("مُحَمَّد", "محمد"),
+        ] {
+            assert_eq!(fold(stored), fold(typed));
+        }
+        assert_ne!(fold("किला"), fold("कुल"));
     }
 }

@@ -6,10 +6,14 @@ use std::collections::BTreeMap;
 
 use axum::{extract::State, http::StatusCode, response::Response};
 use serde::{Deserialize, Serialize};
-use tidegate_core::policy::{
-    Attributes, Condition, ExplainedLimit, Limit, PolicyExplanation, ValuePattern,
+use tidegate_core::{
+    ids::Secret,
+    policy::{Attributes, Condition, ExplainedLimit, Limit, PolicyExplanation, ValuePattern},
 };
-use tidegate_limiter::bounds::{MAX_ATTRIBUTES, name_error};
+use tidegate_limiter::{
+    bounds::{MAX_ATTRIBUTES, name_error},
+    internal::CallerId,
+};
 use tidegate_listener::{problem::HttpProblem, response};
 
 use crate::api::admin::{AdminState, json_body::JsonBody};
@@ -38,6 +42,10 @@ struct PolicyMatch<'a> {
     /// The conditions that did not match. Empty if the policy applies.
     failed: Vec<FailedCondition<'a>>,
     anonymous: bool,
+    /// The attributes that can identify a caller.
+    key: Vec<&'a str>,
+    /// The caller that these attributes identify.
+    id: CallerId,
     limits: Vec<LimitSource<'a>>,
 }
 
@@ -78,8 +86,12 @@ pub(super) async fn look_up(
     let mut explained = policies.explain(&attributes);
     explained.sort_by_key(|policy| !policy.failed.is_empty());
     explained.truncate(MAX_EXPLAINED);
+    let secret = node.hash_key();
     let response = CallerResponse {
-        explanation: explained.iter().map(|policy| policy_match(policy, &attributes)).collect(),
+        explanation: explained
+            .iter()
+            .map(|policy| policy_match(policy, &attributes, &secret))
+            .collect(),
     };
     Ok(response::json(StatusCode::OK, &response))
 }
@@ -87,6 +99,7 @@ pub(super) async fn look_up(
 fn policy_match<'a>(
     explained: &PolicyExplanation<'a>,
     attributes: &Attributes<'_>,
+    secret: &Secret,
 ) -> PolicyMatch<'a> {
     let limits = explained.limits.iter().filter(|_| explained.failed.is_empty());
     PolicyMatch {
@@ -94,6 +107,8 @@ fn policy_match<'a>(
         shadow: explained.policy.shadow,
         failed: explained.failed.iter().map(|condition| failed_condition(condition)).collect(),
         anonymous: explained.policy.is_anonymous(attributes),
+        key: explained.policy.key.iter().flatten().map(|name| &**name).collect(),
+        id: CallerId(explained.policy.caller(secret, attributes)),
         limits: limits.map(limit_source).collect(),
     }
 }

@@ -15,6 +15,7 @@ use super::Admin;
 
 mod active_policies;
 mod caller;
+pub(super) mod override_search;
 mod status;
 mod swagger;
 
@@ -22,7 +23,7 @@ const HTML: &str = "text/html; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The path, the media type and the text of each file.
-const FILES: [(&str, &str, &str); 18] = [
+const FILES: [(&str, &str, &str); 19] = [
     ("/", HTML, include_str!("page/index.html")),
     ("/console/console.css", "text/css; charset=utf-8", include_str!("page/console.css")),
     ("/console/icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
@@ -40,6 +41,7 @@ const FILES: [(&str, &str, &str); 18] = [
     ("/console/webhooks.js", SCRIPT, include_str!("page/webhooks.js")),
     ("/console/map.js", SCRIPT, include_str!("page/map.js")),
     ("/console/caller.js", SCRIPT, include_str!("page/caller.js")),
+    ("/console/subject.js", SCRIPT, include_str!("page/subject.js")),
     ("/console/credit.js", SCRIPT, include_str!("page/credit.js")),
 ];
 

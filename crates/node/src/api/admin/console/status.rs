@@ -33,6 +33,8 @@ struct ListedLimit<'a> {
     limit: &'a str,
     shadow: bool,
     has_ban: bool,
+    /// Whether several callers can have the same labels.
+    has_hidden_key: bool,
     algorithm: &'static str,
     /// Approximate for calendar windows.
     window_ms: u64,
@@ -51,6 +53,11 @@ pub(super) async fn status(State(node): AdminState) -> Response {
             limit: &limit.name,
             shadow: policy.shadow,
             has_ban: limit.ban.is_some(),
+            has_hidden_key: policy
+                .key
+                .iter()
+                .flatten()
+                .any(|name| !policy.labels.iter().any(|label| **label == **name)),
             algorithm: limit.algorithm.as_str(),
             window_ms: limit.window.nominal_length().as_millis(),
         })

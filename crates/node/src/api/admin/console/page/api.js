@@ -52,15 +52,19 @@ async function send(path, options, timeout) {
 /** Like `request`, but asks for the token until the node accepts it or the operator cancels. */
 export async function operatorRequest(path, body, timeout, headers) {
   for (;;) {
+    const sent = token;
     try {
       return await request(path, body, timeout, headers);
     } catch (error) {
       if (error.status !== 401) throw error;
-      await (signingIn ??= signIn());
+      if (sent === token) await (signingIn ??= signIn());
       if (!token) throw new Error("this needs the admin or read-only token");
     }
   }
 }
+
+/** For polling: asks for a new token if the node stops accepting this one, but not again after the operator cancels. */
+export const pollRequest = (...parameters) => (token ? operatorRequest : request)(...parameters);
 
 async function signIn() {
   byId("token-wrong").hidden = !token;

@@ -1,16 +1,18 @@
 // The caller page: quotas, usage, denial history and actions for a caller that is selected by ID or by attributes.
 
-import { ask, operatorRequest, request } from "./api.js";
+import { ask, operatorRequest, pollRequest, request } from "./api.js";
 import { offerCredit } from "./credit.js";
 import { byId, duration, html, link, list, sentence, shorten, show, showLead, sign } from "./dom.js";
 import { denialSummary, historySection } from "./history.js";
 import { isPartitioned } from "./map.js";
-import { offerOverride } from "./overrides.js";
+import { offerOverride, offerRemoval, overrideRows } from "./overrides.js";
+import { subjectOf } from "./subject.js";
 import { callerInUrl, evaluateAll, limitName, mergePolicies, nameOf, NEAR, ownerOf, policySection, usageText } from "./usage.js";
 
 const REFRESH_MS = 3_000;
-/** A lookup without the caller's key scans every stored name, so it is repeated less often. */
-const SCAN_REFRESH_MS = 60_000;
+/** A lookup without the caller's key scans every stored name, so the next one waits this many times as long as it took. */
+const SCAN_PAUSE_FACTOR = 20;
+const MAX_SCAN_PAUSE_MS = 60_000;
 const LOOKUP_TIMEOUT_MS = 30_000;
 /** How long after a change the page refreshes every second, while other regions catch up. */
 const PROPAGATION_MS = 2_000;
@@ -22,7 +24,7 @@ let status;
 let current;
 
 function select(query, path) {
-  current = query && { query, path, policies: [], explanation: [], dueAt: 0, lookupDueAt: 0, settledAt: 0 };
+  current = query && { query, path, inUrl: query, policies: [], explanation: [], overrides: [], unchecked: [], dueAt: 0, lookupDueAt: 0, settledAt: 0 };
   show(byId("caller-outcome"));
   if (current) read(current, operatorRequest);
 }
@@ -46,16 +48,17 @@ export function refreshCaller(newStatus) {
 
   drawFields();
   draw();
-  if (current && !current.isReading && performance.now() >= current.dueAt) read(current, request);
+  if (current && !current.isReading && performance.now() >= current.dueAt) read(current, pollRequest);
 }
 
 async function read(caller, send) {
   const startedAt = performance.now();
   caller.isReading = true;
   try {
-    if (startedAt >= caller.lookupDueAt) await lookUp(caller, send);
+    if (startedAt >= caller.lookupDueAt || (await readOverrides(caller, send))) await lookUp(caller, send);
     else await refreshPrimary(caller);
     caller.policies = mergePolicies(caller.data, caller.explanation);
+    caller.wasSeen ||= hasRecords(caller.policies);
     caller.error = undefined;
   } catch (error) {
     caller.error = error;
@@ -63,18 +66,29 @@ async function read(caller, send) {
 
   caller.isReading = false;
   // Do not retry a request that would only be rejected again.
-  caller.dueAt = [400, 404].includes(caller.error?.status) ? Infinity : performance.now() + REFRESH_MS;
+  caller.dueAt = caller.error?.status === 400 ? Infinity : performance.now() + REFRESH_MS;
   if (startedAt < caller.settledAt) Object.assign(caller, { dueAt: 0, lookupDueAt: 0 });
   draw();
 }
 
 /** The entry that names the caller: the one in the URL, or else the first. */
-const primaryOf = ({ data, query }) => data.callers.find(({ id, policy }) => id === query.id && policy === query.policy) ?? data.callers[0];
+const primaryOf = ({ data, inUrl }) => data.callers.find(({ id, policy }) => id === inUrl.id && policy === inUrl.policy) ?? data.callers[0];
 const attributesOf = (caller) => caller.query.attributes ?? primaryOf(caller)?.labels ?? {};
 const hasLabels = (policy) => status.listed.some((listed) => listed.policy === policy);
 const hasKey = ({ query, explanation }, name) => query.attributes && explanation.some(({ policy, anonymous }) => policy === name && !anonymous);
+const hasRecords = (policies) => policies.some(({ id, limits }) => id && limits.some(({ used, denied, local }) => used || denied || local?.banned_for_ms));
+
+/** Describes the caller for an override under `policy`, or under the policy that names the caller. */
+function subjectIn(caller, policy) {
+  const primary = primaryOf(caller);
+  const entry = (policy !== primary?.policy && caller.data.callers.find((other) => other.policy === policy)) || primary;
+  // With its key, the page can show the overrides that select it.
+  const onKey = (attributes) => (caller.query = { attributes });
+  return { ...subjectOf(entry, caller.query.attributes, caller.explanation), onKey };
+}
 
 async function lookUp(caller, send) {
+  const startedAt = performance.now();
   const data = await send("v1/callers/usage", caller.query, LOOKUP_TIMEOUT_MS);
   try {
     caller.explanation = (await request("v1/caller", { attributes: attributesOf({ ...caller, data }) })).explanation;
@@ -84,12 +98,25 @@ async function lookUp(caller, send) {
 
   caller.data = data;
   const mayScan = !data.callers.length || data.callers.some(({ policy }) => !hasKey(caller, policy));
-  caller.lookupDueAt = mayScan ? performance.now() + SCAN_REFRESH_MS : 0;
+  const pause = Math.min(SCAN_PAUSE_FACTOR * (performance.now() - startedAt), MAX_SCAN_PAUSE_MS);
+  caller.lookupDueAt = mayScan ? performance.now() + pause : 0;
+  await readOverrides(caller, send);
+}
+
+/** Reads the caller's overrides, which needs no scan. Resolves to whether they or the policies have changed. */
+async function readOverrides(caller, send) {
+  const attributes = { ...caller.data.directory, ...subjectIn(caller).values };
+  const { overrides, unchecked } = await send("v1/overrides/search", { attributes });
+  const version = JSON.stringify([status.cluster.policy_hash, overrides]);
+  const hasChanged = version !== caller.version;
+  const named = overrides.map((entry) => ({ ...entry, value: entry.value ?? shorten(attributes[entry.attribute]) }));
+  Object.assign(caller, { overrides: named, unchecked, version });
+  return hasChanged;
 }
 
 /** Refreshes the policy in the URL, which needs no scan. */
 async function refreshPrimary(caller) {
-  if (caller.path) Object.assign(primaryOf(caller), await request(`v1/callers/${caller.path}`));
+  if (caller.query.id) Object.assign(primaryOf(caller), await request(`v1/callers/${caller.path}`));
 }
 
 /** One field for each attribute that the policies read. Fields stay, so that a reload of policies loses no input. */
@@ -123,23 +150,32 @@ byId("cost").oninput = () => draw();
 
 /** Runs `action` on a click, shows the outcome that it resolves to, and reads the caller again. */
 function onAction(id, action) {
-  byId(id).onclick = async () => {
+  byId(id).onclick = async ({ target }) => {
     const caller = current;
-    const outcome = await action(caller);
+    const outcome = await action(caller, target);
     if (!outcome || caller !== current) return;
 
     show(byId("caller-outcome"), outcome);
     Object.assign(caller, { dueAt: 0, lookupDueAt: 0, settledAt: performance.now() + PROPAGATION_MS });
-    if (!caller.isReading) read(caller, request);
+    if (!caller.isReading) read(caller, pollRequest);
   };
 }
 
-onAction("grant", (caller) => offerCredit(displayName(caller), creditTargets(caller)));
-onAction("block", (caller) => offerOverride("block", subjectOf(caller)));
-onAction("change-quota", (caller) => offerOverride("quota", subjectOf(caller), mostUsed(caller.policies)?.limit));
+onAction("grant", (caller) => {
+  const regions = [status.cluster.region, ...status.cluster.regions.map(({ region }) => region)].sort();
+  return offerCredit(displayName(caller), creditTargets(caller), regions);
+});
+onAction("block", (caller) => offerOverride("block", subjectIn(caller)));
+onAction("change-quota", (caller) => {
+  const limit = mostUsed(caller.policies)?.limit;
+  return offerOverride("quota", subjectIn(caller, limit?.policy), limit);
+});
 onAction("reset", offerReset);
+onAction("caller-overrides", (caller, button) => {
+  const entry = caller.overrides.find(({ id }) => id === button.value);
+  return entry && offerRemoval(entry);
+});
 
-const subjectOf = (caller) => Object.entries(attributesOf(caller)).find(([name]) => name !== "tier");
 const displayName = (caller) => (primaryOf(caller) ? shorten(nameOf(primaryOf(caller))) : "This caller");
 
 /** Selects a limit for a credit or a reset. A policy without `labels` stores no profile that an ID could refer to. */
@@ -155,7 +191,7 @@ function creditTargets(caller) {
     const suffix = isAmbiguous ? ` (${usage.id.slice(0, 8)})` : "";
     return usage.limits
       .filter(({ algorithm, quota }) => algorithm === "fixed-window" && quota > 0)
-      .map((limit) => ({ ...targetOf(caller, usage, limit), label: limitName(limit) + suffix }));
+      .map((limit) => ({ ...targetOf(caller, usage, limit), label: limitName(limit) + suffix, usage: limit }));
   });
 }
 
@@ -244,11 +280,14 @@ function draw() {
   byId("caller-data").classList.toggle("unsure", isTierUnknown());
   byId("grant").hidden = !creditTargets(current).length;
   byId("reset").hidden = !resettableLimits(current).length;
-  const refreshNote = current.lookupDueAt > 0 && policies.length > (path ? 1 : 0) && html("p.small", "Policies that were found by name refresh every minute.");
+  const isSlow = current.lookupDueAt - performance.now() > 3 * REFRESH_MS && policies.length > (path ? 1 : 0);
+  const refreshNote = isSlow && html("p.small", "Usage under policies that were found by name can be up to a minute old.");
   show(byId("limits"), directorySection(data.directory), policies.map((policy) => policySection(policy, status.cluster)), refreshNote);
 
   const others = current.explanation.filter(({ policy }) => !policies.some((shown) => shown.policy === policy));
   show(byId("unmatched"), !path && unmatchedPolicies(others));
+  byId("caller-overrides").hidden = !current.overrides.length;
+  show(byId("caller-overrides"), html("header", html("h2", "Overrides")), overrideRows(current.overrides));
   show(byId("denials"), historySection(policies, status));
   drawTry(policies);
 }
@@ -280,8 +319,17 @@ function lead() {
   return {
     state: state === "ok" && warnings.length ? "warn" : state,
     title: `${name} ${title}`,
-    text: [text, denials?.text, warnings.map((warning) => [" ", html("b.warn", sentence(warning))])],
+    text: [text, denials?.text, state !== "bad" && blindSpot(), warnings.map((warning) => [" ", html("b.warn", sentence(warning))])],
   };
+}
+
+/** Says which overrides the page cannot check, because it lacks the value that they select. */
+function blindSpot() {
+  const { attribute, isMissing } = subjectIn(current);
+  const names = list(current.unchecked.map((name) => `\`${name}\``));
+  const advice = [" To check, enter it in ", link("#caller", "Lookup"), "."];
+  if (current.unchecked.length) return [" ", sentence(`there are blocks by ${names}, which may deny its checks depending on the value`), advice];
+  return isMissing && [" ", sentence(`its \`${attribute}\` is not stored in full, so an override on that value may not be shown`), advice];
 }
 
 /** Whether a lookup by attributes had to assume the default tier. */
@@ -319,7 +367,11 @@ function verdict(policies, denials) {
   if (denials && !denial) return { state: "warn", title: `had ${denials.amount} in the last day`, text: ["It is within its limits now. ", text] };
   if (isTierUnknown()) return { state: "warn", title: `may be ${denial ? "denied" : "allowed"}: attributes are missing`, text };
   if (denial) return { state: "bad", title: "is denied", text };
-  return closest?.limit.share >= NEAR ? { state: "warn", title: "is near its quota", text } : { state: "ok", title: "is allowed", text };
+  if (closest?.limit.share >= NEAR) return { state: "warn", title: "is near its quota", text };
+  if (!current.wasSeen && !current.path && policies.some(({ id }) => id)) {
+    return { state: "warn", title: "has no recorded usage", text: ["It was not seen in the current windows, so check the spelling. ", text] };
+  }
+  return { state: "ok", title: current.unchecked.length ? "is within its limits" : "is allowed", text };
 }
 
 function drawTry(policies) {

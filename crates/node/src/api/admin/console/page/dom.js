@@ -4,9 +4,13 @@ export const byId = (id) => document.getElementById(id);
 
 const present = (children) => children.flat(Infinity).filter((child) => child != null && child !== false);
 
+/** Spells out the characters that would reverse the text around a name. */
+const withoutBidiControls = (text) =>
+  text.replace(/[\u202a-\u202e\u2066-\u2069]/g, (control) => `<U+${control.charCodeAt(0).toString(16).toUpperCase()}>`);
+
 function fill(element, attributes, children) {
   for (const [name, value] of Object.entries(attributes)) element.setAttribute(name, value);
-  element.append(...present(children));
+  element.append(...present(children).map((child) => (typeof child === "string" ? withoutBidiControls(child) : child)));
   return element;
 }
 
@@ -23,13 +27,24 @@ export const link = (href, ...children) => fill(html("a"), { href }, children);
 export const svg = (name, attributes, ...children) =>
   fill(document.createElementNS("http://www.w3.org/2000/svg", name), attributes, children);
 
-/** Gives `parent` these children. Unchanged nodes stay, so that selected text survives a refresh. */
+/** Gives `parent` these children. Unchanged nodes stay, so that selected text and the focus survive a refresh. */
 export function show(parent, ...children) {
-  const next = [...html("div", children).childNodes];
+  const focused = document.activeElement;
+  patch(parent, [...html("div", children).childNodes]);
+  if (focused.isConnected) return;
+
+  // Its row has moved.
+  const moved = [...parent.querySelectorAll(focused.localName)].find((element) => isSameTag(element, focused));
+  moved?.focus({ preventScroll: true });
+}
+
+const isSameTag = (a, b) => a.cloneNode().isEqualNode(b.cloneNode());
+
+function patch(parent, next) {
   next.forEach((node, place) => {
     const old = parent.childNodes[place];
     if (!old) parent.append(node);
-    else if (old.cloneNode().isEqualNode(node.cloneNode())) show(old, [...node.childNodes]);
+    else if (isSameTag(old, node)) patch(old, [...node.childNodes]);
     else old.replaceWith(node);
   });
   while (parent.childNodes.length > next.length) parent.lastChild.remove();

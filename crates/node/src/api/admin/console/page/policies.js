@@ -1,24 +1,27 @@
 // A readable summary of the active policies.
 
-import { operatorRequest } from "./api.js";
+import { operatorRequest, pollRequest } from "./api.js";
 import { byId, count, html, sentence, show, showLead } from "./dom.js";
 
 /** The hash of the policies that were last requested. */
 let requested;
+let hasFailed = false;
 
 // Refetch whenever the view is reopened.
-addEventListener("hashchange", () => (requested = undefined), { capture: true });
+addEventListener("hashchange", () => ([requested, hasFailed] = [undefined, false]), { capture: true });
 
-/** Reads the policies when the view is opened, and when they have changed. `main.js` calls it every second. */
+/** Reads the policies when the view is opened, when they have changed, and after a failure. `main.js` calls it every second. */
 export async function refreshPolicies({ cluster }) {
-  if (requested === cluster.policy_hash) return;
-  requested = cluster.policy_hash;
+  if (requested === cluster.policy_hash && !hasFailed) return;
+  const send = hasFailed ? pollRequest : operatorRequest;
+  [requested, hasFailed] = [cluster.policy_hash, false];
   try {
-    const { hash, policies } = await operatorRequest("v1/policies/in-force");
+    const { hash, policies } = await send("v1/policies/in-force");
     const text = [`Node ${cluster.node} is enforcing these policies. Their hash is `, html("code", hash), "."];
     showLead(byId("policies-lead"), { title: "Active policies", text: policies.length ? text : "There are none." });
     show(byId("in-force"), policies.map(policySection));
   } catch (error) {
+    hasFailed = true;
     showLead(byId("policies-lead"), { state: "warn", title: "The policies cannot be read", text: sentence(error.message) });
     show(byId("in-force"));
   }

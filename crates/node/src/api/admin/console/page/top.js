@@ -2,6 +2,7 @@
 
 import { getToken, request, takeToken } from "./api.js";
 import { bar, byId, count, duration, html, link, list, number, sentence, show } from "./dom.js";
+import { asLabel } from "./subject.js";
 import { callerUrl, colourOf, fullest, limitName, nameOf, shareText, tierOf } from "./usage.js";
 import { denialsOf } from "./traffic.js";
 
@@ -189,7 +190,9 @@ function byUse(limit) {
 
 /** A link to a caller. The `cells` fill two columns after its name. */
 function callerRow(policy, caller, ...cells) {
-  const name = html("span", html("bdi", nameOf(caller)), tierOf(caller) && html("span.small", tierOf(caller)));
+  const mayHaveNamesakes = status.listed.some((limit) => limit.policy === policy && limit.has_hidden_key);
+  const details = [tierOf(caller), mayHaveNamesakes && `ID ${caller.id.slice(0, 8)}`].filter(Boolean).join(" · ");
+  const name = html("span", html("bdi", nameOf(caller)), details && html("span.small", details));
   return html("li", link(callerUrl(policy, caller.id), name, cells));
 }
 
@@ -213,7 +216,7 @@ const missingNote = (regions) =>
 byId("name").oninput = () => show(byId("found"));
 byId("search").onsubmit = async (event) => {
   event.preventDefault();
-  const [name, button] = [byId("name").value.trim(), event.target.querySelector("button")];
+  const [name, button] = [asLabel(byId("name").value.trim()), event.target.querySelector("button")];
   if (!name) return;
   // A disabled button also stops the Enter key, so searches do not overlap.
   button.disabled = true;

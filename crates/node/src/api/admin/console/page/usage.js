@@ -9,8 +9,17 @@ export const NEAR = 0.8;
 
 export const limitName = ({ policy, limit }) => `${policy}/${limit}`;
 export const callerUrl = (policy, id) => `#caller/${encodeURIComponent(policy)}/${id}`;
-/** The policy and the id in the page's URL, as a path. */
-export const callerInUrl = () => location.hash.match(/^#caller\/([^/?#\\]+\/[0-9a-f]+)$/)?.[1];
+
+/** The policy and the id in the page's URL, as a path. A malformed URL names no caller. */
+export function callerInUrl() {
+  const path = location.hash.match(/^#caller\/([^/?#\\]+\/[0-9a-f]+)$/)?.[1];
+  try {
+    decodeURIComponent(path ?? "");
+    return path;
+  } catch {
+    return undefined;
+  }
+}
 
 export const tierOf = ({ labels }) => labels?.tier;
 
@@ -20,7 +29,7 @@ export function nameOf({ labels, id }) {
   return values.map(([, value]) => value).join(", ") || `Unnamed ${id.slice(0, 8)}`;
 }
 
-/** The usage that counts against the quota. Under a regional limit, it is that of the busiest region. */
+/** The usage that counts against the quota. Under a regional limit, it is that of the region closest to it. */
 export const fullest = ({ used, share, quota }) => (share === null ? used : Math.min(used, Math.round(share * quota)));
 /** Rounded down, so that only a limit that is used up has 100 %. */
 export const shareText = ({ share }) => `${share < 0.01 ? "< 1" : number(Math.floor(100 * share + 1e-9))}\u00a0%`;
@@ -125,7 +134,7 @@ export function usageText(limit) {
   return [
     html(remaining ? "b" : "b.bad", number(fullest(limit))),
     ` of ${number(quota)} ${isBucket ? "tokens used" : "used"}`,
-    fullest(limit) < used && " in the busiest region",
+    fullest(limit) < used && " in the region closest to its quota",
   ];
 }
 
@@ -154,7 +163,7 @@ function limitRow(limit, cluster) {
   return html(
     "div.limit",
     html("header", html("h3", limit.limit, html("span", kind)), html("span", usageText(limit))),
-    quota > 0 && bars.map((pieces) => bar(pieces, Math.max(quota, fullest(limit)), isRegional ? 8 : 16)),
+    quota > 0 && bars.map((pieces) => bar(pieces, Math.max(quota, fullest(limit), ...pieces.map(({ amount }) => amount)), isRegional ? 8 : 16)),
     html(
       "div.legend",
       parts.map(({ region, colour, amount, isStale }) => html("span", key(colour, isStale), `${region} `, html("b", number(amount)))),

@@ -1,0 +1,104 @@
+//! Grants a credit in another region, for limits under which each region has its own quota.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use tidegate_core::{
+    engine::{CreditError, CreditOutcome},
+    ids::LimitId,
+    policy::Limit,
+    time::ClusterTime,
+};
+
+use crate::{
+    callers::ResolvedCaller,
+    fleet::{
+        Fleet, QueryError,
+        peers::{
+            error::RegionError,
+            messages::{CreditQuery, RegionQuery},
+        },
+    },
+    service::AdjustmentError,
+};
+
+const CREDIT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The credit, quota, usage and end of a [`CreditOutcome`], or the reason that the credit was rejected.
+type CreditReply = Result<(u64, u64, u64, u64), String>;
+
+impl Fleet {
+    /// Has `region` grant a credit.
+    ///
+    /// # Errors
+    ///
+    /// [`QueryError::NotFound`] for an unknown region, and [`QueryError::Unsupported`] if the region rejects the credit.
+    /// After any other error, the credit may have been applied.
+    pub async fn credit_in(
+        &self,
+        region: &str,
+        caller: &ResolvedCaller<'_>,
+        limit: &Limit,
+        amount: u64,
+        idempotency_key: Option<&str>,
+    ) -> Result<CreditOutcome, QueryError> {
+        let regions = self.regions();
+        if !regions.iter().any(|known| known == region) {
+            let message =
+                format!("there is no such region: the regions are {}", regions.join(", "));
+            return Err(QueryError::NotFound(message));
+        }
+
+        let query = RegionQuery::Credit(Box::new(CreditQuery {
+            limit: limit.id.0,
+            caller: caller.id,
+            labels: caller.labels.clone(),
+            attributes: caller.attributes.clone(),
+            profile: caller.profile.clone(),
+            stored: caller.stored.clone(),
+            amount,
+            // Routing may try several nodes, which must not each grant the credit.
+            idempotency_key: idempotency_key
+                .map_or_else(|| rand::random::<u64>().to_string(), str::to_owned),
+        }));
+        let mut responses =
+            self.gather::<CreditReply>(&[region.to_owned()], &query, CREDIT_TIMEOUT).await;
+        let Some((_, reply)) = responses.responded.pop() else {
+            return Err(QueryError::MissingRegions(responses.missing));
+        };
+
+        let (credit, quota, used, until) = reply.map_err(QueryError::Unsupported)?;
+        Ok(CreditOutcome { credit, quota, used, until: ClusterTime(until) })
+    }
+
+    /// Grants a credit in this region's store.
+    pub(crate) async fn local_credit(
+        &self,
+        query: &CreditQuery,
+    ) -> Result<CreditReply, RegionError> {
+        let policies = self.limiter().policies();
+        let (policy, limit) =
+            policies.limit(LimitId(query.limit)).ok_or(RegionError::UnknownLimit)?;
+        let caller = ResolvedCaller {
+            policy,
+            id: query.caller,
+            labels: query.labels.clone(),
+            assumes_default_tier: false,
+            attributes: query.attributes.clone(),
+            profile: query.profile.clone(),
+            stored: query.stored.clone(),
+            other_periods: BTreeSet::new(),
+        };
+
+        match self
+            .limiter()
+            .credit(&caller, limit, query.amount, Some(&query.idempotency_key))
+            .await
+        {
+            Ok(CreditOutcome { credit, quota, used, until }) => {
+                Ok(Ok((credit, quota, used, until.0)))
+            }
+            Err(error @ AdjustmentError::Credit(CreditError::NoReply)) => Err(error.into()),
+            Err(error) => Ok(Err(error.to_string())),
+        }
+    }
+}

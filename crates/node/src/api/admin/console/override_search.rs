@@ -1,0 +1,43 @@
+//! `POST /v1/overrides/search`: the run-time overrides of a caller, or of one value.
+//!
+//! Most values are stored only as keyed hashes, so the page cannot compare them itself.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use axum::{extract::State, http::StatusCode, response::Response};
+use serde::{Deserialize, Serialize};
+use tidegate_limiter::fleet::{Fleet, ListedOverride, OverrideEffect};
+use tidegate_listener::response;
+
+use crate::api::admin::json_body::JsonBody;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(in crate::api::admin) struct OverrideQuery {
+    #[serde(default)]
+    attributes: BTreeMap<String, String>,
+    /// A value to try for every other attribute.
+    value: Option<String>,
+}
+
+#[derive(Serialize)]
+struct FoundOverrides {
+    overrides: Vec<ListedOverride>,
+    /// The attributes that have blocks, but no value in the query.
+    unchecked: BTreeSet<String>,
+}
+
+pub(in crate::api::admin) async fn search(
+    State(fleet): State<Fleet>,
+    JsonBody(OverrideQuery { attributes, value }): JsonBody<OverrideQuery>,
+) -> Response {
+    let overrides =
+        fleet.find_overrides(|name| attributes.get(name).or(value.as_ref()).map(String::as_str));
+    let blocks = fleet.select_overrides(|entry| {
+        entry.effect == OverrideEffect::Block
+            && value.is_none()
+            && !attributes.contains_key(&entry.attribute)
+    });
+    let unchecked = blocks.into_iter().map(|entry| entry.attribute).collect();
+    response::json(StatusCode::OK, &FoundOverrides { overrides, unchecked })
+}
