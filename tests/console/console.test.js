@@ -81,7 +81,7 @@ async function inConsole(view, steps) {
   });
   await page.exposeFunction("violated", (directive) => errors.push(`violation of ${directive}`));
   await page.addInitScript(() =>
-    addEventListener("securitypolicyviolation", (event) => violated(event.violatedDirective)),
+    addEventListener("securitypolicyviolation", (event) => globalThis.violated(event.violatedDirective)),
   );
   try {
     await page.goto(`${origin}/#${view}`);
@@ -520,11 +520,13 @@ test("shows a partition within 5 s, and its recovery", (t) =>
 
 test("a rejected file and a lost node are shown", () =>
   inConsole("overview", async (page, heading) => {
-    cluster.write("policies.toml", POLICIES.replace("400d", "a while"));
+    cluster.write("policies.toml", POLICIES.replace('{ api_key = "banned" }', '"initech"'));
     await page
       .locator("#health")
-      .getByText(/Correct the file.*field "window".*Affects ap-0/)
+      .getByText(/Correct the file.*policies\.toml:8 has an error.*Affects ap-0/)
       .waitFor();
+    // The page has no token, so it must not quote the file.
+    assert.doesNotMatch(await page.content(), /initech/);
     cluster.eu.child.kill("SIGKILL");
     await heading("Lost connection to the node");
   }));

@@ -58,7 +58,7 @@ export async function operatorRequest(path, body, timeout, headers) {
     } catch (error) {
       if (error.status !== 401) throw error;
       if (sent === token) await (signingIn ??= signIn());
-      if (!token) throw new Error("this needs the admin or read-only token");
+      if (!token) throw new Error("this needs the admin or read-only token", { cause: error });
     }
   }
 }
