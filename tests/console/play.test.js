@@ -149,7 +149,7 @@ test("the page says which limits it has not tested, and offers strict only where
   await page.locator("#policies").fill(policies(bucket));
   await page.getByRole("button", { name: "Partition", exact: true }).click();
   await comparison(page);
-  assert.match(await page.locator("#traffic").innerText(), /2× the quota of api\/rate in each region: about 360 requests/);
+  assert.match(await page.locator("#traffic").innerText(), /2× the burst and refills of api\/rate in each region: about 360 requests/);
   assert.doesNotMatch(await page.locator("main").innerText(), /Choose strict|With strict/);
 });
 

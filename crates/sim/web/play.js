@@ -167,7 +167,7 @@ function describe({ policy, scale, runs, untested }) {
   const where = scale.is_regional && setup.roams ? " in each region" : "";
   const floods = setup.actions.some(({ kind }) => kind === "flood") ? ", plus the floods" : "";
   $("traffic").textContent =
-    `The heavy caller sends ${number(scale.demand)}× the quota of ${scale.limit}${where}: ` +
+    `The heavy caller sends ${number(scale.demand)}× ${scale.is_bucket ? "the burst and refills" : "the quota"} of ${scale.limit}${where}: ` +
     `about ${number(Math.max(1, Math.round(scale.heavy_requests)))} requests at random times${floods}.`;
 
   const unreached = runs[0].report.limits.filter(({ reached_quota }) => !reached_quota).map(({ name }) => name);

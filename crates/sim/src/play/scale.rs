@@ -29,6 +29,8 @@ pub(super) struct Scale {
     pub limit: String,
     /// Whether that limit counts in each region separately.
     pub is_regional: bool,
+    /// Whether it is a bucket, whose allowance is its burst and its refills during the run.
+    pub is_bucket: bool,
     /// The heavy caller's demand, as a multiple of that limit. It is lower than asked for if the run would be too long.
     pub demand: f64,
     /// The cost of a request by unit. The plain cost has an empty name.
@@ -61,6 +63,7 @@ impl Scale {
         Some(Self {
             limit: format!("{}/{}", policy.name, limit.name),
             is_regional: limit.scope == Scope::Region,
+            is_bucket: limit.bucket().is_some(),
             demand: sent,
             costs: limits().map(|limit| (unit_of(limit), cost_in(limit))).collect(),
             heavy_requests: sent * requests_per_quota,

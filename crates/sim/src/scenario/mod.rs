@@ -17,8 +17,8 @@ pub use faults::{
 pub(crate) use build::coverage::check_loads;
 pub use credits::ScenarioCredit;
 pub use expect::{ExpectationError, Expectations, FloodExpectations};
-pub use policies::{read_node_policies, read_policies};
 pub(crate) use policies::{parse_policies, policy_text};
+pub use policies::{read_node_policies, read_policies};
 pub use reloads::Reload;
 pub use variants::{Variant, Variants};
 

@@ -114,8 +114,7 @@ pub(crate) enum RegionQuery {
 pub(crate) struct CreditQuery {
     pub(crate) limit: u64,
     pub(crate) caller: Caller,
-    pub(crate) labels: BTreeMap<String, String>,
-    pub(crate) attributes: Vec<(String, String)>,
+    pub(crate) labels: Vec<(String, String)>,
     pub(crate) profile: Profile,
     pub(crate) stored: Option<Profile>,
     pub(crate) amount: u64,

@@ -48,11 +48,13 @@ impl Fleet {
             return Err(QueryError::NotFound(message));
         }
 
+        // Peers never see a caller's other attributes, which may include its API key.
+        let attributes = caller.known_attributes();
+        let labels = caller.policy.shown(&attributes);
         let query = RegionQuery::Credit(Box::new(CreditQuery {
             limit: limit.id.0,
             caller: caller.id,
-            labels: caller.labels.clone(),
-            attributes: caller.attributes.clone(),
+            labels: labels.map(|(name, value)| (name.into(), value.into())).collect(),
             profile: caller.profile.clone(),
             stored: caller.stored.clone(),
             amount,
@@ -81,9 +83,9 @@ impl Fleet {
         let caller = ResolvedCaller {
             policy,
             id: query.caller,
-            labels: query.labels.clone(),
+            labels: query.labels.iter().cloned().collect(),
             assumes_default_tier: false,
-            attributes: query.attributes.clone(),
+            attributes: query.labels.clone(),
             profile: query.profile.clone(),
             stored: query.stored.clone(),
             other_periods: BTreeSet::new(),

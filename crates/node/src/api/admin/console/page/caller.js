@@ -78,10 +78,10 @@ const hasLabels = (policy) => status.listed.some((listed) => listed.policy === p
 const hasKey = ({ query, explanation }, name) => query.attributes && explanation.some(({ policy, anonymous }) => policy === name && !anonymous);
 const hasRecords = (policies) => policies.some(({ id, limits }) => id && limits.some(({ used, denied, local }) => used || denied || local?.banned_for_ms));
 
-/** Describes the caller for an override under `policy`, or under the policy that names the caller. */
-function subjectIn(caller, policy) {
-  const primary = primaryOf(caller);
-  const entry = (policy !== primary?.policy && caller.data.callers.find((other) => other.policy === policy)) || primary;
+/** Describes the caller that has `limit`, or else the one that names the page. A policy may list several. */
+function subjectIn(caller, limit) {
+  const owner = caller.policies?.find(({ limits }) => limits.includes(limit));
+  const entry = caller.data.callers.find(({ id, policy }) => id === owner?.id && policy === owner?.policy) ?? primaryOf(caller);
   // With its key, the page can show the overrides that select it.
   const onKey = (attributes) => (caller.query = { attributes });
   return { ...subjectOf(entry, caller.query.attributes, caller.explanation), onKey };
@@ -168,7 +168,7 @@ onAction("grant", (caller) => {
 onAction("block", (caller) => offerOverride("block", subjectIn(caller)));
 onAction("change-quota", (caller) => {
   const limit = mostUsed(caller.policies)?.limit;
-  return offerOverride("quota", subjectIn(caller, limit?.policy), limit);
+  return offerOverride("quota", subjectIn(caller, limit), limit);
 });
 onAction("reset", offerReset);
 onAction("caller-overrides", (caller, button) => {

@@ -197,10 +197,11 @@ function suggestValue(subject) {
   byId("override-value").value = isKnown ? subject.values[name] : "";
   byId("override-value").dataset.suggested = byId("override-value").value;
 
+  const isWholeKey = subject.key.length > 0 && subject.key.every((other) => other === name);
   const hint = isKnown
     ? `this affects every caller with this \`${name}\`, not only the one on this page`
     : `this caller's \`${subject.attribute}\` is not stored in full, so enter it. It is checked against the caller's ID`;
-  show(byId("override-hint"), subject.isMissing && sentence(hint));
+  show(byId("override-hint"), (subject.isMissing || (isKnown && !isWholeKey)) && sentence(hint));
 }
 
 /** The value to send. One that belongs to the `subject` is sent exactly as its checks send it. */
@@ -211,7 +212,7 @@ async function chosenValue(attribute, subject) {
     subject.onKey({ ...subject.values, [attribute]: value });
     return literal(attribute, value);
   }
-  return subject && typed === dataset.suggested ? literal(attribute, subject.values[attribute]) : typed.trim();
+  return subject && typed === dataset.suggested ? literal(attribute, subject.values[attribute]) : typed;
 }
 
 /**

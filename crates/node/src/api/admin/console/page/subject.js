@@ -22,7 +22,7 @@ export function literal(attribute, value) {
 
 /**
  * What a page knows about `entry`, one of its callers: the `values` of attributes that are certain, the `attribute`
- * that selects it best, and whether that attribute's value `isMissing`.
+ * that selects it best, whether that attribute's value `isMissing`, and the names in its policy's `key`, if known.
  */
 export function subjectOf(entry, given, explanation) {
   const versions = explanation.filter(({ policy }) => policy === entry?.policy);
@@ -35,7 +35,7 @@ export function subjectOf(entry, given, explanation) {
   const missing = given || hasKey ? undefined : key.find((name) => !isKnown(name));
   const names = [...key.filter(isKnown), ...Object.keys(values)];
   const attribute = missing ?? names.find((name) => !["tier", "route", "method"].includes(name)) ?? names[0] ?? "";
-  return { entry, values, attribute, isMissing: missing !== undefined };
+  return { entry, values, attribute, isMissing: missing !== undefined, key };
 }
 
 /** Returns the value that the operator has typed for a missing attribute. Throws if it is another caller's. */
