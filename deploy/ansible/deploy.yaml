@@ -76,7 +76,9 @@
           ansible.builtin.shell:
             chdir: "{{ stage }}"
             stdin: "{{ lookup('file', inventory_dir ~ '/check-token') }}"
+            executable: /bin/bash
             cmd: |
+              set -o pipefail
               token=/etc/nginx/tidegate-token.conf
               [ ! -e installed ] || ! grep -qs '"' $token || tr -d '\r' | grep . | grep -qFf - $token ||
                 echo 'This gateway still sends a check token that the file no longer has. See "Rotate tokens" in the operations guide.'

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use bincode::{Decode, Encode};
 use tidegate_core::{
     engine::{CreditError, CreditOutcome},
     ids::LimitId,
@@ -24,7 +25,12 @@ use crate::{
 const CREDIT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The credit, quota, usage and end of a [`CreditOutcome`], or the reason that the credit was rejected.
-type CreditReply = Result<(u64, u64, u64, u64), String>;
+type CreditReply = Result<(u64, u64, u64, u64), Rejection>;
+
+/// Why a region has refused a credit.
+#[derive(Debug, Encode, Decode, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct Rejection(String);
 
 impl Fleet {
     /// Has `region` grant a credit.
@@ -68,7 +74,8 @@ impl Fleet {
             return Err(QueryError::MissingRegions(responses.missing));
         };
 
-        let (credit, quota, used, until) = reply.map_err(QueryError::Unsupported)?;
+        let (credit, quota, used, until) =
+            reply.map_err(|rejection| QueryError::Unsupported(rejection.0))?;
         Ok(CreditOutcome { credit, quota, used, until: ClusterTime(until) })
     }
 
@@ -100,7 +107,7 @@ impl Fleet {
                 Ok(Ok((credit, quota, used, until.0)))
             }
             Err(error @ AdjustmentError::Credit(CreditError::NoReply)) => Err(error.into()),
-            Err(error) => Ok(Err(error.to_string())),
+            Err(error) => Ok(Err(Rejection(error.to_string()))),
         }
     }
 }
