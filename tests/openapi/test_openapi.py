@@ -38,7 +38,7 @@ def url(tmp_path_factory, start_node):
 def test_generated_requests_get_documented_responses(api, url):
     operations = [result.ok() for result in api.get_all_operations()]
     operations = [operation for operation in operations if "operators" not in operation.tags]
-    assert len(operations) == 12
+    assert len(operations) == 14
     for operation in operations:
 
         @given(operation.as_strategy())

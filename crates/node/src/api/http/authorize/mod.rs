@@ -58,7 +58,8 @@ const PREFIX: &str = "/v1/authorize";
     ),
     responses(
         (status = 200, description = "The request is allowed. There is no body."),
-        (status = 429, description = "The request is denied. The body is a problem for the visitor."),
+        (status = 429, description = "The request is denied. The body is a problem for the visitor.",
+            body = Object, content_type = "application/problem+json"),
     ),
 )]
 pub(crate) async fn any<L: RateLimiter>(
@@ -78,7 +79,8 @@ pub(crate) async fn any<L: RateLimiter>(
     params(("Tidegate-Check-Id" = String, Header, description = "The random hex digits of the first attempt.")),
     responses(
         (status = 200, description = "The request is allowed. There is no body."),
-        (status = 429, description = "The request is denied. The body is a problem for the visitor."),
+        (status = 429, description = "The request is denied. The body is a problem for the visitor.",
+            body = Object, content_type = "application/problem+json"),
     ),
 )]
 pub(crate) async fn retry<L: RateLimiter>(
