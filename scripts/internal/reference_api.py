@@ -8,6 +8,8 @@ METHODS = ("get", "post", "put", "delete")
 CLIENTS_URL = "http://localhost:8080"
 # The largest count. As a bound it would only be noise.
 MAX_COUNT = 2**53 - 1
+# The one longer list of values is that of the kinds of problems, whose description refers to the runbook.
+MAX_LISTED_VALUES = 20
 INTRODUCTION = """\
 This page is generated from `/openapi.json`, which every node serves for client generators. To browse it, open `/docs/` on `listen.admin`.
 Each field is described where it first appears. For behavior shared by all endpoints, see [HTTP headers, retries and idempotency](http-behaviour.md)."""
@@ -37,6 +39,8 @@ class Page:
         # The heading under which each schema is described.
         self.homes = {}
         self.explained = set()
+        # The heading under which each set of responses is described.
+        self.response_homes = {}
 
     def render(self):
         blocks = ["# HTTP API", self.openapi["info"]["description"], INTRODUCTION]
@@ -78,8 +82,8 @@ class Page:
             f"### {self.heading}",
             " ".join(filter(None, text)),
             self.example(method, url, operation),
-            request and "Request:\n\n" + "\n".join(request),
-            *self.responses(operation),
+            request and attach("Request:", request),
+            self.responses(operation),
         ]
 
     def access(self, operation):
@@ -106,19 +110,28 @@ class Page:
         return "\n".join(["```console", " ".join(command), *([compact(response)] if response else []), "```"])
 
     def parameters(self, operation):
-        parameters = [self.follow(one) for one in operation.get("parameters", [])]
-        return [
-            f"- `{one['name']}` ({'; '.join([one['in'], *facts(one['schema'])])})"
-            + (f": {one['description']}" if "description" in one else "")
-            for one in parameters
-            if one["in"] != "path" or "description" in one
-        ]
+        lines = []
+        for parameter in map(self.follow, operation.get("parameters", [])):
+            name, text = parameter["name"], parameter.get("description")
+            if parameter["in"] == "path" and not text:
+                continue
+
+            title = f"- `{name}` ({'; '.join([parameter['in'], *facts(parameter['schema'])])})"
+            is_new = text and (name, text) not in self.explained
+            self.explained.add((name, text))
+            lines.append(f"{title}: {text}" if is_new else title)
+        return lines
 
     def responses(self, operation):
         """The statuses with a meaning of their own, and then the fields of the response."""
         own = {status: one for status, one in operation["responses"].items() if "description" in one}
         statuses = " ".join(f"**{status}** {one['description']}" for status, one in own.items())
-        return [f"Response: {statuses}", "\n".join(self.body(own["200"], is_request=False))]
+        schema = compact(media(own["200"]).get("schema"))
+
+        home = self.response_homes.setdefault((statuses, schema), self.heading)
+        if home != self.heading:
+            return f"Response: {as_in(home)}"
+        return attach(f"Response: {statuses}", self.body(own["200"], is_request=False))
 
     def body(self, message, is_request):
         schema = self.follow(media(message).get("schema", {}))
@@ -127,7 +140,10 @@ class Page:
     def alternatives(self, variants, is_request):
         lines = []
         for place, variant in enumerate(variants):
-            lines += ["- or" if place else "- either", *indent(self.fields(self.follow(variant), is_request))]
+            variant = self.follow(variant)
+            members = self.fields(variant, is_request)
+            title = "- or" if place else "- either"
+            lines += [title, *indent(members)] if members else [" ".join([title, *facts(variant)])]
         return lines
 
     def element(self, schema):
@@ -143,7 +159,7 @@ class Page:
             return []
         name = schema.get("$ref", id(schema))
         if name in self.homes:
-            return [f"- As in [{self.homes[name]}](#{anchor(self.homes[name])})"]
+            return [f"- {as_in(self.homes[name])}"]
         self.homes[name] = self.heading
         lines, shares_line = [], False
         for field, reference in schema["properties"].items():
@@ -167,6 +183,8 @@ class Page:
             is_bare = not text and not members
             if is_bare and shares_line:
                 lines[-1] += f", {title}"
+            elif is_link(members):
+                lines.append(f"- {title}: " + " ".join(filter(None, [text, members[0].removeprefix("- ")])))
             else:
                 lines += [f"- {title}: {text}" if text else f"- {title}", *indent(members)]
             shares_line = is_bare
@@ -180,12 +198,29 @@ def media(message):
 
 def facts(schema):
     """The values, the bounds and the default of a schema, in words."""
-    found = [", ".join(f"`{value}`" for value in schema["enum"])] if "enum" in schema else []
+    values = schema.get("enum", [])
+    found = [", ".join(f"`{value}`" for value in values)] if 0 < len(values) <= MAX_LISTED_VALUES else []
     if (most := schema.get("maximum", schema.get("maxItems", MAX_COUNT))) < MAX_COUNT:
         found.append(f"up to {most:,}")
     if "default" in schema:
         found.append(f"default `{schema['default']}`")
     return found
+
+
+def as_in(heading):
+    return f"As in [{heading}](#{anchor(heading)})."
+
+
+def is_link(lines):
+    """Whether a list of fields only refers to another endpoint."""
+    return len(lines) == 1 and lines[0].startswith("- As in ")
+
+
+def attach(lead, lines):
+    """A paragraph followed by a list of fields. A mere link joins the paragraph."""
+    if is_link(lines):
+        return f"{lead} {lines[0].removeprefix('- ')}"
+    return "\n\n".join(filter(None, [lead, "\n".join(lines)]))
 
 
 def indent(lines):
