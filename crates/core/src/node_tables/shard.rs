@@ -287,7 +287,9 @@ impl TableShard {
 
         // Schedule the restore, the forecast and replication.
         let mut follow_up = FollowUp::default();
-        if is_lost && record.may_restore(now) {
+        // No later reply may come, so a late charge cannot wait for the next restore that is allowed.
+        let is_late_change = seen.is_late(epoch) && matches!(source, ReplySource::Change(_));
+        if is_lost && (record.may_restore(now) || is_late_change) {
             follow_up.restore.extend(record.copies(key.caller, cluster));
         }
         if is_hot && let Some(forecast) = self.hot_keys.touch(&key, now) {

@@ -125,6 +125,21 @@ fn counts_late_reply_from_previous_epoch() {
 }
 
 #[test]
+fn restores_late_reply_right_after_another_restore() {
+    let mut world = World::new(&[EU]);
+    world.run(100);
+    assert!(world.ask(0, "k", 1));
+    let (command, pending) = world.plan(0, 10, &CheckOptions::default());
+    let late = world.apply(0, &command);
+    world.wipe(EU);
+    assert!(world.ask(0, "k", 5));
+    world.run(100);
+    assert!(world.complete(0, pending, late).allowed);
+    world.run(5_000);
+    assert_eq!(world.stored(EU, "k"), 16);
+}
+
+#[test]
 fn replicates_last_change_when_denial_reveals_new_epoch() {
     let mut world = World::of(&global(10, "eventual", "window = '1h'"), &[EU, US]);
     world.run(5_000);
