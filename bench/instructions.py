@@ -41,8 +41,14 @@ LIMITS = {
     "windows": WINDOWS,
     "metered": [*WINDOWS, MONTH],
     "plans": [f'{BUCKET}, scope = "region"', f'{MONTH}, anchor = "billing_date"'],
+    # The `pro` tier of docs/recipes/token-budget.md.
+    "tokens": [
+        'quota = 600, window = "1m"',
+        'unit = "tokens", quota = 20_000_000, window = "month", anchor = "billing_date", consistency = "strict", wait = "500ms"',
+        'algorithm = "concurrency", quota = 40, window = "10m"',
+    ],
 }
-LABELED = ("metered", "plans")
+LABELED = ("metered", "plans", "tokens")
 MINIMAL = "minimal `INCR` script"
 # In minimal scripts, because the counts depend on how Redis was compiled. Garbage collection makes them vary by a few
 # percent between runs. A check in three regions costs one check with a monthly quota and two merges.
@@ -55,7 +61,8 @@ BUDGETS = {
     "the same after a refund": 4.4,
     "the same after 20 million units": 4.4,
     "the same with an idempotency key": 5.5,
-    "reserve and settle": 42,
+    "reserve and settle": 36,
+    "the same in the token budget recipe": 98,
     "merge of a monthly count": 3.2,
 }
 # Lists the hashes that have fewer fields than ARGV[1]. `step/parts.lua` describes them.
@@ -105,6 +112,11 @@ class Region:
 
     def reserve_and_settle(self, callers):
         self.post("/v1/settle", [{"reservation": each["reservation"], "actual": 40} for each in self.reserve(callers)])
+
+    def spend_tokens(self, callers):
+        terms = {"costs": {"tokens": 8000}, "ttl_ms": 60_000, "on_expiry": "charge"}
+        reserved = self.post("/v1/reserve", [caller | terms for caller in callers])
+        self.post("/v1/settle", [{"reservation": each["reservation"], "costs": {"tokens": 1234}} for each in reserved])
 
     def post_each(self, port, path, bodies):
         with closing(HTTPConnection("127.0.0.1", port, timeout=30)) as connection:
@@ -213,6 +225,7 @@ def common_requests(profiler, region):
     yield "the same after 20 million units", measure(check, lambda callers: check(callers, 20_000_000))
     yield "the same with an idempotency key", measure(lambda callers: check(callers, header="Idempotency-Key"))
     yield "reserve and settle", measure(region.reserve_and_settle)
+    yield "the same in the token budget recipe", measure(region.spend_tokens, limit="tokens")
 
 
 def merges(profiler, home, remote):

@@ -35,20 +35,23 @@ end
 
 -- The general path.
 local function make_general()
-  --#include step/sliding_window.lua
-  --#include step/general/bucket.lua
   --#include pages.lua
   --#include step/general/entries.lua
   --#include step/general/records.lua
   --#include step/general/lists.lua
-  --#include step/general/sliding_window.lua
-  --#include step/general/sliding_log.lua
-  --#include step/general/meters.lua
   --#include step/general/counts.lua
   --#include step/general/demand_shares.lua
   --#include step/general/holds.lua
-  --#include step/general/merge.lua
   --#include step/general/reservations.lua
+  local function make_meters()
+    --#include step/sliding_window.lua
+    --#include step/general/bucket.lua
+    --#include step/general/sliding_window.lua
+    --#include step/general/sliding_log.lua
+    --#include step/general/meters.lua
+    return {rule_of = rule_of, execute = by_meter, latest_usage = latest_usage, refund_if_late = refund_if_late}
+  end
+  --#include step/general/merge.lua
   --#include step/general/escrow.lua
   --#include step/general/staged_writes.lua
   --#include step/general/idempotency.lua

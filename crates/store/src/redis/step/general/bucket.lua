@@ -1,9 +1,7 @@
 -- Token bucket and leaky bucket (GCRA): crates/model/src/algorithm/bucket.rs.
 -- Parameters: {start of the window, its length, capacity, unit, drain, tick, whether it shapes}.
 -- Its meter in a record: {BUCKET, when it was last read, unit, level in units}, and a debt in tokens if there is one.
--- Every meter begins with its kind, and with when it was last read.
-local KIND, READ_AT, UNIT, LEVEL, DEBT = 1, 2, 3, 4, 5
-
+-- records.lua names these places.
 local function make_bucket()
   local function ticks_between(rule, earlier, later)
     return max(floor(later / rule.tick) - floor(earlier / rule.tick), 0)
@@ -39,7 +37,7 @@ local function make_bucket()
   end
 
   -- Refunds usage from before `used_by`, capped at the amount that cannot have drained yet.
-  local function refund(meter, rule, amount, used_by)
+  local function refund_before(meter, rule, amount, used_by)
     local of_debt = min(amount, meter.debt)
     local still_there = drained(rule.full, rule, ticks_between(rule, used_by, now))
     meter.debt = meter.debt - of_debt
@@ -48,8 +46,8 @@ local function make_bucket()
 
   return {
     report = report,
-    refund = refund,
-    refund_hold = refund,
+    refund = refund_before,
+    refund_hold = refund_before,
     rule = function(parameters)
       local starts, length, capacity, unit, drain, tick, shapes = unpack(parameters)
       return {

@@ -6,18 +6,11 @@ local function counts_of(record, window_id)
   return record.previous_used, record.previous_refunded
 end
 
-local function set_counts(record, window_id, used, refunded)
-  if window_id == record.window_id then
-    record.used, record.refunded = used, refunded
-  else
-    record.previous_used, record.previous_refunded = used, refunded
-  end
-end
-
 -- Charges as much of a cost as can be counted exactly.
 local function charge(record, window_id, cost)
-  local used, refunded = counts_of(record, window_id)
-  set_counts(record, window_id, min(used + cost, MAX_COUNT), refunded)
+  local field = window_id == record.window_id and 'used' or 'previous_used'
+  local used = record[field] + cost
+  record[field] = used < MAX_COUNT and used or MAX_COUNT
 end
 
 -- Refunds up to `amount` from local entries of earlier epochs. Returns the amount refunded.
@@ -40,7 +33,7 @@ end
 local function refund(record, window_id, amount)
   local used, refunded = counts_of(record, window_id)
   local present = min(amount, max(used - refunded, 0))
-  set_counts(record, window_id, used, refunded + present)
+  record[window_id == record.window_id and 'refunded' or 'previous_refunded'] = refunded + present
   if present == amount then return amount end
   return present + refund_earlier_epochs(record, window_id, amount - present)
 end

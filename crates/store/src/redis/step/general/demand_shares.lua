@@ -1,12 +1,10 @@
 -- Shares by demand: crates/core/src/store/demand_shares.rs.
 
 -- How long a charge that has room must wait because it exceeds the region's share; nil if it may pass.
--- `used` is what counts against the limit now.
+-- The operation has a `demand_cap_duration`, and `used` is what counts against the limit now.
 local function share_wait(record, operation, used)
   local has_begun = record.shares_end > 0
-  if operation.demand_cap_duration == 0 or operation.window_id ~= record.window_id or has_begun and record.shares_end <= now then
-    return nil
-  end
+  if operation.window_id ~= record.window_id or has_begun and record.shares_end <= now then return nil end
   local all, own, denied, local_usage = 0, 0, record.previous_denied, record.used - record.refunded
   for _, entry in ipairs(record.entries) do
     local is_local = entry[REGION] == LOCAL_REGION

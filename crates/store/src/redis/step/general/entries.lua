@@ -9,6 +9,9 @@ local WINDOW_ID, REGION, EPOCH, USED, REFUNDED, DENIED, AT, GIVEN, RECIPIENT = 1
 -- The epoch of an entry with late refunds: see `Entries::add_late_refund`.
 local NO_EPOCH = 0
 
+-- The list that all records without entries share, and all paged lists without pages. It is never changed.
+local NONE = {}
+
 local function net_of(entry)
   return entry[USED] - (entry[REFUNDED] or 0)
 end
@@ -38,12 +41,15 @@ end
 -- Returns a window's net usage.
 local function total(record, window_id)
   local used, refunded = counts_in(record, window_id)
-  return min((used > refunded and used - refunded or 0) + total_of_entries(record, window_id), MAX_COUNT)
+  local sum = used > refunded and used - refunded or 0
+  if record.entries[1] then sum = sum + total_of_entries(record, window_id) end
+  return sum < MAX_COUNT and sum or MAX_COUNT
 end
 
 -- Returns a record's entries for modification. Most commands change none, and reuse their stored bytes.
 local function edit_entries(record)
   record.compact_entries, record.packed_entries = false, false
+  if record.entries == NONE then record.entries = {} end
   return record.entries
 end
 

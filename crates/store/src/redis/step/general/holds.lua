@@ -8,11 +8,12 @@ local function new_hold(ends, id, made, window_id, amount, on_expiry, position)
 end
 
 local function make_holds()
-  local Holds = {}
   -- Further sums in the row of a page: the number of reservations, their amount, a time after which no hold was made,
   -- and the number of holds that may be evicted.
   local RESERVATIONS, RESERVED, LAST_MADE, EVICTABLE = 4, 5, 6, 7
   local END_FIELD, ID_FIELD, ID_OFFSET = '<I7', '<I7', 7
+  local kind = {letter = HOLDS_LETTER, size = HOLD_BYTES, empty = {'', 0, 0, 0, 0, 0, 0}}
+  local Holds = {kind = kind}
 
   function Holds.held_of(hold)
     return hold.on_expiry == EXPIRY_LAPSED and 0 or hold.amount
@@ -29,8 +30,6 @@ local function make_holds()
   local function evictable_of(hold)
     return Holds.held_of(hold) == 0 and hold.on_expiry ~= EXPIRY_ROLLBACK and 1 or 0
   end
-
-  local kind = {letter = HOLDS_LETTER, size = HOLD_BYTES, empty = {'', 0, 0, 0, 0, 0, 0}}
 
   function kind.read(bytes, at)
     return new_hold(unpack_bytes(HOLD_FIELDS, bytes, at))
@@ -63,22 +62,20 @@ local function make_holds()
     return one.position < other.position
   end
 
-  function Holds.of(record, pages)
-    return new_list(kind, record, pages)
-  end
-
   function Holds.is_full(holds)
     return holds:total(LENGTH) >= MAX_HOLDS and holds:total(EVICTABLE) == 0
   end
 
   -- Inserts a hold in order, evicting an empty reservation if necessary. Returns whether it fits.
   function Holds.add(holds, hold)
-    if holds:total(LENGTH) >= MAX_HOLDS then
+    local length = holds:total(LENGTH)
+    if length >= MAX_HOLDS then
       local evicted, index = holds:reach(EVICTABLE, 1, evictable_of)
       if not evicted then return false end
       holds:replace(index, 1)
     end
-    holds:replace(holds:count_while(function(known) return is_before(known, hold) end) + 1, 0, hold)
+    local before = length > 0 and holds:count_while(function(known) return is_before(known, hold) end) or 0
+    holds:replace(before + 1, 0, hold)
     return true
   end
 
@@ -167,7 +164,7 @@ local Holds
 
 local function holds_of(record, pages)
   Holds = Holds or make_holds()
-  return Holds.of(record, pages)
+  return new_list(Holds.kind, record, pages)
 end
 
 -- The name of the record's field with a window's `Holds::recovered_refunds`; nil if it does not have that window.

@@ -113,7 +113,7 @@ local function make_lists()
       kind.tally(page, entry, 1)
       self.pages = {page}
     elseif not entry and count == 1 and not pages[2] and pages[1][LENGTH] == 1 then
-      self.pages = {}
+      self.pages = NONE
     else
       local position, at = locate(self, index)
       splice(self, position, at, count, entry)
@@ -224,9 +224,5 @@ local List
 
 local function new_list(kind, record, pages)
   List = List or make_lists()
-  return setmetatable({kind = kind, record = record, pages = pages or {}}, List)
-end
-
-local function amount_of(entry)
-  return entry.amount
+  return setmetatable({kind = kind, record = record, pages = pages or NONE}, List)
 end

@@ -109,8 +109,9 @@ local function make_merge()
     local growth = limit_kind and total(record, window_id) - before
     if limit_kind and follows(record, quota, growth, sent) then
       -- A bucket or a log follows the change of the total.
-      local rule = rule_of(limit_kind, parameters)
-      local algorithm, meter, used_by = rule.algorithm, meter_of(record, rule), latest_usage(rule)
+      Meters = Meters or make_meters()
+      local rule = Meters.rule_of(limit_kind, parameters)
+      local algorithm, meter, used_by = rule.algorithm, meter_of(record, rule), Meters.latest_usage(rule)
       if growth < 0 then algorithm.refund(meter, rule, -growth, used_by) end
       algorithm.merge(meter, rule, max(growth, 0), used_by, sent)
       if limit_kind == BUCKET then clear_lifted_ban(record, rule, window_id) end
@@ -119,18 +120,17 @@ local function make_merge()
       record.expires = max(record.expires, now + reset)
       keep_meter(record)
     end
-    local form = stored_form(record)
-    if not is_empty(record) then grow(key, form.bytes) end
+    serialize(record)
     require_space()
     -- A ban is a bucket whose entries belong to no region.
     if not record.found and limit_kind == BUCKET and entries[1] and entries[1][REGION] == NO_REGION then
-      require_space_for_ban(key, #form.bytes)
+      require_space_for_ban(key, #record.bytes)
     end
     -- Meters contain a timestamp, so their bytes change on every merge.
-    if record.found and (growth == 0 or form.bytes == record.found.bytes) then list_part(KEYS[key], KEYS[2]) end
-    put(record, form)
+    if record.found and (growth == 0 or record.bytes == record.found) then list_part(KEYS[key], KEYS[2]) end
+    put(record)
     write_values()
-    return {numbers, {form.reply}}
+    return {numbers, {record.reply}}
   end
 
   return merge

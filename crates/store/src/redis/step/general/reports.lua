@@ -4,8 +4,8 @@
 -- deadline, the terms of a charge without a ceiling (../terms.lua), and the operation itself. Each report falls back by
 -- itself, so one unusual record does not slow down the others.
 
--- Decodes such a report. If the fast path can decide it, the operation has the record as it was `found`, and its new
--- `bytes` and `expiry`.
+-- Decodes such a report. If the fast path can decide it, returns an operation with the record as it was `found`, and its
+-- new `bytes` and `expiry`. Otherwise returns nil and the list to stage.
 local function report_of(stream)
   local terms_at, key, address, deadline = read_values(stream, 3, 0)
   local operation_at, terms = read_terms(stream, terms_at)
@@ -15,16 +15,13 @@ local function report_of(stream)
     local is_decided, fits, bytes, expiry = pcall(charge_value, '', found, 1, {terms}, false)
     if is_decided and fits then
       grow(key, bytes)
-      return {key = key, address = address, name = name, found = found, bytes = bytes, expiry = expiry}
+      return {key = key, name = name, found = found, bytes = bytes, expiry = expiry}
     end
   end
-  return operation_of(select(2, read_values(stream, 1, operation_at)))
+  return nil, select(2, read_values(stream, 1, operation_at))
 end
 
--- Puts the reports that the fast path has decided into their values.
-local function put_reports(operations)
-  for i = 1, #operations do
-    local report = operations[i]
-    if report.found and report.bytes ~= report.found then put_bytes(report.key, report.name, report.bytes, report.expiry) end
-  end
+-- Puts a report that the fast path has decided into its value.
+local function put_report(report)
+  if report.bytes ~= report.found then put_bytes(report.key, report.name, report.bytes, report.expiry) end
 end

@@ -1,48 +1,27 @@
 -- Operations on a record's holds, ported from crates/core/src/store/record.rs.
 
+-- The last of a hold's terms. step.lua lists them.
+local MAX_HELD = 4
+
 -- Adds a hold, if there is room for it. The record lives until the hold ends.
 local function add_hold(record, hold)
   if not Holds.add(record.holds, hold) then return false end
-  record.expires = max(record.expires, hold.ends)
+  if hold.ends > record.expires then record.expires = hold.ends end
   return true
 end
 
 -- The hold that an operation makes for its amount.
 local function hold_for(record, operation)
-  local terms = operation.terms
+  local id, ttl, on_expiry = unpack(operation.terms)
   local position = counts_in(record, operation.window_id)
-  return new_hold(now + terms.ttl, terms.id, now, operation.window_id, operation.amount, terms.on_expiry, position)
-end
-
--- Refunds a bucket's reservation if its window's counts expire too soon to carry the refund to other regions. The level
--- outlasts those counts, so the refund goes into the current window instead. Returns whether it did.
-local function refund_if_late(record, operation, hold, amount)
-  if operation.limit_kind ~= BUCKET or hold.on_expiry == EXPIRY_ROLLBACK then return false end
-  local REPLICATION_MARGIN = 500000
-  local rule = operation.rule
-  local function window_at(time)
-    return max(operation.window_id + floor(max(time - rule.starts, 0) / rule.length), record.window_id)
-  end
-  if window_at(now + min(REPLICATION_MARGIN, rule.length)) <= hold.window_id + 1 then return false end
-
-  local meter = meter_of(record, rule)
-  local before = rule.algorithm.used(record, rule)
-  rule.algorithm.refund_hold(meter, rule, amount, hold.made)
-  local freed = before - rule.algorithm.used(record, rule)
-
-  local entry = {window_at(now), LOCAL_REGION, NO_EPOCH}
-  local _, known = find_entry(record.entries, entry)
-  local sum = min((known and known[REFUNDED] or 0) + freed, MAX_COUNT)
-  entry[USED], entry[REFUNDED] = sum, sum
-  merge_entry(record, entry)
-  return true
+  return new_hold(now + ttl, id, now, operation.window_id, operation.amount, on_expiry, position)
 end
 
 -- Refunds a part of a hold from its window's counts and from the meter. A rollback is a refund too: a sibling may have
 -- sent the charge to other regions already.
 local function refund_hold(record, operation, hold, amount)
   local rule = operation.rule
-  if amount > 0 and hold.made >= epoch and refund_if_late(record, operation, hold, amount) then return end
+  if operation.limit_kind == BUCKET and amount > 0 and hold.made >= epoch and Meters.refund_if_late(record, operation, hold, amount) then return end
   if hold.window_id > record.window_id or hold.window_id + 1 < record.window_id then return end
   if hold.made >= epoch then
     amount = refund(record, hold.window_id, amount)
@@ -88,10 +67,10 @@ end
 
 -- Applies a settlement, an extension or a confirmation. Returns whether it passes.
 local function change_hold(record, operation)
-  local op_kind, terms = operation.op_kind, operation.terms
-  local ends, rolls_back = now + terms.ttl, terms.on_expiry == EXPIRY_ROLLBACK
+  local op_kind, id, ttl, on_expiry = operation.op_kind, unpack(operation.terms)
+  local ends, rolls_back = now + ttl, on_expiry == EXPIRY_ROLLBACK
   local must_roll_back = op_kind == CONFIRM or op_kind == SETTLE and rolls_back
-  local hold, index = Holds.find(record.holds, terms.id, function(known)
+  local hold, index = Holds.find(record.holds, id, function(known)
     if must_roll_back then return known.on_expiry == EXPIRY_ROLLBACK end
     return operation.accepts_lapsed or known.on_expiry ~= EXPIRY_LAPSED
   end)
@@ -99,12 +78,12 @@ local function change_hold(record, operation)
   record.holds:replace(index, 1)
   local rest = min(hold.amount, operation.amount)
   if op_kind == SETTLE then
-    refund_hold(record, operation, hold, rest)
+    if rest > 0 then refund_hold(record, operation, hold, rest) end
   elseif op_kind == EXTEND then
-    local on_expiry = hold.on_expiry == EXPIRY_ROLLBACK and EXPIRY_ROLLBACK or terms.on_expiry
+    if hold.on_expiry == EXPIRY_ROLLBACK then on_expiry = EXPIRY_ROLLBACK end
     add_hold(record, new_hold(ends, hold.id, hold.made, hold.window_id, rest, on_expiry, hold.position))
   elseif not rolls_back then
-    add_hold(record, new_hold(ends, hold.id, hold.made, hold.window_id, hold.amount, terms.on_expiry, hold.position))
+    add_hold(record, new_hold(ends, hold.id, hold.made, hold.window_id, hold.amount, on_expiry, hold.position))
   end
   if op_kind == SETTLE or not record.holds.pages[1] then prune_recovered_refunds(record) end
   return true
@@ -122,10 +101,10 @@ local function can_hold(record, operation)
   local held = holds:total(SUM) + cost
   -- `Counts::has_range_for_hold`.
   local has_range = refunded + held <= MAX_WASTED_RANGE or cost * MIN_RANGE_PER_HELD_UNIT <= MAX_COUNT - used
-  return has_range and not Holds.is_full(holds) and held <= terms.max_held
+  return has_range and not Holds.is_full(holds) and held <= terms[MAX_HELD]
 end
 
 -- The time until there is room for the hold of a charge.
 local function hold_wait(record, operation)
-  return operation.terms and Holds.wait(record.holds, operation.amount, operation.terms.max_held) or 0
+  return operation.terms and Holds.wait(record.holds, operation.amount, operation.terms[MAX_HELD]) or 0
 end

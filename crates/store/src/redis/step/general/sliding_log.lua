@@ -17,6 +17,10 @@ local function make_sliding_log()
     page[SUM] = page[SUM] + sign * use.amount
   end
 
+  local function amount_of(use)
+    return use.amount
+  end
+
   -- The number of uses up to an instant.
   local function count_until(log, instant)
     local time = instant + log.shift

@@ -64,15 +64,15 @@ local function is_early_refund(record, operation, refunded)
   return usage < min(held, MAX_COUNT)
 end
 
--- Applies an operation to its staged write and records the result. Returns whether anything changed.
-local function decide(staged, operation)
-  local record, op_kind, amount = staged.record, operation.op_kind, operation.amount
+-- Applies an operation to its staged record and records the result. Returns whether anything changed.
+local function decide(record, operation)
+  local op_kind = operation.op_kind
   local max_refund = op_kind == REFUND and operation.enforce and max_refund_of(record, operation)
-  local passes, refunded, wait = execute(staged, operation)
-  staged.has_passed = staged.has_passed or passes
+  local passes, refunded, wait = execute(record, operation)
+  if passes then record.has_passed = true end
   if max_refund and (refunded > max_refund or is_early_refund(record, operation, refunded)) then passes = false end
 
-  local may_do_nothing = op_kind == REFUND or op_kind == RESET or op_kind == CHARGE and amount == 0 and not operation.terms
+  local may_do_nothing = op_kind == REFUND or op_kind == RESET or op_kind == CHARGE and operation.amount == 0 and not operation.terms
   local has_changed = passes and (refunded > 0 or not may_do_nothing)
   if op_kind == CHARGE and passes and operation.terms then
     add_hold(record, hold_for(record, operation))
@@ -90,40 +90,48 @@ local function decide(staged, operation)
     has_changed = has_changed or has_emptied
   end
   -- The next operation on this record may have another rule.
-  keep_meter(record)
-  operation.staged, operation.passes, operation.wait = staged, passes and 1 or 0, wait
+  if record.meter then keep_meter(record) end
+  if passes then operation.passes = 1 end
+  if wait then operation.wait = wait end
   if passes and refunded > 0 then operation.refunded = refunded end
   return has_changed
 end
 
--- Decides a command. Returns its staged writes, whether it is admitted, and whether it has changed anything; or nil if
--- a window does not fit.
-local function decide_all(operations)
-  local staged_writes, admitted, has_changed = {}, true, false
-  for i = 1, #operations do
-    local operation = operations[i]
-    local staged, op_kind = not operation.found and staged_write_for(staged_writes, operation), operation.op_kind
-    if staged then
-      has_changed = decide(staged, operation) or has_changed
+-- Decides a command. Returns its operations, its staged records, whether it is admitted, and whether it has changed
+-- anything; or nil if a window does not fit.
+local function decide_all(command)
+  local operations, staged, admitted, has_changed = short_list(), {}, true, false
+  for i = 1, #command - 1 do
+    local list, operation, record = command[i + 1], nil, nil
+    if type(list) == 'string' then operation, list = report_of(list) end
+    if list then operation, record = stage(staged, list) end
+    operations[i] = operation
+    if record then
+      has_changed = decide(record, operation) or has_changed
       admitted = admitted and (operation.passes > 0 or not operation.enforce)
-    elseif not operation.found and op_kind ~= REFUND and op_kind ~= RESET then
+    elseif list and operation.op_kind ~= REFUND and operation.op_kind ~= RESET then
       -- These are skipped instead, since a closed window needs no correction.
       return nil
     end
   end
-  return staged_writes, admitted, has_changed
+  return operations, staged, admitted, has_changed
 end
 
 -- The reply for a wrong window, or a command that is past its deadline. It includes each record's newest window so that one retry is enough.
-local function wrong_window(operations)
+local function wrong_window(command)
   local reply = {WRONG_WINDOW}
-  for _, operation in ipairs(operations) do reply[#reply + 1] = read(operation.key, operation.address, 0).window_id end
+  for i = 2, #command do
+    local encoded = command[i]
+    local _, key, address
+    if type(encoded) == 'string' then _, key, address = read_values(encoded, 2, 0) else key, _, _, _, address = unpack(encoded) end
+    reply[i] = read(key, address, 0).window_id
+  end
   return {reply, {}}
 end
 
 -- The STATUS detail of an operation that has a `wait`, once its command is decided.
 local function status_of(operation)
-  local record = operation.staged.record
+  local record = operation.record
   local used, reset = weigh(record, operation)
   -- As in the core, a further operation on a bucket finds the level that this one's rule has left.
   if operation.limit_kind == BUCKET then keep_meter(record) end
@@ -137,14 +145,15 @@ end
 
 -- Adds an operation's part to the response that an idempotency record keeps.
 local function add_to_outcome(saved_outcome, operation, status)
+  local record, window_id = operation.record, operation.window_id
   local used, refunded, tag, others = 0, 0, 0, 0
-  if operation.staged then
+  if record then
     tag = present_tag
-    used, refunded = counts_in(operation.staged.record, operation.window_id)
-    others = total_of_entries(operation.staged.record, operation.window_id)
+    used, refunded = counts_in(record, window_id)
+    if record.entries[1] then others = total_of_entries(record, window_id) end
   end
   local last = #saved_outcome
-  saved_outcome[last + 1], saved_outcome[last + 2] = operation.window_id, operation.passes or 0
+  saved_outcome[last + 1], saved_outcome[last + 2] = window_id, operation.passes
   saved_outcome[last + 3], saved_outcome[last + 4] = used, refunded
   saved_outcome[last + 5], saved_outcome[last + 6] = tag, others
   add_detail(saved_outcome, operation, status)
@@ -152,24 +161,25 @@ end
 
 -- The result of a decided command. If there is a `saved_outcome`, each operation is added to it.
 local function result_of(operations, admitted, saved_outcome)
-  local numbers, records = short_list(admitted and 1 or 0), short_list()
+  local numbers, records, held = short_list(admitted and 1 or 0), short_list(), nil
   for i = 1, #operations do
     local operation, last = operations[i], #numbers
     if operation.found then
       numbers[last + 1], numbers[last + 2], records[i] = 1, REPLAY, operation.found
     else
-      local status = operation.wait and status_of(operation)
-      numbers[last + 1] = operation.passes or 0
+      local record, status = operation.record, operation.wait and status_of(operation)
+      numbers[last + 1] = operation.passes
       add_detail(numbers, operation, status)
-      if operation.access and operation.staged then numbers[#numbers + 1] = operation.access end
-      records[i] = operation.staged and operation.staged.form.reply or ''
+      if record and operation.access then numbers[#numbers + 1] = operation.access end
+      records[i] = record and record.reply or ''
       if saved_outcome then add_to_outcome(saved_outcome, operation, status) end
+      if (operation.held or 0) > 0 then
+        held = held or {}
+        append(held, {i - 1, operation.held, operation.held_for, operation.too_many})
+      end
     end
   end
-  for i = 1, #operations do
-    local operation = operations[i]
-    if (operation.held or 0) > 0 then append(numbers, {i - 1, operation.held, operation.held_for, operation.too_many}) end
-  end
+  if held then append(numbers, held) end
   return {numbers, records}
 end
 
@@ -177,7 +187,7 @@ end
 local merge
 
 local function step(command)
-  values = {}
+  values, has_new_caller = {}, false
   if command[2][2] == MERGE then
     merge = merge or make_merge()
     return merge(command[2])
@@ -186,26 +196,23 @@ local function step(command)
   local repeated = idempotency and recall(idempotency)
   if repeated then return repeated end
 
-  local operations, only_peeks = short_list(), true
-  for i = 1, #command - 1 do
-    local encoded = command[i + 1]
-    operations[i] = type(encoded) == 'string' and report_of(encoded) or operation_of(encoded)
-    only_peeks = only_peeks and operations[i].op_kind == PEEK
-  end
-  local staged_writes, admitted, has_changed = decide_all(operations)
-  if not staged_writes then return wrong_window(operations) end
-  for _, staged in next, staged_writes do finish(staged, operations, admitted) end
+  local operations, staged, admitted, has_changed = decide_all(command)
+  if not operations then return wrong_window(command) end
+  finish(staged, operations, admitted)
   require_space()
   local saved_outcome = idempotency and short_list(admitted and 1 or 0)
   local result = result_of(operations, admitted, idempotency and not idempotency.saved_outcome and saved_outcome)
 
   -- Nothing is read from here on.
-  local earlier_writes = writes
-  put_reports(operations)
-  for _, staged in next, staged_writes do
+  local earlier_writes, only_peeks = writes, true
+  for i = 1, #operations do
+    local operation = operations[i]
+    if operation.found then put_report(operation) end
+    only_peeks = only_peeks and operation.op_kind == PEEK
+  end
+  for _, record in next, staged do
     -- A peek that has ended holds is written, or each further peek would end them again.
-    local is_written = not only_peeks or staged.moved
-    if is_written then put(staged.record, staged.form) end
+    if not only_peeks or record.moved then put(record) end
   end
   write_values()
   if idempotency then remember(idempotency, saved_outcome, has_changed, writes > earlier_writes) end
