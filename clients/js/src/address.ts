@@ -1,5 +1,5 @@
 import type { IncomingMessage } from "node:http";
-import { BlockList, isIP, type Socket } from "node:net";
+import { BlockList, isIP, isIPv4, type Socket } from "node:net";
 import { TidegateError } from "./error.js";
 import { requireOption } from "./options.js";
 
@@ -12,6 +12,7 @@ type Address = string | typeof INVALID_ADDRESS;
  * each connection a new caller. The node groups IPv6 addresses by `identity.ipv6_prefix`.
  */
 export function parseAddress(text: string): Address {
+  if (isIPv4(text)) return text;
   const bare = text
     .trim()
     .replace(/^\[(.*)\](?::\d+)?$/, "$1")
@@ -38,9 +39,10 @@ export class AddressResolver {
 
   /** Returns `undefined` for a peer on a Unix socket that forwards no trusted address. */
   resolve({ socket, headers }: IncomingMessage, frameworkIp: string | undefined): Address | undefined {
-    const peer = peerAddress(socket);
     // Node.js joins repeated header lines with commas.
     const forwarded = String(headers["x-forwarded-for"] ?? "");
+    if (frameworkIp && !forwarded && !this.networks) return parseAddress(frameworkIp);
+    const peer = peerAddress(socket);
     const hops = forwarded ? forwarded.split(",") : [];
 
     if (this.networks) {

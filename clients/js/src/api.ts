@@ -142,8 +142,8 @@ export function read<Body>(call: Call<Body>, response: NodeResponse, node: strin
 }
 
 export function check(request: CheckRequest, slot_ttl_ms?: number): Call<Decision> {
-  const body = json({ ...fieldsOf(request), slot_ttl_ms });
-  return { path: CHECK_PATH, body, ...headersOf(request), checks: 1, read: readDecision };
+  // V8 is slow to add fields to a copy made with `...`.
+  return decisionCall(CHECK_PATH, request, json(Object.assign(fieldsOf(request), { slot_ttl_ms })));
 }
 
 /** Coalesces checks into one request. Each response line has one check's status, headers and body. */
@@ -176,8 +176,7 @@ export function deliver(check: string, count: number, idempotencyKey: string): C
 }
 
 export function reserve(request: CheckRequest, ttl_ms: number, on_expiry: string): Call<Decision> {
-  const body = json({ ...fieldsOf(request), ttl_ms, on_expiry });
-  return { path: "/v1/reserve", body, ...headersOf(request), checks: 1, read: readDecision };
+  return decisionCall("/v1/reserve", request, json({ ...fieldsOf(request), ttl_ms, on_expiry }));
 }
 
 export function settle(reservation: string, { cost, costs }: Amounts, final: boolean): Call<Decision> {
@@ -214,6 +213,11 @@ export function reset(attributes: Attributes, limit: string | RequestLimit, poli
     body: json({ attributes: normalizeAttributes(attributes), ...target, policy }),
     read: okWith("limit"),
   };
+}
+
+function decisionCall(path: string, request: CheckRequest, body: string): Call<Decision> {
+  const { idempotencyKey, traceparent, requestId } = headersOf(request);
+  return { path, body, idempotencyKey, traceparent, requestId, checks: 1, read: readDecision };
 }
 
 function fieldsOf({

@@ -30,8 +30,8 @@ export function normalizeAttributes(values: unknown): Record<string, string> {
   // A promise or a Map has no entries of its own, so it would match no policy.
   if (!isPlainObject(values)) throw new TidegateError("rejected", "`attributes` must be a plain object");
   const attributes: Record<string, string> = {};
-  for (const [name, value] of Object.entries(values)) {
-    const text = attributeText(name, value);
+  for (const name of Object.keys(values)) {
+    const text = attributeText(name, values[name]);
     if (text !== undefined) attributes[name] = text;
   }
   while (attributes.route?.endsWith("/") && attributes.route !== "/") attributes.route = attributes.route.slice(0, -1);
