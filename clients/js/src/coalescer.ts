@@ -1,5 +1,5 @@
 import * as api from "./api.js";
-import type { Region } from "./region.js";
+import type { Node, Region } from "./region.js";
 import { afterPoll } from "./timers.js";
 
 const MAX_LINES = 32;
@@ -12,7 +12,7 @@ interface Waiter {
   reject(error: unknown): void;
 }
 
-/** Coalesces checks made in the same event loop iteration into one request. */
+/** Coalesces checks made within two event loop iterations into one request. */
 export class Coalescer {
   private readonly maxLines: number;
   private waiters: Waiter[] = [];
@@ -30,9 +30,19 @@ export class Coalescer {
     if (call.idempotencyKey || api.isSampled(call)) return this.region.call(call);
     const bytes = Buffer.byteLength(call.body!) + 1;
     if (this.waiters.length === this.maxLines || this.bytes + bytes > api.MAX_BODY_BYTES) this.flush();
-    if (this.waiters.length === 0) afterPoll(() => this.flush());
+    if (this.waiters.length === 0) afterPoll(() => this.flushSoon());
     this.bytes += bytes;
     return new Promise((resolve, reject) => this.waiters.push({ call, resolve, reject }));
+  }
+
+  /**
+   * Several checks at once mean that more are likely to have arrived meanwhile, and a request costs far more than a
+   * line. So they wait for one more poll, which does not block. A lone check never waits.
+   */
+  private flushSoon(): void {
+    const { length } = this.waiters;
+    if (length > 1 && length < this.maxLines) afterPoll(() => this.flush());
+    else this.flush();
   }
 
   private flush(): void {
@@ -46,7 +56,7 @@ export class Coalescer {
       combined.onLate = (late) =>
         combined.read(late)?.forEach((line, index) => calls[index]!.onLate?.({ ...line, node: late.node }));
       this.region.call(combined).then(
-        ({ body: lines, node }) => waiters.forEach((waiter, index) => this.deliver(waiter, { ...lines[index]!, node })),
+        ({ body: lines, node }) => waiters.forEach((waiter, index) => this.deliver(waiter, lines[index]!, node)),
         (error) => waiters.forEach(({ reject }) => reject(error)),
       );
     } else if (first) {
@@ -54,7 +64,8 @@ export class Coalescer {
     }
   }
 
-  private deliver({ call, resolve, reject }: Waiter, line: api.NodeResponse): void {
+  private deliver({ call, resolve, reject }: Waiter, line: api.NodeResponse, node?: Node): void {
+    line.node = node;
     try {
       resolve(line.status === TOO_EARLY ? this.region.call(call) : api.read(call, line, "a node"));
     } catch (error) {

@@ -1,5 +1,6 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { setImmediate as nextIteration } from "node:timers/promises";
 import { admit, ADMITTED, connect, fakeNode, times } from "./support/http.mjs";
 
 const line = (status) => `${status}\t${JSON.stringify(ADMITTED)}\n`;
@@ -16,6 +17,22 @@ test("concurrent checks share requests of at most 32 lines and 16 KiB", async (t
     assert.deepEqual(await together(connect(node.url), count, key), times(count, "admitted"));
     assert.deepEqual(sizes(node), expected);
     for (const { url, bodies } of node.requests) assert.equal(url, bodies.length > 1 ? "/v1/check/lines" : "/v1/check");
+  }
+});
+
+test("concurrent checks wait one iteration for more, and a lone check does not", async (t) => {
+  for (const [count, expected] of [
+    [1, [32, 1, 1]],
+    [2, [32, 3]],
+  ]) {
+    const node = await fakeNode(t);
+    const client = connect(node.url);
+    const sent = [together(client, count)];
+    await nextIteration();
+    sent.push(together(client, 1));
+    await nextIteration();
+    await Promise.all([...sent, together(client, 32, "later")]);
+    assert.deepEqual(sizes(node), expected);
   }
 });
 
