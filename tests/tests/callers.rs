@@ -241,6 +241,41 @@ async fn any_node_lists_finds_and_exports_the_callers_of_all_regions() {
 }
 
 #[tokio::test]
+async fn a_name_finds_its_usage_whether_or_not_it_is_the_key() {
+    let policies = r#"
+        [[policy]]
+        name = "by-name"
+        key = ["customer", "ip"]
+        labels = ["customer", "tier"]
+        limit = [{ name = "quota", quota = 100, window = "400d" }]
+        tier.pro = {}
+
+        [[policy]]
+        name = "by-api-key"
+        key = ["api_key"]
+        labels = ["customer"]
+        limit = [{ name = "quota", quota = 100, window = "400d" }]
+    "#;
+    let cluster = ClusterBuilder::new(&["eu", "us"], policies).redis(1).start().await;
+    for (name, cost) in [("Ünal", 3), ("ünal", 5), ("Ünal GmbH", 7)] {
+        assert!(charge(cluster.node("us-0"), name, "pro", cost).await);
+    }
+
+    eventually(SOON, "the other region reports both policies", async || {
+        let body = json!({ "name": "Ünal" }).to_string();
+        let usage = cluster.node("eu-0").request_admin(Method::POST, "/v1/callers/usage", body);
+        let usage = usage.await.expect("a response").json();
+        let found: BTreeSet<_> = (usage["callers"].as_array().into_iter().flatten())
+            .map(|caller| (caller["policy"].as_str(), caller["limits"][0]["used"].as_u64()))
+            .collect();
+        let expected = ["by-api-key", "by-name"].map(|policy| (Some(policy), Some(3)));
+        ensure(found == expected.into(), || usage.to_string())
+    })
+    .await;
+    cluster.stop().await;
+}
+
+#[tokio::test]
 async fn memory_store_exports_previous_window_and_persists_labels() {
     let policies = format!(
         "{POLICIES}\n[[policy]]\nname = \"brief\"\nkey = [\"api_key\"]\nlabels = [\"customer\"]\n\

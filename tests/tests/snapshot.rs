@@ -54,15 +54,34 @@ async fn snapshots(node: &NodeClient, result: &str) -> Result<f64, String> {
     node.metric(&format!("tidegate_store_snapshots_total{{result=\"{result}\"}}")).await
 }
 
-/// Waits for a snapshot that starts after this call.
+/// Waits until a snapshot has all checks so far, which shows when the node finds nothing new to write.
 async fn wait_for_snapshot(node: &NodeClient) {
-    let before = snapshots(node, "written").await.expect("the metric is there");
-    eventually(SNAPSHOT_TIMEOUT, "two more snapshots", async || {
-        let now = snapshots(node, "written").await?;
+    let before = snapshots(node, "unchanged").await.expect("the metric is there");
+    eventually(SNAPSHOT_TIMEOUT, "two rounds without a change", async || {
+        let now = snapshots(node, "unchanged").await?;
         // The first one may have started before this call.
         ensure(now >= before + 2.0, || format!("{now} after {before}"))
     })
     .await;
+}
+
+#[tokio::test]
+async fn an_idle_store_only_dates_its_snapshot_and_replaces_a_missing_one() {
+    let alone = SingleNode::new();
+    let served = alone.start().await;
+    assert_eq!(served.node.spend(&CALLER, 12).await, 12);
+    wait_for_snapshot(&served.node).await;
+    let date = || fs::metadata(alone.file()).unwrap().modified().unwrap();
+    let (written, dated) = (snapshots(&served.node, "written").await, date());
+
+    wait_for_snapshot(&served.node).await;
+    assert_eq!(snapshots(&served.node, "written").await, written);
+    assert!(date() > dated, "a crash would make the idle time a gap in the bills");
+
+    fs::remove_file(alone.file()).unwrap();
+    wait_for_snapshot(&served.node).await;
+    assert!(alone.file().exists());
+    served.stop().await;
 }
 
 #[tokio::test]

@@ -172,6 +172,25 @@ impl Glob {
         &self.prefix
     }
 
+    /// Its literal text, which has the prefix and the [segments](Self::segments) of every match.
+    pub(super) fn without_wildcards(&self) -> String {
+        [&*self.prefix, &text(&self.middle), &self.suffix].concat()
+    }
+
+    /// The segments that every match has, with their numbers among those that follow the [prefix](Self::prefix).
+    pub(super) fn segments(&self) -> Vec<(usize, Box<str>)> {
+        let suffix = self.suffix.chars().map(Token::Char);
+        let tokens: Vec<_> = self.middle.iter().copied().chain(suffix).collect();
+        tokens
+            .split(|token| matches!(token, Token::Char('/') | Token::Below))
+            // These two can match a slash, which shifts the later segments.
+            .take_while(|segment| !segment.contains(&Token::One) && !segment.contains(&Token::Any))
+            .enumerate()
+            .filter(|(_, segment)| !segment.is_empty() && !segment.contains(&Token::Run))
+            .map(|(number, segment)| (number, text(segment)))
+            .collect()
+    }
+
     /// Whether the pattern matches all of `value`.
     pub fn matches(&self, value: &str) -> bool {
         self.matches_within(value, &mut MatchBudget::unlimited())

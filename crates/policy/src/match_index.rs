@@ -1,7 +1,8 @@
 //! An index of `match` tables, which finds the few that may apply to a request (an inverted index).
 //!
 //! A table is listed under the values of one of its conditions: whole values such as `acme`, prefixes such as `/api`
-//! of `/api/**`, or networks. A table without such a condition is tried for every request.
+//! of `/api/**`, or networks. Patterns that share a prefix are told apart by a later segment, such as `keys` in
+//! `/users/*/keys`. A table without such a condition is tried for every request.
 
 use alloc::{boxed::Box, vec::Vec};
 
@@ -30,17 +31,26 @@ pub(super) struct MatchIndex {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 struct ValueIndex {
     by_whole: HashMap<Box<str>, Positions>,
-    by_prefix: HashMap<Box<str>, Positions>,
+    by_prefix: HashMap<Box<str>, PrefixIndex>,
     by_network: NetworkMap<u32>,
     /// The lengths of all prefixes in bytes, in ascending order. A request costs one look-up for each.
     prefix_lengths: Vec<usize>,
 }
 
-/// A key of the index: a pattern's exact value, its literal prefix, or its network.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+/// The tables that are listed under one prefix.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+struct PrefixIndex {
+    /// For each segment after the prefix, the tables that are listed under its text.
+    by_segment: Vec<HashMap<Box<str>, Positions>>,
+    others: Positions,
+}
+
+/// A key of the index: a pattern's exact value, its literal prefix, that and a numbered segment, or its network.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 enum IndexTerm<'a> {
     Whole(&'a str),
     Prefix(&'a str),
+    Segment(&'a str, usize, Box<str>),
     Network(IpNetwork),
 }
 
@@ -49,22 +59,29 @@ impl MatchIndex {
     pub(super) fn new<'a>(tables: impl Iterator<Item = &'a [Condition]> + Clone) -> Self {
         let mut uses: HashMap<(&str, IndexTerm<'_>), u32> = HashMap::new();
         for condition in tables.clone().flatten() {
-            for term in terms(condition).unwrap_or_default() {
+            for term in terms(condition).into_iter().flatten().flatten() {
                 *uses.entry((&condition.attribute, term)).or_default() += 1;
             }
         }
+
+        // The rarest terms share their lists with the fewest tables.
+        let rarest_terms = |condition: &'a Condition| {
+            let with_uses =
+                |term: IndexTerm<'a>| (uses[&(&*condition.attribute, term.clone())], term);
+            let rarest = |choices: Vec<IndexTerm<'a>>| {
+                choices.into_iter().map(with_uses).min_by_key(|(uses, _)| *uses)
+            };
+            let terms: Vec<_> = terms(condition)?.into_iter().filter_map(rarest).collect();
+            Some((condition, terms))
+        };
         let mut index = Self::default();
         for (position, conditions) in (0..).zip(tables) {
-            let with_terms = conditions.iter().filter_map(|one| Some((one, terms(one)?)));
-            // The condition with the rarest terms shares its lists with the fewest tables.
-            let rarest = with_terms.min_by_key(|(condition, terms)| {
-                terms.iter().map(|term| uses[&(&*condition.attribute, *term)]).max()
-            });
-            match rarest {
+            let with_terms = conditions.iter().filter_map(rarest_terms);
+            match with_terms.min_by_key(|(_, terms)| terms.iter().map(|(uses, _)| *uses).max()) {
                 None => index.others.push(position),
                 Some((condition, terms)) => {
                     let values = index.by_attribute.entry(condition.attribute.clone()).or_default();
-                    terms.into_iter().for_each(|term| values.add(term, position));
+                    terms.into_iter().for_each(|(_, term)| values.add(term, position));
                 }
             }
         }
@@ -95,14 +112,18 @@ impl MatchIndex {
     pub(super) fn largest_sum(&self, weights: &[u64]) -> u64 {
         let sum = |positions: &[u32]| positions.iter().map(|at| weights[*at as usize]).sum::<u64>();
         let of_attribute = |values: &ValueIndex| {
+            let of_prefix = |index: &PrefixIndex| {
+                let segments = index.by_segment.iter();
+                let largest = segments.filter_map(|lists| lists.values().map(|it| sum(it)).max());
+                sum(&index.others) + largest.sum::<u64>()
+            };
+            let by_prefix: HashMap<&str, u64> =
+                values.by_prefix.iter().map(|(text, index)| (&**text, of_prefix(index))).collect();
             // A value finds its own list, and those of the prefixes that it begins with.
             let of_prefixes = |value: &str| {
                 let lengths =
                     values.prefix_lengths.iter().take_while(|length| **length <= value.len());
-                lengths
-                    .filter_map(|length| values.by_prefix.get(value.get(..*length)?))
-                    .map(|positions| sum(positions))
-                    .sum::<u64>()
+                lengths.filter_map(|length| by_prefix.get(value.get(..*length)?)).sum::<u64>()
             };
             let whole = values
                 .by_whole
@@ -141,9 +162,15 @@ impl ValueIndex {
     /// Passes `visit` the lists that a value finds.
     #[inline]
     fn visit(&self, value: &str, visit: &mut impl FnMut(&[u32])) {
-        let lengths = self.prefix_lengths.iter().take_while(|length| **length <= value.len());
-        let by_prefix = lengths.filter_map(|length| self.by_prefix.get(value.get(..*length)?));
-        by_prefix.chain(self.by_whole.get(value)).for_each(|positions| visit(positions));
+        for length in self.prefix_lengths.iter().take_while(|length| **length <= value.len()) {
+            let Some((prefix, rest)) = value.split_at_checked(*length) else { continue };
+            let Some(index) = self.by_prefix.get(prefix) else { continue };
+            visit(&index.others);
+            for (lists, segment) in index.by_segment.iter().zip(rest.split('/')) {
+                lists.get(segment).into_iter().for_each(|positions| visit(positions));
+            }
+        }
+        self.by_whole.get(value).into_iter().for_each(|positions| visit(positions));
         if !self.by_network.is_empty()
             && let Some(address) = parse_address(value)
         {
@@ -156,37 +183,49 @@ impl ValueIndex {
         let positions = match term {
             IndexTerm::Whole(value) => self.by_whole.entry(value.into()).or_default(),
             IndexTerm::Network(network) => self.by_network.list_mut(network),
-            IndexTerm::Prefix(prefix) => {
-                if let Err(at) = self.prefix_lengths.binary_search(&prefix.len()) {
-                    self.prefix_lengths.insert(at, prefix.len());
-                }
-                self.by_prefix.entry(prefix.into()).or_default()
+            IndexTerm::Prefix(prefix) => &mut self.under_prefix(prefix).others,
+            IndexTerm::Segment(prefix, number, text) => {
+                let segments = &mut self.under_prefix(prefix).by_segment;
+                segments.resize_with(segments.len().max(number + 1), HashMap::new);
+                segments[number].entry(text).or_default()
             }
         };
         if positions.last() != Some(&position) {
             positions.push(position);
         }
     }
+
+    fn under_prefix(&mut self, prefix: &str) -> &mut PrefixIndex {
+        if let Err(at) = self.prefix_lengths.binary_search(&prefix.len()) {
+            self.prefix_lengths.insert(at, prefix.len());
+        }
+        self.by_prefix.entry(prefix.into()).or_default()
+    }
 }
 
-/// Returns one term per pattern and per folded pattern, or `None` if the condition cannot be indexed.
-fn terms<'a>(condition: &'a Condition) -> Option<Vec<IndexTerm<'a>>> {
+/// For each pattern and each folded pattern, the terms of which any one finds it. `None` if the condition cannot be
+/// indexed.
+fn terms<'a>(condition: &'a Condition) -> Option<Vec<Vec<IndexTerm<'a>>>> {
     if condition.negated
         || condition.patterns.ignores_case()
         || condition.patterns.len() > MAX_TERMS
     {
         return None;
     }
-    let term = |pattern: &'a ValuePattern| match pattern {
+    let choices = |pattern: &'a ValuePattern| match pattern {
         ValuePattern::Glob(glob) => match (glob.literal(), glob.prefix()) {
-            (Some(value), _) => Some(IndexTerm::Whole(value)),
+            (Some(value), _) => Some([IndexTerm::Whole(value)].into()),
             (None, "") => None,
-            (None, prefix) => Some(IndexTerm::Prefix(prefix)),
+            (None, prefix) => {
+                let segments = glob.segments().into_iter();
+                let segments = segments.map(|(at, text)| IndexTerm::Segment(prefix, at, text));
+                Some([IndexTerm::Prefix(prefix)].into_iter().chain(segments).collect())
+            }
         },
-        ValuePattern::Network(network) => Some(IndexTerm::Network(*network)),
+        ValuePattern::Network(network) => Some([IndexTerm::Network(*network)].into()),
     };
     let folded = condition.patterns.folded().map_or(&[][..], |folded| folded);
-    condition.patterns.iter().chain(folded).map(term).collect()
+    condition.patterns.iter().chain(folded).map(choices).collect()
 }
 
 #[cfg(test)]
@@ -239,6 +278,29 @@ mod tests {
                 prop_assert_eq!(overrides.find(&attributes).map(|(position, _)| position), first);
             }
         }
+
+        #[test]
+        fn index_of_segments_agrees_with_linear_scan(
+            routes in vec(r"/a(/(\*|\*|\*x|\?|\*\*|x|y|Y)){1,4}", 9..40),
+            requests in vec(r"/a(/(|x|y|Y|yx|x;1)){1,5}", 50),
+        ) {
+            let table = |(at, route)| policy(at, &format!("match = {{ route = '{route}' }}"));
+            let text: String = routes.iter().enumerate().map(table).collect();
+            let set = PolicySet::parse(&text).expect("a policy file");
+            for request in &requests {
+                let attributes = [("route", request.as_str())];
+                let applying = set.policies.iter().filter(|policy| policy.applies_to(&attributes));
+                prop_assert!(set.matching(&attributes).eq(applying), "{request}");
+            }
+        }
+    }
+
+    #[test]
+    fn routes_that_share_a_prefix_are_told_apart_by_a_later_segment() {
+        let table = |at| policy(at, &format!("match.route = '/v1/orgs/*/projects/*/x{at}/**'"));
+        let set = PolicySet::parse(&(0..1_000).map(table).collect::<String>()).expect("a file");
+        let request = [("route", "/v1/orgs/acme/projects/7/x42/items")];
+        assert_eq!(set.index.candidates(&request, &FoldedRoute::of(&request)), [42]);
     }
 
     #[test]

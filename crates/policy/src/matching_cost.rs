@@ -13,7 +13,8 @@ impl Policy {
     fn short_value_steps(&self) -> u64 {
         let costs: u64 = self.costs.iter().map(|rule| steps_of(&rule.matches)).sum();
         let overrides: Vec<_> = self.overrides.iter().map(|one| steps_of(&one.matches)).collect();
-        steps_of(&self.matches) + costs + self.overrides.index.largest_sum(&overrides)
+        let index = self.overrides.index.as_ref();
+        steps_of(&self.matches) + costs + index.map_or(0, |index| index.largest_sum(&overrides))
     }
 }
 

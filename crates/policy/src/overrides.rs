@@ -1,6 +1,6 @@
 //! Overrides: custom quotas for matching requests, such as those of one tenant.
 
-use alloc::vec::Vec;
+use alloc::{sync::Arc, vec::Vec};
 
 use super::{
     Attributes, MatchBudget, Until, condition::Condition, folding::Reading,
@@ -18,11 +18,11 @@ pub struct Override {
     pub until: Until,
 }
 
-/// A policy's overrides, in file order.
+/// A policy's overrides, in file order. Clones share them.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Overrides {
-    all: Vec<Override>,
-    pub(super) index: MatchIndex,
+    all: Arc<[Override]>,
+    pub(super) index: Option<Arc<MatchIndex>>,
     /// The current time, used to expire overrides and rows.
     pub(super) time: PolicyTime,
     /// Whether any has a condition on `route`.
@@ -38,7 +38,14 @@ impl Overrides {
         let conditions = || all.iter().flat_map(|one| &one.matches);
         let select_routes = conditions().any(Condition::is_on_route);
         let have_folded_patterns = conditions().any(|one| one.patterns.folded().is_some());
-        Self { all, index, time: PolicyTime::default(), select_routes, have_folded_patterns }
+        let index = (!all.is_empty()).then(|| index.into());
+        Self {
+            all: all.into(),
+            index,
+            time: PolicyTime::default(),
+            select_routes,
+            have_folded_patterns,
+        }
     }
 
     /// Returns the first matching override and its index.
@@ -64,7 +71,9 @@ impl Overrides {
         };
         let paths =
             reading.into_iter().flat_map(|it| it.with_parameters.into_iter().chain([it.path]));
-        self.index.visit(attributes, paths, visit);
+        if let Some(index) = &self.index {
+            index.visit(attributes, paths, visit);
+        }
         found.sort_unstable();
         found.dedup();
         found.into_iter().map(move |index| (index, &self.all[index]))

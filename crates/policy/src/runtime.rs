@@ -5,7 +5,7 @@
 use alloc::{boxed::Box, string::String, sync::Arc, vec::Vec};
 use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use hashbrown::HashMap;
+use hashbrown::{HashMap, HashTable};
 
 use super::{
     Attributes, FoldedRoute, IPV6_PREFIX, IpNetwork, Limit, MatchBudget, Policy, PolicySet,
@@ -106,23 +106,33 @@ pub enum RuntimeOverrideError {
 }
 
 /// The run-time overrides of a set, shared by its policies.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub(super) struct OverrideTable {
     secret: Secret,
     ipv6_prefix: u8,
-    entries: Vec<RuntimeOverride>,
-    /// Indices of entries, by attribute and hash.
-    index: HashMap<Box<str>, HashMap<[u64; 2], Vec<usize>>>,
+    entries: Vec<Arc<RuntimeOverride>>,
+    /// Indices of entries, by attribute and then by the first half of their hash, which several may share.
+    index: HashMap<Box<str>, HashTable<usize>>,
     /// Indices of the entries that select a network of `ip`.
     networks: NetworkMap<usize>,
 }
 
+impl PartialEq for OverrideTable {
+    fn eq(&self, other: &Self) -> bool {
+        (self.secret, self.ipv6_prefix, &self.entries)
+            == (other.secret, other.ipv6_prefix, &other.entries)
+    }
+}
+
+impl Eq for OverrideTable {}
+
 impl OverrideTable {
     fn add(&mut self, index: usize, selector: &Selector) {
         let values = self.index.entry(selector.attribute.clone()).or_default();
+        let hash_of = |index: &usize| self.entries[*index].selector.hash[0];
         match selector.network {
             Some(network) => self.networks.list_mut(network).push(index),
-            None => values.entry(selector.hash).or_default().push(index),
+            None => _ = values.insert_unique(selector.hash[0], index, hash_of),
         }
     }
 
@@ -138,12 +148,9 @@ impl OverrideTable {
             let Some(values) = self.index.get(name) else { continue };
             // Hashing about 8 bytes costs one step.
             if !values.is_empty() && budget.spend(value.len() / 8) {
-                indices.extend(
-                    values
-                        .get(&hash(&self.secret, self.ipv6_prefix, name, value))
-                        .into_iter()
-                        .flatten(),
-                );
+                let hash = hash(&self.secret, self.ipv6_prefix, name, value);
+                let is_selected = |index: &&usize| self.entries[**index].selector.hash == hash;
+                indices.extend(values.iter_hash(hash[0]).filter(is_selected));
             }
             if name == "ip"
                 && !self.networks.is_empty()
@@ -163,8 +170,8 @@ impl OverrideTable {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct RuntimeOverrides {
     table: Arc<OverrideTable>,
-    /// The terms of the valid entries that name this policy, by index.
-    pub(super) terms: HashMap<usize, Terms>,
+    /// The terms of the valid entries that name this policy, by index. Those with the same effect share them.
+    terms: HashMap<usize, Arc<Terms>>,
 }
 
 impl RuntimeOverride {
@@ -215,7 +222,7 @@ impl PolicySet {
     /// Fails if its fields conflict, it names an unknown policy, limit or tier, or a quota is out of range.
     pub fn validate_override(&self, entry: &RuntimeOverride) -> Result<(), RuntimeOverrideError> {
         let (_, mut errors) =
-            self.with_runtime_overrides(&Secret([0; 16]), core::slice::from_ref(entry));
+            self.with_runtime_overrides(&Secret([0; 16]), &[Arc::new(entry.clone())]);
         errors.pop().map_or(Ok(()), |(_, error)| Err(error))
     }
 
@@ -224,7 +231,7 @@ impl PolicySet {
     pub fn with_runtime_overrides(
         &self,
         secret: &Secret,
-        entries: &[RuntimeOverride],
+        entries: &[Arc<RuntimeOverride>],
     ) -> (Self, Vec<(usize, RuntimeOverrideError)>) {
         let mut table = OverrideTable {
             secret: *secret,
@@ -255,9 +262,20 @@ impl PolicySet {
             }
             let mut policy = Policy::clone(policy);
             let mut known = HashMap::new();
-            let mut terms = HashMap::new();
+            let mut by_effect = HashMap::new();
+            let mut terms = HashMap::with_capacity(indices.len());
             for index in indices {
-                match policy.add_override(&entries[index], &mut known) {
+                let entry = &*entries[index];
+                let effect = (&entry.selector.attribute, entry.block, &entry.tier, &entry.quotas);
+                let added = by_effect.get(&effect).cloned().map_or_else(
+                    || {
+                        let added = Arc::new(policy.add_override(entry, &mut known)?);
+                        by_effect.insert(effect, Arc::clone(&added));
+                        Ok(added)
+                    },
+                    Ok,
+                );
+                match added {
                     Ok(valid) => drop(terms.insert(index, valid)),
                     Err(error) => errors.push((index, error)),
                 }
@@ -267,7 +285,7 @@ impl PolicySet {
             Arc::new(policy.with_variants())
         };
         let policies = self.policies.iter().map(attach).collect();
-        let blocks = entries.iter().any(RuntimeOverride::is_global_block).then_some(table);
+        let blocks = entries.iter().any(|entry| entry.is_global_block()).then_some(table);
 
         // Both versions in a canary may reject an entry.
         errors.sort_by_key(|(index, _)| *index);
@@ -295,7 +313,7 @@ impl PolicySet {
         let indices = table.find(all, self.time.now(), &mut MatchBudget::unlimited());
         indices
             .into_iter()
-            .map(|index| &table.entries[index])
+            .map(|index| &*table.entries[index])
             .filter(|entry| entry.policy.is_none())
             .collect()
     }
@@ -333,7 +351,7 @@ impl Policy {
 
         let indices = table.find(visible.chain(parameters).chain(folded), now, budget).into_iter();
         indices
-            .filter_map(|index| Some((&table.entries[index], runtime.terms.get(&index)?)))
+            .filter_map(|index| Some((&*table.entries[index], &**runtime.terms.get(&index)?)))
             .collect()
     }
 
@@ -426,7 +444,7 @@ mod tests {
         let base = PolicySet::parse(PLAN).unwrap();
         let block = RuntimeOverride { policy: None, block: true, ..entry("evil", None, None) };
         let entries = [entry("acme", None, Some("rate")), entry("beta", Some("pro"), None), block];
-        let (set, errors) = base.with_runtime_overrides(&SECRET, &entries);
+        let (set, errors) = base.with_runtime_overrides(&SECRET, &entries.map(Arc::new));
         assert_eq!((errors.len(), &set.hash), (0, &base.hash));
         let policy = &set.policies[0];
         let quotas = |customer: &str, key: &str| -> Vec<u64> {
@@ -454,7 +472,7 @@ mod tests {
         let raise = RuntimeOverride { is_raise: true, ..set.clone() };
         let lower = RuntimeOverride { quotas: [("rate".into(), Some(3))].into(), ..set };
         let quota = |entries: &[&RuntimeOverride], more: (&str, &str), requested: Option<u64>| {
-            let entries: Vec<_> = entries.iter().copied().cloned().collect();
+            let entries: Vec<_> = entries.iter().copied().cloned().map(Arc::new).collect();
             let (set, _) = base.with_runtime_overrides(&SECRET, &entries);
             let (policy, attributes) = (&set.policies[0], [("customer", "beta"), more]);
             let limits =

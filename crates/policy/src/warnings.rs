@@ -251,7 +251,7 @@ fn unreachable_overrides(policy: &Policy) -> Vec<String> {
 
 fn sample_attribute(condition: &Condition) -> Option<(&str, String)> {
     let value = match condition.patterns.first()? {
-        ValuePattern::Glob(glob) => glob.prefix().into(),
+        ValuePattern::Glob(glob) => glob.without_wildcards(),
         ValuePattern::Network(network) => network.net().addr().to_string(),
     };
     Some((&condition.attribute, value))

@@ -1,6 +1,6 @@
 //! Backend-independent access to the [catalog](crate::catalog).
 
-use std::{fmt::Display, str::FromStr};
+use std::{collections::BTreeSet, fmt::Display, str::FromStr};
 
 use tidegate_core::{
     ids::{Caller, Key, LimitId},
@@ -13,7 +13,7 @@ use crate::{
     MemoryStore, RedisStore, Store, StoreError,
     catalog::{
         ADMITTED_REGIONS, Annotation, BILLED_COUNTS, CallerSlice, GAP_LEDGER, LeasedEvent, MARKS,
-        NewEvent, Scoring, SliceRecords, UNREADABLE,
+        NewEvent, Scoring, SliceRange, SliceRecords, UNREADABLE,
     },
 };
 
@@ -42,7 +42,7 @@ impl Catalog<'_> {
     pub async fn records(
         self,
         limit: LimitId,
-        slice: CallerSlice,
+        slice: impl Into<SliceRange>,
     ) -> Result<Vec<(Caller, Record)>, StoreError> {
         let SliceRecords { readable, damage } = self.readable_records(limit, slice).await?;
         damage.map_or(Ok(readable), Err)
@@ -52,13 +52,26 @@ impl Catalog<'_> {
     pub async fn readable_records(
         self,
         limit: LimitId,
-        slice: CallerSlice,
+        slice: impl Into<SliceRange>,
     ) -> Result<SliceRecords, StoreError> {
+        let slice = slice.into();
         match self {
             Self::Memory(memory) => {
                 Ok(SliceRecords { readable: memory.read_slice(limit, slice).await, damage: None })
             }
             Self::Redis(redis) => redis.read_slice(limit, slice).await,
+        }
+    }
+
+    /// Returns those of these [groups](LimitId::group) that may have records in a slice, without reading any.
+    pub async fn find_groups(
+        self,
+        slice: CallerSlice,
+        groups: &BTreeSet<u32>,
+    ) -> Result<BTreeSet<u32>, StoreError> {
+        match self {
+            Self::Memory(memory) => Ok(memory.find_groups(slice, groups)),
+            Self::Redis(redis) => redis.find_groups(slice, groups).await,
         }
     }
 

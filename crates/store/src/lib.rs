@@ -33,6 +33,7 @@ pub use warning::StoreWarning;
 mod any_catalog;
 mod call_status;
 pub mod catalog;
+mod changed;
 mod claim;
 mod data_loss;
 mod error;

@@ -3,6 +3,8 @@
 //! A full store rejects new keys rather than evicting live ones. Policies [share](crate::space) its capacity, and merges
 //! leave an eighth free for local callers. The epoch is fixed for the lifetime of the process.
 
+use std::collections::BTreeSet;
+
 use parking_lot::{Mutex, MutexGuard};
 use tidegate_core::{
     ids::{Caller, Key, LimitId, StoreEpoch},
@@ -19,7 +21,7 @@ use tokio::{task, time};
 
 use crate::{
     StoreError, StoreFill,
-    catalog::{CallerSlice, MemoryCatalog},
+    catalog::{CallerSlice, MemoryCatalog, SliceRange},
     fill::FREE_MULTIPLE,
     space::ProtectedGroups,
 };
@@ -191,6 +193,10 @@ impl MemoryStore {
         records: &mut R,
         command: &StoreCommand,
     ) -> Result<StoreReply, StoreError> {
+        // Even a peek may end expired holds.
+        if !command.operations.is_empty() {
+            self.catalog.changed.set();
+        }
         let reply = step(records, command, self.clock.store_time());
         reply.map_err(|TableFull| StoreFailure::Full.into())
     }
@@ -202,6 +208,7 @@ impl MemoryStore {
         let before = first.shard_state().clone();
         let reply = first.call_shard(call, self.clock.store_time());
         if reply.state != before {
+            self.catalog.changed.set();
             for table in &self.shards[1..] {
                 table.lock().set_shard_state(reply.state.clone());
             }
@@ -235,19 +242,27 @@ impl MemoryStore {
         page
     }
 
+    pub(crate) fn find_groups(&self, slice: CallerSlice, groups: &BTreeSet<u32>) -> BTreeSet<u32> {
+        let table = self.shards[slice.index()].lock();
+        groups.iter().copied().filter(|group| table.size_of_group(*group) > 0).collect()
+    }
+
     /// Reads the live records of a limit in a slice, in batches.
     pub(crate) async fn read_slice(
         &self,
         limit: LimitId,
-        slice: CallerSlice,
+        range: SliceRange,
     ) -> Vec<(Caller, Record)> {
+        let table = &self.shards[range.slice().index()];
         let mut from = Some(0);
         let mut copied = Vec::new();
         let mut records = Vec::new();
         while let Some(slot) = from {
-            from = self.shards[slice.index()].lock().copy_from(slot, RecordPage::KEYS, &mut copied);
+            from = table.lock().copy_from(slot, RecordPage::KEYS, &mut copied);
             let now = self.clock.store_time();
-            let live = copied.drain(..).filter(|(key, r)| key.limit == limit && r.expires > now);
+            let live = copied.drain(..).filter(|(key, record)| {
+                key.limit == limit && record.expires > now && range.contains(key.caller)
+            });
             records.extend(live.map(|(key, record)| (key.caller, record)));
             task::yield_now().await;
         }
@@ -341,6 +356,7 @@ impl MemoryStore {
         let mut removed = 0;
         for shard in &self.shards {
             removed += shard.lock().remove_group(group) as u64;
+            self.catalog.changed.set();
             task::yield_now().await;
         }
         removed

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use tidegate_store::{
     Catalog,
-    catalog::{Annotation, CallerSlice, MAX_RANKED, NewEvent, Scoring},
+    catalog::{Annotation, CallerSlice, MAX_RANKED, NewEvent, Scoring, SliceRange},
 };
 
 use super::*;
@@ -47,6 +47,7 @@ pub(super) async fn contract(subject: &StoreFixture) {
     rankings_keep_the_highest(catalog).await;
     events_are_queued_once_and_leased(catalog).await;
     slices_have_each_record(subject).await;
+    only_groups_with_records_are_found(subject).await;
     nodes_are_listed_until_they_expire(catalog).await;
 }
 
@@ -172,4 +173,36 @@ async fn slices_have_each_record(subject: &StoreFixture) {
         .expect("the store answers");
     assert!(records.iter().all(|(_, record)| record.total(WindowId(1)) == 2));
     assert_eq!(records.iter().map(|(one, _)| *one).collect::<BTreeSet<_>>(), callers);
+
+    // Ranges of any length divide the slice, and agree with `contains`.
+    let catalog = subject.store.catalog();
+    let slice = SliceRange::from(CallerSlice::new(37)).numbers();
+    for count in [1, 7, 1_000] {
+        let mut found = Vec::new();
+        let mut next = slice.start;
+        while next < slice.end {
+            let range = SliceRange::new(next, count).expect("it is not the last");
+            let records = catalog.records(LimitId(5), range).await.expect("the store responds");
+            assert!(records.iter().all(|(one, _)| range.contains(*one)), "{range:?}");
+            found.extend(records.into_iter().map(|(one, _)| one));
+            next = range.numbers().end;
+        }
+        found.sort();
+        assert!(found.iter().eq(&callers), "{count} parts at a time");
+    }
+}
+
+async fn only_groups_with_records_are_found(subject: &StoreFixture) {
+    let used = [40, 41, 900, u32::MAX - 1];
+    for group in used {
+        let key = Key { caller: caller(1), limit: LimitId::new(group, 0) };
+        let op_kind = OpKind::Charge { cost: 1, hold: None };
+        let charge = Operation::new(key, WindowId(1), LimitKind::Count, op_kind);
+        let expires = subject.clock.store_time() + HOUR;
+        subject.apply(vec![Operation { max_used: 9, expires, ..charge }]).await;
+    }
+
+    let asked = BTreeSet::from([39, 40, 42, 43, 900, 901, u32::MAX - 1, u32::MAX]);
+    let found = subject.store.catalog().find_groups(CallerSlice::of(caller(1)), &asked).await;
+    assert_eq!(found.expect("the store responds"), BTreeSet::from([40, 900, u32::MAX - 1]));
 }

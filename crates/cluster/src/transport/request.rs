@@ -12,7 +12,7 @@ use tokio::{
 use super::{MAX_FRAME_BYTES, Transport, TransportInner, connection::PeerConnection};
 
 /// Maximum in-flight requests per peer.
-pub(super) const MAX_REQUESTS: u32 = 16;
+pub(super) const MAX_REQUESTS: u32 = 64;
 /// Capacity of the incoming request queue, shared by all peers.
 const MAX_WAITING: usize = 256;
 /// The longest response, in bytes.

@@ -1,6 +1,10 @@
 //! Memory store snapshots: loaded at startup, and written periodically and at shutdown.
 
-use std::{fs, io, sync::Arc, time::UNIX_EPOCH};
+use std::{
+    fs, io,
+    sync::Arc,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use parking_lot::Mutex;
 use tidegate_core::{ids::Secret, time::ClusterTime};
@@ -80,6 +84,11 @@ impl Snapshots {
         every.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             every.tick().await;
+            if self.renew(limiter).await {
+                let [.., unchanged] = &limiter.metrics().events.snapshots;
+                unchanged.inc();
+                continue;
+            }
             let result = self.write(limiter).await;
             let failure = result.err().map(|error| disk_problem(&self.config.path, &error));
             limiter.metrics().problems.set(ProblemKind::Disk, failure);
@@ -99,6 +108,16 @@ impl Snapshots {
             Ok(records) => info!(%path, records, "wrote the store snapshot"),
             Err(error) => warn!(%path, %error, "failed to write the final store snapshot"),
         }
+    }
+
+    /// Keeps the last snapshot, if the store has not changed since. Returns whether it has done so.
+    async fn renew(self: &Arc<Self>, limiter: &Limiter) -> bool {
+        let (this, store) = (Arc::clone(self), Arc::clone(limiter.store()));
+        let now = UNIX_EPOCH + Duration::from_millis(clock::unix_millis());
+        let renewed = task::spawn_blocking(
+            move || matches!(&*store, Store::Memory(memory) if snapshot::renew(&this.config.path, memory, now)),
+        );
+        renewed.await.unwrap_or(false)
     }
 
     /// Writes one snapshot, on a thread that may block on the disk.

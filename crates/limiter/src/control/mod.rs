@@ -65,7 +65,7 @@ pub struct LimiterControl {
 struct PolicyInputs {
     base: Arc<PolicySet>,
     /// In order of precedence.
-    overrides: Vec<RuntimeOverride>,
+    overrides: Vec<Arc<RuntimeOverride>>,
 }
 
 impl LimiterControl {
@@ -182,7 +182,7 @@ impl LimiterControl {
     }
 
     /// Replaces the run-time overrides.
-    pub(crate) fn set_overrides(&self, overrides: Vec<RuntimeOverride>) {
+    pub(crate) fn set_overrides(&self, overrides: Vec<Arc<RuntimeOverride>>) {
         let mut inputs = self.policy_inputs.lock();
         inputs.overrides = overrides;
         self.activate(&inputs);

@@ -2,6 +2,7 @@
 
 use tidegate_cluster::transport::{PeerRequest, Transport};
 use tidegate_core::ids::NodeId;
+use tidegate_store::catalog::CallerSlice;
 use tokio::task::JoinSet;
 
 use super::{
@@ -11,7 +12,7 @@ use super::{
 use crate::{audit::Requester, codec};
 
 /// Maximum number of peer queries served concurrently.
-const MAX_CONCURRENT_QUERIES: usize = 64;
+const MAX_CONCURRENT_QUERIES: usize = 128;
 
 impl Fleet {
     /// Executes a query in the local region.
@@ -47,6 +48,12 @@ impl Fleet {
             RegionQuery::ImportRead(query) => codec::encode(&self.read_import(query).await?),
             RegionQuery::ImportWrite(query) => codec::encode(&self.write_import(query).await?),
             RegionQuery::Profiles(query) => codec::encode(&self.handle_profiles(query).await?),
+            RegionQuery::GroupsInUse { slice, groups } => {
+                let catalog = self.limiter().store().catalog();
+                codec::encode(
+                    &catalog.find_groups(CallerSlice::new((*slice).into()), groups).await?,
+                )
+            }
             RegionQuery::ConfigProgress => codec::encode(&self.local_progress()),
             RegionQuery::ProposeRegions { after, weights } => {
                 codec::encode(&self.local_proposal(*after, weights)?)

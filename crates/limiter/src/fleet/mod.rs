@@ -50,6 +50,8 @@ mod usage;
 pub struct Fleet {
     control: Arc<LimiterControl>,
     exports: Arc<Semaphore>,
+    /// The store calls of all imports.
+    import_calls: Arc<Semaphore>,
     audited_exports: Arc<peer_audit::AuditedExports>,
     /// Serializes slice reads for exports and searches, to limit the load on the store.
     reading: Arc<Mutex<()>>,
@@ -72,6 +74,7 @@ impl Fleet {
         Self {
             control,
             exports,
+            import_calls: Arc::new(Semaphore::new(usage::import::MAX_STORE_CALLS)),
             audited_exports: Arc::default(),
             reading: Arc::default(),
             traffic: Arc::default(),

@@ -3,13 +3,13 @@
 //! Checks that share a caller run sequentially, as if sent one by one. All others run concurrently.
 
 use std::{
-    collections::HashMap,
     future::{Future, poll_fn},
     pin::Pin,
     task::Poll,
 };
 
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use hashbrown::HashMap;
 use tidegate_core::ids::Caller;
 
 /// Maximum in-flight checks per batch.
@@ -28,15 +28,14 @@ pub(super) async fn yield_for_steps(steps: u64) {
     }
 }
 
-/// Runs `count` checks and returns their results in order. `check` runs the check at an index, and `callers` returns
-/// the callers that it charges.
+/// Runs checks and returns their results in order. `check` runs the check at an index, and `callers` has those that each
+/// one charges.
 pub(super) async fn run_in_order<T, F: Future<Output = T>>(
-    count: usize,
-    callers: impl Fn(usize) -> Vec<Caller>,
+    callers: &[Vec<Caller>],
     check: impl Fn(usize) -> F,
 ) -> Vec<T> {
-    let mut results = Vec::with_capacity(count);
-    for index in 0..count {
+    let mut results = Vec::with_capacity(callers.len());
+    for index in 0..callers.len() {
         if index % CHECKS_PER_YIELD == CHECKS_PER_YIELD - 1 {
             tokio::task::yield_now().await;
         }
@@ -45,7 +44,7 @@ pub(super) async fn run_in_order<T, F: Future<Output = T>>(
             Poll::Ready(result) => results.push(result),
             // The store did not respond immediately, so run the rest concurrently.
             Poll::Pending => {
-                let order = BatchOrder::new((index..count).map(callers));
+                let order = BatchOrder::new(&callers[index..]);
                 let rest = run_concurrently(order, running, |offset| check(index + offset));
                 results.extend(rest.await);
                 break;
@@ -104,12 +103,12 @@ struct Dependencies {
 
 impl BatchOrder {
     /// The order of checks, given the callers of each.
-    fn new(callers: impl Iterator<Item = Vec<Caller>>) -> Self {
-        let mut latest: HashMap<Caller, usize> = HashMap::new();
-        let mut checks: Vec<Dependencies> = Vec::new();
-        for (index, callers) in callers.enumerate() {
+    fn new(callers: &[Vec<Caller>]) -> Self {
+        let mut latest: HashMap<Caller, usize> = HashMap::with_capacity(callers.len());
+        let mut checks: Vec<Dependencies> = Vec::with_capacity(callers.len());
+        for (index, callers) in callers.iter().enumerate() {
             checks.push(Dependencies::default());
-            for caller in callers {
+            for &caller in callers {
                 // A check may list the same caller twice.
                 if let Some(before) = latest.insert(caller, index).filter(|before| *before != index)
                 {
@@ -184,7 +183,8 @@ mod tests {
         };
         tokio::spawn(async move {
             let check = |index: usize| store.check(index, checks[index] == "f");
-            run_in_order(checks.len(), callers, check).await
+            let callers: Vec<_> = (0..checks.len()).map(callers).collect();
+            run_in_order(&callers, check).await
         })
     }
 

@@ -48,7 +48,7 @@ impl<'a> Builder<'a> {
             return errors.push(invalid(tiers, format!("has more than {MAX_TIERS} tiers")));
         }
         // The map is sorted by name, as the binary search for a tier requires.
-        for (name, table) in tiers.get_ref() {
+        for (name, table) in tiers.get_ref().iter() {
             let name = name.get_ref().as_str();
             let quotas = match &table.get_ref().quota {
                 Some(table) => Adjustments::new(self.quotas(table, name, errors)),
@@ -105,7 +105,7 @@ impl<'a> Builder<'a> {
         }
         let mut changes =
             table.quota.as_ref().map_or_else(Vec::new, |table| self.quotas(table, "", errors));
-        for (name, burst) in table.burst.iter().flat_map(Spanned::get_ref) {
+        for (name, burst) in table.burst.iter().flat_map(|all| all.get_ref().iter()) {
             errors.check(self.set_burst(&mut changes, name, burst));
         }
         let quotas = Adjustments::new(changes);

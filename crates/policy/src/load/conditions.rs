@@ -35,7 +35,7 @@ impl<'a> ConditionCompiler<'a> {
             errors.push(invalid(table, format!("names more than {MAX_ATTRIBUTES} attributes")));
             return Vec::new();
         }
-        let condition = |(name, matcher)| {
+        let condition = |(name, matcher): &(Text, Spanned<Matcher>)| {
             let attribute = errors.check(values::attribute(name));
             let operands = self.operands(name, matcher, errors);
             let (negated, patterns) = errors.check(operands)?;

@@ -7,15 +7,10 @@
 
 use alloc::{boxed::Box, format, string::String, sync::Arc, vec::Vec};
 
-use serde::Deserialize;
-use toml::{
-    Spanned,
-    de::{DeTable, Deserializer},
-};
+use toml::Spanned;
 
 use crate::{MAX_FILE_BYTES, MAX_POLICIES, Policy, PolicyError, PolicySet, discard::is_count_name};
 use diagnostics::{Errors, Source, invalid};
-use tables::FileTable;
 
 pub use diagnostics::unknown_field_hint;
 pub use domain::DomainTable;
@@ -24,6 +19,7 @@ pub use schema::json_schema;
 
 mod adjustments;
 mod conditions;
+mod decode;
 mod diagnostics;
 mod domain;
 mod foreign_syntax;
@@ -63,10 +59,7 @@ impl PolicyFile {
         }
 
         let source = Source::new(text);
-        let root = parse_toml(&source).map_err(|error| [error])?;
-        let declares_policies = root.get_ref().contains_key("policy");
-        let file = FileTable::deserialize(Deserializer::from(root))
-            .map_err(|error| [source.decoding_error(&error)])?;
+        let (file, declares_policies) = decode::decode(&source).map_err(|error| [error])?;
 
         let mut errors = Errors::default();
         let mut validator = policy::Validator::new(&source, &file.lists);
@@ -122,15 +115,4 @@ impl PolicySet {
             .map_or(0, |(_, line)| *line);
         Err([PolicyError { line, location: format!("policy \"{}\"", costly.name), message }].into())
     }
-}
-
-fn parse_toml<'a>(source: &Source<'a>) -> Result<Spanned<DeTable<'a>>, PolicyError> {
-    if let Some(offset) = too_deep(source.text) {
-        let message = format!("more than {} nested brackets and dots", nesting::MAX_DEPTH);
-        return Err(PolicyError::at(source.line_at(offset), message));
-    }
-    DeTable::parse(source.text).map_err(|error| {
-        let line = source.line_at(error.span().unwrap_or_default().start);
-        PolicyError::at(line, format!("not TOML: {}", error.message().replace('\n', " ")))
-    })
 }

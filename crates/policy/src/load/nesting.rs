@@ -1,4 +1,4 @@
-//! Detects excessive TOML nesting before parsing.
+//! Follows the nesting of TOML before it is parsed, to find its headers and to detect excessive depth.
 //!
 //! The parser limits bracket depth and dotted keys separately, but not in combination. A few kilobytes can produce a
 //! tree so deep that dropping it overflows the stack.
@@ -55,6 +55,30 @@ pub fn too_deep(text: &str) -> Option<usize> {
         at += 1;
     }
     None
+}
+
+/// The offsets of the brackets that begin the headers of tables.
+pub(super) fn headers(text: &str) -> Vec<usize> {
+    let bytes = text.as_bytes();
+    let mut headers = Vec::new();
+    let mut depth = 0_usize;
+    let mut begins_line = true;
+    let mut at = 0;
+    while let Some(byte) = bytes.get(at) {
+        match byte {
+            b'#' => at = line_end(bytes, at),
+            b'"' | b'\'' => at = string_end(bytes, at) - 1,
+            b'[' | b'{' => {
+                headers.extend((*byte == b'[' && depth == 0 && begins_line).then_some(at));
+                depth += 1;
+            }
+            b']' | b'}' => depth = depth.saturating_sub(1),
+            _ => {}
+        }
+        begins_line = *byte == b'\n' || begins_line && matches!(byte, b' ' | b'\t');
+        at += 1;
+    }
+    headers
 }
 
 /// The last offset before the end of the line.

@@ -8,7 +8,7 @@ use alloc::{
     string::{String, ToString},
     vec::Vec,
 };
-use core::fmt;
+use core::{fmt, ops::Deref};
 
 use schemars::JsonSchema;
 use serde::{
@@ -31,7 +31,24 @@ pub(super) const MATCHER_SYNTAX: &str =
     r#"a pattern such as "/api/**", { in = ["GET", "HEAD"] } or { not = "OPTIONS" }"#;
 
 /// A table whose keys the user chooses.
-pub(super) type Map<T> = Spanned<BTreeMap<Text, Spanned<T>>>;
+pub(super) type Map<T> = Spanned<Fields<T>>;
+
+/// The keys and values of a table, sorted by key. A `BTreeMap` would take a kilobyte for a single one.
+pub(super) struct Fields<T>(Box<[(Text, Spanned<T>)]>);
+
+impl<T> Deref for Fields<T> {
+    type Target = [(Text, Spanned<T>)];
+
+    fn deref(&self) -> &Self::Target {
+        &self.0
+    }
+}
+
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for Fields<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        BTreeMap::deserialize(deserializer).map(|map| Self(map.into_iter().collect()))
+    }
+}
 
 /// The lists under `[lists]`, by name.
 pub(super) type Lists = BTreeMap<String, Spanned<Vec<Text>>>;

@@ -18,7 +18,7 @@ use super::{
     Annotation, CallerSlice, LeasedEvent, MARKS, MAX_EVENTS, MAX_RANKED, NewEvent, OVERRIDE_PAGES,
     Scoring,
 };
-use crate::StoreError;
+use crate::{StoreError, changed::Changed};
 
 /// The annotations of one slice, with their expiry times.
 type AnnotationTable = HashMap<Key, (StoreTime, Arc<[u8]>)>;
@@ -34,6 +34,8 @@ pub(crate) struct MemoryCatalog {
     rankings: Mutex<HashMap<String, MemoryRanking>>,
     /// An event that is not leased has the time at which it is due.
     events: Mutex<BTreeSet<LeasedEvent>>,
+    /// Covers the store's records too, but not the rankings and leases, which no snapshot has.
+    pub(crate) changed: Changed,
     clock: SystemClock,
 }
 
@@ -54,6 +56,7 @@ impl MemoryCatalog {
             swapping: Mutex::default(),
             rankings: Mutex::default(),
             events: Mutex::default(),
+            changed: Changed::new(),
             clock,
         }
     }
@@ -65,6 +68,7 @@ impl MemoryCatalog {
         let has_capacity = before.is_some() || table.len() < self.annotations_per_slice;
         if has_capacity {
             table.insert(key, (expires.max(before.unwrap_or_default()), bytes));
+            self.changed.set();
         }
         has_capacity
     }
@@ -90,6 +94,7 @@ impl MemoryCatalog {
         let matches = page.0 == expected;
         if matches {
             *page = (digest, bytes);
+            self.changed.set();
         }
         matches
     }
@@ -190,6 +195,7 @@ impl MemoryCatalog {
 
     pub(crate) fn finish_event(&self, event: &LeasedEvent, retry: Option<Micros>) {
         let mut queue = self.events.lock();
+        self.changed.set();
         if let Some((event, retry)) = queue.take(event).zip(retry) {
             queue.insert(LeasedEvent { until: self.clock.store_time() + retry, ..event });
         }

@@ -4,7 +4,7 @@
 //! queue of **events**, and the addresses of **nodes**. Checks never wait for it. See [`Catalog`](crate::Catalog)
 //! for the operations.
 
-use std::sync::Arc;
+use std::{ops::Range, sync::Arc};
 
 use tidegate_core::{
     ids::{Caller, Key, LimitId},
@@ -61,6 +61,52 @@ impl CallerSlice {
     /// Its index, below [`COUNT`](Self::COUNT).
     pub const fn index(self) -> usize {
         self.0
+    }
+}
+
+/// Consecutive parts of one slice, for reading it in pieces. In Redis, each part is a hash.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SliceRange {
+    /// Counted through the parts of all slices.
+    first: usize,
+    count: usize,
+}
+
+impl SliceRange {
+    const PARTS_PER_SLICE: usize = 64;
+
+    /// Up to `count` parts from `first` on, but at least one, and none of a later slice. `None` after the last part.
+    pub fn new(first: usize, count: usize) -> Option<Self> {
+        let count = count.clamp(1, Self::PARTS_PER_SLICE - first % Self::PARTS_PER_SLICE);
+        (first < CallerSlice::COUNT * Self::PARTS_PER_SLICE).then_some(Self { first, count })
+    }
+
+    /// The numbers of its parts, among those of all slices.
+    pub const fn numbers(self) -> Range<usize> {
+        self.first..self.first + self.count
+    }
+
+    /// Whether it has a caller.
+    pub fn contains(self, caller: Caller) -> bool {
+        let part = StoreShard::of(caller, CallerSlice::COUNT * Self::PARTS_PER_SLICE).index();
+        CallerSlice::of(caller) == self.slice()
+            && self.parts().contains(&(part / CallerSlice::COUNT))
+    }
+
+    pub(crate) const fn slice(self) -> CallerSlice {
+        CallerSlice(self.first / Self::PARTS_PER_SLICE)
+    }
+
+    /// The numbers of its parts within their slice.
+    pub(crate) const fn parts(self) -> Range<usize> {
+        let first = self.first % Self::PARTS_PER_SLICE;
+        first..first + self.count
+    }
+}
+
+impl From<CallerSlice> for SliceRange {
+    fn from(slice: CallerSlice) -> Self {
+        Self { first: slice.0 * Self::PARTS_PER_SLICE, count: Self::PARTS_PER_SLICE }
     }
 }
 

@@ -1,6 +1,10 @@
 //! The Redis catalog, implemented by `catalog.lua`. Each call blocks Redis for about as long as a batch of checks.
 
-use std::{collections::BTreeMap, fmt::Display, str::FromStr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Display,
+    str::FromStr,
+};
 
 use futures_util::future::try_join_all;
 use redis::{FromRedisValue, ToRedisArgs};
@@ -13,13 +17,14 @@ use tidegate_core::{
 
 use super::{
     RedisStore, StoreError,
-    names::PartNumber,
+    names::{PARTS, PartNumber},
     pack::Packer,
     scripts::{CATALOG, PAGE_COST, script_cost},
     unreadable::{Format, Location},
 };
 use crate::catalog::{
-    Annotation, CallerSlice, LeasedEvent, MARKS, NewEvent, OVERRIDE_PAGES, Scoring, SliceRecords,
+    Annotation, CallerSlice, LeasedEvent, MARKS, NewEvent, OVERRIDE_PAGES, Scoring, SliceRange,
+    SliceRecords,
 };
 
 /// The maximum number of annotations per call.
@@ -96,14 +101,24 @@ impl RedisStore {
         groups
     }
 
+    pub(crate) async fn find_groups(
+        &self,
+        slice: CallerSlice,
+        groups: &BTreeSet<u32>,
+    ) -> Result<BTreeSet<u32>, StoreError> {
+        let shard = self.shard_of_slice(slice);
+        let list = [self.shards[shard.index()].names.parts.clone().into_bytes()];
+        self.upkeep(Flow::Catalog, shard, &list, ("find_groups", PARTS, groups)).await
+    }
+
     pub(crate) async fn read_slice(
         &self,
         limit: LimitId,
-        slice: CallerSlice,
+        range: SliceRange,
     ) -> Result<SliceRecords, StoreError> {
-        let shard = self.shard_of_slice(slice);
-        let parts = PartNumber::of_slice(limit, slice);
-        let mut rest = &*parts;
+        let shard = self.shard_of_slice(range.slice());
+        let parts = PartNumber::of_slice(limit, range.slice());
+        let mut rest = &parts[range.parts()];
         let mut within = 0;
         // `HSCAN` may return a caller twice.
         let mut records = BTreeMap::new();

@@ -37,6 +37,21 @@ function operations.list_parts(first, last, count)
   return redis.call('ZRANGEBYSCORE', KEYS[2], first, last, 'LIMIT', 0, count)
 end
 
+-- Returns those of some ascending groups that are in the list of hashes, KEYS[2]. A group has `parts` numbers there.
+function operations.find_groups(parts, ...)
+  local found, listed = {}, -1
+  for _, text in ipairs({...}) do
+    local group = tonumber(text)
+    -- One look-up skips all groups before the next listed one.
+    if group > listed then
+      local number = redis.call('ZRANGEBYSCORE', KEYS[2], string.format('%.0f', group * parts), '+inf', 'LIMIT', 0, 1)[1]
+      listed = number and math.floor(number / parts) or math.huge
+    end
+    if group == listed then found[#found + 1] = group end
+  end
+  return found
+end
+
 -- Summarizes the tail of a GENERAL record to keep the reply small. Pages are replaced by the earliest-expiring holds, and by the age and
 -- amount of a log's latest entry.
 -- `needs_windows` adds one open hold from each remaining window, so that an export can tell whether a window is final.

@@ -11,6 +11,7 @@ use std::{
     fs::{self, File},
     io::{self, BufReader, BufWriter, Write as _},
     path::{Path, PathBuf},
+    time::SystemTime,
 };
 
 use tidegate_core::ids::{Secret, StoreEpoch};
@@ -159,7 +160,17 @@ pub fn save(
     secret: Secret,
     store: &MemoryStore,
 ) -> io::Result<u64> {
-    files::replace(path, |file| write(file, claim, secret, store))
+    let changed = &store.catalog.changed;
+    changed.clear();
+    files::replace(path, |file| write(file, claim, secret, store)).inspect_err(|_| changed.set())
+}
+
+/// Dates the snapshot `now` instead of writing another, if it still has everything. Returns whether it has done so.
+///
+/// After a crash, the file's date shows from when on usage may be missing.
+pub fn renew(path: &Path, store: &MemoryStore, now: SystemTime) -> bool {
+    let touch = || File::options().write(true).open(path)?.set_modified(now);
+    !store.catalog.changed.is_set() && touch().is_ok()
 }
 
 fn write(file: &File, claim: &StoreClaim, secret: Secret, store: &MemoryStore) -> io::Result<u64> {

@@ -8,6 +8,9 @@ use crate::{
     policy::{CheckBudget, PolicySet},
 };
 
+/// The index cannot tell these patterns apart, because they only differ in a segment with a wildcard.
+const UNINDEXED: &str = "/api/*/r#-*/**";
+
 /// `count` policies with `each` patterns. `#` in `spec` stands for the number of a pattern.
 fn policies(count: usize, spec: &str, each: usize, shadow: bool) -> String {
     let policy = |number: usize| {
@@ -40,8 +43,9 @@ fn a_path_of_200_bytes_fits_a_thousand_route_policies() {
     let flat = format!("/api/{}/r999/x", "a".repeat(188));
     let deep = format!("/api{}/r999/x", "/0123456789abcdef".repeat(11));
     for (spec, route, max_steps) in [
-        ("/api/*/r#/**", &flat, 20_000),
-        ("/api/*/r#/*", &flat, 20_000),
+        ("/api/*/r#/**", &flat, 100),
+        ("/api/*/r#/*", &flat, 100),
+        (UNINDEXED, &flat.replace("r999", "r999-"), 20_000),
         ("**/r#/x", &deep, 2_000),
         // Each pattern reads the whole path, at 7 steps for each segment.
         ("/**/r#/**", &deep, 110_000),
@@ -55,14 +59,14 @@ fn a_path_of_200_bytes_fits_a_thousand_route_policies() {
 #[test]
 fn budget_does_not_grow_with_pattern_count() {
     let route = format!("/api/{}/x", "a".repeat(2_000));
-    let found = check(&policies(1_000, "/api/*/r#/**", 4, false), &route);
+    let found = check(&policies(1_000, UNINDEXED, 4, false), &route);
     assert_eq!(found, (Err(PlanError::TooLongToMatch), 150_000));
 }
 
 #[test]
 fn shadow_policies_never_fail_a_check() {
-    let file = policies(500, "/api/*/r#/**", 1, true) + &policies(500, "/api/*/r#/**", 1, false);
-    let limits = |bytes| check(&file, &format!("/api/{}/r499/x", "a".repeat(bytes))).0;
+    let file = policies(500, UNINDEXED, 1, true) + &policies(500, UNINDEXED, 1, false);
+    let limits = |bytes| check(&file, &format!("/api/{}/r499-/x", "a".repeat(bytes))).0;
     assert_eq!(limits(200), Ok(2));
     assert_eq!(limits(6_000), Ok(1), "both kinds together would spend the enforced budget");
 
@@ -73,7 +77,7 @@ fn shadow_policies_never_fail_a_check() {
 #[test]
 fn a_file_that_would_fail_short_values_is_rejected() {
     for (count, each, shadow) in [(1_000, 20, false), (1, 20_000, false), (1_000, 5, true)] {
-        let errors = PolicySet::parse(&policies(count, "/api/*/r#/**", each, shadow)).unwrap_err();
+        let errors = PolicySet::parse(&policies(count, UNINDEXED, each, shadow)).unwrap_err();
         assert!(errors[0].message.contains("steps") && errors[0].line > 0, "{errors:?}");
     }
     for spec in ["*bot#*", "/api/*-*-r#/**", "**Bot#/*.0**"] {

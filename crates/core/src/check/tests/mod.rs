@@ -144,7 +144,7 @@ fn rejects_too_many_limits() {
 #[test]
 fn rejects_values_too_long_to_match() {
     let limit = "key = []\nlimit = [{ name = 'l', quota = 1, window = '1h' }]";
-    let table = |n: usize| format!("match = {{ route = '/api/*/r{n}/**' }}");
+    let table = |n: usize| format!("match = {{ route = '/api/*/r{n}-*/**' }}");
     let as_policy = |n| format!("[[policy]]\nname = 'p{n}'\n{limit}\n{}\n", table(n));
     let as_override = |n| format!("[[policy.override]]\n{}\nquota.l = 2\n", table(n));
     let policies: String = (0..1_000).map(as_policy).collect();
@@ -152,7 +152,7 @@ fn rejects_values_too_long_to_match() {
     for file in [policies, format!("[[policy]]\nname = 'p'\n{limit}\n{overrides}")] {
         let policies = PolicySet::parse(&file).expect("the policies are right");
         let limits = |bytes: usize, subjects: usize| {
-            let route = format!("/api/{}/r999/x", "a".repeat(bytes));
+            let route = format!("/api/{}/r999-/x", "a".repeat(bytes));
             let attributes = [("route", route.as_str())];
             let subjects = [CheckSubject { attributes: &attributes, cost: 1 }].repeat(subjects);
             CheckLimits::find(&policies, &SECRET, &subjects, &CheckOptions::default())

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    ops::RangeInclusive,
+    ops::{Range, RangeInclusive},
     sync::Arc,
 };
 
@@ -25,9 +25,9 @@ pub(crate) enum RegionQuery {
     Candidates { limit: u64, by: RankBy, count: u32 },
     /// The usage of the given callers under limits of one policy.
     Callers { limits: Vec<u64>, callers: Vec<[u8; 16]> },
-    /// The callers whose labels match `name`.
+    /// The callers with a label that is or resembles `name`.
     Search { name: String, is_exact: bool },
-    /// The counts and names of a slice.
+    /// The counts and names in some parts of a slice.
     Slice(SliceQuery),
     /// Request counts for all nodes in the region.
     Traffic,
@@ -107,6 +107,8 @@ pub(crate) enum RegionQuery {
     ReadAdmissions,
     /// Grants a credit in its store.
     Credit(Box<CreditQuery>),
+    /// Which of these groups of limits may have records in a slice of its store.
+    GroupsInUse { slice: u8, groups: BTreeSet<u32> },
 }
 
 /// A credit, and the caller as the sender has resolved it.
@@ -235,7 +237,8 @@ pub(crate) struct SliceQuery {
     pub(crate) window: ExportWindow,
     /// When the export began, in microseconds of cluster time.
     pub(crate) began: u64,
-    pub(crate) slice: u8,
+    /// The numbers of a [`SliceRange`](tidegate_store::catalog::SliceRange).
+    pub(crate) parts: Range<usize>,
     /// The callers whose usage a node has dropped. They need their labels even if no store has a record.
     pub(crate) dropped: Vec<Caller>,
 }

@@ -12,7 +12,7 @@ use std::{
 use futures_util::{StreamExt as _, future::join_all, stream};
 use tidegate_core::{
     ids::{Caller, Key, LimitId},
-    policy::Scope,
+    policy::{Policy, Scope},
     store_guard::Flow,
 };
 use tidegate_store::catalog::CallerSlice;
@@ -188,7 +188,7 @@ impl Fleet {
 
     /// Compares several policies at a time, because each takes a round trip to the farthest region.
     async fn repair_slice(&self, regions: &[String], slice: u8) -> Result<Repair, RegionError> {
-        let policies: Vec<_> = self.replicated_policies().into_iter().collect();
+        let policies = self.policies_to_repair(regions, slice).await;
         let mut total = Repair::default();
         for chunk in policies.chunks(MAX_DIFFS_IN_FLIGHT) {
             let repairs = chunk.iter().map(|policy| self.repair_policy(regions, *policy, slice));
@@ -199,6 +199,25 @@ impl Fleet {
                 repairs.iter().map(|repair| repair.store_time).max().unwrap_or_default();
         }
         Ok(total)
+    }
+
+    /// The replicated policies. If they take several round trips, one is spent on leaving out those without records.
+    async fn policies_to_repair(&self, regions: &[String], slice: u8) -> Vec<u64> {
+        let policies = self.limiter().policies();
+        let mut replicated: Vec<_> = listed(&policies).filter(|it| is_replicated(it)).collect();
+        if replicated.len() > MAX_DIFFS_IN_FLIGHT {
+            let groups = replicated.iter().flat_map(|policy| policy.groups()).collect();
+            let query = RegionQuery::GroupsInUse { slice, groups };
+            let all = [regions, &[self.own_region().to_owned()]].concat();
+            let responses = self.gather::<BTreeSet<u32>>(&all, &query, DIFF_TIMEOUT).await;
+            // A region that has failed may have any of them.
+            if let Ok(responses) = responses.require_all() {
+                let used: BTreeSet<_> = responses.into_iter().flat_map(|(_, used)| used).collect();
+                replicated.retain(|policy| !policy.groups().is_disjoint(&used));
+            }
+        }
+        let ids: BTreeSet<_> = replicated.iter().map(|policy| names_of(&policy.id).0).collect();
+        ids.into_iter().collect()
     }
 
     async fn repair_policy(
@@ -267,10 +286,9 @@ impl Fleet {
         Ok(changes)
     }
 
-    /// The labels of a policy with only regional limits stay in their region, like its counts.
     fn replicated_policies(&self) -> BTreeSet<u64> {
         listed(&self.limiter().policies())
-            .filter(|policy| policy.limits.iter().any(|limit| limit.scope == Scope::Global))
+            .filter(|policy| is_replicated(policy))
             .map(|policy| names_of(&policy.id).0)
             .collect()
     }
@@ -280,6 +298,11 @@ impl Fleet {
         regions.retain(|_, state| *state == ConnectionState::Connected);
         regions.into_keys().collect()
     }
+}
+
+/// The labels of a policy with only regional limits stay in their region, like its counts.
+fn is_replicated(policy: &Policy) -> bool {
+    policy.limits.iter().any(|limit| limit.scope == Scope::Global)
 }
 
 fn pack(updates: Vec<HistoryUpdate>) -> Vec<Batch> {

@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 use hashbrown::HashMap;
 use tidegate_core::{
     ids::Caller,
-    policy::{Algorithm, Limit, Policy, Scope},
+    policy::{Algorithm, Limit, Policy, PolicySet, Scope},
     store::Record,
     time::{Anchor, ClusterTime, Micros},
 };
@@ -71,20 +71,40 @@ impl Fleet {
         for round in usize::from(rand::random::<u8>()).. {
             ticks.tick().await;
             let policies = self.limiter().policies();
+            let slice = CallerSlice::new(round);
             let mut took = Duration::ZERO;
-            for policy in listed(&policies) {
-                for limit in policy.limits.iter().filter(|limit| is_reviewed(policy, limit)) {
-                    let began = clock.now();
-                    // The next scan retries this slice, and other tasks report store failures.
-                    let _ = self.review(policy, limit, CallerSlice::new(round)).await;
-                    took += clock::duration(clock.now().since(began)).min(MAX_READING);
-                }
+            for (policy, limit) in self.limits_to_review(&policies, slice).await {
+                let began = clock.now();
+                // The next scan retries this slice, and other tasks report store failures.
+                let _ = self.review(policy, limit, slice).await;
+                took += clock::duration(clock.now().since(began)).min(MAX_READING);
             }
             if !took.is_zero() {
                 let nodes = 1 + self.peers_in(self.own_region()).len() as u32;
                 time::sleep(took * PAUSE_FACTOR * nodes).await;
             }
         }
+    }
+
+    /// The reviewed limits, without those that are known to have no record in a slice.
+    async fn limits_to_review<'a>(
+        &self,
+        policies: &'a PolicySet,
+        slice: CallerSlice,
+    ) -> Vec<(&'a Policy, &'a Limit)> {
+        let mut limits = Vec::new();
+        for policy in listed(policies) {
+            let reviewed = policy.limits.iter().filter(|limit| is_reviewed(policy, limit));
+            limits.extend(reviewed.map(|limit| (&**policy, limit)));
+        }
+
+        let groups = limits.iter().flat_map(|(policy, _)| policy.groups()).collect();
+        if limits.len() > 1
+            && let Ok(used) = self.limiter().store().catalog().find_groups(slice, &groups).await
+        {
+            limits.retain(|(policy, _)| !policy.groups().is_disjoint(&used));
+        }
+        limits
     }
 
     /// Records scores and crossings for a slice. Callers without local usage are left to other regions.

@@ -1,5 +1,6 @@
 //! Batches: all checks are matched before any is charged, and those of one caller run in order.
 
+use parking_lot::Mutex;
 use tidegate_core::{
     check::{CheckLimits, CheckOptions, Decision, Purpose},
     ids::Secret,
@@ -11,6 +12,7 @@ use tokio::task::yield_now;
 use super::{
     Limiter,
     check::{IncomingCheck, Waiting},
+    coalesce::PolicyVersion,
     redis_call::ShedFlows,
 };
 use crate::service::{BatchError, CheckError, CheckRequest, FailedCheck, batch};
@@ -21,12 +23,13 @@ impl Limiter {
         &self,
         requests: &[CheckRequest<'_>],
     ) -> Result<Vec<Decision>, BatchError> {
-        let matched = limits_of_batch(&self.policies(), &self.hash_key(), requests).await;
-        let (limits, steps) =
-            matched.inspect_err(|error| self.record_rejections(requests, error))?;
+        let policies = self.policies();
+        let matched = limits_of_batch(&policies, &self.hash_key(), requests).await;
+        let limits = matched.inspect_err(|error| self.record_rejections(requests, error))?;
+        let version = PolicyVersion::of(&policies);
         let results = match &*self.0.store {
-            Store::Memory(_) => self.run_in_turn(requests, limits).await,
-            Store::Redis(_) => self.run_concurrently(requests, &limits, &steps).await,
+            Store::Memory(_) => self.run_in_turn(requests, limits, version).await,
+            Store::Redis(_) => self.run_concurrently(requests, limits, version).await,
         };
 
         let in_batch = |index, error| BatchError { failed: vec![FailedCheck { index, error }] };
@@ -55,6 +58,7 @@ impl Limiter {
         &self,
         requests: &[CheckRequest<'_>],
         limits: Vec<Option<CheckLimits>>,
+        version: PolicyVersion,
     ) -> Vec<Result<Decision, CheckError>> {
         let mut limits = limits.into_iter();
         let mut results = Vec::with_capacity(requests.len());
@@ -68,7 +72,7 @@ impl Limiter {
                     (request.begin_span(), request.subject(), self.options_of(request));
                 let check = self.incoming(now, request, &subject, &options, span.as_ref());
                 let mut check = IncomingCheck { waiting: Waiting::Skipped, ..check };
-                let result = self.run_check(&mut check, limits).await;
+                let result = self.run_check(&mut check, limits.zip(Some(version))).await;
                 results.push(result.map(|outcome| outcome.decision));
                 // One reading of the clock ends this check, and begins the next.
                 now = check.ended.unwrap_or(now);
@@ -81,17 +85,20 @@ impl Limiter {
     async fn run_concurrently(
         &self,
         requests: &[CheckRequest<'_>],
-        limits: &[Option<CheckLimits>],
-        steps: &[u64],
+        limits: Vec<Option<CheckLimits>>,
+        version: PolicyVersion,
     ) -> Vec<Result<Decision, CheckError>> {
-        let callers = |index: usize| {
-            limits[index].iter().flat_map(CheckLimits::keys).map(|key| key.caller).collect()
+        let keys = |limits: &Option<CheckLimits>| {
+            let mut callers: Vec<_> =
+                limits.iter().flat_map(CheckLimits::keys).map(|key| key.caller).collect();
+            callers.dedup();
+            callers
         };
-        let shed = &ShedFlows::default();
+        let callers: Vec<_> = limits.iter().map(keys).collect();
+        let (limits, shed) = (&Mutex::new(limits), &ShedFlows::default());
         let check = |index: usize| async move {
             self.0.turnstile.pass(1).await;
-            // The check is matched again.
-            batch::yield_for_steps(steps[index]).await;
+            let matched = limits.lock()[index].take().zip(Some(version));
 
             let request = &requests[index];
             let (span, subject, options) =
@@ -101,20 +108,19 @@ impl Limiter {
             // A batch has one response, so its checks never wait.
             let waiting = if request.may_wait { Waiting::Skipped } else { Waiting::Refused };
             let mut check = IncomingCheck { waiting, shed: Some(shed), ..check };
-            Ok(self.run_check(&mut check, None).await?.decision)
+            Ok(self.run_check(&mut check, matched).await?.decision)
         };
-        batch::run_in_order(requests.len(), callers, check).await
+        batch::run_in_order(&callers, check).await
     }
 }
 
-/// Matches every check in a batch. Returns their limits and matching step counts, or all planning errors.
+/// Matches every check in a batch. Returns their limits, or all planning errors.
 /// A blocked check needs no limits, so its errors do not count.
 pub(super) async fn limits_of_batch(
     policies: &PolicySet,
     secret: &Secret,
     requests: &[CheckRequest<'_>],
-) -> Result<(Vec<Option<CheckLimits>>, Vec<u64>), BatchError> {
-    let mut steps = Vec::with_capacity(requests.len());
+) -> Result<Vec<Option<CheckLimits>>, BatchError> {
     let mut all_limits = Vec::with_capacity(requests.len());
     let mut failed = Vec::new();
     for (index, request) in requests.iter().enumerate() {
@@ -137,8 +143,7 @@ pub(super) async fn limits_of_batch(
             Err(_) if is_blocked() => all_limits.push(None),
             Err(error) => failed.push(FailedCheck { index, error: error.into() }),
         }
-        steps.push(budget.steps_taken());
         batch::yield_for_steps(budget.steps_taken()).await;
     }
-    if failed.is_empty() { Ok((all_limits, steps)) } else { Err(BatchError { failed }) }
+    if failed.is_empty() { Ok(all_limits) } else { Err(BatchError { failed }) }
 }

@@ -17,6 +17,7 @@ use tidegate_system::clock;
 
 use super::{
     Limiter, LimiterInner,
+    coalesce::PolicyVersion,
     redis_call::{RedisCall, ShedFlows},
     retry, span,
 };
@@ -32,7 +33,7 @@ impl Limiter {
     pub(super) async fn run_check(
         &self,
         check: &mut IncomingCheck<'_>,
-        matched: Option<CheckLimits>,
+        matched: Option<(CheckLimits, PolicyVersion)>,
     ) -> Result<Outcome, CheckError> {
         let (inner, secret) = (&self.0, self.hash_key());
         let IncomingCheck { now, subjects, purpose, options, .. } = *check;
@@ -46,12 +47,17 @@ impl Limiter {
             {
                 return Ok(denial.into());
             }
-            let find = || CheckLimits::find(&policies, &secret, subjects, options);
-            let limits = matched.map_or_else(find, Ok)?;
+            let (limits, version) = match matched {
+                Some(matched) => matched,
+                None => (
+                    CheckLimits::find(&policies, &secret, subjects, options)?,
+                    PolicyVersion::of(&policies),
+                ),
+            };
             if let Some(limit) = limits.undated.filter(|_| purpose == Purpose::Charge) {
                 inner.metrics.missing_anchor(limit);
             }
-            let mut redis = RedisCall::planned_with(&policies);
+            let mut redis = RedisCall::planned_with(version);
             // A thread has few fast guards, so a check that waits must not hold one.
             drop(policies);
 

@@ -9,7 +9,6 @@ use parking_lot::Mutex;
 use tidegate_core::{
     check::{Charging, CheckLimits, CheckOptions, PendingCheck, Purpose, TimeoutRace},
     engine::CheckPlan,
-    policy::PolicySet,
     store::{StoreCommand, can_coalesce},
     store_guard::{CallTerms, Flow, StoreFailure},
     time::Micros,
@@ -40,8 +39,8 @@ pub(super) struct RedisCall {
 
 impl RedisCall {
     #[inline]
-    pub(super) fn planned_with(policies: &Arc<PolicySet>) -> Self {
-        Self { policies: PolicyVersion::of(policies), flow: None }
+    pub(super) const fn planned_with(policies: PolicyVersion) -> Self {
+        Self { policies, flow: None }
     }
 
     /// Sends a command, and returns its call if that ends by the deadline. If not, `on_store_failure` decides.

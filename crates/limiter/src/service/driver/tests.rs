@@ -130,7 +130,7 @@ async fn idempotent_reservation_charges_once_and_settles() {
 async fn other_tasks_run_while_a_batch_is_matched() {
     let policy = |number: usize| {
         format!(
-            "[[policy]]\nname = 'p{number}'\nkey = []\nmatch = {{ route = '/api/*/r{number}/**' }}\n\
+            "[[policy]]\nname = 'p{number}'\nkey = []\nmatch = {{ route = '/api/*/r{number}-*/**' }}\n\
              limit = [{{ name = 'l', quota = 1, window = '1h' }}]\n"
         )
     };
@@ -139,7 +139,7 @@ async fn other_tasks_run_while_a_batch_is_matched() {
     let attributes = [("route", route.as_str())];
     let requests = [CheckRequest::new(&attributes, 1); 8];
     let other = tokio::spawn(async {});
-    let (limits, _) = limits_of_batch(&policies, &Secret([1; 16]), &requests).await.unwrap();
+    let limits = limits_of_batch(&policies, &Secret([1; 16]), &requests).await.unwrap();
     assert_eq!(limits.len(), 8);
     assert!(other.is_finished());
 }

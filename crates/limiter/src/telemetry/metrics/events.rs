@@ -62,8 +62,8 @@ pub(crate) struct EventCounters {
     pub(crate) coalesced: Counter,
     /// Checks under a `wait` that needed units from another region, by whether they were allowed.
     pub(crate) waited: [Counter; 2],
-    /// Snapshots of the memory store, by whether they were written.
-    pub(crate) snapshots: [Counter; 2],
+    /// Snapshots of the memory store, by whether they failed, were written, or were not needed.
+    pub(crate) snapshots: [Counter; 3],
     /// Failures to sync run-time overrides with the store.
     pub(crate) override_sync_failures: Counter,
     /// Denials that were not written to the history.
@@ -168,7 +168,7 @@ impl EventCounters {
         out.counters(
             "tidegate_store_snapshots",
             "Snapshots of the memory store",
-            series("result", ["failed", "written"], &self.snapshots),
+            series("result", ["failed", "written", "unchanged"], &self.snapshots),
         );
         out.counter(
             "tidegate_override_sync_failures",

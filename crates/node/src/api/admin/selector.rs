@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use axum::http::StatusCode;
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use tidegate_core::{
     ids::Secret,
     policy::{
@@ -172,13 +172,10 @@ impl<'a> Resolver<'a> {
             chosen.iter().any(|(policy, _)| policy.name == candidate.policy.name)
         });
 
-        let mut callers = Vec::new();
-        for candidate in &candidates {
-            let mut caller = ResolvedCaller::from_request(candidate, attributes, &self.secret);
-            if let Some(fleet) = self.fleet {
-                fleet.complete_caller(&mut caller).await;
-            }
-            callers.push(caller);
+        let resolve = |candidate| ResolvedCaller::from_request(candidate, attributes, &self.secret);
+        let mut callers: Vec<_> = candidates.iter().map(resolve).collect();
+        if let Some(fleet) = self.fleet {
+            join_all(callers.iter_mut().map(|caller| fleet.complete_caller(caller))).await;
         }
         Ok(callers)
     }

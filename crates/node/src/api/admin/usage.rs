@@ -1,7 +1,7 @@
 //! `POST /v1/callers/usage`: a customer's usage under all its policies, for `tidegate usage` and the console.
 
 use axum::{Extension, extract::State, http::StatusCode, response::Response};
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use serde::{Deserialize, Serialize};
 use tidegate_core::policy::{Attributes, MAX_LABEL_BYTES, QuotaSource, RequestLimit, attribute};
 use tidegate_limiter::{
@@ -122,10 +122,9 @@ async fn by_attributes(
             continue;
         }
 
-        let mut caller = ResolvedCaller::from_request(&candidate, attributes, &resolver.secret);
-        fleet.complete_caller(&mut caller).await;
-        callers.push(caller);
+        callers.push(ResolvedCaller::from_request(&candidate, attributes, &resolver.secret));
     }
+    join_all(callers.iter_mut().map(|caller| fleet.complete_caller(caller))).await;
 
     let named = resolver.stored(Selector::Attributes(attributes)).await?;
     callers.extend(named.callers);
@@ -237,15 +236,14 @@ async fn by_profile(
     let mut attributes = as_attributes(&first.labels);
     attributes.retain(|(_, value)| value.len() <= MAX_INTACT_LABEL_BYTES);
     let mut callers = found.callers;
+    let stored = callers.len();
     for candidate in candidates(resolver.policies, &attributes) {
         let is_found = callers.iter().any(|caller| caller.policy.id == candidate.policy.id);
         if !is_found && !candidate.identity.is_empty() && callers.len() <= MAX_CALLERS {
-            let mut caller =
-                ResolvedCaller::from_request(&candidate, &attributes, &resolver.secret);
-            fleet.complete_caller(&mut caller).await;
-            callers.push(caller);
+            callers.push(ResolvedCaller::from_request(&candidate, &attributes, &resolver.secret));
         }
     }
+    join_all(callers[stored..].iter_mut().map(|caller| fleet.complete_caller(caller))).await;
 
     let mut report = UsageResponse::default();
     report.warnings.extend(found.incomplete);

@@ -12,24 +12,17 @@ use tidegate_limiter::fleet::{CallerQuota, ImportRow};
 use tidegate_text::{CsvReader, CsvRow};
 
 use super::{
-    MAX_BATCH_BYTES,
     header::{Column, Header},
+    spool::{Line, MAX_BATCH_BYTES, Spool},
 };
 use crate::cli::export_csv::unescape;
 
 /// Error messages by line number.
 pub(super) type LineErrors = BTreeMap<u64, String>;
 
-#[derive(Debug)]
-pub(super) struct Line {
-    pub(super) number: u64,
-    /// The row as JSON, which takes far less memory than its parsed form.
-    pub(super) json: String,
-}
-
 #[derive(Debug, Default)]
 pub(super) struct ImportFile {
-    pub(super) lines: Vec<Line>,
+    pub(super) lines: Spool,
     pub(super) errors: LineErrors,
     /// The policy and limit of the first row that names them.
     pub(super) origin: Option<(String, String)>,
@@ -57,16 +50,17 @@ impl ImportFile {
         Ok(file)
     }
 
-    fn push(&mut self, number: u64, row: anyhow::Result<ImportRow>) {
+    fn push(&mut self, number: u64, row: anyhow::Result<ImportRow>) -> io::Result<()> {
         let error = match row.map(|row| (json!(row).to_string(), row)) {
             Ok((json, row)) if json.len() <= MAX_BATCH_BYTES => {
                 self.origin = self.origin.take().or(row.policy.zip(row.limit));
-                return self.lines.push(Line { number, json });
+                return self.lines.push(&Line { number, json });
             }
             Ok(_) => format!("the row is longer than {MAX_BATCH_BYTES} bytes"),
             Err(error) => error.to_string(),
         };
         self.errors.insert(number, error);
+        Ok(())
     }
 
     fn read_json(&mut self, text: impl BufRead) -> io::Result<()> {
@@ -74,7 +68,7 @@ impl ImportFile {
             let line = line?;
             if !line.trim_ascii().is_empty() {
                 let row = self.json_row(&line);
-                self.push(number, row);
+                self.push(number, row)?;
             }
         }
         Ok(())
@@ -102,23 +96,20 @@ impl ImportFile {
         let mut number = csv.header_line();
         let header = match Header::new(csv.header()) {
             Ok(header) => header,
-            Err(error) => {
-                self.push(number, Err(error));
-                return Ok(());
-            }
+            Err(error) => return self.push(number, Err(error)),
         };
 
         while let Some(CsvRow { line, fields }) = csv.next_row()? {
             number = line;
             let row = self.csv_row(&header, &fields);
-            self.push(number, row);
+            self.push(number, row)?;
         }
         self.is_unterminated = !csv.is_terminated();
         if header.is_export && self.is_unterminated {
             self.push(
                 number,
                 Err(anyhow!("the export is truncated: it does not end with a line break")),
-            );
+            )?;
         }
         Ok(())
     }
@@ -193,21 +184,27 @@ fn parse_units(column: &str, value: &str) -> anyhow::Result<u64> {
 mod tests {
     use super::*;
 
+    fn first_row(file: &mut ImportFile) -> String {
+        file.lines.batches().unwrap().next().unwrap().unwrap().remove(0).json
+    }
+
     #[test]
     fn reads_both_export_formats() {
         let csv = "id,used,used_eu,used_us,window_start,window_end,id,missing_regions,window_id,policy,limit,quota,credit,credits,final,reserved,fingerprint\n\
                    '+49,7,7,0,2026-12-01T00:00:00Z,,cc4bd722aad01094fa04fd357d40907f,us,683,plan,monthly,50,9,0a=4 0b=5,false,eu=2,5f0c\n";
         let json = r#"{"id":"cc4bd722aad01094fa04fd357d40907f","labels":{"id":"+49"},"used":7,"regions":{"eu":7},"window_start":"2026-12-01T00:00:00Z","window_end":null,"missing_regions":["us"],"window_id":683,"policy":"plan","limit":"monthly","quota":50,"credit":9,"credits":{"0a":4,"0b":5},"final":false,"reserved":{"eu":2},"fingerprint":"5f0c"}"#;
 
-        let [csv, json] = [csv, json].map(|text| ImportFile::parse(text.as_bytes()).unwrap());
-        assert_eq!(csv.lines[0].json, json.lines[0].json);
+        let [mut csv, mut json] =
+            [csv, json].map(|text| ImportFile::parse(text.as_bytes()).unwrap());
+        assert_eq!(first_row(&mut csv), first_row(&mut json));
         assert_eq!(csv.missing_regions, json.missing_regions);
     }
 
     #[test]
     fn a_name_that_was_cut_from_an_export_loses_its_escapes() {
-        let file = ImportFile::parse(&b"customer,used\n\"'=a;'=b\",1\n"[..]).unwrap();
-        assert!(file.lines[0].json.contains(r#""customer":"=a;=b""#), "{file:?}");
+        let mut file = ImportFile::parse(&b"customer,used\n\"'=a;'=b\",1\n"[..]).unwrap();
+        let row = first_row(&mut file);
+        assert!(row.contains(r#""customer":"=a;=b""#), "{row}");
     }
 
     #[test]

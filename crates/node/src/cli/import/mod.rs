@@ -1,11 +1,15 @@
 //! `tidegate import`: validates a whole file, then sends its rows until every region has their usage.
 
-use std::{collections::HashMap, fmt::Write as _, iter, time::Duration};
+use std::{cell::Cell, collections::HashMap, fmt::Write as _, io, time::Duration};
 
+use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
-use tidegate_limiter::fleet::{ImportOutcome, ImportStatus, MAX_IMPORT_ROWS, MatchedBy};
-use tokio::time::{Instant, sleep};
+use tidegate_limiter::fleet::{ImportOutcome, ImportStatus, MatchedBy};
+use tokio::{
+    sync::Mutex,
+    time::{Instant, sleep},
+};
 
 use super::{
     arguments::Import,
@@ -14,16 +18,18 @@ use super::{
     output, print_error,
     request::NodeListener,
 };
-use file::{ImportFile, Line, LineErrors};
+use file::{ImportFile, LineErrors};
+use spool::{Line, Spool};
 
 mod file;
 mod header;
+mod spool;
 
 const PATH: &str = "/v1/import";
 /// The maximum file size: enough for an export of ten million callers.
 const MAX_FILE_BYTES: u64 = 16 << 30;
-/// The maximum batch size. A batch's labels must also fit in one peer message.
-const MAX_BATCH_BYTES: usize = 60 << 10;
+/// A batch spends most of its time waiting for other regions.
+const MAX_BATCHES_IN_FLIGHT: usize = 16;
 const MAX_REPORTED_ERRORS: usize = 20;
 /// The import gives up after this long without progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -39,16 +45,17 @@ pub(crate) async fn import(args: &Import) -> Result<Exit, CliError> {
         policy: args.policy.clone().or(policy),
         limit: args.limit.clone().or(limit),
         skips_unknown: args.skip_unknown,
+        has_retried: Cell::new(false),
+        turn: Mutex::new(()),
     };
 
-    let validated = importer.validate(&file.lines, file.errors).await;
+    let validated = importer.validate(&mut file.lines, file.errors).await;
     let unknown = validated.map_err(|error| {
         error.reworded(|text| format!("nothing was imported from {}: {text}", args.file.display()))
     })?;
     for (number, error) in &unknown {
         print_error(&format_args!("skipped line {number}: {error}"));
     }
-    file.lines.retain(|line| !unknown.contains_key(&line.number));
     if file.is_unterminated {
         print_error(&"the file has no final newline, so it may be truncated: check its last row");
     }
@@ -58,15 +65,15 @@ pub(crate) async fn import(args: &Import) -> Result<Exit, CliError> {
         ));
     }
 
-    let Summary { complete, ended, added, has_retried } =
-        importer.write(&file.lines).await.map_err(|error| {
+    let Summary { complete, ended, added } =
+        importer.write(file.lines, &unknown).await.map_err(|error| {
             error
                 .reworded(|text| format!("the import is incomplete, and safe to run again: {text}"))
         })?;
     if ended > 0 {
         print_error(&format_args!("{ended} rows were skipped because their window has ended"));
     }
-    let qualifier = if has_retried { "at least " } else { "" };
+    let qualifier = if importer.has_retried.get() { "at least " } else { "" };
     output::line(&format!("imported {complete} rows, added {qualifier}{added} units"));
     Ok(if complete == 0 && (ended > 0 || !unknown.is_empty()) { Exit::No } else { Exit::Done })
 }
@@ -76,8 +83,6 @@ struct Summary {
     complete: u64,
     ended: u64,
     added: u128,
-    /// A failed request may have written usage that is not counted in `added`.
-    has_retried: bool,
 }
 
 struct Importer<'a> {
@@ -85,6 +90,19 @@ struct Importer<'a> {
     policy: Option<String>,
     limit: Option<String>,
     skips_unknown: bool,
+    /// A failed request may have written usage that is not counted in the summary.
+    has_retried: Cell<bool>,
+    /// After a failure, batches go one at a time, since a slow store may have caused it.
+    turn: Mutex<()>,
+}
+
+/// The rows of a batch, and the node's response for each.
+type SentBatch = (Vec<Line>, Vec<ImportOutcome>);
+
+#[derive(Clone, Copy)]
+enum Pass {
+    Validate,
+    Write,
 }
 
 impl Importer<'_> {
@@ -92,7 +110,7 @@ impl Importer<'_> {
     /// Returns the rows to skip.
     async fn validate(
         &self,
-        lines: &[Line],
+        lines: &mut Spool,
         mut errors: LineErrors,
     ) -> Result<LineErrors, CliError> {
         let mut unknown = LineErrors::new();
@@ -100,8 +118,10 @@ impl Importer<'_> {
         let mut unverified = Vec::new();
         let mut is_rehashed = false;
 
-        for batch in batches(&lines.iter().collect::<Vec<_>>()) {
-            for (line, outcome) in batch.iter().zip(self.send(batch, true).await?) {
+        let no_lines = LineErrors::new();
+        let mut batches = self.send_all(lines, &no_lines, Pass::Validate)?;
+        while let Some((batch, outcomes)) = batches.try_next().await? {
+            for (line, outcome) in batch.iter().zip(outcomes) {
                 match outcome {
                     ImportOutcome::Invalid { error, unknown_caller: true } => {
                         unknown.insert(line.number, error);
@@ -136,23 +156,21 @@ impl Importer<'_> {
         if errors.is_empty() { Ok(unknown) } else { Err(invalid_lines(&errors)) }
     }
 
-    /// Sends the rows in rounds. Usually the first one writes, and the second one confirms.
-    async fn write(&self, lines: &[Line]) -> Result<Summary, CliError> {
+    /// Sends all rows but the `skipped` ones, in rounds. Usually the first one writes, and the second one confirms.
+    async fn write(&self, mut pending: Spool, skipped: &LineErrors) -> Result<Summary, CliError> {
         let mut summary = Summary::default();
-        let mut pending: Vec<_> = lines.iter().collect();
         let mut stalled_since = None;
 
         loop {
-            let before = pending.len();
-            pending = self.run_round(&pending, &mut summary).await?;
-            let Some(first) = pending.first() else { return Ok(summary) };
+            let before = pending.len;
+            pending = self.run_round(&mut pending, skipped, &mut summary).await?;
+            let Some(first) = pending.first_number else { return Ok(summary) };
 
-            if pending.len() < before {
+            if pending.len < before {
                 stalled_since = None;
             } else if stalled_since.get_or_insert_with(Instant::now).elapsed() > STALL_TIMEOUT {
                 return Err(CliError::unreachable(format_args!(
-                    "{before} rows, such as line {}, still wait for replication or transfers; check `tidegate status`",
-                    first.number
+                    "{before} rows, such as line {first}, still wait for replication or transfers; check `tidegate status`"
                 )));
             }
             sleep(ROUND_INTERVAL).await;
@@ -160,16 +178,18 @@ impl Importer<'_> {
     }
 
     /// Sends each row once, and returns those that are still pending.
-    async fn run_round<'l>(
+    async fn run_round(
         &self,
-        lines: &[&'l Line],
+        lines: &mut Spool,
+        skipped: &LineErrors,
         summary: &mut Summary,
-    ) -> Result<Vec<&'l Line>, CliError> {
-        let mut pending = Vec::new();
+    ) -> Result<Spool, CliError> {
+        let mut pending = Spool::default();
         let mut progress = output::Progress::new();
 
-        for batch in batches(lines) {
-            for (line, outcome) in batch.iter().zip(self.send_with_retries(batch, summary).await?) {
+        let mut batches = self.send_all(lines, skipped, Pass::Write)?;
+        while let Some((batch, outcomes)) = batches.try_next().await? {
+            for (line, outcome) in batch.iter().zip(outcomes) {
                 let (status, added) = match outcome {
                     ImportOutcome::Valid { status, added, .. } => (status, added),
                     // The policies have changed since the validation.
@@ -179,39 +199,66 @@ impl Importer<'_> {
                 };
                 summary.added += u128::from(added);
                 match status {
-                    ImportStatus::Pending => pending.push(*line),
+                    ImportStatus::Pending => pending.push(line).map_err(CliError::broken)?,
                     ImportStatus::Complete => summary.complete += 1,
                     ImportStatus::Ended => summary.ended += 1,
                 }
             }
             progress.update(format!(
                 "{} rows confirmed, {} replicating",
-                summary.complete,
-                pending.len()
+                summary.complete, pending.len
             ));
         }
         Ok(pending)
     }
 
-    async fn send_with_retries(
+    /// Sends several batches at a time, and yields them in order.
+    fn send_all(
         &self,
-        batch: &[&Line],
-        summary: &mut Summary,
-    ) -> Result<Vec<ImportOutcome>, CliError> {
+        lines: &mut Spool,
+        skipped: &LineErrors,
+        pass: Pass,
+    ) -> Result<impl Stream<Item = Result<SentBatch, CliError>> + Unpin, CliError> {
+        let send = move |batch: io::Result<Vec<Line>>| async move {
+            let mut batch = batch.map_err(CliError::broken)?;
+            batch.retain(|line| !skipped.contains_key(&line.number));
+            let outcomes = match pass {
+                Pass::Validate => self.send(&batch, true).await?,
+                Pass::Write => self.send_with_retries(&batch).await?,
+            };
+            Ok((batch, outcomes))
+        };
+        let batches = lines.batches().map_err(CliError::broken)?;
+        Ok(stream::iter(batches).map(send).buffered(MAX_BATCHES_IN_FLIGHT))
+    }
+
+    async fn send_with_retries(&self, batch: &[Line]) -> Result<Vec<ImportOutcome>, CliError> {
+        let is_transient = |result: &Result<_, CliError>| {
+            result.as_ref().is_err_and(|error| error.exit == Exit::Unreachable)
+        };
+        if !self.has_retried.get() {
+            let result = self.send(batch, false).await;
+            if !is_transient(&result) {
+                return result;
+            }
+            self.has_retried.set(true);
+        }
+
+        let _turn = self.turn.lock().await;
         let deadline = Instant::now() + STALL_TIMEOUT;
         loop {
-            match self.send(batch, false).await {
-                Err(error) if error.exit == Exit::Unreachable && Instant::now() < deadline => {
+            let result = self.send(batch, false).await;
+            match &result {
+                Err(error) if is_transient(&result) && Instant::now() < deadline => {
                     print_error(&format_args!("retrying: {error}"));
-                    summary.has_retried = true;
                     sleep(RETRY_INTERVAL).await;
                 }
-                result => return result,
+                _ => return result,
             }
         }
     }
 
-    async fn send(&self, batch: &[&Line], dry_run: bool) -> Result<Vec<ImportOutcome>, CliError> {
+    async fn send(&self, batch: &[Line], dry_run: bool) -> Result<Vec<ImportOutcome>, CliError> {
         let rows: Vec<Value> =
             batch.iter().map(|line| line.json.parse().expect("rows are stored as JSON")).collect();
         let body =
@@ -231,20 +278,6 @@ impl Importer<'_> {
             CliError::broken("unexpected response: use the same release as the node")
         })
     }
-}
-
-/// Splits lines into batches that fit into one request.
-fn batches<'a, 'l>(mut lines: &'a [&'l Line]) -> impl Iterator<Item = &'a [&'l Line]> {
-    iter::from_fn(move || {
-        let mut bytes = 0;
-        let fitting = lines.iter().take(MAX_IMPORT_ROWS).take_while(|line| {
-            bytes += line.json.len();
-            bytes <= MAX_BATCH_BYTES
-        });
-        let (batch, rest) = lines.split_at(fitting.count());
-        lines = rest;
-        (!batch.is_empty()).then_some(batch)
-    })
 }
 
 fn invalid_lines(errors: &LineErrors) -> CliError {

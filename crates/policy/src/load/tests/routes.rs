@@ -128,7 +128,7 @@ fn run_time_overrides_follow_the_same_rule() {
         entry("/bulk", Some("p"), Some(99)),
         entry("/Export", Some("p"), Some(50)),
     ];
-    let (set, _) = base.with_runtime_overrides(&SECRET, &entries);
+    let (set, _) = base.with_runtime_overrides(&SECRET, &entries.map(Into::into));
     assert_eq!(set.global_blocks(&[("route", "/all;x")]).len(), 1);
     assert_eq!(set.policies[0].blocks(&[("route", "/ONE")]).len(), 1);
     let quotas = ["/One;x", "/bulk", "/BULK", "/Export"].map(|route| quota(&set, route));

@@ -135,7 +135,7 @@ impl Fleet {
         let attributes = self.limiter().attribute_names();
         let replica = self.overrides.lock();
         let matches = blocks.iter().filter_map(|id| {
-            let (checks, last) = replica.matches.get(id)?.get();
+            let (checks, last) = replica.matches(*id)?.get();
             (checks > 0).then_some((*id, (checks, last.0)))
         });
         Activity {

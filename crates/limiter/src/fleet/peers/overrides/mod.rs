@@ -2,10 +2,7 @@
 //!
 //! Every node holds the whole set, so checks never wait for it. `page` defines how copies merge, and `sync` when.
 
-use std::{
-    cmp::Reverse,
-    collections::{BTreeMap, BTreeSet},
-};
+use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 
 use tidegate_core::{
     ids::{Caller, CallerHasher},
@@ -28,9 +25,10 @@ pub use super::override_set::{
     OverrideWriteError,
 };
 use activity::Activity;
-pub(crate) use sync::Replica;
+pub(crate) use replica::Replica;
 
 mod activity;
+mod replica;
 mod sync;
 
 /// The largest request that restores overrides, in bytes. Its writes fit in one message to a peer.
@@ -282,15 +280,15 @@ impl Fleet {
         if write != OverrideWrite::Remove {
             overrides.iter().try_for_each(|entry| self.check_storable(write, entry))?;
         }
+        let earlier =
+            self.select_overrides(|old| overrides.iter().any(|new| old.has_subject_of(new)));
         let warnings = if write == OverrideWrite::Set {
-            self.override_warnings(&overrides, &Box::pin(self.activity(&[])).await.0)
+            self.override_warnings(&overrides, &earlier, &Box::pin(self.activity(&[])).await.0)
         } else {
             Vec::new()
         };
 
         // A write may also remove earlier overrides of its subject, which are in other pages.
-        let earlier =
-            self.select_overrides(|old| overrides.iter().any(|new| old.has_subject_of(new)));
         let pages: Vec<_> =
             overrides.iter().chain(&earlier).map(|one| Page::index_of(one.id().0)).collect();
         self.sync_overrides(&pages).await.map_err(OverrideWriteError::Unavailable)?;
@@ -341,17 +339,13 @@ impl Fleet {
             is_accepted
         });
 
-        let mut ids: BTreeSet<_> =
-            replica.pages.iter().flat_map(|page| page.live(now)).map(|(id, _)| id).collect();
+        let written: BTreeMap<_, _> = entries.iter().map(|(id, entry)| (*id, entry)).collect();
+        let was_live = |id: Caller| replica.page_of(id).live(now).any(|(live, _)| live == id);
+        let replaced = written.keys().filter(|id| was_live(**id)).count();
+        let added = written.values().filter(|entry| matches!(entry, Entry::Live(_))).count();
+        let before: usize = replica.pages.iter().map(|page| page.live(now).count()).sum();
         // Concurrent writes in several regions can exceed the bound. Existing overrides must stay editable then.
-        let allowed = ids.len().max(MAX_RUNTIME_OVERRIDES);
-        for (id, entry) in &entries {
-            match entry {
-                Entry::Live(_) => ids.insert(*id),
-                Entry::Removed(_) => ids.remove(id),
-            };
-        }
-        if ids.len() > allowed {
+        if before + added - replaced > before.max(MAX_RUNTIME_OVERRIDES) {
             return Err(OverrideWriteError::Full);
         }
 
@@ -417,14 +411,19 @@ impl Fleet {
         }
     }
 
-    /// Returns warnings about the overrides of one request. Call it before writing them.
-    fn override_warnings(&self, overrides: &[Override], activity: &Activity) -> Vec<String> {
+    /// Returns warnings about the overrides of one request, given the `earlier` ones of their subjects.
+    fn override_warnings(
+        &self,
+        overrides: &[Override],
+        earlier: &[Override],
+        activity: &Activity,
+    ) -> Vec<String> {
         let mut warnings = Vec::new();
         for new in overrides {
-            for old in self.select_overrides(|old| old.has_subject_of(new)) {
+            for old in earlier.iter().filter(|old| old.has_subject_of(new)) {
                 let expiry =
                     old.expiry().map_or_else(|| "never".to_owned(), |until| until.to_string());
-                let what = if outlasts(new, &old) {
+                let what = if outlasts(new, old) {
                     "replaced an earlier override"
                 } else if matches!(new.effect, OverrideEffect::Raise { .. }) {
                     "an earlier raise stays in force, and the larger one applies"
@@ -468,8 +467,10 @@ impl Fleet {
 
     fn with_override_status(&self, entries: Vec<Override>) -> Vec<ListedOverride> {
         // One pass for all, because validation clones the policies.
-        let (rules, entries): (Vec<_>, Vec<_>) =
-            entries.into_iter().filter_map(|entry| Some((entry.to_rule()?, entry))).unzip();
+        let (rules, entries): (Vec<_>, Vec<_>) = entries
+            .into_iter()
+            .filter_map(|entry| Some((Arc::new(entry.to_rule()?), entry)))
+            .unzip();
         let (_, errors) =
             self.control.base_policies().with_runtime_overrides(&self.limiter().hash_key(), &rules);
 

@@ -6,16 +6,11 @@
 //!
 //! A stored page that cannot be read is neither merged nor replaced. The replica's copy stays in force meanwhile.
 
-use std::{collections::HashMap, mem, sync::Arc, time::Duration};
+use std::time::Duration;
 
 use futures_util::{TryStreamExt as _, future::join_all, stream};
-use parking_lot::Mutex;
 use rand::seq::SliceRandom as _;
-use tidegate_core::{
-    ids::Caller,
-    policy::{MatchCount, RuntimeOverride},
-    store_guard::StoreFailure,
-};
+use tidegate_core::{ids::Caller, store_guard::StoreFailure};
 use tidegate_store::{
     StoreError,
     catalog::{OVERRIDE_PAGES, UNKNOWN_DIGEST},
@@ -29,7 +24,7 @@ use crate::{
         Fleet,
         peers::{
             messages::RegionQuery,
-            override_set::{Entry, Override, OverrideEffect, Page},
+            override_set::{Entry, Page},
         },
     },
 };
@@ -44,37 +39,6 @@ const MAX_PULLED_PAGES: usize = 16;
 const MAX_STORE_CALLS: usize = 4;
 /// How often a page's compare-and-swap is tried.
 const MAX_ATTEMPTS: usize = 8;
-
-/// A node's copy of the overrides.
-pub(crate) struct Replica {
-    pub(super) pages: Vec<Page>,
-    digests: Vec<u64>,
-    has_changed: bool,
-    /// The matches of the overrides in force, by ID.
-    pub(super) matches: HashMap<Caller, Arc<MatchCount>>,
-}
-
-impl Replica {
-    pub(crate) fn empty() -> Mutex<Self> {
-        Mutex::new(Self {
-            pages: vec![Page::default(); OVERRIDE_PAGES],
-            digests: vec![0; OVERRIDE_PAGES],
-            has_changed: false,
-            matches: HashMap::new(),
-        })
-    }
-
-    pub(super) fn page_of(&self, id: Caller) -> &Page {
-        &self.pages[Page::index_of(id)]
-    }
-
-    pub(super) fn update(&mut self, index: usize, change: impl FnOnce(&mut Page)) {
-        let Some(page) = self.pages.get_mut(index) else { return };
-        change(page);
-        let digest = page.digest();
-        self.has_changed |= mem::replace(&mut self.digests[index], digest) != digest;
-    }
-}
 
 impl Fleet {
     /// Polls the store. Never returns.
@@ -271,22 +235,8 @@ impl Fleet {
     fn apply_overrides(&self) {
         // Held until the end, so that an older set cannot replace a newer one.
         let mut replica = self.overrides.lock();
-        if !mem::take(&mut replica.has_changed) {
-            return;
+        if let Some(rules) = replica.changed_rules(self.override_time()) {
+            self.control.set_overrides(rules);
         }
-
-        let now = self.override_time();
-        let mut live: Vec<_> = replica.pages.iter().flat_map(|page| page.live(now)).collect();
-        // The first match wins: explicit quotas before tiers, and then the newest.
-        live.sort_by_key(|(_, one)| {
-            (!matches!(one.effect, OverrideEffect::Tier(_)), one.updated.0)
-        });
-        let rule = |(id, one): &(Caller, &Override)| {
-            let matches = replica.matches.get(id).cloned().unwrap_or_default();
-            Some((*id, RuntimeOverride { matches, ..one.to_rule()? }))
-        };
-        let rules: Vec<_> = live.iter().rev().filter_map(rule).collect();
-        replica.matches = rules.iter().map(|(id, rule)| (*id, Arc::clone(&rule.matches))).collect();
-        self.control.set_overrides(rules.into_iter().map(|(_, rule)| rule).collect());
     }
 }

@@ -34,6 +34,8 @@ mod tests;
 
 /// The maximum number of rows in one round.
 pub const MAX_IMPORT_ROWS: usize = 256;
+/// The store calls that all imports may have in flight on a node. Checks share the store with them.
+pub(crate) const MAX_STORE_CALLS: usize = 64;
 /// How long a region may take to read or write a batch.
 const REGION_TIMEOUT: Duration = Duration::from_millis(3_500);
 

@@ -14,7 +14,7 @@ use tidegate_core::{
     time::{Anchor, WindowId},
 };
 
-use super::MAX_IMPORT_ROWS;
+use super::{MAX_IMPORT_ROWS, MAX_STORE_CALLS};
 use crate::{
     callers::{Origin, Period, Profile, ProfileHistory, Score, Version, name_key, store_histories},
     fleet::{
@@ -27,9 +27,6 @@ use crate::{
     },
     service::AdjustmentError,
 };
-
-/// Checks share the store's call limit with an import.
-const MAX_CONCURRENT_CALLS: usize = 16;
 
 /// A caller's window according to one region.
 #[derive(Debug, Default, Encode, Decode)]
@@ -87,7 +84,7 @@ impl Fleet {
         let profiles = store.profiles(records).await?;
         let reads: Vec<_> = records.iter().map(|record| store.read(*record)).collect();
         let mut readings: Vec<_> =
-            stream::iter(reads).buffered(MAX_CONCURRENT_CALLS).try_collect().await?;
+            stream::iter(reads).buffered(MAX_STORE_CALLS).try_collect().await?;
 
         for (reading, profile) in readings.iter_mut().zip(profiles) {
             reading.profile = profile;
@@ -103,7 +100,7 @@ impl Fleet {
 
         store.write_labels(writes).await?;
         let charges: Vec<_> = writes.iter().map(|write| store.charge(write)).collect();
-        stream::iter(charges).buffer_unordered(MAX_CONCURRENT_CALLS).try_collect().await
+        stream::iter(charges).buffer_unordered(MAX_STORE_CALLS).try_collect().await
     }
 }
 
@@ -136,6 +133,7 @@ impl LimitStore<'_> {
                 break;
             }
             let matched = self.matched(CallerWindow { quota, ..*record }, 1);
+            let _permit = self.fleet.import_calls.acquire().await;
             match limiter.grant(matched, Credit { limit: self.limit.id, amount, number }).await {
                 Ok(_) | Err(CreditError::IdempotencyMismatch) => {}
                 Err(error) => return Err(AdjustmentError::from(error).into()),
@@ -152,6 +150,7 @@ impl LimitStore<'_> {
         window_id: u64,
         version: u64,
     ) -> Result<Option<WindowUsage>, RegionError> {
+        let _permit = self.fleet.import_calls.acquire().await;
         match self.fleet.limiter().run_import(purpose, matched, WindowId(window_id), version).await
         {
             Ok(usage) => Ok(Some(usage)),

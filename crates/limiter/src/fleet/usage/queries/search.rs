@@ -1,10 +1,14 @@
-//! Searches callers by label. Each region does a full scan, so checks don't have to maintain an index.
+//! Searches callers by label. Unless the label is the key, each region does a full scan, so that checks don't have to
+//! maintain an index.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use bincode::{Decode, Encode};
 use serde::Serialize;
-use tidegate_core::ids::Caller;
+use tidegate_core::{
+    ids::Caller,
+    policy::{MAX_LABEL_BYTES, Policy},
+};
 use tidegate_store::catalog::CallerSlice;
 use tokio::time::Instant;
 use unicode_normalization::{UnicodeNormalization as _, char::canonical_combining_class};
@@ -48,10 +52,13 @@ pub struct FoundCaller {
     pub labels: BTreeMap<String, String>,
 }
 
-/// One region's matches, as `(policy, caller, profile)`.
+/// A policy's ID, a caller and its profile.
+type NameMatch = (String, [u8; 16], Profile);
+
+/// One region's matches.
 #[derive(Debug, Default, Encode, Decode)]
 pub(crate) struct NameMatches {
-    found: Vec<(String, [u8; 16], Profile)>,
+    found: Vec<NameMatch>,
     more: bool,
 }
 
@@ -62,28 +69,10 @@ impl Fleet {
     ///
     /// Fails if no region responds.
     pub async fn search(&self, name: &str) -> Result<SearchResult, QueryError> {
-        let whole = self.search_exact(name).await?;
-        if whole.more {
-            return Ok(whole);
-        }
-        let partial = match self.search_for(name, false).await {
-            Ok(partial) => partial,
-            Err(error) if whole.callers.is_empty() => return Err(error),
-            Err(_) => return Ok(SearchResult { more: true, ..whole }),
-        };
-
-        let mut callers = whole.callers;
-        for caller in partial.callers {
-            if !callers.iter().any(|known| known.id == caller.id && known.policy == caller.policy) {
-                callers.push(caller);
-            }
-        }
-        let more = partial.more || callers.len() > MAX_FOUND;
-        callers.truncate(MAX_FOUND);
-        Ok(SearchResult { callers, more, missing_regions: partial.missing_regions })
+        self.search_for(name, false).await
     }
 
-    /// Finds callers with a label equal to `name`, ignoring ASCII case.
+    /// Finds callers with a label equal to `name`, other than their tier.
     ///
     /// # Errors
     ///
@@ -116,7 +105,9 @@ impl Fleet {
                 })
             })
             .collect();
-        callers.sort_by(|one, other| one.labels.cmp(&other.labels));
+        callers.sort_by_cached_key(|FoundCaller { labels, .. }| {
+            (!labels.values().any(|value| value.eq_ignore_ascii_case(name)), labels.clone())
+        });
         let more = callers.len() > MAX_FOUND || all.clone().any(|matches| matches.more);
         callers.truncate(MAX_FOUND);
         Ok(SearchResult { callers, more, missing_regions: responses.missing_regions() })
@@ -129,44 +120,77 @@ impl Fleet {
         is_exact: bool,
     ) -> Result<NameMatches, RegionError> {
         let until = Instant::now() + SEARCH_TIMEOUT;
+        let policies = self.limiter().policies();
+        let mut policies: Vec<_> = listed(&policies).map(|policy| &**policy).collect();
+        // Including the length prefix from the profile encoding restricts a scan to whole values.
+        let whole = codec::encode(&name.to_ascii_lowercase());
         if is_exact {
-            // Including the length prefix from the profile encoding restricts the search to whole values.
-            let text = codec::encode(&name.to_ascii_lowercase());
-            return self.scan_names(&text, |value| value.eq_ignore_ascii_case(name), until).await;
+            let (keyed, others): (Vec<_>, Vec<_>) =
+                policies.into_iter().partition(|policy| naming_key(policy, name).is_some());
+            let mut matches = self.scan_names(&others, &whole, |it| it == name, until).await?;
+            matches.found.extend(self.look_up_name(&keyed, name).await?);
+            return Ok(matches);
         }
 
+        // The closest matches come first. The store filters much faster than it sends every name, but it only knows
+        // ASCII case. The sender removes duplicates.
+        policies.dedup_by_key(|policy| &policy.id);
         let folded = fold(name);
-        let is_match = |value: &str| !folded.is_empty() && fold(value).contains(&folded);
-        // The store filters much faster than it sends every name, but it only knows ASCII case.
-        let literal = self.scan_names(name.as_bytes(), is_match, until).await?;
-        if literal.more {
-            return Ok(literal);
-        }
-        match self.scan_names(b"", is_match, until).await {
-            Ok(mut all) => {
-                // A scan that stopped early may lack these. The sender removes duplicates.
-                all.found.extend(literal.found);
-                Ok(all)
+        let is_match = |value: &str| {
+            value.eq_ignore_ascii_case(name) || !folded.is_empty() && fold(value).contains(&folded)
+        };
+        let mut all = NameMatches::default();
+        for text in [&whole, name.as_bytes(), b""] {
+            match self.scan_names(&policies, text, is_match, until).await {
+                Ok(NameMatches { found, more }) => {
+                    all.found.extend(found);
+                    all.more = more;
+                }
+                Err(error) if all.found.is_empty() => return Err(error),
+                Err(_) => all.more = true,
             }
-            Err(error) if literal.found.is_empty() => Err(error),
-            Err(_) => Ok(NameMatches { more: true, ..literal }),
+            if all.more {
+                break;
+            }
         }
+        Ok(all)
+    }
+
+    /// Reads the profiles of the callers whose key is `name`.
+    async fn look_up_name(
+        &self,
+        policies: &[&Policy],
+        name: &str,
+    ) -> Result<Vec<NameMatch>, RegionError> {
+        let secret = self.limiter().hash_key();
+        let key_of = |policy: &&Policy| {
+            let attributes = naming_key(policy, name).map(|attribute| (attribute, name));
+            name_key(&policy.id, policy.caller(&secret, attributes.as_slice()))
+        };
+        let keys: Vec<_> = policies.iter().map(key_of).collect();
+        let catalog = self.limiter().store().catalog();
+        let annotations = catalog.annotations(&keys).await?;
+
+        let found =
+            policies.iter().zip(keys).zip(annotations).filter_map(|((policy, key), bytes)| {
+                let profile = Profile::read(catalog, key, &bytes?)?;
+                Some((policy.id.to_string(), key.caller.to_bytes(), profile))
+            });
+        Ok(found.collect())
     }
 
     /// Reads the profiles that contain `text`, and keeps those with a label that passes `is_match`.
     async fn scan_names(
         &self,
+        policies: &[&Policy],
         text: &[u8],
         is_match: impl Fn(&str) -> bool + Send + Sync,
         until: Instant,
     ) -> Result<NameMatches, RegionError> {
-        let policies = self.limiter().policies();
-        let mut policies: Vec<_> = listed(&policies).collect();
-        policies.dedup_by_key(|policy| &policy.id);
         let mut found = Vec::new();
         for slice in (0..CallerSlice::COUNT).map(CallerSlice::new) {
-            let _guard = self.reading.lock().await;
-            for policy in &policies {
+            for policy in policies {
+                let _guard = self.reading.lock().await;
                 let catalog = self.limiter().store().catalog();
                 let annotations = catalog.find_annotations(names_of(&policy.id), slice, text);
                 let annotations = annotations.await?;
@@ -191,6 +215,15 @@ impl Fleet {
         }
         Ok(NameMatches { found, more: false })
     }
+}
+
+/// The attribute that is both a policy's key and its only label besides the tier, so that `name` has one possible caller.
+fn naming_key<'a>(policy: &'a Policy, name: &str) -> Option<&'a str> {
+    let [key] = &policy.key.first()?[..] else { return None };
+    let is_only_name = policy.labels.iter().all(|label| label == key || &**label == "tier");
+    // A longer value may have been cut to this one, at a character boundary.
+    let is_whole = name.len() <= MAX_LABEL_BYTES - 4;
+    (is_only_name && is_whole && !policy.has_path_parameter(key)).then_some(&**key)
 }
 
 /// Removes case, accents and compatibility forms, such as ligatures and full-width letters.

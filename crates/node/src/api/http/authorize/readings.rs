@@ -221,12 +221,12 @@ mod tests {
     #[test]
     fn rejects_ambiguous_path_that_is_too_long() {
         const DETOURS: &str = "/a/b/c/d//../e\\f\\..\\g%2Fh%2F..%2F./i";
-        let patterns: Vec<_> = (0..1_000).map(|n| format!("/api/*/r{n}/**")).collect();
+        let patterns: Vec<_> = (0..1_000).map(|n| format!("/api/*/r{n}-*/**")).collect();
         let patterns: Vec<_> = patterns.iter().map(String::as_str).collect();
         let error = |patterns: &[&str], bytes: usize, end: &str| {
             route(patterns, ONE_CALLER, &format!("/api/{}{end}", "a".repeat(bytes))).err()
         };
-        assert_eq!(error(&patterns, 40, "/r7/a%2Fb"), None);
+        assert_eq!(error(&patterns, 40, "/r7-/a%2Fb"), None);
         assert_eq!(error(&patterns, 1_900, DETOURS), Some(AmbiguousRoute::TooLong));
         assert_eq!(error(&patterns[..1], 1_900, DETOURS), None);
         assert_eq!(error(&patterns[..1], 2_100, DETOURS), Some(AmbiguousRoute::TooLong));

@@ -11,6 +11,7 @@ use tidegate_core::{
     policy::{Algorithm, BilledCount, Scope},
     store::Counts,
 };
+use tidegate_store::catalog::SliceRange;
 
 use super::{
     CallerQuota, ExportJob, ExportRow, id_fingerprint,
@@ -104,7 +105,7 @@ impl ExportJob {
     /// Builds a row for each caller that has or had usage, or has credits.
     pub(super) fn rows(
         &self,
-        slice: u8,
+        range: SliceRange,
         responses: Vec<(String, SliceResponse)>,
     ) -> VecDeque<ExportRow> {
         let profiles = merge_profiles(&responses);
@@ -120,7 +121,7 @@ impl ExportJob {
         let count_id = BilledCount::new(&self.policy, &self.limit).name();
 
         let mut records = self.merge(responses);
-        for caller in self.dropped_callers(slice) {
+        for caller in self.dropped_callers(range) {
             records.entry(caller).or_default();
         }
 

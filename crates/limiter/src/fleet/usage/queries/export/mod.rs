@@ -1,6 +1,6 @@
-//! Exports every caller's usage of a limit in one window, one slice at a time.
+//! Exports every caller's usage of a limit in one window, a few thousand callers at a time.
 //!
-//! Each region sends all of its entries for a slice, and they are merged as in replication. Totals are therefore exact
+//! Each region sends all of its entries for a range of callers, and they are merged as in replication. Totals are therefore exact
 //! even while changes are in flight, or when one store has lost data that another still has.
 //!
 //! A [barrier](crate::fleet::usage::barrier) first ensures that no node is ahead of its store. Store epochs are compared before and
@@ -18,7 +18,7 @@ use tidegate_core::{
     policy::{Algorithm, BilledCount, Limit, Policy, PolicySet},
     time::{CalendarUnit, ClusterTime, Micros, Window, WindowId},
 };
-use tidegate_store::catalog::CallerSlice;
+use tidegate_store::catalog::SliceRange;
 use tokio::{sync::OwnedSemaphorePermit, task, time};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -47,9 +47,11 @@ mod merge;
 mod region;
 mod row;
 
-/// Number of slices fetched concurrently to hide latency.
-const PREFETCH_SLICES: usize = 4;
-/// Timeout for reading one slice from a region.
+/// Number of ranges fetched concurrently to hide latency.
+const PREFETCH_RANGES: usize = 8;
+/// The records that a range should have. With ten million callers, a single part has about as many.
+const RECORDS_PER_RANGE: usize = 2_048;
+/// Timeout for reading one range from a region.
 const SLICE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Attempts per region and slice. Together with the delay, enough to ride out a node restart.
 const ATTEMPTS: u32 = 3;
@@ -70,8 +72,13 @@ pub struct ExportOptions {
     pub allow_evictions: bool,
 }
 
-/// A slice's rows, and the regions missing from them.
-type SliceResult = Result<(VecDeque<ExportRow>, Vec<String>), QueryError>;
+/// The regions' responses for a range. They take a tenth of the memory of its rows.
+struct RangeReading {
+    /// It knows the regions that are missing from this range.
+    job: ExportJob,
+    range: SliceRange,
+    responses: Vec<(String, SliceResponse)>,
+}
 
 /// Context shared by all slices of an export.
 #[derive(Clone)]
@@ -100,15 +107,19 @@ struct ExportJob {
     allows_evictions: bool,
 }
 
-/// An export in progress. It prefetches only a few slices ahead of its consumer.
+/// An export in progress. It prefetches only a few ranges, so its memory does not depend on the number of callers.
 pub struct Export {
     job: ExportJob,
     /// Each region's store before the first slice was read.
     stores: BTreeMap<String, StoreHistory>,
     rows: VecDeque<ExportRow>,
-    next_slice: usize,
+    /// The first part that has not been requested.
+    next_part: usize,
+    /// The parts that have been read, and their records in the fullest region.
+    parts_read: usize,
+    records_read: usize,
     /// Spawned as tasks, because an unread response would stall replication.
-    ahead: VecDeque<AbortOnDropHandle<SliceResult>>,
+    ahead: VecDeque<AbortOnDropHandle<Result<RangeReading, QueryError>>>,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -134,7 +145,7 @@ pub(crate) fn unexportable_reason(
 }
 
 impl Fleet {
-    /// Starts an export and reads its first slice.
+    /// Starts an export and reads its first range.
     ///
     /// # Errors
     ///
@@ -178,16 +189,19 @@ impl Fleet {
         job.read_losses().await?;
         job.find_other_counts(&policies).await?;
 
-        let first = job.clone().read(0).await;
+        // One part shows how many fit into a range.
+        let first = job.clone().read(SliceRange::new(0, 1).expect("it is the first")).await?;
         let mut export = Export {
             job,
             stores,
             rows: VecDeque::new(),
-            next_slice: 1,
+            next_part: 1,
+            parts_read: 0,
+            records_read: 0,
             ahead: VecDeque::new(),
             _permit: permit,
         };
-        export.take(first)?;
+        export.take(first).await;
         Ok(export)
     }
 }
@@ -242,15 +256,18 @@ impl Export {
     pub async fn next_rows(&mut self) -> Result<Option<Vec<ExportRow>>, QueryError> {
         task::yield_now().await;
         while self.rows.is_empty() {
-            while self.ahead.len() < PREFETCH_SLICES && self.next_slice < CallerSlice::COUNT {
-                let read = tokio::spawn(self.job.clone().read(self.next_slice as u8));
+            let parts = RECORDS_PER_RANGE * self.parts_read / self.records_read.max(1);
+            while self.ahead.len() < PREFETCH_RANGES
+                && let Some(range) = SliceRange::new(self.next_part, parts)
+            {
+                let read = tokio::spawn(self.job.clone().read(range));
                 self.ahead.push_back(AbortOnDropHandle::new(read));
-                self.next_slice += 1;
+                self.next_part = range.numbers().end;
             }
             let Some(next) = self.ahead.pop_front() else {
                 return self.verify_stores().await.map(|()| None);
             };
-            self.take(next.await.expect("reading a slice does not panic"))?;
+            self.take(next.await.expect("reading a range does not panic")?).await;
         }
         Ok(Some(self.rows.drain(..MAX_ROWS.min(self.rows.len())).collect()))
     }
@@ -264,11 +281,14 @@ impl Export {
         Ok(())
     }
 
-    fn take(&mut self, slice: SliceResult) -> Result<(), QueryError> {
-        let (rows, missing) = slice?;
-        self.job.mark_missing(missing);
-        self.rows = rows;
-        Ok(())
+    async fn take(&mut self, RangeReading { job, range, responses }: RangeReading) {
+        self.parts_read += range.numbers().len();
+        self.records_read += responses.iter().map(|(_, one)| one.records).max().unwrap_or(0);
+        self.job.mark_missing(job.missing.clone());
+
+        // Merging takes milliseconds, and must not block checks.
+        let merge = task::spawn_blocking(move || job.rows(range, responses));
+        self.rows = merge.await.expect("merging does not panic");
     }
 }
 
@@ -309,12 +329,12 @@ impl ExportJob {
         Span { from: window.start(self.oldest_window()), until }
     }
 
-    /// The callers in a slice whose usage of the exported window a node has dropped.
-    fn dropped_callers(&self, slice: u8) -> impl Iterator<Item = Caller> {
+    /// The callers in a range whose usage of the exported window a node has dropped.
+    fn dropped_callers(&self, range: SliceRange) -> impl Iterator<Item = Caller> {
         self.losses.rows().filter_map(move |(caller, span)| {
             let window = caller.align(self.limit.window);
             let is_exported = span == Span::of(window, self.id_in(window));
-            (is_exported && CallerSlice::of(caller).index() == usize::from(slice)).then_some(caller)
+            (is_exported && range.contains(caller)).then_some(caller)
         })
     }
 
@@ -480,14 +500,14 @@ impl ExportJob {
         Ok(())
     }
 
-    async fn read(mut self, slice: u8) -> SliceResult {
+    async fn read(mut self, range: SliceRange) -> Result<RangeReading, QueryError> {
         let query = RegionQuery::Slice(SliceQuery {
             policy: self.policy.id.to_string(),
             limit: self.limit.id.0,
             window: self.window,
             began: self.began.0,
-            slice,
-            dropped: self.dropped_callers(slice).collect(),
+            parts: range.numbers(),
+            dropped: self.dropped_callers(range).collect(),
         });
         let responded = self.gather::<SliceResponse>(&query, SLICE_TIMEOUT).await?;
         // A record only keeps two windows, so continuing would silently omit the remaining callers.
@@ -495,9 +515,6 @@ impl ExportJob {
             return Err(QueryError::WindowExpired);
         }
         self.skip(self.unknown_regions(&responded))?;
-
-        // Merging takes tens of milliseconds with a million callers, and must not block checks.
-        let merge = task::spawn_blocking(move || (self.rows(slice, responded), self.missing));
-        Ok(merge.await.expect("merging does not panic"))
+        Ok(RangeReading { job: self, range, responses: responded })
     }
 }

@@ -11,7 +11,7 @@ use tidegate_core::{
     store::{EntryKind, MAX_ENDED_HOLDS, MAX_HOLDS, Record, RecordKind},
     time::{ClusterTime, WindowId},
 };
-use tidegate_store::catalog::CallerSlice;
+use tidegate_store::catalog::SliceRange;
 
 use crate::{
     callers::{ProfileHistory, name_key},
@@ -38,6 +38,8 @@ pub(crate) struct StoreHistory {
 pub(crate) struct SliceResponse {
     /// The number of the responding region.
     pub(super) region: u32,
+    /// How many records it has read, including those without usage in the window.
+    pub(super) records: usize,
     pub(super) entries: Vec<SliceEntry>,
     /// Encoded profiles by caller.
     pub(super) profiles: Vec<(Caller, Vec<u8>)>,
@@ -123,7 +125,8 @@ impl Fleet {
         let limit = find_limit(&policies, query.limit)?;
         let _guard = self.reading.lock().await;
         let catalog = self.limiter().store().catalog();
-        let slice = CallerSlice::new(query.slice.into());
+        let slice = SliceRange::new(query.parts.start, query.parts.len());
+        let slice = slice.ok_or(RegionError::Undecodable)?;
         let local = RegionNumber::of(&self.control.config().id.region);
 
         let mut entries = Vec::new();
@@ -134,6 +137,7 @@ impl Fleet {
                 entries.push(SliceEntry::new(&record, is_unlimited, window_id, local));
             }
         }
+        let records = entries.len();
         entries.retain(|entry| !entry.is_empty());
 
         let callers = entries.iter().map(|entry| entry.caller).chain(query.dropped.iter().copied());
@@ -146,7 +150,7 @@ impl Fleet {
         for (caller, bytes) in &profiles {
             ProfileHistory::from_store(catalog, name_key(&query.policy, *caller), bytes)?;
         }
-        Ok(SliceResponse { region: local.0, entries, profiles })
+        Ok(SliceResponse { region: local.0, records, entries, profiles })
     }
 
     /// Reads a slice's records after releasing expired holds. The store only refunds them when the record is next
@@ -155,7 +159,7 @@ impl Fleet {
         &self,
         (policy, limit): (&Policy, &Limit),
         id: LimitId,
-        slice: CallerSlice,
+        slice: SliceRange,
     ) -> Result<Vec<(Caller, Record)>, RegionError> {
         let catalog = self.limiter().store().catalog();
         let read = async || catalog.records(id, slice).await.map_err(RegionError::Store);
