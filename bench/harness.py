@@ -3,6 +3,7 @@
 import json
 import os
 import signal
+import ssl
 import subprocess
 import sys
 from dataclasses import dataclass, field
@@ -83,6 +84,8 @@ def sum_series(samples, name, label=""):
 class Server:
     """A child process, pinned to a core, that listens on a port."""
 
+    scheme = "http"
+
     def __init__(self, core, port, *command, log=None, seconds=10):
         self.port = port
         self.process = subprocess.Popen(
@@ -101,7 +104,7 @@ class Server:
 
     @property
     def url(self):
-        return f"http://127.0.0.1:{self.port}"
+        return f"{self.scheme}://127.0.0.1:{self.port}"
 
     def pids(self):
         """The processes that serve, whose CPU time counts."""
@@ -175,22 +178,25 @@ class RedisCluster(RedisStore):
 
 
 class Node(Server):
-    """A node. `settings` adds top-level keys and tables. `listen` is added to `[listen]`.
+    """A node. `settings` adds top-level keys and tables, and `tables` further tables. `listen` is added to `[listen]`.
 
     A node on Redis without `settings` is the only one of its cluster.
     """
 
-    def __init__(self, tidegate, directory, policies, redis=None, store="", core=SERVER_CORE, settings="", listen='deadline = "10s"', flags=(), log=None, seconds=10):
+    def __init__(self, tidegate, directory, policies, redis=None, store="", core=SERVER_CORE, settings="", listen='deadline = "10s"', flags=(), log=None, seconds=10, tables="", source=None, scheme="http"):
+        self.scheme = scheme
         http, self.admin = free_port(), free_port()
         store = self.store(redis, http) if redis else store
-        # The benchmarks' Redis servers write no files.
-        store = store.replace("[store]\nurl", "[store]\nallow_volatile = true\nurl")
+        # The benchmarks' Redis servers write no files. 0.5, as an earlier build to compare with, lacks this setting.
+        if b"allow_volatile" in Path(tidegate).read_bytes():
+            store = store.replace("[store]\nurl", "[store]\nallow_volatile = true\nurl")
         if store and not settings:
             [settings] = cluster_settings(directory, ["local"])
         config = directory / f"node-{http}.toml"
+        origin = f'{{ source = "{source}", base = "{policies}" }}' if source else f'"{policies}"'
         config.write_text(
-            f'policies = "{policies}"\n{settings}'
-            f'[listen]\nhttp = "127.0.0.1:{http}"\nadmin = "127.0.0.1:{self.admin}"\n{listen}\n{store}'
+            f"policies = {origin}\n{settings}"
+            f'[listen]\nhttp = "127.0.0.1:{http}"\nadmin = "127.0.0.1:{self.admin}"\n{listen}\n{store}{tables}'
         )
         super().__init__(core, http, tidegate, "serve", "--config", config, *flags, log=log, seconds=seconds)
         wait_until("a node is ready", lambda: self.get("/readyz"), seconds=seconds)
@@ -201,8 +207,10 @@ class Node(Server):
         return f'[store]\nurl = "redis://127.0.0.1:{redis.port}/0"\ntimeout = "1s"\nnamespace = "bench-{http}"\n'
 
     def get(self, path):
+        # A node's own certificate names its region rather than its address.
+        context = ssl._create_unverified_context() if self.scheme == "https" else None
         try:
-            with urlopen(f"http://127.0.0.1:{self.admin}{path}", timeout=5) as reply:
+            with urlopen(f"{self.scheme}://127.0.0.1:{self.admin}{path}", timeout=5, context=context) as reply:
                 return reply.read().decode()
         except OSError:
             return None
@@ -219,10 +227,10 @@ class Node(Server):
     def store_errors(self):
         return self.metric("tidegate_store_errors_")
 
-    def resident(self):
-        """Returns the resident memory in bytes."""
+    def resident(self, field="VmRSS"):
+        """Returns the resident memory in bytes, or its peak for "VmHWM"."""
         status = Path(f"/proc/{self.pid}/status").read_text()
-        return int(status.split("VmRSS:")[1].split()[0]) * 1024
+        return int(status.split(f"{field}:")[1].split()[0]) * 1024
 
 
 def cluster_settings(directory, regions):

@@ -104,9 +104,9 @@ def issue_certificate(program, directory, region):
     run(program, "certs", "region", "--region", region, "--ca", directory / "ca", "--out", directory / region)
 
 
-def request(port, path, body=None, headers=None, timeout=30):
-    """Sends a GET, or a POST if there is a JSON body. Returns the response's status and text."""
+def request(port, path, body=None, headers=None, timeout=30, method=None):
+    """Sends a GET, or by default a POST if there is a JSON body. Returns the response's status and text."""
     with closing(HTTPConnection("127.0.0.1", port, timeout=timeout)) as connection:
-        connection.request("POST" if body else "GET", path, body and json.dumps(body), headers or {})
+        connection.request(method or ("POST" if body else "GET"), path, body and json.dumps(body), headers or {})
         response = connection.getresponse()
         return response.status, response.read().decode()
