@@ -10,6 +10,10 @@ CLIENTS_URL = "http://localhost:8080"
 MAX_COUNT = 2**53 - 1
 # The one longer list of values is that of the kinds of problems, whose description refers to the runbook.
 MAX_LISTED_VALUES = 20
+# Commands and the console wrap the operators' routes, so the page only lists them. Billing programs read exports directly.
+LISTED_TAG = "operators"
+DESCRIBED_PATHS = ("/v1/export",)
+LIST_INTRODUCTION = "[The commands](commands.md) wrap most of these routes, and `/openapi.json` describes their fields."
 INTRODUCTION = """\
 This page is generated from `/openapi.json`, which every node serves for client generators. To browse it, open `/docs/` on `listen.admin`.
 Each field is described where it first appears. For behavior shared by all endpoints, see [HTTP headers, retries and idempotency](http-behaviour.md)."""
@@ -35,7 +39,6 @@ class Page:
     def __init__(self, openapi):
         self.openapi = openapi
         self.heading = ""
-        self.headings = set()
         # The heading under which each schema is described.
         self.homes = {}
         self.explained = set()
@@ -46,14 +49,28 @@ class Page:
         blocks = ["# HTTP API", self.openapi["info"]["description"], INTRODUCTION]
         for tag in self.openapi["tags"]:
             blocks += [f"## {tag['name'].capitalize()}", tag["description"]]
-            for path, item in self.openapi["paths"].items():
-                for method in METHODS:
-                    if method in item and tag["name"] in item[method]["tags"]:
-                        blocks += self.endpoint(method, path, item)
+            routes = self.routes(tag["name"])
+            if tag["name"] == LISTED_TAG:
+                blocks += [LIST_INTRODUCTION, self.route_table(routes)]
+                routes = [(method, path, item) for method, path, item in routes if path in DESCRIBED_PATHS]
+            for method, path, item in routes:
+                blocks += self.endpoint(method, path, item)
         problem = self.openapi["components"]["schemas"]["Problem"]
         blocks += ["## Errors", problem["description"]]
         blocks.append("\n".join(self.fields(problem)))
         return "\n\n".join(filter(None, blocks)) + "\n"
+
+    def routes(self, tag):
+        """The method, the path and the path item of each operation with this tag."""
+        paths = self.openapi["paths"].items()
+        return [(method, path, item) for path, item in paths for method in METHODS if tag in item.get(method, {}).get("tags", [])]
+
+    def route_table(self, routes):
+        lines = ["| route | needs a [token](security.md#admin-token) | purpose |", "|---|---|---|"]
+        for method, path, item in routes:
+            needs_token = "yes" if self.access(item[method]) else "no"
+            lines.append(f"| `{method.upper()} {urlsplit(url_of(path, item)).path}` | {needs_token} | {item[method]['summary']} |")
+        return "\n".join(lines)
 
     def follow(self, value):
         """Resolves a `$ref`, and "one schema or null". Keywords beside them take precedence."""
@@ -70,11 +87,8 @@ class Page:
 
     def endpoint(self, method, path, item):
         operation = item[method]
-        url = (item["servers"][0]["url"] if "servers" in item else CLIENTS_URL) + path
+        url = url_of(path, item)
         self.heading = f"`{method.upper()} {urlsplit(url).path}`"
-        if self.heading in self.headings:
-            self.heading += f" for {operation['tags'][0]}"
-        self.headings.add(self.heading)
 
         text = [f"**{operation['summary']}**", operation.get("description"), self.access(operation)]
         request = self.parameters(operation) + self.body(operation.get("requestBody", {}), is_request=True)
@@ -189,6 +203,10 @@ class Page:
                 lines += [f"- {title}: {text}" if text else f"- {title}", *indent(members)]
             shares_line = is_bare
         return lines
+
+
+def url_of(path, item):
+    return (item["servers"][0]["url"] if "servers" in item else CLIENTS_URL) + path
 
 
 def media(message):
