@@ -441,7 +441,7 @@ async fn calls_need_descriptors_and_the_right_client_certificate() {
     assert_eq!(replica.process.wait_for_exit(SOON).await.code(), Some(0));
 }
 
-/// Follows `docs/recipes/gateways/envoy-gateway.md`, in which no file contains a pod's name or address.
+/// Follows `docs/recipes/gateways/gateway-api.md`, in which no file contains a pod's name or address.
 #[tokio::test]
 async fn envoy_gateway_pods_share_limit_across_regions() {
     const QUOTA: u32 = 1_000;

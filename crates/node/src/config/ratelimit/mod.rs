@@ -1,6 +1,6 @@
 //! Configuration for `ratelimit` mode, read from envoyproxy/ratelimit's environment variables.
 //!
-//! See `docs/reference/ratelimit-variables.md`.
+//! See `docs/reference/envoy-descriptors.md`.
 
 use std::{
     collections::BTreeMap,
