@@ -76,16 +76,8 @@ async function capture(page) {
   await page.getByRole("heading", { name: "All is well" }).waitFor();
   await page.screenshot({ path: join(OUTPUT, "console-overview.png") });
 
-  // A border separates the cropped image from the README's white background.
+  // A full-page screenshot is at least as tall as the viewport.
   await page.setViewportSize({ width: WIDTH, height: 569 });
-  const border = await page.evaluateHandle(() => {
-    const element = document.createElement("div");
-    element.style.cssText = "position: fixed; inset: 0; z-index: 100; border: 2px solid #c9ced4";
-    return document.body.appendChild(element);
-  });
-  await page.screenshot({ path: join(OUTPUT, "console-top.png") });
-  await border.evaluate((element) => element.remove());
-
   await sendChecks("eu", "initech", "free", 8);
   await sendChecks("us", "initech", "free", 6);
   await page.getByRole("link", { name: "initech" }).first().click();
