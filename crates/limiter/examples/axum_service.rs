@@ -1,4 +1,4 @@
-//! An axum service with an embedded limiter. See `docs/reference/embedding.md`.
+//! An axum service with an embedded limiter. See `docs/reference/running-a-node.md`.
 //!
 //! Takes a listen address, a limiter configuration file and a policy file as arguments.
 

@@ -37,7 +37,7 @@
 //! - [`LimiterControl`] reports readiness and metrics, and replaces policies.
 //! - [`LimiterTasks`] reports background failures and shuts down gracefully.
 //!
-//! See `docs/reference/embedding.md` for a guide.
+//! See `docs/reference/running-a-node.md` for a guide.
 
 pub use tidegate_core::{
     check::{Decision, LimitVerdict, PlanError, Reason, Reservation},
