@@ -19,8 +19,9 @@ impl Policy {
                 Some(tier) => tier,
                 None => self.value_of(attributes, name)?,
             };
-            let end = (0..=MAX_LABEL_BYTES).rev().find(|end| value.is_char_boundary(*end));
-            Some((&**name, if value.len() > MAX_LABEL_BYTES { &value[..end?] } else { value }))
+            let max_end = value.len().min(MAX_LABEL_BYTES);
+            let end = (0..=max_end).rev().find(|end| value.is_char_boundary(*end))?;
+            Some((&**name, &value[..end]))
         })
     }
 

@@ -14,7 +14,7 @@ use super::{
     window::SendWindow,
 };
 use crate::{
-    store::StoreShard,
+    store::{MAX_CALL_COST, StoreShard},
     time::{Micros, MonoTime},
 };
 
@@ -253,7 +253,11 @@ impl<T> Scheduler<T> {
     /// Fills a call with the next jobs of one shard, if the window has capacity. It never waits for more jobs.
     fn next_call(&mut self, now: MonoTime) -> Option<SchedulerAction<T>> {
         self.queue.resume(now);
-        let first = self.queue.pop(|shard| self.window.is_open(shard))?;
+        let has_full_batch = self.queue.heads().any(|(job, length)| {
+            let is_check = job.is_batchable && job.deadline.is_some();
+            is_check && job.cost as usize * length >= MAX_CALL_COST as usize
+        });
+        let first = self.queue.pop(|shard| self.window.is_open(now, shard, has_full_batch))?;
         let Job { shard, flow, is_batchable, deadline, .. } = first.job;
         let max_cost =
             if is_batchable { self.window.max_batch_cost(self.queue.waiting_shards()) } else { 0 };

@@ -182,6 +182,23 @@ fn idle_scheduler_sends_at_once_and_commits_go_first() {
 }
 
 #[test]
+fn only_full_batches_get_a_third_and_fourth_call() {
+    let mut region = Region::new(1, 1, TICK);
+    region.run(20, &[(policy(1), 15)]);
+    assert!(region.in_flight.len() <= 2);
+
+    // Fast replies let the window grow beyond two calls.
+    let mut most = 0;
+    region.submit(policy(1), 4_000);
+    for _ in 0..100 {
+        region.tick();
+        region.in_flight.iter_mut().for_each(|(due, ..)| *due = (*due).min(region.now + TICK));
+        most = most.max(region.in_flight.len());
+    }
+    assert_eq!(most, 4);
+}
+
+#[test]
 fn longest_queue_pays_when_there_are_too_many_jobs() {
     let mut region = Region::new(1, 1, TICK);
     region.submit(policy(1), 8_192);

@@ -15,6 +15,9 @@ const MIN_SIZE: u32 = 16;
 /// The calls in flight if the round trip is negligible. The second keeps the server busy while a reply is in transit,
 /// and holding back further ones lets batches fill.
 const MIN_CALLS: u64 = 2;
+/// The further calls that may be in flight if they are full. Redis replies to all that it has read at once, and would
+/// idle while the node handles those replies.
+const EXTRA_FULL_CALLS: u64 = 2;
 /// Each multiple of this in the round-trip time allows one more call in flight.
 const ROUND_TRIP_PER_CALL: Micros = Micros(250);
 /// The longest pause of a background flow, which leaves replication several turns a second.
@@ -68,10 +71,13 @@ impl SendWindow {
     }
 
     /// Whether a call to this shard may be sent now. Calls that wait for a migration hold back only their own shard.
-    pub(super) fn is_open(&self, shard: StoreShard) -> bool {
+    pub(super) fn is_open(&self, now: MonoTime, shard: StoreShard, has_full_batch: bool) -> bool {
+        // Checks that are sent to a stalled server may be charged without a reply.
+        let is_responsive = now.since(self.last_progress) < self.timeout.divided_by(3);
+        let extra = if has_full_batch && is_responsive { EXTRA_FULL_CALLS } else { 0 };
         let in_transit = self.round_trip.unwrap_or_default().0 / ROUND_TRIP_PER_CALL.0;
         let calls = self.calls.iter().filter(|call| call.cost > 0 || call.shard == shard);
-        (calls.count() as u64) < MIN_CALLS + in_transit && self.cost_in_flight() < self.size
+        (calls.count() as u64) < MIN_CALLS + extra + in_transit && self.cost_in_flight() < self.size
     }
 
     /// The cost at which a batch is full. A job may have to wait for one call to every shard that has a queue, so
