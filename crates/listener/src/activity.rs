@@ -29,6 +29,7 @@ use tower::Service as _;
 use super::{
     abandoned,
     front::{HttpService, REQUEST_ID, WithRequestId},
+    grouping::WriteTurn,
     linger::Linger,
     outgoing::{Outbox, ResponseBody},
     response::Rollback,
@@ -323,6 +324,8 @@ pub(super) struct CountingStream {
     pub(super) progress: Arc<Progress>,
     /// Set once the write side is shut down.
     pub(super) linger: Option<Linger>,
+    /// Only for HTTP/2, where one write can have many responses.
+    pub(super) turn: Option<WriteTurn>,
 }
 
 impl CountingStream {
@@ -339,6 +342,8 @@ impl Read for CountingStream {
         cx: &mut Context<'_>,
         mut buffer: ReadBufCursor<'_>,
     ) -> Poll<io::Result<()>> {
+        // Hyper reads whenever it is polled, and then writes all that is ready.
+        self.turn.iter_mut().for_each(WriteTurn::end);
         let read = if self.buffered.is_empty() {
             Pin::new(&mut self.io).poll_read(cx, buffer)
         } else {
@@ -360,6 +365,9 @@ impl Write for CountingStream {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        if let Some(turn) = &mut self.turn {
+            ready!(turn.poll(cx));
+        }
         Pin::new(&mut self.io).poll_write(cx, bytes)
     }
 
@@ -385,7 +393,8 @@ impl Write for CountingStream {
     }
 
     fn is_write_vectored(&self) -> bool {
-        self.io.is_write_vectored()
+        // With vectored writes, h2 would flush after each body of more than 256 bytes.
+        self.turn.is_none() && self.io.is_write_vectored()
     }
 
     fn poll_write_vectored(

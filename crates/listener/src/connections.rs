@@ -40,6 +40,7 @@ use super::{
     activity::{ActivityTracker, ConnectionHealth, CountingService, CountingStream, Progress},
     direct::{self, DirectEndpoints},
     front::HttpService,
+    grouping::WriteTurn,
     outgoing::{MAX_WAITING_BYTES, OutboxHandle, PendingResponses},
     reject::OverflowResponder,
     socket::{AcceptedStream, ByteStream, Listener},
@@ -418,9 +419,10 @@ async fn serve_with_hyper(
     front: HttpService,
     progress: &Arc<Progress>,
 ) {
-    let buffered = Bytes::from(buffered);
+    let is_http2 = buffered.starts_with(b"PRI * HTTP/2");
     let io = CountingStream {
-        buffered,
+        buffered: Bytes::from(buffered),
+        turn: is_http2.then(WriteTurn::default),
         io: TokioIo::new(stream),
         progress: progress.clone(),
         linger: None,

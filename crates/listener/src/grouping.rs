@@ -3,7 +3,11 @@
 //! This amortizes the cost of running kernel code and waking the client. A response never waits for a timer or a future
 //! request.
 
-use std::{cell::Cell, future::poll_fn, task::Poll};
+use std::{
+    cell::Cell,
+    future::poll_fn,
+    task::{Context, Poll},
+};
 
 use tokio::runtime::Builder;
 
@@ -24,19 +28,43 @@ pub fn runtime_builder() -> Builder {
 
 /// Lets the tasks that are ready run first, if this worker is busy.
 pub(super) async fn wait_for_group() {
-    let responses = RESPONSES.get().map(|responses| responses.saturating_add(1));
-    RESPONSES.set(responses);
-    let mut has_to_wait = responses.is_some_and(|responses| responses > UNGROUPED);
-    poll_fn(|cx| {
-        if !has_to_wait {
-            return Poll::Ready(());
+    let mut turn = WriteTurn::default();
+    poll_fn(|cx| turn.poll(cx)).await;
+}
+
+/// A connection's wait for the tasks that are ready. Under HTTP/2, their responses then share one system call.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum WriteTurn {
+    #[default]
+    Idle,
+    Waiting,
+    Writing,
+}
+
+impl WriteTurn {
+    /// Ready once the connection may write, and from then on until the turn [ends](Self::end).
+    pub(super) fn poll(&mut self, cx: &Context<'_>) -> Poll<()> {
+        if *self == Self::Idle {
+            let responses = RESPONSES.get().map(|responses| responses.saturating_add(1));
+            RESPONSES.set(responses);
+            if responses.is_some_and(|responses| responses > UNGROUPED) {
+                *self = Self::Waiting;
+                // A task that wakes itself goes to the end of the queue. `yield_now` would also wait for a poll of all
+                // sockets.
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
+            }
         }
-        has_to_wait = false;
-        // A task that wakes itself goes to the end of the queue. `yield_now` would also wait for a poll of all sockets.
-        cx.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await;
+        *self = Self::Writing;
+        Poll::Ready(())
+    }
+
+    /// Makes the next write wait again, unless the last one still does.
+    pub(super) fn end(&mut self) {
+        if *self == Self::Writing {
+            *self = Self::Idle;
+        }
+    }
 }
 
 #[cfg(test)]
@@ -59,6 +87,21 @@ mod tests {
         };
         try_join_all((0..requests).map(|_| tokio::spawn(respond(order.clone())))).await.unwrap();
         order.lock().clone()
+    }
+
+    #[test]
+    fn a_busy_connection_waits_once_for_all_writes_of_a_turn() {
+        RESPONSES.set(Some(UNGROUPED));
+        let cx = Context::from_waker(std::task::Waker::noop());
+        let mut turn = WriteTurn::default();
+        for _ in 0..2 {
+            assert!(turn.poll(&cx).is_pending());
+            turn.end();
+            assert!(turn.poll(&cx).is_ready() && turn.poll(&cx).is_ready());
+            turn.end();
+        }
+        RESPONSES.set(Some(0));
+        assert!(turn.poll(&cx).is_ready(), "a lone response is sent at once");
     }
 
     #[test]
