@@ -1,6 +1,10 @@
 //! Keeps the engine's copy of the unlimited usage that release 0.5 stored up to date.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use tidegate_core::{
     check::MatchedLimit,
@@ -37,13 +41,15 @@ pub(crate) async fn keep_reading(limiter: &Limiter) {
     let mut ticks = clock::ticks(POLL_INTERVAL);
     let mut next_reads = BTreeMap::<LimitId, MonoTime>::new();
     loop {
-        let policies = limiter.policies();
+        ticks.tick().await;
+        let (policies, now) = (limiter.policies(), limiter.clock().now());
         let labeled = policies.policies.iter().filter(|policy| !policy.labels.is_empty());
         let limits: Vec<_> = labeled
             .flat_map(|policy| policy.limits.iter().map(move |limit| (policy, limit)))
             .filter(|(_, limit)| {
                 limit.can_exceed_quota() && limit.window.nominal_length() >= MIN_WINDOW
             })
+            .filter(|(_, limit)| next_reads.get(&limit.id).is_none_or(|next| *next <= now))
             .collect();
         next_reads.retain(|id, _| {
             let is_loaded = policies.limit(*id).is_some();
@@ -53,21 +59,37 @@ pub(crate) async fn keep_reading(limiter: &Limiter) {
             is_loaded
         });
 
+        // After a failure, the last copy stays in use, and other tasks report it.
+        let groups = limits.iter().map(|(_, limit)| limit.id.unlimited().group()).collect();
+        let Ok(slices) = slices_by_group(limiter, &groups).await else { continue };
         for (policy, limit) in limits {
             let began = limiter.clock().now();
-            if next_reads.get(&limit.id).is_some_and(|next| began < *next) {
-                continue;
-            }
-            // The last copy stays in use, and other tasks report store failures.
-            let Ok(callers) = read(limiter, policy, limit).await else { continue };
+            let slices = slices.get(&limit.id.unlimited().group()).map_or(&[][..], Vec::as_slice);
+            let Ok(callers) = read(limiter, policy, limit, slices).await else { continue };
 
             let now = limiter.clock().now();
             let pause = if callers.is_empty() { IDLE_PAUSE } else { BUSY_PAUSE };
             next_reads.insert(limit.id, now + pause.max(now.since(began).times(PAUSE_FACTOR)));
             copy.replace(limit.id, callers);
         }
-        ticks.tick().await;
     }
+}
+
+/// The slices in which each group may have records. Most have none, and finding that out takes one call for all.
+async fn slices_by_group(
+    limiter: &Limiter,
+    groups: &BTreeSet<u32>,
+) -> Result<BTreeMap<u32, Vec<CallerSlice>>, StoreError> {
+    let mut slices = BTreeMap::<u32, Vec<CallerSlice>>::new();
+    if groups.is_empty() {
+        return Ok(slices);
+    }
+    for slice in (0..CallerSlice::COUNT).map(CallerSlice::new) {
+        for group in limiter.store().catalog().find_groups(slice, groups).await? {
+            slices.entry(group).or_default().push(slice);
+        }
+    }
+    Ok(slices)
 }
 
 /// Reads the callers whose second counter has usage that still counts.
@@ -75,6 +97,7 @@ async fn read(
     limiter: &Limiter,
     policy: &Policy,
     limit: &Limit,
+    slices: &[CallerSlice],
 ) -> Result<Vec<(Caller, Entries)>, StoreError> {
     let catalog = limiter.store().catalog();
     let now = limiter.cluster_time();
@@ -86,7 +109,7 @@ async fn read(
     };
 
     let mut callers = Vec::new();
-    for slice in (0..CallerSlice::COUNT).map(CallerSlice::new) {
+    for &slice in slices {
         let records = catalog.readable_records(limit.id.unlimited(), slice).await?.readable;
         release_expired_holds(limiter, policy, limit, &records).await;
         let all = records.iter().map(|(caller, record)| (*caller, record.legacy_entries()));
