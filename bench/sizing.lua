@@ -3,6 +3,9 @@
 --   wrk -t1 … -s bench/sizing.lua URL -- once|random FIRST LAST PATH BODY SETTLEMENT
 --
 -- $caller, $day and $ip in BODY identify a caller from FIRST up to, but excluding, LAST. `once` exits after the last caller.
+-- A request to /v1/check/batch has 32 such bodies, and its response is not read.
+
+local BATCH_CHECKS = 32
 
 local is_once, first, callers, path, body, settlement, load_thread
 local started, reservations = 0, {}
@@ -15,6 +18,19 @@ local function report(get)
    print(format:format(get("decided"), get("denied"), get("degraded"), get("invalid")))
 end
 
+-- The generator shares a core with Redis, so this avoids pattern matching for each check.
+local function batch_requests()
+   local template = body:gsub("%$caller", "%%d"):gsub("%$day", "%%02d")
+   local checks = {}
+   return function()
+      for at = 1, BATCH_CHECKS do
+         local caller = first + math.random(0, callers - 1)
+         checks[at] = template:format(caller, 1 + caller % 28)
+      end
+      return wrk.format("POST", path, nil, '{"checks":[' .. table.concat(checks, ",") .. "]}")
+   end
+end
+
 function setup(thread)
    load_thread = thread
 end
@@ -25,6 +41,9 @@ function init(arguments)
    callers = tonumber(arguments[3]) - first
    path, body, settlement = unpack(arguments, 4)
    math.randomseed(os.time())
+   if path == "/v1/check/batch" then
+      request, response = batch_requests(), nil
+   end
 end
 
 function request()

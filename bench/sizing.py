@@ -8,30 +8,27 @@ import os
 import random
 import re
 import signal
-import statistics
 import subprocess
 import time
 from collections import Counter
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from ipaddress import ip_address
 from itertools import islice
 from string import Template
 
-from harness import GENERATOR_CORE, HERE, MINIMAL_SCRIPT, SERVER_CORE, Redis, wait_for_peers
-from redis_cost import MONTHLY, TWO_WINDOWS, Trial, cpu_of, policy, script_calls, start_regions, wait_until_idle
+from harness import GENERATOR_CORE, HERE, Redis, wait_for_peers
+from redis_cost import MONTHLY, TWO_WINDOWS, Trial, cpu_of, policy, start_regions, wait_until_idle
 from regions import drain
 from traffic import DEGRADED, Connections
 
-# The busiest of three primaries serves 6 of the 16 shards.
-CALLERS_PER_PRIMARY = 10_000_000 * 6 // 16
 CHECKS_PER_REQUEST = 256
-CHECKS_PER_RUN = 200_000
-RUNS = 3
+BATCH_CONNECTIONS = 16
 # Above this, the open loop would measure Python rather than the node.
 MAX_PACED_RATE = 5_000
 MAX_FILL_SECONDS = 300
-MAX_DEGRADED_SHARE = 0.001
+RESULT = "checks/s | µs in node / Redis | degraded"
 SETTLEMENT = '{"reservation":"%s","costs":{"tokens":1234}}'
 
 
@@ -53,11 +50,11 @@ def policies_in(page):
 
 API = {"api_key": "key-$caller", "route": "/api/orders"}
 CUSTOMER = {"customer": "customer-$caller", "tier": "pro"}
-METERED = "the same, plus a monthly quota"
+BILLED = "the same, plus a billed monthly quota"
 WORKLOADS = {
     "README: 100 per minute": Workload(policies_in("README.md"), API),
     "10 per second and 5,000 per hour": Workload(policy(TWO_WINDOWS), API),
-    METERED: Workload(policy([*TWO_WINDOWS, MONTHLY]), API),
+    BILLED: Workload(policy([*TWO_WINDOWS, MONTHLY]) + 'labels = ["api_key"]\n', API),
     "plans": Workload(policies_in("docs/recipes/plans-and-quotas.md"), {**CUSTOMER, "billing_date": "2026-03-$day"}),
     "logins": Workload(policies_in("docs/recipes/logins.md"), {"route": "/login", "user": "user-$caller", "ip": "$ip"}),
     "token budget (reserve and settle)": Workload(
@@ -76,14 +73,18 @@ def start_node(trial, workload, redis, **more):
     return trial.node(workload.policies, redis, timeout=None, listen="", **more)
 
 
+def generate(node, workload, callers, connections, seconds):
+    command = ["wrk", "-t1", f"-c{connections}", f"-d{seconds or MAX_FILL_SECONDS}s", "-s", HERE / "sizing.lua", node.url, "--"]
+    command += ["random" if seconds else "once", callers.start, callers.stop, workload.path, workload.body, SETTLEMENT]
+    return Counter(json.loads(subprocess.check_output(list(map(str, command))).splitlines()[-1]))
+
+
 def closed_loop(node, workload, callers, connections, seconds=None):
     """Saturates a node for `seconds`, or else until each of the `callers` has sent one request. Returns the counts."""
     if workload.path == "/v1/reserve":
         # Reservations take several times as long, so the same queue would outlast the deadline.
         connections = math.ceil(connections / 4)
-    command = ["wrk", "-t1", f"-c{connections}", f"-d{seconds or MAX_FILL_SECONDS}s", "-s", HERE / "sizing.lua", node.url, "--"]
-    command += ["random" if seconds else "once", callers.start, callers.stop, workload.path, workload.body, SETTLEMENT]
-    counts = Counter(json.loads(subprocess.check_output(list(map(str, command))).splitlines()[-1]))
+    counts = generate(node, workload, callers, connections, seconds)
     if counts["invalid"] or counts["decided"] < (1 if seconds else len(callers)):
         raise SystemExit(f"requests were rejected, unmatched or undecided: {dict(counts)} for {workload.body}")
     return counts
@@ -143,8 +144,30 @@ def delete_idempotency_records(redis):
     return count and (before - redis.memory()) / count
 
 
+def batch_loop(node, workload, callers, seconds):
+    """Saturates a node with batches. Returns the counts, which come from its metrics."""
+
+    def read():
+        checks, degraded = node.metric("rate_limit_check_seconds_count"), node.metric("tidegate_degraded_checks_total")
+        return Counter(decided=checks - degraded, degraded=degraded)
+
+    before = read()
+    generate(node, replace(workload, path="/v1/check/batch"), callers, BATCH_CONNECTIONS, seconds)
+    return read() - before
+
+
+def saturate(node, redis, load, seconds):
+    """Runs a load, and returns its decided checks per second, and a summary with the CPU time of each."""
+    before = [cpu_of(node), cpu_of(redis)]
+    counts = load(seconds)
+    micros = [(cpu_of(server) - old) / counts["decided"] * 1e6 for server, old in zip((node, redis), before)]
+    rate = counts["decided"] / seconds
+    return rate, f"{round(rate, -2):,.0f} | {micros[0]:.0f} / {micros[1]:.0f} | {share(counts, 'degraded'):.2%}"
+
+
 def policies(arguments):
     """Each policy on one node and one Redis server."""
+    callers = range(arguments.callers)
     for name, workload in WORKLOADS.items():
         with Trial(arguments, arguments.tidegate) as trial:
             redis = trial.own(Redis(trial.directory))
@@ -152,21 +175,20 @@ def policies(arguments):
             wait_for_peers([node])
             memory = measure_memory(node, redis, workload, arguments)
 
-            before = [cpu_of(node), cpu_of(redis)]
-            counts = closed_loop(node, workload, range(arguments.callers), arguments.connections, arguments.seconds)
-            per_core = [counts["decided"] / (cpu_of(server) - old) for server, old in zip((node, redis), before)]
-
-            peak = counts["decided"] / arguments.seconds
+            single = partial(closed_loop, node, workload, callers, arguments.connections)
+            peak, singles = saturate(node, redis, single, arguments.seconds)
             rate = min(MAX_PACED_RATE, math.ceil(peak / 2 / 100) * 100)
             p99, degraded = paced(node, workload, rate, arguments)
+
+            batches = "| |"
+            # Reservations have no batches, and so many logins would only be denied.
+            if workload.path == "/v1/check" and name != "logins":
+                _, batches = saturate(node, redis, partial(batch_loop, node, workload, callers), arguments.seconds)
         yield {
             "policy": name,
-            "checks/s per node core": f"{round(per_core[0], -2):,.0f}",
-            "checks/s per Redis core": f"{round(per_core[1], -2):,.0f}",
-            "measured checks/s": f"{peak:,.0f}",
-            "denied": f"{share(counts, 'denied'):.1%}",
-            "p99": f"{p99:.1f} ms at {rate:,}/s",
-            "degraded, saturated / paced": f"{share(counts, 'degraded'):.2%} / {degraded:.2%}",
+            f"single {RESULT}": singles,
+            f"batched {RESULT}": batches,
+            "p99": f"{p99:.1f} ms at {rate:,}/s, {degraded:.2%} degraded",
             **memory,
         }
 
@@ -192,52 +214,24 @@ def send_batches(node, workload, callers):
                 in_flight -= 1
 
 
-def minimal_script_seconds(redis):
-    """Redis's CPU time for one minimal script, pipelined over 100,000 keys."""
-    count = 300_000
-    [script] = redis.query("script", "load", MINIMAL_SCRIPT)
-    before = cpu_of(redis)
-    command = ["-p", redis.port, "-n", count, "-P", 64, "-c", 2, "-r", 100_000, "evalsha", script.strip(), 1, "minimal:__rand_int__"]
-    subprocess.run(["taskset", "-c", str(SERVER_CORE), "redis-benchmark", *map(str, command)], check=True, stdout=subprocess.DEVNULL)
-    return (cpu_of(redis) - before) / count
+def population(arguments):
+    """The billed policy with all callers in one Redis server. Each check comes from a random one of them."""
+    workload, callers = WORKLOADS[BILLED], range(arguments.population)
+    with Trial(arguments, arguments.tidegate) as trial:
+        redis = trial.own(Redis(trial.directory))
+        node = start_node(trial, workload, redis)
+        wait_for_peers([node])
+        send_batches(node, workload, callers)
+        wait_until_idle(redis)
+        memory = redis.memory()
 
-
-def measure_primary(trial, workload):
-    population = trial.arguments.population
-    redis = trial.own(Redis(trial.directory))
-    # The long timeout keeps the queues of this load from counting as a failure. Redis does the same work.
-    node = trial.node(workload.policies, redis)
-    wait_for_peers([node])
-    empty = redis.memory()
-    send_batches(node, workload, range(population))
-    wait_until_idle(redis)
-    memory = redis.memory() - empty
-
-    runs = []
-    for _ in range(RUNS):
-        cpu, calls = cpu_of(redis), script_calls(redis)
-        degraded = send_batches(node, workload, random.choices(range(population), k=CHECKS_PER_RUN))
-        run = (cpu_of(redis) - cpu) / CHECKS_PER_RUN, CHECKS_PER_RUN / (script_calls(redis) - calls)
-        if not degraded:
-            runs.append((*run, minimal_script_seconds(redis)))
-    if not runs:
-        raise SystemExit("every run had degraded checks")
-
-    seconds, batch, minimal = (statistics.median(column) for column in zip(*runs))
-    return {
-        "checks/s per primary": f"{round(1 / seconds, -3):,.0f}",
-        "µs per check / per minimal script": f"{seconds * 1e6:.1f} / {minimal * 1e6:.1f}",
-        "checks per call": f"{batch:.0f}",
-        "bytes per caller": f"{memory / population:.0f}",
-        "valid runs": f"{len(runs)} of {RUNS}",
-    }
-
-
-def primary(arguments):
-    """One Redis that holds a primary's share of ten million callers, at full batches of returning callers."""
-    for name, workload in list(WORKLOADS.items())[:4]:
-        with Trial(arguments, arguments.tidegate) as trial:
-            yield {"policy": name, **measure_primary(trial, workload)}
+        _, batches = saturate(node, redis, partial(batch_loop, node, workload, callers), 6 * arguments.seconds)
+        yield {
+            "callers": f"{len(callers):,}",
+            f"batched {RESULT}": batches,
+            "Redis": f"{memory / 1e9:.1f} GB",
+            "node's peak": f"{node.resident('VmHWM') >> 20} MiB",
+        }
 
 
 def regions(arguments):
@@ -245,50 +239,31 @@ def regions(arguments):
     half = arguments.callers // 2
     for name, homes in (("stay in the first region", 1), ("use all three", 3)):
         with Trial(arguments, arguments.tidegate) as trial:
-            stores, nodes = start_regions(trial, WORKLOADS[METERED].policies)
+            stores, nodes = start_regions(trial, WORKLOADS[BILLED].policies)
             used = []
             for callers in (range(half), range(half, 2 * half)):
                 for node in nodes[:homes]:
-                    send_batches(node, WORKLOADS[METERED], callers)
+                    send_batches(node, WORKLOADS[BILLED], callers)
                 if not drain(nodes):
                     raise SystemExit("replication has not caught up")
                 used.append([store.memory() for store in stores])
         yield {"callers": name, "bytes": " / ".join(f"{(late - early) / half:.0f}" for early, late in zip(*used))}
 
 
-def client(arguments):
-    """The README's policy through the Rust client. The client and the node share a core, and Redis has the other."""
-    with Trial(arguments, arguments.tidegate) as trial:
-        node = start_node(trial, WORKLOADS["README: 100 per minute"], trial.own(Redis(trial.directory)))
-        for concurrency in (64, 256, 1_024):
-            command = ["taskset", "-c", SERVER_CORE, arguments.client, node.url, concurrency, arguments.callers, arguments.seconds]
-            report = json.loads(subprocess.check_output(list(map(str, command))))
-            yield {
-                "checks in flight": f"{concurrency:,}",
-                "checks/s": f"{report['decided'] / report['seconds']:,.0f}",
-                "p99": f"{report['p99_ms']:.1f} ms",
-                "degraded": f"{share(report, 'degraded'):.2%}",
-                "sustained": "yes" if share(report, "degraded") <= MAX_DEGRADED_SHARE else "no",
-            }
-
-
-PARTS = {part.__name__: part for part in (primary, policies, regions, client)}
+PARTS = {part.__name__: part for part in (policies, population, regions)}
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
     parser.add_argument("--tidegate", required=True, type=os.path.abspath, help="an optimized build of the node")
-    parser.add_argument("--client", type=os.path.abspath, help="an optimized build of the example `client_checks`")
     parser.add_argument("--callers", type=int, default=100_000, help="distinct callers")
     parser.add_argument("--seconds", type=int, default=5, help="length of each load")
     parser.add_argument("--connections", type=int, default=128, help="connections")
-    parser.add_argument("--population", type=int, default=CALLERS_PER_PRIMARY, help="the callers of `primary`")
+    parser.add_argument("--population", type=int, default=10_000_000, help="the callers of `population`")
     parser.add_argument("parts", nargs="*", metavar="PART", default=list(PARTS), help="the tables to print")
     arguments = parser.parse_args()
     if unknown := set(arguments.parts) - set(PARTS):
         parser.error(f"there is no part {unknown.pop()}; there are {', '.join(PARTS)}")
-    if "client" in arguments.parts and not os.path.isfile(arguments.client or ""):
-        parser.error("the example `client_checks` is missing: pass --client PROGRAM, or leave out the part `client`")
 
     # Stop the servers on SIGTERM too.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
@@ -300,7 +275,8 @@ def main():
         print(f"\n{PARTS[name].__doc__}\n")
         for index, row in enumerate(PARTS[name](arguments)):
             if index == 0:
-                print(f"| {' | '.join(row)} |\n|---{'|--:' * (len(row) - 1)}|")
+                header = " | ".join(row)
+                print(f"| {header} |\n|---{'|--:' * header.count('|')}|")
             print(f"| {' | '.join(row.values())} |", flush=True)
 
 

@@ -1,4 +1,4 @@
-//! A closed loop of checks through the Rust client with its default settings, for `scripts/bench sizing`.
+//! A closed loop of checks through the Rust client with its default settings, for `scripts/bench breadth`.
 
 #![allow(clippy::disallowed_methods, reason = "what is measured here is real time")]
 
