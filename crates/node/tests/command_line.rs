@@ -50,6 +50,22 @@ fn completions_have_commands_and_options_but_nothing_hidden() {
 }
 
 #[test]
+fn a_large_import_is_read_with_and_without_a_temporary_directory() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let file = dir.path().join("usage.csv");
+    let row = format!("{},1\n", "a".repeat(60_000));
+    fs::write(&file, format!("customer,used\n{}", row.repeat(600))).expect("it is writable");
+    let closed = TcpListener::bind("127.0.0.1:0").and_then(|it| it.local_addr()).expect("a port");
+
+    for temporary in [dir.path().to_owned(), dir.path().join("missing")] {
+        let mut import = tidegate();
+        import.arg("import").arg(&file).arg(format!("--url=http://{closed}"));
+        let output = import.env("TMPDIR", temporary).output().expect("the executable starts");
+        assert_eq!(code(&output), Some(3), "only the node is missing: {}", stderr(&output));
+    }
+}
+
+#[test]
 fn policies_are_explained_for_a_request() {
     let dir = tempfile::tempdir().expect("a folder");
     let file = dir.path().join("policies.toml");

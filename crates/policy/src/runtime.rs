@@ -267,16 +267,15 @@ impl PolicySet {
             for index in indices {
                 let entry = &*entries[index];
                 let effect = (&entry.selector.attribute, entry.block, &entry.tier, &entry.quotas);
-                let added = by_effect.get(&effect).cloned().map_or_else(
-                    || {
-                        let added = Arc::new(policy.add_override(entry, &mut known)?);
+                if let Some(shared) = by_effect.get(&effect) {
+                    terms.insert(index, Arc::clone(shared));
+                    continue;
+                }
+                match policy.add_override(entry, &mut known).map(Arc::new) {
+                    Ok(added) => {
                         by_effect.insert(effect, Arc::clone(&added));
-                        Ok(added)
-                    },
-                    Ok,
-                );
-                match added {
-                    Ok(valid) => drop(terms.insert(index, valid)),
+                        terms.insert(index, added);
+                    }
                     Err(error) => errors.push((index, error)),
                 }
             }

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 /// Whether some tables have changed since their last snapshot began. Their locks order its accesses: a writer sets it
-/// before it unlocks a table, and a snapshot clears it before it locks any.
+/// no earlier than it locks a table, and a snapshot clears it before it locks any.
 #[derive(Debug)]
 pub(crate) struct Changed(AtomicBool);
 

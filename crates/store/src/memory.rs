@@ -255,15 +255,14 @@ impl MemoryStore {
     ) -> Vec<(Caller, Record)> {
         let table = &self.shards[range.slice().index()];
         let mut from = Some(0);
-        let mut copied = Vec::new();
         let mut records = Vec::new();
         while let Some(slot) = from {
-            from = table.lock().copy_from(slot, RecordPage::KEYS, &mut copied);
             let now = self.clock.store_time();
-            let live = copied.drain(..).filter(|(key, record)| {
-                key.limit == limit && record.expires > now && range.contains(key.caller)
+            from = table.lock().visit_from(slot, RecordPage::KEYS, |key, record| {
+                if key.limit == limit && range.contains(key.caller) && record.expires > now {
+                    records.push((key.caller, record.clone()));
+                }
             });
-            records.extend(live.map(|(key, record)| (key.caller, record)));
             task::yield_now().await;
         }
         records

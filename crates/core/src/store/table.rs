@@ -162,9 +162,21 @@ impl RecordTable {
     /// next cursor, or `None` at the end. Records inserted during a scan may be missed, and reinserted keys may appear
     /// twice.
     pub fn copy_from(&self, from: u32, budget: u32, out: &mut Vec<(Key, Record)>) -> Option<u32> {
+        self.visit_from(from, budget, |key, record| out.push((*key, record.clone())))
+    }
+
+    /// Like [`copy_from`](Self::copy_from), but passes the records to `visit` instead of copying them.
+    pub fn visit_from(
+        &self,
+        from: u32,
+        budget: u32,
+        mut visit: impl FnMut(&Key, &Record),
+    ) -> Option<u32> {
         let slots = self.records.slots();
         let end = slots.min(from.saturating_add(budget));
-        out.extend((from..end).filter_map(|at| self.records.at(at).cloned()));
+        for (key, record) in (from..end).filter_map(|at| self.records.at(at)) {
+            visit(key, record);
+        }
         (end < slots).then_some(end)
     }
 

@@ -204,7 +204,9 @@ impl MemoryCatalog {
     /// Removes expired rankings, and expired annotations in one slice.
     pub(crate) fn sweep(&self, slice: CallerSlice) {
         let now = self.clock.store_time();
-        self.annotations[slice.0].lock().retain(|_, (expires, _)| *expires > now);
+        // Expired labels must leave the snapshot too.
+        let has_expired = |_: &Key, (expires, _): &mut (StoreTime, _)| *expires <= now;
+        self.annotations[slice.0].lock().extract_if(has_expired).for_each(|_| self.changed.set());
         self.rankings.lock().retain(|_, ranking| ranking.expires > now);
     }
 

@@ -201,7 +201,8 @@ impl Fleet {
         Ok(total)
     }
 
-    /// The replicated policies. If they take several round trips, one is spent on leaving out those without records.
+    /// The replicated policies. If they take several round trips, one is spent on leaving out those without records
+    /// in any region. Their labels name no usage yet, and a later pass repairs them if that changes.
     async fn policies_to_repair(&self, regions: &[String], slice: u8) -> Vec<u64> {
         let policies = self.limiter().policies();
         let mut replicated: Vec<_> = listed(&policies).filter(|it| is_replicated(it)).collect();

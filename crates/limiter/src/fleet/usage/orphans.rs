@@ -35,8 +35,10 @@ const TICK: Duration = Duration::from_millis(250);
 /// How often the list is read otherwise. Each node adds to it, since a review may query all of them.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(5);
 const INTERVAL_PER_NODE: Duration = Duration::from_millis(100);
-/// How often the list's lifetime is renewed, and the usage of known orphans is looked for again.
-const RELIST_INTERVAL: Duration = Duration::from_secs(60);
+/// How often the usage of known orphans is looked for again.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// How often the list's lifetime is renewed. Each time costs an idle memory store a snapshot.
+const RENEW_INTERVAL: Duration = Duration::from_secs(86_400);
 /// How long other nodes get to connect, or to update the list, before a count is reported.
 const GRACE: Duration = Duration::from_secs(2);
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -71,7 +73,7 @@ impl Fleet {
     pub(crate) async fn watch_billed_counts(&self) {
         let mut listed = self.control.base_policies();
         let mut orphans = Vec::new();
-        let (mut review_at, mut renew_at) = (Instant::now(), Instant::now());
+        let [mut review_at, mut recheck_at, mut renew_at] = [Instant::now(); 3];
         let mut ticks = clock::ticks(TICK);
         self.control.started().await;
         loop {
@@ -81,13 +83,14 @@ impl Fleet {
                 continue;
             }
 
-            let renews = renew_at <= now;
+            let (rechecks, renews) = (recheck_at <= now, renew_at <= now);
             let review = async {
                 // A count that has left this process's policies had no usage, was discarded, or was rolled back.
                 self.update_count_list(&policies, &listed.billed_counts(), renews).await?;
                 listed = policies.clone();
 
-                let mut found = self.unclaimed_counts(if renews { &[] } else { &orphans }).await?;
+                let mut found =
+                    self.unclaimed_counts(if rechecks { &[] } else { &orphans }).await?;
                 if !found.unused.is_empty() {
                     self.update_count_list(&policies, &found.unused, false).await?;
                 }
@@ -110,8 +113,11 @@ impl Fleet {
             self.report_orphans(&policies, &orphans);
             let nodes = self.control.network().members().len() as u32;
             review_at = Instant::now() + REVIEW_INTERVAL + INTERVAL_PER_NODE * nodes;
+            if rechecks {
+                recheck_at = now + RECHECK_INTERVAL;
+            }
             if renews {
-                renew_at = now + RELIST_INTERVAL;
+                renew_at = now + RENEW_INTERVAL;
             }
         }
     }

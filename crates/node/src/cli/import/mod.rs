@@ -29,7 +29,7 @@ const PATH: &str = "/v1/import";
 /// The maximum file size: enough for an export of ten million callers.
 const MAX_FILE_BYTES: u64 = 16 << 30;
 /// A batch spends most of its time waiting for other regions.
-const MAX_BATCHES_IN_FLIGHT: usize = 16;
+const MAX_BATCHES_IN_FLIGHT: usize = 32;
 const MAX_REPORTED_ERRORS: usize = 20;
 /// The import gives up after this long without progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -46,6 +46,7 @@ pub(crate) async fn import(args: &Import) -> Result<Exit, CliError> {
         limit: args.limit.clone().or(limit),
         skips_unknown: args.skip_unknown,
         has_retried: Cell::new(false),
+        failing_since: Cell::new(None),
         turn: Mutex::new(()),
     };
 
@@ -92,7 +93,9 @@ struct Importer<'a> {
     skips_unknown: bool,
     /// A failed request may have written usage that is not counted in the summary.
     has_retried: Cell<bool>,
-    /// After a failure, batches go one at a time, since a slow store may have caused it.
+    /// The first failure since the last request that succeeded.
+    failing_since: Cell<Option<Instant>>,
+    /// Failed batches are retried one at a time, since a slow store may have caused the failure.
     turn: Mutex<()>,
 }
 
@@ -233,27 +236,25 @@ impl Importer<'_> {
     }
 
     async fn send_with_retries(&self, batch: &[Line]) -> Result<Vec<ImportOutcome>, CliError> {
-        let is_transient = |result: &Result<_, CliError>| {
-            result.as_ref().is_err_and(|error| error.exit == Exit::Unreachable)
-        };
-        if !self.has_retried.get() {
-            let result = self.send(batch, false).await;
-            if !is_transient(&result) {
-                return result;
-            }
-            self.has_retried.set(true);
-        }
-
-        let _turn = self.turn.lock().await;
-        let deadline = Instant::now() + STALL_TIMEOUT;
+        let mut turn = None;
         loop {
-            let result = self.send(batch, false).await;
-            match &result {
-                Err(error) if is_transient(&result) && Instant::now() < deadline => {
-                    print_error(&format_args!("retrying: {error}"));
-                    sleep(RETRY_INTERVAL).await;
-                }
-                _ => return result,
+            if turn.is_none() && self.failing_since.get().is_some() {
+                turn = Some(self.turn.lock().await);
+            }
+            let error = match self.send(batch, false).await {
+                Err(error) if error.exit == Exit::Unreachable => error,
+                result => return result.inspect(|_| self.failing_since.set(None)),
+            };
+
+            self.has_retried.set(true);
+            let since = self.failing_since.get().unwrap_or_else(Instant::now);
+            self.failing_since.set(Some(since));
+            if since.elapsed() > STALL_TIMEOUT {
+                return Err(error);
+            }
+            if turn.is_some() {
+                print_error(&format_args!("retrying: {error}"));
+                sleep(RETRY_INTERVAL).await;
             }
         }
     }

@@ -30,7 +30,9 @@ pub(super) struct Spool {
 
 impl Default for Spool {
     fn default() -> Self {
-        let file = BufWriter::new(SpooledTempFile::new(MAX_MEMORY_BYTES));
+        // The image has no temporary directory, and the chart's file system is read-only.
+        let in_memory = if tempfile::tempfile().is_ok() { MAX_MEMORY_BYTES } else { usize::MAX };
+        let file = BufWriter::new(SpooledTempFile::new(in_memory));
         Self { file, len: 0, first_number: None }
     }
 }

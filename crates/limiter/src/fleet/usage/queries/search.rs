@@ -72,7 +72,7 @@ impl Fleet {
         self.search_for(name, false).await
     }
 
-    /// Finds callers with a label equal to `name`, other than their tier.
+    /// Finds callers with a label equal to `name`. Those that only have it as their tier may be left out.
     ///
     /// # Errors
     ///
@@ -125,8 +125,9 @@ impl Fleet {
         // Including the length prefix from the profile encoding restricts a scan to whole values.
         let whole = codec::encode(&name.to_ascii_lowercase());
         if is_exact {
-            let (keyed, others): (Vec<_>, Vec<_>) =
+            let (keyed, mut others): (Vec<_>, Vec<_>) =
                 policies.into_iter().partition(|policy| naming_key(policy, name).is_some());
+            others.dedup_by_key(|policy| &policy.id);
             let mut matches = self.scan_names(&others, &whole, |it| it == name, until).await?;
             matches.found.extend(self.look_up_name(&keyed, name).await?);
             return Ok(matches);

@@ -53,7 +53,7 @@ const PREFETCH_RANGES: usize = 8;
 const RECORDS_PER_RANGE: usize = 2_048;
 /// Timeout for reading one range from a region.
 const SLICE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Attempts per region and slice. Together with the delay, enough to ride out a node restart.
+/// Attempts per region and range. Together with the delay, enough to ride out a node restart.
 const ATTEMPTS: u32 = 3;
 const PAUSE: Duration = Duration::from_secs(1);
 /// Maximum rows per batch. The export yields to checks between batches.
@@ -80,7 +80,7 @@ struct RangeReading {
     responses: Vec<(String, SliceResponse)>,
 }
 
-/// Context shared by all slices of an export.
+/// Context shared by all ranges of an export.
 #[derive(Clone)]
 struct ExportJob {
     fleet: Fleet,
@@ -110,7 +110,7 @@ struct ExportJob {
 /// An export in progress. It prefetches only a few ranges, so its memory does not depend on the number of callers.
 pub struct Export {
     job: ExportJob,
-    /// Each region's store before the first slice was read.
+    /// Each region's store before the first range was read.
     stores: BTreeMap<String, StoreHistory>,
     rows: VecDeque<ExportRow>,
     /// The first part that has not been requested.
