@@ -102,6 +102,27 @@ fn rejects_strict_limit_without_region_list() {
     );
 }
 
+#[tokio::test]
+async fn a_member_of_a_cluster_forgets_a_bill_only_if_asked_to() {
+    let billed = "[[policy]]\nname = 'plan'\nkey = ['customer']\nlabels = ['customer']\n\
+        limit = [{ name = 'monthly', quota = 10, window = 'month' }]";
+    let site = Site::new(billed);
+    let start = async |setting: &str| {
+        let cluster = site.spec("eu", "shop-0").cluster_of_one();
+        let config = format!("region = 'eu'\n{setting}\n{cluster}");
+        let config = LimiterConfig::parse(&config, site.home()).unwrap();
+        let policies = config.read_policies(site.home().join("policies.toml")).unwrap();
+        Limiter::builder().config(config).policies(policies).start().await
+    };
+
+    let error = start("").await.err().unwrap().to_string();
+    assert!(error.contains("\"monthly\" is billed") && error.contains("`state_dir`"), "{error}");
+    for setting in ["state_dir = false", "state_dir = 'state'"] {
+        let (_, tasks) = start(setting).await.unwrap();
+        tasks.stop().await.unwrap();
+    }
+}
+
 #[test]
 fn limiter_crate_has_no_server_dependencies() {
     let tree = Command::new(env!("CARGO"))

@@ -91,7 +91,7 @@ impl LimiterBuilder {
     /// # Errors
     ///
     /// Returns a [`LimiterError`] if a configured file, address, certificate, snapshot or state directory cannot be used,
-    /// or if a new deployment has billed limits and a Redis without persistence.
+    /// or if billed limits would be kept in a new Redis without persistence, or in a cluster's memory store without a snapshot.
     pub async fn start(self) -> Result<(Limiter, LimiterTasks), LimiterError> {
         let tasks = self.prepare().await?.spawn()?;
         tasks.control().started().await;

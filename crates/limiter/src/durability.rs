@@ -1,4 +1,4 @@
-//! Keeps a new deployment from storing bills in a Redis that would lose them in a crash.
+//! Keeps a new deployment from storing bills where a crash or a restart would lose them.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use tracing::{instrument::WithSubscriber as _, subscriber::NoSubscriber};
 
 use crate::{
     background::round_trip::MAX_CALL,
-    config::{LimiterConfig, StoreBackend},
+    config::{LimiterConfig, StateDir, StoreBackend},
     error::LimiterError,
     state,
 };
@@ -18,7 +18,7 @@ use crate::{
 /// How long a start waits to learn about its Redis.
 const MAX_WAIT: Duration = Duration::from_secs(3);
 
-/// Fails if billed usage would have only one copy, in the memory of a Redis that no node has used yet.
+/// Fails if billed usage would have only one copy, in the memory of this process or of a Redis that no node has used yet.
 ///
 /// Call it before anything writes to the store or the state directory, or the next attempt would not look new.
 pub(crate) async fn check(
@@ -26,8 +26,14 @@ pub(crate) async fn check(
     policies: &PolicySet,
 ) -> Result<(), LimiterError> {
     let Some((policy, limit)) = policies.billed_limits().next() else { return Ok(()) };
+    let (policy, limit) = (policy.name.to_string(), limit.name.to_string());
+
+    // Only a cluster can export an embedded limiter's usage. The server applies a stricter rule to its policies.
+    let lacks_snapshot = matches!(&config.store, StoreBackend::Memory(it) if it.snapshot.is_none());
+    if lacks_snapshot && config.cluster.is_some() && config.state_dir == StateDir::Unset {
+        return Err(LimiterError::NoSnapshot { policy, limit });
+    }
     if refuses_billed_limits(config).await? {
-        let (policy, limit) = (policy.name.to_string(), limit.name.to_string());
         return Err(LimiterError::VolatileStore { policy, limit });
     }
     Ok(())

@@ -103,6 +103,17 @@ pub enum LimiterError {
         /// The name of that limit.
         limit: String,
     },
+    /// An embedded member of a cluster would forget its part of a bill at each restart.
+    #[error(
+        "policy \"{policy}\", limit \"{limit}\" is billed, but the memory store has no place for its snapshot: set \
+         `state_dir` to a directory that outlasts the process, or write state_dir = false for a limiter that forgets"
+    )]
+    NoSnapshot {
+        /// The name of the first policy with a billed limit.
+        policy: String,
+        /// The name of that limit.
+        limit: String,
+    },
     /// The store URL or a related file is invalid.
     #[error("invalid `store` settings: {0}")]
     Store(String),
