@@ -49,6 +49,11 @@ UNSENT = """
     WHERE window_end IS NULL OR window_end > (SELECT created FROM setup)
     GROUP BY period HAVING unsent != 0
 """
+# Tidegate still has the periods that ended less than a month ago, so their usage can still be sent.
+UNPAID_TIERS = """
+    SELECT DISTINCT unpaid.tier FROM unpaid JOIN periods USING (period)
+    WHERE units > 0 AND coalesce(window_end > ?, true) ORDER BY 1
+"""
 
 Row = dict[str, Any]
 IsPaid = Callable[[str | None], bool]
@@ -129,6 +134,13 @@ def record_row(ledger: sqlite3.Connection, row: Row, is_forced: bool, is_paid: I
         "UPDATE periods SET name = ?, tier = ?, window_end = ?, billable = ?, incomplete = ?, count_id = ? WHERE period = ?",
         [name, tier, end, billable, incomplete, count_id, period],
     )
+
+
+def check_tiers(ledger: sqlite3.Connection, known: list[str]) -> None:
+    """Keeps a new or renamed plan from being free by accident."""
+    unpaid = ledger.execute(UNPAID_TIERS, [time.time() - MIN_MONTH_SECONDS])
+    if unknown := [tier for [tier] in unpaid if tier not in known]:
+        raise BillingError(f"the usage of {unknown} was not sent; add each to --paid-tiers or --free-tiers")
 
 
 def is_invoiced(window_end: float | None) -> bool:
@@ -213,12 +225,13 @@ def main():
     tiers = parser.add_mutually_exclusive_group()
     tiers.add_argument("--paid-tiers", nargs="+", metavar="TIER", help="send usage only for these values of the `tier` label")
     tiers.add_argument("--all-tiers", action="store_true", help="send all usage, if every customer pays")
+    parser.add_argument("--free-tiers", nargs="+", default=["free"], metavar="TIER", help="the other tiers; default: free")
     parser.add_argument("--allow-evictions", action="store_true", help="continue after Tidegate has lost usage, with increases only")
     args, export_options = parser.parse_known_args()
     if not (args.init or args.paid_tiers or args.all_tiers):
         parser.error("name the tiers to bill, as in --paid-tiers pro enterprise, or pass --all-tiers")
-    if any("," in tier for tier in args.paid_tiers or []):
-        parser.error("separate the tiers of --paid-tiers with spaces")
+    if any("," in tier for tier in [*(args.paid_tiers or []), *args.free_tiers]):
+        parser.error("separate the tiers with spaces")
     if "--allow-missing" in export_options:
         parser.error("--allow-missing would refund the usage of an unreachable region")
     if not args.init and not args.ledger.exists():
@@ -242,6 +255,8 @@ def main():
 
     customers = json.loads(args.customers.read_text(encoding="utf-8"))
     results = [attempt("export", record_usage, ledger, export(export_options, args.allow_evictions), is_paid)]
+    if not args.all_tiers:
+        results.append(attempt("tiers", check_tiers, ledger, args.paid_tiers + args.free_tiers))
 
     # The SDK must not retry: a rejected retry would hide that the first attempt may have succeeded.
     addresses = {"api": os.environ.get("STRIPE_API_BASE", stripe.DEFAULT_API_BASE)}

@@ -106,7 +106,7 @@ class Customer:
     def bill(self, *options):
         """Runs the Stripe example, and returns the values that it sent."""
         before = len(self.events)
-        options = ["--limit", "monthly", "--paid-tiers", "pro", "enterprise", *options]
+        options = ["--limit", "monthly", "--paid-tiers", "pro", "enterprise", "--free-tiers", "free", "trial", *options]
         result = self.deployment.run_stripe_example(self.stripe, *options)
         assert (result.returncode, result.stderr) == (0, "")
         return [event.value for event in self.events[before:]]

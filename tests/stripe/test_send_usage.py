@@ -81,7 +81,7 @@ class Billing:
         self.directory = directory
         self.stripe = stripe
         self.process = None
-        self.tiers = ["--paid-tiers", "pro", "enterprise"]
+        self.tiers = ["--paid-tiers", "pro", "enterprise", "--free-tiers", "free", "trial"]
         self.tidegate = directory / "tidegate"
         self.tidegate.write_text(f"#!{sys.executable}{FAKE_TIDEGATE}")
         self.tidegate.chmod(0o755)
@@ -396,12 +396,17 @@ def test_unsent_usage_is_still_owed_after_a_downgrade(billing):
     assert billing.values() == [300]
 
 
-def test_forgotten_tier_is_sent_once_it_is_named_and_never_refunded(billing):
-    billing.send(row(50, tier="free"), row(350, tier="team"))
-    assert billing.values() == []
-    billing.run("--paid-tiers", "team")
-    billing.run()
-    assert billing.values() == [300]
+def test_forgotten_tier_fails_the_run_and_is_sent_once_it_is_named(billing):
+    billing.send(row(50, tier="free"))
+    billing.export(row(350, tier="team"), row(7, customer="globex"))
+    assert "['team'] was not sent" in billing.run(status=1)
+    assert billing.values() == [7]
+    billing.run("--paid-tiers", "pro", "team")
+    assert billing.values() == [7, 300]
+
+    # What was sent is not refunded if the tier becomes free.
+    billing.run("--free-tiers", "free", "team")
+    assert billing.values() == [7, 300]
 
 
 def test_usage_without_a_tier_needs_all_tiers(billing):
