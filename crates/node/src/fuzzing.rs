@@ -6,6 +6,7 @@
 use std::sync::LazyLock;
 
 use rand::{SeedableRng, rngs::StdRng};
+use tidegate_access_log::{LogError, LogFormat, LogLine, LogLines, unix_micros};
 use tidegate_cluster::{membership, transport};
 use tidegate_core::{
     Hello,
@@ -18,6 +19,7 @@ use tidegate_core::{
     time::{ClusterTime, Micros, MonoTime, StoreTime},
 };
 use tidegate_system::certs;
+use tidegate_text::TextReader;
 
 use crate::{api, config::NodeConfig};
 
@@ -25,7 +27,7 @@ use crate::{api, config::NodeConfig};
 pub type FuzzTarget = (&'static str, fn(&[u8]));
 
 /// All fuzz targets.
-pub const TARGETS: [FuzzTarget; 11] = [
+pub const TARGETS: [FuzzTarget; 14] = [
     ("frame", frame),
     ("hello", hello),
     ("gossip", gossip),
@@ -37,6 +39,9 @@ pub const TARGETS: [FuzzTarget; 11] = [
     ("policies", policies),
     ("config", config),
     ("store_reply", store_reply),
+    ("forwarded", forwarded),
+    ("customers", customers),
+    ("access_log", access_log),
 ];
 
 /// A time at which the windows of the corpus are open.
@@ -184,6 +189,29 @@ pub fn config(bytes: &[u8]) {
 /// A Redis reply to a transaction.
 pub fn store_reply(bytes: &[u8]) {
     tidegate_store::fuzz_reply(bytes);
+}
+
+/// A client's `Forwarded` header, to which a proxy appends its own element.
+pub fn forwarded(bytes: &[u8]) {
+    api::http::fuzz_forwarded(bytes);
+}
+
+/// A customer directory's file, which also covers the decoding and the CSV reader that other files share.
+pub fn customers(bytes: &[u8]) {
+    crate::customers::fuzz_file(bytes);
+}
+
+/// An access log whose first line is its format.
+pub fn access_log(bytes: &[u8]) {
+    let (format, log) = bytes.split_at(bytes.iter().take_while(|byte| **byte != b'\n').count());
+    let Ok(format) = String::from_utf8_lossy(format).parse::<LogFormat>() else { return };
+    let time_column = format.time_column();
+    let time =
+        |line: &LogLine<'_>| -> Result<u64, LogError> { unix_micros(&line.column(time_column)?) };
+
+    let mut lines = LogLines::new(TextReader::new(log), format);
+    while let Ok(Some(_)) = lines.next_with(time) {}
+    let _ = lines.warning();
 }
 
 #[cfg(test)]

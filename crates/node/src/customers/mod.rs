@@ -6,6 +6,8 @@
 //! 4. `cache` keeps a copy, for a start while the source is down.
 
 pub use directory::Directory;
+#[cfg(any(test, feature = "fuzzing"))]
+pub(crate) use fuzzing::fuzz_file;
 pub use lookup::{AttributeText, CustomerRow, Customers};
 pub use reading::{InvalidRows, Reading};
 #[cfg(feature = "postgres")]
@@ -15,6 +17,8 @@ pub use source::read_all;
 pub(crate) mod cache;
 mod columns;
 mod directory;
+#[cfg(any(test, feature = "fuzzing"))]
+mod fuzzing;
 mod lookup;
 mod reading;
 mod rows;

@@ -4,7 +4,9 @@ use tidegate_limiter::bounds::{MAX_ATTRIBUTES, MAX_CHECKS, is_cost, name_error, 
 
 use tidegate_core::policy::path::normalized;
 
-use super::{attributes::AttributePairs, json, query};
+use super::{
+    attributes::AttributePairs, authorize::client_address::address_in_forwarded, json, query,
+};
 
 fn assert_sound(pairs: &[(std::borrow::Cow<'_, str>, std::borrow::Cow<'_, str>)], cost: u64) {
     assert!(is_cost(cost));
@@ -49,4 +51,15 @@ pub(crate) fn fuzz_query(text: &str) {
     if let Ok(read) = query::attributes(text) {
         assert_sound(&read.attributes, read.cost.unwrap_or(1));
     }
+}
+
+/// A `Forwarded` header: nothing that a client writes changes the address that the proxy appends.
+pub(crate) fn fuzz_forwarded(written: &[u8]) {
+    let address_in = |line: &[u8]| {
+        let headers = [("forwarded", line)].into_iter().collect();
+        address_in_forwarded(&headers, |address| address.is_loopback())
+    };
+    address_in(written);
+    let appended = [written, br#", for="192.0.2.1:80";host="a""#].concat();
+    assert_eq!(address_in(&appended), Some([192, 0, 2, 1].into()));
 }

@@ -28,7 +28,7 @@ pub use authorize::Gateway;
 pub(crate) use authorize::readings::{AmbiguousRoute, choose_route};
 pub(super) use check::key_and_body;
 #[cfg(any(test, feature = "fuzzing"))]
-pub(crate) use fuzzing::{fuzz_batch, fuzz_check, fuzz_query};
+pub(crate) use fuzzing::{fuzz_batch, fuzz_check, fuzz_forwarded, fuzz_query};
 pub use health::IsReady;
 pub(super) use json::parse_body;
 

@@ -44,7 +44,7 @@ async fn in_background(
     continued.await.map_err(|panic| SourceError::Wrong(panic.to_string()))?
 }
 
-fn read_file(path: &Path, reading: &mut Reading) -> Result<(), SourceError> {
+pub(super) fn read_file(path: &Path, reading: &mut Reading) -> Result<(), SourceError> {
     let failed = |error: io::Error| match error.kind() {
         io::ErrorKind::InvalidData | io::ErrorKind::FileTooLarge => {
             SourceError::Wrong(error.to_string())

@@ -28,7 +28,7 @@ pub(super) fn client_address(
 }
 
 /// Returns the rightmost address in `Forwarded` that is not a trusted proxy, or `None` if a trusted hop gave none.
-pub(super) fn address_in_forwarded(
+pub(crate) fn address_in_forwarded(
     headers: &HeaderList<'_>,
     is_trusted: impl Fn(IpAddr) -> bool,
 ) -> Option<IpAddr> {

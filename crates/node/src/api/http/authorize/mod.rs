@@ -33,7 +33,7 @@ use original::OriginalRequest;
 
 pub use gateway::Gateway;
 
-mod client_address;
+pub(super) mod client_address;
 mod denial;
 mod gateway;
 mod grpc_denial;
