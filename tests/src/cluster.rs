@@ -226,6 +226,15 @@ impl Cluster {
         self.members.values().filter_map(read).collect()
     }
 
+    /// Waits until a node has logged `text`. A node reports a problem up to half a second before it logs it.
+    pub async fn wait_for_log(&self, text: &str) {
+        eventually(SOON, &format!("a node logs {text:?}"), async || {
+            let logs = self.logs();
+            ensure(logs.contains(text), || logs)
+        })
+        .await;
+    }
+
     /// Edits each node's configuration. Takes effect at its next start.
     pub fn configure(&mut self, mut change: impl FnMut(&TestNodeSpec, &str) -> String) {
         for member in self.members.values_mut() {

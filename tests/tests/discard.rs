@@ -199,7 +199,7 @@ async fn a_start_serves_and_no_row_is_final_until_the_count_is_restored_or_disca
         let error = wait_for_problem(node, ORPHANED).await;
         let status = command(node, "status").await;
         assert!(!status.status.success() && format!("{status:?}").contains(ORPHANED), "{status:?}");
-        assert!(cluster.logs().contains(ORPHANED));
+        cluster.wait_for_log(ORPHANED).await;
         assert_eq!(node.metric("tidegate_billed_usage_orphaned ").await, Ok(1.0));
         // This spans a time at which the previous window would be final.
         for _ in 0..12 {

@@ -208,7 +208,7 @@ async fn a_flood_leaves_other_policies_their_memory_in_every_region() {
         ensure(is_healthy, || status)
     })
     .await;
-    assert!(cluster.logs().contains("free_memory"));
+    cluster.wait_for_log("free_memory").await;
     assert_eq!(admitted(eu, &[("visitor", "newcomer")], 1).await, 1);
     assert_eq!(bills(eu).await["old"], 10);
     cluster.stop().await;

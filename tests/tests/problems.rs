@@ -82,7 +82,7 @@ async fn a_rejected_file_is_quoted_only_in_the_log() {
 
     site.write("policies.toml", &format!("{POLICIES}[[policy.override]]\nmatch = \"{KEY}\"\n"));
     assert_eq!(reports(&served, "rejected_file", "policies.toml:1").await, Some(1));
-    assert!(served.process.log().contains(KEY));
+    served.process.wait_for_log(KEY).await;
     for path in ["/readyz", "/metrics", "/v1/status", "/v1/policies", "/v1/cluster/status"] {
         let response = served.node.request_admin(Method::GET, path, "").await.unwrap();
         assert!(response.status == 200 && !response.text().contains(KEY), "{path}");
