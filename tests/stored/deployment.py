@@ -105,8 +105,11 @@ class Node:
     def admin(self, path: str, body: Any = None, key: str | None = None) -> Any:
         return self.call(self.admin_port, "admin-token", path, body, key)
 
+    def authorization(self, token_file: str) -> dict[str, str]:
+        return {"Authorization": f"Bearer {(self.folder / token_file).read_text().strip()}"}
+
     def call(self, port: int, token_file: str, path: str, body: Any, key: str | None) -> Any:
-        headers = {"Authorization": f"Bearer {(self.folder / token_file).read_text().strip()}"}
+        headers = self.authorization(token_file)
         if key:
             headers["Idempotency-Key"] = key
         status, text = request(port, path, body, headers)

@@ -9,6 +9,7 @@ import shutil
 import signal
 import sys
 import tempfile
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +26,7 @@ from deployment import (
     attributes,
 )
 from stand_in import StandIn
-from testbed import PROGRAM, ROOT, free_port, run, spawn
+from testbed import PROGRAM, ROOT, free_port, request, run, spawn
 
 DAY_MS = 86_400_000
 # Redis moves more than 64 holds or log entries to separate pages.
@@ -59,9 +60,9 @@ def write_json(path: Path, value: object) -> None:
     path.write_text(json.dumps(value, indent=1) + "\n")
 
 
-def stop_and_save(deployment: Deployment) -> None:
+def stop_and_save(deployment: Deployment, regions: Iterable[str] = REDIS_REGIONS) -> None:
     deployment.stop_nodes()
-    for region in REDIS_REGIONS:
+    for region in regions:
         require("OK" in deployment.redis(region, "SAVE"), deployment.logs())
 
 
@@ -82,7 +83,7 @@ def write_february(deployment: Deployment, stripe: StandIn) -> None:
 
     (deployment.folder / "stripe").mkdir()
     write_json(deployment.folder / "stripe/customers.json", {name: f"cus_{name}" for name in ("acme", "globex", "initech")})
-    for options in (["--init"], []):
+    for options in (["--init"], ["--all-tiers"]):
         result = deployment.run_stripe_example(stripe, *options)
         require(result.returncode == 0, result.stderr)
 
@@ -101,14 +102,14 @@ def write_bills(deployment: Deployment, stripe: StandIn) -> None:
     solo.admin("/v1/credit", {"attributes": acme, "policy": "plan", "amount": 25}, key="ticket-1")
     spend(solo, attributes("plan", "globex", tier="enterprise"), 6000)
 
-    result = deployment.run_stripe_example(stripe)
+    result = deployment.run_stripe_example(stripe, "--all-tiers")
     require(result.returncode == 0, result.stderr)
 
     # Stripe takes this event but its response is lost, so the ledger keeps it as unconfirmed.
     initech = attributes("plan", "initech", tier="free")
     spend(us, initech, 90)
     stripe.faults = [lambda form: stripe.create_event(form) and None]
-    result = deployment.run_stripe_example(stripe)
+    result = deployment.run_stripe_example(stripe, "--all-tiers")
     require(result.returncode == 1 and not stripe.faults, result.stderr)
     write_json(deployment.folder / "stripe/received.json", [event._asdict() for event in stripe.events])
 
@@ -290,6 +291,35 @@ def write_row_cache(deployment: Deployment) -> None:
     deployment.stop_nodes()
 
 
+def write_loss(deployment: Deployment) -> None:
+    """Wipes a month's usage, which puts that month on the list of losses."""
+    (deployment.folder / "customers.csv").write_text("api_key,customer,tier,quota.monthly\nk1,acme,pro,\nk2,globex,pro,777\n")
+    deployment.start("eu")
+    spend(deployment.nodes["eu"], {"api_key": "k1"}, 300)
+    deployment.wait_until("the usage is exported", lambda: deployment.nodes["eu"].export("plan", "monthly"))
+
+    deployment.redis("eu", "FLUSHALL")
+    export = deployment.nodes["eu"].admin_port, "/v1/export", None, deployment.nodes["eu"].authorization("admin-token")
+    deployment.wait_until("the loss is known", lambda: request(*export)[0] == 409)
+    stop_and_save(deployment, ["eu"])
+
+
+def write_outage(deployment: Deployment) -> None:
+    """Stops a node while Redis is down, so that only its state directory has some usage and the customers."""
+    deployment.start("eu")
+    node = deployment.nodes["eu"]
+    spend(node, {"api_key": "k1"}, 100)
+    token = reserve(node, {"api_key": "k1"}, 50)
+    deployment.wait_until("the labels are stored", lambda: node.export("plan", "monthly"))
+
+    deployment.redis("eu", "SHUTDOWN", "SAVE")
+    for response in (node.check({"api_key": "k1"}, 20), node.check({"api_key": "k2"}, 7)):
+        require(response["allowed"] and response["degraded"], response)
+    require(node.send("/v1/settle", {"reservation": token, "actual": 3})["degraded"], "the settlement was not queued")
+    deployment.stop_nodes()
+    (deployment.folder / "customers.csv").unlink()
+
+
 def write_setup_folder(folder: Path) -> None:
     # `setup` keeps the secrets that it finds, so no random ones are committed.
     (folder / "setup").mkdir()
@@ -326,10 +356,13 @@ def main() -> None:
         for write_cache in (write_canary_cache, write_row_cache):
             with Deployment(folder, MARCH) as deployment:
                 write_cache(deployment)
+        for start, write_region in ((FEBRUARY, write_loss), (MARCH, write_outage)):
+            with Deployment(folder / "outage", start) as deployment:
+                write_region(deployment)
         write_setup_folder(folder)
 
-        for setting in settings.iterdir():
-            (folder / setting.name).unlink()
+        for setting in filter(Path.is_file, settings.rglob("*")):
+            (folder / setting.relative_to(settings)).unlink()
         shutil.copytree(folder, release / "data", ignore=shutil.ignore_patterns("*.log", "*.lock"))
     print(f"Wrote {release.relative_to(ROOT)}/data")
 

@@ -76,7 +76,8 @@ def test_unlimited_usage_counts_after_a_downgrade_until_it_is_reset(stopped, nam
 
     node.cli("reset", "service=plan", "customer=globex", "--policy", "plan", "--limit", "monthly")
     stopped.wait_until("the usage is gone", lambda: monthly(node, "plan", "globex", tier="pro") == (0, 5000))
-    assert node.check(as_pro, 7)["allowed"]
+    # February's demand exceeded the quota in another region, so eu withholds its first units for half a second.
+    stopped.wait_until("a check is allowed", lambda: node.check(as_pro, 7)["allowed"])
     assert rows(node, "plan", "used")["globex"] == (7,)
 
 
