@@ -43,11 +43,11 @@ function onError(error) {
 
 // The client's public API does not say which node responded.
 const client = new Client({ url, onError });
-const sendCheck = client.sendCheck.bind(client);
-client.sendCheck = async (request) => {
-  const response = await sendCheck(request);
-  nodes.set(response.body, response.node.transport.name);
-  return response;
+const decide = client.decide.bind(client);
+client.decide = async (...args) => {
+  const decided = await decide(...args);
+  if (decided.grantor && decided.result.decision) nodes.set(decided.result.decision, decided.grantor.transport.name);
+  return decided;
 };
 
 const enforcePlan = rateLimit({ client, trustedProxies: ["127.0.0.1"], key: (req) => req.account });
