@@ -38,7 +38,7 @@ const INTERVAL_PER_NODE: Duration = Duration::from_millis(100);
 /// How often the usage of known orphans is looked for again.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// How often the list's lifetime is renewed. Each time costs an idle memory store a snapshot.
-const RENEW_INTERVAL: Duration = Duration::from_secs(86_400);
+const REWRITE_INTERVAL: Duration = Duration::from_secs(86_400);
 /// How long other nodes get to connect, or to update the list, before a count is reported.
 const GRACE: Duration = Duration::from_secs(2);
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -117,7 +117,7 @@ impl Fleet {
                 recheck_at = now + RECHECK_INTERVAL;
             }
             if renews {
-                renew_at = now + RENEW_INTERVAL;
+                renew_at = now + REWRITE_INTERVAL;
             }
         }
     }
