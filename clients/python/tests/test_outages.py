@@ -113,7 +113,9 @@ def test_losses_are_logged_without_attributes(
 ):
     monkeypatch.setattr(_backlog, "GIVE_UP_SECONDS", 0)
     node.script = script
-    for _ in range(3):
+    # A check cannot join a delivery that is being attempted, so only the last one starts a worker.
+    for workers in (0, 0, 1):
+        monkeypatch.setattr(_backlog, "MAX_WORKERS", workers)
         client.check({"api_key": "secret"}, 2, costs={"tokens": 10})
     link.set("up")
     wait_until(lambda: line in caplog.text)
