@@ -117,9 +117,13 @@ def record_row(ledger: sqlite3.Connection, row: Row, is_forced: bool, is_paid: I
         # Free usage that a reset has erased must not be subtracted from what follows.
         ledger.execute("UPDATE unpaid SET units = min(units, ?) WHERE period = ?", [total, period])
     unpaid = dict(ledger.execute("SELECT tier, units FROM unpaid WHERE period = ?", [period]).fetchall())
-    billable = max(0, total - sum(units for other, units in unpaid.items() if other != tier and not is_paid(other)))
     # Usage that was recorded without a tier may have been free, unless it was sent.
     owed = old["billable"] if old["tier"] else sent
+    # The usage of a tier that has since been listed as paid is owed, whatever tier the customer has now.
+    for other in list(filter(is_paid, unpaid)):
+        owed += unpaid.pop(other)
+        ledger.execute("DELETE FROM unpaid WHERE period = ? AND tier = ?", [period, other])
+    billable = max(0, total - sum(units for other, units in unpaid.items() if other != tier))
     if tier and not is_paid(tier):
         # A downgrade does not cancel what the customer already owes.
         units = max(billable - owed, 0 if may_lower else unpaid.get(tier, 0))
@@ -225,13 +229,15 @@ def main():
     tiers = parser.add_mutually_exclusive_group()
     tiers.add_argument("--paid-tiers", nargs="+", metavar="TIER", help="send usage only for these values of the `tier` label")
     tiers.add_argument("--all-tiers", action="store_true", help="send all usage, if every customer pays")
-    parser.add_argument("--free-tiers", nargs="+", default=["free"], metavar="TIER", help="the other tiers; default: free")
+    parser.add_argument("--free-tiers", nargs="+", metavar="TIER", help="all the other tiers; default: free")
     parser.add_argument("--allow-evictions", action="store_true", help="continue after Tidegate has lost usage, with increases only")
     args, export_options = parser.parse_known_args()
     if not (args.init or args.paid_tiers or args.all_tiers):
         parser.error("name the tiers to bill, as in --paid-tiers pro enterprise, or pass --all-tiers")
-    if any("," in tier for tier in [*(args.paid_tiers or []), *args.free_tiers]):
+    if any("," in tier for tier in (args.paid_tiers or []) + (args.free_tiers or [])):
         parser.error("separate the tiers with spaces")
+    if any(args.all_tiers or tier in (args.paid_tiers or []) for tier in args.free_tiers or []):
+        parser.error("a tier cannot be both paid and free: check --free-tiers")
     if "--allow-missing" in export_options:
         parser.error("--allow-missing would refund the usage of an unreachable region")
     if not args.init and not args.ledger.exists():
@@ -256,7 +262,7 @@ def main():
     customers = json.loads(args.customers.read_text(encoding="utf-8"))
     results = [attempt("export", record_usage, ledger, export(export_options, args.allow_evictions), is_paid)]
     if not args.all_tiers:
-        results.append(attempt("tiers", check_tiers, ledger, args.paid_tiers + args.free_tiers))
+        results.append(attempt("tiers", check_tiers, ledger, args.paid_tiers + (args.free_tiers or ["free"])))
 
     # The SDK must not retry: a rejected retry would hide that the first attempt may have succeeded.
     addresses = {"api": os.environ.get("STRIPE_API_BASE", stripe.DEFAULT_API_BASE)}

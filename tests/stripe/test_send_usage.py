@@ -409,6 +409,19 @@ def test_forgotten_tier_fails_the_run_and_is_sent_once_it_is_named(billing):
     assert billing.values() == [7, 300]
 
 
+@pytest.mark.parametrize(("later_tier", "invoiced"), [("free", 300), ("pro", 350)])
+def test_forgotten_tier_is_owed_after_the_customer_has_left_it(billing, later_tier, invoiced):
+    for usage in (row(300, tier="team"), row(350, tier=later_tier)):
+        billing.export(usage)
+        billing.run(status=1)
+    billing.run("--paid-tiers", "pro", "team")
+    assert billing.invoice() == invoiced
+
+    # The tier is then retired.
+    billing.run()
+    assert billing.invoice() == invoiced
+
+
 def test_usage_without_a_tier_needs_all_tiers(billing):
     billing.export(row(100, labels={"customer": "acme"}), row(7, customer="visitor", labels={"customer": "visitor"}))
     [line] = billing.run(status=1).splitlines()
@@ -504,7 +517,9 @@ def test_unsafe_setups_are_rejected(billing):
 
     billing.stripe.meter = meter
     assert "with spaces" in billing.run("--paid-tiers", "pro,enterprise", status=2)
+    assert "both paid and free" in billing.run("--free-tiers", "pro", status=2)
     billing.tiers = []
+    assert "both paid and free" in billing.run("--all-tiers", "--free-tiers", "trial", status=2)
     assert "name the tiers" in billing.run(status=2)
     assert billing.values() == []
 
