@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use hyper::Method;
-use tidegate_limiter::{CheckRequest, Limiter, LimiterConfig, RateLimiter as _, Reason};
+use tidegate_limiter::{CheckRequest, Limiter, LimiterConfig, PolicySet, RateLimiter as _, Reason};
 use tidegate_tests::{
     SOON, ensure, eventually,
     http::HttpClient,
@@ -107,18 +107,21 @@ async fn a_member_of_a_cluster_forgets_a_bill_only_if_asked_to() {
     let billed = "[[policy]]\nname = 'plan'\nkey = ['customer']\nlabels = ['customer']\n\
         limit = [{ name = 'monthly', quota = 10, window = 'month' }]";
     let site = Site::new(billed);
-    let start = async |setting: &str| {
+    let (billed, unbilled) = (PolicySet::parse(billed).unwrap(), PolicySet::default());
+    let start = async |setting: &str, policies: &PolicySet| {
         let cluster = site.spec("eu", "shop-0").cluster_of_one();
         let config = format!("region = 'eu'\n{setting}\n{cluster}");
         let config = LimiterConfig::parse(&config, site.home()).unwrap();
-        let policies = config.read_policies(site.home().join("policies.toml")).unwrap();
-        Limiter::builder().config(config).policies(policies).start().await
+        Limiter::builder().config(config).policies(policies.clone()).start().await
     };
 
-    let error = start("").await.err().unwrap().to_string();
+    let error = start("", &billed).await.err().unwrap().to_string();
     assert!(error.contains("\"monthly\" is billed") && error.contains("`state_dir`"), "{error}");
-    for setting in ["state_dir = false", "state_dir = 'state'"] {
-        let (_, tasks) = start(setting).await.unwrap();
+    for (setting, in_force) in
+        [("", &unbilled), ("state_dir = false", &billed), ("state_dir = 'state'", &billed)]
+    {
+        let (_, tasks) = start(setting, in_force).await.unwrap();
+        assert_eq!(tasks.control().change_policies(|_| billed.clone()), in_force.hash);
         tasks.stop().await.unwrap();
     }
 }

@@ -25,18 +25,28 @@ pub(crate) async fn check(
     config: &LimiterConfig,
     policies: &PolicySet,
 ) -> Result<(), LimiterError> {
+    check_snapshot(config, policies)?;
     let Some((policy, limit)) = policies.billed_limits().next() else { return Ok(()) };
-    let (policy, limit) = (policy.name.to_string(), limit.name.to_string());
-
-    // Only a cluster can export an embedded limiter's usage. The server applies a stricter rule to its policies.
-    let lacks_snapshot = matches!(&config.store, StoreBackend::Memory(it) if it.snapshot.is_none());
-    if lacks_snapshot && config.cluster.is_some() && config.state_dir == StateDir::Unset {
-        return Err(LimiterError::NoSnapshot { policy, limit });
-    }
     if refuses_billed_limits(config).await? {
+        let (policy, limit) = (policy.name.to_string(), limit.name.to_string());
         return Err(LimiterError::VolatileStore { policy, limit });
     }
     Ok(())
+}
+
+/// Fails if a restart would erase billed usage although nobody asked for that.
+///
+/// Only a cluster can export an embedded limiter's usage. The server applies a stricter rule to its policies.
+pub(crate) fn check_snapshot(
+    config: &LimiterConfig,
+    policies: &PolicySet,
+) -> Result<(), LimiterError> {
+    let lacks_snapshot = matches!(&config.store, StoreBackend::Memory(it) if it.snapshot.is_none());
+    let forgets = lacks_snapshot && config.cluster.is_some() && config.state_dir == StateDir::Unset;
+    policies.billed_limits().next().filter(|_| forgets).map_or(Ok(()), |(policy, limit)| {
+        let (policy, limit) = (policy.name.to_string(), limit.name.to_string());
+        Err(LimiterError::NoSnapshot { policy, limit })
+    })
 }
 
 /// Whether a node with this configuration would refuse to start with a billed limit.

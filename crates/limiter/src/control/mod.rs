@@ -18,6 +18,7 @@ use crate::{
     },
     border::NodeBorder,
     config::LimiterConfig,
+    durability,
     network::ClusterNetwork,
     service::Limiter,
     state::StateDirectory,
@@ -149,10 +150,14 @@ impl LimiterControl {
     ///
     /// A change that would drop or restart a billed count is rejected, unless the new policies name the count under
     /// `discard`. The log and [`problems`](Self::problems) then say what to write. This method does not wait for the
-    /// store, so it assumes that every count has usage.
+    /// store, so it assumes that every count has usage. A billed limit that a restart would erase is rejected too.
     pub fn change_policies(&self, change: impl FnOnce(&PolicySet) -> PolicySet) -> Box<str> {
         self.replace_policies(|old| {
             let new = change(old);
+            if let Err(error) = durability::check_snapshot(self.config(), &new) {
+                self.policy_change.refuse(&error.to_string());
+                return old.clone();
+            }
             let dropped = old.counts_dropped_by(&new);
             if dropped.is_empty() {
                 self.policy_change.accept();
