@@ -10,6 +10,7 @@ import signal
 import sys
 import tempfile
 from collections.abc import Iterable
+from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
@@ -329,6 +330,13 @@ def write_setup_folder(folder: Path) -> None:
 
     options = ["--out", "setup", "--redis", "redis://redis.{region}.example:6379", "--policies", "api.toml"]
     run(PROGRAM, "setup", *options, "eu=192.0.2.1", "us=192.0.2.2", cwd=folder)
+
+    # The inventory has the path of this build, and the manifest has the inventory's hash.
+    inventory, manifest = folder / "setup/inventory.yaml", folder / "setup/generated.sha256"
+    before = inventory.read_bytes()
+    after = before.replace(bytes(PROGRAM), b"/usr/local/bin/tidegate")
+    inventory.write_bytes(after)
+    manifest.write_text(manifest.read_text().replace(sha256(before).hexdigest(), sha256(after).hexdigest()))
 
 
 def main() -> None:
