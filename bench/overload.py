@@ -345,7 +345,7 @@ def parse_arguments():
     parser.add_argument("--json", type=Path, default=default_json, help="where to save the figures, with the nodes' log beside it")
     images = HERE.parent / "docs/images"
     parser.add_argument("--plot", type=Path, nargs="?", const=images, metavar="DIR", help="write SVGs, by default to docs/images")
-    parser.add_argument("--names", nargs=2, default=["before", "now"], metavar=("BEFORE", "NOW"), help="the builds' names in plots")
+    parser.add_argument("--names", nargs=2, default=["before", ""], metavar=("BEFORE", "NOW"), help="the builds' names in plots")
 
     arguments = parser.parse_args()
     if unknown := set(arguments.parts) - set(PARTS):

@@ -61,7 +61,7 @@ def panel(left, title, x_title, x_ticks, curves, unit="", flood_seconds=None):
 def legend(builds, names):
     y = HEIGHT - 20
     for build, x in zip(builds, (290, 450)):
-        yield line(build, [(x, y), (x + 24, y)]) + text(x + 32, y + 5, f"Tidegate {names[build]}", "start")
+        yield line(build, [(x, y), (x + 24, y)]) + text(x + 32, y + 5, f"Tidegate {names[build]}".strip(), "start")
 
 
 def goodput_panels(results):
