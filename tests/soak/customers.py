@@ -264,5 +264,6 @@ def bypassed_layers(name, response):
     # None of nginx's limits applies to the API, so only the status of its last attempt shows the check.
     if response.getheader("Soak-Check") and not response.getheader("Soak-Gateway", "").endswith("200"):
         yield GATEWAY
-    if is_served and '"monthly"' not in limits:
+    # The header omits a quota that the tier may exceed.
+    if is_served and '"monthly"' not in limits and '"rate"' not in limits:
         yield MIDDLEWARE
