@@ -133,7 +133,7 @@ impl Policy {
         self.cohort().is_none_or(|cohort| cohort.contains(attributes))
     }
 
-    /// The indices of the limits that apply to a request, for [`limit`](Self::limit): each of [`limits`](Self::limits),
+    /// The indices of the limits that apply to a request, for [`limit`](Self::limit): each of [`limits`](PolicyDefinition::limits),
     /// or the same one with the quota of an override or a tier, unless that is unlimited.
     pub fn limits_for<'p>(
         &'p self,

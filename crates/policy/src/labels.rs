@@ -8,7 +8,7 @@ pub const MAX_LABELS: usize = 8;
 pub const MAX_LABEL_BYTES: usize = 256;
 
 impl Policy {
-    /// Returns the names and values of the [`labels`](Self::labels) present in a request. `tier` is the
+    /// Returns the names and values of the [`labels`](crate::PolicyDefinition::labels) present in a request. `tier` is the
     /// [applied tier](Self::applied_tier), if there is one.
     pub fn shown<'a>(
         &'a self,

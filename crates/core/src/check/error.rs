@@ -26,7 +26,7 @@ pub enum PlanError {
         "more than {MAX_CALL_LIMITS} limits apply to the descriptors of this call: send fewer descriptors"
     )]
     TooManyInCall,
-    /// Matching the attribute values exhausted the [`CheckBudget`] for enforced policies.
+    /// Matching the attribute values exhausted the [`CheckBudget`](crate::policy::CheckBudget) for enforced policies.
     #[error(
         "the values are too long for the number of patterns to match: send shorter values, or give the patterns in `match` distinct prefixes"
     )]

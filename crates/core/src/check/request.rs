@@ -24,7 +24,7 @@ pub(super) const MAX_UNLIMITED_COST: u64 = 1_000_000_000_000;
 pub struct CheckSubject<'a> {
     /// The request's attributes.
     pub attributes: &'a Attributes<'a>,
-    /// The request's cost, up to [`MAX_COUNT`]. A cost of 0 is allowed as long as one unit remains.
+    /// The request's cost, up to [`MAX_COUNT`](crate::amount::MAX_COUNT). A cost of 0 is allowed as long as one unit remains.
     pub cost: u64,
 }
 
@@ -52,7 +52,7 @@ pub struct CheckOptions<'a> {
     pub slot_ttl: Option<Micros>,
     /// Concurrency limits still need a free slot, but none is taken. For senders that cannot release it.
     pub takes_no_slots: bool,
-    /// The request's cost per unit, shared by all subjects. Each amount is at most [`MAX_COUNT`].
+    /// The request's cost per unit, shared by all subjects. Each amount is at most [`MAX_COUNT`](crate::amount::MAX_COUNT).
     pub costs: &'a Costs<'a>,
     /// Limits that come with the request.
     pub limits: &'a [RequestLimit],
@@ -96,8 +96,8 @@ pub struct ReservationTerms {
 pub struct MatchedLimit {
     /// A policy with this one limit.
     pub policy: Arc<Policy>,
-    /// The caller to charge, as in the [key](Limit::key) of its record.
+    /// The caller to charge, as in the [key](crate::policy::Limit::key) of its record.
     pub caller: Caller,
-    /// Up to [`MAX_COUNT`].
+    /// Up to [`MAX_COUNT`](crate::amount::MAX_COUNT).
     pub cost: u64,
 }
